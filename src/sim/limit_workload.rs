@@ -305,7 +305,7 @@ impl LimitCaller {
             if needs_reset {
                 let limits = policy.guarantees.iter();
                 let used: Vec<_> = limits.map(|it| is_quota(it).then_some(0)).collect();
-                self.history(policy, key).record_reset();
+                self.history(policy, key).record_lowered_usage();
                 let result = self.client.set_usage(policy.name, key, &used).await;
                 count_result("set usage", &result);
                 needs_reset = result.is_err();
@@ -432,12 +432,8 @@ impl LimitCaller {
         }
     }
 
-    /// For the history, a pause is a block that lasts for at least `duration`.
     pub(crate) async fn pause(&self, policy: LimitSpec, key: &str, duration: Millis) {
-        let layer = Some(OverrideLayer::Block);
-        let change = self
-            .history(policy, key)
-            .record_override(layer, Some(0), Some(duration));
+        let change = self.history(policy, key).record_pause(duration);
         let duration = Duration::from_millis(duration);
         let result = self.client.pause(policy.name, key, duration).await;
         count_result("pause", &result);
@@ -481,8 +477,12 @@ impl LimitCaller {
     }
 
     pub(crate) async fn reset(&self, policy: LimitSpec, key: &str) {
-        self.history(policy, key).record_reset();
-        count_result("reset", &self.client.reset(policy.name, key).await);
+        let reset = self.history(policy, key).record_reset();
+        let result = self.client.reset(policy.name, key).await;
+        count_result("reset", &result);
+        if result.is_ok() {
+            self.history(policy, key).record_reset_acknowledged(reset);
+        }
     }
 
     fn record(

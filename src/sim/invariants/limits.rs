@@ -86,7 +86,9 @@ pub(crate) struct KeyHistory {
     /// From the arrival of each denial to the end of the block that it has announced.
     blocks: Vec<RangeInclusive<Millis>>,
     /// Whether an admin may have lowered the usage. No limit holds after that.
-    was_reset: bool,
+    was_lowered: bool,
+    /// When each reset was acknowledged, or `None` while it is in doubt. A reset ends a pause.
+    resets: Vec<Option<Millis>>,
     /// The leased permits that no client has spent or refunded. `None` before the first lease.
     unspent: Option<u64>,
     lease_valid_until: Millis,
@@ -121,6 +123,7 @@ struct OverrideChange {
     expires_in: Option<Millis>,
     /// `None` for a deletion of the top layer, which can be any.
     layer: Option<OverrideLayer>,
+    is_pause: bool,
 }
 
 impl OverrideChange {
@@ -174,7 +177,7 @@ impl KeyHistory {
                     continue;
                 }
             }
-            if !self.was_reset {
+            if !self.was_lowered {
                 self.check_grant(guarantee, decision.limit, faults);
             }
         }
@@ -247,8 +250,26 @@ impl KeyHistory {
         }
     }
 
-    pub(crate) const fn record_reset(&mut self) {
-        self.was_reset = true;
+    pub(crate) const fn record_lowered_usage(&mut self) {
+        self.was_lowered = true;
+    }
+
+    /// Call this before the reset is sent. Returns its index.
+    pub(crate) fn record_reset(&mut self) -> usize {
+        self.record_lowered_usage();
+        self.resets.push(None);
+        self.resets.len() - 1
+    }
+
+    pub(crate) fn record_reset_acknowledged(&mut self, reset: usize) {
+        self.resets[reset] = Some(now());
+    }
+
+    /// Like [`Self::record_override`], for a block that lasts for `duration` or until a reset.
+    pub(crate) fn record_pause(&mut self, duration: Millis) -> usize {
+        let change = self.record_override(Some(OverrideLayer::Block), Some(0), Some(duration));
+        self.overrides[change].is_pause = true;
+        change
     }
 
     /// Call this before the change is sent. Returns its index.
@@ -264,6 +285,7 @@ impl KeyHistory {
             limit,
             expires_in,
             layer,
+            is_pause: false,
         });
         self.overrides.len() - 1
     }
@@ -441,13 +463,18 @@ impl KeyHistory {
                 return changes.map(|change| change.limit).chain([None]).collect();
             }
             possible.push(change.limit);
-            if change
-                .expires_in
-                .is_some_and(|span| change.requested + span <= now())
-            {
+            if self.may_have_ended(change) {
                 possible.push(None);
             }
         }
         possible
+    }
+
+    fn may_have_ended(&self, change: &OverrideChange) -> bool {
+        let has_expired = change
+            .expires_in
+            .is_some_and(|span| change.requested + span <= now());
+        let may_be_later = |reset: &Option<Millis>| reset.is_none_or(|at| at > change.requested);
+        has_expired || (change.is_pause && self.resets.iter().any(may_be_later))
     }
 }
