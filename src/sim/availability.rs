@@ -167,6 +167,19 @@ pub(crate) fn stability(quality: LinkQuality) {
     probes.summarize("all keys", |_| true);
 }
 
+/// Most keys are evicted, and commits arrive faster than a disk can read them one by one. The
+/// replicas keep up, so no check fails.
+pub(crate) fn slow_disks() {
+    let mut world = World::start(3, POLICIES, |options| {
+        options.cluster.replicas = 3;
+        options.max_keys = 16;
+    });
+    world.environment().max_disk_latency.set(40);
+    let probes = Probes::start(&mut world, 20, &[]);
+    world.run_for(3 * SECOND);
+    probes.summarize("all keys", |_| true);
+}
+
 pub(crate) fn distant() -> LinkQuality {
     LinkQuality {
         latency: 40,

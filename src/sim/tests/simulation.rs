@@ -92,6 +92,7 @@ mod availability {
         bystander: "--scenario bystander --slots 256",
         two_of_five: "--scenario two-of-five --slots 256",
         catch_up: "--scenario catch-up --slots 64",
+        slow_disks: "--scenario slow-disks --slots 16",
         distant_restart: "--scenario distant-restart",
         distant_join: "--scenario distant-join",
         large_cluster: "--scenario large-cluster",

@@ -9,6 +9,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use quinn::{RecvStream, SendStream};
 use ratelimit_client::transport::{CloseCode, with_ping_replies};
@@ -157,10 +158,24 @@ impl ReplicationReceiver<'_> {
                 read = self.recv.read_chunk(MAX_READ_BYTES, true) => {
                     let chunk = read.ok().flatten().ok_or(ReceiverExit::ConnectionLost)?;
                     self.input.buffer.push(&chunk.bytes);
+                    self.read_arrived();
                 }
                 batch = self.syncs.finished() => self.on_synced(batch?),
                 () = self.inbound.changed() => {}
             }
+        }
+    }
+
+    /// Buffers up to a round of what has already arrived. A chunk is often a single packet, and a
+    /// replica that waited for the disk once per packet would fall ever further behind.
+    fn read_arrived(&mut self) {
+        let mut room = ROUND_BYTES;
+        // If the stream has ended, the next read in `run` notices.
+        while room > 0
+            && let Some(Ok(Some(chunk))) = self.recv.read_chunk(room, true).now_or_never()
+        {
+            room -= chunk.bytes.len();
+            self.input.buffer.push(&chunk.bytes);
         }
     }
 
