@@ -69,7 +69,8 @@ fn measure(world: &mut World, absence: Absence) {
     assert_eq!(permits(&actual), permits(&expected), "{absence:?}");
 
     let transferred = transferred_so_far(world) - transferred_before;
-    let stored: u64 = expected.iter().map(|(_, row)| row.len() as u64).sum();
+    let row_bytes = |(id, state): &Row| (size_of_val(id) + state.len()) as u64;
+    let stored: u64 = expected.iter().map(row_bytes).sum();
     let summary =
         format!("{absence:?}: {transferred} bytes transferred for {stored} bytes of rows");
     assert!(transferred > 0, "no catch-up was needed: {summary}");
