@@ -277,9 +277,7 @@ impl ConsensusDriver {
                 from,
                 slots,
                 is_paced,
-            } => {
-                self.catch_up(task, from, &slots, is_paced, network);
-            }
+            } => return self.catch_up(task, from, &slots, is_paced, network),
             ConsensusEffect::Serve { slots } => self.serve(&slots),
             ConsensusEffect::Follow { slots } => self.streams.follow(&slots),
             ConsensusEffect::Drop { slots } => {
@@ -494,6 +492,7 @@ impl ConsensusDriver {
         })
     }
 
+    /// Starts a transfer from `owner`, or returns an empty result, which consensus retries.
     fn catch_up(
         &mut self,
         task: TaskId,
@@ -501,10 +500,15 @@ impl ConsensusDriver {
         slots: &[(Slot, Epoch)],
         is_paced: bool,
         network: &PeerNetwork,
-    ) {
+    ) -> Option<ConsensusEvent> {
         // Start buffering first: each commit is then either in the transfer or in the buffer.
-        self.streams
-            .begin_catch_up(owner, &slots.iter().map(|(slot, _)| *slot).collect());
+        let buffered: SlotSet = slots.iter().map(|(slot, _)| *slot).collect();
+        if !self.streams.begin_catch_up(owner, &buffered) {
+            // The owner's stream will start with all slots behind, which would void the transfer.
+            let slots = Vec::new();
+            return Some(ConsensusEvent::Fetched { task, slots });
+        }
+
         let slots = slots.iter().map(|&(slot, epoch)| SlotRequest {
             slot,
             epoch,
@@ -518,6 +522,7 @@ impl ConsensusDriver {
             slots: slots.collect(),
         };
         self.transfers.start(request, network);
+        None
     }
 
     /// The position of the local state, unless that state is missing or may have lost data (R5).

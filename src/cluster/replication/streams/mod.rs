@@ -169,10 +169,11 @@ impl ReplicationStreams {
 
     /// Starts buffering the owner's commits of `slots`. Call this before requesting their
     /// snapshots.
-    pub(crate) fn begin_catch_up(&self, owner: NodeId, slots: &SlotSet) {
-        if let Some(stream) = self.inbound.get(owner) {
-            stream.begin_catch_up(slots);
-        }
+    ///
+    /// Returns `false` if there is no stream from `owner`.
+    pub(crate) fn begin_catch_up(&self, owner: NodeId, slots: &SlotSet) -> bool {
+        let stream = self.inbound.get(owner);
+        stream.is_some_and(|stream| stream.begin_catch_up(slots))
     }
 
     /// Stops following slots that are being frozen or dropped. Blocks while commits are being
