@@ -53,12 +53,12 @@ pub struct PeerClientConfig {
 
 /// Limits the checks that are pending at one peer, across all workers.
 #[derive(Debug)]
-pub struct PeerBacklog {
+pub struct ForwardBudget {
     checks: AtomicUsize,
     max_checks: usize,
 }
 
-impl PeerBacklog {
+impl ForwardBudget {
     pub const fn new(max_checks: usize) -> Self {
         Self {
             checks: AtomicUsize::new(0),
@@ -67,12 +67,12 @@ impl PeerBacklog {
     }
 
     /// Admits `checks` of a caller that has `load` checks outstanding, if it [`has_room`].
-    pub fn try_acquire(self: &Arc<Self>, checks: usize, load: usize) -> Option<BacklogPermit> {
-        // One large request must not fill a small backlog by itself.
+    pub fn try_acquire(self: &Arc<Self>, checks: usize, load: usize) -> Option<ForwardPermit> {
+        // One large request must not use up a small budget by itself.
         let checks = checks.min(self.max_checks.div_ceil(4));
         let pending = self.checks.fetch_add(checks, Ordering::Relaxed);
-        let permit = BacklogPermit {
-            backlog: Arc::clone(self),
+        let permit = ForwardPermit {
+            budget: Arc::clone(self),
             checks,
         };
 
@@ -81,18 +81,16 @@ impl PeerBacklog {
     }
 }
 
-/// A share of a [`PeerBacklog`], released on drop.
+/// A share of a [`ForwardBudget`], released on drop.
 #[derive(Debug)]
-pub struct BacklogPermit {
-    backlog: Arc<PeerBacklog>,
+pub struct ForwardPermit {
+    budget: Arc<ForwardBudget>,
     checks: usize,
 }
 
-impl Drop for BacklogPermit {
+impl Drop for ForwardPermit {
     fn drop(&mut self) {
-        self.backlog
-            .checks
-            .fetch_sub(self.checks, Ordering::Relaxed);
+        self.budget.checks.fetch_sub(self.checks, Ordering::Relaxed);
     }
 }
 
@@ -100,7 +98,7 @@ impl Drop for BacklogPermit {
 #[derive(Debug)]
 pub struct PeerClient {
     connection: Arc<ManagedConnection>,
-    backlog: Arc<PeerBacklog>,
+    budget: Arc<ForwardBudget>,
     clock: Stopwatch,
     /// When the first of the current series of connection attempts failed.
     down_since: Arc<Mutex<Option<Duration>>>,
@@ -109,9 +107,9 @@ pub struct PeerClient {
 
 impl PeerClient {
     /// Starts connecting to `address` (`host:port`) on the current tokio runtime.
-    pub fn new(address: &str, config: PeerClientConfig, backlog: Arc<PeerBacklog>) -> Self {
+    pub fn new(address: &str, config: PeerClientConfig, budget: Arc<ForwardBudget>) -> Self {
         let clock = Stopwatch::start();
-        let connection = ManagedConnection::new(backlog.max_checks, clock);
+        let connection = ManagedConnection::new(budget.max_checks, clock);
         let down_since = Arc::default();
         let connector = PeerConnector {
             dialer: Dialer::new(vec![address.into()], config.config)
@@ -124,7 +122,7 @@ impl PeerClient {
         task.spawn(connection.run(connector, None));
         Self {
             connection,
-            backlog,
+            budget,
             clock,
             down_since,
             _task: task,
@@ -153,9 +151,9 @@ impl PeerClient {
     ///
     /// Once `moved` resolves, the request is withdrawn if it has not been sent. A sent request gets
     /// a short grace period, unless the peer is unresponsive. Cancel safe: dropping the future
-    /// withdraws an unsent request. `load` is the caller's, as for [`PeerBacklog::try_acquire`].
+    /// withdraws an unsent request. `load` is the caller's, as for [`ForwardBudget::try_acquire`].
     ///
-    /// A waiter needs no room in the backlog, and its wait comes on top of `timeout`.
+    /// A waiter needs no room in the budget, and its wait comes on top of `timeout`.
     pub async fn request(
         &self,
         request: &EncodedRequest,
@@ -163,7 +161,7 @@ impl PeerClient {
         timeout: Duration,
         moved: impl Future<Output = ()>,
     ) -> Result<ResponseBody, ForwardError> {
-        let permit = self.backlog.try_acquire(request.checks(), load);
+        let permit = self.budget.try_acquire(request.checks(), load);
         if permit.is_none() && request.wait().is_none() {
             return Err(self.queue_full());
         }

@@ -10,7 +10,7 @@ use ratelimit_core::types::{Role, Source};
 
 use super::clusters::TwoNodes;
 use super::fake_node::{FakeNode, NodeStream, credentials, granted, routes, welcome};
-use crate::peer::{PeerBacklog, PeerClient, PeerClientConfig};
+use crate::peer::{ForwardBudget, PeerClient, PeerClientConfig};
 use crate::transport::CloseCode;
 use crate::transport::certs::CertificateAuthority;
 use crate::transport::endpoint::{UdpOptions, client_config};
@@ -318,7 +318,7 @@ async fn reconnect_now_restarts_a_slow_attempt_only_once() {
         handshake: Handshake::client(),
         bind_ip: None,
     };
-    let stream = PeerClient::new(&node.address(), setup, Arc::new(PeerBacklog::new(1)));
+    let stream = PeerClient::new(&node.address(), setup, Arc::new(ForwardBudget::new(1)));
     let _stale = node.endpoint.accept().await.unwrap();
     stream.reconnect_now();
     let slow = node.endpoint.accept().await.unwrap();

@@ -84,7 +84,7 @@ impl Coordinator {
         self.network.set_seeds(seeds);
         self.handle.catalog.connect(self.network.snapshot_client());
 
-        self.record_local_policies();
+        self.record_local_policy_hash();
         self.publish_local_entry().await;
         self.step_consensus(ConsensusEvent::Start).await;
         self.publish_view(None);
@@ -217,13 +217,13 @@ impl Coordinator {
     }
 
     /// Records which policies `node` enforces, for status reports.
-    pub(super) fn record_policies(&mut self, node: NodeId, hash: u64) {
+    pub(super) fn record_policy_hash(&mut self, node: NodeId, hash: u64) {
         self.view_changed |= self.members.set_policy_hash(node, hash);
     }
 
-    pub(super) fn record_local_policies(&mut self) {
+    pub(super) fn record_local_policy_hash(&mut self) {
         let hash = self.handle.catalog.current().policy_hash();
-        self.record_policies(self.members.local_node(), hash);
+        self.record_policy_hash(self.members.local_node(), hash);
     }
 
     /// Updates what a connecting node is told about setting its data directory aside.

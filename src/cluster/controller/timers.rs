@@ -10,8 +10,8 @@ pub(super) const TICK_INTERVAL: Duration = Duration::from_millis(100);
 /// How often neighbours are sent digests of the roster and the catalog, and the time.
 const DIGEST_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A forwarding connection is idle if it carries no request from one sweep to the next.
-const IDLE_SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+/// A forwarding connection is closed if it carries no request for one whole such interval.
+const IDLE_CLOSE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The deadlines of the periodic work.
 #[derive(Debug)]
@@ -19,7 +19,7 @@ pub(super) struct Timers {
     next_housekeeping: MonoTime,
     next_digest: MonoTime,
     digest_round: u64,
-    next_idle_sweep: MonoTime,
+    next_idle_close: MonoTime,
     /// Whether the controller's previous input was a tick.
     just_ticked: bool,
 }
@@ -31,7 +31,7 @@ impl Timers {
             next_housekeeping: now,
             next_digest: now,
             digest_round: 0,
-            next_idle_sweep: now,
+            next_idle_close: now,
             just_ticked: false,
         }
     }
@@ -69,8 +69,8 @@ impl Timers {
     }
 
     /// Returns whether idle connections are due to be closed, and if so restarts that timer.
-    pub(super) fn take_idle_sweep(&mut self, now: MonoTime) -> bool {
-        restart_if_due(&mut self.next_idle_sweep, IDLE_SWEEP_INTERVAL, now)
+    pub(super) fn take_idle_close(&mut self, now: MonoTime) -> bool {
+        restart_if_due(&mut self.next_idle_close, IDLE_CLOSE_INTERVAL, now)
     }
 
     #[cfg(test)]

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use ratelimit_client::EncodedRequest;
-use ratelimit_client::peer::{BacklogPermit, ForwardError, PeerBacklog, PeerClientConfig};
+use ratelimit_client::peer::{ForwardBudget, ForwardError, ForwardPermit, PeerClientConfig};
 use ratelimit_core::policy::address::Ipv6Prefix;
 use ratelimit_core::protocol::client::ResponseBody;
 use ratelimit_core::protocol::error::WireError;
@@ -94,7 +94,7 @@ pub struct Forwarder {
     /// Each client that waits for routes holds a clone.
     route_watchers: Arc<()>,
     /// The requests that wait for a retry, by owner. This node's entry is for unserved slots.
-    retrying: Mutex<BTreeMap<NodeId, Arc<PeerBacklog>>>,
+    retrying: Mutex<BTreeMap<NodeId, Arc<ForwardBudget>>>,
     /// Connections to owners, which do not forward what they receive.
     peers: PeerPool,
     /// Connections to replicas that forward requests to the owner on this node's behalf.
@@ -255,12 +255,12 @@ impl Forwarder {
         owner: Option<NodeId>,
         checks: usize,
         load: usize,
-    ) -> Option<BacklogPermit> {
+    ) -> Option<ForwardPermit> {
         let mut retrying = self.retrying.lock();
-        let backlog = retrying
+        let budget = retrying
             .entry(owner.unwrap_or(self.local_node))
-            .or_insert_with(|| Arc::new(PeerBacklog::new(self.options.max_checks_per_owner)));
-        backlog.try_acquire(checks, load)
+            .or_insert_with(|| Arc::new(ForwardBudget::new(self.options.max_checks_per_owner)));
+        budget.try_acquire(checks, load)
     }
 
     /// Records that `checks` have reached their deadline while waiting for `owner`, or for an

@@ -7,7 +7,7 @@ use std::thread::ThreadId;
 
 use parking_lot::Mutex;
 use ratelimit_client::Handshake;
-use ratelimit_client::peer::{PeerBacklog, PeerClient, PeerClientConfig};
+use ratelimit_client::peer::{ForwardBudget, PeerClient, PeerClientConfig};
 use ratelimit_client::transport::endpoint::client_config;
 use ratelimit_client::transport::tls::Credentials;
 use ratelimit_core::api::CertError;
@@ -57,7 +57,7 @@ struct PooledClient {
     address: Arc<str>,
     client: Arc<PeerClient>,
     /// Shared by all workers' connections to the node.
-    backlog: Arc<PeerBacklog>,
+    budget: Arc<ForwardBudget>,
     /// Whether it was handed out since the last [`PeerPool::close_idle`].
     was_used: bool,
 }
@@ -86,19 +86,19 @@ impl PeerPool {
             return Arc::clone(&pooled.client);
         }
 
-        let backlog = match clients.iter().find(|((_, other), _)| *other == node) {
-            Some((_, pooled)) => Arc::clone(&pooled.backlog),
-            None => Arc::new(PeerBacklog::new(self.max_checks_per_node)),
+        let budget = match clients.iter().find(|((_, other), _)| *other == node) {
+            Some((_, pooled)) => Arc::clone(&pooled.budget),
+            None => Arc::new(ForwardBudget::new(self.max_checks_per_node)),
         };
         // This also removes the clients of threads that have exited.
         clients.retain(|_, pooled| !pooled.client.is_closed());
 
-        let client = PeerClient::new(&address, self.config.clone(), Arc::clone(&backlog));
+        let client = PeerClient::new(&address, self.config.clone(), Arc::clone(&budget));
         let client = Arc::new(client);
         let pooled = PooledClient {
             address,
             client: Arc::clone(&client),
-            backlog,
+            budget,
             was_used: true,
         };
         clients.insert(key, pooled);

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ratelimit_client::deadline_slack;
-use ratelimit_client::peer::{BacklogPermit, ForwardError};
+use ratelimit_client::peer::{ForwardError, ForwardPermit};
 use ratelimit_client::transport::Backoff;
 use ratelimit_core::protocol::client::{RequestBody, ResponseBody};
 use ratelimit_core::protocol::error::{Outage, WireError};
@@ -534,7 +534,7 @@ impl RetryLoop {
         &self,
         job: &Job<R>,
         owner: NodeId,
-        permit: &mut Option<BacklogPermit>,
+        permit: &mut Option<ForwardPermit>,
     ) -> Vec<Outcome<R::Response>> {
         let forwarder = &self.forwarder;
         let parts = &job.parts;

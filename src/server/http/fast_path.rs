@@ -289,11 +289,12 @@ impl FastPath {
                 Ok(Some(Pipelined::Pending(Box::pin(check.decide(&self.api)))))
             }
             Endpoint::PostCheck => {
-                let response = checks::check_all_buffered(&context, request.query, body).await?;
+                let response =
+                    checks::check_all_on_fast_path(&context, request.query, body).await?;
                 Ok(response.map(Pipelined::Ready))
             }
             Endpoint::PostBatch => {
-                let response = checks::batch_buffered(&context, request.query, body).await?;
+                let response = checks::batch_on_fast_path(&context, request.query, body).await?;
                 Ok(Some(Pipelined::Ready(response)))
             }
         }

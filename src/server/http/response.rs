@@ -25,7 +25,7 @@ pub(super) fn json(status: StatusCode, body: &impl Serialize) -> BufferedRespons
 }
 
 /// Builds the 200 response to checks.
-pub(super) fn decided(body: &impl WriteJson) -> BufferedResponse {
+pub(super) fn decision_response(body: &impl WriteJson) -> BufferedResponse {
     let mut bytes = Vec::with_capacity(BODY_CAPACITY);
     body.write_json(&mut bytes);
     uncached_response(StatusCode::OK, "application/json", bytes)
@@ -55,7 +55,7 @@ impl ResponseRenderer {
     pub(super) fn check(self, view: DecisionView<'_>) -> BufferedResponse {
         let views = std::iter::once(view);
         let response = if view.decision.allowed {
-            decided(&view.body())
+            decision_response(&view.body())
         } else {
             let (error, body) = denial(views.clone(), view.decision.retry_after_ms, view.body());
             error.with_status(self.deny_status).into_http_with(body)
@@ -83,7 +83,7 @@ impl ResponseRenderer {
             };
             json(StatusCode::CREATED, &body)
         } else {
-            decided(&body)
+            decision_response(&body)
         };
         self.add_headers(view.decisions(outcome), response)
     }

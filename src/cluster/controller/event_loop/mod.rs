@@ -277,7 +277,7 @@ impl Controller {
                 .advance(&self.engine, &mut self.coordinator, now);
         }
 
-        if self.timers.take_idle_sweep(now) {
+        if self.timers.take_idle_close(now) {
             let neighbours = self.coordinator.neighbours();
             self.handle.forwarder.close_idle_connections(neighbours);
         }
@@ -292,7 +292,7 @@ impl Controller {
     }
 
     async fn on_catalog_changed(&mut self) {
-        self.coordinator.record_local_policies();
+        self.coordinator.record_local_policy_hash();
         self.coordinator.broadcast(&self.catalog.announcement());
         // The replica count may have changed, and a new node may take slots from now on.
         self.coordinator.update_placement().await;
@@ -376,7 +376,7 @@ impl Controller {
                 revision,
                 policy_hash,
             } => {
-                coordinator.record_policies(from, policy_hash);
+                coordinator.record_policy_hash(from, policy_hash);
                 self.catalog.on_announcement(from, revision);
             }
             PeerFrame::DiskHeadroom(bytes) => {

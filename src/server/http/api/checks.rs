@@ -28,7 +28,7 @@ use crate::http::request::{
     BufferedBody, Param, QueryParams, bad_request, decode_path, parse_inline_limits, parse_json,
     require_json,
 };
-use crate::http::response::{AtomicView, DecisionView, decided};
+use crate::http::response::{AtomicView, DecisionView, decision_response};
 use crate::openapi::Document;
 
 /// The query parameters of an atomic check or a reservation.
@@ -215,7 +215,7 @@ pub(in crate::http) async fn check_all(request: ApiRequest, body: Body) -> ApiRe
 }
 
 /// [`check_all`] for the fast path. Returns `None`, and counts nothing, if the request is a waiter.
-pub(in crate::http) async fn check_all_buffered(
+pub(in crate::http) async fn check_all_on_fast_path(
     context: &CheckContext<'_, [httparse::Header<'_>]>,
     query: &str,
     body: &[u8],
@@ -248,7 +248,7 @@ pub(in crate::http) async fn batch(request: ApiRequest, body: Body) -> ApiResult
 }
 
 /// [`batch`] for the fast path.
-pub(in crate::http) async fn batch_buffered(
+pub(in crate::http) async fn batch_on_fast_path(
     context: &CheckContext<'_, [httparse::Header<'_>]>,
     query: &str,
     body: &[u8],
@@ -308,7 +308,7 @@ async fn decide_batch(
         }
     });
     let results = results.collect();
-    Ok(decided(&BatchResults { results }))
+    Ok(decision_response(&BatchResults { results }))
 }
 
 /// Returns the requests of a batch. A malformed one fails alone, which takes a second pass.
