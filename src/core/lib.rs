@@ -6,7 +6,7 @@
 //! | [`api`] | the traits and errors of the public API; atomic checks and reservations |
 //! | [`protocol`] | wire messages |
 //! | [`policy`] | limits, rules and address ranges |
-//! | [`routing`] | key hash, ring and slot map |
+//! | [`routing`] | key hash, placement and slot map |
 //! | [`telemetry`] | histograms and log throttling |
 //! | [`runtime`] | threads, and the simulator's hooks |
 //! | [`types`] | shared value types |

@@ -91,7 +91,7 @@ impl Checkpointer {
         // Existing keys grow too, so the table can exceed its limit without any insert failing.
         let needs_eviction = eviction_requested || table.evictor().is_over_memory_limit();
         let needs_compaction = self.needs_compaction(states, tick);
-        // Both need all rows in the store by the end of this tick.
+        // Eviction and compaction need all rows in the store by the end of this tick.
         let is_urgent = needs_eviction || needs_compaction;
 
         if is_urgent || is_due || !is_idle || !self.stamp_predicts(&clocks) {
@@ -101,7 +101,9 @@ impl Checkpointer {
 
         // A checkpoint that still runs when the next is due stops pausing, which bounds the log.
         let is_late = is_due && self.running.is_some();
-        if is_urgent || (is_due && !is_late) {
+        // An urgent one replaces a running one, which would miss keys that it has already passed.
+        let should_begin = is_urgent || (is_due && self.running.is_none());
+        if should_begin {
             self.checkpointed_tick = tick;
             self.checkpointed_bytes = wal_bytes;
             let committer = states.committer();

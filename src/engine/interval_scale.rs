@@ -28,7 +28,8 @@ const MIN_SPARE_MEMORY_BYTES: u64 = 128 << 20;
 /// Expired states take memory until a sweep, and on a replica until a checkpoint too.
 const MAX_EXPIRED_SHARE: f64 = 1.0 / 8.0;
 
-/// Computes the factor for the sweep interval, `checkpoint_interval` and `checkpoint_bytes`.
+/// Computes the *scale*, which multiplies the sweep interval, `checkpoint_interval` and
+/// `checkpoint_bytes`.
 #[derive(Debug)]
 pub(crate) struct IntervalScale {
     keys_per_step: u64,
@@ -45,7 +46,7 @@ impl IntervalScale {
         }
     }
 
-    /// The factor that applies now, from 1 to [`MAX_SCALE`].
+    /// The scale that applies now, from 1 to [`MAX_SCALE`].
     pub(crate) fn current(&self, table: &Table, disk: Option<DiskSpace>, now: SlotTime) -> u64 {
         let counters = table.counters();
         let headroom_bytes = disk.map_or(u64::MAX, DiskSpace::headroom_bytes);

@@ -21,6 +21,9 @@ const MAX_SYNCS_PER_POLICY_CHANGE: u64 = 6;
 /// The time to suspect a node, and for a connection to time out after that.
 const MAX_DETECTION_TIME: Millis = 12 * SECOND;
 
+/// Up to 10 s until the next digests are sent, 5 s for which they stay unacknowledged, and a margin.
+const MAX_QUIET_LINK_DETECTION_TIME: Millis = 17 * SECOND;
+
 /// The machine that fails.
 const VICTIM: MachineId = 2;
 
@@ -94,7 +97,12 @@ fn break_quiet_link(world: &mut World) {
     };
     let peer = others(world).into_iter().find(|&id| !is_neighbour(id));
     let peer = peer.expect("some node shares no slot with the victim");
-    cut_off_and_reconnect(world, "a broken link", &[peer], 17 * SECOND);
+    cut_off_and_reconnect(
+        world,
+        "a broken link",
+        &[peer],
+        MAX_QUIET_LINK_DETECTION_TIME,
+    );
 }
 
 fn kill_node(world: &mut World) {

@@ -20,6 +20,7 @@
 //! | [`burst`] | more checks than a node's queues hold |
 //! | [`availability`] | scripted faults, with bounds on what callers notice |
 //! | [`catch_up`] | the bytes transferred to a replica that was briefly away |
+//! | [`control_plane`] | how nodes that are not neighbours learn of failures and changes |
 //! | [`waiters`] | long wait queues: their order, their use of the limit, and failovers |
 //! | [`scaling`] | dozens of real nodes: their costs, and the loss of a zone |
 //! | [`large_cluster`] | one client of 256 stub nodes |

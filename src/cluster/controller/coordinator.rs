@@ -414,10 +414,10 @@ impl Coordinator {
     /// Opens replication streams to new neighbours, and closes those to former ones.
     async fn update_neighbours(&mut self) {
         let current = neighbours::find(&self.members, self.consensus(), self.placement.targets());
-        let changed = &current ^ &self.neighbours;
+        let added_or_removed = &current ^ &self.neighbours;
         self.neighbours = current;
 
-        for peer in changed {
+        for peer in added_or_removed {
             if !self.members.is_connected(peer) {
                 continue;
             }

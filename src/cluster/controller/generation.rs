@@ -111,8 +111,8 @@ pub(super) fn announcement(coordinator: &Coordinator) -> Option<PeerFrame> {
 }
 
 /// Sends this node's generation to its neighbours, which check it after a restart. A few other
-/// peers get it too, because the neighbours may be down then, and with one replica there are none.
-/// The rest get it with their digests.
+/// peers get it too, because the neighbours may be down then, and with one replica there may be
+/// none. The rest get it with their digests.
 fn announce(coordinator: &mut Coordinator) {
     let Some(frame) = announcement(coordinator) else {
         return;

@@ -37,7 +37,7 @@ pub(super) struct Members {
     /// When the latest connection opened, or else when the controller started.
     last_contact: MonoTime,
     down_since: BTreeMap<NodeId, MonoTime>,
-    /// The policies that each node has announced last. If they were in the roster, a change of
+    /// The policy hash that each node has announced last. If it were in the roster, a change of
     /// policies would make every node sync the roster once per member.
     policy_hashes: BTreeMap<NodeId, u64>,
 }

@@ -20,7 +20,7 @@ use crate::consensus::Consensus;
 /// With up to this many peers, all are neighbours, because there would be little to save.
 const SMALL_CLUSTER_PEERS: usize = 4;
 
-/// A peer that is no neighbour is sent the digests once in this many rounds.
+/// A peer that is not a neighbour is sent the digests once in this many rounds.
 const ROUNDS_PER_TURN: u64 = 10;
 
 /// This node's neighbours, connected or not. `targets` is indexed by slot, or empty.
@@ -52,8 +52,9 @@ pub(super) fn find(
 
 /// The connected peers that are sent the digests in this round.
 ///
-/// While any of them seems to have failed, all are. The cause may be a partition, and only sending
-/// on a connection reveals that it is broken.
+/// Neighbours get them in every round, and the other peers take turns. But while any connected peer
+/// is suspect, all get them: the cause may be a partition, and only sending on a connection reveals
+/// that it is broken.
 pub(super) fn digest_recipients(
     round: u64,
     neighbours: &BTreeSet<NodeId>,

@@ -1,4 +1,4 @@
-//! Notices a broken control connection without sending anything on it.
+//! Notices a broken control connection from its missing acknowledgements.
 //!
 //! A short idle timeout would need frequent keep-alives between all pairs of nodes. Instead, a
 //! connection is given up when what was sent on it stays unacknowledged, as with TCP's user timeout

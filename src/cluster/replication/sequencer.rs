@@ -192,8 +192,8 @@ impl CommitSequencer {
         Ok(replay)
     }
 
-    /// Starts an empty buffer for slots whose snapshots are about to be requested. Slots that were
-    /// following are listed as rejected in the next acknowledgement.
+    /// Starts an empty buffer for slots that are about to catch up. Slots that were following
+    /// are listed as rejected in the next acknowledgement.
     pub(crate) fn begin_catch_up(&mut self, slots: &SlotSet) {
         for slot in slots.iter() {
             self.stop_following(slot);

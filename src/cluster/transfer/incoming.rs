@@ -84,6 +84,7 @@ impl IncomingTransfers {
     /// Starts a transfer. If the peer serves the slots, the caller must already be buffering their
     /// commits.
     pub(crate) fn start(&mut self, mut request: TransferRequest, network: &PeerNetwork) {
+        // The owner sends a snapshot if it is offered no copy to build on.
         for requested in &mut request.slots {
             if self.needs_snapshot.contains(requested.slot) {
                 requested.held = None;
@@ -149,7 +150,8 @@ impl IncomingTransfers {
         Ok(ConsensusEvent::Fetched { task, slots })
     }
 
-    /// Returns the slots that are ready to be installed.
+    /// Replays the missed commits of each slot that `is_awaited`. Returns the slots that are ready
+    /// to be installed: those that the replay has brought up to date, and all snapshots.
     pub(super) async fn accept(
         &mut self,
         received: Vec<ReceivedSlot>,

@@ -1,4 +1,4 @@
-//! Slot snapshots: copying the state of slots between nodes.
+//! Slot transfers: copying the state of slots between nodes.
 //!
 //! A node that should hold a slot *catches up* without pausing the owner. The owner subscribes it
 //! to the slot's commits, records the slot's position, and then sends a *fuzzy snapshot*, which

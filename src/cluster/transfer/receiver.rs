@@ -1,5 +1,5 @@
 //! The receiving end of one transfer. Rows and commits are staged outside the table until their
-//! slot is known to be complete.
+//! slot has been verified.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -43,7 +43,15 @@ const NOT_REQUESTED: TransferError = TransferError::ProtocolViolation("slot was 
 const UNEXPECTED_CHUNK: TransferError =
     TransferError::ProtocolViolation("chunk type does not match the request");
 
-/// A slot that has arrived whole.
+/// What has arrived so far for one requested slot.
+struct PendingSlot<'a> {
+    request: &'a SlotRequest,
+    staged: StagedSnapshot,
+    /// Encoded groups, the last of which may continue in the next chunk.
+    commits: Vec<u8>,
+}
+
+/// A slot whose snapshot or missed commits have arrived and been verified.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct ReceivedSlot {
     pub(super) fetched: FetchedSlot,
@@ -64,21 +72,25 @@ pub(super) async fn receive_slots(
 ) -> Result<(), TransferError> {
     let mut pending = BTreeMap::new();
     for request in slots {
-        let staged = StagedSnapshot::new(request.slot, max_slot_bytes);
-        pending.insert(request.slot, (request, staged, Vec::new()));
+        let empty = PendingSlot {
+            request,
+            staged: StagedSnapshot::new(request.slot, max_slot_bytes),
+            commits: Vec::new(),
+        };
+        pending.insert(request.slot, empty);
     }
 
     let mut commit_bytes = 0;
     loop {
         match reader.next().await?.ok_or(TransferError::Truncated)? {
             SnapshotChunk::Rows { slot, rows } => {
-                let (_, staged, _) = pending.get_mut(&slot).ok_or(NOT_REQUESTED)?;
+                let PendingSlot { staged, .. } = pending.get_mut(&slot).ok_or(NOT_REQUESTED)?;
                 for row in rows {
                     staged.insert(StateId(row.id), row.bytes.to_vec())?;
                 }
             }
             SnapshotChunk::Commits { slot, groups } => {
-                let (_, _, commits) = pending.get_mut(&slot).ok_or(NOT_REQUESTED)?;
+                let PendingSlot { commits, .. } = pending.get_mut(&slot).ok_or(NOT_REQUESTED)?;
                 commit_bytes += groups.len();
                 if commit_bytes > MAX_BACKLOG_BYTES {
                     return Err(TransferError::ProtocolViolation(
@@ -93,7 +105,11 @@ pub(super) async fn receive_slots(
                 clock_ms,
                 digest,
             } => {
-                let (request, staged, commits) = pending.remove(&slot).ok_or(NOT_REQUESTED)?;
+                let PendingSlot {
+                    request,
+                    staged,
+                    commits,
+                } = pending.remove(&slot).ok_or(NOT_REQUESTED)?;
                 if position.epoch != request.epoch {
                     return Err(TransferError::ProtocolViolation(
                         "snapshot of another epoch",

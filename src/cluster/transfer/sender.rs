@@ -89,7 +89,9 @@ impl SnapshotPlan {
             let contents = if held == Some(position) {
                 SlotContents::Commits(Vec::new())
             } else {
-                behind.extend(held.map(|held| (slot, held)));
+                if let Some(held) = held {
+                    behind.push((slot, held));
+                }
                 SlotContents::Rows
             };
             slots.push(PlannedSlot {
@@ -262,11 +264,11 @@ impl SnapshotSender {
         slot: Slot,
         groups: &[u8],
     ) -> Result<(), SnapshotStreamError> {
-        for groups in groups.chunks(TARGET_CHUNK_BYTES) {
+        for part in groups.chunks(TARGET_CHUNK_BYTES) {
             simulation::observe(&"missed commits");
-            self.write_chunk(slot, &SnapshotChunk::Commits { slot, groups })
+            self.write_chunk(slot, &SnapshotChunk::Commits { slot, groups: part })
                 .await?;
-            self.pacer.wait(groups.len() as u64).await;
+            self.pacer.wait(part.len() as u64).await;
         }
         Ok(())
     }

@@ -93,6 +93,7 @@ impl<'a> Builder<'a> {
             if self.can_join_group(first, round)
                 && let Some(mut group) = self.find_group(first, round)
             {
+                // Each member owns one rotation: ABC, BCA and CAB.
                 for _ in 0..COPYSET_SIZE {
                     self.assign(round, group.clone());
                     group.rotate_left(1);
@@ -120,10 +121,15 @@ impl<'a> Builder<'a> {
         Some(group)
     }
 
-    /// A node's share is to be a partner in four copysets of its own weight, and a group adds two.
-    /// The partner of a heavier node may have no room for them.
+    /// Whether `member` still needs a copyset in this round, and has room for a group's load.
+    ///
+    /// In a group, a node is the partner of two owners of its own weight. Its fair load is that of
+    /// one group per round, so 4 for a node of weight 1. If that node is already the partner of an
+    /// owner of weight 3, a group would raise its load to 5, so it joins none.
     fn can_join_group(&self, member: Member, round: usize) -> bool {
-        let has_room = self.loads[member] <= 2 * self.weight(member);
+        let group_load = 2 * self.weight(member);
+        let fair_load = ROUNDS as u64 * group_load;
+        let has_room = self.loads[member] + group_load <= fair_load;
         has_room && !self.has_copyset(member, round)
     }
 
@@ -138,6 +144,7 @@ impl<'a> Builder<'a> {
     }
 
     fn least_loaded_copyset(&self, owner: Member, round: usize) -> Vec<Member> {
+        // The lowest load for its weight wins. In a tie, a node that is not yet a partner does.
         let cost = |&candidate: &Member| {
             let new_load = self.loads[candidate] + self.weight(owner);
             let thousandths_per_weight = 1000 * new_load / self.weight(candidate);

@@ -44,8 +44,8 @@ const TICKS_PER_IDLE_TIMEOUT: u32 = 4;
 /// The write buffer shrinks to this size after a larger response.
 const MAX_IDLE_OUTPUT_BYTES: usize = 64 * 1024;
 
-/// The body timeout divided by this is how long a body may lag behind its head. A slower one goes
-/// to hyper, whose path enforces the timeout and the quota of bodies.
+/// A body may lag behind its head by a hundredth of the body timeout, which makes 100 ms. A slower
+/// one goes to hyper, whose path enforces the timeout and the quota of bodies.
 const BODY_WAIT_DIVISOR: u32 = 100;
 
 /// How the requests that the fast path serves start.
@@ -218,7 +218,8 @@ impl FastPath {
         timeout(max_wait, read).await.unwrap_or(false)
     }
 
-    /// Moves complete requests from `input` to `pipeline` while it has room.
+    /// Moves complete requests from `input` to `pipeline` while it has room. It waits only for the
+    /// decision of a `POST`.
     async fn start_checks<'a>(
         &'a self,
         input: &mut Vec<u8>,
@@ -394,9 +395,14 @@ impl<'a> SimpleRequest<'a> {
 
         let target = request.path?.strip_prefix(endpoint.path())?;
         let (policy, query) = target.split_once('?').unwrap_or((target, ""));
+        let is_known_path = if endpoint.is_post() {
+            policy.is_empty()
+        } else {
+            !policy.is_empty()
+        };
         // Leave unusual characters to hyper, so that the two paths cannot disagree about them.
         let is_safe = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~%+:,@=&".contains(&byte);
-        if policy.is_empty() != endpoint.is_post()
+        if !is_known_path
             || !policy.bytes().all(is_safe)
             || !query.bytes().all(|byte| is_safe(byte) || byte == b'/')
         {
@@ -432,7 +438,7 @@ impl<'a> SimpleRequest<'a> {
             }
         }
 
-        // A body must not make a connection buffer more than a head alone can.
+        // Head and body together must fit into the buffer that the longest head needs.
         let max_body_bytes = if endpoint.is_post() {
             MAX_HEAD_BYTES - head_bytes
         } else {

@@ -97,7 +97,7 @@ pub(crate) struct HttpSettings {
     pub(crate) tls: Option<Arc<WebTls>>,
     /// Whether a [`ProbeFrontend`] serves the metrics instead.
     pub(crate) has_probe_listener: bool,
-    /// Has the node's own certificate, with which it polls its peers for the console.
+    /// Connects to peers with the node's own certificate, to poll them for the console.
     pub(crate) admin_builder: ClientBuilder,
     /// Returns milliseconds since the Unix epoch.
     pub(crate) wall_ms: fn() -> u64,

@@ -287,8 +287,8 @@ impl QuorumTracker {
     /// of those slots of which it is not a replica.
     ///
     /// A learner stays subscribed until its stream or the epoch ends, even if it is no longer a
-    /// target. Learners are therefore bounded only by the streams: under a lower bound, former
-    /// targets could shut out the one that the slot is waiting for.
+    /// target. So any peer with a stream may subscribe. If a slot admitted fewer learners, former
+    /// targets could take all the places, and shut out the current one.
     pub(crate) fn add_learner(&mut self, node: NodeId, stream_id: u64, slots: &SlotSet) {
         let Some(peer) = self.current_peer(node, stream_id) else {
             return;

@@ -78,6 +78,7 @@ fn replicate(
     for (slot, owner) in owners.iter().enumerate() {
         let mut replicas = copysets[owner][slot % ROUNDS].clone();
         // The second replica takes over if the owner fails, so the partners take turns at it.
+        // With the copysets ABC and ADG, slots 0 to 3 would get ABC, ADG, ACB and AGD.
         if (slot / ROUNDS) % 2 == 1 {
             replicas.swap(1, 2);
         }

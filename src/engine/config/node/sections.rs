@@ -104,8 +104,8 @@ pub struct StorageConfig {
     /// Maximum interval between checkpoints, 100 ms to 1 hour. Only whole seconds count, and the
     /// effective minimum is 1 s. Default: 5 s.
     ///
-    /// This and `checkpoint_bytes` apply per whole million keys in memory, up to ten times, while
-    /// memory and disk space are ample.
+    /// This and `checkpoint_bytes` are multiplied by the number of whole millions of keys in
+    /// memory, from 1 to 10, while memory and disk space are ample.
     #[serde(deserialize_with = "values::duration::<_, 100, HOUR>")]
     pub checkpoint_interval: Duration,
     /// Log size that triggers a checkpoint early, 1 MiB to 16 GiB. It bounds the replay after a

@@ -311,7 +311,8 @@ async fn decide_batch(
     Ok(decision_response(&BatchResults { results }))
 }
 
-/// Returns the requests of a batch. A malformed one fails alone, which takes a second pass.
+/// Returns the requests of a batch. If one is malformed, the body is parsed again, a request at a
+/// time, so that only that one fails.
 fn parse_batch(body: &[u8]) -> Result<Vec<Result<ChecksBody<'_>, ApiError>>, ApiError> {
     if let Ok(WellFormedBatch { requests }) = parse_json(body) {
         check_count("requests", requests.len(), MAX_BATCH_SIZE)?;
