@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::sync::Arc;
+use std::time::Duration;
 
 use ratelimit_core::protocol::peer::PeerRejection;
 use ratelimit_core::types::{MonoTime, NodeId, Slot};
@@ -328,6 +329,13 @@ impl Coordinator {
             self.publish_local_entry().await;
             self.members.relay_entries(&changed, &mut self.network);
         }
+    }
+
+    /// The targets follow at the next housekeeping.
+    pub(super) fn on_down_report(&mut self, node: NodeId, for_ms: u64) {
+        let elapsed = Duration::from_millis(for_ms);
+        self.members
+            .on_down_report(node, elapsed, clock::mono_now());
     }
 
     pub(super) fn on_roster_digest(&mut self, from: NodeId, digest: u64) {

@@ -22,6 +22,20 @@ use crate::peer::frame::{PeerFrame, roster_frames};
 /// find it within about a second, and then send what they know at once.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
 
+/// How long a node had been down at some time. It may have failed before this node's clock began.
+#[derive(Debug, Clone, Copy)]
+struct DownTimer {
+    elapsed: Duration,
+    at: MonoTime,
+}
+
+impl DownTimer {
+    const fn starting_at(at: MonoTime) -> Self {
+        let elapsed = Duration::ZERO;
+        Self { elapsed, at }
+    }
+}
+
 /// Membership state. Persisting the roster is left to the caller.
 pub(super) struct Members {
     /// This node's roster entry as it should be. [`Members::publish_local`] puts it in the roster.
@@ -36,7 +50,7 @@ pub(super) struct Members {
     was_admitted: bool,
     /// When the latest connection opened, or else when the controller started.
     last_contact: MonoTime,
-    down_since: BTreeMap<NodeId, MonoTime>,
+    down_timers: BTreeMap<NodeId, DownTimer>,
     /// The policy hash that each node has announced last. If it were in the roster, a change of
     /// policies would make every node sync the roster once per member.
     policy_hashes: BTreeMap<NodeId, u64>,
@@ -52,7 +66,7 @@ impl Members {
             connected: BTreeSet::new(),
             was_admitted: false,
             last_contact: clock::mono_now(),
-            down_since: BTreeMap::new(),
+            down_timers: BTreeMap::new(),
             policy_hashes: BTreeMap::new(),
         }
     }
@@ -288,7 +302,7 @@ impl Members {
                 }
                 SwimEffect::MemberUp { member } => {
                     changed = true;
-                    self.down_since.remove(&member.node);
+                    self.down_timers.remove(&member.node);
                     tracing::info!(peer = %member.node, address = member.address.as_str(), "node is up");
                 }
                 SwimEffect::MemberSuspect { member } => {
@@ -301,7 +315,8 @@ impl Members {
                     changed = true;
                     let peer = member.node;
                     let address = member.address.as_str();
-                    self.down_since.entry(peer).or_insert_with(clock::mono_now);
+                    let timer = DownTimer::starting_at(clock::mono_now());
+                    self.down_timers.entry(peer).or_insert(timer);
                     if self.has_drained(peer, consensus) {
                         tracing::info!(%peer, address, "node has stopped");
                     } else {
@@ -372,12 +387,36 @@ impl Members {
     /// down.
     pub(super) fn record_down_nodes(&mut self, now: MonoTime) {
         for node in self.down_nodes() {
-            self.down_since.entry(node).or_insert(now);
+            let timer = DownTimer::starting_at(now);
+            self.down_timers.entry(node).or_insert(timer);
         }
     }
 
     pub(super) fn down_for(&self, node: NodeId, now: MonoTime) -> Option<Duration> {
-        self.down_since.get(&node).map(|&since| now.since(since))
+        let timer = self.down_timers.get(&node)?;
+        Some(timer.elapsed.saturating_add(now.since(timer.at)))
+    }
+
+    /// The frames that tell a peer how long each node has been down.
+    pub(super) fn down_reports(&self, now: MonoTime) -> impl Iterator<Item = PeerFrame> {
+        self.down_nodes().into_iter().filter_map(move |node| {
+            let elapsed = self.down_for(node, now)?;
+            let for_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
+            Some(PeerFrame::Down { node, for_ms })
+        })
+    }
+
+    /// Adopts a peer's longer time for a member that is down here too, so that all nodes replace it
+    /// together, even those that started after it failed.
+    ///
+    /// Until a member is replaced, its partners should own its slots, and afterwards its successors
+    /// on the ring. Nodes that disagreed would keep taking those slots from each other.
+    pub(super) fn on_down_report(&mut self, node: NodeId, elapsed: Duration, now: MonoTime) {
+        let is_longer = self.down_for(node, now).is_none_or(|own| elapsed > own);
+        if is_longer && self.entry(node).is_some() && self.is_down(node) {
+            self.down_timers
+                .insert(node, DownTimer { elapsed, at: now });
+        }
     }
 
     // Admin view.

@@ -211,8 +211,8 @@ fn slots_owned_by(nodes: &BTreeSet<NodeId>, consensus: &Consensus) -> Vec<(Slot,
 
 /// Whether to stop waiting for a node that is down.
 ///
-/// A node without slots is not waited for. That way a freshly restarted node, which cannot know how
-/// long the other has been down, agrees with the peers that replaced it long ago.
+/// A node without slots is not waited for. That way a freshly restarted node, which has yet to
+/// learn how long the other has been down, agrees with the peers that replaced it long ago.
 fn should_replace(
     down_for: Duration,
     repair_after: Duration,

@@ -299,8 +299,9 @@ impl Controller {
         self.catalog.reconcile();
     }
 
-    fn send_digests(&mut self, round: u64) {
-        let coordinator = &mut self.coordinator;
+    /// The periodic frames that are the same for all peers.
+    fn digests(&self) -> Vec<PeerFrame> {
+        let coordinator = &self.coordinator;
         let roster_digest = coordinator.members().roster().digest();
         let mut frames = vec![
             PeerFrame::RosterDigest(roster_digest),
@@ -310,7 +311,13 @@ impl Controller {
         if let Some(space) = self.engine.disk_space().latest() {
             frames.push(PeerFrame::DiskHeadroom(space.headroom_bytes()));
         }
+        frames.extend(coordinator.members().down_reports(clock::mono_now()));
+        frames
+    }
 
+    fn send_digests(&mut self, round: u64) {
+        let frames = self.digests();
+        let coordinator = &mut self.coordinator;
         for peer in coordinator.digest_recipients(round) {
             for frame in &frames {
                 coordinator.send(peer, frame);
@@ -386,6 +393,7 @@ impl Controller {
                 let headroom = gets_our_keys.then_some(bytes);
                 self.engine.disk_space().set_peer_headroom(from, headroom);
             }
+            PeerFrame::Down { node, for_ms } => coordinator.on_down_report(node, for_ms),
             PeerFrame::Generations(entries) => generation::merge_received(entries, coordinator),
             PeerFrame::Clock(report) => self.clocks.on_report(from, report, coordinator),
         }

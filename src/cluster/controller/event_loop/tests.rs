@@ -21,8 +21,10 @@ use crate::consensus::{
     Consensus, ConsensusConfig, ConsensusEffect, ConsensusEvent, ConsensusMessage, FetchedSlot,
 };
 use crate::controller::handle::ControllerCommand;
+use crate::controller::placement::Placement;
 use crate::controller::tests::{cluster_options, roster_entry};
 use crate::gossip::roster::MemberStatus;
+use crate::peer::frame::PeerFrame;
 use crate::peer::tests::{credentials, node_name};
 use crate::replication::streams::tests::{epoch_of, join_as};
 use crate::test_util::{open, replicator};
@@ -154,6 +156,68 @@ async fn a_node_is_not_drained_while_slots_are_moving_to_it() {
             controller.coordinator.members().status(),
             MemberStatus::Left
         );
+    };
+    LocalSet::new().run_until(Box::pin(test)).await;
+}
+
+#[tokio::test]
+async fn a_node_that_starts_after_a_failure_replaces_the_failed_node_when_its_peers_do() {
+    const FAILED: NodeId = NodeId(9);
+    const HOUR_MS: u64 = 3_600_000;
+
+    let authority = CertificateAuthority::create("test").unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let test = async {
+        let mut controller = new_controller(&authority, dir.path(), join_as(2));
+        let coordinator = &mut controller.coordinator;
+        for node in [OTHER, NodeId(4), NodeId(5), FAILED] {
+            coordinator.add_connected_peer(roster_entry(node, MemberStatus::Active));
+        }
+
+        // A node without slots would be replaced at once.
+        let slot = Slot::new(9).unwrap();
+        let chosen = SlotConfig {
+            version: 1,
+            epoch: epoch_of(OTHER),
+            owner: OTHER,
+            replicas: Replicas::from_nodes(&[OTHER, NodeId(4), FAILED]),
+        };
+        let records = vec![SlotRecord { slot, chosen }];
+        coordinator
+            .step_consensus(ConsensusEvent::Connected { peer: OTHER })
+            .await;
+        coordinator
+            .on_consensus_message(OTHER, ConsensusMessage::Chosen { records })
+            .await;
+        coordinator.on_disconnected(FAILED).await;
+
+        for (case, node, for_ms, is_target) in [
+            ("down only briefly", FAILED, 1000, true),
+            ("connected to this node", NodeId(4), HOUR_MS, true),
+            ("overdue", FAILED, HOUR_MS, false),
+            ("a shorter time changes nothing", FAILED, 1000, false),
+        ] {
+            controller
+                .on_frame(OTHER, PeerFrame::Down { node, for_ms })
+                .await;
+
+            let coordinator = &controller.coordinator;
+            let mut placement = Placement::new(3, Duration::from_secs(600));
+            placement.update(coordinator.members(), coordinator.consensus(), true);
+            let mut targets = placement.targets().iter();
+            assert_eq!(targets.any(|set| set.contains(node)), is_target, "{case}");
+        }
+
+        let is_passed_on = controller.digests().iter().any(|frame| {
+            matches!(
+                frame,
+                PeerFrame::Down {
+                    node: FAILED,
+                    for_ms: HOUR_MS..
+                }
+            )
+        });
+        assert!(is_passed_on);
     };
     LocalSet::new().run_until(Box::pin(test)).await;
 }

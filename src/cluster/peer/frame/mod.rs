@@ -48,6 +48,11 @@ pub(crate) enum PeerFrame {
     /// The bytes that the sender's disk can take before it needs a flood of new keys to stop. It
     /// travels with the digests.
     DiskHeadroom(u64),
+    /// How long a member has been down, as far as the sender knows. It travels with the digests.
+    Down {
+        node: NodeId,
+        for_ms: u64,
+    },
 }
 
 /// Splits a consensus message into one or more frames.
