@@ -404,9 +404,9 @@ fn a_higher_promise_from_a_peer_that_is_not_subscribed_is_ignored() {
 fn former_learners_do_not_shut_out_a_new_one() {
     let (mut world, _) = world();
     let slots = SlotSet::from_iter([slot(0)]);
-    for peer in (100..130).map(NodeId) {
-        world.connect(peer);
-        let stream_id = world.replicas[&peer].stream_id.unwrap();
+    for stream_id in 100..130_u64 {
+        let peer = NodeId(stream_id.into());
+        world.tracker.on_connected(peer, stream_id);
         world.tracker.add_learner(peer, stream_id, &slots);
         world
             .tracker
