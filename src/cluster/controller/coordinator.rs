@@ -250,12 +250,16 @@ impl Coordinator {
         self.members.broadcast(frame, &mut self.network);
     }
 
+    /// Whether the last ping to `peer` has timed out. A former neighbour is no longer pinged, so
+    /// its last ping says nothing.
+    fn is_unresponsive(&self, peer: NodeId) -> bool {
+        self.neighbours.contains(&peer) && self.consensus().is_unresponsive(peer)
+    }
+
     /// See [`neighbours::digest_recipients`].
     pub(super) fn digest_recipients(&self, round: u64) -> Vec<NodeId> {
-        let is_suspect = |peer| {
-            self.members.liveness(peer) != Some(Liveness::Up)
-                || self.consensus().is_unresponsive(peer)
-        };
+        let is_suspect =
+            |peer| self.members.liveness(peer) != Some(Liveness::Up) || self.is_unresponsive(peer);
         let connected = self.members.connected();
         neighbours::digest_recipients(round, &self.neighbours, connected, is_suspect)
     }
@@ -310,7 +314,7 @@ impl Coordinator {
 
     pub(super) fn on_gossip_packet(&mut self, from: NodeId, bytes: Vec<u8>) {
         // A node that can send but not receive would report all others as down.
-        if self.consensus().is_unresponsive(from) {
+        if self.is_unresponsive(from) {
             return;
         }
 
