@@ -206,8 +206,14 @@ fn find_missing_grants(engine: &Engine, slot: Slot, history: &History) -> Option
     expected.into_iter().find_map(|(policy, key, permits)| {
         let id = hasher.key(key).state_id(hasher.policy(policy.name));
         let row = rows.iter().rfind(|(other, _)| *other == id);
-        let counted: u64 = row.map_or(0, |(_, row)| {
-            let state = decode_row(id, row).expect("nothing corrupts it");
+        let state = row.map(|(_, row)| decode_row(id, row).expect("a snapshot has valid rows"));
+        if let Some(state) = &state
+            && state.is_quarantine()
+        {
+            return None;
+        }
+
+        let counted: u64 = state.map_or(0, |state| {
             let oldest = state.layout.specs()[0].oldest_live_start(now);
             let live = state.buckets.list(0).iter().filter(|it| it.start >= oldest);
             live.map(|bucket| bucket.permits).sum()

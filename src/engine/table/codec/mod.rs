@@ -90,6 +90,13 @@ pub struct DecodedState {
     pub(crate) system: Option<Vec<u8>>,
 }
 
+impl DecodedState {
+    /// Whether this is a quarantine row, which has no counts.
+    pub const fn is_quarantine(&self) -> bool {
+        self.quarantine.is_some()
+    }
+}
+
 /// The buckets of all limits. A typical commit entry has one or two, which need no allocation.
 #[derive(Debug, Clone, Default)]
 pub struct DecodedBuckets {
