@@ -175,8 +175,11 @@ def measure_replicas(binaries, args):
 
 def measure_key_count(binaries, keys, args):
     print(f"keys: {keys:,}", file=sys.stderr)
+    # Sweeps and checkpoints get rarer with each million keys, and the run must include their cost.
+    millions = max(1, keys // 1_000_000)
+    seconds = KEY_RUN_FACTOR * args.seconds * millions
     with Node(binaries, keys) as node:
-        report = load(node, KEY_RUN_FACTOR * args.seconds, *LOAD, "--keys", keys)
+        report = load(node, seconds, *LOAD, "--keys", keys)
         return report | {"keys": keys, "table_bytes": node.resident_metrics()["table_bytes"]}
 
 
@@ -300,8 +303,8 @@ def render_keys(results):
     )
     return f"""## Keys
 
-One node with `{" ".join(map(str, LOAD))}`, for one run of {KEY_RUN_FACTOR * results["seconds"]:g} s. All keys are in
-memory before and after it.
+One node with `{" ".join(map(str, LOAD))}`, for one run of {KEY_RUN_FACTOR * results["seconds"]:g} s, or that long per million
+keys, so that it includes checkpoints. All keys are in memory before and after it.
 
 {keys}
 """
