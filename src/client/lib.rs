@@ -100,7 +100,7 @@ pub use ratelimit_core::protocol::replicas::{
     ReplicaGroup, ReplicaLink, RingReplicas, SlotConfiguration, SlotEpoch, SlotView,
 };
 pub use ratelimit_core::types::{
-    Allowed, Decision, Denied, Grant, KeyError, MAX_KEY_BYTES, Role, Source,
+    Allowed, ClusterVersion, Decision, Denied, Grant, KeyError, MAX_KEY_BYTES, Role, Source,
 };
 
 pub use crate::transport::certs::{CertificateAuthority, IfExists, IssuedCert};

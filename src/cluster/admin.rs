@@ -82,6 +82,7 @@ impl AdminApi {
             NodeCommand::Replicas(_) if ring.replicas.wanted > 0 => {
                 Some(ring.replicas.wanted.to_string())
             }
+            NodeCommand::Finalize => Some(self.engine.versions().active().to_string()),
             _ => None,
         }
     }
@@ -152,6 +153,10 @@ impl AdminApi {
         let parts = backup::read_page(&self.engine, request.clone()).await?;
         // After the rows, so that the policies have the tiers that their overrides name.
         let ActivePolicies { version, text, .. } = self.cluster.catalog.current().active_policies();
+        if self.engine.versions().active() > request.cluster_version {
+            let reason = "an upgrade was finalized during the backup; take it again".to_owned();
+            return Err(WireError::CommandRefused { reason });
+        }
         let is_newer = version > request.policy_version;
         let policies = is_newer.then_some(BackupPolicies { version, text });
         Ok(BackupPage { parts, policies })

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use ratelimit_core::types::{SlotTime, StateId};
+use ratelimit_core::types::{ClusterVersion, SlotTime, StateId};
 use serde::Serialize;
 
 use crate::storage::data_dir::is_new;
@@ -27,8 +27,8 @@ pub struct DataReport {
     pub files: u64,
     /// Total size of the files.
     pub bytes: u64,
-    /// Version of the storage format.
-    pub format: Option<u32>,
+    /// The cluster version that a release must support to open the directory.
+    pub format: Option<ClusterVersion>,
     /// ID of the node that owns the directory.
     pub node: Option<String>,
     /// Number of times a node has started on it.

@@ -40,6 +40,7 @@ use crate::storage::committer::Committer;
 use crate::storage::fail_stop::{FailStop, StorageFailed};
 use crate::storage::store::Store;
 use crate::table::Table;
+use crate::version_gate::VersionGate;
 use crate::wait::{WaitQueues, Waiter};
 use crate::wal_source::WalSource;
 use crate::wall_clock::WallClockMonitor;
@@ -54,6 +55,7 @@ pub(crate) const NO_CLUSTER: ClusterHooks<NoReplicas> = ClusterHooks {
 /// One node's rate limiter. Shared by all workers.
 pub struct Engine {
     info: NodeInfo,
+    versions: Arc<VersionGate>,
     resolver: Resolver,
     decider: Decider,
     commands: CommandRunner,
@@ -115,6 +117,7 @@ impl Engine {
         let engine = Self {
             resolver: Resolver::new(&recovered.info, &states.table().layouts, &quarantine),
             info: recovered.info,
+            versions: recovered.versions,
             commands: CommandRunner::new(&states, &quorum, &quarantine, &decider),
             decider,
             hot_keys: HotKeyTracker::new(states.now()),
@@ -431,7 +434,7 @@ impl Engine {
     /// The engine's part of the node status; the cluster's fields have their default values. Visits
     /// every policy.
     pub fn status(&self) -> NodeStatus {
-        status::node_status(
+        let status = status::node_status(
             &self.info,
             &self.states,
             &self.resolver.policies().current(),
@@ -439,7 +442,13 @@ impl Engine {
             self.wall_clock.health(),
             &self.disk_space,
             &self.counters,
-        )
+        );
+        NodeStatus {
+            cluster_version: self.versions.active(),
+            promised_version: self.versions.promised(),
+            supported_version: self.versions.supported(),
+            ..status
+        }
     }
 
     /// All configured policies, sorted by name.
@@ -468,6 +477,10 @@ impl Engine {
 
     pub const fn info(&self) -> &NodeInfo {
         &self.info
+    }
+
+    pub const fn versions(&self) -> &Arc<VersionGate> {
+        &self.versions
     }
 
     pub const fn resolver(&self) -> &Resolver {

@@ -23,6 +23,7 @@
 //! the data directory with the help of [`loader`], [`repair`] and [`incomplete`]. [`maintenance`]
 //! runs the [`checkpointer`] in the background, and updates the [`key_budgets`] from the
 //! [`disk_space`]. [`backup`] copies the rows to a file, and builds a data directory from one.
+//! The [`version_gate`] says which encodings may be used during an upgrade.
 //!
 //! Applications get [`Limiter`] and [`config`] from the `distributed-rate-limiter` crate.
 //! Everything else is internal to the workspace.
@@ -75,6 +76,7 @@ mod state_store;
 mod status;
 pub mod storage;
 pub mod table;
+mod version_gate;
 mod wait;
 mod wal_source;
 mod wall_clock;
@@ -99,5 +101,6 @@ pub use self::response::{
     PendingDecision, release_command_response,
 };
 pub use self::startup::{ClusterHooks, EngineOptions, NodeInfo, NodeRole, OpenedStore, open_store};
+pub use self::version_gate::{PromiseError, VersionGate};
 pub use self::wait::{WaitMetrics, WaitPermit, WaitQueues, WaitRefusals};
 pub use self::wall_clock::ClockReport;

@@ -15,7 +15,7 @@ use ratelimit_core::policy::{KeyOverride, OverrideEntry, OverrideLayer, PolicySe
 use ratelimit_core::protocol::batch::CheckKind;
 use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision};
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_core::types::{Decision, Grant};
+use ratelimit_core::types::{ClusterVersion, Decision, Grant};
 use tokio::sync::OnceCell;
 
 use super::maintenance::MaintenanceThread;
@@ -138,6 +138,7 @@ impl Limiter {
             },
             role: NodeRole::Standalone,
             can_rejoin: false,
+            supported_version: ClusterVersion::NEWEST,
         };
         let engine = Engine::open(&engine_options, &options.policies)?;
         let maintenance = MaintenanceThread::start(Arc::clone(&engine), options.storage)
@@ -148,6 +149,20 @@ impl Limiter {
             denial_hints: Arc::default(),
             closed: Arc::default(),
         })
+    }
+
+    /// Starts to use the newest formats of this release in the data directory, and returns their
+    /// version. Blocks.
+    ///
+    /// A directory that an earlier release has created keeps its formats until this is called, so
+    /// that the application can be rolled back. Afterwards, that release refuses to open it.
+    ///
+    /// # Errors
+    /// If the data directory cannot be written.
+    pub fn finalize_upgrade(&self) -> Result<ClusterVersion, EngineError> {
+        let versions = self.engine.versions();
+        versions.activate(versions.supported())?;
+        Ok(versions.active())
     }
 
     /// Checks `key` against `policy`, and counts the request if it is allowed. The cost defaults to

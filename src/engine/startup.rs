@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use ratelimit_core::types::{AtomicSlotSet, MonoTime, NodeId, SLOT_COUNT, Slot, SlotTime};
+use ratelimit_core::types::{
+    AtomicSlotSet, ClusterVersion, MonoTime, NodeId, SLOT_COUNT, Slot, SlotTime,
+};
 
 use super::error::EngineError;
 use super::incomplete::{DecodeSlotState, HeldSlots, IncompleteSlots};
@@ -13,6 +15,7 @@ use super::loader::TableLoader;
 use super::quorum::CommitQuorum;
 use super::repair::Repair;
 use super::state_store::StateStore;
+use super::version_gate::VersionGate;
 use super::wal_source::WalSource;
 use super::{clock, clock_stamp};
 use crate::algorithm::{SlotClock, resume_slot_clock};
@@ -50,6 +53,18 @@ pub struct EngineOptions {
     pub role: NodeRole,
     /// Whether the node has seeds through which it could join again without its data directory.
     pub can_rejoin: bool,
+    /// [`ClusterVersion::NEWEST`], except in tests that imitate another release.
+    pub supported_version: ClusterVersion,
+}
+
+impl EngineOptions {
+    /// What a new data directory promises. A joining node gets the cluster's promise from its peers.
+    pub(crate) const fn initial_version(&self) -> ClusterVersion {
+        match self.role {
+            NodeRole::Standalone | NodeRole::Bootstrap => self.supported_version,
+            NodeRole::Join { .. } => ClusterVersion::OLDEST,
+        }
+    }
 }
 
 /// How the engine is used, which determines the identity of a new data directory.
@@ -124,6 +139,7 @@ impl OpenedStore {
 pub(crate) struct RecoveredNode<Q> {
     pub(crate) info: NodeInfo,
     pub(crate) states: StateStore,
+    pub(crate) versions: Arc<VersionGate>,
     pub(crate) quorum: Arc<Q>,
     pub(crate) acceptor_states: Vec<(Slot, Vec<u8>)>,
     pub(crate) incomplete_slots: IncompleteSlots,
@@ -142,6 +158,8 @@ pub(crate) fn recover_node<Q: CommitQuorum>(
         info,
         slot_clocks,
     } = opened;
+    let fail_stop = Arc::new(FailStop::new());
+    let versions = VersionGate::load(&store, &fail_stop, options)?;
     let acceptor_states = store.acceptor_states()?;
     if matches!(options.role, NodeRole::Standalone) && !acceptor_states.is_empty() {
         return Err(EngineError::ClusterDataDirectory);
@@ -166,7 +184,6 @@ pub(crate) fn recover_node<Q: CommitQuorum>(
 
     let quorum = Arc::new((hooks.new_quorum)(info.node, &table.replicated_slots));
     let source = WalSource::new(Arc::clone(&table), slot_clock, Arc::<Q>::clone(&quorum));
-    let fail_stop = Arc::new(FailStop::new());
     Repair::new(&*store, &source, &fail_stop, &held).run(
         &report,
         options.after_power_loss,
@@ -214,6 +231,7 @@ pub(crate) fn recover_node<Q: CommitQuorum>(
             started: clock::mono_now(),
             ..info
         },
+        versions,
         quorum,
         acceptor_states,
         incomplete_slots,
@@ -245,6 +263,8 @@ pub fn open_store(options: &EngineOptions) -> Result<OpenedStore, EngineError> {
         path: path.clone(),
         create: options.create,
         new_identity,
+        new_version: options.initial_version(),
+        supported_version: options.supported_version,
         boot: current_boot(),
         slot_clocks: Arc::clone(&slot_clocks),
     })?;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use ratelimit_core::policy::{Durability, Limit, Policy, PolicySet};
 use ratelimit_core::protocol::client::{CheckRequest, WireSource};
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_core::types::{Epoch, NodeId, Position, Slot, SlotTime};
+use ratelimit_core::types::{ClusterVersion, Epoch, NodeId, Position, Slot, SlotTime};
 
 use super::slots::{ApplyRejection, Installation, SlotSource};
 use super::{
@@ -96,6 +96,7 @@ pub fn options(data_dir: Option<&Path>, role: NodeRole) -> EngineOptions {
         waiters: WaitersConfig::default(),
         role,
         can_rejoin: false,
+        supported_version: ClusterVersion::NEWEST,
     }
 }
 

@@ -325,7 +325,10 @@ async fn a_corrupt_identity_prevents_the_start_with_advice() {
 async fn a_directory_of_a_newer_format_is_refused_and_left_alone() {
     let sandbox = exhausted_and_flushed().await;
     set_format(sandbox.data(), 999);
-    assert_start_fails(&sandbox, &["has format 999", "run the newer version"]);
+    assert_start_fails(
+        &sandbox,
+        &["requires cluster version 999", "run the newer release"],
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

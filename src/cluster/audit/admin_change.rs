@@ -103,6 +103,7 @@ fn begin_node_command(actor: &Actor, command: NodeCommand) -> AuditEntry {
         }
         NodeCommand::AcknowledgeLoss => entry("node.acknowledge-loss"),
         NodeCommand::ResumeAfterLoss => entry("node.resume-after-loss"),
+        NodeCommand::Finalize => entry("cluster.finalize"),
         NodeCommand::ConfirmClock => entry("node.confirm-clock"),
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use ratelimit_core::policy::PolicySet;
 use ratelimit_core::protocol::admin::{ActivePolicies, PolicyVersion};
-use ratelimit_core::types::NodeId;
+use ratelimit_core::types::{ClusterVersion, NodeId};
 use ratelimit_engine::clock;
 use ratelimit_engine::config::{ConfigError, PolicyFile, render_policies};
 use serde::{Deserialize, Serialize};
@@ -127,6 +127,7 @@ pub(super) struct Head {
     earlier: Vec<VersionEntry>,
     settings_version: u64,
     replicas: u8,
+    cluster_version: ClusterVersion,
 }
 
 impl Head {
@@ -182,12 +183,14 @@ impl Catalog {
         policies: ParsedPolicies,
         author: Author,
         replicas: u8,
+        cluster_version: ClusterVersion,
     ) -> Self {
         let head = Head {
             active: VersionEntry::new(version, &policies, author),
             earlier: Vec::new(),
             settings_version: 0,
             replicas,
+            cluster_version,
         };
         Self { head, policies }
     }
@@ -209,6 +212,19 @@ impl Catalog {
         next.head.settings_version = self.head.settings_version.saturating_add(1);
         next.head.replicas = replicas;
         next
+    }
+
+    /// The next revision, with this cluster version.
+    pub(super) fn with_cluster_version(&self, version: ClusterVersion) -> Self {
+        let mut next = self.clone();
+        next.head.settings_version = self.head.settings_version.saturating_add(1);
+        next.head.cluster_version = version;
+        next
+    }
+
+    /// Every member has promised this version.
+    pub const fn cluster_version(&self) -> ClusterVersion {
+        self.head.cluster_version
     }
 
     /// The version of the active policies. A joining node uses its own file as version 0, and takes

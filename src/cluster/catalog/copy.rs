@@ -6,6 +6,7 @@ use parking_lot::{Mutex, RwLock};
 use ratelimit_core::policy::PolicySet;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::runtime::spawn_blocking;
+use ratelimit_core::types::ClusterVersion;
 use ratelimit_engine::{Engine, EngineError, backup};
 use tokio::sync::Notify;
 
@@ -50,6 +51,8 @@ impl LocalCopy {
             }
             None => first_catalog(engine, file, initial_replicas)?,
         };
+        let activated = engine.versions().activate(catalog.cluster_version());
+        activated.map_err(|error| ClusterStartError::Storage(Box::new(error)))?;
 
         let copy = Self {
             engine: Arc::clone(engine),
@@ -94,6 +97,7 @@ impl LocalCopy {
             return Ok(());
         }
 
+        self.engine.versions().activate(catalog.cluster_version())?;
         // Stored first, so that a restart cannot forget what was enforced or announced.
         self.engine.put_meta(COPY_KEY, &encode(&catalog.to_raw()))?;
         if catalog.head().active != previous.head().active {
@@ -147,18 +151,26 @@ fn first_catalog(
     let author = Author::File(engine.info().node);
     let file = file.cloned().ok_or(ClusterStartError::NoStoredPolicies);
     if !engine.info().is_bootstrap_node {
-        return Ok(Catalog::new(0, file?, author, 1));
+        return Ok(Catalog::new(0, file?, author, 1, ClusterVersion::OLDEST));
     }
     if !REPLICA_COUNTS.contains(&replicas) {
         return Err(ClusterStartError::BadReplicas { replicas });
     }
 
+    // That of the release which has created the data directory, or else that of the backup.
+    let cluster_version = engine.versions().promised();
     let catalog = match backup::restored_policies(&**engine.store())? {
         Some(restored) => {
             let policies = ParsedPolicies::parse("the backup's policies", &restored.text)?;
-            Catalog::new(restored.version.max(1), policies, Author::Restore, replicas)
+            Catalog::new(
+                restored.version.max(1),
+                policies,
+                Author::Restore,
+                replicas,
+                cluster_version,
+            )
         }
-        None => Catalog::new(1, file?, author, replicas),
+        None => Catalog::new(1, file?, author, replicas, cluster_version),
     };
     engine
         .store()

@@ -1,19 +1,23 @@
 //! What nodes ask each other about the catalog. Variants are encoded by position.
 
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_core::types::NodeId;
+use ratelimit_core::types::{ClusterVersion, NodeId, VersionRange};
 use serde::{Deserialize, Serialize};
 
 use super::contents::{Author, RawCatalog};
 
+/// `Copy` and `Promise` are for any node, and the others for the owner of the catalog's slot.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Request {
-    /// Reads the receiver's copy. All other requests are for the owner of the catalog's slot.
+    /// Reads the receiver's copy.
     Copy,
     /// Reads the text of a version.
     Text(u64),
     SetPolicies(PolicyChange),
     SetReplicas(u8),
+    Finalize,
+    /// Has the receiver promise this version, if it supports it.
+    Promise(ClusterVersion),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +35,15 @@ pub(super) enum Response {
     /// A committed catalog, and what the request did to it.
     Catalog(RawCatalog, Outcome),
     Text(Option<String>),
+    Promised(Promise),
+}
+
+/// A node's state after a [`Request::Promise`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Promise {
+    pub(super) versions: VersionRange,
+    /// The ids and addresses of all nodes that it may have admitted before.
+    pub(super) peers: Vec<(NodeId, String)>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

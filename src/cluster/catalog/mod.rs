@@ -1,4 +1,4 @@
-//! The catalog: the cluster's policies, their history, and the replica count.
+//! The catalog: the cluster's policies, their history, the replica count and the cluster version.
 //!
 //! It is stored in the system rows of slot 0, which is replicated and fails over like any other.
 //! Every node also has a durable *copy*, which is what it enforces, so checks never depend on that
@@ -16,11 +16,12 @@
 //! The exception is the first copy of a new cluster, whose only node seeds the slot from it.
 //!
 //! [`contents`] and [`message`] have the data. [`file`](mod@file) decides when the node's own
-//! policy file is applied.
+//! policy file is applied. [`finalize`] prepares a new cluster version.
 
 mod contents;
 mod copy;
 mod file;
+mod finalize;
 mod message;
 mod owner;
 mod rows;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::runtime::spawn_blocking;
-use ratelimit_core::types::NodeId;
+use ratelimit_core::types::{ClusterVersion, NodeId};
 use ratelimit_engine::Engine;
 use tokio::time::timeout;
 
@@ -98,6 +98,22 @@ impl CatalogOwner {
         }
         let next = current.with_replicas(replicas);
         self.commit_change(&rows, &next).await?;
+        Ok((next, Outcome::Changed))
+    }
+
+    /// Raises the cluster version. Every node must have promised `version`.
+    pub(super) async fn set_cluster_version(
+        &self,
+        version: ClusterVersion,
+    ) -> Result<(Catalog, Outcome), RequestError> {
+        let (_turn, rows) = self.take_turn().await?;
+        let current = self.read_committed(&rows).await?;
+        if current.cluster_version() >= version {
+            return Ok((current, Outcome::Unchanged));
+        }
+        let next = current.with_cluster_version(version);
+        self.commit_change(&rows, &next).await?;
+        tracing::info!(cluster_version = version.0, "upgrade finalized");
         Ok((next, Outcome::Changed))
     }
 
@@ -246,6 +262,16 @@ pub(super) fn evaluate(
     }
     if policies.set.is_empty() && !active_set.is_empty() {
         let reason = format!("nothing was applied: {NO_POLICIES_MESSAGE}");
+        return Err(WireError::CommandRefused { reason });
+    }
+
+    let required = policies.set.required_version();
+    if required > current.cluster_version() {
+        let reason = format!(
+            "nothing was applied: the policies use syntax of cluster version {required}, but the \
+             cluster is at {}; upgrade every node, and run `ratelimitctl cluster finalize`",
+            current.cluster_version()
+        );
         return Err(WireError::CommandRefused { reason });
     }
     Ok(Outcome::Changed)

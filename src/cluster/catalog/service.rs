@@ -8,8 +8,8 @@ use ratelimit_core::policy::PolicySet;
 use ratelimit_core::protocol::admin::ActivePolicies;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::snapshot::{SnapshotChunk, SnapshotRequest};
-use ratelimit_core::types::{NodeId, Slot};
-use ratelimit_engine::{Engine, clock};
+use ratelimit_core::types::{ClusterVersion, NodeId, Slot};
+use ratelimit_engine::{Engine, PromiseError, clock};
 use tokio::runtime::Handle;
 use tokio::time::sleep;
 
@@ -18,7 +18,8 @@ use super::copy::{self, LocalCopy};
 use super::file::{
     ClusterSize, FileProgress, FileTracker, LoadReason, PolicyFileState, check_length,
 };
-use super::message::{Obstacle, Outcome, PolicyChange, Request, RequestError, Response};
+use super::finalize::collect_promises;
+use super::message::{Obstacle, Outcome, PolicyChange, Promise, Request, RequestError, Response};
 use super::owner::CatalogOwner;
 use crate::audit::admin_change;
 use crate::controller::{ClusterOptions, ClusterStartError, LoadedPolicyFile};
@@ -135,6 +136,12 @@ impl CatalogService {
         self.adopt(response).await.map(drop)
     }
 
+    /// Raises the cluster version to the newest that the members support.
+    pub(crate) async fn finalize(&self) -> Result<(), WireError> {
+        let response = self.ask_owner_with_retries(&Request::Finalize).await?;
+        self.adopt(response).await.map(drop)
+    }
+
     /// The text of a version, or `None` if the cluster does not keep it.
     pub(crate) async fn text(&self, version: u64) -> Result<Option<String>, WireError> {
         let current = self.current();
@@ -143,7 +150,7 @@ impl CatalogService {
         }
         match self.ask_owner_with_retries(&Request::Text(version)).await? {
             Response::Text(text) => Ok(text),
-            Response::Catalog(..) => Err(WireError::ResponseLost),
+            Response::Catalog(..) | Response::Promised(_) => Err(WireError::ResponseLost),
         }
     }
 
@@ -309,8 +316,49 @@ impl CatalogService {
             Request::Text(version) => return self.owner.text(*version).await.map(Response::Text),
             Request::SetPolicies(change) => self.owner.set_policies(change).await?,
             Request::SetReplicas(replicas) => self.owner.set_replicas(*replicas).await?,
+            Request::Finalize => self.finalize_as_owner().await?,
+            Request::Promise(version) => return Ok(Response::Promised(self.promise(*version)?)),
         };
         Ok(Response::Catalog(catalog.to_raw(), outcome))
+    }
+
+    async fn finalize_as_owner(&self) -> Result<(Catalog, Outcome), RequestError> {
+        // Any other node may be so new that it knows no members to ask.
+        if !self.engine.serves(Slot::SYSTEM) {
+            return Err(Obstacle::NoQuorum.into());
+        }
+
+        let local = self.engine.info().node;
+        let current = self.current().cluster_version();
+        let ask = |node, version| self.ask_for_promise(node, version);
+        let promised = collect_promises(local, current, ask).await;
+        let version = promised.map_err(|error| WireError::CommandRefused {
+            reason: error.to_string(),
+        })?;
+        self.owner.set_cluster_version(version).await
+    }
+
+    async fn ask_for_promise(&self, node: NodeId, version: ClusterVersion) -> Option<Promise> {
+        if node == self.engine.info().node {
+            return self.promise(version).ok();
+        }
+        match self.ask_peer(node, &Request::Promise(version)).await {
+            Ok(Response::Promised(promise)) => Some(promise),
+            _ => None,
+        }
+    }
+
+    fn promise(&self, version: ClusterVersion) -> Result<Promise, WireError> {
+        let (client, _) = self.network.get().ok_or(WireError::Unavailable)?;
+        let versions = self.engine.versions();
+        match versions.promise(version) {
+            // The versions in the reply tell these two apart.
+            Ok(()) | Err(PromiseError::Unsupported(_)) => Ok(Promise {
+                versions: versions.range(),
+                peers: client.known_nodes(),
+            }),
+            Err(PromiseError::Storage(_)) => Err(WireError::StorageFailed),
+        }
     }
 
     /// Installs the catalog in a response, so that the caller's next read on this node sees it.

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 use ratelimit_core::protocol::snapshot::MAX_SNAPSHOT_FRAME_BYTES;
-use ratelimit_core::types::NodeId;
+use ratelimit_core::types::{ClusterVersion, NodeId};
 use ratelimit_engine::table::system_rows::MAX_SYSTEM_VALUE_BYTES;
 
 use super::contents::*;
@@ -40,7 +40,7 @@ impl TestCluster {
         } else {
             ClusterSize::MultiNode
         };
-        let catalog = Catalog::new(1, file(1), Author::admin("ops"), 1);
+        let catalog = Catalog::new(1, file(1), Author::admin("ops"), 1, ClusterVersion::V1);
         let new_node = |_| TestNode {
             tracker: FileTracker::new(NodeId(0), size, follow),
             copy: catalog.clone(),
@@ -138,7 +138,13 @@ fn the_hash_ignores_formatting() {
 
 #[test]
 fn the_largest_catalog_fits_its_row_and_its_frame() {
-    let mut catalog = Catalog::new(u64::MAX / 2, file(1), Author::Restore, 3);
+    let mut catalog = Catalog::new(
+        u64::MAX / 2,
+        file(1),
+        Author::Restore,
+        3,
+        ClusterVersion::V1,
+    );
     for _ in 0..2 * MAX_VERSIONS {
         catalog = catalog.with_policies(file(1), Author::admin(&"🦀".repeat(1000)));
     }
@@ -181,7 +187,7 @@ fn a_single_node_keeps_applied_policies_until_its_file_changes_or_it_restarts() 
 #[test]
 fn restored_policies_stay_until_the_file_changes() {
     let mut cluster = TestCluster::new(1, false);
-    cluster.catalog = Catalog::new(7, file(1), Author::Restore, 1);
+    cluster.catalog = Catalog::new(7, file(1), Author::Restore, 1, ClusterVersion::V1);
     cluster.start(0, 2, LoadReason::FirstStart);
     cluster.load(0, 2);
     cluster.restart(0, 2);
@@ -197,7 +203,7 @@ fn restored_policies_stay_until_the_file_changes() {
 #[test]
 fn restored_policies_survive_a_crash_during_the_first_start() {
     let mut cluster = TestCluster::new(1, false);
-    cluster.catalog = Catalog::new(7, file(1), Author::Restore, 1);
+    cluster.catalog = Catalog::new(7, file(1), Author::Restore, 1, ClusterVersion::V1);
     cluster.nodes[0].copy = cluster.catalog.clone();
     cluster.restart(0, 2);
     cluster.assert_active(1);

@@ -514,6 +514,7 @@ impl Coordinator {
                  exceed a limit"
             ),
             PeerRejection::VersionMismatch { .. }
+            | PeerRejection::ReleaseTooOld { .. }
             | PeerRejection::Malformed { .. }
             | PeerRejection::SlotCountMismatch { .. }
             | PeerRejection::NotAdmitted { .. }

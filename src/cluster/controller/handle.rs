@@ -181,8 +181,10 @@ impl ClusterHandle {
     /// - [`WireError::Unavailable`] if the controller is overloaded or has exited.
     /// - [`WireError::ResponseLost`] if it exits before it replies.
     pub(crate) async fn node_command(&self, command: NodeCommand) -> Result<(), WireError> {
-        if let NodeCommand::Replicas(replicas) = command {
-            return self.catalog.set_replicas(replicas).await;
+        match command {
+            NodeCommand::Replicas(replicas) => return self.catalog.set_replicas(replicas).await,
+            NodeCommand::Finalize => return self.catalog.finalize().await,
+            _ => {}
         }
 
         let (reply, result) = oneshot::channel();

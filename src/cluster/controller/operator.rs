@@ -67,7 +67,9 @@ impl<'a> OperatorCommands<'a> {
                 tracing::info!(weight, "node weight changed until the next restart");
                 self.coordinator.set_weight(weight).await;
             }
-            NodeCommand::Replicas(_) => unreachable!("the handle passes this to the catalog"),
+            NodeCommand::Replicas(_) | NodeCommand::Finalize => {
+                unreachable!("the handle passes this to the catalog")
+            }
             NodeCommand::Remove { node } => self.remove_node(NodeId(node)).await?,
             NodeCommand::EndQuarantines(window_ms) => {
                 tracing::warn!(

@@ -12,7 +12,7 @@ use ratelimit_core::api::CertError;
 use ratelimit_core::policy::PolicySet;
 use ratelimit_core::protocol::peer::PeerRejection;
 use ratelimit_core::telemetry::{LogThrottle, error_chain};
-use ratelimit_core::types::{BootCounter, NodeId, Slot};
+use ratelimit_core::types::{BootCounter, ClusterVersion, NodeId, Slot};
 use ratelimit_engine::config::{ClusterConfig, ConfigError};
 use ratelimit_engine::storage::store::StoreError;
 use ratelimit_engine::{Engine, NodeInfo, NodeRole, clock};
@@ -97,6 +97,8 @@ pub struct ClusterOptions<'a> {
     pub max_forwarded_checks: usize,
     /// Apply changes of the policy file to the whole cluster.
     pub follow_policies: bool,
+    /// What a joining node tells its seeds, before it has an engine.
+    pub supported_version: ClusterVersion,
 }
 
 impl ClusterOptions<'_> {
@@ -169,6 +171,7 @@ async fn wait_for_seed(
         address: options.address()?,
         boot: BootCounter(1),
         udp: options.udp,
+        supported_version: options.supported_version,
     };
     let seeds = options.seeds()?;
     loop {

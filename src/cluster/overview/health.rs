@@ -9,6 +9,7 @@ use super::format::{NodeId, escape, plural};
 use super::redundancy::abbreviate;
 use super::report::has_departed;
 use super::snapshot::{ClusterSnapshot, NodeSummary};
+use super::upgrade::upgrade_notice;
 use super::warnings::{different_clusters, policy_mismatches};
 
 /// Further warnings are only counted.
@@ -25,7 +26,7 @@ pub struct Health {
     /// The share of the slots, and therefore of the keys, from 0 to 1.
     pub unavailable_share: f64,
     pub under_replicated_share: f64,
-    /// The problems that the summary does not mention.
+    /// The problems that the summary does not mention, and any unfinished upgrade.
     pub warnings: Vec<String>,
 }
 
@@ -124,6 +125,9 @@ impl Health {
         if omitted > 0 {
             warnings.push(format!("… and {omitted} more."));
         }
+        // An upgrade is no fault, so it changes neither the state nor any exit code.
+        warnings.extend(upgrade_notice(cluster));
+
         Self {
             state,
             summary: sentence(&summary),

@@ -21,6 +21,7 @@ mod slots;
 mod snapshot;
 #[cfg(test)]
 mod tests;
+mod upgrade;
 mod warnings;
 
 pub use self::format::NodeId;

@@ -15,12 +15,14 @@ use ratelimit_core::protocol::hello::{VERSIONS, negotiate_version};
 use ratelimit_core::protocol::peer::{
     ConnectionKind, PeerConfirm, PeerHello, PeerRejection, PeerWelcome,
 };
-use ratelimit_core::types::{BootCounter, NodeId};
+use ratelimit_core::types::{BootCounter, NodeId, VersionRange};
+use ratelimit_engine::{PromiseError, clock};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::link::{Link, ReadFrameError, read_frame};
 use super::local::LocalPeer;
+use super::newcomers::Newcomers;
 use super::rejections::{RejectionCounters, RejectionKind};
 use crate::gossip::generations::Generations;
 use crate::gossip::identity::{Address, MemberId};
@@ -35,6 +37,7 @@ pub(super) struct PeerAdmission {
     local: LocalPeer,
     counters: Arc<RejectionCounters>,
     roster: RwLock<Roster>,
+    newcomers: Mutex<Newcomers>,
     /// The newest incarnation of each node that has had a control connection or sent a probe.
     seen: Mutex<BTreeMap<NodeId, SeenPeer>>,
     next_connection_id: AtomicU64,
@@ -77,6 +80,7 @@ impl PeerAdmission {
             local,
             counters: Arc::default(),
             roster: RwLock::new(roster),
+            newcomers: Mutex::default(),
             seen: Mutex::default(),
             next_connection_id: AtomicU64::new(1),
             generations: Mutex::default(),
@@ -167,7 +171,71 @@ impl PeerAdmission {
             _ if self.is_stale(hello) => return Err(stale_rejection(hello)),
             verified => verified?,
         };
+
+        // A joining node has no data directory yet, and may never come back.
+        if hello.kind == ConnectionKind::Join {
+            self.ensure_recent_release(peer.node, hello.versions)?;
+        } else {
+            self.agree_on_version(&peer, hello.versions)?;
+        }
         Ok((peer, version))
+    }
+
+    /// Makes the promise that `peer` has made, and fails if either release is too old for the other
+    /// node's promise.
+    fn agree_on_version(&self, peer: &MemberId, theirs: VersionRange) -> Result<(), PeerRejection> {
+        // A finalization stores its promise and then lists the peers. The opposite order here means
+        // that either it finds this peer, or this handshake finds its promise.
+        let roster = self.roster.read();
+        self.newcomers
+            .lock()
+            .record(peer, &roster, clock::mono_now());
+        drop(roster);
+        self.ensure_recent_release(peer.node, theirs)?;
+
+        let versions = &self.local.versions;
+        versions
+            .promise(theirs.promised)
+            .map_err(|error| match error {
+                PromiseError::Unsupported(required) => PeerRejection::ReleaseTooOld {
+                    node: self.local.identity.node.0,
+                    supported: versions.supported(),
+                    required,
+                },
+                PromiseError::Storage(error) => PeerRejection::NotAdmitted {
+                    reason: error.to_string(),
+                },
+            })
+    }
+
+    fn ensure_recent_release(
+        &self,
+        peer: NodeId,
+        theirs: VersionRange,
+    ) -> Result<(), PeerRejection> {
+        let required = self.local.versions.promised();
+        if theirs.supported >= required {
+            return Ok(());
+        }
+        Err(PeerRejection::ReleaseTooOld {
+            node: peer.0,
+            supported: theirs.supported,
+            required,
+        })
+    }
+
+    /// The ids and addresses of all nodes that this one may exchange data with: the members, and
+    /// those that are about to become members.
+    pub(super) fn known_nodes(&self) -> Vec<(NodeId, String)> {
+        let roster = self.roster.read();
+        let members = roster.entries().filter(|entry| entry.is_member());
+        let members = members.filter_map(|entry| Some((entry.node, entry.addresses.first()?)));
+        let newcomers = self.newcomers.lock().list(&roster, clock::mono_now());
+        let newcomers = newcomers.iter().map(|peer| (peer.node, &peer.address));
+        members
+            .chain(newcomers)
+            .map(|(node, address)| (node, address.as_str().to_owned()))
+            .collect()
     }
 
     fn is_stale(&self, hello: &PeerHello) -> bool {
@@ -227,7 +295,15 @@ impl PeerAdmission {
             return Err(PeerRejection::SlotCountMismatch { slot_count });
         }
         let identity = parse_identity(welcome.node, &welcome.address, welcome.boot)?;
-        self.verify_identity(identity, certificate)
+        let peer = self.verify_identity(identity, certificate)?;
+
+        self.agree_on_version(&peer, welcome.versions)?;
+        // This node has made a promise since it sent its hello. The next hello will carry it.
+        if welcome.versions.promised < self.local.versions.promised() {
+            let reason = "an upgrade was finalized during the handshake".to_owned();
+            return Err(PeerRejection::NotAdmitted { reason });
+        }
+        Ok(peer)
     }
 
     /// Checks an identity against the roster and against earlier connections.
@@ -309,7 +385,9 @@ impl PeerAdmission {
     /// Counts and logs a rejected handshake.
     pub(super) fn record_rejection(&self, peer: &dyn std::fmt::Display, rejection: &PeerRejection) {
         let kind = match rejection {
-            PeerRejection::VersionMismatch { .. } => RejectionKind::Version,
+            PeerRejection::VersionMismatch { .. } | PeerRejection::ReleaseTooOld { .. } => {
+                RejectionKind::Version
+            }
             PeerRejection::Malformed { .. } => RejectionKind::Malformed,
             PeerRejection::ClusterMismatch { .. } | PeerRejection::SlotCountMismatch { .. } => {
                 RejectionKind::Cluster

@@ -6,9 +6,9 @@ use ratelimit_client::transport::endpoint::UdpOptions;
 use ratelimit_client::transport::tls::Credentials;
 use ratelimit_client::transport::{ALERT_CERT_EXPIRED, Backoff};
 use ratelimit_core::api::{CERT_EXPIRED_HINT, CertError};
-use ratelimit_core::protocol::peer::PeerRejection;
+use ratelimit_core::protocol::peer::{PeerHello, PeerRejection};
 use ratelimit_core::telemetry::error_chain;
-use ratelimit_core::types::{BootCounter, NodeId, SLOT_COUNT};
+use ratelimit_core::types::{BootCounter, ClusterVersion, NodeId, SLOT_COUNT, VersionRange};
 use ratelimit_engine::clock;
 
 use super::dial::{
@@ -24,6 +24,7 @@ pub(crate) struct JoiningNode {
     pub(crate) address: Address,
     pub(crate) boot: BootCounter,
     pub(crate) udp: UdpOptions,
+    pub(crate) supported_version: ClusterVersion,
 }
 
 /// The result of a successful [`join`].
@@ -83,11 +84,16 @@ pub(crate) async fn join(
 ) -> Result<Joined, JoinError> {
     let handshaker = Handshaker::new(credentials, joiner.udp)?;
     let identity = MemberId::new(joiner.node, joiner.address.clone(), joiner.boot);
+    let versions = VersionRange {
+        promised: ClusterVersion::OLDEST,
+        supported: joiner.supported_version,
+    };
+    let hello = local::join_hello(&identity, versions);
     let mut backoff = Backoff::up_to(MAX_REDIAL_BACKOFF);
     let started_at = clock::mono_now();
     let mut warned = false;
     loop {
-        let last = match try_seeds(&handshaker, seeds, &identity).await {
+        let last = match try_seeds(&handshaker, seeds, &hello).await {
             Ok(joined) => return check_slot_count(joined),
             Err(None) => return Err(JoinError::NoSeeds),
             Err(Some(PeerDialError::RejectedByPeer { address, reason }))
@@ -137,11 +143,11 @@ fn check_slot_count(joined: Joined) -> Result<Joined, JoinError> {
 async fn try_seeds(
     handshaker: &Handshaker,
     seeds: &[Address],
-    identity: &MemberId,
+    hello: &PeerHello,
 ) -> Result<Joined, Option<PeerDialError>> {
     let mut best_error = None;
     for seed in seeds {
-        match try_each_address(seed, |to| try_seed(handshaker, seed, to, identity)).await {
+        match try_each_address(seed, |to| try_seed(handshaker, seed, to, hello)).await {
             Ok(joined) => return Ok(joined),
             Err(error) => best_error = Some(more_informative(best_error, error)),
         }
@@ -153,10 +159,9 @@ async fn try_seed(
     handshaker: &Handshaker,
     seed: &Address,
     to: std::net::SocketAddr,
-    identity: &MemberId,
+    hello: &PeerHello,
 ) -> Result<Joined, PeerDialError> {
-    let hello = local::join_hello(identity);
-    let welcome = handshaker.connect(seed, to, &hello).await?.welcome;
+    let welcome = handshaker.connect(seed, to, hello).await?.welcome;
     let address = Address::new(&welcome.address).unwrap_or_else(|| seed.clone());
     let Some(key_secret) = welcome.key_secret.filter(|_| welcome.cluster != 0) else {
         return Err(PeerDialError::Protocol {

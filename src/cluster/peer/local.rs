@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use ratelimit_client::transport::endpoint::UdpOptions;
 use ratelimit_core::protocol::error::WireError;
@@ -10,6 +11,8 @@ use ratelimit_core::protocol::hello::{HelloResponse, VERSIONS, Welcome};
 use ratelimit_core::protocol::peer::{
     ConnectionKind, Generation, PeerHello, PeerHelloResponse, PeerRejection, PeerWelcome,
 };
+use ratelimit_core::types::VersionRange;
+use ratelimit_engine::VersionGate;
 
 use crate::gossip::identity::MemberId;
 
@@ -38,6 +41,7 @@ impl fmt::Debug for ClusterIdentity {
 pub(crate) struct LocalPeer {
     pub(crate) cluster: ClusterIdentity,
     pub(crate) identity: MemberId,
+    pub(crate) versions: Arc<VersionGate>,
     /// The generation at which this process started.
     pub(crate) generation: Generation,
     /// The local address for outbound connections, or `None` for any.
@@ -54,7 +58,7 @@ impl LocalPeer {
             slot_count: self.cluster.slot_count,
             generation: self.generation,
             kind,
-            ..join_hello(&self.identity)
+            ..join_hello(&self.identity, self.versions.range())
         }
     }
 
@@ -84,12 +88,13 @@ impl LocalPeer {
             key_secret: (kind == ConnectionKind::Join).then_some(self.cluster.key_secret),
             max_in_flight: self.max_in_flight,
             is_replicated,
+            versions: self.versions.range(),
         }
     }
 }
 
 /// The hello of a joining node, which has no cluster yet.
-pub(super) fn join_hello(identity: &MemberId) -> PeerHello {
+pub(super) fn join_hello(identity: &MemberId, versions: VersionRange) -> PeerHello {
     PeerHello {
         oldest: VERSIONS.0,
         newest: VERSIONS.1,
@@ -101,6 +106,7 @@ pub(super) fn join_hello(identity: &MemberId) -> PeerHello {
         agent: concat!("distributed-rate-limiter/", env!("CARGO_PKG_VERSION")).to_owned(),
         generation: Generation::default(),
         kind: ConnectionKind::Join,
+        versions,
     }
 }
 
@@ -127,6 +133,7 @@ pub(crate) fn decode_requests_welcome(body: &[u8]) -> Option<HelloResponse> {
             | PeerRejection::SlotCountMismatch { .. }
             | PeerRejection::NotAdmitted { .. }
             | PeerRejection::SameNode { .. }
+            | PeerRejection::ReleaseTooOld { .. }
             | PeerRejection::Removed { .. }
             | PeerRejection::StaleDataDir { .. }),
         ) => Err(WireError::Malformed {

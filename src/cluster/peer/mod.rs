@@ -34,6 +34,7 @@ mod link;
 mod listener;
 mod local;
 mod network;
+mod newcomers;
 mod peer_acceptor;
 mod rejections;
 mod snapshot;

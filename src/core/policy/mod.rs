@@ -27,7 +27,7 @@ pub use limit::{
 };
 use longest_prefix::longest_prefix;
 
-use crate::types::DurabilityLevel;
+use crate::types::{ClusterVersion, DurabilityLevel};
 
 /// The default for [`PolicySet::max_policies`]: enough for any hand-written file, and about 1 MB of
 /// memory.
@@ -238,6 +238,14 @@ impl PolicySet {
     pub fn is_empty(&self) -> bool {
         let has_domains = self.descriptors.domains().len() > 0;
         self.policies.is_empty() && !has_domains && !self.allow_inline_limits
+    }
+
+    /// The oldest cluster version whose policy syntax can express this set. A cluster refuses the
+    /// set until it has been finalized at that version, because earlier releases could not load it.
+    #[expect(clippy::unused_self, reason = "all syntax so far is of version 1")]
+    pub const fn required_version(&self) -> ClusterVersion {
+        // A setting or value that is added to the syntax must raise this where it is used.
+        ClusterVersion::V1
     }
 
     /// Returns the name of a policy with a file override that can never match.

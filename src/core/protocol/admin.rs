@@ -18,7 +18,7 @@ use super::client::PolicyKey;
 use super::error::WireError;
 use super::replicas::{ReplicaLink, RingReplicas, SlotView};
 use crate::policy::{KeyOverride, LimitKind, OverrideLayer};
-use crate::types::MAX_KNOWN_NODES;
+use crate::types::{ClusterVersion, MAX_KNOWN_NODES};
 
 /// Unless noted otherwise, a request returns the [`AdminResponse`] variant of the same name. Any of
 /// them can fail with [`AdminResponse::Failed`].
@@ -164,6 +164,10 @@ pub enum NodeCommand {
     /// The node takes its wall clock to be right, and shortens the calendar periods that were
     /// stored while the clock was ahead.
     ConfirmClock,
+    /// Raises the cluster version to the newest that the members support. All of them must be up,
+    /// and support the same version. Earlier releases can then no longer run in the cluster, which
+    /// may also be so after an attempt that was interrupted.
+    Finalize,
 }
 
 /// One node's view of the cluster.
@@ -597,7 +601,7 @@ pub struct PolicySummary {
 /// A node's health and statistics. Counters start at zero when the process starts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
-    /// The software version.
+    /// The node's release, such as `0.1.0`.
     pub version: String,
     /// The node's id, formatted for display.
     pub node: String,
@@ -690,6 +694,13 @@ pub struct NodeStatus {
     pub lost_slots: u64,
     /// Served slots that are quarantined, at least for the longest window.
     pub quarantined_slots: u64,
+    /// The cluster version in which the node sends and stores data.
+    pub cluster_version: ClusterVersion,
+    /// The version that a release must support to open the node's data directory. It is above
+    /// `cluster_version` while a [`NodeCommand::Finalize`] is incomplete.
+    pub promised_version: ClusterVersion,
+    /// The newest cluster version that the node's release supports.
+    pub supported_version: ClusterVersion,
 }
 
 /// Whether a node can use its wall clock for calendar quotas. No other limit needs that clock.

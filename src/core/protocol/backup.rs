@@ -6,15 +6,15 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::bounded;
-use crate::types::{SLOT_COUNT, Slot};
+use crate::types::{ClusterVersion, SLOT_COUNT, Slot};
 
 const MAX_SLOTS: usize = SLOT_COUNT as usize;
 
 /// Identifies a backup and its cluster.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupHeader {
-    /// The format version of the node's data directory, and so of the rows.
-    pub storage_format: u32,
+    /// The version of the rows and policies, at which a restored cluster starts.
+    pub cluster_version: ClusterVersion,
     pub cluster: u128,
     /// The secret under which keys were hashed into the ids of the rows.
     pub key_secret: [u8; 16],
@@ -42,6 +42,8 @@ pub struct BackupPageRequest {
     pub cursors: Vec<u128>,
     /// The version of the newest policies that the backup has, or 0.
     pub policy_version: u64,
+    /// The cluster version of the backup's header.
+    pub cluster_version: ClusterVersion,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

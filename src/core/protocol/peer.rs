@@ -6,6 +6,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::types::{ClusterVersion, VersionRange};
+
 /// The purpose of a connection between two nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ConnectionKind {
@@ -67,6 +69,8 @@ pub struct PeerHello {
     /// The generation at which the dialer's process started.
     pub generation: Generation,
     pub kind: ConnectionKind,
+    /// The dialer's cluster versions. The listener makes the same promise before it replies.
+    pub versions: VersionRange,
 }
 
 /// The listener's reply to a [`PeerHello`] that it accepts.
@@ -87,6 +91,8 @@ pub struct PeerWelcome {
     pub max_in_flight: u32,
     /// Whether every slot has several replicas, or `None` if the listener does not know yet.
     pub is_replicated: Option<bool>,
+    /// The listener's cluster versions. The dialer makes the same promise before it reads on.
+    pub versions: VersionRange,
 }
 
 impl std::fmt::Debug for PeerWelcome {
@@ -155,4 +161,14 @@ pub enum PeerRejection {
     /// does not know what has been granted since.
     #[error("{reason}")]
     StaleDataDir { reason: String },
+    /// One of the two nodes has promised a cluster version that the other does not support.
+    #[error(
+        "the cluster requires cluster version {required}, but the release of node {node:032x} \
+         supports only {supported}; upgrade that node to the release that the others run"
+    )]
+    ReleaseTooOld {
+        node: u128,
+        supported: ClusterVersion,
+        required: ClusterVersion,
+    },
 }

@@ -22,6 +22,8 @@ mod role;
 mod slot;
 mod slot_array;
 mod time;
+#[warn(missing_docs, reason = "part of the public API")]
+mod version;
 mod wire;
 
 pub use address::parse_host_port;
@@ -44,3 +46,4 @@ pub use slot::{
 };
 pub use slot_array::SlotArray;
 pub use time::{MonoTime, SlotTime};
+pub use version::{ClusterVersion, VersionRange};

@@ -93,7 +93,10 @@ impl Render for WalOutput {
             ("directory", self.dir.clone()),
             ("state", state),
             ("node", or_unknown(report.node.clone())),
-            ("format version", or_unknown(report.format.map(number))),
+            (
+                "cluster version",
+                or_unknown(report.format.map(|version| number(version.0))),
+            ),
             ("boots", or_unknown(report.boot_counter.map(number))),
             ("clean shutdown", shutdown.to_owned()),
             ("files", files),

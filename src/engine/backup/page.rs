@@ -12,7 +12,6 @@ use ratelimit_core::telemetry::error_chain;
 use ratelimit_core::types::{SlotSet, StateId};
 
 use crate::response::{CommitBarrier, CommitStatus, GrantTracker as _};
-use crate::storage::FORMAT_VERSION;
 use crate::storage::store::StoreError;
 use crate::table::FuzzySnapshot;
 use crate::{Engine, clock};
@@ -30,7 +29,7 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The header of a backup that begins now.
 pub fn header(engine: &Engine) -> BackupHeader {
     BackupHeader {
-        storage_format: FORMAT_VERSION,
+        cluster_version: engine.versions().promised(),
         cluster: engine.info().cluster,
         key_secret: engine.info().key_secret,
         taken_at_ms: clock::wall_now_ms(),

@@ -8,15 +8,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use ratelimit_core::protocol::backup::{BackupHeader, BackupPolicies, SlotPart};
-use ratelimit_core::types::{Position, Slot, SlotTime, StateId};
+use ratelimit_core::types::{ClusterVersion, Position, Slot, SlotTime, StateId};
 
 use super::file::{BackupDecoder, BackupFileError, BackupSummary, Record};
 use crate::algorithm::{Quarantine, StartupClocks, real_to_slot_ms};
 use crate::startup::{NodeRole, current_boot, new_identity};
+use crate::storage::NodeIdentity;
 use crate::storage::open::OpenError;
 use crate::storage::staged::StagedStore;
 use crate::storage::store::{Store, StoreError};
-use crate::storage::{FORMAT_VERSION, NodeIdentity};
 use crate::table::codec::{decode_row, quarantine_row};
 use crate::table::manifest::{InstalledSlot, SlotManifest};
 use crate::{clock, clock_stamp};
@@ -54,10 +54,10 @@ pub enum RestoreError {
     #[error(transparent)]
     File(#[from] BackupFileError),
     #[error(
-        "the backup has storage format {0}, but this version supports {FORMAT_VERSION}; restore it \
-         with the version that the cluster ran"
+        "the backup has cluster version {0}, which this release does not support; restore it with \
+         the release that the cluster ran"
     )]
-    StorageFormat(u32),
+    UnsupportedVersion(ClusterVersion),
     #[error(transparent)]
     DataDirectory(#[from] OpenError),
     #[error(transparent)]
@@ -129,14 +129,16 @@ impl Restore {
     }
 
     fn create_store(&mut self, header: &BackupHeader) -> Result<(), RestoreError> {
-        if header.storage_format != FORMAT_VERSION {
-            return Err(RestoreError::StorageFormat(header.storage_format));
+        let version = header.cluster_version;
+        if !(ClusterVersion::OLDEST..=ClusterVersion::NEWEST).contains(&version) {
+            return Err(RestoreError::UnsupportedVersion(version));
         }
         let identity = NodeIdentity {
             key_secret: header.key_secret,
             ..new_identity(NodeRole::Bootstrap)
         };
-        let staged = StagedStore::create(&self.options.data_dir, identity, current_boot())?;
+        let staged =
+            StagedStore::create(&self.options.data_dir, identity, version, current_boot())?;
         self.staged = Some(staged);
         Ok(())
     }

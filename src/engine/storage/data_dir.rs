@@ -3,7 +3,7 @@
 //! ```text
 //! DIR/lock        held by the process that uses the directory
 //! DIR/watermark   see `watermark.rs`
-//! DIR/db/         RocksDB
+//! DIR/db/         RocksDB, and the files of `version_marker.rs`
 //! DIR/db.staged/  a restore that has not finished; see `staged.rs`
 //! DIR/set-aside/  a numbered directory for each `db` and `watermark` that were damaged or stale
 //! ```

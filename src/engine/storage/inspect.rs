@@ -5,12 +5,15 @@
 use std::path::Path;
 use std::{fs, io};
 
+use ratelimit_core::types::ClusterVersion;
+
 use super::data_dir::DataDir;
 use super::meta::{self, NodeIdentity};
-use super::open::OpenError;
+use super::open::{OpenError, ensure_supported};
 use super::recovery::{RecoveryReport, RecoverySink, recover};
 use super::rocks::{RocksStore, is_access_error};
 use super::store::{BoxError, ScanOutcome, Store};
+use super::version_marker;
 use super::watermark::{Watermark, WatermarkFile};
 
 /// The contents of a data directory.
@@ -29,8 +32,8 @@ pub(crate) struct DirectoryReport {
 /// The contents of a database. A meta value that cannot be read is `None`.
 #[derive(Debug)]
 pub(crate) struct DatabaseReport {
-    /// The format version.
-    pub(crate) format: Option<u32>,
+    /// The promised cluster version.
+    pub(crate) format: Option<ClusterVersion>,
     pub(crate) identity: Option<NodeIdentity>,
     /// How many times a node has started on this directory.
     pub(crate) boots: Option<u64>,
@@ -61,12 +64,16 @@ impl DirectoryReport {
 ///
 /// # Errors
 /// [`OpenError::Missing`] or [`OpenError::Io`] if the directory does not exist or access to it is
-/// denied. Damage is described in the report.
+/// denied, and [`OpenError::ReleaseTooOld`] if newer encodings would be mistaken for damage. Damage
+/// is described in the report.
 pub(crate) fn verify(
     path: &Path,
     sink: &mut impl RecoverySink,
 ) -> Result<DirectoryReport, OpenError> {
     let dir = DataDir::new(path);
+    let promised = version_marker::read(&dir.db).unwrap_or_default();
+    ensure_supported(path, promised, ClusterVersion::NEWEST)?;
+
     let io_error = |source| OpenError::Io {
         path: path.to_owned(),
         source,
@@ -108,7 +115,7 @@ fn inspect_database(
     let mut bad_meta = Vec::new();
     let meta_scan = store.verify_meta(&mut |name| bad_meta.push(name.to_owned()));
     DatabaseReport {
-        format: read_meta(meta::FORMAT).and_then(|value| meta::decode_u32(&value)),
+        format: read_meta(meta::FORMAT).and_then(|value| meta::decode_version(&value)),
         identity: read_meta(meta::IDENTITY).and_then(|value| NodeIdentity::decode(&value)),
         boots: read_meta(meta::BOOTS).and_then(|value| meta::decode_u64(&value)),
         bad_meta,

@@ -4,7 +4,7 @@
 //!
 //! | name | value |
 //! |---|---|
-//! | `format` | format version of the data directory (u32 LE) |
+//! | `format` | the promised cluster version (u16 LE) |
 //! | `identity` | node id (u128 LE), cluster id (u128 LE), key secret (16 bytes), slot count (u16 LE), 1 if the node bootstrapped the cluster (u8) |
 //! | `boots` | number of times a node has started on this directory (u64 LE) |
 //! | `register/NNNN` | the slot's Paxos acceptor state, encoded by the consensus module |
@@ -15,10 +15,7 @@
 
 use std::fmt;
 
-use ratelimit_core::types::{NodeId, Slot};
-
-/// The format version that this build reads and writes.
-pub(crate) const FORMAT_VERSION: u32 = 6;
+use ratelimit_core::types::{ClusterVersion, NodeId, Slot};
 
 pub(super) const FORMAT: &str = "format";
 pub(super) const IDENTITY: &str = "identity";
@@ -90,8 +87,9 @@ impl fmt::Debug for NodeIdentity {
     }
 }
 
-pub(super) fn decode_u32(value: &[u8]) -> Option<u32> {
-    value.try_into().ok().map(u32::from_le_bytes)
+pub(super) fn decode_version(value: &[u8]) -> Option<ClusterVersion> {
+    let bytes = value.try_into().ok()?;
+    Some(ClusterVersion(u16::from_le_bytes(bytes)))
 }
 
 pub(super) fn decode_u64(value: &[u8]) -> Option<u64> {

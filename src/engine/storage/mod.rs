@@ -34,9 +34,9 @@ pub mod sequence_watch;
 pub(crate) mod staged;
 pub mod store;
 pub(crate) mod timings;
+mod version_marker;
 pub(crate) mod watermark;
 
-pub(crate) use meta::FORMAT_VERSION;
 pub use meta::NodeIdentity;
 
 #[cfg(test)]

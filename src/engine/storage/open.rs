@@ -4,9 +4,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use ratelimit_core::types::ClusterVersion;
 use rocksdb::ErrorKind;
 
-use super::meta::{FORMAT_VERSION, NodeIdentity};
+use super::meta::NodeIdentity;
 use super::store::{BoxError, REINITIALIZE_HINT, StoreError};
 use super::watermark::BootId;
 use crate::table::slot_clocks::SlotClocks;
@@ -22,6 +23,10 @@ pub(crate) struct StoreOptions {
     pub(crate) create: bool,
     /// The node's identity, used only if the store is created.
     pub(crate) new_identity: NodeIdentity,
+    /// The version to promise, used only if the store is created.
+    pub(crate) new_version: ClusterVersion,
+    /// A store that has promised a newer version is refused.
+    pub(crate) supported_version: ClusterVersion,
     /// The machine's current boot id.
     pub(crate) boot: BootId,
     /// The clocks against which compaction drops expired rows.
@@ -48,15 +53,14 @@ pub enum OpenError {
     #[error("the disk of data directory {path} is full; free some space and start again")]
     Full { path: PathBuf, source: BoxError },
     #[error(
-        "data directory {path} has format {found}, but this version supports {FORMAT_VERSION}; run \
-         the newer version"
+        "data directory {path} requires cluster version {required}, but this release supports only \
+         {supported}; run the newer release again, because a finalized upgrade cannot be rolled back"
     )]
-    NewerFormat { path: PathBuf, found: u32 },
-    #[error(
-        "data directory {path} has format {found}, but this version supports {FORMAT_VERSION}; \
-         {REINITIALIZE_HINT}"
-    )]
-    OlderFormat { path: PathBuf, found: u32 },
+    ReleaseTooOld {
+        path: PathBuf,
+        required: ClusterVersion,
+        supported: ClusterVersion,
+    },
     /// An essential file of the database is missing.
     #[error("data directory {path} lacks `{name}`; {REINITIALIZE_HINT}")]
     FileMissing { path: PathBuf, name: String },
@@ -140,4 +144,20 @@ impl OpenError {
             }
         }
     }
+}
+
+/// Fails if the data directory at `path` has promised a version that is not `supported`.
+pub(crate) fn ensure_supported(
+    path: &Path,
+    promised: ClusterVersion,
+    supported: ClusterVersion,
+) -> Result<(), OpenError> {
+    if promised <= supported {
+        return Ok(());
+    }
+    Err(OpenError::ReleaseTooOld {
+        path: path.to_owned(),
+        required: promised,
+        supported,
+    })
 }

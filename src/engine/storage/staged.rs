@@ -1,5 +1,7 @@
 //! A store that is filled in a subdirectory, and then initializes its data directory atomically.
 
+use ratelimit_core::types::ClusterVersion;
+
 use std::path::Path;
 use std::sync::Arc;
 use std::{fs, io};
@@ -25,6 +27,7 @@ impl StagedStore {
     pub(crate) fn create(
         path: &Path,
         identity: NodeIdentity,
+        version: ClusterVersion,
         boot: BootId,
     ) -> Result<Self, OpenError> {
         let dir = DataDir::new(path);
@@ -48,6 +51,8 @@ impl StagedStore {
             path: dir.staged.clone(),
             create: true,
             new_identity: identity,
+            new_version: version,
+            supported_version: ClusterVersion::NEWEST,
             boot,
             slot_clocks: Arc::default(),
         })?;

@@ -21,8 +21,9 @@ use std::fmt;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
-use ratelimit_core::types::{Slot, SlotSet, StateId};
+use ratelimit_core::types::{ClusterVersion, Slot, SlotSet, StateId};
 
+use super::meta;
 use super::watermark::{BootId, Watermark};
 
 /// A key state's id and its encoded row.
@@ -75,6 +76,21 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// This call also detects [`StoreError::Displaced`].
     fn put_meta(&self, name: &str, value: &[u8]) -> Result<(), StoreError>;
+
+    /// The cluster version that a release must support to use this store. `None` if it is new.
+    fn promised_version(&self) -> Result<Option<ClusterVersion>, StoreError> {
+        let Some(value) = self.meta(meta::FORMAT)? else {
+            return Ok(None);
+        };
+        let name = meta::FORMAT.to_owned();
+        let version = meta::decode_version(&value).ok_or(StoreError::MetaUndecodable { name })?;
+        Ok(Some(version))
+    }
+
+    /// Writes and syncs the [promised version](Store::promised_version).
+    fn put_promised_version(&self, version: ClusterVersion) -> Result<(), StoreError> {
+        self.put_meta(meta::FORMAT, &version.0.to_le_bytes())
+    }
 
     /// Appends a commit record. `seq` must be above all earlier sequence numbers.
     fn append_commit(&self, seq: u64, record: &[u8]) -> Result<(), StoreError>;

@@ -8,6 +8,7 @@ use ratelimit_client::transport::endpoint::UdpOptions;
 use ratelimit_client::transport::tls::Credentials;
 use ratelimit_client::{Client, ClientBuilder};
 use ratelimit_cluster::controller::ClusterOptions;
+use ratelimit_core::types::ClusterVersion;
 use ratelimit_engine::config::{
     AfterPowerLoss, ClusterConfig, HttpConfig, RespConfig, StorageConfig, WaitersConfig,
 };
@@ -65,6 +66,9 @@ pub struct NodeOptions {
     pub http: HttpConfig,
     /// The Redis protocol frontend. Disabled by default.
     pub resp: RespConfig,
+    /// Lets a test imitate another release.
+    #[doc(hidden)]
+    pub supported_version: ClusterVersion,
 }
 
 impl NodeOptions {
@@ -93,6 +97,7 @@ impl NodeOptions {
             waiters: WaitersConfig::default(),
             http: HttpConfig::default(),
             resp: RespConfig::default(),
+            supported_version: ClusterVersion::NEWEST,
         }
     }
 
@@ -141,6 +146,7 @@ impl NodeOptions {
             udp: self.udp,
             max_forwarded_checks: self.server_limits().max_deferred_per_owner(),
             follow_policies: self.follow_policies,
+            supported_version: self.supported_version,
         }
     }
 
@@ -150,6 +156,7 @@ impl NodeOptions {
             // A new node with seeds gets here only once it has a cluster.
             create: self.create || (is_new && !self.cluster.join.is_empty()),
             role,
+            supported_version: self.supported_version,
             can_rejoin: self.cluster_options(self.listen).has_other_seeds(),
             max_keys: self.max_keys,
             max_bytes: self.max_memory_bytes,

@@ -107,8 +107,10 @@ async fn check_forever(client: Client, key: String) {
 
 /// The number of slots in the first page that a node provides.
 async fn slots_in_page(node: &Admin) -> usize {
+    let header = node.backup_header().await.unwrap();
     let request = BackupPageRequest {
-        cluster: node.backup_header().await.unwrap().cluster,
+        cluster: header.cluster,
+        cluster_version: header.cluster_version,
         cursors: Slot::all()
             .map(|slot| StateId::first_in_slot(slot).0)
             .collect(),

@@ -106,10 +106,8 @@ async fn a_directory_with_a_truncated_file_is_set_aside_and_rebuilt_from_peers()
 async fn an_unknown_format_stops_the_node_and_leaves_its_directory_in_place() {
     let mut cluster = counted_cluster().await;
     cluster.kill(2);
-    for format in [999, 1] {
-        set_format(&cluster.data(2), format);
-        assert_stops_in_place(&mut cluster, &format!("has format {format},"));
-    }
+    set_format(&cluster.data(2), 999);
+    assert_stops_in_place(&mut cluster, "requires cluster version 999,");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -27,15 +27,15 @@ fn size_if_it_holds_rows(sst_file: &Path) -> Option<usize> {
     holds_rows.then_some(bytes.len())
 }
 
-/// Overwrites the format version of a stopped node's data directory, with a valid checksum.
-pub(crate) fn set_format(data: &Path, format: u32) {
+/// Overwrites the promised version of a stopped node's data directory, with a valid checksum.
+pub(crate) fn set_format(data: &Path, format: u16) {
     let path = data.join("db");
     let options = rocksdb::Options::default();
     let families = rocksdb::DB::list_cf(&options, &path).unwrap();
     let db = rocksdb::DB::open_cf(&options, &path, &families).unwrap();
     let value = format.to_le_bytes();
     let checksum = crc32fast::hash(&[b"format\0".as_slice(), &value].concat());
-    let stored = [checksum.to_le_bytes(), value].concat();
+    let stored = [checksum.to_le_bytes().as_slice(), &value].concat();
     db.put_cf(db.cf_handle("meta").unwrap(), "format", stored)
         .unwrap();
 }

@@ -10,7 +10,7 @@ use ratelimit_core::protocol::snapshot::SnapshotRequest;
 use ratelimit_core::types::{
     BootCounter, MAX_WEIGHT, NodeId, SLOT_COUNT, Slot, SlotRecord, SlotSet,
 };
-use ratelimit_engine::{Engine, NodeInfo, clock};
+use ratelimit_engine::{Engine, clock};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
@@ -100,7 +100,7 @@ impl Controller {
         let credentials = options.credentials;
 
         let generations = startup::load_generations(engine)?;
-        let local = local_peer(info, options, generations.get(info.node))?;
+        let local = local_peer(engine, options, generations.get(info.node))?;
         let local_entry = local_roster_entry(&local.identity, options);
         let acceptor_states = startup::load_acceptor_states(engine)?;
         let roster = startup::load_roster(engine)?;
@@ -496,10 +496,11 @@ fn chosen_records(consensus: &Consensus) -> Vec<SlotRecord> {
 
 /// How this incarnation introduces itself to peers.
 fn local_peer(
-    info: &NodeInfo,
+    engine: &Engine,
     options: &ClusterOptions<'_>,
     stored: Option<Generation>,
 ) -> Result<LocalPeer, ClusterStartError> {
+    let info = engine.info();
     Ok(LocalPeer {
         cluster: ClusterIdentity {
             cluster: info.cluster,
@@ -515,6 +516,7 @@ fn local_peer(
             incarnation: rand::random(),
             counter: stored.map_or(0, |stored| stored.counter),
         },
+        versions: Arc::clone(engine.versions()),
         source_ip: options.source_ip,
         udp: options.udp,
         max_in_flight: info.max_in_flight,

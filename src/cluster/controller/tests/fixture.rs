@@ -7,7 +7,9 @@ use ratelimit_client::transport::endpoint::UdpOptions;
 use ratelimit_client::transport::tls::Credentials;
 use ratelimit_client::{Admin, Client};
 use ratelimit_core::policy::{Limit, Policy, PolicySet};
-use ratelimit_core::types::{BootCounter, Epoch, NodeId, Replicas, Role, Slot, SlotConfig};
+use ratelimit_core::types::{
+    BootCounter, ClusterVersion, Epoch, NodeId, Replicas, Role, Slot, SlotConfig,
+};
 use ratelimit_engine::clock;
 use ratelimit_server::node::{Node, NodeOptions};
 use tokio::sync::mpsc;
@@ -65,6 +67,7 @@ impl Fixture {
             address: free_address(),
             boot: BootCounter(1),
             udp: UdpOptions::default(),
+            supported_version: ClusterVersion::NEWEST,
         };
         let certificate = credentials(&authority, Role::Node, &node_name(PEER.0));
         let seeds = [node_address.clone()];

@@ -11,7 +11,7 @@ mod wall_clock;
 
 use ratelimit_client::transport::endpoint::UdpOptions;
 use ratelimit_client::transport::tls::Credentials;
-use ratelimit_core::types::{BootCounter, NodeId};
+use ratelimit_core::types::{BootCounter, ClusterVersion, NodeId};
 use ratelimit_engine::config::ClusterConfig;
 
 use super::ClusterOptions;
@@ -27,6 +27,7 @@ pub(super) fn cluster_options(credentials: &Credentials) -> ClusterOptions<'_> {
         udp: UdpOptions::default(),
         max_forwarded_checks: 1,
         follow_policies: false,
+        supported_version: ClusterVersion::NEWEST,
     }
 }
 

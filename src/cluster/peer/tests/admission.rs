@@ -13,7 +13,7 @@ use ratelimit_core::protocol::hello::VERSIONS;
 use ratelimit_core::protocol::peer::{
     ConnectionKind, Generation, PeerConfirm, PeerHello, PeerRejection,
 };
-use ratelimit_core::types::{BootCounter, NodeId, Role, SLOT_COUNT};
+use ratelimit_core::types::{BootCounter, NodeId, Role, SLOT_COUNT, VersionRange};
 use ratelimit_server::node::{Node, NodeOptions};
 
 use super::{CLUSTER, PeerNetwork, TestNode, connected_pair, credentials, free_address, node_name};
@@ -37,6 +37,7 @@ fn hello(node: u128, boot: u64, address: &Address) -> PeerHello {
         agent: "test".to_owned(),
         generation: Generation::default(),
         kind: ConnectionKind::Control,
+        versions: VersionRange::default(),
     }
 }
 

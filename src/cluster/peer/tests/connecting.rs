@@ -10,7 +10,8 @@ use ratelimit_core::protocol::client::{
 };
 use ratelimit_core::protocol::frame::{FrameBuffer, decode, encode};
 use ratelimit_core::protocol::peer::{Generation, PeerHelloResponse, PeerRejection};
-use ratelimit_core::types::{BootCounter, NodeId, Role};
+use ratelimit_core::types::{BootCounter, ClusterVersion, NodeId, Role};
+use ratelimit_engine::VersionGate;
 use ratelimit_server::node::{Node, NodeOptions};
 
 use super::{PeerEvent, TestNode, connected_pair, credentials, free_address, node_name};
@@ -293,6 +294,7 @@ async fn a_forwarding_peer_is_served_like_a_client() {
         address: free_address(),
         boot: BootCounter(1),
         udp: UdpOptions::default(),
+        supported_version: ClusterVersion::NEWEST,
     };
     let seeds = [Address::new(&to.to_string()).unwrap()];
     let joined = join(&seeds, &certificate, &joiner, Duration::from_secs(60))
@@ -304,6 +306,7 @@ async fn a_forwarding_peer_is_served_like_a_client() {
         generation: Generation::default(),
         source_ip: None,
         udp: UdpOptions::default(),
+        versions: VersionGate::in_memory(ClusterVersion::OLDEST),
         max_in_flight: 1,
     };
 

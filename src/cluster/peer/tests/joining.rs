@@ -6,7 +6,7 @@ use ratelimit_client::transport::certs::CertificateAuthority;
 use ratelimit_client::transport::endpoint::UdpOptions;
 use ratelimit_core::policy::PolicySet;
 use ratelimit_core::telemetry::error_chain;
-use ratelimit_core::types::{BootCounter, NodeId, Role};
+use ratelimit_core::types::{BootCounter, ClusterVersion, NodeId, Role};
 use ratelimit_server::node::{Node, NodeOptions};
 
 use super::{CLUSTER, TestNode, credentials, free_address, node_name};
@@ -22,6 +22,7 @@ fn joiner(id: u128) -> JoiningNode {
         address: free_address(),
         boot: BootCounter(1),
         udp: UdpOptions::default(),
+        supported_version: ClusterVersion::NEWEST,
     }
 }
 

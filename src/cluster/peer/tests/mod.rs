@@ -11,7 +11,8 @@ use ratelimit_client::transport::certs::CertificateAuthority;
 use ratelimit_client::transport::endpoint::{ServerEndpointConfig, UdpOptions, bind};
 use ratelimit_client::transport::tls::{ClientAuth, Credentials};
 use ratelimit_core::protocol::peer::Generation;
-use ratelimit_core::types::{BootCounter, NodeId, Role, SLOT_COUNT};
+use ratelimit_core::types::{BootCounter, ClusterVersion, NodeId, Role, SLOT_COUNT};
+use ratelimit_engine::VersionGate;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
@@ -86,6 +87,7 @@ impl TestNode {
             generation: Generation::default(),
             source_ip: None,
             udp: UdpOptions::default(),
+            versions: VersionGate::in_memory(ClusterVersion::OLDEST),
             max_in_flight: 100,
         };
         let net = PeerNetwork::new(local, roster, &credentials).unwrap();

@@ -25,7 +25,7 @@ use crate::protocol::listing::{
     Cursor, ListEntry, ListFilter, ListRequest, OverrideFilter, UsageFilter, WireUsageEntry,
 };
 use crate::protocol::replicas::ReplicaLink;
-use crate::types::{Slot, StateId};
+use crate::types::{ClusterVersion, Slot, StateId};
 
 /// Checks only the encoding, for messages that borrow from their bytes.
 fn assert_encoding(message: &impl Serialize, golden: &str) {
@@ -623,7 +623,7 @@ fn admin_response_encodings_are_stable() {
 #[test]
 fn what_backup_files_store_has_a_stable_encoding() {
     let header = BackupHeader {
-        storage_format: 1,
+        cluster_version: ClusterVersion::V1,
         cluster: 2,
         key_secret: [3; 16],
         taken_at_ms: 4,
@@ -738,5 +738,6 @@ fn status() -> NodeStatus {
         clock: crate::protocol::admin::ClockHealth::Skewed,
         lost_slots: 41,
         quarantined_slots: 42,
+        ..NodeStatus::default()
     }
 }

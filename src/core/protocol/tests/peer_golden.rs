@@ -11,7 +11,7 @@ use crate::protocol::peer::{
 use crate::protocol::snapshot::{
     SlotRequest, SnapshotChunk, SnapshotRejection, SnapshotRequest, WireRow,
 };
-use crate::types::{Epoch, NodeId, Position, Slot};
+use crate::types::{Epoch, NodeId, Position, Slot, VersionRange};
 
 const EPOCH: Epoch = Epoch {
     counter: 300,
@@ -45,6 +45,7 @@ fn hello_encodings_are_stable() {
             counter: 9,
         },
         kind,
+        versions: VersionRange::default(),
     };
     let kinds = [
         (ConnectionKind::Control, "00"),
@@ -55,7 +56,7 @@ fn hello_encodings_are_stable() {
         (ConnectionKind::Probe, "05"),
     ];
     for (kind, last) in kinds {
-        let golden = format!("130000000101058020ac020703613a310364726c0809{last}");
+        let golden = format!("150000000101058020ac020703613a310364726c0809{last}0101");
         assert_golden(&hello(kind), &golden);
     }
     assert_golden(&PeerConfirm { node: 300 }, "02000000ac02");
@@ -69,14 +70,15 @@ fn hello_encodings_are_stable() {
         key_secret,
         max_in_flight: 8192,
         is_replicated: Some(true),
+        versions: VersionRange::default(),
     };
     assert_golden::<PeerHelloResponse>(
         &Ok(welcome(None)),
-        "110000000001058020ac020703613a310080400101",
+        "130000000001058020ac020703613a3100804001010101",
     );
     assert_golden::<PeerHelloResponse>(
         &Ok(welcome(Some(*b"0123456789abcdef"))),
-        "210000000001058020ac020703613a31013031323334353637383961626364656680400101",
+        "230000000001058020ac020703613a310130313233343536373839616263646566804001010101",
     );
 }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use ratelimit_client::{Admin, Error};
 use ratelimit_core::protocol::backup::{BackupHeader, BackupPageRequest, BackupPolicies};
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_core::types::{MonoTime, SLOT_COUNT, Slot, StateId};
+use ratelimit_core::types::{ClusterVersion, MonoTime, SLOT_COUNT, Slot, StateId};
 use ratelimit_engine::backup::{BackupSummary, BackupWriter};
 use ratelimit_engine::clock::mono_now;
 use ratelimit_engine::config::parse_duration;
@@ -121,6 +121,7 @@ struct Backup<'a> {
     file: &'a AtomicFile<'a>,
     writer: BackupWriter<BufWriter<&'a File>>,
     cluster: u128,
+    cluster_version: ClusterVersion,
     /// The incomplete slots, each with the lowest state id that has not been read.
     cursors: BTreeMap<Slot, u128>,
     /// The newest set of any node that has provided rows. A node that is cut off provides none.
@@ -131,12 +132,14 @@ struct Backup<'a> {
 impl<'a> Backup<'a> {
     fn begin(file: &'a AtomicFile<'a>, header: BackupHeader) -> Result<Self, CliError> {
         let cluster = header.cluster;
+        let cluster_version = header.cluster_version;
         let writer = BackupWriter::new(BufWriter::new(file.as_file()), header);
         let cursors = Slot::all().map(|slot| (slot, StateId::first_in_slot(slot).0));
         Ok(Self {
             file,
             writer: writer.map_err(|error| file.write_error(error))?,
             cluster,
+            cluster_version,
             cursors: cursors.collect(),
             policies: BackupPolicies::default(),
             last_progress: mono_now(),
@@ -173,6 +176,7 @@ impl<'a> Backup<'a> {
 
             let request = BackupPageRequest {
                 cluster: self.cluster,
+                cluster_version: self.cluster_version,
                 cursors: self.cursors.values().copied().collect(),
                 policy_version: self.policies.version,
             };

@@ -76,7 +76,7 @@ impl RestoreArgs {
 
 fn restore_error(path: &Path, error: RestoreError) -> CliError {
     let exit = match error {
-        RestoreError::File(_) | RestoreError::StorageFormat(_) => Exit::Negative,
+        RestoreError::File(_) | RestoreError::UnsupportedVersion(_) => Exit::Negative,
         RestoreError::DataDirectory(_) | RestoreError::Storage(_) => Exit::Usage,
     };
     let context = format!("cannot restore {}", path.display());

@@ -1,6 +1,7 @@
 //! `cluster`: creates a cluster, reports fault tolerance and changes cluster-wide settings.
 
 mod data_loss;
+mod finalize;
 mod init;
 mod node_status;
 mod replicas;
@@ -10,6 +11,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use data_loss::AcknowledgeLossArgs;
+use finalize::FinalizeArgs;
 use init::InitArgs;
 use ratelimit_engine::config::parse_duration;
 use replicas::ReplicasArgs;
@@ -26,6 +28,7 @@ Examples:
   ratelimitctl cluster status
   ratelimitctl cluster status --node limits-2.example:7400
   ratelimitctl cluster set replicas 3
+  ratelimitctl cluster finalize
   ratelimitctl cluster end-quarantine 1h
   ratelimitctl cluster acknowledge-loss
 
@@ -60,6 +63,14 @@ enum ClusterCommand {
     /// Change a cluster-wide setting
     #[command(subcommand)]
     Set(ClusterSetting),
+    /// Complete an upgrade, so that the cluster uses the formats of the new release
+    ///
+    /// Until then, nodes keep to the formats and the policy syntax of the previous release, which
+    /// can be put back. Afterwards it refuses to start.
+    ///
+    /// Every member must be up and run the new release. If not, the command names those that do
+    /// not, and changes nothing. It is safe to repeat, and exits with 0 if there is nothing to do.
+    Finalize(FinalizeArgs),
     /// End quarantines that have lasted at least WINDOW plus one second
     ///
     /// When a slot's counts are lost, for example because its only replica was removed, its keys
@@ -110,6 +121,7 @@ impl ClusterArgs {
             ClusterCommand::Set(ClusterSetting::Replicas(args)) => {
                 args.run(connector, output).await
             }
+            ClusterCommand::Finalize(args) => args.run(connector, output).await,
             ClusterCommand::EndQuarantine { window } => {
                 data_loss::end_quarantine(connector, output, window).await
             }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use ratelimit_core::types::{Slot, SlotSet, StateId};
+use ratelimit_core::types::{ClusterVersion, Slot, SlotSet, StateId};
 use rocksdb::properties::{
     CUR_SIZE_ALL_MEM_TABLES, MEM_TABLE_FLUSH_PENDING, NUM_IMMUTABLE_MEM_TABLE, NUM_RUNNING_FLUSHES,
     PropName, TOTAL_SST_FILES_SIZE,
@@ -22,13 +22,13 @@ use super::error::{
 use super::options::{self, JOURNAL, META, STATE, WRITE_BUFFER_BYTES};
 use super::scan::scan;
 use crate::storage::data_dir::DirLock;
-use crate::storage::meta;
-use crate::storage::meta::{FORMAT_VERSION, NodeIdentity};
+use crate::storage::meta::NodeIdentity;
 use crate::storage::store::{
     DiskUsage, ReplacementRows, ScanOutcome, SlotWrite, StateRow, StoreError, StoreOp,
     install_batches,
 };
 use crate::storage::watermark::WatermarkFile;
+use crate::storage::{meta, version_marker};
 use crate::table::slot_clocks::SlotClocks;
 
 /// The temporary column family that holds the readable rows during a repair.
@@ -119,9 +119,13 @@ impl Database {
     }
 
     /// Atomically writes the meta values of a new database.
-    pub(super) fn initialize(&self, identity: &NodeIdentity) -> Result<(), StoreError> {
+    pub(super) fn initialize(
+        &self,
+        identity: &NodeIdentity,
+        version: ClusterVersion,
+    ) -> Result<(), StoreError> {
         let mut batch = WriteBatch::default();
-        self.batch_meta(&mut batch, meta::FORMAT, &FORMAT_VERSION.to_le_bytes())?;
+        self.batch_meta(&mut batch, meta::FORMAT, &version.0.to_le_bytes())?;
         self.batch_meta(&mut batch, meta::IDENTITY, &identity.encode())?;
         self.batch_meta(&mut batch, meta::BOOTS, &0_u64.to_le_bytes())?;
         self.write_synced(batch, StoreOp::PutMeta)?;
@@ -174,6 +178,13 @@ impl Database {
         let mut batch = WriteBatch::default();
         self.batch_meta(&mut batch, name, value)?;
         self.write_synced(batch, StoreOp::PutMeta)
+    }
+
+    /// The marker comes first, so that no release that is too old ever opens the database.
+    pub(super) fn put_promised_version(&self, version: ClusterVersion) -> Result<(), StoreError> {
+        self.check_dir()?;
+        version_marker::write(self.db.path(), version).map_err(from_io(StoreOp::PutMeta))?;
+        self.put_meta(meta::FORMAT, &version.0.to_le_bytes())
     }
 
     /// Flushes the `meta` column family to an SST file.

@@ -15,14 +15,12 @@ mod options;
 mod scan;
 mod wal_repair;
 
-use std::cmp::Ordering;
 use std::fmt;
 use std::ops::RangeInclusive;
-use std::path::Path;
 use std::sync::Arc;
 
 use parking_lot::RwLock;
-use ratelimit_core::types::{BootCounter, NodeId, Slot, SlotSet, StateId};
+use ratelimit_core::types::{BootCounter, ClusterVersion, NodeId, Slot, SlotSet, StateId};
 
 pub(super) use self::database::Database;
 pub(super) use self::error::is_access_error;
@@ -30,12 +28,13 @@ use self::error::meta_unreadable;
 use self::flusher::MetaFlusher;
 pub(super) use self::open::open_database;
 use super::data_dir::{DataDir, DirContent, DirLock};
-use super::meta::{self, FORMAT_VERSION, NodeIdentity};
-use super::open::{OpenError, StoreOptions};
+use super::meta::{self, NodeIdentity};
+use super::open::{OpenError, StoreOptions, ensure_supported};
 use super::store::{
     BoxError, DiskUsage, OpenState, ReplacementRows, ScanOutcome, SlotWrite, StateRow, Store,
     StoreError,
 };
+use super::version_marker;
 use super::watermark::{Watermark, WatermarkFile};
 
 /// A node's store: one data directory, used by one process.
@@ -54,6 +53,11 @@ impl RocksStore {
         let dir = DataDir::new(&options.path);
         let path = &dir.root;
         let io_error = |error| OpenError::from_io(path, error);
+
+        // This comes first, because a newer release may lay the directory out differently.
+        let marker = version_marker::read(&dir.db);
+        ensure_supported(path, marker.unwrap_or_default(), options.supported_version)?;
+
         let create = needs_creation(&dir, options.create)?;
         if create {
             dir.create().map_err(io_error)?;
@@ -83,7 +87,15 @@ impl RocksStore {
         };
 
         let mut store = Self::new(database, open_state, options.new_identity);
-        store.initialize_or_check_format(options)?;
+        let stored = store.initialize_or_read_version(options)?;
+        ensure_supported(path, stored, options.supported_version)?;
+        if marker != Some(stored) {
+            // The directory is new, a promise was interrupted, or one of the two was lost.
+            let promised = stored.max(marker.unwrap_or_default());
+            store
+                .put_promised_version(promised)
+                .map_err(|error| OpenError::from_store(path, error))?;
+        }
         store
             .finish_opening()
             .map_err(|error| OpenError::from_store(path, error))?;
@@ -126,9 +138,11 @@ impl RocksStore {
         }
     }
 
-    /// Writes the format version and identity of a new database, or checks the format version of an
-    /// existing one.
-    fn initialize_or_check_format(&mut self, options: &StoreOptions) -> Result<(), OpenError> {
+    /// Returns the promised version. A new database first gets that and its identity.
+    fn initialize_or_read_version(
+        &mut self,
+        options: &StoreOptions,
+    ) -> Result<ClusterVersion, OpenError> {
         let store_error = |error| OpenError::from_store(&options.path, error);
         let format = self.meta(meta::FORMAT).map_err(store_error)?;
         // A missing format version is damage, unless everything else also looks like a creation
@@ -139,10 +153,9 @@ impl RocksStore {
             && (opened.created || opened.watermark.is_some_and(Watermark::is_uninitialized))
             && self.with(Database::is_empty).map_err(store_error)?;
         if !is_new {
-            let format = self
-                .required_meta(meta::FORMAT, meta::decode_u32)
-                .map_err(store_error)?;
-            return check_format(&options.path, format);
+            return self
+                .required_meta(meta::FORMAT, meta::decode_version)
+                .map_err(store_error);
         }
 
         if !options.create {
@@ -150,9 +163,10 @@ impl RocksStore {
             return Err(OpenError::Empty { path });
         }
         self.open_state.created = true;
-        self.with(|db| db.initialize(&options.new_identity))
+        self.with(|db| db.initialize(&options.new_identity, options.new_version))
             .and_then(|()| self.put_watermark(0, false))
-            .map_err(store_error)
+            .map_err(store_error)?;
+        Ok(options.new_version)
     }
 
     /// Completes an interrupted repair, loads the identity, and increments the boot counter.
@@ -266,6 +280,10 @@ impl Store for RocksStore {
 
     fn put_meta(&self, name: &str, value: &[u8]) -> Result<(), StoreError> {
         self.with(|db| db.put_meta(name, value))
+    }
+
+    fn put_promised_version(&self, version: ClusterVersion) -> Result<(), StoreError> {
+        self.with(|db| db.put_promised_version(version))
     }
 
     fn append_commit(&self, seq: u64, record: &[u8]) -> Result<(), StoreError> {
@@ -455,13 +473,4 @@ fn reject_deleted_database(dir: &DataDir, watermark: Option<Watermark>) -> Resul
         });
     }
     Ok(())
-}
-
-fn check_format(path: &Path, found: u32) -> Result<(), OpenError> {
-    let path = path.to_owned();
-    match found.cmp(&FORMAT_VERSION) {
-        Ordering::Less => Err(OpenError::OlderFormat { path, found }),
-        Ordering::Equal => Ok(()),
-        Ordering::Greater => Err(OpenError::NewerFormat { path, found }),
-    }
 }

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use ratelimit_core::types::{NodeId, StateId};
+use ratelimit_core::types::{ClusterVersion, NodeId, StateId};
 
 use crate::storage::memory::MemoryStore;
 use crate::storage::meta::NodeIdentity;
@@ -51,6 +51,8 @@ pub(super) fn options(path: PathBuf, create: bool) -> StoreOptions {
     StoreOptions {
         path,
         create,
+        new_version: ClusterVersion::NEWEST,
+        supported_version: ClusterVersion::NEWEST,
         new_identity: NodeIdentity {
             node: NodeId(5),
             cluster: 6,

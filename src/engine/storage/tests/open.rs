@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use ratelimit_core::types::{BootCounter, NodeId, SlotTime, StateId};
+use ratelimit_core::types::{BootCounter, ClusterVersion, NodeId, SlotTime, StateId};
 
 use super::conformance::{journal, options, states};
 use super::fixtures::{Location, files, filled, with_extension};
 use crate::storage::data_dir::{DataDir, DirContent, is_new};
-use crate::storage::meta::{FORMAT_VERSION, NodeIdentity};
+use crate::storage::meta::NodeIdentity;
 use crate::storage::open::OpenError;
 use crate::storage::rocks::{Database, RocksStore, open_database};
 use crate::storage::store::{BoxError, Store, StoreError};
@@ -89,8 +89,7 @@ fn a_foreign_directory_or_file_is_rejected() {
 
 #[test]
 fn another_format_and_an_unreadable_identity_are_rejected() {
-    const NEWER: u32 = FORMAT_VERSION + 1;
-    const OLDER: u32 = FORMAT_VERSION - 1;
+    const NEWER: u16 = ClusterVersion::NEWEST.0 + 1;
     let put = |name: &'static str, value: Vec<u8>| {
         move |path: &Path| {
             let store = open(path, true).unwrap();
@@ -101,12 +100,7 @@ fn another_format_and_an_unreadable_identity_are_rejected() {
     assert_open_fails(
         true,
         put("format", NEWER.to_le_bytes().to_vec()),
-        |e| matches!(e, OpenError::NewerFormat { found, .. } if *found == NEWER),
-    );
-    assert_open_fails(
-        true,
-        put("format", OLDER.to_le_bytes().to_vec()),
-        |e| matches!(e, OpenError::OlderFormat { found, .. } if *found == OLDER),
+        |e| matches!(e, OpenError::ReleaseTooOld { required, .. } if required.0 == NEWER),
     );
     for name in ["format", "identity", "boots"] {
         assert_open_fails(true, put(name, b"short".to_vec()), |e| {
@@ -124,10 +118,6 @@ fn errors_do_not_advise_creating_a_second_cluster_or_restoring_a_backup() {
     let errors = [
         OpenError::Missing { path: path() },
         OpenError::Empty { path: path() },
-        OpenError::OlderFormat {
-            path: path(),
-            found: 1,
-        },
         OpenError::FileMissing {
             path: path(),
             name: name(),

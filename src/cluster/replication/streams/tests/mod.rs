@@ -20,13 +20,14 @@ use ratelimit_core::protocol::client::CheckRequest;
 use ratelimit_core::protocol::peer::Generation;
 use ratelimit_core::protocol::snapshot::SnapshotRequest;
 use ratelimit_core::types::{
-    BootCounter, Epoch, NodeId, Replicas, Role, SLOT_COUNT, Slot, SlotConfig, SlotSet,
+    BootCounter, ClusterVersion, Epoch, NodeId, Replicas, Role, SLOT_COUNT, Slot, SlotConfig,
+    SlotSet,
 };
 use ratelimit_engine::slots::{Installation, SlotSource};
 use ratelimit_engine::table::codec::Row;
 use ratelimit_engine::test_util::options;
 use ratelimit_engine::{
-    CheckMode, CommitBarrier, CommitQuorum, CommitStatus, Engine, NodeRole, OnEvicted,
+    CheckMode, CommitBarrier, CommitQuorum, CommitStatus, Engine, NodeRole, OnEvicted, VersionGate,
 };
 pub(crate) use rows::{assert_same, rows_of};
 use tokio::runtime::Handle;
@@ -108,6 +109,7 @@ impl TestNode {
             generation: Generation::default(),
             source_ip: None,
             udp: UdpOptions::default(),
+            versions: VersionGate::in_memory(ClusterVersion::OLDEST),
             max_in_flight: 100,
         };
         let network = PeerNetwork::new(local, Roster::default(), &credentials).unwrap();

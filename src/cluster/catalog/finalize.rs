@@ -1,0 +1,123 @@
+//! Gets every node's promise for a new cluster version, so that the catalog can then activate it.
+//!
+//! The first round changes nothing. It finds the nodes that are down or old, so that a premature
+//! command leaves a rollback possible. In the second, each node stores its promise. One that was
+//! rolled back in between fails this round, and one that is rolled back later refuses to start.
+//!
+//! Nodes may join meanwhile. So each node names the peers that it has admitted before its promise,
+//! and those are asked too. Any later peer must make the same promise in its handshake.
+
+use std::collections::BTreeMap;
+
+use futures_util::future::join_all;
+use ratelimit_core::types::{ClusterVersion, NodeId, VersionRange};
+
+use super::message::Promise;
+
+/// An error only counts any further nodes.
+const MAX_NAMED_NODES: usize = 8;
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum FinalizeError {
+    #[error(
+        "cannot finalize cluster version {target}: {obstacles}. Nothing was changed. Run the new \
+         release on every member, or remove those that are gone for good, and try again"
+    )]
+    NotReady {
+        target: ClusterVersion,
+        obstacles: String,
+    },
+    #[error(
+        "finalizing cluster version {target} was interrupted: {obstacles}. The upgrade can no \
+         longer be rolled back. Run the new release on every member, and try again"
+    )]
+    Interrupted {
+        target: ClusterVersion,
+        obstacles: String,
+    },
+}
+
+/// Returns the newest version that any node supports, once all nodes have promised it.
+///
+/// `ask` requests a promise from one node, and yields `None` if that fails.
+pub(super) async fn collect_promises<F: Future<Output = Option<Promise>>>(
+    local: NodeId,
+    current: ClusterVersion,
+    ask: impl Fn(NodeId, ClusterVersion) -> F,
+) -> Result<ClusterVersion, FinalizeError> {
+    // Every node has promised the current version already.
+    let survey = Round::run(local, |node| ask(node, current)).await;
+    let Some(target) = survey.newest_supported().filter(|&newest| newest > current) else {
+        return Ok(current);
+    };
+    if let Some(obstacles) = survey.obstacles(|versions| versions.supported >= target) {
+        return Err(FinalizeError::NotReady { target, obstacles });
+    }
+
+    let promises = Round::run(local, |node| ask(node, target)).await;
+    if let Some(obstacles) = promises.obstacles(|versions| versions.promised >= target) {
+        return Err(FinalizeError::Interrupted { target, obstacles });
+    }
+    Ok(target)
+}
+
+/// The replies of all nodes to one request.
+#[derive(Debug, Default)]
+struct Round {
+    replies: BTreeMap<NodeId, Option<VersionRange>>,
+    addresses: BTreeMap<NodeId, String>,
+}
+
+impl Round {
+    /// Asks `first`, then the nodes that it names, then those that they name, and so on.
+    async fn run<F: Future<Output = Option<Promise>>>(
+        first: NodeId,
+        ask: impl Fn(NodeId) -> F,
+    ) -> Self {
+        let mut round = Self::default();
+        let mut pending = vec![first];
+        while !pending.is_empty() {
+            let replies = join_all(pending.iter().copied().map(&ask)).await;
+            for (node, reply) in pending.into_iter().zip(replies) {
+                let versions = reply.as_ref().map(|promise| promise.versions);
+                round.replies.insert(node, versions);
+                if let Some(promise) = reply {
+                    round.addresses.extend(promise.peers);
+                }
+            }
+
+            let named = round.addresses.keys().copied();
+            pending = named
+                .filter(|node| !round.replies.contains_key(node))
+                .collect();
+        }
+        round
+    }
+
+    fn newest_supported(&self) -> Option<ClusterVersion> {
+        let replies = self.replies.values().flatten();
+        replies.map(|versions| versions.supported).max()
+    }
+
+    /// Describes the nodes that have not replied or are not ready, if there are any.
+    fn obstacles(&self, is_ready: impl Fn(VersionRange) -> bool) -> Option<String> {
+        let mut obstacles = Vec::new();
+        for (node, reply) in &self.replies {
+            let problem = match *reply {
+                Some(versions) if is_ready(versions) => continue,
+                Some(versions) => format!("supports only version {}", versions.supported),
+                None => "is down or cannot take part".to_owned(),
+            };
+            obstacles.push(match self.addresses.get(node) {
+                Some(address) => format!("node {node} at {address} {problem}"),
+                None => format!("node {node} {problem}"),
+            });
+        }
+
+        if obstacles.len() > MAX_NAMED_NODES {
+            let unnamed = obstacles.split_off(MAX_NAMED_NODES).len();
+            obstacles.push(format!("and {unnamed} more"));
+        }
+        (!obstacles.is_empty()).then(|| obstacles.join("; "))
+    }
+}

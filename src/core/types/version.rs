@@ -1,0 +1,44 @@
+//! The cluster version, which decides what nodes may send and store.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// A generation of the wire, disk and backup formats, and of the policy syntax.
+///
+/// A release reads every version up to the newest that it supports, but uses a new one only after
+/// the upgrade has been finalized. Until then, the previous release can be put back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct ClusterVersion(pub u16);
+
+impl ClusterVersion {
+    /// The first stable formats.
+    pub const V1: Self = Self(1);
+
+    /// The oldest version that this release supports.
+    pub const OLDEST: Self = Self::V1;
+
+    /// The newest version that this release supports.
+    pub const NEWEST: Self = Self::V1;
+}
+
+impl Default for ClusterVersion {
+    fn default() -> Self {
+        Self::OLDEST
+    }
+}
+
+impl fmt::Display for ClusterVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// What a node's data directory requires, and what its release offers.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VersionRange {
+    /// The node will never again run a release that does not support this version.
+    pub promised: ClusterVersion,
+    /// The newest version that its current release supports.
+    pub supported: ClusterVersion,
+}

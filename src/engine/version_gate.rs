@@ -1,0 +1,132 @@
+//! The cluster versions of one node.
+//!
+//! | version | meaning | comes from |
+//! |---|---|---|
+//! | supported | the newest that the node can read | its release |
+//! | promised | no release that lacks it opens the data directory | the data directory |
+//! | active | what the node may send and store | the catalog |
+//!
+//! **Invariant**: active ≤ promised ≤ supported. The cluster activates a version only after every
+//! node has promised it, so a node may store whatever it receives.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering};
+
+use parking_lot::Mutex;
+use ratelimit_core::types::{ClusterVersion, VersionRange};
+
+use crate::error::EngineError;
+use crate::startup::{EngineOptions, NodeRole};
+use crate::storage::fail_stop::{FailStop, StorageFailed};
+use crate::storage::open::ensure_supported;
+use crate::storage::store::Store;
+
+/// Why a node cannot promise a version.
+#[derive(Debug, thiserror::Error)]
+pub enum PromiseError {
+    #[error("this release does not support cluster version {0}; upgrade it")]
+    Unsupported(ClusterVersion),
+    #[error(transparent)]
+    Storage(#[from] StorageFailed),
+}
+
+/// Says which encodings a node may use. No version ever goes down.
+#[derive(Debug)]
+pub struct VersionGate {
+    supported: ClusterVersion,
+    /// Locked while a promise is being stored.
+    promised: Mutex<ClusterVersion>,
+    active: AtomicU16,
+    store: Arc<dyn Store>,
+    fail_stop: Arc<FailStop>,
+}
+
+impl VersionGate {
+    /// Reads the store's promise. A cluster node uses the oldest version until it has loaded its
+    /// catalog.
+    pub(crate) fn load(
+        store: &Arc<dyn Store>,
+        fail_stop: &Arc<FailStop>,
+        options: &EngineOptions,
+    ) -> Result<Arc<Self>, EngineError> {
+        let stored = store.promised_version()?;
+        let promised = stored.unwrap_or_else(|| options.initial_version());
+        let path = options.data_dir.clone().unwrap_or_default();
+        ensure_supported(&path, promised, options.supported_version)?;
+        if stored.is_none() {
+            store.put_promised_version(promised)?;
+        }
+
+        let active = match options.role {
+            NodeRole::Standalone => promised,
+            NodeRole::Bootstrap | NodeRole::Join { .. } => ClusterVersion::OLDEST,
+        };
+        Ok(Arc::new(Self {
+            supported: options.supported_version,
+            promised: Mutex::new(promised),
+            active: AtomicU16::new(active.0),
+            store: Arc::clone(store),
+            fail_stop: Arc::clone(fail_stop),
+        }))
+    }
+
+    /// A gate without a disk, at which `version` is active.
+    #[cfg(any(test, feature = "test-util"))]
+    pub fn in_memory(version: ClusterVersion) -> Arc<Self> {
+        Arc::new(Self {
+            supported: version.max(ClusterVersion::NEWEST),
+            promised: Mutex::new(version),
+            active: AtomicU16::new(version.0),
+            store: Arc::new(crate::storage::memory::MemoryStore::volatile()),
+            fail_stop: Arc::new(FailStop::new()),
+        })
+    }
+
+    pub const fn supported(&self) -> ClusterVersion {
+        self.supported
+    }
+
+    pub fn promised(&self) -> ClusterVersion {
+        *self.promised.lock()
+    }
+
+    pub fn active(&self) -> ClusterVersion {
+        ClusterVersion(self.active.load(Ordering::Acquire))
+    }
+
+    pub fn range(&self) -> VersionRange {
+        VersionRange {
+            promised: self.promised(),
+            supported: self.supported,
+        }
+    }
+
+    /// Durably rules out every release that does not support `version`. Blocks on the disk if the
+    /// promise is new, which happens once per upgrade.
+    pub fn promise(&self, version: ClusterVersion) -> Result<(), PromiseError> {
+        if version > self.supported {
+            return Err(PromiseError::Unsupported(version));
+        }
+        let mut promised = self.promised.lock();
+        if version <= *promised {
+            return Ok(());
+        }
+
+        self.fail_stop.check()?;
+        let stored = self.store.put_promised_version(version);
+        stored.map_err(|error| self.fail_stop.trip(error))?;
+        *promised = version;
+        tracing::info!(
+            cluster_version = version.0,
+            "the data directory now requires a release that supports this cluster version"
+        );
+        Ok(())
+    }
+
+    /// Promises `version`, and starts to use it. All other nodes must have promised it.
+    pub fn activate(&self, version: ClusterVersion) -> Result<(), PromiseError> {
+        self.promise(version)?;
+        self.active.fetch_max(version.0, Ordering::AcqRel);
+        Ok(())
+    }
+}
