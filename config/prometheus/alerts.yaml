@@ -252,3 +252,14 @@ groups:
         annotations:
           summary: The nodes of {{ $labels.job }} enforce different versions of the policies.
           runbook: src/docs/runbooks/policies.md
+
+      - alert: RatelimitUpgradeNotFinalized
+        expr: |
+          max by (cluster, namespace, job) (ratelimit_supported_version)
+          > max by (cluster, namespace, job) (ratelimit_cluster_version)
+        for: 1d
+        labels:
+          severity: warning
+        annotations:
+          summary: The upgrade of {{ $labels.job }} has been neither finalized nor rolled back.
+          runbook: src/docs/operations/upgrading.md

@@ -576,3 +576,24 @@ tests:
             exp_annotations:
               summary: The nodes of a enforce different versions of the policies.
               runbook: src/docs/runbooks/policies.md
+
+  - name: One upgrade is forgotten, and another is finalized
+    interval: 4m
+    input_series:
+      - series: 'ratelimit_supported_version{job="a", instance="a1"}'
+        values: 2x380
+      - series: 'ratelimit_cluster_version{job="a", instance="a1"}'
+        values: 1x380
+      - series: 'ratelimit_supported_version{job="b", instance="b1"}'
+        values: 2x380
+      - series: 'ratelimit_cluster_version{job="b", instance="b1"}'
+        values: 1x300 2x80
+    alert_rule_test:
+      - { alertname: RatelimitUpgradeNotFinalized, eval_time: 23h, exp_alerts: [] }
+      - alertname: RatelimitUpgradeNotFinalized
+        eval_time: 25h
+        exp_alerts:
+          - exp_labels: { severity: warning, job: a }
+            exp_annotations:
+              summary: The upgrade of a has been neither finalized nor rolled back.
+              runbook: src/docs/operations/upgrading.md

@@ -64,6 +64,7 @@ pages! {
     lost_nodes: "operations/lost-nodes.md",
     monitoring: "operations/monitoring.md",
     restarting: "operations/restarting.md",
+    upgrading: "operations/upgrading.md",
     scaling: "operations/scaling.md",
     single_node: "operations/single-node.md",
     traffic: "operations/traffic.md",

@@ -115,6 +115,10 @@ fn write_process(out: &mut MetricWriter<'_>, status: &NodeStatus, node: &NodeMet
         .map(|expiry| ([("kind", expiry.kind.as_str())], expiry.unix_seconds()));
     out.gauges("ratelimit_build_info", [([("version", status.version.as_str())], 1)],
         "Always 1. The label holds the software version.")?;
+    out.gauge("ratelimit_cluster_version", u64::from(status.cluster_version.0),
+        "The cluster version in which the node sends and stores data.")?;
+    out.gauge("ratelimit_supported_version", u64::from(status.supported_version.0),
+        "The newest cluster version that the node's release supports.")?;
     out.seconds("ratelimit_uptime_seconds", status.uptime_ms,
         "Time since the node started serving.")?;
     out.seconds("ratelimit_time_seconds", node.wall_ms,

@@ -125,8 +125,12 @@ impl Render for NodeStatusOutput {
         // Health comes first, because `--watch` shows only the top in a small terminal.
         fields.extend(self.health_fields(page));
         let uptime = duration(status.uptime_ms);
+        let version = format!(
+            "{} (cluster version {}, supports {})",
+            status.version, status.cluster_version, status.supported_version
+        );
         fields.extend([
-            ("version", status.version.clone()),
+            ("version", version),
             ("uptime", format!("{uptime} (boot {})", status.boot_counter)),
             ("connections", number(status.connections)),
         ]);
