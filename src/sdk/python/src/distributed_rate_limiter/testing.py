@@ -7,6 +7,7 @@ import subprocess
 import tempfile
 import threading
 from contextlib import suppress
+from importlib import metadata
 from typing import Any, Self
 
 from ._cache import DenialCache
@@ -14,14 +15,16 @@ from ._cache import DenialCache
 __all__ = ["Node"]
 
 _TIMEOUT = 120.0
+_SERVER_PACKAGE = "distributed-rate-limiter-server"
 
 
 class Node:
     """Starts a throwaway node on free ports, which ends with this process at the latest.
 
     `policies` is the application's policy file. `binary` is the path of `ratelimitd`, by default in
-    `$RATELIMIT_BIN_DIR` or else on the PATH. Raises `FileNotFoundError` if it is not there, and
-    `RuntimeError` with the node's output if the node does not start.
+    `$RATELIMIT_BIN_DIR`, or else from the server's wheel, or else on the PATH. Raises
+    `FileNotFoundError` if it is not there, and `RuntimeError` with the node's output if the node
+    does not start.
     """
 
     endpoints: list[str]
@@ -87,8 +90,21 @@ class Node:
 
 
 def _find_binary(binary: str | os.PathLike[str] | None) -> str:
-    candidate = binary or os.path.join(os.environ.get("RATELIMIT_BIN_DIR", ""), "ratelimitd")
+    candidate = binary or _default_binary()
     if path := shutil.which(os.fspath(candidate)):
         return path
-    advice = "put ratelimitd on the PATH, or set RATELIMIT_BIN_DIR to its directory"
-    raise FileNotFoundError(f"cannot find the program {candidate}: {advice}")
+    raise FileNotFoundError(
+        f"cannot find the program {candidate}: install the server's wheel, put ratelimitd on the "
+        "PATH, or set RATELIMIT_BIN_DIR to its directory"
+    )
+
+
+def _default_binary() -> str:
+    if directory := os.environ.get("RATELIMIT_BIN_DIR"):
+        return os.path.join(directory, "ratelimitd")
+    # A virtual environment is on the PATH only if it was activated, which editors often skip.
+    with suppress(metadata.PackageNotFoundError):
+        for file in metadata.files(_SERVER_PACKAGE) or []:
+            if file.name == "ratelimitd":
+                return str(file.locate())
+    return "ratelimitd"
