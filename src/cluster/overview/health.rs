@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::format::{NodeId, escape, plural};
 use super::redundancy::abbreviate;
-use super::report::has_departed;
+use super::report::{NodeReport, has_departed};
 use super::snapshot::{ClusterSnapshot, NodeSummary};
 use super::upgrade::upgrade_notice;
 use super::warnings::{different_clusters, policy_mismatches};
@@ -152,6 +152,51 @@ fn describe_healthy(cluster: &ClusterSnapshot<'_>) -> String {
     }
 }
 
+/// The slots of a working node that cannot decide checks, by cause.
+struct StoppedSlots {
+    without_quorum: u64,
+    quarantined: u64,
+    /// Includes the slots that are being handed off.
+    unserved: u64,
+}
+
+impl StoppedSlots {
+    fn new(cluster: &ClusterSnapshot<'_>, report: &NodeReport) -> Self {
+        let served = cluster.redundancy.served_by(report.node());
+        let idle = cluster.redundancy.unserved_of(Some(report.node()));
+        let status = report.status.as_ref();
+
+        // A partitioned node also counts slots that have failed over to others.
+        let without_quorum = status.map_or(0, |s| s.without_majority).min(served);
+        let quarantined = status.map_or(0, |s| s.quarantined_slots);
+        // A node that is too busy to list its slots still counts them.
+        let unserved = match report.ring.replicas.wanted {
+            0 => idle.saturating_sub(report.ring.load.slots.into()),
+            _ => idle,
+        };
+        Self {
+            without_quorum,
+            quarantined: quarantined.min(served - without_quorum),
+            unserved,
+        }
+    }
+}
+
+/// Counts the slots that `node` owns and that cannot decide checks. A node can respond and still
+/// have no available slot, for example if the other replicas are down.
+pub fn unavailable_slots(cluster: &ClusterSnapshot<'_>, node: &NodeSummary<'_>) -> u64 {
+    let Some(report) = node.report else {
+        return node.slots;
+    };
+    let status = report.status.as_ref();
+    if status.is_some_and(|status| node_failure(node, status).is_some()) {
+        return node.slots;
+    }
+    let stopped = StoppedSlots::new(cluster, report);
+    let unserved = stopped.unserved.saturating_sub(moving_slots(cluster));
+    (stopped.without_quorum + stopped.quarantined + unserved).min(node.slots)
+}
+
 /// Finds the faults that can stop slots, and attributes each unavailable slot to one of them.
 fn outages(cluster: &ClusterSnapshot<'_>) -> Vec<Fault> {
     let redundancy = &cluster.redundancy;
@@ -176,15 +221,10 @@ fn outages(cluster: &ClusterSnapshot<'_>) -> Vec<Fault> {
                     faults.push(fault.with_unavailable_slots(served + idle));
                     continue;
                 }
-                // A partitioned node also counts slots that have failed over to others.
-                let stopped = status.map_or(0, |s| s.without_majority).min(served);
-                without_quorum += stopped;
-                quarantined += status.map_or(0, |s| s.quarantined_slots.min(served - stopped));
-                // A node that is too busy to list its slots still counts them.
-                unserved += match report.ring.replicas.wanted {
-                    0 => idle.saturating_sub(report.ring.load.slots.into()),
-                    _ => idle,
-                };
+                let stopped = StoppedSlots::new(cluster, report);
+                without_quorum += stopped.without_quorum;
+                quarantined += stopped.quarantined;
+                unserved += stopped.unserved;
             }
         }
     }
@@ -273,7 +313,7 @@ fn silent_nodes(cluster: &ClusterSnapshot<'_>, silent: &[&NodeSummary<'_>]) -> F
         matches!(node.state, Some(NodeState::Alive | NodeState::Draining))
     };
     if silent.iter().all(seems_alive) {
-        let action = format!("Check {names}, and the network between here and {it}.");
+        let action = format!("Check {it}, and the network between here and {it}.");
         return Fault {
             effect: "may be unavailable".to_owned(),
             ..Fault::new(format!("{names} {does} not respond"), action)
@@ -282,10 +322,10 @@ fn silent_nodes(cluster: &ClusterSnapshot<'_>, silent: &[&NodeSummary<'_>]) -> F
 
     let restart = match silent {
         [node] => format!(
-            "Restart {names}. If its disk is lost, run `ratelimitctl node remove {}`.",
+            "Restart it. If its disk is lost, run `ratelimitctl node remove {}`.",
             node.id
         ),
-        _ => format!("Restart {names}. Run `ratelimitctl node remove` for any whose disk is lost."),
+        _ => "Restart them. Run `ratelimitctl node remove` for any whose disk is lost.".to_owned(),
     };
     let responding: Vec<_> = cluster
         .nodes
@@ -298,9 +338,9 @@ fn silent_nodes(cluster: &ClusterSnapshot<'_>, silent: &[&NodeSummary<'_>]) -> F
 
     // A minority cannot tell dead nodes from a partition, beyond which all may be well.
     let observers = abbreviate(responding.iter().map(|node| node.name()));
-    let cause = format!("{names} {is} down or cut off from {observers}");
+    let cause = format!("{names} {is} down or cut off");
     let action =
-        format!("Ask another node, and check the network. If {names} {is} down: {restart}");
+        format!("Ask another node, and check the network. If there is no partition: {restart}");
     Fault {
         effect: format!("are unavailable as seen from {observers}"),
         ..Fault::new(cause, action)
@@ -320,7 +360,7 @@ fn node_failure(node: &NodeSummary<'_>, status: &NodeStatus) -> Option<Fault> {
     };
     Some(Fault::new(
         format!("the storage of {name} has failed ({})", escape(reason)),
-        format!("Check the disk of {name}, and restart the node unless it recovers."),
+        "Check its disk, and restart the node unless it recovers.",
     ))
 }
 
@@ -514,7 +554,7 @@ mod tests {
             state: Unavailable,
             summary: "33 % of keys are unavailable, because 10.0.0.3:7400 is down.".into(),
             action: Some(
-                "Restart 10.0.0.3:7400. If its disk is lost, run \
+                "Restart it. If its disk is lost, run \
                  `ratelimitctl node remove 00000003`."
                     .into(),
             ),
@@ -552,7 +592,7 @@ mod tests {
                     status_mut(&mut n[0]).without_majority = 1366;
                 },
                 "100 % of keys are unavailable as seen from 10.0.0.1:7400, because \
-                 10.0.0.2:7400, 10.0.0.3:7400 are down or cut off from 10.0.0.1:7400.",
+                 10.0.0.2:7400, 10.0.0.3:7400 are down or cut off.",
             ),
             (
                 |n| status_mut(&mut n[0]).without_majority = 410,
@@ -677,6 +717,34 @@ mod tests {
             status_mut(&mut replies[2]).without_majority = 1;
             let warning = format!("{summary} {}", alone.action.unwrap());
             assert_eq!(health(replies, change).warnings, [warning]);
+        }
+    }
+
+    #[test]
+    fn unavailable_slots_are_attributed_to_their_owners() {
+        let cases: [(Change, [u64; 3]); 6] = [
+            (|_| {}, [0, 0, 0]),
+            (|n| kill(n, 2), [0, 0, 1365]),
+            (
+                |n| status_mut(&mut n[0]).without_majority = 410,
+                [410, 0, 0],
+            ),
+            (|n| status_mut(&mut n[1]).quarantined_slots = 2, [0, 2, 0]),
+            (
+                |n| status_mut(&mut n[1]).storage = StorageHealth::Failed("disk full".into()),
+                [0, 1365, 0],
+            ),
+            (
+                |n| ring_mut(&mut n[0]).replicas.runs[0].1 = NONE,
+                [1366, 0, 0],
+            ),
+        ];
+        for (change, expected) in cases {
+            let mut replies = replicated(3);
+            change(&mut replies);
+            let cluster = ClusterSnapshot::new(&replies);
+            let counts = [0, 1, 2].map(|index| unavailable_slots(&cluster, &cluster.nodes[index]));
+            assert_eq!(counts, expected);
         }
     }
 

@@ -25,7 +25,7 @@ mod upgrade;
 mod warnings;
 
 pub use self::format::NodeId;
-pub use self::health::{Health, HealthState};
+pub use self::health::{Health, HealthState, unavailable_slots};
 pub use self::poller::{ClusterPoller, PollError};
 pub use self::redundancy::Redundancy;
 pub use self::report::{

@@ -553,6 +553,15 @@ mod tests {
     }
 
     #[test]
+    fn an_outage_has_no_latency() {
+        let (mut activity, hot) = node_traffic();
+        activity.samples[0].checks.unavailable = 1_000_000;
+        let dashboard = Dashboard::new(&healthy(3), Traffic::new(&[(activity, hot)]));
+        let lines = draw(&mut Screen::new(dashboard), 80, 24);
+        assert_eq!(lines[7], "latency   most checks are unavailable");
+    }
+
+    #[test]
     fn a_long_list_scrolls_under_a_fixed_header() {
         let mut screen = new_screen(&healthy(30));
         for (key, shows_first, shows_last) in [

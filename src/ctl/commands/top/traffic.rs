@@ -129,6 +129,10 @@ impl Traffic {
     }
 
     fn latency_line(&self) -> String {
+        // Checks fail fast, so an outage would look like excellent latency.
+        if self.total.unavailable > self.total.total() / 2 {
+            return "latency   most checks are unavailable".to_owned();
+        }
         match (self.percentile(50), self.percentile(99)) {
             (Some(p50), Some(p99)) => format!("latency   p50 ≤ {p50}   p99 ≤ {p99}"),
             _ => "latency   no requests".to_owned(),

@@ -64,9 +64,9 @@ pub(super) struct Point {
     age_ms: i64,
     #[serde(flatten)]
     rates: Rates,
-    /// Null without traffic.
+    /// Null without traffic, or if most checks were unavailable.
     p50_us: Option<u64>,
-    /// Null without traffic.
+    /// Null without traffic, or if most checks were unavailable.
     p99_us: Option<u64>,
 }
 
@@ -195,16 +195,6 @@ impl History {
         points
     }
 
-    /// Returns the current rates of a node that responds.
-    pub(super) fn node_rates(&self, node: NodeId) -> Option<Rates> {
-        let node = self.0.get(&node).filter(|node| node.is_responding)?;
-        let mut rates = Rates::default();
-        if let Some((_, sample)) = node.samples.back() {
-            rates.add(sample.checks, sample.span_ms);
-        }
-        Some(rates)
-    }
-
     /// Returns the current rates of the busiest policies, by name.
     pub(super) fn policy_rates(&self) -> BTreeMap<&str, Rates> {
         let mut rates: BTreeMap<&str, Rates> = BTreeMap::new();
@@ -248,6 +238,10 @@ impl Point {
         for sample in samples {
             rates.add(sample.checks, sample.span_ms);
             latencies.extend(&sample.latencies);
+        }
+        // Checks fail fast, so an outage would look like excellent latency.
+        if rates.unavailable > rates.total() / 2.0 {
+            latencies.clear();
         }
         latencies.sort_unstable();
         Self {
@@ -360,7 +354,7 @@ mod tests {
         history.record(A, 0, Some(traffic(1, 2500, &[1, 2])));
         history.record(A, 10_000, None);
         assert_eq!(allowed(&history, 10_000), [1.0, 2.0, 0.0, 0.0, 0.0]);
-        assert!(history.policy_rates().is_empty() && history.node_rates(A).is_none());
+        assert!(history.policy_rates().is_empty());
         history.record(A, 20_000, Some(traffic(2, 2500, &[7])));
         let expected = [1.0, 2.0, 0.0, 0.0, 0.0, 7.0, 7.0];
         assert_eq!(allowed(&history, 20_000), expected);

@@ -1,6 +1,8 @@
 //! The response bodies. Their doc comments are published in `/openapi.json`.
 
-use ratelimit_cluster::overview::{ClusterSnapshot, Health, HealthState, NodeId, NodeSummary};
+use ratelimit_cluster::overview::{
+    ClusterSnapshot, Health, HealthState, NodeId, NodeSummary, unavailable_slots,
+};
 use ratelimit_core::protocol::admin::{HotKeys, NodeState, PolicySummary};
 use ratelimit_engine::INLINE_POLICIES_LABEL;
 use schemars::JsonSchema;
@@ -84,13 +86,17 @@ struct NodeView<'a> {
     /// If false, the members that can be `null` are `null`.
     reachable: bool,
     slots: u64,
+    /// How many of its slots cannot decide checks.
+    unavailable_slots: u64,
     target_slots: u64,
     version: Option<&'a str>,
     uptime_ms: Option<u64>,
     /// Key states in memory, including replicas.
     keys: Option<u64>,
     memory_bytes: Option<u64>,
-    checks_per_second: Option<f64>,
+    /// The checks that it decided, whichever node received them. The average since this resource
+    /// was last read, or else since the node started.
+    checks_per_second: Option<u64>,
 }
 
 #[derive(Debug, Serialize, JsonSchema)]
@@ -149,7 +155,7 @@ impl<'a> ClusterView<'a> {
             nodes: cluster
                 .nodes
                 .iter()
-                .map(|node| NodeView::new(node, history))
+                .map(|node| NodeView::new(node, cluster))
                 .collect(),
             slot_count: cluster.slots.slot_count(),
             hand_offs: hand_offs.collect(),
@@ -165,7 +171,7 @@ impl<'a> ClusterView<'a> {
 }
 
 impl<'a> NodeView<'a> {
-    fn new(node: &'a NodeSummary<'_>, history: &History) -> Self {
+    fn new(node: &'a NodeSummary<'_>, cluster: &ClusterSnapshot<'_>) -> Self {
         let status = node.report.and_then(|report| report.status.as_ref());
         Self {
             id: hex_id(node.id.0),
@@ -173,12 +179,13 @@ impl<'a> NodeView<'a> {
             state: node.state_name(),
             reachable: node.report.is_some(),
             slots: node.slots,
+            unavailable_slots: unavailable_slots(cluster, node),
             target_slots: node.target_slots,
             version: status.map(|status| status.version.as_str()),
             uptime_ms: status.map(|status| status.uptime_ms),
             keys: status.map(|status| status.keys),
             memory_bytes: status.map(|status| status.resident_bytes),
-            checks_per_second: history.node_rates(node.id).map(Rates::total),
+            checks_per_second: node.report.map(|report| report.rates.checks),
         }
     }
 }

@@ -23,8 +23,8 @@ export class Chart {
   #cursor = null;
 
   /** A series has the `field` of a point that it plots, a `label`, a `className` and `isFilled`. */
-  constructor(figure, { title, unit, series, formatTick, formatValue }) {
-    this.#options = { unit, series, formatTick, formatValue };
+  constructor(figure, { title, unit, emptyText, series, formatTick, formatValue }) {
+    this.#options = { unit, emptyText, series, formatTick, formatValue };
     const plot = this.#plot;
     plot.ariaLabel = `${title}: line chart. Use the left and right arrow keys to read its values.`;
     const heading = html("figcaption", {}, html("h2", {}, title), this.#caption);
@@ -83,7 +83,7 @@ export class Chart {
   }
 
   #draw() {
-    const { unit, series, formatTick, formatValue } = this.#options;
+    const { unit, emptyText, series, formatTick, formatValue } = this.#options;
     const scale = this.#timeScale();
     const values = this.#points.flatMap((point) => series.map(({ field }) => point[field] ?? 0));
     const max = Math.max(0, ...values);
@@ -104,7 +104,7 @@ export class Chart {
       svg("g", { class: "value-axis" }, ticks.flatMap(gridLine)),
       timeAxis(scale, bottom),
       drawn.map((one) => line(this.#points, one, scale.x, y)),
-      max === 0 && svg("text", empty, "No checks"),
+      max === 0 && svg("text", empty, emptyText),
       this.#cursor !== null && selected && cursor(selected, drawn, scale.x, y),
     );
     update(this.#caption, `${unit}, last ${scale.span / MINUTE} minutes`);

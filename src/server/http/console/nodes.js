@@ -37,9 +37,17 @@ export function showNodes(cluster) {
   update(byId("hand-offs"), moves.length > 0 && `Handing off ${moves.join("; ")}.`);
 }
 
+/** A node that is up gets one arc for its available slots, and a hatched one for the others. */
+function partsOf(node, slotCount) {
+  if (node.isDown) return [{ ...node, problem: "down" }];
+  const available = { ...node, share: (node.slots - node.unavailable_slots) / slotCount };
+  const unavailable = { ...node, share: node.unavailable_slots / slotCount, colour: "down", problem: "unavailable" };
+  return [available, unavailable].filter((part) => part.share > 0);
+}
+
 function ring(nodes, slotCount) {
   const unowned = slotCount - nodes.reduce((sum, node) => sum + node.slots, 0);
-  const parts = nodes.filter((node) => node.slots > 0 || node.isDown);
+  const parts = nodes.flatMap((node) => partsOf(node, slotCount));
   if (unowned > 0) {
     parts.push({ number: "?", address: "No owner", share: unowned / slotCount, colour: "down" });
   }
@@ -61,7 +69,7 @@ function ring(nodes, slotCount) {
 }
 
 /** `start` and `end` are fractions of a turn, clockwise from the top. */
-function arc({ number, address, share, colour, isDown }, start, end, isLabelled) {
+function arc({ number, address, share, colour, problem }, start, end, isLabelled) {
   const at = (turn, radius) => ({
     x: radius * Math.sin(turn * 2 * Math.PI),
     y: -radius * Math.cos(turn * 2 * Math.PI),
@@ -78,7 +86,7 @@ function arc({ number, address, share, colour, isDown }, start, end, isLabelled)
   return svg(
     "g",
     { class: `arc ${colour}` },
-    svg("title", {}, `${address}: ${format.percent(share)}${isDown ? ", down" : ""}`),
+    svg("title", {}, `${address}: ${format.percent(share)}${problem ? `, ${problem}` : ""}`),
     svg("path", { d: `M${from.x} ${from.y}${halves.join("")}` }),
     isLabelled && svg("text", { class: "index", ...at(middle, RADIUS) }, number),
     isLabelled &&
@@ -86,7 +94,7 @@ function arc({ number, address, share, colour, isDown }, start, end, isLabelled)
         "text",
         { class: `share ${side}`, ...label },
         text,
-        isDown && share > 0 && svg("tspan", { x: label.x, dy: label.y < 0 ? -14 : 14 }, "down"),
+        problem && share > 0 && svg("tspan", { x: label.x, dy: label.y < 0 ? -14 : 14 }, problem),
       ),
   );
 }
@@ -94,7 +102,7 @@ function arc({ number, address, share, colour, isDown }, start, end, isLabelled)
 function row(node, servingNode) {
   // Gossip takes a few seconds to declare a node down.
   const state = node.isDown && node.state === "alive" ? "unreachable" : node.state;
-  const tone = node.isDown ? "bad" : state === "alive" ? "good" : "warn";
+  const tone = node.isDown ? "bad" : state === "alive" && node.unavailable_slots === 0 ? "good" : "warn";
   const cell = (label, ...content) => html("td", { class: "number", "data-label": label }, ...content);
   const slots = `${format.plural(node.slots, "slot")}; the target is ${format.count(node.target_slots)}`;
   return html(

@@ -20,6 +20,7 @@ export function checksChart(figure) {
   return new Chart(figure, {
     title: "Checks",
     unit: "per second",
+    emptyText: "No checks",
     series: OUTCOMES,
     formatTick: format.compact,
     formatValue: format.rate,
@@ -34,6 +35,7 @@ const charts = [
   new Chart(byId("latency-chart"), {
     title: "Latency",
     unit: "per check",
+    emptyText: "No measurements",
     series: PERCENTILES,
     formatTick: format.latency,
     formatValue: format.latency,
@@ -75,8 +77,9 @@ function showNumbers(now) {
       total > 0 ? `${format.percent(now[field] / total)} of checks` : "no checks",
       field === "unavailable" && now?.unavailable > 0,
     );
+  const isOutage = now?.unavailable > total / 2;
   const percentile = ({ field, label, detail }) =>
-    tile(label, `Latency ${label}`, format.latency(now?.[field]), detail, false);
+    tile(label, `Latency ${label}`, format.latency(now?.[field]), isOutage ? "most checks are unavailable" : detail, false);
   update(byId("numbers"), OUTCOMES.map(outcome), PERCENTILES.map(percentile));
 }
 
