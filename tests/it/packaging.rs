@@ -61,6 +61,30 @@ fn the_unit_starts_a_node_once_the_clock_is_set() {
 }
 
 #[test]
+fn all_packages_have_the_same_version() {
+    let version = env!("CARGO_PKG_VERSION");
+    for (path, expected) in [
+        (
+            "config/helm/ratelimit/Chart.yaml",
+            format!("appVersion: {version}"),
+        ),
+        (
+            "src/sdk/python/pyproject.toml",
+            format!(r#"version = "{version}""#),
+        ),
+        (
+            "src/sdk/typescript/package.json",
+            format!(r#""version": "{version}","#),
+        ),
+    ] {
+        let manifest =
+            fs::read_to_string(format!("{}/{path}", env!("CARGO_MANIFEST_DIR"))).unwrap();
+        let is_listed = manifest.lines().any(|line| line.trim() == expected);
+        assert!(is_listed, "{path} lacks `{expected}`");
+    }
+}
+
+#[test]
 fn completions_and_man_pages_are_generated() {
     for (program, path) in [("ratelimitctl", CTL), ("ratelimitd", DAEMON)] {
         let made = Command::new(path)
