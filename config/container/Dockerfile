@@ -17,23 +17,22 @@
 # Pass --create only the first time, so that a missing volume is an error and not a fresh node.
 # Nodes of a cluster get --join instead, and wait for `ratelimitctl cluster init`.
 
-FROM rust:1-bookworm AS build
+FROM rust:1.95.0-bookworm AS build
 WORKDIR /src
-# Building RocksDB needs libclang in addition to a C++ compiler.
-RUN apt-get update \
- && apt-get install -y --no-install-recommends libclang1-14 libclang-common-14-dev \
- && rm -rf /var/lib/apt/lists/*
+RUN apt-get update && apt-get install -y --no-install-recommends jq patchelf
 COPY . .
-# The repository's compiler wrappers fall back to the plain compiler, since ccache is not installed.
-RUN cargo build --profile dist --locked --bin ratelimitd --bin ratelimitctl
+# The tarball has the stripped programs, and the licences of everything that is compiled into them.
+RUN RATELIMIT_COMPILE_ROCKSDB=1 tools/release tarball \
+ && mkdir /release \
+ && tar -xzf target/packages/ratelimit-*.tar.gz -C /release --strip-components=1
 
-FROM debian:bookworm-slim
+FROM debian:bookworm-20260918-slim
 RUN useradd --system --uid 10001 --home-dir /var/lib/ratelimit --shell /usr/sbin/nologin ratelimit \
  && install -d -o ratelimit -g ratelimit -m 0700 /var/lib/ratelimit \
  && install -d /etc/ratelimit
-COPY --from=build /src/target/dist/ratelimitd /src/target/dist/ratelimitctl /usr/local/bin/
+COPY --from=build /release/bin/ /usr/local/bin/
 COPY config/limits.toml /etc/ratelimit/limits.toml
-COPY LICENSE /usr/local/share/doc/ratelimit/
+COPY --from=build /release/share/doc/ratelimit/ /usr/local/share/doc/ratelimit/
 USER 10001:10001
 WORKDIR /var/lib/ratelimit
 VOLUME /var/lib/ratelimit
