@@ -46,6 +46,7 @@ pages! {
     consensus: "internals/consensus.md",
     dependencies: "internals/dependencies.md",
     design_decisions: "internals/design-decisions.md",
+    publishing: "internals/publishing.md",
     simulator: "internals/simulator.md",
     storage: "internals/storage.md",
     testing: "internals/testing.md",

@@ -1,0 +1,115 @@
+# Builds every package from a tag, and attaches them to a draft release. It uploads nothing to a
+# registry. See src/docs/internals/publishing.md.
+name: Release
+
+on:
+  push:
+    tags: ["v[0-9]*"]
+  # A rehearsal, which creates no draft.
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+defaults:
+  run:
+    shell: bash
+
+jobs:
+  version:
+    runs-on: ubuntu-24.04
+    outputs:
+      version: ${{ steps.read.outputs.version }}
+    steps:
+      - uses: actions/checkout@v4
+      - id: read
+        name: Compare the tag with Cargo.toml
+        run: |
+          version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
+          if [ "$GITHUB_REF_TYPE" = tag ] && [ "$GITHUB_REF_NAME" != "v$version" ]; then
+            echo "::error::The tag is $GITHUB_REF_NAME, but Cargo.toml has version $version."
+            exit 1
+          fi
+          echo "version=$version" >>"$GITHUB_OUTPUT"
+
+  sdks:
+    needs: version
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v4
+      - run: tools/release python-sdk typescript-sdk
+      - uses: actions/upload-artifact@v4
+        with:
+          name: sdks
+          path: target/packages
+
+  server:
+    needs: sdks
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 90
+    # This system's glibc determines where the binaries run.
+    container: rust:1.95.0-bookworm
+    steps:
+      - uses: actions/checkout@v4
+      - uses: mamba-org/setup-micromamba@v2
+      - run: apt-get update && apt-get install -y --no-install-recommends jq patchelf python3-venv
+      - run: tools/release tarball deb wheel
+        env:
+          DEBFULLNAME: ${{ vars.DEBFULLNAME }}
+          DEBEMAIL: ${{ vars.DEBEMAIL }}
+      - uses: actions/download-artifact@v4
+        with:
+          name: sdks
+          path: target/sdks
+      - name: Install the wheels and run a node
+        run: python3 tests/it/third_party/wheels.py target/packages/*.whl target/sdks/*.whl
+      - uses: actions/upload-artifact@v4
+        with:
+          name: server-${{ runner.arch }}
+          path: target/packages
+
+  image:
+    needs: version
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 90
+    env:
+      VERSION: ${{ needs.version.outputs.version }}
+    steps:
+      - uses: actions/checkout@v4
+      - run: docker build --file config/container/Dockerfile --tag "ratelimit:$VERSION" .
+      - name: Run a node
+        run: |
+          docker run --detach --name node --publish 127.0.0.1:7480:7480 "ratelimit:$VERSION"
+          trap 'docker logs node' EXIT
+          curl --fail --retry 60 --retry-delay 1 --retry-all-errors http://127.0.0.1:7480/readyz
+      - run: docker save "ratelimit:$VERSION" | gzip >"image-$VERSION-linux-$(uname -m).tar.gz"
+      - uses: actions/upload-artifact@v4
+        with:
+          name: image-${{ runner.arch }}
+          path: image-*.tar.gz
+
+  draft:
+    if: github.event_name == 'push'
+    needs: [sdks, server, image]
+    runs-on: ubuntu-24.04
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          merge-multiple: true
+      - name: List the checksums of all jobs' files
+        run: |
+          rm SHA256SUMS
+          files=(*)
+          sha256sum "${files[@]}" >SHA256SUMS
+      - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --generate-notes ./*
+        env:
+          GH_REPO: ${{ github.repository }}
+          GH_TOKEN: ${{ github.token }}
