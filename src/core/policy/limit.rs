@@ -209,7 +209,7 @@ pub enum LimitError {
         text: String,
     },
     /// The window's unit is unknown.
-    #[error("`{text}` is not a unit of time; expected ms, s, min, hour or day")]
+    #[error("`{text}` is not a unit of time; expected ms, s, min, hour, day or week")]
     Unit {
         /// The invalid unit.
         text: String,
@@ -277,22 +277,30 @@ pub enum LimitError {
 /// Time units and their lengths in milliseconds. The first name of each unit is used for display.
 #[doc(hidden)]
 pub const UNITS: &[(&str, u64)] = &[
+    ("week", 604_800_000),
     ("day", 86_400_000),
     ("hour", 3_600_000),
     ("min", 60_000),
     ("s", 1000),
     ("ms", 1),
+    ("w", 604_800_000),
+    ("weeks", 604_800_000),
     ("d", 86_400_000),
     ("days", 86_400_000),
     ("h", 3_600_000),
     ("hr", 3_600_000),
+    ("hrs", 3_600_000),
     ("hours", 3_600_000),
     ("m", 60_000),
+    ("mins", 60_000),
     ("minute", 60_000),
     ("minutes", 60_000),
     ("sec", 1000),
+    ("secs", 1000),
     ("second", 1000),
     ("seconds", 1000),
+    ("millisecond", 1),
+    ("milliseconds", 1),
 ];
 
 impl Limit {

@@ -42,7 +42,7 @@ pub enum UnitError {
     TooLarge(String),
 }
 
-/// Parses an integer followed by `ms`, `s`, `min`, `hour` or `day`, such as `"500ms"`.
+/// Parses an integer followed by `ms`, `s`, `min`, `hour`, `day` or `week`, such as `"500ms"`.
 ///
 /// # Errors
 /// Returns [`UnitError`] if the number or the unit is invalid.
@@ -119,6 +119,8 @@ mod tests {
             ("2min", 120_000),
             ("1_000ms", 1000),
             ("0s", 0),
+            ("1week", 604_800_000),
+            ("2w", 1_209_600_000),
             ("3 hours", 10_800_000),
         ] {
             let expected = Duration::from_millis(millis);
@@ -145,7 +147,7 @@ mod tests {
         };
         assert_eq!(parse_bytes("64mib"), Err(unknown("mib", Some("MiB"))));
         assert_eq!(parse_bytes("64MibB"), Err(unknown("MibB", Some("MiB"))));
-        assert_eq!(parse_duration("5secs"), Err(unknown("secs", Some("sec"))));
+        assert_eq!(parse_duration("5sek"), Err(unknown("sek", Some("sec"))));
         let huge = "99999999TiB";
         assert_eq!(parse_bytes(huge), Err(UnitError::TooLarge(huge.into())));
     }

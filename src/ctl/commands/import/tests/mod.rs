@@ -109,7 +109,7 @@ fn imports_an_envoy_file() {
         ("path=/api/users", "1000/hour by /api/*"),
         ("path=/", "10/s shadow by /"),
         ("path=/static", "unlimited"),
-        ("code=007", "3/7day by 007"),
+        ("code=007", "3/week by 007"),
         ("code=7", "none"),
         ("banned=1", "blocked"),
         ("masked_remote_address=10.0.0.0/8", "blocked"),
