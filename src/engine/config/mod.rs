@@ -5,6 +5,7 @@
 //! the repository's `config/` directory document every key.
 
 mod diagnostic;
+mod listen;
 mod log;
 mod node;
 mod policies;
@@ -15,6 +16,8 @@ mod validate;
 mod watch;
 
 pub use diagnostic::{ConfigError, Diagnostic, Severity, SourceLocation, Validated};
+#[doc(hidden)]
+pub use listen::{ListenAddressError, parse_listen_address};
 pub use log::{LogError, LogFormat, parse_level};
 // Public only for `ratelimitd` and `ratelimitctl`.
 #[doc(hidden)]

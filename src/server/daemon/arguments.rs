@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
-use ratelimit_engine::config::{LogFormat, NodeFlags};
+use ratelimit_engine::config::{LogFormat, NodeFlags, parse_listen_address};
 
 use crate::pages::{Completions, Man};
 
@@ -93,7 +93,12 @@ pub(crate) struct Dev {
     #[arg(long, value_name = "N", default_value_t = 3)]
     pub(crate) replicas: u8,
     /// Listen address of the first node; further nodes use the following ports
-    #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7400")]
+    #[arg(
+        long,
+        value_name = "ADDR",
+        default_value = "127.0.0.1:7400",
+        value_parser = parse_listen_address
+    )]
     pub(crate) listen: SocketAddr,
     /// Read policies from this file instead of the sample policies
     #[arg(long, value_name = "FILE")]
@@ -103,7 +108,7 @@ pub(crate) struct Dev {
     #[arg(long, value_name = "N")]
     pub(crate) workers: Option<usize>,
     /// Serve the Redis protocol on this address; further nodes use the following ports
-    #[arg(long, value_name = "ADDR")]
+    #[arg(long, value_name = "ADDR", value_parser = parse_listen_address)]
     pub(crate) resp: Option<SocketAddr>,
     /// Log format: human or json
     #[arg(long, value_name = "FORMAT")]
@@ -113,7 +118,7 @@ pub(crate) struct Dev {
     pub(crate) log_level: String,
     /// HTTP address of the first node; further nodes use the following ports [default: 127.0.0.1 on
     /// the --listen port plus 80, skipping the --resp ports]
-    #[arg(long, value_name = "ADDR")]
+    #[arg(long, value_name = "ADDR", value_parser = parse_listen_address)]
     pub(crate) http: Option<SocketAddr>,
     /// For test suites: print the addresses as JSON, and take commands from stdin
     #[arg(long)]

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use crate::config::LogFormat;
+use crate::config::{LogFormat, parse_listen_address};
 
 /// Command-line flags that override the keys of `node.toml`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
@@ -17,7 +17,7 @@ pub struct NodeFlags {
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
     /// UDP address for QUIC; port 0 picks a free port [default: 127.0.0.1:7400]
-    #[arg(long, value_name = "ADDR")]
+    #[arg(long, value_name = "ADDR", value_parser = parse_listen_address)]
     pub listen: Option<SocketAddr>,
     /// Policy file [default: limits.toml]
     #[arg(long, value_name = "FILE")]
@@ -54,7 +54,7 @@ pub struct NodeFlags {
     #[arg(long)]
     pub insecure: bool,
     /// Serve the Redis protocol (RATELIMIT, CL.THROTTLE) on this address [default: off]
-    #[arg(long, value_name = "ADDR")]
+    #[arg(long, value_name = "ADDR", value_parser = parse_listen_address)]
     pub resp: Option<SocketAddr>,
     /// Number of worker threads [default: number of cores minus one]
     #[arg(long, value_name = "N")]
@@ -66,11 +66,11 @@ pub struct NodeFlags {
     #[arg(long, value_name = "LEVEL")]
     pub log_level: Option<String>,
     /// Serve HTTP, gRPC and metrics on this address; port 0 picks a free port [default: off]
-    #[arg(long, value_name = "ADDR")]
+    #[arg(long, value_name = "ADDR", value_parser = parse_listen_address)]
     pub http: Option<SocketAddr>,
     /// Move metrics to this address, and serve the probes and the console there too, always
     /// over plain HTTP [default: off]
-    #[arg(long, value_name = "ADDR")]
+    #[arg(long, value_name = "ADDR", value_parser = parse_listen_address)]
     pub probes: Option<SocketAddr>,
     /// Serve HTTPS with this certificate chain (PEM); reloaded on SIGHUP
     #[arg(long, value_name = "FILE")]

@@ -289,7 +289,7 @@ fn flags_override_the_file_and_are_relative_to_the_working_directory() {
 fn an_invalid_value_is_reported_with_its_key_and_position() {
     #[rustfmt::skip]
     let cases = [
-        ("listen", r#""localhost""#, "expected an IP address and port"),
+        ("listen", r#""localhost""#, "expected a host and port"),
         ("data_dir", r#""""#, "the path is empty"),
         ("policies", "3", "expected a path, in quotes"),
         ("workers", "1025", "must be from 0 to 1024"),
@@ -310,7 +310,7 @@ fn an_invalid_value_is_reported_with_its_key_and_position() {
         ("server.max_connections", "1.5", "invalid type: floating point `1.5`, expected an integer from 1 to"),
         ("server.drain_timeout", r#""99999999999999999999s""#, "must be from 0s to 1hour"),
         ("udp.max_mtu", "1279", "must be from 1280 to 9000"),
-        ("http.listen", r#""7480""#, "expected an IP address and port"),
+        ("http.listen", r#""7480""#, "expected a host and port"),
         ("http.deny_status", "200", "must be from 400 to 599"),
         ("http.headers", r#""x""#, "expected \""),
         ("http.timeout", r#""2min""#, "must be from 1ms to 1min"),

@@ -12,7 +12,7 @@ use ratelimit_core::types::{HeaderStyle, KeyFrom, MAX_NAME_BYTES, TokenRole};
 use serde::de::{Deserialize, Deserializer, Error, Visitor};
 
 use crate::config::units::{UnitError, format_bytes, format_duration, parse_bytes, parse_duration};
-use crate::config::{LogFormat, parse_level, suggest};
+use crate::config::{LogFormat, parse_level, parse_listen_address, suggest};
 
 // Units for the bounds of `duration`, in milliseconds.
 pub(super) const SECOND: u64 = 1000;
@@ -103,11 +103,9 @@ where
     D: Deserializer<'de>,
     T: From<SocketAddr>,
 {
-    let expected = "an IP address and port such as \"127.0.0.1:7400\" or \"[::1]:7400\"";
-    match string(de, expected)?.parse::<SocketAddr>() {
-        Ok(address) => Ok(address.into()),
-        Err(_) => Err(Error::custom(format!("expected {expected}"))),
-    }
+    let text = string(de, "a host and port such as \"127.0.0.1:7400\"")?;
+    let address = parse_listen_address(&text).map_err(Error::custom)?;
+    Ok(address.into())
 }
 
 /// Deserializes the variant whose `name` equals the string.
