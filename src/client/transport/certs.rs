@@ -24,7 +24,8 @@ use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, date_time_ymd,
 };
-use rustls::pki_types::UnixTime;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 
 use super::files::{self, CA_CERT};
 use super::subject::is_valid_name;
@@ -97,7 +98,7 @@ impl CertificateAuthority {
     /// Reads `ca.pem` and `ca.key` from `dir`.
     ///
     /// # Errors
-    /// Fails if either file is missing, unreadable or invalid.
+    /// Fails if either file is missing, unreadable or invalid, or if they do not belong together.
     pub fn load(dir: impl AsRef<Path>) -> Result<Self, CertError> {
         let cert_path = dir.as_ref().join(CA_CERT);
         let key_path = dir.as_ref().join(CA_KEY);
@@ -109,7 +110,8 @@ impl CertificateAuthority {
         let key_pem = read_text(&key_path)?;
         let key = KeyPair::from_pem(&key_pem)
             .map_err(|error| CertError::unusable(key_path.display(), "private key", error))?;
-        let issuer = Issuer::from_ca_cert_pem(&cert_pem, key)
+        let cert = find_ca_cert(&cert_pem, &key, &cert_path)?;
+        let issuer = Issuer::from_ca_cert_der(&cert, key)
             .map_err(|error| CertError::unusable(cert_path.display(), "certificate", error))?;
         Ok(Self { cert_pem, issuer })
     }
@@ -165,10 +167,13 @@ impl CertificateAuthority {
             let name = name.to_owned();
             return Err(CertError::InvalidName { name });
         }
+        if let Some(host) = hosts.iter().find(|host| !is_valid_host(host)) {
+            return Err(CertError::InvalidHostName { name: host.clone() });
+        }
         self.issue_at(unix_now()?, role, name, hosts)
     }
 
-    /// Like [`Self::issue`], but as of `unix_time` and without validating the name.
+    /// Like [`Self::issue`], but as of `unix_time` and without validating the name and hosts.
     pub(crate) fn issue_at(
         &self,
         unix_time: Duration,
@@ -180,12 +185,7 @@ impl CertificateAuthority {
         let mut host_names: Vec<String> = LOOPBACK_NAMES.map(str::to_owned).to_vec();
         host_names.extend(hosts.iter().cloned());
         host_names.dedup();
-        let mut params = CertificateParams::new(host_names).map_err(|error| match error {
-            rcgen::Error::InvalidAsn1String(_) => CertError::InvalidHostName {
-                name: hosts.join(", "),
-            },
-            other => generate_error(other),
-        })?;
+        let mut params = CertificateParams::new(host_names).map_err(generate_error)?;
 
         params.distinguished_name = subject(name, role.as_str());
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -256,6 +256,36 @@ impl IssuedCert {
         ];
         save_all(dir.as_ref(), &files, if_exists)
     }
+}
+
+/// Returns the certificate in `pem` that belongs to `key`. While a CA is being replaced, the file
+/// holds both the old and the new certificate.
+fn find_ca_cert(
+    pem: &str,
+    key: &KeyPair,
+    path: &Path,
+) -> Result<CertificateDer<'static>, CertError> {
+    let file = path.display().to_string();
+    for der in CertificateDer::pem_slice_iter(pem.as_bytes()) {
+        let der = der.map_err(|error| CertError::unusable(&file, "certificate", error))?;
+        let (_, cert) = x509_parser::parse_x509_certificate(&der)
+            .map_err(|error| CertError::unusable(&file, "certificate", error))?;
+        if cert.public_key().subject_public_key.as_ref() != key.public_key_raw() {
+            continue;
+        }
+        if !cert.is_ca() {
+            let reason = "it may not sign other certificates";
+            return Err(CertError::unusable(file, "CA certificate", reason));
+        }
+        return Ok(der);
+    }
+    Err(CertError::KeyMismatch { file })
+}
+
+/// Whether `host` is an IP address, a DNS name, or a wildcard such as `*.example.org`.
+fn is_valid_host(host: &str) -> bool {
+    let name = host.strip_prefix("*.").unwrap_or(host);
+    ServerName::try_from(name).is_ok()
 }
 
 fn generate_key() -> Result<KeyPair, CertError> {

@@ -130,7 +130,7 @@ pub enum CertError {
     /// A host name for a new certificate is invalid.
     #[error("`{name}` cannot be a host name in a certificate; use a DNS name or an IP address")]
     InvalidHostName {
-        /// The given host names.
+        /// The rejected host name.
         name: String,
     },
     /// Generating a key or certificate failed.

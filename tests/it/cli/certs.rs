@@ -94,3 +94,40 @@ fn nodes_get_separate_directories_and_share_one_ca() {
     ]);
     assert_eq!(other.status.code(), Some(2), "{}", text(&other.stderr));
 }
+
+#[test]
+fn a_certificate_that_would_be_unusable_is_not_issued() {
+    let sandbox = TempDir::new().unwrap();
+    let at = |name: &str| sandbox.path().join(name).to_str().unwrap().to_owned();
+    let read = |name: &str| fs::read_to_string(at(name)).unwrap();
+    for ca in ["old", "new"] {
+        assert!(ctl(&["certs", "init", "--dir", &at(ca)]).status.success());
+    }
+    let leaf = ctl(&["certs", "client", "c", "--dir", &at("old")]);
+    assert!(leaf.status.success());
+
+    fs::create_dir(at("mixed")).unwrap();
+    let issue = |cert: &str, key: &str, host: &str| {
+        fs::write(at("mixed/ca.pem"), cert).unwrap();
+        fs::write(at("mixed/ca.key"), key).unwrap();
+        ctl(&["certs", "node", "n", "--host", host, "--dir", &at("mixed")])
+    };
+    for (cert, key, host, expected) in [
+        ("old/ca.pem", "new/ca.key", "a", "ca.pem does not match"),
+        ("old/client.pem", "old/client.key", "a", "may not sign"),
+        ("old/ca.pem", "old/ca.key", "a:7400", "`a:7400` cannot be"),
+        ("old/ca.pem", "old/ca.key", "a,b", "`a,b` cannot be"),
+    ] {
+        let output = issue(&read(cert), &read(key), host);
+        let stderr = text(&output.stderr);
+        assert_eq!(output.status.code(), Some(2), "{expected}: {stderr}");
+        assert!(stderr.contains(expected), "{stderr}");
+        assert!(!fs::exists(at("mixed/node.pem")).unwrap());
+    }
+
+    // While the CA is being replaced, the key may belong to either certificate.
+    let both = read("old/ca.pem") + &read("new/ca.pem");
+    let output = issue(&both, &read("new/ca.key"), "*.example.org");
+    assert!(output.status.success(), "{}", text(&output.stderr));
+    Credentials::load(at("mixed"), Role::Node).unwrap();
+}
