@@ -185,7 +185,7 @@ impl Connector {
     fn certs_dir(&self) -> Result<&Path, CliError> {
         self.certs.as_deref().ok_or_else(|| {
             CliError::message(Exit::Usage, "no certificate directory specified").hint(
-                "pass --certs DIR or set RATELIMIT_CERTS; `ratelimitd dev` prints the value to use",
+                "pass --certs DIR or set RATELIMIT_CERTS; `ratelimitd start` and `dev` print the value",
             )
         })
     }

@@ -27,6 +27,7 @@ mod packaging;
 mod reload;
 mod resp;
 mod shutdown;
+mod start;
 mod support;
 mod third_party;
 #[cfg(feature = "otlp")]

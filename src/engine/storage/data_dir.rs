@@ -18,15 +18,31 @@ use super::open::OpenError;
 use super::store::StoreError;
 
 /// A directory with only these entries counts as empty: our own files from before the database was
-/// created, the default certificate directory, and what file systems put at the root of a disk.
-const IGNORED_ENTRIES: [&str; 6] = [
+/// created, those of `ratelimitd start`, and what file systems put at the root of a disk.
+const IGNORED_ENTRIES: [&str; 10] = [
     "lock",
     "watermark",
     STAGED,
     SET_ASIDE,
     "certs",
+    POLICY_FILE,
+    ADMIN_TOKEN_FILE,
+    CLIENT_TOKEN_FILE,
+    ".gitignore",
     "lost+found",
 ];
+
+/// The policy file of `ratelimitd start`.
+pub const POLICY_FILE: &str = "limits.toml";
+
+/// The admin token of `ratelimitd start`.
+pub const ADMIN_TOKEN_FILE: &str = "admin.token";
+
+/// The client token of `ratelimitd start --require-token`.
+pub const CLIENT_TOKEN_FILE: &str = "client.token";
+
+/// Starts the name of a file that is still being written. It does not count as content either.
+pub const PARTIAL_FILE_PREFIX: &str = ".partial-";
 
 const STAGED: &str = "db.staged";
 
@@ -93,6 +109,7 @@ impl DataDir {
         let mut names = list_dir(&self.root)?;
         if !names.iter().any(|name| name == "db") {
             names.retain(|name| !IGNORED_ENTRIES.contains(&name.as_str()));
+            names.retain(|name| !name.starts_with(PARTIAL_FILE_PREFIX));
             return Ok(names.pop().map_or(DirContent::Empty, DirContent::Foreign));
         }
 
@@ -141,6 +158,14 @@ pub fn is_new(path: &Path) -> bool {
     matches!(
         DataDir::new(path).content(),
         Ok(DirContent::Missing | DirContent::Empty | DirContent::Uninitialized)
+    )
+}
+
+/// Whether `path` is a file, or a directory that is used for something else.
+pub fn is_foreign(path: &Path) -> bool {
+    matches!(
+        DataDir::new(path).content(),
+        Ok(DirContent::NotADirectory | DirContent::Foreign(_))
     )
 }
 

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Arg, Args, Parser, Subcommand};
 use ratelimit_engine::config::{LogFormat, NodeFlags, parse_listen_address};
 
 use crate::pages::{Completions, Man};
@@ -21,7 +21,10 @@ pub(crate) struct Arguments {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run a node that stores its counts in a data directory
+    /// Run a durable single node, and create the files that it needs
+    #[command(after_help = START_HELP)]
+    Start(Start),
+    /// Run a node of a cluster, or a single node that creates nothing unless told to
     #[command(after_help = SERVE_HELP)]
     Serve(Box<NodeFlags>),
     /// Run a throwaway node or cluster for development
@@ -32,6 +35,20 @@ pub(crate) enum Command {
     /// Write a man page for each command
     Man(Man),
 }
+
+const START_HELP: &str = "\
+The first run creates the data directory, with certificates, an admin token and sample policies.
+Later runs resume with the same counts. When the node is ready, this prints the console's address
+and commands to try.
+
+This is `ratelimitd serve` with other defaults, and has the same settings, environment variables and
+signals. In another working directory, or if its disk is not mounted, it starts without counts;
+`serve` refuses to.
+
+Examples:
+  ratelimitd start
+  ratelimitd start --data-dir /var/lib/ratelimit --policies limits.toml
+  ratelimitd start --http :7480 --require-token";
 
 const SERVE_HELP: &str = "\
 Every option except --config is also a key in node.toml (see config/node.toml). Every key is also
@@ -51,10 +68,10 @@ one. For a single node, pass --create on the first start. An initialized data di
 its cluster.
 
 Examples:
-  ratelimitd serve --create --data-dir /var/lib/ratelimit --policies limits.toml
+  ratelimitd serve --create --data-dir /var/lib/ratelimit --http 127.0.0.1:7480
   ratelimitd serve --config /etc/ratelimit/node.toml
   ratelimitd serve --listen 0.0.0.0:7400 --join limits-1:7400,limits-2:7400,limits-3:7400 \\
-      --data-dir /var/lib/ratelimit --certs /etc/ratelimit/certs";
+      --data-dir /var/lib/ratelimit --certs /etc/ratelimit/certs --http 0.0.0.0:7480";
 
 const DEV_HELP: &str = "\
 Each node is a separate `ratelimitd serve` process. Settings, certificates, an admin token and
@@ -76,6 +93,32 @@ Examples:
   ratelimitd dev --policies my-limits.toml
   ratelimitd dev --nodes 3
   ratelimitd dev --policies my-limits.toml --listen 127.0.0.1:0 --json";
+
+/// Options of `start`: those of `serve`, without the ones that concern only a cluster.
+#[derive(Debug, Args)]
+#[command(mut_args = describe_for_start)]
+pub(crate) struct Start {
+    /// Create client.token in the data directory; as long as that file exists, checks over HTTP and
+    /// gRPC need a token
+    #[arg(long)]
+    pub(crate) require_token: bool,
+    #[command(flatten)]
+    pub(crate) node: Box<NodeFlags>,
+}
+
+/// Adapts the help for an option of `serve` to `start`.
+fn describe_for_start(option: Arg) -> Arg {
+    let help = match option.get_id().as_str() {
+        "policies" => "Policy file [default: limits.toml in the data directory]",
+        "http" => "Address for HTTP, gRPC, the console and metrics [default: 127.0.0.1:7480]",
+        "advertise" => "The host:port at which QUIC clients reach this node [default: --listen]",
+        "create" | "join" | "follow_policies" | "weight" | "replicas" | "zone" => {
+            return option.hide(true);
+        }
+        _ => return option,
+    };
+    option.help(help)
+}
 
 /// Options of `dev`.
 #[derive(Debug, Args)]

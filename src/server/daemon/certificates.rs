@@ -7,7 +7,7 @@ use anyhow::Context as _;
 use ratelimit_client::transport::certs::{CertificateAuthority, IfExists};
 use ratelimit_client::transport::tls::Credentials;
 use ratelimit_core::api::CertError;
-use ratelimit_core::types::Role;
+use ratelimit_core::types::{Role, parse_host_port};
 use ratelimit_engine::config::NodeConfig;
 use ratelimit_engine::data_dir::is_initialized;
 
@@ -15,13 +15,17 @@ use ratelimit_engine::data_dir::is_initialized;
 pub(crate) fn generate(dir: &Path, hosts: &[String]) -> anyhow::Result<()> {
     let context = || format!("cannot generate certificates in {}", dir.display());
     let authority = CertificateAuthority::create("ratelimit").with_context(context)?;
+    // Nothing is saved until all are issued, so that an invalid host leaves no partial set behind.
+    let certificates = Role::ALL
+        .into_iter()
+        .map(|role| authority.issue(role, role.as_str(), hosts))
+        .collect::<Result<Vec<_>, _>>()
+        .with_context(context)?;
+
     authority
         .save(dir, IfExists::Refuse)
         .with_context(context)?;
-    for role in Role::ALL {
-        let issued = authority
-            .issue(role, role.as_str(), hosts)
-            .with_context(context)?;
+    for issued in certificates {
         issued.save(dir, IfExists::Refuse).with_context(context)?;
     }
     Ok(())
@@ -46,7 +50,13 @@ pub(crate) fn load_or_generate(config: &NodeConfig) -> anyhow::Result<Credential
     let joins = !config.cluster.join.is_empty();
     let no_certificates = !dir.join("ca.pem").exists() && !dir.join("node.pem").exists();
     if config.create && !joins && no_certificates {
-        generate(&dir, &[])?;
+        let advertised = config
+            .cluster
+            .advertise
+            .as_deref()
+            .and_then(parse_host_port);
+        let host = advertised.map(|(host, _)| host.to_owned());
+        generate(&dir, host.as_slice())?;
         tracing::info!(dir = %dir.display(), "generated node, client and admin certificates");
     }
 

@@ -1,14 +1,13 @@
 //! `ratelimitd dev`: runs throwaway `ratelimitd serve` processes in a temporary directory.
 
 use std::fs::{self, Permissions};
-use std::io::{self, Write as _};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
-use std::{env, thread};
+use std::{env, io, thread};
 
 use anyhow::Context as _;
 use ratelimit_client::transport::tls::Credentials;
@@ -25,13 +24,11 @@ use toml_writer::ToTomlValue as _;
 
 use crate::daemon::arguments::Dev;
 use crate::daemon::certificates;
+use crate::daemon::first_steps::{
+    DEMO_PERMITS, connect_address, new_token, print, quote, sample_policies,
+};
 use crate::daemon::signals::{self, SignalAction, SignalListener, Signals};
 use crate::telemetry;
-
-const SAMPLE: &str = include_str!("../../../config/limits.toml");
-
-/// The hourly limit of the sample policy `demo`. An hour leaves time to try the banner's commands.
-const DEMO_PERMITS: u64 = 10;
 
 /// The default HTTP port is the QUIC port plus this.
 const HTTP_PORT_OFFSET: u16 = 80;
@@ -41,15 +38,6 @@ const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(300);
-
-/// The sample policies, with inline limits enabled so that every feature can be tried.
-fn sample() -> String {
-    let sample = SAMPLE.replace(
-        "\nallow_inline_limits = false\n",
-        "\nallow_inline_limits = true\n",
-    );
-    format!("{sample}\n[policy.demo]\nlimit = \"{DEMO_PERMITS}/hour\"\n")
-}
 
 /// Runs the nodes until a signal stops them, or with `--json` until stdin closes.
 pub(crate) fn run(arguments: &Dev) -> anyhow::Result<()> {
@@ -129,7 +117,7 @@ impl<'a> DevCluster<'a> {
             .context("cannot create a temporary directory")?;
         let host = arguments.listen.ip().to_string();
         certificates::generate(&dir.path().join("certs"), &[host])?;
-        let token = format!("{:032x}", rand::random::<u128>());
+        let token = new_token();
         write(&dir.path().join("token"), &token)?;
         let (policies, example) = if let Some(file) = &arguments.policies {
             let set = PolicyFile::new(file).load()?.value;
@@ -141,7 +129,7 @@ impl<'a> DevCluster<'a> {
             (std::path::absolute(file)?, example)
         } else {
             let file = dir.path().join("limits.toml");
-            write(&file, &sample())?;
+            write(&file, &sample_policies())?;
             let example = ExampleCheck {
                 policy: "demo".to_owned(),
                 cost: DEMO_PERMITS,
@@ -551,22 +539,8 @@ fn nth_address(
     Ok(SocketAddr::new(first.ip(), port))
 }
 
-/// Replaces a wildcard listen address with loopback.
-fn connect_address(address: SocketAddr) -> SocketAddr {
-    match address.ip() {
-        IpAddr::V4(Ipv4Addr::UNSPECIFIED) => (Ipv4Addr::LOCALHOST, address.port()).into(),
-        IpAddr::V6(Ipv6Addr::UNSPECIFIED) => (Ipv6Addr::LOCALHOST, address.port()).into(),
-        _ => address,
-    }
-}
-
 fn restart_command() -> String {
     format!("kill -USR1 {}", std::process::id())
-}
-
-/// Quotes a path for a POSIX shell.
-fn quote(path: &Path) -> String {
-    format!("'{}'", path.display().to_string().replace('\'', r"'\''"))
 }
 
 fn write(path: &Path, text: &str) -> anyhow::Result<()> {
@@ -580,11 +554,6 @@ fn report(arguments: &Dev, event: &str) {
     } else {
         print(event);
     }
-}
-
-/// Ignores errors, because a closed pipe, as with `| head`, must not stop the nodes.
-fn print(text: &str) {
-    writeln!(io::stdout(), "{text}").ok();
 }
 
 #[cfg(test)]
@@ -609,18 +578,6 @@ mod tests {
     }
 
     #[test]
-    fn wildcard_addresses_are_replaced_with_loopback() {
-        for (bound, expected) in [
-            ("0.0.0.0:7400", "127.0.0.1:7400"),
-            ("[::]:7400", "[::1]:7400"),
-            ("10.0.0.1:7400", "10.0.0.1:7400"),
-        ] {
-            let actual = connect_address(bound.parse().unwrap());
-            assert_eq!(actual.to_string(), expected);
-        }
-    }
-
-    #[test]
     fn the_http_ports_skip_the_redis_ports() {
         for (options, expected) in [
             ("", 7480),
@@ -639,11 +596,5 @@ mod tests {
             };
             assert_eq!(first_http_address(&dev).port(), expected, "{options}");
         }
-    }
-
-    #[test]
-    fn the_sample_allows_inline_limits() {
-        assert!(!SAMPLE.contains("\nallow_inline_limits = true\n"));
-        assert!(sample().contains("\nallow_inline_limits = true\n"));
     }
 }

@@ -5,10 +5,12 @@ mod arguments;
 mod certificates;
 mod dev;
 mod files;
+mod first_steps;
 mod memory;
 mod panic_hook;
 mod serve;
 mod signals;
+mod start;
 
 use std::env;
 use std::fs::File;
@@ -17,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Context as _;
-use arguments::{Arguments, Command};
+use arguments::{Arguments, Command, Start};
 use clap::{CommandFactory as _, Parser as _};
 use ratelimit_engine::config::LogFormat;
 use toml::de::{DeTable, DeValue};
@@ -38,6 +40,7 @@ pub fn main() -> ExitCode {
     memory::configure_allocator();
     let arguments = Arguments::parse();
     let result = match &arguments.command {
+        Command::Start(arguments) => start::run(arguments),
         Command::Serve(serve) if arguments.supervised => {
             dev::exit_with_supervisor().and_then(|()| serve::run(serve))
         }
@@ -65,11 +68,11 @@ pub fn main() -> ExitCode {
 /// The configured log format, for when logging could not be initialized.
 fn log_format(command: &Command) -> LogFormat {
     let format = match command {
-        Command::Serve(serve) => {
+        Command::Serve(node) | Command::Start(Start { node, .. }) => {
             let from_env = || env::var("RATELIMITD_LOG_FORMAT").ok()?.parse().ok();
             let file_in_env = || env::var_os("RATELIMITD_CONFIG").map(PathBuf::from);
-            let from_file = || log_format_in_file(&serve.config.clone().or_else(file_in_env)?);
-            serve.log_format.or_else(from_env).or_else(from_file)
+            let from_file = || log_format_in_file(&node.config.clone().or_else(file_in_env)?);
+            node.log_format.or_else(from_env).or_else(from_file)
         }
         Command::Dev(dev) => dev.log_format,
         Command::Completions(_) | Command::Man(_) => None,

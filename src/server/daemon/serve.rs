@@ -25,16 +25,21 @@ const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(86_400);
 /// Runs the node until it is stopped.
 pub(crate) fn run(arguments: &NodeFlags) -> anyhow::Result<()> {
     let variables: Vec<_> = std::env::vars_os().collect();
-    let Validated {
-        value: mut config,
-        warnings,
-        ..
-    } = NodeConfig::load_with_env(arguments.clone(), &variables)?;
+    let settings = NodeConfig::load_with_env(arguments.clone(), &variables)?;
+    run_node(settings, |_, _| {})
+}
+
+/// Runs a node with these settings until it is stopped. Calls `on_serving` once it takes requests.
+pub(crate) fn run_node(
+    settings: Validated<NodeConfig>,
+    on_serving: impl Fn(&Node, &NodeConfig),
+) -> anyhow::Result<()> {
+    let mut config = settings.value;
     let log = &config.log;
 
     // Flushes pending traces when dropped.
     let _traces = telemetry::init_with_traces(log.format, &log.level, log.otlp.as_deref())?;
-    warn(&warnings);
+    warn(&settings.warnings);
     advertise::infer(&mut config)?;
     let mut watcher = PolicyFileWatcher::start(PolicyFile::new(&config.policies));
     let mut policies = match watcher.load() {
@@ -51,6 +56,7 @@ pub(crate) fn run(arguments: &NodeFlags) -> anyhow::Result<()> {
             Startup::Interrupted(None) => return Ok(()),
         };
         log_serving(&node, &config);
+        on_serving(&node, &config);
         match run_until_stopped(&node, &mut watcher, &mut listener) {
             Next::Exit => return stop(node, config.server.drain_timeout, listener),
             Next::Restart => node
@@ -116,15 +122,15 @@ fn start_interruptible(
         tokio::select! {
             biased;
             started = &mut receiver => {
-                            let node = started.context("the startup thread panicked")??;
-                            Ok(Startup::Serving(node))
-                        }
-                        signal = signals.next_stop() => {
-                            tracing::info!(signal, "startup interrupted");
-                            match timeout(STARTUP_GRACE, receiver).await {
-                                Ok(Ok(started)) => Ok(Startup::Interrupted(started.ok())),
-                                _ => Ok(Startup::Interrupted(None)),
-                            }
+                let node = started.context("the startup thread panicked")??;
+                Ok(Startup::Serving(node))
+            }
+            signal = signals.next_stop() => {
+                tracing::info!(signal, "startup interrupted");
+                match timeout(STARTUP_GRACE, receiver).await {
+                    Ok(Ok(started)) => Ok(Startup::Interrupted(started.ok())),
+                    _ => Ok(Startup::Interrupted(None)),
+                }
             }
         }
     })

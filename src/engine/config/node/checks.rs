@@ -80,6 +80,11 @@ impl Origins {
         self.set_by.insert(key.to_owned(), name.to_owned());
     }
 
+    /// Whether the file, a variable or a flag has set `key`.
+    pub(super) fn is_set(&self, key: &str) -> bool {
+        self.spans.contains_key(key) || self.set_by.contains_key(key)
+    }
+
     pub(super) fn diagnose(&self, problems: Vec<SettingProblem>) -> Vec<Diagnostic> {
         let diagnose = |problem: SettingProblem| {
             let mut message = problem.message;
@@ -221,17 +226,11 @@ pub(super) fn has_data(data_dir: &Path) -> bool {
 
 pub(super) fn check_http(http: &HttpConfig) -> Vec<SettingProblem> {
     let mut problems = Vec::from_iter(check_http_tls(http));
-    let needs_token = http.tokens.iter().any(|t| t.role == TokenRole::Client);
+    let needs_token = http.has_token(TokenRole::Client);
     if let Some(listen) = http.listen
-        && !is_loopback(listen)
-        && http.tls_client_ca.is_none()
-        && !needs_token
+        && http.is_exposed()
     {
-        let scheme = if http.tls_cert.is_some() {
-            "https"
-        } else {
-            "http"
-        };
+        let scheme = http.scheme();
         let message = format!(
             "{scheme}://{listen} is unauthenticated: anyone who can reach it can consume permits"
         );

@@ -29,7 +29,8 @@ use toml::de::{DeTable, DeValue};
 
 use super::diagnostic::{ConfigError, Diagnostic, Validated};
 use super::source::{Reporter, SourceFile, Span, TableKeys};
-use crate::config::parse_level;
+use crate::config::{TokenRole, parse_level};
+use crate::storage::data_dir::{ADMIN_TOKEN_FILE, CLIENT_TOKEN_FILE, POLICY_FILE};
 
 #[rustfmt::skip]
 pub(super) const TOP_LEVEL_KEYS: &[&str] = &[
@@ -164,6 +165,59 @@ impl NodeConfig {
         flags: NodeFlags,
         variables: &[(OsString, OsString)],
     ) -> Result<Validated<Self>, ConfigError> {
+        let (config, origins) = Self::merge(flags, variables)?;
+        let diagnostics = origins.diagnose(config.problems());
+        Validated::new(config, diagnostics)
+    }
+
+    /// Like [`Self::load_with_env`], with the defaults of `ratelimitd start`: HTTP is on, and the
+    /// policy file and the tokens are in the data directory.
+    ///
+    /// The client token is used if `require_token` is set or its file exists, so that forgetting
+    /// the flag on a later start does not open the node to everybody.
+    ///
+    /// # Errors
+    /// As for [`Self::load_with_env`], and if the settings are those of a cluster.
+    #[doc(hidden)]
+    pub fn load_for_start(
+        flags: NodeFlags,
+        variables: &[(OsString, OsString)],
+        require_token: bool,
+    ) -> Result<Validated<Self>, ConfigError> {
+        let (mut config, origins) = Self::merge(flags, variables)?;
+        if !config.cluster.join.is_empty() {
+            let problem = SettingProblem::error("cluster.join", "`start` runs a single node")
+                .hint("run the nodes of a cluster with `ratelimitd serve`");
+            return Validated::new(config, origins.diagnose(vec![problem]));
+        }
+
+        config.create = true;
+        if !origins.is_set("policies") {
+            config.policies = config.data_dir.join(POLICY_FILE);
+        }
+
+        let http = &mut config.http;
+        http.listen
+            .get_or_insert((Ipv4Addr::LOCALHOST, 7480).into());
+        if !http.has_token(TokenRole::Admin) {
+            http.token_file = Some(config.data_dir.join(ADMIN_TOKEN_FILE));
+        }
+        let client_token = config.data_dir.join(CLIENT_TOKEN_FILE);
+        let has_file = client_token.symlink_metadata().is_ok();
+        if (require_token || has_file) && !http.has_token(TokenRole::Client) {
+            let token = TokenConfig::new(client_token, TokenRole::Client);
+            http.tokens.push(token);
+        }
+
+        let diagnostics = origins.diagnose(config.problems());
+        Validated::new(config, diagnostics)
+    }
+
+    /// Combines the file, the variables and the flags, without validating the result as a whole.
+    fn merge(
+        flags: NodeFlags,
+        variables: &[(OsString, OsString)],
+    ) -> Result<(Self, Origins), ConfigError> {
         let environment = Environment::parse(variables)?;
         let (source, base) = match (&flags.config, environment.config_file()) {
             (Some(path), _) => (SourceFile::read(path)?, path.parent()),
@@ -182,8 +236,7 @@ impl NodeConfig {
         }
 
         config.apply(flags, &mut origins);
-        let diagnostics = origins.diagnose(config.problems());
-        Validated::new(config, diagnostics)
+        Ok((config, origins))
     }
 
     /// Validates the settings as a whole and returns the errors and warnings. This also looks at
@@ -318,6 +371,10 @@ impl NodeConfig {
             return Some(SettingProblem::warning("insecure", message).hint(hint));
         }
         if certs.read_dir().is_ok_and(|mut dir| dir.next().is_some()) {
+            return None;
+        }
+        // The node will generate a certificate for the address that it advertises.
+        if self.create && self.cluster.advertise.is_some() {
             return None;
         }
 

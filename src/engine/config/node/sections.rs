@@ -10,6 +10,7 @@ use ratelimit_core::protocol::{MAX_MTU, MIN_MTU};
 use ratelimit_core::types::{BearerToken, HeaderStyle, KeyFrom, MAX_WEIGHT, TokenRole};
 use serde::{Deserialize, Deserializer};
 
+use super::checks::is_loopback;
 use super::values::{self, DAY, HOUR, MINUTE, SECOND};
 use crate::config::LogFormat;
 
@@ -319,6 +320,30 @@ pub struct HttpConfig {
     /// one of them. Default: clients are not authenticated.
     #[serde(deserialize_with = "values::path")]
     pub tls_client_ca: Option<PathBuf>,
+}
+
+impl HttpConfig {
+    /// Returns `"http"` or `"https"`.
+    pub const fn scheme(&self) -> &'static str {
+        if self.tls_cert.is_some() {
+            "https"
+        } else {
+            "http"
+        }
+    }
+
+    /// Returns whether a token with `role` is configured.
+    pub fn has_token(&self, role: TokenRole) -> bool {
+        let has_shorthand = self.token.is_some() || self.token_file.is_some();
+        let is_listed = self.tokens.iter().any(|token| token.role == role);
+        is_listed || (role == TokenRole::Admin && has_shorthand)
+    }
+
+    /// Returns whether other machines may be able to check keys without a token or certificate.
+    pub fn is_exposed(&self) -> bool {
+        let is_public = self.listen.is_some_and(|address| !is_loopback(address));
+        is_public && self.tls_client_ca.is_none() && !self.has_token(TokenRole::Client)
+    }
 }
 
 impl Default for HttpConfig {

@@ -1,0 +1,145 @@
+//! `ratelimitd start`: runs a durable single node, and creates the files that it needs.
+
+use std::fs::{DirBuilder, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use ratelimit_engine::config::{NodeConfig, PolicyFile, TokenRole};
+use ratelimit_engine::storage::data_dir::{
+    ADMIN_TOKEN_FILE, CLIENT_TOKEN_FILE, PARTIAL_FILE_PREFIX, POLICY_FILE, is_foreign, is_new,
+};
+
+use crate::daemon::arguments::Start;
+use crate::daemon::first_steps::{connect_address, new_token, print, quote, sample_policies};
+use crate::daemon::{certificates, serve};
+use crate::node::Node;
+
+/// Runs the node until it is stopped.
+pub(crate) fn run(arguments: &Start) -> anyhow::Result<()> {
+    let variables: Vec<_> = std::env::vars_os().collect();
+    let flags = (*arguments.node).clone();
+    let mut settings = NodeConfig::load_for_start(flags, &variables, arguments.require_token)?;
+
+    let is_first_run = is_new(&settings.value.data_dir);
+    create_files(&settings.value, is_first_run)?;
+    settings.value.create = is_first_run;
+
+    serve::run_node(settings, |node, config| {
+        print(&banner(node, config, is_first_run));
+    })
+}
+
+/// Creates the certificates, and those files in the data directory that `config` uses.
+fn create_files(config: &NodeConfig, is_first_run: bool) -> anyhow::Result<()> {
+    let dir = &config.data_dir;
+    anyhow::ensure!(
+        !is_foreign(dir),
+        "{} exists, and is not a node's data directory; choose another with --data-dir",
+        dir.display()
+    );
+    certificates::load_or_generate(config)?;
+
+    let create = |name: &str, text: &str| {
+        create_if_missing(dir, name, text).with_context(|| {
+            let dir = dir.display();
+            format!("cannot create {name} in {dir}; check its owner and free space")
+        })
+    };
+    if is_first_run {
+        // The directory holds secrets, and is often inside a project's repository.
+        create(".gitignore", "*\n")?;
+    }
+    // On a later run, such as after a restore, the sample would replace the stored policies.
+    if is_first_run && config.policies == dir.join(POLICY_FILE) {
+        create(POLICY_FILE, &sample_policies())?;
+    }
+    for (role, name) in [
+        (TokenRole::Admin, ADMIN_TOKEN_FILE),
+        (TokenRole::Client, CLIENT_TOKEN_FILE),
+    ] {
+        if token_file(config, role) == Some(&dir.join(name)) {
+            create(name, &format!("{}\n", new_token()))?;
+        }
+    }
+    Ok(())
+}
+
+/// Creates a file that only its owner can read. After a crash it is either complete or missing.
+fn create_if_missing(dir: &Path, name: &str, text: &str) -> io::Result<()> {
+    let path = dir.join(name);
+    if path.try_exists()? {
+        return Ok(());
+    }
+
+    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    let mut file = tempfile::NamedTempFile::with_prefix_in(PARTIAL_FILE_PREFIX, dir)?;
+    file.write_all(text.as_bytes())?;
+    file.as_file().sync_all()?;
+    file.persist_noclobber(path)?;
+    File::open(dir)?.sync_all()
+}
+
+/// The file of the first token that has `role`.
+fn token_file(config: &NodeConfig, role: TokenRole) -> Option<&PathBuf> {
+    let http = &config.http;
+    if role == TokenRole::Admin && http.token_file.is_some() {
+        return http.token_file.as_ref();
+    }
+    let token = http.tokens.iter().find(|token| token.role == role)?;
+    Some(&token.file)
+}
+
+/// Names the files of the tokens and never the tokens, because stdout often ends up in a log.
+fn banner(node: &Node, config: &NodeConfig, is_first_run: bool) -> String {
+    let http = node.http_address().expect("`start` always serves HTTP");
+    let url = format!("{}://{}", config.http.scheme(), connect_address(http));
+
+    let data_dir = absolute(&config.data_dir);
+    let data_state = if is_first_run { "created" } else { "resumed" };
+    let policy_file = absolute(&config.policies);
+    let policies = PolicyFile::new(&policy_file).load().ok();
+    let policy_state = match policies {
+        Some(_) => "reloaded when it changes",
+        None => "missing or invalid, so the stored policies apply",
+    };
+
+    let mut lines = vec![
+        format!("\nConsole      {url}/"),
+        format!("Data         {} ({data_state})", data_dir.display()),
+        format!("Policies     {} ({policy_state})", policy_file.display()),
+    ];
+    if let Some(file) = token_file(config, TokenRole::Admin) {
+        lines.push(format!("Admin token  in {}", absolute(file).display()));
+    }
+
+    let first_policy = policies.and_then(|file| file.value.policies.into_keys().next());
+    let policy = first_policy.as_deref().unwrap_or("POLICY");
+    let authorization = token_file(config, TokenRole::Client).map_or_else(String::new, |file| {
+        let file = quote(&absolute(file));
+        format!(" -H \"Authorization: Bearer $(cat {file})\"")
+    });
+    let endpoint = connect_address(node.address());
+    let certs = quote(&absolute(&config.certs_dir()));
+    lines.extend([
+        "\nIn another terminal, check a key and read its usage:".to_owned(),
+        format!("  curl -i{authorization} '{url}/v1/check/{policy}?key=user-42'"),
+        format!("  export RATELIMIT_ENDPOINT='{endpoint}' RATELIMIT_CERTS={certs}"),
+        format!("  ratelimitctl usage {policy} user-42"),
+    ]);
+
+    if config.http.is_exposed() {
+        lines.push(format!(
+            "\nChecks need no token, so anyone who can reach the HTTP port can use up any limit.\n\
+             It is safe to expose only with a token: run `start --http {http} --require-token`."
+        ));
+    }
+    lines.push("\nCtrl-C stops the node and keeps its data.".to_owned());
+    lines.join("\n")
+}
+
+/// The other terminal may be in another directory.
+fn absolute(path: &Path) -> PathBuf {
+    std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
+}

@@ -1,0 +1,156 @@
+//! `ratelimitd start` creates what a single node needs, and resumes on later runs.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::process::Command;
+
+use distributed_rate_limiter::transport::Role;
+use distributed_rate_limiter::transport::tls::Credentials;
+use tempfile::TempDir;
+
+use crate::support::http::{self, Reply};
+use crate::support::{Log, Node, eventually};
+
+const DAEMON: &str = env!("CARGO_BIN_EXE_ratelimitd");
+
+/// Runs `start` in `dir`, on free ports.
+fn spawn(dir: &Path, arguments: &[&str]) -> (Node, Log) {
+    let mut command = Command::new(DAEMON);
+    command.arg("start").args(arguments).current_dir(dir);
+    command.env("RATELIMITD_LISTEN", "localhost:0");
+    command.env("RATELIMITD_HTTP_LISTEN", "localhost:0");
+    command.env("RATELIMITD_HTTP_TIMEOUT", "1min");
+    command.env("RATELIMITD_STORAGE_MIN_FREE_SPACE", "0B");
+    Node::spawn_with_stdout(command, ([127, 0, 0, 1], 0).into())
+}
+
+/// A node that has printed its banner.
+struct Started {
+    node: Node,
+    banner: String,
+    http: SocketAddr,
+}
+
+impl Started {
+    fn new(dir: &Path, arguments: &[&str]) -> Self {
+        let (node, stdout) = spawn(dir, arguments);
+        assert!(stdout.wait_for("Ctrl-C").is_some(), "there is no banner");
+        let console = stdout.wait_for("Console").unwrap();
+        Self {
+            node,
+            banner: stdout.snapshot(),
+            http: console.split('/').nth(2).unwrap().parse().unwrap(),
+        }
+    }
+
+    fn check(&self, policy: &str) -> Reply {
+        http::get(self.http, &format!("/v1/check/{policy}?key=alice"), &[])
+    }
+
+    /// Runs the banner's commands in a shell in another directory.
+    fn assert_commands_work(&self) {
+        let lines = self.banner.lines();
+        let commands: Vec<_> = lines.filter(|line| line.starts_with("  ")).collect();
+        let binaries = Path::new(DAEMON).parent().unwrap().display();
+        let path = std::env::var("PATH").unwrap();
+        let output = Command::new("sh")
+            .args(["-ec", &commands.join("\n")])
+            .env("PATH", format!("{binaries}:{path}"))
+            .env("no_proxy", "*")
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{output:?}");
+        assert!(output.stdout.starts_with(b"HTTP/1.1 200"), "{output:?}");
+    }
+}
+
+#[test]
+fn counts_policies_and_the_token_survive_a_kill() {
+    let dir = TempDir::with_prefix("it's a dir").unwrap();
+    let dir = dir.path();
+    let mut first = Started::new(dir, &[]);
+    assert_eq!(first.check("demo").json()["remaining"], 9);
+    first.assert_commands_work();
+    assert!(first.banner.contains("(created)"));
+    assert!(!first.banner.contains("--require-token"));
+    for path in ["/", "/metrics"] {
+        assert_eq!(http::get(first.http, path, &[]).status, 200, "{path}");
+    }
+
+    let token_file = dir.join("data/admin.token");
+    let token = fs::read_to_string(&token_file).unwrap();
+    let mode = token_file.metadata().unwrap().permissions().mode();
+    assert_eq!(mode & 0o077, 0);
+    assert!(!first.banner.contains(token.trim()));
+
+    let policy_file = dir.join("data/limits.toml");
+    let policies = "policy.demo.limit = '10/hour'\npolicy.own.limit = '100/week'\n";
+    fs::write(&policy_file, policies).unwrap();
+    eventually("the policy is added", || first.check("own").status == 200);
+    first.node.kill();
+
+    let mut second = Started::new(dir, &[]);
+    assert!(second.banner.contains("(resumed)"));
+    assert_eq!(second.check("demo").json()["remaining"], 8);
+    let authorization = format!("Authorization: Bearer {}", token.trim());
+    let listed = http::get(second.http, "/v1/policies", &[&authorization]);
+    assert!(listed.body.contains("100/week"), "{listed:?}");
+    second.node.stop();
+
+    // A restored directory has neither, and must not fall back to the sample policies.
+    fs::remove_file(policy_file).unwrap();
+    fs::remove_dir_all(dir.join("data/certs")).unwrap();
+    let third = Started::new(dir, &[]);
+    assert_eq!(third.check("own").json()["remaining"], 98);
+}
+
+#[test]
+fn an_exposed_node_asks_for_a_token_and_then_keeps_requiring_it() {
+    let dir = TempDir::new().unwrap();
+    for (arguments, needs_token) in [
+        (&["--http", ":0"][..], false),
+        (&["--http", ":0", "--require-token"], true),
+        (&["--http", ":0"], true),
+    ] {
+        let started = Started::new(dir.path(), arguments);
+        assert_eq!(started.banner.contains("only with a token"), !needs_token);
+        assert_eq!(started.check("api").status == 401, needs_token);
+        started.assert_commands_work();
+    }
+}
+
+#[test]
+fn settings_take_precedence_over_the_generated_files() {
+    let dir = TempDir::new().unwrap();
+    let dir = dir.path();
+    let settings = "policies = 'limits.toml'\n\
+                    http.token_file = 'token'\n\
+                    cluster.advertise = 'limits.example:7400'\n";
+    fs::write(dir.join("node.toml"), settings).unwrap();
+    fs::write(dir.join("limits.toml"), "policy.own.limit = '5/day'").unwrap();
+    fs::write(dir.join("token"), "a-token-of-our-own").unwrap();
+
+    let started = Started::new(dir, &["--config", "node.toml", "--listen", ":0"]);
+    assert_eq!(started.check("own").json()["remaining"], 4);
+    assert!(!dir.join("data/limits.toml").exists());
+    assert!(!dir.join("data/admin.token").exists());
+    let credentials = Credentials::load(dir.join("data/certs"), Role::Node).unwrap();
+    assert!(credentials.is_valid_for("limits.example"));
+}
+
+#[test]
+fn a_foreign_directory_and_a_join_list_are_refused_without_writing_anything() {
+    let dir = TempDir::new().unwrap();
+    fs::write(dir.path().join("sales.csv"), "").unwrap();
+    for (arguments, advice) in [
+        (["--data-dir", "."], "choose another with --data-dir"),
+        (["--join", "127.0.0.1:1"], "with `ratelimitd serve`"),
+    ] {
+        let (mut node, _) = spawn(dir.path(), &arguments);
+        assert_eq!(node.wait(), Some(1));
+        assert!(node.log().wait_for_end().contains(advice));
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+    }
+}
