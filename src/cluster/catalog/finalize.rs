@@ -121,3 +121,74 @@ impl Round {
         (!obstacles.is_empty()).then(|| obstacles.join("; "))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::future::ready;
+
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    const OLD: ClusterVersion = ClusterVersion(1);
+    const NEW: ClusterVersion = ClusterVersion(2);
+
+    /// Finalizes at node 1. For a node and a requested version, `reply` returns what the node
+    /// supports and how many nodes it knows.
+    fn finalize(
+        reply: impl Fn(u128, ClusterVersion) -> Option<(ClusterVersion, u128)>,
+    ) -> Result<ClusterVersion, String> {
+        let ask = |node: NodeId, version| {
+            ready(reply(node.0, version).map(|(supported, known)| {
+                Promise {
+                    versions: VersionRange {
+                        promised: supported.min(version),
+                        supported,
+                    },
+                    peers: (1..=known)
+                        .map(|id| (NodeId(id), format!("host-{id}")))
+                        .collect(),
+                }
+            }))
+        };
+        let result = collect_promises(NodeId(1), OLD, ask).now_or_never();
+        result.unwrap().map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn nothing_is_promised_while_members_are_down_or_old() {
+        let result = finalize(|node, version| {
+            assert_eq!(version, OLD);
+            match node {
+                1 => Some((OLD, 3)),
+                2 => Some((NEW, 3)),
+                _ => None,
+            }
+        });
+        let error = result.unwrap_err();
+        assert!(error.contains("host-1 supports only version 1"), "{error}");
+        assert!(error.contains("host-3 is down"), "{error}");
+        assert!(!error.contains("host-2"), "{error}");
+    }
+
+    #[test]
+    fn a_rollback_between_the_rounds_is_noticed() {
+        let result = finalize(|node, version| match (node, version) {
+            (2, NEW) => Some((OLD, 2)),
+            _ => Some((NEW, 2)),
+        });
+        assert!(result.unwrap_err().contains("was interrupted"));
+    }
+
+    #[test]
+    fn a_node_that_joins_through_another_member_between_the_rounds_is_asked() {
+        for joiner in [OLD, NEW] {
+            let result = finalize(|node, version| match (node, version) {
+                (2, NEW) => Some((NEW, 3)),
+                (3, _) => Some((joiner, 3)),
+                _ => Some((NEW, 2)),
+            });
+            assert_eq!(result.is_ok(), joiner == NEW, "{result:?}");
+        }
+    }
+}

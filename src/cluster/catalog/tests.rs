@@ -8,7 +8,7 @@ use ratelimit_engine::table::system_rows::MAX_SYSTEM_VALUE_BYTES;
 use super::contents::*;
 use super::copy::removed_policies;
 use super::file::*;
-use super::message::Outcome;
+use super::message::{Outcome, PolicyChange};
 use super::owner::evaluate;
 
 fn parse(text: &str) -> ParsedPolicies {
@@ -117,6 +117,29 @@ impl TestCluster {
     fn assert_active(&self, permits: u64) {
         assert_eq!(self.catalog.policies().text, file(permits).text);
     }
+}
+
+#[test]
+fn syntax_of_a_newer_cluster_version_is_refused_until_that_is_finalized() {
+    let policies = file(2);
+    let required = policies.set.required_version();
+    let change = PolicyChange {
+        text: policies.text.to_string(),
+        author: Author::admin("ops"),
+        expected: None,
+        file_matched: None,
+    };
+
+    let earlier = ClusterVersion(required.0 - 1);
+    let catalog = Catalog::new(1, file(1), Author::admin("ops"), 1, earlier);
+    let error = evaluate(&catalog, &change, &policies).unwrap_err();
+    assert!(error.to_string().contains("cluster finalize"), "{error}");
+
+    let finalized = catalog.with_cluster_version(required);
+    assert_eq!(
+        evaluate(&finalized, &change, &policies),
+        Ok(Outcome::Changed)
+    );
 }
 
 #[test]

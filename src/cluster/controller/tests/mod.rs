@@ -7,6 +7,7 @@ mod protocol_violations;
 mod rejected_node;
 mod roster_relay;
 mod shutdown;
+mod upgrade;
 mod wall_clock;
 
 use ratelimit_client::transport::endpoint::UdpOptions;

@@ -13,15 +13,17 @@ use ratelimit_core::protocol::hello::VERSIONS;
 use ratelimit_core::protocol::peer::{
     ConnectionKind, Generation, PeerConfirm, PeerHello, PeerRejection,
 };
-use ratelimit_core::types::{BootCounter, NodeId, Role, SLOT_COUNT, VersionRange};
+use ratelimit_core::types::{BootCounter, ClusterVersion, NodeId, Role, SLOT_COUNT, VersionRange};
+use ratelimit_engine::clock;
 use ratelimit_server::node::{Node, NodeOptions};
 
 use super::{CLUSTER, PeerNetwork, TestNode, connected_pair, credentials, free_address, node_name};
-use crate::gossip::identity::Address;
+use crate::gossip::identity::{Address, MemberId};
 use crate::gossip::roster::{MemberStatus, Roster, RosterEntry};
 use crate::peer::dial::{Handshaker, PeerDialError, PeerHandshake};
 use crate::peer::frame::PeerFrame;
 use crate::peer::link::{ReadFrameError, read_frame, write_frame};
+use crate::peer::newcomers::Newcomers;
 use crate::peer::rejections::RejectionKind;
 use crate::peer::{ClusterIdentity, PeerAcceptor as _, RejectReason};
 
@@ -397,5 +399,47 @@ async fn a_node_that_cannot_be_dialled_back_does_not_connect() {
     assert!(
         !two.with_network(|net| net.send(NodeId(1), &PeerFrame::RosterDigest(1)))
             .await
+    );
+}
+
+#[tokio::test]
+async fn a_release_is_too_old_for_the_promise_of_either_end() {
+    let authority = CertificateAuthority::create("test").unwrap();
+    let one = TestNode::start(&authority, 1);
+    let certificate = credentials(&authority, Role::Node, &node_name(2));
+    let dialer = Handshaker::new(&certificate, UdpOptions::default()).unwrap();
+
+    for (version, old_node) in [(ClusterVersion(0), 2), (ClusterVersion(99), 1)] {
+        let mut hello = hello(2, 1, &free_address());
+        hello.versions = VersionRange {
+            promised: version,
+            supported: version,
+        };
+        let rejection = expect_rejection(&dialer, &one, &hello).await;
+        assert!(
+            matches!(rejection, PeerRejection::ReleaseTooOld { node, .. } if node == old_node),
+            "{rejection}"
+        );
+    }
+}
+
+#[test]
+fn a_newcomer_is_listed_until_the_roster_has_its_incarnation_or_it_is_long_gone() {
+    let now = clock::mono_now();
+    let rejoining = MemberId::new(NodeId(2), free_address(), BootCounter(2));
+    let stranger = MemberId::new(NodeId(3), free_address(), BootCounter(1));
+    let mut roster = Roster::default();
+    roster.merge(entry(2, 1, MemberStatus::Left)).unwrap();
+
+    let mut newcomers = Newcomers::default();
+    newcomers.record(&rejoining, &roster, now);
+    newcomers.record(&stranger, &roster, now);
+    assert_eq!(newcomers.list(&roster, now).len(), 2);
+
+    roster.merge(entry(2, 2, MemberStatus::Active)).unwrap();
+    assert_eq!(newcomers.list(&roster, now), [stranger]);
+    assert_eq!(
+        newcomers.list(&roster, now.plus(Duration::from_secs(60))),
+        []
     );
 }

@@ -381,3 +381,26 @@ fn opening_waits_for_a_lock_that_is_released_shortly() {
     open(dir.path(), false).unwrap();
     release.join().unwrap();
 }
+
+#[test]
+fn a_promise_that_has_only_its_marker_or_only_its_meta_value_is_completed() {
+    let dir = tempfile::tempdir().unwrap();
+    let next = ClusterVersion(ClusterVersion::NEWEST.0 + 1);
+    let marker = dir.path().join(format!("db/cluster-version-{next}"));
+    let mut options = options(dir.path().to_owned(), true);
+    options.supported_version = next;
+    let promised = || {
+        RocksStore::open(&options)
+            .unwrap()
+            .promised_version()
+            .unwrap()
+    };
+    assert_eq!(promised(), Some(ClusterVersion::NEWEST));
+
+    fs::write(&marker, b"").unwrap();
+    assert_eq!(promised(), Some(next));
+
+    fs::remove_file(&marker).unwrap();
+    assert_eq!(promised(), Some(next));
+    assert!(marker.exists());
+}
