@@ -5,6 +5,7 @@ mod finalize;
 mod init;
 mod node_status;
 mod replicas;
+mod shrink;
 mod status;
 
 use std::time::Duration;
@@ -15,6 +16,7 @@ use finalize::FinalizeArgs;
 use init::InitArgs;
 use ratelimit_engine::config::parse_duration;
 use replicas::ReplicasArgs;
+use shrink::ShrinkArgs;
 use status::StatusArgs;
 
 use crate::connect::Connector;
@@ -29,6 +31,7 @@ Examples:
   ratelimitctl cluster status --node limits-2.example:7400
   ratelimitctl cluster set replicas 3
   ratelimitctl cluster finalize
+  ratelimitctl cluster shrink --keep limits-1:7400,limits-2:7400,limits-3:7400
   ratelimitctl cluster end-quarantine 1h
   ratelimitctl cluster acknowledge-loss
 
@@ -71,6 +74,13 @@ enum ClusterCommand {
     /// Every member must be up and run the new release. If not, the command names those that do
     /// not, and changes nothing. It is safe to repeat, and exits with 0 if there is nothing to do.
     Finalize(FinalizeArgs),
+    /// Make all nodes leave the cluster, except the listed ones
+    ///
+    /// This is `node leave` for each of the other nodes in turn, so no counts are lost. Nothing
+    /// changes if a node is unreachable, or if too few would remain for the number of replicas.
+    ///
+    /// Exits with 0 once the cluster has no other nodes. It is safe to repeat.
+    Shrink(ShrinkArgs),
     /// End quarantines that have lasted at least WINDOW plus one second
     ///
     /// When a slot's counts are lost, for example because its only replica was removed, its keys
@@ -122,6 +132,7 @@ impl ClusterArgs {
                 args.run(connector, output).await
             }
             ClusterCommand::Finalize(args) => args.run(connector, output).await,
+            ClusterCommand::Shrink(args) => args.run(connector, output).await,
             ClusterCommand::EndQuarantine { window } => {
                 data_loss::end_quarantine(connector, output, window).await
             }

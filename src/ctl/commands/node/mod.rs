@@ -1,13 +1,16 @@
 //! `node`: drains, resumes, reweights and removes nodes.
 
 mod drain;
+mod ok_to_stop;
 mod remove;
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use clap::Subcommand;
 use drain::{DrainGoal, DrainOutcome};
 use ratelimit_client::{Admin, NodeCommand, RingStatus};
+use ratelimit_engine::config::parse_duration;
 use remove::Removal;
 use serde::Serialize;
 
@@ -24,6 +27,7 @@ Examples:
   ratelimitctl node drain --node limits-2.example:7400
   ratelimitctl node resume --node 3f2a
   ratelimitctl node weight 2 --node 3f2a
+  ratelimitctl node ok-to-stop --wait 10min --node 3f2a
   ratelimitctl node leave --node 3f2a
   ratelimitctl node remove 3f2a
 
@@ -58,6 +62,17 @@ enum NodeSubcommand {
     /// Calendar quotas that were counted while the clock was ahead then reset with the real period.
     /// Check the clock first: one that is behind would reset quotas early.
     ConfirmClock(TargetNode),
+    /// Check that every slot keeps its quorum if a running node stops
+    ///
+    /// Exits with 0 if so, or if slots are not replicated, and otherwise with 1. It reserves
+    /// nothing, so stop one node at a time.
+    OkToStop {
+        #[command(flatten)]
+        target: TargetNode,
+        /// How long to wait for other nodes to return and catch up
+        #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = parse_duration)]
+        wait: Duration,
+    },
     /// Hand off all slots of a running node and take it out of the cluster
     ///
     /// No counts are lost. The command waits until other nodes hold all of its data. Then shut the
@@ -130,6 +145,9 @@ impl NodeArgs {
                 };
                 target.with_admin(connector, leave).await?
             }
+            NodeSubcommand::OkToStop { target, wait } => {
+                check_ok_to_stop(connector, &target, wait).await?
+            }
             NodeSubcommand::Resume(target) => {
                 let node = target.send(connector, NodeCommand::Resume).await?;
                 NodeOutput::done(node, "takes slots again")
@@ -154,6 +172,40 @@ impl NodeArgs {
         output.print(&result)?;
         Ok(result.exit)
     }
+}
+
+async fn check_ok_to_stop(
+    connector: &Connector,
+    target: &TargetNode,
+    timeout: Duration,
+) -> Result<NodeOutput, CliError> {
+    let identify = async |_: &Admin, ring: &RingStatus| Ok(NodeId(ring.node));
+    let node = target.with_admin(connector, identify).await?;
+
+    let wait =
+        async |cluster: &mut ClusterClient<'_>| ok_to_stop::wait(cluster, node, timeout).await;
+    let obstacle = ClusterClient::scope(connector, wait).await;
+    output::clear_status();
+    Ok(match obstacle? {
+        None => NodeOutput::done(node, "can be stopped"),
+        Some(reason) => NodeOutput {
+            node,
+            done: false,
+            slots: None,
+            message: format!("must keep running: {reason}; see `ratelimitctl cluster status`"),
+            exit: Exit::Negative,
+        },
+    })
+}
+
+/// Makes the node that reported `ring` leave the cluster. Fails unless it has left in the end.
+pub(super) async fn leave(admin: &Admin, ring: &RingStatus) -> Result<(), CliError> {
+    let outcome = hand_off_slots(admin, ring, DrainGoal::Left, false).await?;
+    if outcome.done {
+        return Ok(());
+    }
+    let message = format!("{} {}", outcome.node, outcome.message);
+    Err(CliError::message(outcome.exit, message))
 }
 
 async fn hand_off_slots(
