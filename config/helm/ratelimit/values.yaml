@@ -1,8 +1,18 @@
 # See src/docs/operations/kubernetes.md for installing, scaling and upgrading.
 
 # Number of nodes. With three or more, each slot has three replicas; with fewer, it has one.
-# Before you lower it, make the surplus nodes leave the cluster.
+# If you lower it, a Job makes the surplus nodes leave the cluster first.
 replicaCount: 3
+
+# Run that Job before every upgrade. For tools that only render the chart, such as Argo CD, and so
+# cannot see that replicaCount has dropped. Set it once the cluster exists.
+alwaysRunShrinkJob: false
+
+# What the replicas of a slot are spread across.
+#   zone     The machines' label topology.kubernetes.io/zone. Needs Kubernetes 1.35. With three
+#            zones or more, the cluster survives the loss of one.
+#   machine  For fewer zones, machines without that label, or an older Kubernetes.
+failureDomain: zone
 
 image:
   # An image built from config/container/Dockerfile. There is no public one.
@@ -67,14 +77,20 @@ adminToken:
   # is not for tools that only render the chart.
   existingSecret: ""
 
+# The token that checks over HTTP and gRPC need. `config` can add more, as [[http.tokens]] tables.
+clientToken:
+  # Without any client token, whoever can reach the Service can use up every limit.
+  enabled: true
+  # A Secret with the key `token`. Default: the chart generates one, as for adminToken.
+  existingSecret: ""
+
 # The Redis protocol, on port 7479.
 redis:
   enabled: false
   # A Secret with the key `password`. Required if enabled.
   existingSecret: ""
 
-# The Service for HTTP, gRPC and Redis clients. Checks over HTTP and gRPC need no token unless
-# `config` lists client tokens, so do not expose it to untrusted networks.
+# The Service for HTTP, gRPC and Redis clients.
 service:
   type: ClusterIP
   annotations: {}
@@ -93,21 +109,27 @@ resources:
 # Whether `helm install` runs a Job that creates an empty cluster. Turn it off to restore a backup.
 init: true
 
-# For the init Job and the containers that issue certificates.
+# For the Jobs, the test and the containers that issue certificates.
 initResources:
   requests: {cpu: 50m, memory: 64Mi}
   limits: {memory: 256Mi}
 
-# On SIGTERM a node spends up to `drain_timeout` (30 s) handing off its slots, and then finishes its
-# requests.
-terminationGracePeriodSeconds: 60
+# A pod's termination grace period is the sum of these.
+termination:
+  # How long a node keeps running while slots would have no quorum without it. Allow for the time
+  # that another node needs to catch up after a restart.
+  waitSeconds: 600
+  # It then spends up to `drain_timeout` (30 s) handing off its slots, and finishes its requests.
+  stopSeconds: 60
 
 # What the scheduler does if it cannot spread the pods evenly: DoNotSchedule or ScheduleAnyway.
 spread:
   # With more pods than worker machines, DoNotSchedule can leave pods Pending, because a tainted
   # machine counts as empty. With ScheduleAnyway, losing one machine can cost slots their quorum.
   machines: DoNotSchedule
-  zones: ScheduleAnyway
+  # Applies if failureDomain is `zone`. A volume ties its pod to the zone in which it first ran, so
+  # with ScheduleAnyway a brief shortage of machines can leave a zone unused for good.
+  zones: DoNotSchedule
 
 podDisruptionBudget:
   enabled: true
@@ -129,7 +151,7 @@ networkPolicy:
     - namespaceSelector:
         matchLabels: {kubernetes.io/metadata.name: monitoring}
 
-# These apply to the nodes and to the init Job.
+# These apply to the nodes and to all other pods.
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 10001

@@ -4,7 +4,7 @@
 {{- .Values.fullnameOverride | default $name | trunc 48 | trimSuffix "-" -}}
 {{- end }}
 
-{{/* Selects all pods of the release: the nodes and the init Job. */}}
+{{/* Selects all pods of the release: the nodes, the Jobs and the test. */}}
 {{- define "ratelimit.releaseLabels" -}}
 app.kubernetes.io/name: {{ .Chart.Name }}
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
@@ -28,15 +28,41 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{ include "ratelimit.name" . }}-headless.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end }}
 
-{{/* Only the first three pods, so that scaling does not change the pod template. */}}
-{{- define "ratelimit.seeds" -}}
-{{- range $n := until (min 3 .Values.replicaCount | int) -}}
+{{/* The addresses of the first pods. Takes a list of the root context and their number. */}}
+{{- define "ratelimit.addresses" -}}
+{{- $ := first . -}}
+{{- range $n := until (last . | int) -}}
 {{ if $n }},{{ end }}{{ include "ratelimit.name" $ }}-{{ $n }}.{{ include "ratelimit.domain" $ }}:7400
 {{- end -}}
 {{- end }}
 
-{{- define "ratelimit.tokenSecret" -}}
+{{/* Only the first three pods, so that scaling does not change the pod template. */}}
+{{- define "ratelimit.seeds" -}}
+{{ include "ratelimit.addresses" (list . (min 3 .Values.replicaCount)) }}
+{{- end }}
+
+{{- define "ratelimit.adminTokenSecret" -}}
 {{ .Values.adminToken.existingSecret | default (printf "%s-admin-token" (include "ratelimit.name" .)) }}
+{{- end }}
+
+{{- define "ratelimit.clientTokenSecret" -}}
+{{ .Values.clientToken.existingSecret | default (printf "%s-client-token" (include "ratelimit.name" .)) }}
+{{- end }}
+
+{{/* node.toml. The client token is not a variable, which would replace the tokens in `config`. */}}
+{{- define "ratelimit.config" -}}
+follow_policies = true
+{{ .Values.config }}
+{{- if .Values.clientToken.enabled }}
+[[http.tokens]]
+file = "../secrets/client-token"
+role = "client"
+{{- end }}
+{{- end }}
+
+{{/* Kubernetes copies this label from the machine when it schedules a pod. */}}
+{{- define "ratelimit.zoneVariable" -}}
+- {name: ZONE, valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}
 {{- end }}
 
 {{/* The fields that all containers share. */}}
@@ -113,4 +139,44 @@ genSignedCert cannot set. Helm therefore generates only the CA. No other contain
             - {key: tls.key, path: {{ $role }}.key}
       {{- end }}
 {{- end }}
+{{- end }}
+
+{{/*
+A pod that runs ratelimitctl as an admin. Takes a list of the root context, the pod's component, its
+restart policy, and the container's own fields as YAML.
+*/}}
+{{- define "ratelimit.adminPod" -}}
+{{- $ := first . -}}
+{{- $component := index . 1 -}}
+{{- $restartPolicy := index . 2 -}}
+{{- $fields := index . 3 -}}
+{{- $roles := list $ "admin" -}}
+metadata:
+  labels:
+    {{- include "ratelimit.releaseLabels" $ | nindent 4 }}
+    app.kubernetes.io/component: {{ $component }}
+spec:
+  {{- include "ratelimit.pod" $ | nindent 2 }}
+  restartPolicy: {{ $restartPolicy }}
+  {{- if eq $.Values.tls.source "generated" }}
+  initContainers: {{- include "ratelimit.issueCerts" $roles | nindent 4 }}
+  {{- end }}
+  containers:
+    - name: {{ $component }}
+      {{- include "ratelimit.container" $ | nindent 6 }}
+      {{- $fields | nindent 6 }}
+      env:
+        - {name: RATELIMIT_ENDPOINT, value: {{ include "ratelimit.seeds" $ | quote }}}
+        - {name: RATELIMIT_CERTS, value: /etc/ratelimit/certs}
+      resources: {{- toYaml $.Values.initResources | nindent 8 }}
+      volumeMounts:
+        - {name: certs, mountPath: /etc/ratelimit/certs, readOnly: true}
+  volumes: {{- include "ratelimit.certVolumes" $roles | nindent 4 }}
+{{- end }}
+
+{{/* The annotations of a hook. Takes its events. If it fails, it stays, and Helm prints its log. */}}
+{{- define "ratelimit.hook" -}}
+helm.sh/hook: {{ . }}
+helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+helm.sh/hook-output-log-policy: hook-failed
 {{- end }}

@@ -1,34 +1,37 @@
-{{- define "ratelimit.initPod" -}}
-{{- $roles := list . "admin" -}}
-metadata:
-  labels:
-    {{- include "ratelimit.releaseLabels" . | nindent 4 }}
-    app.kubernetes.io/component: init
-spec:
-  {{- include "ratelimit.pod" . | nindent 2 }}
-  restartPolicy: OnFailure
-  {{- if eq .Values.tls.source "generated" }}
-  initContainers: {{- include "ratelimit.issueCerts" $roles | nindent 4 }}
-  {{- end }}
-  containers:
-    - name: init
-      {{- include "ratelimit.container" . | nindent 6 }}
-      command: [ratelimitctl, cluster, init, --wait, 10min]
-      env:
-        - {name: RATELIMIT_ENDPOINT, value: {{ include "ratelimit.seeds" . | quote }}}
-        - {name: RATELIMIT_CERTS, value: /etc/ratelimit/certs}
-      resources: {{- toYaml .Values.initResources | nindent 8 }}
-      volumeMounts:
-        - {name: certs, mountPath: /etc/ratelimit/certs, readOnly: true}
-  volumes: {{- include "ratelimit.certVolumes" $roles | nindent 4 }}
+{{- define "ratelimit.initContainer" -}}
+command: [/bin/sh, -ec]
+args:
+  - |
+    if [ -n "$INITIALIZED" ]; then
+      echo "$INITIALIZED"
+    else
+      exec ratelimitctl cluster init --wait 10min
+    fi
+envFrom:
+  - configMapRef: {name: {{ include "ratelimit.name" . }}-initialized, optional: true}
 {{- end }}
 
-{{- if and .Release.IsInstall .Values.init }}
 {{- $name := include "ratelimit.name" . }}
-{{- $pod := include "ratelimit.initPod" . }}
-# Creates the cluster, and does nothing if it exists. This is not a hook: `helm install --wait` runs
-# post-install hooks once the pods are ready, and they are not ready before this Job has run.
-# An upgrade has no Job, because it would create an empty cluster if all volumes had been lost.
+{{- $marker := printf "%s-initialized" $name }}
+{{- if and .Release.IsInstall .Values.init }}
+
+{{- /* The pods would wait forever for a cluster that has no data left. */}}
+{{- if lookup "v1" "ConfigMap" .Release.Namespace $marker }}
+{{- $hasVolume := false }}
+{{- range $n := until (int .Values.replicaCount) }}
+{{- if lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "state-%s-%d" $name $n) }}
+{{- $hasVolume = true }}
+{{- end }}
+{{- end }}
+{{- if not $hasVolume }}
+{{- fail (printf "%s had a cluster, but its volumes are gone. To restore a backup, set init=false. To start empty, run: kubectl -n %s delete configmap %s" $name .Release.Namespace $marker) }}
+{{- end }}
+{{- end }}
+
+{{- $pod := include "ratelimit.adminPod" (list . "init" "OnFailure" (include "ratelimit.initContainer" .)) }}
+---
+# Creates the cluster. This is not a hook: `helm install --wait` runs post-install hooks once the
+# pods are ready, and they are not ready before this Job has run.
 # A Job cannot be changed, and `helm template` always renders it, so its name follows its content.
 apiVersion: batch/v1
 kind: Job
@@ -40,4 +43,37 @@ metadata:
 spec:
   backoffLimit: 20
   template: {{- $pod | nindent 4 }}
+---
+# Without --wait, Helm runs post-install hooks at once. This one holds back the ConfigMap below until
+# the cluster exists. Two `cluster init` at the same time create one cluster.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ $name }}-await-init
+  namespace: {{ $.Release.Namespace | quote }}
+  labels:
+    {{- include "ratelimit.labels" $ | nindent 4 }}
+  annotations:
+    {{- include "ratelimit.hook" "post-install" | nindent 4 }}
+spec:
+  backoffLimit: 20
+  template: {{- $pod | nindent 4 }}
 {{- end }}
+---
+# Disarms the init Job, which comes back with a rollback to the first revision, a reinstallation or
+# Argo CD. If all volumes had been lost by then, it would create a cluster that has forgotten every
+# count and override. As a hook, this ConfigMap outlives the release, like the volumes.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $marker }}
+  namespace: {{ $.Release.Namespace | quote }}
+  labels:
+    {{- include "ratelimit.labels" $ | nindent 4 }}
+  annotations:
+    helm.sh/hook: post-install,post-upgrade,pre-rollback
+    helm.sh/hook-weight: "1"
+data:
+  INITIALIZED: >-
+    This release has had a cluster, so no Job creates another. If all volumes are lost, run
+    `ratelimitctl cluster init` in a pod, with --restore if you have a backup.

@@ -19,15 +19,25 @@ metadata:
     helm.sh/resource-policy: keep
 data: {{- toYaml $data | nindent 2 }}
 {{- end }}
+{{- $tokens := list }}
 {{- if not .Values.adminToken.existingSecret }}
-{{- $data := (lookup "v1" "Secret" .Release.Namespace (include "ratelimit.tokenSecret" .)).data }}
+{{- $tokens = append $tokens (include "ratelimit.adminTokenSecret" .) }}
+{{- end }}
+{{- if and .Values.clientToken.enabled (not .Values.clientToken.existingSecret) }}
+{{- $tokens = append $tokens (include "ratelimit.clientTokenSecret" .) }}
+{{- end }}
+{{- range $secret := $tokens }}
+{{- $data := (lookup "v1" "Secret" $.Release.Namespace $secret).data }}
 ---
 apiVersion: v1
 kind: Secret
 metadata:
-  name: {{ $name }}-admin-token
+  name: {{ $secret }}
   namespace: {{ $.Release.Namespace | quote }}
   labels:
     {{- include "ratelimit.labels" $ | nindent 4 }}
+  annotations:
+    # Callers keep their tokens when the release is installed again.
+    helm.sh/resource-policy: keep
 data: {{- $data | default (dict "token" (randAlphaNum 48 | b64enc)) | toYaml | nindent 2 }}
 {{- end }}

@@ -1,5 +1,6 @@
 {{- $name := include "ratelimit.name" . }}
 {{- $roles := list . "node" "admin" }}
+{{- $usesZones := eq .Values.failureDomain "zone" }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -24,13 +25,13 @@ spec:
         {{- end }}
       annotations:
         # A node reads node.toml only when it starts.
-        checksum/config: {{ sha256sum .Values.config | quote }}
+        checksum/config: {{ include "ratelimit.config" . | sha256sum | quote }}
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
     spec:
       {{- include "ratelimit.pod" . | nindent 6 }}
-      terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
+      terminationGracePeriodSeconds: {{ add .Values.termination.waitSeconds .Values.termination.stopSeconds }}
       {{- with .Values.affinity }}
       affinity: {{- toYaml . | nindent 8 }}
       {{- end }}
@@ -42,7 +43,7 @@ spec:
             matchLabels: {{- include "ratelimit.nodeLabels" . | nindent 14 }}
         - maxSkew: 1
           topologyKey: topology.kubernetes.io/zone
-          whenUnsatisfiable: {{ .Values.spread.zones }}
+          whenUnsatisfiable: {{ $usesZones | ternary .Values.spread.zones "ScheduleAnyway" }}
           labelSelector:
             matchLabels: {{- include "ratelimit.nodeLabels" . | nindent 14 }}
       {{- if eq .Values.tls.source "generated" }}
@@ -64,17 +65,18 @@ spec:
                 [ "$current" = "$loaded" ] || kill -HUP $$$$
                 loaded=$current
               done &
-              # Each machine is a zone, so that two replicas of a slot do not share a machine. A zone
-              # has at most 64 bytes; machine names differ in their prefix.
-              exec ratelimitd serve --zone "$(printf %.64s "$NODE_NAME")"
+              # A zone has at most 64 bytes; machine names differ in their prefix.
+              exec ratelimitd serve --zone "$(printf %.64s "${ZONE:-$NODE_NAME}")"
           env:
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            {{- if $usesZones }}
+            {{- include "ratelimit.zoneVariable" . | nindent 12 }}
+            {{- end }}
             - {name: RATELIMITD_CONFIG, value: /etc/ratelimit/config/node.toml}
             - {name: RATELIMITD_DATA_DIR, value: /var/lib/ratelimit/data}
             - {name: RATELIMITD_CERTS, value: /etc/ratelimit/certs}
             - {name: RATELIMITD_POLICIES, value: /etc/ratelimit/policies/limits.toml}
-            - {name: RATELIMITD_FOLLOW_POLICIES, value: "true"}
             - {name: RATELIMITD_LISTEN, value: "0.0.0.0:7400"}
             - {name: RATELIMITD_CLUSTER_ADVERTISE, value: "$(POD_NAME).{{ include "ratelimit.domain" . }}:7400"}
             - {name: RATELIMITD_CLUSTER_JOIN, value: {{ include "ratelimit.seeds" . | quote }}}
@@ -106,10 +108,10 @@ spec:
             tcpSocket: {port: probes}
             periodSeconds: 5
             failureThreshold: 720
-          # Ready only once its replicas are in sync. Otherwise a rolling update would stop the next
-          # pod and slots would lose their quorum.
+          # Not `in_sync=1`: a node that is catching up serves requests, and one slot without a quorum
+          # would take all of its replicas out of the Service.
           readinessProbe:
-            httpGet: {path: "/readyz?in_sync=1", port: probes}
+            httpGet: {path: /readyz, port: probes}
             periodSeconds: 2
           # Not /healthz: at max_connections the node accepts new connections but closes them without
           # a response. Restarting it would not help, because the same clients would reconnect.
@@ -117,6 +119,12 @@ spec:
             tcpSocket: {port: probes}
             periodSeconds: 10
             failureThreshold: 6
+          # A rollout or an eviction moves on as soon as the previous pod is ready. This keeps the
+          # node running until that pod has also caught up.
+          lifecycle:
+            preStop:
+              exec:
+                command: [ratelimitctl, node, ok-to-stop, --wait, {{ int .Values.termination.waitSeconds }}s]
           resources: {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
             - {name: state, mountPath: /var/lib/ratelimit}
@@ -137,8 +145,13 @@ spec:
             defaultMode: 288 # 0440
             sources:
               - secret:
-                  name: {{ include "ratelimit.tokenSecret" . }}
+                  name: {{ include "ratelimit.adminTokenSecret" . }}
                   items: [{key: token, path: admin-token}]
+              {{- if .Values.clientToken.enabled }}
+              - secret:
+                  name: {{ include "ratelimit.clientTokenSecret" . }}
+                  items: [{key: token, path: client-token}]
+              {{- end }}
               {{- if .Values.redis.enabled }}
               - secret:
                   name: {{ required "redis.existingSecret is required if redis.enabled is true" .Values.redis.existingSecret }}
