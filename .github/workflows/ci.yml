@@ -33,7 +33,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [mutations, model, chaos, backup, seeds, fuzz, otlp, client, java]
+        stage: [mutations, model, chaos, backup, seeds, fuzz, otlp, client, java, kubernetes]
     runs-on: ubuntu-latest
     timeout-minutes: 60
     container:
