@@ -197,8 +197,8 @@ impl NodeConfig {
         }
 
         let http = &mut config.http;
-        http.listen
-            .get_or_insert((Ipv4Addr::LOCALHOST, 7480).into());
+        let default_address = SocketAddr::from((Ipv4Addr::LOCALHOST, 7480));
+        http.listen.get_or_insert(default_address);
         if !http.has_token(TokenRole::Admin) {
             http.token_file = Some(config.data_dir.join(ADMIN_TOKEN_FILE));
         }
