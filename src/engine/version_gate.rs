@@ -130,3 +130,32 @@ impl VersionGate {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use ratelimit_core::policy::PolicySet;
+
+    use super::*;
+    use crate::test_util::{open_engine, options};
+    use crate::{Limiter, LimiterOptions};
+
+    #[tokio::test]
+    async fn an_embedded_limiter_can_be_rolled_back_until_it_is_finalized() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut previous = options(Some(dir.path()), NodeRole::Standalone);
+        previous.supported_version = ClusterVersion(ClusterVersion::NEWEST.0 - 1);
+        let open_previous = || open_engine(&previous, &PolicySet::default());
+        let current = LimiterOptions::at(dir.path(), PolicySet::default());
+        let open_current = || Limiter::open(current.clone()).unwrap();
+
+        open_previous().unwrap().close().await.unwrap();
+        open_current().close().await.unwrap();
+        open_previous().unwrap().close().await.unwrap();
+
+        let limiter = open_current();
+        assert_eq!(limiter.finalize_upgrade().unwrap(), ClusterVersion::NEWEST);
+        limiter.close().await.unwrap();
+        let error = open_previous().unwrap_err().to_string();
+        assert!(error.contains("cannot be rolled back"), "{error}");
+    }
+}

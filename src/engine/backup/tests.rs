@@ -5,7 +5,7 @@ use std::time::Duration;
 use ratelimit_core::policy::Durability;
 use ratelimit_core::protocol::backup::{BackupPolicies, SlotPart};
 use ratelimit_core::protocol::client::PolicyKey;
-use ratelimit_core::types::{Slot, SlotSet, StateId};
+use ratelimit_core::types::{ClusterVersion, Slot, SlotSet, StateId};
 
 use super::page::read_part;
 use super::*;
@@ -90,6 +90,25 @@ async fn slots_that_are_split_into_parts_are_restored_under_new_ids() {
     assert!((0..2000).all(|key| used(&new, key) == 1));
     assert_ne!(new.info().cluster, old.info().cluster);
     assert_ne!(new.info().node, old.info().node);
+}
+
+#[tokio::test]
+async fn a_restore_keeps_the_version_of_the_backup_and_refuses_a_newer_one() {
+    let backup_at = |version| {
+        let mut options = options(None, NodeRole::Standalone);
+        options.supported_version = version;
+        let engine = open_engine(&options, &policies(Durability::Process)).unwrap();
+        file_of(&engine, parts_of(&engine))
+    };
+    let dir = tempfile::tempdir().unwrap();
+
+    let newer = backup_at(ClusterVersion(ClusterVersion::NEWEST.0 + 1));
+    let error = restore(&newer, restore_options(dir.path())).unwrap_err();
+    assert!(matches!(error, RestoreError::UnsupportedVersion(_)));
+    assert_eq!(dir.path().read_dir().unwrap().count(), 0);
+
+    let restored = restore(&backup_at(ClusterVersion::V1), restore_options(dir.path())).unwrap();
+    assert_eq!(restored.versions().promised(), ClusterVersion::V1);
 }
 
 #[tokio::test]

@@ -56,7 +56,9 @@ impl RocksStore {
 
         // This comes first, because a newer release may lay the directory out differently.
         let marker = version_marker::read(&dir.db);
-        ensure_supported(path, marker.unwrap_or_default(), options.supported_version)?;
+        if let Some(promised) = marker {
+            ensure_supported(path, promised, options.supported_version)?;
+        }
 
         let create = needs_creation(&dir, options.create)?;
         if create {
@@ -91,7 +93,7 @@ impl RocksStore {
         ensure_supported(path, stored, options.supported_version)?;
         if marker != Some(stored) {
             // The directory is new, a promise was interrupted, or one of the two was lost.
-            let promised = stored.max(marker.unwrap_or_default());
+            let promised = stored.max(marker.unwrap_or(stored));
             store
                 .put_promised_version(promised)
                 .map_err(|error| OpenError::from_store(path, error))?;
