@@ -100,13 +100,12 @@ impl DenialCache {
         if !self.active.load(Ordering::SeqCst) || cost != denial.cost {
             return None;
         }
-        Some(Decision {
-            window: denial.window,
-            reset_after: denial.reset_at.saturating_sub(now),
-            replenish_after: denial.replenish_at.saturating_sub(now),
-            retry_after: denial.retry_at.saturating_sub(now),
-            ..Decision::new(false, denial.limit, denial.remaining, Source::Cached)
-        })
+        let mut decision = Decision::new(false, denial.limit, denial.remaining, Source::Cached);
+        decision.window = denial.window;
+        decision.reset_after = denial.reset_at.saturating_sub(now);
+        decision.replenish_after = denial.replenish_at.saturating_sub(now);
+        decision.retry_after = denial.retry_at.saturating_sub(now);
+        Some(decision)
     }
 
     /// Caches the decision on a check of `cost` that started at `started_at`, if it is a denial
@@ -208,12 +207,11 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     fn denial(retry_ms: u32) -> Decision {
-        Decision {
-            window: MS * 60_000,
-            retry_after: MS * retry_ms,
-            reset_after: MS * (retry_ms + 5),
-            ..Decision::new(false, 100, 3, Source::Owner)
-        }
+        let mut decision = Decision::new(false, 100, 3, Source::Owner);
+        decision.window = MS * 60_000;
+        decision.retry_after = MS * retry_ms;
+        decision.reset_after = MS * (retry_ms + 5);
+        decision
     }
 
     /// Returns a cache that was activated at time 0.
@@ -235,10 +233,8 @@ mod tests {
     fn a_denial_is_served_with_its_remaining_time_until_it_expires() {
         let cache = active_cache(10);
         cache.insert(7, 5, MS * 100, &denial(50));
-        let expected = Decision {
-            source: Source::Cached,
-            ..denial(30)
-        };
+        let mut expected = denial(30);
+        expected.source = Source::Cached;
         assert_eq!(cache.get(7, 5, MS * 120), Some(expected));
         for (id, cost, now_ms, expected) in [
             (7, 4, 120, None),
@@ -263,14 +259,13 @@ mod tests {
     #[test]
     fn only_denials_based_on_counts_and_with_a_retry_time_are_cached() {
         let cache = active_cache(10);
-        let from = |source| Decision {
-            source,
-            ..denial(9)
+        let from = |source| {
+            let mut decision = denial(9);
+            decision.source = source;
+            decision
         };
-        let concurrency = Decision {
-            window: Duration::ZERO,
-            ..denial(9)
-        };
+        let mut concurrency = denial(9);
+        concurrency.window = Duration::ZERO;
         for (cost, decision) in [
             (1, Decision::allow(100, 3)),
             (1, concurrency),

@@ -350,14 +350,13 @@ impl Lease {
         }
         let left = self.take(i64::try_from(cost).ok()?)?;
         let age = clock.saturating_sub(self.requested_at);
-        Some(Decision {
-            remaining: terms.decision.remaining.saturating_add(left),
-            reset_after: terms.decision.reset_after.saturating_sub(age),
-            replenish_after: terms.decision.replenish_after.saturating_sub(age),
-            source: Source::Leased,
-            grant: terms.decision.grant.map(|grant| Grant { cost, ..grant }),
-            ..terms.decision
-        })
+        let mut decision = terms.decision;
+        decision.remaining = decision.remaining.saturating_add(left);
+        decision.reset_after = decision.reset_after.saturating_sub(age);
+        decision.replenish_after = decision.replenish_after.saturating_sub(age);
+        decision.source = Source::Leased;
+        decision.grant = decision.grant.map(|grant| Grant { cost, ..grant });
+        Some(decision)
     }
 
     /// Whether this is a copy made by `fork`. Its permits are the parent's to spend or refund.
@@ -516,10 +515,9 @@ mod tests {
     }
 
     fn granted() -> Decision {
-        Decision {
-            grant: Some(grant(1)),
-            ..Decision::allow(1000, 500)
-        }
+        let mut decision = Decision::allow(1000, 500);
+        decision.grant = Some(grant(1));
+        decision
     }
 
     fn request(table: &LeaseTable, check: &Check<'_>, now: Duration) -> Option<LeaseHolder> {

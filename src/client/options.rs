@@ -21,6 +21,7 @@ use super::conn::MAX_RECONNECT_DELAY;
 /// certificate, a new key for which there is no room, [`Error::Overloaded`] in the client itself,
 /// [`Error::QueueFull`], [`Error::UnexpectedResponse`] and [`Error::Closed`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
+#[non_exhaustive]
 pub enum OnUnavailable {
     /// Return the error. This is the default.
     #[default]
@@ -42,11 +43,12 @@ impl OnUnavailable {
         let may_allow = is_outage && !error.is_counting_failure();
         match self {
             Self::Allow if may_allow => Ok(Decision::new(true, 0, 0, Source::Degraded)),
-            Self::Deny if is_outage => Ok(Decision {
+            Self::Deny if is_outage => {
+                let mut denial = Decision::new(false, 0, 0, Source::Degraded);
                 // By then the client will have tried to reconnect.
-                retry_after: MAX_RECONNECT_DELAY,
-                ..Decision::new(false, 0, 0, Source::Degraded)
-            }),
+                denial.retry_after = MAX_RECONNECT_DELAY;
+                Ok(denial)
+            }
             _ => Err(error),
         }
     }
@@ -63,6 +65,7 @@ impl OnUnavailable {
 /// overloaded or unavailable. No call sends more than five requests, except that a waiter starts
 /// afresh after a request that has waited for a while.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
+#[non_exhaustive]
 pub enum RetryPolicy {
     /// Resend, so that a check may be counted several times. This is the default.
     ///

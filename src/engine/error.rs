@@ -9,6 +9,7 @@ use crate::version_gate::PromiseError;
 
 /// Why a limiter could not be opened, or could not activate new policies. No count has changed.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum EngineError {
     /// The data directory cannot be opened.
     #[error(transparent)]

@@ -192,6 +192,7 @@ impl TryFrom<RawLimit> for Limit {
 
 /// Why a [`Limit`] or [`Limits`] could not be created or parsed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum LimitError {
     /// The text has none of the forms of a [`Limit`].
     #[error(

@@ -6,6 +6,7 @@ use crate::types::{KeyError, MAX_KEY_BYTES};
 
 /// An error response from a node. Unless the variant says otherwise, nothing was counted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[non_exhaustive]
 pub enum WireError {
     /// The node has no policy with this name.
     #[error("no policy is named `{name}`; `ratelimitctl policy list` lists them")]
@@ -184,6 +185,7 @@ pub enum QueueScope {
 
 /// The cause of [`WireError::NewKeyRefused`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[non_exhaustive]
 pub enum KeyRefusal {
     /// The disk of the key's owner, or of one of its neighbours, is nearly full.
     #[error("the limiter is low on disk space; an operator must free or add some")]
@@ -195,6 +197,7 @@ pub enum KeyRefusal {
 
 /// The cause of [`WireError::CountsUnavailable`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[non_exhaustive]
 pub enum Outage {
     /// The key's slot has no owner that the node can reach.
     #[error("no owner of the key is reachable")]

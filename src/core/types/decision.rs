@@ -13,6 +13,7 @@ use super::SlotTime;
 /// [`into_result`](Self::into_result) to propagate a denial with `?`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[must_use = "a denial is not an error: test `allowed` or call `into_result()`"]
+#[non_exhaustive]
 pub struct Decision {
     /// Whether the request may proceed.
     pub allowed: bool,

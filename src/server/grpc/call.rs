@@ -215,8 +215,8 @@ pub(super) fn to_status(error: &WireError) -> Status {
         | WireError::CountsUnavailable { .. } => Code::Unavailable,
         WireError::DeadlineExceeded => Code::DeadlineExceeded,
         WireError::ResponseLost => Code::Unknown,
-        WireError::StorageFailed => Code::Internal,
         WireError::RoleRefused { .. } => Code::PermissionDenied,
+        _ => Code::Internal,
     };
     Status::new(code, error.to_string())
 }

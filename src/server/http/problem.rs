@@ -179,7 +179,8 @@ impl From<&WireError> for Problem {
             | WireError::CatalogUnavailable { .. }
             | WireError::NotOwner { .. }
             | WireError::VersionMismatch { .. } => Self::Unavailable,
-            WireError::Malformed { .. } | WireError::RoleRefused { .. } => Self::BadRequest,
+            // Such as `Malformed`. No caller fails open on this problem.
+            _ => Self::BadRequest,
         }
     }
 }

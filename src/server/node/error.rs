@@ -122,7 +122,7 @@ impl From<EngineError> for StartError {
             EngineError::Storage(source) => Self::Storage(source),
             EngineError::Policies(source) => Self::Policies(source),
             EngineError::Thread(source) => Self::Thread(source),
-            error @ EngineError::ClusterDataDirectory => Self::DataDirectory(Box::new(error)),
+            error => Self::DataDirectory(Box::new(error)),
         }
     }
 }

@@ -98,25 +98,7 @@ fn without_text(error: &WireError) -> WireError {
             name.clear();
             reason.clear();
         }
-        WireError::KeyEmpty
-        | WireError::KeyTooLong { .. }
-        | WireError::CostAboveLimit { .. }
-        | WireError::Overloaded { .. }
-        | WireError::DeadlineExceeded
-        | WireError::Unavailable
-        | WireError::StorageFailed
-        | WireError::VersionMismatch { .. }
-        | WireError::InlineLimitsDisabled
-        | WireError::TooManyReservations { .. }
-        | WireError::PoliciesChanged { .. }
-        | WireError::NewKeyRefused { .. }
-        | WireError::QueueFull { .. }
-        | WireError::UnknownReservation
-        | WireError::ReservationRequired
-        | WireError::BatchTooLarge { .. }
-        | WireError::NotOwner { .. }
-        | WireError::CountsUnavailable { .. }
-        | WireError::ResponseLost => {}
+        _ => {}
     }
     error
 }

@@ -270,15 +270,7 @@ const fn error_prefix(error: &WireError) -> &'static str {
         WireError::InvalidInlineLimit { .. } => "BADLIMIT",
         WireError::RoleRefused { .. } => "NOPERM",
         WireError::ResponseLost => "RESPONSELOST",
-        WireError::VersionMismatch { .. }
-        | WireError::Malformed { .. }
-        | WireError::PoliciesChanged { .. }
-        | WireError::CatalogUnavailable { .. }
-        | WireError::TooManyReservations { .. }
-        | WireError::UnknownReservation
-        | WireError::InvalidArgument { .. }
-        | WireError::BatchTooLarge { .. }
-        | WireError::CommandRefused { .. } => "ERR",
+        _ => "ERR",
     }
 }
 

@@ -82,7 +82,7 @@ const fn error_label(error: &Error) -> &'static str {
             WireError::ResponseLost => "response_lost",
             WireError::CommandRefused { .. } => "command_refused",
             WireError::ReservationRequired => "reservation_required",
-            WireError::InvalidArgument { .. } | WireError::PoliciesChanged { .. } => "refused",
+            _ => "refused",
         },
         _ => "other",
     }

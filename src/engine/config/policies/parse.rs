@@ -395,9 +395,7 @@ impl<'a> PolicyParser<'a> {
                 let known = ["unlimited", "blocked", concurrent.as_str()];
                 ("", self.reporter.did_you_mean(text, known))
             }
-            LimitError::Count { .. }
-            | LimitError::Refill { .. }
-            | LimitError::Concurrency { .. } => ("", None),
+            _ => ("", None),
         };
 
         let message = if part.is_empty() || part == text {
