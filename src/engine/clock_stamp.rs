@@ -65,6 +65,7 @@ fn decode(bytes: &[u8]) -> Option<ClockStamp> {
 #[cfg(test)]
 mod tests {
     use ratelimit_core::policy::Durability;
+    use ratelimit_golden::assert_golden;
 
     use super::*;
     use crate::NodeRole;
@@ -125,6 +126,7 @@ mod tests {
             boot_id: "boot".to_owned(),
         };
         let bytes = encode(SlotTime::from_ms(1), &clocks);
+        assert_golden("disk/meta", "clock stamp", &bytes);
         let stamp = decode(&bytes).unwrap();
         assert_eq!(stamp.slot, SlotTime::from_ms(1));
         assert_eq!((stamp.mono, stamp.wall_ms), (clocks.mono, 3));

@@ -41,3 +41,19 @@ pub(crate) fn prefixed_sha256(prefix: &str, text: &str) -> String {
     }
     hashed
 }
+
+#[cfg(test)]
+mod tests {
+    use ratelimit_golden::assert_golden;
+
+    use super::*;
+
+    /// Stored counts and overrides are found under these keys.
+    #[test]
+    fn derived_keys_are_stable() {
+        let shortened = shorten("k".repeat(257).into());
+        assert_golden("derived", "long key", shortened.as_bytes());
+        let escaped = escape_invalid_utf8(b"k\xff");
+        assert_golden("derived", "key that is not UTF-8", escaped.as_bytes());
+    }
+}

@@ -1,14 +1,16 @@
 //! The rules for policy files, on nodes that share one catalog without any I/O.
 
 use proptest::prelude::*;
+use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::snapshot::MAX_SNAPSHOT_FRAME_BYTES;
 use ratelimit_core::types::{ClusterVersion, NodeId};
 use ratelimit_engine::table::system_rows::MAX_SYSTEM_VALUE_BYTES;
+use ratelimit_golden::SerdeFormats;
 
 use super::contents::*;
 use super::copy::removed_policies;
 use super::file::*;
-use super::message::{Outcome, PolicyChange};
+use super::message::{Outcome, PolicyChange, Request, RequestError, Response};
 use super::owner::evaluate;
 
 fn parse(text: &str) -> ParsedPolicies {
@@ -332,4 +334,15 @@ proptest! {
         }
         cluster.assert_active(last);
     }
+}
+
+#[test]
+fn encodings_match_their_golden_vectors() {
+    SerdeFormats::default()
+        .check::<RawCatalog>("disk/catalog")
+        .check::<FileProgress>("disk/policy-file-progress")
+        .check::<Request>("peer/catalog-request")
+        .check::<Result<Response, RequestError>>("peer/catalog-response")
+        .check::<WireError>("client/error")
+        .assert_complete();
 }

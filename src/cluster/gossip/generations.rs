@@ -56,6 +56,8 @@ impl Generations {
 
 #[cfg(test)]
 mod tests {
+    use ratelimit_golden::assert_golden;
+
     use super::*;
 
     #[test]
@@ -68,6 +70,7 @@ mod tests {
         let mut known = Generations::default();
         assert!(known.merge(node, at(1, 60)));
         assert!(!known.merge(node, at(2, 55)), "old news");
+        assert_golden("disk/meta", "generations", &known.to_bytes());
         let known = Generations::from_bytes(&known.to_bytes()).unwrap();
         assert!(known.is_stale(node, at(2, 59)), "a snapshot");
         assert!(!known.is_stale(node, at(2, 60)), "a restart");

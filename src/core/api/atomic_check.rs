@@ -699,3 +699,21 @@ impl Rollback {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use ratelimit_golden::assert_golden;
+
+    use super::*;
+
+    /// A caller may repeat its request through a node of another release.
+    #[test]
+    fn idempotency_keys_are_stable() {
+        let checks = ["a", "b"].map(|key| CheckRequest::named("api", key, 3));
+        let check = AtomicCheck::<WireError>::new(&checks).unwrap();
+        let reservation = check.into_reservation(Duration::from_secs(1), Some("order-7"));
+        let terms = reservation.parts[1].reservation.unwrap();
+        let key = terms.idempotency_key.unwrap();
+        assert_golden("derived", "idempotency key", &key.to_be_bytes());
+    }
+}

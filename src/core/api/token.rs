@@ -16,7 +16,7 @@ use ring::{hkdf, hmac};
 use super::handle::ReservationHandle;
 use crate::protocol::frame;
 
-/// Changing it invalidates all tokens, as a change of their format must.
+/// Another format of tokens needs another salt, and tokens under this one must still open.
 const SALT: &[u8] = b"drl reservation token 1";
 
 /// Seals and opens the reservation tokens of one cluster.
@@ -60,6 +60,8 @@ impl TokenKey {
 
 #[cfg(test)]
 mod tests {
+    use ratelimit_golden::assert_golden;
+
     use super::*;
     use crate::api::target::OwnedTarget;
     use crate::protocol::client::{Namespace, PolicyKey, PolicyRef};
@@ -111,5 +113,12 @@ mod tests {
         for suffix in ["A", "AAAA", "=", " "] {
             assert_eq!(key.open(&format!("{token}{suffix}")), None);
         }
+    }
+
+    /// A reservation may be settled on a node of another release.
+    #[test]
+    fn tokens_are_stable() {
+        let token = TokenKey::new(1, &[2; 16]).seal(&handle(7));
+        assert_golden("derived", "reservation token", token.as_bytes());
     }
 }

@@ -221,6 +221,8 @@ pub struct ParseCursorError;
 
 #[cfg(test)]
 mod tests {
+    use ratelimit_golden::assert_golden;
+
     use super::*;
 
     #[test]
@@ -237,5 +239,11 @@ mod tests {
                 assert_eq!(altered.parse::<Cursor>(), Err(ParseCursorError));
             }
         }
+    }
+
+    #[test]
+    fn cursors_are_stable() {
+        let cursor = Cursor::new(StateId(300), &Slot::all().take(2).collect());
+        assert_golden("derived", "cursor", cursor.to_string().as_bytes());
     }
 }

@@ -7,7 +7,8 @@
 //! | `drl-peer/1` | two nodes | [`peer`], then e.g. [`replication`] or [`snapshot`] |
 //!
 //! Each message is one [`frame`]: a length and a `postcard` body. `postcard` encodes enum variants
-//! by position, so new variants must be appended.
+//! by position, so new variants must be appended, and no message can gain a field.
+//! `tests/formats/README.md` describes how to change a format.
 #![warn(clippy::wildcard_enum_match_arm)]
 
 #[warn(missing_docs, reason = "part of the public API")]

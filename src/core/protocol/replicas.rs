@@ -126,8 +126,6 @@ pub struct ReplicaLink {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::admin::{AdminRequest, AdminResponse, KeyOwner, RingNode, RingStatus};
-    use crate::protocol::tests::assert_golden;
 
     #[test]
     fn slots_are_under_replicated_only_if_the_cluster_could_replicate_them() {
@@ -145,87 +143,5 @@ mod tests {
             };
             assert_eq!(replicas.under_replicated_slots(), expected);
         }
-    }
-
-    fn epoch(counter: u64) -> SlotEpoch {
-        SlotEpoch { counter, node: 1 }
-    }
-
-    fn configuration(version: u64) -> SlotConfiguration {
-        SlotConfiguration {
-            version,
-            epoch: epoch(2),
-            owner: 1,
-            replicas: vec![1, 3],
-        }
-    }
-
-    #[test]
-    fn slot_view_encoding_is_stable() {
-        let mut frame = Vec::new();
-        crate::protocol::frame::encode(&AdminRequest::Slot(4095), &mut frame).unwrap();
-        assert_eq!(frame, [3, 0, 0, 0, 8, 0xff, 0x1f]);
-        let view = SlotView {
-            node: 7,
-            slot: 4095,
-            promised: epoch(8),
-            chosen: Some(configuration(9)),
-            accepted: Some((epoch(8), configuration(10))),
-            complete: true,
-            holds: true,
-            serves: false,
-            at: epoch(11),
-            n: 12,
-            clock_ms: 300,
-            followed: Some(epoch(13)),
-            in_sync: vec![14],
-            without_majority: true,
-            targets: vec![15, 16],
-        };
-        assert_golden(
-            &AdminResponse::Slot(Box::new(view)),
-            "290000000907ff1f080101090201010201030108010a0201010201030101000b010cac02010d01010e01020f10",
-        );
-    }
-
-    #[test]
-    fn ring_and_owner_encodings_are_stable() {
-        let ring = RingStatus {
-            node: 1,
-            nodes: vec![RingNode::default()],
-            runs: vec![(4096, 0, 65_535)],
-            replicas: RingReplicas {
-                wanted: 3,
-                possible: 1,
-                members: 2,
-                sets: vec![ReplicaGroup {
-                    replicas: vec![1, 2],
-                    in_sync: 0b10,
-                }],
-                runs: vec![(4095, 0), (1, 65_535)],
-                held: 4,
-                behind: 5,
-            },
-            ..RingStatus::default()
-        };
-        assert_golden(
-            &AdminResponse::RingStatus(Box::new(ring)),
-            "2b0000000401010000000000000001802000ffff030000000000000000030102010201020202ff1f0001ffff030405",
-        );
-        let owner = KeyOwner {
-            slot: 1,
-            epoch: 2,
-            version: 3,
-            owner: 4,
-            owner_address: "a:1".to_owned(),
-            target: 5,
-            replicas: vec![4, 6],
-            served: true,
-            in_sync: vec![6],
-        };
-        assert_golden(
-            &AdminResponse::KeyOwner(owner),
-            "10000000050102030403613a3105020406010106",
-        );
     }
 }

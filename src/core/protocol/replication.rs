@@ -86,83 +86,7 @@ mod tests {
 
     use super::*;
     use crate::protocol::frame::{decode, encode_within};
-    use crate::protocol::tests::assert_golden;
-    use crate::types::{NodeId, Slot};
-
-    const EPOCH: Epoch = Epoch {
-        counter: 300,
-        node: NodeId(1),
-    };
-
-    fn slots() -> SlotSet {
-        let numbers = [0, 9, 64].map(|n| Slot::new(n).unwrap());
-        numbers.into_iter().collect()
-    }
-
-    #[test]
-    fn owner_frame_encodings_are_stable() {
-        let commit = OwnerFrame::Commit {
-            number: 300,
-            stamp_ms: 7,
-            last: true,
-            groups: b"abc",
-        };
-        assert_golden_frame(&commit, "0900000000ac02070103616263");
-        assert_golden_frame(&OwnerFrame::Sync { through: 300 }, "0300000001ac02");
-        let clocks = OwnerFrame::Clocks {
-            slots: vec![(9, 300, 5), (4095, 1, 2)],
-        };
-        assert_golden_frame(&clocks, "0a000000020209ac0205ff1f0102");
-        let behind = OwnerFrame::Behind { slots: slots() };
-        assert_golden_frame(&behind, "050000000302810401");
-    }
-
-    #[test]
-    fn replica_frame_encodings_are_stable() {
-        let frames = [
-            (
-                ReplicaFrame::Applied {
-                    through: 300,
-                    rejected: slots(),
-                },
-                "0700000000ac0202810401",
-            ),
-            (ReplicaFrame::Synced { through: 300 }, "0300000001ac02"),
-            (
-                ReplicaFrame::InSync {
-                    slots: vec![(
-                        9,
-                        Position {
-                            epoch: EPOCH,
-                            index: 5,
-                        },
-                    )],
-                },
-                "07000000020109ac020105",
-            ),
-            (
-                ReplicaFrame::OutOfSync { slots: slots() },
-                "050000000302810401",
-            ),
-            (
-                ReplicaFrame::StaleEpoch {
-                    slots: vec![(9, EPOCH)],
-                },
-                "06000000040109ac0201",
-            ),
-        ];
-        for (frame, golden) in frames {
-            assert_golden(&frame, golden);
-        }
-    }
-
-    /// Like `assert_golden`, for frames that borrow from their bytes.
-    fn assert_golden_frame(frame: &OwnerFrame<'_>, golden: &str) {
-        let mut bytes = Vec::new();
-        encode_within(MAX_REPLICATION_FRAME_BYTES, frame, &mut bytes).unwrap();
-        assert_eq!(crate::protocol::tests::hex(&bytes), golden);
-        assert_eq!(&decode::<OwnerFrame<'_>>(&bytes[4..]).unwrap(), frame);
-    }
+    use crate::types::NodeId;
 
     #[test]
     fn the_largest_frames_fit() {
@@ -202,7 +126,7 @@ mod tests {
     fn a_list_above_its_bound_is_rejected() {
         for (count, fits) in [(SLOT_COUNT, true), (SLOT_COUNT + 1, false)] {
             let frame = ReplicaFrame::StaleEpoch {
-                slots: (0..count).map(|_| (1, EPOCH)).collect(),
+                slots: (0..count).map(|_| (1, Epoch::default())).collect(),
             };
             let mut bytes = Vec::new();
             encode_within(MAX_REPLICATION_FRAME_BYTES, &frame, &mut bytes).unwrap();

@@ -53,33 +53,7 @@ pub struct RouteNode {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::client::{RequestBody, Response, ResponseBody};
     use crate::protocol::frame::{MAX_FRAME_BYTES, decode, encode};
-    use crate::protocol::tests::{assert_golden, hex};
-
-    #[test]
-    fn routes_encoding_is_stable() {
-        let mut frame = Vec::new();
-        encode(&RequestBody::ReplicaRoutes { known: 300 }, &mut frame).unwrap();
-        assert_eq!(hex(&frame), "0300000007ac02");
-        let node = |node| RouteNode {
-            node,
-            address: format!("n{node}:1"),
-        };
-        let routes = ReplicaRoutes {
-            tag: 300,
-            policies: 7,
-            ipv6_prefix: Ipv6Prefix::default(),
-            nodes: vec![node(1), node(2)],
-            sets: vec![[0, 1, NO_INDEX], [0, NO_INDEX, NO_INDEX], [1, 0, NO_INDEX]],
-            runs: vec![(1000, 0), (2000, 1), (1096, 2)],
-        };
-        let body = ResponseBody::ReplicaRoutes(Box::new(routes));
-        assert_golden(
-            &Response { id: 200, body },
-            "30000000c80105ac0207400201046e313a3102046e323a31030001ffff0300ffff03ffff030100ffff0303e80700d00f01c80802",
-        );
-    }
 
     #[test]
     fn more_sets_or_runs_than_slots_are_rejected() {

@@ -47,20 +47,20 @@ impl std::fmt::Debug for KeyHasher {
 
 #[cfg(test)]
 mod tests {
+    use ratelimit_golden::assert_golden;
+
     use super::*;
 
     /// These hashes identify stored rows, so they must never change.
     #[test]
     fn hashes_are_stable() {
         let hasher = KeyHasher::new(&[0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15]);
-        assert_eq!(
-            format!("{:?}", hasher.key("")),
-            "KeyHash(013030dd6adb62fdbea58827b2bc7ee7)"
-        );
-        assert_eq!(
-            format!("{:?}", hasher.key("user-42")),
-            "KeyHash(fa1e596a7801a28c1480d1661dadf4ee)"
-        );
-        assert_eq!(hasher.policy("api"), 17_490_850_420_875_453_988);
+        for key in ["", "user-42"] {
+            let case = format!("hash of the key `{key}`");
+            assert_golden("derived", &case, &hasher.key(key).0.to_be_bytes());
+        }
+        let id = hasher.key("user-42").state_id(hasher.policy("api"));
+        assert_golden("derived", "state id", &id.to_bytes());
+        assert_golden("derived", "slot", &id.slot().number().to_be_bytes());
     }
 }

@@ -222,3 +222,17 @@ impl fmt::Debug for BackupDecoder {
             .finish_non_exhaustive()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use ratelimit_golden::SerdeFormats;
+
+    use super::*;
+
+    #[test]
+    fn records_match_their_golden_vectors() {
+        SerdeFormats::default()
+            .check::<Record>("backup/record")
+            .assert_complete();
+    }
+}

@@ -1,4 +1,5 @@
 use ratelimit_core::types::StateId;
+use ratelimit_golden::assert_golden;
 
 use super::*;
 use crate::repair::Repair;
@@ -151,4 +152,13 @@ async fn only_unreplicated_slots_are_quarantined_and_stay_so_after_a_restart() {
     let engine = open(dir.path(), NodeRole::Bootstrap);
     assert_eq!(quarantined(&engine), denied);
     assert!(engine.incomplete_slots().slots.is_empty());
+}
+
+#[test]
+fn the_encoding_is_stable() {
+    let incomplete = IncompleteSlots {
+        slots: Slot::all().step_by(3).collect(),
+        truncated: Slot::all().step_by(9).collect(),
+    };
+    assert_golden("disk/meta", "incomplete slots", &incomplete.encode());
 }

@@ -117,11 +117,14 @@ fn checksum(name: &str, value: &[u8]) -> u32 {
 
 #[cfg(test)]
 mod tests {
+    use ratelimit_golden::assert_golden;
+
     use super::*;
 
     #[test]
     fn a_value_verifies_only_undamaged_and_under_its_own_name() {
         let stored = add_checksum("clock", b"12345");
+        assert_golden("disk/meta", "checksum and value", &stored);
         assert_eq!(verify_checksum("clock", &stored), Some(b"12345".to_vec()));
         assert_eq!(verify_checksum("clocks", &stored), None);
         for offset in 0..stored.len() {
@@ -143,6 +146,7 @@ mod tests {
             bootstrapped: true,
         };
         let bytes = identity.encode();
+        assert_golden("disk/meta", "identity", &bytes);
         assert_eq!(NodeIdentity::decode(&bytes), Some(identity));
         assert_eq!(NodeIdentity::decode(&bytes[..50]), None);
         assert!(!format!("{identity:?}").contains("key_secret"));

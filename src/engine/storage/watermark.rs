@@ -202,6 +202,8 @@ fn decode(entry: &[u8; ENTRY_BYTES]) -> Option<(u64, Watermark)> {
 
 #[cfg(test)]
 mod tests {
+    use ratelimit_golden::assert_golden;
+
     use super::*;
 
     fn watermark(synced: u64) -> Watermark {
@@ -251,12 +253,7 @@ mod tests {
     #[test]
     fn the_entry_format_is_stable() {
         let entry = encode(3, watermark(258));
-        let mut expected = b"drlwmark\x01\x01".to_vec();
-        expected.extend_from_slice(&[3, 0, 0, 0, 0, 0, 0, 0, 2, 1, 0, 0, 0, 0, 0, 0]);
-        expected.extend_from_slice(&[0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x70, 0, 0, 0]);
-        let crc = crc32fast::hash(&expected);
-        expected.extend_from_slice(&crc.to_le_bytes());
-        assert_eq!(entry.as_slice(), expected);
+        assert_golden("disk/watermark", "entry", &entry);
         assert_eq!(decode(&entry), Some((3, watermark(258))));
     }
 

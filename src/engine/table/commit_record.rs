@@ -194,6 +194,7 @@ pub struct CommitEntry {
 
 /// How an entry's state is applied to the key.
 #[derive(Debug, PartialEq, Eq)]
+#[cfg_attr(test, derive(strum::EnumCount))]
 pub(crate) enum EntryKind {
     /// It sets only the buckets that it lists.
     Delta,

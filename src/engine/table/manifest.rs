@@ -146,6 +146,7 @@ fn read_position(reader: &mut ByteReader<'_>) -> Result<Position, MalformedBytes
 #[cfg(test)]
 mod tests {
     use ratelimit_core::types::NodeId;
+    use ratelimit_golden::assert_golden;
 
     use super::*;
 
@@ -164,21 +165,14 @@ mod tests {
         InstalledSlot::replica(at(3, 0x0a, 7), at(3, 0x0a, 7), SlotTime::from_ms(500))
     }
 
-    fn hex(bytes: &[u8]) -> String {
-        let bytes = bytes.iter();
-        bytes.fold(String::new(), |hex, byte| hex + &format!("{byte:02x}"))
-    }
-
     #[test]
     fn format_is_stable() {
-        assert_eq!(
-            hex(&SlotManifest::Installed(installed()).encode()),
-            "0201\
-             03000000000000000a0000000000000000000000000000000700000000000000\
-             02000000000000000b0000000000000000000000000000000900000000000000\
-             f40100000000000017fcffffffffffff"
+        assert_golden(
+            "disk/manifest",
+            "installed",
+            &SlotManifest::Installed(installed()).encode(),
         );
-        assert_eq!(SlotManifest::Dropped.encode(), [2, 0]);
+        assert_golden("disk/manifest", "dropped", &SlotManifest::Dropped.encode());
     }
 
     #[test]

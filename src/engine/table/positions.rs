@@ -67,6 +67,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<SlotPosition>, CodecError> {
 mod tests {
     use proptest::prelude::*;
     use ratelimit_core::types::{NodeId, Slot};
+    use ratelimit_golden::assert_golden;
 
     use super::*;
 
@@ -89,16 +90,7 @@ mod tests {
             position(2, 3, 0, 6),
             position(0xabc, 4, 1, 7),
         ]);
-        let hex = bytes
-            .iter()
-            .fold(String::new(), |hex, byte| hex + &format!("{byte:02x}"));
-        assert_eq!(
-            hex,
-            "01\
-             03000000000000000003000000000000000201 00ac0205 02000006\
-             0400000000000000000400000000000000 01bc0a0107"
-                .replace(' ', "")
-        );
+        assert_golden("disk/meta", "positions", &bytes);
     }
 
     proptest! {

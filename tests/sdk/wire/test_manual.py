@@ -7,8 +7,11 @@ import pytest
 from client import frame, group, siphash13
 from manual import EXAMPLES, HELLO_RESPONSE, SRC, TYPES, decode_all, split, table
 
-# Rust has no vector for this whole frame, so test_cluster.py sends it to a node.
-WITHOUT_RUST_VECTOR = "(200,20000,ReplicaRoutes(300))"
+
+def golden(pattern):
+    """The bytes of the vectors in the matching golden files of all versions, in hexadecimal."""
+    files = (SRC.parent / "tests/formats").glob(f"v*/{pattern}.txt")
+    return {line.split()[0] for file in files for line in file.read_text().splitlines()}
 
 
 def rust(*paths):
@@ -86,9 +89,7 @@ def test_an_example_is_a_golden_vector_and_decodes_to_its_stated_value(example):
     body = example.frame[4:]
     assert frame(body) == example.frame
     assert decode_all(example.kind, body).replace(" ", "") == example.value
-    if example.value != WITHOUT_RUST_VECTOR:
-        golden = rust("core/protocol/tests/golden.rs", "core/protocol/routes.rs")
-        assert f'"{example.frame.hex()}"' in golden
+    assert body.hex() in golden("client/*")
 
 
 @pytest.mark.parametrize(
@@ -104,7 +105,7 @@ def test_the_hash_vectors_are_right_and_include_one_from_the_source():
     for row in rows:
         digest = siphash13(bytes(range(16)), row["key"].encode())
         assert (row["hash, as an integer"], row["slot"]) == (f"{digest:032x}", str(digest >> 116))
-    assert f"KeyHash({rows[0]['hash, as an integer']})" in rust("core/routing/key_hash.rs")
+    assert rows[0]["hash, as an integer"] in golden("derived")
 
 
 def test_the_client_groups_addresses_as_in_the_table():

@@ -2,6 +2,7 @@
 
 use proptest::prelude::*;
 use ratelimit_core::types::{Epoch, Replicas, SlotConfig};
+use ratelimit_golden::assert_golden;
 
 use super::harness::{epoch, node};
 use crate::consensus::state::{AcceptorState, AcceptorStateError, Completeness};
@@ -44,32 +45,21 @@ fn the_encoding_is_stable() {
         accepted: Some((epoch(3, 9), configuration(3, epoch(3, 9), &[9, 7]))),
         completeness: Completeness::Complete,
     };
-    let node = |n: u8| [vec![n], vec![0; 15]].concat();
-    let number = |n: u8| [vec![n], vec![0; 7]].concat();
-    let promised = [number(3), vec![2, 1], vec![0; 14]].concat();
-    let chosen = [number(2), number(1), node(7), node(7), vec![1], node(7)].concat();
-    let accepted = [
-        [number(3), node(9)].concat(),
-        [
-            number(3),
-            number(3),
-            node(9),
-            node(9),
-            vec![2],
-            node(9),
-            node(7),
-        ]
-        .concat(),
-    ];
-    let bytes = [vec![1, 7], promised.clone(), chosen, accepted.concat()].concat();
-    assert_eq!(state.encode(), bytes);
+    let bytes = state.encode();
+    assert_golden("disk/acceptor-state", "chosen and accepted", &bytes);
     assert_eq!(AcceptorState::decode(&bytes), Ok(state));
 
     let bare = AcceptorState {
         promised: epoch(3, 0x0102),
         ..AcceptorState::default()
     };
-    assert_eq!(bare.encode(), [vec![1, 0], promised].concat());
+    assert_golden("disk/acceptor-state", "only a promise", &bare.encode());
+
+    let truncated = AcceptorState {
+        completeness: Completeness::Truncated,
+        ..state
+    };
+    assert_golden("disk/acceptor-state", "truncated", &truncated.encode());
 }
 
 #[test]

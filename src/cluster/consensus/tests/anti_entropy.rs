@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use ratelimit_core::types::{MonoTime, Replicas, SLOT_COUNT, SlotConfig, SlotRecord};
+use ratelimit_golden::assert_golden;
 
 use super::harness::{SLOTS, World, epoch, node, slot};
 use crate::consensus::{
@@ -148,10 +149,8 @@ fn digest_hashes_are_stable() {
         panic!("expected a digest, got {effects:?}");
     };
     assert_eq!(groups.len(), 64);
-    assert_eq!(
-        [groups[0], groups[63]],
-        [4_339_904_075_418_665_516, 11_744_127_405_433_678_460]
-    );
+    let ends = [groups[0], groups[63]].map(u64::to_be_bytes);
+    assert_golden("derived", "consensus digest", ends.as_flattened());
 }
 
 #[test]

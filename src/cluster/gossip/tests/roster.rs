@@ -2,6 +2,7 @@
 
 use proptest::prelude::*;
 use ratelimit_core::types::{BootCounter, MAX_KNOWN_NODES, MAX_WEIGHT, NodeId};
+use ratelimit_golden::assert_golden;
 
 use crate::gossip::identity::Address;
 use crate::gossip::roster::{
@@ -115,13 +116,10 @@ fn encoding_matches_the_golden_vector() {
     let mut first = entry(1, 2, 3, MemberStatus::Draining);
     first.weight = 4;
     first.zone = "z".to_owned();
-    let bytes = roster_of([first]).to_bytes();
-    let mut expected = vec![1, 1, 0];
-    expected.extend_from_slice(&[1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
-    expected.extend_from_slice(&[2, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0]);
-    expected.extend_from_slice(&[1, 4, 0, 0, 0]);
-    expected.extend_from_slice(b"\x01\x0e\x00a.example:7400\x01\x00a\x01\x00z");
-    assert_eq!(bytes, expected);
+    let roster = roster_of([first]);
+    let bytes = roster.to_bytes();
+    assert_golden("disk/meta", "roster", &bytes);
+    assert_golden("derived", "roster digest", &roster.digest().to_be_bytes());
     for len in 0..bytes.len() {
         assert_eq!(Roster::from_bytes(&bytes[..len]), None);
     }

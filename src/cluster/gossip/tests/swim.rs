@@ -3,6 +3,7 @@
 use foca::{Header, Member, Message};
 use proptest::prelude::*;
 use ratelimit_core::types::{BootCounter, MonoTime, NodeId};
+use ratelimit_golden::{SerdeFormats, assert_golden};
 
 use super::network::{Network, SECOND, identity};
 use crate::gossip::identity::{Address, MemberId};
@@ -347,12 +348,16 @@ fn an_announcement_matches_the_golden_vector() {
         MonoTime::from_ns(SECOND),
         SwimEvent::Announce { to: identity(1, 3) },
     );
-    let mut expected = vec![2, 13];
-    expected.extend_from_slice(b"10.0.0.2:7400");
-    expected.extend_from_slice(&[1, 0, 0, 1, 13]);
-    expected.extend_from_slice(b"10.0.0.1:7400");
-    expected.extend_from_slice(&[3, 0, 6]);
-    assert_eq!(sent(&announcement), expected);
+    assert_golden("peer/gossip-packet", "announcement", &sent(&announcement));
+}
+
+/// The types belong to `foca`, so an update of that crate could change them.
+#[test]
+fn the_parts_of_a_packet_match_their_golden_vectors() {
+    SerdeFormats::default()
+        .check::<Header<MemberId>>("peer/gossip-header")
+        .check::<Member<MemberId>>("peer/gossip-update")
+        .assert_complete();
 }
 
 proptest! {

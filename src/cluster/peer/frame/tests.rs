@@ -1,19 +1,15 @@
 //! Golden vectors, round trips, bounds and validation of control frames.
 
-use std::fmt::Write as _;
-
 use proptest::collection::vec;
 use proptest::prelude::*;
 use ratelimit_core::protocol::frame::{MAX_FRAME_BYTES, decode, encode};
-use ratelimit_core::protocol::peer::Generation;
 use ratelimit_core::types::{
     BootCounter, Epoch, MAX_REPLICAS, MAX_WEIGHT, NodeId, Position, Replicas, Slot, SlotConfig,
     SlotPosition, SlotRecord, SlotSet, SlotTime,
 };
-use ratelimit_engine::ClockReport;
+use ratelimit_golden::SerdeFormats;
 
 use super::{PeerFrame, consensus_frames, roster_frames};
-use crate::catalog::Revision;
 use crate::consensus::{ConsensusMessage, Proposal, SlotPromise, SlotRejection};
 use crate::gossip::identity::Address;
 use crate::gossip::roster::{MAX_NODES, MemberStatus, Roster, RosterEntry};
@@ -21,11 +17,6 @@ use crate::gossip::roster::{MAX_NODES, MemberStatus, Roster, RosterEntry};
 const EPOCH: Epoch = Epoch {
     counter: 300,
     node: NodeId(1),
-};
-
-const POSITION: Position = Position {
-    epoch: EPOCH,
-    index: 5,
 };
 
 const MAX_EPOCH: Epoch = Epoch {
@@ -48,10 +39,6 @@ const STATUSES: [MemberStatus; 5] = [
 
 fn slot(number: u16) -> Slot {
     Slot::new(number).unwrap()
-}
-
-fn slots() -> SlotSet {
-    [0, 9, 64].map(slot).into_iter().collect()
 }
 
 fn config() -> SlotConfig {
@@ -111,89 +98,11 @@ fn transmit(message: &ConsensusMessage) -> Vec<ConsensusMessage> {
         .collect()
 }
 
-fn assert_golden(frame: &PeerFrame, golden: &str) {
-    let mut hex = String::new();
-    for byte in encoded(frame) {
-        write!(hex, "{byte:02x}").unwrap();
-    }
-    assert_eq!(hex, golden, "{frame:?}");
-    assert_eq!(round_trip(frame).as_ref(), Some(frame));
-}
-
 #[test]
-fn gossip_frames_match_golden_vectors() {
-    assert_golden(
-        &PeerFrame::Roster(STATUSES.map(entry).to_vec()),
-        "4d0000000105ac02010200030103613a310163017aac02010201030103613a310163017aac02010202030103613a310163017aac02010203030103613a310163017aac02010204030103613a310163017a",
-    );
-    assert_golden(&PeerFrame::RosterDigest(300), "0300000002ac02");
-    let generation = Generation {
-        incarnation: 8,
-        counter: 9,
-    };
-    let generations = PeerFrame::Generations(vec![(NodeId(300), generation)]);
-    assert_golden(&generations, "060000000501ac020809");
-    let revision = Revision {
-        policies: 3,
-        settings: 1,
-        checksum: 300,
-    };
-    let catalog = PeerFrame::Catalog {
-        revision,
-        policy_hash: 4,
-    };
-    assert_golden(&catalog, "06000000030301ac0204");
-    let report = ClockReport {
-        boot_ms: 300,
-        offset_ms: 2,
-        lag_ms: Some(-1),
-    };
-    assert_golden(&PeerFrame::Clock(report), "0600000004ac02040101");
-}
-
-#[test]
-fn consensus_messages_match_golden_vectors() {
-    use ConsensusMessage::{
-        Accept, Accepted, AdoptEpoch, Chosen, Digest, EpochAdopted, PreVote, PreVoteReply, Prepare,
-        Promise,
-    };
-    let ballot = EPOCH;
-    let owner = NodeId(300);
-    let clock = SlotTime::from_ms(1000);
-    let promise = SlotPromise {
-        slot: slot(300),
-        chosen: Some(config()),
-        accepted: Some((EPOCH, config())),
-        position: POSITION,
-        clock,
-        complete: true,
-    };
-    let slot = slot(9);
-    let rejection = SlotRejection {
-        slot,
-        promised: EPOCH,
-        chosen: None,
-    };
-    #[rustfmt::skip]
-    let cases = [
-        (Prepare { ballot, slots: slots() }, "090000000000ac020102810401"),
-        (Promise { ballot, slots: vec![promise], rejected: vec![rejection] },
-            "2c0000000001ac020101ac020102ac0201010201c80101ac020102ac0201010201c801ac020105e807010109ac020100"),
-        (Accept { ballot, slots: vec![Proposal { slot, base: config(), proposed: config() }] },
-            "190000000002ac0201010902ac0201010201c80102ac0201010201c801"),
-        (Accepted { ballot, slots: slots(), rejected: vec![rejection] }, "0f0000000003ac0201028104010109ac020100"),
-        (Digest { groups: vec![1, 300] }, "0600000000040201ac02"),
-        (Chosen { records: vec![SlotRecord { slot, chosen: config() }] }, "0d0000000005010902ac0201010201c801"),
-        (AdoptEpoch { ballot, slots: vec![SlotPosition { slot, position: POSITION, clock }] },
-            "0d0000000006ac02010109ac020105e807"),
-        (EpochAdopted { ballot, slots: slots(), rejected: SlotSet::EMPTY }, "0a0000000007ac02010281040100"),
-        (PreVote { owner }, "040000000008ac02"),
-        (PreVoteReply { owner, owner_alive: true }, "050000000009ac0201"),
-        (ConsensusMessage::DigestAnswered, "02000000000a"),
-    ];
-    for (message, golden) in cases {
-        assert_golden(&PeerFrame::Consensus(message), golden);
-    }
+fn frames_match_their_golden_vectors() {
+    SerdeFormats::default()
+        .check::<PeerFrame>("peer/control-frame")
+        .assert_complete();
 }
 
 /// One message of each kind, covering all slots with maximum-size items.

@@ -1,6 +1,7 @@
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
+use ratelimit_golden::assert_golden;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::*;
@@ -174,8 +175,8 @@ fn targets_are_stable_and_independent_of_the_order_of_members() {
         let bytes: Vec<u8> = nodes.flat_map(|node| node.0.to_le_bytes()).collect();
         xxh3_64(&bytes)
     };
-    let expected = 0x67bd_2573_9168_6c8f;
-    assert_eq!(fingerprint(&members), expected);
+    let expected = fingerprint(&members);
+    assert_golden("derived", "placement", &expected.to_be_bytes());
     members.reverse();
     assert_eq!(fingerprint(&members), expected);
 }

@@ -2,13 +2,14 @@
 
 use proptest::prelude::*;
 use proptest::sample::Index;
-use ratelimit_core::policy::KeyOverride;
+use ratelimit_core::policy::{CalendarPeriod, KeyOverride};
 use ratelimit_core::types::{Grant, SlotTime};
+use ratelimit_golden::SerdeFormats;
 
 use super::{DAY, GrantLog, HOUR, Key, MINUTE, Step, any_step};
 use crate::algorithm::key_name::KeyName;
 use crate::algorithm::layout::WindowLayout;
-use crate::algorithm::{Block, LimitUsage};
+use crate::algorithm::{Block, ExtendedState, LimitUsage};
 
 const ALL_KINDS: &str = "20/min, 1/s burst 30, 40/calendar-day, 5 concurrent";
 
@@ -181,26 +182,15 @@ fn sample() -> Key {
 
 #[test]
 fn the_encoding_is_stable() {
+    SerdeFormats::default()
+        .check::<ExtendedState>("disk/extended-state")
+        .check::<CalendarPeriod>("client/calendar-period")
+        .assert_complete();
+}
+
+#[test]
+fn a_truncated_state_is_rejected() {
     let bytes = sample().encode();
-    let hex = bytes
-        .iter()
-        .fold(String::new(), |hex, byte| hex + &format!("{byte:02x}"));
-    let expected = [
-        "04",                                         // counters
-        "00e0d4030101e80703",                         // sliding window
-        "0101e807a01fe8071e01e807b81700",             // token bucket
-        "02020080b8992903e80701e807e80780b89929",     // calendar quota
-        "03",                                         // concurrency
-        "01020000e0d40303e80701e807e807e0d403eef903", // retired counters
-        "01",                                         // layers
-        "01ed07010200",                               // block
-        "0101010174010900010355544300f107",           // temporary override
-        "01010003312f7300010f0000",                   // permanent override
-        "ffffffffffffffffff01",                       // its expiry
-        "010170016b",                                 // name
-        "0102020607",                                 // exemption from quarantine
-    ];
-    assert_eq!(hex, expected.concat());
     for length in 0..bytes.len() {
         assert!(!sample().load(&bytes[..length]), "{length} bytes");
     }

@@ -1,14 +1,20 @@
 //! Golden vectors, round trips and corrupt input, for rows and commit records.
 
+use std::collections::HashSet;
+use std::mem::discriminant;
+
 use proptest::prelude::*;
 use ratelimit_core::policy::{Limit, Limits, MAX_LEASE_MS, MAX_WINDOW_MS};
 use ratelimit_core::types::{Epoch, NodeId, Position, Slot};
+use ratelimit_golden::{assert_golden, vectors};
+use strum::EnumCount as _;
 
 use super::*;
 use crate::table::commit_record;
 use crate::table::commit_record::{
     CommitHeader, EntryKind, GroupWriter, SlotGroup, parse, split_groups, write_groups,
 };
+use crate::table::staging::SlotDigest;
 
 const OWNER: NodeId = NodeId(0x0102);
 const POSITION: Position = Position {
@@ -44,22 +50,11 @@ fn sample() -> (KeyState, WindowLayout, Reservations) {
     )
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes
-        .iter()
-        .fold(String::new(), |hex, byte| hex + &format!("{byte:02x}"))
-}
-
 #[test]
 fn row_format_is_stable() {
     let (state, layout, reservations) = sample();
     let row = encode_row(ID, &state, &layout, &reservations);
-    assert_eq!(
-        hex(&row),
-        "ea165872017011010000000000\
-         02e8070102cf0f02d00f03e0d403f4030203020403\
-         00010700000000000000030800000000000000d00f03a09304f0a204"
-    );
+    assert_golden("disk/row", "windows and a reservation", &row);
     assert_eq!(expires_at(&row), Some(SlotTime::from_ms(70_000)));
 }
 
@@ -67,10 +62,7 @@ fn row_format_is_stable() {
 fn quarantine_row_format_is_stable() {
     let quarantine = Quarantine::new(SlotTime::from_ms(2000));
     let row = quarantine_row(ID, quarantine);
-    assert_eq!(
-        hex(&row),
-        "771e1cc002b993d75c07000000d007000000000000b993d75c0700000000"
-    );
+    assert_golden("disk/row", "quarantine", &row);
     let decoded = decode_row(ID, &row).unwrap();
     assert_eq!(decoded.quarantine, Some(quarantine));
     let expiry = SlotTime::from_ms(2001).plus_ms(MAX_WINDOW_MS + MAX_LEASE_MS);
@@ -79,8 +71,34 @@ fn quarantine_row_format_is_stable() {
 
     let lost = quarantine.with_overrides_lost(true);
     let row = quarantine_row(ID, lost);
+    assert_golden("disk/row", "quarantine with lost overrides", &row);
     assert_eq!(decode_row(ID, &row).unwrap().quarantine, Some(lost));
     assert_eq!(expires_at(&row), Some(SlotTime::MAX));
+}
+
+#[test]
+fn extended_row_format_is_stable() {
+    let (mut state, layout, reservations) = sample();
+    state.extend(&layout);
+    let row = encode_row(ID, &state, &WindowLayout::default(), &reservations);
+    assert_golden("disk/row", "extended state", &row);
+    assert!(decode_row(ID, &row).unwrap().extended.is_some());
+}
+
+#[test]
+fn system_row_format_is_stable() {
+    let id = StateId::system(1);
+    let row = system_row(id, b"value");
+    assert_golden("disk/row", "system", &row);
+    assert_eq!(decode_row(id, &row).unwrap().system.unwrap(), b"value");
+}
+
+#[test]
+fn the_digest_of_a_snapshot_is_stable() {
+    let mut digest = SlotDigest::default();
+    digest.add(ID, b"first");
+    digest.add(StateId(ID.0 + 1), b"second");
+    assert_golden("derived", "snapshot digest", &digest.0.to_be_bytes());
 }
 
 const HEADER: CommitHeader = CommitHeader {
@@ -115,15 +133,7 @@ fn commit_record_format_is_stable() {
     writer.write_patch(ID, &state, &layout, &patch);
     writer.finish();
     let out = record_of(&groups);
-    assert_eq!(
-        hex(&out),
-        "8592f580030900000000000000d00700000000000002010000000000000000000000000000bc0a04ac02ac02b2000000\
-         abc00102030405060708090a0b0c0d0e0002e8070101d00f03e0d403f403010403\
-         abc00102030405060708090a0b0c0d0e0102e8070102cf0f02d00f03e0d403f4030203020403\
-         00010700000000000000030800000000000000d00f03a09304f0a204\
-         abc00102030405060708090a0b0c0d0e0202e8070102cf0f02d00f03e0d403f4030203020403\
-         ac02010506010700000000000000030800000000000000d00f03a09304f0a204010900000000000000"
-    );
+    assert_golden("disk/commit-record", "delta, full and patch", &out);
     let mut entries = Vec::new();
     let header = commit_record::for_each_entry(&out, |entry| entries.push(entry)).unwrap();
     assert_eq!((header.seq, header.stamp), (9, SlotTime::from_ms(2000)));
@@ -137,6 +147,30 @@ fn commit_record_format_is_stable() {
         ]
     );
     assert_eq!(entries[1].state.reservations, reservations);
+}
+
+#[test]
+fn entries_without_a_key_have_a_stable_format() {
+    let mut groups = Vec::new();
+    let mut writer = GroupWriter::new(&mut groups);
+    writer.begin_slot(Slot::SYSTEM, POSITION, SlotTime::from_ms(300));
+    writer.write_quarantine(Slot::SYSTEM, Quarantine::new(SlotTime::from_ms(2000)));
+    writer.write_system_row(StateId::system(1), b"value");
+    writer.finish();
+    let record = record_of(&groups);
+    assert_golden("disk/commit-record", "quarantine and system row", &record);
+}
+
+#[test]
+fn every_kind_of_entry_has_a_golden_vector() {
+    let mut kinds = HashSet::new();
+    for vector in vectors("disk/commit-record") {
+        let decoded = commit_record::for_each_entry(&vector.bytes, |entry| {
+            kinds.insert(discriminant(&entry.kind));
+        });
+        decoded.expect(&vector.meaning);
+    }
+    assert_eq!(kinds.len(), EntryKind::COUNT);
 }
 
 #[test]

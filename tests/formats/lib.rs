@@ -1,0 +1,112 @@
+#![doc = include_str!("README.md")]
+#![expect(clippy::panic, reason = "a mismatch fails the test")]
+
+mod coverage;
+#[cfg(test)]
+mod tests;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use self::coverage::Coverage;
+
+const ADVICE: &str = "frozen encodings must not change; see tests/formats/README.md";
+
+/// One line of a golden file.
+#[derive(Debug)]
+pub struct Vector {
+    /// The encoding.
+    pub bytes: Vec<u8>,
+    /// What it encodes: a value in JSON, or the name of a case.
+    pub meaning: String,
+}
+
+/// The directories `v1`, `v2` and so on.
+fn versions() -> impl Iterator<Item = PathBuf> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    (1..=u16::MAX)
+        .map(|version| root.join(format!("v{version}")))
+        .take_while(|directory| directory.exists())
+}
+
+fn read(path: &Path) -> Vec<Vector> {
+    let parse = |line: &str| {
+        let (digits, meaning) = line.split_once(' ')?;
+        Some(Vector {
+            bytes: hex::decode(digits).ok()?,
+            meaning: meaning.to_owned(),
+        })
+    };
+    let text = fs::read_to_string(path).expect("a golden file is text");
+    text.lines()
+        .map(|line| parse(line).unwrap_or_else(|| panic!("not `HEX MEANING`: {line}")))
+        .collect()
+}
+
+/// Returns the vectors of all versions of `format`, such as `disk/row`, oldest first.
+pub fn vectors(format: &str) -> Vec<Vector> {
+    let vectors: Vec<Vector> = versions()
+        .map(|directory| directory.join(format).with_extension("txt"))
+        .filter(|path| path.exists())
+        .flat_map(|path| read(&path))
+        .collect();
+    assert!(!vectors.is_empty(), "{format} has no golden file");
+    vectors
+}
+
+/// Asserts that a hand-written encoder has produced the vector that is named `case`.
+#[track_caller]
+pub fn assert_golden(format: &str, case: &str, encoded: &[u8]) {
+    let actual = hex::encode(encoded);
+    let vectors = vectors(format);
+    let Some(vector) = vectors.iter().find(|vector| vector.meaning == case) else {
+        panic!("{format} lacks this line: {actual} {case}");
+    };
+    let expected = hex::encode(&vector.bytes);
+    assert_eq!(actual, expected, "{format}, {case}: {ADVICE}");
+}
+
+/// Checks the formats that are serde types in postcard's encoding.
+#[derive(Debug, Default)]
+#[must_use = "call `assert_complete`"]
+pub struct SerdeFormats {
+    coverage: Coverage,
+}
+
+impl SerdeFormats {
+    /// Asserts that each vector of `format` is the encoding of its value as a `T`, and decodes.
+    pub fn check<T: Serialize + Deserialize<'static>>(self, format: &str) -> Self {
+        for vector in vectors(format) {
+            self.check_vector::<T>(format, vector);
+        }
+        self
+    }
+
+    fn check_vector<T: Serialize + Deserialize<'static>>(&self, format: &str, vector: Vector) {
+        let context = format!("{format}, {}", vector.meaning);
+        let expected = hex::encode(&vector.bytes);
+        let encode = |value: &T| hex::encode(postcard::to_stdvec(value).expect(&context));
+
+        // Some messages borrow from their input, which is therefore leaked.
+        let json: Box<Value> = serde_json::from_str(&vector.meaning).expect(&context);
+        let stated = T::deserialize(self.coverage.track(Box::leak(json))).expect(&context);
+        assert_eq!(encode(&stated), expected, "{context}: {ADVICE}");
+
+        let decoded = postcard::from_bytes(vector.bytes.leak()).expect(&context);
+        assert_eq!(encode(&decoded), expected, "{context}: {ADVICE}");
+    }
+
+    /// Asserts that the vectors contain every variant of every enum, at any depth, and a value in
+    /// every type of option and list.
+    #[track_caller]
+    pub fn assert_complete(self) {
+        let missing = self.coverage.missing();
+        assert!(
+            missing.is_empty(),
+            "add vectors for these, as tests/formats/README.md describes: {missing:#?}"
+        );
+    }
+}
