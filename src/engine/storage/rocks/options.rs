@@ -196,6 +196,9 @@ fn state_family(cache: &Cache, clocks: Arc<SlotClocks>) -> Options {
 fn block_options(cache: &Cache) -> BlockBasedOptions {
     let mut blocks = BlockBasedOptions::default();
     blocks.set_block_cache(cache);
+    // The default rises with new releases of RocksDB. After a rollback, the previous binary could
+    // not read such files.
+    blocks.set_format_version(7);
     blocks.set_bloom_filter(10.0, false);
     blocks.set_cache_index_and_filter_blocks(true);
     blocks.set_pin_l0_filter_and_index_blocks_in_cache(true);
