@@ -18,6 +18,7 @@ mod disk_failures;
 mod durability;
 mod environment;
 mod eviction;
+mod fixtures;
 mod http;
 mod https;
 mod idle_connections;
