@@ -33,7 +33,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [mutations, model, chaos, backup, seeds, fuzz, otlp, client, java, kubernetes]
+        stage: [mutations, model, chaos, backup, seeds, fuzz, otlp, client, java, kubernetes, upgrade]
     runs-on: ubuntu-latest
     timeout-minutes: 60
     container:
@@ -41,6 +41,10 @@ jobs:
       options: --privileged --init
     steps:
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # the upgrade stage builds an earlier commit
+      # In the container, the checkout belongs to another user.
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: mamba-org/setup-micromamba@v2
       - run: .ci/run --slow ${{ matrix.stage }}
       - name: Keep the inputs that failed

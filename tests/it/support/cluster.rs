@@ -1,7 +1,7 @@
 //! A cluster of real `ratelimitd` processes, each on its own loopback address behind a [`Relay`].
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -50,6 +50,8 @@ pub(crate) struct Cluster {
     disk_mib: u32,
     /// The join list of all nodes. If empty, the first node creates the cluster and the others join.
     join_list: Vec<usize>,
+    /// The directory of `ratelimitd` and `ratelimitctl`.
+    binaries: PathBuf,
 }
 
 /// A node's addresses and storage, which outlive its process.
@@ -124,6 +126,16 @@ impl Cluster {
         self.join_list = nodes.to_vec();
     }
 
+    /// Takes the nodes and commands that start from now on from `directory`.
+    pub(crate) fn use_binaries(&mut self, directory: &Path) {
+        self.binaries = directory.into();
+    }
+
+    /// Undoes [`Cluster::use_binaries`].
+    pub(crate) fn use_current_binaries(&mut self) {
+        self.binaries = current_binaries();
+    }
+
     fn empty(replicas: u8, disk_mib: u32, policies: &str, settings: &str) -> Self {
         let dir = TempDir::new().unwrap();
         std::fs::write(dir.path().join("limits.toml"), policies).unwrap();
@@ -143,6 +155,7 @@ impl Cluster {
             replicas,
             disk_mib,
             join_list: Vec::new(),
+            binaries: current_binaries(),
         }
     }
 
@@ -181,7 +194,7 @@ impl Cluster {
     /// The command that starts a node.
     pub(crate) fn command(&self, index: usize) -> Command {
         let member = &self.members[index];
-        let mut command = program("ratelimitd", env!("CARGO_BIN_EXE_ratelimitd"));
+        let mut command = Command::new(self.binaries.join("ratelimitd"));
         command.arg("serve");
         command
             .arg("--config")
@@ -308,7 +321,7 @@ impl Cluster {
 
     /// Runs `ratelimitctl` as an admin against a node, and returns its exit code and output.
     pub(crate) fn ctl(&self, index: usize, args: &[&str]) -> (Option<i32>, String) {
-        let mut command = program("ratelimitctl", env!("CARGO_BIN_EXE_ratelimitctl"));
+        let mut command = Command::new(self.binaries.join("ratelimitctl"));
         command
             .args(args)
             .arg("--certs")
@@ -446,11 +459,11 @@ fn node_toml(settings: &str) -> String {
     text
 }
 
-/// Runs the binary that was built with the tests, or the one in `RATELIMIT_TEST_BINARIES` if that
-/// is set.
-fn program(name: &str, built: &str) -> Command {
-    match std::env::var_os("RATELIMIT_TEST_BINARIES") {
-        Some(dir) => Command::new(PathBuf::from(dir).join(name)),
-        None => Command::new(built),
-    }
+/// The directory of the binaries that were built with the tests, or `RATELIMIT_TEST_BINARIES` if
+/// that is set.
+fn current_binaries() -> PathBuf {
+    let built = Path::new(env!("CARGO_BIN_EXE_ratelimitd"))
+        .parent()
+        .unwrap();
+    std::env::var_os("RATELIMIT_TEST_BINARIES").map_or_else(|| built.into(), PathBuf::from)
 }
