@@ -19,12 +19,16 @@ pub(super) async fn wait(
 ) -> Result<Option<String>, CliError> {
     let started = mono_now();
     loop {
-        let replies = cluster.poll().await?;
-        let Some(reason) = obstacle(&ClusterSnapshot::new(&replies), node) else {
-            return Ok(None);
+        let polled = cluster.poll().await;
+        let outcome = polled.map(|replies| obstacle(&ClusterSnapshot::new(&replies), node));
+        let reason = match &outcome {
+            Ok(None) => return outcome,
+            Ok(Some(reason)) => reason.clone(),
+            // Keep waiting, because Kubernetes stops the node as soon as this command ends.
+            Err(error) => error.to_string(),
         };
         if mono_now().since(started) >= timeout {
-            return Ok(Some(reason));
+            return outcome;
         }
         output::eprint_status(&format!("waiting: {reason}"));
         sleep(POLL_INTERVAL).await;
