@@ -195,7 +195,7 @@ mod tests {
         assert_eq!(
             status.to_plain_text(None),
             "25 % of keys may be unavailable, because 10.0.0.4:7400 does not respond. Check \
-             10.0.0.4:7400, and the network between here and it.\n\
+             it, and the network between here and it.\n\
              Replication is down between 10.0.0.1:7400 and 10.0.0.2:7400. Check the network \
              between them, and their logs.\n\
              The disk of 10.0.0.2:7400 is slow. Check the disk: requests that wait for it may \
