@@ -133,7 +133,7 @@ pub fn read_data_dir(dir: &Path) -> Result<DataReport, DirectoryError> {
 
 impl DataReport {
     fn add_database(&mut self, database: DatabaseReport) {
-        self.format = database.format;
+        self.format = database.promised_version;
         self.node = database
             .identity
             .as_ref()

@@ -263,7 +263,7 @@ pub fn open_store(options: &EngineOptions) -> Result<OpenedStore, EngineError> {
         path: path.clone(),
         create: options.create,
         new_identity,
-        new_version: options.initial_version(),
+        initial_version: options.initial_version(),
         supported_version: options.supported_version,
         boot: current_boot(),
         slot_clocks: Arc::clone(&slot_clocks),

@@ -32,8 +32,7 @@ pub(crate) struct DirectoryReport {
 /// The contents of a database. A meta value that cannot be read is `None`.
 #[derive(Debug)]
 pub(crate) struct DatabaseReport {
-    /// The promised cluster version.
-    pub(crate) format: Option<ClusterVersion>,
+    pub(crate) promised_version: Option<ClusterVersion>,
     pub(crate) identity: Option<NodeIdentity>,
     /// How many times a node has started on this directory.
     pub(crate) boots: Option<u64>,
@@ -115,7 +114,8 @@ fn inspect_database(
     let mut bad_meta = Vec::new();
     let meta_scan = store.verify_meta(&mut |name| bad_meta.push(name.to_owned()));
     DatabaseReport {
-        format: read_meta(meta::FORMAT).and_then(|value| meta::decode_version(&value)),
+        promised_version: read_meta(meta::PROMISED_VERSION)
+            .and_then(|value| meta::decode_version(&value)),
         identity: read_meta(meta::IDENTITY).and_then(|value| NodeIdentity::decode(&value)),
         boots: read_meta(meta::BOOTS).and_then(|value| meta::decode_u64(&value)),
         bad_meta,

@@ -17,7 +17,7 @@ use std::fmt;
 
 use ratelimit_core::types::{ClusterVersion, NodeId, Slot};
 
-pub(super) const FORMAT: &str = "format";
+pub(super) const PROMISED_VERSION: &str = "format";
 pub(super) const IDENTITY: &str = "identity";
 pub(super) const BOOTS: &str = "boots";
 pub(super) const JOURNAL_FLOOR: &str = "journal_floor";

@@ -24,7 +24,7 @@ pub(crate) struct StoreOptions {
     /// The node's identity, used only if the store is created.
     pub(crate) new_identity: NodeIdentity,
     /// The version to promise, used only if the store is created.
-    pub(crate) new_version: ClusterVersion,
+    pub(crate) initial_version: ClusterVersion,
     /// A store that has promised a newer version is refused.
     pub(crate) supported_version: ClusterVersion,
     /// The machine's current boot id.

@@ -51,7 +51,7 @@ impl StagedStore {
             path: dir.staged.clone(),
             create: true,
             new_identity: identity,
-            new_version: version,
+            initial_version: version,
             supported_version: ClusterVersion::NEWEST,
             boot,
             slot_clocks: Arc::default(),

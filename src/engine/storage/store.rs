@@ -79,17 +79,17 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
 
     /// The cluster version that a release must support to use this store. `None` if it is new.
     fn promised_version(&self) -> Result<Option<ClusterVersion>, StoreError> {
-        let Some(value) = self.meta(meta::FORMAT)? else {
+        let Some(value) = self.meta(meta::PROMISED_VERSION)? else {
             return Ok(None);
         };
-        let name = meta::FORMAT.to_owned();
+        let name = meta::PROMISED_VERSION.to_owned();
         let version = meta::decode_version(&value).ok_or(StoreError::MetaUndecodable { name })?;
         Ok(Some(version))
     }
 
     /// Writes and syncs the [promised version](Store::promised_version).
     fn put_promised_version(&self, version: ClusterVersion) -> Result<(), StoreError> {
-        self.put_meta(meta::FORMAT, &version.0.to_le_bytes())
+        self.put_meta(meta::PROMISED_VERSION, &version.0.to_le_bytes())
     }
 
     /// Appends a commit record. `seq` must be above all earlier sequence numbers.

@@ -125,7 +125,7 @@ impl Database {
         version: ClusterVersion,
     ) -> Result<(), StoreError> {
         let mut batch = WriteBatch::default();
-        self.batch_meta(&mut batch, meta::FORMAT, &version.0.to_le_bytes())?;
+        self.batch_meta(&mut batch, meta::PROMISED_VERSION, &version.0.to_le_bytes())?;
         self.batch_meta(&mut batch, meta::IDENTITY, &identity.encode())?;
         self.batch_meta(&mut batch, meta::BOOTS, &0_u64.to_le_bytes())?;
         self.write_synced(batch, StoreOp::PutMeta)?;
@@ -184,7 +184,7 @@ impl Database {
     pub(super) fn put_promised_version(&self, version: ClusterVersion) -> Result<(), StoreError> {
         self.check_dir()?;
         version_marker::write(self.db.path(), version).map_err(from_io(StoreOp::PutMeta))?;
-        self.put_meta(meta::FORMAT, &version.0.to_le_bytes())
+        self.put_meta(meta::PROMISED_VERSION, &version.0.to_le_bytes())
     }
 
     /// Flushes the `meta` column family to an SST file.

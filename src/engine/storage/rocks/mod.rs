@@ -146,17 +146,17 @@ impl RocksStore {
         options: &StoreOptions,
     ) -> Result<ClusterVersion, OpenError> {
         let store_error = |error| OpenError::from_store(&options.path, error);
-        let format = self.meta(meta::FORMAT).map_err(store_error)?;
-        // A missing format version is damage, unless everything else also looks like a creation
+        let promised = self.meta(meta::PROMISED_VERSION).map_err(store_error)?;
+        // A missing version is damage, unless everything else also looks like a creation
         // that has just begun or was interrupted.
         let opened = self.open_state;
-        let is_new = format.is_none()
+        let is_new = promised.is_none()
             && !opened.salvaged
             && (opened.created || opened.watermark.is_some_and(Watermark::is_uninitialized))
             && self.with(Database::is_empty).map_err(store_error)?;
         if !is_new {
             return self
-                .required_meta(meta::FORMAT, meta::decode_version)
+                .required_meta(meta::PROMISED_VERSION, meta::decode_version)
                 .map_err(store_error);
         }
 
@@ -165,10 +165,10 @@ impl RocksStore {
             return Err(OpenError::Empty { path });
         }
         self.open_state.created = true;
-        self.with(|db| db.initialize(&options.new_identity, options.new_version))
+        self.with(|db| db.initialize(&options.new_identity, options.initial_version))
             .and_then(|()| self.put_watermark(0, false))
             .map_err(store_error)?;
-        Ok(options.new_version)
+        Ok(options.initial_version)
     }
 
     /// Completes an interrupted repair, loads the identity, and increments the boot counter.

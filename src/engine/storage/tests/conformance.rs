@@ -51,7 +51,7 @@ pub(super) fn options(path: PathBuf, create: bool) -> StoreOptions {
     StoreOptions {
         path,
         create,
-        new_version: ClusterVersion::NEWEST,
+        initial_version: ClusterVersion::NEWEST,
         supported_version: ClusterVersion::NEWEST,
         new_identity: NodeIdentity {
             node: NodeId(5),
