@@ -3,8 +3,8 @@
 //! | version | meaning | comes from |
 //! |---|---|---|
 //! | supported | the newest that the node can read | its release |
-//! | promised | no release that lacks it opens the data directory | the data directory |
-//! | active | what the node may send and store | the catalog |
+//! | promised | what a release must support to open the data directory | the data directory |
+//! | active | the cluster version, in which the node sends and stores data | the catalog |
 //!
 //! **Invariant**: active ≤ promised ≤ supported. The cluster activates a version only after every
 //! node has promised it, so a node may store whatever it receives.

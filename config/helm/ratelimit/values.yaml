@@ -77,7 +77,7 @@ adminToken:
   # is not for tools that only render the chart.
   existingSecret: ""
 
-# The token that checks over HTTP and gRPC need. `config` can add more, as [[http.tokens]] tables.
+# The token that HTTP and gRPC clients must send. `config` can add more, as [[http.tokens]] tables.
 clientToken:
   # Without any client token, whoever can reach the Service can use up every limit.
   enabled: true
@@ -151,7 +151,7 @@ networkPolicy:
     - namespaceSelector:
         matchLabels: {kubernetes.io/metadata.name: monitoring}
 
-# These apply to the nodes and to all other pods.
+# These apply to all pods: the nodes, the Jobs and the test.
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 10001

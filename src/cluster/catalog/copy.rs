@@ -157,7 +157,8 @@ fn first_catalog(
         return Err(ClusterStartError::BadReplicas { replicas });
     }
 
-    // That of the release which has created the data directory, or else that of the backup.
+    // A restored data directory has promised the backup's version, and any other the newest version
+    // of the release that created it.
     let cluster_version = engine.versions().promised();
     let catalog = match backup::restored_policies(&**engine.store())? {
         Some(restored) => {

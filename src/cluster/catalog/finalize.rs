@@ -14,7 +14,7 @@ use ratelimit_core::types::{ClusterVersion, NodeId, VersionRange};
 
 use super::message::Promise;
 
-/// An error only counts any further nodes.
+/// How many nodes an error names. It ends with the number of the others.
 const MAX_NAMED_NODES: usize = 8;
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -45,7 +45,8 @@ pub(super) async fn collect_promises<F: Future<Output = Option<Promise>>>(
     current: ClusterVersion,
     ask: impl Fn(NodeId, ClusterVersion) -> F,
 ) -> Result<ClusterVersion, FinalizeError> {
-    // Every node has promised the current version already.
+    // Every node has already promised the current version, so asking for it changes nothing, and
+    // the replies say what each node supports.
     let survey = Round::run(local, |node| ask(node, current)).await;
     let Some(target) = survey.newest_supported().filter(|&newest| newest > current) else {
         return Ok(current);

@@ -42,7 +42,7 @@ pub(super) enum Response {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Promise {
     pub(super) versions: VersionRange,
-    /// The ids and addresses of all nodes that it may have admitted before.
+    /// The ids and addresses of all nodes that it may have admitted before its promise.
     pub(super) peers: Vec<(NodeId, String)>,
 }
 

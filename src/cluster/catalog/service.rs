@@ -323,7 +323,7 @@ impl CatalogService {
     }
 
     async fn finalize_as_owner(&self) -> Result<(Catalog, Outcome), RequestError> {
-        // Any other node may be so new that it knows no members to ask.
+        // A node that does not serve the catalog's slot may have just joined, and know no members.
         if !self.engine.serves(Slot::SYSTEM) {
             return Err(Obstacle::NoQuorum.into());
         }
@@ -352,7 +352,7 @@ impl CatalogService {
         let (client, _) = self.network.get().ok_or(WireError::Unavailable)?;
         let versions = self.engine.versions();
         match versions.promise(version) {
-            // The versions in the reply tell these two apart.
+            // A node that is too old replies too. Its versions show that it has not promised.
             Ok(()) | Err(PromiseError::Unsupported(_)) => Ok(Promise {
                 versions: versions.range(),
                 peers: client.known_nodes(),

@@ -172,7 +172,8 @@ impl PeerAdmission {
             verified => verified?,
         };
 
-        // A joining node has no data directory yet, and may never come back.
+        // A joining node has no data directory yet, and may never come back. So it is not recorded
+        // as a newcomer, whose promise a finalization would need.
         if hello.kind == ConnectionKind::Join {
             self.ensure_recent_release(peer.node, hello.versions)?;
         } else {

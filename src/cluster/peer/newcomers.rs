@@ -8,8 +8,8 @@ use ratelimit_core::types::{MonoTime, NodeId};
 use crate::gossip::identity::MemberId;
 use crate::gossip::roster::{MAX_NODES, MemberStatus, Roster};
 
-/// A peer sends its roster entry as soon as it has connected. One that has not by now is gone, and
-/// needs another handshake to come back.
+/// A peer sends its roster entry as soon as it has connected. One that has not done so after this
+/// long is gone, and needs another handshake to come back.
 const MAX_AGE: Duration = Duration::from_secs(30);
 
 /// The latest handshake of each incarnation that the roster did not have at the time.

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// A generation of the wire, disk and backup formats, and of the policy syntax.
+/// A version of the wire, disk and backup formats, and of the policy syntax.
 ///
 /// A release reads every version up to the newest that it supports, but uses a new one only after
 /// the upgrade has been finalized. Until then, the previous release can be put back.

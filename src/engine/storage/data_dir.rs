@@ -41,7 +41,8 @@ pub const ADMIN_TOKEN_FILE: &str = "admin.token";
 /// The client token of `ratelimitd start --require-token`.
 pub const CLIENT_TOKEN_FILE: &str = "client.token";
 
-/// Starts the name of a file that is still being written. It does not count as content either.
+/// The name prefix of a file that is still being written. A directory with only such files counts
+/// as empty.
 pub const PARTIAL_FILE_PREFIX: &str = ".partial-";
 
 const STAGED: &str = "db.staged";

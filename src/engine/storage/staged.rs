@@ -1,10 +1,10 @@
 //! A store that is filled in a subdirectory, and then initializes its data directory atomically.
 
-use ratelimit_core::types::ClusterVersion;
-
 use std::path::Path;
 use std::sync::Arc;
 use std::{fs, io};
+
+use ratelimit_core::types::ClusterVersion;
 
 use super::data_dir::{DataDir, DirLock, is_new};
 use super::meta::NodeIdentity;

@@ -91,7 +91,8 @@ fn token_file(config: &NodeConfig, role: TokenRole) -> Option<&PathBuf> {
     Some(&token.file)
 }
 
-/// Names the files of the tokens and never the tokens, because stdout often ends up in a log.
+/// The text that is printed once the node serves. It names the token files and never the tokens,
+/// because stdout often ends up in a log.
 fn banner(node: &Node, config: &NodeConfig, is_first_run: bool) -> String {
     let http = node.http_address().expect("`start` always serves HTTP");
     let url = format!("{}://{}", config.http.scheme(), connect_address(http));
@@ -139,7 +140,7 @@ fn banner(node: &Node, config: &NodeConfig, is_first_run: bool) -> String {
     lines.join("\n")
 }
 
-/// The other terminal may be in another directory.
+/// Makes a path absolute, so that the banner's commands work in any directory.
 fn absolute(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }

@@ -179,7 +179,8 @@ impl From<&WireError> for Problem {
             | WireError::CatalogUnavailable { .. }
             | WireError::NotOwner { .. }
             | WireError::VersionMismatch { .. } => Self::Unavailable,
-            // Such as `Malformed`. No caller fails open on this problem.
+            // `Malformed`, `RoleRefused` and any variant that is not listed above. This is the safe
+            // default, because no caller fails open on a bad request.
             _ => Self::BadRequest,
         }
     }

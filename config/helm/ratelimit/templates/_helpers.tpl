@@ -28,7 +28,7 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{ include "ratelimit.name" . }}-headless.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end }}
 
-{{/* The addresses of the first pods. Takes a list of the root context and their number. */}}
+{{/* The addresses of the first N pods. Takes a list of the root context and N. */}}
 {{- define "ratelimit.addresses" -}}
 {{- $ := first . -}}
 {{- range $n := until (last . | int) -}}
@@ -49,7 +49,10 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{ .Values.clientToken.existingSecret | default (printf "%s-client-token" (include "ratelimit.name" .)) }}
 {{- end }}
 
-{{/* node.toml. The client token is not a variable, which would replace the tokens in `config`. */}}
+{{/*
+The text of node.toml. The client token is appended here, because an environment variable would
+replace the tokens in `config`.
+*/}}
 {{- define "ratelimit.config" -}}
 follow_policies = true
 {{ .Values.config }}

@@ -3,8 +3,9 @@
 {{- $command := printf "command: [ratelimitctl, cluster, shrink, --yes, --keep, %q]" $keep }}
 
 {{- /*
-The Job needs a running cluster, so it must not stand in the way of an upgrade that repairs one. A
-rollback uses the hooks as they were rendered back then, and so cannot know whether it scales down.
+The Job needs a running cluster, and would block an upgrade that repairs a broken one. So an upgrade
+runs it only if it scales down. A rollback always runs it: Helm reuses the hooks that it rendered for
+the old revision, which cannot know the current number of pods.
 */}}
 {{- $events := "pre-rollback" }}
 {{- $current := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "replicas" 0 }}

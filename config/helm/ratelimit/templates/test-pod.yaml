@@ -1,6 +1,6 @@
 {{- $command := list "ratelimitctl" "cluster" "status" }}
 {{- if eq (int .Values.replicaCount) 2 }}
-{{- /* Two nodes can never lose one, so it has to do that a node responds. */}}
+{{- /* A cluster of two cannot lose a node, so only check that one node responds. */}}
 {{- $command = append $command "--node" }}
 {{- end }}
 {{- $container := dict "command" $command | toYaml }}

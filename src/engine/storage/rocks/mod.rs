@@ -92,7 +92,8 @@ impl RocksStore {
         let stored = store.initialize_or_read_version(options)?;
         ensure_supported(path, stored, options.supported_version)?;
         if marker != Some(stored) {
-            // The directory is new, a promise was interrupted, or one of the two was lost.
+            // The directory is new, a promise was interrupted, or the marker or the stored value was
+            // lost. The higher version wins, because a promise is never taken back.
             let promised = stored.max(marker.unwrap_or(stored));
             store
                 .put_promised_version(promised)
@@ -140,7 +141,7 @@ impl RocksStore {
         }
     }
 
-    /// Returns the promised version. A new database first gets that and its identity.
+    /// Returns the promised version. If the database is new, first writes its version and identity.
     fn initialize_or_read_version(
         &mut self,
         options: &StoreOptions,
