@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use ratelimit_core::policy::{Limit, Limits, Policy};
-use ratelimit_core::types::{Epoch, NodeId, Slot, SlotTime, StateId};
+use ratelimit_core::types::{ClusterVersion, Epoch, NodeId, Slot, SlotTime, StateId};
 
 use crate::algorithm::KeyState;
 use crate::algorithm::layout::{LayoutId, WindowLayout};
@@ -91,7 +91,9 @@ impl CommitBench {
     /// Takes a commit and returns the size of its record in bytes.
     pub fn commit(&mut self, now: SlotTime) -> usize {
         self.record.clear();
-        self.table.commits().take(now, &mut self.record);
+        self.table
+            .commits()
+            .take(now, ClusterVersion::NEWEST, &mut self.record);
         self.record.len()
     }
 }

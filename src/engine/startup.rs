@@ -183,7 +183,12 @@ pub(crate) fn recover_node<Q: CommitQuorum>(
     let incomplete_slots = held.find_incomplete(&*store, &report, options.after_power_loss)?;
 
     let quorum = Arc::new((hooks.new_quorum)(info.node, &table.replicated_slots));
-    let source = WalSource::new(Arc::clone(&table), slot_clock, Arc::<Q>::clone(&quorum));
+    let source = WalSource::new(
+        Arc::clone(&table),
+        slot_clock,
+        Arc::<Q>::clone(&quorum),
+        Arc::clone(&versions),
+    );
     Repair::new(&*store, &source, &fail_stop, &held).run(
         &report,
         options.after_power_loss,

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::clock;
 use super::quorum::CommitQuorum;
+use super::version_gate::VersionGate;
 use crate::algorithm::SlotClock;
 use crate::storage::checkpoint::CheckpointSource;
 use crate::storage::committer::CommitSource;
@@ -16,14 +17,21 @@ pub struct WalSource {
     table: Arc<Table>,
     clock: SlotClock,
     quorum: Arc<dyn CommitQuorum>,
+    versions: Arc<VersionGate>,
 }
 
 impl WalSource {
-    pub(crate) fn new(table: Arc<Table>, clock: SlotClock, quorum: Arc<dyn CommitQuorum>) -> Self {
+    pub(crate) fn new(
+        table: Arc<Table>,
+        clock: SlotClock,
+        quorum: Arc<dyn CommitQuorum>,
+        versions: Arc<VersionGate>,
+    ) -> Self {
         Self {
             table,
             clock,
             quorum,
+            versions,
         }
     }
 
@@ -40,7 +48,8 @@ impl CommitSource for WalSource {
     fn take_commit(&self, record: &mut Vec<u8>) -> Result<TakenCommit, StoreError> {
         let start = record.len();
         let now = self.clock.read(clock::mono_now());
-        let taken = self.table.commits().take(now, record);
+        let version = self.versions.active();
+        let taken = self.table.commits().take(now, version, record);
         // Replicas may get the commit before it is written locally (O2). That is safe because a
         // restarted owner never continues its old epoch (O5).
         self.quorum
@@ -55,7 +64,7 @@ impl CommitSource for WalSource {
     }
 
     fn assist_commit(&self) {
-        self.table.commits().assist();
+        self.table.commits().assist(self.versions.active());
     }
 
     fn reserve_seq(&self) -> u64 {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use quinn::AsyncUdpSocket;
 
-use crate::types::{Epoch, MonoTime, Position, Slot};
+use crate::types::{ClusterVersion, Epoch, MonoTime, Position, Slot};
 
 thread_local! {
     static HOST: RefCell<Option<Rc<dyn Host>>> = const { RefCell::new(None) };
@@ -54,6 +54,10 @@ pub enum CommitEvent {
     /// It is in the replica's WAL.
     Appended(Slot, Position),
 }
+
+/// The node writes or reads an encoding that this version has introduced, for [`observe`].
+#[derive(Debug)]
+pub struct EncodingEvent(pub ClusterVersion);
 
 /// An owner is about to send a commit to this many peers, for [`observe`].
 #[derive(Debug)]

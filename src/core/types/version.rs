@@ -15,11 +15,14 @@ impl ClusterVersion {
     /// The first stable formats.
     pub const V1: Self = Self(1);
 
+    /// A key with an override commits only the counts that have changed.
+    pub const V2: Self = Self(2);
+
     /// The oldest version that this release supports.
     pub const OLDEST: Self = Self::V1;
 
     /// The newest version that this release supports.
-    pub const NEWEST: Self = Self::V1;
+    pub const NEWEST: Self = Self::V2;
 }
 
 impl Default for ClusterVersion {

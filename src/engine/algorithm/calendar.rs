@@ -74,6 +74,16 @@ impl CalendarQuota {
         self.unit
     }
 
+    /// Whether this has counted later grants than `other`, a copy of the same quota from another
+    /// time.
+    pub(super) fn is_ahead_of(&self, other: &Self) -> bool {
+        let granted_at = |quota: &Self| quota.last_grant.map(|last| last.at);
+        if granted_at(self) != granted_at(other) {
+            return granted_at(self) > granted_at(other);
+        }
+        self.current.end_ms == other.current.end_ms && self.current.used > other.current.used
+    }
+
     /// Returns the state with the periods that a grant would now be counted in.
     fn advanced(mut self, context: &LimitContext<'_>) -> Self {
         let Some(time) = context.calendar else {

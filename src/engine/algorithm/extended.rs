@@ -1,6 +1,5 @@
 //! The state of a key that has more than sliding windows: other types of limit, an override or a
-//! block. It describes itself, so it needs no [layout](super::layout), and is always committed
-//! whole.
+//! block. It describes itself, so it needs no [layout](super::layout).
 //!
 //! # Changing limits
 //!
@@ -10,13 +9,19 @@
 //!
 //! A counter that no limit takes over is *retired*. It keeps counting until its usage would have
 //! lapsed, so that a temporary override does not hand out a fresh budget when it ends.
+//!
+//! # Deltas
+//!
+//! A state is committed whole, except that a key with an override can commit its grants as a
+//! *delta*: a state with nothing but counters, whose sliding windows have only the buckets that
+//! changed. A delta neither contains an override nor removes one, and it never lowers a count.
 
 use std::cmp::Reverse;
 
 use ratelimit_core::policy::{
     Algorithm, CalendarPeriod, Limit, Limits, MAX_LIMITS, OverrideEntry, RefillRate,
 };
-use ratelimit_core::types::{ByteReader, Grant, MalformedBytes, SlotTime};
+use ratelimit_core::types::{ByteReader, Epoch, Grant, MalformedBytes, SlotTime};
 use serde::{Deserialize, Serialize};
 
 use super::calendar::CalendarQuota;
@@ -43,6 +48,9 @@ pub(crate) struct ExtendedState {
     layers: Option<Box<Layers>>,
     name: Option<Box<KeyName>>,
     exemptions: Vec<Exemption>,
+    /// The counter of the epoch in which this node last committed the whole state.
+    #[serde(skip)]
+    committed_in: Option<u64>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -417,6 +425,63 @@ impl ExtendedState {
             .is_some_and(|layers| layers.excuse(grant, now))
     }
 
+    // Deltas
+
+    /// Records that the whole state is in a commit of `epoch`, so that deltas can build on it.
+    pub(super) const fn mark_committed(&mut self, epoch: Epoch) {
+        self.committed_in = Some(epoch.counter);
+    }
+
+    /// The delta for a commit of `epoch`, given that only grants have changed the state, the first
+    /// of them at `since`. `None` if the whole state must be committed.
+    pub(crate) fn delta(&self, epoch: Epoch, since: SlotTime) -> Option<Self> {
+        // Copies can differ at the start of an epoch. For example, a replica's snapshot may hold an
+        // override that the previous owner never committed.
+        if self.committed_in != Some(epoch.counter) {
+            return None;
+        }
+        // Every node drops expired states and rows by itself. The override is what keeps the
+        // delta's base alive, so it must outlast the counts.
+        if self.layers().expires_at() <= self.counts_expire_at() {
+            return None;
+        }
+        if self.has_retired_counters(since) {
+            return None;
+        }
+
+        let counters = self.counters.iter().map(|counter| match counter {
+            AnyCounter::Window(window) => AnyCounter::Window(window.changed_since(since)),
+            other => other.clone(),
+        });
+        Some(Self {
+            counters: counters.collect(),
+            ..Self::default()
+        })
+    }
+
+    /// Whether the state has the shape of a [delta](Self::delta).
+    pub(crate) const fn is_delta(&self) -> bool {
+        self.retired.is_empty()
+            && self.layers.is_none()
+            && self.name.is_none()
+            && self.exemptions.is_empty()
+    }
+
+    /// Applies a [delta](Self::delta) at slot time `now`.
+    ///
+    /// The state may come from a row that is newer than the delta. If it has other counters, they
+    /// have already inherited the delta's grants.
+    pub(super) fn merge(&mut self, delta: Self, now: SlotTime) {
+        let specs = self.counters.iter().map(AnyCounter::spec);
+        if !specs.eq(delta.counters.iter().map(AnyCounter::spec)) {
+            return;
+        }
+        for (counter, changed) in self.counters.iter_mut().zip(delta.counters) {
+            counter.merge(changed, now);
+        }
+        self.retired.retain(|retired| retired.until > now);
+    }
+
     // Storage
 
     /// When the last count expires, ignoring the layers.
@@ -586,6 +651,19 @@ impl AnyCounter {
             _ => None,
         };
         window.into_iter().flat_map(SlidingWindow::buckets)
+    }
+
+    /// Applies a delta's counter, which has the same spec.
+    ///
+    /// A counter that is ahead stays as it is. It comes from a newer row, whose reservations could
+    /// otherwise refund permits that are no longer counted.
+    fn merge(&mut self, changed: Self, now: SlotTime) {
+        match (&mut *self, &changed) {
+            (Self::Window(own), Self::Window(other)) => own.merge(other, now),
+            (Self::TokenBucket(own), Self::TokenBucket(other)) if own.is_ahead_of(other) => {}
+            (Self::Calendar(own), Self::Calendar(other)) if own.is_ahead_of(other) => {}
+            _ => *self = changed,
+        }
     }
 
     /// Fills a new counter from the most suitable of `sources`. From a counter of another type it

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use ratelimit_core::policy::{Limit, Limits, MAX_LIMITS};
-use ratelimit_core::types::{Grant, SlotTime};
+use ratelimit_core::types::{Epoch, Grant, SlotTime};
 
 use super::context::LimitContext;
 use super::extended::ExtendedState;
@@ -325,6 +325,21 @@ impl KeyState {
         match &mut self.0 {
             Repr::Windows(counts) => counts.merge(list, spec, buckets, now),
             Repr::Extended(_) => unreachable!("an extended state has an empty layout"),
+        }
+    }
+
+    /// Applies the delta of an extended state. A compact state comes from a newer row, which
+    /// already counts the delta's grants.
+    pub(crate) fn merge_extended(&mut self, delta: ExtendedState, now: SlotTime) {
+        if let Repr::Extended(state) = &mut self.0 {
+            state.merge(delta, now);
+        }
+    }
+
+    /// See [`ExtendedState::mark_committed`].
+    pub(crate) fn mark_committed(&mut self, epoch: Epoch) {
+        if let Repr::Extended(state) = &mut self.0 {
+            state.mark_committed(epoch);
         }
     }
 

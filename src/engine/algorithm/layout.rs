@@ -106,10 +106,6 @@ impl WindowLayout {
         windows.max().unwrap_or(0)
     }
 
-    pub(crate) const fn is_empty(&self) -> bool {
-        self.specs[0].window_ms == 0
-    }
-
     pub fn specs(&self) -> &[WindowSpec] {
         let len = self.specs.iter().take_while(|s| s.window_ms > 0).count();
         &self.specs[..len]

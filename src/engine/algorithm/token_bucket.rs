@@ -77,6 +77,11 @@ impl TokenBucket {
         bucket
     }
 
+    /// Whether this has counted more than `other`, a copy of the same bucket from another time.
+    pub(super) const fn is_ahead_of(&self, other: &Self) -> bool {
+        self.full_at > other.full_at
+    }
+
     pub(super) const fn set_burst(&mut self, burst: u64) {
         self.burst = burst;
     }

@@ -44,6 +44,21 @@ impl SlidingWindow {
         self.lists.iter(0)
     }
 
+    /// A copy with only the buckets that contain or follow the time `since`.
+    pub(super) fn changed_since(&self, since: SlotTime) -> Self {
+        let mut changed = Self::new(self.spec, &[]);
+        for bucket in self.lists.iter_since(0, bucket_start(self.spec, since)) {
+            changed.lists.set(0, bucket);
+        }
+        changed
+    }
+
+    /// Applies the result of [`Self::changed_since`], and drops what has expired at `now`.
+    pub(super) fn merge(&mut self, changed: &Self, now: SlotTime) {
+        let oldest = self.spec.oldest_live_start(now);
+        self.lists.merge(0, oldest, changed.buckets());
+    }
+
     pub(super) fn heap_bytes(&self) -> usize {
         self.lists.heap_bytes()
     }

@@ -8,6 +8,7 @@
 //!          then `length` bytes of entries
 //! entry  = state id (16, big-endian) kind (1) body
 //!          [reservations, if kind is FULL] [patch, if kind is PATCH]
+//!        | state id (16, big-endian) EXTENDED_DELTA (1) extended state with only counters
 //!        | the slot's first state id (16, big-endian) QUARANTINE (1) quarantine
 //!        | system row id (16, big-endian) SYSTEM (1) value
 //! ```
@@ -20,8 +21,10 @@
 //! replication: the owner sends their bytes unchanged, and the replica wraps them in a record of
 //! its own.
 
+use ratelimit_core::runtime::simulation::{self, EncodingEvent};
 use ratelimit_core::types::{
-    ByteReader, Epoch, MalformedBytes, NodeId, Position, Slot, SlotTime, StateId, put_varint,
+    ByteReader, ClusterVersion, Epoch, MalformedBytes, NodeId, Position, Slot, SlotTime, StateId,
+    put_varint,
 };
 
 use super::codec::{
@@ -32,7 +35,7 @@ use super::codec::{
 use crate::algorithm::layout::{WindowLayout, WindowSpec};
 use crate::algorithm::reservation::{ReservationPatch, Reservations};
 use crate::algorithm::window::Bucket;
-use crate::algorithm::{KeyState, Quarantine};
+use crate::algorithm::{ExtendedState, KeyState, Quarantine};
 
 const VERSION: u8 = 3;
 
@@ -46,6 +49,8 @@ const PATCH: u8 = 2;
 const QUARANTINE: u8 = 3;
 /// Entry kind: replaces a system row.
 const SYSTEM: u8 = 4;
+/// Entry kind, since cluster version 2: raises the counters of an extended state.
+const EXTENDED_DELTA: u8 = 5;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CommitHeader {
@@ -101,6 +106,14 @@ impl<'a> GroupWriter<'a> {
         self.out.extend_from_slice(&id.to_bytes());
         self.out.push(DELTA);
         put_body(self.out, state, layout, since);
+    }
+
+    /// Writes the result of [`ExtendedState::delta`]. Needs cluster version 2.
+    pub(crate) fn write_extended_delta(&mut self, id: StateId, delta: &ExtendedState) {
+        simulation::observe(&EncodingEvent(ClusterVersion::V2));
+        self.out.extend_from_slice(&id.to_bytes());
+        self.out.push(EXTENDED_DELTA);
+        delta.encode(self.out);
     }
 
     pub(crate) fn write_full(
@@ -206,6 +219,8 @@ pub(crate) enum EntryKind {
     Quarantine(Quarantine),
     /// The entry has no state, and replaces the value of a system row.
     System(Vec<u8>),
+    /// It raises the counters of an extended state, and leaves the rest unchanged.
+    ExtendedDelta,
 }
 
 impl CommitEntry {
@@ -420,6 +435,22 @@ fn read_entry(reader: &mut ByteReader<'_>, slot: Slot) -> Result<CommitEntry, Ma
             id,
             kind: EntryKind::System(read_value(reader)?),
             state: DecodedState::default(),
+        });
+    }
+
+    if kind == EXTENDED_DELTA {
+        simulation::observe(&EncodingEvent(ClusterVersion::V2));
+        let delta = ExtendedState::decode(reader)?;
+        if !delta.is_delta() {
+            return Err(MalformedBytes);
+        }
+        return Ok(CommitEntry {
+            id,
+            kind: EntryKind::ExtendedDelta,
+            state: DecodedState {
+                extended: Some(Box::new(delta)),
+                ..DecodedState::default()
+            },
         });
     }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use ratelimit_core::types::{Slot, SlotTime, StateId};
+use ratelimit_core::types::{ClusterVersion, Slot, SlotTime, StateId};
 
 use super::codec::{Row, decode_row, encode_row, is_live_at};
 use super::commit_record::{CommitEntry, EntryKind, GroupWriter, SingleBucketUpdate};
@@ -362,13 +362,15 @@ impl Stripe {
         }
     }
 
-    /// Writes all dirty states as part of commit `seq`, one group per slot.
+    /// Writes all dirty states as part of commit `seq`, one group per slot, in the encodings of
+    /// `version`.
     ///
     /// `scratch` is an empty list that is swapped with the stripe's, to reuse allocations.
     /// `prefetch` is called for every key before the first is read.
     pub(super) fn write_dirty(
         &mut self,
         seq: u64,
+        version: ClusterVersion,
         writer: &mut GroupWriter<'_>,
         scratch: &mut Vec<DirtyKey>,
         prefetch: impl Fn(StateId),
@@ -409,8 +411,17 @@ impl Stripe {
                 layout_id = Some(record.layout);
                 layout = self.layouts.get(record.layout);
             }
-            let is_extended = layout.is_empty();
-            if record.flags.intersects(StateFlags::NEEDS_FULL_COMMIT) || is_extended {
+            let has_only_grants = !record.flags.intersects(StateFlags::NEEDS_FULL_COMMIT);
+            let epoch = || self.slots.position(slot).epoch;
+            let extended = record.state.extended();
+            if has_only_grants && extended.is_none() {
+                writer.write_delta(id, &record.state, &layout, since);
+            } else if has_only_grants
+                && version >= ClusterVersion::V2
+                && let Some(delta) = extended.and_then(|state| state.delta(epoch(), since))
+            {
+                writer.write_extended_delta(id, &delta);
+            } else {
                 let time = self.slots.time(slot, self.node_time);
                 match self.reservations.get_mut(&id) {
                     None => writer.write_full(id, &record.state, &layout, &NO_RESERVATIONS),
@@ -419,8 +430,7 @@ impl Stripe {
                         Some(patch) => writer.write_patch(id, &record.state, &layout, &patch),
                     },
                 }
-            } else {
-                writer.write_delta(id, &record.state, &layout, since);
+                record.state.mark_committed(epoch());
             }
 
             let committed = StateFlags::DIRTY | StateFlags::NEEDS_FULL_COMMIT;
@@ -443,7 +453,25 @@ impl Stripe {
         }
 
         let now = self.slot_time(entry.id.slot());
-        let index = self.records.find(entry.id).unwrap_or_else(|| {
+        let extended = entry.state.extended.take();
+        if let Some(state) = &extended {
+            self.layouts
+                .record_extended_window(state.longest_window_ms());
+        }
+
+        // Without a record, an extended delta becomes the state. Its override has then expired, was
+        // lifted later, or is part of a loss that recovery reports.
+        let found = self.records.find(entry.id);
+        if let Some(index) = found
+            && entry.kind == EntryKind::ExtendedDelta
+            && let Some(delta) = extended
+        {
+            self.modify(index, |state| state.merge_extended(*delta, now));
+            self.mark_applied(index);
+            return;
+        }
+
+        let index = found.unwrap_or_else(|| {
             self.insert(StateRecord::empty(entry.id, layout), Reservations::new())
         });
 
@@ -451,11 +479,6 @@ impl Stripe {
             self.prepare_for_delta(index, layout);
         } else {
             // Start from a state without buckets, which the merge below then fills.
-            let extended = entry.state.extended.take();
-            if let Some(state) = &extended {
-                self.layouts
-                    .record_extended_window(state.longest_window_ms());
-            }
             self.records[index].layout = layout;
             self.modify_with_reservations(index, |state, reservations| {
                 *state = extended.map(KeyState::from).unwrap_or_default();

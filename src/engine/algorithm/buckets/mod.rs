@@ -149,6 +149,26 @@ impl BucketLists {
         self.set(list, Bucket { start, permits });
     }
 
+    /// Raises one list to the absolute counts from a commit record, and drops the buckets that
+    /// start before `first`.
+    ///
+    /// A count is never lowered: the state may come from a newer row, in which a layout change has
+    /// merged several of the commit's buckets. Commits that lower a count contain the full state.
+    #[inline]
+    pub(super) fn merge(
+        &mut self,
+        list: usize,
+        first: SlotTime,
+        buckets: impl Iterator<Item = Bucket>,
+    ) {
+        self.drop_before(list, first);
+        for bucket in buckets.filter(|bucket| bucket.start >= first) {
+            if self.get(list, bucket.start) < bucket.permits {
+                self.set(list, bucket);
+            }
+        }
+    }
+
     /// Removes up to `permits` from the bucket that starts at `start`. Returns the number removed.
     pub(super) fn subtract(&mut self, list: usize, start: SlotTime, permits: u64) -> u64 {
         let current = self.get(list, start);

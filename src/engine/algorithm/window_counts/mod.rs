@@ -303,17 +303,6 @@ impl WindowCounts {
         }
     }
 
-    /// Raises one bucket to at least the absolute count from a commit record.
-    ///
-    /// The count is never lowered: the state may come from a newer row, in which a layout change
-    /// has merged several of the commit's buckets. Commits that lower a count contain the full
-    /// state.
-    pub(super) fn raise(&mut self, list: usize, bucket: Bucket) {
-        if self.lists.get(list, bucket.start) < bucket.permits {
-            self.lists.set(list, bucket);
-        }
-    }
-
     /// Applies one limit's buckets from a commit record, and drops those that have expired at
     /// `now`. Replicas never call [`Self::count`], so this is what keeps their states from growing.
     pub(super) fn merge(
@@ -324,10 +313,7 @@ impl WindowCounts {
         now: SlotTime,
     ) {
         let oldest = spec.oldest_live_start(now);
-        self.lists.drop_before(list, oldest);
-        for &bucket in buckets.iter().filter(|bucket| bucket.start >= oldest) {
-            self.raise(list, bucket);
-        }
+        self.lists.merge(list, oldest, buckets.iter().copied());
     }
 
     /// Heap addresses that the next check is likely to read, or `None` if nothing is on the heap.

@@ -14,7 +14,9 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use ratelimit_core::policy::{Limit, Limits};
-use ratelimit_core::types::{DurabilityLevel, Epoch, NodeId, Slot, SlotTime, StateId};
+use ratelimit_core::types::{
+    ClusterVersion, DurabilityLevel, Epoch, NodeId, Slot, SlotTime, StateId,
+};
 use shuttle::sync::atomic::{AtomicU64, Ordering};
 use shuttle::sync::{Condvar, Mutex};
 use shuttle::{future, thread};
@@ -141,7 +143,10 @@ impl Harness {
 
     fn commit(&self, leader: Leader<'_, ShuttleMutex<Wakers>>) -> Result<(), StorageFailed> {
         let mut record = Vec::new();
-        let taken = self.table.commits().take(NOW, &mut record);
+        let taken = self
+            .table
+            .commits()
+            .take(NOW, ClusterVersion::NEWEST, &mut record);
         self.next_seq.store(taken.seq + 1, Ordering::SeqCst);
         if self
             .first_failing_commit
@@ -172,7 +177,7 @@ impl Harness {
 
     async fn wait_durable(&self, seq: u64, level: DurabilityLevel) -> Result<(), StorageFailed> {
         let commit = |leader| self.commit(leader);
-        let assist = || self.table.commits().assist();
+        let assist = || self.table.commits().assist(ClusterVersion::NEWEST);
         self.group.wait_durable(seq, level, commit, assist).await
     }
 

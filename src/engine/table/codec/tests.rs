@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::mem::discriminant;
 
 use proptest::prelude::*;
-use ratelimit_core::policy::{Limit, Limits, MAX_LEASE_MS, MAX_WINDOW_MS};
+use ratelimit_core::policy::{KeyOverride, Limit, Limits, MAX_LEASE_MS, MAX_WINDOW_MS};
 use ratelimit_core::types::{Epoch, NodeId, Position, Slot};
 use ratelimit_golden::{assert_golden, vectors};
 use strum::EnumCount as _;
@@ -159,6 +159,33 @@ fn entries_without_a_key_have_a_stable_format() {
     writer.finish();
     let record = record_of(&groups);
     assert_golden("disk/commit-record", "quarantine and system row", &record);
+}
+
+#[test]
+fn an_extended_delta_has_a_stable_format_without_the_override() {
+    let limits: Limits = "5/s".parse().unwrap();
+    let now = SlotTime::from_ms(2000);
+    let mut state = KeyState::new();
+    let extended = state.extend(&WindowLayout::default());
+    extended.change_layers(now, |layers| layers.set(KeyOverride::tier("pro"), now));
+    state.check(&limits, 2, now.minus_ms(1)).unwrap();
+    state.mark_committed(POSITION.epoch);
+    state.check(&limits, 3, now).unwrap();
+
+    let encode = |delta: &ExtendedState| {
+        let mut groups = Vec::new();
+        let mut writer = GroupWriter::new(&mut groups);
+        writer.begin_slot(ID.slot(), POSITION, SlotTime::from_ms(300));
+        writer.write_extended_delta(ID, delta);
+        writer.finish();
+        record_of(&groups)
+    };
+    let whole = state.extended().unwrap();
+    let delta = whole.delta(POSITION.epoch, now).unwrap();
+    assert_golden("disk/commit-record", "extended delta", &encode(&delta));
+
+    let with_override = commit_record::for_each_entry(&encode(whole), drop);
+    assert_eq!(with_override, Err(CodecError::Malformed));
 }
 
 #[test]

@@ -6,7 +6,9 @@ use std::sync::{Arc, LazyLock};
 use parking_lot::Mutex;
 use proptest::prelude::*;
 use ratelimit_core::policy::{Limits, Policy};
-use ratelimit_core::types::{Epoch, NodeId, Position, Slot, SlotSet, SlotTime, StateId};
+use ratelimit_core::types::{
+    ClusterVersion, Epoch, NodeId, Position, Slot, SlotSet, SlotTime, StateId,
+};
 
 use crate::algorithm::layout::WindowLayout;
 use crate::algorithm::{WallClock, WallTime};
@@ -177,6 +179,8 @@ pub(super) struct TestNode {
     wall_clock: Arc<TestWallClock>,
     /// The node's clock.
     pub(super) now: SlotTime,
+    /// The version of its commits.
+    pub(super) version: ClusterVersion,
     /// Every commit record, including those truncated from the WAL.
     pub(super) history: BTreeMap<u64, Vec<u8>>,
 }
@@ -195,6 +199,7 @@ impl TestNode {
             disk: Disk::default(),
             limits,
             now: SlotTime::ZERO,
+            version: ClusterVersion::NEWEST,
             history: BTreeMap::new(),
         }
     }
@@ -219,7 +224,10 @@ impl TestNode {
 
     pub(super) fn commit(&mut self) {
         let mut record = Vec::new();
-        let commit = self.table.commits().take(self.now, &mut record);
+        let commit = self
+            .table
+            .commits()
+            .take(self.now, self.version, &mut record);
         if !commit.empty {
             self.history.insert(commit.seq, record.clone());
             self.disk.wal.insert(commit.seq, record);

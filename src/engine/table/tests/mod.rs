@@ -1,5 +1,6 @@
 //! Tests of the table as a whole, backed by an in-memory store.
 
+mod deltas;
 mod eviction;
 mod extended;
 mod fuzzy_snapshot;

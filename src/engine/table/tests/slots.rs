@@ -1,7 +1,7 @@
 //! Freezing, dropping, quarantining and moving a single slot.
 
 use ratelimit_core::policy::{MAX_LEASE_MS, MAX_WINDOW_MS};
-use ratelimit_core::types::{Position, ReservationId, Slot, SlotTime, StateId};
+use ratelimit_core::types::{ClusterVersion, Position, ReservationId, Slot, SlotTime, StateId};
 
 use super::harness::{
     SLOTS, TestNode, capacity, epoch, is_granted, limits, ms, query, slot_set, state_id,
@@ -85,7 +85,9 @@ fn a_dropped_slot_leaves_nothing_behind() {
     assert!(!has_quarantines(&node));
     let mut record = Vec::new();
     let mut committed = Vec::new();
-    node.table.commits().take(START, &mut record);
+    node.table
+        .commits()
+        .take(START, ClusterVersion::NEWEST, &mut record);
     commit_record::for_each_entry(&record, |entry| committed.push(entry.id)).unwrap();
     assert_eq!(committed, odd_keys);
     assert_eq!(node.table.slots().position(SLOT), Position::default());

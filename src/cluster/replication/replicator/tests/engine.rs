@@ -1,6 +1,7 @@
 //! The replicator together with a real engine.
 
 use ratelimit_core::policy::OnFailure;
+use ratelimit_core::types::ClusterVersion;
 
 use super::*;
 use crate::test_util::{open_engine, replicator};
@@ -26,7 +27,10 @@ fn each_peer_is_sent_the_groups_of_its_own_slots() {
     }
     let mut record = Vec::new();
     let stamp = SlotTime::from_ms(55);
-    let taken = engine.table().commits().take(stamp, &mut record);
+    let taken = engine
+        .table()
+        .commits()
+        .take(stamp, ClusterVersion::NEWEST, &mut record);
     let owner = engine.info().node;
     let [one, two, three] = ["one", "two", "three"].map(|key| engine.resolver().slot_of(key));
     let position = |slot| engine.table().slots().position(slot);
@@ -82,7 +86,7 @@ fn grants_in_a_slot_with_a_learner_are_committed_even_without_durability() {
         !engine
             .table()
             .commits()
-            .take(SlotTime::ZERO, &mut record)
+            .take(SlotTime::ZERO, ClusterVersion::NEWEST, &mut record)
             .empty
     };
     assert!(!is_committed());
