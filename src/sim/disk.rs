@@ -6,7 +6,7 @@ use std::sync::Arc;
 use ratelimit_cluster::consensus::AcceptorState;
 use ratelimit_cluster::controller::GENERATIONS_KEY;
 use ratelimit_cluster::gossip::generations::Generations;
-use ratelimit_core::types::{NodeId, Slot};
+use ratelimit_core::types::{ClusterVersion, NodeId, Slot};
 use ratelimit_engine::storage::NodeIdentity;
 use ratelimit_engine::storage::memory::{DiskAccess, MemoryStore};
 use ratelimit_engine::storage::store::{Store as _, StoreOp};
@@ -65,6 +65,15 @@ impl Disk {
             Some(bytes) => AcceptorState::decode(&bytes).expect("only rows are corrupted"),
             None => AcceptorState::default(),
         }
+    }
+
+    /// The promised cluster version that would survive a power loss.
+    pub(crate) fn promised_version(&self) -> ClusterVersion {
+        let Some(bytes) = self.store.synced_meta("format") else {
+            return ClusterVersion::OLDEST;
+        };
+        let bytes = bytes.try_into().expect("only rows are corrupted");
+        ClusterVersion(u16::from_le_bytes(bytes))
     }
 
     /// Whether the machine lost power between the previous process's start and its clean exit.

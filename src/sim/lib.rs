@@ -22,6 +22,7 @@
 //! | [`catch_up`] | the bytes transferred to a replica that was briefly away |
 //! | [`control_plane`] | how nodes that are not neighbours learn of failures and changes |
 //! | [`waiters`] | long wait queues: their order, their use of the limit, and failovers |
+//! | [`upgrade`] | an upgrade, with rollbacks before, during and after its finalization |
 //! | [`scaling`] | dozens of real nodes: their costs, and the loss of a zone |
 //! | [`large_cluster`] | one client of 256 stub nodes |
 //! | [`scripts`] | sequences of faults in a fixed order, some with an expected outcome |
@@ -53,6 +54,7 @@ mod run;
 mod scaling;
 mod scripts;
 mod time;
+mod upgrade;
 mod waiters;
 mod workload;
 mod world;

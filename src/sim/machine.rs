@@ -15,9 +15,9 @@ use rand::{random_bool, random_range};
 use ratelimit_cluster::consensus::{ConsensusEffect, ConsensusMessage};
 use ratelimit_core::runtime::simulation;
 use ratelimit_core::runtime::simulation::{
-    FanoutEvent, Host, LeaseEvent, SettlementEvent, TransferEvent, VerdictEvent,
+    EncodingEvent, FanoutEvent, Host, LeaseEvent, SettlementEvent, TransferEvent, VerdictEvent,
 };
-use ratelimit_core::types::MonoTime;
+use ratelimit_core::types::{ClusterVersion, MonoTime};
 use ratelimit_engine::Engine;
 use ratelimit_engine::slots::SlotSource;
 use ratelimit_engine::storage::memory::DiskAccess;
@@ -26,7 +26,7 @@ use tokio::task::LocalSet;
 
 use super::disk::Disk;
 use super::invariants::{
-    ConsensusChecker, DenialChecker, History, LimitHistory, ReplicationChecker,
+    ConsensusChecker, DenialChecker, History, LimitHistory, ReplicationChecker, versions,
 };
 use super::network::{MachineId, Network};
 use super::recorder;
@@ -109,6 +109,8 @@ pub(crate) struct Machine {
     /// Whether a process is running. After a crash, the process runs on until the end of its turn,
     /// but can no longer reach the disk or the network.
     is_up: Cell<bool>,
+    /// What the release of the running process supports.
+    supported_version: Cell<ClusterVersion>,
     boots: Cell<u64>,
     booted_at: Cell<Millis>,
     /// The rate of the monotonic clock.
@@ -134,6 +136,7 @@ impl Machine {
             environment: Rc::clone(environment),
             disk: Rc::new(RefCell::new(Disk::new())),
             is_up: Cell::new(false),
+            supported_version: Cell::new(ClusterVersion::NEWEST),
             boots: Cell::new(0),
             booted_at: Cell::new(now()),
             nanos_per_milli: 1_000_000 - MAX_DRIFT_PPM + random_range(0..=2 * MAX_DRIFT_PPM),
@@ -178,6 +181,11 @@ impl Machine {
     /// Call this before a process starts.
     pub(crate) fn set_clock_speed(&self, percent: u64) {
         self.clock_speed.set(percent);
+    }
+
+    /// Call this before a process starts.
+    pub(crate) fn set_supported_version(&self, version: ClusterVersion) {
+        self.supported_version.set(version);
     }
 
     /// The process misses its turns for `span`.
@@ -319,6 +327,8 @@ impl Host for Machine {
             self.environment.consensus.borrow_mut().on_recovered(engine);
             let mut denials = self.environment.denials.borrow_mut();
             denials.set_key_secret(&engine.info().key_secret);
+        } else if let Some(&EncodingEvent(version)) = event.downcast_ref() {
+            versions::check_encoding(self.id, &self.disk.borrow(), version);
         } else if let Some(&TransferEvent::Replaying(slot, epoch)) = event.downcast_ref() {
             let node = self.disk.borrow().node().expect("the node has started");
             self.environment
@@ -327,6 +337,7 @@ impl Host for Machine {
                 .check_replay(node, slot, epoch);
             self.reach("point replay".to_owned());
         } else if let Some(access) = event.downcast_ref::<DiskAccess>() {
+            versions::check_write(self.id, &self.disk.borrow(), self.supported_version.get());
             self.disk.borrow_mut().on_access(*access);
             self.reach(format!("disk {access:?}"));
         } else if let Some(event) = event.downcast_ref::<LeaseEvent>() {

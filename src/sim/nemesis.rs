@@ -8,7 +8,7 @@ use rand::seq::IteratorRandom;
 use rand::{random_bool, random_range};
 use ratelimit_core::protocol::admin::NodeCommand;
 use ratelimit_core::routing::KeyHasher;
-use ratelimit_core::types::{NodeId, Slot, StateId};
+use ratelimit_core::types::{ClusterVersion, NodeId, Slot, StateId};
 use ratelimit_engine::config::AfterPowerLoss;
 
 use super::disk::Disk;
@@ -17,9 +17,9 @@ use super::machine::{Breakpoint, Crash};
 use super::network::{LinkQuality, MachineId};
 use super::policy_workload::PolicyWriters;
 use super::recorder::{self, Coverage};
-use super::time::{Millis, SECOND, now};
+use super::time::{Millis, SECOND, now, sleep};
 use super::world::{CLIENT_MACHINE, RunningNode, World};
-use super::{burst, lease_workload, limit_workload, workload};
+use super::{burst, lease_workload, limit_workload, upgrade, workload};
 
 /// How long faults are injected.
 const FAULT_PERIOD: Millis = 15 * SECOND;
@@ -28,7 +28,7 @@ const MAX_NODES: usize = 7;
 
 /// What a set of runs must have exercised, besides every [`Fault`]. A fault that never happened
 /// proves nothing.
-const REQUIRED_COVERAGE: [&str; 31] = [
+const REQUIRED_COVERAGE: [&str; 33] = [
     "packet: lost",
     "packet: duplicated",
     "node: stepped down",
@@ -51,6 +51,8 @@ const REQUIRED_COVERAGE: [&str; 31] = [
     "lease holder: Pause",
     "lease holder: Suspend",
     "lease holder: crashed",
+    "encoding: version 2",
+    "upgrade: promised amid faults",
     "disk Write(PutStates)",
     "disk Write(DropJournal)",
     "crash at disk Write(Append)",
@@ -104,6 +106,12 @@ pub(crate) enum Fault {
     FullQueue,
     /// A machine reboots with its wall clock hours or weeks off, alone or in a blackout of all.
     WrongClockReboot,
+    /// Nodes restart with the new release. With this fault, the cluster begins on the old one.
+    Upgrade,
+    /// A node restarts with the old release, even if it is too late for that.
+    Rollback,
+    /// The operator finalizes the upgrade, even if it is too early for that.
+    Finalize,
 }
 
 /// The optional clients of a run.
@@ -126,6 +134,8 @@ enum Repair {
     CorrectClock(MachineId),
     Resume(MachineId),
     RemoveLostNodes,
+    /// Puts the new release back, if the old one is no longer accepted.
+    UndoLateRollback,
 }
 
 /// The entries of [`REQUIRED_COVERAGE`] and the faults that `coverage` lacks.
@@ -150,7 +160,17 @@ pub(crate) fn run(nodes: u8, replicas: u8, faults: &[Fault], workloads: Workload
     if faults.is_empty() {
         let all = Fault::value_variants().iter().copied();
         faults = all.choose_multiple(&mut rand::rng(), random_range(3..=10));
+        if faults.contains(&Fault::Upgrade) {
+            faults.extend([Fault::Rollback, Fault::Finalize]);
+        }
     }
+
+    let is_upgrade = faults.contains(&Fault::Upgrade);
+    let version = if is_upgrade {
+        ClusterVersion::OLDEST
+    } else {
+        ClusterVersion::NEWEST
+    };
 
     // A running node reads a row only if its key was evicted.
     let needs_eviction = faults.contains(&Fault::CorruptRow) && random_bool(0.7);
@@ -160,7 +180,8 @@ pub(crate) fn run(nodes: u8, replicas: u8, faults: &[Fault], workloads: Workload
         100_000
     };
     let has_bursts = faults.contains(&Fault::FullQueue);
-    let mut world = World::start(nodes, &policy_file(workloads), move |options| {
+    let policies = policy_file(workloads);
+    let mut world = World::start_at(version, nodes, &policies, move |options| {
         options.cluster.replicas = replicas;
         options.cluster.repair_after = Duration::from_secs(10);
         options.drain_timeout = Duration::from_secs(5);
@@ -214,12 +235,18 @@ pub(crate) fn run(nodes: u8, replicas: u8, faults: &[Fault], workloads: Workload
         ..Nemesis::new(&mut world, faults)
     };
     nemesis.inject_faults();
+    if is_upgrade && upgrade::has_any_promise(nemesis.world) {
+        recorder::count("upgrade: promised amid faults");
+    }
     nemesis.repair_all();
 
     // Traffic continues while the cluster recovers, and reveals what it has lost.
     world.run_for(2 * SECOND);
     is_running.set(false);
     world.settle();
+    if is_upgrade && world.old_machines().is_empty() {
+        upgrade::finalize(&mut world);
+    }
     if let Some(is_running) = limit_traffic {
         // Denials are checked only from now on.
         world.history().record_recovery();
@@ -464,8 +491,47 @@ impl<'a> Nemesis<'a> {
             }
             Fault::FullQueue => burst::start(self.world, self.faults == [Fault::FullQueue]),
             Fault::Inspection => self.inspect(victim),
+            Fault::Upgrade => return self.upgrade_some(),
+            Fault::Rollback => {
+                self.change_release(victim, ClusterVersion::OLDEST);
+                self.schedule(Repair::UndoLateRollback);
+            }
+            Fault::Finalize => self.keep_finalizing(victim),
         }
         true
+    }
+
+    /// Upgrades one old node, or all of them. Returns `false` if there is none.
+    fn upgrade_some(&mut self) -> bool {
+        let old = self.world.old_machines();
+        if old.is_empty() {
+            return false;
+        }
+        if random_bool(0.5) {
+            upgrade::upgrade_all(self.world);
+        } else {
+            self.change_release(choose(&old), ClusterVersion::NEWEST);
+        }
+        true
+    }
+
+    fn change_release(&mut self, victim: MachineId, supported: ClusterVersion) {
+        self.world.install_release(victim, supported);
+        self.inject(choose(&[Fault::Kill, Fault::Restart]), victim);
+    }
+
+    /// Repeats the command for a while, because amid faults all members are rarely up at once.
+    fn keep_finalizing(&self, endpoint: MachineId) {
+        let deadline = now() + 3 * SECOND;
+        self.world.admin(endpoint, async move |admin| {
+            loop {
+                let result = admin.node_command(NodeCommand::Finalize).await;
+                if result.is_ok() || now() > deadline {
+                    return result;
+                }
+                sleep(200).await;
+            }
+        });
     }
 
     /// Returns `false` if `victim` cannot be destroyed now.
@@ -712,6 +778,11 @@ impl<'a> Nemesis<'a> {
             Repair::RestoreNetwork => self.world.network().set_quality(self.quality),
             Repair::Resume(id) => self.world.command(id, NodeCommand::Resume),
             Repair::RemoveLostNodes => self.remove_lost_nodes(machines[0]),
+            Repair::UndoLateRollback => {
+                if upgrade::has_any_promise(self.world) {
+                    upgrade::upgrade_all(self.world);
+                }
+            }
         }
     }
 
@@ -732,6 +803,10 @@ impl<'a> Nemesis<'a> {
             self.run_until_breakpoint(500);
         }
 
+        // Otherwise the cluster must recover with whatever mix of releases it has.
+        if self.faults.contains(&Fault::Finalize) || upgrade::has_any_promise(self.world) {
+            upgrade::upgrade_all(self.world);
+        }
         for id in self.world.machines() {
             self.world.start_node(id);
         }

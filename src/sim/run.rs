@@ -16,7 +16,7 @@ use super::network::LinkQuality;
 use super::recorder::{self, Coverage, Outcome};
 use super::scripts::Script;
 use super::time::now;
-use super::{catch_up, control_plane, large_cluster, machine, scaling, waiters, world};
+use super::{catch_up, control_plane, large_cluster, machine, scaling, upgrade, waiters, world};
 
 /// What happens in a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -59,6 +59,8 @@ enum Scenario {
     Waiters,
     /// The same, while their keys' owners fail
     WaitersWithFailovers,
+    /// An upgrade, with rollbacks before, during and after its finalization
+    Upgrade,
 }
 
 /// Everything that determines a run, apart from its seed.
@@ -162,6 +164,7 @@ impl Plan {
             Scenario::LargeCluster => large_cluster::run(),
             Scenario::Waiters => waiters::in_order(),
             Scenario::WaitersWithFailovers => waiters::with_failovers(),
+            Scenario::Upgrade => upgrade::run(),
         }
     }
 

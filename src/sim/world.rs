@@ -14,7 +14,7 @@ use ratelimit_cluster::controller::ClusterHandle;
 use ratelimit_core::policy::PolicySet;
 use ratelimit_core::protocol::admin::NodeCommand;
 use ratelimit_core::telemetry::error_chain;
-use ratelimit_core::types::{NodeId, Role, Slot, SlotConfig, StateId};
+use ratelimit_core::types::{ClusterVersion, NodeId, Role, Slot, SlotConfig, StateId};
 use ratelimit_engine::Engine;
 use ratelimit_engine::config::PolicyFile;
 use ratelimit_server::node::rejoin::launch_or_rejoin;
@@ -45,6 +45,8 @@ pub(crate) struct World {
     authority: CertificateAuthority,
     policies: Rc<PolicySet>,
     configure: Box<dyn Fn(&mut NodeOptions)>,
+    /// What the release that was installed last supports. New machines get that release.
+    last_installed: ClusterVersion,
     servers: BTreeMap<MachineId, Server>,
     client_machine: Rc<Machine>,
     client_process: Process,
@@ -57,6 +59,8 @@ pub(crate) struct World {
 struct Server {
     machine: Rc<Machine>,
     credentials: Credentials,
+    /// What the release supports with which the node starts next.
+    supported_version: ClusterVersion,
     process: Option<NodeProcess>,
 }
 
@@ -90,6 +94,16 @@ impl World {
         policies: &str,
         configure: impl Fn(&mut NodeOptions) + 'static,
     ) -> Self {
+        Self::start_at(ClusterVersion::NEWEST, nodes, policies, configure)
+    }
+
+    /// Like [`Self::start`], with a release that supports nothing newer than `version`.
+    pub(crate) fn start_at(
+        version: ClusterVersion,
+        nodes: u8,
+        policies: &str,
+        configure: impl Fn(&mut NodeOptions) + 'static,
+    ) -> Self {
         let environment = Rc::default();
         let client_machine = Machine::new(CLIENT_MACHINE, &environment);
         let authority = machine::enter(&client_machine, || CertificateAuthority::create("sim"))
@@ -101,6 +115,7 @@ impl World {
             authority,
             policies: Rc::new(policies.value),
             configure: Box::new(configure),
+            last_installed: version,
             servers: BTreeMap::new(),
             client_process: Process::start(&client_machine),
             client_machine,
@@ -239,6 +254,7 @@ impl World {
         let server = Server {
             machine: Machine::new(id, &self.environment),
             credentials: issue(&self.client_machine, &self.authority, Role::Node, id),
+            supported_version: self.last_installed,
             process: None,
         };
         self.servers.insert(id, server);
@@ -260,7 +276,11 @@ impl World {
         options.data_dir = Some("simulated".into());
         options.max_clock_error = Some(Duration::from_millis(MAX_CLOCK_ERROR));
         options.cluster.join = join;
+        options.supported_version = server.supported_version;
         (self.configure)(&mut options);
+        server
+            .machine
+            .set_supported_version(options.supported_version);
 
         let (terminate, terminated) = oneshot::channel();
         let state = Rc::new(RefCell::new(NodeState::Starting));
@@ -293,6 +313,13 @@ impl World {
             terminate: Some(terminate),
             is_paused: false,
         });
+    }
+
+    /// Replaces the machine's binary, which takes effect when its node next starts.
+    pub(crate) fn install_release(&mut self, id: MachineId, supported: ClusterVersion) {
+        let server = self.servers.get_mut(&id).expect("the machine exists");
+        server.supported_version = supported;
+        self.last_installed = supported;
     }
 
     pub(crate) fn crash(&mut self, id: MachineId, crash: Crash) {
@@ -459,6 +486,13 @@ impl World {
     /// The machines that run nodes.
     pub(crate) fn machines(&self) -> Vec<MachineId> {
         self.servers.keys().copied().collect()
+    }
+
+    /// The machines on which an old release is installed.
+    pub(crate) fn old_machines(&self) -> Vec<MachineId> {
+        let mut machines = self.machines();
+        machines.retain(|id| self.servers[id].supported_version < ClusterVersion::NEWEST);
+        machines
     }
 
     pub(crate) fn machine(&self, id: MachineId) -> &Machine {

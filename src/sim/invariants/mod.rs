@@ -33,6 +33,9 @@
 //! - **C2** A change of the policies succeeds only on the latest version, and creates the next. A
 //!   conflict names a version that is at least as new as any seen before the request.
 //! - **C3** A change that is refused never becomes active.
+//! - **U1** A node writes or reads an encoding only after it has durably promised its version.
+//! - **U2** A release that lacks a promised version neither writes to its disk nor joins.
+//! - **U3** Finalizing an upgrade needs every member; see [`crate::upgrade`].
 //! - **O4**, **O5**, **T8** An epoch is served only once, only after it is chosen, and only until
 //!   its owner promises a higher ballot.
 //! - **O3**, **R1** A replica acknowledges only commits that are in its WAL, and none that it has
@@ -55,6 +58,7 @@ mod history;
 mod limits;
 mod policies;
 mod replication;
+pub(crate) mod versions;
 
 pub(crate) use self::consensus::ConsensusChecker;
 pub(crate) use self::denials::{Counted, DenialChecker};

@@ -122,6 +122,13 @@ mod waiters {
     }
 }
 
+mod upgrades {
+    runs! {
+        with_rollbacks: "--scenario upgrade --slots 16",
+        amid_faults: "--nodes 3 --faults upgrade,rollback,finalize,power-loss --limit-types true",
+    }
+}
+
 mod scripts {
     runs! {
         interrupted_failover: "--script interrupted-failover",

@@ -1,0 +1,30 @@
+//! Checks that no node meets an encoding that its release, or one that could replace it, lacks.
+//!
+//! A simulated node of an old release runs today's code, which would decode anything. A real one
+//! would fail where these checks do.
+
+use ratelimit_core::types::ClusterVersion;
+
+use crate::disk::Disk;
+use crate::network::MachineId;
+use crate::recorder::{count, violation};
+
+/// Node `id` writes or reads an encoding of `version`. Its release supports what its disk has
+/// promised, which [`check_write`] ensures.
+pub(crate) fn check_encoding(id: MachineId, disk: &Disk, version: ClusterVersion) {
+    count(&format!("encoding: version {version}"));
+    let promised = disk.promised_version();
+    if version > promised {
+        let details = format!("node {id} uses version {version}, but has promised {promised}");
+        violation("U1: an encoding is promised before it is used", details);
+    }
+}
+
+/// Node `id` writes or syncs its disk with a release that supports `supported`.
+pub(crate) fn check_write(id: MachineId, disk: &Disk, supported: ClusterVersion) {
+    let promised = disk.promised_version();
+    if supported < promised {
+        let details = format!("node {id} supports {supported}, but has promised {promised}");
+        violation("U2: a release that is too old is refused", details);
+    }
+}
