@@ -45,7 +45,7 @@ pub(crate) struct World {
     authority: CertificateAuthority,
     policies: Rc<PolicySet>,
     configure: Box<dyn Fn(&mut NodeOptions)>,
-    /// What the release that was installed last supports. New machines get that release.
+    /// The supported version of the most recently installed release, which new machines get.
     last_installed: ClusterVersion,
     servers: BTreeMap<MachineId, Server>,
     client_machine: Rc<Machine>,
@@ -59,7 +59,7 @@ pub(crate) struct World {
 struct Server {
     machine: Rc<Machine>,
     credentials: Credentials,
-    /// What the release supports with which the node starts next.
+    /// The supported version of the installed release, which the node runs from its next start.
     supported_version: ClusterVersion,
     process: Option<NodeProcess>,
 }

@@ -459,8 +459,9 @@ impl Stripe {
                 .record_extended_window(state.longest_window_ms());
         }
 
-        // Without a record, an extended delta becomes the state. Its override has then expired, was
-        // lifted later, or is part of a loss that recovery reports.
+        // An extended delta is merged into the key's state. If the key has none, the code further
+        // down makes the delta its state, without an override. That is correct, because the
+        // override has then expired, was lifted later, or is part of a loss that recovery reports.
         let found = self.records.find(entry.id);
         if let Some(index) = found
             && entry.kind == EntryKind::ExtendedDelta

@@ -34,7 +34,7 @@
 //!   conflict names a version that is at least as new as any seen before the request.
 //! - **C3** A change that is refused never becomes active.
 //! - **U1** A node writes or reads an encoding only after it has durably promised its version.
-//! - **U2** A release that lacks a promised version neither writes to its disk nor joins.
+//! - **U2** A release that does not support a promised version neither writes to disk nor joins.
 //! - **U3** Finalizing an upgrade needs every member; see [`crate::upgrade`].
 //! - **O4**, **O5**, **T8** An epoch is served only once, only after it is chosen, and only until
 //!   its owner promises a higher ballot.
