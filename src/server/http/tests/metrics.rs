@@ -97,7 +97,7 @@ fn assert_conventions(families: &BTreeMap<String, MetricFamily>) {
             for label in labels.keys() {
                 let known = [
                     "policy", "outcome", "reason", "kind", "class", "state", "scope", "version",
-                    "le",
+                    "source", "le",
                 ];
                 assert!(
                     known.contains(&label.as_str()),
