@@ -13,21 +13,27 @@ envFrom:
 
 {{- $name := include "ratelimit.name" . }}
 {{- $marker := printf "%s-initialized" $name }}
-{{- if and .Release.IsInstall .Values.init }}
+{{- $installed := lookup "v1" "ConfigMap" .Release.Namespace $marker }}
 
-{{- /* The pods would wait forever for a cluster that has no data left. */}}
-{{- if lookup "v1" "ConfigMap" .Release.Namespace $marker }}
+{{- /* A reinstallation needs the old volumes, and a pod for each of them. */}}
+{{- if and .Release.IsInstall $installed }}
 {{- $hasVolume := false }}
 {{- range $n := until (int .Values.replicaCount) }}
 {{- if lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "state-%s-%d" $name $n) }}
 {{- $hasVolume = true }}
 {{- end }}
 {{- end }}
-{{- if not $hasVolume }}
+{{- $previousCount := int $installed.data.REPLICA_COUNT }}
+{{- if and $hasVolume (lt (int .Values.replicaCount) $previousCount) }}
+{{- fail (printf "%s has its data on %d volumes. Install it with replicaCount=%d, and then scale down with `helm upgrade`" $name $previousCount $previousCount) }}
+{{- end }}
+{{- if and .Values.init (not $hasVolume) }}
 {{- fail (printf "%s had a cluster, but its volumes are gone. To restore a backup, set init=false. To start empty, run: kubectl -n %s delete configmap %s" $name .Release.Namespace $marker) }}
 {{- end }}
 {{- end }}
 
+{{- /* Upgrades have these Jobs too, because `helm upgrade` is how a failed installation is completed. */}}
+{{- if and .Values.init (not $installed) }}
 {{- $pod := include "ratelimit.adminPod" (list . "init" "OnFailure" (include "ratelimit.initContainer" .)) }}
 ---
 # Creates the cluster. This is not a hook: `helm install --wait` runs post-install hooks once the
@@ -54,14 +60,14 @@ metadata:
   labels:
     {{- include "ratelimit.labels" $ | nindent 4 }}
   annotations:
-    {{- include "ratelimit.hook" "post-install" | nindent 4 }}
+    {{- include "ratelimit.hook" "post-install,post-upgrade" | nindent 4 }}
 spec:
   backoffLimit: 20
   template: {{- $pod | nindent 4 }}
 {{- end }}
 ---
-# Disarms the init Job, which comes back with a rollback to the first revision, a reinstallation or
-# Argo CD. If all volumes had been lost by then, it would create a cluster that has forgotten every
+# Disarms the init Job, which comes back with a rollback to the first revision, or with Argo CD.
+# If all volumes had been lost by then, it would create a cluster that has forgotten every
 # count and override. As a hook, this ConfigMap outlives the release, like the volumes.
 apiVersion: v1
 kind: ConfigMap
@@ -74,6 +80,7 @@ metadata:
     helm.sh/hook: post-install,post-upgrade,pre-rollback
     helm.sh/hook-weight: "1"
 data:
+  REPLICA_COUNT: {{ int .Values.replicaCount | quote }}
   INITIALIZED: >-
     This release has had a cluster, so no Job creates another. If all volumes are lost, run
     `ratelimitctl cluster init` in a pod, with --restore if you have a backup.
