@@ -27,6 +27,8 @@ pub struct Redundancy {
     /// Nodes that accept slots.
     pub members: u32,
     slot_count: u64,
+    /// Whether any served slot has several replicas. It may, for a while, after `possible` drops to 1.
+    pub has_replicated_slots: bool,
     /// Served slots with fewer in-sync replicas than `possible`.
     pub under_replicated: u64,
     /// Slots that no responding node serves.
@@ -104,6 +106,7 @@ impl Redundancy {
         if in_sync.len() < usize::from(self.possible) {
             self.under_replicated += 1;
         }
+        self.has_replicated_slots |= group.replicas.len() > 1;
         let quorum = group.replicas.len() / 2 + 1;
         if in_sync.len() <= quorum {
             for node in in_sync {

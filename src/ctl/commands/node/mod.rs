@@ -179,8 +179,9 @@ async fn check_ok_to_stop(
     target: &TargetNode,
     timeout: Duration,
 ) -> Result<NodeOutput, CliError> {
-    let identify = async |_: &Admin, ring: &RingStatus| Ok(NodeId(ring.node));
-    let node = target.with_admin(connector, identify).await?;
+    let own_id = async |_: &Admin, ring: &RingStatus| Ok(NodeId(ring.node));
+    let ask = async || target.with_admin(connector, own_id).await;
+    let node = ok_to_stop::identify(ask, timeout).await?;
 
     let wait =
         async |cluster: &mut ClusterClient<'_>| ok_to_stop::wait(cluster, node, timeout).await;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use ratelimit_client::NodeState;
 use ratelimit_engine::clock::mono_now;
 use tokio::time::sleep;
 
@@ -10,6 +11,25 @@ use crate::error::CliError;
 use crate::format::{NodeId, plural};
 use crate::output;
 use crate::stall::POLL_INTERVAL;
+
+/// A node that is unreachable for this long is not serving, so nothing is gained by waiting for it.
+const MAX_UNREACHABLE: Duration = Duration::from_secs(30);
+
+/// Asks the node for its ID, and retries for up to `timeout` if it cannot be reached.
+pub(super) async fn identify(
+    ask: impl AsyncFn() -> Result<NodeId, CliError>,
+    timeout: Duration,
+) -> Result<NodeId, CliError> {
+    let deadline = mono_now().plus(timeout.min(MAX_UNREACHABLE));
+    loop {
+        match ask().await {
+            Err(error) if error.is_unreachable() && mono_now() < deadline => {
+                sleep(POLL_INTERVAL).await;
+            }
+            outcome => return outcome,
+        }
+    }
+}
 
 /// Polls the cluster until `node` can stop. After `timeout`, returns why it still cannot.
 pub(super) async fn wait(
@@ -39,8 +59,17 @@ fn obstacle(cluster: &ClusterSnapshot<'_>, node: NodeId) -> Option<String> {
     let redundancy = &cluster.redundancy;
     let has_left = cluster.nodes.iter().all(|member| member.id != node);
     // Without replication there is nothing to wait for: a stopping node hands off its slots.
-    if has_left || redundancy.possible == 1 {
+    let is_unreplicated = redundancy.possible == 1 && !redundancy.has_replicated_slots;
+    if has_left || is_unreplicated {
         return None;
+    }
+
+    // A node's replicas stay in sync while it hands off its slots, but they are about to go.
+    let stopping = cluster.nodes.iter().find(|other| {
+        other.id != node && other.report.is_some() && other.state == Some(NodeState::Stopping)
+    });
+    if let Some(other) = stopping {
+        return Some(format!("{} is shutting down", other.name()));
     }
 
     if let Some(&slots) = redundancy.critical_slots.get(&node) {
@@ -51,4 +80,59 @@ fn obstacle(cluster: &ClusterSnapshot<'_>, node: NodeId) -> Option<String> {
     // Only the node that serves a slot knows which of its replicas are in sync.
     let is_unknown = redundancy.wanted == 0 || redundancy.unserved > 0;
     is_unknown.then(|| "some slots are not being served, and may need it to recover".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+    use crate::cluster::NodeReply;
+    use crate::cluster::fixtures::{replicated, ring_mut};
+    use crate::error::Exit;
+
+    fn obstacle_for(index: usize, replies: &[NodeReply]) -> Option<String> {
+        obstacle(&ClusterSnapshot::new(replies), replies[index].node)
+    }
+
+    #[test]
+    fn a_node_waits_for_another_that_is_shutting_down() {
+        let mut replies = replicated(3);
+        assert_eq!(obstacle_for(0, &replies), None);
+
+        ring_mut(&mut replies[2]).nodes[2].state = NodeState::Stopping;
+        let reason = obstacle_for(0, &replies).unwrap();
+        assert_eq!(reason, "10.0.0.3:7400 is shutting down");
+        assert_eq!(obstacle_for(2, &replies), None);
+    }
+
+    #[test]
+    fn slots_need_their_quorum_until_they_have_dropped_their_replicas() {
+        let mut replies = replicated(3);
+        for reply in &mut replies {
+            let replicas = &mut ring_mut(reply).replicas;
+            replicas.possible = 1;
+            replicas.sets[0].in_sync = 0b011;
+        }
+        assert!(obstacle_for(0, &replies).unwrap().contains("no quorum"));
+
+        for reply in &mut replies {
+            ring_mut(reply).replicas.sets[0].replicas.truncate(1);
+        }
+        assert_eq!(obstacle_for(0, &replies), None);
+    }
+
+    #[tokio::test]
+    async fn the_first_request_is_retried_if_the_command_may_wait() {
+        for (timeout, succeeds) in [(Duration::ZERO, false), (Duration::MAX, true)] {
+            let is_first = Cell::new(true);
+            let ask = async || {
+                if is_first.replace(false) {
+                    return Err(CliError::message(Exit::Unreachable, "no such host"));
+                }
+                Ok(NodeId(1))
+            };
+            assert_eq!(identify(ask, timeout).await.is_ok(), succeeds);
+        }
+    }
 }
