@@ -70,6 +70,12 @@ pub(super) enum CommandError {
          off (`ratelimitctl cluster set replicas 1`)"
     )]
     TooFewNodes(usize),
+    #[error(
+        "this is the last node in its zone, and without that the cluster would not survive the loss \
+         of another zone; add a node to it first, or give it up: stop this node and run \
+         `ratelimitctl node remove`"
+    )]
+    LastInZone,
     #[error("this node has left the cluster; restart it to rejoin")]
     AlreadyLeft,
     #[error("weight must be between 1 and {MAX_WEIGHT}, got {0}")]

@@ -99,13 +99,16 @@ impl<'a> OperatorCommands<'a> {
         Ok(())
     }
 
-    /// Fails if the other nodes are too few to maintain the current replica count.
+    /// Fails if the other nodes are too few, or in too few zones, for the current replica count.
     fn ensure_enough_other_nodes(&self) -> Result<(), CommandError> {
         let local = self.coordinator.members().local_node();
         let placement = self.coordinator.placement();
         let replicas = placement.replica_count();
         if placement.replica_count_without(local) < replicas {
             return Err(CommandError::TooFewNodes(replicas));
+        }
+        if placement.needs_zone_of(local) {
+            return Err(CommandError::LastInZone);
         }
         Ok(())
     }

@@ -32,6 +32,12 @@ impl PlacementInputs {
     fn replica_count(&self) -> usize {
         effective_replicas(self.nodes.len(), self.desired_replicas)
     }
+
+    /// Whether replicas of one slot have to share a zone.
+    fn lacks_zones(&self) -> bool {
+        let replicas = self.replica_count();
+        replicas > 1 && zone_count(self.nodes.iter()) < replicas
+    }
 }
 
 /// The current targets, and the inputs from which they were computed.
@@ -84,6 +90,14 @@ impl Placement {
     pub(super) fn replica_count_without(&self, node: NodeId) -> usize {
         let others = self.inputs.nodes.iter().filter(|other| other.node != node);
         effective_replicas(others.count(), self.inputs.desired_replicas)
+    }
+
+    /// Whether each replica has a zone to itself now, but would not if `node` took no slots.
+    pub(super) fn needs_zone_of(&self, node: NodeId) -> bool {
+        let nodes = self.inputs.nodes.iter();
+        let remaining = zone_count(nodes.filter(|other| other.node != node));
+        let replicas = self.replica_count();
+        replicas > 1 && !self.inputs.lacks_zones() && remaining < replicas
     }
 
     /// Recomputes the targets. If any input has changed, returns the events that inform consensus.
@@ -189,7 +203,24 @@ impl Placement {
         } else if replicas != self.replica_count() {
             tracing::info!(replicas, "replica count changed");
         }
+
+        if new.lacks_zones() && !self.inputs.lacks_zones() {
+            tracing::warn!(
+                replicas,
+                zones = zone_count(new.nodes.iter()),
+                "there are fewer zones than replicas, so losing a zone makes keys unavailable; \
+                 add nodes in another zone"
+            );
+        }
     }
+}
+
+/// A node without a zone counts as a zone of its own.
+fn zone_count<'a>(nodes: impl Iterator<Item = &'a PlacementNode>) -> usize {
+    let mut seen = BTreeSet::new();
+    nodes
+        .filter(|node| node.zone.is_empty() || seen.insert(node.zone.as_str()))
+        .count()
 }
 
 /// Whether `node` is the owner or a replica of any slot.
@@ -241,6 +272,32 @@ mod tests {
     use super::*;
 
     const REPAIR_AFTER: Duration = Duration::from_secs(600);
+
+    #[test]
+    fn only_the_last_node_of_a_third_zone_is_needed_for_its_zone() {
+        for (zones, replicas, is_first_needed) in [
+            (["a", "b", "b", "c"], 3, true),
+            (["", "b", "b", ""], 3, true),
+            (["a", "b", "b", "c"], 1, false),
+            (["a", "a", "b", "c"], 3, false),
+            (["a", "b", "c", "d"], 3, false),
+            (["a", "b", "b", "b"], 3, false),
+            (["", "", "", ""], 3, false),
+        ] {
+            let mut placement = Placement::new(replicas, REPAIR_AFTER);
+            placement.inputs.desired_replicas = replicas.into();
+            for (zone, id) in zones.into_iter().zip(1..) {
+                placement.inputs.nodes.push(PlacementNode {
+                    node: NodeId(id),
+                    weight: 1,
+                    zone: zone.to_owned(),
+                    unavailable: false,
+                });
+            }
+            let is_needed = placement.needs_zone_of(NodeId(1));
+            assert_eq!(is_needed, is_first_needed, "{zones:?}, {replicas} replicas");
+        }
+    }
 
     #[test]
     fn a_restarted_node_agrees_with_peers_that_replaced_a_dead_node_long_ago() {

@@ -8,7 +8,7 @@ use crate::commands::node::leave;
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::format::{join, plural};
-use crate::output::{Output, Page, Render};
+use crate::output::{self, Output, Page, Render};
 use crate::prompt::confirm;
 use crate::target::with_member;
 
@@ -34,12 +34,22 @@ impl ShrinkArgs {
             confirm(&question, self.yes).await?;
         }
 
-        for node in surplus {
-            with_member(connector, &node.address, leave).await?;
+        for (done, node) in surplus.into_iter().enumerate() {
+            let outcome = with_member(connector, &node.address, leave).await;
+            outcome.inspect_err(|_| report_interruption(&names[..done], &names[done]))?;
         }
         output.print(&ShrinkOutput { left: names })?;
         Ok(Exit::Success)
     }
+}
+
+fn report_interruption(left: &[String], failed: &str) {
+    for address in left {
+        output::eprint_line(&format!(
+            "{address} has left; shut it down, or restart it to make it join again"
+        ));
+    }
+    output::eprint_line(&format!("{failed} has not left"));
 }
 
 /// Returns the members that are not in `keep`. Fails unless all of them can leave.
@@ -51,6 +61,14 @@ fn surplus_nodes<'a>(
     let (kept, surplus): (Vec<_>, Vec<_>) = members.partition(|node| keep.contains(&node.address));
     if surplus.is_empty() {
         return Ok(surplus);
+    }
+
+    // A mistyped address would make the node leave that it was meant to keep.
+    let is_member = |address: &String| kept.iter().any(|node| node.address == *address);
+    if let Some(unknown) = keep.iter().find(|address| !is_member(address)) {
+        let message = format!("cannot shrink the cluster: no member has the address {unknown}");
+        return Err(CliError::message(Exit::Usage, message)
+            .hint("use the addresses that `ratelimitctl ring` shows"));
     }
 
     if let Some(unreachable) = cluster.unreachable.first() {
@@ -108,6 +126,15 @@ mod tests {
         let keep: Vec<_> = (1..=count).map(|n| format!("10.0.0.{n}:7400")).collect();
         let surplus = surplus_nodes(&cluster, &keep).map_err(|error| error.to_string())?;
         Ok(surplus.iter().map(|node| node.name()).collect())
+    }
+
+    #[test]
+    fn a_mistyped_address_makes_no_node_leave() {
+        let replies = healthy(2);
+        let cluster = ClusterSnapshot::new(&replies);
+        let keep = ["10.0.0.1:7400", "10.0.0.2:740"].map(String::from);
+        let error = surplus_nodes(&cluster, &keep).unwrap_err().to_string();
+        assert!(error.ends_with("the address 10.0.0.2:740"), "{error}");
     }
 
     #[test]
