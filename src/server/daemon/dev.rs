@@ -25,7 +25,7 @@ use toml_writer::ToTomlValue as _;
 use crate::daemon::arguments::Dev;
 use crate::daemon::certificates;
 use crate::daemon::first_steps::{
-    DEMO_PERMITS, connect_address, new_token, print, quote, sample_policies,
+    DEMO_PERMITS, connect_address, development_policies, new_token, print, quote,
 };
 use crate::daemon::signals::{self, SignalAction, SignalListener, Signals};
 use crate::telemetry;
@@ -129,7 +129,7 @@ impl<'a> DevCluster<'a> {
             (std::path::absolute(file)?, example)
         } else {
             let file = dir.path().join("limits.toml");
-            write(&file, &sample_policies())?;
+            write(&file, &development_policies())?;
             let example = ExampleCheck {
                 policy: "demo".to_owned(),
                 cost: DEMO_PERMITS,

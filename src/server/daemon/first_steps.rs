@@ -9,13 +9,18 @@ const SAMPLE: &str = include_str!("../../../config/limits.toml");
 /// The hourly limit of the sample policy `demo`. An hour leaves time to try the banner's commands.
 pub(crate) const DEMO_PERMITS: u64 = 10;
 
-/// The sample policies, with inline limits enabled so that every feature can be tried.
+/// The sample policies, and `demo`.
 pub(crate) fn sample_policies() -> String {
-    let sample = SAMPLE.replace(
+    format!("{SAMPLE}\n[policy.demo]\nlimit = \"{DEMO_PERMITS}/hour\"\n")
+}
+
+/// The same with inline limits allowed, so that every feature can be tried. These are not for a
+/// durable node, whose disk any caller could then fill with keys that last a year.
+pub(crate) fn development_policies() -> String {
+    sample_policies().replace(
         "\nallow_inline_limits = false\n",
         "\nallow_inline_limits = true\n",
-    );
-    format!("{sample}\n[policy.demo]\nlimit = \"{DEMO_PERMITS}/hour\"\n")
+    )
 }
 
 /// A new bearer token with 128 random bits.
@@ -59,8 +64,8 @@ mod tests {
     }
 
     #[test]
-    fn the_sample_allows_inline_limits() {
-        assert!(!SAMPLE.contains("\nallow_inline_limits = true\n"));
-        assert!(sample_policies().contains("\nallow_inline_limits = true\n"));
+    fn only_the_development_policies_allow_inline_limits() {
+        assert!(!sample_policies().contains("\nallow_inline_limits = true\n"));
+        assert!(development_policies().contains("\nallow_inline_limits = true\n"));
     }
 }
