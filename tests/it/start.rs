@@ -107,6 +107,21 @@ fn counts_policies_and_the_token_survive_a_kill() {
 }
 
 #[test]
+fn a_first_run_that_dies_among_the_certificates_can_be_repeated() {
+    let dir = TempDir::new().unwrap();
+    // Files are limited to 512 bytes, which is enough for a key but not for a certificate.
+    let interrupted = Command::new("sh")
+        .args(["-c", r#"ulimit -c 0; ulimit -f 1; exec "$0" start"#, DAEMON])
+        .current_dir(&dir)
+        .output()
+        .unwrap();
+    assert!(!interrupted.status.success());
+    assert!(dir.path().join("data").exists());
+
+    Started::new(dir.path(), &[]).assert_commands_work();
+}
+
+#[test]
 fn an_exposed_node_asks_for_a_token_and_then_keeps_requiring_it() {
     let dir = TempDir::new().unwrap();
     for (arguments, needs_token) in [

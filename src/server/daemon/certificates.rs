@@ -1,6 +1,8 @@
 //! Loads the node's certificate, or generates one with `--create`. A joining node never generates
 //! one, because the other nodes would not trust its CA.
 
+use std::fs::{self, DirBuilder, File};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
 use anyhow::Context as _;
@@ -10,6 +12,7 @@ use ratelimit_core::api::CertError;
 use ratelimit_core::types::{Role, parse_host_port};
 use ratelimit_engine::config::NodeConfig;
 use ratelimit_engine::data_dir::is_initialized;
+use ratelimit_engine::storage::data_dir::PARTIAL_FILE_PREFIX;
 
 /// Generates a CA and one certificate per role in `dir`, valid for `hosts` and loopback.
 pub(crate) fn generate(dir: &Path, hosts: &[String]) -> anyhow::Result<()> {
@@ -22,13 +25,37 @@ pub(crate) fn generate(dir: &Path, hosts: &[String]) -> anyhow::Result<()> {
         .collect::<Result<Vec<_>, _>>()
         .with_context(context)?;
 
-    authority
-        .save(dir, IfExists::Refuse)
-        .with_context(context)?;
-    for issued in certificates {
-        issued.save(dir, IfExists::Refuse).with_context(context)?;
+    let save = |dir: &Path| {
+        authority.save(dir, IfExists::Refuse)?;
+        for issued in certificates {
+            issued.save(dir, IfExists::Refuse)?;
+        }
+        Ok(())
+    };
+    fill_directory(dir, save).with_context(context)
+}
+
+/// Calls `fill` to write the files of `dir`. After a crash, a new directory is complete or missing.
+fn fill_directory(
+    dir: &Path,
+    fill: impl FnOnce(&Path) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    // An existing directory may be a mount point, which cannot be replaced.
+    if dir.exists() {
+        return fill(dir);
     }
-    Ok(())
+
+    let dir = std::path::absolute(dir)?;
+    let parent = dir.parent().context("it has no parent directory")?;
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(parent)?;
+    let staging = tempfile::TempDir::with_prefix_in(PARTIAL_FILE_PREFIX, parent)?;
+    let staged = staging.path().join("certs");
+    fill(&staged)?;
+    fs::rename(staged, &dir)?;
+    Ok(File::open(parent)?.sync_all()?)
 }
 
 /// Loads the node's credentials, generating them first if it has `--create` and there are none.
