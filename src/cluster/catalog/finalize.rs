@@ -48,11 +48,12 @@ pub(super) async fn collect_promises<F: Future<Output = Option<Promise>>>(
     // Every node has already promised the current version, so asking for it changes nothing, and
     // the replies say what each node supports.
     let survey = Round::run(local, |node| ask(node, current)).await;
-    let Some(target) = survey.newest_supported().filter(|&newest| newest > current) else {
-        return Ok(current);
-    };
+    let target = survey.newest_supported().unwrap_or(current).max(current);
     if let Some(obstacles) = survey.obstacles(|versions| versions.supported >= target) {
         return Err(FinalizeError::NotReady { target, obstacles });
+    }
+    if target == current {
+        return Ok(current);
     }
 
     let promises = Round::run(local, |node| ask(node, target)).await;
@@ -154,6 +155,13 @@ mod tests {
         };
         let result = collect_promises(NodeId(1), OLD, ask).now_or_never();
         result.unwrap().map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn a_silent_member_may_be_the_one_that_was_upgraded() {
+        assert_eq!(finalize(|_, _| Some((OLD, 2))), Ok(OLD));
+        let error = finalize(|node, _| (node == 1).then_some((OLD, 2))).unwrap_err();
+        assert!(error.contains("host-2 is down"), "{error}");
     }
 
     #[test]
