@@ -89,7 +89,7 @@ enum Command {
     Ring(commands::ring::RingArgs),
     /// Compare the state of a slot across its replicas
     Slot(commands::slot::SlotArgs),
-    /// Create a cluster, check its health, set its replica count, or recover from a data loss
+    /// Create, check, shrink or recover a cluster, set its replicas, or finalize an upgrade
     Cluster(commands::cluster::ClusterArgs),
     /// Back up the policies, overrides, blocks and usage of a running cluster
     Backup(commands::backup::BackupArgs),

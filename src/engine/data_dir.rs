@@ -28,7 +28,7 @@ pub struct DataReport {
     /// Total size of the files.
     pub bytes: u64,
     /// The cluster version that a release must support to open the directory.
-    pub format: Option<ClusterVersion>,
+    pub cluster_version: Option<ClusterVersion>,
     /// ID of the node that owns the directory.
     pub node: Option<String>,
     /// Number of times a node has started on it.
@@ -133,7 +133,7 @@ pub fn read_data_dir(dir: &Path) -> Result<DataReport, DirectoryError> {
 
 impl DataReport {
     fn add_database(&mut self, database: DatabaseReport) {
-        self.format = database.promised_version;
+        self.cluster_version = database.promised_version;
         self.node = database
             .identity
             .as_ref()

@@ -95,7 +95,7 @@ impl Render for WalOutput {
             ("node", or_unknown(report.node.clone())),
             (
                 "cluster version",
-                or_unknown(report.format.map(|version| number(version.0))),
+                or_unknown(report.cluster_version.map(|version| number(version.0))),
             ),
             ("boots", or_unknown(report.boot_counter.map(number))),
             ("clean shutdown", shutdown.to_owned()),
