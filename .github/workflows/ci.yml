@@ -7,6 +7,7 @@ on:
   schedule:
     - cron: "17 3 * * *"
   workflow_dispatch:
+  workflow_call:
 
 permissions:
   contents: read
@@ -33,7 +34,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [mutations, model, chaos, backup, seeds, fuzz, otlp, client, java, kubernetes, upgrade]
+        stage: [mutations, model, chaos, backup, seeds, scale, fuzz, otlp, client, java, kubernetes, upgrade]
     runs-on: ubuntu-latest
     timeout-minutes: 60
     container:

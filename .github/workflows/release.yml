@@ -32,6 +32,10 @@ jobs:
           fi
           echo "version=$version" >>"$GITHUB_OUTPUT"
 
+  tests:
+    needs: version
+    uses: ./.github/workflows/ci.yml
+
   sdks:
     needs: version
     runs-on: ubuntu-24.04
@@ -96,7 +100,7 @@ jobs:
 
   draft:
     if: github.event_name == 'push'
-    needs: [sdks, server, image]
+    needs: [tests, sdks, server, image]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
