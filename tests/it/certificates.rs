@@ -125,7 +125,8 @@ fn config_validate_warns_about_an_expired_certificate() {
 #[test]
 fn a_node_warns_if_its_certificate_lacks_the_advertised_host() {
     let sandbox = Sandbox::new("[policy.api]\nlimit = \"5/hour\"\n");
-    // The generated certificate covers only the loopback address.
+    // The first run generates a certificate that covers only the loopback address.
+    sandbox.start().stop();
     let mut command = sandbox.command(SocketAddr::from(([127, 0, 0, 1], 0)));
     command.args(["--advertise", "limits-1.example:7400"]);
     let mut node = Node::start(command);
