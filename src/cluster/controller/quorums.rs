@@ -7,13 +7,19 @@ use ratelimit_core::types::{NodeId, Replicas, Slot, SlotSet};
 use super::members::Members;
 use crate::consensus::Consensus;
 
-/// The slots of which this node is the only replica.
-pub(super) fn unreplicated_slots(consensus: &Consensus, members: &Members) -> SlotSet {
-    let only_local = Replicas::single(members.local_node());
-    let chosen = |slot| consensus.chosen(slot);
-    Slot::all()
-        .filter(|&slot| chosen(slot).is_some_and(|config| config.replicas == only_local))
-        .collect()
+/// The slots of which this node is the only replica, and which it can therefore serve alone.
+///
+/// A slot does not count if this node has accepted a proposal that gives it other replicas. The
+/// re-election completes that proposal, and then needs peers, which cannot reach a starting node.
+pub(super) fn unreplicated_slots(consensus: &Consensus, local: NodeId) -> SlotSet {
+    let only_local = Replicas::single(local);
+    let is_unreplicated = |&slot: &Slot| {
+        let state = consensus.acceptor_state(slot);
+        let chosen = state.chosen.map(|config| config.replicas);
+        let proposed = state.accepted.map(|(_, config)| config.replicas);
+        chosen == Some(only_local) && proposed.is_none_or(|replicas| replicas == only_local)
+    };
+    Slot::all().filter(is_unreplicated).collect()
 }
 
 /// The other members with which this node shares slots.
@@ -50,4 +56,27 @@ pub(super) fn is_replicated(consensus: &Consensus) -> Option<bool> {
         let replicas = consensus.chosen(slot)?.replicas;
         Some(so_far && replicas.quorum() > 1)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::consensus::ConsensusConfig;
+
+    #[test]
+    fn a_slot_that_is_about_to_get_replicas_is_not_unreplicated() {
+        let local = NodeId(1);
+        let growing = Slot::new(9).unwrap();
+        let mut states = Consensus::bootstrap_states(local);
+        let state = states[growing.index()].as_mut().unwrap();
+        let mut proposed = state.chosen.unwrap();
+        proposed.version += 1;
+        proposed.replicas = Replicas::from_nodes(&[local, NodeId(2)]);
+        state.accepted = Some((state.promised, proposed));
+
+        let consensus = Consensus::new(local, states, ConsensusConfig::default(), 0);
+        let slots = unreplicated_slots(&consensus, local);
+        assert!(!slots.contains(growing));
+        assert!(slots.contains(Slot::new(8).unwrap()));
+    }
 }

@@ -196,7 +196,8 @@ impl Controller {
 
     /// The slots of which this node is the only replica.
     pub(super) fn unreplicated_slots(&self) -> SlotSet {
-        quorums::unreplicated_slots(self.coordinator.consensus(), self.coordinator.members())
+        let local = self.coordinator.members().local_node();
+        quorums::unreplicated_slots(self.coordinator.consensus(), local)
     }
 
     /// Runs until the node stops or steps down. Signals `started` once consensus has started.
