@@ -1,5 +1,5 @@
 //! Runs commands on keys whose policy has been resolved: loads evicted keys, turns the table's
-//! errors into responses, and makes an admin's changes durable.
+//! errors into responses, and makes pauses and an admin's changes durable.
 
 use std::sync::Arc;
 
@@ -249,8 +249,22 @@ impl CommandRunner {
         self.change_synced(query, on_evicted, |key| key.change_override(change))
     }
 
-    /// Makes an admin's change to a key. Unlike counts, such a change is not restored by later
-    /// traffic, so it waits for a sync whatever the policy's durability.
+    /// Blocks a key for at least `duration_ms`.
+    pub(crate) fn pause(
+        &self,
+        query: KeyQuery<'_>,
+        duration_ms: u64,
+        on_evicted: OnEvicted,
+    ) -> Result<Option<CommitBarrier>, NotExecuted> {
+        let ((), barrier) = self.change_synced(query, on_evicted, |key| {
+            let commit_seq = key.pause(duration_ms)?;
+            Ok(((), commit_seq))
+        })?;
+        Ok(barrier)
+    }
+
+    /// Applies a pause or an admin's change to a key. Unlike counts, these are not restored by
+    /// later traffic, so they wait for a sync whatever the policy's durability.
     fn change_synced<T>(
         &self,
         mut query: KeyQuery<'_>,

@@ -371,14 +371,8 @@ impl Executor<'_> {
         let duration_ms = validate_pause(&target.policy, duration_ms)?;
         let policy = self.resolver.find_policy(&target.policy)?;
         let query = self.resolver.key_query(&policy, target.key, 0)?;
-        let commit_seq = self
-            .commands
-            .with_loaded_key(query, on_evicted, |key| key.pause(duration_ms))?;
+        let barrier = self.commands.pause(query, duration_ms, on_evicted)?;
         self.waiters.wake(query.id);
-        let barrier = commit_seq.map(|seq| CommitBarrier {
-            fails_open: false,
-            ..policy.barrier(seq, query.id.slot())
-        });
         Ok((ResponseBody::Paused { duration_ms }, barrier))
     }
 

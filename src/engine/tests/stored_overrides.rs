@@ -104,6 +104,25 @@ async fn an_admins_changes_are_synced_and_survive_a_crash_whatever_the_policys_d
 }
 
 #[tokio::test]
+async fn a_pause_is_synced_and_survives_a_crash_whatever_the_policys_durability() {
+    let dir = tempfile::tempdir().unwrap();
+    let policies = policy_set(|_| {});
+    let engine = open_with(dir.path(), &policies);
+    let pause = RequestBody::Pause {
+        target: TARGET,
+        duration_ms: 3_600_000,
+    };
+    let barrier = execute(&engine, &pause).unwrap().unwrap();
+    assert_eq!(barrier.durability, Durability::Fsync);
+    assert!(engine.wait_durable(&[barrier], None).await);
+    drop(engine);
+
+    let engine = open_with(dir.path(), &policies);
+    let decision = engine.check_one("api", "key", 1).decision.unwrap();
+    assert_eq!(decision.source, WireSource::Blocked);
+}
+
+#[tokio::test]
 async fn an_invalid_override_is_rejected_and_changes_nothing() {
     let long_name = "x".repeat(65);
     let engine = open(|policy| {

@@ -463,10 +463,7 @@ impl KeyHistory {
                 return changes.map(|change| change.limit).chain([None]).collect();
             }
             possible.push(change.limit);
-            // Unlike an admin's change, a pause is only as durable as the policy's grants.
-            let made = change.requested..=change.acknowledged.unwrap_or_else(now);
-            let may_be_lost = change.is_pause && faults.may_have_lost(Durability::Process, made);
-            if may_be_lost || self.may_have_ended(change) {
+            if self.may_have_ended(change) {
                 possible.push(None);
             }
         }
