@@ -71,8 +71,8 @@ pub(super) enum CommandError {
     )]
     TooFewNodes(usize),
     #[error(
-        "this is the last node in its zone, and without that the cluster would not survive the loss \
-         of another zone; add a node to it first, or give it up: stop this node and run \
+        "this is the last node in its zone, and the cluster needs three zones to survive the loss \
+         of one; add another node to the zone first. To give up the zone, stop this node and run \
          `ratelimitctl node remove`"
     )]
     LastInZone,
