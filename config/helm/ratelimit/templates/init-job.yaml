@@ -32,8 +32,22 @@ envFrom:
 {{- end }}
 {{- end }}
 
-{{- /* Upgrades have these Jobs too, because `helm upgrade` is how a failed installation is completed. */}}
-{{- if and .Values.init (not $installed) }}
+{{- /*
+`helm upgrade` is how a failed installation is completed, so upgrades have these Jobs until one
+revision has succeeded. With --no-hooks, that leaves no ConfigMap, but Helm's own Secrets record it.
+*/}}
+{{- $hasSucceeded := not (empty $installed) }}
+{{- if and .Release.IsUpgrade (not $hasSucceeded) }}
+{{- range (lookup "v1" "Secret" .Release.Namespace "").items }}
+{{- $labels := .metadata.labels | default dict }}
+{{- $isRevision := and (eq .type "helm.sh/release.v1") (eq (get $labels "name") $.Release.Name) }}
+{{- if and $isRevision (has (get $labels "status") (list "deployed" "superseded")) }}
+{{- $hasSucceeded = true }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- if and .Values.init (not $hasSucceeded) }}
 {{- $pod := include "ratelimit.adminPod" (list . "init" "OnFailure" (include "ratelimit.initContainer" .)) }}
 ---
 # Creates the cluster. This is not a hook: `helm install --wait` runs post-install hooks once the
