@@ -44,19 +44,20 @@ pub(super) enum ReceiverExit {
 /// State changes that the receiver task has to send to the owner.
 #[derive(Debug, Default)]
 pub(super) struct StatusUpdates {
-    /// Slots that started following, each with its position at that time. They may be reported as
-    /// in sync only after a WAL sync.
-    pub(super) following: Vec<(Slot, Position)>,
     /// Slots for which this node has promised a higher ballot.
     pub(super) stale_epoch: Vec<(Slot, Epoch)>,
     /// Slots that fell behind.
     pub(super) behind: SlotSet,
 }
 
-impl StatusUpdates {
-    fn cancel_following(&mut self, slots: &SlotSet) {
-        self.following.retain(|(slot, _)| !slots.contains(*slot));
-    }
+/// Slots that started following, each with its position at that time. A slot is reported as in sync
+/// only after a WAL sync that began later.
+#[derive(Debug, Default)]
+struct UnreportedSlots {
+    /// Waiting for the next sync.
+    next: BTreeMap<Slot, Position>,
+    /// Covered by the running sync.
+    syncing: BTreeMap<Slot, Position>,
 }
 
 /// What the receiver task must know before it sends the next acknowledgement.
@@ -83,6 +84,14 @@ struct InboundState {
     /// `None` once the stream has ended or was replaced.
     sequencer: Option<CommitSequencer>,
     updates: StatusUpdates,
+    unreported: UnreportedSlots,
+}
+
+impl InboundState {
+    fn is_following(&self, slot: Slot, epoch: Epoch) -> bool {
+        let sequencer = self.sequencer.as_ref();
+        sequencer.is_some_and(|sequencer| sequencer.is_following(slot, epoch))
+    }
 }
 
 impl InboundStream {
@@ -96,6 +105,7 @@ impl InboundStream {
         let state = InboundState {
             sequencer: Some(CommitSequencer::new(owner, local_slots)),
             updates: StatusUpdates::default(),
+            unreported: UnreportedSlots::default(),
         };
         Self {
             id,
@@ -168,14 +178,22 @@ impl InboundStream {
                 // The next stream starts with all slots behind.
                 return;
             };
-            let Ok(buffer) = sequencer.follow(slot, engine.table().slots().position(slot)) else {
+
+            // A slot can follow, fall behind and follow again during one sync. That sync does not
+            // cover the groups that are replayed now, but the owner would count them.
+            let start = engine.table().slots().position(slot);
+            if !sequencer.is_following(slot, start.epoch) {
+                state.unreported.syncing.remove(&slot);
+            }
+
+            let Ok(buffer) = sequencer.follow(slot, start) else {
                 continue;
             };
             // The receiver waits for the appends before its next acknowledgement.
             self.apply_buffered(engine, sequencer, &buffer);
             let position = engine.table().slots().position(slot);
             if sequencer.is_following(slot, position.epoch) {
-                state.updates.following.push((slot, position));
+                state.unreported.next.insert(slot, position);
             }
         }
         self.wake_receiver.notify_one();
@@ -222,7 +240,6 @@ impl InboundStream {
     /// Starts buffering the groups of `slots`. Returns `false` if the stream has ended.
     pub(super) fn begin_catch_up(&self, slots: &SlotSet) -> bool {
         let mut state = self.state.lock();
-        state.updates.cancel_following(slots);
         let Some(sequencer) = state.sequencer.as_mut() else {
             return false;
         };
@@ -233,7 +250,6 @@ impl InboundStream {
     /// Stops following slots that were frozen or dropped.
     pub(super) fn unfollow(&self, slots: &SlotSet) {
         let mut state = self.state.lock();
-        state.updates.cancel_following(slots);
         if let Some(sequencer) = state.sequencer.as_mut() {
             sequencer.close(slots);
         }
@@ -257,11 +273,29 @@ impl InboundStream {
         let state = &mut *self.state.lock();
         let sequencer = state.sequencer.as_mut().ok_or(ReceiverExit::Replaced)?;
         let behind = sequencer.take_behind();
-        state.updates.cancel_following(&behind);
         Ok(StatusUpdates {
             behind,
             ..std::mem::take(&mut state.updates)
         })
+    }
+
+    /// Call this before a WAL sync begins, and only if none is running. Returns whether any slot
+    /// waits for that sync.
+    pub(super) fn begin_sync(&self) -> bool {
+        let unreported = &mut self.state.lock().unreported;
+        unreported.syncing = std::mem::take(&mut unreported.next);
+        !unreported.syncing.is_empty()
+    }
+
+    /// Returns the slots to report as in sync, now that the WAL sync has finished. Those that fell
+    /// behind or were frozen in the meantime are left out.
+    pub(super) fn finish_sync(&self) -> Vec<(Slot, Position)> {
+        let mut state = self.state.lock();
+        let synced = std::mem::take(&mut state.unreported.syncing);
+        synced
+            .into_iter()
+            .filter(|&(slot, position)| state.is_following(slot, position.epoch))
+            .collect()
     }
 
     pub(super) fn prepare_ack(&self) -> Result<PreparedAck, ReceiverExit> {
@@ -276,10 +310,7 @@ impl InboundStream {
     /// Keeps only the slots that are following in the epoch of their position.
     pub(super) fn retain_following(&self, slots: &mut Vec<(Slot, Position)>) {
         let state = self.state.lock();
-        let sequencer = state.sequencer.as_ref();
-        slots.retain(|&(slot, position)| {
-            sequencer.is_some_and(|sequencer| sequencer.is_following(slot, position.epoch))
-        });
+        slots.retain(|&(slot, position)| state.is_following(slot, position.epoch));
     }
 }
 

@@ -19,7 +19,7 @@ use ratelimit_core::protocol::replication::{
     MAX_REPLICATION_FRAME_BYTES, OwnerFrame, ReplicaFrame,
 };
 use ratelimit_core::runtime::{simulation, spawn_blocking};
-use ratelimit_core::types::{Epoch, NodeId, Position, Slot, SlotSet, SlotTime};
+use ratelimit_core::types::{Epoch, NodeId, Slot, SlotTime};
 use ratelimit_engine::storage::fail_stop::StorageFailed;
 use ratelimit_engine::{CommitQuorum, Engine};
 use tokio::task::JoinHandle;
@@ -160,7 +160,7 @@ impl ReplicationReceiver<'_> {
                     self.input.buffer.push(&chunk.bytes);
                     self.read_arrived();
                 }
-                batch = self.syncs.finished() => self.on_synced(batch?),
+                through = self.syncs.finished() => self.on_synced(through?),
                 () = self.inbound.changed() => {}
             }
         }
@@ -209,7 +209,6 @@ impl ReplicationReceiver<'_> {
 
         let updates = self.inbound.take_updates()?;
         if !updates.behind.is_empty() {
-            self.syncs.cancel_following(&updates.behind);
             let slots = updates.behind.clone();
             self.queue_frame(&ReplicaFrame::OutOfSync { slots });
             events.fell_behind(self.inbound.owner(), &updates.behind);
@@ -219,9 +218,7 @@ impl ReplicationReceiver<'_> {
             self.queue_frame(&ReplicaFrame::StaleEpoch { slots });
         }
 
-        // A slot that has started to follow is reported as in sync only after a WAL sync.
-        self.syncs.add_following(updates.following);
-        self.syncs.start_if_needed(engine);
+        self.syncs.start_if_needed(engine, self.inbound);
         self.flush().await?;
         Ok(has_more)
     }
@@ -260,15 +257,13 @@ impl ReplicationReceiver<'_> {
         Ok(has_more)
     }
 
-    fn on_synced(&mut self, batch: SyncBatch) {
-        if let Some(through) = batch.through {
+    fn on_synced(&mut self, through: Option<u64>) {
+        if let Some(through) = through {
             self.queue_frame(&ReplicaFrame::Synced { through });
         }
-        // A slot that fell behind, or was frozen, during the sync is not in sync.
-        let mut following = batch.following;
-        self.inbound.retain_following(&mut following);
-        if !following.is_empty() {
-            let slots = with_slot_numbers(following);
+        let in_sync = self.inbound.finish_sync();
+        if !in_sync.is_empty() {
+            let slots = with_slot_numbers(in_sync);
             self.queue_frame(&ReplicaFrame::InSync { slots });
         }
     }
@@ -409,68 +404,51 @@ impl CommitOrder {
     }
 }
 
-/// Replies that may be sent only after a WAL sync.
-#[derive(Debug, Default)]
-struct SyncBatch {
-    /// Confirm the sync of the commits up to here.
-    through: Option<u64>,
-    /// Report these slots as in sync.
-    following: Vec<(Slot, Position)>,
-}
-
-/// Runs one WAL sync at a time, for all replies that were queued before it started.
+/// Runs one WAL sync at a time, for the owner's requests and for slots that started following.
 ///
-/// The data behind a reply is queued for the WAL before the reply is queued here, and a sync first
-/// appends everything that is queued. The sync therefore covers its whole batch.
+/// A sync first appends everything that is queued for the WAL, so it covers all groups that were
+/// applied before it began.
 #[derive(Debug, Default)]
 struct SyncQueue {
-    next: SyncBatch,
-    running: Option<(JoinHandle<Result<(), StorageFailed>>, SyncBatch)>,
+    /// The commit that the next sync has to confirm, if the owner has requested one.
+    requested: Option<u64>,
+    /// Returns the commit that was requested when it began.
+    running: Option<JoinHandle<Result<Option<u64>, StorageFailed>>>,
 }
 
 impl SyncQueue {
     fn request(&mut self, through: u64) {
-        self.next.through = self.next.through.max(Some(through));
+        self.requested = self.requested.max(Some(through));
     }
 
-    fn add_following(&mut self, slots: Vec<(Slot, Position)>) {
-        self.next.following.extend(slots);
-    }
-
-    fn cancel_following(&mut self, slots: &SlotSet) {
-        let is_kept = |(slot, _): &(Slot, Position)| !slots.contains(*slot);
-        if let Some((_, running)) = &mut self.running {
-            running.following.retain(is_kept);
-        }
-        self.next.following.retain(is_kept);
-    }
-
-    fn start_if_needed(&mut self, engine: &Arc<Engine>) {
-        let has_replies = self.next.through.is_some() || !self.next.following.is_empty();
-        if self.running.is_some() || !has_replies {
+    fn start_if_needed(&mut self, engine: &Arc<Engine>, inbound: &InboundStream) {
+        if self.running.is_some() {
             return;
         }
+        let through = self.requested.take();
+        let has_waiting_slots = inbound.begin_sync();
+        if through.is_none() && !has_waiting_slots {
+            return;
+        }
+
         let engine = Arc::clone(engine);
         // A separate task, so that the sync makes progress while the receiver does other work.
-        let task = tokio::spawn(async move {
-            let seq = engine.committer().commit_all().await?;
-            engine
-                .committer()
-                .wait_durable(seq, Durability::Fsync)
-                .await
-        });
-        self.running = Some((task, std::mem::take(&mut self.next)));
+        self.running = Some(tokio::spawn(async move {
+            let committer = engine.committer();
+            let seq = committer.commit_all().await?;
+            committer.wait_durable(seq, Durability::Fsync).await?;
+            Ok(through)
+        }));
     }
 
-    /// Resolves when the running sync has finished; never, if none is running. Cancel safe.
-    async fn finished(&mut self) -> Result<SyncBatch, ReceiverExit> {
-        let Some((task, batch)) = &mut self.running else {
+    /// Resolves when the running sync has finished; never, if none is running. Returns the commit
+    /// to confirm to the owner. Cancel safe.
+    async fn finished(&mut self) -> Result<Option<u64>, ReceiverExit> {
+        let Some(task) = &mut self.running else {
             return std::future::pending().await;
         };
         let result = task.await;
-        let batch = std::mem::take(batch);
         self.running = None;
-        result.map_err(|_| ReceiverExit::Interrupted)??;
-        Ok(batch)
+        Ok(result.map_err(|_| ReceiverExit::Interrupted)??)
     }
 }

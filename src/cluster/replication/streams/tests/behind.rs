@@ -1,4 +1,4 @@
-//! When slots are reported as behind, and how a replaced stream is ignored.
+//! When slots are reported as behind or in sync, and how a replaced stream is ignored.
 
 use futures_util::FutureExt as _;
 use quinn::Connection;
@@ -42,6 +42,37 @@ async fn a_slot_that_is_following_by_now_is_reported_as_behind_only_if_its_owner
         slots,
     };
     assert_eq!(event, behind);
+    owner.stop().await;
+    replica.stop().await;
+}
+
+#[tokio::test]
+async fn a_slot_that_catches_up_again_during_a_sync_is_in_sync_only_after_the_next() {
+    let authority = CertificateAuthority::create("test").unwrap();
+    let replica = TestNode::start(&authority, 2);
+    let owner = TestNode::start(&authority, 3);
+    let dialer = owner.dialer(&authority).await;
+    let link = dialer.dial_replica(&replica.identity).await.unwrap();
+    let inbound = InboundStream::new(link.id, owner.id(), link.connection, SlotSet::EMPTY);
+    let engine = &replica.engine;
+    let slot = Slot::new(5).unwrap();
+    let epoch = epoch_of(owner.id());
+    replica.install(epoch, vec![(slot, 0, Some(Vec::new()))]);
+    engine.slots().follow(&[(slot, epoch)]).unwrap();
+    inbound.follow(engine, &[slot]);
+
+    // The commit is buffered, and replayed after the sync has begun.
+    assert!(inbound.begin_sync());
+    inbound.begin_catch_up(&SlotSet::from_iter([slot]));
+    assert!(inbound.apply(engine, &GROUP).unwrap().is_none());
+    inbound.follow(engine, &[slot]);
+    assert_eq!(inbound.finish_sync(), []);
+
+    // If the slot is following already, another call does not delay the report.
+    assert!(inbound.begin_sync());
+    inbound.follow(engine, &[slot]);
+    let position = Position { epoch, index: 1 };
+    assert_eq!(inbound.finish_sync(), [(slot, position)]);
     owner.stop().await;
     replica.stop().await;
 }
