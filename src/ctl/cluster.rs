@@ -7,8 +7,8 @@ use ratelimit_cluster::overview::ClusterPoller;
 #[cfg(test)]
 pub(crate) use ratelimit_cluster::overview::fixtures;
 pub(crate) use ratelimit_cluster::overview::{
-    ClusterSnapshot, Health, HealthState, NodeReply, NodeSummary, SlotAssignment, SlotMove,
-    SlotRange, UnreachableNode, find_member, has_departed, lost_slots_warning, warnings,
+    ClusterSnapshot, Health, HealthState, NoResponse, NodeReply, NodeSummary, SlotAssignment,
+    SlotMove, SlotRange, UnreachableNode, find_member, has_departed, lost_slots_warning, warnings,
 };
 
 use crate::connect::{Connector, REQUEST_TIMEOUT};
@@ -73,9 +73,9 @@ impl<'a> ClusterClient<'a> {
             result: match poller.connection(reply.node) {
                 Some(admin) => request(admin)
                     .await
-                    .map_err(|error| CliError::from(error).to_string()),
+                    .map_err(|error| NoResponse::Failed(CliError::from(error).to_string())),
                 // The node missed the poll, so repeat the reason for that.
-                None => Err(reply.result.err().unwrap_or_default()),
+                None => Err(reply.result.err().unwrap_or_else(|| "no connection".into())),
             },
         });
         Ok(join_all(requests).await)

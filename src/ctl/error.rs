@@ -133,7 +133,9 @@ impl From<PollError> for CliError {
         match error {
             PollError::Connect(error) => error.into(),
             PollError::Request(error) => error.into(),
-            PollError::Silent | PollError::DifferentNode(_) => Self::new(Exit::Unreachable, error),
+            PollError::Silent | PollError::DifferentNode(_) | PollError::Damaged { .. } => {
+                Self::new(Exit::Unreachable, error)
+            }
         }
     }
 }

@@ -51,7 +51,7 @@ pub fn failed_reply<T>(node: u16) -> NodeReply<T> {
     NodeReply {
         node: NodeId(node_id(node)),
         address: "10.0.0.99:7400".to_owned(),
-        result: Err("timeout".to_owned()),
+        result: Err("timeout".into()),
     }
 }
 

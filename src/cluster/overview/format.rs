@@ -84,6 +84,16 @@ pub fn join(items: impl IntoIterator<Item = impl Display>, separator: &str) -> S
     items.join(separator)
 }
 
+/// Adds a full stop, and capitalizes the first word unless it is an address.
+pub(super) fn sentence(text: &str) -> String {
+    let mut text = format!("{}.", text.trim_end_matches('.'));
+    let first_word = text.split(' ').next().unwrap_or_default();
+    if !first_word.is_empty() && first_word.bytes().all(|b| b.is_ascii_lowercase()) {
+        text[..1].make_ascii_uppercase();
+    }
+    text
+}
+
 /// Escapes control and invisible characters, so that `text` can neither drive the terminal nor
 /// pass for a different key, and truncates it to `max_chars`.
 pub fn escape_truncated(text: &str, max_chars: usize) -> String {

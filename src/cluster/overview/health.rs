@@ -5,7 +5,8 @@ use std::cmp::Reverse;
 use ratelimit_client::{NodeState, NodeStatus, StorageHealth};
 use serde::Serialize;
 
-use super::format::{NodeId, escape, plural};
+use super::advice::{Finding, NextStep, NodeRef, Recovery};
+use super::format::{NodeId, escape, plural, sentence};
 use super::redundancy::abbreviate;
 use super::report::{NodeReport, has_departed};
 use super::snapshot::{ClusterSnapshot, NodeSummary};
@@ -28,6 +29,8 @@ pub struct Health {
     pub under_replicated_share: f64,
     /// The problems that the summary does not mention, and any unfinished upgrade.
     pub warnings: Vec<String>,
+    /// All problems, most urgent first. `action` and `warnings` are rendered from these.
+    pub findings: Vec<Finding>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -42,12 +45,10 @@ pub enum HealthState {
     Unavailable,
 }
 
-/// Something that is wrong.
+/// A finding, and its effect on the slots.
 #[derive(Debug)]
 struct Fault {
-    /// A clause that can follow "because".
-    cause: String,
-    action: String,
+    finding: Finding,
     /// The number of slots that it makes unavailable.
     slots: u64,
     /// Whether it keeps replicas from staying in sync.
@@ -57,14 +58,18 @@ struct Fault {
 }
 
 impl Fault {
-    fn new(cause: impl Into<String>, action: impl Into<String>) -> Self {
+    fn new(cause: impl Into<String>, next_step: NextStep) -> Self {
+        let cause = cause.into();
         Self {
-            cause: cause.into(),
-            action: action.into(),
+            finding: Finding { cause, next_step },
             slots: 0,
             stops_replication: false,
             effect: "are unavailable".to_owned(),
         }
+    }
+
+    fn passing(cause: impl Into<String>, until: Recovery) -> Self {
+        Self::new(cause, NextStep::Wait { until })
     }
 
     fn with_unavailable_slots(self, slots: u64) -> Self {
@@ -89,8 +94,8 @@ impl Health {
         let lagging = cluster.redundancy.under_replicated;
         let is_lag_explained = faults.first().is_some_and(|fault| fault.stops_replication);
         if unavailable == 0 && lagging > 0 && !is_lag_explained {
-            let action = "Wait before you stop a node. `ratelimitctl ring` shows the progress.";
-            faults.insert(0, Fault::new("replicas are catching up", action));
+            let fault = Fault::passing("replicas are catching up", Recovery::ReplicasInSync);
+            faults.insert(0, fault);
         }
 
         // The summary names the first fault, and the others become warnings.
@@ -104,24 +109,25 @@ impl Health {
                 } else {
                     ""
                 };
-                let text = format!("{keys} of keys {effect}, {mainly}because {}", fault.cause);
+                let cause = &fault.finding.cause;
+                let text = format!("{keys} of keys {effect}, {mainly}because {cause}");
                 (HealthState::Unavailable, text)
             }
-            Some(Fault { cause, .. }) if lagging > 0 => {
+            Some(fault) if lagging > 0 => {
+                let cause = &fault.finding.cause;
                 let keys = rounded_percent(lagging, total);
                 let text = format!(
                     "all keys are available, but {keys} are under-replicated, because {cause}"
                 );
                 (HealthState::UnderReplicated, text)
             }
-            Some(fault) => (HealthState::Warning, fault.cause.clone()),
+            Some(fault) => (HealthState::Warning, fault.finding.cause.clone()),
         };
 
-        let others = faults.iter().skip(1).take(MAX_WARNINGS);
-        let mut warnings: Vec<_> = others
-            .map(|fault| format!("{} {}", sentence(&fault.cause), fault.action))
-            .collect();
-        let omitted = faults.len().saturating_sub(1 + MAX_WARNINGS);
+        let findings: Vec<_> = faults.into_iter().map(|fault| fault.finding).collect();
+        let others = findings.iter().skip(1).take(MAX_WARNINGS);
+        let mut warnings: Vec<_> = others.map(Finding::to_string).collect();
+        let omitted = findings.len().saturating_sub(1 + MAX_WARNINGS);
         if omitted > 0 {
             warnings.push(format!("… and {omitted} more."));
         }
@@ -131,10 +137,11 @@ impl Health {
         Self {
             state,
             summary: sentence(&summary),
-            action: faults.into_iter().next().map(|fault| fault.action),
+            action: findings.first().map(|first| first.next_step.to_string()),
             unavailable_share: share(unavailable, total),
             under_replicated_share: share(lagging, total),
             warnings,
+            findings,
         }
     }
 }
@@ -234,41 +241,31 @@ fn outages(cluster: &ClusterSnapshot<'_>) -> Vec<Fault> {
     if silent.is_empty() {
         if without_quorum > 0 {
             let cause = "owners cannot reach a quorum of their replicas";
-            let action = "Check the network between the nodes, and their logs.";
-            faults.push(Fault::new(cause, action).with_unavailable_slots(without_quorum));
+            let fault = Fault::new(cause, NextStep::CheckNetwork);
+            faults.push(fault.with_unavailable_slots(without_quorum));
         }
         if unserved > 0 {
             let cause = format!("no node serves {}", plural(unserved, "slot"));
-            let action = "If this lasts more than a few seconds, run `ratelimitctl ring` and read \
-                          the nodes' logs.";
-            faults.push(Fault::new(cause, action).with_unavailable_slots(unserved));
+            let fault = Fault::passing(cause, Recovery::SlotsServed);
+            faults.push(fault.with_unavailable_slots(unserved));
         }
     } else {
         let slots = owned_by_silent + without_quorum + unserved;
-        faults.insert(
-            0,
-            silent_nodes(cluster, &silent).with_unavailable_slots(slots),
-        );
+        faults.splice(0..0, silent_nodes(cluster, &silent, slots));
     }
 
     if quarantined > 0 {
         let slots = plural(quarantined, "slot");
         let cause = format!("the counts of {slots} were lost and their keys are quarantined");
-        let action = "Wait: each key recovers one window of its policy after the loss. \
-                      `ratelimitctl usage --set` restores a key at once, and \
-                      `ratelimitctl cluster acknowledge-loss --resume` accepts the stale usage of all.";
         faults.push(Fault {
             slots: quarantined,
             effect: "are fully or partly unavailable".to_owned(),
-            ..Fault::new(cause, action)
+            ..Fault::passing(cause, Recovery::QuarantineOver)
         });
     }
     if let Some(pairs) = redundancy.disconnected_pairs(|node| cluster.name(node)) {
         let cause = format!("replication is down between {pairs}");
-        faults.push(
-            Fault::new(cause, "Check the network between them, and their logs.")
-                .with_unavailable_slots(0),
-        );
+        faults.push(Fault::new(cause, NextStep::CheckNetwork).with_unavailable_slots(0));
     }
     faults
 }
@@ -284,83 +281,150 @@ fn moving_slots(cluster: &ClusterSnapshot<'_>) -> u64 {
         .sum()
 }
 
-fn silent_nodes(cluster: &ClusterSnapshot<'_>, silent: &[&NodeSummary<'_>]) -> Fault {
-    let names = abbreviate(silent.iter().map(|node| node.name()));
-    let (is, does, it) = match silent {
-        [_] => ("is", "does", "it"),
-        _ => ("are", "do", "them"),
-    };
-
-    let is_replaced = |old: &NodeSummary<'_>| {
-        cluster
-            .nodes
-            .iter()
-            .any(|new| new.report.is_some() && new.address == old.address)
-    };
-    if let [old] = silent
-        && is_replaced(old)
-    {
-        let cause = format!("a new node with an empty disk has replaced the one at {names}");
-        let action = format!(
-            "If the old disk is lost, run `ratelimitctl node remove {}`.",
-            old.id
-        );
-        return Fault::new(cause, action);
+/// Explains the members that give no report, and with them `slots` unavailable slots.
+///
+/// Nodes that can be started come first: once they are back, the nodes that have lost their data
+/// may be able to rebuild themselves without any loss.
+fn silent_nodes(
+    cluster: &ClusterSnapshot<'_>,
+    silent: &[&NodeSummary<'_>],
+    slots: u64,
+) -> Vec<Fault> {
+    let (without_data, down): (Vec<_>, Vec<_>) = silent
+        .iter()
+        .copied()
+        .partition(|node| node.is_damaged || successor(cluster, node).is_some());
+    if down.is_empty() {
+        let next_step = rebuild_or_remove(cluster, &without_data, slots);
+        let fault = Fault::new(describe_lost_data(&without_data), next_step);
+        return vec![fault.with_unavailable_slots(slots)];
     }
+
+    let mut faults = vec![down_nodes(cluster, &down).with_unavailable_slots(slots)];
+    if !without_data.is_empty() {
+        let cause = describe_lost_data(&without_data);
+        faults.push(Fault::passing(cause, Recovery::NodeRebuilt));
+    }
+    faults
+}
+
+/// The report of the node that has taken over the address of `old`.
+fn successor<'a>(cluster: &ClusterSnapshot<'a>, old: &NodeSummary<'_>) -> Option<&'a NodeReport> {
+    let mut at_address = cluster
+        .nodes
+        .iter()
+        .filter(|new| new.address == old.address);
+    at_address.find_map(|new| new.report)
+}
+
+fn describe_lost_data(nodes: &[&NodeSummary<'_>]) -> String {
+    let (damaged, replaced): (Vec<_>, Vec<_>) = nodes.iter().copied().partition(|n| n.is_damaged);
+    let mut causes = Vec::new();
+    match damaged.len() {
+        0 => {}
+        1 => causes.push(format!("{} is damaged, waiting", names(&damaged))),
+        _ => causes.push(format!("{} are damaged, waiting", names(&damaged))),
+    }
+    match replaced.len() {
+        0 => {}
+        1 => causes.push(format!(
+            "{} has returned without its data",
+            names(&replaced)
+        )),
+        _ => causes.push(format!(
+            "{} have returned without their data",
+            names(&replaced)
+        )),
+    }
+    causes.join(", and ")
+}
+
+/// The step for nodes that have lost their data, while no other node is down.
+fn rebuild_or_remove(
+    cluster: &ClusterSnapshot<'_>,
+    nodes: &[&NodeSummary<'_>],
+    unavailable_slots: u64,
+) -> NextStep {
+    // A successor knows whether it is stuck. A damaged node waits until all slots have a quorum.
+    let is_stuck = |node: &&NodeSummary<'_>| match successor(cluster, node) {
+        Some(report) => report.is_replacement_blocked(),
+        None => unavailable_slots > 0,
+    };
+    // The quorum may lack only a link between two intact nodes, which is a finding of its own.
+    let is_partitioned = cluster.redundancy.has_broken_links();
+    if nodes.iter().any(is_stuck) && !is_partitioned {
+        let nodes = references(nodes);
+        return NextStep::RemoveNodes { nodes };
+    }
+    let until = Recovery::NodeRebuilt;
+    NextStep::Wait { until }
+}
+
+fn down_nodes(cluster: &ClusterSnapshot<'_>, down: &[&NodeSummary<'_>]) -> Fault {
+    let nodes = references(down);
+    let subject = names(down);
+    let (is, does) = match down {
+        [_] => ("is", "does"),
+        _ => ("are", "do"),
+    };
 
     // Either the failure is not detected yet, or only the observer cannot reach the nodes.
     let seems_alive = |node: &&NodeSummary<'_>| {
         matches!(node.state, Some(NodeState::Alive | NodeState::Draining))
     };
-    if silent.iter().all(seems_alive) {
-        let action = format!("Check {it}, and the network between here and {it}.");
+    if down.iter().all(seems_alive) {
+        let cause = format!("{subject} {does} not respond");
         return Fault {
             effect: "may be unavailable".to_owned(),
-            ..Fault::new(format!("{names} {does} not respond"), action)
+            ..Fault::new(cause, NextStep::CheckNodes { nodes })
         };
     }
 
-    let restart = match silent {
-        [node] => format!(
-            "Restart it. If its disk is lost, run `ratelimitctl node remove {}`.",
-            node.id
-        ),
-        _ => "Restart them. Run `ratelimitctl node remove` for any whose disk is lost.".to_owned(),
-    };
+    // A minority cannot tell dead nodes from a partition, beyond which all may be well.
     let responding: Vec<_> = cluster
         .nodes
         .iter()
-        .filter(|n| n.report.is_some())
+        .filter(|node| node.report.is_some() || node.is_damaged)
         .collect();
-    if responding.len() > silent.len() {
-        return Fault::new(format!("{names} {is} down"), restart);
+    let may_be_cut_off = responding.len() <= down.len();
+    let next_step = NextStep::StartNodes {
+        nodes,
+        may_be_cut_off,
+    };
+    if !may_be_cut_off {
+        return Fault::new(format!("{subject} {is} down"), next_step);
     }
-
-    // A minority cannot tell dead nodes from a partition, beyond which all may be well.
-    let observers = abbreviate(responding.iter().map(|node| node.name()));
-    let cause = format!("{names} {is} down or cut off");
-    let action =
-        format!("Ask another node, and check the network. If there is no partition: {restart}");
     Fault {
-        effect: format!("are unavailable as seen from {observers}"),
-        ..Fault::new(cause, action)
+        effect: format!("are unavailable as seen from {}", names(&responding)),
+        ..Fault::new(format!("{subject} {is} down or cut off"), next_step)
     }
+}
+
+fn names(nodes: &[&NodeSummary<'_>]) -> String {
+    abbreviate(nodes.iter().map(|node| node.name()))
+}
+
+fn references(nodes: &[&NodeSummary<'_>]) -> Vec<NodeRef> {
+    nodes.iter().map(|&node| node.into()).collect()
 }
 
 /// Returns why a node that responds grants nothing.
 fn node_failure(node: &NodeSummary<'_>, status: &NodeStatus) -> Option<Fault> {
     let name = node.name();
     if !status.removed_from_cluster.is_empty() {
-        let reason = sentence(&escape(&status.removed_from_cluster));
         let cause = format!("{name} was removed from the cluster");
-        return Some(Fault::new(cause, reason));
+        let next_step = NextStep::RejoinNode {
+            node: node.into(),
+            instructions: escape(&status.removed_from_cluster),
+        };
+        return Some(Fault::new(cause, next_step));
     }
     let StorageHealth::Failed(reason) = &status.storage else {
         return None;
     };
     Some(Fault::new(
         format!("the storage of {name} has failed ({})", escape(reason)),
-        "Check its disk, and restart the node unless it recovers.",
+        NextStep::RepairDisk { node: node.into() },
     ))
 }
 
@@ -371,7 +435,7 @@ fn cluster_warnings(cluster: &ClusterSnapshot<'_>) -> Vec<Fault> {
         let other = cluster.name(other);
         faults.push(Fault::new(
             format!("{one} and {other} are in different clusters, which count separately"),
-            "Check the endpoints, and whether both nodes were started with `--create`.",
+            NextStep::CheckEndpoints,
         ));
     }
     let statuses = cluster.reports.iter().filter_map(|r| r.status.as_ref());
@@ -380,15 +444,12 @@ fn cluster_warnings(cluster: &ClusterSnapshot<'_>) -> Vec<Fault> {
         let slots = plural(lost, "slot");
         faults.push(Fault::new(
             format!("{slots} lost data, including any stored overrides"),
-            "Recover the overrides from your latest backup, then run \
-             `ratelimitctl cluster acknowledge-loss`. With `--resume`, that also ends the quarantine.",
+            NextStep::AcknowledgeLoss,
         ));
     }
     if !policy_mismatches(cluster).is_empty() {
-        faults.push(Fault::new(
-            "the nodes have different policies",
-            "If this lasts more than a few seconds, `ratelimitctl ring` names the nodes.",
-        ));
+        let cause = "the nodes have different policies";
+        faults.push(Fault::passing(cause, Recovery::PoliciesAgree));
     }
     faults
 }
@@ -399,65 +460,67 @@ fn node_warnings(node: &NodeSummary<'_>) -> Vec<Fault> {
     };
     let name = node.name();
     let mut faults = Vec::new();
-    let mut warn = |cause: String, action: &str| faults.push(Fault::new(cause, action));
+    let mut warn = |cause: String, next_step| faults.push(Fault::new(cause, next_step));
     let status = report.status.as_ref();
     let has_failed = status.is_some_and(|status| node_failure(node, status).is_some());
     if !has_failed && (status.is_none() || report.ring.replicas.wanted == 0) {
-        let action = "Check its disk, its load and its log.";
-        warn(format!("{name} does not report its full status"), action);
+        let next_step = NextStep::InspectNode { node: node.into() };
+        warn(format!("{name} does not report its full status"), next_step);
     }
 
     let Some(status) = status else {
         return faults;
     };
     if status.disk_is_slow && !has_failed {
-        let action = "Check the disk: requests that wait for it may fail.";
-        warn(format!("the disk of {name} is slow"), action);
+        let next_step = NextStep::CheckSlowDisk { node: node.into() };
+        warn(format!("the disk of {name} is slow"), next_step);
     }
     if status
         .disk_space
         .is_some_and(|space| space.headroom_bytes() == 0)
     {
-        let action = "Enlarge it: new keys are refused.";
-        warn(format!("the disk of {name} is nearly full"), action);
+        let next_step = NextStep::EnlargeDisk { node: node.into() };
+        warn(format!("the disk of {name} is nearly full"), next_step);
     }
     if let Some(problem) = status.clock.problem() {
-        let (cause, action) = problem
-            .split_once("; ")
-            .unwrap_or((problem, "check its clock"));
-        warn(format!("on {name}, {cause}"), &sentence(action));
+        let (cause, _remedy) = problem.split_once("; ").unwrap_or((problem, ""));
+        let next_step = NextStep::CorrectClock {
+            node: node.into(),
+            clock: status.clock,
+        };
+        warn(format!("on {name}, {cause}"), next_step);
     }
     // The error quotes the file, which may contain keys.
     if !status.policy_file_error.is_empty() {
-        let action = "Correct the file; the node's log and `ratelimitctl cluster status --node` \
-                      show the error. The previous policies stay active.";
-        warn(format!("the policy file of {name} is invalid"), action);
+        let next_step = NextStep::CorrectPolicyFile { node: node.into() };
+        warn(format!("the policy file of {name} is invalid"), next_step);
     }
     faults
 }
 
 fn too_few_nodes(cluster: &ClusterSnapshot<'_>) -> Option<Fault> {
     let redundancy = &cluster.redundancy;
-    let all_respond = cluster.nodes.len() > 1 && cluster.unreachable.is_empty();
-    (all_respond && redundancy.possible < redundancy.wanted).then(|| {
-        let nodes = plural(redundancy.members, "active node");
-        let action = match cluster.nodes.len() {
-            2 => "Add a third node.",
-            _ => "Add a node, or resume one that is drained.",
-        };
-        let cause = format!("each key has only one replica, because the cluster has only {nodes}");
-        Fault::new(cause, action)
-    })
-}
-
-/// Adds a full stop, and capitalizes the first word unless it is an address.
-fn sentence(text: &str) -> String {
-    let mut text = format!("{}.", text.trim_end_matches('.'));
-    let first_word = text.split(' ').next().unwrap_or_default();
-    if !first_word.is_empty() && first_word.bytes().all(|b| b.is_ascii_lowercase()) {
-        text[..1].make_ascii_uppercase();
+    // A single node is a deployment of its own, unless it is what failures have left of a cluster.
+    let mut entries = cluster.reports.iter().flat_map(|report| &report.ring.nodes);
+    let has_lost_nodes = entries.any(|entry| entry.state == NodeState::Removed);
+    let is_cluster = cluster.nodes.len() > 1 || has_lost_nodes;
+    if !is_cluster || !cluster.unreachable.is_empty() || redundancy.possible >= redundancy.wanted {
+        return None;
     }
-    text
+
+    let is_drained = |node: &&NodeSummary<'_>| node.state == Some(NodeState::Draining);
+    let drained: Vec<_> = cluster.nodes.iter().filter(is_drained).collect();
+    let next_step = if drained.is_empty() {
+        let missing = u32::from(redundancy.wanted).saturating_sub(redundancy.members);
+        let count = missing.max(1);
+        NextStep::AddNodes { count }
+    } else {
+        let nodes = references(&drained);
+        NextStep::ResumeNodes { nodes }
+    };
+    let nodes = plural(redundancy.members, "active node");
+    let cause = format!("each key has only one replica, because the cluster has only {nodes}");
+    Some(Fault::new(cause, next_step))
 }
 
 /// Never rounds to 0 % or 100 %.
@@ -480,10 +543,10 @@ mod tests {
     use ratelimit_client::ClockHealth;
 
     use super::*;
-    use crate::overview::NodeReply;
     use crate::overview::fixtures::{
         NONE, disconnect, failed_reply, hand_off, node_id, replicated, ring_mut, status_mut,
     };
+    use crate::overview::{NoResponse, NodeReply};
 
     /// A change to a healthy cluster.
     type Change = fn(&mut [NodeReply]);
@@ -526,6 +589,36 @@ mod tests {
         Health::new(&ClusterSnapshot::new(&replies))
     }
 
+    /// Like [`kill`], but the node says that it waits because its data directory is damaged.
+    fn damage(replies: &mut [NodeReply], index: usize) {
+        kill(replies, index);
+        replies[index].result = Err(NoResponse::Damaged("bad block".into()));
+    }
+
+    fn numbered(numbers: &[u16]) -> Vec<NodeRef> {
+        let reference = |&number: &u16| NodeRef {
+            node: NodeId(node_id(number)),
+            address: format!("10.0.0.{number}:7400"),
+        };
+        numbers.iter().map(reference).collect()
+    }
+
+    fn start(numbers: &[u16]) -> NextStep {
+        NextStep::StartNodes {
+            nodes: numbered(numbers),
+            may_be_cut_off: false,
+        }
+    }
+
+    fn steps(health: &Health) -> Vec<NextStep> {
+        let findings = health.findings.iter();
+        findings.map(|finding| finding.next_step.clone()).collect()
+    }
+
+    const WAIT_FOR_REBUILD: NextStep = NextStep::Wait {
+        until: Recovery::NodeRebuilt,
+    };
+
     #[test]
     fn a_cluster_without_faults_is_judged_by_its_size() {
         for (replies, state, summary, action) in [
@@ -537,7 +630,7 @@ mod tests {
                 unreplicated(2, 3),
                 Warning,
                 "has only 2 active nodes.",
-                Some("Add a third node."),
+                Some("Add a node."),
             ),
         ] {
             let health = health(replies, |_| {});
@@ -554,28 +647,88 @@ mod tests {
             state: Unavailable,
             summary: "33 % of keys are unavailable, because 10.0.0.3:7400 is down.".into(),
             action: Some(
-                "Restart it. If its disk is lost, run \
-                 `ratelimitctl node remove 00000003`."
-                    .into(),
+                "Start it. If its disk is lost, run `ratelimitctl node remove 00000003`.".into(),
             ),
             unavailable_share: 1365.0 / 4096.0,
             under_replicated_share: 0.0,
             warnings: Vec::new(),
+            findings: vec![Finding {
+                cause: "10.0.0.3:7400 is down".into(),
+                next_step: start(&[3]),
+            }],
         };
         assert_eq!(health(unreplicated(3, 1), |n| kill(n, 2)), expected);
     }
 
     #[test]
-    fn a_node_that_was_replaced_at_its_address_is_to_be_removed() {
-        let health = health(unreplicated(3, 1), |nodes| {
-            kill(nodes, 2);
-            for reply in &mut nodes[..2] {
-                let members = &mut ring_mut(reply).nodes;
-                members[2].address = members[1].address.clone();
-            }
+    fn a_node_that_was_replaced_at_its_address_is_removed_only_if_its_successor_is_stuck() {
+        let mut replies = unreplicated(3, 1);
+        kill(&mut replies, 2);
+        for reply in &mut replies[..2] {
+            ring_mut(reply).nodes[1].address = "10.0.0.3:7400".into();
+        }
+        assert_eq!(steps(&health(replies.clone(), |_| {})), [WAIT_FOR_REBUILD]);
+
+        let stuck = health(replies, |n| {
+            status_mut(&mut n[1]).replacement_blocked = "no quorum".into();
         });
-        let action = "If the old disk is lost, run `ratelimitctl node remove 00000003`.";
-        assert_eq!(health.action.as_deref(), Some(action));
+        let nodes = numbered(&[3]);
+        assert_eq!(steps(&stuck), [NextStep::RemoveNodes { nodes }]);
+    }
+
+    #[test]
+    fn damaged_nodes_are_removed_only_if_nothing_else_brings_a_quorum_back() {
+        let both_damaged = health(replicated(3), |n| {
+            damage(n, 1);
+            damage(n, 2);
+            status_mut(&mut n[0]).without_majority = 1366;
+        });
+        assert_eq!(
+            both_damaged.summary,
+            "100 % of keys are unavailable, because 10.0.0.2:7400, 10.0.0.3:7400 are damaged, \
+             waiting."
+        );
+        let commands =
+            "`ratelimitctl node remove 00000002` and `ratelimitctl node remove 00000003`";
+        assert!(both_damaged.action.unwrap().contains(commands));
+
+        let one_is_down = health(replicated(3), |n| {
+            kill(n, 1);
+            damage(n, 2);
+        });
+        assert_eq!(steps(&one_is_down), [start(&[2]), WAIT_FOR_REBUILD]);
+
+        let has_quorum = health(replicated(3), |n| {
+            damage(n, 2);
+            fail_over(n);
+        });
+        assert_eq!(steps(&has_quorum), [WAIT_FOR_REBUILD]);
+
+        let partitioned = health(replicated(3), |n| {
+            damage(n, 2);
+            disconnect(&mut n[0], &[2]);
+        });
+        assert_eq!(
+            steps(&partitioned),
+            [WAIT_FOR_REBUILD, NextStep::CheckNetwork]
+        );
+    }
+
+    #[test]
+    fn a_cluster_that_lacks_nodes_resumes_drained_ones_or_adds_new_ones() {
+        let drained = health(unreplicated(3, 3), |n| {
+            ring_mut(&mut n[2]).nodes[2].state = NodeState::Draining;
+        });
+        let nodes = numbered(&[3]);
+        assert_eq!(steps(&drained), [NextStep::ResumeNodes { nodes }]);
+
+        let last_survivor = health(unreplicated(1, 3), |n| {
+            let members = &mut ring_mut(&mut n[0]).nodes;
+            members.push(members[0].clone());
+            members[1].node = node_id(2);
+            members[1].state = NodeState::Removed;
+        });
+        assert_eq!(steps(&last_survivor), [NextStep::AddNodes { count: 2 }]);
     }
 
     #[test]

@@ -3,8 +3,10 @@
 //!
 //! [`ClusterPoller`] discovers the nodes and collects a [`NodeReport`] from each.
 //! [`ClusterSnapshot`] merges the reports, taking the most common opinion where they differ.
-//! [`Health`] is the verdict on a snapshot, and [`warnings()`] describes the differences.
+//! [`Health`] is the verdict on a snapshot, with a [`NextStep`] for each fault, and [`warnings()`]
+//! describes the differences.
 
+mod advice;
 #[cfg(any(test, feature = "test-util"))]
 #[expect(
     clippy::unwrap_used,
@@ -24,12 +26,14 @@ mod tests;
 mod upgrade;
 mod warnings;
 
+pub use self::advice::{Finding, NextStep, NodeRef, Recovery};
 pub use self::format::NodeId;
 pub use self::health::{Health, HealthState, unavailable_slots};
 pub use self::poller::{ClusterPoller, PollError};
 pub use self::redundancy::Redundancy;
 pub use self::report::{
-    CheckRates, NodeReply, NodeReport, UnreachableNode, find_member, has_departed,
+    CheckRates, NoResponse, NodeReply, NodeReport, UnreachableNode, damage_of, damaged_status,
+    find_member, has_departed,
 };
 pub use self::slots::{SlotAssignment, SlotMove, SlotRange};
 pub use self::snapshot::{ClusterSnapshot, NodeSummary};

@@ -9,7 +9,9 @@ use std::{iter, mem};
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use ratelimit_client::{Admin, ClientBuilder, ConnectError, Error, NodeState, RingNode};
+use ratelimit_client::{
+    Admin, ClientBuilder, ConnectError, Error, NodeState, NodeStatus, RingNode,
+};
 use ratelimit_engine::clock::mono_now;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -17,7 +19,9 @@ use tokio::time::sleep;
 use tokio::{join, select};
 
 use super::format::{NodeId, join};
-use super::report::{CounterSample, NodeReply, NodeReport, find_member, has_departed};
+use super::report::{
+    CounterSample, NoResponse, NodeReply, NodeReport, damage_of, find_member, has_departed,
+};
 
 /// How long a node may stay silent once another has responded. Connecting takes two round trips,
 /// or three if the node is busy, so this suffices for a round-trip time of 250 ms.
@@ -45,13 +49,36 @@ pub enum PollError {
     Silent,
     #[error("a different node, {0}, is at its address")]
     DifferentNode(NodeId),
+    /// See [`NoResponse::Damaged`].
+    #[error("{explanation}")]
+    Damaged {
+        cause: String,
+        /// The node's own account, which includes the cause and the way out.
+        explanation: String,
+    },
 }
 
 impl PollError {
-    fn with_causes(&self) -> String {
+    /// Explains a failed request for the ring. A damaged node has none, but reports its status.
+    fn without_ring(error: Error, status: Option<&NodeStatus>) -> Self {
+        if let Some(status) = status
+            && let Some(cause) = damage_of(status)
+        {
+            return Self::Damaged {
+                cause: cause.to_owned(),
+                explanation: status.replacement_blocked.clone(),
+            };
+        }
+        error.into()
+    }
+
+    fn to_no_response(&self) -> NoResponse {
+        if let Self::Damaged { cause, .. } = self {
+            return NoResponse::Damaged(cause.clone());
+        }
         let causes =
             iter::successors(self.source(), |&error| error.source()).map(ToString::to_string);
-        join(iter::once(self.to_string()).chain(causes), ": ")
+        NoResponse::Failed(join(iter::once(self.to_string()).chain(causes), ": "))
     }
 }
 
@@ -323,8 +350,8 @@ impl<'a> Round<'a> {
         for (node, address) in self.members {
             self.replies.entry(node).or_insert_with(|| {
                 let reason = match self.poller.failures.get(&address) {
-                    Some(failure) => failure.error.with_causes(),
-                    None => "a different node is at its address".to_owned(),
+                    Some(failure) => failure.error.to_no_response(),
+                    None => "a different node is at its address".into(),
                 };
                 NodeReply {
                     node,
@@ -420,7 +447,7 @@ impl Query {
         };
         select! {
             biased;
-            result = fetch_report(admin) => Ok(result?),
+            result = fetch_report(admin) => result,
             () = silence => Err(PollError::Silent),
         }
     }
@@ -440,12 +467,16 @@ async fn finish_dial(dial: &mut Dial) -> Result<Admin, PollError> {
     Ok(dial.await.map_err(|_| Error::Closed)??)
 }
 
-async fn fetch_report(admin: &Admin) -> Result<NodeReport, Error> {
+async fn fetch_report(admin: &Admin) -> Result<NodeReport, PollError> {
     let start = mono_now();
     let ring = async { (admin.ring().await, mono_now().since(start)) };
     let ((ring, round_trip), status) = join!(ring, admin.status());
+    let ring = match ring {
+        Ok(ring) => ring,
+        Err(error) => return Err(PollError::without_ring(error, status.as_ref().ok())),
+    };
     Ok(NodeReport {
-        ring: ring?,
+        ring,
         status: status.ok(),
         round_trip_us: u64::try_from(round_trip.as_micros()).unwrap_or(u64::MAX),
         ..NodeReport::default()

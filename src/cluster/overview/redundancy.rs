@@ -164,8 +164,12 @@ impl Redundancy {
         ))
     }
 
+    pub(super) fn has_broken_links(&self) -> bool {
+        !self.disconnected.is_empty()
+    }
+
     pub(super) fn disconnected_pairs(&self, name: impl Fn(NodeId) -> String) -> Option<String> {
-        if self.disconnected.is_empty() {
+        if !self.has_broken_links() {
             return None;
         }
         let pairs = self

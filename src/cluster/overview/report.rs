@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use ratelimit_client::{NodeLoad, NodeState, NodeStatus, RingNode, RingStatus};
+use ratelimit_client::{NodeLoad, NodeState, NodeStatus, RingNode, RingStatus, StorageHealth};
 use serde::Serialize;
 
 use super::format::{NodeId, escape, per_second};
@@ -14,7 +14,24 @@ pub struct NodeReply<T = NodeReport> {
     /// The node's advertised address.
     pub address: String,
     /// The response, or the reason why there was none.
-    pub result: Result<T, String>,
+    pub result: Result<T, NoResponse>,
+}
+
+/// Why a node has not responded to a request.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum NoResponse {
+    #[error("{0}")]
+    Failed(String),
+    /// The node is running, but cannot use its data directory for this reason. It waits until the
+    /// cluster can do without that data.
+    #[error("damaged, waiting: {0}")]
+    Damaged(String),
+}
+
+impl From<&str> for NoResponse {
+    fn from(reason: &str) -> Self {
+        Self::Failed(reason.to_owned())
+    }
 }
 
 impl<T> NodeReply<T> {
@@ -22,12 +39,17 @@ impl<T> NodeReply<T> {
         self.result.as_ref().ok()
     }
 
+    pub const fn is_damaged(&self) -> bool {
+        matches!(self.result, Err(NoResponse::Damaged(_)))
+    }
+
     pub fn unreachable(&self) -> Option<UnreachableNode> {
         let reason = self.result.as_ref().err()?;
         Some(UnreachableNode {
             node: self.node,
             address: escape(&self.address),
-            reason: escape(reason),
+            reason: escape(&reason.to_string()),
+            is_damaged: self.is_damaged(),
         })
     }
 }
@@ -37,13 +59,16 @@ pub struct UnreachableNode {
     node: NodeId,
     address: String,
     reason: String,
+    #[serde(skip)]
+    is_damaged: bool,
 }
 
 impl fmt::Display for UnreachableNode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let node = self.node;
         let address = &self.address;
-        write!(f, "{node} at {address} is unreachable: {}", self.reason)
+        let prefix = if self.is_damaged { "" } else { "unreachable: " };
+        write!(f, "{node} at {address} is {prefix}{}", self.reason)
     }
 }
 
@@ -60,6 +85,32 @@ pub struct NodeReport {
 impl NodeReport {
     pub const fn node(&self) -> NodeId {
         NodeId(self.ring.node)
+    }
+
+    /// Whether the node cannot take over from the member that had its address.
+    pub(super) fn is_replacement_blocked(&self) -> bool {
+        let status = self.status.as_ref();
+        status.is_some_and(|status| !status.replacement_blocked.is_empty())
+    }
+}
+
+/// The status of a node that waits because it cannot use its data directory. It has no boot
+/// counter, which tells it from a node whose storage has failed while it was running.
+pub fn damaged_status(cause: String, explanation: String) -> NodeStatus {
+    NodeStatus {
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        storage: StorageHealth::Failed(cause),
+        replacement_blocked: explanation,
+        ..NodeStatus::default()
+    }
+}
+
+/// Returns the cause, if `status` is a [`damaged_status`].
+pub fn damage_of(status: &NodeStatus) -> Option<&str> {
+    let is_waiting = status.boot_counter == 0 && !status.replacement_blocked.is_empty();
+    match &status.storage {
+        StorageHealth::Failed(cause) if is_waiting => Some(cause),
+        StorageHealth::Failed(_) | StorageHealth::Ok => None,
     }
 }
 

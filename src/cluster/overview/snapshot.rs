@@ -83,6 +83,8 @@ pub struct NodeSummary<'a> {
     pub target_slots: u64,
     /// `None` if the node did not respond.
     pub report: Option<&'a NodeReport>,
+    /// Whether the node gave no report because it cannot use its data directory.
+    pub is_damaged: bool,
 }
 
 impl<'a> NodeSummary<'a> {
@@ -112,6 +114,7 @@ impl<'a> NodeSummary<'a> {
             slots: slots.owned_by(id),
             target_slots: slots.targeted_at(id),
             report,
+            is_damaged: reply.is_some_and(NodeReply::is_damaged),
         }
     }
 

@@ -117,10 +117,10 @@ fn serve(node: &Arc<FakeNode>, members: &[RingNode], delay: Duration) {
     });
 }
 
-fn errors(replies: &[NodeReply]) -> Vec<&str> {
+fn errors(replies: &[NodeReply]) -> Vec<String> {
     assert_eq!(replies.len(), 2);
     let errors = replies.iter().filter_map(|r| r.result.as_ref().err());
-    errors.map(String::as_str).collect()
+    errors.map(ToString::to_string).collect()
 }
 
 #[tokio::test]

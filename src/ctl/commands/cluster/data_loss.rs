@@ -106,14 +106,15 @@ impl EndQuarantineOutput {
             match &reply.result {
                 Ok(report) if report.status.is_some() => None,
                 Ok(_) => Some("cannot read its quarantine status".to_owned()),
-                Err(reason) => Some(reason.clone()),
+                Err(reason) => Some(reason.to_string()),
             }
         };
         let missed: Vec<_> = acks
             .into_iter()
             .filter_map(|ack| {
+                let ack_error = ack.result.err().map(|reason| reason.to_string());
                 Some(MissedNode {
-                    reason: ack.result.err().or_else(|| status_error(ack.node))?,
+                    reason: ack_error.or_else(|| status_error(ack.node))?,
                     address: ack.address,
                 })
             })
@@ -193,7 +194,7 @@ impl AcknowledgeLossOutput {
         let nodes = acks.iter().filter(|ack| ack.result.is_ok()).count();
         let missed = acks.into_iter().filter_map(|ack| {
             Some(MissedNode {
-                reason: ack.result.err()?,
+                reason: ack.result.err()?.to_string(),
                 address: ack.address,
             })
         });

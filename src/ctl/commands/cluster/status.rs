@@ -87,6 +87,8 @@ struct NodeHealth {
     address: String,
     /// The error, if the node did not respond.
     unreachable: Option<String>,
+    /// Whether the node is running, but cannot use its data directory.
+    is_damaged: bool,
     /// The number of slots that the loss of this node would stop.
     stops: u64,
     disk_is_slow: bool,
@@ -105,7 +107,8 @@ impl FaultTolerance {
             NodeHealth {
                 node: node.id,
                 address: escape(&node.address),
-                unreachable: error.map(|reason| escape(reason)),
+                unreachable: error.map(|reason| escape(&reason.to_string())),
+                is_damaged: node.is_damaged,
                 stops: redundancy
                     .critical_slots
                     .get(&node.id)
@@ -162,7 +165,8 @@ impl Render for FaultTolerance {
         }
         for node in &self.nodes {
             if let Some(reason) = &node.unreachable {
-                page.line(&format!("{} is unreachable: {reason}", node.address));
+                let prefix = if node.is_damaged { "" } else { "unreachable: " };
+                page.line(&format!("{} is {prefix}{reason}", node.address));
             }
         }
 
@@ -197,7 +201,7 @@ mod tests {
             "25 % of keys may be unavailable, because 10.0.0.4:7400 does not respond. Check \
              it, and the network between here and it.\n\
              Replication is down between 10.0.0.1:7400 and 10.0.0.2:7400. Check the network \
-             between them, and their logs.\n\
+             between the nodes, and their logs.\n\
              The disk of 10.0.0.2:7400 is slow. Check the disk: requests that wait for it may \
              fail.\n\
              1,024 slots not served by any reachable node; 1,024 slots under-replicated (fewer \
@@ -207,6 +211,9 @@ mod tests {
         );
         let json = serde_json::to_value(&status).unwrap();
         assert_eq!(json["health"]["state"], "unavailable");
+        let next_step = &json["health"]["findings"][0]["next_step"];
+        assert_eq!(next_step["kind"], "check_nodes");
+        assert_eq!(next_step["nodes"][0]["address"], "10.0.0.4:7400");
         assert_eq!(json["may_lose_one"], false);
         assert_eq!(json["under_replicated"], 1024);
         assert_eq!(json["nodes"][1]["stops"], 1024);

@@ -1,0 +1,228 @@
+//! What an operator should do about a fault.
+//!
+//! All advice in `ratelimitctl cluster status` and the console is rendered from a [`NextStep`]. The
+//! simulator's operator acts on the same values, which tests that the advice works.
+
+use std::fmt;
+
+use ratelimit_client::ClockHealth;
+use serde::Serialize;
+
+use super::format::{NodeId, join, sentence};
+use super::redundancy::abbreviate;
+use super::snapshot::NodeSummary;
+
+/// Something that is wrong, and what to do about it.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub struct Finding {
+    /// A clause that can follow "because".
+    pub cause: String,
+    pub next_step: NextStep,
+}
+
+impl fmt::Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", sentence(&self.cause), self.next_step)
+    }
+}
+
+/// A node that a step applies to.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct NodeRef {
+    pub node: NodeId,
+    /// Escaped for display.
+    pub address: String,
+}
+
+impl From<&NodeSummary<'_>> for NodeRef {
+    fn from(node: &NodeSummary<'_>) -> Self {
+        Self {
+            node: node.id,
+            address: node.name(),
+        }
+    }
+}
+
+/// The best thing to do about a [`Finding`]. It displays as whole sentences, in which backticks
+/// mark commands.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(tag = "kind", rename_all = "snake_case")]
+pub enum NextStep {
+    /// The cluster recovers by itself.
+    Wait {
+        until: Recovery,
+    },
+    /// Start these nodes with their data directories, and remove any whose disk is lost.
+    StartNodes {
+        nodes: Vec<NodeRef>,
+        /// Whether the nodes may be running on the other side of a partition, where all is well.
+        may_be_cut_off: bool,
+    },
+    /// Remove these nodes, whose data is gone. Their slots stay unavailable until then.
+    RemoveNodes {
+        nodes: Vec<NodeRef>,
+    },
+    /// Start this many new nodes.
+    AddNodes {
+        count: u32,
+    },
+    /// Let these drained nodes take slots again.
+    ResumeNodes {
+        nodes: Vec<NodeRef>,
+    },
+    /// Recover the overrides from a backup, and clear the alert.
+    AcknowledgeLoss,
+    /// Follow the instructions that the node was given when the cluster rejected it.
+    RejoinNode {
+        node: NodeRef,
+        instructions: String,
+    },
+    /// Find out why these nodes do not respond, although their peers consider them alive.
+    CheckNodes {
+        nodes: Vec<NodeRef>,
+    },
+    /// Find out why a node that responds cannot report its status.
+    InspectNode {
+        node: NodeRef,
+    },
+    /// Find out why nodes that respond cannot reach each other.
+    CheckNetwork,
+    /// Find out why the endpoints belong to different clusters.
+    CheckEndpoints,
+    CheckSlowDisk {
+        node: NodeRef,
+    },
+    RepairDisk {
+        node: NodeRef,
+    },
+    EnlargeDisk {
+        node: NodeRef,
+    },
+    CorrectClock {
+        node: NodeRef,
+        clock: ClockHealth,
+    },
+    CorrectPolicyFile {
+        node: NodeRef,
+    },
+}
+
+/// What a cluster achieves without an operator.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Recovery {
+    ReplicasInSync,
+    SlotsServed,
+    /// A node that has lost its data gets it back from the other replicas.
+    NodeRebuilt,
+    QuarantineOver,
+    PoliciesAgree,
+}
+
+impl fmt::Display for NextStep {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Wait { until } => f.write_str(until.advice()),
+            Self::StartNodes {
+                nodes,
+                may_be_cut_off,
+            } => {
+                if *may_be_cut_off {
+                    f.write_str(
+                        "Ask another node, and check the network. If there is no partition: ",
+                    )?;
+                }
+                match nodes.as_slice() {
+                    [_] => write!(f, "Start it. If its disk is lost, run {}.", removals(nodes)),
+                    _ => f.write_str(
+                        "Start them. Run `ratelimitctl node remove` for any whose disk is lost.",
+                    ),
+                }
+            }
+            Self::RemoveNodes { nodes } => write!(
+                f,
+                "If an intact, current data directory still exists, start its node with it. \
+                 Otherwise run {}: slots without a quorum then restart from the copy that is \
+                 left, if any, with their keys quarantined.",
+                removals(nodes)
+            ),
+            Self::AddNodes { count: 1 } => f.write_str("Add a node."),
+            Self::AddNodes { count } => write!(f, "Add {count} nodes."),
+            Self::ResumeNodes { nodes } => {
+                let command =
+                    |node: &NodeRef| format!("`ratelimitctl node resume --node {}`", node.node);
+                let commands = abbreviate(nodes.iter().map(command));
+                write!(f, "Run {commands}, or add a node.")
+            }
+            Self::AcknowledgeLoss => f.write_str(
+                "Recover the overrides from your latest backup, then run `ratelimitctl cluster \
+                 acknowledge-loss`. With `--resume`, that also ends the quarantine.",
+            ),
+            Self::RejoinNode { instructions, .. } => f.write_str(&sentence(instructions)),
+            Self::CheckNodes { nodes } => {
+                let it = if nodes.len() == 1 { "it" } else { "them" };
+                write!(f, "Check {it}, and the network between here and {it}.")
+            }
+            Self::InspectNode { .. } => f.write_str("Check its disk, its load and its log."),
+            Self::CheckNetwork => {
+                f.write_str("Check the network between the nodes, and their logs.")
+            }
+            Self::CheckEndpoints => f.write_str(
+                "Check the endpoints, and whether both nodes were started with `--create`.",
+            ),
+            Self::CheckSlowDisk { .. } => {
+                f.write_str("Check the disk: requests that wait for it may fail.")
+            }
+            Self::RepairDisk { .. } => {
+                f.write_str("Check its disk, and restart the node unless it recovers.")
+            }
+            Self::EnlargeDisk { .. } => f.write_str("Enlarge it: new keys are refused."),
+            Self::CorrectClock { node, clock } => {
+                let remedy = clock.problem().and_then(|problem| problem.split_once("; "));
+                let remedy = remedy.map_or("check its clock", |(_, remedy)| remedy);
+                // Without `--node`, the command would confirm the clock of the endpoint.
+                let command = format!("confirm-clock --node {}", node.node);
+                f.write_str(&sentence(&remedy.replace("confirm-clock", &command)))
+            }
+            Self::CorrectPolicyFile { node } => write!(
+                f,
+                "Correct the file; the node's log and `ratelimitctl cluster status --node {}` show \
+                 the error. The previous policies stay active.",
+                node.node
+            ),
+        }
+    }
+}
+
+impl Recovery {
+    const fn advice(self) -> &'static str {
+        match self {
+            Self::ReplicasInSync => {
+                "Wait before you stop a node. `ratelimitctl ring` shows the progress."
+            }
+            Self::SlotsServed => {
+                "If this lasts more than a few seconds, run `ratelimitctl ring` and read the \
+                 nodes' logs."
+            }
+            Self::NodeRebuilt => {
+                "Wait: the data is copied from the other replicas. If `ratelimitctl ring` shows \
+                 no progress, read the log of the node at that address."
+            }
+            Self::QuarantineOver => {
+                "Wait: each key recovers one window after the loss, and a calendar quota when its \
+                 period ends. `ratelimitctl usage --set` restores a key at once. `ratelimitctl \
+                 cluster acknowledge-loss --resume` restores all, which can then exceed their \
+                 limits by the lost grants."
+            }
+            Self::PoliciesAgree => {
+                "If this lasts more than a few seconds, `ratelimitctl ring` names the nodes."
+            }
+        }
+    }
+}
+
+/// The commands that remove `nodes`. None is left out, because slots recover only after the last.
+fn removals(nodes: &[NodeRef]) -> String {
+    let command = |node: &NodeRef| format!("`ratelimitctl node remove {}`", node.node);
+    join(nodes.iter().map(command), " and ")
+}
