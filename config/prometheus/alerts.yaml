@@ -141,7 +141,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: '{{ $value }} slots of {{ $labels.job }} lost their counts, overrides and blocks.'
+          summary: '{{ $value }} slots of {{ $labels.job }} may have lost counts, overrides and blocks.'
           runbook: src/docs/runbooks/data-loss.md
 
   - name: ratelimit-capacity

@@ -319,7 +319,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: a }
             exp_annotations:
-              summary: 64 slots of a lost their counts, overrides and blocks.
+              summary: 64 slots of a may have lost counts, overrides and blocks.
               runbook: src/docs/runbooks/data-loss.md
       - { alertname: RatelimitSlotsLost, eval_time: 6m, exp_alerts: [] }
 

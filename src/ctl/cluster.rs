@@ -8,7 +8,8 @@ use ratelimit_cluster::overview::ClusterPoller;
 pub(crate) use ratelimit_cluster::overview::fixtures;
 pub(crate) use ratelimit_cluster::overview::{
     ClusterSnapshot, Health, HealthState, NoResponse, NodeReply, NodeSummary, SlotAssignment,
-    SlotMove, SlotRange, UnreachableNode, find_member, has_departed, lost_slots_warning, warnings,
+    SlotMove, SlotRange, UnreachableNode, damage_of, find_member, has_departed, lost_slots_warning,
+    warnings,
 };
 
 use crate::connect::{Connector, REQUEST_TIMEOUT};

@@ -53,9 +53,9 @@ pub(crate) use self::auth::AccessToken;
 pub(crate) use self::backend::Backend;
 pub(crate) use self::dispatch::Dispatcher;
 pub(crate) use self::http::{
-    HttpFrontend, HttpSettings, MetricsSource, NodeMetrics, ProbeFrontend,
+    HttpFrontend, HttpSettings, MetricsSource, NodeMetrics, ProbeFrontend, serve_not_ready,
 };
-pub(crate) use self::quic::serve_uninitialized;
+pub(crate) use self::quic::{Standby, serve_uninitialized};
 pub(crate) use self::resp::RespFrontend;
 pub(crate) use self::server::Server;
 pub(crate) use self::shutdown::ShutdownSignal;

@@ -18,7 +18,7 @@ use super::dispatch::{Dispatcher, poll_once};
 use super::shutdown::{ShutdownSignal, log_panic};
 
 /// Pause after a failed `accept`, which usually means that the process is out of file descriptors.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+pub(crate) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// A protocol served over TCP.
 pub(crate) trait TcpFrontend: Send + Sync + 'static {

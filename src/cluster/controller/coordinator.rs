@@ -18,7 +18,7 @@ use super::driver::ConsensusDriver;
 use super::handle::{ClusterHandle, ClusterView};
 use super::members::Members;
 use super::placement::{Placement, holds_slots};
-use super::startup::{REMOVED_KEY, ROSTER_KEY};
+use super::startup::{REMOVED_KEY, ROSTER_KEY, STALE_COPY_HINT};
 use super::{disk_health, neighbours, quorums, startup, status};
 use crate::consensus::{Consensus, ConsensusEvent, ConsensusMessage};
 use crate::gossip::identity::{Address, MemberId};
@@ -502,9 +502,17 @@ impl Coordinator {
                 // started later.
                 let is_stored = (will_rejoin || !self.members.was_admitted())
                     && self.engine.put_meta(REMOVED_KEY, reason.as_bytes()).is_ok();
-                self.on_removed(&reason).await;
                 if will_rejoin && is_stored {
+                    if self.stop_granting(&reason).await {
+                        tracing::warn!(
+                            reason,
+                            "this node has stopped granting, and will rebuild itself"
+                        );
+                    }
                     self.handle.notify_must_rejoin();
+                } else {
+                    self.on_removed(&format!("{reason}; {STALE_COPY_HINT}"))
+                        .await;
                 }
             }
             PeerRejection::ClusterMismatch { .. } => tracing::error!(
@@ -525,21 +533,29 @@ impl Coordinator {
         }
     }
 
+    async fn on_removed(&mut self, reason: &str) {
+        if self.stop_granting(reason).await {
+            tracing::error!(
+                reason,
+                "this node was removed from the cluster and has stopped granting"
+            );
+        }
+    }
+
     /// Stops granting for the rest of this incarnation. Also disconnects: some peers may still
     /// consider this node a member, and would not fail over while they hear from it.
-    async fn on_removed(&mut self, reason: &str) {
+    ///
+    /// Returns `false` if it had stopped already.
+    async fn stop_granting(&mut self, reason: &str) -> bool {
         if self.is_removed() {
-            return;
+            return false;
         }
         self.removal_reason = Some(reason.to_owned());
 
         self.driver.on_removed().await;
         self.leave_network();
-        tracing::error!(
-            reason,
-            "this node was removed from the cluster and has stopped granting"
-        );
         self.view_changed = true;
+        true
     }
 
     pub(super) fn step_down(&mut self) {

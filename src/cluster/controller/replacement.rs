@@ -17,6 +17,12 @@ use crate::consensus::Consensus;
 /// How long no slot may move before the replacement is reported as blocked.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// What to do if a node that has lost its data cannot get it back from a quorum.
+pub const NO_QUORUM_HINT: &str = "If a node with intact data is down, start it. Otherwise run \
+    `ratelimitctl node remove` for each node whose data is lost, as `ratelimitctl cluster status` \
+    lists them: slots without a quorum then restart from the copy that is left, if any, with their \
+    keys quarantined";
+
 /// The progress of replacing this node's predecessors.
 #[derive(Debug, Default)]
 pub(super) struct Replacement {
@@ -90,9 +96,7 @@ impl Replacement {
         };
         self.set_obstacle(cause.map(|cause| {
             format!(
-                "waiting to replace node {old}, which had this address: {cause}; start the nodes \
-                 that are down. If they are gone for good, `ratelimitctl node remove {old}` goes on \
-                 without them, and may lose counts"
+                "waiting to replace node {old}, which had this address: {cause}. {NO_QUORUM_HINT}"
             )
         }));
         None

@@ -11,11 +11,11 @@ use ratelimit_client::transport::tls::Credentials;
 use ratelimit_core::api::CertError;
 use ratelimit_core::policy::PolicySet;
 use ratelimit_core::protocol::peer::PeerRejection;
-use ratelimit_core::telemetry::{LogThrottle, error_chain};
+use ratelimit_core::telemetry::error_chain;
 use ratelimit_core::types::{BootCounter, ClusterVersion, NodeId, Slot};
 use ratelimit_engine::config::{ClusterConfig, ConfigError};
 use ratelimit_engine::storage::store::StoreError;
-use ratelimit_engine::{Engine, NodeInfo, NodeRole, clock};
+use ratelimit_engine::{Engine, NodeInfo, NodeRole};
 
 use crate::catalog::ClusterSize;
 use crate::consensus::{AcceptorState, Consensus};
@@ -42,6 +42,11 @@ pub(super) const ROSTER_KEY: &str = "roster";
 /// Metadata key of the reason for which peers rejected this data directory as a stale copy.
 /// The spelling is part of the stored format.
 pub(super) const REMOVED_KEY: &str = "evicted";
+
+/// What to do about a stale copy of a data directory, if the node cannot rebuild itself.
+pub const STALE_COPY_HINT: &str = "use the newest copy of the data directory, on one node only; \
+    to add this node as a new one, start it with --join and a data directory that contains only \
+    `certs`";
 
 /// The node's policy file, or the reason why it is invalid.
 pub type LoadedPolicyFile<'a> = Result<&'a PolicySet, &'a str>;
@@ -137,26 +142,19 @@ pub async fn join_cluster(options: &ClusterOptions<'_>) -> Result<NodeRole, Clus
     })
 }
 
-/// Asks a seed whether every slot has several replicas, however long that takes. Changes nothing on
-/// any node. Cancel safe.
+/// Asks a seed whether the cluster can do without this node's data, however long that takes. It can
+/// if every slot has other replicas, or if an operator has removed the node at this address. Changes
+/// nothing on any node. Cancel safe.
 ///
 /// # Errors
 /// As for [`join_cluster`].
 pub async fn is_cluster_replicated(
     options: &ClusterOptions<'_>,
 ) -> Result<bool, ClusterStartError> {
-    let mut log = LogThrottle::default();
     loop {
         let joined = wait_for_seed(options, NodeId(rand::random())).await?;
         if let Some(is_replicated) = joined.is_replicated {
             return Ok(is_replicated);
-        }
-        let now = Duration::from_nanos(clock::mono_now().as_ns());
-        if log.check(now).is_some() {
-            tracing::warn!(
-                "the data directory stays in place while some slots have no reachable quorum \
-                 without it; start the nodes that are down"
-            );
         }
         tokio::time::sleep(SEED_RETRY_DELAY).await;
     }
@@ -287,6 +285,7 @@ pub(super) fn cluster_size(roster: &Roster, local: &NodeInfo) -> ClusterSize {
 #[cfg(test)]
 mod tests {
     use ratelimit_core::types::Replicas;
+    use ratelimit_engine::clock;
     use ratelimit_engine::test_util::lose_power;
 
     use super::*;

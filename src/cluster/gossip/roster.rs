@@ -134,8 +134,7 @@ pub(crate) enum RosterError {
     /// The node was already seen with a higher boot counter.
     #[error(
         "node {node} has boot counter {claimed}, but was already seen with {known}: its data \
-             directory is a stale copy or is also in use elsewhere; keep the node with boot counter \
-             {known}, if there is one; to reuse this one, {REJOIN_HINT}"
+             directory is a stale copy or is also in use elsewhere"
     )]
     StaleBoot {
         node: NodeId,
@@ -145,8 +144,8 @@ pub(crate) enum RosterError {
     /// Two processes use the same node id. The one that was admitted first has the newer counts,
     /// even if it has stopped since.
     #[error(
-        "node {node} was already started at {known} from a copy of the same data directory: keep \
-             that one; stop the one at {claimed}, then {REJOIN_HINT}"
+        "node {node} was already started at {known} from a copy of the same data directory, so \
+             the one at {claimed} is out of date"
     )]
     Cloned {
         node: NodeId,
@@ -256,7 +255,7 @@ impl Roster {
     /// Checks the identity of a connecting node against its entry.
     ///
     /// # Errors
-    /// Returns why the node must not be admitted, and how to fix that.
+    /// Returns why the node must not be admitted.
     pub(crate) fn admit(&self, claim: IdentityClaim<'_>) -> Result<(), RosterError> {
         let node = claim.node;
         let Some(known) = self.entries.get(&node) else {

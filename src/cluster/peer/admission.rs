@@ -26,7 +26,9 @@ use super::newcomers::Newcomers;
 use super::rejections::{RejectionCounters, RejectionKind};
 use crate::gossip::generations::Generations;
 use crate::gossip::identity::{Address, MemberId};
-use crate::gossip::roster::{IdentityClaim, MAX_NODES, Roster, RosterEntry, RosterError};
+use crate::gossip::roster::{
+    IdentityClaim, MAX_NODES, MemberStatus, Roster, RosterEntry, RosterError,
+};
 
 /// Once one peer has checked this node, how long it waits for the others, which may be down.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -106,9 +108,25 @@ impl PeerAdmission {
     }
 
     /// The response to an admitted peer.
-    pub(super) fn welcome(&self, version: u16, kind: ConnectionKind) -> PeerWelcome {
-        self.local
-            .welcome(version, kind, *self.is_replicated.lock())
+    pub(super) fn welcome(&self, version: u16, kind: ConnectionKind, to: &Address) -> PeerWelcome {
+        let mut is_replicated = *self.is_replicated.lock();
+        // Removing two damaged nodes leaves their slots with one replica. The operator has given up
+        // the data of those nodes, so they must not keep it for the sake of such slots.
+        if kind == ConnectionKind::Join && is_replicated == Some(false) {
+            is_replicated = Some(self.was_removed_at(to));
+        }
+        self.local.welcome(version, kind, is_replicated)
+    }
+
+    /// Whether a node at `address` was removed, and no member has had that address since.
+    fn was_removed_at(&self, address: &Address) -> bool {
+        let roster = self.roster.read();
+        let at_address = || {
+            let entries = roster.entries();
+            entries.filter(|entry| entry.addresses.contains(address))
+        };
+        at_address().any(|entry| entry.status == MemberStatus::Removed)
+            && !at_address().any(RosterEntry::is_member)
     }
 
     pub(super) fn require_checks_by(&self, peers: BTreeSet<NodeId>) {
@@ -275,9 +293,10 @@ impl PeerAdmission {
         }
     }
 
-    /// Whether this node has dialled itself, which happens when it is one of its own seeds.
+    /// Whether this node has dialled itself, which happens when it is one of its own seeds, or has
+    /// the address of a member that it replaces.
     pub(super) fn is_self_dial(&self, hello: &PeerHello) -> bool {
-        *hello == self.local.hello(ConnectionKind::Probe)
+        *hello == self.local.hello(hello.kind)
     }
 
     /// Verifies the peer that responded to an outbound hello.
@@ -406,8 +425,7 @@ impl PeerAdmission {
 fn stale_rejection(hello: &PeerHello) -> PeerRejection {
     let node = NodeId(hello.node);
     let reason = format!(
-        "the data directory of node {node} is a stale copy: it lacks writes that the node has made; \
-         put the newest one back, or start it with --join and a directory that has only `certs`"
+        "the data directory of node {node} is a stale copy: it lacks writes that the node has made"
     );
     PeerRejection::StaleDataDir { reason }
 }

@@ -307,13 +307,18 @@ impl PeerDialer {
         kind: ConnectionKind,
     ) -> Result<Link, PeerDialError> {
         try_each_address(address, |to| async move {
-            let link = self.dial_one(address, to, kind).await?;
-            if link.peer.node != node {
-                let address = address.clone();
-                let found = link.peer.node;
-                return Err(PeerDialError::WrongNode { address, found });
-            }
-            Ok(link)
+            let found = match self.dial_one(address, to, kind).await {
+                Ok(link) if link.peer.node == node => return Ok(link),
+                Ok(link) => link.peer.node,
+                // This node has taken over the address of `node`.
+                Err(PeerDialError::RejectedByPeer {
+                    reason: PeerRejection::SameNode { node: local },
+                    ..
+                }) => NodeId(local),
+                Err(error) => return Err(error),
+            };
+            let address = address.clone();
+            Err(PeerDialError::WrongNode { address, found })
         })
         .await
     }

@@ -1,7 +1,7 @@
 //! Decides when to warn about an unreachable peer, and what to advise.
 
 use quinn::ConnectionError;
-use ratelimit_client::transport::{ALERT_CERT_EXPIRED, tls_alert};
+use ratelimit_client::transport::{ALERT_CERT_EXPIRED, CloseCode, tls_alert};
 use ratelimit_core::api::CERT_EXPIRED_HINT;
 
 use super::dial::PeerDialError;
@@ -51,6 +51,11 @@ impl DialFailures {
     }
 }
 
+fn is_waiting_to_join(error: &ConnectionError) -> bool {
+    let code = CloseCode::Uninitialized.number();
+    matches!(error, ConnectionError::ApplicationClosed(close) if close.error_code == code)
+}
+
 /// How to fix a dial error. `None` for rejections, which are reported separately.
 fn advice(error: &PeerDialError) -> Option<&'static str> {
     Some(match error {
@@ -65,6 +70,10 @@ fn advice(error: &PeerDialError) -> Option<&'static str> {
             if tls_alert(source) == Some(ALERT_CERT_EXPIRED) =>
         {
             CERT_EXPIRED_HINT
+        }
+        PeerDialError::ConnectionFailed { source, .. } if is_waiting_to_join(source) => {
+            "it is running, but has no usable data directory; `ratelimitctl cluster status` says \
+             what to do"
         }
         PeerDialError::ConnectionFailed { source, .. } => match **source {
             ConnectionError::TransportError(_) => {
@@ -82,9 +91,11 @@ fn advice(error: &PeerDialError) -> Option<&'static str> {
             }
         },
         PeerDialError::Transport(_) => "the cause is on this machine",
-        PeerDialError::Connect { .. }
-        | PeerDialError::Protocol { .. }
-        | PeerDialError::WrongNode { .. } => {
+        PeerDialError::WrongNode { .. } => {
+            "that is expected if it has lost its data directory; if it is still running, give it \
+             an --advertise address of its own"
+        }
+        PeerDialError::Connect { .. } | PeerDialError::Protocol { .. } => {
             "if it is running, set its --advertise to an address that reaches it from this \
              machine"
         }

@@ -168,7 +168,7 @@ impl PeerListener {
                 Err(CloseCode::ShuttingDown)
             }
             Ok((peer, kind, version)) => {
-                let welcome = self.admission.welcome(version, kind);
+                let welcome = self.admission.welcome(version, kind, &peer.address);
                 write_frame(&mut send, &PeerHelloResponse::Ok(welcome)).await;
                 let mut link = Link {
                     id: self.admission.next_id(),

@@ -1,8 +1,11 @@
 //! Errors from starting or reconfiguring a node.
 
+use std::error::Error as _;
+
 use ratelimit_client::transport::TransportError;
-use ratelimit_cluster::controller::ClusterStartError;
+use ratelimit_cluster::controller::{ClusterStartError, STALE_COPY_HINT};
 use ratelimit_core::api::CertError;
+use ratelimit_core::telemetry::error_chain;
 use ratelimit_engine::EngineError;
 use ratelimit_engine::config::PasswordError;
 use ratelimit_engine::storage::open::OpenError;
@@ -79,9 +82,9 @@ pub enum StartError {
     },
     /// Peers have found that the data directory is an old copy, and the node cannot replace it by
     /// itself, because it has no seeds or its cluster has one replica.
-    #[error("this node was removed from the cluster: {reason}")]
+    #[error("this node was removed from the cluster: {reason}; {STALE_COPY_HINT}")]
     Stale {
-        /// The cause, and what to do about it.
+        /// The cause.
         reason: String,
     },
     /// The HTTP settings, certificate or token are unusable.
@@ -96,22 +99,37 @@ pub enum StartError {
 }
 
 impl StartError {
-    /// Whether the data directory's contents are at fault. An unknown format, a full disk and a
-    /// permission error do not count.
-    pub(super) fn is_damaged_or_stale(&self) -> bool {
+    /// What is wrong with the contents of the data directory, if they are at fault. An unknown
+    /// format, a full disk and a permission error do not count.
+    ///
+    /// Unlike the error's message, this gives no advice, because the node may rebuild itself.
+    pub(super) fn damage(&self) -> Option<String> {
         match self {
-            Self::Stale { .. } => true,
-            Self::DataDirectory(source) => source.downcast_ref().is_some_and(OpenError::is_damage),
-            Self::Storage(source) => matches!(
-                source.downcast_ref(),
-                Some(StoreError::MetaUnreadable { .. } | StoreError::Unreadable { .. })
-            ),
-            _ => false,
+            Self::Stale { reason } => Some(reason.clone()),
+            Self::DataDirectory(source) => source.downcast_ref().and_then(damage_at_open),
+            Self::Storage(source) => source.downcast_ref().and_then(damage_in_store),
+            _ => None,
         }
     }
 
     pub(super) fn http(error: impl std::error::Error + Send + Sync + 'static) -> Self {
         Self::Http(Box::new(error))
+    }
+}
+
+fn damage_at_open(error: &OpenError) -> Option<String> {
+    error.is_damage().then(|| match error {
+        OpenError::FileMissing { name, .. } => format!("the file `{name}` is missing"),
+        OpenError::MetaUnreadable { name, .. } => format!("meta value `{name}` is unreadable"),
+        _ => error.source().map(error_chain).unwrap_or_default(),
+    })
+}
+
+fn damage_in_store(error: &StoreError) -> Option<String> {
+    match error {
+        StoreError::MetaUnreadable { name } => Some(format!("meta value `{name}` is unreadable")),
+        StoreError::Unreadable { source } => Some(error_chain(&**source)),
+        _ => None,
     }
 }
 

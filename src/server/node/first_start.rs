@@ -10,7 +10,7 @@ use ratelimit_cluster::upload::BackupUpload;
 use ratelimit_engine::NodeRole;
 
 use super::error::StartError;
-use crate::serve_uninitialized;
+use crate::{Standby, serve_uninitialized};
 
 /// Waits until a seed admits this node, or `ratelimitctl cluster init` tells it to create the
 /// cluster. Meanwhile it answers that command on `sockets`.
@@ -55,7 +55,7 @@ pub(super) async fn wait_for_cluster(
             joined = join_cluster(options) => joined,
         }
     };
-    let serve = |endpoint| serve_uninitialized(endpoint, &init, finished.clone());
+    let serve = |endpoint| serve_uninitialized(endpoint, Standby::New(&init), finished.clone());
     let (role, _) = join(role, join_all(endpoints.into_iter().map(serve))).await;
     Ok(role?)
 }

@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use ratelimit_client::transport::endpoint::UdpOptions;
-use ratelimit_client::transport::tls::Credentials;
+use ratelimit_client::transport::endpoint::{ServerEndpointConfig, UdpOptions};
+use ratelimit_client::transport::tls::{ClientAuth, Credentials};
 use ratelimit_client::{Client, ClientBuilder};
 use ratelimit_cluster::controller::ClusterOptions;
 use ratelimit_core::types::ClusterVersion;
@@ -166,6 +166,16 @@ impl NodeOptions {
             waiters: self.waiters,
             max_in_flight: u32::try_from(self.server_limits().max_in_flight).unwrap_or(u32::MAX),
         }
+    }
+
+    pub(super) fn endpoint_config(&self) -> Result<ServerEndpointConfig, StartError> {
+        let client_auth = if self.insecure {
+            ClientAuth::Optional
+        } else {
+            ClientAuth::Required
+        };
+        ServerEndpointConfig::new(&self.credentials, client_auth, self.udp)
+            .map_err(StartError::Credentials)
     }
 
     pub(super) fn server_limits(&self) -> ServerLimits {

@@ -1,18 +1,34 @@
 //! Rebuilds a node whose data directory is damaged or stale: sets the directory aside, and starts
 //! again as a new member. From there on it is like a node whose disk was wiped.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::pin::pin;
+use std::time::Duration;
 
-use ratelimit_cluster::controller::is_cluster_replicated;
-use ratelimit_core::telemetry::error_chain;
+use futures_util::future::join;
+use ratelimit_client::transport::endpoint::{bind, bind_tcp};
+use ratelimit_cluster::controller::{NO_QUORUM_HINT, is_cluster_replicated};
+use ratelimit_cluster::overview::damaged_status;
 use ratelimit_engine::storage::open::OpenError;
+use tokio::net::TcpListener;
+use tokio::time::{sleep, timeout};
 
+use super::certificates::load_https;
 use super::error::StartError;
 use super::options::NodeOptions;
 use super::run::Node;
+use crate::{Standby, serve_not_ready, serve_uninitialized};
+
+/// A cluster that can do without the node's data says so within this time.
+const ANSWER_TIME: Duration = Duration::from_secs(2);
+
+/// How long closed QUIC connections may keep their socket open, and how often to look.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Runs `launch`. If that finds the data directory unusable, and a member of the cluster confirms
-/// that every slot has other replicas, calls `set_aside` and runs `launch` again.
+/// that it can do without the data, calls `set_aside` and runs `launch` again.
 ///
 /// # Errors
 /// Fails if the last `launch` does, or if the data directory cannot be set aside.
@@ -22,8 +38,11 @@ pub async fn launch_or_rejoin(
     set_aside: impl FnOnce() -> Result<PathBuf, OpenError>,
 ) -> Result<Node, StartError> {
     let error = match Box::pin(launch()).await {
-        Err(error) if error.is_damaged_or_stale() => error,
-        result => return result,
+        Ok(node) => return Ok(node),
+        Err(error) => error,
+    };
+    let Some(cause) = error.damage() else {
+        return Err(error);
     };
 
     // The hello to a seed must state a nonzero port, but the configured one may be 0 and no socket
@@ -35,11 +54,16 @@ pub async fn launch_or_rejoin(
         return Err(error);
     }
 
-    tracing::error!(
-        cause = error_chain(&error),
+    tracing::warn!(
+        cause,
         "the data directory cannot be used; asking the cluster whether other nodes have its data"
     );
-    if !Box::pin(is_cluster_replicated(&cluster)).await? {
+    let mut answer = Box::pin(is_cluster_replicated(&cluster));
+    let is_replicated = match timeout(ANSWER_TIME, &mut answer).await {
+        Ok(answer) => answer?,
+        Err(_elapsed) => Box::pin(report_damage_until(options, cause, answer)).await??,
+    };
+    if !is_replicated {
         tracing::error!("some slots have only one replica, so the data directory stays in place");
         return Err(error);
     }
@@ -51,4 +75,63 @@ pub async fn launch_or_rejoin(
          `ratelimitctl cluster status` exits with 0"
     );
     Box::pin(launch()).await
+}
+
+/// Says why the node waits, in its log, its status and its probes, until `event` happens. Without
+/// that, the node would look like one that is down, and the advice would be to start it.
+async fn report_damage_until<T>(
+    options: &NodeOptions,
+    cause: String,
+    event: impl Future<Output = T>,
+) -> Result<T, StartError> {
+    let explanation = format!(
+        "damaged, waiting: {cause}. The data directory stays in place, and this node rebuilds \
+         itself once every slot has a quorum without it. {NO_QUORUM_HINT}"
+    );
+    tracing::error!("{explanation}");
+    let status = damaged_status(cause, explanation.clone());
+
+    let socket = bind(options.listen, 1)
+        .map_err(StartError::Listen)?
+        .remove(0);
+    let endpoint = options.endpoint_config()?.endpoint(socket);
+    let endpoint = endpoint.map_err(StartError::Listen)?;
+
+    // The main listener stays closed if it can, so that proxies get their connections refused.
+    let http = &options.http;
+    let (probe_address, tls) = match http.probe_listen {
+        Some(address) => (Some(address), None),
+        None => (http.listen, load_https(http)?),
+    };
+    let listener = probe_address.map(listen).transpose()?;
+    let probes = pin!(serve_not_ready(listener, tls.as_ref(), &explanation));
+
+    let (finish, finished) = tokio::sync::oneshot::channel::<()>();
+    let output = async {
+        let _finish = finish;
+        tokio::select! {
+            output = event => output,
+            never = probes => match never {},
+        }
+    };
+    let serving = serve_uninitialized(endpoint, Standby::Damaged(&status), finished);
+    let (output, ()) = join(output, serving).await;
+    wait_for_release(options.listen).await;
+    Ok(output)
+}
+
+fn listen(address: SocketAddr) -> Result<TcpListener, StartError> {
+    let socket = bind_tcp(address, 1).map_err(StartError::Listen)?.remove(0);
+    TcpListener::from_std(socket).map_err(StartError::http)
+}
+
+/// Waits until `address` can be bound again. quinn closes a socket in a background task, and does
+/// not say when. After a timeout, the next attempt to bind reports the error.
+async fn wait_for_release(address: SocketAddr) {
+    let released = async {
+        while bind(address, 1).is_err() {
+            sleep(RELEASE_POLL_INTERVAL).await;
+        }
+    };
+    timeout(RELEASE_TIMEOUT, released).await.ok();
 }

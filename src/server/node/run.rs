@@ -4,8 +4,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use ratelimit_client::transport::endpoint::{ServerEndpointConfig, bind};
-use ratelimit_client::transport::tls::ClientAuth;
+use ratelimit_client::transport::endpoint::bind;
 use ratelimit_cluster::admin::AdminApi;
 use ratelimit_cluster::catalog::PolicyFileState;
 use ratelimit_cluster::controller::{ControllerThread, LoadedPolicyFile};
@@ -119,15 +118,7 @@ impl Node {
     ) -> Result<Self, StartError> {
         // Check the credentials and bind first, so that configuration errors surface before
         // recovery.
-        let client_auth = if options.insecure {
-            ClientAuth::Optional
-        } else {
-            ClientAuth::Required
-        };
-
-        let mut endpoint_config =
-            ServerEndpointConfig::new(&options.credentials, client_auth, options.udp)
-                .map_err(StartError::Credentials)?;
+        let mut endpoint_config = options.endpoint_config()?;
         let certificates = Certificates::load(options)?;
         let worker_count = options.worker_count();
         let sockets = bind(options.listen, worker_count).map_err(StartError::Listen)?;

@@ -42,7 +42,7 @@ use tokio::time::timeout;
 
 use self::framing::{FrameReadError, read_frame};
 use self::stream::{RequestStream, StreamEnd, serve_admin_stream};
-pub(crate) use self::uninitialized::serve_uninitialized;
+pub(crate) use self::uninitialized::{Standby, serve_uninitialized};
 use super::admission::Admit;
 use super::dispatch::Dispatcher;
 use super::per_host::ConnectionPermit;

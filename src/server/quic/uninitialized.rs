@@ -1,5 +1,5 @@
-//! Serves a node that does not belong to a cluster yet. It accepts nothing but
-//! `ratelimitctl cluster init`, and tells everyone else why.
+//! Serves a node that is not a member of a cluster yet. It accepts only the request that its
+//! [`Standby`] names, and tells everyone else why.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use ratelimit_client::transport::CloseCode;
 use ratelimit_client::transport::tls::Alpn;
 use ratelimit_cluster::audit::{Actor, admin_change};
 use ratelimit_cluster::init::ClusterInit;
-use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse};
+use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse, InitOutcome, NodeStatus};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame::{FrameBuffer, MAX_ADMIN_REQUEST_BYTES, decode};
 use ratelimit_core::protocol::hello::Welcome;
@@ -30,10 +30,19 @@ const MAX_CONNECTIONS: usize = 256;
 /// How long open connections have to receive their response once the node has a cluster.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Why a node is not a member yet.
+#[derive(Clone, Copy)]
+pub(crate) enum Standby<'a> {
+    /// Its data directory is empty. It accepts `ratelimitctl cluster init`.
+    New(&'a ClusterInit<'a>),
+    /// Its data directory cannot be used. It reports this status.
+    Damaged(&'a NodeStatus),
+}
+
 /// Serves `endpoint` until `stop` resolves, and then closes it.
 pub(crate) async fn serve_uninitialized(
     endpoint: Endpoint,
-    init: &ClusterInit<'_>,
+    standby: Standby<'_>,
     stop: impl Future,
 ) {
     let mut connections = FuturesUnordered::new();
@@ -44,7 +53,7 @@ pub(crate) async fn serve_uninitialized(
             Some(()) = connections.next() => {}
             Some(incoming) = endpoint.accept() => {
                 if connections.len() < MAX_CONNECTIONS {
-                    connections.push(serve_connection(incoming, init));
+                    connections.push(serve_connection(incoming, standby));
                 } else {
                     incoming.refuse();
                 }
@@ -58,20 +67,21 @@ pub(crate) async fn serve_uninitialized(
     timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await.ok();
 }
 
-async fn serve_connection(incoming: Incoming, init: &ClusterInit<'_>) {
+async fn serve_connection(incoming: Incoming, standby: Standby<'_>) {
     let limits = ServerLimits::default();
     let Ok(Ok(connection)) = timeout(limits.handshake_timeout, incoming).await else {
         return;
     };
 
     let code = match authorized_protocol(&connection) {
-        Some(Alpn::Admin) => serve_admin(&connection, init, &limits).await,
+        Some(Alpn::Admin) => serve_admin(&connection, standby, &limits).await,
         Some(Alpn::Client) => CloseCode::Uninitialized,
         Some(Alpn::Peer) => {
             let hello = timeout(limits.hello_timeout, read_peer_hello(&connection)).await;
             // Other nodes that are waiting to join have no cluster id.
             if let Ok(Some(hello)) = hello
                 && hello.cluster != 0
+                && let Standby::New(init) = standby
             {
                 init.on_dialled_by_member(&hello.address);
             }
@@ -90,7 +100,7 @@ async fn read_peer_hello(connection: &Connection) -> Option<PeerHello> {
 
 async fn serve_admin(
     connection: &Connection,
-    init: &ClusterInit<'_>,
+    standby: Standby<'_>,
     limits: &ServerLimits,
 ) -> CloseCode {
     let welcome = |version| Welcome {
@@ -115,7 +125,7 @@ async fn serve_admin(
         };
         let result = match decode(frame) {
             Ok(request) => {
-                admin_change::record(&actor, &request, None, execute(&request, init)).await
+                admin_change::record(&actor, &request, None, execute(&request, standby)).await
             }
             Err(error) => Err(WireError::Malformed {
                 reason: error.to_string(),
@@ -129,11 +139,22 @@ async fn serve_admin(
 
 async fn execute(
     request: &AdminRequest<'_>,
-    init: &ClusterInit<'_>,
+    standby: Standby<'_>,
 ) -> Result<AdminResponse, WireError> {
-    match request {
-        AdminRequest::Init(step) => init.handle(*step).await.map(AdminResponse::Init),
-        _ => Err(WireError::CommandRefused {
+    match (standby, request) {
+        (Standby::New(init), AdminRequest::Init(step)) => {
+            init.handle(*step).await.map(AdminResponse::Init)
+        }
+        (Standby::Damaged(_), AdminRequest::Init(_)) => {
+            Ok(AdminResponse::Init(InitOutcome::Exists))
+        }
+        (Standby::Damaged(status), AdminRequest::NodeStatus) => {
+            Ok(AdminResponse::NodeStatus(Box::new(status.clone())))
+        }
+        (Standby::Damaged(status), _) => Err(WireError::CommandRefused {
+            reason: status.replacement_blocked.clone(),
+        }),
+        (Standby::New(_), _) => Err(WireError::CommandRefused {
             reason: CloseCode::Uninitialized.to_string(),
         }),
     }

@@ -35,6 +35,30 @@ async fn assert_replaced(cluster: &Cluster, used: u64) {
     eventually("the cluster is healthy", || {
         cluster.ctl(0, &["cluster", "status"]).0 == Some(0)
     });
+    assert_usage(cluster, used).await;
+    assert_no_needless_advice(cluster);
+}
+
+/// A node that rebuilds itself is an ordinary event, so no log may ask for a repair by hand.
+fn assert_no_needless_advice(cluster: &Cluster) {
+    for index in cluster.running() {
+        let log = cluster.node(index).log().snapshot();
+        for phrase in [
+            "`certs`",
+            "was copied",
+            "was removed",
+            "rejected this node",
+            "set its --advertise",
+        ] {
+            assert!(
+                !log.contains(phrase),
+                "node {index} says `{phrase}`:\n{log}"
+            );
+        }
+    }
+}
+
+async fn assert_usage(cluster: &Cluster, used: u64) {
     let client = cluster.client().connect().await.unwrap();
     for n in 0..KEYS {
         let decision = client.peek("long", &format!("key-{n}")).await.unwrap();
@@ -143,10 +167,65 @@ async fn a_damaged_directory_stays_in_place_while_the_others_have_no_quorum() {
     let data = cluster.data(2);
     damage(&data, "MANIFEST");
     cluster.spawn(2);
-    let waits = cluster.node(2).log().wait_for("no reachable quorum");
+    let waits = cluster.node(2).log().wait_for("damaged, waiting");
     assert!(waits.is_some() && !data.join("set-aside").exists());
+    let advice = format!("{} is down. Start it.", cluster.address(1));
+    wait_for_status(&cluster, &advice);
     cluster.restart(1);
     assert_replaced(&cluster, 1).await;
+}
+
+/// Waits until `cluster status` prints `text`, and returns all that it prints.
+fn wait_for_status(cluster: &Cluster, text: &str) -> String {
+    let mut printed = String::new();
+    eventually(&format!("the status says `{text}`"), || {
+        (_, printed) = cluster.ctl(0, &["cluster", "status"]);
+        printed.contains(text)
+    });
+    printed
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_damaged_nodes_say_why_they_wait_and_the_advice_brings_them_back() {
+    let mut cluster = counted_cluster().await;
+    for index in 0..3 {
+        cluster.kill(index);
+    }
+    cluster.restart(0);
+    for index in [1, 2] {
+        damage(&cluster.data(index), ".sst");
+        cluster.spawn(index);
+    }
+
+    let status = wait_for_status(&cluster, "are damaged, waiting");
+    for index in [1, 2] {
+        let logged = cluster.node(index).log().wait_for("damaged, waiting");
+        let readiness = get(cluster.http(index), "/readyz", &[]);
+        assert_eq!(readiness.status, 503);
+        let (_, own_status) = cluster.ctl(index, &["cluster", "status", "--node"]);
+        for text in [logged.unwrap(), readiness.body, own_status] {
+            assert!(text.contains("damaged, waiting"), "{text}");
+            assert!(text.contains("ratelimitctl node remove"), "{text}");
+        }
+    }
+
+    // Every other part of the first line is between backticks.
+    let commands = status.lines().next().unwrap().split('`').skip(1).step_by(2);
+    for command in commands {
+        let args: Vec<_> = command.split(' ').skip(1).chain(["--yes"]).collect();
+        eventually(command, || cluster.ctl(0, &args).0 == Some(0));
+    }
+    for index in [1, 2] {
+        cluster.node_mut(index).wait_serving();
+        assert!(cluster.data(index).join("set-aside/1/db").exists());
+    }
+    cluster.wait_in_sync().await;
+    wait_for_status(&cluster, "acknowledge-loss");
+    eventually("the cluster is healthy", || {
+        cluster.ctl(0, &["cluster", "acknowledge-loss", "--resume", "--yes"]);
+        cluster.ctl(0, &["cluster", "status"]).0 == Some(0)
+    });
+    assert_usage(&cluster, 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

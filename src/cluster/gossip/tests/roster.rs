@@ -235,7 +235,7 @@ fn the_capacity_warning_starts_early_and_repeats_in_steps() {
 #[test]
 fn a_false_identity_is_rejected_with_the_reason() {
     const CLONED: &str = "was already started at a.example:7400 from a copy of the same data \
-            directory: keep that one; stop the one at b.example:7400";
+            directory, so the one at b.example:7400 is out of date";
     let mut removed = entry(2, 1, 1, MemberStatus::Removed);
     removed.certificate = String::new();
     let roster = roster_of([entry(1, 5, 1, MemberStatus::Active), removed]);

@@ -157,7 +157,7 @@ async fn a_clone_is_rejected_while_the_original_is_connected() {
     let second = hello(2, 1, &free_address());
     let rejection = expect_rejection(&dialer, &one, &second).await.to_string();
     assert!(
-        rejection.contains("keep that one; stop the one at"),
+        rejection.contains("from a copy of the same data directory"),
         "{rejection}"
     );
     let foreign = Handshaker::new(

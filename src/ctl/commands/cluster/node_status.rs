@@ -6,7 +6,7 @@ use ratelimit_client::{Admin, Error, NodeStatus, RingReplicas, RingStatus, Stora
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::cluster::{SlotAssignment, find_member, has_departed, lost_slots_warning};
+use crate::cluster::{SlotAssignment, damage_of, find_member, has_departed, lost_slots_warning};
 use crate::format::{
     NodeId, PolicyHash, bytes, duration, escape, join, number, plural, with_percent,
 };
@@ -121,6 +121,12 @@ impl Serialize for NodeStatusOutput {
 impl Render for NodeStatusOutput {
     fn render(&self, page: &mut Page) {
         let status = &self.status;
+        if damage_of(status).is_some() {
+            let explanation = page.paint(RED, &status.replacement_blocked);
+            page.fields(&[("node", self.address.clone()), ("storage", explanation)]);
+            return;
+        }
+
         let mut fields = vec![("node", format!("{} at {}", status.node, self.address))];
         // Health comes first, because `--watch` shows only the top in a small terminal.
         fields.extend(self.health_fields(page));

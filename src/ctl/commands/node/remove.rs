@@ -64,7 +64,7 @@ impl<'a> Removal<'a> {
         let addresses = self
             .replies
             .iter()
-            .filter(|reply| reply.node != id && reply.result.is_err())
+            .filter(|reply| reply.node != id && reply.result.is_err() && !reply.is_damaged())
             .map(|reply| &reply.address);
         let unreachable = join(addresses, ", ");
         if !unreachable.is_empty() {
