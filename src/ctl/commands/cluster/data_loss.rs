@@ -2,15 +2,21 @@
 
 use std::time::Duration;
 
-use ratelimit_client::{Admin, NodeCommand};
+use ratelimit_client::{Admin, NodeCommand, NodeStatus};
+use ratelimit_engine::clock::mono_now;
 use serde::Serialize;
+use tokio::time::sleep;
 
-use crate::cluster::{ClusterClient, NodeReply};
+use crate::cluster::{ClusterClient, ClusterSnapshot, NodeReply};
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
-use crate::format::{NodeId, duration, escape, millis, number};
+use crate::format::{NodeId, duration, escape, millis, number, plural};
 use crate::output::{self, Output, Page, Render};
 use crate::prompt::confirm;
+use crate::stall::POLL_INTERVAL;
+
+/// How long a command waits for slots that are moving or have no owner.
+const SKIPPED_SLOTS_TIMEOUT: Duration = Duration::from_secs(30);
 
 const MAY_BE_MISSING: &str = "A surviving copy or a restored backup lacks the grants, blocks and \
     override changes that had not reached it, and any rows that were corrupt. A slot without a copy \
@@ -42,13 +48,10 @@ impl AcknowledgeLossArgs {
             NodeCommand::AcknowledgeLoss
         };
 
-        let send = async |admin: &Admin| admin.node_command(command).await;
-        let acks =
-            ClusterClient::scope(connector, async |cluster| cluster.broadcast(send).await).await?;
-
-        let result = AcknowledgeLossOutput::new(acks);
+        let sent = send_to_all_slots(connector, command).await?;
+        let result = AcknowledgeLossOutput::new(sent.acks, sent.skipped_slots);
         output.print(&result)?;
-        Ok(Exit::success_if(result.missed.is_empty()))
+        Ok(Exit::success_if(result.is_complete()))
     }
 }
 
@@ -58,18 +61,73 @@ pub(super) async fn end_quarantine(
     window: Duration,
 ) -> Result<Exit, CliError> {
     let window_ms = millis(window);
-    let command = NodeCommand::EndQuarantines(window_ms);
-    ClusterClient::scope(connector, async |cluster| {
-        let send = async |admin: &Admin| admin.node_command(command).await;
-        let acks = cluster.broadcast(send).await?;
+    let sent = send_to_all_slots(connector, NodeCommand::EndQuarantines(window_ms)).await?;
 
-        // An acknowledgement does not say which quarantines were too young to end.
-        let after = cluster.poll().await?;
-        let result = EndQuarantineOutput::new(window_ms, acks, &after);
-        output.print(&result)?;
-        Ok(Exit::success_if(result.is_complete()))
+    // An acknowledgement does not say which quarantines were too young to end.
+    let result = EndQuarantineOutput::new(window_ms, sent.acks, &sent.after, sent.skipped_slots);
+    output.print(&result)?;
+    Ok(Exit::success_if(result.is_complete()))
+}
+
+/// The outcome of sending a command to all nodes.
+struct Broadcast {
+    acks: Vec<NodeReply<()>>,
+    /// A poll that followed the command.
+    after: Vec<NodeReply>,
+    skipped_slots: u64,
+}
+
+/// A node applies `command` only to the slots that it is serving, and slots move a lot after a loss.
+/// So this sends it to all nodes until no slot was skipped, a node fails, or time is up.
+async fn send_to_all_slots(
+    connector: &Connector,
+    command: NodeCommand,
+) -> Result<Broadcast, CliError> {
+    let send = async |admin: &Admin| admin.node_command(command).await;
+    let deadline = mono_now().plus(SKIPPED_SLOTS_TIMEOUT);
+    ClusterClient::scope(connector, async |cluster| {
+        loop {
+            let before = cluster.poll().await?;
+            let acks = cluster.request_each(before.clone(), send).await?;
+            let after = cluster.poll().await?;
+
+            let skipped_slots = skipped_slots(command, &before, &after);
+            let has_failed = acks.iter().any(|ack| ack.result.is_err());
+            if skipped_slots == 0 || has_failed || mono_now() >= deadline {
+                return Ok(Broadcast {
+                    acks,
+                    after,
+                    skipped_slots,
+                });
+            }
+            sleep(POLL_INTERVAL).await;
+        }
     })
     .await
+}
+
+/// How many slots `command` may have skipped, given the polls before and after it.
+fn skipped_slots(command: NodeCommand, before: &[NodeReply], after: &[NodeReply]) -> u64 {
+    let unserved = |replies| ClusterSnapshot::new(replies).redundancy.unserved;
+    let has_work_left = |status: &NodeStatus| match command {
+        NodeCommand::AcknowledgeLoss => status.lost_slots > 0,
+        NodeCommand::ResumeAfterLoss => status.lost_slots > 0 || status.quarantined_keys > 0,
+        _ => status.quarantined_keys > 0,
+    };
+    if !statuses(after).any(has_work_left) {
+        return unserved(after);
+    }
+
+    // A slot may also have been frozen between the polls, and be served again by now.
+    let freezes = |replies| statuses(replies).map(|status| status.freezes).sum::<u64>();
+    let moved = freezes(after).abs_diff(freezes(before));
+    moved.max(unserved(before)).max(unserved(after))
+}
+
+fn statuses(replies: &[NodeReply]) -> impl Iterator<Item = &NodeStatus> {
+    replies
+        .iter()
+        .filter_map(|reply| reply.response()?.status.as_ref())
 }
 
 #[derive(Debug, Serialize)]
@@ -79,6 +137,8 @@ struct EndQuarantineOutput {
     nodes: usize,
     /// The nodes that did not, or whose state afterwards is unknown.
     missed: Vec<MissedNode>,
+    /// The slots that were moving or had no owner, and so may have missed the command.
+    skipped_slots: u64,
     /// Quarantines that are younger than the window plus one second.
     remaining: Vec<RemainingQuarantine>,
 }
@@ -99,7 +159,12 @@ struct RemainingQuarantine {
 }
 
 impl EndQuarantineOutput {
-    fn new(window_ms: u64, acks: Vec<NodeReply<()>>, after: &[NodeReply]) -> Self {
+    fn new(
+        window_ms: u64,
+        acks: Vec<NodeReply<()>>,
+        after: &[NodeReply],
+        skipped_slots: u64,
+    ) -> Self {
         let total = acks.len();
         let status_error = |node: NodeId| {
             let reply = after.iter().find(|reply| reply.node == node)?;
@@ -133,12 +198,13 @@ impl EndQuarantineOutput {
             window_ms,
             nodes: total - missed.len(),
             missed,
+            skipped_slots,
             remaining: remaining.collect(),
         }
     }
 
     const fn is_complete(&self) -> bool {
-        self.missed.is_empty() && self.remaining.is_empty()
+        self.missed.is_empty() && self.skipped_slots == 0 && self.remaining.is_empty()
     }
 }
 
@@ -150,7 +216,7 @@ impl Render for EndQuarantineOutput {
         page.line(&format!(
             "ended quarantines older than {window} on {done} of {total} nodes"
         ));
-        render_missed(&self.missed, page);
+        render_missed(&self.missed, self.skipped_slots, page);
 
         for node in &self.remaining {
             let scope = match node.quarantine_ms {
@@ -169,7 +235,7 @@ impl Render for EndQuarantineOutput {
     }
 }
 
-fn render_missed(missed: &[MissedNode], page: &mut Page) {
+fn render_missed(missed: &[MissedNode], skipped_slots: u64, page: &mut Page) {
     for MissedNode { address, reason } in missed {
         page.line(&format!(
             "failed on {}: {}",
@@ -179,6 +245,12 @@ fn render_missed(missed: &[MissedNode], page: &mut Page) {
     }
     if !missed.is_empty() {
         page.line("run this again when those nodes are reachable or have been removed");
+    } else if skipped_slots > 0 {
+        page.line(&format!(
+            "may have skipped {}, which had no owner or kept moving; run this again when \
+             `ratelimitctl cluster status` reports neither",
+            plural(skipped_slots, "slot")
+        ));
     }
 }
 
@@ -187,10 +259,12 @@ struct AcknowledgeLossOutput {
     /// The number of nodes that executed the command.
     nodes: usize,
     missed: Vec<MissedNode>,
+    /// The slots that were moving or had no owner, and so may have missed the command.
+    skipped_slots: u64,
 }
 
 impl AcknowledgeLossOutput {
-    fn new(acks: Vec<NodeReply<()>>) -> Self {
+    fn new(acks: Vec<NodeReply<()>>, skipped_slots: u64) -> Self {
         let nodes = acks.iter().filter(|ack| ack.result.is_ok()).count();
         let missed = acks.into_iter().filter_map(|ack| {
             Some(MissedNode {
@@ -201,7 +275,12 @@ impl AcknowledgeLossOutput {
         Self {
             nodes,
             missed: missed.collect(),
+            skipped_slots,
         }
+    }
+
+    const fn is_complete(&self) -> bool {
+        self.missed.is_empty() && self.skipped_slots == 0
     }
 }
 
@@ -210,14 +289,14 @@ impl Render for AcknowledgeLossOutput {
         let done = self.nodes;
         let total = self.nodes + self.missed.len();
         page.line(&format!("cleared the alert on {done} of {total} nodes"));
-        render_missed(&self.missed, page);
+        render_missed(&self.missed, self.skipped_slots, page);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::fixtures::{failed_reply, healthy, status_mut};
+    use crate::cluster::fixtures::{failed_reply, healthy, replicated, ring_mut, status_mut};
 
     const HOUR_MS: u64 = 3_600_000;
 
@@ -230,9 +309,37 @@ mod tests {
 
     #[test]
     fn acknowledge_loss_lists_nodes_that_fail() {
-        let text = AcknowledgeLossOutput::new(vec![ack(1), failed_reply(2)]).to_plain_text(None);
+        let text = AcknowledgeLossOutput::new(vec![ack(1), failed_reply(2)], 0).to_plain_text(None);
         let expected = "on 1 of 2 nodes\nfailed on 10.0.0.99:7400: timeout\nrun this again";
         assert!(text.contains(expected), "{text}");
+    }
+
+    #[test]
+    fn a_slot_without_an_owner_makes_either_command_fail() {
+        let served = replicated(4);
+        let mut partly_served = served.clone();
+        ring_mut(&mut partly_served[0]).replicas.runs.clear();
+        let skipped = skipped_slots(NodeCommand::AcknowledgeLoss, &served, &partly_served);
+        assert_eq!(skipped, 1024);
+
+        let acknowledged = AcknowledgeLossOutput::new(vec![ack(1)], skipped);
+        let ended = EndQuarantineOutput::new(HOUR_MS, vec![ack(1)], &served, skipped);
+        assert!(!acknowledged.is_complete() && !ended.is_complete());
+        let text = acknowledged.to_plain_text(None);
+        assert!(text.contains("skipped 1,024 slots"), "{text}");
+    }
+
+    #[test]
+    fn slots_that_moved_meanwhile_count_as_skipped_only_if_work_is_left() {
+        let before = replicated(3);
+        let mut after = before.clone();
+        status_mut(&mut after[0]).freezes += 64;
+        status_mut(&mut after[1]).quarantined_keys = 5;
+        let skipped = |command, after| skipped_slots(command, &before, after);
+        assert_eq!(skipped(NodeCommand::AcknowledgeLoss, &after), 0);
+        assert_eq!(skipped(NodeCommand::ResumeAfterLoss, &after), 64);
+        assert_eq!(skipped(NodeCommand::EndQuarantines(0), &after), 64);
+        assert_eq!(skipped(NodeCommand::EndQuarantines(0), &before), 0);
     }
 
     #[test]
@@ -246,7 +353,7 @@ mod tests {
             let status = status_mut(&mut after[0]);
             status.quarantined_keys = keys;
             status.quarantine_ms = ms;
-            let output = EndQuarantineOutput::new(HOUR_MS, vec![ack(1)], &after);
+            let output = EndQuarantineOutput::new(HOUR_MS, vec![ack(1)], &after, 0);
             assert_eq!(output.is_complete(), keys == 0);
             let text = output.to_plain_text(None);
             assert!(text.contains(expected), "{text}");
@@ -259,7 +366,7 @@ mod tests {
             (vec![ack(1), failed_reply(2)], vec![]),
             (vec![ack(1), ack(2)], vec![failed_reply(2)]),
         ] {
-            let output = EndQuarantineOutput::new(HOUR_MS, acks, &after);
+            let output = EndQuarantineOutput::new(HOUR_MS, acks, &after, 0);
             assert!(!output.is_complete());
             let text = output.to_plain_text(None);
             let expected = "on 1 of 2 nodes\nfailed on 10.0.0.99:7400: timeout\nrun this again";

@@ -107,7 +107,7 @@ enum ClusterCommand {
     /// first. Without --resume, this only clears the alert. Stored `unlimited` overrides then apply
     /// again. After a restore, --resume accepts the backup's stale usage.
     ///
-    /// Exits with 1 if any node could not be reached.
+    /// Exits with 1 if any node or slot could not be reached.
     AcknowledgeLoss(AcknowledgeLossArgs),
 }
 
