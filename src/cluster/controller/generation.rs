@@ -13,7 +13,6 @@ use ratelimit_engine::storage::fail_stop::StorageFailed;
 use tokio::task::JoinHandle;
 
 use super::coordinator::Coordinator;
-use super::members::gossip_targets;
 use super::startup::GENERATIONS_KEY;
 use crate::gossip::generations::Generations;
 use crate::peer::frame::{MAX_GENERATIONS, PeerFrame};
@@ -58,8 +57,10 @@ impl GenerationWriter {
                 .generations()
                 .lock()
                 .merge(local, synced);
+            // To all peers, because any of them may be the only one that checks this node after a
+            // restart.
             if is_new {
-                announce(coordinator);
+                coordinator.broadcast(&PeerFrame::Generations(vec![(local, synced)]));
             }
         }
 
@@ -100,30 +101,6 @@ impl GenerationWriter {
         self.running = Some(spawn_blocking(write));
         self.stored = known;
         self.next_write = now.plus(WRITE_INTERVAL);
-    }
-}
-
-/// The frame with the last generation that this node has synced, if it has one.
-pub(super) fn announcement(coordinator: &Coordinator) -> Option<PeerFrame> {
-    let local = coordinator.members().local_node();
-    let synced = coordinator.network().generations().lock().get(local)?;
-    Some(PeerFrame::Generations(vec![(local, synced)]))
-}
-
-/// Sends this node's generation to its neighbours, which check it after a restart. A few other
-/// peers get it too, because the neighbours may be down then, and with one replica there may be
-/// none. The rest get it with their digests.
-fn announce(coordinator: &mut Coordinator) {
-    let Some(frame) = announcement(coordinator) else {
-        return;
-    };
-    let members = coordinator.members();
-    let local = members.local_node();
-    let mut recipients = coordinator.neighbours().clone();
-    recipients.extend(gossip_targets(local, members.connected()));
-
-    for peer in recipients {
-        coordinator.send(peer, &frame);
     }
 }
 

@@ -308,7 +308,6 @@ impl Controller {
             PeerFrame::RosterDigest(roster_digest),
             self.catalog.announcement(),
         ];
-        frames.extend(generation::announcement(coordinator));
         if let Some(space) = self.engine.disk_space().latest() {
             frames.push(PeerFrame::DiskHeadroom(space.headroom_bytes()));
         }
