@@ -45,6 +45,7 @@ mod lease_scripts;
 mod lease_workload;
 mod limit_scripts;
 mod limit_workload;
+mod lost_nodes;
 mod machine;
 mod nemesis;
 mod network;

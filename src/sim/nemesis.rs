@@ -826,13 +826,5 @@ impl<'a> Nemesis<'a> {
             self.world.run_for(3 * SECOND);
             self.remove_lost_nodes(machines[0]);
         }
-
-        // Only the node with the last copy of a slot can restart it.
-        if self.lost_nodes.len() > 1 {
-            for &id in &machines[1..] {
-                self.world.run_for(SECOND);
-                self.remove_lost_nodes(id);
-            }
-        }
     }
 }

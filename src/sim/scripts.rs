@@ -3,7 +3,7 @@
 
 use clap::ValueEnum;
 use ratelimit_core::protocol::admin::NodeCommand;
-use ratelimit_core::types::{Position, Slot};
+use ratelimit_core::types::{ClusterVersion, Position, Slot};
 use ratelimit_engine::config::AfterPowerLoss;
 
 use super::machine::{Breakpoint, Crash};
@@ -11,7 +11,7 @@ use super::network::{LinkQuality, MachineId};
 use super::recorder::{count_of, violation};
 use super::time::{SECOND, sleep};
 use super::world::World;
-use super::{policy_workload, workload};
+use super::{lost_nodes, policy_workload, workload};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Script {
@@ -57,6 +57,22 @@ pub(crate) enum Script {
     ChangedWeights,
     /// Three replicas become one, and three again
     ChangedReplicaCount,
+    /// Two of three nodes are lost and removed, with restarts in between
+    SuccessiveLosses,
+    /// The same in cluster version 1
+    SuccessiveLossesInVersion1,
+    /// Two of three nodes are lost at once, and two new ones join in turn
+    Regrowth,
+    /// Two nodes drain at once; use four nodes
+    ConcurrentDrains,
+    /// Two nodes that share slots are wiped, and each is removed once; use seven nodes
+    WipedPair,
+    /// Two nodes are removed while a third is down; use five nodes
+    RemovalWithAbsentNode,
+    /// A node's successor is replaced too; use five nodes
+    ReplacedTwice,
+    /// All peers can tell a recent backup from its original; use seven nodes and one replica
+    RecentBackup,
     /// Admins change the policies on both sides of a partition
     IsolatedCatalogOwner,
     /// The catalog's owner dies when a change has reached a replica, but no node's copy
@@ -68,7 +84,11 @@ pub(crate) enum Script {
 impl Script {
     pub(crate) fn run(self, nodes: u8, replicas: u8) {
         let quarantines = self == Self::MovedQuarantine;
-        let mut world = World::start(nodes, &workload::policy_file(), move |options| {
+        let version = match self {
+            Self::SuccessiveLossesInVersion1 => ClusterVersion::V1,
+            _ => ClusterVersion::NEWEST,
+        };
+        let mut world = World::start_at(version, nodes, &workload::policy_file(), move |options| {
             options.cluster.replicas = replicas;
             if matches!(self, Self::DelayedSnapshot | Self::DelayedCommits) {
                 // Slow enough for a fault to strike in the middle of a transfer.
@@ -104,6 +124,15 @@ impl Script {
             Self::Blackout => blackout(&mut world),
             Self::ChangedWeights => changed_weights(&mut world),
             Self::ChangedReplicaCount => changed_replica_count(&mut world),
+            Self::SuccessiveLosses | Self::SuccessiveLossesInVersion1 => {
+                lost_nodes::one_after_the_other(&mut world);
+            }
+            Self::Regrowth => lost_nodes::regrowth(&mut world),
+            Self::ConcurrentDrains => lost_nodes::concurrent_drains(&mut world),
+            Self::WipedPair => lost_nodes::wiped_pair(&mut world),
+            Self::RemovalWithAbsentNode => lost_nodes::removal_with_absent_node(&mut world),
+            Self::ReplacedTwice => lost_nodes::replaced_twice(&mut world),
+            Self::RecentBackup => lost_nodes::recent_backup(&mut world),
             Self::IsolatedCatalogOwner => policy_workload::isolated_owner(&mut world),
             Self::KilledCatalogOwner => policy_workload::killed_writer(&mut world),
             Self::LostCatalog => policy_workload::lost_slot(&mut world),

@@ -278,6 +278,10 @@ impl World {
         options.cluster.join = join;
         options.supported_version = server.supported_version;
         (self.configure)(&mut options);
+        self.environment
+            .consensus
+            .borrow_mut()
+            .on_replica_count_requested(options.cluster.replicas);
         server
             .machine
             .set_supported_version(options.supported_version);
@@ -466,6 +470,10 @@ impl World {
     }
 
     pub(crate) fn command(&self, id: MachineId, command: NodeCommand) {
+        if let NodeCommand::Replicas(replicas) = command {
+            let mut checker = self.environment.consensus.borrow_mut();
+            checker.on_replica_count_requested(replicas);
+        }
         self.admin(id, async move |admin| admin.node_command(command).await);
     }
 

@@ -89,10 +89,9 @@ pub(crate) enum ConsensusEvent {
     Heartbeat { peer: NodeId, is_responsive: bool },
     /// Part of the local data of these slots cannot be read (R5).
     Damaged { slots: SlotSet },
-    /// The operator declares a node permanently lost. Slots that have no other replica left restart
-    /// on this node, from its copy and quarantined. Must be sent to one node only, and may be
-    /// repeated.
-    ForceRecover { lost: NodeId },
+    /// Restarts these slots on this node, from its copy and quarantined, if all of their other
+    /// replicas were removed. Each slot must be sent to one node only. May be repeated.
+    ForceRecover { slots: SlotSet },
 }
 
 /// An output of [`super::Consensus::step`].

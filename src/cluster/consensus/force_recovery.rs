@@ -3,21 +3,20 @@
 //! The operator's declaration replaces the quorum that can no longer reply, and nothing verifies
 //! it. If a "lost" node is merely partitioned, it keeps granting until it learns the new
 //! configuration, and the two owners together may exceed a limit. To contain that risk:
-//! - A node that is connected cannot be declared lost.
-//! - A slot is recovered only when all of its other replicas were declared lost in this
-//!   incarnation.
+//! - A slot is not recovered while one of its other replicas is connected.
+//! - A slot is recovered only when all of its other replicas were removed.
 //! - The new version and ballot are far above anything that the lost node can reach by restarting
 //!   on its own, so it steps down as soon as it sees them.
 //! - The slot keeps this node's copy, which may lack the last commits, and is quarantined until
 //!   the forgotten grants no longer count.
 //!
-//! One node, which must be connected to all remaining ones, recovers all such slots regardless of
-//! the targets. The rebalancer spreads them afterwards. If each node recovered its own targets, two
-//! nodes with different views could claim the same slot, with no quorum to decide between them.
+//! There is no quorum to decide between two nodes that claim the same slot, so the controller must
+//! ask only one. That node recovers the slot regardless of the targets, and the rebalancer moves it
+//! afterwards.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ratelimit_core::types::{NodeId, Replicas, Slot, SlotConfig};
+use ratelimit_core::types::{NodeId, Replicas, Slot, SlotConfig, SlotSet};
 
 use super::context::RoleContext;
 use super::event::TaskId;
@@ -30,11 +29,9 @@ use super::state::Completeness;
 /// restarting.
 const FORCED_JUMP: u64 = 1 << 20;
 
-/// The nodes declared lost, and the forced configurations being installed.
+/// The forced configurations being installed.
 #[derive(Debug, Default)]
 pub(super) struct ForceRecovery {
-    /// Nodes declared lost in this incarnation that are still replicas of some slot.
-    lost_nodes: BTreeSet<NodeId>,
     installs: BTreeMap<TaskId, BTreeMap<Slot, SlotConfig>>,
 }
 
@@ -49,37 +46,27 @@ impl ForceRecovery {
             .any(|configs| configs.contains_key(&slot))
     }
 
-    #[cfg(test)]
-    pub(super) fn lost_node_count(&self) -> usize {
-        self.lost_nodes.len()
-    }
-
-    /// A node that connects is not lost after all.
-    pub(super) fn on_connected(&mut self, peer: NodeId) {
-        self.lost_nodes.remove(&peer);
-    }
-
-    /// Declares `lost` permanently lost, and starts to recover the slots that are lost with it.
-    pub(super) fn declare_lost(
-        &mut self,
-        cx: &mut RoleContext,
-        proposer: &mut Proposer,
-        lost: NodeId,
-    ) {
+    /// Starts to recover those of `slots` that are lost, and have no other survivor than this node.
+    pub(super) fn start(&mut self, cx: &mut RoleContext, proposer: &mut Proposer, slots: &SlotSet) {
         let me = cx.me();
-        if lost == me || cx.is_connected(lost) {
-            cx.ignore(IgnoreReason::NodeAlive);
-            return;
-        }
-        self.lost_nodes.insert(lost);
-        self.prune_lost_nodes(cx);
+        let mut lost_slots = Vec::new();
+        for slot in slots.iter().filter(|&slot| !self.is_installing(slot)) {
+            let Some(config) = cx.slots().chosen(slot).copied() else {
+                continue;
+            };
+            if !has_lost_quorum(&config.replicas, cx.removed()) {
+                continue;
+            }
 
-        let lost_slots: Vec<(Slot, u64)> = chosen_configs(cx)
-            .filter(|(_, config)| {
-                config.replicas.contains(lost) && is_slot_lost(config, &self.lost_nodes, me)
-            })
-            .map(|(slot, config)| (slot, config.version))
-            .collect();
+            // Another survivor might have newer data.
+            let is_gone = |node: NodeId| cx.removed().contains(&node) && !cx.is_connected(node);
+            let mut replicas = config.replicas.as_slice().iter();
+            if replicas.all(|&node| node == me || is_gone(node)) {
+                lost_slots.push((slot, config.version));
+            } else {
+                cx.ignore(IgnoreReason::NodeAlive);
+            }
+        }
         if lost_slots.is_empty() {
             return;
         }
@@ -111,16 +98,6 @@ impl ForceRecovery {
         }
     }
 
-    /// Bounds the set over a long uptime. A lost node only matters while it is a replica of some
-    /// slot, whose other replicas may be declared lost later.
-    fn prune_lost_nodes(&mut self, cx: &RoleContext) {
-        let replicas: BTreeSet<NodeId> = chosen_configs(cx)
-            .flat_map(|(_, config)| config.replicas.as_slice())
-            .copied()
-            .collect();
-        self.lost_nodes.retain(|node| replicas.contains(node));
-    }
-
     /// Learns, broadcasts and serves forced configurations once they are durable.
     pub(super) fn on_installed(
         &mut self,
@@ -145,22 +122,8 @@ impl ForceRecovery {
     }
 }
 
-/// Whether declaring all of `lost` lost would leave any slot to recover.
-pub(super) fn has_lost_slots(cx: &RoleContext, lost: &BTreeSet<NodeId>) -> bool {
-    chosen_configs(cx).any(|(_, config)| is_slot_lost(config, lost, cx.me()))
-}
-
-/// Whether a quorum is lost and no replica other than `me` survives. Another survivor might have
-/// newer data.
-fn is_slot_lost(config: &SlotConfig, lost: &BTreeSet<NodeId>, me: NodeId) -> bool {
-    let replicas = config.replicas.as_slice();
-    let lost_count = replicas.iter().filter(|node| lost.contains(node)).count();
-    lost_count >= config.replicas.quorum()
-        && replicas
-            .iter()
-            .all(|node| lost.contains(node) || *node == me)
-}
-
-fn chosen_configs(cx: &RoleContext) -> impl Iterator<Item = (Slot, &SlotConfig)> {
-    Slot::all().filter_map(|slot| Some((slot, cx.slots().chosen(slot)?)))
+/// Whether too few of `replicas` remain for a quorum: at most one of three, one of two, or none.
+pub(crate) fn has_lost_quorum(replicas: &Replicas, removed: &BTreeSet<NodeId>) -> bool {
+    let nodes = replicas.as_slice().iter();
+    nodes.filter(|node| !removed.contains(node)).count() < replicas.quorum()
 }

@@ -26,7 +26,7 @@ pub(crate) enum IgnoreReason {
     Busy,
     /// A list has the wrong length or repeats a slot.
     WrongSize,
-    /// Forced recovery names this node or a connected peer as lost.
+    /// Forced recovery names a slot that has another replica, which survives or is connected.
     NodeAlive,
     /// An `Accept` without a preceding `Prepare`, although this node is the only replica.
     NotPrepared,

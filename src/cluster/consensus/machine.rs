@@ -12,7 +12,7 @@ use super::context::RoleContext;
 use super::event::{ConsensusEffect, ConsensusEvent, MoveProgress, TaskId};
 use super::failure_detector::{FailureDetector, monitored_owners};
 use super::follower::FollowerRole;
-use super::force_recovery::{ForceRecovery, has_lost_slots};
+use super::force_recovery::ForceRecovery;
 use super::ignored::{IgnoreReason, IgnoredCounts};
 use super::message::{ConsensusMessage, SlotRejection};
 use super::owner::OwnerRole;
@@ -210,6 +210,11 @@ impl Consensus {
         !self.cx.synced_peers().is_empty()
     }
 
+    /// Whether `peer` is connected, and has told this node which configurations are chosen.
+    pub(crate) fn is_synced_with(&self, peer: NodeId) -> bool {
+        self.cx.synced_peers().contains(&peer)
+    }
+
     /// How much invalid input was ignored so far.
     pub(crate) const fn ignored(&self) -> &IgnoredCounts {
         self.cx.ignored()
@@ -225,19 +230,9 @@ impl Consensus {
         self.failure_detector.is_unresponsive(node)
     }
 
-    /// Whether declaring all of `lost` lost would restart any slot on this node.
-    pub(crate) fn would_force_recover(&self, lost: &BTreeSet<NodeId>) -> bool {
-        has_lost_slots(&self.cx, lost)
-    }
-
     #[cfg(test)]
     pub(super) const fn is_quiescent(&self) -> bool {
         self.quiescence.is_some()
-    }
-
-    #[cfg(test)]
-    pub(super) fn lost_node_count(&self) -> usize {
-        self.force_recovery.lost_node_count()
     }
 
     /// Whether a proposal, a forced recovery or a snapshot install is working on the slot.
@@ -312,9 +307,8 @@ impl Consensus {
                 self.failure_detector.on_heartbeat(cx, peer, is_responsive);
             }
             ConsensusEvent::Damaged { slots } => self.on_damaged(&slots),
-            ConsensusEvent::ForceRecover { lost } => {
-                self.force_recovery
-                    .declare_lost(cx, &mut self.proposer, lost);
+            ConsensusEvent::ForceRecover { slots } => {
+                self.force_recovery.start(cx, &mut self.proposer, &slots);
             }
         }
     }
@@ -377,7 +371,6 @@ impl Consensus {
         let cx = &mut self.cx;
         cx.add_peer(peer);
         cx.request_replica_scan();
-        self.force_recovery.on_connected(peer);
         self.failure_detector.on_heartbeat(cx, peer, true);
         self.proposer.on_connected(cx);
         send_digest(cx, peer);

@@ -10,17 +10,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ratelimit_core::protocol::peer::PeerRejection;
-use ratelimit_core::types::{MonoTime, NodeId, Slot};
+use ratelimit_core::types::{ClusterVersion, MonoTime, NodeId, Slot};
 use ratelimit_engine::{Engine, clock};
 use tokio::sync::oneshot;
 
 use super::driver::ConsensusDriver;
 use super::handle::{ClusterHandle, ClusterView};
 use super::members::Members;
-use super::placement::{Placement, holds_slots};
+use super::placement::{Placement, has_replicated_slots, holds_slots};
 use super::startup::{REMOVED_KEY, ROSTER_KEY, STALE_COPY_HINT};
 use super::{disk_health, neighbours, quorums, startup, status};
 use crate::consensus::{Consensus, ConsensusEvent, ConsensusMessage};
+use crate::gossip::history::RosterHistory;
 use crate::gossip::identity::{Address, MemberId};
 use crate::gossip::roster::{MemberStatus, RosterEntry, RosterError};
 use crate::gossip::swim::{Liveness, SwimEvent};
@@ -120,6 +121,10 @@ impl Coordinator {
 
     pub(super) const fn consensus(&self) -> &Consensus {
         self.driver.consensus()
+    }
+
+    pub(super) fn cluster_version(&self) -> ClusterVersion {
+        self.engine.versions().active()
     }
 
     pub(super) const fn is_removed(&self) -> bool {
@@ -326,12 +331,52 @@ impl Coordinator {
     }
 
     pub(super) async fn on_roster_entries(&mut self, from: NodeId, entries: Vec<RosterEntry>) {
+        let inherited = self.inherited_positions(&entries);
         let changed = self.members.merge(from, entries, &self.network);
         if !changed.is_empty() {
+            self.members.merge_history(&inherited);
             self.on_roster_changed().await;
+            for part in inherited.split() {
+                self.broadcast(&PeerFrame::RosterHistory(part));
+            }
             // The peer's entry for this node may be from an earlier incarnation.
             self.publish_local_entry().await;
             self.members.relay_entries(&changed, &mut self.network);
+        }
+    }
+
+    /// The positions on the ring that those of `entries` inherit which replace a known node.
+    ///
+    /// A joining node gets the old and the new identity at once, and could not tell which is which.
+    /// But it learns the cluster version only after the roster.
+    fn inherited_positions(&self, entries: &[RosterEntry]) -> RosterHistory {
+        let mut inherited = RosterHistory::default();
+        if self.cluster_version() < ClusterVersion::V2 {
+            return inherited;
+        }
+        let local = self.members.local_node();
+        for entry in entries {
+            if let Some(position) = self.members.roster().vacated_position(entry, local) {
+                inherited.merge(&RosterHistory::inherited(entry.node, position));
+            }
+        }
+        inherited
+    }
+
+    pub(super) async fn on_roster_history(&mut self, news: &RosterHistory) {
+        if self.members.merge_history(news) {
+            self.on_roster_changed().await;
+        }
+    }
+
+    /// Notes in the roster that slots have several replicas, which a later loss of nodes may hide.
+    pub(super) async fn record_replication(&mut self) {
+        let is_recorded = self.members.roster().history().was_replicated();
+        if !is_recorded
+            && self.cluster_version() >= ClusterVersion::V2
+            && has_replicated_slots(self.consensus())
+        {
+            self.on_roster_history(&RosterHistory::replicated()).await;
         }
     }
 
@@ -360,11 +405,13 @@ impl Coordinator {
         self.publish_local_entry().await;
     }
 
-    /// Marks another node as removed for good.
-    pub(super) async fn remove_member(&mut self, node: NodeId) {
-        if self.members.remove(node) {
+    /// Marks another node as removed for good. Returns whether that is a change.
+    pub(super) async fn remove_member(&mut self, node: NodeId) -> bool {
+        let changed = self.members.remove(node);
+        if changed {
             self.on_entry_changed(node).await;
         }
+        changed
     }
 
     /// Marks another node, which holds no slots, as having left.
@@ -452,6 +499,7 @@ impl Coordinator {
     async fn update_targets(&mut self) {
         let catalog = self.handle.catalog.current();
         self.placement.set_desired_replicas(catalog.replicas());
+        self.placement.set_cluster_version(self.cluster_version());
 
         let consensus = self.driver.consensus();
         // A new node must not take slots before it has the cluster's policies: it would grant by

@@ -9,9 +9,10 @@ use ratelimit_core::protocol::admin::{HandOff, NodeCommand, RingNode};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::replicas::{RingReplicas, SlotView};
 use ratelimit_core::types::{MAX_WEIGHT, NodeId, Replicas, Slot};
+use ratelimit_engine::clock;
 use ratelimit_engine::storage::fail_stop::StorageFailed;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::downtime::FreezeStats;
 use crate::catalog::CatalogService;
@@ -23,6 +24,11 @@ const MAX_QUEUED_COMMANDS: usize = 64;
 
 /// How long a query waits for the controller, which may be in the middle of a synced write.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// For how long an operator's command is retried after a transient error.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
+
+const COMMAND_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// A request to the controller.
 #[derive(Debug)]
@@ -41,7 +47,7 @@ pub(super) enum ControllerCommand {
 }
 
 /// Why an operator's command failed. Nothing has changed, except after
-/// [`CommandError::PeerUnreachable`] and [`CommandError::Storage`].
+/// [`CommandError::NotRecovered`] and [`CommandError::Storage`].
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CommandError {
     #[error("a node cannot remove itself; use `node leave`, or send the command to another node")]
@@ -60,11 +66,15 @@ pub(super) enum CommandError {
     )]
     RecentlyConnected,
     #[error(
-        "node {node} was removed, but its slots were not recovered: node {unreachable} is unreachable \
-         and may own them by now; remove that node too if it is gone for good, or repeat this command \
-         once it is back"
+        "node {node} was removed, but slots without a quorum were not recovered ({slots} left): \
+         {obstacle}. {next_step}"
     )]
-    PeerUnreachable { node: NodeId, unreachable: NodeId },
+    NotRecovered {
+        node: NodeId,
+        slots: usize,
+        obstacle: RecoveryObstacle,
+        next_step: &'static str,
+    },
     #[error(
         "too few nodes would remain for {0} replicas per slot; add a node first, or turn replication \
          off (`ratelimitctl cluster set replicas 1`)"
@@ -82,6 +92,35 @@ pub(super) enum CommandError {
     InvalidWeight(u32),
     #[error(transparent)]
     Storage(#[from] StorageFailed),
+}
+
+impl CommandError {
+    /// Whether the command is likely to succeed within seconds, without the operator's help.
+    const fn is_transient(&self) -> bool {
+        matches!(
+            self,
+            Self::RecentlyConnected
+                | Self::NotRecovered {
+                    obstacle: RecoveryObstacle::WaitingFor(_),
+                    ..
+                }
+        )
+    }
+}
+
+/// Why slots whose quorum was removed have not been recovered.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RecoveryObstacle {
+    #[error(
+        "node {0} is unreachable and may own them by now; start it, or remove it too if it is gone \
+         for good"
+    )]
+    Unreachable(NodeId),
+    #[error(
+        "they are waiting for node {0}, which needs a working disk and must reach all other nodes; \
+         fix what `ratelimitctl cluster status` reports"
+    )]
+    WaitingFor(NodeId),
 }
 
 /// A snapshot of the controller's knowledge, for admin requests.
@@ -180,7 +219,7 @@ impl ClusterHandle {
             .map_err(|_| WireError::Unavailable)
     }
 
-    /// Executes an operator's command.
+    /// Executes an operator's command, and waits out the obstacles that pass by themselves.
     ///
     /// # Errors
     /// - [`WireError::CommandRefused`] with the reason.
@@ -193,12 +232,21 @@ impl ClusterHandle {
             _ => {}
         }
 
-        let (reply, result) = oneshot::channel();
-        self.send_command(ControllerCommand::Node(command, reply))?;
-        let result = result.await.map_err(|_| WireError::ResponseLost)?;
-        result.map_err(|error| WireError::CommandRefused {
-            reason: error.to_string(),
-        })
+        // Commands are idempotent.
+        let deadline = clock::mono_now().plus(COMMAND_TIMEOUT);
+        loop {
+            let (reply, result) = oneshot::channel();
+            self.send_command(ControllerCommand::Node(command, reply))?;
+            let Err(error) = result.await.map_err(|_| WireError::ResponseLost)? else {
+                return Ok(());
+            };
+            if !error.is_transient() || clock::mono_now() >= deadline {
+                tracing::warn!(%error, "operator command failed");
+                let reason = error.to_string();
+                return Err(WireError::CommandRefused { reason });
+            }
+            sleep(COMMAND_RETRY_DELAY).await;
+        }
     }
 
     /// The consensus and replication state of a slot on this node.

@@ -12,6 +12,7 @@ use ratelimit_core::types::{MonoTime, NodeId, Replicas};
 use ratelimit_engine::clock;
 
 use crate::consensus::Consensus;
+use crate::gossip::history::RosterHistory;
 use crate::gossip::identity::Address;
 use crate::gossip::roster::{MemberStatus, Roster, RosterEntry, RosterError};
 use crate::gossip::swim::{Liveness, Swim, SwimEffect, SwimEvent};
@@ -131,6 +132,11 @@ impl Members {
             .any(|new| new.addresses == old.addresses && !self.is_down(new.node))
     }
 
+    /// Returns whether the roster changed.
+    pub(super) fn merge_history(&mut self, news: &RosterHistory) -> bool {
+        self.roster.merge_history(news)
+    }
+
     /// Merges entries from a peer. Returns the nodes whose entries changed.
     pub(super) fn merge(
         &mut self,
@@ -202,6 +208,10 @@ impl Members {
     }
 
     pub(super) fn send_roster(&self, peer: NodeId, network: &mut PeerNetwork) {
+        // The history goes first, so that the peer never places a node by the wrong position.
+        for part in self.roster.history().split() {
+            network.send(peer, &PeerFrame::RosterHistory(part));
+        }
         for frame in roster_frames(self.roster.entries()) {
             network.send(peer, &frame);
         }

@@ -15,6 +15,7 @@
 //! | [`driver`] | executes the effects of consensus, with [`adoption`], [`unsynced`], [`downtime`] |
 //! | [`neighbours`] | which peers get replication streams, pings and frequent digests |
 //! | [`operator`] | an operator's commands |
+//! | [`recovery`] | restarts the slots whose quorum an operator has removed |
 //! | [`drain`] | leaving the cluster, and shutting down |
 //! | [`catalog_exchange`], [`fetch_backoff`], [`clock_exchange`] | the catalogs and clocks of peers |
 //! | [`generation`] | lets peers recognize a stale copy of this node |
@@ -41,6 +42,7 @@ mod neighbours;
 mod operator;
 mod placement;
 mod quorums;
+mod recovery;
 mod replacement;
 mod startup;
 mod status;

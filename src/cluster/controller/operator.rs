@@ -1,17 +1,15 @@
 //! Executes an operator's commands.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use ratelimit_core::protocol::admin::NodeCommand;
-use ratelimit_core::types::{MAX_WEIGHT, NodeId};
+use ratelimit_core::types::{ClusterVersion, MAX_WEIGHT, NodeId, SlotSet};
 use ratelimit_engine::{Engine, clock};
 
 use super::coordinator::Coordinator;
 use super::drain::Drain;
-use super::handle::CommandError;
-use super::placement::holds_slots;
-use crate::consensus::ConsensusEvent;
+use super::handle::{CommandError, RecoveryObstacle};
+use super::recovery::{self, Trigger};
 use crate::gossip::roster::MemberStatus;
 use crate::gossip::swim::Liveness;
 
@@ -113,15 +111,14 @@ impl<'a> OperatorCommands<'a> {
         Ok(())
     }
 
-    /// Removes a dead node, and force-recovers the slots that cannot reach a quorum without it.
+    /// Removes a dead node. Fails until the slots that have thereby lost their quorum are recovered.
     async fn remove_node(&mut self, node: NodeId) -> Result<(), CommandError> {
         self.ensure_dead(node)?;
-        tracing::warn!(
-            removed = %node,
-            "operator removed a node; slots without a quorum restart from what survives, in quarantine"
-        );
-        self.coordinator.remove_member(node).await;
-        self.force_recover(node).await
+        if self.coordinator.remove_member(node).await {
+            tracing::warn!(removed = %node, "operator removed a node");
+        }
+        recovery::recover_own_slots(self.coordinator, Trigger::RemoveCommand).await;
+        self.ensure_recovered(node)
     }
 
     /// Fails if `node` may still be granting.
@@ -149,38 +146,29 @@ impl<'a> OperatorCommands<'a> {
         Ok(())
     }
 
-    /// Restarts the slots that have lost their quorum for good, now that `node` is removed.
-    ///
-    /// Forced recovery bypasses consensus, so only the node that received the command does it, and
-    /// only if it is connected to all remaining members. An unreachable member might own those
-    /// slots by now, or receive the same command, and two nodes would then serve them.
-    async fn force_recover(&mut self, node: NodeId) -> Result<(), CommandError> {
-        let members = self.coordinator.members();
-        let consensus = self.coordinator.consensus();
-
-        // Includes nodes removed earlier, whose slots may have been waiting for this removal.
-        let removed: BTreeSet<NodeId> = members
-            .roster()
-            .removed()
-            .filter(|&removed| holds_slots(consensus, removed))
-            .collect();
-        if !consensus.would_force_recover(&removed) {
+    /// Fails if any slot is still to be recovered. That includes the slots of nodes that were
+    /// removed before `node`, which may have been waiting for this removal.
+    fn ensure_recovered(&self, node: NodeId) -> Result<(), CommandError> {
+        let lost = recovery::lost_slots(self.coordinator, Trigger::RemoveCommand);
+        let Some(&recoverer) = lost.keys().next() else {
             return Ok(());
-        }
-        if let Some(unreachable) = members.others().find(|&peer| !members.is_connected(peer)) {
-            return Err(CommandError::PeerUnreachable { node, unreachable });
-        }
+        };
 
-        for lost in removed {
-            // The roster change has closed any connection that outlived the node. Consensus must
-            // learn of that first, because it refuses to force-recover from a connected node.
-            if self.coordinator.members().is_connected(lost) {
-                self.coordinator.on_disconnected(lost).await;
-            }
-            self.coordinator
-                .step_consensus(ConsensusEvent::ForceRecover { lost })
-                .await;
-        }
-        Ok(())
+        let members = self.coordinator.members();
+        let obstacle = match members.others().find(|&peer| !members.is_connected(peer)) {
+            Some(peer) => RecoveryObstacle::Unreachable(peer),
+            None => RecoveryObstacle::WaitingFor(recoverer),
+        };
+        let next_step = if self.coordinator.cluster_version() >= ClusterVersion::V2 {
+            "The slots then recover by themselves"
+        } else {
+            "The upgrade is not finalized, so then send this command to each node until it succeeds"
+        };
+        Err(CommandError::NotRecovered {
+            node,
+            slots: lost.values().map(SlotSet::len).sum(),
+            obstacle,
+            next_step,
+        })
     }
 }

@@ -1,7 +1,7 @@
 //! Computes each slot's *target* replicas from the roster, the replica count, and the nodes that
 //! are down. Targets are advisory: consensus moves slots towards them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,18 +9,27 @@ use ratelimit_core::routing::placement;
 use ratelimit_core::routing::placement::{
     MIN_NODES_FOR_REPLICATION, PlacementNode, effective_replicas,
 };
-use ratelimit_core::types::{NodeId, Replicas, Slot};
+use ratelimit_core::types::{ClusterVersion, NodeId, Replicas, Slot};
 use ratelimit_engine::clock;
 
 use super::members::Members;
 use crate::consensus::{Consensus, ConsensusEvent};
-use crate::gossip::roster::MemberStatus;
+use crate::gossip::history::RosterHistory;
+use crate::gossip::roster::{MemberStatus, RosterEntry};
 
 /// Everything that the targets, and the events for consensus, depend on.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 struct PlacementInputs {
     nodes: Vec<PlacementNode>,
+    /// Those of `nodes` that are draining, but keep their replicas because too few others remain.
+    draining: BTreeSet<NodeId>,
+    /// The ring positions that any of `nodes` have inherited, by node.
+    positions: BTreeMap<NodeId, NodeId>,
     desired_replicas: usize,
+    /// See [`effective_replicas`]. Only determined while there are too few nodes.
+    was_replicated: bool,
+    /// Removed nodes that stay in the replica sets of these slots; see [`removed_third_replicas`].
+    removed_replicas: Vec<(Slot, NodeId)>,
     /// Unreplicated slots whose owners are down, with those owners. No other node can take them.
     unavailable_slots: Vec<(Slot, NodeId)>,
     /// The nodes from which this node may take slots.
@@ -30,7 +39,44 @@ struct PlacementInputs {
 
 impl PlacementInputs {
     fn replica_count(&self) -> usize {
-        effective_replicas(self.nodes.len(), self.desired_replicas)
+        effective_replicas(self.nodes.len(), self.desired_replicas, self.was_replicated)
+    }
+
+    /// The nodes that take slots.
+    fn active_nodes(&self) -> impl Iterator<Item = NodeId> {
+        let ids = self.nodes.iter().map(|node| node.node);
+        ids.filter(|node| !self.draining.contains(node))
+    }
+
+    /// Returns `None` if no node can take slots.
+    fn targets(&self) -> Option<Vec<Replicas>> {
+        // Place each node under the id of its position, and then translate back.
+        let mut placed = self.nodes.clone();
+        let mut holders = BTreeMap::new();
+        for node in &mut placed {
+            if let Some(&position) = self.positions.get(&node.node) {
+                holders.insert(position, node.node);
+                node.node = position;
+            }
+        }
+        let mut targets = placement::targets(&placed, self.replica_count())?;
+        if !holders.is_empty() {
+            let holder = |position| *holders.get(position).unwrap_or(position);
+            let translate = |positions| {
+                let nodes: Vec<NodeId> = Replicas::as_slice(positions).iter().map(holder).collect();
+                Replicas::from_nodes(&nodes)
+            };
+            targets = targets.iter().map(translate).collect();
+        }
+
+        for &(slot, owner) in &self.unavailable_slots {
+            targets[slot.index()] = Replicas::single(owner);
+        }
+        for &(slot, removed) in &self.removed_replicas {
+            let pair = targets[slot.index()];
+            targets[slot.index()] = Replicas::from_nodes(&[pair.as_slice(), &[removed]].concat());
+        }
+        Some(targets)
     }
 
     /// Whether replicas of one slot have to share a zone.
@@ -45,6 +91,7 @@ impl PlacementInputs {
 pub(super) struct Placement {
     /// The replica count in the catalog.
     desired_replicas: u8,
+    cluster_version: ClusterVersion,
     /// How long a node may be down before its replicas are rebuilt elsewhere.
     repair_after: Duration,
     inputs: PlacementInputs,
@@ -56,6 +103,7 @@ impl Placement {
     pub(super) fn new(desired_replicas: u8, repair_after: Duration) -> Self {
         Self {
             desired_replicas,
+            cluster_version: ClusterVersion::OLDEST,
             repair_after,
             inputs: PlacementInputs::default(),
             targets: Arc::default(),
@@ -71,25 +119,35 @@ impl Placement {
         self.desired_replicas = replicas;
     }
 
+    /// Takes effect at the next [`Self::update`].
+    pub(super) const fn set_cluster_version(&mut self, version: ClusterVersion) {
+        self.cluster_version = version;
+    }
+
     pub(super) const fn targets(&self) -> &Arc<Vec<Replicas>> {
         &self.targets
     }
 
     /// The number of nodes that take slots.
-    pub(super) const fn node_count(&self) -> usize {
-        self.inputs.nodes.len()
+    pub(super) fn node_count(&self) -> usize {
+        self.inputs.active_nodes().count()
     }
 
-    /// The number of replicas per slot: the configured number, or 1 if there are too few nodes for
-    /// it.
+    /// The number of replicas per slot: the configured number, or fewer if there are too few nodes
+    /// for it.
     pub(super) fn replica_count(&self) -> usize {
         self.inputs.replica_count()
     }
 
     /// What [`Self::replica_count`] would be if `node` took no slots.
     pub(super) fn replica_count_without(&self, node: NodeId) -> usize {
-        let others = self.inputs.nodes.iter().filter(|other| other.node != node);
-        effective_replicas(others.count(), self.inputs.desired_replicas)
+        let inputs = &self.inputs;
+        let others = inputs.active_nodes().filter(|&other| other != node);
+        effective_replicas(
+            others.count(),
+            inputs.desired_replicas,
+            inputs.was_replicated,
+        )
     }
 
     /// Whether each replica has a zone to itself now, but would not if `node` took no slots.
@@ -115,17 +173,17 @@ impl Placement {
         }
 
         let nodes_changed = inputs.nodes != self.inputs.nodes
-            || inputs.desired_replicas != self.inputs.desired_replicas;
+            || inputs.desired_replicas != self.inputs.desired_replicas
+            || inputs.replica_count() != self.replica_count();
         if nodes_changed {
             self.log_replica_count(&inputs);
         }
+        let targets_changed = nodes_changed
+            || inputs.positions != self.inputs.positions
+            || inputs.unavailable_slots != self.inputs.unavailable_slots
+            || inputs.removed_replicas != self.inputs.removed_replicas;
         // If no node can take slots, the previous targets remain.
-        if (nodes_changed || inputs.unavailable_slots != self.inputs.unavailable_slots)
-            && let Some(mut targets) = placement::targets(&inputs.nodes, inputs.desired_replicas)
-        {
-            for &(slot, owner) in &inputs.unavailable_slots {
-                targets[slot.index()] = Replicas::single(owner);
-            }
+        if targets_changed && let Some(targets) = inputs.targets() {
             self.targets = Arc::new(targets);
         }
 
@@ -148,41 +206,78 @@ impl Placement {
         can_take_slots: bool,
     ) -> PlacementInputs {
         let desired_replicas = usize::from(self.desired_replicas);
-        let now = clock::mono_now();
+        let history = members.roster().history();
+        let (mut nodes, replaced) = self.ring_nodes(members, consensus);
 
-        // A node that is down receives no new slots. With one replica it keeps those that it has,
-        // since nobody else has their data. With more, it is eventually replaced.
-        let candidates = members.roster().ring_members().map(|entry| PlacementNode {
-            node: entry.node,
-            weight: entry.weight,
-            zone: entry.zone.clone(),
-            unavailable: entry.status == MemberStatus::Stopping || members.is_down(entry.node),
-        });
-        let nodes = without_replaced(candidates, |node| {
-            let is_overdue = |down_for| {
-                should_replace(down_for, self.repair_after, || holds_slots(consensus, node))
-            };
-            desired_replicas > 1
-                && (members.has_successor(node)
-                    || members.down_for(node, now).is_some_and(is_overdue))
-        });
-        let unavailable_slots = match effective_replicas(nodes.len(), desired_replicas) {
-            1 => slots_owned_by(&members.down_nodes(), consensus),
-            _ => Vec::new(),
-        };
+        // Only a lower replica count discards copies. So while too few nodes remain, those that are
+        // draining keep their replicas, and failing that, those that should be replaced do.
+        let is_short = |nodes: &[PlacementNode]| nodes.len() < MIN_NODES_FOR_REPLICATION;
+        let was_replicated = desired_replicas > 1
+            && is_short(&nodes)
+            && members.others().next().is_some()
+            && (history.was_replicated() || has_replicated_slots(consensus));
+        let mut draining = BTreeSet::new();
+        if was_replicated {
+            for entry in current_members(members) {
+                if entry.status == MemberStatus::Draining && holds_slots(consensus, entry.node) {
+                    draining.insert(entry.node);
+                    nodes.push(placement_node(entry, members));
+                }
+            }
+        }
+        if is_short(&nodes) {
+            nodes.extend(replaced);
+        }
+        nodes.sort_by_key(|node| node.node);
 
         let mut reachable = Vec::new();
         if can_take_slots {
             reachable.extend(members.connected());
             reachable.push(members.local_node());
         }
-        PlacementInputs {
+        let mut inputs = PlacementInputs {
+            positions: inherited_positions(&nodes, history),
             nodes,
+            draining,
             desired_replicas,
-            unavailable_slots,
+            was_replicated,
+            removed_replicas: Vec::new(),
+            unavailable_slots: Vec::new(),
             reachable,
             removed: members.roster().removed().collect(),
+        };
+        match inputs.replica_count() {
+            1 => inputs.unavailable_slots = slots_owned_by(&members.down_nodes(), consensus),
+            2 if self.cluster_version < ClusterVersion::V2 => {
+                inputs.removed_replicas = removed_third_replicas(&inputs.removed, consensus);
+            }
+            _ => {}
         }
+        inputs
+    }
+
+    /// The nodes on the ring: those that keep their place, and those that should be replaced.
+    ///
+    /// A node that is down receives no new slots. With one replica it keeps those that it has,
+    /// since nobody else has their data. With more, it is eventually replaced.
+    fn ring_nodes(
+        &self,
+        members: &Members,
+        consensus: &Consensus,
+    ) -> (Vec<PlacementNode>, Vec<PlacementNode>) {
+        let now = clock::mono_now();
+        let is_replaced = |node| {
+            let is_overdue = |down_for| {
+                should_replace(down_for, self.repair_after, || holds_slots(consensus, node))
+            };
+            self.desired_replicas > 1
+                && (members.has_successor(node)
+                    || members.down_for(node, now).is_some_and(is_overdue))
+        };
+        current_members(members)
+            .filter(|entry| entry.status != MemberStatus::Draining)
+            .map(|entry| placement_node(entry, members))
+            .partition(|node| !is_replaced(node.node))
     }
 
     fn log_replica_count(&self, new: &PlacementInputs) {
@@ -191,9 +286,16 @@ impl Placement {
             return;
         }
         let replicas = new.replica_count();
-        // A single node is a deployment of its own, not a cluster that lacks nodes.
-        if replicas != new.desired_replicas && new.nodes.len() > 1 {
-            // Every new cluster passes through this state.
+        if replicas == 2 {
+            if self.replica_count() != 2 {
+                tracing::warn!(
+                    "only two nodes remain, and both keep every slot; grants stop while either is \
+                     down, so add a third node"
+                );
+            }
+        } else if replicas != new.desired_replicas && new.nodes.len() > 1 {
+            // Every new cluster passes through this state. A single node is a deployment of its
+            // own, not a cluster that lacks nodes.
             tracing::info!(
                 desired = new.desired_replicas,
                 nodes = new.nodes.len(),
@@ -215,6 +317,64 @@ impl Placement {
     }
 }
 
+/// The members, with only one of those that have had the same address and position in turn.
+///
+/// That is the one that is up. While two seem to be, or none, either will do: the position is the
+/// same, so the slots of other nodes stay where they are.
+fn current_members(members: &Members) -> impl Iterator<Item = &RosterEntry> {
+    let roster = members.roster();
+    let mut entries: Vec<_> = roster.entries().filter(|entry| entry.is_member()).collect();
+    entries.sort_by_key(|entry| members.is_down(entry.node));
+
+    let mut seen = BTreeSet::new();
+    entries.into_iter().filter(move |&entry| {
+        let position = roster.history().ring_position(entry.node);
+        seen.insert((position, &entry.addresses))
+    })
+}
+
+fn placement_node(entry: &RosterEntry, members: &Members) -> PlacementNode {
+    PlacementNode {
+        node: entry.node,
+        weight: entry.weight,
+        zone: entry.zone.clone(),
+        unavailable: entry.status != MemberStatus::Active || members.is_down(entry.node),
+    }
+}
+
+/// The inherited positions that `nodes` can use. If a replaced node has returned at another
+/// address, only one of the two keeps the position, and the other is placed by its own id.
+fn inherited_positions(
+    nodes: &[PlacementNode],
+    history: &RosterHistory,
+) -> BTreeMap<NodeId, NodeId> {
+    let mut taken: BTreeSet<NodeId> = nodes.iter().map(|node| node.node).collect();
+    nodes
+        .iter()
+        .map(|node| (node.node, history.ring_position(node.node)))
+        .filter(|&(_, position)| taken.insert(position))
+        .collect()
+}
+
+/// The slots that have two replicas besides a removed one, with that one.
+///
+/// In cluster version 1 it stays in the replica set until a third node joins. The quorum is the
+/// same either way, but an older release can force-recover only from one of three replicas, and not
+/// from one of two.
+fn removed_third_replicas(
+    removed: &BTreeSet<NodeId>,
+    consensus: &Consensus,
+) -> Vec<(Slot, NodeId)> {
+    let removed_third = |slot| {
+        let replicas = consensus.chosen(slot)?.replicas;
+        let nodes = replicas.as_slice();
+        let gone = nodes.iter().find(|node| removed.contains(node))?;
+        let remaining = nodes.iter().filter(|node| !removed.contains(node));
+        (remaining.count() == 2).then_some((slot, *gone))
+    };
+    Slot::all().filter_map(removed_third).collect()
+}
+
 /// A node without a zone counts as a zone of its own.
 fn zone_count<'a>(nodes: impl Iterator<Item = &'a PlacementNode>) -> usize {
     let mut seen = BTreeSet::new();
@@ -228,6 +388,13 @@ pub(super) fn holds_slots(consensus: &Consensus, node: NodeId) -> bool {
     consensus
         .chosen_configs()
         .any(|config| config.replicas.contains(node))
+}
+
+/// Whether any slot has several replicas.
+pub(super) fn has_replicated_slots(consensus: &Consensus) -> bool {
+    consensus
+        .chosen_configs()
+        .any(|config| config.replicas.quorum() > 1)
 }
 
 fn slots_owned_by(nodes: &BTreeSet<NodeId>, consensus: &Consensus) -> Vec<(Slot, NodeId)> {
@@ -250,21 +417,6 @@ fn should_replace(
     holds_slots: impl FnOnce() -> bool,
 ) -> bool {
     down_for >= repair_after || !holds_slots()
-}
-
-/// Removes the nodes to be replaced, unless too few would remain for replication: the others would
-/// then drop the replicas that they have. The result is sorted by id.
-fn without_replaced(
-    nodes: impl Iterator<Item = PlacementNode>,
-    is_replaced: impl Fn(NodeId) -> bool,
-) -> Vec<PlacementNode> {
-    let (replaced, mut remaining): (Vec<_>, Vec<_>) =
-        nodes.partition(|node| is_replaced(node.node));
-    if remaining.len() < MIN_NODES_FOR_REPLICATION {
-        remaining.extend(replaced);
-    }
-    remaining.sort_by_key(|node| node.node);
-    remaining
 }
 
 #[cfg(test)]
@@ -300,6 +452,27 @@ mod tests {
     }
 
     #[test]
+    fn a_position_is_used_by_one_node_only() {
+        let mut history = RosterHistory::default();
+        for heir in [2, 3] {
+            history.merge(&RosterHistory::inherited(NodeId(heir), NodeId(7)));
+        }
+        let positions = |ids: &[u128]| {
+            let node = |&id: &u128| PlacementNode {
+                node: NodeId(id),
+                weight: 1,
+                zone: String::new(),
+                unavailable: false,
+            };
+            let nodes: Vec<_> = ids.iter().map(node).collect();
+            inherited_positions(&nodes, &history)
+        };
+        assert_eq!(positions(&[1, 3]), [(NodeId(3), NodeId(7))].into());
+        assert_eq!(positions(&[2, 3]), [(NodeId(2), NodeId(7))].into());
+        assert_eq!(positions(&[2, 3, 7]), BTreeMap::new());
+    }
+
+    #[test]
     fn a_restarted_node_agrees_with_peers_that_replaced_a_dead_node_long_ago() {
         let nodes: Vec<PlacementNode> = (["a", "a", "b", "c"].into_iter().zip(1..))
             .map(|(zone, id)| PlacementNode {
@@ -313,9 +486,8 @@ mod tests {
         // The targets computed by a node that has seen `dead` down for `down_for`.
         let targets = |down_for, current: &[Replicas]| {
             let holds_slots = || current.iter().any(|replicas| replicas.contains(dead));
-            let is_replaced =
-                |node: NodeId| node == dead && should_replace(down_for, REPAIR_AFTER, holds_slots);
-            placement::targets(&without_replaced(nodes.iter().cloned(), is_replaced), 3).unwrap()
+            let is_replaced = should_replace(down_for, REPAIR_AFTER, holds_slots);
+            placement::targets(&nodes[usize::from(is_replaced)..], 3).unwrap()
         };
         let before = placement::targets(&nodes, 3).unwrap();
         assert_eq!(

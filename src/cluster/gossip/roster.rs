@@ -12,7 +12,8 @@
 //! Stored format, with little-endian integers (storage adds a checksum):
 //!
 //! ```text
-//! roster = format (1) count (2) entries, ordered by node id
+//! roster = format (1) count (2) entries, ordered by node id; [length (4) history, in postcard]
+//! format = 1 without a history | 2 with one, which needs cluster version 2
 //! entry  = node (16) boot (8) revision (8) status (1) weight (4)
 //!          address count (1) addresses (text each) certificate (text) zone (text)
 //! text   = length (2) UTF-8
@@ -27,6 +28,7 @@ use ratelimit_core::types::{BootCounter, ByteReader, MAX_KNOWN_NODES, MAX_WEIGHT
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::history::RosterHistory;
 use super::identity::Address;
 
 /// Maximum current members.
@@ -51,6 +53,7 @@ const DIGEST_SEED: u64 = 0x726f_7374_6572_0001;
 const REJOIN_HINT: &str = "start it with --join and a data directory that contains only `certs`";
 
 const FORMAT: u8 = 1;
+const FORMAT_WITH_HISTORY: u8 = 2;
 
 /// A node's membership status. The variant order is part of the wire format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -176,6 +179,7 @@ pub(crate) enum RosterError {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Roster {
     entries: BTreeMap<NodeId, RosterEntry>,
+    history: RosterHistory,
 }
 
 impl Roster {
@@ -186,6 +190,29 @@ impl Roster {
 
     pub(crate) fn get(&self, node: NodeId) -> Option<&RosterEntry> {
         self.entries.get(&node)
+    }
+
+    pub(crate) const fn history(&self) -> &RosterHistory {
+        &self.history
+    }
+
+    /// Returns whether the roster changed.
+    pub(crate) fn merge_history(&mut self, news: &RosterHistory) -> bool {
+        self.history.merge(news)
+    }
+
+    /// The position that a node inherits if it is new to the roster: that of an earlier node with
+    /// its address, preferably a member. The `local` node is running, so nobody has replaced it.
+    pub(crate) fn vacated_position(&self, new: &RosterEntry, local: NodeId) -> Option<NodeId> {
+        let has_position = self.history.ring_position(new.node) != new.node;
+        if self.entries.contains_key(&new.node) || has_position || !new.is_valid() {
+            return None;
+        }
+        let predecessor = self
+            .entries()
+            .filter(|old| old.addresses == new.addresses && old.node != local)
+            .max_by_key(|old| old.is_member())?;
+        Some(self.history.ring_position(predecessor.node))
     }
 
     /// Merges an entry, and returns whether the roster changed.
@@ -331,7 +358,7 @@ impl Roster {
             .filter(move |entry| on_ring.contains(&entry.status))
     }
 
-    /// A hash of all entries, for anti-entropy.
+    /// A hash of the whole roster, for anti-entropy.
     pub(crate) fn digest(&self) -> u64 {
         xxh3_64_with_seed(&self.to_bytes(), DIGEST_SEED)
     }
@@ -339,10 +366,21 @@ impl Roster {
     /// Encodes the roster in the format described in the module documentation.
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let count = u16::try_from(self.entries.len()).expect("at most MAX_KNOWN_NODES entries");
-        let mut out = vec![FORMAT];
+        let has_history = !self.history.is_empty();
+        let mut out = vec![if has_history {
+            FORMAT_WITH_HISTORY
+        } else {
+            FORMAT
+        }];
         out.extend(count.to_le_bytes());
         for entry in self.entries() {
             write_entry(&mut out, entry);
+        }
+        if has_history {
+            let history = postcard::to_stdvec(&self.history).expect("integers can be encoded");
+            let len = u32::try_from(history.len()).expect("at most MAX_KNOWN_NODES positions");
+            out.extend(len.to_le_bytes());
+            out.extend(history);
         }
         out
     }
@@ -352,7 +390,7 @@ impl Roster {
         let mut reader = ByteReader::new(bytes);
         let format = reader.u8().ok()?;
         let count = usize::from(reader.u16().ok()?);
-        if format != FORMAT || count > MAX_KNOWN_NODES {
+        if ![FORMAT, FORMAT_WITH_HISTORY].contains(&format) || count > MAX_KNOWN_NODES {
             return None;
         }
         let mut roster = Self::default();
@@ -360,6 +398,13 @@ impl Roster {
             let entry = read_entry(&mut reader).filter(RosterEntry::is_valid)?;
             // Bypasses `merge`: nodes that rejoin after leaving can exceed `MAX_NODES`.
             if roster.entries.insert(entry.node, entry).is_some() {
+                return None;
+            }
+        }
+        if format == FORMAT_WITH_HISTORY {
+            let len = usize::try_from(reader.u32().ok()?).ok()?;
+            let history = postcard::from_bytes(reader.bytes(len).ok()?).ok()?;
+            if !roster.merge_history(&history) {
                 return None;
             }
         }

@@ -142,8 +142,8 @@ pub enum NodeCommand {
     /// Declares another node permanently lost. Slots that lose their quorum restart from their
     /// surviving copy, if any, and are quarantined.
     ///
-    /// Slots without a surviving replica are recovered only if the receiving node can reach all
-    /// remaining nodes. Otherwise, repeat the command once it can.
+    /// The node waits up to ten seconds for those slots, which needs all remaining nodes to be up.
+    /// If some have not restarted by then, the removal stands, and the error says what is left.
     Remove {
         /// The id of the lost node.
         node: u128,

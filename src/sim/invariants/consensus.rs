@@ -31,6 +31,8 @@ pub(crate) struct ConsensusChecker {
     /// The position of the data that each ballot's proposer has requested.
     fetched: BTreeMap<(Slot, Epoch), Position>,
     served: BTreeSet<(Slot, Epoch)>,
+    /// Whether the operator has ever asked for one replica.
+    may_unreplicate: bool,
 }
 
 impl ConsensusChecker {
@@ -77,6 +79,10 @@ impl ConsensusChecker {
                 violation("R5: truncated data is marked", details);
             }
         }
+    }
+
+    pub(crate) const fn on_replica_count_requested(&mut self, replicas: u8) {
+        self.may_unreplicate |= replicas == 1;
     }
 
     pub(crate) fn on_disk_lost(&mut self, node: NodeId) {
@@ -258,7 +264,35 @@ impl ConsensusChecker {
                 "I4: one configuration per version",
                 format!("slot {slot} has both {known:?} and, on {node}, {config:?}"),
             ),
-            None => self.check_quorum(node, slot, config),
+            None => {
+                self.check_quorum(node, slot, config);
+                self.check_copies(slot, config);
+            }
+        }
+    }
+
+    /// Checks that a new configuration with fewer replicas drops no running node, unless the
+    /// operator has asked for that.
+    fn check_copies(&self, slot: Slot, config: SlotConfig) {
+        let mut earlier = self.chosen.range((slot, 0)..(slot, config.version));
+        let Some((_, base)) = earlier.next_back() else {
+            return;
+        };
+        let before = base.replicas.as_slice();
+        let after = config.replicas.as_slice();
+        let is_requested = after.len() == 1 && self.may_unreplicate;
+        if after.len() >= before.len() || is_requested {
+            return;
+        }
+
+        let is_running = |node: &NodeId| {
+            let engine = self.engines.get(node);
+            !self.lost.contains(node) && engine.is_some_and(|engine| engine.strong_count() > 0)
+        };
+        let mut dropped = before.iter().filter(|node| !after.contains(node));
+        if let Some(node) = dropped.find(|node| is_running(node)) {
+            let details = format!("{node} loses slot {slot}: {config:?} follows {base:?}");
+            violation("K1: only a lower replica count discards copies", details);
         }
     }
 

@@ -33,6 +33,8 @@
 //! - **C2** A change of the policies succeeds only on the latest version, and creates the next. A
 //!   conflict names a version that is at least as new as any seen before the request.
 //! - **C3** A change that is refused never becomes active.
+//! - **K1** No command but `cluster set replicas` discards a copy on a running node while that
+//!   lowers the slot's number of copies.
 //! - **U1** A node writes or reads an encoding only after it has durably promised its version.
 //! - **U2** A release that does not support a promised version neither writes to disk nor joins.
 //! - **U3** Finalizing an upgrade needs every member; see [`crate::upgrade`].

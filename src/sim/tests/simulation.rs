@@ -156,6 +156,22 @@ mod scripts {
     }
 }
 
+/// Removing or replacing a node discards no copy, and takes one command.
+mod lost_nodes {
+    runs! {
+        successive_losses: "--script successive-losses",
+        successive_losses_in_version_1: "--script successive-losses-in-version1",
+        regrowth: "--script regrowth",
+        concurrent_drains: "--script concurrent-drains --nodes 4",
+        wiped_pair: "--script wiped-pair --nodes 7",
+        removal_with_absent_node: "--script removal-with-absent-node --nodes 5",
+        removal_with_absent_node_and_one_replica:
+            "--script removal-with-absent-node --nodes 5 --replicas 1",
+        replaced_twice: "--script replaced-twice --nodes 5",
+        recent_backup: "--script recent-backup --nodes 7 --replicas 1",
+    }
+}
+
 /// Changes of the policies are linearizable, and reach every node.
 mod policy_changes {
     runs! {

@@ -403,7 +403,12 @@ impl CheckedNode {
                 peer: node(n),
                 is_responsive,
             }),
-            Action::ForceRecover(n) => self.step(ConsensusEvent::ForceRecover { lost: node(n) }),
+            Action::ForceRecover(n) => {
+                let nodes = [node(n)].into();
+                self.step(ConsensusEvent::NodesRemoved { nodes });
+                let slots = (0..SLOTS).map(slot).collect();
+                self.step(ConsensusEvent::ForceRecover { slots });
+            }
             Action::Crash => self.crash(),
         }
     }

@@ -6,14 +6,19 @@
 
 use std::time::Duration;
 
-use ratelimit_core::types::{MonoTime, Replicas, SlotConfig, SlotRecord};
 use ratelimit_engine::slots::SlotSource;
 
-use super::harness::{ALL, World, epoch, node, settled_cluster, slot};
+use super::harness::{ALL, World, node, settled_cluster, slot};
 use crate::consensus::machine::SlotRole;
-use crate::consensus::{
-    Consensus, ConsensusConfig, ConsensusEffect, ConsensusEvent, ConsensusMessage, IgnoreReason,
-};
+use crate::consensus::{ConsensusEffect, ConsensusEvent, IgnoreReason};
+
+/// Tells node `at` that the `removed` nodes are gone, and asks it to recover all slots.
+fn force_recover(world: &mut World, at: u128, removed: &[u128]) {
+    let nodes = removed.iter().copied().map(node).collect();
+    world.event(at, ConsensusEvent::NodesRemoved { nodes });
+    let slots = ALL.into_iter().map(slot).collect();
+    world.event(at, ConsensusEvent::ForceRecover { slots });
+}
 
 fn with_crashed_owner() -> World {
     let mut world = World::new(3);
@@ -33,7 +38,7 @@ fn with_crashed_owner() -> World {
 #[test]
 fn the_slots_of_a_lost_node_start_empty_and_move_to_their_targets() {
     let mut world = with_crashed_owner();
-    world.event(2, ConsensusEvent::ForceRecover { lost: node(1) });
+    force_recover(&mut world, 2, &[1]);
     assert_eq!(
         world.node(2).serves(),
         [0u16; 0],
@@ -58,7 +63,7 @@ fn the_slots_of_a_lost_node_start_empty_and_move_to_their_targets() {
 fn the_recovering_node_takes_all_slots_regardless_of_targets() {
     let mut world = with_crashed_owner();
     world.target(&[0, 1, 2, 3, 4, 5], 3);
-    world.event(2, ConsensusEvent::ForceRecover { lost: node(1) });
+    force_recover(&mut world, 2, &[1]);
     world.run();
     assert_eq!(world.node(2).serves(), [0, 1, 2, 3, 4, 5]);
     assert_eq!(
@@ -76,7 +81,7 @@ fn one_of_two_concurrent_recoveries_yields() {
     // Both serve until they hear from each other.
     world.allow_two_servers = true;
     for n in [2, 3] {
-        world.event(n, ConsensusEvent::ForceRecover { lost: node(1) });
+        force_recover(&mut world, n, &[1]);
     }
     world.run_for(Duration::from_secs(4));
     assert_eq!(world.node(2).serves(), [0, 1, 2, 3]);
@@ -86,7 +91,7 @@ fn one_of_two_concurrent_recoveries_yields() {
 #[test]
 fn a_node_declared_lost_steps_down_when_it_returns() {
     let mut world = with_crashed_owner();
-    world.event(2, ConsensusEvent::ForceRecover { lost: node(1) });
+    force_recover(&mut world, 2, &[1]);
     world.run_for(Duration::from_secs(1));
     world.start_unchecked(1);
     world.run();
@@ -102,9 +107,7 @@ fn a_connected_node_cannot_be_declared_lost() {
     let mut world = World::new(2);
     world.run();
     world.target(&[0], 2);
-    for lost in [1, 2] {
-        world.event(2, ConsensusEvent::ForceRecover { lost: node(lost) });
-    }
+    force_recover(&mut world, 2, &[1]);
     world.run();
     assert_eq!(world.node(2).serves(), [0u16; 0]);
     assert_eq!(
@@ -113,14 +116,15 @@ fn a_connected_node_cannot_be_declared_lost() {
             .consensus
             .ignored()
             .count(IgnoreReason::NodeAlive),
-        2
+        6,
+        "once for each slot"
     );
 }
 
 #[test]
 fn a_recovery_that_crashes_before_persisting_must_be_repeated() {
     let mut world = with_crashed_owner();
-    world.event(2, ConsensusEvent::ForceRecover { lost: node(1) });
+    force_recover(&mut world, 2, &[1]);
     world.crash(2);
     world.start(2);
     world.run_for(Duration::from_secs(2));
@@ -129,7 +133,7 @@ fn a_recovery_that_crashes_before_persisting_must_be_repeated() {
         world.node(3).consensus.chosen(slot(0)).unwrap().owner,
         node(1)
     );
-    world.event(2, ConsensusEvent::ForceRecover { lost: node(1) });
+    force_recover(&mut world, 2, &[1]);
     world.run_for(Duration::from_secs(4));
     assert_eq!(world.node(2).serves(), [0, 1, 2, 3]);
 }
@@ -146,7 +150,7 @@ fn replicated_slots_start_empty_only_when_all_replicas_are_lost() {
     world.target_all(&[0, 1, 2, 3, 4, 5], &[4]);
     for lost in 1..=3 {
         assert_eq!(world.node(4).serves(), [0u16; 0]);
-        world.event(4, ConsensusEvent::ForceRecover { lost: node(lost) });
+        force_recover(&mut world, 4, &[1, 2, 3][..lost]);
         world.run_for(Duration::from_secs(1));
     }
     assert_eq!(world.node(4).serves(), [0, 1, 2, 3, 4, 5]);
@@ -158,9 +162,7 @@ fn the_only_survivor_of_a_power_loss_can_recover_and_restart() {
     (1..=3).for_each(|n| world.lose_power(n));
     world.start(1);
     world.target_all(&ALL, &[1]);
-    for lost in [2, 3] {
-        world.event(1, ConsensusEvent::ForceRecover { lost: node(lost) });
-    }
+    force_recover(&mut world, 1, &[2, 3]);
     while !world.node(1).acceptor_states[0].unwrap().is_complete() {
         assert!(world.micro_step());
     }
@@ -171,36 +173,44 @@ fn the_only_survivor_of_a_power_loss_can_recover_and_restart() {
 }
 
 #[test]
-fn any_number_of_nodes_can_be_declared_lost_in_turn() {
-    let mut consensus = Consensus::new(node(1), Vec::new(), ConsensusConfig::default(), 1);
-    let owners = (0..1100).map(|number| (slot(number), u128::from(number) + 2));
-    let records = owners.clone().map(|(slot, n)| SlotRecord {
-        slot,
-        chosen: SlotConfig {
-            version: 1,
-            epoch: epoch(1, n),
-            owner: node(n),
-            replicas: Replicas::single(node(n)),
-        },
-    });
-    let from = node(2);
-    let records = records.collect();
-    let message = ConsensusMessage::Chosen { records };
-    let now = MonoTime::from_ns(1);
-    consensus.step(now, ConsensusEvent::Received { from, message });
-    for (slot, n) in owners {
-        let effects = consensus.step(now, ConsensusEvent::ForceRecover { lost: node(n) });
-        let task = effects.iter().find_map(|effect| match effect {
-            ConsensusEffect::Install { task, .. } => Some(*task),
-            _ => None,
-        });
-        let task = task.unwrap();
-        consensus.step(now, ConsensusEvent::Installed { task });
-        assert_eq!(consensus.chosen(slot).unwrap().owner, node(1));
-        assert_eq!(
-            consensus.lost_node_count(),
-            1,
-            "earlier nodes must be forgotten"
-        );
+fn either_of_two_replicas_recovers_only_once_the_other_is_removed() {
+    for (survivor, lost) in [(1, 2), (2, 1)] {
+        let mut world = settled_cluster(3);
+        world.crash(3);
+        world.target_all(&ALL, &[1, 2]);
+        force_recover(&mut world, survivor, &[3]);
+        world.run_for(Duration::from_secs(4));
+        let replicas = |world: &World| {
+            let chosen = world.node(survivor).consensus.chosen(slot(0));
+            chosen.unwrap().replicas.as_slice().to_vec()
+        };
+        assert_eq!(replicas(&world), [node(1), node(2)]);
+
+        world.crash(lost);
+        force_recover(&mut world, survivor, &[3]);
+        world.run_for(Duration::from_secs(4));
+        assert_eq!(replicas(&world).len(), 2, "one of two is not a quorum");
+
+        force_recover(&mut world, survivor, &[3, lost]);
+        world.run_for(Duration::from_secs(1));
+        assert_eq!(replicas(&world), [node(survivor)]);
+        assert_eq!(world.node(survivor).serves(), ALL);
     }
+}
+
+#[test]
+fn only_the_node_with_the_last_copy_recovers_a_slot() {
+    let mut world = World::replicated_among(4);
+    world.connect_all();
+    world.retarget();
+    world.run_for(Duration::from_secs(3));
+    world.crash(1);
+    world.crash(2);
+    force_recover(&mut world, 4, &[1, 2]);
+    world.run_for(Duration::from_secs(1));
+    assert_eq!(world.node(4).serves(), [0u16; 0]);
+
+    force_recover(&mut world, 3, &[1, 2]);
+    world.run();
+    assert_eq!(world.node(3).serves(), ALL);
 }

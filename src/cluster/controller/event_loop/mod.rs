@@ -25,6 +25,7 @@ use super::loss_alert::LossAlert;
 use super::members::Members;
 use super::operator::OperatorCommands;
 use super::placement::{Placement, holds_slots};
+use super::recovery::{self, Trigger};
 use super::replacement::Replacement;
 use super::startup::{ClusterOptions, ClusterStartError, LoadedPolicyFile};
 use super::timers::{TICK_INTERVAL, Timers};
@@ -288,7 +289,9 @@ impl Controller {
             self.catalog.reconcile();
             self.loss_alert.update(&self.engine);
             self.coordinator.refresh_welcome();
+            self.coordinator.record_replication().await;
             self.replacement.advance(&mut self.coordinator, now).await;
+            recovery::recover_own_slots(&mut self.coordinator, Trigger::Timer).await;
         }
     }
 
@@ -378,6 +381,7 @@ impl Controller {
         match frame {
             PeerFrame::Consensus(message) => coordinator.on_consensus_message(from, message).await,
             PeerFrame::Roster(entries) => coordinator.on_roster_entries(from, entries).await,
+            PeerFrame::RosterHistory(history) => coordinator.on_roster_history(&history).await,
             PeerFrame::RosterDigest(digest) => coordinator.on_roster_digest(from, digest),
             PeerFrame::Catalog {
                 revision,
@@ -432,9 +436,6 @@ impl Controller {
                     OperatorCommands::new(&self.engine, &mut self.coordinator, &mut self.drain)
                         .execute(command)
                         .await;
-                if let Err(error) = &result {
-                    tracing::warn!(%error, "operator command failed");
-                }
                 reply.send(result).ok();
             }
             ControllerCommand::Slot(slot, reply) => {

@@ -78,7 +78,7 @@ async fn slots_are_not_force_recovered_while_a_member_is_unreachable() {
         assert!(is_refused(&result), "{result:?}");
         // The message must not start by claiming that nothing was done.
         let message = result.unwrap_err().to_string();
-        let removed = format!("node {PEER} was removed, but its slots were not recovered");
+        let removed = format!("node {PEER} was removed, but slots without a quorum were not");
         assert!(message.starts_with(&removed), "{message}");
         fixture.wait_for_peer_state("removed").await;
         assert_eq!(
@@ -108,17 +108,11 @@ async fn slots_are_not_force_recovered_while_a_member_is_unreachable() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn removal_is_refused_until_peers_have_had_time_to_share_their_state() {
+async fn a_removal_waits_for_peers_to_share_their_state_instead_of_failing() {
     let fixture = Fixture::start().await;
     // The peer connected a moment ago.
     let remove = NodeCommand::Remove { node: 67 };
-    let result = fixture.admin.node_command(remove).await;
-    assert!(is_refused(&result), "{result:?}");
-    while let Err(refused) = fixture.admin.node_command(remove).await {
-        let reason = refused.to_string();
-        assert!(reason.contains("again in a few seconds"), "{reason}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    fixture.admin.node_command(remove).await.unwrap();
     fixture.stop().await;
 }
 

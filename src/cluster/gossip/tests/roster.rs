@@ -4,6 +4,7 @@ use proptest::prelude::*;
 use ratelimit_core::types::{BootCounter, MAX_KNOWN_NODES, MAX_WEIGHT, NodeId};
 use ratelimit_golden::assert_golden;
 
+use crate::gossip::history::RosterHistory;
 use crate::gossip::identity::Address;
 use crate::gossip::roster::{
     IdentityClaim, MAX_NODES, MemberStatus, Roster, RosterEntry, RosterError,
@@ -123,6 +124,19 @@ fn encoding_matches_the_golden_vector() {
     for len in 0..bytes.len() {
         assert_eq!(Roster::from_bytes(&bytes[..len]), None);
     }
+}
+
+#[test]
+fn a_history_matches_its_golden_vector() {
+    let mut roster = Roster::default();
+    roster.merge_history(&RosterHistory::replicated());
+    roster.merge_history(&RosterHistory::inherited(NodeId(300), NodeId(5)));
+    let bytes = roster.to_bytes();
+    assert_golden("disk/meta", "roster with history", &bytes);
+    for len in 0..bytes.len() {
+        assert_eq!(Roster::from_bytes(&bytes[..len]), None);
+    }
+    assert_eq!(Roster::from_bytes(&bytes), Some(roster));
 }
 
 #[test]

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::catalog::Revision;
 use crate::consensus::ConsensusMessage;
+use crate::gossip::history::RosterHistory;
 use crate::gossip::roster::RosterEntry;
 
 /// Maximum entries per [`PeerFrame::Generations`]. Each takes up to 39 bytes.
@@ -53,6 +54,8 @@ pub(crate) enum PeerFrame {
         node: NodeId,
         for_ms: u64,
     },
+    /// Part of the history in the sender's roster. Since cluster version 2.
+    RosterHistory(RosterHistory),
 }
 
 /// Splits a consensus message into one or more frames.

@@ -9,7 +9,8 @@ use super::copysets::{self, ROUNDS};
 use super::ring;
 use crate::types::{NodeId, Replicas};
 
-/// The smallest cluster that replicates slots. With two nodes, losing either would lose the quorum.
+/// The smallest cluster that starts to replicate slots. With two nodes, losing either loses the
+/// quorum.
 pub const MIN_NODES_FOR_REPLICATION: usize = 3;
 
 /// The most nodes that hold replicas of one owner's slots, while all nodes are available.
@@ -28,16 +29,22 @@ pub struct PlacementNode {
 }
 
 /// The replication factor that a cluster of `nodes` actually uses when `wanted` is configured.
-pub const fn effective_replicas(nodes: usize, wanted: usize) -> usize {
-    if nodes < MIN_NODES_FOR_REPLICATION {
-        1
-    } else {
+///
+/// Two nodes do not start to replicate. But if the cluster `was_replicated` before it lost its
+/// third node, both keep every slot, so that a second loss leaves a copy.
+pub const fn effective_replicas(nodes: usize, wanted: usize, was_replicated: bool) -> usize {
+    if nodes >= MIN_NODES_FOR_REPLICATION {
         wanted
+    } else if nodes == 2 && wanted > 1 && was_replicated {
+        2
+    } else {
+        1
     }
 }
 
-/// Returns each slot's target replicas, owner first, or `None` if no node can take slots.
-pub fn targets(members: &[PlacementNode], wanted: usize) -> Option<Vec<Replicas>> {
+/// Returns each slot's target replicas, owner first, or `None` if no node can take slots. With
+/// fewer members than `replicas`, each slot gets one.
+pub fn targets(members: &[PlacementNode], replicas: usize) -> Option<Vec<Replicas>> {
     let mut members: Vec<_> = members.iter().filter(|member| member.weight > 0).collect();
     members.sort_by_key(|member| member.node);
 
@@ -48,7 +55,7 @@ pub fn targets(members: &[PlacementNode], wanted: usize) -> Option<Vec<Replicas>
         .filter(|member| member.unavailable)
         .map(|member| member.node)
         .collect();
-    if effective_replicas(members.len(), wanted) > 1 {
+    if replicas > 1 && members.len() >= replicas {
         return Some(replicate(&members, &owners, &unavailable));
     }
 
@@ -65,12 +72,22 @@ pub fn targets(members: &[PlacementNode], wanted: usize) -> Option<Vec<Replicas>
     Some(owners.into_iter().map(Replicas::single).collect())
 }
 
-/// Puts each slot on a copyset of its owner, with the available nodes first.
+/// Puts each slot on a copyset of its owner, or on both of two members, with the available nodes
+/// first.
 fn replicate(
     members: &[&PlacementNode],
     owners: &[NodeId],
     unavailable: &BTreeSet<NodeId>,
 ) -> Vec<Replicas> {
+    if let [one, other] = members {
+        let pair = |&owner: &NodeId| {
+            let mut replicas = [one.node, other.node];
+            replicas.sort_by_key(|node| (unavailable.contains(node), *node != owner));
+            Replicas::from_nodes(&replicas)
+        };
+        return owners.iter().map(pair).collect();
+    }
+
     let ids = members.iter().map(|member| member.node);
     let copysets: BTreeMap<_, _> = ids.zip(copysets::choose(members)).collect();
 

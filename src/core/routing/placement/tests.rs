@@ -258,3 +258,31 @@ fn a_join_copies_the_data_of_a_few_nodes() {
     assert_eq!(copied(1), [9, 10, 10, 12]);
     assert_eq!(copied(3), [6, 31, 41, 72]);
 }
+
+#[test]
+fn two_nodes_replicate_only_in_a_cluster_that_was_replicated() {
+    for (nodes, wanted, was_replicated, expected) in [
+        (3, 3, false, 3),
+        (2, 3, false, 1),
+        (2, 3, true, 2),
+        (2, 1, true, 1),
+        (1, 3, true, 1),
+    ] {
+        assert_eq!(effective_replicas(nodes, wanted, was_replicated), expected);
+    }
+}
+
+#[test]
+fn two_replicas_are_on_both_nodes_and_an_unavailable_one_owns_nothing() {
+    let mut pair = members(1, 2, NO_ZONES);
+    let owners = targets(&pair, 1).unwrap();
+    for (replicas, owner) in targets(&pair, 2).unwrap().iter().zip(owners) {
+        assert_eq!(replicas.as_slice().len(), 2);
+        assert_eq!(replicas.as_slice()[..1], *owner.as_slice());
+    }
+
+    pair[0].unavailable = true;
+    for replicas in targets(&pair, 2).unwrap() {
+        assert_eq!(replicas.as_slice(), [pair[1].node, pair[0].node]);
+    }
+}

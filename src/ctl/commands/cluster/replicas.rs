@@ -145,7 +145,7 @@ impl Render for ReplicasOutput {
         let summary = if self.has_too_few_nodes() {
             format!(
                 "{setting}, but the cluster has only {}: until it has {replicas}, each slot has \
-                 one replica and is unavailable while its node is down",
+                 fewer replicas, and is unavailable while a node that holds it is down",
                 plural(self.nodes, "active node")
             )
         } else if self.done {

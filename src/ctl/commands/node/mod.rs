@@ -102,6 +102,9 @@ enum NodeSubcommand {
     /// window, and calendar quotas until their period ends: they are denied, or decided by the
     /// policy's `on_failure`. The stored overrides of those keys are lost.
     ///
+    /// The command waits until the slots that have lost their quorum have restarted, which needs all
+    /// other nodes to be up. If that fails, it says what is left.
+    ///
     /// Use this only for a node that will never return; for a running node, use `leave`. A node
     /// that responds, or that another node sees as alive, is not removed. If a removed node does
     /// return, it stops granting permits as soon as it learns of its removal.
@@ -166,7 +169,8 @@ impl NodeArgs {
             NodeSubcommand::Remove { node, yes, force } => {
                 let remove =
                     async |admin: &Admin| remove(connector, admin, &node, yes, force).await;
-                connector.with_admin(remove).await?
+                // The node takes as long to answer as when it waits for the catalog.
+                connector.with_catalog(remove).await?
             }
         };
         output.print(&result)?;

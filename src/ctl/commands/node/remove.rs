@@ -109,12 +109,17 @@ impl<'a> Removal<'a> {
         };
         let remaining = self.ring.nodes.iter().filter(remains).count();
         let wanted = self.ring.replicas.wanted;
-        (wanted > 1 && remaining < usize::from(wanted)).then(|| {
-            format!(
-                "warning: fewer than {wanted} nodes will remain, so each slot will have only ONE \
-                 replica; start the replacement node first"
-            )
-        })
+        if wanted <= 1 || remaining >= usize::from(wanted) {
+            return None;
+        }
+        let effect = if remaining == 2 && self.ring.replicas.possible > 1 {
+            "two nodes will remain. Both keep every slot, but grants stop while either is down"
+        } else {
+            "too few nodes will remain for replication, so each slot will have only ONE replica"
+        };
+        Some(format!(
+            "warning: {effect}; add nodes until there are {wanted}"
+        ))
     }
 
     const fn id(&self) -> NodeId {
@@ -213,6 +218,17 @@ mod tests {
             }
             let question = remove_node_2(&ring, &[]).question();
             assert!(question.contains(expected), "{question}");
+        }
+    }
+
+    #[test]
+    fn the_warning_says_how_many_copies_remain() {
+        for (nodes, expected) in [(3, "Both keep every slot"), (2, "only ONE replica")] {
+            let mut ring = ring(1, &[1, 2, 3][..nodes], &[(4096, 0, 0)]);
+            ring.replicas.wanted = 3;
+            ring.replicas.possible = u8::try_from(nodes).unwrap();
+            let warning = remove_node_2(&ring, &[]).replica_warning().unwrap();
+            assert!(warning.contains(expected), "{warning}");
         }
     }
 

@@ -1,0 +1,87 @@
+//! Decides which node force-recovers a slot whose quorum an operator has removed, and when.
+//!
+//! Forced recovery bypasses consensus, so all nodes must agree on who does it:
+//!
+//! | the slot has | it is recovered by |
+//! |---|---|
+//! | one replica left | that replica, which has the last copy |
+//! | none left | the member with the lowest id |
+//! | none left, in cluster version 1 | the node that receives `node remove`, as older releases assume |
+//!
+//! A node acts only once it has heard from every member. One that is unreachable might own the slot
+//! by now, and two nodes would then serve it. Each node looks for its slots periodically, so the
+//! recovery completes whichever node has received the command, and also after a crash.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ratelimit_core::types::{ClusterVersion, NodeId, Slot, SlotSet};
+use ratelimit_engine::clock;
+
+use super::coordinator::Coordinator;
+use crate::consensus::{ConsensusEvent, has_lost_quorum};
+
+/// Why a node looks for slots to recover.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Trigger {
+    Timer,
+    RemoveCommand,
+}
+
+/// The slots that can never have a quorum again, by the node that must recover them.
+pub(super) fn lost_slots(coordinator: &Coordinator, trigger: Trigger) -> BTreeMap<NodeId, SlotSet> {
+    let members = coordinator.members();
+    let removed: BTreeSet<NodeId> = members.roster().removed().collect();
+    let mut lost: BTreeMap<NodeId, SlotSet> = BTreeMap::new();
+    if removed.is_empty() {
+        return lost;
+    }
+
+    let without_survivor = if coordinator.cluster_version() >= ClusterVersion::V2 {
+        let first_member = members.roster().entries().find(|entry| entry.is_member());
+        first_member.map(|entry| entry.node)
+    } else {
+        (trigger == Trigger::RemoveCommand).then(|| members.local_node())
+    };
+    for slot in Slot::all() {
+        if let Some(config) = coordinator.consensus().chosen(slot)
+            && has_lost_quorum(&config.replicas, &removed)
+        {
+            let mut replicas = config.replicas.as_slice().iter().copied();
+            let survivor = replicas.find(|node| !removed.contains(node));
+            if let Some(node) = survivor.or(without_survivor) {
+                lost.entry(node).or_default().insert(slot);
+            }
+        }
+    }
+    lost
+}
+
+/// Recovers the lost slots that fall to this node, unless its view may be out of date.
+pub(super) async fn recover_own_slots(coordinator: &mut Coordinator, trigger: Trigger) {
+    let members = coordinator.members();
+    let Some(slots) = lost_slots(coordinator, trigger).remove(&members.local_node()) else {
+        return;
+    };
+    let is_synced = |peer| coordinator.consensus().is_synced_with(peer);
+    let is_up_to_date =
+        members.is_view_settled(clock::mono_now()) && members.others().all(is_synced);
+    if !is_up_to_date || coordinator.is_removed() {
+        return;
+    }
+
+    // The roster change has closed any connection that outlived a removed node. Consensus must
+    // learn of that first, because it refuses to force-recover from a connected node.
+    let removed = members.roster().removed();
+    let connected: Vec<NodeId> = removed.filter(|&node| members.is_connected(node)).collect();
+    for node in connected {
+        coordinator.on_disconnected(node).await;
+    }
+
+    tracing::warn!(
+        slots = slots.len(),
+        "restarting the slots whose quorum was removed, from what survives and in quarantine"
+    );
+    coordinator
+        .step_consensus(ConsensusEvent::ForceRecover { slots })
+        .await;
+}
