@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::advice::{Finding, NextStep, NodeRef, Recovery};
 use super::format::{NodeId, escape, plural, sentence};
-use super::redundancy::abbreviate;
+use super::redundancy::{TWO_COPIES, abbreviate};
 use super::report::{NodeReport, has_departed};
 use super::snapshot::{ClusterSnapshot, NodeSummary};
 use super::upgrade::upgrade_notice;
@@ -519,7 +519,11 @@ fn too_few_nodes(cluster: &ClusterSnapshot<'_>) -> Option<Fault> {
         NextStep::ResumeNodes { nodes }
     };
     let nodes = plural(redundancy.members, "active node");
-    let cause = format!("each key has only one replica, because the cluster has only {nodes}");
+    let cause = if redundancy.possible == 2 {
+        format!("the cluster has only {nodes}: {TWO_COPIES}")
+    } else {
+        format!("each key has only one replica, because the cluster has only {nodes}")
+    };
     Some(Fault::new(cause, next_step))
 }
 
@@ -618,6 +622,25 @@ mod tests {
     const WAIT_FOR_REBUILD: NextStep = NextStep::Wait {
         until: Recovery::NodeRebuilt,
     };
+
+    #[test]
+    fn two_survivors_are_told_that_both_must_stay_up() {
+        let mut replies = replicated(2);
+        for reply in &mut replies {
+            let replicas = &mut ring_mut(reply).replicas;
+            replicas.possible = 2;
+            replicas.sets[0].replicas = vec![node_id(1), node_id(2)];
+            replicas.sets[0].in_sync = 0b11;
+        }
+        let cluster = ClusterSnapshot::new(&replies);
+        let health = Health::new(&cluster);
+        assert_eq!(health.state, Warning);
+        assert_eq!(steps(&health), [NextStep::AddNodes { count: 1 }]);
+        let redundancy = cluster.redundancy.summary(|node| node.to_string());
+        for text in [health.summary, redundancy] {
+            assert!(text.contains("grants stop while either is down"), "{text}");
+        }
+    }
 
     #[test]
     fn a_cluster_without_faults_is_judged_by_its_size() {

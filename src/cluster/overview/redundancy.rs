@@ -14,6 +14,8 @@ const MAX_LISTED: usize = 3;
 
 const NO_REDUNDANCY: &str = "if a node fails, its keys are unavailable until it returns";
 
+pub(super) const TWO_COPIES: &str = "both keep every key, but grants stop while either is down";
+
 /// The replication state of the cluster, as the owner of each slot reports it.
 ///
 /// A slot survives the loss of a node if a quorum of in-sync replicas remains. Lagging replicas do
@@ -152,8 +154,8 @@ impl Redundancy {
     pub(super) fn under_replication_warning(&self) -> Option<String> {
         (self.under_replicated > 0).then(|| {
             let slots = plural(self.under_replicated, "slot");
-            let wanted = self.wanted;
-            format!("{slots} under-replicated (fewer than {wanted} in-sync replicas)")
+            let possible = self.possible;
+            format!("{slots} under-replicated (fewer than {possible} in-sync replicas)")
         })
     }
 
@@ -184,6 +186,9 @@ impl Redundancy {
         match wanted {
             0 => "no node reports its replicas".to_owned(),
             1 => format!("1 replica per slot: {NO_REDUNDANCY}"),
+            _ if self.possible == 2 => {
+                format!("{wanted} replicas are configured, but only 2 nodes remain: {TWO_COPIES}")
+            }
             _ if self.possible < wanted => format!(
                 "{wanted} replicas are configured, but with only {} each slot has one: \
                  {NO_REDUNDANCY}",
