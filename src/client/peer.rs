@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use quinn::ClientConfig;
 use ratelimit_core::api::{ConnectError, Stopwatch};
 use ratelimit_core::protocol::client::ResponseBody;
+use ratelimit_core::telemetry::Lateness;
 use ratelimit_core::types::has_room;
 use tokio::task::JoinSet;
 
@@ -49,6 +50,8 @@ pub struct PeerClientConfig {
     pub handshake: Handshake,
     /// The source address of outgoing packets, or `None` to let the OS choose.
     pub bind_ip: Option<IpAddr>,
+    /// While the node is late, it gives up on a peer less readily.
+    pub lateness: Arc<Lateness>,
 }
 
 /// Limits the checks that are pending at one peer, across all workers.
@@ -117,6 +120,7 @@ impl PeerClient {
             connection: Arc::clone(&connection),
             clock,
             down_since: Arc::clone(&down_since),
+            lateness: config.lateness,
         };
         let mut task = JoinSet::new();
         task.spawn(connection.run(connector, None));
@@ -243,6 +247,7 @@ struct PeerConnector {
     connection: Arc<ManagedConnection>,
     clock: Stopwatch,
     down_since: Arc<Mutex<Option<Duration>>>,
+    lateness: Arc<Lateness>,
 }
 
 impl Connector for PeerConnector {
@@ -273,5 +278,9 @@ impl Connector for PeerConnector {
             *down_since = Some(self.clock.now());
         }
         result
+    }
+
+    fn local_health_multiplier(&self) -> u32 {
+        self.lateness.multiplier()
     }
 }

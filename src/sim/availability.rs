@@ -167,6 +167,49 @@ pub(crate) fn stability(quality: LinkQuality) {
     probes.summarize("all keys", |_| true);
 }
 
+/// All nodes are throttled, as by a cgroup's CPU quota: each runs for 5 ms, and then misses one or
+/// more periods of 100 ms. That causes no failover, but a node that is killed is still replaced.
+pub(crate) fn throttled() {
+    let mut world = start(3, LinkQuality::default());
+    let before = world.reconfigurations();
+    throttle(&mut world, 2 * SECOND, 1);
+    throttle(&mut world, 120 * SECOND, 15);
+    if world.reconfigurations() > before {
+        violation(
+            "stability",
+            "a slot was reconfigured although no node failed",
+        );
+    }
+
+    world.crash(VICTIM, Crash::Kill);
+    throttle(&mut world, 20 * SECOND, 1);
+    if Slot::all().any(|slot| world.owner(slot) == Some(VICTIM)) {
+        violation("availability", "a dead node still owns a slot");
+    }
+}
+
+/// Throttles all nodes for `span`. Now and then, one misses up to `max_periods` in a row.
+fn throttle(world: &mut World, span: Millis, max_periods: u64) {
+    let mut resumes_at = BTreeMap::new();
+    let end = now() + span;
+    while now() < end {
+        for id in world.machines() {
+            let resumes_at = resumes_at.entry(id).or_insert(0);
+            if *resumes_at <= now() {
+                world.unpause(id);
+                let is_long = rand::random_bool(0.1);
+                let periods = rand::random_range(1..=if is_long { max_periods } else { 1 });
+                *resumes_at = now() + periods * 100;
+            }
+        }
+        world.run_for(5);
+        for id in world.machines() {
+            world.pause(id);
+        }
+        world.run_for(95);
+    }
+}
+
 /// Most keys are evicted, and commits arrive faster than a disk can read them one by one. The
 /// replicas keep up, so no check fails.
 pub(crate) fn slow_disks() {

@@ -47,6 +47,8 @@ enum Scenario {
     StableWithLoss,
     /// Ten minutes with a round trip of 80 ms
     StableWithLatency,
+    /// Two minutes in which all nodes are throttled, and then one is killed
+    StableWhenThrottled,
     /// Most keys must be read from disks that take up to 40 ms
     SlowDisks,
     /// The messages and packets of 30 nodes, against those of 12
@@ -158,6 +160,7 @@ impl Plan {
                 ..LinkQuality::default()
             }),
             Scenario::StableWithLatency => availability::stability(availability::distant()),
+            Scenario::StableWhenThrottled => availability::throttled(),
             Scenario::SlowDisks => availability::slow_disks(),
             Scenario::FlatCost => scaling::flat_cost(),
             Scenario::SixtyNodes => scaling::sixty_nodes(),

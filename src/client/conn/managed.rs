@@ -56,6 +56,11 @@ pub(crate) trait Connector: Send + Sync + 'static {
         false
     }
 
+    /// See [`Lateness::multiplier`](ratelimit_core::telemetry::Lateness::multiplier).
+    fn local_health_multiplier(&self) -> u32 {
+        1
+    }
+
     fn fan_out(&self) -> FanOut {
         FanOut::ManyNodes
     }
@@ -317,10 +322,11 @@ impl ManagedConnection {
     /// early only if the cluster has given up on the node too.
     async fn wait_until_dead(&self, connector: &impl Connector, connection: &NodeConnection) {
         let mut pinger = Pinger::new(&connection.quic);
+        let multiplier = || connector.local_health_multiplier();
         loop {
             let since = self.multiplexer.now();
             sleep(PING_INTERVAL).await;
-            if !self.multiplexer.awaits_response() || pinger.ping().await {
+            if !self.multiplexer.awaits_response() || pinger.ping(multiplier()).await {
                 continue;
             }
 
@@ -330,7 +336,7 @@ impl ManagedConnection {
             let recovered = async {
                 while !pinger.is_dead() {
                     connector.on_unresponsive(connection.node);
-                    if pinger.ping().await {
+                    if pinger.ping(multiplier()).await {
                         return true;
                     }
                 }

@@ -29,7 +29,7 @@ const ATTEMPTS: u32 = 8;
 /// How long a slow echo lengthens the timeout.
 const PEAK_RETENTION: Duration = Duration::from_secs(30);
 
-/// Timeouts after which a connection is given up: one to five seconds.
+/// Timeouts after which a connection is given up: one to five seconds, unless the caller is late.
 const TIMEOUTS_UNTIL_DEAD: u32 = 5;
 
 /// Finds out whether the other end of a connection responds. It must be the only reader of the
@@ -60,17 +60,18 @@ impl<'a> Pinger<'a> {
         }
     }
 
-    /// Returns whether the other end responds within the timeout. Cancel safe.
+    /// Returns whether the other end responds within the timeout, which is stretched by the
+    /// caller's [local health `multiplier`](ratelimit_core::telemetry::Lateness). Cancel safe.
     ///
     /// This counts attempts, not elapsed time, so a pause of the calling thread uses up only one.
-    pub async fn ping(&mut self) -> bool {
+    pub async fn ping(&mut self, multiplier: u32) -> bool {
         let ping = self.unanswered.get_or_insert_with(|| UnansweredPing {
             first_sent_at: Instant::now(),
             timeouts: 0,
         });
         let wait = self.timeout.get(self.connection.rtt(), Instant::now()) / ATTEMPTS;
         let payload = Bytes::copy_from_slice(&self.sequence.to_le_bytes());
-        for _ in 0..ATTEMPTS {
+        for _ in 0..ATTEMPTS * multiplier {
             // The owner of the connection notices if it is closed.
             self.connection.send_datagram(payload.clone()).ok();
             let echo = async { while next_datagram(self.connection).await != payload {} };

@@ -87,6 +87,8 @@ pub(crate) enum ConsensusEvent {
     /// A ping to `peer` was echoed or has timed out. Sent several times a second for each
     /// neighbour that can be pinged.
     Heartbeat { peer: NodeId, is_responsive: bool },
+    /// This node's [local health multiplier](ratelimit_core::telemetry::Lateness) has changed.
+    LocalHealthChanged { multiplier: u32 },
     /// Part of the local data of these slots cannot be read (R5).
     Damaged { slots: SlotSet },
     /// Restarts these slots on this node, from its copy and quarantined, if all of their other

@@ -4,6 +4,9 @@
 //! silent. A missing reply is no vote, so a node that cannot receive never starts a failover.
 //! Replicas then take turns by rank. Safety does not depend on any of this: it only keeps replicas
 //! from disturbing a healthy owner, or each other. Slots with one replica never fail over.
+//!
+//! A node that is itself late waits longer before it finds an owner silent, both as a candidate and
+//! as a voter. See [`Lateness`](ratelimit_core::telemetry::Lateness).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,8 +22,10 @@ use super::message::ConsensusMessage;
 pub(super) struct FailureDetector {
     last_tick: Option<MonoTime>,
     /// The time since the first tick, excluding this node's own stalls: it hears no peer during
-    /// one.
+    /// one. While this node is late, it passes more slowly, by the local health multiplier.
     uptime: Duration,
+    /// The local health multiplier, or 0 until one is reported.
+    multiplier: u32,
     nodes: BTreeMap<NodeId, NodeStatus>,
     /// The running pre-votes, by suspected owner.
     pre_votes: BTreeMap<NodeId, PreVote>,
@@ -65,6 +70,10 @@ impl FailureDetector {
         } else {
             tick_now(cx);
         }
+    }
+
+    pub(super) const fn on_local_health_changed(&mut self, multiplier: u32) {
+        self.multiplier = multiplier;
     }
 
     pub(super) fn last_heard(&self, node: NodeId) -> Option<MonoTime> {
@@ -130,7 +139,7 @@ impl FailureDetector {
         // A long gap between ticks is a stall of this node, and must not make its peers look
         // silent.
         let last_tick = self.last_tick.replace(now).unwrap_or(now);
-        self.uptime += now.since(last_tick).min(timeout / 2);
+        self.uptime += now.since(last_tick).min(timeout / 2) / self.multiplier.max(1);
 
         self.nodes.retain(|&node, status| {
             cx.is_connected(node)

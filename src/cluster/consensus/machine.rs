@@ -306,6 +306,9 @@ impl Consensus {
             } => {
                 self.failure_detector.on_heartbeat(cx, peer, is_responsive);
             }
+            ConsensusEvent::LocalHealthChanged { multiplier } => {
+                self.failure_detector.on_local_health_changed(multiplier);
+            }
             ConsensusEvent::Damaged { slots } => self.on_damaged(&slots),
             ConsensusEvent::ForceRecover { slots } => {
                 self.force_recovery.start(cx, &mut self.proposer, &slots);
@@ -743,6 +746,7 @@ const fn preserves_quiescence(event: &ConsensusEvent) -> bool {
         event,
         ConsensusEvent::Tick
             | ConsensusEvent::Heartbeat { .. }
+            | ConsensusEvent::LocalHealthChanged { .. }
             | ConsensusEvent::Received {
                 message: ConsensusMessage::Digest { .. }
                     | ConsensusMessage::DigestAnswered

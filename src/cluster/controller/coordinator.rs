@@ -50,6 +50,8 @@ pub(super) struct Coordinator {
     view_changed: bool,
     /// What connecting nodes are told: the last result of [`quorums::can_spare_a_node`].
     can_spare_a_node: Option<bool>,
+    /// The local health multiplier that consensus and SWIM were last given.
+    multiplier: u32,
 }
 
 impl Coordinator {
@@ -75,6 +77,7 @@ impl Coordinator {
             removal_reason: None,
             view_changed: true,
             can_spare_a_node: None,
+            multiplier: 1,
         }
     }
 
@@ -157,6 +160,14 @@ impl Coordinator {
     }
 
     pub(super) async fn tick(&mut self) {
+        let multiplier = self.network.lateness().multiplier();
+        if multiplier != self.multiplier {
+            self.multiplier = multiplier;
+            self.step_swim(SwimEvent::LocalHealthChanged { multiplier });
+            self.step_consensus(ConsensusEvent::LocalHealthChanged { multiplier })
+                .await;
+        }
+
         self.step_swim(SwimEvent::Tick);
         self.driver.tick(&mut self.network).await;
     }

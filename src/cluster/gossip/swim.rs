@@ -12,6 +12,7 @@
 //!   members.
 //! - A lost connection raises a suspicion immediately.
 //! - Time during which the process was paused does not count (see [`super::timers`]).
+//! - A node that is itself late probes and suspects more slowly, as in Lifeguard.
 //!
 //! SWIM does not move slots: a member that is down keeps what it owns.
 
@@ -113,6 +114,8 @@ pub(crate) enum SwimEvent {
     Announce { to: MemberId },
     /// The connection to `node` was lost. Suspect it now instead of at the next probe.
     Suspect { node: NodeId },
+    /// This node's [local health multiplier](ratelimit_core::telemetry::Lateness) has changed.
+    LocalHealthChanged { multiplier: u32 },
     /// This node is stopping. Notify the other members.
     Leave,
 }
@@ -166,6 +169,8 @@ pub(crate) struct Swim {
     foca: MemberFoca,
     config: SwimConfig,
     timers: SwimTimers,
+    /// The local health multiplier.
+    multiplier: u32,
     /// The last state that was reported for each member.
     reported: BTreeMap<NodeId, (MemberId, Liveness)>,
     /// Announcements without a reply, and how often each was sent.
@@ -226,6 +231,7 @@ impl Swim {
             foca: Foca::new(identity, config.to_foca(), random, PostcardCodec),
             config,
             timers: SwimTimers::default(),
+            multiplier: 1,
             reported: BTreeMap::new(),
             announced: BTreeMap::new(),
             dropped: DroppedPackets::default(),
@@ -267,6 +273,7 @@ impl Swim {
             SwimEvent::Datagram { from, bytes } => self.receive(from, &bytes, &mut out),
             SwimEvent::Announce { to } => self.announce(now, to, &mut out),
             SwimEvent::Suspect { node } => self.suspect(now, node, &mut out),
+            SwimEvent::LocalHealthChanged { multiplier } => self.multiplier = multiplier,
             SwimEvent::Leave => self.leave(&mut out),
         }
 
@@ -398,7 +405,7 @@ impl Swim {
         let incarnation = member.incarnation();
 
         self.apply_update(Member::new(id.clone(), incarnation, State::Suspect), out);
-        let at = now.plus(self.config.suspicion_timeout);
+        let at = now.plus(self.config.suspicion_timeout * self.multiplier);
         self.timers
             .set(at, SwimTimer::SuspicionTimeout(id, incarnation));
     }
@@ -447,7 +454,16 @@ impl Swim {
 
     fn set_timers(&mut self, now: MonoTime, out: &mut FocaOutput) {
         for (after, timer) in out.timers.drain(..) {
-            self.timers.set(now.plus(after), SwimTimer::Foca(timer));
+            // Gossip keeps its pace, because it carries this node's own refutations.
+            let detects_failure = matches!(
+                timer,
+                Timer::ProbeRandomMember(_)
+                    | Timer::SendIndirectProbe { .. }
+                    | Timer::ChangeSuspectToDown { .. }
+            );
+            let multiplier = if detects_failure { self.multiplier } else { 1 };
+            self.timers
+                .set(now.plus(after * multiplier), SwimTimer::Foca(timer));
         }
     }
 

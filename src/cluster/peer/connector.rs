@@ -156,7 +156,7 @@ impl ConnectorTask {
             let is_confirmed = tokio::select! {
                 biased;
                 result = admission.await_confirmation(&mut dialled) => result.is_ok(),
-                () = wait_until_broken(&connection) => false,
+                () = wait_until_broken(&connection, &admission.local().lateness) => false,
                 never = keep_eliciting_acks(&connection) => match never {},
             };
             return is_confirmed.then_some(dialled);
@@ -181,6 +181,7 @@ impl ConnectorTask {
 
     /// Carries traffic in both directions. Returns the code with which to close the connection.
     async fn exchange(&self, link: &mut Link, frames: mpsc::Receiver<Vec<u8>>) -> CloseCode {
+        let lateness = &self.dialer.admission().local().lateness;
         let read_frames = async {
             loop {
                 match read_frame(&mut link.stream, &mut link.buffer).await {
@@ -200,7 +201,7 @@ impl ConnectorTask {
             () = write_frames(&mut link.send, frames) => CloseCode::Done,
             () = self.wait_for_inbound() => CloseCode::Replaced,
             code = read_frames => code,
-            () = wait_until_broken(&link.connection) => CloseCode::Replaced,
+            () = wait_until_broken(&link.connection, lateness) => CloseCode::Replaced,
         }
     }
 

@@ -11,6 +11,7 @@ use ratelimit_core::protocol::hello::{HelloResponse, VERSIONS, Welcome};
 use ratelimit_core::protocol::peer::{
     ConnectionKind, Generation, PeerHello, PeerHelloResponse, PeerRejection, PeerWelcome,
 };
+use ratelimit_core::telemetry::Lateness;
 use ratelimit_core::types::VersionRange;
 use ratelimit_engine::VersionGate;
 
@@ -49,6 +50,7 @@ pub(crate) struct LocalPeer {
     pub(crate) udp: UdpOptions,
     /// Maximum checks in flight per stream.
     pub(crate) max_in_flight: u32,
+    pub(crate) lateness: Arc<Lateness>,
 }
 
 impl LocalPeer {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quinn::Connection;
+use ratelimit_core::telemetry::Lateness;
 use tokio::time::sleep;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -33,11 +34,12 @@ impl FrameCounts {
     }
 }
 
-/// Resolves once the peer has owed an acknowledgement for five seconds.
-pub(super) async fn wait_until_broken(connection: &Connection) {
+/// Resolves once the peer has owed an acknowledgement for five seconds, or for longer while this
+/// node is late.
+pub(super) async fn wait_until_broken(connection: &Connection, lateness: &Lateness) {
     let mut at_last_ack = FrameCounts::of(connection);
     let mut unacknowledged_polls = 0;
-    while unacknowledged_polls < MAX_UNACKNOWLEDGED_POLLS {
+    while unacknowledged_polls < MAX_UNACKNOWLEDGED_POLLS * lateness.multiplier() {
         sleep(POLL_INTERVAL).await;
         let current = FrameCounts::of(connection);
         if current.acks_received > at_last_ack.acks_received {

@@ -28,6 +28,7 @@ pub(crate) fn peer_setup(
             decode_reply: decode_requests_welcome,
         },
         bind_ip: local.source_ip,
+        lateness: Arc::clone(&local.lateness),
     })
 }
 
@@ -41,6 +42,7 @@ pub(crate) fn relay_setup(
         config: client_config(credentials, ALPN_CLIENT, local.udp)?,
         handshake: Handshake::client(),
         bind_ip: local.source_ip,
+        lateness: Arc::clone(&local.lateness),
     })
 }
 

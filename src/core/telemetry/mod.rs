@@ -3,10 +3,14 @@
 
 mod error_chain;
 mod histogram;
+mod lateness;
+mod samples;
 mod throttle;
 
 pub use self::error_chain::error_chain;
 pub use self::histogram::{
     BUCKET_BOUNDS_US, Histogram, HistogramSnapshot, STRIPES, StripedHistogram, thread_stripe,
 };
+pub use self::lateness::Lateness;
+pub use self::samples::Samples;
 pub use self::throttle::{LogThrottle, NodeLogThrottle};

@@ -98,6 +98,7 @@ mod availability {
         large_cluster: "--scenario large-cluster",
         stable_with_loss: "--scenario stable-with-loss --slots 16",
         stable_with_latency: "--scenario stable-with-latency --slots 16",
+        stable_when_throttled: "--scenario stable-when-throttled --slots 16",
     }
 }
 

@@ -132,7 +132,8 @@ impl Controller {
             })
             .collect::<Result<_, CertError>>()?;
         let rejections = network.rejection_counters();
-        let streams = ReplicationStreams::start(engine, replicator, runtimes, rejections);
+        let lateness = Arc::clone(&local.lateness);
+        let streams = ReplicationStreams::start(engine, replicator, runtimes, rejections, lateness);
         network
             .listener()
             .set_replication_handler(streams.acceptor());
@@ -521,6 +522,7 @@ fn local_peer(
         source_ip: options.source_ip,
         udp: options.udp,
         max_in_flight: info.max_in_flight,
+        lateness: Arc::default(),
     })
 }
 

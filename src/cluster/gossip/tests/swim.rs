@@ -182,6 +182,28 @@ fn a_restart_replaces_the_old_identity_and_leaving_is_detected_immediately() {
 }
 
 #[test]
+fn a_late_node_waits_longer_before_it_declares_a_member_down() {
+    let seconds_until_down = |multiplier| {
+        let mut one = Swim::new(identity(1, 1), SwimConfig::default(), 1);
+        let mut two = Swim::new(identity(2, 1), SwimConfig::default(), 2);
+        let start = MonoTime::from_ns(SECOND);
+        one.step(start, SwimEvent::LocalHealthChanged { multiplier });
+        for effect in two.step(start, SwimEvent::Announce { to: identity(1, 1) }) {
+            if let SwimEffect::Send { bytes, .. } = effect {
+                let from = NodeId(2);
+                one.step(start, SwimEvent::Datagram { from, bytes });
+            }
+        }
+        let tenths = (1..1000).find(|tenths| {
+            let now = MonoTime::from_ns(SECOND + tenths * SECOND / 10);
+            one.step(now, SwimEvent::Tick).contains(&SwimEffect::Alone)
+        });
+        tenths.unwrap() / 10
+    };
+    assert_eq!([1, 4].map(seconds_until_down), [5, 20]);
+}
+
+#[test]
 fn a_node_reports_when_it_is_isolated() {
     let mut one = Swim::new(identity(1, 1), SwimConfig::default(), 1);
     let mut two = Swim::new(identity(2, 1), SwimConfig::default(), 2);

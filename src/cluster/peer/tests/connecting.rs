@@ -1,5 +1,6 @@
 //! Establishing and replacing control connections, discovery, and forwarded requests.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use ratelimit_client::transport::certs::CertificateAuthority;
@@ -308,6 +309,7 @@ async fn a_forwarding_peer_is_served_like_a_client() {
         udp: UdpOptions::default(),
         versions: VersionGate::in_memory(ClusterVersion::OLDEST),
         max_in_flight: 1,
+        lateness: Arc::default(),
     };
 
     let config = peer_config(&certificate, UdpOptions::default()).unwrap();

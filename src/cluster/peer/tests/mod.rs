@@ -6,6 +6,8 @@ mod joining;
 pub(crate) mod server;
 mod snapshots;
 
+use std::sync::Arc;
+
 use ratelimit_client::transport::CloseCode;
 use ratelimit_client::transport::certs::CertificateAuthority;
 use ratelimit_client::transport::endpoint::{ServerEndpointConfig, UdpOptions, bind};
@@ -89,6 +91,7 @@ impl TestNode {
             udp: UdpOptions::default(),
             versions: VersionGate::in_memory(ClusterVersion::OLDEST),
             max_in_flight: 100,
+            lateness: Arc::default(),
         };
         let net = PeerNetwork::new(local, roster, &credentials).unwrap();
         let setup =

@@ -26,6 +26,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
+use ratelimit_core::telemetry::Lateness;
 use ratelimit_core::types::{Epoch, NodeId, Position, Slot, SlotSet};
 use ratelimit_engine::Engine;
 use tokio::runtime::Handle;
@@ -72,6 +73,7 @@ impl ReplicationStreams {
         replicator: &Arc<Replicator>,
         runtimes: Vec<StreamRuntime>,
         rejections: Arc<RejectionCounters>,
+        lateness: Arc<Lateness>,
     ) -> Arc<Self> {
         let inbound = Arc::default();
         let events = Arc::default();
@@ -87,6 +89,7 @@ impl ReplicationStreams {
             Arc::clone(replicator),
             rejections,
             Arc::clone(&events),
+            lateness,
         ));
         let mut timer_task = JoinSet::new();
         timer_task.spawn_on(Arc::clone(&senders).run_timer(), &runtimes[0].handle);

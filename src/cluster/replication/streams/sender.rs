@@ -16,6 +16,7 @@ use ratelimit_core::protocol::frame::{FrameBuffer, decode};
 use ratelimit_core::protocol::replication::{
     MAX_REPLICATION_FRAME_BYTES, OwnerFrame, ReplicaFrame,
 };
+use ratelimit_core::telemetry::Lateness;
 use ratelimit_core::types::{NodeId, Slot};
 use ratelimit_engine::{CommitQuorum, Engine, clock};
 use tokio::sync::Notify;
@@ -27,9 +28,6 @@ use crate::peer::{Link, PeerDialer, RejectionCounters, keep_connected};
 use crate::replication::replicator::Replicator;
 use crate::replication::send_queue::{MAX_SEND_QUEUE_BYTES, SendQueue};
 use crate::replication::tracker::ReplicaReport;
-
-/// How often the replicator's timer runs.
-const TICK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How often a replica is sent the slot clocks.
 const CLOCK_INTERVAL: Duration = Duration::from_millis(250);
@@ -51,6 +49,7 @@ pub(super) struct Senders {
     replicator: Arc<Replicator>,
     rejections: Arc<RejectionCounters>,
     events: Arc<StreamEvents>,
+    lateness: Arc<Lateness>,
     /// Serializes [`Senders::forward_reports`].
     report_lock: Mutex<()>,
 }
@@ -61,12 +60,14 @@ impl Senders {
         replicator: Arc<Replicator>,
         rejections: Arc<RejectionCounters>,
         events: Arc<StreamEvents>,
+        lateness: Arc<Lateness>,
     ) -> Self {
         Self {
             engine,
             replicator,
             rejections,
             events,
+            lateness,
             report_lock: Mutex::default(),
         }
     }
@@ -89,7 +90,7 @@ impl Senders {
         keep_connected(dial, |link| sender.serve(link), &Notify::new()).await;
     }
 
-    /// Drives the replicator's timer, until the task is aborted.
+    /// Drives the replicator's timer until the task is aborted, and measures how late it fires.
     pub(super) async fn run_timer(self: Arc<Self>) {
         loop {
             self.replicator.tick(clock::mono_now());
@@ -98,7 +99,10 @@ impl Senders {
                 self.engine.committer().record_sync_wait(synced_elsewhere);
             }
             self.forward_reports();
-            tokio::time::sleep(TICK_INTERVAL).await;
+
+            let started = clock::mono_now();
+            tokio::time::sleep(Lateness::INTERVAL).await;
+            self.lateness.record(clock::mono_now().since(started));
         }
     }
 
@@ -209,7 +213,7 @@ impl ReplicationSender {
     async fn ping_until_dead(&self, connection: &Connection) {
         let mut pinger = Pinger::new(connection);
         while !pinger.is_dead() {
-            let is_responsive = pinger.ping().await;
+            let is_responsive = pinger.ping(self.shared.lateness.multiplier()).await;
             self.shared.events.heartbeat(self.peer.node, is_responsive);
             if is_responsive {
                 let peers = u32::try_from(self.shared.replicator.send_queues().count());

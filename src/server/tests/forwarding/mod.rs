@@ -110,6 +110,7 @@ impl Node {
         let limiter = Arc::new(FakeLimiter::default());
         // Use the client handshake; the peer handshake has its own tests.
         let peer_setup = PeerClientConfig {
+            lateness: Arc::default(),
             config: client_config(&credentials, ALPN_CLIENT, UdpOptions::default()).unwrap(),
             handshake: Handshake::client(),
             bind_ip: None,

@@ -111,6 +111,7 @@ impl TestNode {
             udp: UdpOptions::default(),
             versions: VersionGate::in_memory(ClusterVersion::OLDEST),
             max_in_flight: 100,
+            lateness: Arc::default(),
         };
         let network = PeerNetwork::new(local, Roster::default(), &credentials).unwrap();
         let runtime = StreamRuntime {
@@ -118,8 +119,13 @@ impl TestNode {
             dialer: Arc::new(network.new_dialer(&credentials).unwrap()),
         };
         let rejections = network.rejection_counters();
-        let streams =
-            ReplicationStreams::start(&engine, &replicator(&engine), vec![runtime], rejections);
+        let streams = ReplicationStreams::start(
+            &engine,
+            &replicator(&engine),
+            vec![runtime],
+            rejections,
+            Arc::default(),
+        );
         let listener = network.listener();
         listener.set_replication_handler(handler.unwrap_or_else(|| streams.acceptor()));
         let setup =
