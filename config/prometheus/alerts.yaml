@@ -76,6 +76,15 @@ groups:
           summary: At least {{ $value }} slots of {{ $labels.job }} have too few in-sync replicas.
           runbook: src/docs/runbooks/node-down.md
 
+      - alert: RatelimitPacketLoss
+        expr: ratelimit_lossy_links > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.instance }} loses packets to {{ $value }} of its neighbours.'
+          runbook: src/docs/runbooks/node-down.md
+
       - alert: RatelimitNodeNotScraped
         expr: |
           min by (cluster, namespace, job) (ratelimit_nodes{state="alive"})

@@ -277,6 +277,23 @@ tests:
               summary: Disk writes or syncs on a1 often take seconds.
               runbook: src/docs/runbooks/disk.md
 
+  - name: One node keeps losing packets, and one does so briefly
+    interval: 1m
+    input_series:
+      - series: 'ratelimit_lossy_links{job="a", instance="a1"}'
+        values: 0 2x9
+      - series: 'ratelimit_lossy_links{job="a", instance="a2"}'
+        values: 0x5 1 1 0x2
+    alert_rule_test:
+      - { alertname: RatelimitPacketLoss, eval_time: 4m, exp_alerts: [] }
+      - alertname: RatelimitPacketLoss
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: a, instance: a1 }
+            exp_annotations:
+              summary: a1 loses packets to 2 of its neighbours.
+              runbook: src/docs/runbooks/node-down.md
+
   - name: A disk fills up, and new keys are refused
     interval: 1m
     input_series:

@@ -17,6 +17,7 @@ use ratelimit_core::protocol::frame::{
     FrameBuffer, MAX_ADMIN_REQUEST_BYTES, MAX_ADMIN_RESPONSE_BYTES,
 };
 use ratelimit_core::protocol::replicas::SlotView;
+use ratelimit_core::protocol::vitals::NodeVitals;
 use ratelimit_core::types::validate_key;
 
 use super::conn::EstablishedSession;
@@ -101,6 +102,15 @@ impl Admin {
     pub async fn status(&self) -> Result<NodeStatus, Error> {
         match self.call(&AdminRequest::NodeStatus).await? {
             AdminResponse::NodeStatus(status) => Ok(*status),
+            _ => Err(Error::UnexpectedResponse),
+        }
+    }
+
+    /// Returns what the node has measured about its CPU, its disk and its network. A node whose
+    /// release supports only cluster version 1 refuses this.
+    pub async fn vitals(&self) -> Result<NodeVitals, Error> {
+        match self.call(&AdminRequest::Vitals).await? {
+            AdminResponse::Vitals(vitals) => Ok(vitals),
             _ => Err(Error::UnexpectedResponse),
         }
     }

@@ -99,6 +99,7 @@ pub use ratelimit_core::protocol::error::{KeyRefusal, Outage, QueueScope, WireEr
 pub use ratelimit_core::protocol::replicas::{
     ReplicaGroup, ReplicaLink, RingReplicas, SlotConfiguration, SlotEpoch, SlotView,
 };
+pub use ratelimit_core::protocol::vitals::{Bottleneck, LinkLoss, NodeVitals};
 pub use ratelimit_core::types::{
     Allowed, ClusterVersion, Decision, Denied, Grant, KeyError, MAX_KEY_BYTES, Role, Source,
 };

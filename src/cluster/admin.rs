@@ -107,6 +107,7 @@ impl AdminApi {
             AdminRequest::NodeStatus => {
                 AdminResponse::NodeStatus(self.run_blocking(Self::status).await?.into())
             }
+            AdminRequest::Vitals => AdminResponse::Vitals(cluster.vitals()),
             AdminRequest::Hot => AdminResponse::Hot(engine.hot_keys().into()),
             AdminRequest::Activity { max_samples } => {
                 let max_samples = usize::from(*max_samples);

@@ -11,6 +11,7 @@
 //! | [`init`] | creates a cluster from nodes that wait for one | yes |
 //! | [`overview`] | polls all nodes and merges their views, for the CLI and the console | yes |
 //! | [`activity`] | the last 15 minutes of this node's traffic | no |
+//! | [`vitals`] | measures this node's CPU, disk and packet loss | no |
 //! | [`controller`] | one thread that drives the state machines below and executes their effects | yes |
 //! | [`catalog`] | the cluster's policies and settings, changed by compare-and-set | yes |
 //! | [`transfer`] | slot snapshots, for nodes that catch up | yes |
@@ -60,6 +61,7 @@ pub(crate) mod replication;
 mod test_util;
 pub(crate) mod transfer;
 pub mod upload;
+pub(crate) mod vitals;
 
 use std::sync::Arc;
 

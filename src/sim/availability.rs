@@ -9,7 +9,7 @@ use ratelimit_client::Routing;
 use ratelimit_core::types::{Slot, SlotConfig};
 
 use super::machine::Crash;
-use super::network::{LinkQuality, MachineId};
+use super::network::{LinkQuality, MachineId, MachineLoss};
 use super::recorder::{measurement, violation};
 use super::time::{Millis, SECOND, now, sleep};
 use super::world::{CLIENT_MACHINE, World};
@@ -167,6 +167,79 @@ pub(crate) fn stability(quality: LinkQuality) {
     probes.summarize("all keys", |_| true);
 }
 
+/// One of three nodes loses packets. It hands off its slots, after which no check fails. It takes
+/// them back, once, when it has lost none for a while.
+pub(crate) fn lossy_node(loss: MachineLoss) {
+    let mut world = start(3, LinkQuality::default());
+    let probes = Probes::start(&mut world, SECOND, &[VICTIM]);
+    let owned = |world: &World| {
+        let is_owned = |&slot: &Slot| world.owner(slot) == Some(VICTIM);
+        Slot::all().filter(is_owned).count()
+    };
+    let share = owned(&world);
+
+    let started = now();
+    world.network().set_machine_loss(VICTIM, loss);
+    while owned(&world) > 0 {
+        if now() > started + 60 * SECOND {
+            return violation("availability", "a lossy node keeps its slots");
+        }
+        world.run_for(100);
+    }
+    measurement(format!("the slots moved within {} ms", now() - started));
+
+    // Clients learn the new routes, and the checks that were under way end.
+    world.run_for(10 * SECOND);
+    probes.reset();
+    let handed_off = world.reconfigurations();
+    world.run_for(35 * SECOND);
+    world
+        .network()
+        .set_machine_loss(VICTIM, MachineLoss::default());
+    world.run_for(25 * SECOND);
+    if world.reconfigurations() > handed_off {
+        violation("stability", "a slot moved before the quiet period was over");
+    }
+
+    world.run_for(20 * SECOND);
+    world.settle();
+    let moves = world.reconfigurations() - handed_off;
+    if owned(&world) != share || moves != share {
+        let details = format!(
+            "{} of {share} slots are back, after {moves} moves",
+            owned(&world)
+        );
+        violation("stability", details);
+    }
+    probes.summarize("all keys", |_| true);
+}
+
+/// All links lose 30 % of their packets for two minutes. No node hands off its slots.
+pub(crate) fn lossy_cluster() {
+    let mut world = start(3, LinkQuality::default());
+    world.run_for(5 * SECOND);
+    let is_any_lossy = |world: &World| {
+        let mut nodes = world.machines().into_iter().filter_map(|id| world.node(id));
+        nodes.any(|node| node.cluster.vitals().is_lossy)
+    };
+    let before = world.reconfigurations();
+    for (loss, span) in [(0.3, 120 * SECOND), (0.0, 15 * SECOND)] {
+        world.network().set_quality(LinkQuality {
+            loss,
+            ..LinkQuality::default()
+        });
+        if world.run_until(span, is_any_lossy) {
+            violation(
+                "stability",
+                "a node hands off its slots although all lose packets",
+            );
+        }
+    }
+    // Eight lost datagrams in a row can still cause a failover, which is undone at once.
+    let reconfigurations = world.reconfigurations() - before;
+    measurement(format!("{reconfigurations} reconfigurations"));
+}
+
 /// All nodes are throttled, as by a cgroup's CPU quota: each runs for 5 ms, and then misses one or
 /// more periods of 100 ms. That causes no failover, but a node that is killed is still replaced.
 pub(crate) fn throttled() {
@@ -306,6 +379,11 @@ impl Probes {
         let slots = (0..KEYS).filter_map(slot).collect();
         tracing::info!("the probes are warmed up");
         Self { slots, stats }
+    }
+
+    /// Forgets the checks that have ended so far.
+    fn reset(&self) {
+        self.stats.borrow_mut().clear();
     }
 
     fn expect_failover(&self, group: &str, is_member: impl Fn(&SlotConfig) -> bool) {

@@ -14,7 +14,7 @@ use ratelimit_engine::config::AfterPowerLoss;
 use super::disk::Disk;
 use super::limit_workload::choose;
 use super::machine::{Breakpoint, Crash};
-use super::network::{LinkQuality, MachineId};
+use super::network::{LinkQuality, MachineId, MachineLoss};
 use super::policy_workload::PolicyWriters;
 use super::recorder::{self, Coverage};
 use super::time::{Millis, SECOND, now, sleep};
@@ -83,6 +83,8 @@ pub(crate) enum Fault {
     OneWayCut,
     Partition,
     LossyNetwork,
+    /// One node loses many packets, for long enough to hand off its slots.
+    LossyNode,
     WallClockStep,
     /// A machine is destroyed with its disk, and the operator removes its node.
     PermanentLoss,
@@ -131,6 +133,7 @@ enum Repair {
     Continue(MachineId),
     Reconnect(Vec<(MachineId, MachineId)>),
     RestoreNetwork,
+    EndPacketLoss(MachineId),
     CorrectClock(MachineId),
     Resume(MachineId),
     RemoveLostNodes,
@@ -448,6 +451,7 @@ impl<'a> Nemesis<'a> {
                 });
                 self.schedule(Repair::RestoreNetwork);
             }
+            Fault::LossyNode => self.lose_packets(victim),
             Fault::WrongClockReboot => return self.reboot_with_wrong_clock(victim),
             Fault::WallClockStep => self.world.machine(victim).step_wall_clock(),
             Fault::DiskReplacement | Fault::RestoredDirectory => {
@@ -499,6 +503,19 @@ impl<'a> Nemesis<'a> {
             Fault::Finalize => self.keep_finalizing(victim),
         }
         true
+    }
+
+    fn lose_packets(&mut self, victim: MachineId) {
+        let loss = MachineLoss {
+            sent: random_range(0.0..0.4),
+            received: random_range(0.0..0.4),
+        };
+        self.world.network().set_machine_loss(victim, loss);
+        let due = now() + random_range(SECOND..=FAULT_PERIOD);
+        self.repairs
+            .entry(due)
+            .or_default()
+            .push(Repair::EndPacketLoss(victim));
     }
 
     /// Upgrades one old node, or all of them. Returns `false` if there is none.
@@ -776,6 +793,10 @@ impl<'a> Nemesis<'a> {
             }
             Repair::CorrectClock(id) => self.world.machine(id).set_wall_clock_offset(0),
             Repair::RestoreNetwork => self.world.network().set_quality(self.quality),
+            Repair::EndPacketLoss(id) => self
+                .world
+                .network()
+                .set_machine_loss(id, MachineLoss::default()),
             Repair::Resume(id) => self.world.command(id, NodeCommand::Resume),
             Repair::RemoveLostNodes => self.remove_lost_nodes(machines[0]),
             Repair::UndoLateRollback => {

@@ -46,6 +46,13 @@ pub(crate) struct LinkQuality {
     pub(crate) duplication: f64,
 }
 
+/// The share of one machine's packets that are lost, as with a bad cable.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct MachineLoss {
+    pub(crate) sent: f64,
+    pub(crate) received: f64,
+}
+
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Network(Arc<Mutex<NetworkState>>);
 
@@ -54,6 +61,8 @@ struct NetworkState {
     quality: LinkQuality,
     /// The directed links that drop all packets.
     cut: BTreeSet<(MachineId, MachineId)>,
+    /// The further loss of the packets that a machine sends or receives.
+    machine_loss: BTreeMap<MachineId, MachineLoss>,
     /// By destination, arrival time and order of sending.
     in_flight: BTreeMap<(MachineId, Millis, u64), Packet>,
     packets_sent: u64,
@@ -79,6 +88,10 @@ struct Inbox {
 impl Network {
     pub(crate) fn set_quality(&self, quality: LinkQuality) {
         self.0.lock().quality = quality;
+    }
+
+    pub(crate) fn set_machine_loss(&self, machine: MachineId, loss: MachineLoss) {
+        self.0.lock().machine_loss.insert(machine, loss);
     }
 
     /// Drops all further packets from one machine to another.
@@ -151,7 +164,12 @@ impl NetworkState {
         recorder::add_to_fingerprint((from, to, payload.len()));
         *self.packet_counts.entry(link).or_default() += 1;
         let quality = self.quality;
-        if random_bool(quality.loss) {
+        let sender = self.machine_loss.get(&link.0);
+        let receiver = self.machine_loss.get(&link.1);
+        if random_bool(quality.loss)
+            || sender.is_some_and(|loss| random_bool(loss.sent))
+            || receiver.is_some_and(|loss| random_bool(loss.received))
+        {
             recorder::count("packet: lost");
             return;
         }

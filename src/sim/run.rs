@@ -12,7 +12,7 @@ use super::availability::{self, NodeFailure};
 use super::lease_scripts::LeaseScript;
 use super::limit_scripts::LimitScript;
 use super::nemesis::{self, Fault, Workloads};
-use super::network::LinkQuality;
+use super::network::{LinkQuality, MachineLoss};
 use super::recorder::{self, Coverage, Outcome};
 use super::scripts::Script;
 use super::time::now;
@@ -49,6 +49,12 @@ enum Scenario {
     StableWithLatency,
     /// Two minutes in which all nodes are throttled, and then one is killed
     StableWhenThrottled,
+    /// One of three nodes loses 30 % of its packets in each direction
+    LossyNode,
+    /// One of three nodes loses 30 % of the packets that are sent to it
+    LossyReceiver,
+    /// All nodes lose 30 % of their packets
+    LossyCluster,
     /// Most keys must be read from disks that take up to 40 ms
     SlowDisks,
     /// The messages and packets of 30 nodes, against those of 12
@@ -161,6 +167,15 @@ impl Plan {
             }),
             Scenario::StableWithLatency => availability::stability(availability::distant()),
             Scenario::StableWhenThrottled => availability::throttled(),
+            Scenario::LossyNode => availability::lossy_node(MachineLoss {
+                sent: 0.3,
+                received: 0.3,
+            }),
+            Scenario::LossyReceiver => availability::lossy_node(MachineLoss {
+                sent: 0.0,
+                received: 0.3,
+            }),
+            Scenario::LossyCluster => availability::lossy_cluster(),
             Scenario::SlowDisks => availability::slow_disks(),
             Scenario::FlatCost => scaling::flat_cost(),
             Scenario::SixtyNodes => scaling::sixty_nodes(),

@@ -326,7 +326,9 @@ impl ManagedConnection {
         loop {
             let since = self.multiplexer.now();
             sleep(PING_INTERVAL).await;
-            if !self.multiplexer.awaits_response() || pinger.ping(multiplier()).await {
+            if !self.multiplexer.awaits_response()
+                || pinger.ping(multiplier()).await.is_responsive()
+            {
                 continue;
             }
 
@@ -336,7 +338,7 @@ impl ManagedConnection {
             let recovered = async {
                 while !pinger.is_dead() {
                     connector.on_unresponsive(connection.node);
-                    if pinger.ping(multiplier()).await {
+                    if pinger.ping(multiplier()).await.is_responsive() {
                         return true;
                     }
                 }

@@ -25,6 +25,6 @@ pub use error::TransportError;
 #[doc(hidden)]
 pub use error::{ALERT_CERT_EXPIRED, tls_alert};
 #[doc(hidden)]
-pub use ping::{PING_INTERVAL, Pinger, with_ping_replies};
+pub use ping::{PING_INTERVAL, PingOutcome, Pinger, with_ping_replies};
 pub use ratelimit_core::api::CertError;
 pub use ratelimit_core::types::Role;

@@ -8,6 +8,7 @@
     reason = "the node's clock belongs to the engine crate"
 )]
 
+use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -37,7 +38,7 @@ const TIMEOUTS_UNTIL_DEAD: u32 = 5;
 #[derive(Debug)]
 pub struct Pinger<'a> {
     connection: &'a Connection,
-    /// The payload of the current ping. Further echoes of earlier ones are ignored.
+    /// The payload of the next datagram. Each has its own, so an echo shows which ones were lost.
     sequence: u64,
     unanswered: Option<UnansweredPing>,
     timeout: AdaptiveTimeout,
@@ -45,8 +46,32 @@ pub struct Pinger<'a> {
 
 #[derive(Debug, Clone, Copy)]
 struct UnansweredPing {
+    /// The payload of its first datagram. Echoes of earlier ones are ignored.
+    first_sequence: u64,
     first_sent_at: Instant,
     timeouts: u32,
+}
+
+/// The result of [`Pinger::ping`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PingOutcome {
+    /// An echo has arrived within the first timeout.
+    Echoed {
+        /// Whether the first datagram, or its echo, was lost. A peer that is only slow echoes that
+        /// one first.
+        was_lost: bool,
+    },
+    /// The first echo after a timeout. An outage says nothing about the loss on a working path.
+    Recovered,
+    /// No echo has arrived.
+    TimedOut,
+}
+
+impl PingOutcome {
+    /// Whether an echo has arrived.
+    pub const fn is_responsive(self) -> bool {
+        !matches!(self, Self::TimedOut)
+    }
 }
 
 impl<'a> Pinger<'a> {
@@ -60,31 +85,39 @@ impl<'a> Pinger<'a> {
         }
     }
 
-    /// Returns whether the other end responds within the timeout, which is stretched by the
+    /// Finds out whether the other end responds within the timeout, which is stretched by the
     /// caller's [local health `multiplier`](ratelimit_core::telemetry::Lateness). Cancel safe.
     ///
     /// This counts attempts, not elapsed time, so a pause of the calling thread uses up only one.
-    pub async fn ping(&mut self, multiplier: u32) -> bool {
+    pub async fn ping(&mut self, multiplier: u32) -> PingOutcome {
         let ping = self.unanswered.get_or_insert_with(|| UnansweredPing {
+            first_sequence: self.sequence,
             first_sent_at: Instant::now(),
             timeouts: 0,
         });
         let wait = self.timeout.get(self.connection.rtt(), Instant::now()) / ATTEMPTS;
-        let payload = Bytes::copy_from_slice(&self.sequence.to_le_bytes());
         for _ in 0..ATTEMPTS * multiplier {
+            let payload = Bytes::copy_from_slice(&self.sequence.to_le_bytes());
+            self.sequence += 1;
             // The owner of the connection notices if it is closed.
-            self.connection.send_datagram(payload.clone()).ok();
-            let echo = async { while next_datagram(self.connection).await != payload {} };
-            if timeout(wait, echo).await.is_ok() {
+            self.connection.send_datagram(payload).ok();
+
+            let echo = next_echo(self.connection, ping.first_sequence..self.sequence);
+            if let Ok(sequence) = timeout(wait, echo).await {
                 self.timeout
                     .record(ping.first_sent_at.elapsed(), Instant::now());
-                self.sequence += 1;
+                let was_lost = sequence != ping.first_sequence;
+                let has_timed_out = ping.timeouts > 0;
                 self.unanswered = None;
-                return true;
+                return if has_timed_out {
+                    PingOutcome::Recovered
+                } else {
+                    PingOutcome::Echoed { was_lost }
+                };
             }
         }
         ping.timeouts += 1;
-        false
+        PingOutcome::TimedOut
     }
 
     /// Whether the other end has been silent for so long that the connection should be replaced.
@@ -112,6 +145,18 @@ pub async fn with_ping_replies<T>(
                 tokio::task::coop::consume_budget().await;
             }
             output = &mut task => return output,
+        }
+    }
+}
+
+/// Waits for the echo of one of the `expected` payloads, and returns that.
+async fn next_echo(connection: &Connection, expected: Range<u64>) -> u64 {
+    loop {
+        let datagram = next_datagram(connection).await;
+        if let Ok(sequence) = datagram[..].try_into().map(u64::from_le_bytes)
+            && expected.contains(&sequence)
+        {
+            return sequence;
         }
     }
 }

@@ -81,6 +81,7 @@ fn begin(actor: &Actor, request: &AdminRequest<'_>) -> Option<AuditEntry> {
         | AdminRequest::PolicyText(_)
         | AdminRequest::Slot(_)
         | AdminRequest::Hot
+        | AdminRequest::Vitals
         | AdminRequest::Init(InitStep::FindFounder)
         | AdminRequest::BackupPage(_)
         | AdminRequest::Activity { .. } => return None,

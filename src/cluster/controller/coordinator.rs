@@ -160,7 +160,7 @@ impl Coordinator {
     }
 
     pub(super) async fn tick(&mut self) {
-        let multiplier = self.network.lateness().multiplier();
+        let multiplier = self.handle.vitals.lateness().multiplier();
         if multiplier != self.multiplier {
             self.multiplier = multiplier;
             self.step_swim(SwimEvent::LocalHealthChanged { multiplier });
@@ -227,6 +227,7 @@ impl Coordinator {
             transfers: self.driver.transfer_stats(),
             rejected_messages: self.network.rejected_count(),
             freezes: self.driver.downtime().freeze_stats(),
+            is_lossy: self.members.is_lossy(),
             removal_reason: self.removal_reason.clone(),
             replacement_obstacle: replacement_obstacle.map(str::to_owned),
             targets: Arc::clone(self.placement.targets()),
@@ -270,6 +271,15 @@ impl Coordinator {
     /// its last ping says nothing.
     fn is_unresponsive(&self, peer: NodeId) -> bool {
         self.neighbours.contains(&peer) && self.consensus().is_unresponsive(peer)
+    }
+
+    /// The neighbours that are connected and echo pings.
+    pub(super) fn responsive_neighbours(&self) -> Vec<NodeId> {
+        let connected = self.neighbours.intersection(self.members.connected());
+        connected
+            .copied()
+            .filter(|&peer| !self.is_unresponsive(peer))
+            .collect()
     }
 
     /// See [`neighbours::digest_recipients`].
@@ -411,6 +421,27 @@ impl Coordinator {
         self.publish_local_entry().await;
     }
 
+    /// Hands off this node's slots because it loses packets, or takes them back. Unreplicated
+    /// slots stay, because their data would have to cross the lossy links.
+    pub(super) async fn set_lossy(&mut self, is_lossy: bool) {
+        let is_active = self.members.status() == MemberStatus::Active;
+        let is_lossy = is_lossy && is_active && self.placement.replica_count() > 1;
+        if is_lossy == self.members.is_lossy() {
+            return;
+        }
+        if is_lossy {
+            tracing::warn!(
+                "this node loses packets to peers that hear each other well; it hands off its \
+                 slots and remains a replica. Check its network interface and its link"
+            );
+        } else {
+            tracing::info!("this node takes its slots back after a period of packet loss");
+        }
+        self.members.set_lossy(is_lossy);
+        self.view_changed = true;
+        self.publish_local_entry().await;
+    }
+
     pub(super) async fn set_weight(&mut self, weight: u32) {
         self.members.set_weight(weight);
         self.publish_local_entry().await;
@@ -486,6 +517,7 @@ impl Coordinator {
         let current = neighbours::find(&self.members, self.consensus(), self.placement.targets());
         let added_or_removed = &current ^ &self.neighbours;
         self.neighbours = current;
+        self.handle.vitals.retain_links(&self.neighbours);
 
         for peer in added_or_removed {
             if !self.members.is_connected(peer) {

@@ -8,6 +8,7 @@ use parking_lot::RwLock;
 use ratelimit_core::protocol::admin::{HandOff, NodeCommand, RingNode};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::replicas::{RingReplicas, SlotView};
+use ratelimit_core::protocol::vitals::NodeVitals;
 use ratelimit_core::types::{MAX_WEIGHT, NodeId, Replicas, Slot};
 use ratelimit_engine::clock;
 use ratelimit_engine::storage::fail_stop::StorageFailed;
@@ -18,6 +19,7 @@ use super::downtime::FreezeStats;
 use crate::catalog::CatalogService;
 use crate::proxy::Forwarder;
 use crate::transfer::TransferStats;
+use crate::vitals::VitalsMonitor;
 
 /// Capacity of the command queue. The controller normally drains it within milliseconds.
 const MAX_QUEUED_COMMANDS: usize = 64;
@@ -138,6 +140,8 @@ pub struct ClusterView {
     /// How many messages and connections from peers were rejected.
     pub(crate) rejected_messages: u64,
     pub(crate) freezes: FreezeStats,
+    /// Whether this node hands off its slots because it loses packets.
+    pub(crate) is_lossy: bool,
     /// Set if the cluster has removed this node.
     pub(crate) removal_reason: Option<String>,
     /// Why this node cannot replace the member that had its address.
@@ -154,6 +158,7 @@ pub struct ClusterView {
 pub struct ClusterHandle {
     pub forwarder: Arc<Forwarder>,
     pub catalog: Arc<CatalogService>,
+    pub(super) vitals: Arc<VitalsMonitor>,
     view: RwLock<Arc<ClusterView>>,
     commands: mpsc::Sender<ControllerCommand>,
     stepped_down: watch::Sender<bool>,
@@ -165,11 +170,13 @@ impl ClusterHandle {
     pub(super) fn new(
         forwarder: Arc<Forwarder>,
         catalog: Arc<CatalogService>,
+        vitals: Arc<VitalsMonitor>,
     ) -> (Self, mpsc::Receiver<ControllerCommand>) {
         let (commands, receiver) = mpsc::channel(MAX_QUEUED_COMMANDS);
         let handle = Self {
             forwarder,
             catalog,
+            vitals,
             view: RwLock::default(),
             commands,
             stepped_down: watch::Sender::new(false),
@@ -181,6 +188,14 @@ impl ClusterHandle {
     /// The view that the controller published last.
     pub fn view(&self) -> Arc<ClusterView> {
         Arc::clone(&self.view.read())
+    }
+
+    /// What this node has measured. It does not wait for the controller.
+    pub fn vitals(&self) -> NodeVitals {
+        NodeVitals {
+            is_lossy: self.view().is_lossy,
+            ..self.vitals.report()
+        }
     }
 
     pub(super) fn publish_view(&self, view: ClusterView) {

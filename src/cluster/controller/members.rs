@@ -41,6 +41,8 @@ impl DownTimer {
 pub(super) struct Members {
     /// This node's roster entry as it should be. [`Members::publish_local`] puts it in the roster.
     local: RosterEntry,
+    /// See [`super::packet_loss`].
+    is_lossy: bool,
     roster: Roster,
     swim: Swim,
     /// The earliest tick that SWIM has requested since the last one.
@@ -61,6 +63,7 @@ impl Members {
     pub(super) fn new(local: RosterEntry, roster: Roster, swim: Swim) -> Self {
         Self {
             local,
+            is_lossy: false,
             roster,
             swim,
             wake_at: None,
@@ -86,13 +89,26 @@ impl Members {
         self.local.status = status;
     }
 
+    /// Whether packet loss is the only reason why this node should own no slots.
+    pub(super) fn is_lossy(&self) -> bool {
+        self.is_lossy && self.local.status == MemberStatus::Active
+    }
+
+    pub(super) const fn set_lossy(&mut self, is_lossy: bool) {
+        self.is_lossy = is_lossy;
+    }
+
     pub(super) const fn set_weight(&mut self, weight: u32) {
         self.local.weight = weight;
     }
 
     /// Updates this node's roster entry. Returns whether the roster changed.
     pub(super) fn publish_local(&mut self) -> Result<bool, RosterError> {
-        self.roster.publish(self.local.clone())
+        let mut entry = self.local.clone();
+        if self.is_lossy() {
+            entry.status = MemberStatus::Stopping;
+        }
+        self.roster.publish(entry)
     }
 
     // The roster.

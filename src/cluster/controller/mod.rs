@@ -21,6 +21,7 @@
 //! | [`generation`] | lets peers recognize a stale copy of this node |
 //! | [`replacement`] | retires the member that had this node's address |
 //! | [`disk_health`], [`loss_alert`] | reactions to a bad disk and to lost data |
+//! | [`packet_loss`] | hands off the slots of a node that loses packets |
 //! | [`handle`] | the interface for other threads |
 //! | [`status`], [`quorums`] | admin views, and questions about all slots |
 
@@ -40,6 +41,7 @@ mod loss_alert;
 mod members;
 mod neighbours;
 mod operator;
+mod packet_loss;
 mod placement;
 mod quorums;
 mod recovery;

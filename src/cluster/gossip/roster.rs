@@ -66,7 +66,8 @@ pub(crate) enum MemberStatus {
     Left,
     /// An operator has removed it. Its id can never rejoin.
     Removed,
-    /// It is about to restart. It hands off the slots that it owns, but remains a replica.
+    /// It is about to restart, or loses packets. It hands off the slots that it owns, but remains a
+    /// replica.
     Stopping,
 }
 

@@ -11,7 +11,6 @@ use ratelimit_client::transport::tls::Credentials;
 use ratelimit_core::api::CertError;
 use ratelimit_core::protocol::frame::encode;
 use ratelimit_core::protocol::peer::PeerRejection;
-use ratelimit_core::telemetry::Lateness;
 use ratelimit_core::types::NodeId;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, watch};
@@ -112,10 +111,6 @@ impl PeerNetwork {
     /// Fails if the credentials are unusable.
     pub(crate) fn new_dialer(&self, credentials: &Credentials) -> Result<PeerDialer, CertError> {
         PeerDialer::new(Arc::clone(&self.admission), credentials)
-    }
-
-    pub(crate) fn lateness(&self) -> &Lateness {
-        &self.admission.local().lateness
     }
 
     pub(crate) fn rejection_counters(&self) -> Arc<RejectionCounters> {

@@ -17,6 +17,7 @@ use super::backup::{BackupHeader, BackupPage, BackupPageRequest, RestoreStep};
 use super::client::PolicyKey;
 use super::error::WireError;
 use super::replicas::{ReplicaLink, RingReplicas, SlotView};
+use super::vitals::NodeVitals;
 use crate::policy::{KeyOverride, LimitKind, OverrideLayer};
 use crate::types::{ClusterVersion, MAX_KNOWN_NODES};
 
@@ -58,6 +59,9 @@ pub enum AdminRequest<'a> {
     PolicyHistory,
     /// Reads the text of this version of the policies.
     PolicyText(u64),
+    /// Reads what the node has measured about its CPU, disk and network. A node of cluster version
+    /// 1 fails with [`WireError::Malformed`].
+    Vitals,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,6 +92,7 @@ pub enum AdminResponse {
     PolicyHistory(Vec<PolicyVersion>),
     /// `None` if the cluster does not keep that version.
     PolicyText(Option<String>),
+    Vitals(NodeVitals),
 }
 
 /// The steps by which nodes with empty data directories create a cluster. The *founder* is the
@@ -244,7 +249,7 @@ pub enum NodeState {
     Down,
     /// It is handing off its slots and accepts no new ones.
     Draining,
-    /// It is shutting down and is expected to return.
+    /// It is shutting down and is expected to return, or it [loses packets](NodeVitals::is_lossy).
     Stopping,
     /// It has left the cluster and may rejoin.
     Left,

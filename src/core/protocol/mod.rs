@@ -29,6 +29,7 @@ pub mod replicas;
 pub mod replication;
 pub mod routes;
 pub mod snapshot;
+pub mod vitals;
 
 #[cfg(test)]
 mod tests;

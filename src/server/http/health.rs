@@ -17,6 +17,7 @@ use ratelimit_cluster::audit::Actor;
 use ratelimit_core::protocol::admin::{
     AdminRequest, AdminResponse, NodeState, NodeStatus, RingNode, RingStatus, StorageHealth,
 };
+use ratelimit_core::protocol::vitals::NodeVitals;
 use ratelimit_engine::{CommitLatencies, PolicyMetrics, WaitMetrics};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -77,6 +78,7 @@ pub(crate) struct NodeMetrics {
 pub(super) struct StatusSnapshot {
     status: Option<Box<NodeStatus>>,
     ring: RingStatus,
+    vitals: NodeVitals,
 }
 
 impl StatusSnapshot {
@@ -88,6 +90,11 @@ impl StatusSnapshot {
     /// Empty if the ring query failed.
     pub(super) const fn ring(&self) -> &RingStatus {
         &self.ring
+    }
+
+    /// All zero if that query failed.
+    pub(super) const fn vitals(&self) -> &NodeVitals {
+        &self.vitals
     }
 }
 
@@ -155,7 +162,19 @@ impl StatusProbe {
                 AdminResponse::RingStatus(ring) => *ring,
                 _ => RingStatus::default(),
             };
-            let snapshot = Arc::new(StatusSnapshot { status, ring });
+            let vitals = match dispatcher
+                .backend()
+                .admin(&AdminRequest::Vitals, &Actor::THIS_NODE)
+                .await
+            {
+                AdminResponse::Vitals(vitals) => vitals,
+                _ => NodeVitals::default(),
+            };
+            let snapshot = Arc::new(StatusSnapshot {
+                status,
+                ring,
+                vitals,
+            });
             *latest = CompletedQuery { sequence, snapshot };
             Arc::clone(&latest.snapshot)
         });
@@ -214,7 +233,11 @@ impl Readiness {
             reasons.extend(failures(status));
             reasons.extend(recently_restarted(status, &snapshot.ring));
         }
-        reasons.extend(leaving(&snapshot.ring).or_else(|| isolated(&snapshot.ring)));
+        if snapshot.vitals.is_lossy {
+            reasons.push("the node loses packets, and hands off its slots".to_owned());
+        } else {
+            reasons.extend(leaving(&snapshot.ring).or_else(|| isolated(&snapshot.ring)));
+        }
         reasons
     }
 }

@@ -12,6 +12,7 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 use ratelimit_cluster::TransferStats;
 use ratelimit_core::protocol::admin::{NodeState, NodeStatus, RingStatus};
+use ratelimit_core::protocol::vitals::{Bottleneck, NodeVitals};
 use ratelimit_core::telemetry::{BUCKET_BOUNDS_US, HistogramSnapshot};
 use ratelimit_engine::{DegradedReason, PolicyMetrics, WaitMetrics};
 use tokio::sync::Mutex;
@@ -97,6 +98,7 @@ impl Collector for Scrape {
         write_process(out, status, &node)?;
         write_checks(out, status, &node)?;
         write_waiters(out, &node.waiters)?;
+        write_vitals(out, self.snapshot.vitals())?;
         write_memory(out, status)?;
         write_storage(out, status, &node)?;
         write_cluster(out, status, ring)?;
@@ -241,6 +243,19 @@ fn write_waiters(out: &mut MetricWriter<'_>, waiters: &WaitMetrics) -> fmt::Resu
         "Waiters refused because a queue was full, by the bound that was reached.")?;
     out.scaled_histogram("ratelimit_wait_duration_seconds", &waiters.waiting_times, WaitMetrics::TIME_SCALE,
         "Time from a waiter's arrival at its key's owner until it is decided.")
+}
+
+#[rustfmt::skip]
+fn write_vitals(out: &mut MetricWriter<'_>, vitals: &NodeVitals) -> fmt::Result {
+    let bottlenecks = [("cpu", Bottleneck::Cpu), ("disk", Bottleneck::Disk)]
+        .map(|(name, kind)| ([("kind", name)], u64::from(vitals.bottleneck() == Some(kind))));
+    let lossy_links = vitals.links.iter().filter(|link| link.is_lossy()).count();
+    out.gauges("ratelimit_bottleneck", bottlenecks,
+        "1 if a shortage of CPU, or a slow disk, has held the node up for half of the last 10 s or so.")?;
+    out.gauge("ratelimit_lossy_links", lossy_links as u64,
+        "Neighbours to which at least a fifth of the recent pings were lost.")?;
+    out.gauge("ratelimit_lossy", vitals.is_lossy.into(),
+        "1 while the node owns no slots, because it loses packets to peers that hear each other well.")
 }
 
 #[rustfmt::skip]

@@ -99,6 +99,9 @@ mod availability {
         stable_with_loss: "--scenario stable-with-loss --slots 16",
         stable_with_latency: "--scenario stable-with-latency --slots 16",
         stable_when_throttled: "--scenario stable-when-throttled --slots 16",
+        lossy_node: "--scenario lossy-node --slots 256",
+        lossy_receiver: "--scenario lossy-receiver --slots 16",
+        lossy_cluster: "--scenario lossy-cluster --slots 16",
     }
 }
 

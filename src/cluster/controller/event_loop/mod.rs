@@ -7,8 +7,9 @@ use std::sync::Arc;
 use ratelimit_core::api::CertError;
 use ratelimit_core::protocol::peer::Generation;
 use ratelimit_core::protocol::snapshot::SnapshotRequest;
+use ratelimit_core::runtime::simulation::{self, EncodingEvent};
 use ratelimit_core::types::{
-    BootCounter, MAX_WEIGHT, NodeId, SLOT_COUNT, Slot, SlotRecord, SlotSet,
+    BootCounter, ClusterVersion, MAX_WEIGHT, NodeId, SLOT_COUNT, Slot, SlotRecord, SlotSet,
 };
 use ratelimit_engine::{Engine, clock};
 use tokio::runtime::Handle;
@@ -24,6 +25,7 @@ use super::handle::{ClusterHandle, ControllerCommand};
 use super::loss_alert::LossAlert;
 use super::members::Members;
 use super::operator::OperatorCommands;
+use super::packet_loss::PacketLoss;
 use super::placement::{Placement, holds_slots};
 use super::recovery::{self, Trigger};
 use super::replacement::Replacement;
@@ -41,6 +43,7 @@ use crate::proxy::{Forwarder, ProxyOptions, peer_setup, relay_setup};
 use crate::replication::Replicator;
 use crate::replication::streams::{ReplicationStreams, StreamRuntime};
 use crate::transfer::{FinishedTransfer, OutgoingTransfers};
+use crate::vitals::VitalsMonitor;
 
 /// Scheduler yields before a sync, so that messages which have already arrived can share it. The
 /// QUIC endpoint, the connection and the stream reader each need one to pass a message along.
@@ -78,6 +81,7 @@ pub(super) struct Controller {
     drain: Drain,
     replacement: Replacement,
     loss_alert: LossAlert,
+    packet_loss: PacketLoss,
     outgoing: OutgoingTransfers,
 
     timers: Timers,
@@ -119,7 +123,12 @@ impl Controller {
             is_first_start,
         )?;
         let catalog = Arc::new(catalog);
-        let (handle, commands) = ClusterHandle::new(Arc::clone(&forwarder), Arc::clone(&catalog));
+        let vitals = Arc::new(VitalsMonitor::new(Arc::clone(&local.lateness)));
+        let (handle, commands) = ClusterHandle::new(
+            Arc::clone(&forwarder),
+            Arc::clone(&catalog),
+            Arc::clone(&vitals),
+        );
         let handle = Arc::new(handle);
 
         let network = PeerNetwork::new(local.clone(), roster.clone(), credentials)?;
@@ -132,8 +141,13 @@ impl Controller {
             })
             .collect::<Result<_, CertError>>()?;
         let rejections = network.rejection_counters();
-        let lateness = Arc::clone(&local.lateness);
-        let streams = ReplicationStreams::start(engine, replicator, runtimes, rejections, lateness);
+        let streams = ReplicationStreams::start(
+            engine,
+            replicator,
+            runtimes,
+            rejections,
+            Arc::clone(&vitals),
+        );
         network
             .listener()
             .set_replication_handler(streams.acceptor());
@@ -177,6 +191,7 @@ impl Controller {
             drain: Drain::new(Arc::clone(engine)),
             replacement: Replacement::default(),
             loss_alert: LossAlert::default(),
+            packet_loss: PacketLoss::new(vitals),
             outgoing: OutgoingTransfers::new(
                 Arc::clone(engine),
                 Arc::clone(replicator),
@@ -286,6 +301,10 @@ impl Controller {
         }
 
         if let Some(round) = self.timers.take_digest_round(now) {
+            let peers = self.coordinator.responsive_neighbours();
+            let is_lossy = self.packet_loss.update(&peers, now);
+            self.coordinator.set_lossy(is_lossy).await;
+
             self.send_digests(round);
             self.catalog.reconcile();
             self.loss_alert.update(&self.engine);
@@ -316,6 +335,13 @@ impl Controller {
             frames.push(PeerFrame::DiskHeadroom(space.headroom_bytes()));
         }
         frames.extend(coordinator.members().down_reports(clock::mono_now()));
+        if self.engine.versions().active() >= ClusterVersion::V2 {
+            simulation::observe(&EncodingEvent(ClusterVersion::V2));
+            let peers = coordinator.responsive_neighbours();
+            frames.push(PeerFrame::HearsPeersWell(
+                self.packet_loss.hears_peers_well(&peers),
+            ));
+        }
         frames
     }
 
@@ -399,6 +425,7 @@ impl Controller {
                 self.engine.disk_space().set_peer_headroom(from, headroom);
             }
             PeerFrame::Down { node, for_ms } => coordinator.on_down_report(node, for_ms),
+            PeerFrame::HearsPeersWell(is_well) => self.packet_loss.on_report(from, is_well),
             PeerFrame::Generations(entries) => generation::merge_received(entries, coordinator),
             PeerFrame::Clock(report) => self.clocks.on_report(from, report, coordinator),
         }

@@ -56,6 +56,9 @@ pub(crate) enum PeerFrame {
     },
     /// Part of the history in the sender's roster. Since cluster version 2.
     RosterHistory(RosterHistory),
+    /// Whether at least half of the sender's links to its neighbours lose next to no packets. It
+    /// travels with the digests, from cluster version 2 on.
+    HearsPeersWell(bool),
 }
 
 /// Splits a consensus message into one or more frames.

@@ -26,7 +26,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
-use ratelimit_core::telemetry::Lateness;
 use ratelimit_core::types::{Epoch, NodeId, Position, Slot, SlotSet};
 use ratelimit_engine::Engine;
 use tokio::runtime::Handle;
@@ -40,6 +39,7 @@ use super::replicator::Replicator;
 use crate::consensus::ConsensusEvent;
 use crate::gossip::identity::MemberId;
 use crate::peer::{LinkHandler, PeerDialer, RejectionCounters};
+use crate::vitals::VitalsMonitor;
 
 /// A worker runtime on which sender tasks can run.
 #[derive(Debug)]
@@ -73,7 +73,7 @@ impl ReplicationStreams {
         replicator: &Arc<Replicator>,
         runtimes: Vec<StreamRuntime>,
         rejections: Arc<RejectionCounters>,
-        lateness: Arc<Lateness>,
+        vitals: Arc<VitalsMonitor>,
     ) -> Arc<Self> {
         let inbound = Arc::default();
         let events = Arc::default();
@@ -89,7 +89,7 @@ impl ReplicationStreams {
             Arc::clone(replicator),
             rejections,
             Arc::clone(&events),
-            lateness,
+            vitals,
         ));
         let mut timer_task = JoinSet::new();
         timer_task.spawn_on(Arc::clone(&senders).run_timer(), &runtimes[0].handle);

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quinn::{Connection, RecvStream, SendStream};
-use ratelimit_client::transport::{CloseCode, PING_INTERVAL, Pinger};
+use ratelimit_client::transport::{CloseCode, PING_INTERVAL, PingOutcome, Pinger};
 use ratelimit_core::policy::Durability;
 use ratelimit_core::protocol::frame::{FrameBuffer, decode};
 use ratelimit_core::protocol::replication::{
@@ -28,6 +28,7 @@ use crate::peer::{Link, PeerDialer, RejectionCounters, keep_connected};
 use crate::replication::replicator::Replicator;
 use crate::replication::send_queue::{MAX_SEND_QUEUE_BYTES, SendQueue};
 use crate::replication::tracker::ReplicaReport;
+use crate::vitals::VitalsMonitor;
 
 /// How often a replica is sent the slot clocks.
 const CLOCK_INTERVAL: Duration = Duration::from_millis(250);
@@ -49,7 +50,7 @@ pub(super) struct Senders {
     replicator: Arc<Replicator>,
     rejections: Arc<RejectionCounters>,
     events: Arc<StreamEvents>,
-    lateness: Arc<Lateness>,
+    vitals: Arc<VitalsMonitor>,
     /// Serializes [`Senders::forward_reports`].
     report_lock: Mutex<()>,
 }
@@ -60,14 +61,14 @@ impl Senders {
         replicator: Arc<Replicator>,
         rejections: Arc<RejectionCounters>,
         events: Arc<StreamEvents>,
-        lateness: Arc<Lateness>,
+        vitals: Arc<VitalsMonitor>,
     ) -> Self {
         Self {
             engine,
             replicator,
             rejections,
             events,
-            lateness,
+            vitals,
             report_lock: Mutex::default(),
         }
     }
@@ -102,7 +103,9 @@ impl Senders {
 
             let started = clock::mono_now();
             tokio::time::sleep(Lateness::INTERVAL).await;
-            self.lateness.record(clock::mono_now().since(started));
+            let elapsed = clock::mono_now().since(started);
+            self.vitals
+                .on_tick(elapsed, || self.engine.commit_latencies());
         }
     }
 
@@ -211,9 +214,14 @@ impl ReplicationSender {
 
     /// Pings the peer and reports each result. Returns once the peer is considered dead.
     async fn ping_until_dead(&self, connection: &Connection) {
+        let vitals = &self.shared.vitals;
         let mut pinger = Pinger::new(connection);
         while !pinger.is_dead() {
-            let is_responsive = pinger.ping(self.shared.lateness.multiplier()).await;
+            let outcome = pinger.ping(vitals.lateness().multiplier()).await;
+            if let PingOutcome::Echoed { was_lost } = outcome {
+                vitals.on_echo(self.peer.node, was_lost);
+            }
+            let is_responsive = outcome.is_responsive();
             self.shared.events.heartbeat(self.peer.node, is_responsive);
             if is_responsive {
                 let peers = u32::try_from(self.shared.replicator.send_queues().count());
