@@ -48,6 +48,10 @@ impl<'a> ClusterClient<'a> {
         Ok(self.poller()?.poll_with_full_timeout().await?)
     }
 
+    pub(crate) async fn poll_with_slow_nodes(&mut self) -> Result<Vec<NodeReply>, CliError> {
+        Ok(self.poller()?.poll_with_slow_nodes().await?)
+    }
+
     pub(crate) async fn poll_with_rates(&mut self) -> Result<Vec<NodeReply>, CliError> {
         Ok(self.poller()?.poll_with_rates().await?)
     }

@@ -89,6 +89,14 @@ pub enum NextStep {
     CheckNetwork,
     /// Find out why the endpoints belong to different clusters.
     CheckEndpoints,
+    /// Give these nodes more CPU time.
+    AddCpu {
+        nodes: Vec<NodeRef>,
+    },
+    /// End the packet loss of one node, whose peers hear each other well.
+    RepairLink {
+        node: NodeRef,
+    },
     CheckSlowDisk {
         node: NodeRef,
     },
@@ -171,8 +179,16 @@ impl fmt::Display for NextStep {
                 "Check the endpoints, and whether both nodes were started with `--create`.",
             ),
             Self::CheckSlowDisk { .. } => {
-                f.write_str("Check the disk: requests that wait for it may fail.")
+                f.write_str("Move other workloads off the disk, or give it more IOPS.")
             }
+            Self::AddCpu { .. } => f.write_str(
+                "Raise the CPU limit, add cores, or reduce the load. Adding nodes helps only later, \
+                 because moving slots takes CPU too.",
+            ),
+            Self::RepairLink { .. } => f.write_str(
+                "Check its network interface and its link. It takes its slots back 30 s after the \
+                 loss has ended.",
+            ),
             Self::RepairDisk { .. } => {
                 f.write_str("Check its disk, and restart the node unless it recovers.")
             }

@@ -2,7 +2,7 @@
 //! Nodes are numbered from 1.
 
 use ratelimit_client::{
-    HandOff, NodeState, NodeStatus, ReplicaGroup, ReplicaLink, RingNode, RingStatus,
+    HandOff, NodeState, NodeStatus, NodeVitals, ReplicaGroup, ReplicaLink, RingNode, RingStatus,
 };
 
 use super::{NodeId, NodeReply, NodeReport};
@@ -103,6 +103,11 @@ pub fn ring_mut(reply: &mut NodeReply) -> &mut RingStatus {
 pub fn status_mut(reply: &mut NodeReply) -> &mut NodeStatus {
     let report = reply.result.as_mut().unwrap();
     report.status.get_or_insert_default()
+}
+
+pub fn vitals_mut(reply: &mut NodeReply) -> &mut NodeVitals {
+    let report = reply.result.as_mut().unwrap();
+    report.vitals.get_or_insert_default()
 }
 
 /// Makes a node report that its replication streams to `peers` are down.

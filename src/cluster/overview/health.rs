@@ -9,6 +9,7 @@ use super::advice::{Finding, NextStep, NodeRef, Recovery};
 use super::format::{NodeId, escape, plural, sentence};
 use super::redundancy::{TWO_COPIES, abbreviate};
 use super::report::{NodeReport, has_departed};
+use super::slowness::{explains_its_links, measured_causes};
 use super::snapshot::{ClusterSnapshot, NodeSummary};
 use super::upgrade::upgrade_notice;
 use super::warnings::{different_clusters, policy_mismatches};
@@ -84,6 +85,7 @@ impl Fault {
 impl Health {
     pub fn new(cluster: &ClusterSnapshot<'_>) -> Self {
         let mut faults = outages(cluster);
+        add_measured_causes(cluster, &mut faults);
         faults.sort_by_key(|fault| Reverse(fault.slots));
         faults.extend(cluster_warnings(cluster));
         faults.extend(cluster.nodes.iter().flat_map(node_warnings));
@@ -268,6 +270,43 @@ fn outages(cluster: &ClusterSnapshot<'_>) -> Vec<Fault> {
         faults.push(Fault::new(cause, NextStep::CheckNetwork).with_unavailable_slots(0));
     }
     faults
+}
+
+/// Adds what the nodes have measured. The first such cause replaces the faults that are only its
+/// symptoms, whose advice would send the operator to the network.
+fn add_measured_causes(cluster: &ClusterSnapshot<'_>, faults: &mut Vec<Fault>) {
+    let mut causes: Vec<_> = measured_causes(cluster)
+        .into_iter()
+        .map(|finding| Fault::new(finding.cause, finding.next_step))
+        .collect();
+    let Some(main) = causes.first_mut() else {
+        return;
+    };
+
+    let is_explained = |node| explains_its_links(cluster, node);
+    let mut broken_links = cluster.redundancy.broken_links();
+    let explains_links = main.finding.next_step == NextStep::CheckNetwork
+        || broken_links.all(|(a, b)| is_explained(a) || is_explained(b));
+    let is_symptom = |fault: &mut Fault| match fault.finding.next_step {
+        NextStep::CheckNetwork => explains_links,
+        NextStep::Wait { until } => until == Recovery::SlotsServed,
+        _ => false,
+    };
+    for symptom in faults.extract_if(.., is_symptom) {
+        main.slots += symptom.slots;
+        main.stops_replication = true;
+    }
+
+    // Nodes tend to have the same quota and load, so one that is silent is probably starved too.
+    if let NextStep::AddCpu { .. } = main.finding.next_step {
+        for fault in &mut *faults {
+            if let NextStep::CheckNodes { nodes } = &mut fault.finding.next_step {
+                let nodes = std::mem::take(nodes);
+                fault.finding.next_step = NextStep::AddCpu { nodes };
+            }
+        }
+    }
+    faults.extend(causes);
 }
 
 /// Counts the slots in hand-offs between responding nodes. Their checks only wait for a moment.
@@ -463,7 +502,8 @@ fn node_warnings(node: &NodeSummary<'_>) -> Vec<Fault> {
     let mut warn = |cause: String, next_step| faults.push(Fault::new(cause, next_step));
     let status = report.status.as_ref();
     let has_failed = status.is_some_and(|status| node_failure(node, status).is_some());
-    if !has_failed && (status.is_none() || report.ring.replicas.wanted == 0) {
+    let is_explained = has_failed || node.bottleneck().is_some();
+    if !is_explained && (status.is_none() || report.ring.replicas.wanted == 0) {
         let next_step = NextStep::InspectNode { node: node.into() };
         warn(format!("{name} does not report its full status"), next_step);
     }
@@ -471,10 +511,6 @@ fn node_warnings(node: &NodeSummary<'_>) -> Vec<Fault> {
     let Some(status) = status else {
         return faults;
     };
-    if status.disk_is_slow && !has_failed {
-        let next_step = NextStep::CheckSlowDisk { node: node.into() };
-        warn(format!("the disk of {name} is slow"), next_step);
-    }
     if status
         .disk_space
         .is_some_and(|space| space.headroom_bytes() == 0)
@@ -890,7 +926,7 @@ mod tests {
             assert!(!format!("{alone:?}").contains("key-7"), "{alone:?}");
 
             let mut replies = replicated(3);
-            status_mut(&mut replies[2]).without_majority = 1;
+            status_mut(&mut replies[2]).quarantined_slots = 1;
             let warning = format!("{summary} {}", alone.action.unwrap());
             assert_eq!(health(replies, change).warnings, [warning]);
         }

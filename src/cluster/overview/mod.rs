@@ -20,6 +20,7 @@ mod poller;
 mod redundancy;
 mod report;
 mod slots;
+mod slowness;
 mod snapshot;
 #[cfg(test)]
 mod tests;

@@ -36,6 +36,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time between the first two samples from which rates are computed.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 
+/// How many more polls a node gets that is silent, but echoes the pings of its peers.
+const SLOW_NODE_RETRIES: usize = 5;
+
 const MAX_NODES: usize = 1000;
 
 /// Why a node gave no report.
@@ -132,6 +135,19 @@ impl ClusterPoller {
         self.poll_within(FULL_TIMEOUT).await
     }
 
+    /// Like [`Self::poll`], but waits a few seconds for a silent node that its peers still hear.
+    /// Only that node can say whether its CPU, its disk or its network slows it down.
+    pub async fn poll_with_slow_nodes(&mut self) -> Result<Vec<NodeReply>, PollError> {
+        let mut replies = self.poll().await?;
+        for _ in 0..SLOW_NODE_RETRIES {
+            if !has_slow_node(&replies) {
+                break;
+            }
+            replies = self.poll().await?;
+        }
+        Ok(replies)
+    }
+
     /// Like [`Self::poll`], but polls twice the first time, so that the rates are current.
     pub async fn poll_with_rates(&mut self) -> Result<Vec<NodeReply>, PollError> {
         if !self.last_samples.is_empty() {
@@ -173,6 +189,20 @@ impl ClusterPoller {
         round.run(None).await;
         round.finish_or_fail()
     }
+}
+
+/// Whether a node without a report has a working replication stream from another.
+fn has_slow_node(replies: &[NodeReply]) -> bool {
+    let reports = replies.iter().filter_map(NodeReply::response);
+    let statuses = reports.filter_map(|report| report.status.as_ref());
+    let links = statuses.flat_map(|status| &status.replica_links);
+    let linked: BTreeSet<_> = links
+        .filter(|link| link.linked)
+        .map(|link| link.node)
+        .collect();
+    replies
+        .iter()
+        .any(|reply| reply.result.is_err() && linked.contains(&reply.node.0))
 }
 
 /// One poll. It queries each address once, as soon as any report names it, so that the waits for

@@ -170,6 +170,10 @@ impl Redundancy {
         !self.disconnected.is_empty()
     }
 
+    pub(super) fn broken_links(&self) -> impl Iterator<Item = (NodeId, NodeId)> {
+        self.disconnected.iter().copied()
+    }
+
     pub(super) fn disconnected_pairs(&self, name: impl Fn(NodeId) -> String) -> Option<String> {
         if !self.has_broken_links() {
             return None;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ratelimit_client::{HandOff, NodeState};
+use ratelimit_client::{Bottleneck, HandOff, NodeState, NodeVitals};
 
 use super::format::{NodeId, PolicyHash, escape};
 use super::redundancy::Redundancy;
@@ -125,6 +125,24 @@ impl<'a> NodeSummary<'a> {
         } else {
             escape(&self.address)
         }
+    }
+
+    /// What slows the node down, unless its storage has failed altogether.
+    pub fn bottleneck(&self) -> Option<Bottleneck> {
+        let report = self.report?;
+        let status = report.status.as_ref();
+        if status.is_some_and(|status| !status.storage.is_ok()) {
+            return None;
+        }
+        let measured = report.vitals.as_ref().and_then(NodeVitals::bottleneck);
+        let has_stalls = status.is_some_and(|status| status.disk_is_slow);
+        measured.or_else(|| has_stalls.then_some(Bottleneck::Disk))
+    }
+
+    /// See [`NodeVitals::is_lossy`].
+    pub fn is_lossy(&self) -> bool {
+        let vitals = self.report.and_then(|report| report.vitals.as_ref());
+        vitals.is_some_and(|vitals| vitals.is_lossy)
     }
 
     pub fn state_name(&self) -> &'static str {

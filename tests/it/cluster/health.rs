@@ -1,10 +1,14 @@
 //! The health verdict of `GET /v1/cluster` and `ratelimitctl cluster status`, and readiness.
 
+use std::thread;
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use super::{eventually_async, policies};
-use crate::support::Cluster;
+use super::{eventually_async, load, policies, random};
 use crate::support::http::get;
+use crate::support::{Cluster, Machine, eventually};
 
 /// Waits until the first node's verdict and the first line of `cluster status` start with
 /// `summary`, and returns the node's view.
@@ -58,4 +62,58 @@ async fn a_returning_node_is_not_ready_until_it_knows_the_owners() {
 
     cluster.heal();
     eventually_async("the node is ready", || readiness().status == 200).await;
+}
+
+/// Waits until `cluster status` names `cause`, and asserts that it then blames nothing in `wrong`.
+fn assert_diagnosis(cluster: &Cluster, cause: &str, wrong: &[&str]) {
+    let mut status = String::new();
+    eventually(cause, || {
+        status = cluster.ctl(0, &["cluster", "status"]).1;
+        status.contains(cause)
+    });
+    assert!(!wrong.iter().any(|word| status.contains(word)), "{status}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn slow_writes_are_blamed_on_the_disk() {
+    let mut cluster = Cluster::start_replicated(3, 3, &policies()).await;
+    cluster.wait_in_sync().await;
+    let machine = Machine::new();
+    cluster.kill(1);
+    cluster.restart_on(1, &machine);
+    cluster.wait_balanced().await;
+    let client = cluster.client().connect().await.unwrap();
+    let _load = load(&client, &mut random("slow_writes_are_blamed"));
+
+    machine.slow_down();
+    let address = cluster.address(1);
+    let cause = format!("disk of {address} is slow");
+    assert_diagnosis(
+        &cluster,
+        &cause,
+        &["network", &format!("{address} is short")],
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn throttled_nodes_are_reported_as_short_of_cpu() {
+    let cluster = Cluster::start_replicated(3, 3, &policies()).await;
+    cluster.wait_in_sync().await;
+    let client = cluster.client().connect().await.unwrap();
+    let _load = load(&client, &mut random("throttled_nodes"));
+
+    // Like a cgroup's quota, which would need privileges.
+    let pid = |index| Pid::from_raw(cluster.node(index).id().cast_signed()).unwrap();
+    let pids = [0, 1, 2].map(pid);
+    let throttle = thread::spawn(move || {
+        for (signal, ms) in [(Signal::STOP, 90), (Signal::CONT, 10)].into_iter().cycle() {
+            if pids.iter().any(|&pid| kill_process(pid, signal).is_err()) {
+                return;
+            }
+            thread::sleep(Duration::from_millis(ms));
+        }
+    });
+    assert_diagnosis(&cluster, "are short of CPU", &["network"]);
+    drop(cluster);
+    throttle.join().unwrap();
 }

@@ -1,5 +1,6 @@
 /* Preloaded into a node by machine.rs. Records each file's size at every sync, substitutes the
-   simulated boot ID, and blocks writes or syncs while the simulated disk hangs. */
+   simulated boot ID, and blocks or delays writes and syncs while the simulated disk hangs or is
+   slow. */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
@@ -47,6 +48,7 @@ ssize_t write(int fd, const void *bytes, size_t length) {
   struct stat file;
   if (fstat(fd, &file) == 0 && S_ISREG(file.st_mode)) {
     wait_while("POWER_WRITES_HANG");
+    if (access(getenv("POWER_WRITES_SLOW"), F_OK) == 0) usleep(200000);
   }
   return syscall(SYS_write, fd, bytes, length);
 }

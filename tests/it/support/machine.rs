@@ -61,6 +61,7 @@ impl Machine {
         command.env("POWER_NOTES", self.sync_log());
         command.env("POWER_BOOT_ID", self.boot_id());
         command.env("POWER_WRITES_HANG", self.writes_hang());
+        command.env("POWER_WRITES_SLOW", self.writes_slow());
         command.env("POWER_SYNCS_HANG", self.syncs_hang());
     }
 
@@ -89,9 +90,14 @@ impl Machine {
         fs::write(self.syncs_hang(), "").unwrap();
     }
 
+    /// Delays each write by 200 ms until [`Machine::resume`].
+    pub(crate) fn slow_down(&self) {
+        fs::write(self.writes_slow(), "").unwrap();
+    }
+
     /// Unblocks writes and syncs.
     pub(crate) fn resume(&self) {
-        let hangs = [self.writes_hang(), self.syncs_hang()];
+        let hangs = [self.writes_hang(), self.writes_slow(), self.syncs_hang()];
         for hang in hangs.iter().filter(|marker| marker.exists()) {
             fs::remove_file(hang).unwrap();
         }
@@ -142,6 +148,10 @@ impl Machine {
 
     fn writes_hang(&self) -> PathBuf {
         self.dir.path().join("writes-hang")
+    }
+
+    fn writes_slow(&self) -> PathBuf {
+        self.dir.path().join("writes-slow")
     }
 
     fn syncs_hang(&self) -> PathBuf {

@@ -1,6 +1,6 @@
 //! `cluster status`: reports the health of the cluster or of one node.
 
-use ratelimit_client::ClockHealth;
+use ratelimit_client::{Bottleneck, ClockHealth};
 use serde::Serialize;
 
 use super::node_status::NodeStatusOutput;
@@ -48,7 +48,7 @@ impl StatusArgs {
             // With `--watch`, the last update decides the exit code.
             let mut exit = Exit::Negative;
             let fetch = async || {
-                let status = FaultTolerance::new(&cluster.poll().await?);
+                let status = FaultTolerance::new(&cluster.poll_with_slow_nodes().await?);
                 exit = status.exit();
                 Ok(status)
             };
@@ -114,7 +114,7 @@ impl FaultTolerance {
                     .get(&node.id)
                     .copied()
                     .unwrap_or(0),
-                disk_is_slow: status.is_some_and(|status| status.disk_is_slow),
+                disk_is_slow: node.bottleneck() == Some(Bottleneck::Disk),
                 clock: status.map(|status| status.clock).unwrap_or_default(),
             }
         };
@@ -200,10 +200,8 @@ mod tests {
             status.to_plain_text(None),
             "25 % of keys may be unavailable, because 10.0.0.4:7400 does not respond. Check \
              it, and the network between here and it.\n\
-             Replication is down between 10.0.0.1:7400 and 10.0.0.2:7400. Check the network \
-             between the nodes, and their logs.\n\
-             The disk of 10.0.0.2:7400 is slow. Check the disk: requests that wait for it may \
-             fail.\n\
+             The disk of 10.0.0.2:7400 is slow. Move other workloads off the disk, or give it \
+             more IOPS.\n\
              1,024 slots not served by any reachable node; 1,024 slots under-replicated (fewer \
              than 3 in-sync replicas); losing 10.0.0.2:7400 would stop 1,024 slots, losing \
              10.0.0.3:7400 would stop 1,024 slots\n\

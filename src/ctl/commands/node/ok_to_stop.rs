@@ -69,7 +69,12 @@ fn obstacle(cluster: &ClusterSnapshot<'_>, node: NodeId) -> Option<String> {
         other.id != node && other.report.is_some() && other.state == Some(NodeState::Stopping)
     });
     if let Some(other) = stopping {
-        return Some(format!("{} is shutting down", other.name()));
+        let problem = if other.is_lossy() {
+            "loses packets, and quorums would depend on it; repair its link first"
+        } else {
+            "is shutting down"
+        };
+        return Some(format!("{} {problem}", other.name()));
     }
 
     if let Some(&slots) = redundancy.critical_slots.get(&node) {
