@@ -357,8 +357,8 @@ impl Client {
     }
 
     /// Refunds the permits of a [`Decision::grant`]. Returns how many were refunded, which is 0 if
-    /// they no longer count towards any limit. For an inline policy, add its
-    /// [`limits`](KeyCall::limits).
+    /// they no longer count towards any limit, or if the refund is [ignored](Grant). For an inline
+    /// policy, add its [`limits`](KeyCall::limits).
     ///
     /// ```no_run
     /// # use ratelimit_client::{Client, Error};

@@ -234,11 +234,7 @@ impl CallDriver {
             // This timer only prompts the refund. Every local check reads the lease clock.
             _ = tokio::time::timeout(expires_at.saturating_sub(driver.now()), holder.ended()).await;
             let Some(rest) = holder.finish() else { return };
-            let refund = RequestBody::Refund {
-                target: target(),
-                at_ms: rest.at.as_ms(),
-                cost: rest.cost,
-            };
+            let refund = RequestBody::refund(target(), rest);
 
             // No caller waits for the refund, so a short timeout would only waste permits.
             let options = CallOptions {

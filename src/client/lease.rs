@@ -511,7 +511,7 @@ mod tests {
 
     fn grant(cost: u64) -> Grant {
         let at = SlotTime::from_ms(5);
-        Grant { at, cost }
+        Grant::untagged(at, cost)
     }
 
     fn granted() -> Decision {

@@ -5,11 +5,11 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 use ratelimit_core::policy::{Limits, OnFailure};
-use ratelimit_core::protocol::client::{WireDecision, WireSource};
+use ratelimit_core::protocol::client::{Receipt, WireDecision, WireSource};
 use ratelimit_core::protocol::error::{Outage, WireError};
 use ratelimit_core::runtime::simulation::VerdictEvent;
 use ratelimit_core::runtime::{simulation, spawn_blocking};
-use ratelimit_core::types::{ReservationId, SlotTime, StateId};
+use ratelimit_core::types::{RefundTag, ReservationId, SlotTime, StateId};
 use tokio::sync::Semaphore;
 
 use super::metrics::{DegradedReason, EngineCounters};
@@ -198,11 +198,12 @@ impl Decider {
                 && let Some(CheckOutcome::Decided {
                     verdict,
                     at,
+                    tag,
                     commit_seq,
                 }) = table.check_fast_path(context.now, &check.query)
             {
                 let mode = CheckMode::Consume;
-                decisions.push(from_verdict(check, mode, verdict, at, commit_seq));
+                decisions.push(from_verdict(check, mode, verdict, at, tag, commit_seq));
             } else {
                 undecided.reserve(checks.len() - index);
                 undecided.push(index);
@@ -368,7 +369,7 @@ impl Decider {
                 replenish_after_ms: reset_after_ms,
                 retry_after_ms: if allowed { 0 } else { reset_after_ms },
                 source,
-                granted_at_ms: None,
+                receipt: Receipt::None,
             }),
             barrier: None,
         }
@@ -443,8 +444,9 @@ impl Decider {
             CheckOutcome::Decided {
                 verdict,
                 at,
+                tag,
                 commit_seq,
-            } => from_verdict(check, context.mode, verdict, at, commit_seq),
+            } => from_verdict(check, context.mode, verdict, at, tag, commit_seq),
             CheckOutcome::NotServed => return None,
             CheckOutcome::Unlimited { commit_seq } => PendingDecision {
                 barrier: commit_seq.map(|seq| check.confirmation(seq)),
@@ -590,7 +592,7 @@ impl Decider {
                 starts_block: false,
             }
         };
-        from_verdict(check, mode, verdict, now, None)
+        from_verdict(check, mode, verdict, now, None, None)
     }
 
     /// [`Self::degraded`] for a key of this node, whose override may be known.
@@ -659,7 +661,7 @@ impl Decider {
                 replenish_after_ms: retry_ms,
                 retry_after_ms: 0,
                 source: WireSource::Degraded,
-                granted_at_ms: None,
+                receipt: Receipt::None,
             }),
             barrier: None,
         }
@@ -723,6 +725,7 @@ fn from_verdict(
     mode: CheckMode,
     verdict: Verdict,
     at: SlotTime,
+    tag: Option<RefundTag>,
     commit_seq: Option<u64>,
 ) -> PendingDecision {
     if verdict.starts_block {
@@ -762,7 +765,11 @@ fn from_verdict(
             replenish_after_ms: verdict.real_replenish_after_ms(),
             retry_after_ms,
             source: WireSource::Owner,
-            granted_at_ms: counted.then(|| at.as_ms()),
+            receipt: if counted {
+                Receipt::new(at, tag)
+            } else {
+                Receipt::None
+            },
         }),
         barrier,
     }

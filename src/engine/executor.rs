@@ -18,7 +18,7 @@ use crate::metrics::{CounterBatch, EngineCounters};
 use crate::policies::ActivePolicy;
 use crate::resolver::Resolver;
 use crate::response::{CheckMode, CommitBarrier, PendingDecision};
-use crate::table::{KeyUpdate, LayerChange, ReservationRequest, Table};
+use crate::table::{AppliedUpdate, KeyUpdate, LayerChange, ReservationRequest, Table};
 use crate::wait::WaitQueues;
 
 /// A response, and the commit that must be durable before it is sent.
@@ -62,6 +62,7 @@ impl Executor<'_> {
         let depends_on_slot = matches!(
             response,
             ResponseBody::Refunded { .. }
+                | ResponseBody::RefundIgnored
                 | ResponseBody::Usage(_)
                 | ResponseBody::Overrides { .. }
                 | ResponseBody::Failed(
@@ -87,21 +88,10 @@ impl Executor<'_> {
             let (_, barrier) = self.update(target, update, on_evicted)?;
             Ok((ResponseBody::Done, barrier))
         };
-        let refund = |target, update| {
-            let (permits, barrier) = self.update(target, update, on_evicted)?;
-            Ok((ResponseBody::Refunded { permits }, barrier))
-        };
         let result = match body {
-            RequestBody::Refund {
-                target,
-                at_ms,
-                cost,
-            } => {
-                let grant = Grant {
-                    at: SlotTime::from_ms(*at_ms),
-                    cost: *cost,
-                };
-                refund(target, KeyUpdate::Refund(grant))
+            RequestBody::Refund { .. } | RequestBody::TaggedRefund { .. } => {
+                let (target, grant) = body.as_refund().expect("both are refunds");
+                self.refund(target, grant, on_evicted)
             }
             RequestBody::Reserve {
                 check,
@@ -137,7 +127,17 @@ impl Executor<'_> {
                 target,
                 reservation,
             } => apply(target, KeyUpdate::Renew(ReservationId(*reservation))),
-            RequestBody::Reset { target } => refund(target, KeyUpdate::Reset),
+            RequestBody::Reset { target } => {
+                self.update(target, KeyUpdate::Reset, on_evicted)
+                    .map(|(applied, barrier)| {
+                        (
+                            ResponseBody::Refunded {
+                                permits: applied.permits,
+                            },
+                            barrier,
+                        )
+                    })
+            }
             RequestBody::Usage { target } => self
                 .usage(target, on_evicted)
                 .map(|usage| (ResponseBody::Usage(usage), None)),
@@ -283,14 +283,32 @@ impl Executor<'_> {
         self.hot_keys.record(1, denials, now, describe);
     }
 
-    /// Applies a change other than a check. Returns the number of permits refunded or cleared,
-    /// and the commit to wait for.
+    /// See [`RequestBody::Refund`] and [`RequestBody::TaggedRefund`].
+    fn refund(
+        &self,
+        target: &PolicyKey<'_>,
+        grant: Grant,
+        on_evicted: OnEvicted,
+    ) -> Result<PendingResponse, NotExecuted> {
+        let (applied, barrier) = self.update(target, KeyUpdate::Refund(grant), on_evicted)?;
+        // A refund without a tag may come from a caller of protocol version 1.
+        let response = if applied.is_ignored && grant.tag.is_some() {
+            ResponseBody::RefundIgnored
+        } else {
+            ResponseBody::Refunded {
+                permits: applied.permits,
+            }
+        };
+        Ok((response, barrier))
+    }
+
+    /// Applies a change other than a check. Returns its result, and the commit to wait for.
     pub(crate) fn update(
         &self,
         target: &PolicyKey<'_>,
         update: KeyUpdate,
         on_evicted: OnEvicted,
-    ) -> Result<(u64, Option<CommitBarrier>), NotExecuted> {
+    ) -> Result<(AppliedUpdate, Option<CommitBarrier>), NotExecuted> {
         self.check_available(target)?;
         let policy = self.resolver.find_policy(&target.policy)?;
         let query = self.resolver.key_query(&policy, target.key, 0)?;
@@ -314,7 +332,7 @@ impl Executor<'_> {
         let barrier = applied
             .commit_seq
             .map(|seq| policy.barrier(seq, query.id.slot()));
-        Ok((applied.permits, barrier))
+        Ok((applied, barrier))
     }
 
     /// See [`RequestBody::SetUsage`].
@@ -479,7 +497,9 @@ fn observe_leases(request: &RequestBody<'_>, response: &ResponseBody) {
         return;
     }
     let change = match (request, response) {
-        (RequestBody::Refund { cost, .. }, _) => LeaseChange::Refunded(*cost),
+        (RequestBody::Refund { cost, .. } | RequestBody::TaggedRefund { cost, .. }, _) => {
+            LeaseChange::Refunded(*cost)
+        }
         (
             _,
             &ResponseBody::Leased {

@@ -183,7 +183,7 @@ mod tests {
         let pending = engine.check_one(policy, &key.to_string(), 1);
         engine.committer().flush().await.unwrap();
         match pending.decision {
-            Ok(decision) => assert!(decision.allowed && decision.granted_at_ms.is_some()),
+            Ok(decision) => assert!(decision.allowed && decision.is_counted()),
             Err(WireError::NewKeyRefused { cause }) => return Err(cause),
             Err(error) => panic!("{error}"),
         }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use ratelimit_core::policy::Durability;
 use ratelimit_core::protocol::batch::CheckKind;
-use ratelimit_core::protocol::client::{ResponseBody, WireDecision, WireSource};
+use ratelimit_core::protocol::client::{Receipt, ResponseBody, WireDecision, WireSource};
 use ratelimit_core::protocol::error::{Outage, WireError};
 use ratelimit_core::types::{DurabilityLevel, Slot};
 
@@ -194,7 +194,7 @@ impl PendingDecision {
                 retry_after_ms: 0,
                 remaining: 0,
                 source: WireSource::Degraded,
-                granted_at_ms: None,
+                receipt: Receipt::None,
                 ..grant
             })
         } else {

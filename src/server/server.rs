@@ -76,7 +76,8 @@ impl Server {
         connection: &quinn::Connection,
         first: crate::quic::HelloStream,
     ) -> Option<ratelimit_client::transport::CloseCode> {
-        self.quic.serve_forwarded(connection, first).await
+        let version = ratelimit_core::protocol::hello::VERSIONS.1;
+        self.quic.serve_forwarded(connection, version, first).await
     }
 
     /// Stops accepting connections and requests. Requests that were already read have `drain` to

@@ -18,7 +18,7 @@ use ratelimit_client::transport::with_ping_replies;
 use ratelimit_client::{Client, DEFAULT_CONNECTIONS};
 use ratelimit_core::policy::address::Ipv6Prefix;
 use ratelimit_core::protocol::client::{
-    CheckRequest, Request, RequestBody, Response, ResponseBody, WireDecision, WireSource,
+    CheckRequest, Receipt, Request, RequestBody, Response, ResponseBody, WireDecision, WireSource,
 };
 use ratelimit_core::protocol::frame;
 use ratelimit_core::protocol::frame::FrameBuffer;
@@ -58,7 +58,7 @@ const GRANTED: WireDecision = WireDecision {
     replenish_after_ms: 60_000,
     retry_after_ms: 0,
     source: WireSource::Owner,
-    granted_at_ms: Some(0),
+    receipt: Receipt::Untagged { at_ms: 0 },
 };
 
 /// Once it is connected, the client sends every check once, to its owner. It needs a fixed number

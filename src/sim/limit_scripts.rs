@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use ratelimit_core::policy::{KeyOverride, OverrideLayer};
 use ratelimit_core::protocol::admin::NodeCommand;
 use ratelimit_engine::config::AfterPowerLoss;
@@ -60,6 +60,23 @@ const EXCLUSIVE: LimitSpec = LimitSpec {
     guarantees: &[Guarantee::Concurrency { limit: 1 }],
 };
 
+/// All grants of a run fall into its first bucket, and a restart loses them.
+const WIDE_BUCKETS: LimitSpec = LimitSpec {
+    name: "wide-buckets",
+    fields: "limit = \"1000/day\"\ndurability = \"none\"",
+    guarantees: &[Guarantee::Window {
+        limit: 1000,
+        window: 24 * 60 * MINUTE,
+    }],
+};
+
+/// Denies every check after a key's first.
+const CLOSED: LimitSpec = LimitSpec {
+    name: "closed",
+    fields: r#"limit = "1/day""#,
+    guarantees: &[],
+};
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum LimitScript {
     /// Token buckets are refunded, mixed with other limits, and changed
@@ -82,6 +99,10 @@ pub(crate) enum LimitScript {
     ChangedOverride,
     /// An override goes through a power loss, an eviction and a hand-off
     StoredOverride,
+    /// A grant is refunded after a restart has lost it, and others have used up the limit
+    LateRefund,
+    /// An atomic check waits for a paused node, and is rolled back after its grant was lost
+    LateRollback,
 }
 
 impl LimitScript {
@@ -110,6 +131,8 @@ impl LimitScript {
             Self::KilledOwner => killed_owner(world),
             Self::ChangedOverride => changed_override(world),
             Self::StoredOverride => stored_override(world),
+            Self::LateRefund => late_refund(world),
+            Self::LateRollback => late_rollback(world),
         }
     }
 }
@@ -342,8 +365,94 @@ fn stored_override(world: &mut World) {
     with_client(world, expect_override);
 }
 
+fn late_refund(world: &mut World) {
+    let lost = Rc::new(Cell::new(None));
+    let set_lost = Rc::clone(&lost);
+    with_client(world, async move |caller| {
+        // The history must not count this grant, which the policy's durability does not protect.
+        let decision = caller.client.check(WIDE_BUCKETS.name, KEY).cost(400).await;
+        set_lost.set(decision.ok().and_then(|decision| decision.grant));
+    });
+    lose_grants_and_use_up(world);
+    with_client(world, async move |caller| {
+        let grant = lost.take().expect("the key was unused");
+        if let Err(error) = caller.client.refund(WIDE_BUCKETS.name, KEY, grant).await {
+            violation("script", format!("the refund has failed: {error}"));
+        }
+        caller.check(WIDE_BUCKETS, KEY, 400).await;
+    });
+}
+
+fn late_rollback(world: &mut World) {
+    let owner_of = |key: &String| world.owner(world.slot_of(key));
+    let mut keys = (0..1000).map(|number| format!("other-{number}"));
+    let other_key = keys.find(|key| owner_of(key) != Some(owner(world)));
+    let other_key = other_key.expect("each node has keys");
+    let other_owner = owner_of(&other_key).expect("the cluster has settled");
+
+    let is_connected = Rc::new(Cell::new(false));
+    let is_done = Rc::new(Cell::new(false));
+    let set_connected = Rc::clone(&is_connected);
+    let set_done = Rc::clone(&is_done);
+    let builder = world.client().timeout(Duration::from_secs(20));
+    let environment = Rc::clone(world.environment());
+    world.spawn(async move {
+        let caller = LimitCaller::new(builder.denial_cache(0), environment);
+        // Connects to both owners, and uses up the other key.
+        for _ in 0..3 {
+            caller.client.check(CLOSED.name, &other_key).await.ok();
+            caller.client.peek(WIDE_BUCKETS.name, KEY).await.ok();
+            sleep(100).await;
+        }
+        set_connected.set(true);
+        sleep(10).await;
+        let checks = [(WIDE_BUCKETS.name, KEY, 400), (CLOSED.name, &other_key, 1)];
+        let atomic = async {
+            caller.client.check_all(checks).await.ok();
+            set_done.set(true);
+        };
+        // Other requests find the restarted owner, or the rollback would go to its old connection.
+        let others = async {
+            while !set_done.get() {
+                caller.client.peek(WIDE_BUCKETS.name, KEY).await.ok();
+                sleep(10).await;
+            }
+        };
+        join(atomic, others).await;
+    });
+
+    world.run_until(5 * SECOND, |_| is_connected.get());
+    world.pause(other_owner);
+    world.run_for(100);
+    lose_grants_and_use_up(world);
+    world.run_for(500);
+    world.unpause(other_owner);
+    if is_done.get() || !world.run_until(20 * SECOND, |_| is_done.get()) {
+        violation(
+            "script",
+            "the atomic check has not waited for the paused node",
+        );
+    }
+    with_client(world, async |caller| {
+        caller.check(WIDE_BUCKETS, KEY, 400).await;
+    });
+}
+
+fn lose_grants_and_use_up(world: &mut World) {
+    restart_owner(world, Crash::Kill);
+    with_client(world, async |caller| {
+        // The response is lost if a proxy still uses its connection to the previous process.
+        while caller.client.peek(WIDE_BUCKETS.name, KEY).await.is_err() {
+            sleep(10).await;
+        }
+        if caller.check(WIDE_BUCKETS, KEY, 1000).await.is_none() {
+            violation("script", "the restart has not lost the grant");
+        }
+    });
+}
+
 fn policy_file() -> String {
-    let own = [FAST, DAILY, TWO_QUOTAS, EXCLUSIVE];
+    let own = [FAST, DAILY, TWO_QUOTAS, EXCLUSIVE, WIDE_BUCKETS, CLOSED];
     limit_workload::policy_file(&[&limit_workload::POLICIES[..], &own].concat())
 }
 

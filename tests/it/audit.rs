@@ -169,14 +169,13 @@ async fn a_role_has_the_same_permissions_over_every_protocol() {
     assert!(builder.connect_admin().await.is_err());
 
     // Neither the other protocols nor the refund of a future grant reach a configured policy.
-    let decision = client.check("api", "paid").cost(7).await.unwrap();
+    assert!(client.check("api", "paid").cost(7).await.unwrap().allowed);
     test.reset_over_redis_and_gubernator(ADMIN_TOKEN, "paid");
     assert_eq!(client.usage("api", "paid").await.unwrap()[0].used, 7);
 
-    let mut forged = decision.grant.unwrap();
-    forged.at = forged.at.plus_ms(1 << 50);
     let paid = client.check("monthly", "paid").cost(7).await.unwrap();
-    assert!(paid.allowed);
+    let mut forged = paid.grant.unwrap();
+    forged.at = forged.at.plus_ms(1 << 50);
     assert_eq!(client.refund("monthly", "paid", forged).await.unwrap(), 0);
 }
 

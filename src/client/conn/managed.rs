@@ -287,14 +287,15 @@ impl ManagedConnection {
 
     fn set_connected(&self, session: &EstablishedSession) {
         let max_in_flight = usize::try_from(session.welcome.max_in_flight).unwrap_or(usize::MAX);
+        let version = session.welcome.version;
         self.multiplexer
-            .set_connected(session.connection.node, max_in_flight);
+            .set_connected(session.connection.node, version, max_in_flight);
     }
 
     /// Marks the connection as up without connecting it.
     #[cfg(test)]
     pub(crate) fn simulate_connected(&self, node: NodeId) {
-        self.multiplexer.set_connected(node, 1);
+        self.multiplexer.set_connected(node, 1, 1);
     }
 
     /// Undoes [`ManagedConnection::simulate_connected`].

@@ -40,6 +40,7 @@ pub struct EncodedRequest {
     body: Bytes,
     checks: usize,
     wait: Option<Duration>,
+    is_tagged_refund: bool,
 }
 
 impl EncodedRequest {
@@ -52,6 +53,7 @@ impl EncodedRequest {
             RequestBody::Wait(waiter) => Some(Duration::from_millis(waiter.wait_ms.into())),
             _ => None,
         };
+        let is_tagged_refund = matches!(body, RequestBody::TaggedRefund { .. });
         let body = postcard::to_stdvec(body).map_err(|error| malformed(&error))?;
         // The node would close the stream, and with it the requests of other callers.
         if body.len() > MAX_BATCH_BYTES {
@@ -62,6 +64,7 @@ impl EncodedRequest {
             body: body.into(),
             checks: usize::from(wait.is_none()),
             wait,
+            is_tagged_refund,
         })
     }
 
@@ -71,6 +74,7 @@ impl EncodedRequest {
             body,
             checks,
             wait: None,
+            is_tagged_refund: false,
         }
     }
 
@@ -88,6 +92,10 @@ impl EncodedRequest {
     /// Returns how long the request may wait for its turn, if it is a waiter.
     pub const fn wait(&self) -> Option<Duration> {
         self.wait
+    }
+
+    pub(super) const fn is_tagged_refund(&self) -> bool {
+        self.is_tagged_refund
     }
 }
 
@@ -137,6 +145,7 @@ impl EncodedChecks {
             body: body.into(),
             checks: self.count.max(1),
             wait: None,
+            is_tagged_refund: false,
         }
     }
 }

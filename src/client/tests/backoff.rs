@@ -237,7 +237,7 @@ async fn a_rejected_refund_is_retried_because_it_had_no_effect() {
     let node = FakeNode::start();
     let (client, mut stream) = node.connected(node.client()).await;
     let at = SlotTime::from_ms(5);
-    let refund = client.refund("api", "a", Grant { at, cost: 1 });
+    let refund = client.refund("api", "a", Grant::untagged(at, 1));
     let script = async {
         let rejected = ResponseBody::Failed(OVERLOADED);
         for body in [

@@ -188,10 +188,7 @@ async fn a_policy_change_clears_the_cache() {
 #[tokio::test]
 async fn a_command_that_may_free_permits_invalidates_the_denial() {
     let mut fixture = DeniedClient::start(100).await;
-    let grant = Grant {
-        at: SlotTime::from_ms(1),
-        cost: 1,
-    };
+    let grant = Grant::untagged(SlotTime::from_ms(1), 1);
     for command in 0..5 {
         fixture.assert_cached(5).await;
         let client = &fixture.client;

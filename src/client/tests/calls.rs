@@ -50,7 +50,7 @@ async fn a_check_is_encoded_and_its_decision_decoded() {
     assert_eq!((named.limit, named.remaining), (100, 97));
     assert_eq!(named.source, Source::Owner);
     let at = SlotTime::from_ms(5);
-    assert_eq!(named.grant, Some(Grant { at, cost: 3 }));
+    assert_eq!(named.grant, Some(Grant::untagged(at, 3)));
     assert_eq!(inline.remaining, 19);
 }
 
@@ -288,7 +288,7 @@ async fn peek_refund_and_reset_are_encoded_and_their_responses_decoded() {
     let calls = async {
         let peeked = client.peek("api", "user").await.unwrap();
         let refunded = client
-            .refund("api", "user", Grant { at, cost: 4 })
+            .refund("api", "user", Grant::untagged(at, 4))
             .await
             .unwrap();
         client.reset("api", "user").await.unwrap();

@@ -9,10 +9,7 @@ use ratelimit_core::types::{Grant, SlotTime};
 use super::fake_node::{FakeNode, granted};
 use crate::{Client, Error, OnUnavailable, RetryPolicy};
 
-const GRANT: Grant = Grant {
-    at: SlotTime::from_ms(1),
-    cost: 1,
-};
+const GRANT: Grant = Grant::untagged(SlotTime::from_ms(1), 1);
 
 /// A short timeout that still leaves time to send the request.
 const SOON: Duration = Duration::from_millis(500);

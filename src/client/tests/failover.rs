@@ -30,7 +30,7 @@ async fn requests_go_to_the_next_replica_while_the_owner_is_down() {
         let batch = client.check_batch([("api", "a"), ("api", "b")]).await;
         assert!(batch.iter().all(Result::is_ok));
         let at = SlotTime::from_ms(1);
-        let refund = client.refund("api", KEY, Grant { at, cost: 3 });
+        let refund = client.refund("api", KEY, Grant::untagged(at, 3));
         assert_eq!(refund.await.unwrap(), 3);
     };
     let script = async {
@@ -66,7 +66,7 @@ async fn a_saturated_owner_sheds_checks_but_not_refunds() {
         // A refund goes through the replica, or its permits would stay counted.
         let at = SlotTime::from_ms(1);
         tokio::select! {
-            refund = client.refund("api", KEY, Grant { at, cost: 3 }) => panic!("{refund:?}"),
+            refund = client.refund("api", KEY, Grant::untagged(at, 3)) => panic!("{refund:?}"),
             frame = cluster.next.frame() => {
                 assert!(matches!(frame.request().body, RequestBody::Refund { .. }));
             }

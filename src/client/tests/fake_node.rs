@@ -6,7 +6,7 @@ use quinn::{Connection, Endpoint, RecvStream, SendStream};
 use ratelimit_core::api::Stopwatch;
 use ratelimit_core::policy::address::Ipv6Prefix;
 use ratelimit_core::protocol::client::{
-    CheckRequest, Request, RequestBody, Response, ResponseBody, WireDecision, WireSource,
+    CheckRequest, Receipt, Request, RequestBody, Response, ResponseBody, WireDecision, WireSource,
 };
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame;
@@ -341,7 +341,7 @@ pub(super) fn denied() -> WireDecision {
     WireDecision {
         allowed: false,
         retry_after_ms: 60_000,
-        granted_at_ms: None,
+        receipt: Receipt::None,
         ..granted(0)
     }
 }
@@ -358,7 +358,7 @@ pub(super) fn granted(remaining: u64) -> WireDecision {
         replenish_after_ms: 7,
         retry_after_ms: 0,
         source: WireSource::Owner,
-        granted_at_ms: Some(5),
+        receipt: Receipt::Untagged { at_ms: 5 },
     }
 }
 

@@ -167,7 +167,7 @@ async fn batches_and_refunds_follow_redirects_too() {
         let remaining = results.into_iter().map(|result| result.unwrap().remaining);
         assert_eq!(remaining.collect::<Vec<_>>(), [11, 1, 2]);
         let at = SlotTime::from_ms(1);
-        let grant = Grant { at, cost: 3 };
+        let grant = Grant::untagged(at, 3);
         assert_eq!(client.refund("api", &next, grant).await.unwrap(), 3);
     };
     tokio::join!(calls, script);

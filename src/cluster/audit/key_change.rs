@@ -22,6 +22,7 @@ const fn action(request: &RequestBody<'_>) -> Option<&'static str> {
         RequestBody::Check(_)
         | RequestBody::Peek(_)
         | RequestBody::Refund { .. }
+        | RequestBody::TaggedRefund { .. }
         | RequestBody::Reserve { .. }
         | RequestBody::Settle { .. }
         | RequestBody::Cancel { .. }

@@ -91,7 +91,7 @@ impl PeerListener {
 
     async fn serve(&self, connection: &Connection) -> PeerSessionOutcome {
         let handshake = timeout(HELLO_TIMEOUT, self.handshake(connection)).await;
-        let (link, kind) = match handshake {
+        let (link, kind, version) = match handshake {
             Ok(Ok(handshake)) => handshake,
             Ok(Err(code)) => return PeerSessionOutcome::Closed(Some(code)),
             Err(_elapsed) => return PeerSessionOutcome::Closed(Some(CloseCode::NoHello)),
@@ -101,6 +101,7 @@ impl PeerListener {
             ConnectionKind::Requests => {
                 return PeerSessionOutcome::Requests(ForwardingPeer {
                     node: link.peer.node,
+                    version,
                     stream: (link.send, link.stream, link.buffer),
                 });
             }
@@ -140,11 +141,12 @@ impl PeerListener {
         PeerSessionOutcome::Closed(code)
     }
 
-    /// Reads and verifies the hello, and responds with a welcome or a rejection.
+    /// Reads and verifies the hello, and responds with a welcome or a rejection. Returns the
+    /// link, its kind and its protocol version.
     async fn handshake(
         &self,
         connection: &Connection,
-    ) -> Result<(Link, ConnectionKind), CloseCode> {
+    ) -> Result<(Link, ConnectionKind, u16), CloseCode> {
         let accepted = connection.accept_bi().await;
         let (mut send, mut stream) = accepted.map_err(|_| CloseCode::Done)?;
         let mut buffer = FrameBuffer::default();
@@ -181,7 +183,7 @@ impl PeerListener {
                 if kind.replaces_previous() {
                     self.admission.await_confirmation(&mut link).await?;
                 }
-                Ok((link, kind))
+                Ok((link, kind, version))
             }
             Err(rejection) => {
                 if !is_self_dial {

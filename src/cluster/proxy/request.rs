@@ -185,6 +185,7 @@ impl Request for Command {
             | RequestBody::Cancel { .. }
             | RequestBody::Rollback { .. } => SideEffect::Repeatable,
             RequestBody::Refund { .. }
+            | RequestBody::TaggedRefund { .. }
             | RequestBody::Reset { .. }
             | RequestBody::SetOverride { .. }
             | RequestBody::DeleteOverride { .. }

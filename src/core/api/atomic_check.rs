@@ -4,7 +4,8 @@
 //! The checks of an *atomic check* are counted in one batch. If all are allowed, that is all: one
 //! round trip, and no state beyond the counts. Otherwise the grants are rolled back. No limit is
 //! ever exceeded, because every check is counted before its atomic check is allowed, and no refund
-//! is sent twice. A rollback that is lost leaves its permits counted until they leave the window.
+//! is sent twice. A rollback that is lost, or is ignored because of its
+//! [tag](crate::types::RefundTag), leaves its permits counted until they leave the window.
 //!
 //! Until they are rolled back, grants count against other callers. Two rules keep that rare:
 //!
@@ -31,9 +32,11 @@ use super::outcome::AtomicOutcome;
 use super::target::OwnedTarget;
 use crate::protocol::batch::CheckKind;
 use crate::protocol::client::{
-    CheckRequest, PolicyKey, RequestBody, ReservationTerms, ResponseBody, WaitRequest, WireDecision,
+    CheckRequest, PolicyKey, Receipt, RequestBody, ReservationTerms, ResponseBody, WaitRequest,
+    WireDecision,
 };
 use crate::protocol::error::WireError;
+use crate::types::Grant;
 
 /// The maximum number of checks in a `check_all` or a `reserve_all`.
 pub const MAX_ATOMIC_CHECKS: usize = 16;
@@ -307,7 +310,10 @@ impl<E: BackendError> AtomicCall<E> {
         for (part, result) in parts.into_iter().zip(results) {
             if kind == CheckKind::Check && part.cost > 0 {
                 part.counted = match &result {
-                    Ok(decision) => decision.granted_at_ms.map_or(Counted::No, Counted::At),
+                    Ok(decision) => decision
+                        .receipt
+                        .grant(part.cost)
+                        .map_or(Counted::No, Counted::Granted),
                     Err(error) => Counted::after(error),
                 };
             }
@@ -375,10 +381,7 @@ impl<E: BackendError> AtomicCall<E> {
         // Also hint at keys that are used up and checks that are invalid: both will fail next time.
         let retry_after_ms = match &result {
             Ok(decision) if !decision.allowed => Some(decision.retry_after_ms),
-            Ok(grant)
-                if grant.granted_at_ms.is_some()
-                    && grant.remaining < grant.permits_for(part.cost) =>
-            {
+            Ok(grant) if grant.is_counted() && grant.remaining < grant.permits_for(part.cost) => {
                 Some(0)
             }
             Err(error) if !error.to_error().is_unavailable() => Some(0),
@@ -405,6 +408,9 @@ impl<E: BackendError> AtomicCall<E> {
             let task = FinishOnDrop::new(&self.backend, task);
             rollbacks.push(async move {
                 match task.await {
+                    Ok(ResponseBody::RefundIgnored) => {
+                        tracing::debug!("rollback ignored; its permits may stay counted");
+                    }
                     Ok(_) => {
                         // Any denial of this key may have been caused by the refunded grant.
                         self.backend.denial_hints().remove(&part.target);
@@ -575,7 +581,7 @@ impl<E: BackendError> AtomicCheck<E> {
             let id = match part.counted {
                 Counted::Reserved => part.reservation.map(|request| request.id),
                 Counted::Earlier(id) => Some(id),
-                Counted::No | Counted::At(_) | Counted::Maybe | Counted::RolledBack => None,
+                Counted::No | Counted::Granted(_) | Counted::Maybe | Counted::RolledBack => None,
             };
             (part.target, id)
         });
@@ -621,9 +627,8 @@ impl<E> Part<E> {
     /// Returns how to undo the part. A check whose response was lost cannot be undone, because a
     /// refund of permits that were never granted would let the key exceed its limit.
     fn rollback(&self) -> Option<Rollback> {
-        let cost = self.cost;
         match (self.counted, self.reservation) {
-            (Counted::At(at_ms), _) => Some(Rollback::Grant { at_ms, cost }),
+            (Counted::Granted(grant), _) => Some(Rollback::Grant(grant)),
             (Counted::Reserved | Counted::Maybe, Some(request)) => {
                 Some(Rollback::Reservation(request.id))
             }
@@ -635,7 +640,7 @@ impl<E> Part<E> {
     fn mark_rolled_back(&mut self) {
         self.counted = Counted::RolledBack;
         if let Some(Ok(decision)) = &mut self.result {
-            decision.granted_at_ms = None;
+            decision.receipt = Receipt::None;
             let refunded = decision.permits_for(self.cost);
             decision.remaining = decision
                 .remaining
@@ -653,8 +658,8 @@ impl<E> Part<E> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Counted {
     No,
-    /// By a check, at this slot time.
-    At(u64),
+    /// By a check.
+    Granted(Grant),
     /// Under the part's own reservation id.
     Reserved,
     /// An earlier call with the same idempotency key has counted it, under this reservation id.
@@ -674,24 +679,20 @@ impl Counted {
     }
 
     const fn is_held(self) -> bool {
-        matches!(self, Self::At(_) | Self::Reserved | Self::Maybe)
+        matches!(self, Self::Granted(_) | Self::Reserved | Self::Maybe)
     }
 }
 
 #[derive(Debug, Clone, Copy)]
 enum Rollback {
-    Grant { at_ms: u64, cost: u64 },
+    Grant(Grant),
     Reservation(u64),
 }
 
 impl Rollback {
     const fn request(self, target: PolicyKey<'_>) -> RequestBody<'_> {
         match self {
-            Self::Grant { at_ms, cost } => RequestBody::Refund {
-                target,
-                at_ms,
-                cost,
-            },
+            Self::Grant(grant) => RequestBody::refund(target, grant),
             Self::Reservation(reservation) => RequestBody::Rollback {
                 target,
                 reservation,

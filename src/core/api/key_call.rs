@@ -49,13 +49,10 @@ impl<'a> KeyCall<'a, u64> {
             check,
             operation: Box::new(move |check| {
                 Box::pin(async move {
-                    let request = RequestBody::Refund {
-                        target: check.target()?,
-                        at_ms: grant.at.as_ms(),
-                        cost: grant.cost,
-                    };
+                    let request = RequestBody::refund(check.target()?, grant);
                     match backend.execute(&request, timeout).await? {
                         ResponseBody::Refunded { permits } => Ok(permits),
+                        ResponseBody::RefundIgnored => Ok(0),
                         _ => Err(Error::UnexpectedResponse),
                     }
                 })

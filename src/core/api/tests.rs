@@ -17,8 +17,8 @@ use super::{BoxFuture, DenialHints, coop_yield};
 use crate::policy::RawLimit;
 use crate::protocol::batch::CheckKind;
 use crate::protocol::client::{
-    CheckRequest, Namespace, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireDecision,
-    WireSource,
+    CheckRequest, Namespace, PolicyKey, PolicyRef, Receipt, RequestBody, ResponseBody,
+    WireDecision, WireSource,
 };
 use crate::protocol::error::WireError;
 use crate::types::Decision;
@@ -68,7 +68,11 @@ impl State {
         Ok(WireDecision {
             allowed,
             retry_after_ms: if allowed { 0 } else { limit },
-            granted_at_ms: counted.then_some(1),
+            receipt: if counted {
+                Receipt::Untagged { at_ms: 1 }
+            } else {
+                Receipt::None
+            },
             window_ms: 60_000,
             ..WireDecision::from(&Decision::allow(limit, limit.saturating_sub(*used)))
         })
@@ -253,7 +257,7 @@ async fn a_denial_refunds_the_others_and_reports_what_they_have_left() {
             (false, 7, 0)
         );
         assert_eq!(summary(&denied), [(true, 6), (false, 0), (false, 0)]);
-        assert_eq!(denied.decisions[0].granted_at_ms, None);
+        assert!(!denied.decisions[0].is_counted());
         assert_eq!((owners.used(["a"]), owners.state.lock().refunds), ([4], 1));
     }
 }

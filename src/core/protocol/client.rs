@@ -12,7 +12,7 @@ use super::error::WireError;
 use super::listing::{Cursor, ListEntry, ListRequest};
 use super::routes::ReplicaRoutes;
 use crate::policy::{KeyOverride, LimitKind, OverrideEntry, OverrideLayer, RawLimit};
-use crate::types::{Decision, Grant, SlotTime, Source};
+use crate::types::{Decision, Grant, RefundTag, SlotTime, Source};
 
 /// The maximum number of checks in one request.
 pub const MAX_BATCH_SIZE: usize = 1024;
@@ -47,7 +47,7 @@ pub enum RequestBody<'a> {
         Vec<CheckRequest<'a>>,
     ),
     /// Refunds permits that a check was granted. Returns [`ResponseBody::Refunded`]. Not
-    /// idempotent, so it must never be resent.
+    /// idempotent, so it must never be resent. For a grant that has a tag, send `TaggedRefund`.
     Refund {
         #[serde(borrow)]
         target: PolicyKey<'a>,
@@ -172,9 +172,58 @@ pub enum RequestBody<'a> {
         /// At least 1. For a client, it is capped at the policy's `max_pause`.
         duration_ms: u64,
     },
+    /// Like `Refund`, but returns [`ResponseBody::RefundIgnored`] unless the key's counts are still
+    /// those that the grant was added to. Needs protocol version 2.
+    TaggedRefund {
+        #[serde(borrow)]
+        target: PolicyKey<'a>,
+        at_ms: u64,
+        cost: u64,
+        tag: RefundTag,
+    },
 }
 
 impl<'a> RequestBody<'a> {
+    /// The request that refunds `grant`.
+    pub const fn refund(target: PolicyKey<'a>, grant: Grant) -> Self {
+        let at_ms = grant.at.as_ms();
+        let cost = grant.cost;
+        match grant.tag {
+            Some(tag) => Self::TaggedRefund {
+                target,
+                at_ms,
+                cost,
+                tag,
+            },
+            None => Self::Refund {
+                target,
+                at_ms,
+                cost,
+            },
+        }
+    }
+
+    /// The key and the grant, if the request is a refund.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "picks two variants")]
+    pub const fn as_refund(&self) -> Option<(&PolicyKey<'a>, Grant)> {
+        let (target, at_ms, cost, tag) = match self {
+            Self::Refund {
+                target,
+                at_ms,
+                cost,
+            } => (target, *at_ms, *cost, None),
+            Self::TaggedRefund {
+                target,
+                at_ms,
+                cost,
+                tag,
+            } => (target, *at_ms, *cost, Some(*tag)),
+            _ => return None,
+        };
+        let at = SlotTime::from_ms(at_ms);
+        Some((target, Grant { at, cost, tag }))
+    }
+
     /// Whether the request needs the admin role.
     pub const fn is_admin_command(&self) -> bool {
         // Whoever chooses a key's limits gains nothing by resetting it.
@@ -206,6 +255,7 @@ impl<'a> RequestBody<'a> {
     pub const fn command_target(&self) -> Option<&PolicyKey<'a>> {
         match self {
             Self::Refund { target, .. }
+            | Self::TaggedRefund { target, .. }
             | Self::Settle { target, .. }
             | Self::Cancel { target, .. }
             | Self::Rollback { target, .. }
@@ -432,8 +482,8 @@ pub enum ResponseBody {
     },
     Leased {
         decision: WireDecision,
-        /// The permits that were counted beyond the check's cost, at the decision's
-        /// `granted_at_ms`. The client refunds those that it does not spend.
+        /// The permits that were counted beyond the check's cost, under the decision's
+        /// `receipt`. The client refunds those that it does not spend.
         extra: u64,
         /// How long `extra` may be spent, measured from before the request was sent.
         valid_for_ms: u64,
@@ -453,6 +503,8 @@ pub enum ResponseBody {
         /// How long this request's pause lasts. The key may be blocked for longer.
         duration_ms: u64,
     },
+    /// A `TaggedRefund` has changed nothing, and its permits may stay counted.
+    RefundIgnored,
 }
 
 /// The result of one check of a request that has not finished.
@@ -496,6 +548,36 @@ impl ResponseBody {
         }
     }
 
+    /// Removes what a connection of protocol version 1 cannot carry.
+    pub fn remove_refund_tags(&mut self) {
+        match self {
+            Self::Decisions(results) => {
+                results
+                    .iter_mut()
+                    .flatten()
+                    .for_each(WireDecision::remove_refund_tag);
+            }
+            Self::EarlyDecisions(early) => {
+                let decisions = early.iter_mut().flat_map(|early| &mut early.result);
+                decisions.for_each(WireDecision::remove_refund_tag);
+            }
+            Self::Reserved { decision, .. } | Self::Leased { decision, .. } => {
+                decision.remove_refund_tag();
+            }
+            Self::Refunded { .. }
+            | Self::Done
+            | Self::Failed(_)
+            | Self::ReplicaRoutes(_)
+            | Self::Usage(_)
+            | Self::Overrides { .. }
+            | Self::ReplacedOverride(_)
+            | Self::ReplacedUsage(_)
+            | Self::Page { .. }
+            | Self::Paused { .. }
+            | Self::RefundIgnored => {}
+        }
+    }
+
     /// Turns [`Self::Failed`] into an error.
     pub fn into_result(self) -> Result<Self, WireError> {
         if let Self::Failed(error) = self {
@@ -533,11 +615,62 @@ pub struct WireDecision {
     /// The time until the same request would be granted.
     pub retry_after_ms: u64,
     pub source: WireSource,
-    /// The slot time at which the cost was counted, if it was.
-    pub granted_at_ms: Option<u64>,
+    pub receipt: Receipt,
+}
+
+/// Whether a decision has counted its cost, and what a refund of it must name. `at_ms` is the slot
+/// time of the grant.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Receipt {
+    /// Nothing was counted.
+    None,
+    Untagged {
+        at_ms: u64,
+    },
+    /// Needs protocol version 2.
+    Tagged {
+        at_ms: u64,
+        tag: RefundTag,
+    },
+}
+
+impl Receipt {
+    /// The receipt for a grant at slot time `at`.
+    #[inline]
+    pub const fn new(at: SlotTime, tag: Option<RefundTag>) -> Self {
+        let at_ms = at.as_ms();
+        match tag {
+            Some(tag) => Self::Tagged { at_ms, tag },
+            None => Self::Untagged { at_ms },
+        }
+    }
+
+    /// The grant, given the cost that was requested.
+    #[inline]
+    pub const fn grant(self, cost: u64) -> Option<Grant> {
+        let (at_ms, tag) = match self {
+            Self::None => return None,
+            Self::Untagged { at_ms } => (at_ms, None),
+            Self::Tagged { at_ms, tag } => (at_ms, Some(tag)),
+        };
+        let at = SlotTime::from_ms(at_ms);
+        Some(Grant { at, cost, tag })
+    }
 }
 
 impl WireDecision {
+    /// Whether the decision has counted its cost.
+    pub const fn is_counted(&self) -> bool {
+        !matches!(self.receipt, Receipt::None)
+    }
+
+    /// Removes what a connection of protocol version 1 cannot carry.
+    pub const fn remove_refund_tag(&mut self) {
+        if let Receipt::Tagged { at_ms, .. } = self.receipt {
+            self.receipt = Receipt::Untagged { at_ms };
+        }
+    }
+
     /// Returns how many permits of the deciding limit a grant of `cost` takes: one, if that is a
     /// concurrency limit.
     pub(crate) const fn permits_for(&self, cost: u64) -> u64 {
@@ -553,10 +686,7 @@ impl WireDecision {
             replenish_after: Duration::from_millis(self.replenish_after_ms),
             retry_after: Duration::from_millis(self.retry_after_ms),
             shadow_denied: self.shadow_denied,
-            grant: self.granted_at_ms.map(|at_ms| Grant {
-                at: SlotTime::from_ms(at_ms),
-                cost,
-            }),
+            grant: self.receipt.grant(cost),
             ..Decision::new(self.allowed, self.limit, self.remaining, self.source.into())
         }
     }
@@ -574,7 +704,9 @@ impl From<&Decision> for WireDecision {
             replenish_after_ms: ceil_millis(decision.replenish_after),
             retry_after_ms: ceil_millis(decision.retry_after),
             source: decision.source.into(),
-            granted_at_ms: decision.grant.map(|grant| grant.at.as_ms()),
+            receipt: decision
+                .grant
+                .map_or(Receipt::None, |grant| Receipt::new(grant.at, grant.tag)),
         }
     }
 }

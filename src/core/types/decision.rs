@@ -189,6 +189,9 @@ impl fmt::Display for Source {
 ///
 /// Refund a grant at most once. Refunds are not idempotent: a second one can cancel out other
 /// grants of the same key, which lets the key exceed its limit.
+///
+/// The refund is ignored if the key's slot has since moved or its owner has restarted, or if the
+/// key's sliding windows have changed. The permits then stay counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Grant {
     /// The slot time of the grant, which identifies its bucket.
@@ -196,14 +199,35 @@ pub struct Grant {
     pub at: SlotTime,
     #[doc(hidden)]
     pub cost: u64,
+    /// `None` for a grant that has passed through protocol version 1, and for the estimate that is
+    /// stored with a reservation.
+    #[doc(hidden)]
+    pub tag: Option<RefundTag>,
 }
 
 impl Grant {
+    #[doc(hidden)]
+    pub const fn untagged(at: SlotTime, cost: u64) -> Self {
+        Self {
+            at,
+            cost,
+            tag: None,
+        }
+    }
+
     /// Returns the number of permits that were granted.
     pub const fn permits(&self) -> u64 {
         self.cost
     }
 }
+
+/// Identifies the counts to which a grant was added, so that its refund is taken from no others.
+///
+/// Nodes store counts, not single grants. Suppose that an owner restarts and loses a grant of 400,
+/// and then grants 1,000 more. Without the tag, a late refund of the 400 would leave only 600
+/// counted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct RefundTag(pub u32);
 
 /// Identifies an open reservation among those of one key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -227,7 +251,7 @@ mod tests {
     fn serialization_keeps_everything_but_the_grant() {
         let decision = Decision::allow(10, 9);
         let at = SlotTime::from_ms(5);
-        let grant = Some(Grant { at, cost: 1 });
+        let grant = Some(Grant::untagged(at, 1));
         let bytes = postcard::to_stdvec(&Decision { grant, ..decision }).unwrap();
         assert_eq!(postcard::from_bytes(&bytes), Ok(decision));
     }

@@ -29,7 +29,7 @@ mod wire;
 pub use address::parse_host_port;
 pub use atomic_slot_set::AtomicSlotSet;
 pub use byte_reader::{ByteReader, MalformedBytes, put_varint};
-pub use decision::{Allowed, Decision, Denied, Grant, ReservationId, Source};
+pub use decision::{Allowed, Decision, Denied, Grant, RefundTag, ReservationId, Source};
 pub use durability::DurabilityLevel;
 pub use hash::{KeyHash, StateId, policy_tag};
 pub use header_style::HeaderStyle;

@@ -409,12 +409,17 @@ impl ExtendedState {
         self.layers.is_some()
     }
 
+    /// The sliding windows among the state's limits.
+    pub(crate) fn windows(&self) -> impl Iterator<Item = WindowSpec> {
+        self.counters.iter().filter_map(|counter| match counter {
+            AnyCounter::Window(window) => Some(window.spec()),
+            _ => None,
+        })
+    }
+
     /// How long a grant counts under the state's sliding windows or its layers' own limits, or 0.
     pub(crate) fn longest_window_ms(&self) -> u64 {
-        let windows = self.counters.iter().filter_map(|counter| match counter {
-            AnyCounter::Window(window) => Some(window.spec().window_ms),
-            _ => None,
-        });
+        let windows = self.windows().map(|spec| spec.window_ms);
         windows.fold(self.layers().longest_window_ms(), u64::max)
     }
 

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::RwLock;
-use ratelimit_core::policy::{Limit, Limits, MAX_LIMITS, MAX_WINDOW_MS};
+use ratelimit_core::policy::{Limit, LimitKind, Limits, MAX_LIMITS, MAX_WINDOW_MS};
 use ratelimit_core::types::SlotTime;
 use serde::{Deserialize, Serialize};
 
@@ -39,6 +39,17 @@ impl WindowSpec {
             window_ms,
             bucket_ms,
         })
+    }
+
+    /// The specs of those `limits` that are sliding windows.
+    #[inline]
+    pub(crate) fn all_of(limits: &Limits) -> impl Iterator<Item = Self> {
+        let is_window = |limit: &&Limit| limit.kind() == LimitKind::SlidingWindow;
+        limits
+            .as_slice()
+            .iter()
+            .filter(is_window)
+            .map(|&limit| limit.into())
     }
 
     /// Returns the first time at which the bucket that starts at `start` is no longer live.

@@ -5,7 +5,8 @@
 //!
 //! Resetting a key leaves a *reset marker*, which is stored and replicated with the reservations. A
 //! refund identifies its grant only by time; without the marker, refunding a grant from before the
-//! reset would remove permits granted after it.
+//! reset would remove permits granted after it. Setting a key's usage and changing its sliding
+//! windows leave a marker too, but keep the reservations. Their estimates then stay counted.
 //!
 //! # Commits
 //!
@@ -30,12 +31,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ratelimit_core::policy::{Limit, Limits, MAX_CONCURRENT};
+use ratelimit_core::policy::{Limits, MAX_CONCURRENT};
 use ratelimit_core::types::{Grant, ReservationId, SlotTime};
 
 use super::context::{LimitContext, OpenReservations};
 use super::key_state::KeyState;
-use super::layout::WindowLayout;
+use super::layout::{WindowLayout, WindowSpec};
 
 /// Maximum number of open reservations per key. Their row must fit in one frame.
 #[expect(clippy::cast_possible_truncation, reason = "a small constant")]
@@ -257,8 +258,11 @@ impl Reservations {
         self.mark_changed(id);
 
         if actual < estimate.cost {
-            let cost = estimate.cost - actual;
-            state.refund(limits, Grant { cost, ..estimate }, context);
+            // A reset closes all reservations, so one from the marker's own millisecond is newer.
+            if !self.was_reset_after(estimate.at.plus_ms(1), context.now) {
+                let cost = estimate.cost - actual;
+                state.refund(limits, Grant { cost, ..estimate }, context);
+            }
         } else if actual > estimate.cost {
             state.count(limits, actual - estimate.cost, context);
         }
@@ -303,14 +307,14 @@ impl Reservations {
         *self = Self::from_parts((expires_at > now).then_some(marker), []);
     }
 
-    /// Keeps the reset marker until the cleared grants would have expired under the key's new
-    /// `limits` too, since a refund of them could find a live bucket until then.
-    pub(crate) fn extend_reset_marker(&mut self, limits: &Limits) {
-        let lifetime_ms = |limit: &Limit| limit.window_ms() + limit.bucket_ms();
-        let longest_ms = limits.as_slice().iter().map(lifetime_ms).max().unwrap_or(0);
-        if let Some(marker) = &mut self.reset_marker {
-            marker.expires_at = marker.expires_at.max(marker.at.plus_ms(longest_ms));
-        }
+    /// Voids the refunds of the grants up to `at`, for as long as they could find a live bucket in
+    /// any of `windows`.
+    pub(crate) fn void_refunds(&mut self, at: SlotTime, windows: impl Iterator<Item = WindowSpec>) {
+        let old = self.reset_marker;
+        let at = old.map_or(at, |marker| marker.at.max(at));
+        let expiries = windows.map(|spec| spec.bucket_expiry(at));
+        let expires_at = expiries.chain(old.map(|marker| marker.expires_at)).max();
+        self.reset_marker = expires_at.map(|expires_at| ResetMarker { at, expires_at });
     }
 
     /// Returns `true` if the key was reset after `time`, or within the same millisecond.

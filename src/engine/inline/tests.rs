@@ -59,7 +59,7 @@ fn reset(engine: &Engine, target: &PolicyKey<'_>) -> u64 {
     let cleared = engine
         .executor()
         .update(target, KeyUpdate::Reset, OnEvicted::Load);
-    cleared.unwrap().0
+    cleared.unwrap().0.permits
 }
 
 /// Counts a key under each of 4,500 distinct layouts that last for about a year.

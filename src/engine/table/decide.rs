@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use ratelimit_core::policy::{KeyOverride, Limit, Limits, MAX_WINDOW_MS};
-use ratelimit_core::types::{Grant, ReservationId, SlotTime, StateId};
+use ratelimit_core::types::{Grant, RefundTag, ReservationId, SlotTime, StateId};
 
 use super::commit::CommitSequencer;
 use super::evictor::Evictor;
@@ -16,7 +16,7 @@ use super::query::{
 };
 use super::record_map::{RecordIndex, StateFlags, StateRecord};
 use super::stripes::{StripeGuard, Stripes};
-use crate::algorithm::layout::{LayoutId, WindowLayout};
+use crate::algorithm::layout::{LayoutId, WindowLayout, WindowSpec};
 use crate::algorithm::reservation::{ReservationRequest, Reservations, UnknownReservation};
 use crate::algorithm::{
     Block, CalendarTime, CostAboveLimit, ExtendedState, KeyState, Layers, LeaseTerms, LimitContext,
@@ -264,7 +264,7 @@ impl<'a> LockedKey<'a> {
             .filter(|verdict| verdict.granted)
             .expect("a lease takes no more than every limit has left");
         let commit_seq = self.record_change(index, StateFlags::NONE);
-        Ok((self.decided(verdict, commit_seq), terms))
+        Ok((self.granted(verdict, limits, commit_seq), terms))
     }
 
     /// Returns the reservation's id unless the request was denied.
@@ -303,11 +303,12 @@ impl<'a> LockedKey<'a> {
             return Ok((denial, None));
         }
 
-        let grant = Grant { at: now, cost };
+        let grant = Grant::untagged(now, cost);
         self.stripe
             .modify_with_reservations(index, |state, open| open.open(state, request, grant));
         let commit_seq = self.record_change(index, StateFlags::NEEDS_FULL_COMMIT);
-        Ok((self.decided(verdict, commit_seq), Some(request.id)))
+        let outcome = self.granted(verdict, effective.limits(), commit_seq);
+        Ok((outcome, Some(request.id)))
     }
 
     /// Makes a waiter's attempt. Its ordinary check runs only once that is known to pass, so
@@ -403,6 +404,7 @@ impl<'a> LockedKey<'a> {
                 ..peeked.expect("a cost of zero exceeds no limit")
             },
             at: grant.at,
+            tag: self.refund_tag(WindowSpec::all_of(effective.limits())),
             commit_seq: self.record_change(index, StateFlags::NEEDS_FULL_COMMIT),
         }
     }
@@ -418,7 +420,7 @@ impl<'a> LockedKey<'a> {
             Ok(verdict) if self.query.cost == 0 => self.decided_without_change(verdict),
             Ok(verdict) if verdict.granted => {
                 let commit_seq = self.record_change(index, StateFlags::NONE);
-                self.decided(verdict, commit_seq)
+                self.granted(verdict, limits, commit_seq)
             }
             Ok(verdict) => self.deny(index, verdict, limits, &context),
             Err(error) => CheckOutcome::CostAboveLimit(error),
@@ -528,8 +530,28 @@ impl<'a> LockedKey<'a> {
         CheckOutcome::Decided {
             verdict,
             at: self.now,
+            tag: None,
             commit_seq,
         }
+    }
+
+    /// Reports permits that have just been counted under `limits`.
+    #[inline]
+    fn granted(&self, verdict: Verdict, limits: &Limits, commit_seq: Option<u64>) -> CheckOutcome {
+        CheckOutcome::Decided {
+            verdict,
+            at: self.now,
+            tag: self.refund_tag(WindowSpec::all_of(limits)),
+            commit_seq,
+        }
+    }
+
+    /// The tag of the grants that the key now gets, if it has these sliding `windows`.
+    #[inline]
+    fn refund_tag(&self, windows: impl Iterator<Item = WindowSpec>) -> Option<RefundTag> {
+        let id = self.query.id;
+        let tenure = self.stripe.slots().tenure(id.slot())?;
+        Some(tenure.tag(id, windows))
     }
 
     // Other changes
@@ -546,11 +568,24 @@ impl<'a> LockedKey<'a> {
             }
             return Ok(self.reset(found, &effective));
         }
+        if let (KeyUpdate::Refund(grant), Some(index)) = (update, found)
+            && self.is_void(index, grant)
+        {
+            return Ok(AppliedUpdate::IGNORED);
+        }
         match found {
             Some(index) => Ok(self.update_record(index, update, &effective)?),
             None if matches!(update, KeyUpdate::Refund(_)) => Ok(AppliedUpdate::NO_CHANGE),
             None => Err(UnknownReservation.into()),
         }
+    }
+
+    /// Whether a refund of `grant` could take the permits of other grants. See [`super::tenure`].
+    fn is_void(&self, index: RecordIndex, grant: Grant) -> bool {
+        let current_tag = self.refund_tag(self.windows_of(index).into_iter());
+        let has_other_tag = grant.tag.is_some() && grant.tag != current_tag;
+        let reservations = self.stripe.reservations(self.query.id);
+        has_other_tag || reservations.was_reset_after(grant.at, self.now)
     }
 
     fn update_record(
@@ -560,8 +595,8 @@ impl<'a> LockedKey<'a> {
         effective: &EffectiveLimits<'_>,
     ) -> Result<AppliedUpdate, UnknownReservation> {
         // An update names the inline limits of its grant, which later checks may have replaced.
-        // Suppose that a grant under `10/s` is refunded after checks under `10/min`. Going back to
-        // `10/s` would erase those checks, so the refund uses the windows that the key has now.
+        // Suppose that a reservation under `10/s` is settled after checks under `10/min`. Going
+        // back to `10/s` would erase those checks, so it uses the windows that the key has now.
         let has_other_windows = self.stripe.records()[index].layout != self.query.layout
             && self.extended(Some(index)).is_none();
         let stored_limits = if has_other_windows {
@@ -582,7 +617,7 @@ impl<'a> LockedKey<'a> {
                     // To a quota or a token bucket, an invented time in the future would be as good
                     // as an unknown one, which needs a permission.
                     let is_in_future = grant.at > now && grant.at != SlotTime::MAX;
-                    if !is_in_future && !open.was_reset_after(grant.at, now) {
+                    if !is_in_future {
                         refunded = state.refund(limits, grant, context);
                         changed_block = state.excuse(grant, now);
                     }
@@ -600,6 +635,7 @@ impl<'a> LockedKey<'a> {
         Ok(AppliedUpdate {
             permits: refunded,
             commit_seq: self.record_rewrite(index),
+            is_ignored: false,
         })
     }
 
@@ -652,6 +688,7 @@ impl<'a> LockedKey<'a> {
         AppliedUpdate {
             permits: cleared,
             commit_seq: self.record_rewrite(index),
+            is_ignored: false,
         }
     }
 
@@ -699,6 +736,9 @@ impl<'a> LockedKey<'a> {
                     state.exempt(limits[position], now, now.plus_ms(quarantine_ms));
                 }
             }
+        });
+        self.stripe.modify_with_reservations(index, |_, open| {
+            open.void_refunds(now, WindowSpec::all_of(effective.limits()));
         });
         Ok(self.record_rewrite(index))
     }
@@ -906,6 +946,16 @@ impl<'a> LockedKey<'a> {
     fn layout_of(&self, index: RecordIndex) -> WindowLayout {
         let id = self.stripe.records()[index].layout;
         self.stripe.layouts().get(id)
+    }
+
+    /// The sliding windows under which the record counts, in ascending order.
+    fn windows_of(&self, index: RecordIndex) -> Vec<WindowSpec> {
+        let mut windows = match self.extended(Some(index)) {
+            Some(state) => state.windows().collect(),
+            None => self.layout_of(index).specs().to_vec(),
+        };
+        windows.sort_unstable();
+        windows
     }
 
     #[inline]
@@ -1181,19 +1231,46 @@ impl<'a> LockedKey<'a> {
 
     #[cold]
     fn convert(&mut self, index: RecordIndex, effective: &EffectiveLimits<'_>) {
-        let limits = effective.limits();
         let query = self.query;
+        let old_windows = self.windows_of(index);
+        let state = &self.stripe.records()[index].state;
+        let is_in_use = state.counts_expire_at(&self.layout_of(index)) > self.now
+            || !self.stripe.reservations(query.id).is_empty();
         // A state ends up compact only if it has no override, so that these are the query's limits.
         self.stripe
             .convert(index, self.query.layout, |state, from| {
                 adopt_limits(state, from, query, effective);
             });
-        self.stripe
-            .modify_with_reservations(index, |_, open| open.extend_reset_marker(limits));
+
+        // An unused key needs no marker, like one whose state has been dropped.
+        let new_windows = self.windows_of(index);
+        if is_in_use && let Some(at) = self.last_unrefundable(&old_windows, &new_windows) {
+            self.stripe.modify_with_reservations(index, |_, open| {
+                open.void_refunds(at, old_windows.into_iter().chain(new_windows));
+            });
+        }
         // The WAL needs the full state before any delta with the new bucket width. The state is
         // committed even if nothing is granted, because its counts may now be live for longer. No
         // response waits for that commit.
         self.record_rewrite(index);
+    }
+
+    /// The time of the last grant that a change from the `old` to the `new` sliding windows may
+    /// have dropped, although its refund could find a live bucket. Both lists are sorted.
+    fn last_unrefundable(&self, old: &[WindowSpec], new: &[WindowSpec]) -> Option<SlotTime> {
+        let length = |spec: &WindowSpec| spec.window_ms;
+        if old.iter().map(length).eq(new.iter().map(length)) {
+            // At most the width of buckets has changed. Every grant inside the window is kept.
+            let shortest = new.iter().find(|spec| !old.contains(spec))?;
+            let at_ms = self.now.as_ms().checked_sub(shortest.window_ms + 1)?;
+            return Some(SlotTime::from_ms(at_ms));
+        }
+
+        // The check that has caused the change must stay refundable, so spare this millisecond. The
+        // tag tells its earlier grants apart, but reservations have none.
+        let open = self.stripe.reservations(self.query.id).summary(self.now);
+        let spared_ms = u64::from(open.count == 0);
+        Some(self.now.minus_ms(spared_ms))
     }
 
     #[inline]

@@ -11,6 +11,7 @@
 //! | [`stripes`], [`stripe`], [`record_map`] | the locks, one stripe's data, and its hash table |
 //! | [`slots`], [`slot_states`], [`slot_clocks`] | whether each slot is served, its clock and its log position |
 //! | [`quarantines`], [`quarantine_map`] | keys and slots that get no grants because their counts were lost |
+//! | [`tenure`] | the tags that keep a refund from taking the permits of another grant |
 //! | [`system_rows`] | the cluster's own rows, which hold its policies |
 //! | [`evictor`], [`memory`] | expiry, eviction to the store, and memory accounting |
 //! | [`key_budget`], [`census`] | bounding and counting each policy's keys |
@@ -64,6 +65,7 @@ mod stripe;
 mod stripes;
 mod sync;
 pub mod system_rows;
+mod tenure;
 #[cfg(test)]
 mod tests;
 pub(crate) mod top_keys;
@@ -82,7 +84,7 @@ pub(crate) use load::{PreparedSlot, ReloadOutcome, TableLoadError};
 pub(crate) use prefetch::prefetch_str;
 pub use query::CheckOutcome;
 pub(crate) use query::{
-    KeyDetails, KeyQuery, KeyUpdate, LayerChange, Turn, UpdateError, WaiterQuery,
+    AppliedUpdate, KeyDetails, KeyQuery, KeyUpdate, LayerChange, Turn, UpdateError, WaiterQuery,
 };
 pub(crate) use row_store::RowStore;
 pub(crate) use slot_reader::{KeyCopy, SlotReader};

@@ -2,7 +2,7 @@
 
 use ratelimit_core::policy::{KeyOverride, Limits, OverrideLayer, Policy};
 use ratelimit_core::protocol::error::KeyRefusal;
-use ratelimit_core::types::{Grant, ReservationId, SlotTime, StateId};
+use ratelimit_core::types::{Grant, RefundTag, ReservationId, SlotTime, StateId};
 
 use super::key_budget::KeyBudget;
 use crate::algorithm::layout::LayoutId;
@@ -42,6 +42,8 @@ pub enum CheckOutcome {
         verdict: Verdict,
         /// The slot time of the decision.
         at: SlotTime,
+        /// What a refund must name, if permits were counted.
+        tag: Option<RefundTag>,
         /// The commit that must be durable before the decision is sent. It has the decision's
         /// change, or else confirms the state on which the decision rests.
         commit_seq: Option<u64>,
@@ -114,7 +116,7 @@ pub(crate) enum Turn {
 /// A change to a key other than a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum KeyUpdate {
-    /// Refunds a grant, unless the key has been reset since.
+    /// Refunds a grant, unless that could [take from another](super::tenure).
     Refund(Grant),
     /// Replaces a reservation's estimate with the actual cost. Zero cancels it.
     Settle(ReservationId, u64),
@@ -141,12 +143,20 @@ pub(crate) struct AppliedUpdate {
     pub(crate) permits: u64,
     /// The commit to wait for, unless nothing has changed or the change is not journaled.
     pub(crate) commit_seq: Option<u64>,
+    /// It was a refund that could have taken from other grants. Its permits may stay counted.
+    pub(crate) is_ignored: bool,
 }
 
 impl AppliedUpdate {
     pub(super) const NO_CHANGE: Self = Self {
         permits: 0,
         commit_seq: None,
+        is_ignored: false,
+    };
+
+    pub(super) const IGNORED: Self = Self {
+        is_ignored: true,
+        ..Self::NO_CHANGE
     };
 }
 

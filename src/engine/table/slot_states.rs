@@ -19,6 +19,7 @@ use ratelimit_core::types::{Epoch, Position, Slot, SlotTime};
 
 use super::manifest::{CLOCK_STOPPED, InstalledSlot};
 use super::slot_clocks::SlotClocks;
+use super::tenure::Tenure;
 
 pub(super) const SLOTS_PER_STRIPE: usize = 16;
 
@@ -50,7 +51,8 @@ pub(super) struct SlotStates {
 /// Whether a slot is served, and its clock: `max(node time + offset_ms, floor)`.
 #[derive(Debug, Clone, Copy)]
 struct Gate {
-    served: bool,
+    /// `None` unless the slot is served.
+    tenure: Option<Tenure>,
     offset_ms: i64,
     floor: SlotTime,
     /// The commit with the slot's latest journaled change in this epoch, or 0.
@@ -60,7 +62,7 @@ struct Gate {
 impl Gate {
     const fn stopped_at(time: SlotTime) -> Self {
         Self {
-            served: false,
+            tenure: None,
             offset_ms: CLOCK_STOPPED,
             floor: time,
             last_change: 0,
@@ -152,7 +154,13 @@ impl SlotStates {
 
     #[inline]
     pub(super) const fn is_served(&self, slot: Slot) -> bool {
-        self.gates[index(slot)].served
+        self.tenure(slot).is_some()
+    }
+
+    /// The current tenure, if the slot is served.
+    #[inline]
+    pub(super) const fn tenure(&self, slot: Slot) -> Option<Tenure> {
+        self.gates[index(slot)].tenure
     }
 
     pub(super) fn is_followed(&self, slot: Slot) -> bool {
@@ -204,7 +212,7 @@ impl SlotStates {
         self.observe_epoch(installed.position.epoch);
         self.published.close(slot);
         self.gates[index(slot)] = Gate {
-            served: false,
+            tenure: None,
             offset_ms: installed.offset_ms,
             floor: installed.clock,
             last_change: 0,
@@ -384,7 +392,7 @@ impl SlotStates {
 
     fn open_gate(&mut self, slot: Slot) {
         let gate = &mut self.gates[index(slot)];
-        gate.served = true;
+        gate.tenure = Some(Tenure::begin());
         self.published.open(slot, gate.offset_ms);
     }
 

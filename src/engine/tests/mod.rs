@@ -7,6 +7,7 @@ mod leases;
 mod limiter;
 mod listing;
 mod overrides;
+mod refunds;
 mod reservations;
 mod slots;
 mod stored_overrides;

@@ -160,7 +160,7 @@ fn unlimited_and_blocked_keys_store_nothing() {
                 (d.source, d.allowed, d.shadow_denied, d.retry_after_ms),
                 expected
             );
-            assert!(d.granted_at_ms.is_none() && d.limit < 1 << 53, "{d:?}");
+            assert!(!d.is_counted() && d.limit < 1 << 53, "{d:?}");
         }
     }
     let metrics = engine.policies().metrics();

@@ -38,6 +38,8 @@ pub(super) struct BadFrame;
 pub(super) struct RequestBatch {
     dispatcher: Dispatcher,
     hop: Hop,
+    /// The stream's protocol version.
+    version: u16,
     actor: Actor,
     /// The earliest time at which the batch can have arrived.
     arrived: MonoTime,
@@ -94,11 +96,12 @@ enum AdmittedBody {
 }
 
 impl RequestBatch {
-    pub(super) fn new(dispatcher: Dispatcher, hop: Hop, actor: Actor) -> Self {
+    pub(super) fn new(dispatcher: Dispatcher, hop: Hop, version: u16, actor: Actor) -> Self {
         Self {
             arrived: dispatcher.now(),
             dispatcher,
             hop,
+            version,
             actor,
             queued_ms: 0,
             spare: Checks::default(),
@@ -169,7 +172,7 @@ impl RequestBatch {
         if let BatchedBody::Command(RequestBody::Abandon { request: waiter }) = request.body {
             // Never refused, since it only frees resources.
             pending.waiters().abandon(waiter);
-            encode_response(id, ResponseBody::Done, output);
+            encode_response(self.version, id, ResponseBody::Done, output);
             return Ok(());
         }
 
@@ -224,8 +227,9 @@ impl RequestBatch {
 
         // A refund that names no grant would be a reset that leaves no line in the audit log. Nodes
         // forward such refunds for the Envoy rules that allow them.
-        if let BatchedBody::Command(RequestBody::Refund { target, at_ms, .. }) = &request.body
-            && *at_ms == SlotTime::MAX.as_ms()
+        if let BatchedBody::Command(body) = &request.body
+            && let Some((target, grant)) = body.as_refund()
+            && grant.at == SlotTime::MAX
             && matches!(target.policy, PolicyRef::Named(_))
             && self.actor.role != Role::Node
         {
@@ -482,9 +486,11 @@ impl RequestBatch {
         for request in &self.requests {
             match &request.body {
                 AdmittedBody::Checks(..) => {
-                    encode_decisions(request.id, self.decisions.of(request), output);
+                    encode_decisions(self.version, request.id, self.decisions.of(request), output);
                 }
-                AdmittedBody::Command(body, _) => encode_response(request.id, body.clone(), output),
+                AdmittedBody::Command(body, _) => {
+                    encode_response(self.version, request.id, body.clone(), output);
+                }
             }
         }
     }

@@ -5,6 +5,7 @@ use ratelimit_core::protocol::batch::Decisions;
 use ratelimit_core::protocol::client::{Response, ResponseBody};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame::{FrameBuffer, FrameError, encode};
+use ratelimit_core::protocol::hello::has_refund_tags;
 use ratelimit_engine::PendingDecision;
 use serde::ser::{Serialize, Serializer};
 
@@ -38,12 +39,19 @@ pub(super) async fn read_frame<'a>(
     buffer.take().ok().flatten().ok_or(FrameReadError::TooLarge)
 }
 
-/// Appends the response to a check or peek request. It ignores the decisions' barriers.
-pub(super) fn encode_decisions(id: u64, decisions: &[PendingDecision], out: &mut Vec<u8>) {
+/// Appends the response to a check or peek request, in protocol `version`. It ignores the
+/// decisions' barriers.
+pub(super) fn encode_decisions(
+    version: u16,
+    id: u64,
+    decisions: &[PendingDecision],
+    out: &mut Vec<u8>,
+) {
     let frame = |strip_error_text| Decisions {
         id,
         items: DecisionList {
             decisions,
+            version,
             strip_error_text,
         },
     };
@@ -53,12 +61,21 @@ pub(super) fn encode_decisions(id: u64, decisions: &[PendingDecision], out: &mut
     }
 }
 
-pub(super) fn encode_response(id: u64, body: ResponseBody, out: &mut Vec<u8>) {
-    append(&Response { id, body }, out);
+/// Builds the response that a connection of protocol `version` can carry.
+pub(super) fn response(version: u16, id: u64, mut body: ResponseBody) -> Response {
+    if !has_refund_tags(version) {
+        body.remove_refund_tags();
+    }
+    Response { id, body }
+}
+
+pub(super) fn encode_response(version: u16, id: u64, body: ResponseBody, out: &mut Vec<u8>) {
+    append(&response(version, id, body), out);
 }
 
 pub(super) fn encode_error(id: u64, error: WireError, out: &mut Vec<u8>) {
-    encode_response(id, ResponseBody::Failed(error), out);
+    let body = ResponseBody::Failed(error);
+    append(&Response { id, body }, out);
 }
 
 fn append(frame: &impl Serialize, out: &mut Vec<u8>) {
@@ -70,14 +87,23 @@ fn append(frame: &impl Serialize, out: &mut Vec<u8>) {
 /// Serializes like a `Vec<CheckResult>`.
 struct DecisionList<'a> {
     decisions: &'a [PendingDecision],
+    version: u16,
     strip_error_text: bool,
 }
 
 impl Serialize for DecisionList<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let results = self.decisions.iter().map(|pending| &pending.decision);
+        let results = self.decisions.iter().map(|pending| {
+            let mut result = pending.decision.as_ref().copied();
+            if let Ok(decision) = &mut result
+                && !has_refund_tags(self.version)
+            {
+                decision.remove_refund_tag();
+            }
+            result
+        });
         if self.strip_error_text {
-            serializer.collect_seq(results.map(|result| result.as_ref().map_err(without_text)))
+            serializer.collect_seq(results.map(|result| result.map_err(without_text)))
         } else {
             serializer.collect_seq(results)
         }

@@ -64,7 +64,7 @@ type Close = Option<CloseCode>;
 /// What the streams of a connection carry.
 #[derive(Debug, Clone, Copy)]
 enum StreamKind {
-    Requests(Hop),
+    Requests { hop: Hop, version: u16 },
     Admin,
 }
 
@@ -225,8 +225,8 @@ impl QuicFrontend {
         let (start_drain, draining) = ShutdownSignal::channel();
         let mut serving = pin!(async {
             match self.exchange_hello(connection, &draining).await {
-                Ok(first) => {
-                    let kind = StreamKind::Requests(hop);
+                Ok((version, first)) => {
+                    let kind = StreamKind::Requests { hop, version };
                     let streams = self.serve_streams(connection, kind, Some(first), &draining);
                     with_ping_replies(connection, || true, streams).await
                 }
@@ -273,7 +273,8 @@ impl QuicFrontend {
         match outcome {
             PeerSessionOutcome::Requests(peer) => {
                 tracing::debug!(peer = %peer.node, "serving forwarded requests");
-                self.serve_forwarded(connection, peer.stream).await
+                self.serve_forwarded(connection, peer.version, peer.stream)
+                    .await
             }
             PeerSessionOutcome::Closed(close) => close,
         }
@@ -282,19 +283,21 @@ impl QuicFrontend {
     pub(crate) async fn serve_forwarded(
         &self,
         connection: &Connection,
+        version: u16,
         first: HelloStream,
     ) -> Close {
-        let kind = StreamKind::Requests(Hop::Forwarded);
+        let hop = Hop::Forwarded;
+        let kind = StreamKind::Requests { hop, version };
         let streams = self.serve_streams(connection, kind, Some(first), &self.shutdown);
         with_ping_replies(connection, || true, streams).await
     }
 
-    /// Waits for the hello on the first stream and replies to it.
+    /// Waits for the hello on the first stream and replies to it. Returns the negotiated version.
     async fn exchange_hello(
         &self,
         connection: &Connection,
         shutdown: &ShutdownSignal,
-    ) -> Result<HelloStream, CloseCode> {
+    ) -> Result<(u16, HelloStream), CloseCode> {
         let limits = self.dispatcher.limits();
         let welcome = |version| Welcome {
             max_in_flight: u32::try_from(limits.max_in_flight).unwrap_or(u32::MAX),
@@ -319,10 +322,17 @@ impl QuicFrontend {
         let spawn = |streams: &mut JoinSet<StreamEnd>, send, recv, buffer| {
             let dispatcher = self.dispatcher.clone();
             match kind {
-                StreamKind::Requests(hop) => {
+                StreamKind::Requests { hop, version } => {
                     let connection = connection.clone();
-                    let stream =
-                        RequestStream::new(&dispatcher, hop, connection, send, recv, buffer);
+                    let stream = RequestStream::new(
+                        &dispatcher,
+                        hop,
+                        version,
+                        connection,
+                        send,
+                        recv,
+                        buffer,
+                    );
                     streams.spawn(stream.serve(shutdown.clone()))
                 }
                 StreamKind::Admin => {
@@ -369,7 +379,7 @@ impl QuicFrontend {
 async fn reply_to_hello(
     connection: &Connection,
     welcome: impl FnOnce(u16) -> Welcome,
-) -> Result<HelloStream, CloseCode> {
+) -> Result<(u16, HelloStream), CloseCode> {
     let (mut send, mut recv) = connection.accept_bi().await.map_err(|_| CloseCode::Done)?;
     let mut buffer = FrameBuffer::default();
     let hello: Option<Hello> = match read_frame(&mut recv, &mut buffer).await {
@@ -384,7 +394,7 @@ async fn reply_to_hello(
     encode(&response, &mut frame).map_err(|_| CloseCode::Interrupted)?;
     send.write_all(&frame).await.map_err(|_| CloseCode::Done)?;
     let code = match response {
-        Ok(_) => return Ok((send, recv, buffer)),
+        Ok(welcome) => return Ok((welcome.version, (send, recv, buffer))),
         Err(WireError::VersionMismatch { .. }) => CloseCode::VersionMismatch,
         Err(_) => CloseCode::NoHello,
     };

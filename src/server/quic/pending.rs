@@ -21,7 +21,7 @@ use ratelimit_core::types::MonoTime;
 use ratelimit_engine::{CommitBarrier, PendingDecision};
 use tokio::time::{sleep, timeout};
 
-use super::framing::{encode_decisions, encode_error, encode_response};
+use super::framing::{encode_decisions, encode_error, encode_response, response};
 use super::waiters::StreamWaiters;
 use crate::activity::{CheckOutcome, CheckPolicies};
 use crate::admission::Permit;
@@ -41,6 +41,8 @@ const MAX_LONG_POLLS: usize = 2;
 /// All pending responses of one stream. Requests never wait for each other.
 pub(super) struct PendingResponses {
     dispatcher: Dispatcher,
+    /// The stream's protocol version.
+    version: u16,
     requests: BTreeMap<RequestKey, PendingRequest>,
     next_key: RequestKey,
     /// The sum of the requests' weights.
@@ -133,9 +135,10 @@ pub(super) enum Completion {
 }
 
 impl PendingResponses {
-    pub(super) fn new(dispatcher: &Dispatcher) -> Self {
+    pub(super) fn new(dispatcher: &Dispatcher, version: u16) -> Self {
         Self {
             dispatcher: dispatcher.clone(),
+            version,
             requests: BTreeMap::new(),
             next_key: 0,
             in_flight: 0,
@@ -364,9 +367,11 @@ impl PendingResponses {
             Completion::Command(key, body) => {
                 let request = self.remove(key);
                 self.record_response(&request, [CheckOutcome::of_reservation(&body)]);
-                encode_response(request.id, body, output);
+                encode_response(self.version, request.id, body, output);
             }
-            Completion::Waiter(response) => encode_response(response.id, response.body, output),
+            Completion::Waiter(Response { id, body }) => {
+                encode_response(self.version, id, body, output);
+            }
             Completion::SendEarly => self.encode_early(output),
         }
         if self.tasks.is_empty() {
@@ -407,7 +412,7 @@ impl PendingResponses {
             let id = request.id;
             let body = ResponseBody::EarlyDecisions(early.collect());
             // If long error texts do not fit, the final response still has these results.
-            if encode(&Response { id, body }, output).is_ok() {
+            if encode(&response(self.version, id, body), output).is_ok() {
                 let sent = mem::take(&mut request.unsent).len();
                 request.weight -= sent;
                 self.in_flight -= sent;
@@ -491,7 +496,7 @@ impl PendingResponses {
             "a grant is not durable"
         );
         self.record_response(&request, request.outcomes());
-        encode_decisions(request.id, &request.decisions, output);
+        encode_decisions(self.version, request.id, &request.decisions, output);
     }
 
     fn record_response(

@@ -84,6 +84,7 @@ impl RequestStream {
     pub(super) fn new(
         dispatcher: &Dispatcher,
         hop: Hop,
+        version: u16,
         connection: Connection,
         send: SendStream,
         recv: RecvStream,
@@ -91,8 +92,13 @@ impl RequestStream {
     ) -> Self {
         let dispatcher = dispatcher.for_caller(connection.remote_address().ip());
         Self {
-            batch: RequestBatch::new(dispatcher.clone(), hop, Actor::of_connection(&connection)),
-            pending: PendingResponses::new(&dispatcher),
+            batch: RequestBatch::new(
+                dispatcher.clone(),
+                hop,
+                version,
+                Actor::of_connection(&connection),
+            ),
+            pending: PendingResponses::new(&dispatcher, version),
             last_polled: dispatcher.now(),
             dispatcher,
             connection,

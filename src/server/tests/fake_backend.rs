@@ -15,7 +15,7 @@ use ratelimit_core::protocol::admin::{
     AdminRequest, AdminResponse, NodeStatus, PolicySummary, StorageHealth,
 };
 use ratelimit_core::protocol::client::{
-    CheckRequest, PolicyRef, RequestBody, ResponseBody, WireDecision, WireSource,
+    CheckRequest, PolicyRef, Receipt, RequestBody, ResponseBody, WireDecision, WireSource,
 };
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::hello::Welcome;
@@ -107,7 +107,11 @@ pub(super) fn decision(allowed: bool, limit: u64) -> WireDecision {
         replenish_after_ms: 0,
         retry_after_ms: 0,
         source: WireSource::Owner,
-        granted_at_ms: allowed.then_some(1),
+        receipt: if allowed {
+            Receipt::Untagged { at_ms: 1 }
+        } else {
+            Receipt::None
+        },
     }
 }
 

@@ -205,17 +205,13 @@ impl History {
         for ((_, key), ids) in self.by_key.iter().filter(|((_, key), _)| is_selected(key)) {
             let policy = self.grants[ids[0].0].policy;
             let mut granted = 0;
-            let mut refunded = 0;
             for grant in ids.iter().map(|id| &self.grants[id.0]) {
-                let refund = grant.refund.map_or(0, |refund| refund.permits);
-                if self.may_be_lost(grant) {
-                    refunded += refund;
-                } else if grant.requested + policy.window > now() + 1 {
-                    granted += grant.cost - refund;
+                if !self.may_be_lost(grant) && grant.requested + policy.window > now() + 1 {
+                    granted += grant.cost - grant.refund.map_or(0, |refund| refund.permits);
                 }
             }
-            if granted > refunded && policy.durability != Durability::None {
-                live.push((policy, key.as_str(), granted - refunded));
+            if granted > 0 && policy.durability != Durability::None {
+                live.push((policy, key.as_str(), granted));
             }
         }
         live
@@ -270,27 +266,23 @@ fn check_counts(grant: &GrantRecord, earlier: &[EarlierGrant<'_>]) {
     // I1 bounds all grants in the window. I2 covers only those that certainly preceded this one.
     let mut in_window = grant.cost;
     let mut preceding = grant.cost;
-    let mut stray_refunds = 0;
     for &EarlierGrant {
         record: other,
         may_be_lost,
     } in earlier
     {
-        if may_be_lost {
-            // A refund of a grant that was lost takes the permits from other grants.
-            stray_refunds += refunded(other);
-        } else if is_in_window(other) {
+        if !may_be_lost && is_in_window(other) {
             in_window += other.cost - refunded(other);
             if other.acknowledged < grant.requested {
                 preceding += other.cost - refunded(other);
             }
         }
     }
-    if is_in_window(grant) && in_window > policy.limit + stray_refunds {
+    if is_in_window(grant) && in_window > policy.limit {
         let details = format!("{in_window} permits in one window with {}", describe(grant));
         violation("I1: the limit holds", details);
     }
-    if grant.used + stray_refunds < preceding {
+    if grant.used < preceding {
         let details = format!("expected {preceding} used or more in {}", describe(grant));
         violation("I2: no grant is lost", details);
     }

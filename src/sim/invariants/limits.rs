@@ -198,16 +198,6 @@ impl KeyHistory {
                 }
                 *self.unspent.get_or_insert(0) += extra;
                 self.lease_valid_until = now() + valid_for_ms;
-                // The permits count when they are spent, so the lease is recorded as refunded. It
-                // matters only if it is lost, when its refund can take permits from other grants.
-                self.grants.push(Grant {
-                    requested: now(),
-                    acknowledged: now(),
-                    counted: now()..=now() + MAX_LEASE_MS,
-                    cost: extra,
-                    refunded: extra,
-                    is_held: false,
-                });
             }
             LeaseChange::Refunded(permits) if self.unspent.is_some() => {
                 recorder::count("lease: refunded");
@@ -382,20 +372,12 @@ impl KeyHistory {
 
     /// The least that the key can have been granted, and not refunded, during `interval`.
     fn permits_during(&self, interval: &RangeInclusive<Millis>, faults: &History) -> u64 {
-        let mut permits = 0;
-        let mut stray_refunds = 0;
-        for grant in &self.grants {
-            if grant.refunded == 0 && !grant.is_within(interval) {
-                continue;
-            }
-            if faults.may_have_lost(Durability::Process, grant.counted.clone()) {
-                // A refund of a grant that was lost takes the permits from other grants.
-                stray_refunds += grant.refunded;
-            } else if grant.is_within(interval) {
-                permits += grant.cost - grant.refunded;
-            }
-        }
-        permits.saturating_sub(stray_refunds)
+        self.grants
+            .iter()
+            .filter(|grant| grant.is_within(interval))
+            .filter(|grant| !faults.may_have_lost(Durability::Process, grant.counted.clone()))
+            .map(|grant| grant.cost - grant.refunded)
+            .sum()
     }
 
     fn check_holders(&self, limit: u64, faults: &History) {

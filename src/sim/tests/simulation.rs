@@ -207,6 +207,8 @@ mod limit_scripts {
         killed_owner: "--limit-script killed-owner",
         changed_override: "--limit-script changed-override",
         stored_override: "--limit-script stored-override",
+        late_refund: "--limit-script late-refund",
+        late_rollback: "--limit-script late-rollback",
     }
 }
 

@@ -112,6 +112,27 @@ async def test_each_example_request_gets_the_documented_response(client):
         assert re.match(rf"\(200,{responses[name]}\b", await send(name)), name
 
 
+async def test_only_version_2_has_tags_and_a_refund_needs_the_right_one(client):
+    def text(value):
+        return varint(len(value)) + value.encode()
+
+    async def send(connection, body):
+        reply = await connection.exchange(varint(200) + varint(9999) + body)
+        return decode_all("Response", reply.read())
+
+    old = await client.dial(client.seed, versions=(1, 1))
+    new = await client.dial(client.seed, versions=(1, 2))
+    # Some of these keys are forwarded to their owners.
+    for number in range(8):
+        target = varint(0) + text("api") + text(f"refund-{number}")
+        check = varint(0) + varint(1) + target + varint(1)
+        assert "Untagged(" in await send(old, check)
+        at_ms, tag = map(int, re.search(r"Tagged\((\d+),(\d+)\)", await send(new, check)).groups())
+        refund = varint(20) + target + varint(at_ms) + varint(1)
+        assert await send(new, refund + varint(tag ^ 1)) == "(200,RefundIgnored)"
+        assert await send(new, refund + varint(tag)) == "(200,Refunded(1))"
+
+
 async def test_a_stream_survives_malformed_and_expired_requests(client):
     connection = await client.connection(client.seed)
     for body, expected in [("07 64 7f", "(7,Failed(Malformed("), ("08 00 00 00", "(8,Failed(Dead")]:
@@ -121,8 +142,8 @@ async def test_a_stream_survives_malformed_and_expired_requests(client):
 
 
 async def test_the_newest_common_version_is_chosen(client):
-    assert (await client.dial(client.seed, versions=(1, 300))).version == 1
+    assert (await client.dial(client.seed, versions=(1, 300))).version == 2
     with pytest.raises(NodeError) as raised:
-        await client.dial(client.seed, versions=(2, 300))
+        await client.dial(client.seed, versions=(3, 300))
     number, fields = raised.value.args
-    assert decode_all("Error", varint(number) + fields) == "VersionMismatch(1,1)"
+    assert decode_all("Error", varint(number) + fields) == "VersionMismatch(1,2)"

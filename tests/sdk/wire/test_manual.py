@@ -35,6 +35,7 @@ def manual_type(rust_type):
         r"\b(String|str|Limits)\b": "string",
         "Ipv6Prefix": "u8",
         "CallerId": "u64",
+        "RefundTag": "u32",
         "SlotSet": "list(u64)",
     }.items():
         rust_type = re.sub(pattern, replacement, rust_type)

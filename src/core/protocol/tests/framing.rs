@@ -11,8 +11,8 @@ use crate::protocol::batch::{
     BadRequest, BatchedBody, CheckKind, Decisions, encode_checks, read_request,
 };
 use crate::protocol::client::{
-    CheckRequest, MAX_BATCH_SIZE, Namespace, PolicyKey, PolicyRef, Request, RequestBody, Response,
-    ResponseBody, WireDecision, WireSource,
+    CheckRequest, MAX_BATCH_SIZE, Namespace, PolicyKey, PolicyRef, Receipt, Request, RequestBody,
+    Response, ResponseBody, WireDecision, WireSource,
 };
 use crate::protocol::error::WireError;
 use crate::protocol::frame::{
@@ -20,7 +20,7 @@ use crate::protocol::frame::{
 };
 use crate::protocol::hello::{Hello, HelloResponse};
 use crate::protocol::listing::{Cursor, ListFilter, ListRequest, UsageFilter};
-use crate::types::{Decision, Grant, SlotTime, Source};
+use crate::types::{Decision, Grant, RefundTag, SlotTime, Source};
 use crate::types::{Slot, StateId};
 
 fn check(id: u64, keys: &[&'static str]) -> Request<'static> {
@@ -102,15 +102,20 @@ fn the_largest_batch_of_the_largest_decisions_fits_in_a_frame() {
         window_ms: crate::policy::MAX_WINDOW_MS,
         remaining: u64::MAX,
         reset_after_ms: u64::MAX,
-        replenish_after_ms: u64::MAX,
+        // After a grant, this is at most the window.
+        replenish_after_ms: crate::policy::MAX_WINDOW_MS,
         retry_after_ms: 0,
         source: WireSource::Degraded,
-        granted_at_ms: Some(u64::MAX),
+        receipt: Receipt::Tagged {
+            at_ms: u64::MAX,
+            tag: RefundTag(u32::MAX),
+        },
     };
     let denial = WireDecision {
         allowed: false,
+        replenish_after_ms: u64::MAX,
         retry_after_ms: u64::MAX,
-        granted_at_ms: None,
+        receipt: Receipt::None,
         ..grant
     };
     for decision in [grant, denial] {
@@ -183,6 +188,7 @@ fn a_decision_round_trips() {
         grant: Some(Grant {
             at: SlotTime::from_ms(77),
             cost: 5,
+            tag: Some(RefundTag(9)),
         }),
         ..Decision::new(true, 10, 4, Source::Proxied)
     };

@@ -206,7 +206,7 @@ fn exercise(key: &Key) {
         for at in [key.clocks.now, SlotTime::MAX] {
             let context = key.clocks.context(&key.limits, &key.open);
             key.state
-                .refund(&key.limits, Grant { at, cost: 3 }, context);
+                .refund(&key.limits, Grant::untagged(at, 3), context);
         }
         key.wait(MINUTE);
         key.used();

@@ -119,7 +119,8 @@ impl Key {
                 ttl_ms,
             };
             let at = self.clocks.now;
-            self.open.open(&mut self.state, request, Grant { at, cost });
+            self.open
+                .open(&mut self.state, request, Grant::untagged(at, cost));
         }
         verdict
     }

@@ -417,10 +417,7 @@ fn read_reservation(reader: &mut ByteReader<'_>) -> Result<ReservationEntry, Mal
         id,
         idempotency_key,
         shared: flags & SHARED != 0,
-        grant: Grant {
-            at: SlotTime::from_ms(reader.varint()?),
-            cost: reader.varint()?,
-        },
+        grant: Grant::untagged(SlotTime::from_ms(reader.varint()?), reader.varint()?),
         ttl_ms: reader.varint()?,
         expires_at: SlotTime::from_ms(reader.varint()?),
     })

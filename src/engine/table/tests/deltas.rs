@@ -218,10 +218,7 @@ impl Step {
                 node.check(KEY, cost);
             }
             Self::Refund => {
-                let grant = Grant {
-                    at: node.now,
-                    cost: 1,
-                };
+                let grant = Grant::untagged(node.now, 1);
                 node.update(KEY, KeyUpdate::Refund(grant)).unwrap();
             }
             Self::Reset => {

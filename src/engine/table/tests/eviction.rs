@@ -147,12 +147,13 @@ fn without_a_store_a_refunded_key_expires_like_any_other() {
     };
     let at = ms(5);
     node.table.check(at, &query);
-    let refund = KeyUpdate::Refund(Grant { at, cost: 1 });
+    let refund = KeyUpdate::Refund(Grant::untagged(at, 1));
     assert_eq!(
         node.table
             .lock_key(at, &query)
             .and_then(|mut key| key.update(refund)),
         Ok(AppliedUpdate {
+            is_ignored: false,
             permits: 1,
             commit_seq: None
         })

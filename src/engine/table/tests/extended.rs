@@ -225,10 +225,7 @@ fn is_blocked(node: &mut TestNode) -> bool {
 }
 
 fn refund(node: &mut TestNode, at_ms: u64, cost: u64) {
-    let grant = Grant {
-        at: ms(at_ms),
-        cost,
-    };
+    let grant = Grant::untagged(ms(at_ms), cost);
     node.update(KEY, KeyUpdate::Refund(grant)).unwrap();
 }
 

@@ -53,7 +53,7 @@ fn apply(node: &mut TestNode, step: Step) {
             node.check(key, cost);
         }
         Step::Refund { key, cost } => {
-            let grant = Grant { at: node.now, cost };
+            let grant = Grant::untagged(node.now, cost);
             node.update(key, KeyUpdate::Refund(grant)).unwrap();
         }
         Step::Settle { key, .. } | Step::Reset { key } => {

@@ -190,7 +190,7 @@ impl Model {
         self.excess = self.excess.saturating_sub(1);
         self.layers
             .retain(|_, value| !value.automatic || self.excess > 0);
-        Some(Grant { at, cost: 1 })
+        Some(Grant::untagged(at, 1))
     }
 
     fn reset(&mut self) {
@@ -252,11 +252,13 @@ fn compare_with_model(limits_of: fn(u64) -> Limits, steps: Vec<Step>) {
     let mut node = new_node(limits_of);
     node.policy.block_for = Some(Duration::from_millis(BLOCK_FOR_MS));
     let mut model = Model::default();
+    let mut may_have_changed_windows = false;
     for (now_ms, step) in (1..).zip(steps) {
         set_time(&mut node, now_ms);
         model.tick();
         match step {
             Step::Set(value) => {
+                may_have_changed_windows = node.limits.is_windows_only();
                 let replaced = change(&mut node, LayerChange::Set(&value));
                 assert_eq!(replaced, model.layers.insert(value.layer(), value));
             }
@@ -272,8 +274,13 @@ fn compare_with_model(limits_of: fn(u64) -> Limits, steps: Vec<Step>) {
                 assert_eq!(is_unlimited || is_granted(outcome), model.check(now_ms));
             }
             Step::Refund => {
-                if let Some(grant) = model.refund() {
-                    assert_eq!(node.update(KEY, KeyUpdate::Refund(grant)), Ok(1));
+                if let Some(&at_ms) = model.grants.last() {
+                    let grant = Grant::untagged(ms(at_ms), 1);
+                    let refunded = node.update(KEY, KeyUpdate::Refund(grant));
+                    // A refund is either applied in full or, after a change of windows, ignored.
+                    if refunded != Ok(0) || !may_have_changed_windows {
+                        assert_eq!((refunded, model.refund()), (Ok(1), Some(grant)));
+                    }
                 }
             }
             Step::Reset => {

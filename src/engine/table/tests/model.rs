@@ -48,7 +48,7 @@ impl Model {
                 let expected = state.check(&limits, cost, now).unwrap();
                 assert_decided(node.check(key, cost), expected, now);
                 if expected.granted && cost > 0 {
-                    *last_grant = Some(Grant { at: now, cost });
+                    *last_grant = Some(Grant::untagged(now, cost));
                 }
             }
             Step::Refund { cost, .. } => {
@@ -72,7 +72,7 @@ impl Model {
                 };
                 let expected = state.check(&limits, cost, now).unwrap();
                 if expected.granted {
-                    reservations.open(state, request, Grant { at: now, cost });
+                    reservations.open(state, request, Grant::untagged(now, cost));
                 }
                 assert_decided(node.reserve(key, cost, request), expected, now);
             }

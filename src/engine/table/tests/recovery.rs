@@ -17,10 +17,7 @@ fn check_at(node: &mut TestNode, at_ms: u64, cost: u64) -> bool {
 }
 
 fn refund(at_ms: u64, cost: u64) -> KeyUpdate {
-    KeyUpdate::Refund(Grant {
-        at: ms(at_ms),
-        cost,
-    })
+    KeyUpdate::Refund(Grant::untagged(ms(at_ms), cost))
 }
 
 #[test]

@@ -57,7 +57,7 @@ impl TestOwner {
                     ..
                 } = node.check(key, cost)
                 {
-                    self.last_grants.insert(key, Grant { at, cost });
+                    self.last_grants.insert(key, Grant::untagged(at, cost));
                 }
             }
             Step::Refund { key, cost } => {

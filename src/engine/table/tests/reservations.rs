@@ -84,7 +84,7 @@ impl Ledger {
                 id: request.id,
                 idempotency_key: key,
                 shared: false,
-                grant: Grant { at: now, cost },
+                grant: Grant::untagged(now, cost),
                 ttl_ms: TTL_MS,
                 expires_at: now,
             }

@@ -16,7 +16,7 @@ use ratelimit_core::policy::descriptors::DescriptorRules;
 use ratelimit_core::policy::{Durability, Limits};
 use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse};
 use ratelimit_core::protocol::client::{
-    CallerId, CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WaitRequest,
+    CallerId, CheckRequest, PolicyKey, PolicyRef, Receipt, RequestBody, ResponseBody, WaitRequest,
     WireDecision, WireSource,
 };
 use ratelimit_core::protocol::error::WireError;
@@ -96,7 +96,7 @@ pub(super) fn decision(allowed: bool, key: &str) -> WireDecision {
         replenish_after_ms: 0,
         retry_after_ms: 0,
         source: WireSource::Owner,
-        granted_at_ms: None,
+        receipt: Receipt::None,
     }
 }
 
