@@ -607,6 +607,17 @@ impl Decider {
         self.degraded(check.policy, &limits, reason, retry_after_ms)
     }
 
+    /// Denies a key whose state in memory has a block. That needs neither a disk nor the counts.
+    fn deny_by_known_block(&self, check: &ResolvedCheck<'_>) -> Option<PendingDecision> {
+        let key = self
+            .states
+            .table()
+            .lock_key(self.states.now(), &check.query);
+        let block = key.ok()?.known_block()?;
+        let context = self.context(CheckMode::Consume, OnEvicted::Defer);
+        self.decide_from_outcome(check, &context, block)
+    }
+
     /// The key's limits. They include its overrides only if its state is in memory.
     fn known_limits(&self, query: &KeyQuery<'_>) -> Limits {
         match self.states.table().lock_key(self.states.now(), query) {
@@ -682,6 +693,9 @@ impl Decider {
     ) -> PendingDecision {
         if cause == StateUnavailable::UnknownFormat {
             return self.reject(self.unavailable_error(cause));
+        }
+        if let Some(denial) = self.deny_by_known_block(check) {
+            return denial;
         }
         if let Some(decision) = self.decide_by_policy_alone(check.policy, check.query.limits) {
             return decision;

@@ -15,6 +15,7 @@ pub struct Quarantine {
     /// When the counts were lost.
     pub(crate) since: SlotTime,
     /// When all of them would have expired. The quarantine ends then, even for a longer window.
+    /// [`SlotTime::MAX`] marks a [restore](Self::after_restore).
     pub(crate) until: SlotTime,
     /// Whether a slot may have lost its stored overrides too, and no operator has acknowledged
     /// that. Overrides do not heal, so this outlasts `until`. Until then, an `unlimited` override
@@ -35,6 +36,33 @@ impl Quarantine {
         Self {
             since,
             until,
+            overrides_lost: false,
+        }
+    }
+
+    /// The loss of all changes since a backup. The overrides may be out of date, but the operator
+    /// knows that, so there is no alert.
+    pub(crate) const fn after_restore(since: SlotTime) -> Self {
+        Self {
+            until: SlotTime::MAX,
+            ..Self::new(since)
+        }
+    }
+
+    /// Whether a change that has revoked an `unlimited` override may be missing.
+    pub(crate) fn has_stale_overrides(self) -> bool {
+        self.overrides_lost || self.until == SlotTime::MAX
+    }
+
+    /// The same loss of counts, once an operator has vouched for the overrides.
+    pub(crate) fn acknowledged(self) -> Self {
+        Self {
+            since: self.since,
+            until: if self.until == SlotTime::MAX {
+                Self::new(self.since).until
+            } else {
+                self.until
+            },
             overrides_lost: false,
         }
     }

@@ -178,7 +178,7 @@ impl Restore {
         let mut rows = Vec::new();
         for (&slot, restored) in &self.slots {
             let id = StateId::first_in_slot(slot);
-            let new = Quarantine::new(restored.clock);
+            let new = Quarantine::after_restore(restored.clock);
             let merged = restored.quarantine.map_or(new, |old| old.merge(new));
             rows.push((id, quarantine_row(id, merged)));
         }

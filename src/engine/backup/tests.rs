@@ -2,16 +2,16 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ratelimit_core::policy::Durability;
+use ratelimit_core::policy::{Durability, KeyOverride, Limits};
 use ratelimit_core::protocol::backup::{BackupPolicies, SlotPart};
-use ratelimit_core::protocol::client::PolicyKey;
+use ratelimit_core::protocol::client::{PolicyKey, RequestBody, WireSource};
 use ratelimit_core::types::{ClusterVersion, Slot, SlotSet, StateId};
 
 use super::page::read_part;
 use super::*;
 use crate::data_dir::is_initialized;
 use crate::test_util::{check, open, open_engine, options, policies};
-use crate::{Engine, NodeRole, clock};
+use crate::{Engine, NodeRole, OnEvicted, clock};
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -136,6 +136,32 @@ async fn the_age_of_a_backup_counts_only_as_far_as_it_is_certain() {
         restore_with(|it| it.max_clock_error = Some(Duration::from_secs(7200))),
         1
     );
+}
+
+#[tokio::test]
+async fn a_restored_unlimited_override_waits_until_the_loss_is_acknowledged() {
+    let old = source(0);
+    for (key, limits) in [("blocked", Limits::BLOCKED), ("free", Limits::UNLIMITED)] {
+        let body = RequestBody::SetOverride {
+            target: PolicyKey::named("api", key),
+            value: KeyOverride::limits(limits),
+        };
+        old.executor().execute(&body, OnEvicted::Load).unwrap();
+    }
+    old.committer().flush().await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let mut options = restore_options(dir.path());
+    options.accept_stale_usage = false;
+    let new = restore(&file_of(&old, parts_of(&old)), options).unwrap();
+
+    let source_of = |key| new.check_one("api", key, 1).decision.map(|it| it.source);
+    assert_eq!(source_of("blocked"), Ok(WireSource::Blocked));
+    assert!(source_of("free").unwrap_err().is_counting_failure());
+    assert_eq!(new.table().quarantines().lost_slots(), 0);
+
+    new.quarantine().acknowledge_loss().await.unwrap();
+    assert_eq!(source_of("free"), Ok(WireSource::Unlimited));
+    assert!(is_quarantined(&new));
 }
 
 #[tokio::test]

@@ -164,14 +164,14 @@ impl QuarantineManager {
         self.states.committer().flush().await
     }
 
-    /// Clears the alert about lost overrides of served slots, and syncs the commit. Ends no
-    /// quarantine.
+    /// Clears the alert about lost overrides of served slots, lets `unlimited` overrides apply
+    /// again, and syncs the commit. Ends no quarantine.
     pub async fn acknowledge_loss(&self) -> Result<(), StorageFailed> {
-        self.clear_alert();
+        self.update(self.states.now(), |quarantine, _| quarantine.acknowledged());
         self.states.committer().flush().await
     }
 
-    /// Like [`Self::acknowledge_loss`], but leaves the change to the next commit.
+    /// Only clears the alert about lost overrides, as part of the next commit.
     pub(crate) fn clear_alert(&self) {
         self.update(self.states.now(), |quarantine, _| {
             quarantine.with_overrides_lost(false)

@@ -20,7 +20,7 @@ use crate::algorithm::layout::{LayoutId, WindowLayout, WindowSpec};
 use crate::algorithm::reservation::{ReservationRequest, Reservations, UnknownReservation};
 use crate::algorithm::{
     Block, CalendarTime, CostAboveLimit, ExtendedState, KeyState, Layers, LeaseTerms, LimitContext,
-    Verdict, WallClock, backlog,
+    Quarantine, Verdict, WallClock, backlog,
 };
 
 /// Retry hint for a waiter that is held up only by others, for an unknown time.
@@ -275,6 +275,12 @@ impl<'a> LockedKey<'a> {
         let found = self.find()?;
         let effective = self.effective_limits(found);
         let index = self.prepare_to_count(found, &effective)?;
+        self.require_not_paused(found)?;
+        if self.blocked_ms(found) > 0 {
+            // The block denies a repeated request too.
+            let denial = self.check_record(index, effective.limits(), effective.context);
+            return Ok((denial, None));
+        }
 
         let now = self.now;
         let cost = self.query.cost;
@@ -285,7 +291,6 @@ impl<'a> LockedKey<'a> {
             let outcome = self.repeat_grant(index, &effective, entry.grant);
             return Ok((outcome, Some(entry.id)));
         }
-        self.require_not_paused(found)?;
 
         // With a concurrency limit, a full list means that the limit is reached: a denial, not an
         // error.
@@ -321,12 +326,13 @@ impl<'a> LockedKey<'a> {
             return Err(CheckOutcome::ReservationRequired);
         }
 
-        // A repeat of an open reservation counts nothing more, so it skips the queue.
+        // A repeat of an open reservation counts nothing more, so it skips the queue. It waits out
+        // a block like any other request.
         let open = self.stripe.reservations(self.query.id);
         let repeated = waiter
             .reservation
             .and_then(|request| open.repeated_by(request, self.now));
-        if repeated.is_none() {
+        if repeated.is_none() || self.blocked_ms(found) > 0 {
             let verdict = self.preview(found, &effective)?;
             if !verdict.granted || !waiter.is_head() {
                 return self.wait_or_deny(waiter, verdict, found, &effective);
@@ -513,6 +519,14 @@ impl<'a> LockedKey<'a> {
     fn decided_without_change(&mut self, verdict: Verdict) -> CheckOutcome {
         let id = self.query.id;
         if !self.commits.is_replicated(id.slot()) {
+            return self.decided(verdict, None);
+        }
+        // A block must not depend on a commit whose failure would let `on_failure` allow the key.
+        let policy = self.query.policy;
+        if policy.block_for.is_some()
+            && policy.fails_open()
+            && self.blocked_ms(self.stripe.records().find(id)) > 0
+        {
             return self.decided(verdict, None);
         }
         let reservations = self.stripe.reservations(id);
@@ -857,6 +871,16 @@ impl<'a> LockedKey<'a> {
         self.effective_limits(found).limits().clone()
     }
 
+    /// The outcome of a key that has a block of any kind, as far as its state in memory shows.
+    pub(crate) fn known_block(&mut self) -> Option<CheckOutcome> {
+        let found = Some(self.stripe.records().find(self.query.id)?);
+        if *self.effective_limits(found).limits() == Limits::BLOCKED {
+            let expires_in_ms = self.layers(found).limits_expire_in_ms(self.now);
+            return Some(CheckOutcome::Blocked { expires_in_ms });
+        }
+        self.require_no_automatic_block(found).err()
+    }
+
     /// The overrides that are in force, from the top layer down.
     pub(crate) fn overrides(&self) -> Result<Vec<KeyOverride>, UpdateError> {
         let layers = self.layers(self.find()?);
@@ -1052,16 +1076,11 @@ impl<'a> LockedKey<'a> {
         }
         if *effective.limits() == Limits::UNLIMITED {
             // An automatic block lies on top of `unlimited` too.
-            self.require_not_paused(found)?;
-            let blocked_ms = self.blocked_ms(found);
-            if blocked_ms > 0 {
-                let expires_in_ms = Some(blocked_ms);
-                return Err(CheckOutcome::Blocked { expires_in_ms });
-            }
-            // The override may have been revoked in a commit that was lost.
+            self.require_no_automatic_block(found)?;
+            // The override may have been revoked in a commit that was lost, or since a backup.
             let slot_id = StateId::first_in_slot(self.query.id.slot());
             let quarantine = self.stripe.quarantine().get(slot_id);
-            if quarantine.is_some_and(|quarantine| quarantine.overrides_lost) {
+            if quarantine.is_some_and(Quarantine::has_stale_overrides) {
                 self.require_usable(found, &self.effective_limits(None))?;
             }
             // A new owner may already have replaced a stored override.
@@ -1091,7 +1110,21 @@ impl<'a> LockedKey<'a> {
         Ok(())
     }
 
-    /// Like [`Self::require_usable`], but a pause comes first. It does not depend on the counts, so
+    /// Fails with the outcome of a key that a pause or `block_for` has blocked.
+    fn require_no_automatic_block(
+        &mut self,
+        found: Option<RecordIndex>,
+    ) -> Result<(), CheckOutcome> {
+        self.require_not_paused(found)?;
+        let blocked_ms = self.blocked_ms(found);
+        if blocked_ms > 0 {
+            let expires_in_ms = Some(blocked_ms);
+            return Err(CheckOutcome::Blocked { expires_in_ms });
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::require_usable`], but a block comes first. It does not depend on the counts, so
     /// it must not fail open with them.
     #[inline]
     fn require_decidable(
@@ -1100,7 +1133,7 @@ impl<'a> LockedKey<'a> {
         effective: &EffectiveLimits<'_>,
     ) -> Result<(), CheckOutcome> {
         if let Err(unusable) = self.require_usable(found, effective) {
-            self.require_not_paused(found)?;
+            self.require_no_automatic_block(found)?;
             return Err(unusable.into());
         }
         Ok(())

@@ -71,7 +71,7 @@ async fn invalid_pauses_are_refused() {
 }
 
 #[tokio::test]
-async fn pause_stops_only_new_grants() {
+async fn pause_denies_requests_but_keeps_the_usage() {
     let node = TestNode::start(POLICIES);
     let reserve = async |id: &str| {
         let body = json!({"checks": [{"policy": "api", "key": "a/b"}], "id": id});
@@ -81,7 +81,7 @@ async fn pause_stops_only_new_grants() {
     pause(&node, "api/a/b", HOUR_MS).await;
 
     assert_eq!(reserve("new").await, 429);
-    assert_eq!(reserve("open").await, 201);
+    assert_eq!(reserve("open").await, 429);
     assert_eq!(node.used("api/a/b").await, [1]);
     let too_costly = check(&node, "api?key=a/b&cost=6").await;
     assert_eq!(too_costly["code"], "cost-above-limit");
