@@ -17,6 +17,7 @@
 //! | [`lease_workload`] | clients that spend leases, on machines that drift, pause and suspend |
 //! | [`policy_workload`] | admins that change the policies concurrently |
 //! | [`nemesis`] | random faults and operator commands |
+//! | [`operator`] | repairs permanent faults by following the advice of `cluster status` |
 //! | [`burst`] | more checks than a node's queues hold |
 //! | [`availability`] | scripted faults, with bounds on what callers notice |
 //! | [`catch_up`] | the bytes transferred to a replica that was briefly away |
@@ -49,6 +50,7 @@ mod lost_nodes;
 mod machine;
 mod nemesis;
 mod network;
+mod operator;
 mod policy_workload;
 mod recorder;
 mod run;

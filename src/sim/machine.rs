@@ -211,6 +211,11 @@ impl Machine {
         }
     }
 
+    /// Undoes the steps beyond the error bound, as repairing the machine's time service would.
+    pub(crate) fn synchronize_wall_clock(&self) {
+        self.wall_base.set(START_OF_RUN - MAX_CLOCK_ERROR);
+    }
+
     /// Steps the wall clock forwards. Unlike a random step, this excuses no excess of a quota.
     pub(crate) fn advance_wall_clock(&self, span: Millis) {
         self.wall_base.set(self.wall_base.get() + span);

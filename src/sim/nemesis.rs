@@ -8,13 +8,14 @@ use rand::seq::IteratorRandom;
 use rand::{random_bool, random_range};
 use ratelimit_core::protocol::admin::NodeCommand;
 use ratelimit_core::routing::KeyHasher;
-use ratelimit_core::types::{ClusterVersion, NodeId, Slot, StateId};
+use ratelimit_core::types::{ClusterVersion, NodeId, StateId};
 use ratelimit_engine::config::AfterPowerLoss;
 
 use super::disk::Disk;
 use super::limit_workload::choose;
 use super::machine::{Breakpoint, Crash};
 use super::network::{LinkQuality, MachineId, MachineLoss};
+use super::operator::Operator;
 use super::policy_workload::PolicyWriters;
 use super::recorder::{self, Coverage};
 use super::time::{Millis, SECOND, now, sleep};
@@ -28,7 +29,7 @@ const MAX_NODES: usize = 7;
 
 /// What a set of runs must have exercised, besides every [`Fault`]. A fault that never happened
 /// proves nothing.
-const REQUIRED_COVERAGE: [&str; 33] = [
+const REQUIRED_COVERAGE: [&str; 36] = [
     "packet: lost",
     "packet: duplicated",
     "node: stepped down",
@@ -51,6 +52,9 @@ const REQUIRED_COVERAGE: [&str; 33] = [
     "lease holder: Pause",
     "lease holder: Suspend",
     "lease holder: crashed",
+    "operator: removed a node",
+    "operator: added a node",
+    "operator: acknowledged a loss",
     "encoding: version 2",
     "upgrade: promised amid faults",
     "disk Write(PutStates)",
@@ -86,9 +90,9 @@ pub(crate) enum Fault {
     /// One node loses many packets, for long enough to hand off its slots.
     LossyNode,
     WallClockStep,
-    /// A machine is destroyed with its disk, and the operator removes its node.
+    /// A machine is destroyed with its disk.
     PermanentLoss,
-    /// Two machines are destroyed with their disks, and the operator removes both nodes.
+    /// Two machines are destroyed with their disks.
     QuorumLoss,
     /// One byte changes in a stored row of one replica.
     CorruptRow,
@@ -136,7 +140,8 @@ enum Repair {
     EndPacketLoss(MachineId),
     CorrectClock(MachineId),
     Resume(MachineId),
-    RemoveLostNodes,
+    /// The fault is permanent, so it takes the [`Operator`].
+    PageOperator,
     /// Puts the new release back, if the old one is no longer accepted.
     UndoLateRollback,
 }
@@ -303,8 +308,7 @@ struct Nemesis<'a> {
     lost_nodes: Vec<NodeId>,
     /// The only machine whose rows are corrupted in this run. No node is lost then.
     corrupted: Option<MachineId>,
-    /// Whether a new node has the address of the lost one.
-    has_successor: bool,
+    operator: Operator,
     backups: BTreeMap<MachineId, Disk>,
 }
 
@@ -321,7 +325,7 @@ impl<'a> Nemesis<'a> {
             repairs: BTreeMap::new(),
             lost_nodes: Vec::new(),
             corrupted: None,
-            has_successor: false,
+            operator: Operator::new(),
             backups: BTreeMap::new(),
         }
     }
@@ -386,6 +390,7 @@ impl<'a> Nemesis<'a> {
                     self.repair(repair);
                 }
             }
+            self.operator.take_turn(self.world);
         }
 
         match self.world.environment().breakpoint.take() {
@@ -436,6 +441,7 @@ impl<'a> Nemesis<'a> {
                 let senders = others.into_iter().chain([CLIENT_MACHINE]);
                 self.cut(senders.map(|from| (from, victim)).collect());
             }
+            Fault::OneWayCut if others.is_empty() => return false,
             Fault::OneWayCut => self.cut(vec![(victim, choose(&others))]),
             Fault::Partition => {
                 let (left, right): (Vec<_>, Vec<_>) =
@@ -561,12 +567,11 @@ impl<'a> Nemesis<'a> {
 
         self.lost_nodes.extend(self.world.node_id(victim));
         self.world.destroy(victim);
-        self.schedule(Repair::RemoveLostNodes);
+        self.schedule(Repair::PageOperator);
         true
     }
 
-    /// Destroys two machines, and adds new ones if fewer than three remain. Returns `false` if that
-    /// is not possible now.
+    /// Returns `false` if two machines cannot be destroyed now.
     fn destroy_two(&mut self) -> bool {
         let mut machines = self.world.machines();
         let have_all_started = machines.iter().all(|&id| self.world.node(id).is_some());
@@ -581,12 +586,9 @@ impl<'a> Nemesis<'a> {
             self.world.destroy(id);
         }
 
-        while self.world.machines().len() < 3 {
-            self.world.add_node();
-        }
         // A slot restarts with one replica.
         self.world.history().record_replicas(1, self.quarantines);
-        self.schedule(Repair::RemoveLostNodes);
+        self.schedule(Repair::PageOperator);
         true
     }
 
@@ -649,7 +651,7 @@ impl<'a> Nemesis<'a> {
             return false;
         }
         self.lost_nodes.push(node);
-        self.has_successor = true;
+        self.schedule(Repair::PageOperator);
         true
     }
 
@@ -674,28 +676,6 @@ impl<'a> Nemesis<'a> {
             .into_iter()
             .filter_map(|id| self.world.node_id(id))
             .any(|node| self.lost_nodes.contains(&node))
-    }
-
-    /// Whether some slot of the lost node has no quorum of complete replicas without it. Otherwise
-    /// its successor needs no operator.
-    fn needs_operator(&self, lost: NodeId) -> bool {
-        let is_complete = |node: NodeId, slot| {
-            self.world.machines().into_iter().any(|id| {
-                let disk = self.world.machine(id).disk().borrow();
-                disk.node() == Some(node) && disk.synced_acceptor_state(slot).is_complete()
-            })
-        };
-        Slot::all().any(|slot| {
-            self.world.chosen(slot).is_some_and(|chosen| {
-                let others = chosen
-                    .replicas
-                    .as_slice()
-                    .iter()
-                    .filter(|&&node| node != lost);
-                let complete = others.filter(|&&node| is_complete(node, slot)).count();
-                chosen.replicas.contains(lost) && complete < chosen.replicas.quorum()
-            })
-        })
     }
 
     /// Whether three replicas could be placed without `victim`.
@@ -798,7 +778,7 @@ impl<'a> Nemesis<'a> {
                 .network()
                 .set_machine_loss(id, MachineLoss::default()),
             Repair::Resume(id) => self.world.command(id, NodeCommand::Resume),
-            Repair::RemoveLostNodes => self.remove_lost_nodes(machines[0]),
+            Repair::PageOperator => self.operator.page(),
             Repair::UndoLateRollback => {
                 if upgrade::has_any_promise(self.world) {
                     upgrade::upgrade_all(self.world);
@@ -807,19 +787,8 @@ impl<'a> Nemesis<'a> {
         }
     }
 
-    /// Asks `endpoint` to remove the lost nodes. That succeeds only once `endpoint` reaches all
-    /// other nodes, so repeat the request on the same machine.
-    fn remove_lost_nodes(&self, endpoint: MachineId) {
-        for &lost in &self.lost_nodes {
-            if !self.has_successor || self.needs_operator(lost) {
-                self.world
-                    .command(endpoint, NodeCommand::Remove { node: lost.0 });
-            }
-        }
-    }
-
-    /// Ends all faults, and does what an operator would do afterwards.
-    fn repair_all(&mut self) {
+    /// Ends all temporary faults, and leaves the permanent ones to the operator.
+    fn repair_all(mut self) {
         while !self.repairs.is_empty() && !recorder::has_violation() {
             self.run_until_breakpoint(500);
         }
@@ -837,15 +806,6 @@ impl<'a> Nemesis<'a> {
                 self.world.command(id, NodeCommand::Resume);
             }
         }
-        if self.lost_nodes.is_empty() {
-            return;
-        }
-
-        // A node refuses to remove another until it has been connected for a while.
-        let machines = self.world.machines();
-        for _ in 0..4 {
-            self.world.run_for(3 * SECOND);
-            self.remove_lost_nodes(machines[0]);
-        }
+        self.operator.restore_health(self.world);
     }
 }

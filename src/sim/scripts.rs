@@ -8,6 +8,7 @@ use ratelimit_engine::config::AfterPowerLoss;
 
 use super::machine::{Breakpoint, Crash};
 use super::network::{LinkQuality, MachineId};
+use super::operator::Operator;
 use super::recorder::{count_of, violation};
 use super::time::{SECOND, sleep};
 use super::world::World;
@@ -23,6 +24,10 @@ pub(crate) enum Script {
     TruncatedReplica,
     /// A node starts from an old backup of its disk
     RestoredBackup,
+    /// Two nodes start from old backups, and the operator follows the advice
+    TwoRestoredBackups,
+    /// Two nodes return with empty disks, and the operator follows the advice
+    TwoWipedDisks,
     /// An isolated owner reaches a replica again in the middle of the failover
     ReturningOwner,
     /// Two replicas lose their connection, but neither loses its slots
@@ -115,6 +120,8 @@ impl Script {
             Self::PausedReplica => paused_replica(&mut world),
             Self::RaisedLimit => raised_limit(&mut world),
             Self::RestoredBackup => restored_backup(&mut world),
+            Self::TwoRestoredBackups => two_restored_backups(&mut world),
+            Self::TwoWipedDisks => two_wiped_disks(&mut world),
             Self::KilledOwner => killed_owner(&mut world),
             Self::PausedOwner => paused_owner(&mut world),
             Self::RestartedReplica => restarted_replica(&mut world),
@@ -181,6 +188,31 @@ fn restored_backup(world: &mut World) {
     world.restore(2, backup);
     world.start_node(3);
     world.run_for(4 * SECOND);
+}
+
+fn two_restored_backups(world: &mut World) {
+    let backups = [2, 3].map(|id| (id, world.machine(id).disk().borrow().backup()));
+    world.run_for(3 * SECOND);
+    for (id, backup) in backups {
+        world.restore(id, backup);
+    }
+    recover_from_last_copy(world);
+    assert_eq!(count_of("node: set its directory aside"), 2);
+}
+
+fn two_wiped_disks(world: &mut World) {
+    for id in [2, 3] {
+        world.destroy(id);
+        world.add_node_at(id);
+    }
+    recover_from_last_copy(world);
+}
+
+fn recover_from_last_copy(world: &mut World) {
+    // A slot restarts with one replica.
+    world.history().record_replicas(1, false);
+    world.run_for(10 * SECOND);
+    Operator::new().restore_health(world);
 }
 
 fn returning_owner(world: &mut World) {

@@ -596,7 +596,7 @@ async fn launch(
     node.map_err(|error| error_chain(&error))
 }
 
-const fn address(id: MachineId) -> SocketAddr {
+pub(crate) const fn address(id: MachineId) -> SocketAddr {
     SocketAddr::new(ip(id), PORT)
 }
 

@@ -139,6 +139,8 @@ mod scripts {
         stale_replica: "--script stale-replica",
         truncated_replica: "--script truncated-replica",
         restored_backup: "--script restored-backup",
+        two_restored_backups: "--script two-restored-backups",
+        two_wiped_disks: "--script two-wiped-disks",
         returning_owner: "--script returning-owner",
         broken_link: "--script broken-link",
         delayed_snapshot: "--script delayed-snapshot",
