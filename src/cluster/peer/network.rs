@@ -405,7 +405,10 @@ impl PeerNetwork {
         let is_isolated = self.connected().next().is_none();
         let peer = self.peer_mut(node);
         if let Some(advice) = peer.dial_failures.record(&error) {
-            let hint = if is_isolated { ALL_MOVED_HINT } else { "" };
+            // A failed connection shows that something answers at the old address.
+            let has_answered = matches!(error, PeerDialError::ConnectionFailed { .. });
+            let may_have_moved = is_isolated && !has_answered;
+            let hint = if may_have_moved { ALL_MOVED_HINT } else { "" };
             tracing::warn!(
                 peer = %node,
                 error = source,
