@@ -62,6 +62,10 @@ pub enum NextStep {
     RemoveNodes {
         nodes: Vec<NodeRef>,
     },
+    /// Remove these nodes once more, because some of their slots have not restarted.
+    RepeatRemoval {
+        nodes: Vec<NodeRef>,
+    },
     /// Start this many new nodes.
     AddNodes {
         count: u32,
@@ -152,6 +156,11 @@ impl fmt::Display for NextStep {
                 "If an intact, current data directory still exists, start its node with it. \
                  Otherwise run {}: slots without a quorum then restart from the copy that is \
                  left, if any, with their keys quarantined.",
+                removals(nodes)
+            ),
+            Self::RepeatRemoval { nodes } => write!(
+                f,
+                "If this lasts more than a few seconds, repeat {}.",
                 removals(nodes)
             ),
             Self::AddNodes { count: 1 } => f.write_str("Add a node."),

@@ -211,6 +211,7 @@ fn outages(cluster: &ClusterSnapshot<'_>) -> Vec<Fault> {
     let redundancy = &cluster.redundancy;
     let mut faults = Vec::new();
     let mut silent = Vec::new();
+    let mut removed_owners = Vec::new();
     let mut owned_by_silent = 0;
     let mut without_quorum = 0;
     let mut quarantined = 0;
@@ -219,7 +220,12 @@ fn outages(cluster: &ClusterSnapshot<'_>) -> Vec<Fault> {
         let served = redundancy.served_by(node.id);
         let idle = redundancy.unserved_of(Some(node.id));
         match node.report {
-            None if node.state.is_some_and(has_departed) => unserved += idle,
+            None if node.state.is_some_and(has_departed) => {
+                unserved += idle;
+                if idle > 0 && node.state == Some(NodeState::Removed) {
+                    removed_owners.push(node);
+                }
+            }
             None => {
                 silent.push(node);
                 owned_by_silent += idle;
@@ -239,8 +245,13 @@ fn outages(cluster: &ClusterSnapshot<'_>) -> Vec<Fault> {
     }
     let unserved = unserved.saturating_sub(moving_slots(cluster));
 
-    // If any nodes are silent, they are taken to be the cause of all of these.
-    if silent.is_empty() {
+    // Silent nodes are taken to be the cause of all of these, and failing that, removed ones.
+    if silent.is_empty() && !removed_owners.is_empty() {
+        let cause = format!("the removal of {} is unfinished", names(&removed_owners));
+        let nodes = references(&removed_owners);
+        let fault = Fault::new(cause, NextStep::RepeatRemoval { nodes });
+        faults.push(fault.with_unavailable_slots(without_quorum + unserved));
+    } else if silent.is_empty() {
         if without_quorum > 0 {
             let cause = "owners cannot reach a quorum of their replicas";
             let fault = Fault::new(cause, NextStep::CheckNetwork);
@@ -771,6 +782,18 @@ mod tests {
             steps(&partitioned),
             [WAIT_FOR_REBUILD, NextStep::CheckNetwork]
         );
+    }
+
+    #[test]
+    fn slots_that_a_removed_node_still_owns_are_not_blamed_on_the_network() {
+        let mut replies = replicated(3);
+        replies.pop();
+        for reply in &mut replies {
+            ring_mut(reply).nodes[2].state = NodeState::Removed;
+        }
+        let health = health(replies, |n| status_mut(&mut n[0]).without_majority = 9);
+        let nodes = numbered(&[3]);
+        assert_eq!(steps(&health), [NextStep::RepeatRemoval { nodes }]);
     }
 
     #[test]
