@@ -136,6 +136,7 @@ impl Operator {
                 }
             }
             NextStep::RemoveNodes { nodes } => remove_nodes_without_data(nodes, world),
+            NextStep::RepeatRemoval { nodes } => remove_all(nodes, world),
             // The nodes that were added last time may still be joining.
             NextStep::AddNodes { count } if machines_outside(members, world).is_empty() => {
                 for _ in 0..self.spare_machines.min(*count) {
@@ -208,10 +209,14 @@ fn poll(world: &World) -> Rc<RefCell<Option<Status>>> {
 /// anyway would hide its failure to do so, so the operator then leaves them alone.
 fn remove_nodes_without_data(nodes: &[NodeRef], world: &World) {
     if nodes.iter().any(|node| is_irreplaceable(node, world)) {
-        let endpoint = any_running_machine(world);
-        for node in nodes {
-            remove(node, endpoint, world);
-        }
+        remove_all(nodes, world);
+    }
+}
+
+fn remove_all(nodes: &[NodeRef], world: &World) {
+    let endpoint = any_running_machine(world);
+    for node in nodes {
+        remove(node, endpoint, world);
     }
 }
 
