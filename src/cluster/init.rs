@@ -17,6 +17,7 @@
 //! directory from it after the same checks.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -107,6 +108,7 @@ impl<'a> ClusterInit<'a> {
     /// # Errors
     /// [`WireError::CommandRefused`] if the join lists do not determine a single founder, this
     /// node expects an existing cluster, or a backup cannot be restored.
+    /// [`WireError::ResponseLost`] if the founder may have created the cluster.
     pub async fn handle(&self, step: InitStep<'_>) -> Result<InitOutcome, WireError> {
         if *self.should_create.borrow() {
             return Ok(being_created());
@@ -221,14 +223,19 @@ impl<'a> ClusterInit<'a> {
         refusal.unwrap_or(Ok(InitOutcome::Confirmed))
     }
 
-    /// Sends `step` to a seed. One that cannot be reached yields [`InitOutcome::Pending`].
+    /// Sends `step` to a seed. One that cannot be reached yields [`InitOutcome::Pending`], unless
+    /// it may have created the cluster.
     async fn send_step(
         &self,
         seed: &str,
         step: InitStep<'_>,
         limit: Duration,
     ) -> Result<InitOutcome, WireError> {
+        let is_in_doubt = AtomicBool::new(false);
         let unreachable = |cause: &str| {
+            if is_in_doubt.load(Ordering::Relaxed) {
+                return Err(WireError::ResponseLost);
+            }
             Ok(InitOutcome::Pending(format!(
                 "cannot reach {seed}: {cause}"
             )))
@@ -240,6 +247,7 @@ impl<'a> ClusterInit<'a> {
                 Ok(admin) => admin,
                 Err(error) => return unreachable(&error_chain(&error)),
             };
+            is_in_doubt.store(matches!(step, InitStep::Create(_)), Ordering::Relaxed);
             match admin.init_step(step).await {
                 Ok(outcome) => Ok(outcome),
                 Err(Error::Refused(error @ WireError::CommandRefused { .. })) => Err(error),

@@ -121,8 +121,7 @@ fn finish(entry: AuditEntry, response: &AdminResponse) {
         AdminResponse::Init(InitOutcome::Exists) => {
             entry.end(Outcome::Failed, "the cluster exists already");
         }
-        // The founder may have created the cluster, and its response have been lost.
-        AdminResponse::Init(InitOutcome::Pending(reason)) => entry.end(Outcome::Unknown, reason),
+        AdminResponse::Init(InitOutcome::Pending(reason)) => entry.end(Outcome::Failed, reason),
         _ => entry.succeed(),
     }
 }

@@ -1,6 +1,6 @@
 //! Decides when to warn about an unreachable peer, and what to advise.
 
-use quinn::ConnectionError;
+use quinn::{ConnectionError, TransportErrorCode};
 use ratelimit_client::transport::{ALERT_CERT_EXPIRED, CloseCode, tls_alert};
 use ratelimit_core::api::CERT_EXPIRED_HINT;
 
@@ -66,30 +66,11 @@ fn advice(error: &PeerDialError) -> Option<&'static str> {
         PeerDialError::Timeout { .. } => {
             "if it is running, allow UDP traffic to it, or correct its --advertise"
         }
-        PeerDialError::ConnectionFailed { source, .. }
-            if tls_alert(source) == Some(ALERT_CERT_EXPIRED) =>
-        {
-            CERT_EXPIRED_HINT
-        }
         PeerDialError::ConnectionFailed { source, .. } if is_waiting_to_join(source) => {
             "it is running, but has no usable data directory; `ratelimitctl cluster status` says \
              what to do"
         }
-        PeerDialError::ConnectionFailed { source, .. } => match **source {
-            ConnectionError::TransportError(_) => {
-                "give it a certificate from the cluster's CA for the host in its --advertise"
-            }
-            ConnectionError::ConnectionClosed(_) | ConnectionError::ApplicationClosed(_) => {
-                "it closed the connection; check its log and this node's certificate"
-            }
-            ConnectionError::VersionMismatch
-            | ConnectionError::Reset
-            | ConnectionError::TimedOut
-            | ConnectionError::LocallyClosed
-            | ConnectionError::CidsExhausted => {
-                "check its log and the network between the two nodes"
-            }
-        },
+        PeerDialError::ConnectionFailed { source, .. } => connection_advice(source),
         PeerDialError::Transport(_) => "the cause is on this machine",
         PeerDialError::WrongNode { .. } => {
             "that is expected if it has lost its data directory; if it is still running, give it \
@@ -102,11 +83,39 @@ fn advice(error: &PeerDialError) -> Option<&'static str> {
     })
 }
 
+/// Blames a certificate only if a TLS alert or the peer's close code does.
+fn connection_advice(error: &ConnectionError) -> &'static str {
+    const OVERLOADED: &str = "it has too many connections or handshakes, or is stopping; if that \
+                              lasts, check its load";
+    const CERTIFICATE_REFUSED: &str = "it refuses this node's certificate; use a node certificate \
+                                       from the cluster's CA";
+    match (error, tls_alert(error)) {
+        (_, Some(ALERT_CERT_EXPIRED)) => CERT_EXPIRED_HINT,
+        (ConnectionError::TransportError(_), Some(_)) => {
+            "give it a certificate from the cluster's CA for the host in its --advertise"
+        }
+        (_, Some(_)) => CERTIFICATE_REFUSED,
+        (ConnectionError::ConnectionClosed(close), _)
+            if close.error_code == TransportErrorCode::CONNECTION_REFUSED =>
+        {
+            OVERLOADED
+        }
+        (ConnectionError::ApplicationClosed(close), _) => {
+            match CloseCode::from_number(close.error_code) {
+                Some(CloseCode::Full) => OVERLOADED,
+                Some(CloseCode::RoleRefused) => CERTIFICATE_REFUSED,
+                _ => "it closed the connection; check its log",
+            }
+        }
+        _ => "check its log and the network between the two nodes",
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::net::Ipv4Addr;
 
-    use quinn::{ConnectionClose, TransportErrorCode};
+    use quinn::{ApplicationClose, ConnectionClose};
     use ratelimit_core::protocol::peer::PeerRejection;
 
     use super::*;
@@ -154,6 +163,34 @@ mod tests {
                 source: Box::new(source),
             };
             assert_eq!(advice(&error), Some(CERT_EXPIRED_HINT));
+        }
+    }
+
+    #[test]
+    fn only_a_refused_certificate_is_blamed_on_a_certificate() {
+        let aborted = |error_code| {
+            ConnectionError::ConnectionClosed(ConnectionClose {
+                error_code,
+                frame_type: None,
+                reason: "".into(),
+            })
+        };
+        let closed = |code: CloseCode| {
+            ConnectionError::ApplicationClosed(ApplicationClose {
+                error_code: code.number(),
+                reason: "".into(),
+            })
+        };
+        for (error, is_blamed) in [
+            (aborted(TransportErrorCode::crypto(42)), true),
+            (closed(CloseCode::RoleRefused), true),
+            (aborted(TransportErrorCode::CONNECTION_REFUSED), false),
+            (aborted(TransportErrorCode::APPLICATION_ERROR), false),
+            (closed(CloseCode::Full), false),
+            (closed(CloseCode::NoHello), false),
+        ] {
+            let advice = connection_advice(&error);
+            assert_eq!(advice.contains("certificate"), is_blamed, "{error}");
         }
     }
 

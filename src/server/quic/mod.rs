@@ -25,9 +25,7 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use quinn::{
-    Connection, ConnectionError, Endpoint, Incoming, RecvStream, SendStream, TransportErrorCode,
-};
+use quinn::{Connection, ConnectionError, Endpoint, Incoming, RecvStream, SendStream};
 use ratelimit_client::transport::tls::{Alpn, RemoteIdentity};
 use ratelimit_client::transport::{ALERT_CERT_EXPIRED, CloseCode, tls_alert, with_ping_replies};
 use ratelimit_cluster::audit::Actor;
@@ -432,24 +430,14 @@ fn authorized_protocol(connection: &Connection) -> Option<Alpn> {
     None
 }
 
-/// Classifies a handshake failure. Returns `None` if the remote side merely gave up or disappeared.
+/// Classifies a handshake failure. Returns `None` unless a TLS alert has ended it: any other cause,
+/// such as overload on either side, says nothing about the certificates.
 fn reject_reason(error: &ConnectionError) -> Option<RejectReason> {
-    if tls_alert(error) == Some(ALERT_CERT_EXPIRED) {
-        return Some(RejectReason::Expired);
-    }
-    match error {
-        ConnectionError::ConnectionClosed(close) => {
-            let gave_up = close.error_code == TransportErrorCode::APPLICATION_ERROR;
-            (!gave_up).then_some(RejectReason::NodeNotTrusted)
-        }
-        ConnectionError::ApplicationClosed(_)
-        | ConnectionError::Reset
-        | ConnectionError::TimedOut
-        | ConnectionError::LocallyClosed => None,
-        ConnectionError::VersionMismatch
-        | ConnectionError::TransportError(_)
-        | ConnectionError::CidsExhausted => Some(RejectReason::Handshake),
-    }
+    Some(match (tls_alert(error)?, error) {
+        (ALERT_CERT_EXPIRED, _) => RejectReason::Expired,
+        (_, ConnectionError::ConnectionClosed(_)) => RejectReason::NodeNotTrusted,
+        _ => RejectReason::Handshake,
+    })
 }
 
 /// Returns a close code if the way in which a stream ended requires closing its connection.
@@ -484,7 +472,7 @@ fn sanitize_agent(agent: &str) -> String {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use quinn::ConnectionClose;
+    use quinn::{ConnectionClose, TransportErrorCode};
 
     use super::*;
 
@@ -506,6 +494,9 @@ mod tests {
             (local(expired), Some(RejectReason::Expired)),
             (remote(expired), Some(RejectReason::Expired)),
             (remote(TransportErrorCode::APPLICATION_ERROR), None),
+            (remote(TransportErrorCode::CONNECTION_REFUSED), None),
+            (local(TransportErrorCode::PROTOCOL_VIOLATION), None),
+            (ConnectionError::CidsExhausted, None),
             (ConnectionError::TimedOut, None),
         ] {
             assert_eq!(reject_reason(&error), expected, "{error}");

@@ -61,6 +61,9 @@ pub(crate) async fn serve_uninitialized(
         }
     }
 
+    // A closed endpoint would refuse new connections, which means overload to those who dial. If it
+    // ignores them instead, they keep trying, and reach the node once it has started.
+    endpoint.set_server_config(None);
     timeout(DRAIN_TIMEOUT, connections.count()).await.ok();
     let code = CloseCode::Uninitialized;
     endpoint.close(code.number(), code.as_str().as_bytes());

@@ -38,6 +38,12 @@ async fn an_initialized_cluster_survives_the_loss_of_any_node() {
     let printed = init(&cluster, 2, "2min", 0);
     assert!(printed.contains("tolerates the loss of any"), "{printed}");
     assert_eq!(allowed_at(&cluster, 0).await, KEYS);
+    for line in cluster.node(2).log().audit_lines() {
+        assert!(
+            !line["error"].to_string().contains("overloaded"),
+            "{line:?}"
+        );
+    }
 
     for victim in 0..3 {
         cluster.kill(victim);
@@ -91,6 +97,10 @@ async fn nodes_with_empty_disks_create_no_second_cluster_while_a_seed_is_down() 
     let printed = init(&cluster, 1, "1ms", 3);
     let missing = format!("cannot reach {}", cluster.address(2));
     assert!(printed.contains(&missing), "{printed}");
+    eventually("the audit log says that nothing was created", || {
+        let mut lines = cluster.node(1).log().audit_lines().into_iter();
+        lines.any(|line| line["action"] == "cluster.init" && line["outcome"] == "failed")
+    });
     for command in [&["ring"][..], &["check", "once", "0"]] {
         let (_, printed) = cluster.ctl(0, command);
         assert!(printed.contains("ratelimitctl cluster init"), "{printed}");

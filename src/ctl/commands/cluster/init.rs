@@ -105,10 +105,12 @@ async fn wait_until_formed(
     restored: Option<RestoreOutput>,
 ) -> Result<InitOutput, CliError> {
     let mut stall_detector = StallDetector::default();
+    let created_at = mono_now();
     loop {
         // The endpoints do not respond until they have joined.
         let replies = cluster.poll().await.unwrap_or_default();
-        if replies.is_empty() && restored.is_none() {
+        let is_overdue = mono_now().since(created_at) >= INIT_TIMEOUT;
+        if replies.is_empty() && is_overdue && restored.is_none() {
             // The founder may have crashed before it stored the cluster. A restore is stored before
             // the founder responds.
             request_init(connector).await.ok();
