@@ -10,7 +10,7 @@ use crate::algorithm::layout::{LayoutId, WindowLayout};
 use crate::algorithm::reservation::Reservations;
 use crate::table::codec::{decode_row, encode_row};
 use crate::table::slot_clocks::SlotClocks;
-use crate::table::{CheckOutcome, KeyQuery, Table, TableCapacity};
+use crate::table::{CheckOutcome, KeyQuery, Table, TableCapacity, Tenure};
 
 /// An arbitrary state id for the benchmark rows.
 const ID: StateId = StateId(7);
@@ -56,7 +56,7 @@ impl CommitBench {
         let table = Table::new(capacity, 1, NodeId(1), clocks);
         for slot in Slot::all() {
             table.slots().load_without_manifest(slot);
-            table.slots().serve_standalone(slot, Epoch::ZERO);
+            table.slots().serve_standalone(slot, Epoch::ZERO, Tenure(0));
         }
         let layout = table
             .layouts

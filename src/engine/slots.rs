@@ -24,6 +24,7 @@ use crate::table::commit_record::{CommitHeader, SlotGroup, write_groups};
 use crate::table::manifest::{InstalledSlot, SlotManifest};
 use crate::table::{
     FuzzySnapshot, GroupOutcome, NotInstalled, PreparedSlot, ReplicaApplier, Table, TableLoadError,
+    Tenure,
 };
 use crate::wait::WaitQueues;
 
@@ -256,7 +257,7 @@ impl SlotManager {
         // Unlike `try_for_each`, the fold continues after an error.
         let served = slots
             .iter()
-            .map(|&(slot, epoch)| self.table().slots().serve(slot, epoch))
+            .map(|&(slot, epoch)| self.table().slots().serve(slot, epoch, new_tenure()))
             .fold(Ok(()), Result::and);
         self.quarantine
             .take_over(slots.iter().map(|&(slot, _)| slot));
@@ -275,7 +276,7 @@ impl SlotManager {
         for slot in table.slots().local().iter() {
             table
                 .slots()
-                .serve_standalone(slot, Epoch { counter, node });
+                .serve_standalone(slot, Epoch { counter, node }, new_tenure());
         }
         self.quarantine.take_over(Slot::all());
     }
@@ -472,4 +473,8 @@ impl ReplicatedRecord for AppliedGroups {
             simulation::observe(&CommitEvent::Appended(slot, position));
         }
     }
+}
+
+fn new_tenure() -> Tenure {
+    Tenure(rand::random())
 }

@@ -89,5 +89,6 @@ pub(crate) use query::{
 pub(crate) use row_store::RowStore;
 pub(crate) use slot_reader::{KeyCopy, SlotReader};
 pub(crate) use slot_states::NotInstalled;
+pub(crate) use tenure::Tenure;
 
 pub(crate) use crate::algorithm::reservation::ReservationRequest;

@@ -248,22 +248,27 @@ impl SlotStates {
     }
 
     /// Starts serving a slot that was installed at `epoch` and has not been frozen since.
-    pub(super) fn serve(&mut self, slot: Slot, epoch: Epoch) -> Result<(), NotInstalled> {
+    pub(super) fn serve(
+        &mut self,
+        slot: Slot,
+        epoch: Epoch,
+        tenure: Tenure,
+    ) -> Result<(), NotInstalled> {
         let is_ready =
             |log: &SlotLog| log.position.epoch == epoch && log.phase == SlotPhase::Installed;
         if !self.log(slot).is_some_and(is_ready) {
             return Err(self.not_installed(slot, epoch));
         }
-        self.open_gate(slot);
+        self.open_gate(slot, tenure);
         Ok(())
     }
 
     /// Starts serving a present slot at the beginning of `epoch`, without an installation.
-    pub(super) fn serve_standalone(&mut self, slot: Slot, epoch: Epoch) {
+    pub(super) fn serve_standalone(&mut self, slot: Slot, epoch: Epoch, tenure: Tenure) {
         self.observe_epoch(epoch);
         if let Some(log) = self.log_mut(slot) {
             *log = SlotLog::installed_at(Position { epoch, index: 0 });
-            self.open_gate(slot);
+            self.open_gate(slot, tenure);
         }
     }
 
@@ -390,9 +395,9 @@ impl SlotStates {
         *until = expires_at.max(*until);
     }
 
-    fn open_gate(&mut self, slot: Slot) {
+    fn open_gate(&mut self, slot: Slot, tenure: Tenure) {
         let gate = &mut self.gates[index(slot)];
-        gate.tenure = Some(Tenure::begin());
+        gate.tenure = Some(tenure);
         self.published.open(slot, gate.offset_ms);
     }
 

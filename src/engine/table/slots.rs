@@ -7,6 +7,7 @@ use super::load::PreparedSlot;
 use super::manifest::InstalledSlot;
 use super::slot_states::NotInstalled;
 use super::stripe::MAX_ROWS_PER_LOCK;
+use super::tenure::Tenure;
 
 /// Reads and changes the slots of a [`Table`], each under its stripe's lock.
 ///
@@ -97,19 +98,25 @@ impl<'a> Slots<'a> {
     // Serving
 
     /// Starts serving a slot that was installed at `epoch` and has not been frozen since.
-    pub(crate) fn serve(self, slot: Slot, epoch: Epoch) -> Result<(), NotInstalled> {
+    /// `tenure` must be freshly drawn.
+    pub(crate) fn serve(
+        self,
+        slot: Slot,
+        epoch: Epoch,
+        tenure: Tenure,
+    ) -> Result<(), NotInstalled> {
         self.table
             .stripes()
             .lock(slot)
             .slots_mut()
-            .serve(slot, epoch)
+            .serve(slot, epoch, tenure)
     }
 
     /// Starts serving a local slot at `epoch` without an installation, keeping its clock. Safe only
     /// on a node whose slots cannot be owned by any other.
-    pub(crate) fn serve_standalone(self, slot: Slot, epoch: Epoch) {
+    pub(crate) fn serve_standalone(self, slot: Slot, epoch: Epoch, tenure: Tenure) {
         let mut stripe = self.table.stripes().lock(slot);
-        stripe.slots_mut().serve_standalone(slot, epoch);
+        stripe.slots_mut().serve_standalone(slot, epoch, tenure);
     }
 
     /// Stops serving or following `slots`, and stops their clocks. Nothing is granted in them once

@@ -21,13 +21,9 @@ use crate::algorithm::layout::WindowSpec;
 /// No grant is lost within a tenure, except to a corrupt row. That quarantines its key for longer
 /// than the lost grants would have counted.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Tenure(u32);
+pub(crate) struct Tenure(pub(crate) u32);
 
 impl Tenure {
-    pub(super) fn begin() -> Self {
-        Self(rand::random())
-    }
-
     /// The tag of the grants that the key `id` gets under these sliding `windows`. Only their
     /// lengths matter.
     #[inline]

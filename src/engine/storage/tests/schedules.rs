@@ -27,7 +27,7 @@ use crate::storage::group_commit::{GroupCommit, Leader};
 use crate::storage::mutex::ShuttleMutex;
 use crate::storage::sequence_watch::Wakers;
 use crate::table::slot_clocks::SlotClocks;
-use crate::table::{CheckOutcome, KeyQuery, Table, TableCapacity, commit_record};
+use crate::table::{CheckOutcome, KeyQuery, Table, TableCapacity, Tenure, commit_record};
 
 /// All checks happen at this time, so each state has a single bucket.
 const NOW: SlotTime = SlotTime::from_ms(1000);
@@ -253,7 +253,7 @@ fn table() -> Table {
     };
     for slot in SLOTS.map(|number| Slot::new(number).unwrap()) {
         table.slots().load_without_manifest(slot);
-        table.slots().serve_standalone(slot, epoch);
+        table.slots().serve_standalone(slot, epoch, Tenure(0));
     }
     table
 }

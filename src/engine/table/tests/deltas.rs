@@ -14,7 +14,7 @@ use crate::algorithm::Quarantine;
 use crate::table::codec::quarantine_row;
 use crate::table::commit_record::{self, EntryKind};
 use crate::table::{
-    CheckOutcome, GroupOutcome, KeyUpdate, LayerChange, ReplicaApplier, ReservationRequest,
+    CheckOutcome, GroupOutcome, KeyUpdate, LayerChange, ReplicaApplier, ReservationRequest, Tenure,
 };
 
 const KEY: u8 = 2;
@@ -143,7 +143,10 @@ fn a_new_epoch_overwrites_an_override_that_was_never_committed() {
     let interim_owner = node_with(&plan("999/min"));
     let replica = replica_of(&interim_owner, start_of(epoch(3)));
 
-    owner.table.slots().serve_standalone(SLOT, epoch(3));
+    owner
+        .table
+        .slots()
+        .serve_standalone(SLOT, epoch(3), Tenure(0));
     commit_grant(&mut owner);
     let mut successor = fail_over(&owner, replica);
     assert_eq!(read(&mut successor), (vec![plan("90/s")], vec![2]));

@@ -10,6 +10,7 @@ use super::harness::{
     state_id,
 };
 use super::model::Model;
+use crate::table::Tenure;
 use crate::table::manifest::SlotManifest;
 
 #[derive(Debug, Clone, Copy)]
@@ -157,7 +158,7 @@ impl TwoNodes {
             if node.table.slots().contains(slot) {
                 assert_eq!(node.table.slots().position(slot).epoch, epoch);
                 assert!(
-                    node.table.slots().serve(slot, epoch).is_err(),
+                    node.table.slots().serve(slot, epoch, Tenure(0)).is_err(),
                     "served an epoch from before the restart"
                 );
                 let clock = node.table.slots().time(slot, node.now);
@@ -178,7 +179,7 @@ impl TwoNodes {
             .manifests
             .insert(slot, SlotManifest::Installed(installed));
         node.table.slots().install_local_state(slot, &installed);
-        node.table.slots().serve(slot, epoch).unwrap();
+        node.table.slots().serve(slot, epoch, Tenure(0)).unwrap();
     }
 }
 

@@ -17,7 +17,7 @@ use crate::table::manifest::{InstalledSlot, SlotManifest};
 use crate::table::staging::StagedSnapshot;
 use crate::table::{
     CheckOutcome, CheckpointCursor, FuzzySnapshot, KeyQuery, KeyUpdate, LockedKey, PreparedSlot,
-    ReloadOutcome, ReservationRequest, RowStore, Table, TableCapacity, UpdateError, apply,
+    ReloadOutcome, ReservationRequest, RowStore, Table, TableCapacity, Tenure, UpdateError, apply,
     checkpoint, commit_record, load,
 };
 
@@ -214,7 +214,7 @@ impl TestNode {
     fn serve_all(&self, epoch: Epoch) {
         for slot in Slot::all() {
             self.table.slots().load_without_manifest(slot);
-            self.table.slots().serve_standalone(slot, epoch);
+            self.table.slots().serve_standalone(slot, epoch, Tenure(0));
         }
     }
 
@@ -310,7 +310,7 @@ impl TestNode {
     pub(super) fn take_over(&mut self, slot: Slot, epoch: Epoch, rows: &[Row], clock: SlotTime) {
         let installed = InstalledSlot::owned(start_of(epoch), start_of(epoch), clock, self.now);
         self.install(slot, rows, installed);
-        self.table.slots().serve(slot, epoch).unwrap();
+        self.table.slots().serve(slot, epoch, Tenure(0)).unwrap();
     }
 
     pub(super) fn drop_slot(&mut self, slot: Slot) {

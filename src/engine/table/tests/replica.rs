@@ -17,7 +17,7 @@ use crate::table::codec::{Row, decode_row, quarantine_row};
 use crate::table::commit_record::{SlotGroup, split_groups};
 use crate::table::{
     CheckOutcome, FuzzySnapshot, GroupOutcome, KeyUpdate, ReplicaApplier, ReservationRequest,
-    RowStore, Table, TableLoadError, commit_record,
+    RowStore, Table, TableLoadError, Tenure, commit_record,
 };
 
 const SLOT: Slot = SLOTS[0];
@@ -330,7 +330,13 @@ fn a_slot_that_is_served_frozen_or_at_another_epoch_rejects_groups() {
     let result = apply_once(&replica.table, from_other_owner, &replica.disk);
     assert_eq!(result, Ok(not_following(position)));
     assert!(replica.table.slots().follow(SLOT, epoch(2)).is_err());
-    assert!(replica.table.slots().serve(SLOT, position.epoch).is_err());
+    assert!(
+        replica
+            .table
+            .slots()
+            .serve(SLOT, position.epoch, Tenure(0))
+            .is_err()
+    );
 
     replica.table.slots().remove(SLOT);
     assert_eq!(

@@ -11,7 +11,8 @@ use crate::algorithm::reservation::Reservations;
 use crate::algorithm::{KeyState, Quarantine};
 use crate::table::codec::{encode_row, quarantine_row};
 use crate::table::{
-    CheckOutcome, KeyUpdate, ReloadOutcome, ReservationRequest, UpdateError, commit_record, load,
+    CheckOutcome, KeyUpdate, ReloadOutcome, ReservationRequest, Tenure, UpdateError, commit_record,
+    load,
 };
 
 /// The slot of the even keys.
@@ -65,7 +66,7 @@ fn a_frozen_slot_rejects_everything_and_does_not_affect_its_neighbours() {
     );
     assert!(is_granted(node.check(1, 1)));
     assert!(
-        node.table.slots().serve(SLOT, epoch(1)).is_err(),
+        node.table.slots().serve(SLOT, epoch(1), Tenure(0)).is_err(),
         "a frozen epoch must not resume"
     );
 }
