@@ -98,6 +98,33 @@ async fn sighup_reloads_the_file_even_if_it_is_unchanged() {
     assert!(client.check("more", "user-7").await.unwrap().allowed);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_node_that_only_seeds_reports_an_edit_but_not_an_applied_change() {
+    let sandbox = Sandbox::new(&policy("100/hour"));
+    let start = || {
+        let anywhere = SocketAddr::from(([127, 0, 0, 1], 0));
+        let mut node = Node::spawn(sandbox.seeding_command(anywhere), anywhere);
+        node.wait_serving();
+        node
+    };
+    let mut node = start();
+    let admin = sandbox.admin(&node).await;
+    admin.apply_policies(&policy("5/hour")).await.unwrap();
+    log_after(&node, "has not changed", || node.signal("HUP"));
+    let log = node.log().snapshot();
+    assert!(!log.contains("policy apply"), "{log}");
+
+    log_after(&node, "only as a seed", || {
+        write(&sandbox, &policy("7/hour"));
+    });
+    node.stop();
+    write(&sandbox, &policy("8/hour"));
+    let node = start();
+    node.log().wait_for("only as a seed").unwrap();
+    let client = client(&sandbox, &node).await;
+    assert_eq!(check_key(&client, "user-7").await, (5, 4, true));
+}
+
 #[test]
 fn the_log_names_removed_policies() {
     let more = "[policy.login]\nlimit = \"1/s\"\n";

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use ratelimit_core::policy::PolicySet;
 use ratelimit_core::protocol::admin::{ActivePolicies, PolicyVersion};
+use ratelimit_core::runtime::simulation::{self, EncodingEvent};
 use ratelimit_core::types::{ClusterVersion, NodeId};
 use ratelimit_engine::clock;
 use ratelimit_engine::config::{ConfigError, PolicyFile, render_policies};
@@ -56,6 +57,12 @@ pub(super) enum Author {
     /// The policy file of this node.
     File(NodeId),
     Restore,
+    /// Another author, whose policies then also arrived in the file of `node`. Since cluster
+    /// version 2.
+    RepeatedByFile {
+        name: String,
+        node: NodeId,
+    },
 }
 
 impl Author {
@@ -65,9 +72,17 @@ impl Author {
 
     pub(super) fn name(&self) -> &str {
         match self {
-            Self::Admin(name) => name,
+            Self::Admin(name) | Self::RepeatedByFile { name, .. } => name,
             Self::File(_) => "policy file",
             Self::Restore => "restore",
+        }
+    }
+
+    /// The node whose file has had this version as a change, if any.
+    pub(super) const fn file(&self) -> Option<NodeId> {
+        match self {
+            Self::File(node) | Self::RepeatedByFile { node, .. } => Some(*node),
+            Self::Admin(_) | Self::Restore => None,
         }
     }
 }
@@ -206,6 +221,25 @@ impl Catalog {
         Self { head, policies }
     }
 
+    /// The next revision, which records that the file of `node` has changed to the active policies.
+    /// `None` if there is nothing to record, or the cluster version cannot.
+    ///
+    /// Suppose that an admin applies B, all files follow, and the admin rolls back. Without this
+    /// record, a node that receives B late would take it for a new change.
+    pub(super) fn with_repeat_by_file(&self, node: NodeId) -> Option<Self> {
+        let author = &self.head.active.author;
+        if author.file().is_some() || self.cluster_version() < ClusterVersion::V2 {
+            return None;
+        }
+        simulation::observe(&EncodingEvent(ClusterVersion::V2));
+
+        let name = author.name().to_owned();
+        let mut next = self.clone();
+        next.head.settings_version = self.head.settings_version.saturating_add(1);
+        next.head.active.author = Author::RepeatedByFile { name, node };
+        Some(next)
+    }
+
     /// The next revision, with this replica count.
     pub(super) fn with_replicas(&self, replicas: u8) -> Self {
         let mut next = self.clone();
@@ -263,14 +297,6 @@ impl Catalog {
             applied_by: entry.author.name().to_owned(),
         };
         self.head.versions().map(describe).collect()
-    }
-
-    /// Whether the active policies come from a backup, and only admins have changed them since, as
-    /// far as the history goes.
-    pub(super) fn is_restored(&self) -> bool {
-        let mut authors = self.head.versions().map(|entry| &entry.author);
-        let origin = authors.find(|author| !matches!(author, Author::Admin(_)));
-        origin == Some(&Author::Restore)
     }
 
     pub(super) const fn head(&self) -> &Head {

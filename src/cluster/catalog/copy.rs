@@ -100,7 +100,9 @@ impl LocalCopy {
         self.engine.versions().activate(catalog.cluster_version())?;
         // Stored first, so that a restart cannot forget what was enforced or announced.
         self.engine.put_meta(COPY_KEY, &encode(&catalog.to_raw()))?;
-        if catalog.head().active != previous.head().active {
+        let has_other_policies = catalog.version() != previous.version()
+            || catalog.policies().text != previous.policies().text;
+        if has_other_policies {
             let replaced = (previous.version() > 0).then_some(&*previous);
             self.activate(&catalog, replaced)?;
         }

@@ -1,33 +1,26 @@
 //! Decides when the node's own policy file is applied. Sans-IO.
 //!
-//! - A **single node** applies the contents at startup, and each later change. So policies that an
-//!   admin applies stay active until the file changes or the node restarts. Those from a backup also
-//!   outlast restarts.
-//! - In a **larger cluster**, a file that differs is only reported.
-//! - With **`follow_policies`**, a node applies each change, unless the file [`is_catching_up`].
-//!   The first file that it ever sees is not a change, because it may be of any age. A change
-//!   found at startup is applied only if the cluster still has the version that the node had.
-//! - An **invalid file** changes nothing. A file without policies is invalid while policies are
-//!   active, because that is what a half-written or unsynced file looks like.
-//! - Nodes joining or leaving never change the policies.
+//! A node either **follows** its file, or uses it only as the **seed** of a new cluster. A follower
+//! sends each change of its file to the catalog's owner, which [applies it once](find_applied),
+//! however many nodes receive it.
+//!
+//! - A file has changed if its policies differ from those of the last usable file, which the node
+//!   remembers across restarts. The file of a node's first start is no change: it may be of any age.
+//! - A change that is found at startup may be old too. It is applied only if the cluster still has
+//!   the version that the node had.
+//! - An invalid file changes nothing. A file without policies is invalid while policies are active,
+//!   because that is what a half-written or unsynced file looks like.
 
 use std::sync::Arc;
 
 use ratelimit_core::types::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::contents::{Author, Catalog, Head, MAX_POLICY_TEXT_BYTES, ParsedPolicies};
+use super::contents::{Author, Catalog, Head, MAX_POLICY_TEXT_BYTES, ParsedPolicies, VersionEntry};
 use super::message::PolicyChange;
 
 pub(super) const NO_POLICIES_MESSAGE: &str = "the file has no policies, so all checks would fail; \
     to remove the active policies, keep one unused policy in the file";
-
-/// Whether the cluster has other members. Members that are down count; those that have left do not.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ClusterSize {
-    SingleNode,
-    MultiNode,
-}
 
 /// How the policy file relates to the active policies.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,62 +38,66 @@ pub(super) type FileContents = Result<ParsedPolicies, Arc<str>>;
 /// Why the file was read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LoadReason {
-    /// The first start on a data directory. Its policies may come from a backup.
-    FirstStart,
-    Restart,
+    Startup,
     Reload,
 }
 
-/// What a node knows about its earlier files.
+/// What a node does with the file that it has read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum FileAction {
+    /// The file is unchanged or invalid.
+    None,
+    /// The file has changed, but it is only a seed.
+    IgnoreChange,
+    /// The change is [pending](FileTracker::pending).
+    Apply,
+}
+
+/// What a node remembers about its file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FileProgress {
-    /// The hash of the last usable contents.
+    /// The hash of the last usable contents whose change, if any, has been dealt with.
     hash: Option<u64>,
-    /// The last version that the file matched.
+    /// The version as which the file's last change was applied, by any node. 0 if that is unknown.
+    ///
+    /// A rollback to the file's contents does not move it: the file has yet to receive the change
+    /// that was rolled back.
     matched: u64,
+}
+
+impl FileProgress {
+    /// The progress of a node that has none stored.
+    pub(super) fn first(contents: &FileContents) -> Self {
+        let hash = contents.as_ref().ok().map(|file| file.hash);
+        Self { hash, matched: 0 }
+    }
+}
+
+/// A change of the file that the catalog's owner has yet to answer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct PendingChange {
+    pub(super) change: PolicyChange,
+    pub(super) hash: u64,
 }
 
 #[derive(Debug)]
 pub(super) struct FileTracker {
     node: NodeId,
     is_following: bool,
-    cluster_size: ClusterSize,
     contents: FileContents,
     progress: FileProgress,
-    /// The change that the catalog's owner has yet to answer.
-    pending: Option<PolicyChange>,
+    pending: Option<PendingChange>,
 }
 
 impl FileTracker {
-    pub(super) fn new(node: NodeId, cluster_size: ClusterSize, is_following: bool) -> Self {
+    pub(super) fn new(node: NodeId, is_following: bool, progress: FileProgress) -> Self {
         Self {
             node,
             is_following,
-            cluster_size,
             contents: Err("it has not been read".into()),
-            progress: FileProgress::default(),
+            progress,
             pending: None,
         }
-    }
-
-    /// Continues from the progress that [`Self::advance`] returned before a restart.
-    pub(super) fn resume(&mut self, stored: FileProgress, active: &Catalog) {
-        self.progress = stored;
-        if self.is_single_node() && !active.is_restored() {
-            self.progress.hash = None;
-        }
-    }
-
-    pub(super) const fn set_cluster_size(&mut self, cluster_size: ClusterSize) {
-        self.cluster_size = cluster_size;
-    }
-
-    pub(super) fn is_single_node(&self) -> bool {
-        self.cluster_size == ClusterSize::SingleNode
-    }
-
-    pub(super) const fn is_following(&self) -> bool {
-        self.is_following
     }
 
     pub(super) fn on_loaded(
@@ -108,61 +105,66 @@ impl FileTracker {
         contents: FileContents,
         reason: LoadReason,
         active: &Catalog,
-    ) {
+    ) -> FileAction {
         self.contents = contents;
         let Ok(file) = self.usable_contents(active).cloned() else {
-            return;
+            return FileAction::None;
         };
-        let previous = self.progress.hash.replace(file.hash);
-        if previous == Some(file.hash) || reason == LoadReason::FirstStart {
-            return;
+        match &self.pending {
+            Some(pending) if pending.hash == file.hash => return FileAction::Apply,
+            None if self.progress.hash == Some(file.hash) => return FileAction::None,
+            _ => {}
         }
-        // The first start after a restore may have crashed before it stored the file's hash.
-        if reason == LoadReason::Restart && previous.is_none() && active.is_restored() {
-            return;
+        if !self.is_following {
+            self.progress.hash = Some(file.hash);
+            return FileAction::IgnoreChange;
         }
 
         // Even a file that equals the copy goes to the owner, since the copy may be out of date.
+        let active_tag = (active.version(), active.policy_hash());
         let change = PolicyChange {
             text: file.text.as_ref().to_owned(),
             author: Author::File(self.node),
-            expected: None,
-            file_matched: None,
+            expected: (reason == LoadReason::Startup).then(|| vec![active_tag]),
+            file_matched: Some(self.progress.matched),
         };
-        self.pending = if self.is_single_node() {
-            Some(change)
-        } else if self.is_following && previous.is_some() && active.version() > 0 {
-            let active_tag = (active.version(), active.policy_hash());
-            Some(PolicyChange {
-                expected: (reason == LoadReason::Restart).then(|| vec![active_tag]),
-                file_matched: Some(self.progress.matched),
-                ..change
-            })
-        } else {
-            None
-        };
+        let hash = file.hash;
+        self.pending = Some(PendingChange { change, hash });
+        FileAction::Apply
     }
 
-    pub(super) const fn pending(&self) -> Option<&PolicyChange> {
+    pub(super) const fn pending(&self) -> Option<&PendingChange> {
         self.pending.as_ref()
     }
 
-    /// Records that the owner has applied or refused `change`.
-    pub(super) fn on_answered(&mut self, change: &PolicyChange) {
-        self.pending.take_if(|pending| pending == change);
+    /// Records that the owner has answered the pending change with `catalog`. Returns the version
+    /// as which the change was applied, now or earlier.
+    pub(super) fn on_answered(&mut self, catalog: &Catalog) -> Option<u64> {
+        let PendingChange { change, hash } = self.pending.take()?;
+        self.progress.hash = Some(hash);
+        let version = find_applied(catalog.head(), &change, hash)?;
+        self.progress.matched = version;
+        Some(version)
     }
 
-    /// Updates the progress, and returns it if it is to be stored. It is not while a change is
-    /// pending, so that a restart finds that change again.
-    pub(super) fn advance(&mut self, active: &Catalog) -> Option<FileProgress> {
-        let is_needed = self.is_following || active.is_restored();
-        if self.pending.is_some() || !is_needed {
-            return None;
+    /// Gives up the pending change, and treats the file as invalid.
+    pub(super) fn on_refused(&mut self, reason: &str) {
+        self.pending = None;
+        self.contents = Err(reason.into());
+    }
+
+    /// Returns the progress to store. A file that has never changed is looked up in the history.
+    pub(super) fn advance(&mut self, active: &Catalog) -> FileProgress {
+        if self.progress.matched == 0 && self.pending.is_none() {
+            let is_from_this_file = |entry: &&VersionEntry| {
+                let has_contents = self.progress.hash == Some(entry.hash);
+                let file = entry.author.file();
+                file.is_some_and(|node| node == self.node || has_contents)
+            };
+            let newest = active.head().versions().find(is_from_this_file);
+            self.progress.matched = newest.map_or(0, |entry| entry.version);
         }
-        if self.progress.hash == Some(active.policies().hash) {
-            self.progress.matched = active.version();
-        }
-        Some(self.progress)
+        self.progress
     }
 
     pub(super) fn state(&self, active: &Catalog) -> PolicyFileState {
@@ -178,9 +180,6 @@ impl FileTracker {
         if file.set.is_empty() && !active.policies().set.is_empty() {
             return Err(NO_POLICIES_MESSAGE.into());
         }
-        if self.is_following && !self.is_single_node() {
-            check_length(&file.text)?;
-        }
         Ok(file)
     }
 }
@@ -195,22 +194,23 @@ pub(super) fn check_length(text: &str) -> Result<(), String> {
     ))
 }
 
-/// Whether `change` only repeats what other nodes' files have applied since this one last matched.
+/// The version as which a file's `change` has already been applied: the first one that a file has
+/// given this `hash` since the previous change of the same file.
 ///
 /// Suppose that all files change from A to B to C, and that one lags. When it becomes B, it must
 /// not take the cluster back. But if it becomes B again after it has reached C, that is a revert.
-pub(super) fn is_catching_up(head: &Head, change: &PolicyChange, hash: u64) -> bool {
-    let Some(matched) = change.file_matched else {
-        return false;
-    };
+pub(super) fn find_applied(head: &Head, change: &PolicyChange, hash: u64) -> Option<u64> {
+    let matched = change.file_matched?;
+    let mut oldest = None;
     for entry in head.versions().take_while(|entry| entry.version > matched) {
-        if matches!(entry.author, Author::File(_)) && entry.hash == hash {
-            return true;
+        let file = entry.author.file();
+        if file.is_some() && entry.hash == hash {
+            oldest = Some(entry.version);
         }
-        // The file matched this version too, although its node may not have got the response.
-        if entry.author == change.author {
+        // The file has reached this version, although its node may not have got the response.
+        if file == change.author.file() {
             break;
         }
     }
-    false
+    oldest
 }

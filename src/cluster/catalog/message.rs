@@ -26,7 +26,7 @@ pub(super) struct PolicyChange {
     pub(super) author: Author,
     /// The active policies must have one of these versions and hashes.
     pub(super) expected: Option<Vec<(u64, u64)>>,
-    /// For a followed file, the last version that it matched. See [`super::file::is_catching_up`].
+    /// For a followed file, the version of its previous change. See [`super::file::find_applied`].
     pub(super) file_matched: Option<u64>,
 }
 

@@ -33,6 +33,5 @@ pub use self::contents::Catalog;
 #[cfg(test)]
 pub(crate) use self::contents::MAX_POLICY_TEXT_BYTES;
 pub(crate) use self::contents::Revision;
-pub(crate) use self::file::ClusterSize;
 pub use self::file::PolicyFileState;
 pub use self::service::CatalogService;

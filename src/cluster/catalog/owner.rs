@@ -15,7 +15,7 @@ use super::contents::{
     Author, Catalog, MAX_POLICY_TEXT_BYTES, ParsedPolicies, REPLICA_COUNTS, RawCatalog, Revision,
 };
 use super::copy::{self, LocalCopy};
-use super::file::{NO_POLICIES_MESSAGE, is_catching_up};
+use super::file::{NO_POLICIES_MESSAGE, find_applied};
 use super::message::{Obstacle, Outcome, PolicyChange, RequestError};
 use super::rows::{CatalogRows, WriteError};
 
@@ -50,6 +50,10 @@ impl CatalogOwner {
         *peers = members.map(with_revision).collect();
     }
 
+    pub(super) fn has_peers(&self) -> bool {
+        !self.peers.lock().is_empty()
+    }
+
     pub(super) fn set_peer_revision(&self, peer: NodeId, revision: Option<Revision>) {
         if let Some(known) = self.peers.lock().get_mut(&peer) {
             *known = revision;
@@ -64,12 +68,14 @@ impl CatalogOwner {
         let (_turn, rows) = self.take_turn().await?;
         let current = self.read_committed(&rows).await?;
 
-        let outcome = evaluate(&current, change, &policies)?;
+        let (next, outcome) = evaluate(&current, change, policies)?;
         if outcome != Outcome::Changed {
-            return Ok((current, outcome));
+            if next.head() != current.head() {
+                self.commit_change(&rows, &next).await?;
+            }
+            return Ok((next, outcome));
         }
 
-        let next = current.with_policies(policies, change.author.clone());
         rows.write_text(next.version(), &change.text).await?;
         self.commit_change(&rows, &next).await?;
         if current.policies().text.len() > MAX_POLICY_TEXT_BYTES {
@@ -239,12 +245,12 @@ impl CatalogOwner {
     }
 }
 
-/// Decides what `change`, whose text has these `policies`, does to `current`.
+/// Returns what `change`, whose text has these `policies`, makes of `current`.
 pub(super) fn evaluate(
     current: &Catalog,
     change: &PolicyChange,
-    policies: &ParsedPolicies,
-) -> Result<Outcome, WireError> {
+    policies: ParsedPolicies,
+) -> Result<(Catalog, Outcome), WireError> {
     let active_tag = (current.version(), current.policy_hash());
     let active_set = &current.policies().set;
     if change
@@ -252,13 +258,15 @@ pub(super) fn evaluate(
         .as_ref()
         .is_some_and(|tags| !tags.contains(&active_tag))
     {
-        return Ok(Outcome::Conflict);
+        return Ok((current.clone(), Outcome::Conflict));
+    }
+    if find_applied(current.head(), change, policies.hash).is_some() {
+        return Ok((current.clone(), Outcome::Unchanged));
     }
     if policies.set == *active_set {
-        return Ok(Outcome::Unchanged);
-    }
-    if is_catching_up(current.head(), change, policies.hash) {
-        return Ok(Outcome::Conflict);
+        let file = change.author.file();
+        let next = file.and_then(|node| current.with_repeat_by_file(node));
+        return Ok((next.unwrap_or_else(|| current.clone()), Outcome::Unchanged));
     }
     if policies.set.is_empty() && !active_set.is_empty() {
         let reason = format!("nothing was applied: {NO_POLICIES_MESSAGE}");
@@ -274,7 +282,8 @@ pub(super) fn evaluate(
         );
         return Err(WireError::CommandRefused { reason });
     }
-    Ok(Outcome::Changed)
+    let next = current.with_policies(policies, change.author.clone());
+    Ok((next, Outcome::Changed))
 }
 
 async fn parse(text: &str) -> Result<ParsedPolicies, WireError> {

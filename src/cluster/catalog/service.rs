@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use super::contents::{Author, Catalog, ParsedPolicies, Revision, encode};
 use super::copy::{self, LocalCopy};
 use super::file::{
-    ClusterSize, FileProgress, FileTracker, LoadReason, PolicyFileState, check_length,
+    FileAction, FileContents, FileProgress, FileTracker, LoadReason, PolicyFileState, check_length,
 };
 use super::finalize::collect_promises;
 use super::message::{Obstacle, Outcome, PolicyChange, Promise, Request, RequestError, Response};
@@ -45,8 +45,7 @@ pub struct CatalogService {
     network: OnceLock<(SnapshotClient, Handle)>,
     file: Mutex<FileTracker>,
     /// Held while the file is applied, so that its changes reach the owner in order.
-    stored_progress: tokio::sync::Mutex<FileProgress>,
-    logged_file_state: Mutex<PolicyFileState>,
+    stored_progress: tokio::sync::Mutex<Option<FileProgress>>,
 }
 
 impl CatalogService {
@@ -56,8 +55,6 @@ impl CatalogService {
         forwarder: &Arc<Forwarder>,
         options: &ClusterOptions<'_>,
         file: LoadedPolicyFile<'_>,
-        cluster_size: ClusterSize,
-        is_first_start: bool,
     ) -> Result<Self, ClusterStartError> {
         let contents = match file {
             Ok(set) => Ok(ParsedPolicies::from_set(set)?),
@@ -71,18 +68,13 @@ impl CatalogService {
         )?;
         let copy = Arc::new(copy);
 
-        // Without its progress, a follower applies nothing until its file changes.
-        let stored = engine.store().meta(FILE_PROGRESS_KEY)?.unwrap_or_default();
-        let progress = postcard::from_bytes(&stored).unwrap_or_default();
-        let reason = if is_first_start {
-            LoadReason::FirstStart
-        } else {
-            LoadReason::Restart
-        };
-        let mut tracker =
-            FileTracker::new(engine.info().node, cluster_size, options.follow_policies);
-        tracker.resume(progress, &copy.current());
-        tracker.on_loaded(contents, reason, &copy.current());
+        let stored = engine.store().meta(FILE_PROGRESS_KEY)?;
+        let stored = stored.and_then(|bytes| postcard::from_bytes(&bytes).ok());
+        let progress = stored.unwrap_or_else(|| FileProgress::first(&contents));
+        let active = copy.current();
+        let mut tracker = FileTracker::new(engine.info().node, options.follow_policies, progress);
+        let action = tracker.on_loaded(contents, LoadReason::Startup, &active);
+        log_loaded_file(action, &tracker.state(&active));
 
         Ok(Self {
             engine: Arc::clone(engine),
@@ -91,8 +83,7 @@ impl CatalogService {
             copy,
             network: OnceLock::new(),
             file: Mutex::new(tracker),
-            stored_progress: tokio::sync::Mutex::new(progress),
-            logged_file_state: Mutex::new(PolicyFileState::Same),
+            stored_progress: tokio::sync::Mutex::new(stored),
         })
     }
 
@@ -164,84 +155,63 @@ impl CatalogService {
     pub async fn on_file_loaded(&self, set: &PolicySet) -> Result<(), ClusterStartError> {
         let contents = Ok(ParsedPolicies::from_set(set)?);
         let mut stored_progress = self.stored_progress.lock().await;
-        self.file
-            .lock()
-            .on_loaded(contents, LoadReason::Reload, &self.current());
+        self.reload_file(contents);
         if let Err(error) = self.apply_file(&mut stored_progress).await {
             tracing::warn!(%error, "cannot apply the policy file yet; this node keeps trying");
         }
-        self.log_reloaded_file();
         Ok(())
     }
 
     /// Handles a failed reload of the file.
     pub fn on_file_invalid(&self, reason: &str) {
-        // The lock keeps `reconcile` from logging the same error.
-        let mut logged = self.logged_file_state.lock();
-        self.file
-            .lock()
-            .on_loaded(Err(reason.into()), LoadReason::Reload, &self.current());
-        *logged = PolicyFileState::Same;
-        self.log_file_state(&mut logged);
+        self.reload_file(Err(reason.into()));
     }
 
-    /// Sends the file's pending change to the owner, if it has one.
-    async fn apply_file(&self, stored_progress: &mut FileProgress) -> Result<(), RequestError> {
+    fn reload_file(&self, contents: FileContents) {
+        let active = self.current();
+        let mut file = self.file.lock();
+        let action = file.on_loaded(contents, LoadReason::Reload, &active);
+        log_loaded_file(action, &file.state(&active));
+    }
+
+    /// Sends the file's pending change to the owner, if it has one, and stores the progress.
+    async fn apply_file(&self, stored: &mut Option<FileProgress>) -> Result<(), RequestError> {
         let pending = self.file.lock().pending().cloned();
-        if let Some(change) = pending {
-            let response = self.ask_owner(&Request::SetPolicies(change.clone())).await;
-            if matches!(response, Err(RequestError::Failed(WireError::ResponseLost))) {
-                // If the file has been applied, the next attempt finds no change to record.
-                admin_change::record_policy_file_in_doubt();
-            }
-            let (catalog, outcome) = self.adopt(response?).await?;
-            self.file.lock().on_answered(&change);
-            if outcome == Outcome::Changed {
-                log_applied_file(&catalog);
-            }
+        if let Some(pending) = pending {
+            self.send_file_change(pending.change).await?;
         }
 
         let progress = self.file.lock().advance(&self.current());
-        if let Some(progress) = progress
-            && progress != *stored_progress
-        {
-            let stored = self.engine.put_meta(FILE_PROGRESS_KEY, &encode(&progress));
-            stored.map_err(|_| WireError::StorageFailed)?;
-            *stored_progress = progress;
+        if *stored != Some(progress) {
+            let written = self.engine.put_meta(FILE_PROGRESS_KEY, &encode(&progress));
+            written.map_err(|_| WireError::StorageFailed)?;
+            *stored = Some(progress);
         }
         Ok(())
     }
 
-    /// A file that does not become active is logged on every reload, so that its editor notices.
-    fn log_reloaded_file(&self) {
-        let mut logged = self.logged_file_state.lock();
-        *logged = PolicyFileState::Same;
-        self.log_file_state(&mut logged);
-    }
-
-    /// Logs the file's state if it is not the `logged` one.
-    fn log_file_state(&self, logged: &mut PolicyFileState) {
-        let state = self.file_state();
-        match &state {
-            _ if state == *logged => {}
-            PolicyFileState::Same => {
-                tracing::info!("the policy file matches the cluster's active policies");
-            }
-            // This is routine while a change reaches the nodes' files one by one.
-            PolicyFileState::Differs if self.file.lock().is_following() => tracing::info!(
-                "the policy file differs from the cluster's active policies; if it does not catch \
-                 up, compare them with `ratelimitctl policy diff`"
-            ),
-            PolicyFileState::Differs => tracing::warn!(
-                "the policy file differs from the cluster's active policies; compare them with \
-                 `ratelimitctl policy diff`, and activate the file with `ratelimitctl policy apply`"
-            ),
-            PolicyFileState::Invalid(error) => tracing::error!(
-                %error,
-                "the policy file is invalid; the stored policies stay active until it is fixed"
-            ),
+    async fn send_file_change(&self, change: PolicyChange) -> Result<(), RequestError> {
+        if self.owner.has_peers()
+            && let Err(reason) = check_length(&change.text)
+        {
+            self.file.lock().on_refused(&reason);
+            log_loaded_file(FileAction::None, &self.file_state());
+            return Ok(());
         }
-        *logged = state;
+
+        let response = self.ask_owner(&Request::SetPolicies(change)).await;
+        if matches!(response, Err(RequestError::Failed(WireError::ResponseLost))) {
+            // If the file has been applied, the next attempt finds no change to record.
+            admin_change::record_policy_file_in_doubt();
+        }
+        let (catalog, outcome) = self.adopt(response?).await?;
+        let applied_as = self.file.lock().on_answered(&catalog);
+        if outcome == Outcome::Changed {
+            log_applied_file(&catalog);
+        } else if self.file_state() == PolicyFileState::Differs {
+            log_skipped_change(applied_as);
+        }
+        Ok(())
     }
 
     // For the controller.
@@ -251,18 +221,13 @@ impl CatalogService {
         self.network.get_or_init(|| (client, Handle::current()));
     }
 
-    pub(crate) fn set_members(&self, size: ClusterSize, others: impl Iterator<Item = NodeId>) {
-        self.file.lock().set_cluster_size(size);
+    pub(crate) fn set_members(&self, others: impl Iterator<Item = NodeId>) {
         self.owner.set_peers(others);
     }
 
     /// Records what a peer has announced, or with `None` that it has disconnected.
     pub(crate) fn set_peer_revision(&self, peer: NodeId, revision: Option<Revision>) {
         self.owner.set_peer_revision(peer, revision);
-    }
-
-    pub(crate) fn is_single_node(&self) -> bool {
-        self.file.lock().is_single_node()
     }
 
     /// Resolves once the copy has been replaced. For one waiter.
@@ -279,7 +244,6 @@ impl CatalogService {
         if let Err(error) = self.apply_file(&mut stored_progress).await {
             tracing::debug!(%error, "cannot apply the policy file yet");
         }
-        self.log_file_state(&mut self.logged_file_state.lock());
     }
 
     /// Installs the copy of `peer`, if it is newer.
@@ -429,6 +393,44 @@ async fn exchange(
     }
 }
 
+/// Says why a file that was just read does not become active. A file is not reported merely because
+/// an admin has changed the policies: it is then out of date, and must not be applied.
+fn log_loaded_file(action: FileAction, state: &PolicyFileState) {
+    match (state, action) {
+        (PolicyFileState::Same, _) | (PolicyFileState::Differs, FileAction::Apply) => {}
+        (PolicyFileState::Differs, FileAction::None) => tracing::info!(
+            "the policy file differs from the active policies, which stay because the file has \
+             not changed"
+        ),
+        (PolicyFileState::Differs, FileAction::IgnoreChange) => tracing::warn!(
+            "the policy file was edited, but this node uses it only as a seed, so the edit has no \
+             effect; see what it would change with `ratelimitctl policy diff FILE`, and activate \
+             it with `policy apply FILE`. To apply future edits, set follow_policies"
+        ),
+        (PolicyFileState::Invalid(error), _) => tracing::error!(
+            %error,
+            "the policy file is invalid; the stored policies stay active until it is fixed"
+        ),
+    }
+}
+
+/// Says why the owner has not applied a change of this node's file.
+fn log_skipped_change(applied_as: Option<u64>) {
+    if let Some(version) = applied_as {
+        // This is routine while a change reaches the nodes' files one by one.
+        tracing::info!(
+            applied_as = version,
+            "the policy file differs from the active policies, which stay because its change was \
+             applied before and has been replaced since; see `ratelimitctl policy history`"
+        );
+    } else {
+        tracing::warn!(
+            "the policy file differs from the active policies, which stay because both changed \
+             while this node was down; compare them with `ratelimitctl policy diff FILE`"
+        );
+    }
+}
+
 /// Reports that this node's file has become the active version of `catalog`.
 fn log_applied_file(catalog: &Catalog) {
     let Some(replaced) = catalog.head().versions().nth(1) else {
@@ -436,7 +438,7 @@ fn log_applied_file(catalog: &Catalog) {
     };
     admin_change::record_policy_file(replaced.version, catalog.version());
 
-    if !matches!(replaced.author, Author::File(_)) {
+    if replaced.author.file().is_none() {
         tracing::warn!(
             replaced = replaced.version,
             policy_version = catalog.version(),

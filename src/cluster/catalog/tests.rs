@@ -23,96 +23,99 @@ fn file(permits: u64) -> ParsedPolicies {
 }
 
 struct TestNode {
+    is_following: bool,
     tracker: FileTracker,
     copy: Catalog,
     stored: Option<FileProgress>,
 }
 
 struct TestCluster {
-    size: ClusterSize,
     catalog: Catalog,
     nodes: Vec<TestNode>,
 }
 
 impl TestCluster {
-    /// All files allow one permit, and so does version 1.
-    fn new(node_count: usize, follow: bool) -> Self {
-        let size = if node_count == 1 {
-            ClusterSize::SingleNode
-        } else {
-            ClusterSize::MultiNode
-        };
-        let catalog = Catalog::new(1, file(1), Author::admin("ops"), 1, ClusterVersion::V1);
-        let new_node = |_| TestNode {
-            tracker: FileTracker::new(NodeId(0), size, follow),
-            copy: catalog.clone(),
-            stored: None,
-        };
-        let nodes = (0..node_count).map(new_node).collect();
-        let mut cluster = Self {
-            size,
-            catalog,
-            nodes,
-        };
-        for node in 0..node_count {
-            cluster.start(node, 1, LoadReason::FirstStart);
+    /// All files allow one permit, and that of node 0 has seeded the cluster.
+    fn new(node_count: usize, is_following: bool) -> Self {
+        let author = Author::File(NodeId(0));
+        let mut cluster = Self::without_nodes(1, author);
+        for _ in 0..node_count {
+            cluster.join(is_following, Ok(file(1)));
         }
         cluster
     }
 
-    fn start(&mut self, index: usize, permits: u64, reason: LoadReason) {
-        let node = &mut self.nodes[index];
-        let follow = node.tracker.is_following();
-        node.tracker = FileTracker::new(NodeId(index as u128), self.size, follow);
-        node.tracker
-            .resume(node.stored.unwrap_or_default(), &node.copy);
-        node.tracker
-            .on_loaded(Ok(file(permits)), reason, &node.copy);
-        self.reconcile(index);
+    fn without_nodes(version: u64, author: Author) -> Self {
+        Self {
+            catalog: Catalog::new(version, file(1), author, 1, ClusterVersion::V2),
+            nodes: Vec::new(),
+        }
     }
 
-    fn restart(&mut self, index: usize, permits: u64) {
-        self.start(index, permits, LoadReason::Restart);
+    fn join(&mut self, is_following: bool, contents: FileContents) {
+        self.nodes.push(TestNode {
+            is_following,
+            tracker: FileTracker::new(NodeId(0), is_following, FileProgress::default()),
+            copy: self.catalog.clone(),
+            stored: None,
+        });
+        self.start(self.nodes.len() - 1, contents);
+    }
+
+    fn start(&mut self, index: usize, contents: FileContents) -> FileAction {
+        let node = &mut self.nodes[index];
+        let progress = node
+            .stored
+            .unwrap_or_else(|| FileProgress::first(&contents));
+        node.tracker = FileTracker::new(NodeId(index as u128), node.is_following, progress);
+        let action = node
+            .tracker
+            .on_loaded(contents, LoadReason::Startup, &node.copy);
+        self.reconcile(index);
+        action
+    }
+
+    fn restart(&mut self, index: usize, permits: u64) -> FileAction {
+        self.start(index, Ok(file(permits)))
     }
 
     /// Reloads the file of a node that cannot reach the owner.
-    fn load_offline(&mut self, index: usize, contents: FileContents) -> PolicyFileState {
+    fn load_offline(&mut self, index: usize, contents: FileContents) -> FileAction {
         let node = &mut self.nodes[index];
         node.tracker
-            .on_loaded(contents, LoadReason::Reload, &node.copy);
-        node.stored = node.tracker.advance(&node.copy).or(node.stored);
-        node.tracker.state(&node.copy)
+            .on_loaded(contents, LoadReason::Reload, &node.copy)
     }
 
-    fn load(&mut self, index: usize, permits: u64) {
-        self.load_offline(index, Ok(file(permits)));
+    fn load(&mut self, index: usize, permits: u64) -> FileAction {
+        let action = self.load_offline(index, Ok(file(permits)));
         self.reconcile(index);
+        action
     }
 
     /// Delivers the node's pending change, but not the response.
     fn send(&mut self, index: usize) {
-        if let Some(change) = self.nodes[index].tracker.pending() {
-            let policies = parse(&change.text);
-            if evaluate(&self.catalog, change, &policies) == Ok(Outcome::Changed) {
-                self.catalog = self.catalog.with_policies(policies, change.author.clone());
-            }
+        if let Some(PendingChange { change, .. }) = self.nodes[index].tracker.pending() {
+            (self.catalog, _) = evaluate(&self.catalog, change, parse(&change.text)).unwrap();
         }
     }
 
     fn reconcile(&mut self, index: usize) {
         self.send(index);
         let node = &mut self.nodes[index];
-        if let Some(change) = node.tracker.pending().cloned() {
-            node.tracker.on_answered(&change);
-        }
+        node.tracker.on_answered(&self.catalog);
         node.copy = self.catalog.clone();
-        node.stored = node.tracker.advance(&node.copy);
+        node.stored = Some(node.tracker.advance(&node.copy));
     }
 
+    /// An admin's change or rollback, of which all nodes learn.
     fn apply(&mut self, permits: u64) {
         self.catalog = self
             .catalog
             .with_policies(file(permits), Author::admin("ops"));
+        for node in &mut self.nodes {
+            node.copy = self.catalog.clone();
+            node.stored = Some(node.tracker.advance(&node.copy));
+        }
     }
 
     #[track_caller]
@@ -134,14 +137,12 @@ fn syntax_of_a_newer_cluster_version_is_refused_until_that_is_finalized() {
 
     let earlier = ClusterVersion(required.0 - 1);
     let catalog = Catalog::new(1, file(1), Author::admin("ops"), 1, earlier);
-    let error = evaluate(&catalog, &change, &policies).unwrap_err();
+    let error = evaluate(&catalog, &change, policies.clone()).unwrap_err();
     assert!(error.to_string().contains("cluster finalize"), "{error}");
 
     let finalized = catalog.with_cluster_version(required);
-    assert_eq!(
-        evaluate(&finalized, &change, &policies),
-        Ok(Outcome::Changed)
-    );
+    let (_, outcome) = evaluate(&finalized, &change, policies).unwrap();
+    assert_eq!(outcome, Outcome::Changed);
 }
 
 #[test]
@@ -168,10 +169,11 @@ fn the_largest_catalog_fits_its_row_and_its_frame() {
         file(1),
         Author::Restore,
         3,
-        ClusterVersion::V1,
+        ClusterVersion::V2,
     );
     for _ in 0..2 * MAX_VERSIONS {
         catalog = catalog.with_policies(file(1), Author::admin(&"🦀".repeat(1000)));
+        catalog = catalog.with_repeat_by_file(NodeId(u128::MAX)).unwrap();
     }
     let head_bytes = encode(catalog.head()).len();
     assert!(head_bytes <= MAX_SYSTEM_VALUE_BYTES);
@@ -196,75 +198,120 @@ fn removed_policies_are_listed_up_to_a_limit() {
 }
 
 #[test]
-fn a_single_node_keeps_applied_policies_until_its_file_changes_or_it_restarts() {
-    let mut cluster = TestCluster::new(1, false);
+fn applied_policies_stay_until_a_followed_file_changes() {
+    let mut cluster = TestCluster::new(1, true);
     cluster.apply(2);
-    cluster.load_offline(0, Err("gone".into()));
-    cluster.load(0, 1);
+    assert_eq!(cluster.load(0, 1), FileAction::None);
+    assert_eq!(cluster.restart(0, 1), FileAction::None);
     cluster.assert_active(2);
     cluster.load(0, 3);
     cluster.assert_active(3);
     cluster.apply(4);
-    cluster.restart(0, 3);
-    cluster.assert_active(3);
+    cluster.restart(0, 1);
+    cluster.assert_active(1);
 }
 
 #[test]
-fn restored_policies_stay_until_the_file_changes() {
+fn each_edit_of_a_seed_is_reported_once_and_never_applied() {
     let mut cluster = TestCluster::new(1, false);
-    cluster.catalog = Catalog::new(7, file(1), Author::Restore, 1, ClusterVersion::V1);
-    cluster.start(0, 2, LoadReason::FirstStart);
-    cluster.load(0, 2);
-    cluster.restart(0, 2);
-    cluster.assert_active(1);
-    cluster.apply(4);
-    cluster.reconcile(0);
-    cluster.restart(0, 2);
-    cluster.assert_active(4);
-    cluster.restart(0, 3);
-    cluster.assert_active(3);
-}
+    cluster.apply(2);
+    assert_eq!(cluster.restart(0, 1), FileAction::None);
+    assert_eq!(cluster.load(0, 3), FileAction::IgnoreChange);
+    assert_eq!(cluster.restart(0, 3), FileAction::None);
+    assert_eq!(cluster.restart(0, 4), FileAction::IgnoreChange);
+    cluster.assert_active(2);
 
-#[test]
-fn restored_policies_survive_a_crash_during_the_first_start() {
-    let mut cluster = TestCluster::new(1, false);
-    cluster.catalog = Catalog::new(7, file(1), Author::Restore, 1, ClusterVersion::V1);
-    cluster.nodes[0].copy = cluster.catalog.clone();
-    cluster.restart(0, 2);
+    cluster.nodes[0].is_following = true;
+    cluster.restart(0, 4);
+    cluster.assert_active(2);
+    cluster.load(0, 1);
     cluster.assert_active(1);
 }
 
 #[test]
-fn a_cluster_only_reports_a_changed_file_even_when_it_shrinks() {
-    let mut cluster = TestCluster::new(2, false);
-    cluster.restart(0, 2);
-    assert_eq!(
-        cluster.load_offline(0, Ok(file(3))),
-        PolicyFileState::Differs
-    );
-    cluster.nodes[0]
-        .tracker
-        .set_cluster_size(ClusterSize::SingleNode);
-    cluster.load(0, 3);
-    cluster.assert_active(1);
-    cluster.load(0, 4);
-    cluster.assert_active(4);
+fn restored_policies_stay_until_the_file_changes_or_appears() {
+    for first_file in [Ok(file(2)), Err("missing".into())] {
+        let mut cluster = TestCluster::without_nodes(7, Author::Restore);
+        cluster.join(true, first_file.clone());
+        cluster.start(0, first_file);
+        cluster.assert_active(1);
+        cluster.restart(0, 3);
+        cluster.assert_active(3);
+    }
 }
 
 #[test]
 fn an_unusable_file_is_not_a_change() {
     let mut cluster = TestCluster::new(2, true);
     cluster.apply(2);
-    let too_long = ParsedPolicies {
-        text: " ".repeat(MAX_POLICY_TEXT_BYTES + 1).into(),
-        ..file(3)
-    };
-    for contents in [Ok(parse("# soon")), Ok(too_long), Err("gone".into())] {
-        let state = cluster.load_offline(0, contents);
+    for contents in [Ok(parse("# soon")), Err("gone".into())] {
+        cluster.load_offline(0, contents);
+        let state = cluster.nodes[0].tracker.state(&cluster.catalog);
         assert!(matches!(state, PolicyFileState::Invalid(_)), "{state:?}");
-        cluster.load(0, 1);
-        cluster.assert_active(2);
+        assert_eq!(cluster.load(0, 1), FileAction::None);
     }
+
+    cluster.load_offline(0, Ok(file(3)));
+    cluster.nodes[0].tracker.on_refused("too long");
+    assert_eq!(cluster.load(0, 1), FileAction::None);
+    cluster.assert_active(2);
+}
+
+#[test]
+fn a_late_file_does_not_undo_a_rollback() {
+    let mut cluster = TestCluster::new(3, true);
+    cluster.load(0, 2);
+    cluster.apply(1);
+    cluster.join(true, Ok(file(1)));
+    cluster.load(1, 2);
+    cluster.restart(2, 2);
+    cluster.load(3, 2);
+    cluster.assert_active(1);
+
+    // The same contents are published a second time.
+    cluster.load(1, 1);
+    cluster.load(1, 2);
+    cluster.assert_active(2);
+}
+
+#[test]
+fn a_late_file_does_not_undo_a_revert_of_the_other_files() {
+    let mut cluster = TestCluster::new(2, true);
+    cluster.load(0, 2);
+    cluster.load(0, 1);
+    cluster.reconcile(1);
+    cluster.load(1, 2);
+    cluster.assert_active(1);
+    cluster.apply(3);
+    cluster.load(1, 1);
+    cluster.assert_active(3);
+}
+
+#[test]
+fn a_change_that_an_admin_has_made_first_is_applied_once_too() {
+    let mut cluster = TestCluster::new(2, true);
+    cluster.apply(2);
+    let history = cluster.catalog.history();
+    cluster.load(0, 2);
+    assert_eq!(cluster.catalog.history(), history);
+    cluster.apply(1);
+    cluster.load(1, 2);
+    cluster.assert_active(1);
+}
+
+#[test]
+fn a_file_may_change_to_what_an_admin_has_tried_and_rolled_back() {
+    let mut cluster = TestCluster::new(2, true);
+    cluster.apply(2);
+    cluster.apply(1);
+    cluster.load(1, 2);
+    cluster.assert_active(2);
+}
+
+#[test]
+fn cluster_version_1_does_not_record_a_repeat() {
+    let catalog = Catalog::new(1, file(1), Author::admin("ops"), 1, ClusterVersion::V1);
+    assert!(catalog.with_repeat_by_file(NodeId(1)).is_none());
 }
 
 #[test]
@@ -320,9 +367,9 @@ proptest! {
         let mut cluster = TestCluster::new(3, true);
         for (kind, node, permits) in steps {
             match kind {
-                0 => drop(cluster.load_offline(node, Ok(file(permits)))),
+                0 => _ = cluster.load_offline(node, Ok(file(permits))),
                 1 => cluster.send(node),
-                2 => cluster.load(node, permits),
+                2 => _ = cluster.load(node, permits),
                 _ => {
                     cluster.reconcile(node);
                     cluster.restart(node, permits);

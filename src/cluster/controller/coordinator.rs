@@ -19,7 +19,7 @@ use super::handle::{ClusterHandle, ClusterView};
 use super::members::Members;
 use super::placement::{Placement, has_replicated_slots, holds_slots};
 use super::startup::{REMOVED_KEY, ROSTER_KEY, STALE_COPY_HINT};
-use super::{disk_health, neighbours, quorums, startup, status};
+use super::{disk_health, neighbours, quorums, status};
 use crate::consensus::{Consensus, ConsensusEvent, ConsensusMessage};
 use crate::gossip::history::RosterHistory;
 use crate::gossip::identity::{Address, MemberId};
@@ -499,8 +499,7 @@ impl Coordinator {
         self.network.set_targets(addresses);
         self.network.set_roster(roster.clone());
 
-        let size = startup::cluster_size(roster, self.engine.info());
-        self.handle.catalog.set_members(size, self.members.others());
+        self.handle.catalog.set_members(self.members.others());
         self.update_placement().await;
     }
 

@@ -15,13 +15,12 @@ use ratelimit_core::telemetry::error_chain;
 use ratelimit_core::types::{BootCounter, ClusterVersion, NodeId, Slot};
 use ratelimit_engine::config::{ClusterConfig, ConfigError};
 use ratelimit_engine::storage::store::StoreError;
-use ratelimit_engine::{Engine, NodeInfo, NodeRole};
+use ratelimit_engine::{Engine, NodeRole};
 
-use crate::catalog::ClusterSize;
 use crate::consensus::{AcceptorState, Consensus};
 use crate::gossip::generations::Generations;
 use crate::gossip::identity::Address;
-use crate::gossip::roster::{MAX_NAME_BYTES, MemberStatus, Roster, RosterEntry};
+use crate::gossip::roster::{MAX_NAME_BYTES, MemberStatus, Roster};
 use crate::peer::{JoinError, Joined, JoiningNode, join};
 
 // Every certificate name must fit into a roster entry.
@@ -100,7 +99,7 @@ pub struct ClusterOptions<'a> {
     pub udp: UdpOptions,
     /// Limit on the checks that are in flight to any one peer.
     pub max_forwarded_checks: usize,
-    /// Apply changes of the policy file to the whole cluster.
+    /// Apply changes of the policy file. Otherwise it is only the seed of a new cluster.
     pub follow_policies: bool,
     /// What a joining node tells its seeds, before it has an engine.
     pub supported_version: ClusterVersion,
@@ -269,75 +268,13 @@ pub(super) fn ensure_not_removed(
     Ok(())
 }
 
-/// Whether the cluster has other members. A node that has joined but has not received a roster yet
-/// assumes so. Otherwise it would activate its own policy file, and might spread that to the whole
-/// cluster.
-pub(super) fn cluster_size(roster: &Roster, local: &NodeInfo) -> ClusterSize {
-    let others = || roster.entries().filter(|entry| entry.node != local.node);
-    let knows_roster = local.is_bootstrap_node || others().next().is_some();
-    if knows_roster && !others().any(RosterEntry::is_member) {
-        ClusterSize::SingleNode
-    } else {
-        ClusterSize::MultiNode
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use ratelimit_core::types::Replicas;
-    use ratelimit_engine::clock;
     use ratelimit_engine::test_util::lose_power;
 
     use super::*;
-    use crate::controller::tests::roster_entry;
     use crate::test_util::open;
-
-    /// The cluster size as seen by node 1, whose roster lists other nodes with these statuses.
-    fn size_with(is_bootstrap_node: bool, others: &[MemberStatus]) -> ClusterSize {
-        let local = NodeInfo {
-            node: NodeId(1),
-            cluster: 1,
-            key_secret: [0; 16],
-            is_bootstrap_node,
-            boot_counter: 1,
-            started: clock::mono_now(),
-            data_dir: String::new(),
-            max_in_flight: 0,
-            persistent: true,
-        };
-        let mut roster = Roster::default();
-        for (id, &status) in (1..).zip([MemberStatus::Active].iter().chain(others)) {
-            roster.merge(roster_entry(NodeId(id), status)).unwrap();
-        }
-        cluster_size(&roster, &local)
-    }
-
-    #[test]
-    fn a_node_is_single_only_if_it_knows_that_there_are_no_other_members() {
-        assert_eq!(size_with(true, &[]), ClusterSize::SingleNode);
-        assert_eq!(
-            size_with(false, &[]),
-            ClusterSize::MultiNode,
-            "it has just joined"
-        );
-        for is_bootstrap_node in [true, false] {
-            assert_eq!(
-                size_with(is_bootstrap_node, &[MemberStatus::Left]),
-                ClusterSize::SingleNode
-            );
-            for status in [
-                MemberStatus::Active,
-                MemberStatus::Draining,
-                MemberStatus::Stopping,
-            ] {
-                assert_eq!(
-                    size_with(is_bootstrap_node, &[status]),
-                    ClusterSize::MultiNode,
-                    "{status:?}"
-                );
-            }
-        }
-    }
 
     #[tokio::test]
     async fn a_replica_that_may_have_lost_counts_records_that_at_startup() {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ratelimit_core::runtime::Thread;
-use ratelimit_core::types::SlotSet;
+use ratelimit_core::types::{Slot, SlotSet};
 use ratelimit_engine::storage::store::StoreOp;
 use ratelimit_engine::{Engine, clock};
 use tokio::runtime::Handle;
@@ -81,8 +81,8 @@ impl ControllerThread {
 
         started_rx.await.map_err(|_| ClusterStartError::NotReady)?;
         this.wait_until_served(engine, &unreplicated).await?;
-        if this.cluster.catalog.is_single_node() {
-            // Its policy file must be active before the first check.
+        if unreplicated.contains(Slot::SYSTEM) {
+            // The catalog needs no other node, so a changed file is active before the first check.
             this.cluster.catalog.reconcile().await;
         }
         Ok(this)

@@ -57,10 +57,10 @@ in [http]. Lists are comma-separated. RATELIMITD_CONFIG names the file. An optio
 over a variable, and a variable over the file.
 
 SIGHUP reloads the policy file, certificates, tokens and password. Changes to the policy file are
-also picked up automatically; a cluster applies them only with --follow-policies. SIGTERM or SIGINT
-shuts the node down gracefully: it hands its slots off (for at most `drain_timeout`, 30 s by
-default), finishes requests in flight, syncs all counts and exits with status 0. A second signal
-makes it exit immediately.
+also picked up automatically, but applied only with --follow-policies. SIGTERM or SIGINT shuts the
+node down gracefully: it hands its slots off (for at most `drain_timeout`, 30 s by default),
+finishes requests in flight, syncs all counts and exits with status 0. A second signal makes it exit
+immediately.
 
 For a cluster, start every node with the same --join list, and run `ratelimitctl cluster init` once.
 A node with an empty data directory never creates a cluster by itself: it waits until it can join
@@ -68,7 +68,7 @@ one. For a single node, pass --create on the first start. An initialized data di
 its cluster.
 
 Examples:
-  ratelimitd serve --create --data-dir /var/lib/ratelimit --http 127.0.0.1:7480
+  ratelimitd serve --create --follow-policies --data-dir /var/lib/ratelimit --http 127.0.0.1:7480
   ratelimitd serve --config /etc/ratelimit/node.toml
   ratelimitd serve --listen 0.0.0.0:7400 --join limits-1:7400,limits-2:7400,limits-3:7400 \\
       --data-dir /var/lib/ratelimit --certs /etc/ratelimit/certs --http 0.0.0.0:7480";

@@ -102,7 +102,8 @@ fn banner(node: &Node, config: &NodeConfig, is_first_run: bool) -> String {
     let policy_file = absolute(&config.policies);
     let policies = PolicyFile::new(&policy_file).load().ok();
     let policy_state = match policies {
-        Some(_) => "reloaded when it changes",
+        Some(_) if config.follow_policies => "reloaded when it changes",
+        Some(_) => "only a seed, because follow_policies is false",
         None => "missing or invalid, so the stored policies apply",
     };
 

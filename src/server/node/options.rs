@@ -39,7 +39,8 @@ pub struct NodeOptions {
     /// and a restarted one rejoins the cluster recorded in its data directory.
     pub cluster: ClusterConfig,
     /// Apply changes of this node's policies to the whole cluster, both at startup and through
-    /// [`Node::set_policies`](super::Node::set_policies). Default: false.
+    /// [`Node::set_policies`](super::Node::set_policies). Default: false, with which they only
+    /// seed a new cluster.
     pub follow_policies: bool,
     /// Maximum time for handing slots off at shutdown. Default: 30 s.
     pub drain_timeout: Duration,

@@ -62,8 +62,9 @@ impl Node {
     /// In a cluster with three replicas, a node with a join list sets a damaged or stale data
     /// directory aside, and joins as a new member.
     ///
-    /// `policies` is the content of its policy file. A single node activates them; in a larger
-    /// cluster the cluster's stored policies apply instead.
+    /// `policies` is the content of its policy file. They seed a new cluster. Otherwise the stored
+    /// policies apply, unless the node [follows](NodeOptions::follow_policies) a file that has
+    /// changed.
     ///
     /// # Errors
     /// See [`StartError`].
@@ -251,9 +252,9 @@ impl Node {
 
     /// Passes the node the new content of its policy file.
     ///
-    /// A single node activates the policies if the file has changed. A larger cluster does so only
-    /// with [`NodeOptions::follow_policies`], and otherwise keeps its policies until
-    /// `ratelimitctl policy apply`. Counts belong to policy names, so they carry over.
+    /// With [`NodeOptions::follow_policies`], the cluster activates the policies if the file has
+    /// changed. Otherwise it keeps its policies until `ratelimitctl policy apply`. Counts belong to
+    /// policy names, so they carry over.
     ///
     /// Returns whether the file now matches the active policies. If not, the log and the status say
     /// why. A change that an outage holds up is applied when the outage ends.

@@ -45,6 +45,7 @@ impl InProcessNode {
         }
         let mut options = NodeOptions::new(Credentials::load(certs.path(), Role::Node).unwrap());
         options.workers = 1;
+        options.follow_policies = true;
         change(&mut options);
         let mut set = PolicySet {
             allow_inline_limits: true,

@@ -69,24 +69,6 @@ fn a_file_that_predates_another_operators_change_is_refused() {
 }
 
 #[test]
-fn applying_to_a_single_node_warns_if_its_file_differs() {
-    let server = InProcessNode::start(&[("api", &["10/min"])]);
-    let dir = TempDir::new().unwrap();
-    let own = file(&dir, "own", text(&server.ctl(&["policy", "show"]).stdout));
-    let next = file(&dir, "next", "policy.api.limit = \"5/min\"\n");
-    for (applied, differs) in [(&next, true), (&own, false)] {
-        let output = server.ctl(&["policy", "apply", "--yes", "--force", applied]);
-        let stderr = text(&output.stderr);
-        assert_eq!(output.status.code(), Some(0), "{stderr}");
-        assert_eq!(
-            stderr.contains("this is a single node"),
-            differs,
-            "{stderr}"
-        );
-    }
-}
-
-#[test]
 fn earlier_versions_are_listed_compared_and_rolled_back_to() {
     let server = InProcessNode::start(&[("api", &["10/min"])]);
     let dir = TempDir::new().unwrap();

@@ -112,16 +112,7 @@ impl Controller {
         startup::ensure_not_removed(engine, &roster)?;
 
         let forwarder = Arc::new(new_forwarder(&local, options)?);
-        let size = startup::cluster_size(&roster, info);
-        let is_first_start = roster.entries().next().is_none();
-        let catalog = CatalogService::load(
-            engine,
-            &forwarder,
-            options,
-            policy_file,
-            size,
-            is_first_start,
-        )?;
+        let catalog = CatalogService::load(engine, &forwarder, options, policy_file)?;
         let catalog = Arc::new(catalog);
         let vitals = Arc::new(VitalsMonitor::new(Arc::clone(&local.lateness)));
         let (handle, commands) = ClusterHandle::new(

@@ -45,6 +45,7 @@ async fn start(
     let certificate = Credentials::issued(authority, &certificate.unwrap()).unwrap();
     let mut options = NodeOptions::new(certificate);
     options.workers = 1;
+    options.follow_policies = true;
     options.cluster.join = join.iter().map(SocketAddr::to_string).collect();
     let node = Node::start(&options, file).unwrap();
     let admin = Client::builder()

@@ -65,7 +65,7 @@ impl NodeStatusOutput {
                 "invalid, the previous policies remain active: {error}"
             ))
         } else if status.policy_file_differs {
-            red("differs from the active policies; see `policy diff`")
+            "differs from the active policies".to_owned()
         } else {
             "active".to_owned()
         };

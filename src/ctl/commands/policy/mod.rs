@@ -19,7 +19,7 @@ use ratelimit_engine::config::PolicyFile;
 use serde::Serialize;
 use tokio::time::sleep;
 
-use crate::cluster::{ClusterClient, ClusterSnapshot, NodeReply, has_departed};
+use crate::cluster::{ClusterClient, ClusterSnapshot, NodeReply};
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::format::{NodeId, PolicyHash, join};
@@ -40,8 +40,8 @@ Examples:
 The first line from `show` records the active version. `apply` refuses a file with that line if the
 policies have changed since, and updates the line after it has applied the file.
 
-In a cluster of several nodes, applied policies take precedence over each node's own policy file.
-On a single node, they last until the node restarts or its policy file changes.
+Applied policies outlast restarts. If a node follows its policy file, the next change of that file
+replaces them, so make the same change there.
 
 Requires an admin certificate.";
 
@@ -279,12 +279,6 @@ async fn replace(
             join(names, ", ")
         ));
     }
-    if will_revert_to_own_file(admin).await {
-        output::eprint_line(
-            "note: this is a single node and its own policy file differs; it reverts to that file \
-             when it restarts or the file changes, so update the file too",
-        );
-    }
 
     let diff = DiffOutput {
         applied: true,
@@ -302,17 +296,6 @@ fn explain_failure(error: Error) -> CliError {
         "the change may have been applied; it is safe to run `policy apply` again, or to \
          roll back to the same version number",
     )
-}
-
-async fn will_revert_to_own_file(admin: &Admin) -> bool {
-    let Ok(status) = admin.status().await else {
-        return false;
-    };
-    let Ok(ring) = admin.ring().await else {
-        return false;
-    };
-    let members = ring.nodes.iter().filter(|node| !has_departed(node.state));
-    status.policy_file_differs && members.count() == 1
 }
 
 /// A node that does not have the applied policies yet.

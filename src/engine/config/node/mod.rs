@@ -80,8 +80,8 @@ pub struct NodeConfig {
     /// The policy file. Default: `limits.toml`.
     #[serde(deserialize_with = "values::path")]
     pub policies: PathBuf,
-    /// Apply changes of the policy file to the whole cluster. Default: `false`, with which only a
-    /// single node applies them.
+    /// Apply changes of the policy file. Default: `false`, with which the file is only the seed of
+    /// a new cluster.
     pub follow_policies: bool,
     /// The certificate directory. See [`Self::certs_dir`] for the default.
     #[serde(deserialize_with = "values::path")]
@@ -170,8 +170,8 @@ impl NodeConfig {
         Validated::new(config, diagnostics)
     }
 
-    /// Like [`Self::load_with_env`], with the defaults of `ratelimitd start`: HTTP is on, and the
-    /// policy file and the tokens are in the data directory.
+    /// Like [`Self::load_with_env`], with the defaults of `ratelimitd start`: HTTP is on, the
+    /// policy file is followed, and it and the tokens are in the data directory.
     ///
     /// The client token is used if `require_token` is set or its file exists, so that forgetting
     /// the flag on a later start does not open the node to everybody.
@@ -192,6 +192,9 @@ impl NodeConfig {
         }
 
         config.create = true;
+        if !origins.is_set("follow_policies") {
+            config.follow_policies = true;
+        }
         if !origins.is_set("policies") {
             config.policies = config.data_dir.join(POLICY_FILE);
         }
