@@ -231,8 +231,8 @@ impl Admin {
     }
 
     /// Activates the policies of a `limits.toml` of at most 1 MiB on the whole cluster. It returns
-    /// once a quorum has synced them and this node uses them; the others follow. A text that is
-    /// equivalent to the active one creates no version.
+    /// once a quorum has synced them and all nodes use them, except one that is down or slow. A
+    /// text that is equivalent to the active one creates no version.
     ///
     /// # Errors
     /// Nothing has changed after these errors:

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use ratelimit_core::policy::{Limits, MAX_RESERVATION_TTL, MAX_WINDOW_MS, OverrideEntry, Policy};
+use ratelimit_core::policy::{
+    Limits, MAX_RESERVATION_TTL, MAX_WINDOW_MS, OverrideEntry, OverrideLimits, Policy,
+};
 use ratelimit_core::protocol::client::{
     CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireUsage,
 };
@@ -370,6 +372,14 @@ impl Executor<'_> {
             }
             found => found?,
         };
+        if let LayerChange::Set(value) = change
+            && let Some(OverrideLimits::Tier(_)) = value.limits
+            && let Err(reason) = policy.policy.validate_override(value)
+        {
+            let policies = self.resolver.policies().current();
+            let invalid = WireError::InvalidArgument { reason };
+            return Err(policies.refusal(invalid).into());
+        }
 
         let query = self.resolver.key_query(&policy, target.key, 0)?;
         let (replaced, barrier) = self.commands.change_override(query, change, on_evicted)?;

@@ -11,6 +11,8 @@
 //! 3. It commits the text, and then the head row that refers to it ([`rows`]).
 //! 4. Once a quorum has synced the head, the owner replaces its [`copy`], and responds.
 //! 5. Nodes announce the revisions of their copies, and fetch a newer one from any peer.
+//! 6. The node of step 1 responds once its [`peers`] have announced the change, so that the
+//!    caller's next request may use it at any node. It waits only briefly for a slow one.
 //!
 //! **Invariant**: a copy is made only of a committed catalog, and is replaced only by a newer one.
 //! The exception is the first copy of a new cluster, whose only node seeds the slot from it.
@@ -24,6 +26,7 @@ mod file;
 mod finalize;
 mod message;
 mod owner;
+mod peers;
 mod rows;
 mod service;
 #[cfg(test)]

@@ -1,13 +1,11 @@
 //! What the owner of the catalog's slot does: compare and set, one change at a time.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::runtime::spawn_blocking;
-use ratelimit_core::types::{ClusterVersion, NodeId};
+use ratelimit_core::types::ClusterVersion;
 use ratelimit_engine::Engine;
 use tokio::time::timeout;
 
@@ -17,6 +15,7 @@ use super::contents::{
 use super::copy::{self, LocalCopy};
 use super::file::{NO_POLICIES_MESSAGE, find_applied};
 use super::message::{Obstacle, Outcome, PolicyChange, RequestError};
+use super::peers::PeerRevisions;
 use super::rows::{CatalogRows, WriteError};
 
 /// How long a change waits for earlier ones.
@@ -30,33 +29,20 @@ pub(super) struct CatalogOwner {
     copy: Arc<LocalCopy>,
     /// Held from reading the head until the next one is installed.
     turn: tokio::sync::Mutex<()>,
-    /// The other members, with the revision that each has announced on its current connection.
-    peers: Mutex<BTreeMap<NodeId, Option<Revision>>>,
+    peers: Arc<PeerRevisions>,
 }
 
 impl CatalogOwner {
-    pub(super) fn new(engine: &Arc<Engine>, copy: &Arc<LocalCopy>) -> Self {
+    pub(super) fn new(
+        engine: &Arc<Engine>,
+        copy: &Arc<LocalCopy>,
+        peers: &Arc<PeerRevisions>,
+    ) -> Self {
         Self {
             engine: Arc::clone(engine),
             copy: Arc::clone(copy),
             turn: tokio::sync::Mutex::new(()),
-            peers: Mutex::default(),
-        }
-    }
-
-    pub(super) fn set_peers(&self, members: impl Iterator<Item = NodeId>) {
-        let mut peers = self.peers.lock();
-        let with_revision = |node| (node, peers.get(&node).copied().flatten());
-        *peers = members.map(with_revision).collect();
-    }
-
-    pub(super) fn has_peers(&self) -> bool {
-        !self.peers.lock().is_empty()
-    }
-
-    pub(super) fn set_peer_revision(&self, peer: NodeId, revision: Option<Revision>) {
-        if let Some(known) = self.peers.lock().get_mut(&peer) {
-            *known = revision;
+            peers: Arc::clone(peers),
         }
     }
 
@@ -213,23 +199,20 @@ impl CatalogOwner {
 
     /// Fails while a newer copy is still to be fetched. After a loss, a silent member may have one.
     fn check_no_newer_copy(&self, latest: Revision, has_lost_data: bool) -> Result<(), Obstacle> {
-        for (&peer, announced) in self.peers.lock().iter() {
-            if announced.map_or(has_lost_data, |revision| revision.is_newer_than(latest)) {
-                return Err(Obstacle::CopyMissing(peer));
-            }
-        }
-        Ok(())
+        let newer = self.peers.find(|announced| {
+            announced.map_or(has_lost_data, |revision| revision.is_newer_than(latest))
+        });
+        newer.map_or(Ok(()), |peer| Err(Obstacle::CopyMissing(peer)))
     }
 
     /// Suppose that the slot loses version 7, and an operator acknowledges the loss while the only
     /// node with a copy of it is down. The next change is then another version 7.
     fn has_conflicting_copy(&self, catalog: &Catalog) -> bool {
         let revision = catalog.revision();
-        let peers = self.peers.lock();
-        peers
-            .values()
-            .flatten()
-            .any(|other| other.conflicts_with(revision))
+        let conflicting = self
+            .peers
+            .find(|announced| announced.is_some_and(|other| other.conflicts_with(revision)));
+        conflicting.is_some()
     }
 
     async fn commit_change(

@@ -11,7 +11,7 @@ use ratelimit_core::protocol::snapshot::{SnapshotChunk, SnapshotRequest};
 use ratelimit_core::types::{ClusterVersion, NodeId, Slot};
 use ratelimit_engine::{Engine, PromiseError, clock};
 use tokio::runtime::Handle;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::contents::{Author, Catalog, ParsedPolicies, Revision, encode};
 use super::copy::{self, LocalCopy};
@@ -21,6 +21,7 @@ use super::file::{
 use super::finalize::collect_promises;
 use super::message::{Obstacle, Outcome, PolicyChange, Promise, Request, RequestError, Response};
 use super::owner::CatalogOwner;
+use super::peers::PeerRevisions;
 use crate::audit::admin_change;
 use crate::controller::{ClusterOptions, ClusterStartError, LoadedPolicyFile};
 use crate::peer::{SnapshotClient, SnapshotStreamError};
@@ -33,6 +34,10 @@ const FILE_PROGRESS_KEY: &str = "policy_file";
 const RETRY_PERIOD: Duration = Duration::from_secs(8);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
+/// How long a change waits for the other nodes to enforce it. One that has just died still counts
+/// as connected, and must not make the change outlast a client's default timeout.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// Reads and changes the catalog. Shared by all threads. Every method is cancel safe, but leaves
 /// the outcome of its change unknown if it is cancelled.
 #[derive(Debug)]
@@ -41,6 +46,9 @@ pub struct CatalogService {
     forwarder: Arc<Forwarder>,
     copy: Arc<LocalCopy>,
     owner: CatalogOwner,
+    peers: Arc<PeerRevisions>,
+    /// Keeps an older result of [`Self::update_staleness`] from overwriting a newer one.
+    staleness_lock: Mutex<()>,
     /// Reaches the peers, and must be used on this runtime. Set when the controller starts.
     network: OnceLock<(SnapshotClient, Handle)>,
     file: Mutex<FileTracker>,
@@ -76,10 +84,13 @@ impl CatalogService {
         let action = tracker.on_loaded(contents, LoadReason::Startup, &active);
         log_loaded_file(action, &tracker.state(&active));
 
+        let peers = Arc::default();
         Ok(Self {
             engine: Arc::clone(engine),
             forwarder: Arc::clone(forwarder),
-            owner: CatalogOwner::new(engine, &copy),
+            owner: CatalogOwner::new(engine, &copy, &peers),
+            peers,
+            staleness_lock: Mutex::new(()),
             copy,
             network: OnceLock::new(),
             file: Mutex::new(tracker),
@@ -113,11 +124,20 @@ impl CatalogService {
         let (catalog, outcome) = self.adopt(response).await?;
 
         let version = catalog.version();
-        match outcome {
-            Outcome::Changed => Ok((catalog.active_policies(), version.saturating_sub(1))),
-            Outcome::Unchanged => Ok((catalog.active_policies(), version)),
-            Outcome::Conflict => Err(WireError::PoliciesChanged { version }),
-        }
+        let replaced = match outcome {
+            Outcome::Changed => version.saturating_sub(1),
+            Outcome::Unchanged => version,
+            Outcome::Conflict => return Err(WireError::PoliciesChanged { version }),
+        };
+        self.wait_for_peers(version).await;
+        Ok((catalog.active_policies(), replaced))
+    }
+
+    /// Gives the other nodes time to activate `version`. One that takes longer knows that it is
+    /// [behind](Self::update_staleness), unless it is suspended.
+    async fn wait_for_peers(&self, version: u64) {
+        let caught_up = self.peers.wait_for_policies(version);
+        timeout(PROPAGATION_TIMEOUT, caught_up).await.ok();
     }
 
     pub(crate) async fn set_replicas(&self, replicas: u8) -> Result<(), WireError> {
@@ -159,6 +179,7 @@ impl CatalogService {
         if let Err(error) = self.apply_file(&mut stored_progress).await {
             tracing::warn!(%error, "cannot apply the policy file yet; this node keeps trying");
         }
+        self.wait_for_peers(self.current().version()).await;
         Ok(())
     }
 
@@ -191,7 +212,7 @@ impl CatalogService {
     }
 
     async fn send_file_change(&self, change: PolicyChange) -> Result<(), RequestError> {
-        if self.owner.has_peers()
+        if !self.peers.is_empty()
             && let Err(reason) = check_length(&change.text)
         {
             self.file.lock().on_refused(&reason);
@@ -222,12 +243,32 @@ impl CatalogService {
     }
 
     pub(crate) fn set_members(&self, others: impl Iterator<Item = NodeId>) {
-        self.owner.set_peers(others);
+        self.peers.set_members(others);
+        self.update_staleness();
     }
 
     /// Records what a peer has announced, or with `None` that it has disconnected.
     pub(crate) fn set_peer_revision(&self, peer: NodeId, revision: Option<Revision>) {
-        self.owner.set_peer_revision(peer, revision);
+        self.peers.set(peer, revision);
+        self.update_staleness();
+    }
+
+    /// Tells the engine whether the cluster may have newer policies than this node.
+    fn update_staleness(&self) {
+        let _guard = self.staleness_lock.lock();
+        let version = self.current().version();
+        let newer = self
+            .peers
+            .find(|announced| announced.is_some_and(|revision| revision.policies > version));
+
+        // A node that hears nobody misses changes, unless they cannot be made without it.
+        let local = self.engine.info().node;
+        let slot = self.forwarder.map().owner_info(Slot::SYSTEM);
+        let is_only_replica = slot.is_some_and(|slot| slot.replicas.as_slice() == [local]);
+        let is_cut_off = self.peers.are_all_silent() && !is_only_replica;
+
+        let may_be_stale = version == 0 || newer.is_some() || is_cut_off;
+        self.engine.policies().current().set_stale(may_be_stale);
     }
 
     /// Resolves once the copy has been replaced. For one waiter.
@@ -240,6 +281,7 @@ impl CatalogService {
         if let Err(error) = self.owner.reconcile().await {
             tracing::debug!(%error, "cannot reconcile the catalog yet");
         }
+        self.update_staleness();
         let mut stored_progress = self.stored_progress.lock().await;
         if let Err(error) = self.apply_file(&mut stored_progress).await {
             tracing::debug!(%error, "cannot apply the policy file yet");
@@ -336,6 +378,7 @@ impl CatalogService {
         }
         let catalog = copy::parse(raw).await?;
         self.copy.install(&catalog).await?;
+        self.update_staleness();
         Ok((Arc::new(catalog), outcome))
     }
 

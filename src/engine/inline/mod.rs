@@ -48,8 +48,9 @@ impl InlinePolicies {
         registry: &PolicyRegistry,
         layouts: &LayoutRegistry,
     ) -> Result<Arc<ActivePolicy>, WireError> {
-        if !registry.current().allows_inline() {
-            return Err(WireError::InlineLimitsDisabled);
+        let policies = registry.current();
+        if !policies.allows_inline() {
+            return Err(policies.refusal(WireError::InlineLimitsDisabled));
         }
 
         let invalid = |reason: &str| WireError::InvalidInlineLimit {

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use arc_swap::{ArcSwap, Guard};
 use ratelimit_core::policy::address::{AddressRange, longest_range};
@@ -130,22 +131,37 @@ impl ActivePolicy {
     }
 }
 
-/// An immutable snapshot of the configured policies.
+/// A snapshot of the configured policies.
 #[derive(Debug, Default)]
 pub struct PolicySnapshot {
     by_name: BTreeMap<String, Arc<ActivePolicy>>,
     max_policies: usize,
     allow_inline_limits: bool,
     descriptors: Arc<DescriptorRules>,
+    /// Whether the cluster may have newer policies.
+    is_stale: AtomicBool,
 }
 
 impl PolicySnapshot {
     pub fn named(&self, name: &str) -> Result<&Arc<ActivePolicy>, WireError> {
-        self.by_name
-            .get(name)
-            .ok_or_else(|| WireError::UnknownPolicy {
-                name: truncate_name(name),
-            })
+        self.by_name.get(name).ok_or_else(|| {
+            let name = truncate_name(name);
+            self.refusal(WireError::UnknownPolicy { name })
+        })
+    }
+
+    pub fn set_stale(&self, is_stale: bool) {
+        self.is_stale.store(is_stale, Ordering::Relaxed);
+    }
+
+    /// The error for a request that needs something which these policies lack. If newer ones may
+    /// have it, the request is not at fault, and is retried by its client or a forwarding node.
+    pub(crate) fn refusal(&self, missing: WireError) -> WireError {
+        if self.is_stale.load(Ordering::Relaxed) {
+            WireError::Unavailable
+        } else {
+            missing
+        }
     }
 
     pub(crate) const fn allows_inline(&self) -> bool {
@@ -239,6 +255,7 @@ impl PolicyRegistry {
             max_policies: set.max_policies,
             allow_inline_limits: set.allow_inline_limits,
             descriptors: Arc::new(set.descriptors.clone()),
+            is_stale: AtomicBool::new(false),
         }));
     }
 

@@ -194,8 +194,8 @@ class Client:
     def put_policies(self, text: str, *, etag: str) -> str:
         """Replaces version `etag` of the policy file, and returns the new version's tag.
 
-        Needs an admin token. Raises `PoliciesChangedError` if `etag` is out of date. The other
-        nodes apply the change shortly after this returns.
+        Needs an admin token. Raises `PoliciesChangedError` if `etag` is out of date. The new
+        policies can be used as soon as this returns.
         """
         return self._run(self._admin.put_policies(text, etag))
 
