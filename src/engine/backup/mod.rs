@@ -2,19 +2,21 @@
 //!
 //! 1. [`read_page`] takes fuzzy snapshots of some slots on their owner. Nodes keep no state between
 //!    pages, so the operator's tool simply asks other nodes for a slot that has moved.
-//! 2. [`BackupWriter`] puts the pages into one file, and [`BackupDecoder`] verifies it.
+//! 2. [`BackupCollector`] puts the pages into one file, and [`BackupDecoder`] verifies it.
 //! 3. [`Restore`] turns the file into the data directory of a new cluster's first node. The other
 //!    nodes then receive their slots as they do in any cluster.
 //!
 //! A backup is consistent per key, not across keys: each row is its key's state at some moment
 //! during the backup. Rows are copied as they are stored.
 
+mod collector;
 mod file;
 mod page;
 mod restore;
 #[cfg(test)]
 mod tests;
 
+pub use self::collector::{BackupCollector, PageError};
 pub use self::file::{BackupDecoder, BackupFileError, BackupSummary, BackupWriter};
 pub use self::page::{header, read_page};
 pub use self::restore::{Restore, RestoreError, RestoreOptions, restored_policies};

@@ -2,17 +2,16 @@
 
 pub(crate) mod restore;
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::BufWriter;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use ratelimit_client::{Admin, Error};
-use ratelimit_core::protocol::backup::{BackupHeader, BackupPageRequest, BackupPolicies};
+use ratelimit_core::protocol::backup::BackupHeader;
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_core::types::{ClusterVersion, MonoTime, SLOT_COUNT, Slot, StateId};
-use ratelimit_engine::backup::{BackupSummary, BackupWriter};
+use ratelimit_core::types::{MonoTime, SLOT_COUNT};
+use ratelimit_engine::backup::{BackupCollector, BackupSummary, PageError};
 use ratelimit_engine::clock::mono_now;
 use ratelimit_engine::config::parse_duration;
 use serde::Serialize;
@@ -93,12 +92,13 @@ impl BackupArgs {
                 Ok(nodes) => backup.read_nodes(cluster, &nodes).await?,
                 Err(error) => vec![error.to_string()],
             };
-            if backup.cursors.is_empty() {
-                let finished = backup.writer.finish(backup.policies);
+            let missing_slots = backup.collector.missing_slots();
+            if missing_slots == 0 {
+                let finished = backup.collector.finish();
                 return finished.map_err(|error| file.write_error(error));
             }
             if mono_now().since(backup.last_progress) >= self.wait {
-                return Err(incomplete(backup.cursors.len(), &failures));
+                return Err(incomplete(missing_slots, &failures));
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -119,29 +119,16 @@ fn incomplete(missing_slots: usize, failures: &[String]) -> CliError {
 /// A backup in progress.
 struct Backup<'a> {
     file: &'a AtomicFile<'a>,
-    writer: BackupWriter<BufWriter<&'a File>>,
-    cluster: u128,
-    cluster_version: ClusterVersion,
-    /// The incomplete slots, each with the lowest state id that has not been read.
-    cursors: BTreeMap<Slot, u128>,
-    /// The newest set of any node that has provided rows. A node that is cut off provides none.
-    policies: BackupPolicies,
+    collector: BackupCollector<BufWriter<&'a File>>,
     last_progress: MonoTime,
 }
 
 impl<'a> Backup<'a> {
     fn begin(file: &'a AtomicFile<'a>, header: BackupHeader) -> Result<Self, CliError> {
-        let cluster = header.cluster;
-        let cluster_version = header.cluster_version;
-        let writer = BackupWriter::new(BufWriter::new(file.as_file()), header);
-        let cursors = Slot::all().map(|slot| (slot, StateId::first_in_slot(slot).0));
+        let collector = BackupCollector::new(BufWriter::new(file.as_file()), header);
         Ok(Self {
             file,
-            writer: writer.map_err(|error| file.write_error(error))?,
-            cluster,
-            cluster_version,
-            cursors: cursors.collect(),
-            policies: BackupPolicies::default(),
+            collector: collector.map_err(|error| file.write_error(error))?,
             last_progress: mono_now(),
         })
     }
@@ -170,16 +157,11 @@ impl<'a> Backup<'a> {
 
     /// Reads pages until the node has none of the missing slots.
     async fn read_node(&mut self, admin: &Admin) -> Result<(), CliError> {
-        while !self.cursors.is_empty() {
+        while let missing_slots @ 1.. = self.collector.missing_slots() {
             let total = u64::from(SLOT_COUNT);
-            show_progress("backing up", total - self.cursors.len() as u64, total);
+            show_progress("backing up", total - missing_slots as u64, total);
 
-            let request = BackupPageRequest {
-                cluster: self.cluster,
-                cluster_version: self.cluster_version,
-                cursors: self.cursors.values().copied().collect(),
-                policy_version: self.policies.version,
-            };
+            let request = self.collector.next_request();
             let page = match admin.backup_page(request, TRANSFER_TIMEOUT).await {
                 Ok(page) if page.parts.is_empty() => break,
                 Ok(page) => page,
@@ -190,18 +172,10 @@ impl<'a> Backup<'a> {
                 Err(error) => return Err(CliError::new(Exit::Unreachable, error)),
             };
 
-            if let Some(newer) = page.policies {
-                self.policies = newer;
-            }
-            for part in page.parts {
-                let requested = match part.next {
-                    Some(cursor) => self.cursors.insert(part.slot, cursor),
-                    None => self.cursors.remove(&part.slot),
-                };
-                requested.ok_or(Error::UnexpectedResponse)?;
-                let written = self.writer.write_part(part);
-                written.map_err(|error| self.file.write_error(error))?;
-            }
+            self.collector.add_page(page).map_err(|error| match error {
+                PageError::NotRequested(_) => Error::UnexpectedResponse.into(),
+                PageError::Write(error) => self.file.write_error(error),
+            })?;
             self.last_progress = mono_now();
         }
         Ok(())
