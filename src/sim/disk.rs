@@ -7,6 +7,7 @@ use ratelimit_cluster::consensus::AcceptorState;
 use ratelimit_cluster::controller::GENERATIONS_KEY;
 use ratelimit_cluster::gossip::generations::Generations;
 use ratelimit_core::types::{ClusterVersion, NodeId, Slot};
+use ratelimit_engine::backup::SimulatedRestore;
 use ratelimit_engine::storage::NodeIdentity;
 use ratelimit_engine::storage::memory::{DiskAccess, MemoryStore};
 use ratelimit_engine::storage::store::{Store as _, StoreOp};
@@ -37,6 +38,15 @@ impl Disk {
             syncs: 0,
             fails_install: false,
             loses_all_unsynced: false,
+        }
+    }
+
+    /// A disk that a restore has initialized.
+    pub(crate) fn restored(restored: &SimulatedRestore) -> Self {
+        Self {
+            store: Arc::new(restored.store.snapshot()),
+            identity: Some(restored.identity),
+            ..Self::new()
         }
     }
 

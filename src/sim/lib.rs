@@ -16,6 +16,9 @@
 //! | [`limit_workload`] | the same for the other types of limit, overrides and blocks |
 //! | [`lease_workload`] | clients that spend leases, on machines that drift, pause and suspend |
 //! | [`policy_workload`] | admins that change the policies concurrently |
+//! | [`policy_files`] | files that reach the nodes late, amid rollbacks, restarts and removals |
+//! | [`new_policy`] | clients that use a change of the policies at once |
+//! | [`backup`] | a backup amid faults, restored into a new cluster |
 //! | [`nemesis`] | random faults and operator commands |
 //! | [`operator`] | repairs permanent faults by following the advice of `cluster status` |
 //! | [`burst`] | more checks than a node's queues hold |
@@ -36,6 +39,7 @@
 //! Store", SIGMOD 2021, section 4.
 
 mod availability;
+mod backup;
 mod burst;
 mod catch_up;
 mod control_plane;
@@ -50,7 +54,9 @@ mod lost_nodes;
 mod machine;
 mod nemesis;
 mod network;
+mod new_policy;
 mod operator;
+mod policy_files;
 mod policy_workload;
 mod recorder;
 mod run;

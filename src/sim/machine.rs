@@ -345,6 +345,8 @@ impl Host for Machine {
             versions::check_write(self.id, &self.disk.borrow(), self.supported_version.get());
             self.disk.borrow_mut().on_access(*access);
             self.reach(format!("disk {access:?}"));
+        } else if let Some(restored) = event.downcast_ref() {
+            self.disk.replace(Disk::restored(restored));
         } else if let Some(event) = event.downcast_ref::<LeaseEvent>() {
             self.environment.limit_history.borrow_mut().observe(event);
         } else if let Some(&FanoutEvent { peers }) = event.downcast_ref() {

@@ -82,7 +82,8 @@ struct Packet {
 #[derive(Debug, Default)]
 struct Inbox {
     packets: VecDeque<Packet>,
-    reader: Option<Waker>,
+    /// The endpoint of a node that has waited for a cluster may linger beside the next one.
+    readers: Vec<Waker>,
 }
 
 impl Network {
@@ -147,7 +148,7 @@ impl Network {
                 && inbox.packets.len() < MAX_QUEUED_PACKETS
             {
                 inbox.packets.push_back(packet);
-                readers.extend(inbox.reader.take());
+                readers.append(&mut inbox.readers);
             }
         }
         drop(guard);
@@ -217,7 +218,8 @@ impl AsyncUdpSocket for Socket {
             return Poll::Pending;
         };
         let Some(packet) = inbox.packets.pop_front() else {
-            inbox.reader = Some(cx.waker().clone());
+            inbox.readers.retain(|reader| !reader.will_wake(cx.waker()));
+            inbox.readers.push(cx.waker().clone());
             return Poll::Pending;
         };
         let len = packet.payload.len().min(buffers[0].len());

@@ -16,7 +16,10 @@ use super::network::{LinkQuality, MachineLoss};
 use super::recorder::{self, Coverage, Outcome};
 use super::scripts::Script;
 use super::time::now;
-use super::{catch_up, control_plane, large_cluster, machine, scaling, upgrade, waiters, world};
+use super::{
+    backup, catch_up, control_plane, large_cluster, machine, new_policy, policy_files, scaling,
+    upgrade, waiters, world,
+};
 
 /// What happens in a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -69,6 +72,12 @@ enum Scenario {
     WaitersWithFailovers,
     /// An upgrade, with rollbacks before, during and after its finalization
     Upgrade,
+    /// Late policy files, rollbacks, restarts, and removals down to one node
+    PolicyFiles,
+    /// A change of the policies is used as soon as it has returned
+    NewPolicy,
+    /// A backup amid faults, restored into a new cluster; odd seeds accept its stale usage
+    Backup,
 }
 
 /// Everything that determines a run, apart from its seed.
@@ -183,6 +192,9 @@ impl Plan {
             Scenario::Waiters => waiters::in_order(),
             Scenario::WaitersWithFailovers => waiters::with_failovers(),
             Scenario::Upgrade => upgrade::run(),
+            Scenario::PolicyFiles => policy_files::run(),
+            Scenario::NewPolicy => new_policy::run(self.replicas.unwrap_or(3)),
+            Scenario::Backup => backup::run(seed % 2 == 1),
         }
     }
 

@@ -59,6 +59,7 @@ pub(crate) struct World {
 struct Server {
     machine: Rc<Machine>,
     credentials: Credentials,
+    policy_file: Rc<PolicySet>,
     /// The supported version of the installed release, which the node runs from its next start.
     supported_version: ClusterVersion,
     process: Option<NodeProcess>,
@@ -104,16 +105,26 @@ impl World {
         policies: &str,
         configure: impl Fn(&mut NodeOptions) + 'static,
     ) -> Self {
+        let mut world = Self::without_nodes(version, policies, configure);
+        world.grow_to(nodes);
+        world
+    }
+
+    /// Only the clients' machine. `policies` is the policy file of each node that is added.
+    pub(crate) fn without_nodes(
+        version: ClusterVersion,
+        policies: &str,
+        configure: impl Fn(&mut NodeOptions) + 'static,
+    ) -> Self {
         let environment = Rc::default();
         let client_machine = Machine::new(CLIENT_MACHINE, &environment);
         let authority = machine::enter(&client_machine, || CertificateAuthority::create("sim"))
             .expect("the name is valid");
-        let policies = PolicyFile::parse("limits.toml", policies).expect("the policies are valid");
-        let mut world = Self {
+        Self {
             admin_credentials: issue(&client_machine, &authority, Role::Admin, CLIENT_MACHINE),
             environment,
             authority,
-            policies: Rc::new(policies.value),
+            policies: parse_policies(policies),
             configure: Box::new(configure),
             last_installed: version,
             servers: BTreeMap::new(),
@@ -121,9 +132,7 @@ impl World {
             client_machine,
             are_clients_paused: false,
             extra_clients: Vec::new(),
-        };
-        world.grow_to(nodes);
-        world
+        }
     }
 
     /// Adds nodes until there are `nodes`, and waits until the cluster has settled.
@@ -254,6 +263,7 @@ impl World {
         let server = Server {
             machine: Machine::new(id, &self.environment),
             credentials: issue(&self.client_machine, &self.authority, Role::Node, id),
+            policy_file: Rc::clone(&self.policies),
             supported_version: self.last_installed,
             process: None,
         };
@@ -290,7 +300,7 @@ impl World {
         let state = Rc::new(RefCell::new(NodeState::Starting));
         let process = Process::start(&server.machine);
         let environment = Rc::clone(&self.environment);
-        let policies = Rc::clone(&self.policies);
+        let policies = Rc::clone(&server.policy_file);
         let disk = Rc::clone(server.machine.disk());
         let task_state = Rc::clone(&state);
         process.spawn(async move {
@@ -324,6 +334,25 @@ impl World {
         let server = self.servers.get_mut(&id).expect("the machine exists");
         server.supported_version = supported;
         self.last_installed = supported;
+    }
+
+    /// Replaces the machine's policy file, which its node reads when it next starts or reloads.
+    pub(crate) fn write_policy_file(&mut self, id: MachineId, text: &str) {
+        let server = self.servers.get_mut(&id).expect("the machine exists");
+        server.policy_file = parse_policies(text);
+    }
+
+    /// Like `SIGHUP`.
+    pub(crate) fn reload_policy_file(&self, id: MachineId) {
+        let server = &self.servers[&id];
+        let (Some(node), Some(running)) = (self.node(id), &server.process) else {
+            return;
+        };
+        let file = Rc::clone(&server.policy_file);
+        running.process.spawn(async move {
+            let loaded = node.cluster.catalog.on_file_loaded(&file).await;
+            loaded.expect("the policies are valid");
+        });
     }
 
     pub(crate) fn crash(&mut self, id: MachineId, crash: Crash) {
@@ -594,6 +623,11 @@ async fn launch(
     };
     let node = launch_or_rejoin(options, launch, set_aside).await;
     node.map_err(|error| error_chain(&error))
+}
+
+fn parse_policies(text: &str) -> Rc<PolicySet> {
+    let parsed = PolicyFile::parse("limits.toml", text);
+    Rc::new(parsed.expect("the policies are valid").value)
 }
 
 pub(crate) const fn address(id: MachineId) -> SocketAddr {

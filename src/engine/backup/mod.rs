@@ -19,4 +19,6 @@ mod tests;
 pub use self::collector::{BackupCollector, PageError};
 pub use self::file::{BackupDecoder, BackupFileError, BackupSummary, BackupWriter};
 pub use self::page::{header, read_page};
-pub use self::restore::{Restore, RestoreError, RestoreOptions, restored_policies};
+pub use self::restore::{
+    Restore, RestoreError, RestoreOptions, SimulatedRestore, restored_policies,
+};

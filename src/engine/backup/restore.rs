@@ -4,16 +4,18 @@
 //! and cluster id are new, so that no member or reservation token of the old cluster is accepted.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ratelimit_core::protocol::backup::{BackupHeader, BackupPolicies, SlotPart};
+use ratelimit_core::runtime::simulation;
 use ratelimit_core::types::{ClusterVersion, Position, Slot, SlotTime, StateId};
 
 use super::file::{BackupDecoder, BackupFileError, BackupSummary, Record};
 use crate::algorithm::{Quarantine, StartupClocks, real_to_slot_ms};
 use crate::startup::{NodeRole, current_boot, new_identity};
 use crate::storage::NodeIdentity;
+use crate::storage::memory::MemoryStore;
 use crate::storage::open::OpenError;
 use crate::storage::staged::StagedStore;
 use crate::storage::store::{Store, StoreError};
@@ -73,8 +75,56 @@ pub struct Restore {
     started: StartupClocks,
     decoder: BackupDecoder,
     /// `None` until the header has arrived.
-    staged: Option<StagedStore>,
+    staged: Option<Staged>,
     slots: BTreeMap<Slot, RestoredSlot>,
+}
+
+/// The store that a restore fills.
+#[derive(Debug)]
+enum Staged {
+    OnDisk(Box<StagedStore>),
+    Simulated(Box<SimulatedRestore>),
+}
+
+/// Stands in for the data directory in the simulator, which observes it once it is complete.
+#[derive(Debug)]
+pub struct SimulatedRestore {
+    pub store: MemoryStore,
+    pub identity: NodeIdentity,
+}
+
+impl Staged {
+    fn create(
+        data_dir: &Path,
+        identity: NodeIdentity,
+        version: ClusterVersion,
+    ) -> Result<Self, RestoreError> {
+        if simulation::is_active() {
+            let store = MemoryStore::new();
+            store.put_promised_version(version)?;
+            // No commits, and closed cleanly.
+            store.put_watermark(0, true)?;
+            let restore = SimulatedRestore { store, identity };
+            return Ok(Self::Simulated(Box::new(restore)));
+        }
+        let staged = StagedStore::create(data_dir, identity, version, current_boot())?;
+        Ok(Self::OnDisk(Box::new(staged)))
+    }
+
+    fn store(&self) -> &dyn Store {
+        match self {
+            Self::OnDisk(staged) => staged.store(),
+            Self::Simulated(restore) => &restore.store,
+        }
+    }
+
+    fn publish(self) -> Result<(), OpenError> {
+        match self {
+            Self::OnDisk(staged) => staged.publish()?,
+            Self::Simulated(restore) => simulation::observe(&*restore),
+        }
+        Ok(())
+    }
 }
 
 #[derive(Debug, Default)]
@@ -137,9 +187,7 @@ impl Restore {
             key_secret: header.key_secret,
             ..new_identity(NodeRole::Bootstrap)
         };
-        let staged =
-            StagedStore::create(&self.options.data_dir, identity, version, current_boot())?;
-        self.staged = Some(staged);
+        self.staged = Some(Staged::create(&self.options.data_dir, identity, version)?);
         Ok(())
     }
 

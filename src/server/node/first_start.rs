@@ -22,8 +22,10 @@ pub(super) async fn wait_for_cluster(
     upload: BackupUpload,
 ) -> Result<NodeRole, StartError> {
     let mut endpoints = Vec::new();
-    for socket in sockets.iter().filter_map(QuicSocket::duplicate) {
-        let endpoint = socket.and_then(|socket| config.endpoint(socket));
+    for socket in sockets {
+        let endpoint = socket
+            .duplicate()
+            .and_then(|socket| config.endpoint(socket));
         endpoints.push(endpoint.map_err(StartError::Listen)?);
     }
 

@@ -35,6 +35,12 @@
 //! - **C3** A change that is refused never becomes active.
 //! - **K1** No command but `cluster set replicas` discards a copy on a running node while that
 //!   lowers the slot's number of copies.
+//! - **C4** No acknowledged change of the policies is undone unless somebody has asked for that;
+//!   see [`crate::policy_files`].
+//! - **C5** A change of the policies can be used at any node once it has returned; see
+//!   [`crate::new_policy`].
+//! - **B1** to **B3** Limits hold across a restore, which keeps the policies and overrides, and
+//!   gives a healthy cluster; see [`crate::backup`].
 //! - **U1** A node writes or reads an encoding only after it has durably promised its version.
 //! - **U2** A release that does not support a promised version neither writes to disk nor joins.
 //! - **U3** Finalizing an upgrade needs every member; see [`crate::upgrade`].

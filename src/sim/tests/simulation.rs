@@ -184,6 +184,8 @@ mod policy_changes {
         isolated_owner: "--script isolated-catalog-owner",
         killed_owner: "--script killed-catalog-owner",
         lost_slot: "--script lost-catalog --replicas 1",
+        new_policy: "--scenario new-policy --slots 16",
+        new_policy_with_one_replica: "--scenario new-policy --slots 16 --replicas 1",
     }
 
     #[test]
@@ -194,6 +196,23 @@ mod policy_changes {
         for outcome in ["applied", "conflict", "outcome unknown"] {
             assert!(output.contains(&format!("policies: {outcome}")), "{output}");
         }
+    }
+}
+
+/// No change of the policies is undone unless somebody has asked for that.
+mod policy_files {
+    seeds! {
+        "--scenario policy-files --slots 16";
+        seed_0: 0,
+        seed_1: 1,
+    }
+}
+
+mod backup {
+    seeds! {
+        "--scenario backup --slots 16";
+        seed_0: 0,
+        seed_1: 1,
     }
 }
 

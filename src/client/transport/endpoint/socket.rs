@@ -46,14 +46,17 @@ impl QuicSocket {
         }
     }
 
-    /// Returns a second handle to the socket, or `None` if it is simulated.
-    pub fn duplicate(&self) -> Option<Result<Self, TransportError>> {
-        let Self::Os(socket) = self else {
-            return None;
-        };
-        let address = socket.local_addr().ok()?;
-        let duplicate = socket.try_clone().map(Self::Os);
-        Some(duplicate.map_err(|error| TransportError::from_io(address, error)))
+    /// Returns a second handle to the socket.
+    pub fn duplicate(&self) -> Result<Self, TransportError> {
+        match self {
+            Self::Os(socket) => {
+                let unknown = SocketAddr::from(([0, 0, 0, 0], 0));
+                let address = socket.local_addr().unwrap_or(unknown);
+                let duplicate = socket.try_clone().map(Self::Os);
+                duplicate.map_err(|error| TransportError::from_io(address, error))
+            }
+            Self::Simulated(socket) => Ok(Self::Simulated(Arc::clone(socket))),
+        }
     }
 
     /// Must be called within the tokio runtime that will drive the endpoint and its connections.
