@@ -46,13 +46,9 @@ impl Drain {
         coordinator: &mut Coordinator,
     ) {
         self.shutdown_reply = Some(reply);
-        // With replication, the node hands over ownership only and remains a replica.
-        let status = if coordinator.placement().replica_count() > 1 {
-            MemberStatus::Stopping
-        } else {
-            MemberStatus::Draining
-        };
-        coordinator.set_status(status).await;
+        // The node hands over ownership only, and remains one of several replicas. Unlike a drain,
+        // that is not paced.
+        coordinator.set_status(MemberStatus::Stopping).await;
         self.advance(coordinator).await;
     }
 
