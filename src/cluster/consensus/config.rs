@@ -8,12 +8,22 @@ pub(crate) struct ConsensusConfig {
     /// Maximum slots per hand-off or replica set change. Small enough that the slots are frozen for
     /// a few milliseconds only, and that each message fits in one frame.
     pub(crate) max_batch_slots: usize,
+    /// The first batch of moves after a time without any.
+    pub(crate) initial_batch_slots: usize,
+    /// The batch of moves shrinks no further than this, and grows by this much after a quick round.
+    pub(crate) min_batch_slots: usize,
+    /// A round of moves that takes longer slows the following ones down. It is half of a check's
+    /// default timeout, and more than a round needs between distant zones.
+    pub(crate) slow_round: Duration,
+    /// How long moves wait for something that may never happen, before one batch goes ahead.
+    pub(crate) max_hold: Duration,
     /// Maximum concurrent hand-offs to this node, each from a different owner.
     pub(crate) max_concurrent_moves: usize,
     /// Delay between a change of targets and the first move, because nodes often join or leave in
     /// groups.
     pub(crate) rebalance_delay: Duration,
-    /// Timeout for a reply to `Prepare` or `Accept`. Allows for a few fsyncs on a busy disk.
+    /// Timeout for a reply to `Prepare` or `Accept`. Allows for a few fsyncs on a busy disk. This,
+    /// `owner_first_timeout` and `preempted_timeout` are minimums, which slow replies lengthen.
     pub(crate) reply_timeout: Duration,
     /// In a hand-off, how long to wait for the owner's promise before sending `Prepare` to the
     /// other replicas. Grants that the owner makes after they have promised cannot reach a quorum.
@@ -51,6 +61,10 @@ impl Default for ConsensusConfig {
     fn default() -> Self {
         Self {
             max_batch_slots: 64,
+            initial_batch_slots: 16,
+            min_batch_slots: 4,
+            slow_round: Duration::from_millis(500),
+            max_hold: Duration::from_secs(30),
             max_concurrent_moves: 4,
             rebalance_delay: Duration::from_millis(300),
             reply_timeout: Duration::from_secs(2),

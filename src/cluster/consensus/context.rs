@@ -9,7 +9,9 @@ use ratelimit_core::types::{Epoch, MonoTime, NodeId, Slot, SlotConfig, SplitMix6
 use super::config::ConsensusConfig;
 use super::event::{ConsensusEffect, TaskId};
 use super::ignored::{IgnoreReason, IgnoredCounts};
+use super::message::ConsensusMessage;
 use super::outbox::Outbox;
+use super::reply_timer::ReplyTimer;
 use super::slot_table::SlotTable;
 use super::state::is_well_formed;
 
@@ -35,6 +37,7 @@ pub(super) struct RoleContext {
     removed: BTreeSet<NodeId>,
     slots: SlotTable,
     outbox: Outbox,
+    reply_timer: ReplyTimer,
     ignored: IgnoredCounts,
     /// The highest ballot counter seen or issued.
     max_counter: u64,
@@ -56,6 +59,7 @@ impl RoleContext {
             max_counter: slots.max_counter(),
             slots,
             outbox: Outbox::default(),
+            reply_timer: ReplyTimer::default(),
             ignored: IgnoredCounts::default(),
             issued: None,
             replica_scan_requested: false,
@@ -92,7 +96,23 @@ impl RoleContext {
 
     /// Returns the effects of the step, in execution order.
     pub(super) fn end_step(&mut self) -> Vec<ConsensusEffect> {
-        self.outbox.take_effects(&self.slots, &self.peers)
+        let effects = self.outbox.take_effects(&self.slots, &self.peers);
+        for effect in &effects {
+            if let ConsensusEffect::Send { to, message } = effect {
+                self.reply_timer.on_sent(*to, message, self.now);
+            }
+        }
+        effects
+    }
+
+    /// Measures how long `from` has taken, if `message` is a reply.
+    pub(super) fn time_reply(&mut self, from: NodeId, message: &ConsensusMessage) {
+        self.reply_timer.on_received(from, message, self.now);
+    }
+
+    /// How long to wait for a peer: `minimum`, or longer if recent replies were slow.
+    pub(super) fn timeout(&self, minimum: Duration) -> Duration {
+        self.reply_timer.timeout(minimum, self.now)
     }
 
     /// A random duration below half of `wait`, which keeps nodes from retrying in lockstep.
@@ -106,9 +126,13 @@ impl RoleContext {
         self.jitter(self.config.min_backoff)
     }
 
-    /// Requests a scan for catch-ups and replica set changes before the step ends.
+    /// Requests a search for catch-ups and moves to start, before the step ends.
     pub(super) const fn request_replica_scan(&mut self) {
         self.replica_scan_requested = true;
+    }
+
+    pub(super) const fn is_replica_scan_requested(&self) -> bool {
+        self.replica_scan_requested
     }
 
     pub(super) fn take_replica_scan_request(&mut self) -> bool {
@@ -140,6 +164,7 @@ impl RoleContext {
     pub(super) fn remove_peer(&mut self, peer: NodeId) {
         self.peers.remove(&peer);
         self.synced_peers.remove(&peer);
+        self.reply_timer.on_disconnected(peer);
     }
 
     pub(super) fn on_digest_answered(&mut self, peer: NodeId) {

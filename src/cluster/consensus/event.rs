@@ -35,13 +35,15 @@ pub(crate) enum ConsensusEvent {
         from: NodeId,
         message: ConsensusMessage,
     },
-    /// The desired placement of slots, or the set of reachable nodes, has changed.
+    /// The desired placement of slots, or the set of unavailable nodes, has changed.
     TargetsChanged {
         /// The desired replicas of every slot, indexed by slot. The first is the desired owner.
         targets: Vec<Replicas>,
-        /// Nodes that this node may take slots from. Empty to suspend hand-offs to this node.
-        reachable: Vec<NodeId>,
+        /// The nodes that should give up their slots without delay, such as those that are stopping.
+        unavailable: BTreeSet<NodeId>,
     },
+    /// The local disk has become slow, or has been healthy again for a while.
+    DiskHealthChanged { is_slow: bool },
     /// The full set of nodes that an operator has removed. Proposers do not wait for them.
     NodesRemoved { nodes: BTreeSet<NodeId> },
     /// [`ConsensusEffect::Persist`] is synced.

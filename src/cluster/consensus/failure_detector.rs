@@ -244,10 +244,13 @@ fn tick_now(cx: &mut RoleContext) {
 
 /// The owners of the slots that this node could fail over.
 pub(super) fn monitored_owners(cx: &RoleContext) -> BTreeSet<NodeId> {
-    // `collect` would sort thousands of duplicates to find a few owners.
-    let mut owners = BTreeSet::new();
-    owners.extend(monitored_slots(cx).map(|(_, config)| config.owner));
-    owners
+    // A replica that is not the owner is one of several.
+    let table = cx.slots();
+    table
+        .by_owner()
+        .filter(|&(owner, slots)| owner != cx.me() && !(slots & table.voting()).is_empty())
+        .map(|(owner, _)| owner)
+        .collect()
 }
 
 /// The slots of other owners where this node is one of several replicas.

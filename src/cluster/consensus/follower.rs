@@ -28,10 +28,16 @@ use super::state::AcceptorState;
 #[derive(Debug, Default)]
 pub(super) struct FollowerRole {
     states: SlotArray<FollowerState>,
+    /// The slots whose state is [`FollowerState::Following`].
+    following: SlotSet,
+    /// The slots whose state is [`FollowerState::Installing`].
+    installing: SlotSet,
     timers: SlotArray<CatchUpTimers>,
     /// At most one per owner is being transferred.
     catch_ups: Vec<CatchUp>,
     adoptions: Vec<PendingAdoptionReply>,
+    /// When this node last began to fetch slots as a learner.
+    last_learner_fetch: MonoTime,
 }
 
 /// ```text
@@ -53,7 +59,7 @@ enum FollowerState {
 struct CatchUp {
     task: TaskId,
     owner: NodeId,
-    slot_count: usize,
+    slots: Vec<Slot>,
     /// Present once the transfer has ended.
     snapshots: Option<Vec<FetchedSlot>>,
 }
@@ -99,9 +105,14 @@ impl FollowerRole {
             .is_some_and(|chosen| self.epoch(slot) == Some(chosen.epoch))
     }
 
+    /// The slots that follow some epoch, which may not be known to be chosen yet.
+    pub(super) const fn following(&self) -> &SlotSet {
+        &self.following
+    }
+
     /// Whether a snapshot of the slot is being installed.
     pub(super) fn is_installing(&self, slot: Slot) -> bool {
-        matches!(self.states[slot], FollowerState::Installing(..))
+        self.installing.contains(slot)
     }
 
     fn is_adopting(&self, slot: Slot) -> bool {
@@ -129,13 +140,21 @@ impl FollowerRole {
         self.catch_ups.iter().map(move |catch_up| MoveProgress {
             from: catch_up.owner,
             to: me,
-            slots: catch_up.slot_count,
+            slots: catch_up.slots.len(),
             stage: MoveStage::CatchUp,
         })
     }
 
+    fn set_state(&mut self, slot: Slot, state: FollowerState) {
+        self.states[slot] = state;
+        self.following
+            .set(slot, matches!(state, FollowerState::Following(_)));
+        self.installing
+            .set(slot, matches!(state, FollowerState::Installing(..)));
+    }
+
     fn start_following(&mut self, cx: &mut RoleContext, slot: Slot, epoch: Epoch) {
-        self.states[slot] = FollowerState::Following(epoch);
+        self.set_state(slot, FollowerState::Following(epoch));
         cx.outbox().follow(slot, epoch);
     }
 
@@ -146,7 +165,7 @@ impl FollowerRole {
             self.states[slot]
             && should_stop(epoch)
         {
-            self.states[slot] = FollowerState::Idle;
+            self.set_state(slot, FollowerState::Idle);
         }
     }
 
@@ -199,34 +218,87 @@ impl FollowerRole {
         cx: &mut RoleContext,
         is_proposing: impl Fn(Slot) -> bool,
     ) {
-        let mut due: BTreeMap<NodeId, Vec<(Slot, Epoch)>> = BTreeMap::new();
+        self.report_stale_epochs(cx, &is_proposing);
+
+        let table = cx.slots();
+        let behind = &(table.should_follow() - &self.following) - table.contested();
+        let owners: Vec<NodeId> = table
+            .by_owner()
+            .filter(|&(owner, owned)| cx.is_connected(owner) && !(owned & &behind).is_empty())
+            .map(|(owner, _)| owner)
+            .collect();
+        for owner in owners {
+            let behind = &behind & cx.slots().owned_by(owner);
+            self.start_catch_up(cx, owner, &behind, &is_proposing);
+        }
+    }
+
+    /// Fetches one batch of the slots of `owner` that are `behind`, unless a fetch from it is
+    /// running or the limit is reached.
+    fn start_catch_up(
+        &mut self,
+        cx: &mut RoleContext,
+        owner: NodeId,
+        behind: &SlotSet,
+        is_proposing: &impl Fn(Slot) -> bool,
+    ) {
+        let is_due = |slot: Slot| {
+            self.states[slot] == FollowerState::Idle
+                && self.timers[slot].backoff_until <= cx.now()
+                && !is_proposing(slot)
+                && !self.is_adopting(slot)
+        };
+
+        // Slots where this node counts towards the quorum go before those where it is a learner,
+        // and do not wait for a deferred install.
+        let as_replica = behind & cx.slots().voting();
+        let is_replica = as_replica.iter().any(is_due);
+        let mut running = self
+            .catch_ups
+            .iter()
+            .filter(|other| !is_replica || other.snapshots.is_none());
+        if running.clone().count() >= cx.config().max_concurrent_catch_ups
+            || running.any(|other| other.owner == owner)
+        {
+            return;
+        }
+
+        let is_overdue = cx.now().since(self.last_learner_fetch) >= cx.config().max_hold;
+        let is_needed = |slot| behind.contains(slot) && is_due(slot);
+        let candidates = if is_replica {
+            &as_replica
+        } else if is_overdue || next_to_move(cx, owner).into_iter().any(is_needed) {
+            behind
+        } else {
+            return;
+        };
+        let slots: Vec<(Slot, Epoch)> = candidates
+            .iter()
+            .filter(|&slot| is_due(slot))
+            .filter_map(|slot| Some((slot, cx.slots().chosen(slot)?.epoch)))
+            .collect();
+        if slots.is_empty() {
+            return;
+        }
+        if !is_replica {
+            self.last_learner_fetch = cx.now();
+        }
+        self.start_fetch(cx, owner, slots);
+    }
+
+    fn report_stale_epochs(&mut self, cx: &mut RoleContext, is_proposing: &impl Fn(Slot) -> bool) {
         let mut stale: BTreeMap<(NodeId, Epoch), Vec<SlotRejection>> = BTreeMap::new();
-        for slot in cx.slots().should_follow().iter() {
+        for slot in (cx.slots().should_follow() & cx.slots().contested()).iter() {
             let state = cx.slots().state(slot);
             let Some(chosen) = &state.chosen else {
                 continue;
             };
-            let owner = chosen.owner;
-            let epoch = chosen.epoch;
-            let needs_catch_up = self.epoch(slot) != Some(epoch)
-                && cx.is_connected(owner)
-                && !is_proposing(slot)
-                && !self.is_installing(slot)
-                && !self.is_adopting(slot);
-            if !needs_catch_up {
-                continue;
-            }
-
-            if state.promised > epoch {
-                // The owner needs no report about its own ballot.
-                if state.promised.node != owner && self.is_stale_report_due(cx, slot) {
-                    let rejections = stale.entry((owner, epoch)).or_default();
-                    rejections.push(cx.slots().rejection(slot));
-                }
-            } else if self.states[slot] == FollowerState::Idle
-                && self.timers[slot].backoff_until <= cx.now()
-            {
-                due.entry(owner).or_default().push((slot, epoch));
+            let is_busy = is_proposing(slot) || self.is_installing(slot) || self.is_adopting(slot);
+            // The owner needs no report about its own ballot.
+            let is_stale = state.promised.node != chosen.owner && cx.is_connected(chosen.owner);
+            if is_stale && !is_busy && self.is_stale_report_due(cx, slot) {
+                let rejections = stale.entry((chosen.owner, chosen.epoch)).or_default();
+                rejections.push(cx.slots().rejection(slot));
             }
         }
 
@@ -239,14 +311,11 @@ impl FollowerRole {
             };
             cx.outbox().send(owner, report);
         }
-        for (owner, slots) in due {
-            self.start_fetch(cx, owner, slots);
-        }
     }
 
     /// Returns `true` once per `preempted_timeout`, starting one timeout after the first call.
     fn is_stale_report_due(&mut self, cx: &RoleContext, slot: Slot) -> bool {
-        let next = cx.now().plus(cx.config().preempted_timeout);
+        let next = cx.now().plus(cx.timeout(cx.config().preempted_timeout));
         let report_at = self.timers[slot].report_stale_at.get_or_insert(next);
         let is_due = *report_at <= cx.now();
         if is_due {
@@ -255,23 +324,8 @@ impl FollowerRole {
         is_due
     }
 
-    /// Fetches one batch of `slots`, unless a fetch from `owner` is running or the limit is
-    /// reached.
+    /// Fetches one batch of `slots`.
     fn start_fetch(&mut self, cx: &mut RoleContext, owner: NodeId, mut slots: Vec<(Slot, Epoch)>) {
-        // Slots where this node counts towards the quorum go before those where it is a learner,
-        // and do not wait for a deferred install.
-        let is_replica = slots.iter().any(|&(slot, _)| cx.slots().is_replica(slot));
-        let mut running = self
-            .catch_ups
-            .iter()
-            .filter(|other| !is_replica || other.snapshots.is_none());
-        if running.clone().count() >= cx.config().max_concurrent_catch_ups
-            || running.any(|other| other.owner == owner)
-        {
-            return;
-        }
-        slots.retain(|&(slot, _)| cx.slots().is_replica(slot) == is_replica);
-
         // The commits made during a transfer must fit in the buffer. Slots for which they keep
         // overflowing it are fetched unpaced, in ever smaller batches. One overrun means little,
         // because a new replication stream causes one too. With the default limit, a batch has 128
@@ -286,11 +340,11 @@ impl FollowerRole {
         self.catch_ups.push(CatchUp {
             task,
             owner,
-            slot_count: slots.len(),
+            slots: slots.iter().map(|&(slot, _)| slot).collect(),
             snapshots: None,
         });
         for (slot, epoch) in slots {
-            self.states[slot] = FollowerState::Fetching(task, epoch);
+            self.set_state(slot, FollowerState::Fetching(task, epoch));
         }
     }
 
@@ -331,18 +385,19 @@ impl FollowerRole {
                 if self.states[slot] != FollowerState::Fetching(task, epoch) {
                     continue;
                 }
-                self.states[slot] = if self.may_install(cx, slot, epoch) && !is_proposing(slot) {
+                let state = if self.may_install(cx, slot, epoch) && !is_proposing(slot) {
                     cx.slots_mut().install_snapshot(slot, epoch);
                     FollowerState::Installing(cx.outbox().install_snapshot(snapshot), epoch)
                 } else {
                     FollowerState::Idle
                 };
+                self.set_state(slot, state);
             }
 
             // Slots that are still waiting got no snapshot, and try again later.
-            for slot in Slot::all() {
+            for slot in catch_up.slots {
                 if matches!(self.states[slot], FollowerState::Fetching(own, _) if own == task) {
-                    self.states[slot] = FollowerState::Idle;
+                    self.set_state(slot, FollowerState::Idle);
                     self.back_off(cx, slot);
                 }
             }
@@ -370,14 +425,14 @@ impl FollowerRole {
 
     /// Starts following the slots of an installed snapshot, if their epoch is still current.
     pub(super) fn on_installed(&mut self, cx: &mut RoleContext, task: TaskId) {
-        for slot in Slot::all() {
+        for slot in self.installing.clone().iter() {
             let FollowerState::Installing(own, epoch) = self.states[slot] else {
                 continue;
             };
             if own != task {
                 continue;
             }
-            self.states[slot] = FollowerState::Idle;
+            self.set_state(slot, FollowerState::Idle);
             // Reconciliation skipped some work while the slot was busy.
             cx.slots_mut().mark_changed(slot);
 
@@ -386,9 +441,6 @@ impl FollowerRole {
             {
                 self.timers[slot] = CatchUpTimers::default();
                 self.start_following(cx, slot, epoch);
-                // The next tick may start a hand-off.
-                let now = cx.now();
-                cx.outbox().wake_at(now);
             }
             if !cx.slots().should_hold(slot) {
                 cx.slots_mut().set_obsolete(slot, true);
@@ -500,6 +552,27 @@ impl FollowerRole {
             cx.outbox().send(proposer, reply);
         }
     }
+}
+
+/// The next batch of the slots of `owner` for which this node is a learner.
+///
+/// A learner fetches more slots only when it lacks one of these. It thus keeps to the pace of the
+/// moves, which matters because the owner must send it every commit of the slots that it follows.
+///
+/// All learners go by slot number, so a slot that needs two of them gets both. Slots that cannot
+/// move for now are left out, or they would hold up the others.
+fn next_to_move(cx: &RoleContext, owner: NodeId) -> Vec<Slot> {
+    let table = cx.slots();
+    let is_reachable = |&node: &NodeId| node == cx.me() || cx.is_connected(node);
+    let can_move = |&slot: &Slot| {
+        table.targets(slot).as_slice().iter().all(is_reachable) && cx.can_reach_quorum(slot)
+    };
+    let as_learner = table.should_follow() - table.voting();
+    (&as_learner & table.owned_by(owner))
+        .iter()
+        .filter(can_move)
+        .take(cx.config().max_batch_slots)
+        .collect()
 }
 
 /// Whether `epoch` is that of the chosen configuration, and no higher ballot is promised.

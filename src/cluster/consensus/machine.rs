@@ -16,6 +16,7 @@ use super::force_recovery::ForceRecovery;
 use super::ignored::{IgnoreReason, IgnoredCounts};
 use super::message::{ConsensusMessage, SlotRejection};
 use super::owner::OwnerRole;
+use super::pacer::{Move, Pacer};
 use super::proposal::{ProposalOutcome, ProposalReason};
 use super::proposer::{Proposer, RoundPlan};
 use super::rebalancer::Rebalancer;
@@ -42,12 +43,11 @@ pub(crate) struct Consensus {
     failure_detector: FailureDetector,
     rebalancer: Rebalancer,
     replica_sets: ReplicaSetPlanner,
+    pacer: Pacer,
     anti_entropy: AntiEntropy,
     force_recovery: ForceRecovery,
     /// Slots whose data is dropped once the write of their tombstone is synced (R8).
     pending_drops: BTreeMap<TaskId, SlotSet>,
-    /// Whether to look for hand-offs before the step ends.
-    rebalance_requested: bool,
     quiescence: Option<Quiescence>,
 }
 
@@ -103,10 +103,10 @@ impl Consensus {
             failure_detector: FailureDetector::default(),
             rebalancer: Rebalancer::default(),
             replica_sets: ReplicaSetPlanner::default(),
+            pacer: Pacer::new(&config),
             anti_entropy: AntiEntropy::default(),
             force_recovery: ForceRecovery::default(),
             pending_drops: BTreeMap::new(),
-            rebalance_requested: false,
             quiescence: None,
         }
     }
@@ -181,28 +181,35 @@ impl Consensus {
     /// Whether nothing is in progress and nothing is left to start: this node serves what it owns,
     /// follows what it should hold, and has no hand-off or replica set change to make.
     pub(crate) fn is_settled(&self) -> bool {
+        let cx = &self.cx;
+        let table = cx.slots();
+        let has_change = |slot| self.replica_sets.next_replicas(cx, slot).is_some();
+        let has_hand_off = |owner| !self.ready_hand_offs(owner).is_empty();
+        let is_served = |slot| self.owner.serving(slot).is_some();
+
         self.proposer.is_idle()
             && self.follower.is_idle()
             && self.force_recovery.is_idle()
-            && Slot::all().all(|slot| self.is_slot_settled(slot))
+            && (table.should_follow() - self.follower.following()).is_empty()
+            && (table.should_follow() & table.contested()).is_empty()
+            && !ReplicaSetPlanner::candidates(cx).iter().any(has_change)
+            && !self.rebalancer.sources(cx).into_iter().any(has_hand_off)
+            && table.owned().iter().all(is_served)
     }
 
-    fn is_slot_settled(&self, slot: Slot) -> bool {
-        let cx = &self.cx;
-        if self.owner.serving(slot).is_none() {
-            let should_serve = cx.slots().owned().contains(slot)
-                || self.rebalancer.wants_hand_off(cx, &self.follower, slot);
-            let is_behind = cx.slots().should_hold(slot) && !self.follower.follows_owner(cx, slot);
-            if should_serve || is_behind {
-                return false;
-            }
-        }
-        self.replica_sets.next_replicas(cx, slot).is_none()
+    fn ready_hand_offs(&self, owner: NodeId) -> Vec<Move> {
+        self.rebalancer
+            .ready_hand_offs(&self.cx, owner, &self.owner, &self.follower)
     }
 
     /// The number of slots that this node owns, whether or not it serves them.
     pub(crate) fn owned_count(&self) -> usize {
         self.cx.slots().owned().len()
+    }
+
+    /// Whether the last [`ConsensusEvent::DiskHealthChanged`] reported a slow disk.
+    pub(crate) const fn is_disk_slow(&self) -> bool {
+        self.pacer.is_disk_slow()
     }
 
     /// Whether a connected peer has told this node which configurations are chosen.
@@ -255,13 +262,18 @@ impl Consensus {
                 if from == cx.me() {
                     cx.ignore(IgnoreReason::FromSelf);
                 } else {
+                    cx.time_reply(from, &message);
                     self.failure_detector.on_message(cx, from);
                     self.on_message(from, &message);
                 }
             }
-            ConsensusEvent::TargetsChanged { targets, reachable } => {
-                self.on_targets_changed(targets, reachable);
+            ConsensusEvent::TargetsChanged {
+                targets,
+                unavailable,
+            } => {
+                self.on_targets_changed(targets, unavailable);
             }
+            ConsensusEvent::DiskHealthChanged { is_slow } => self.pacer.set_disk_slow(cx, is_slow),
             ConsensusEvent::NodesRemoved { nodes } => {
                 if cx.set_removed(nodes) {
                     self.proposer.on_nodes_removed(cx);
@@ -356,7 +368,6 @@ impl Consensus {
             debug_assert!(self.can_quiesce(), "work appeared during quiescence");
             quiescence.monitored_owners.clone()
         } else {
-            self.rebalance_requested = true;
             self.cx.request_replica_scan();
             monitored_owners(&self.cx)
         };
@@ -389,13 +400,14 @@ impl Consensus {
         self.anti_entropy.on_disconnected(peer);
     }
 
-    fn on_targets_changed(&mut self, targets: Vec<Replicas>, reachable: Vec<NodeId>) {
+    fn on_targets_changed(&mut self, targets: Vec<Replicas>, unavailable: BTreeSet<NodeId>) {
         let cx = &mut self.cx;
         if targets.len() != Slot::count() {
             cx.ignore(IgnoreReason::WrongSize);
             return;
         }
-        self.rebalancer.on_targets_changed(cx, targets, reachable);
+        self.rebalancer.on_targets_changed(cx, targets);
+        self.pacer.set_unavailable(unavailable);
         cx.request_replica_scan();
         self.release_learner_data();
     }
@@ -554,7 +566,12 @@ impl Consensus {
         if outcomes.is_empty() {
             return;
         }
-        self.rebalance_requested = true;
+        for round in self.proposer.take_finished_rounds() {
+            if let ProposalReason::HandOff | ProposalReason::ReplicaChange = round.reason {
+                self.pacer.on_round_finished(&mut self.cx, round);
+            }
+        }
+
         let jitter = self.cx.retry_jitter();
         for &(slot, outcome) in outcomes {
             self.cx.slots_mut().mark_changed(slot);
@@ -658,7 +675,7 @@ impl Consensus {
         // Installing a snapshot blocks the driver for a time that grows with the slots' size, so
         // it takes turns with hand-offs, during which the owner is frozen. Only a learner can wait:
         // a hand-off from a failed owner takes seconds to time out.
-        if std::mem::take(&mut self.rebalance_requested) && !self.follower.has_snapshots() {
+        if self.cx.is_replica_scan_requested() && !self.follower.has_snapshots() {
             self.start_hand_offs();
         }
         let is_handing_off = self.proposer.round_count(ProposalReason::HandOff) > 0;
@@ -673,6 +690,7 @@ impl Consensus {
             });
             self.start_replica_change();
             if self.quiescence.is_none() && self.can_quiesce() {
+                self.pacer.on_settled(self.cx.config());
                 self.quiescence = Some(Quiescence {
                     monitored_owners: monitored_owners(&self.cx),
                 });
@@ -709,30 +727,46 @@ impl Consensus {
         }
     }
 
+    fn may_start_moves(&self) -> bool {
+        let now = self.cx.now();
+        self.rebalancer.are_targets_stable(now) && !self.pacer.is_paused(now)
+    }
+
+    /// Starts one batch of hand-offs from each owner that no round is taking slots from yet.
     fn start_hand_offs(&mut self) {
-        let plans = self.rebalancer.plan(
-            &self.cx,
-            &self.owner,
-            &self.follower,
-            &self.proposer,
-            &self.failure_detector,
-        );
-        for plan in plans {
-            self.start_round(plan);
+        if !self.may_start_moves() {
+            return;
+        }
+        let me = self.cx.me();
+        for owner in self.rebalancer.sources(&self.cx) {
+            let running = || self.proposer.previous_owners().filter(|&from| from != me);
+            let must_wait = running().count() >= self.cx.config().max_concurrent_moves
+                || running().any(|from| from == owner)
+                // The owner's promise would queue behind its long reply to the first digest, and
+                // the slots would stay frozen meanwhile.
+                || !self.cx.synced_peers().contains(&owner)
+                || self.failure_detector.is_unresponsive(owner);
+            if must_wait {
+                continue;
+            }
+
+            let mut ready = self.ready_hand_offs(owner);
+            ready.retain(|hand_off| self.can_propose(hand_off.slot));
+            let batch = self.pacer.next_batch(&self.cx, ready);
+            self.start_round(RoundPlan::new(ProposalReason::HandOff, owner, batch));
         }
     }
 
     /// Starts one batch of replica set changes, unless one is already running.
     fn start_replica_change(&mut self) {
         let reason = ProposalReason::ReplicaChange;
-        if !self.rebalancer.are_targets_stable(self.cx.now())
-            || self.proposer.round_count(reason) > 0
-        {
+        if !self.may_start_moves() || self.proposer.round_count(reason) > 0 {
             return;
         }
-        let changes = self
+        let ready = self
             .replica_sets
             .ready_changes(&self.cx, &self.owner, |slot| self.can_propose(slot));
+        let changes = self.pacer.next_batch(&self.cx, ready);
         for &(slot, _) in &changes {
             self.replica_sets.record_attempt(&self.cx, slot);
         }

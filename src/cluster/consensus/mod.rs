@@ -37,6 +37,7 @@
 //! | [`follower`] | how a replica gets the owner's data: catch-up and epoch adoption |
 //! | [`failure_detector`] | pre-vote and failover |
 //! | [`rebalancer`], [`replica_set`] | which hand-offs and replica set changes to start |
+//! | [`pacer`], [`reply_timer`] | how fast to make those moves, and how long to wait for replies |
 //! | [`anti_entropy`] | spreads chosen configurations to all nodes |
 //! | [`force_recovery`] | unsafe recovery after a quorum is lost for good |
 //! | [`context`], [`slot_table`], [`outbox`] | state that the roles share |
@@ -145,10 +146,12 @@ mod machine;
 mod message;
 mod outbox;
 mod owner;
+mod pacer;
 mod proposal;
 mod proposer;
 mod rebalancer;
 mod replica_set;
+mod reply_timer;
 mod slot_table;
 mod state;
 

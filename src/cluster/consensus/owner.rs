@@ -80,6 +80,11 @@ impl OwnerRole {
         timers.backoff_until = cx.now().plus(backoff + jitter);
     }
 
+    /// How many proposals for the slot have failed in a row.
+    pub(super) fn failures(&self, slot: Slot) -> u8 {
+        self.timers[slot].consecutive_failures
+    }
+
     /// Whether the slot's backoff has expired.
     pub(super) fn may_propose(&self, now: MonoTime, slot: Slot) -> bool {
         self.timers[slot].backoff_until <= now
@@ -111,7 +116,7 @@ impl OwnerRole {
         // Another proposer may be about to finish, so give it more time.
         let preempted = state.promised > chosen.epoch && state.promised.node != cx.me();
         let delay = if preempted {
-            cx.config().preempted_timeout
+            cx.timeout(cx.config().preempted_timeout)
         } else {
             cx.config().reelection_delay
         };
@@ -128,7 +133,7 @@ impl OwnerRole {
         peer: NodeId,
         promises: &[(Slot, Epoch)],
     ) {
-        let delay = cx.config().preempted_timeout + cx.retry_jitter();
+        let delay = cx.timeout(cx.config().preempted_timeout) + cx.retry_jitter();
         for &(slot, promised) in promises {
             let table = cx.slots();
             let should_replicate = table.targets(slot).contains(peer)

@@ -310,7 +310,7 @@ impl SlotProposal {
             return;
         }
         let owner = self.base.owner;
-        let timeout = cx.config().owner_first_timeout;
+        let timeout = cx.timeout(cx.config().owner_first_timeout);
         let owner_is_late =
             self.prepared.contains(&owner) && cx.now().since(self.waiting_since) >= timeout;
         let is_owner_pending =

@@ -44,6 +44,15 @@ impl RoundPlan {
     }
 }
 
+/// A round whose proposals have all ended.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct FinishedRound {
+    pub(super) reason: ProposalReason,
+    pub(super) started_at: MonoTime,
+    /// Whether any of its proposals has failed.
+    pub(super) has_failed: bool,
+}
+
 /// All running rounds. A slot is in at most one of them.
 #[derive(Debug, Default)]
 pub(super) struct Proposer {
@@ -108,13 +117,14 @@ impl Proposer {
         // T1: the local acceptor promises first.
         acceptor.on_prepare(cx, cx.me(), ballot, &proposals.keys().copied().collect());
 
-        let config = cx.config();
         self.rounds.push(ProposerRound {
             ballot,
             reason: plan.reason,
             owner: plan.owner,
             phase: RoundPhase::LocalPromise,
-            reply_timeout: config.reply_timeout + config.transmission_allowance(proposals.len()),
+            started_at: now,
+            has_failed: false,
+            transmission_allowance: cx.config().transmission_allowance(proposals.len()),
             proposals,
             lingering_since: None,
             outcomes: Vec::new(),
@@ -128,17 +138,32 @@ impl Proposer {
         }
     }
 
-    /// Returns the outcomes of the proposals that have ended, and removes empty rounds.
+    /// Returns the outcomes of the proposals that have ended.
     pub(super) fn take_outcomes(&mut self) -> Vec<(Slot, ProposalOutcome)> {
         let mut outcomes = Vec::new();
         for round in &mut self.rounds {
+            let is_failure = |(_, outcome): &(Slot, _)| *outcome == ProposalOutcome::Failed;
+            round.has_failed |= round.outcomes.iter().any(is_failure);
             outcomes.append(&mut round.outcomes);
         }
-        self.rounds.retain(|round| !round.proposals.is_empty());
         for &(slot, _) in &outcomes {
             self.busy.remove(slot);
         }
         outcomes
+    }
+
+    /// Removes the rounds whose outcomes have all been taken.
+    pub(super) fn take_finished_rounds(&mut self) -> Vec<FinishedRound> {
+        self.rounds
+            .extract_if(.., |round| {
+                round.proposals.is_empty() && round.outcomes.is_empty()
+            })
+            .map(|round| FinishedRound {
+                reason: round.reason,
+                started_at: round.started_at,
+                has_failed: round.has_failed,
+            })
+            .collect()
     }
 
     /// Reacts to a change of the slot's acceptor state.
@@ -277,7 +302,7 @@ impl Proposer {
     pub(super) fn on_tick(&mut self, cx: &mut RoleContext) {
         for round in self.running_rounds() {
             round.prepare_others_if_owner_is_late(cx);
-            let timeout = round.reply_timeout;
+            let timeout = cx.timeout(cx.config().reply_timeout) + round.transmission_allowance;
             round.fail_where(|_, proposal| proposal.is_stalled(cx, timeout));
             round.advance(cx);
         }
@@ -298,8 +323,10 @@ struct ProposerRound {
     /// The owner of the slots when the round started. May be this node.
     owner: NodeId,
     phase: RoundPhase,
-    /// Grows with the batch, because a slot's reply may be queued behind all the others.
-    reply_timeout: Duration,
+    started_at: MonoTime,
+    has_failed: bool,
+    /// Added to the timeout, because a slot's reply may be queued behind those of all the others.
+    transmission_allowance: Duration,
     proposals: BTreeMap<Slot, SlotProposal>,
     /// Since when proposals with a quorum have been waiting for the rest of the batch.
     lingering_since: Option<MonoTime>,

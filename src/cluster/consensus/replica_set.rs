@@ -10,6 +10,7 @@ use ratelimit_core::types::{MonoTime, NodeId, Replicas, Slot, SlotArray, SlotSet
 
 use super::context::RoleContext;
 use super::owner::OwnerRole;
+use super::pacer::Move;
 use super::proposal::NewReplicas;
 use super::state::same_nodes;
 
@@ -121,24 +122,32 @@ impl ReplicaSetPlanner {
         (!same_nodes(&next, &chosen.replicas)).then_some(next)
     }
 
-    /// Up to one batch of the changes that can start now.
+    /// The slots whose replica sets this node may have to change.
+    pub(super) fn candidates(cx: &RoleContext) -> SlotSet {
+        cx.slots().owned() & cx.slots().misplaced()
+    }
+
+    /// The changes that are ready to start.
     pub(super) fn ready_changes(
         &self,
         cx: &RoleContext,
         owner_role: &OwnerRole,
         can_propose: impl Fn(Slot) -> bool,
-    ) -> Vec<(Slot, NewReplicas)> {
-        let table = cx.slots();
-        table
-            .owned()
+    ) -> Vec<Move> {
+        let ready_change = |slot| {
+            owner_role.serving(slot)?;
+            let next = self.next_replicas(cx, slot)?;
+            let change = Move {
+                slot,
+                from: *cx.slots().chosen(slot)?,
+                new_replicas: NewReplicas::Exactly(next),
+                attempts: self.backoff[slot].attempts,
+            };
+            (self.is_ready(cx, slot, &next) && can_propose(slot)).then_some(change)
+        };
+        Self::candidates(cx)
             .iter()
-            .filter(|&slot| table.replicated().contains(slot) && owner_role.serving(slot).is_some())
-            .filter_map(|slot| {
-                let next = self.next_replicas(cx, slot)?;
-                (self.is_ready(cx, slot, &next) && can_propose(slot))
-                    .then_some((slot, NewReplicas::Exactly(next)))
-            })
-            .take(cx.config().max_batch_slots)
+            .filter_map(ready_change)
             .collect()
     }
 

@@ -1,10 +1,13 @@
 //! The in-memory acceptor state and placement target of every slot.
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
 use ratelimit_core::types::{Epoch, NodeId, Replicas, Slot, SlotArray, SlotConfig, SlotSet};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::message::{DIGEST_GROUP_SLOTS, DIGEST_GROUPS, SlotRejection};
-use super::state::{AcceptorState, Completeness};
+use super::state::{AcceptorState, Completeness, same_nodes};
 
 /// Acceptor states and targets, with indexes derived from them.
 ///
@@ -16,10 +19,12 @@ pub(super) struct SlotTable {
     states: SlotArray<AcceptorState>,
     /// The desired replicas by slot index, owner first. Empty until the first targets arrive.
     targets: Vec<Replicas>,
-    // Scanning all slots instead of these three indexes would be a quarter of the cost of a move.
-    owned: SlotSet,
+    // With these indexes, the cost of an event does not grow with the slots that it leaves alone.
+    by_owner: BTreeMap<NodeId, SlotSet>,
     should_follow: SlotSet,
-    replicated: SlotSet,
+    voting: SlotSet,
+    misplaced: SlotSet,
+    contested: SlotSet,
     /// Slots that must be reconciled before the current step ends.
     changed: SlotSet,
     /// Slots whose local data is no longer needed and has not been dropped yet (R8).
@@ -39,9 +44,11 @@ impl SlotTable {
             me,
             states,
             targets: Vec::new(),
-            owned: SlotSet::EMPTY,
+            by_owner: BTreeMap::new(),
             should_follow: SlotSet::EMPTY,
-            replicated: SlotSet::EMPTY,
+            voting: SlotSet::EMPTY,
+            misplaced: SlotSet::EMPTY,
+            contested: SlotSet::EMPTY,
             changed: SlotSet::EMPTY,
             obsolete: SlotSet::EMPTY,
             digest: [None; DIGEST_GROUPS],
@@ -83,8 +90,17 @@ impl SlotTable {
     }
 
     /// Slots that this node owns as far as it knows, whether or not it serves them.
-    pub(super) const fn owned(&self) -> &SlotSet {
-        &self.owned
+    pub(super) fn owned(&self) -> &SlotSet {
+        self.owned_by(self.me)
+    }
+
+    pub(super) fn owned_by(&self, owner: NodeId) -> &SlotSet {
+        self.by_owner.get(&owner).unwrap_or(&SlotSet::EMPTY)
+    }
+
+    /// Each node that owns slots, with those slots.
+    pub(super) fn by_owner(&self) -> impl Iterator<Item = (NodeId, &SlotSet)> {
+        self.by_owner.iter().map(|(&owner, slots)| (owner, slots))
     }
 
     /// Slots that another node owns and that this node should hold as a replica or learner.
@@ -92,9 +108,20 @@ impl SlotTable {
         &self.should_follow
     }
 
-    /// Slots that have, or should have, more than one replica.
-    pub(super) const fn replicated(&self) -> &SlotSet {
-        &self.replicated
+    /// Slots of which this node is a replica, and not just a learner.
+    pub(super) const fn voting(&self) -> &SlotSet {
+        &self.voting
+    }
+
+    /// Slots whose replica set differs from their targets.
+    pub(super) const fn misplaced(&self) -> &SlotSet {
+        &self.misplaced
+    }
+
+    /// Slots for which this node has promised a ballot above the chosen epoch. Their owner is frozen,
+    /// or at least has to start a new epoch.
+    pub(super) const fn contested(&self) -> &SlotSet {
+        &self.contested
     }
 
     /// Whether this node is a replica in the slot's chosen configuration.
@@ -181,12 +208,20 @@ impl SlotTable {
         if new.version() > old.version() {
             self.on_new_config(slot, old.chosen);
         }
+        self.reindex(slot);
         true
     }
 
     fn on_new_config(&mut self, slot: Slot, previous: Option<SlotConfig>) {
         self.digest[slot.index() / DIGEST_GROUP_SLOTS] = None;
-        self.reindex(slot);
+        if let Some(previous) = previous
+            && let Entry::Occupied(mut owned) = self.by_owner.entry(previous.owner)
+        {
+            owned.get_mut().remove(slot);
+            if owned.get().is_empty() {
+                owned.remove();
+            }
+        }
 
         // One of several replicas may have data on disk even if that data is invalid.
         let was_one_of_several = previous.is_some_and(|config| {
@@ -202,15 +237,18 @@ impl SlotTable {
     }
 
     fn reindex(&mut self, slot: Slot) {
-        let wants_replicas = self.targets(slot).as_slice().len() > 1;
-        let chosen = self.chosen(slot);
-        let replicated =
-            chosen.is_some_and(|config| wants_replicas || config.replicas.quorum() > 1);
-        let owned = chosen.is_some_and(|config| config.owner == self.me);
-        let should_follow = !owned && self.should_hold(slot);
-        self.replicated.set(slot, replicated);
-        self.owned.set(slot, owned);
+        let state = self.states[slot];
+        let Some(chosen) = state.chosen else {
+            return;
+        };
+        let should_follow = chosen.owner != self.me && self.should_hold(slot);
+        let is_misplaced = !same_nodes(&chosen.replicas, &self.targets(slot));
+
+        self.by_owner.entry(chosen.owner).or_default().insert(slot);
         self.should_follow.set(slot, should_follow);
+        self.voting.set(slot, chosen.replicas.contains(self.me));
+        self.misplaced.set(slot, is_misplaced);
+        self.contested.set(slot, state.promised > chosen.epoch);
     }
 
     /// Schedules the slot to be reconciled before the current step ends.

@@ -169,6 +169,11 @@ impl Coordinator {
         }
 
         self.step_swim(SwimEvent::Tick);
+        let is_slow = disk_health::must_hold_moves(&self.engine, self.consensus());
+        if is_slow != self.consensus().is_disk_slow() {
+            self.step_consensus(ConsensusEvent::DiskHealthChanged { is_slow })
+                .await;
+        }
         self.driver.tick(&mut self.network).await;
     }
 
@@ -550,11 +555,7 @@ impl Coordinator {
             return;
         }
 
-        let can_take_slots = disk_health::can_take_slots(&self.engine, consensus);
-        if let Some(events) = self
-            .placement
-            .update(&self.members, consensus, can_take_slots)
-        {
+        if let Some(events) = self.placement.update(&self.members, consensus) {
             self.view_changed = true;
             self.neighbours_outdated = true;
             for event in events {

@@ -24,16 +24,13 @@ pub(super) fn must_pause(engine: &Engine, consensus: &Consensus) -> bool {
     engine.committer().disk_blocks_grants() && has_replicated_slots(engine, consensus)
 }
 
-/// Whether the node may start moving slots to itself. It may not while its disk is stalled or slow,
-/// nor shortly afterwards.
+/// Whether moves of slots should wait for the disk: while it is stalled or slow, and shortly
+/// afterwards.
 ///
-/// A disk that has just recovered often stalls again: the node would take its slots back, keep them
-/// frozen during its slow writes, and lose them once more. If each fsync takes seconds, no install
-/// finishes in time, yet each attempt disturbs the owner, because a replica that has promised a
-/// higher ballot stops following and the owner has to start a new epoch. The retry backoff does not
-/// help: it is per slot, and there are hundreds of slots to try.
-pub(super) fn can_take_slots(engine: &Engine, consensus: &Consensus) -> bool {
-    !(engine.committer().disk_is_slow() && has_replicated_slots(engine, consensus))
+/// A disk that has just recovered often stalls again. The node would take its slots back, keep them
+/// frozen during its slow writes, and lose them once more.
+pub(super) fn must_hold_moves(engine: &Engine, consensus: &Consensus) -> bool {
+    engine.committer().disk_is_slow() && has_replicated_slots(engine, consensus)
 }
 
 fn has_replicated_slots(engine: &Engine, consensus: &Consensus) -> bool {

@@ -32,8 +32,6 @@ struct PlacementInputs {
     removed_replicas: Vec<(Slot, NodeId)>,
     /// Unreplicated slots whose owners are down, with those owners. No other node can take them.
     unavailable_slots: Vec<(Slot, NodeId)>,
-    /// The nodes from which this node may take slots.
-    reachable: Vec<NodeId>,
     removed: BTreeSet<NodeId>,
 }
 
@@ -159,15 +157,12 @@ impl Placement {
     }
 
     /// Recomputes the targets. If any input has changed, returns the events that inform consensus.
-    ///
-    /// Unless `can_take_slots`, consensus is given no reachable nodes, so that it starts no moves.
     pub(super) fn update(
         &mut self,
         members: &Members,
         consensus: &Consensus,
-        can_take_slots: bool,
     ) -> Option<[ConsensusEvent; 2]> {
-        let inputs = self.gather_inputs(members, consensus, can_take_slots);
+        let inputs = self.gather_inputs(members, consensus);
         if inputs == self.inputs {
             return None;
         }
@@ -188,23 +183,19 @@ impl Placement {
         }
 
         self.inputs = inputs;
+        let unavailable = self.inputs.nodes.iter().filter(|node| node.unavailable);
         Some([
             ConsensusEvent::NodesRemoved {
                 nodes: self.inputs.removed.clone(),
             },
             ConsensusEvent::TargetsChanged {
                 targets: self.targets.to_vec(),
-                reachable: self.inputs.reachable.clone(),
+                unavailable: unavailable.map(|node| node.node).collect(),
             },
         ])
     }
 
-    fn gather_inputs(
-        &self,
-        members: &Members,
-        consensus: &Consensus,
-        can_take_slots: bool,
-    ) -> PlacementInputs {
+    fn gather_inputs(&self, members: &Members, consensus: &Consensus) -> PlacementInputs {
         let desired_replicas = usize::from(self.desired_replicas);
         let history = members.roster().history();
         let (mut nodes, replaced) = self.ring_nodes(members, consensus);
@@ -230,11 +221,6 @@ impl Placement {
         }
         nodes.sort_by_key(|node| node.node);
 
-        let mut reachable = Vec::new();
-        if can_take_slots {
-            reachable.extend(members.connected());
-            reachable.push(members.local_node());
-        }
         let mut inputs = PlacementInputs {
             positions: inherited_positions(&nodes, history),
             nodes,
@@ -243,7 +229,6 @@ impl Placement {
             was_replicated,
             removed_replicas: Vec::new(),
             unavailable_slots: Vec::new(),
-            reachable,
             removed: members.roster().removed().collect(),
         };
         match inputs.replica_count() {

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::iter::successors;
+use std::ops::{BitAnd, BitOr, Sub};
 
 use serde::{Deserialize, Serialize};
 
@@ -267,6 +268,33 @@ impl SlotSet {
     )]
     pub const fn from_words(words: [u64; SLOT_COUNT as usize / 64]) -> Self {
         Self(words)
+    }
+}
+
+/// The intersection.
+impl BitAnd for &SlotSet {
+    type Output = SlotSet;
+
+    fn bitand(self, other: Self) -> SlotSet {
+        SlotSet(std::array::from_fn(|index| self.0[index] & other.0[index]))
+    }
+}
+
+/// The union.
+impl BitOr for &SlotSet {
+    type Output = SlotSet;
+
+    fn bitor(self, other: Self) -> SlotSet {
+        SlotSet(std::array::from_fn(|index| self.0[index] | other.0[index]))
+    }
+}
+
+/// The difference.
+impl Sub for &SlotSet {
+    type Output = SlotSet;
+
+    fn sub(self, other: Self) -> SlotSet {
+        SlotSet(std::array::from_fn(|index| self.0[index] & !other.0[index]))
     }
 }
 

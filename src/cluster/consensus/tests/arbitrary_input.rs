@@ -373,13 +373,13 @@ impl CheckedNode {
             Action::Disconnected(n) => self.step(ConsensusEvent::Disconnected { peer: node(n) }),
             Action::SingleTarget(n) => self.step(ConsensusEvent::TargetsChanged {
                 targets: vec![Replicas::single(node(n)); usize::from(SLOT_COUNT)],
-                reachable: (1..=3).map(node).collect(),
+                unavailable: [node(3)].into(),
             }),
             Action::ReplicaTargets(nodes) => {
                 let nodes: Vec<NodeId> = nodes.into_iter().map(node).collect();
                 self.step(ConsensusEvent::TargetsChanged {
                     targets: vec![Replicas::from_nodes(&nodes); usize::from(SLOT_COUNT)],
-                    reachable: (1..=3).map(node).collect(),
+                    unavailable: [node(3)].into(),
                 });
             }
             Action::FellBehind(owner, slots) => {

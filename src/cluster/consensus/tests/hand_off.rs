@@ -132,21 +132,21 @@ fn a_proposer_that_installs_too_slowly_backs_off() {
         let mut writes = world.node(2).writes.iter();
         writes.any(|write| matches!(write, Write::Install(..)))
     };
-    let mut waits = Vec::new();
-    for n in 1..=4 {
+    // Longer than the owner ever waits.
+    let install_time = Duration::from_millis(4500);
+    for n in 1..=2 {
         run_until(&mut world, is_installing);
         // The install takes so long that the owner reclaims its slots.
         world.paused.insert(node(2));
-        world.run_for(Duration::from_millis(1500));
+        world.run_for(install_time);
         assert_eq!(world.node(1).serves(), ALL);
         world.paused.clear();
         world.run();
         assert_eq!(attempts(&world), n, "retried without a backoff");
         let since = world.now;
         run_until(&mut world, |world| attempts(world) > n);
-        waits.push(world.now.since(since));
+        assert!(world.now.since(since) >= install_time);
     }
-    assert!(waits.is_sorted_by(|a, b| a < b), "{waits:?}");
     world.run_for(Duration::from_secs(1));
     assert_eq!(world.node(2).serves(), [0, 1, 2, 3]);
 }

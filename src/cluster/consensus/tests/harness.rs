@@ -104,6 +104,8 @@ pub(super) struct World {
     /// recovery.
     pub(super) allow_two_servers: bool,
     pub(super) targets: Vec<Replicas>,
+    /// The nodes that are stopping, according to the targets.
+    pub(super) unavailable: BTreeSet<NodeId>,
 }
 
 impl World {
@@ -167,6 +169,7 @@ impl World {
             events: VecDeque::new(),
             dispatching: false,
             allow_two_servers: false,
+            unavailable: BTreeSet::new(),
             targets: vec![Replicas::single(node(1)); usize::from(SLOT_COUNT)],
         };
         let mut first = first.into_iter();
@@ -571,11 +574,11 @@ impl World {
 
     pub(super) fn retarget(&mut self) {
         let up = self.nodes.iter().filter(|(_, node)| node.up);
-        let reachable: Vec<NodeId> = up.map(|(id, _)| *id).collect();
-        for id in reachable.clone() {
+        let up: Vec<NodeId> = up.map(|(id, _)| *id).collect();
+        for id in up {
             let event = ConsensusEvent::TargetsChanged {
                 targets: self.targets.clone(),
-                reachable: reachable.clone(),
+                unavailable: self.unavailable.clone(),
             };
             self.event(id.0, event);
         }

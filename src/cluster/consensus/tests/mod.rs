@@ -20,6 +20,7 @@ mod forged_messages;
 mod hand_off;
 mod harness;
 mod missing_replica;
+mod pacing;
 mod quiescence;
 mod replicated;
 mod rules;

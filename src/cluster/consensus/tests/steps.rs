@@ -4,6 +4,7 @@
     reason = "each test matches only the effects that it is about"
 )]
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use ratelimit_core::types::{
@@ -332,7 +333,7 @@ fn hand_offs_and_snapshot_installs_take_turns_in_limited_batches() {
     let mut consensus = Consensus::new(me, states, ConsensusConfig::default(), 1);
     let mut step = |ms: u64, event| consensus.step(MonoTime::from_ns(ms * 1_000_000), event);
     let targets = vec![Replicas::single(me); usize::from(SLOT_COUNT)];
-    let reachable = vec![owner, me];
+    let unavailable = BTreeSet::new();
     step(1, ConsensusEvent::Connected { peer: owner });
     let message = ConsensusMessage::DigestAnswered;
     step(
@@ -342,7 +343,13 @@ fn hand_offs_and_snapshot_installs_take_turns_in_limited_batches() {
             message,
         },
     );
-    let effects = step(2, ConsensusEvent::TargetsChanged { targets, reachable });
+    let effects = step(
+        2,
+        ConsensusEvent::TargetsChanged {
+            targets,
+            unavailable,
+        },
+    );
     let effects = step(3, caught_up(&effects));
     let Some(ConsensusEffect::Install { task, slots, .. }) = effects.first() else {
         panic!("{effects:?}");
@@ -367,7 +374,7 @@ fn hand_offs_and_snapshot_installs_take_turns_in_limited_batches() {
     });
     assert_eq!(
         ticks,
-        [0, 0, 64, 0],
+        [0, 0, 16, 0],
         "one batch, once the targets have settled and the owner responds"
     );
     assert_eq!(
@@ -407,9 +414,15 @@ fn slots_that_keep_missing_commits_are_fetched_unpaced_in_smaller_batches() {
     let mut consensus = Consensus::new(me, states, ConsensusConfig::default(), 1);
     let mut now = MonoTime::default();
     let targets = vec![Replicas::single(me); usize::from(SLOT_COUNT)];
-    let reachable = vec![owner, me];
+    let unavailable = BTreeSet::new();
     consensus.step(now, ConsensusEvent::Connected { peer: owner });
-    let mut effects = consensus.step(now, ConsensusEvent::TargetsChanged { targets, reachable });
+    let mut effects = consensus.step(
+        now,
+        ConsensusEvent::TargetsChanged {
+            targets,
+            unavailable,
+        },
+    );
     for expected in [(16, true), (16, true), (8, false), (8, false), (1, false)] {
         let catch_up = effects.iter().find_map(|effect| match effect {
             ConsensusEffect::CatchUp {
@@ -522,7 +535,7 @@ fn a_catch_up_from_local_data_is_void_after_the_learner_dropped_it() {
     };
     let targets_changed = |nodes| ConsensusEvent::TargetsChanged {
         targets: vec![replicas(nodes); usize::from(SLOT_COUNT)],
-        reachable: vec![node(1), node(4)],
+        unavailable: BTreeSet::new(),
     };
     step(ConsensusEvent::Start);
     step(ConsensusEvent::Connected { peer: node(1) });

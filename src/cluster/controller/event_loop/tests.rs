@@ -1,5 +1,6 @@
 //! Drives a controller by hand, without its main loop.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
@@ -74,7 +75,7 @@ async fn begin_move(controller: &mut Controller) {
     let slot = Slot::new(9).unwrap();
     let records = vec![SlotRecord { slot, chosen }];
     let targets = vec![Replicas::single(local); slots];
-    let reachable = vec![local, OTHER];
+    let unavailable = BTreeSet::new();
     let mut step = |event| consensus.step(clock::mono_now(), event);
     step(ConsensusEvent::Connected { peer: OTHER });
     step(ConsensusEvent::Received {
@@ -85,7 +86,10 @@ async fn begin_move(controller: &mut Controller) {
         from: OTHER,
         message: ConsensusMessage::DigestAnswered,
     });
-    let effects = step(ConsensusEvent::TargetsChanged { targets, reachable });
+    let effects = step(ConsensusEvent::TargetsChanged {
+        targets,
+        unavailable,
+    });
     let Some(&ConsensusEffect::CatchUp { task, .. }) = effects.first() else {
         panic!("{effects:?}");
     };
@@ -203,7 +207,7 @@ async fn a_node_that_starts_after_a_failure_replaces_the_failed_node_when_its_pe
 
             let coordinator = &controller.coordinator;
             let mut placement = Placement::new(3, Duration::from_secs(600));
-            placement.update(coordinator.members(), coordinator.consensus(), true);
+            placement.update(coordinator.members(), coordinator.consensus());
             let mut targets = placement.targets().iter();
             assert_eq!(targets.any(|set| set.contains(node)), is_target, "{case}");
         }

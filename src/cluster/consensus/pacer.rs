@@ -1,0 +1,223 @@
+//! Paces planned moves, so that they yield to the checks that a node serves.
+//!
+//! A *move* is a hand-off or a change of a replica set. It freezes its slots for one round, and it
+//! competes with checks for the CPUs, disks and links of the nodes. Whichever of those is short, the
+//! round takes longer, so its duration is the only signal needed. The pacer reacts as TCP does to
+//! congestion (Chiu and Jain, 1989):
+//!
+//! | the round | the next batch | starts |
+//! |---|---|---|
+//! | was quick | is a little larger | at once |
+//! | was slow | is half as large | after a pause as long as the round |
+//! | has failed | is half as large | after that pause, or an exponential backoff if that is longer |
+//!
+//! All of this applies to the whole node. A backoff per slot would not help, because there are
+//! hundreds of other slots to try, and each attempt freezes some more.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use ratelimit_core::types::{MonoTime, NodeId, Slot, SlotConfig};
+
+use super::config::ConsensusConfig;
+use super::context::RoleContext;
+use super::proposal::NewReplicas;
+use super::proposer::FinishedRound;
+
+/// A move that is ready to start.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Move {
+    pub(super) slot: Slot,
+    /// The slot's current configuration. The move is a hand-off unless this node is the owner.
+    pub(super) from: SlotConfig,
+    pub(super) new_replicas: NewReplicas,
+    /// How often it has been tried.
+    pub(super) attempts: u8,
+}
+
+/// How much a move may cost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Urgency {
+    /// A join, a drain, a rebalance or a new replica count. It is paced, and it also waits while
+    /// one of its nodes has frozen slots.
+    Voluntary,
+    /// The slot has lost a replica. The move is paced.
+    Repair,
+    /// The owner is stopping or unfit to serve, so waiting would cost more than moving.
+    Evacuation,
+}
+
+/// Decides which moves may start, and how many at a time.
+#[derive(Debug)]
+pub(super) struct Pacer {
+    batch_slots: usize,
+    consecutive_failures: u8,
+    paused_until: MonoTime,
+    /// Since when voluntary moves have been waiting for frozen slots or for the disk.
+    held_since: Option<MonoTime>,
+    /// The nodes that should own no slots for now. May include this one.
+    unavailable: BTreeSet<NodeId>,
+    is_disk_slow: bool,
+}
+
+impl Pacer {
+    pub(super) const fn new(config: &ConsensusConfig) -> Self {
+        Self {
+            batch_slots: config.initial_batch_slots,
+            consecutive_failures: 0,
+            paused_until: MonoTime::from_ns(0),
+            held_since: None,
+            unavailable: BTreeSet::new(),
+            is_disk_slow: false,
+        }
+    }
+
+    pub(super) fn set_unavailable(&mut self, nodes: BTreeSet<NodeId>) {
+        self.unavailable = nodes;
+    }
+
+    pub(super) const fn is_disk_slow(&self) -> bool {
+        self.is_disk_slow
+    }
+
+    /// A disk that has just recovered often stalls again, so moves resume with the smallest batch.
+    pub(super) const fn set_disk_slow(&mut self, cx: &RoleContext, is_slow: bool) {
+        self.is_disk_slow = is_slow;
+        if is_slow {
+            self.batch_slots = cx.config().min_batch_slots;
+        }
+    }
+
+    /// Starts over when all moves are done. By the next ones, the load may be quite different.
+    pub(super) fn on_settled(&mut self, config: &ConsensusConfig) {
+        self.batch_slots = self.batch_slots.min(config.initial_batch_slots);
+        self.held_since = None;
+    }
+
+    /// Adapts the pace to a round of moves that has ended.
+    pub(super) fn on_round_finished(&mut self, cx: &mut RoleContext, round: FinishedRound) {
+        let config = *cx.config();
+        let duration = cx.now().since(round.started_at);
+        self.consecutive_failures = if round.has_failed {
+            self.consecutive_failures.saturating_add(1)
+        } else {
+            0
+        };
+
+        if !round.has_failed && duration <= config.slow_round {
+            let larger = self.batch_slots + config.min_batch_slots;
+            self.batch_slots = larger.min(config.max_batch_slots);
+            return;
+        }
+
+        self.batch_slots = (self.batch_slots / 2).max(config.min_batch_slots);
+        let mut pause = duration.min(config.max_backoff);
+        if round.has_failed {
+            pause = pause.max(config.backoff(self.consecutive_failures) + cx.retry_jitter());
+        }
+        self.paused_until = self.paused_until.max(cx.now().plus(pause));
+        cx.outbox().wake_at(self.paused_until);
+    }
+
+    /// Whether no move at all may start now, so that the caller need not look for any.
+    pub(super) fn is_paused(&self, now: MonoTime) -> bool {
+        now < self.paused_until && self.unavailable.is_empty()
+    }
+
+    /// Chooses the next batch from `moves`, which may be none of them.
+    pub(super) fn next_batch(
+        &mut self,
+        cx: &RoleContext,
+        moves: Vec<Move>,
+    ) -> Vec<(Slot, NewReplicas)> {
+        if moves.is_empty() {
+            return Vec::new();
+        }
+
+        let frozen = owners_with_frozen_slots(cx);
+        let is_paused = cx.now() < self.paused_until;
+        let is_overdue = self
+            .held_since
+            .is_some_and(|since| cx.now().since(since) >= cx.config().max_hold);
+        let may_start = |urgency, planned: &Move| match urgency {
+            Urgency::Evacuation => true,
+            Urgency::Repair => !is_paused,
+            Urgency::Voluntary => {
+                let is_held =
+                    self.is_disk_slow || frozen.iter().any(|&node| planned.involves(cx, node));
+                !is_paused && (!is_held || is_overdue)
+            }
+        };
+        let mut allowed: Vec<(Urgency, Move)> = moves
+            .into_iter()
+            .map(|planned| (self.urgency(cx, &planned), planned))
+            .filter(|(urgency, planned)| may_start(*urgency, planned))
+            .collect();
+
+        // Moves that keep failing go last, or they would fill every batch.
+        allowed.sort_by_key(|(urgency, planned)| (Reverse(*urgency), planned.attempts));
+        let Some(&(urgency, _)) = allowed.first() else {
+            self.held_since.get_or_insert(cx.now());
+            return Vec::new();
+        };
+        self.held_since = None;
+
+        let batch_slots = match urgency {
+            Urgency::Evacuation => cx.config().max_batch_slots,
+            Urgency::Repair | Urgency::Voluntary => self.batch_slots,
+        };
+        allowed
+            .into_iter()
+            .take_while(|(other, _)| *other == urgency)
+            .take(batch_slots)
+            .map(|(_, planned)| (planned.slot, planned.new_replicas))
+            .collect()
+    }
+
+    fn urgency(&self, cx: &RoleContext, planned: &Move) -> Urgency {
+        let is_hand_off = planned.from.owner != cx.me();
+        let replicas = planned.from.replicas.as_slice();
+        let is_reachable = |&&node: &&NodeId| node == cx.me() || cx.is_connected(node);
+        let copies = replicas.iter().filter(is_reachable).count();
+        let wanted = cx.slots().targets(planned.slot).as_slice().len();
+
+        if is_hand_off && self.is_disk_slow {
+            // The slot would be no better off here.
+            Urgency::Voluntary
+        } else if self.unavailable.contains(&planned.from.owner) {
+            Urgency::Evacuation
+        } else if replicas.len() > 1 && copies < wanted {
+            Urgency::Repair
+        } else {
+            Urgency::Voluntary
+        }
+    }
+}
+
+impl Move {
+    /// Whether `node` owns the slot before or after the move, or gains a replica by it.
+    fn involves(&self, cx: &RoleContext, node: NodeId) -> bool {
+        let gains_replica = match self.new_replicas {
+            NewReplicas::Unchanged => false,
+            NewReplicas::Exactly(new) => new.contains(node) && !self.from.replicas.contains(node),
+        };
+        node == cx.me() || node == self.from.owner || gains_replica
+    }
+}
+
+/// The nodes that have frozen slots, as far as this node can tell from its own promises. Slots
+/// without a quorum do not count, because waiting would not thaw them.
+fn owners_with_frozen_slots(cx: &RoleContext) -> BTreeSet<NodeId> {
+    let table = cx.slots();
+    let held = table.owned() | table.should_follow();
+    let mut owners = BTreeSet::new();
+    for slot in (&held & table.contested()).iter() {
+        if let Some(chosen) = table.chosen(slot)
+            && !owners.contains(&chosen.owner)
+            && cx.can_reach_quorum(slot)
+        {
+            owners.insert(chosen.owner);
+        }
+    }
+    owners
+}
