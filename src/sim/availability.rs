@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use ratelimit_client::Routing;
+use ratelimit_core::protocol::admin::NodeCommand;
 use ratelimit_core::types::{Slot, SlotConfig};
 
 use super::machine::Crash;
@@ -26,6 +27,12 @@ const MAX_UNDISTURBED_LATENCY: Millis = 50;
 
 /// The machine that fails.
 const VICTIM: MachineId = 2;
+
+/// The interval at which the probes make about 100 checks a second.
+const THROTTLED_INTERVAL: Millis = SECOND;
+
+/// Little more than the nodes need for that.
+const THROTTLED_MILLICORES: u64 = 25;
 
 /// How a node fails.
 #[derive(Debug, Clone, Copy)]
@@ -150,6 +157,41 @@ pub(crate) fn distant_join() {
 
     world.add_node();
     world.settle();
+    probes.summarize("all keys", |_| true);
+}
+
+/// Three nodes join three others, and all are short of CPU. That takes long, but no check fails.
+pub(crate) fn throttled_join() {
+    let (mut world, probes) = start_throttled(3);
+    for _ in 0..3 {
+        let id = world.add_node();
+        world.machine(id).set_cpu_quota(Some(THROTTLED_MILLICORES));
+    }
+    finish_throttled(&mut world, &probes);
+}
+
+/// One of four nodes is drained, and all are short of CPU. No check fails.
+pub(crate) fn throttled_drain() {
+    let (mut world, probes) = start_throttled(4);
+    world.command(VICTIM, NodeCommand::Drain);
+    finish_throttled(&mut world, &probes);
+}
+
+fn start_throttled(nodes: u8) -> (World, Probes) {
+    let mut world = start(nodes, LinkQuality::default());
+    let probes = Probes::start(&mut world, THROTTLED_INTERVAL, &[VICTIM]);
+    for id in world.machines() {
+        world.machine(id).set_cpu_quota(Some(THROTTLED_MILLICORES));
+    }
+    world.run_for(3 * SECOND);
+    probes.summarize("all keys before the moves", |_| true);
+    (world, probes)
+}
+
+fn finish_throttled(world: &mut World, probes: &Probes) {
+    let started = now();
+    world.settle_within(900 * SECOND);
+    measurement(format!("the moves took {} s", (now() - started) / SECOND));
     probes.summarize("all keys", |_| true);
 }
 

@@ -10,7 +10,7 @@
 //!
 //! | module | role |
 //! |---|---|
-//! | [`network`], [`disk`], [`machine`] | the simulated hardware, and the process that runs on it |
+//! | [`network`], [`disk`], [`cpu`], [`machine`] | the simulated hardware, and the process that runs on it |
 //! | [`world`] | the cluster: starts, stops and steps the machines |
 //! | [`workload`] | clients that check, refund and reserve, and record a history |
 //! | [`limit_workload`] | the same for the other types of limit, overrides and blocks |
@@ -43,6 +43,7 @@ mod backup;
 mod burst;
 mod catch_up;
 mod control_plane;
+mod cpu;
 mod disk;
 mod invariants;
 mod large_cluster;

@@ -24,6 +24,7 @@ use ratelimit_engine::storage::memory::DiskAccess;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::LocalSet;
 
+use super::cpu::{self, Cpu};
 use super::disk::Disk;
 use super::invariants::{
     ConsensusChecker, DenialChecker, History, LimitHistory, ReplicationChecker, versions,
@@ -106,6 +107,7 @@ pub(crate) struct Machine {
     id: MachineId,
     environment: Rc<Environment>,
     disk: Rc<RefCell<Disk>>,
+    cpu: RefCell<Cpu>,
     /// Whether a process is running. After a crash, the process runs on until the end of its turn,
     /// but can no longer reach the disk or the network.
     is_up: Cell<bool>,
@@ -135,6 +137,7 @@ impl Machine {
             id,
             environment: Rc::clone(environment),
             disk: Rc::new(RefCell::new(Disk::new())),
+            cpu: RefCell::default(),
             is_up: Cell::new(false),
             supported_version: Cell::new(ClusterVersion::NEWEST),
             boots: Cell::new(0),
@@ -188,6 +191,11 @@ impl Machine {
         self.supported_version.set(version);
     }
 
+    /// Limits the machine to thousandths of a core, or with `None` lifts the limit.
+    pub(crate) fn set_cpu_quota(&self, millicores: Option<u64>) {
+        self.cpu.borrow_mut().set_millicores(millicores);
+    }
+
     /// The process misses its turns for `span`.
     pub(crate) fn freeze(&self, freeze: Freeze, span: Millis) {
         tracing::info!("{freeze:?} of machine {} for {span} ms", self.id);
@@ -230,6 +238,7 @@ impl Machine {
     fn observe_effect(&self, effect: &ConsensusEffect) {
         let node = self.disk.borrow().node().expect("the node has started");
         self.environment.consensus.borrow_mut().check(node, effect);
+        self.cpu.borrow_mut().charge(cpu::effect_cost(effect));
 
         if let ConsensusEffect::Install { slots, .. } = effect {
             for install in slots {
@@ -344,6 +353,7 @@ impl Host for Machine {
         } else if let Some(access) = event.downcast_ref::<DiskAccess>() {
             versions::check_write(self.id, &self.disk.borrow(), self.supported_version.get());
             self.disk.borrow_mut().on_access(*access);
+            self.cpu.borrow_mut().charge(cpu::DISK_ACCESS_COST);
             self.reach(format!("disk {access:?}"));
         } else if let Some(restored) = event.downcast_ref() {
             self.disk.replace(Disk::restored(restored));
@@ -423,6 +433,10 @@ impl Process {
             return;
         }
 
+        if self.machine.cpu.borrow_mut().is_throttled() {
+            return;
+        }
+
         // A turn takes a millisecond, so a slow clock skips some.
         let Some(missed) = self.machine.timer_now().checked_sub(self.clock) else {
             return;
@@ -434,7 +448,9 @@ impl Process {
             }
             tasks.run_until(super::time::sleep(1)).await;
         };
-        self.machine.environment.network.deliver(self.machine.id);
+        let packets = self.machine.environment.network.deliver(self.machine.id);
+        let cost = packets * cpu::PACKET_COST;
+        self.machine.cpu.borrow_mut().charge(cost);
         enter(&self.machine, || runtime.block_on(turn));
     }
 }

@@ -79,6 +79,8 @@ pub(crate) enum Fault {
     FailedSync,
     FailedInstall,
     Pause,
+    /// The node, or every node, gets only a small share of a core.
+    CpuShortage,
     /// The node is cut off from the other nodes, but not from the clients.
     Isolation,
     /// The node can send but not receive.
@@ -135,6 +137,7 @@ enum Repair {
     /// A failed write or sync may have lost everything that was not synced.
     Reboot(MachineId),
     Continue(MachineId),
+    LiftCpuQuotas,
     Reconnect(Vec<(MachineId, MachineId)>),
     RestoreNetwork,
     EndPacketLoss(MachineId),
@@ -436,6 +439,7 @@ impl<'a> Nemesis<'a> {
                 self.world.pause(victim);
                 self.schedule(Repair::Continue(victim));
             }
+            Fault::CpuShortage => self.limit_cpu(victim),
             Fault::Isolation => self.partition(&[victim], &others),
             Fault::SendOnly => {
                 let senders = others.into_iter().chain([CLIENT_MACHINE]);
@@ -522,6 +526,17 @@ impl<'a> Nemesis<'a> {
             .entry(due)
             .or_default()
             .push(Repair::EndPacketLoss(victim));
+    }
+
+    fn limit_cpu(&mut self, victim: MachineId) {
+        let millicores = choose(&[10, 30, 100]);
+        let are_all_limited = random_bool(0.5);
+        for id in self.world.machines() {
+            if id == victim || are_all_limited {
+                self.world.machine(id).set_cpu_quota(Some(millicores));
+            }
+        }
+        self.schedule(Repair::LiftCpuQuotas);
     }
 
     /// Upgrades one old node, or all of them. Returns `false` if there is none.
@@ -766,6 +781,11 @@ impl<'a> Nemesis<'a> {
                 self.world.start_node(id);
             }
             Repair::Continue(id) => self.world.unpause(id),
+            Repair::LiftCpuQuotas => {
+                for id in machines {
+                    self.world.machine(id).set_cpu_quota(None);
+                }
+            }
             Repair::Reconnect(links) => {
                 for (from, to) in links {
                     self.world.network().reconnect(from, to);

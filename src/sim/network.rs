@@ -136,8 +136,9 @@ impl Network {
         inboxes.retain(|address, _| machine_at(*address) != machine);
     }
 
-    /// Moves the packets that have arrived at `machine` into its sockets.
-    pub(crate) fn deliver(&self, machine: MachineId) {
+    /// Moves the packets that have arrived at `machine` into its sockets, and counts them.
+    pub(crate) fn deliver(&self, machine: MachineId) -> u64 {
+        let mut delivered = 0;
         let mut readers = Vec::new();
         let mut guard = self.0.lock();
         let state = &mut *guard;
@@ -148,11 +149,13 @@ impl Network {
                 && inbox.packets.len() < MAX_QUEUED_PACKETS
             {
                 inbox.packets.push_back(packet);
+                delivered += 1;
                 readers.append(&mut inbox.readers);
             }
         }
         drop(guard);
         readers.into_iter().for_each(Waker::wake);
+        delivered
     }
 }
 

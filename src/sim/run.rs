@@ -46,6 +46,10 @@ enum Scenario {
     DistantRestart,
     /// A node joins with 40 ms each way
     DistantJoin,
+    /// Three nodes join three that have just enough CPU for their load
+    ThrottledJoin,
+    /// One of four such nodes is drained
+    ThrottledDrain,
     /// Ten minutes of 1 % packet loss
     StableWithLoss,
     /// Ten minutes with a round trip of 80 ms
@@ -170,6 +174,8 @@ impl Plan {
             Scenario::ControlPlane => control_plane::run(self.replicas.unwrap_or(3)),
             Scenario::DistantRestart => availability::distant_restart(),
             Scenario::DistantJoin => availability::distant_join(),
+            Scenario::ThrottledJoin => availability::throttled_join(),
+            Scenario::ThrottledDrain => availability::throttled_drain(),
             Scenario::StableWithLoss => availability::stability(LinkQuality {
                 loss: 0.01,
                 ..LinkQuality::default()

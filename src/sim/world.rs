@@ -164,7 +164,12 @@ impl World {
 
     /// Runs until every slot is served by its target owner and has its target replicas.
     pub(crate) fn settle(&mut self) {
-        let deadline = now() + SETTLE_TIMEOUT;
+        self.settle_within(SETTLE_TIMEOUT);
+    }
+
+    /// Like [`Self::settle`], for a cluster that may take up to `timeout`.
+    pub(crate) fn settle_within(&mut self, timeout: Millis) {
+        let deadline = now() + timeout;
         let mut settled_since = now();
         // Targets change as news spreads, so one look is not enough.
         while now() < settled_since + SECOND && !recorder::has_violation() {

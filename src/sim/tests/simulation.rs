@@ -95,6 +95,8 @@ mod availability {
         slow_disks: "--scenario slow-disks --slots 16",
         distant_restart: "--scenario distant-restart",
         distant_join: "--scenario distant-join",
+        throttled_join: "--scenario throttled-join --slots 1024",
+        throttled_drain: "--scenario throttled-drain --slots 1024",
         large_cluster: "--scenario large-cluster",
         stable_with_loss: "--scenario stable-with-loss --slots 16",
         stable_with_latency: "--scenario stable-with-latency --slots 16",
