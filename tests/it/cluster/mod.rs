@@ -26,6 +26,7 @@ mod quorum_loss;
 mod replacement;
 mod reservations;
 mod steady_state;
+mod throttled_join;
 mod upgrade;
 mod waiter_flood;
 

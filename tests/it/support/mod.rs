@@ -1,6 +1,7 @@
 //! Fixtures for tests that run real processes: nodes, clusters, fault injection, a load generator,
 //! and a checker for the history that it records.
 
+mod cgroup;
 mod checker;
 mod cluster;
 mod data_files;
@@ -19,6 +20,7 @@ mod views;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
+pub(crate) use cgroup::Cgroup;
 pub(crate) use checker::{Granted, fullest_window, violations};
 pub(crate) use cluster::{Cluster, NO_WATERMARK};
 pub(crate) use data_files::{rows_file, set_format};
