@@ -619,7 +619,7 @@ async fn launch(
     };
     let launch = async || {
         let is_new = disk.borrow().node().is_none();
-        Node::launch(options, Ok(policies), is_new, open_store).await
+        Box::pin(Node::launch(options, Ok(policies), is_new, open_store)).await
     };
     let set_aside = || {
         recorder::count("node: set its directory aside");

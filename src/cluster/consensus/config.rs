@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// Tuning parameters of [`super::Consensus`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ConsensusConfig {
     /// Maximum slots per hand-off or replica set change. Small enough that the slots are frozen for
     /// a few milliseconds only, and that each message fits in one frame.

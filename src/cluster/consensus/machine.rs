@@ -95,6 +95,7 @@ impl Consensus {
         seed: u64,
     ) -> Self {
         Self {
+            pacer: Pacer::new(&config),
             cx: RoleContext::new(me, SlotTable::new(me, states), config, seed),
             acceptor: Acceptor::default(),
             proposer: Proposer::default(),
@@ -103,7 +104,6 @@ impl Consensus {
             failure_detector: FailureDetector::default(),
             rebalancer: Rebalancer::default(),
             replica_sets: ReplicaSetPlanner::default(),
-            pacer: Pacer::new(&config),
             anti_entropy: AntiEntropy::default(),
             force_recovery: ForceRecovery::default(),
             pending_drops: BTreeMap::new(),

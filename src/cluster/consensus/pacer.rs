@@ -96,7 +96,7 @@ impl Pacer {
 
     /// Adapts the pace to a round of moves that has ended.
     pub(super) fn on_round_finished(&mut self, cx: &mut RoleContext, round: FinishedRound) {
-        let config = *cx.config();
+        let config = cx.config();
         let duration = cx.now().since(round.started_at);
         self.consecutive_failures = if round.has_failed {
             self.consecutive_failures.saturating_add(1)
@@ -113,7 +113,8 @@ impl Pacer {
         self.batch_slots = (self.batch_slots / 2).max(config.min_batch_slots);
         let mut pause = duration.min(config.max_backoff);
         if round.has_failed {
-            pause = pause.max(config.backoff(self.consecutive_failures) + cx.retry_jitter());
+            let backoff = config.backoff(self.consecutive_failures);
+            pause = pause.max(backoff + cx.retry_jitter());
         }
         self.paused_until = self.paused_until.max(cx.now().plus(pause));
         cx.outbox().wake_at(self.paused_until);
@@ -157,7 +158,7 @@ impl Pacer {
         // Moves that keep failing go last, or they would fill every batch.
         allowed.sort_by_key(|(urgency, planned)| (Reverse(*urgency), planned.attempts));
         let Some(&(urgency, _)) = allowed.first() else {
-            self.held_since.get_or_insert(cx.now());
+            self.held_since.get_or_insert_with(|| cx.now());
             return Vec::new();
         };
         self.held_since = None;

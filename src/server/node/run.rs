@@ -93,13 +93,8 @@ impl Node {
     ) -> Result<Self, StartError> {
         let data_dir = options.data_dir.as_deref();
         let launch = async || {
-            Self::launch(
-                options,
-                policy_file,
-                data_dir.is_none_or(is_new),
-                open_store,
-            )
-            .await
+            let is_new = data_dir.is_none_or(is_new);
+            Box::pin(Self::launch(options, policy_file, is_new, open_store)).await
         };
         let start = async || match data_dir {
             Some(path) => launch_or_rejoin(options, launch, || set_aside(path)).await,

@@ -20,7 +20,8 @@ fn cluster() -> World {
 }
 
 fn target_everything(world: &mut World, nodes: &[u128]) {
-    world.target_all(&Vec::from_iter(0..SLOT_COUNT), nodes);
+    let slots: Vec<_> = (0..SLOT_COUNT).collect();
+    world.target_all(&slots, nodes);
 }
 
 /// The number of slots in each round for which node `from` has prepared node `to`.

@@ -330,7 +330,12 @@ fn hand_offs_and_snapshot_installs_take_turns_in_limited_batches() {
     let owner = node(1);
     let me = node(2);
     let states = Consensus::bootstrap_states(owner);
-    let mut consensus = Consensus::new(me, states, ConsensusConfig::default(), 1);
+    // The learner fetches one batch ahead, and this one needs two catch-ups.
+    let config = ConsensusConfig {
+        max_batch_slots: 256,
+        ..ConsensusConfig::default()
+    };
+    let mut consensus = Consensus::new(me, states, config, 1);
     let mut step = |ms: u64, event| consensus.step(MonoTime::from_ns(ms * 1_000_000), event);
     let targets = vec![Replicas::single(me); usize::from(SLOT_COUNT)];
     let unavailable = BTreeSet::new();
@@ -416,6 +421,11 @@ fn slots_that_keep_missing_commits_are_fetched_unpaced_in_smaller_batches() {
     let targets = vec![Replicas::single(me); usize::from(SLOT_COUNT)];
     let unavailable = BTreeSet::new();
     consensus.step(now, ConsensusEvent::Connected { peer: owner });
+    let digest_answered = ConsensusEvent::Received {
+        from: owner,
+        message: ConsensusMessage::DigestAnswered,
+    };
+    consensus.step(now, digest_answered);
     let mut effects = consensus.step(
         now,
         ConsensusEvent::TargetsChanged {
