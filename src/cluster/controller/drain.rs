@@ -62,8 +62,7 @@ impl Drain {
 
         let consensus = coordinator.consensus();
         let is_drained = consensus.owned_count() == 0 && !has_incoming_moves(consensus);
-        let is_leaving =
-            self.should_leave && status == MemberStatus::Draining && !coordinator.is_removed();
+        let is_leaving = self.should_leave && !coordinator.is_removed();
         if is_drained && is_leaving && !holds_slots(consensus, coordinator.members().local_node()) {
             tracing::info!("left the cluster: this node holds no slots and can be stopped");
             coordinator.set_status(MemberStatus::Left).await;

@@ -148,7 +148,7 @@ async fn a_node_is_not_drained_while_slots_are_moving_to_it() {
         assert_eq!(result.try_recv(), Err(TryRecvError::Empty));
         assert_eq!(
             controller.coordinator.members().status(),
-            MemberStatus::Draining
+            MemberStatus::Stopping
         );
         controller
             .coordinator
