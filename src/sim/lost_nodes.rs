@@ -149,7 +149,9 @@ pub(crate) fn replaced_twice(world: &mut World) {
 pub(crate) fn recent_backup(world: &mut World) {
     let node = world.node_id(1).expect("the node has started");
     let backup = world.machine(1).disk().borrow().backup();
-    world.run_for(2 * SECOND);
+    // A generation only advances when its node writes.
+    block_keys(world);
+    world.run_for(SECOND);
     for id in world.machines() {
         let known = world.machine(id).disk().borrow().generation_of(node);
         assert!(known > backup.generation_of(node), "node {id} is unaware");
