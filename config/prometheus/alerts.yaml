@@ -76,6 +76,16 @@ groups:
           summary: At least {{ $value }} slots of {{ $labels.job }} have too few in-sync replicas.
           runbook: src/docs/runbooks/node-down.md
 
+      # A removal ends RatelimitNodeDown, but not the danger.
+      - alert: RatelimitTwoNodesLeft
+        expr: max by (cluster, namespace, job) (ratelimit_replicas) == 2
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: All grants of {{ $labels.job }} stop if either of its two nodes is down.
+          runbook: src/docs/runbooks/node-down.md
+
       - alert: RatelimitPacketLoss
         expr: ratelimit_lossy_links > 0
         for: 5m

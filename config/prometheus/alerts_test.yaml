@@ -277,6 +277,23 @@ tests:
               summary: Disk writes or syncs on a1 often take seconds.
               runbook: src/docs/runbooks/disk.md
 
+  - name: One of three nodes is removed, next to a cluster of two that was never replicated
+    interval: 1m
+    input_series:
+      - series: 'ratelimit_replicas{job="a", instance="a1"}'
+        values: 3x19 2x20
+      - series: 'ratelimit_replicas{job="b", instance="b1"}'
+        values: 1x40
+    alert_rule_test:
+      - { alertname: RatelimitTwoNodesLeft, eval_time: 30m, exp_alerts: [] }
+      - alertname: RatelimitTwoNodesLeft
+        eval_time: 36m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: a }
+            exp_annotations:
+              summary: All grants of a stop if either of its two nodes is down.
+              runbook: src/docs/runbooks/node-down.md
+
   - name: One node keeps losing packets, and one does so briefly
     interval: 1m
     input_series:

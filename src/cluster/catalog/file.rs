@@ -1,7 +1,7 @@
 //! Decides when the node's own policy file is applied. Sans-IO.
 //!
-//! A node either **follows** its file, or uses it only as the **seed** of a new cluster. A follower
-//! sends each change of its file to the catalog's owner, which [applies it once](find_applied),
+//! A node either **follows** its file, or uses it only as the **seed** of a new cluster. A node that
+//! follows it sends each change to the catalog's owner, which [applies it once](find_applied),
 //! however many nodes receive it.
 //!
 //! - A file has changed if its policies differ from those of the last usable file, which the node

@@ -149,7 +149,7 @@ impl<'a> OperatorCommands<'a> {
     /// Fails if any slot is still to be recovered. That includes the slots of nodes that were
     /// removed before `node`, which may have been waiting for this removal.
     fn ensure_recovered(&self, node: NodeId) -> Result<(), CommandError> {
-        let lost = recovery::lost_slots(self.coordinator, Trigger::RemoveCommand);
+        let lost = recovery::slots_to_recover(self.coordinator, Trigger::RemoveCommand);
         let Some(&recoverer) = lost.keys().next() else {
             return Ok(());
         };
@@ -162,7 +162,7 @@ impl<'a> OperatorCommands<'a> {
         let next_step = if self.coordinator.cluster_version() >= ClusterVersion::V2 {
             "The slots then recover by themselves"
         } else {
-            "The upgrade is not finalized, so then send this command to each node until it succeeds"
+            "Then send this command to each node until it succeeds, as the upgrade is not finalized"
         };
         Err(CommandError::NotRecovered {
             node,

@@ -28,7 +28,10 @@ pub(super) enum Trigger {
 }
 
 /// The slots that can never have a quorum again, by the node that must recover them.
-pub(super) fn lost_slots(coordinator: &Coordinator, trigger: Trigger) -> BTreeMap<NodeId, SlotSet> {
+pub(super) fn slots_to_recover(
+    coordinator: &Coordinator,
+    trigger: Trigger,
+) -> BTreeMap<NodeId, SlotSet> {
     let members = coordinator.members();
     let removed: BTreeSet<NodeId> = members.roster().removed().collect();
     let mut lost: BTreeMap<NodeId, SlotSet> = BTreeMap::new();
@@ -59,7 +62,7 @@ pub(super) fn lost_slots(coordinator: &Coordinator, trigger: Trigger) -> BTreeMa
 /// Recovers the lost slots that fall to this node, unless its view may be out of date.
 pub(super) async fn recover_own_slots(coordinator: &mut Coordinator, trigger: Trigger) {
     let members = coordinator.members();
-    let Some(slots) = lost_slots(coordinator, trigger).remove(&members.local_node()) else {
+    let Some(slots) = slots_to_recover(coordinator, trigger).remove(&members.local_node()) else {
         return;
     };
     let is_synced = |peer| coordinator.consensus().is_synced_with(peer);

@@ -18,10 +18,9 @@ use crate::consensus::Consensus;
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What to do if a node that has lost its data cannot get it back from a quorum.
-pub const NO_QUORUM_HINT: &str = "If a node with intact data is down, start it. Otherwise run \
-    `ratelimitctl node remove` for each node whose data is lost, as `ratelimitctl cluster status` \
-    lists them: slots without a quorum then restart from the copy that is left, if any, with their \
-    keys quarantined";
+pub const NO_QUORUM_HINT: &str = "If a node with intact data is down, start it. Then run \
+    `ratelimitctl cluster status` against an intact node, which says whether to wait or to run \
+    `ratelimitctl node remove`";
 
 /// The progress of replacing this node's predecessors.
 #[derive(Debug, Default)]

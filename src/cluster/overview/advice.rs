@@ -173,7 +173,8 @@ impl fmt::Display for NextStep {
             }
             Self::AcknowledgeLoss => f.write_str(
                 "Recover the overrides from your latest backup, then run `ratelimitctl cluster \
-                 acknowledge-loss`. With `--resume`, that also ends the quarantine.",
+                 acknowledge-loss`. With `--resume`, that also ends the quarantine, and keys can \
+                 then exceed their limits by the lost grants.",
             ),
             Self::RejoinNode { instructions, .. } => f.write_str(&sentence(instructions)),
             Self::CheckNodes { nodes } => {

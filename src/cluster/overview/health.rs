@@ -245,7 +245,7 @@ fn outages(cluster: &ClusterSnapshot<'_>) -> Vec<Fault> {
     }
     let unserved = unserved.saturating_sub(moving_slots(cluster));
 
-    // Silent nodes are taken to be the cause of all of these, and failing that, removed ones.
+    // Blame these slots on the silent nodes or, if there are none, on an unfinished removal.
     if silent.is_empty() && !removed_owners.is_empty() {
         let cause = format!("the removal of {} is unfinished", names(&removed_owners));
         let nodes = references(&removed_owners);

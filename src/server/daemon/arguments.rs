@@ -132,7 +132,7 @@ pub(crate) struct Dev {
         overrides_with = "nodes"
     )]
     pub(crate) nodes: u16,
-    /// Replicas per slot, 1 or 3; with fewer than three nodes, each slot has one
+    /// Replicas per slot, 1 or 3; until the cluster first has three nodes, each slot has one
     #[arg(long, value_name = "N", default_value_t = 3)]
     pub(crate) replicas: u8,
     /// Listen address of the first node; further nodes use the following ports

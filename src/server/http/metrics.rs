@@ -321,10 +321,12 @@ fn write_slots(out: &mut MetricWriter<'_>, status: &NodeStatus, ring: &RingStatu
     let replicas = &ring.replicas;
     // Without a replication status these gauges have no sample, because a zero would look healthy.
     let sample = |value: Option<u64>| value.map(|value| ([], value));
-    let if_reported = |slots: u32| sample((replicas.wanted > 0).then_some(slots.into()));
+    let if_reported = |count: u32| sample((replicas.wanted > 0).then_some(count.into()));
     let under_replicated = (replicas.wanted > 0).then(|| replicas.under_replicated_slots());
     let moving_slots = ring.hand_offs.iter().map(|hand_off| u64::from(hand_off.slots)).sum();
     out.gauge("ratelimit_slots_served", ring.load.slots.into(), "Slots that this node serves.")?;
+    out.gauges("ratelimit_replicas", if_reported(replicas.possible.into()),
+        "Replicas per slot. Fewer than configured if the cluster has too few nodes.")?;
     out.gauges("ratelimit_slots_held", if_reported(replicas.held),
         "Slots of which this node is, or should be, a replica but not the owner.")?;
     out.gauges("ratelimit_slots_behind", if_reported(replicas.behind),

@@ -248,7 +248,7 @@ fn render_missed(missed: &[MissedNode], skipped_slots: u64, page: &mut Page) {
     } else if skipped_slots > 0 {
         page.line(&format!(
             "may have skipped {}, which had no owner or kept moving; run this again when \
-             `ratelimitctl cluster status` reports neither",
+             `ratelimitctl ring` shows neither",
             plural(skipped_slots, "slot")
         ));
     }

@@ -97,10 +97,10 @@ enum NodeSubcommand {
     },
     /// Remove a node that has failed permanently, giving up any counts that only it had
     ///
-    /// Slots that are replicated on other nodes lose nothing. Slots that only this node held
-    /// restart empty on other nodes. To avoid exceeding a limit, their keys are quarantined for one
-    /// window, and calendar quotas until their period ends: they are denied, or decided by the
-    /// policy's `on_failure`. The stored overrides of those keys are lost.
+    /// Slots that keep a quorum lose nothing. The others restart from the copy that is left. If
+    /// there is none, they restart empty, and their stored overrides are lost. To avoid exceeding a
+    /// limit, their keys are quarantined for one window, and calendar quotas until their period
+    /// ends: they are denied, or decided by the policy's `on_failure`.
     ///
     /// The command waits until the slots that have lost their quorum have restarted, which needs all
     /// other nodes to be up. If that fails, it says what is left.
@@ -169,7 +169,7 @@ impl NodeArgs {
             NodeSubcommand::Remove { node, yes, force } => {
                 let remove =
                     async |admin: &Admin| remove(connector, admin, &node, yes, force).await;
-                // The node takes as long to answer as when it waits for the catalog.
+                // The node waits for slots to recover, so use the longer timeout of the catalog.
                 connector.with_catalog(remove).await?
             }
         };

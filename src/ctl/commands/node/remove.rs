@@ -80,6 +80,12 @@ impl<'a> Removal<'a> {
 
     /// Describes what happens to the node's counts.
     pub(super) fn consequence(&self) -> String {
+        if self.ring.replicas.possible == 2 {
+            let text = "Only one copy will remain. All slots restart from it, and all keys are \
+                        quarantined for one window or calendar period.";
+            return text.to_owned();
+        }
+
         let owned = SlotAssignment::from_ring(self.ring).owned_by(self.id());
         let slots = plural(owned, "slot");
         let is_replicated = self.ring.replicas.wanted > 1;
@@ -219,6 +225,15 @@ mod tests {
             let question = remove_node_2(&ring, &[]).question();
             assert!(question.contains(expected), "{question}");
         }
+    }
+
+    #[test]
+    fn the_prompt_says_that_one_of_two_survivors_takes_every_quorum_with_it() {
+        let mut ring = ring(1, &[1, 2], &[(4096, 0, 0)]);
+        ring.replicas.wanted = 3;
+        ring.replicas.possible = 2;
+        let question = remove_node_2(&ring, &[]).question();
+        assert!(question.contains("all keys are quarantined"), "{question}");
     }
 
     #[test]

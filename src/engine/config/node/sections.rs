@@ -35,8 +35,8 @@ pub struct ClusterConfig {
     #[serde(deserialize_with = "values::integer::<_, _, 1, { MAX_WEIGHT as u64 }>")]
     pub weight: u32,
     /// Replicas per slot, 1 or 3. Used only when the cluster is created;
-    /// `ratelimitctl cluster set replicas` changes it later. With fewer than three nodes, each slot
-    /// has one replica. Default: 3.
+    /// `ratelimitctl cluster set replicas` changes it later. Until the cluster first has three
+    /// nodes, each slot has one replica. Default: 3.
     #[serde(deserialize_with = "values::integer::<_, _, 1, 3>")]
     pub replicas: u8,
     /// The node's failure domain, at most 64 bytes. A slot's replicas are spread across zones where
