@@ -58,7 +58,8 @@ pub(super) enum FileAction {
 pub(super) struct FileProgress {
     /// The hash of the last usable contents whose change, if any, has been dealt with.
     hash: Option<u64>,
-    /// The version as which the file's last change was applied, by any node. 0 if that is unknown.
+    /// The version as which the file's last change was applied, by any node. It is 1 if the
+    /// history does not say, and 0 until the history has been seen.
     ///
     /// A rollback to the file's contents does not move it: the file has yet to receive the change
     /// that was rolled back.
@@ -153,16 +154,19 @@ impl FileTracker {
         self.contents = Err(reason.into());
     }
 
-    /// Returns the progress to store. A file that has never changed is looked up in the history.
+    /// Returns the progress to store.
+    ///
+    /// A file that has never changed is looked up in the history, but only once. If other files
+    /// later return to its contents, it has yet to receive the change that they have reverted.
     pub(super) fn advance(&mut self, active: &Catalog) -> FileProgress {
-        if self.progress.matched == 0 && self.pending.is_none() {
+        if self.progress.matched == 0 && self.pending.is_none() && active.version() > 0 {
             let is_from_this_file = |entry: &&VersionEntry| {
                 let has_contents = self.progress.hash == Some(entry.hash);
                 let file = entry.author.file();
                 file.is_some_and(|node| node == self.node || has_contents)
             };
             let newest = active.head().versions().find(is_from_this_file);
-            self.progress.matched = newest.map_or(0, |entry| entry.version);
+            self.progress.matched = newest.map_or(1, |entry| entry.version);
         }
         self.progress
     }

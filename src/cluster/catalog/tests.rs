@@ -288,6 +288,18 @@ fn a_late_file_does_not_undo_a_revert_of_the_other_files() {
 }
 
 #[test]
+fn a_late_file_does_not_undo_a_revert_in_a_restored_cluster() {
+    let mut cluster = TestCluster::without_nodes(5, Author::admin("ops"));
+    cluster.join(true, Ok(file(1)));
+    cluster.join(true, Ok(file(1)));
+    cluster.load(0, 2);
+    cluster.load(0, 1);
+    cluster.reconcile(1);
+    cluster.load(1, 2);
+    cluster.assert_active(1);
+}
+
+#[test]
 fn a_change_that_an_admin_has_made_first_is_applied_once_too() {
     let mut cluster = TestCluster::new(2, true);
     cluster.apply(2);
