@@ -144,6 +144,19 @@ pub(crate) fn replaced_twice(world: &mut World) {
     assert_eq!(placement(world), before);
 }
 
+/// A node that has handed off all of its slots and stopped does not keep a new node from taking its
+/// share.
+pub(crate) fn stopped_partner(world: &mut World) {
+    world.terminate(2);
+    world.run_until(30 * SECOND, |world| !world.machine(2).is_up());
+    world.run_for(8 * SECOND);
+
+    let new = world.add_node();
+    let has_slots = |world: &World| Slot::all().any(|slot| world.owner(slot) == Some(new));
+    let took_slots = world.run_until(30 * SECOND, has_slots);
+    assert!(took_slots, "the new node owns no slot");
+}
+
 /// Every peer would recognize a backup that is two seconds old, even if it shares no slot with the
 /// node.
 pub(crate) fn recent_backup(world: &mut World) {

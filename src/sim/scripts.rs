@@ -76,6 +76,8 @@ pub(crate) enum Script {
     RemovalWithAbsentNode,
     /// A node's successor is replaced too; use five nodes
     ReplacedTwice,
+    /// One of two nodes is stopped for good, and another one joins
+    StoppedPartner,
     /// All peers can tell a recent backup from its original; use seven nodes and one replica
     RecentBackup,
     /// Admins change the policies on both sides of a partition
@@ -88,6 +90,10 @@ pub(crate) enum Script {
 
 impl Script {
     pub(crate) fn run(self, nodes: u8, replicas: u8) {
+        let nodes = match self {
+            Self::StoppedPartner => 2,
+            _ => nodes,
+        };
         let quarantines = self == Self::MovedQuarantine;
         let version = match self {
             Self::SuccessiveLossesInVersion1 => ClusterVersion::V1,
@@ -139,6 +145,7 @@ impl Script {
             Self::WipedPair => lost_nodes::wiped_pair(&mut world),
             Self::RemovalWithAbsentNode => lost_nodes::removal_with_absent_node(&mut world),
             Self::ReplacedTwice => lost_nodes::replaced_twice(&mut world),
+            Self::StoppedPartner => lost_nodes::stopped_partner(&mut world),
             Self::RecentBackup => lost_nodes::recent_backup(&mut world),
             Self::IsolatedCatalogOwner => policy_workload::isolated_owner(&mut world),
             Self::KilledCatalogOwner => policy_workload::killed_writer(&mut world),

@@ -217,7 +217,8 @@ impl Placement {
             }
         }
         if is_short(&nodes) {
-            nodes.extend(replaced);
+            let has_replicas = |node: &PlacementNode| holds_slots(consensus, node.node);
+            nodes.extend(replaced.into_iter().filter(has_replicas));
         }
         nodes.sort_by_key(|node| node.node);
 

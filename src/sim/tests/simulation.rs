@@ -176,6 +176,7 @@ mod lost_nodes {
         removal_with_absent_node_and_one_replica:
             "--script removal-with-absent-node --nodes 5 --replicas 1",
         replaced_twice: "--script replaced-twice --nodes 5",
+        stopped_partner: "--script stopped-partner",
         recent_backup: "--script recent-backup --nodes 7 --replicas 1",
     }
 }
