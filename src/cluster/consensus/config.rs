@@ -12,8 +12,10 @@ pub(crate) struct ConsensusConfig {
     pub(crate) initial_batch_slots: usize,
     /// The batch of moves shrinks no further than this, and grows by this much after a quick round.
     pub(crate) min_batch_slots: usize,
-    /// A round of moves that takes longer slows the following ones down. It is half of a check's
-    /// default timeout, and more than a round needs between distant zones.
+    /// A round of moves that is delayed by more than this slows the following ones down.
+    pub(crate) max_queueing_delay: Duration,
+    /// So does any round that takes longer than this. It is half of a check's default timeout, and
+    /// more than a round needs between distant zones.
     pub(crate) slow_round: Duration,
     /// How long moves wait for something that may never happen, before one batch goes ahead.
     pub(crate) max_hold: Duration,
@@ -61,8 +63,9 @@ impl Default for ConsensusConfig {
     fn default() -> Self {
         Self {
             max_batch_slots: 64,
-            initial_batch_slots: 16,
+            initial_batch_slots: 8,
             min_batch_slots: 4,
+            max_queueing_delay: Duration::from_millis(100),
             slow_round: Duration::from_millis(500),
             max_hold: Duration::from_secs(30),
             max_concurrent_moves: 4,

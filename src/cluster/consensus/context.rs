@@ -8,6 +8,7 @@ use ratelimit_core::types::{Epoch, MonoTime, NodeId, Slot, SlotConfig, SplitMix6
 
 use super::config::ConsensusConfig;
 use super::event::{ConsensusEffect, TaskId};
+use super::force_recovery::FORCED_JUMP;
 use super::ignored::{IgnoreReason, IgnoredCounts};
 use super::message::ConsensusMessage;
 use super::outbox::Outbox;
@@ -155,6 +156,28 @@ impl RoleContext {
 
     pub(super) fn is_connected(&self, node: NodeId) -> bool {
         self.peers.contains(&node)
+    }
+
+    /// Whether `node` is this one, or is connected.
+    pub(super) fn is_reachable(&self, node: NodeId) -> bool {
+        node == self.me || self.is_connected(node)
+    }
+
+    /// How many of the copies that the slot should have are gone or out of reach. A slot that is
+    /// not replicated yet has lost none.
+    pub(super) fn lost_copies(&self, slot: Slot) -> usize {
+        let Some(chosen) = self.slots.chosen(slot) else {
+            return 0;
+        };
+        let replicas = chosen.replicas.as_slice();
+        let was_recovered_by_force = chosen.version >= FORCED_JUMP;
+        if replicas.len() == 1 && !was_recovered_by_force {
+            return 0;
+        }
+
+        let wanted = self.slots.targets(slot).as_slice().len();
+        let reachable = replicas.iter().filter(|&&node| self.is_reachable(node));
+        wanted.saturating_sub(reachable.count())
     }
 
     pub(super) fn add_peer(&mut self, peer: NodeId) {

@@ -212,10 +212,11 @@ impl FollowerRole {
     // Catch-up.
 
     /// Starts catch-ups for the slots that should follow a connected owner but do not. Slots for
-    /// which `is_proposing` holds are skipped.
+    /// which `is_proposing` holds are skipped. `batch_slots` is the present size of a batch of moves.
     pub(super) fn start_catch_ups(
         &mut self,
         cx: &mut RoleContext,
+        batch_slots: usize,
         is_proposing: impl Fn(Slot) -> bool,
     ) {
         self.report_stale_epochs(cx, &is_proposing);
@@ -229,7 +230,7 @@ impl FollowerRole {
             .collect();
         for owner in owners {
             let behind = &behind & cx.slots().owned_by(owner);
-            self.start_catch_up(cx, owner, &behind, &is_proposing);
+            self.start_catch_up(cx, owner, &behind, batch_slots, &is_proposing);
         }
     }
 
@@ -240,6 +241,7 @@ impl FollowerRole {
         cx: &mut RoleContext,
         owner: NodeId,
         behind: &SlotSet,
+        batch_slots: usize,
         is_proposing: &impl Fn(Slot) -> bool,
     ) {
         let is_due = |slot: Slot| {
@@ -264,13 +266,15 @@ impl FollowerRole {
         }
 
         let is_overdue = cx.now().since(self.last_learner_fetch) >= cx.config().max_hold;
-        let is_needed = |slot| behind.contains(slot) && is_due(slot);
         let candidates = if is_replica {
-            &as_replica
-        } else if is_overdue || next_to_move(cx, owner).into_iter().any(is_needed) {
-            behind
+            as_replica
+        } else if is_overdue {
+            // The slots that are next may never move.
+            let due = behind.iter().filter(|&slot| is_due(slot));
+            due.take(batch_slots).collect()
         } else {
-            return;
+            // One batch can move while the other is fetched.
+            behind & &next_to_move(cx, owner, 2 * batch_slots)
         };
         let slots: Vec<(Slot, Epoch)> = candidates
             .iter()
@@ -554,25 +558,26 @@ impl FollowerRole {
     }
 }
 
-/// The next batch of the slots of `owner` for which this node is a learner.
+/// Of the slots of `owner` for which this node is a learner, the next `count` to be repaired and the
+/// next `count` to move otherwise.
 ///
-/// A learner fetches more slots only when it lacks one of these. It thus keeps to the pace of the
-/// moves, which matters because the owner must send it every commit of the slots that it follows.
+/// A learner fetches only these. It thus keeps to the pace of the moves, which matters because the
+/// owner must send it every commit of the slots that it follows.
 ///
 /// All learners go by slot number, so a slot that needs two of them gets both. Slots that cannot
 /// move for now are left out, or they would hold up the others.
-fn next_to_move(cx: &RoleContext, owner: NodeId) -> Vec<Slot> {
+fn next_to_move(cx: &RoleContext, owner: NodeId, count: usize) -> SlotSet {
     let table = cx.slots();
-    let is_reachable = |&node: &NodeId| node == cx.me() || cx.is_connected(node);
-    let can_move = |&slot: &Slot| {
-        table.targets(slot).as_slice().iter().all(is_reachable) && cx.can_reach_quorum(slot)
+    let as_learner = &(table.should_follow() - table.voting()) & table.owned_by(owner);
+    let with_quorum = || as_learner.iter().filter(|&slot| cx.can_reach_quorum(slot));
+    let can_reach_targets = |&slot: &Slot| {
+        let targets = table.targets(slot);
+        targets.as_slice().iter().all(|&node| cx.is_reachable(node))
     };
-    let as_learner = table.should_follow() - table.voting();
-    (&as_learner & table.owned_by(owner))
-        .iter()
-        .filter(can_move)
-        .take(cx.config().max_batch_slots)
-        .collect()
+
+    let repairs = with_quorum().filter(|&slot| cx.lost_copies(slot) > 0);
+    let moves = with_quorum().filter(can_reach_targets);
+    repairs.take(count).chain(moves.take(count)).collect()
 }
 
 /// Whether `epoch` is that of the chosen configuration, and no higher ballot is promised.

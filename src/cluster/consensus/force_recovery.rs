@@ -27,7 +27,7 @@ use super::state::Completeness;
 
 /// The minimum increase of version and ballot counter: far more than a lone node uses by
 /// restarting.
-const FORCED_JUMP: u64 = 1 << 20;
+pub(super) const FORCED_JUMP: u64 = 1 << 20;
 
 /// The forced configurations being installed.
 #[derive(Debug, Default)]

@@ -685,9 +685,11 @@ impl Consensus {
             });
 
         if self.cx.take_replica_scan_request() {
-            self.follower.start_catch_ups(&mut self.cx, |slot| {
-                self.proposer.is_busy(slot) || self.force_recovery.is_installing(slot)
-            });
+            let batch_slots = self.pacer.batch_slots();
+            self.follower
+                .start_catch_ups(&mut self.cx, batch_slots, |slot| {
+                    self.proposer.is_busy(slot) || self.force_recovery.is_installing(slot)
+                });
             self.start_replica_change();
             if self.quiescence.is_none() && self.can_quiesce() {
                 self.pacer.on_settled(self.cx.config());

@@ -2,13 +2,16 @@
 //!
 //! A *move* is a hand-off or a change of a replica set. It freezes its slots for one round, and it
 //! competes with checks for the CPUs, disks and links of the nodes. Whichever of those is short, the
-//! round takes longer, so its duration is the only signal needed. The pacer reacts as TCP does to
-//! congestion (Chiu and Jain, 1989):
+//! round takes longer, so its duration is the only signal needed. As in LEDBAT (RFC 6817), a round
+//! is slow if it takes much longer than the quickest recent one. So 300 ms is slow within a rack,
+//! where it means that work is queueing, but not between distant zones.
+//!
+//! The pacer reacts as TCP does to congestion (Chiu and Jain, 1989):
 //!
 //! | the round | the next batch | starts |
 //! |---|---|---|
 //! | was quick | is a little larger | at once |
-//! | was slow | is half as large | after a pause as long as the round |
+//! | was slow | is half as large | after a pause twice as long as the round |
 //! | has failed | is half as large | after that pause, or an exponential backoff if that is longer |
 //!
 //! All of this applies to the whole node. A backoff per slot would not help, because there are
@@ -16,6 +19,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use ratelimit_core::types::{MonoTime, NodeId, Slot, SlotConfig};
 
@@ -23,6 +27,9 @@ use super::config::ConsensusConfig;
 use super::context::RoleContext;
 use super::proposal::NewReplicas;
 use super::proposer::FinishedRound;
+
+/// How much each round may raise the base duration, so that a very quick one is soon forgotten.
+const BASE_ROUND_DRIFT: Duration = Duration::from_millis(10);
 
 /// A move that is ready to start.
 #[derive(Debug, Clone, Copy)]
@@ -41,8 +48,8 @@ enum Urgency {
     /// A join, a drain, a rebalance or a new replica count. It is paced, and it also waits while
     /// one of its nodes has frozen slots.
     Voluntary,
-    /// The slot has lost a replica. The move is paced.
-    Repair,
+    /// The slot has lost replicas. The move is paced, and those that have lost most go first.
+    Repair { lost_copies: usize },
     /// The owner is stopping or unfit to serve, so waiting would cost more than moving.
     Evacuation,
 }
@@ -51,6 +58,8 @@ enum Urgency {
 #[derive(Debug)]
 pub(super) struct Pacer {
     batch_slots: usize,
+    /// How long a round takes without queueing: about as long as the quickest recent one.
+    base_round: Duration,
     consecutive_failures: u8,
     paused_until: MonoTime,
     /// Since when voluntary moves have been waiting for frozen slots or for the disk.
@@ -64,12 +73,17 @@ impl Pacer {
     pub(super) const fn new(config: &ConsensusConfig) -> Self {
         Self {
             batch_slots: config.initial_batch_slots,
+            base_round: config.slow_round,
             consecutive_failures: 0,
             paused_until: MonoTime::from_ns(0),
             held_since: None,
             unavailable: BTreeSet::new(),
             is_disk_slow: false,
         }
+    }
+
+    pub(super) const fn batch_slots(&self) -> usize {
+        self.batch_slots
     }
 
     pub(super) fn set_unavailable(&mut self, nodes: BTreeSet<NodeId>) {
@@ -104,14 +118,20 @@ impl Pacer {
             0
         };
 
-        if !round.has_failed && duration <= config.slow_round {
+        if !round.has_failed {
+            self.base_round = duration.min(self.base_round + BASE_ROUND_DRIFT);
+        }
+
+        // Twice the base, because a hand-off has more phases than a change of replicas.
+        let expected = 2 * self.base_round + config.max_queueing_delay;
+        if !round.has_failed && duration <= expected.min(config.slow_round) {
             let larger = self.batch_slots + config.min_batch_slots;
             self.batch_slots = larger.min(config.max_batch_slots);
             return;
         }
 
         self.batch_slots = (self.batch_slots / 2).max(config.min_batch_slots);
-        let mut pause = duration.min(config.max_backoff);
+        let mut pause = (2 * duration).min(config.max_backoff);
         if round.has_failed {
             let backoff = config.backoff(self.consecutive_failures);
             pause = pause.max(backoff + cx.retry_jitter());
@@ -142,7 +162,7 @@ impl Pacer {
             .is_some_and(|since| cx.now().since(since) >= cx.config().max_hold);
         let may_start = |urgency, planned: &Move| match urgency {
             Urgency::Evacuation => true,
-            Urgency::Repair => !is_paused,
+            Urgency::Repair { .. } => !is_paused,
             Urgency::Voluntary => {
                 let is_held =
                     self.is_disk_slow || frozen.iter().any(|&node| planned.involves(cx, node));
@@ -165,7 +185,7 @@ impl Pacer {
 
         let batch_slots = match urgency {
             Urgency::Evacuation => cx.config().max_batch_slots,
-            Urgency::Repair | Urgency::Voluntary => self.batch_slots,
+            Urgency::Repair { .. } | Urgency::Voluntary => self.batch_slots,
         };
         allowed
             .into_iter()
@@ -177,18 +197,15 @@ impl Pacer {
 
     fn urgency(&self, cx: &RoleContext, planned: &Move) -> Urgency {
         let is_hand_off = planned.from.owner != cx.me();
-        let replicas = planned.from.replicas.as_slice();
-        let is_reachable = |&&node: &&NodeId| node == cx.me() || cx.is_connected(node);
-        let copies = replicas.iter().filter(is_reachable).count();
-        let wanted = cx.slots().targets(planned.slot).as_slice().len();
+        let lost_copies = cx.lost_copies(planned.slot);
 
         if is_hand_off && self.is_disk_slow {
             // The slot would be no better off here.
             Urgency::Voluntary
         } else if self.unavailable.contains(&planned.from.owner) {
             Urgency::Evacuation
-        } else if replicas.len() > 1 && copies < wanted {
-            Urgency::Repair
+        } else if lost_copies > 0 {
+            Urgency::Repair { lost_copies }
         } else {
             Urgency::Voluntary
         }

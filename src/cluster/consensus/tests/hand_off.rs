@@ -6,7 +6,9 @@ use ratelimit_core::types::SlotSet;
 
 use super::harness::{ALL, SLOTS, World, node, run_until, settled_cluster, slot, slots};
 use super::test_node::Write;
-use crate::consensus::{ConsensusEffect, ConsensusEvent, ConsensusMessage, IgnoreReason};
+use crate::consensus::{
+    ConsensusConfig, ConsensusEffect, ConsensusEvent, ConsensusMessage, IgnoreReason,
+};
 
 /// A cluster of `count` nodes in which node 1 serves every slot and node 2 is about to take slots 0
 /// to 3.
@@ -106,7 +108,9 @@ fn a_proposer_with_a_slow_disk_does_not_freeze_the_owner() {
     world.now = world.now.plus(Duration::from_secs(3));
     world.run();
     assert_eq!(world.node(1).serves(), ALL);
-    world.run_for(Duration::from_secs(3));
+
+    // After so slow a round, the pacer makes its longest pause.
+    world.run_for(ConsensusConfig::default().max_backoff + Duration::from_secs(1));
     assert_eq!(world.node(2).serves(), [0, 1, 2, 3]);
 }
 

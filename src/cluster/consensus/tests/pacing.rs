@@ -39,6 +39,14 @@ fn batches(world: &World, from: u128, to: u128) -> Vec<usize> {
     world.node(from).log.iter().filter_map(batch).collect()
 }
 
+fn slots_replicated_on(world: &World, n: u128) -> usize {
+    let consensus = &world.node(n).consensus;
+    let configs = Slot::all().filter_map(|slot| consensus.chosen(slot));
+    configs
+        .filter(|config| config.replicas.contains(node(n)))
+        .count()
+}
+
 /// Runs for `seconds` without grants, which would be slow to check in so many slots.
 fn run(world: &mut World, seconds: u64) {
     world.run();
@@ -72,12 +80,25 @@ fn slow_rounds_shrink_the_batch_and_quick_ones_restore_it() {
     target_everything(&mut world, &[2, 1, 3]);
     run_with_slow_node(&mut world, 2, 4, 20);
     let slow = batches(&world, 2, 1);
-    assert_eq!(slow[..4], [16, 8, 4, 4]);
+    assert_eq!(slow[..4], [8, 4, 4, 4]);
 
     run(&mut world, 5);
     let quick = &batches(&world, 2, 1)[slow.len()..];
     assert!(quick.iter().any(|&slots| slots >= 24), "{quick:?}");
     assert_eq!(world.node(2).serves().len(), usize::from(SLOT_COUNT));
+}
+
+#[test]
+fn a_round_is_slow_if_it_takes_much_longer_than_earlier_ones() {
+    let mut world = cluster();
+    let first_slots: Vec<_> = (0..8).collect();
+    world.target_all(&first_slots, &[2, 1, 3]);
+    run(&mut world, 1);
+
+    // These rounds take less than `slow_round`.
+    target_everything(&mut world, &[2, 1, 3]);
+    run_with_slow_node(&mut world, 2, 1, 4);
+    assert_eq!(batches(&world, 2, 1)[..3], [8, 8, 4]);
 }
 
 #[test]
@@ -87,7 +108,7 @@ fn a_failed_round_is_not_followed_by_another_while_its_slots_are_frozen() {
     world.run();
     world.paused.extend([node(2), node(3)]);
     run(&mut world, 20);
-    assert_eq!(world.node(1).serves().len(), usize::from(SLOT_COUNT) - 16);
+    assert_eq!(world.node(1).serves().len(), usize::from(SLOT_COUNT) - 8);
 
     world.paused.clear();
     run(&mut world, 30);
@@ -138,6 +159,34 @@ fn a_slow_disk_does_not_hold_back_the_replacement_of_a_lost_replica() {
 }
 
 #[test]
+fn a_slow_disk_does_not_hold_back_the_replication_of_a_last_copy() {
+    let mut world = cluster();
+    world.event(1, ConsensusEvent::DiskHealthChanged { is_slow: true });
+    world.crash(2);
+    world.crash(3);
+    let nodes = [node(2), node(3)].into();
+    world.event(1, ConsensusEvent::NodesRemoved { nodes });
+    let slots = Slot::all().take(SLOT_COUNT.into()).collect();
+    world.event(1, ConsensusEvent::ForceRecover { slots });
+    run(&mut world, 1);
+    assert_eq!(slots_replicated_on(&world, 4), 0);
+
+    target_everything(&mut world, &[1, 4]);
+    run(&mut world, 5);
+    assert_eq!(slots_replicated_on(&world, 4), usize::from(SLOT_COUNT));
+}
+
+#[test]
+fn a_lost_replica_is_replaced_even_if_it_is_still_a_target() {
+    // Node 1 drains while node 3 is down. Node 4 can take the place of node 3 first.
+    let mut world = cluster();
+    world.crash(3);
+    target_everything(&mut world, &[4, 2, 3]);
+    run(&mut world, 5);
+    assert_eq!(slots_replicated_on(&world, 4), usize::from(SLOT_COUNT));
+}
+
+#[test]
 fn a_learner_does_not_run_ahead_of_the_moves() {
     let mut world = cluster();
     world.event(1, ConsensusEvent::DiskHealthChanged { is_slow: true });
@@ -145,5 +194,5 @@ fn a_learner_does_not_run_ahead_of_the_moves() {
     run(&mut world, 10);
     let learner = &world.node(4).consensus;
     let followed = Slot::all().filter(|&slot| learner.replica_status(slot).followed.is_some());
-    assert_eq!(followed.count(), 128);
+    assert_eq!(followed.count(), 16);
 }

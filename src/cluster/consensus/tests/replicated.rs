@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::harness::{ALL, World, epoch, node, settled_cluster, slot};
-use crate::consensus::{ConsensusConfig, ConsensusEvent, ConsensusMessage};
+use crate::consensus::{ConsensusEvent, ConsensusMessage};
 
 #[test]
 fn startup_recovers_from_a_crash_at_any_step() {
@@ -144,12 +144,10 @@ fn a_higher_promise_at_a_replica_makes_the_owner_start_a_new_epoch() {
 #[test]
 fn a_learner_drops_slots_that_no_longer_target_it() {
     let mut world = settled_cluster(4);
-    // With node 3 down, the owner cannot add node 4 to the replica set. A learner is in no hurry to
-    // fetch such slots.
-    let until_fetched = ConsensusConfig::default().max_hold + Duration::from_secs(3);
+    // With node 3 down, the owner cannot add node 4 to the replica set.
     world.target_all(&ALL, &[1, 2, 3, 4]);
     world.crash(3);
-    world.run_for(until_fetched);
+    world.run_for(Duration::from_secs(3));
     assert_eq!(world.node(4).data.len(), 6, "node 4 should be a learner");
     world.target_all(&ALL, &[1, 2, 3]);
     world.run_for(Duration::from_secs(1));
@@ -157,7 +155,7 @@ fn a_learner_drops_slots_that_no_longer_target_it() {
     assert!(!world.node(4).acceptor_states[0].unwrap().is_complete());
     // The owner's epoch has not changed.
     world.target_all(&ALL, &[1, 2, 3, 4]);
-    world.run_for(until_fetched);
+    world.run_for(Duration::from_secs(3));
     assert_eq!(
         world.node(4).data.len(),
         6,

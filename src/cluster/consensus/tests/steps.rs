@@ -330,9 +330,9 @@ fn hand_offs_and_snapshot_installs_take_turns_in_limited_batches() {
     let owner = node(1);
     let me = node(2);
     let states = Consensus::bootstrap_states(owner);
-    // The learner fetches one batch ahead, and this one needs two catch-ups.
+    // The learner fetches two batches ahead, which takes two catch-ups.
     let config = ConsensusConfig {
-        max_batch_slots: 256,
+        initial_batch_slots: 100,
         ..ConsensusConfig::default()
     };
     let mut consensus = Consensus::new(me, states, config, 1);
@@ -379,7 +379,7 @@ fn hand_offs_and_snapshot_installs_take_turns_in_limited_batches() {
     });
     assert_eq!(
         ticks,
-        [0, 0, 16, 0],
+        [0, 0, 100, 0],
         "one batch, once the targets have settled and the owner responds"
     );
     assert_eq!(
