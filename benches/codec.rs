@@ -1,4 +1,4 @@
-//! Encoding and decoding of rows: `cargo bench --bench codec`.
+//! Encoding and decoding of rows: `cargo bench --features bench --bench codec`.
 
 use criterion::{Criterion, criterion_group, criterion_main};
 use distributed_rate_limiter::policy::Limits;

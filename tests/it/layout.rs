@@ -1,5 +1,6 @@
 //! Rules about the repository's structure that no lint enforces.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -68,33 +69,59 @@ fn find_uses(path: &str, forbidden: &[impl AsRef<str>]) -> Vec<String> {
     uses
 }
 
-/// Lists what the tests of `package` are built from, in lines such as `bytes v1.0.0 default,std`.
-fn dependencies(package: &str) -> String {
+/// The two builds of `tools/test`.
+const ROOT_PACKAGE: &str = "--package distributed-rate-limiter";
+const OTHER_PACKAGES: &str = "--workspace --exclude distributed-rate-limiter";
+
+/// Lists what the tests of `packages` link, as pairs such as `bytes v1.0.0` and `default,std`.
+fn dependencies(packages: &str) -> BTreeMap<String, String> {
     let output = Command::new(env!("CARGO"))
-        .args(["tree", "--locked", "--package", package])
-        .args(["--prefix", "none", "--format", "{p} {f}"])
+        .args(["tree", "--locked", "--edges", "normal,dev,no-proc-macro"])
+        .args(packages.split(' '))
+        .args(["--prefix", "none", "--format", "{p}|{f}"])
         .current_dir(root())
         .output()
         .unwrap();
     assert!(output.status.success(), "{output:?}");
-    String::from_utf8(output.stdout).unwrap()
+
+    String::from_utf8(output.stdout)
+        .unwrap()
+        .lines()
+        .filter_map(|line| line.trim_end_matches(" (*)").split_once('|'))
+        .map(|(package, features)| (package.to_owned(), features.to_owned()))
+        .collect()
+}
+
+fn is_ours(package: &str) -> bool {
+    package.starts_with("ratelimit-")
 }
 
 /// A feature that a dev-dependency enables is also compiled into the binaries that the tests run.
 #[test]
 fn the_binaries_under_test_have_no_test_hooks() {
-    for line in dependencies("distributed-rate-limiter").lines() {
-        let has_hooks = line
-            .split([' ', ','])
-            .any(|feature| ["test-util", "simulator"].contains(&feature));
-        assert!(!has_hooks, "{line}");
+    for (package, features) in dependencies(ROOT_PACKAGE) {
+        let has_hooks = features.contains("test-util") || features.contains("simulator");
+        assert!(!(is_ours(&package) && has_hooks), "{package}: {features}");
+    }
+}
+
+/// If this fails, add the missing feature to the dev-dependencies of the build that lacks it.
+#[test]
+fn both_builds_select_the_same_features_of_third_party_crates() {
+    let others = dependencies(OTHER_PACKAGES);
+    for (package, features) in dependencies(ROOT_PACKAGE) {
+        if let Some(other_features) = others.get(&package)
+            && !is_ours(&package)
+        {
+            assert_eq!(&features, other_features, "{package} is compiled twice");
+        }
     }
 }
 
 #[test]
 fn the_client_and_its_tests_need_no_rocksdb() {
-    for line in dependencies("ratelimit-client").lines() {
-        assert!(!line.starts_with("librocksdb-sys "), "{line}");
+    for package in dependencies("--package ratelimit-client").keys() {
+        assert!(!package.starts_with("librocksdb-sys "), "{package}");
     }
 }
 
