@@ -122,6 +122,8 @@ async fn report_damage_until<T>(
 
 fn listen(address: SocketAddr) -> Result<TcpListener, StartError> {
     let socket = bind_tcp(address, 1).map_err(StartError::Listen)?.remove(0);
+    let address = socket.local_addr().map_err(StartError::http)?;
+    tracing::info!(%address, "serving probes only");
     TcpListener::from_std(socket).map_err(StartError::http)
 }
 

@@ -200,7 +200,7 @@ async fn two_damaged_nodes_say_why_they_wait_and_the_advice_brings_them_back() {
     let status = wait_for_status(&cluster, "are damaged, waiting");
     for index in [1, 2] {
         let logged = cluster.node(index).log().wait_for("damaged, waiting");
-        let readiness = get(cluster.http(index), "/readyz", &[]);
+        let readiness = get(cluster.damaged_probes(index), "/readyz", &[]);
         assert_eq!(readiness.status, 503);
         let (_, own_status) = cluster.ctl(index, &["cluster", "status", "--node"]);
         for text in [logged.unwrap(), readiness.body, own_status] {

@@ -285,6 +285,11 @@ impl Cluster {
         self.logged_address(index, "\"serving HTTP\"")
     }
 
+    /// The address at which a node without a usable data directory answers probes.
+    pub(crate) fn damaged_probes(&self, index: usize) -> SocketAddr {
+        self.logged_address(index, "\"serving probes only\"")
+    }
+
     /// The address of a node's Redis listener, which the settings must enable.
     pub(crate) fn resp(&self, index: usize) -> SocketAddr {
         self.logged_address(index, "\"serving the Redis protocol\"")
