@@ -20,7 +20,8 @@
 //! | `server` | the QUIC, HTTP, gRPC and Redis frontends, and the node that composes everything |
 //! | `cluster` | forwarding, consensus, replication, slot transfer and gossip |
 //! | `engine` | one node's limiter: algorithms, table, write-ahead log (WAL) and configuration |
-//! | `client` | QUIC and TLS, and the client that sends each request to the owner of its key |
+//! | `client` | the client that sends each request to the owner of its key |
+//! | `transport` | QUIC endpoints, TLS and certificates, for the client and the nodes alike |
 //! | `core` | types, policies, routing, wire messages, and the API's traits and errors |
 //!
 //! ## A check, from the socket to the WAL and back
@@ -64,7 +65,7 @@ pub use ratelimit_client::{
     Limit, LimitKind, Limits, MAX_ATOMIC_CHECKS, MAX_KEY_BYTES, OnUnavailable, Outage,
     OverrideEntry, OverrideFilter, OverrideLayer, OverrideLimits, Page, ParseCursorError,
     ParseLayerError, QueueScope, RateLimiter, Reservation, ReserveCall, Reserved, RetryPolicy,
-    Role, SettleError, Source, Usage, UsageEntry, UsageFilter, WaitCall, WireError, transport,
+    Role, SettleError, Source, Usage, UsageEntry, UsageFilter, WaitCall, WireError,
 };
 pub use ratelimit_core::policy::{self, Policy, PolicySet};
 pub use ratelimit_engine::{EngineError, Limiter, LimiterOptions, config};

@@ -7,6 +7,8 @@ use std::time::Duration;
 use ratelimit_core::api::{ConnectError, Outcome, Stopwatch};
 use ratelimit_core::protocol::hello::{ALPN_ADMIN, ALPN_CLIENT};
 use ratelimit_core::protocol::{MAX_MTU, MIN_MTU};
+use ratelimit_transport::endpoint::{UdpOptions, client_config};
+use ratelimit_transport::tls::Credentials;
 use tokio::sync::{Notify, watch};
 
 use super::Client;
@@ -20,8 +22,6 @@ use super::reporter::{OutcomeCallback, Reporter};
 use super::route_watch::watch_routes;
 use super::router::ClientRouter;
 use super::tasks::ClientTasks;
-use crate::transport::endpoint::{UdpOptions, client_config};
-use crate::transport::tls::Credentials;
 
 /// The default of [`ClientBuilder::connections`]. With two, one survives the loss of the other, and
 /// the node can serve them on two cores.

@@ -36,7 +36,6 @@
 //   `route_table`, and it publishes a `topology`, which picks the connection for a request.
 // - `conn` is one self-reconnecting connection that batches the requests of many callers. `peer`
 //   reuses it to forward requests between nodes.
-// - `transport` has the QUIC endpoints and TLS, which the nodes use too.
 
 mod admin;
 mod builder;
@@ -59,7 +58,6 @@ mod tasks;
 #[cfg(test)]
 mod tests;
 mod topology;
-pub mod transport;
 
 pub use admin::Admin;
 pub use builder::{
@@ -103,6 +101,5 @@ pub use ratelimit_core::protocol::vitals::{Bottleneck, LinkLoss, NodeVitals};
 pub use ratelimit_core::types::{
     Allowed, ClusterVersion, Decision, Denied, Grant, KeyError, MAX_KEY_BYTES, Role, Source,
 };
-
-pub use crate::transport::certs::{CertificateAuthority, IfExists, IssuedCert};
-pub use crate::transport::tls::Credentials;
+pub use ratelimit_transport::certs::{CertificateAuthority, IfExists, IssuedCert};
+pub use ratelimit_transport::tls::Credentials;

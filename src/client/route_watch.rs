@@ -15,13 +15,13 @@ use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame;
 use ratelimit_core::protocol::frame::FrameBuffer;
 use ratelimit_core::protocol::routes::ReplicaRoutes;
+use ratelimit_transport::Backoff;
 use tokio::time::error::Elapsed;
 use tokio::time::{sleep, timeout};
 
 use super::conn::{MAX_RECONNECT_DELAY, NodeConnection, StreamError, read_frame};
 use super::route_table::InvalidRoutes;
 use super::router::ClientRouter;
-use crate::transport::Backoff;
 
 /// How long the node may hold a poll before it responds with unchanged routes.
 const POLL_DEADLINE_MS: u32 = 20_000;

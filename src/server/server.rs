@@ -75,7 +75,7 @@ impl Server {
         &self,
         connection: &quinn::Connection,
         first: crate::quic::HelloStream,
-    ) -> Option<ratelimit_client::transport::CloseCode> {
+    ) -> Option<ratelimit_transport::CloseCode> {
         let version = ratelimit_core::protocol::hello::VERSIONS.1;
         self.quic.serve_forwarded(connection, version, first).await
     }

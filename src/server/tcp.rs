@@ -6,8 +6,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ratelimit_client::transport::endpoint::configure_tcp;
 use ratelimit_core::telemetry::LogThrottle;
+use ratelimit_transport::endpoint::configure_tcp;
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;

@@ -11,10 +11,6 @@ use std::rc::Rc;
 
 use futures_util::future::join_all;
 use quinn::{Connection, Incoming, RecvStream, SendStream};
-use ratelimit_client::transport::certs::CertificateAuthority;
-use ratelimit_client::transport::endpoint::{ServerEndpointConfig, UdpOptions, bind};
-use ratelimit_client::transport::tls::{ClientAuth, Credentials};
-use ratelimit_client::transport::with_ping_replies;
 use ratelimit_client::{Client, DEFAULT_CONNECTIONS};
 use ratelimit_core::policy::address::Ipv6Prefix;
 use ratelimit_core::protocol::client::{
@@ -27,6 +23,10 @@ use ratelimit_core::protocol::routes::{ReplicaRoutes, RouteNode};
 use ratelimit_core::routing::KeyHasher;
 use ratelimit_core::routing::placement::{PlacementNode, targets};
 use ratelimit_core::types::{NodeId, Role, SLOT_COUNT, Slot};
+use ratelimit_transport::certs::CertificateAuthority;
+use ratelimit_transport::endpoint::{ServerEndpointConfig, UdpOptions, bind};
+use ratelimit_transport::tls::{ClientAuth, Credentials};
+use ratelimit_transport::with_ping_replies;
 use tokio::task::spawn_local;
 
 use super::machine::{self, Machine, Process};

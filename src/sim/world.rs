@@ -7,8 +7,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ratelimit_client::transport::certs::CertificateAuthority;
-use ratelimit_client::transport::tls::Credentials;
 use ratelimit_client::{Admin, Client, ClientBuilder};
 use ratelimit_cluster::controller::ClusterHandle;
 use ratelimit_core::policy::PolicySet;
@@ -19,6 +17,8 @@ use ratelimit_engine::Engine;
 use ratelimit_engine::config::PolicyFile;
 use ratelimit_server::node::rejoin::launch_or_rejoin;
 use ratelimit_server::node::{Node, NodeOptions};
+use ratelimit_transport::certs::CertificateAuthority;
+use ratelimit_transport::tls::Credentials;
 use tokio::sync::oneshot;
 
 use super::disk::Disk;

@@ -5,8 +5,8 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::Command;
 
-use distributed_rate_limiter::transport::Role;
-use distributed_rate_limiter::transport::certs::{CertificateAuthority, IfExists};
+use distributed_rate_limiter::Role;
+use distributed_rate_limiter::client::{CertificateAuthority, IfExists};
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair, PKCS_ED25519};
 use time::{Duration, OffsetDateTime};
 

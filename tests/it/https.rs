@@ -5,8 +5,8 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::sync::Arc;
 
-use distributed_rate_limiter::transport::Role;
-use distributed_rate_limiter::transport::certs::CertificateAuthority;
+use distributed_rate_limiter::Role;
+use distributed_rate_limiter::client::CertificateAuthority;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};

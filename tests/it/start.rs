@@ -6,8 +6,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
 
-use distributed_rate_limiter::transport::Role;
-use distributed_rate_limiter::transport::tls::Credentials;
+use distributed_rate_limiter::Credentials;
+use distributed_rate_limiter::Role;
 use tempfile::TempDir;
 
 use crate::support::http::{self, Reply};

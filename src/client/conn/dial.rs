@@ -18,12 +18,12 @@ use ratelimit_core::protocol::frame;
 use ratelimit_core::protocol::frame::FrameBuffer;
 use ratelimit_core::protocol::hello::{Hello, HelloResponse, VERSIONS, Welcome};
 use ratelimit_core::types::{NodeId, parse_host_port};
+use ratelimit_transport::endpoint::client_endpoint_from;
+use ratelimit_transport::{ALERT_CERT_EXPIRED, CloseCode, TransportError, tls_alert};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::stream::{StreamError, read_frame};
-use crate::transport::endpoint::client_endpoint_from;
-use crate::transport::{ALERT_CERT_EXPIRED, CloseCode, TransportError, tls_alert};
 
 /// The timeout for one address. It tolerates three consecutive lost packets on a slow path.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);

@@ -8,10 +8,12 @@ use ratelimit_core::api::{ConnectError, Stopwatch};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::telemetry::error_chain;
 use ratelimit_core::types::NodeId;
+use ratelimit_transport::{Backoff, PING_INTERVAL, Pinger};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use super::connection_log::ConnectionLog;
 use super::dial::{EstablishedSession, NodeConnection};
 use super::multiplexer::{
     EnqueueError, Health, Multiplexer, Payload, PendingResponse, StaleFilter,
@@ -19,7 +21,6 @@ use super::multiplexer::{
 use super::send_queue::Envelope;
 use super::stream::{FanOut, StreamError, read_responses, write_requests};
 use crate::tasks::Latch;
-use crate::transport::{Backoff, ConnectionLog, PING_INTERVAL, Pinger};
 
 /// The longest delay between connection attempts, and so the time to notice a restarted node.
 pub(crate) const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(2);

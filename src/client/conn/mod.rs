@@ -12,6 +12,7 @@
 //! A [`ManagedConnection`] runs these tasks, detects a dead node and reconnects with a [`Dialer`].
 
 mod calls;
+mod connection_log;
 mod dial;
 mod in_flight;
 mod managed;

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::routes::ReplicaRoutes;
+use ratelimit_transport::certs::CertificateAuthority;
+use ratelimit_transport::tls::ClientAuth;
 
 use super::fake_node::{
     FakeNode, Frame, NodeStream, RouteWatch, granted, healthy_pools, key_in, routes, slot_of,
 };
-use crate::transport::certs::CertificateAuthority;
-use crate::transport::tls::ClientAuth;
 use crate::{Client, ClientBuilder};
 
 /// Two nodes that own half of the slots each, and a client whose seed is the first.

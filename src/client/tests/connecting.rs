@@ -7,14 +7,14 @@ use std::time::Duration;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::hello::{ALPN_CLIENT, HelloResponse, VERSIONS, Welcome};
 use ratelimit_core::types::{Role, Source};
+use ratelimit_transport::CloseCode;
+use ratelimit_transport::certs::CertificateAuthority;
+use ratelimit_transport::endpoint::{UdpOptions, client_config};
+use ratelimit_transport::tls::{ClientAuth, Credentials};
 
 use super::clusters::TwoNodes;
 use super::fake_node::{FakeNode, NodeStream, credentials, granted, routes, welcome};
 use crate::peer::{ForwardBudget, PeerClient, PeerClientConfig};
-use crate::transport::CloseCode;
-use crate::transport::certs::CertificateAuthority;
-use crate::transport::endpoint::{UdpOptions, client_config};
-use crate::transport::tls::{ClientAuth, Credentials};
 use crate::{Client, ClientBuilder, ConnectError, EncodedChecks, Handshake, OnUnavailable};
 
 /// Returns the error of a connection attempt that the node does not refuse by itself.

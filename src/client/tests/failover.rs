@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use ratelimit_core::protocol::client::RequestBody;
 use ratelimit_core::types::{Grant, SlotTime};
+use ratelimit_transport::tls::ClientAuth;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc;
 
 use super::clusters::{KEY, ThreeNodes, TwoNodes, grant, replicated_routes, start_three_nodes};
 use super::fake_node::{FakeNode, granted, wait_for_healthy_pools};
-use crate::transport::tls::ClientAuth;
 use crate::{ConnectError, Error, RetryPolicy};
 
 #[tokio::test]

@@ -15,6 +15,10 @@ use ratelimit_core::protocol::hello::{ALPN_CLIENT, HelloResponse, VERSIONS, Welc
 use ratelimit_core::protocol::routes::{NO_INDEX, ReplicaRoutes, RouteNode};
 use ratelimit_core::routing::KeyHasher;
 use ratelimit_core::types::{Role, SLOT_COUNT, Slot};
+use ratelimit_transport::certs::CertificateAuthority;
+use ratelimit_transport::endpoint::{ServerEndpointConfig, UdpOptions, bind};
+use ratelimit_transport::tls::{ClientAuth, Credentials};
+use ratelimit_transport::with_ping_replies;
 use serde::Serialize;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
@@ -22,10 +26,6 @@ use tokio::task::JoinSet;
 use crate::conn::{Dialer, Health};
 use crate::pool::PoolContext;
 use crate::tasks::ClientTasks;
-use crate::transport::certs::CertificateAuthority;
-use crate::transport::endpoint::{ServerEndpointConfig, UdpOptions, bind};
-use crate::transport::tls::{ClientAuth, Credentials};
-use crate::transport::with_ping_replies;
 use crate::{Client, ClientBuilder};
 
 /// An outage that ends a call at once, because its retry time is after every deadline.

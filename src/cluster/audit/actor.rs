@@ -4,8 +4,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use quinn::Connection;
-use ratelimit_client::transport::tls::{RemoteIdentity, certificate_name};
 use ratelimit_core::types::Role;
+use ratelimit_transport::tls::{RemoteIdentity, certificate_name};
 
 /// How a request reached the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

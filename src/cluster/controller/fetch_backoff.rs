@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use ratelimit_client::transport::Backoff;
 use ratelimit_core::types::MonoTime;
+use ratelimit_transport::Backoff;
 
 use crate::catalog::Revision;
 

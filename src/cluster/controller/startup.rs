@@ -5,9 +5,6 @@ use std::error::Error;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use ratelimit_client::transport::certs;
-use ratelimit_client::transport::endpoint::UdpOptions;
-use ratelimit_client::transport::tls::Credentials;
 use ratelimit_core::api::CertError;
 use ratelimit_core::policy::PolicySet;
 use ratelimit_core::protocol::peer::PeerRejection;
@@ -16,6 +13,9 @@ use ratelimit_core::types::{BootCounter, ClusterVersion, NodeId, Slot};
 use ratelimit_engine::config::{ClusterConfig, ConfigError};
 use ratelimit_engine::storage::store::StoreError;
 use ratelimit_engine::{Engine, NodeRole};
+use ratelimit_transport::certs;
+use ratelimit_transport::endpoint::UdpOptions;
+use ratelimit_transport::tls::Credentials;
 
 use crate::consensus::{AcceptorState, Consensus};
 use crate::gossip::generations::Generations;

@@ -4,16 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quinn::{Connection, Endpoint};
-use ratelimit_client::transport::certs::CertificateAuthority;
-use ratelimit_client::transport::endpoint::{ServerEndpointConfig, UdpOptions, bind};
-use ratelimit_client::transport::tls::ClientAuth;
-use ratelimit_client::transport::with_ping_replies;
 use ratelimit_client::{NodeState, RingNode, RingStatus};
 use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse};
 use ratelimit_core::protocol::frame;
 use ratelimit_core::protocol::frame::MAX_ADMIN_RESPONSE_BYTES;
 use ratelimit_core::protocol::hello::{HelloResponse, VERSIONS, Welcome};
 use ratelimit_core::types::Role;
+use ratelimit_transport::certs::CertificateAuthority;
+use ratelimit_transport::endpoint::{ServerEndpointConfig, UdpOptions, bind};
+use ratelimit_transport::tls::ClientAuth;
+use ratelimit_transport::with_ping_replies;
 use tokio::time::sleep;
 
 use super::{ClusterPoller, NodeReply};

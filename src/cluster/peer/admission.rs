@@ -9,14 +9,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
-use ratelimit_client::transport::CloseCode;
-use ratelimit_client::transport::tls::certificate_name;
 use ratelimit_core::protocol::hello::{VERSIONS, negotiate_version};
 use ratelimit_core::protocol::peer::{
     ConnectionKind, PeerConfirm, PeerHello, PeerRejection, PeerWelcome,
 };
 use ratelimit_core::types::{BootCounter, NodeId, VersionRange};
 use ratelimit_engine::{PromiseError, clock};
+use ratelimit_transport::CloseCode;
+use ratelimit_transport::tls::certificate_name;
 use tokio::sync::watch;
 use tokio::time::timeout;
 

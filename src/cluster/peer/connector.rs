@@ -17,9 +17,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quinn::{Connection, SendStream};
-use ratelimit_client::transport::CloseCode;
 use ratelimit_core::protocol::peer::ConnectionKind;
 use ratelimit_core::types::NodeId;
+use ratelimit_transport::CloseCode;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::timeout;

@@ -6,11 +6,6 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quinn::{ClientConfig, Connection, Endpoint, RecvStream, SendStream};
-use ratelimit_client::transport::endpoint::{
-    UdpOptions, client_endpoint_from, control_config, peer_config,
-};
-use ratelimit_client::transport::tls::{Credentials, certificate_name};
-use ratelimit_client::transport::{Backoff, CloseCode, TransportError, tls_alert};
 use ratelimit_core::api::CertError;
 use ratelimit_core::protocol::frame::FrameBuffer;
 use ratelimit_core::protocol::hello::VERSIONS;
@@ -19,6 +14,11 @@ use ratelimit_core::protocol::peer::{
 };
 use ratelimit_core::types::NodeId;
 use ratelimit_engine::clock;
+use ratelimit_transport::endpoint::{
+    UdpOptions, client_endpoint_from, control_config, peer_config,
+};
+use ratelimit_transport::tls::{Credentials, certificate_name};
+use ratelimit_transport::{Backoff, CloseCode, TransportError, tls_alert};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 

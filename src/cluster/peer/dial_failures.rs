@@ -1,8 +1,8 @@
 //! Decides when to warn about an unreachable peer, and what to advise.
 
 use quinn::{ConnectionError, TransportErrorCode};
-use ratelimit_client::transport::{ALERT_CERT_EXPIRED, CloseCode, tls_alert};
 use ratelimit_core::api::CERT_EXPIRED_HINT;
+use ratelimit_transport::{ALERT_CERT_EXPIRED, CloseCode, tls_alert};
 
 use super::dial::PeerDialError;
 

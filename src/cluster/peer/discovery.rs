@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ratelimit_client::transport::Backoff;
 use ratelimit_core::protocol::peer::{ConnectionKind, PeerRejection};
+use ratelimit_transport::Backoff;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 

@@ -1,10 +1,10 @@
 //! The events that flow from the connections to the peer network, and on to the controller.
 
 use quinn::Connection;
-use ratelimit_client::transport::CloseCode;
 use ratelimit_core::protocol::peer::PeerRejection;
 use ratelimit_core::protocol::snapshot::SnapshotRequest;
 use ratelimit_core::types::NodeId;
+use ratelimit_transport::CloseCode;
 use tokio::sync::mpsc;
 
 use super::dial::PeerDialError;

@@ -4,9 +4,9 @@ use std::fmt;
 
 use futures_util::future::BoxFuture;
 use quinn::{Connection, RecvStream, SendStream};
-use ratelimit_client::transport::CloseCode;
 use ratelimit_core::protocol::frame::{FrameBuffer, MAX_FRAME_BYTES, decode, encode};
 use ratelimit_core::protocol::peer::PeerConfirm;
+use ratelimit_transport::CloseCode;
 use serde::de::DeserializeOwned;
 
 use crate::gossip::identity::MemberId;

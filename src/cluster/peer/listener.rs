@@ -5,13 +5,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use quinn::Connection;
-use ratelimit_client::transport::CloseCode;
-use ratelimit_client::transport::endpoint::use_peer_send_window;
-use ratelimit_client::transport::tls::certificate_name;
 use ratelimit_core::api::CERT_EXPIRED_HINT;
 use ratelimit_core::protocol::frame::FrameBuffer;
 use ratelimit_core::protocol::peer::{ConnectionKind, PeerHello, PeerHelloResponse, PeerRejection};
 use ratelimit_core::protocol::snapshot::{MAX_SNAPSHOT_FRAME_BYTES, SnapshotRequest};
+use ratelimit_transport::CloseCode;
+use ratelimit_transport::endpoint::use_peer_send_window;
+use ratelimit_transport::tls::certificate_name;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 

@@ -4,7 +4,6 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use ratelimit_client::transport::endpoint::UdpOptions;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame::{decode, encode};
 use ratelimit_core::protocol::hello::{HelloResponse, VERSIONS, Welcome};
@@ -14,6 +13,7 @@ use ratelimit_core::protocol::peer::{
 use ratelimit_core::telemetry::Lateness;
 use ratelimit_core::types::VersionRange;
 use ratelimit_engine::VersionGate;
+use ratelimit_transport::endpoint::UdpOptions;
 
 use crate::gossip::identity::MemberId;
 

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
-use ratelimit_client::transport::CloseCode;
-use ratelimit_client::transport::tls::Credentials;
 use ratelimit_core::api::CertError;
 use ratelimit_core::protocol::frame::encode;
 use ratelimit_core::protocol::peer::PeerRejection;
 use ratelimit_core::types::NodeId;
+use ratelimit_transport::CloseCode;
+use ratelimit_transport::tls::Credentials;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -466,8 +466,8 @@ impl PeerNetwork {
 mod tests {
     use std::net::Ipv4Addr;
 
-    use ratelimit_client::transport::certs::CertificateAuthority;
     use ratelimit_core::types::BootCounter;
+    use ratelimit_transport::certs::CertificateAuthority;
 
     use super::*;
     use crate::peer::dial_failures::FAILURES_BEFORE_WARNING;

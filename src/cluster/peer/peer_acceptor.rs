@@ -6,9 +6,9 @@ use std::net::SocketAddr;
 
 use futures_util::future::BoxFuture;
 use quinn::{Connection, RecvStream, SendStream};
-use ratelimit_client::transport::CloseCode;
 use ratelimit_core::protocol::frame::FrameBuffer;
 use ratelimit_core::types::NodeId;
+use ratelimit_transport::CloseCode;
 
 /// Authenticates and serves connections from other nodes.
 pub trait PeerAcceptor: fmt::Debug + Send + Sync + 'static {

@@ -4,9 +4,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use ratelimit_client::transport::CloseCode;
 use ratelimit_core::telemetry::LogThrottle;
 use ratelimit_engine::clock;
+use ratelimit_transport::CloseCode;
 
 use crate::gossip::identity::MemberId;
 

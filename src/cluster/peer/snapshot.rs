@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 use quinn::{Connection, RecvStream, SendStream};
-use ratelimit_client::transport::CloseCode;
 use ratelimit_core::protocol::frame::{FrameBuffer, FrameError, decode, encode_within};
 use ratelimit_core::protocol::peer::ConnectionKind;
 use ratelimit_core::protocol::snapshot::{
     MAX_SNAPSHOT_FRAME_BYTES, SnapshotChunk, SnapshotRequest,
 };
 use ratelimit_core::types::NodeId;
+use ratelimit_transport::CloseCode;
 use tokio::time::timeout;
 
 use super::dial::{PeerDialError, PeerDialer};

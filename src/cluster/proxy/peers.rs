@@ -8,11 +8,11 @@ use std::thread::ThreadId;
 use parking_lot::Mutex;
 use ratelimit_client::Handshake;
 use ratelimit_client::peer::{ForwardBudget, PeerClient, PeerClientConfig};
-use ratelimit_client::transport::endpoint::client_config;
-use ratelimit_client::transport::tls::Credentials;
 use ratelimit_core::api::CertError;
 use ratelimit_core::protocol::hello::{ALPN_CLIENT, ALPN_PEER};
 use ratelimit_core::types::NodeId;
+use ratelimit_transport::endpoint::client_config;
+use ratelimit_transport::tls::Credentials;
 
 use crate::peer::{LocalPeer, decode_requests_welcome};
 

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use clap::Subcommand;
-use ratelimit_client::transport::certs::{CertificateAuthority, IfExists};
 use ratelimit_core::api::CertError;
 use ratelimit_core::types::Role;
+use ratelimit_transport::certs::{CertificateAuthority, IfExists};
 use serde::Serialize;
 
 use crate::error::{CliError, Exit};

@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use ratelimit_client::transport::tls::Credentials;
 use ratelimit_core::api::CertError;
 use ratelimit_core::types::Role;
 use ratelimit_engine::config;
@@ -12,6 +11,7 @@ use ratelimit_engine::config::{
 };
 use ratelimit_engine::data_dir::is_initialized;
 use ratelimit_server::node::check_http_files;
+use ratelimit_transport::tls::Credentials;
 use serde::Serialize;
 
 use crate::error::{CliError, Exit};

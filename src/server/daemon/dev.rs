@@ -10,10 +10,10 @@ use std::time::Duration;
 use std::{env, io, thread};
 
 use anyhow::Context as _;
-use ratelimit_client::transport::tls::Credentials;
 use ratelimit_client::{Admin, Client, RingStatus};
 use ratelimit_core::types::Role;
 use ratelimit_engine::config::PolicyFile;
+use ratelimit_transport::tls::Credentials;
 use rustix::process::{Pid, Signal, getpid, kill_process};
 use tempfile::TempDir;
 use tokio::net::TcpStream;

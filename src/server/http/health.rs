@@ -11,7 +11,6 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::response::Response;
 use http::{StatusCode, Uri};
-use ratelimit_client::transport::tls::CertExpiry;
 use ratelimit_cluster::TransferStats;
 use ratelimit_cluster::audit::Actor;
 use ratelimit_core::protocol::admin::{
@@ -19,6 +18,7 @@ use ratelimit_core::protocol::admin::{
 };
 use ratelimit_core::protocol::vitals::NodeVitals;
 use ratelimit_engine::{CommitLatencies, PolicyMetrics, WaitMetrics};
+use ratelimit_transport::tls::CertExpiry;
 use schemars::JsonSchema;
 use serde::Serialize;
 use tokio::sync::{Mutex, watch};

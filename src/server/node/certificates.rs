@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use ratelimit_client::transport::endpoint::ServerEndpointConfig;
-use ratelimit_client::transport::tls::web::{WebTls, WebTlsFiles};
-use ratelimit_client::transport::tls::{CertExpiry, Credentials};
 use ratelimit_cluster::gossip::identity::Address;
 use ratelimit_engine::clock;
 use ratelimit_engine::config::HttpConfig;
 use ratelimit_engine::storage::store::{Store, StoreError};
+use ratelimit_transport::endpoint::ServerEndpointConfig;
+use ratelimit_transport::tls::web::{WebTls, WebTlsFiles};
+use ratelimit_transport::tls::{CertExpiry, Credentials};
 
 use super::error::StartError;
 use super::options::NodeOptions;
@@ -151,12 +151,12 @@ pub(super) fn persist_reset_secret(
 
 #[cfg(test)]
 mod tests {
-    use ratelimit_client::transport::certs::CertificateAuthority;
-    use ratelimit_client::transport::endpoint::UdpOptions;
-    use ratelimit_client::transport::endpoint::bind;
-    use ratelimit_client::transport::tls::ClientAuth;
     use ratelimit_core::types::Role;
     use ratelimit_engine::storage::memory::MemoryStore;
+    use ratelimit_transport::certs::CertificateAuthority;
+    use ratelimit_transport::endpoint::UdpOptions;
+    use ratelimit_transport::endpoint::bind;
+    use ratelimit_transport::tls::ClientAuth;
     use tokio::net::UdpSocket;
 
     use super::*;

@@ -2,7 +2,6 @@
 
 use std::error::Error as _;
 
-use ratelimit_client::transport::TransportError;
 use ratelimit_cluster::controller::{ClusterStartError, STALE_COPY_HINT};
 use ratelimit_core::api::CertError;
 use ratelimit_core::telemetry::error_chain;
@@ -10,6 +9,7 @@ use ratelimit_engine::EngineError;
 use ratelimit_engine::config::PasswordError;
 use ratelimit_engine::storage::open::OpenError;
 use ratelimit_engine::storage::store::{REINITIALIZE_HINT, StoreError};
+use ratelimit_transport::TransportError;
 
 /// Why a node could not start, or could not reload part of its configuration. No count has changed.
 #[derive(Debug, thiserror::Error)]

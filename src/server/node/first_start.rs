@@ -3,11 +3,11 @@
 use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all};
 use ratelimit_client::ClientBuilder;
-use ratelimit_client::transport::endpoint::{QuicSocket, ServerEndpointConfig};
 use ratelimit_cluster::controller::{ClusterOptions, join_cluster};
 use ratelimit_cluster::init::ClusterInit;
 use ratelimit_cluster::upload::BackupUpload;
 use ratelimit_engine::NodeRole;
+use ratelimit_transport::endpoint::{QuicSocket, ServerEndpointConfig};
 
 use super::error::StartError;
 use crate::{Standby, serve_uninitialized};

@@ -4,8 +4,8 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use ratelimit_client::transport::endpoint::bind_tcp;
 use ratelimit_cluster::proxy::BoxedTask;
+use ratelimit_transport::endpoint::bind_tcp;
 use tokio::net::TcpListener;
 
 use super::error::StartError;

@@ -4,8 +4,6 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use ratelimit_client::transport::endpoint::{ServerEndpointConfig, UdpOptions};
-use ratelimit_client::transport::tls::{ClientAuth, Credentials};
 use ratelimit_client::{Client, ClientBuilder};
 use ratelimit_cluster::controller::ClusterOptions;
 use ratelimit_core::types::ClusterVersion;
@@ -13,6 +11,8 @@ use ratelimit_engine::config::{
     AfterPowerLoss, ClusterConfig, HttpConfig, RespConfig, StorageConfig, WaitersConfig,
 };
 use ratelimit_engine::{EngineOptions, NodeRole};
+use ratelimit_transport::endpoint::{ServerEndpointConfig, UdpOptions};
+use ratelimit_transport::tls::{ClientAuth, Credentials};
 
 use super::error::StartError;
 use crate::ServerLimits;

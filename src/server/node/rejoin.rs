@@ -7,10 +7,10 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::join;
-use ratelimit_client::transport::endpoint::{bind, bind_tcp};
 use ratelimit_cluster::controller::{NO_QUORUM_HINT, is_cluster_replicated};
 use ratelimit_cluster::overview::damaged_status;
 use ratelimit_engine::storage::open::OpenError;
+use ratelimit_transport::endpoint::{bind, bind_tcp};
 use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
 

@@ -4,7 +4,6 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use ratelimit_client::transport::endpoint::bind;
 use ratelimit_cluster::admin::AdminApi;
 use ratelimit_cluster::catalog::PolicyFileState;
 use ratelimit_cluster::controller::{ControllerThread, LoadedPolicyFile};
@@ -19,6 +18,7 @@ use ratelimit_engine::storage::data_dir::{is_new, set_aside};
 use ratelimit_engine::{
     Engine, EngineError, EngineOptions, NodeRole, OpenedStore, clock, open_store,
 };
+use ratelimit_transport::endpoint::bind;
 
 use super::backend::NodeBackend;
 use super::certificates::{Certificates, persist_reset_secret};

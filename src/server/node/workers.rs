@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use futures_util::future::{join, join_all};
 use quinn::Endpoint;
-use ratelimit_client::transport::endpoint::{QuicSocket, ServerEndpointConfig};
 use ratelimit_core::runtime::Thread;
+use ratelimit_transport::endpoint::{QuicSocket, ServerEndpointConfig};
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 

@@ -26,8 +26,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use quinn::{Connection, ConnectionError, Endpoint, Incoming, RecvStream, SendStream};
-use ratelimit_client::transport::tls::{Alpn, RemoteIdentity};
-use ratelimit_client::transport::{ALERT_CERT_EXPIRED, CloseCode, tls_alert, with_ping_replies};
 use ratelimit_cluster::audit::Actor;
 use ratelimit_cluster::peer::{PeerAcceptor, PeerSessionOutcome, RejectReason};
 use ratelimit_cluster::proxy::Hop;
@@ -35,6 +33,8 @@ use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame::{FrameBuffer, decode, encode};
 use ratelimit_core::protocol::hello::{Hello, VERSIONS, Welcome, negotiate_version};
 use ratelimit_core::types::Role;
+use ratelimit_transport::tls::{Alpn, RemoteIdentity};
+use ratelimit_transport::{ALERT_CERT_EXPIRED, CloseCode, tls_alert, with_ping_replies};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::timeout;
 

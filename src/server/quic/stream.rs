@@ -5,8 +5,6 @@ use std::pin::{Pin, pin};
 
 use bytes::Bytes;
 use quinn::{Connection, ReadError, RecvStream, SendStream};
-use ratelimit_client::transport::CloseCode;
-use ratelimit_client::transport::endpoint::wait_for_silence;
 use ratelimit_cluster::audit::Actor;
 use ratelimit_cluster::proxy::Hop;
 use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse};
@@ -16,6 +14,8 @@ use ratelimit_core::protocol::frame::{
     encode_within,
 };
 use ratelimit_core::types::MonoTime;
+use ratelimit_transport::CloseCode;
+use ratelimit_transport::endpoint::wait_for_silence;
 use tokio::time::{Sleep, sleep, timeout};
 
 use super::batch::RequestBatch;

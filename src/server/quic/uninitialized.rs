@@ -7,8 +7,6 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use quinn::{Connection, Endpoint, Incoming};
-use ratelimit_client::transport::CloseCode;
-use ratelimit_client::transport::tls::Alpn;
 use ratelimit_cluster::audit::{Actor, admin_change};
 use ratelimit_cluster::init::ClusterInit;
 use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse, InitOutcome, NodeStatus};
@@ -17,6 +15,8 @@ use ratelimit_core::protocol::frame::{FrameBuffer, MAX_ADMIN_REQUEST_BYTES, deco
 use ratelimit_core::protocol::hello::Welcome;
 use ratelimit_core::protocol::peer::PeerHello;
 use ratelimit_core::types::SLOT_COUNT;
+use ratelimit_transport::CloseCode;
+use ratelimit_transport::tls::Alpn;
 use tokio::time::timeout;
 
 use super::framing::read_frame;

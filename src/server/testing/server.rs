@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use ratelimit_client::transport::certs::CertificateAuthority;
-use ratelimit_client::transport::tls::Credentials;
 use ratelimit_client::{Client, ClientBuilder};
 use ratelimit_core::api::CertError;
 use ratelimit_core::policy::{Policy, PolicySet};
 use ratelimit_core::types::Role;
+use ratelimit_transport::certs::CertificateAuthority;
+use ratelimit_transport::tls::Credentials;
 
 use crate::node::{Node, NodeOptions, StartError};
 

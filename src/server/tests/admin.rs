@@ -1,15 +1,15 @@
 //! Admin connections: a hello, then one request per stream.
 
-use ratelimit_client::transport::CloseCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ratelimit_client::transport::endpoint::client_endpoint;
 use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse, PolicySummary};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame::{FrameBuffer, MAX_ADMIN_RESPONSE_BYTES};
 use ratelimit_core::protocol::hello::ALPN_ADMIN;
 use ratelimit_core::types::Role;
+use ratelimit_transport::CloseCode;
+use ratelimit_transport::endpoint::client_endpoint;
 
 use super::{TestClient, TestNode};
 use crate::ServerLimits;

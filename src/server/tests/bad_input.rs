@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{Rng, RngCore, SeedableRng};
-use ratelimit_client::transport::CloseCode;
 use ratelimit_core::protocol::client::{Response, ResponseBody};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::hello::{ALPN_ADMIN, ALPN_CLIENT, Hello, HelloResponse, VERSIONS};
 use ratelimit_core::types::Role;
+use ratelimit_transport::CloseCode;
 
 use super::{TestClient, TestNode, check, hello};
 use crate::ServerLimits;

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quinn::{Connecting, Connection, TransportConfig, VarInt};
-use ratelimit_client::transport::CloseCode;
-use ratelimit_client::transport::endpoint::{client_endpoint, client_endpoint_from};
 use ratelimit_cluster::peer::{PeerAcceptor, PeerSession, PeerSessionOutcome, RejectReason};
 use ratelimit_core::protocol::client::{MAX_BATCH_SIZE, Request, RequestBody, ResponseBody};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame::encode;
 use ratelimit_core::protocol::hello::{ALPN_ADMIN, ALPN_CLIENT, ALPN_PEER};
 use ratelimit_core::types::Role;
+use ratelimit_transport::CloseCode;
+use ratelimit_transport::endpoint::{client_endpoint, client_endpoint_from};
 use tokio::net::UdpSocket;
 
 use super::{TestClient, TestNode, advance_ms, check, code_of};

@@ -18,18 +18,18 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use quinn::{Connection, ConnectionError, Endpoint, RecvStream, SendStream, VarInt};
-use ratelimit_client::transport::CloseCode;
-use ratelimit_client::transport::certs::CertificateAuthority;
-use ratelimit_client::transport::endpoint::{
-    ServerEndpointConfig, UdpOptions, bind, client_config, client_endpoint,
-};
-use ratelimit_client::transport::tls::{ClientAuth, Credentials};
 use ratelimit_core::protocol::client::{
     CheckRequest, Request, RequestBody, Response, ResponseBody,
 };
 use ratelimit_core::protocol::frame::{FrameBuffer, decode, encode};
 use ratelimit_core::protocol::hello::{ALPN_CLIENT, Hello, HelloResponse, VERSIONS};
 use ratelimit_core::types::{MonoTime, Role};
+use ratelimit_transport::CloseCode;
+use ratelimit_transport::certs::CertificateAuthority;
+use ratelimit_transport::endpoint::{
+    ServerEndpointConfig, UdpOptions, bind, client_config, client_endpoint,
+};
+use ratelimit_transport::tls::{ClientAuth, Credentials};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 

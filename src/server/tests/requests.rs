@@ -1,7 +1,5 @@
 //! How QUIC requests are batched, held until they are durable, and rejected.
 
-use ratelimit_client::transport::endpoint::{UdpOptions, client_config};
-use ratelimit_client::transport::tls::Credentials;
 use ratelimit_core::protocol::client::{
     CheckRequest, EarlyDecision, MAX_BATCH_SIZE, Namespace, PolicyKey, PolicyRef, Request,
     RequestBody, Response, ResponseBody,
@@ -12,6 +10,8 @@ use ratelimit_core::protocol::hello::ALPN_CLIENT;
 use ratelimit_core::protocol::listing::{ListFilter, ListRequest, OverrideFilter};
 use ratelimit_core::telemetry::HistogramSnapshot;
 use ratelimit_core::types::Role;
+use ratelimit_transport::endpoint::{UdpOptions, client_config};
+use ratelimit_transport::tls::Credentials;
 
 use super::fake_backend::decision;
 use super::{TestClient, TestNode, advance_ms, check, request, single_check};

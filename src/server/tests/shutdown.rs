@@ -4,11 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ratelimit_client::transport::CloseCode;
 use ratelimit_core::protocol::client::Response;
 use ratelimit_core::protocol::frame::encode;
 use ratelimit_core::protocol::hello::ALPN_CLIENT;
 use ratelimit_core::types::Role;
+use ratelimit_transport::CloseCode;
 
 use super::{TestNode, check, code_of};
 use crate::ServerLimits;

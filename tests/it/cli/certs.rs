@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use distributed_rate_limiter::transport::Role;
-use distributed_rate_limiter::transport::tls::Credentials;
+use distributed_rate_limiter::Credentials;
+use distributed_rate_limiter::Role;
 use tempfile::TempDir;
 
 use super::ctl::{ctl, text};

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use distributed_rate_limiter::transport::Role;
+use distributed_rate_limiter::Role;
 use tokio::task::JoinSet;
 
 use crate::support::http::{Connection, Reply, get};

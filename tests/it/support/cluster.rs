@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use distributed_rate_limiter::Credentials;
+use distributed_rate_limiter::Role;
 use distributed_rate_limiter::client::{Admin, Client, ClientBuilder};
-use distributed_rate_limiter::transport::Role;
-use distributed_rate_limiter::transport::certs::{CertificateAuthority, IfExists};
-use distributed_rate_limiter::transport::tls::Credentials;
+use distributed_rate_limiter::client::{CertificateAuthority, IfExists};
 use tempfile::TempDir;
 
 use super::disk::Disk;

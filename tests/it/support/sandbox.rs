@@ -4,9 +4,9 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use distributed_rate_limiter::Credentials;
+use distributed_rate_limiter::Role;
 use distributed_rate_limiter::client::{Admin, Client, ClientBuilder};
-use distributed_rate_limiter::transport::Role;
-use distributed_rate_limiter::transport::tls::Credentials;
 use tempfile::TempDir;
 
 use super::node::Node;

@@ -55,7 +55,7 @@ def rust_types(source):
 SOURCE = rust(
     *(f"core/protocol/{name}.rs" for name in ("client", "error", "hello", "listing", "routes")),
     "core/policy/key_override.rs",
-    "client/transport/close.rs",
+    "transport/close.rs",
 )
 # Only some types of these files are sent.
 LIMIT_TYPES = rust_types(rust("core/policy/limit.rs", "core/policy/calendar.rs"))

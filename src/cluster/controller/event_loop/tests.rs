@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use ratelimit_client::transport::certs::CertificateAuthority;
 use ratelimit_core::policy::PolicySet;
 use ratelimit_core::types::{
     NodeId, Position, Replicas, Role, SLOT_COUNT, Slot, SlotConfig, SlotRecord, SlotTime,
@@ -12,6 +11,7 @@ use ratelimit_core::types::{
 use ratelimit_engine::slots::SlotSource;
 use ratelimit_engine::storage::store::{StoreError, StoreOp};
 use ratelimit_engine::{NodeRole, clock};
+use ratelimit_transport::certs::CertificateAuthority;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;

@@ -2,9 +2,6 @@
 
 use std::time::Duration;
 
-use ratelimit_client::transport::certs::CertificateAuthority;
-use ratelimit_client::transport::endpoint::UdpOptions;
-use ratelimit_client::transport::tls::Credentials;
 use ratelimit_client::{Admin, Client};
 use ratelimit_core::policy::{Limit, Policy, PolicySet};
 use ratelimit_core::types::{
@@ -12,6 +9,9 @@ use ratelimit_core::types::{
 };
 use ratelimit_engine::clock;
 use ratelimit_server::node::{Node, NodeOptions};
+use ratelimit_transport::certs::CertificateAuthority;
+use ratelimit_transport::endpoint::UdpOptions;
+use ratelimit_transport::tls::Credentials;
 use tokio::sync::mpsc;
 
 use crate::consensus::ConsensusMessage;

@@ -10,10 +10,10 @@ mod shutdown;
 mod upgrade;
 mod wall_clock;
 
-use ratelimit_client::transport::endpoint::UdpOptions;
-use ratelimit_client::transport::tls::Credentials;
 use ratelimit_core::types::{BootCounter, ClusterVersion, NodeId};
 use ratelimit_engine::config::ClusterConfig;
+use ratelimit_transport::endpoint::UdpOptions;
+use ratelimit_transport::tls::Credentials;
 
 use super::ClusterOptions;
 use crate::gossip::roster::{MemberStatus, RosterEntry};

@@ -4,13 +4,13 @@ use std::net::SocketAddr;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use ratelimit_client::transport::certs::CertificateAuthority;
-use ratelimit_client::transport::tls::Credentials;
 use ratelimit_client::{Admin, Client};
 use ratelimit_core::policy::{Limit, Limits, Policy, PolicySet};
 use ratelimit_core::types::{Role, Source};
 use ratelimit_engine::clock;
 use ratelimit_server::node::{Node, NodeOptions};
+use ratelimit_transport::certs::CertificateAuthority;
+use ratelimit_transport::tls::Credentials;
 use tokio::sync::oneshot;
 
 use crate::catalog::MAX_POLICY_TEXT_BYTES;

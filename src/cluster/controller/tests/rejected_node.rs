@@ -4,10 +4,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use ratelimit_client::Client;
-use ratelimit_client::transport::certs::CertificateAuthority;
 use ratelimit_core::policy::PolicySet;
 use ratelimit_core::types::{BootCounter, NodeId, Role};
 use ratelimit_server::node::{Node, NodeOptions, StartError};
+use ratelimit_transport::certs::CertificateAuthority;
 
 use crate::gossip::identity::Address;
 use crate::gossip::roster::{MemberStatus, Roster, RosterEntry};

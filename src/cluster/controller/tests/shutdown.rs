@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use ratelimit_client::transport::certs::CertificateAuthority;
 use ratelimit_core::policy::PolicySet;
 use ratelimit_core::types::Role;
 use ratelimit_engine::NodeRole;
+use ratelimit_transport::certs::CertificateAuthority;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 

@@ -5,8 +5,6 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use ratelimit_client::transport::certs::CertificateAuthority;
-use ratelimit_client::transport::tls::Credentials;
 use ratelimit_client::{Admin, Client, NodeCommand};
 use ratelimit_core::policy::PolicySet;
 use ratelimit_core::protocol::backup::BackupPageRequest;
@@ -14,6 +12,8 @@ use ratelimit_core::telemetry::error_chain;
 use ratelimit_core::types::{ClusterVersion, Role};
 use ratelimit_engine::clock;
 use ratelimit_server::node::{Node, NodeOptions};
+use ratelimit_transport::certs::CertificateAuthority;
+use ratelimit_transport::tls::Credentials;
 
 use crate::peer::tests::credentials;
 

@@ -5,9 +5,6 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use ratelimit_client::Client;
-use ratelimit_client::transport::certs::CertificateAuthority;
-use ratelimit_client::transport::endpoint::UdpOptions;
-use ratelimit_client::transport::tls::Credentials;
 use ratelimit_core::policy::PolicySet;
 use ratelimit_core::protocol::hello::VERSIONS;
 use ratelimit_core::protocol::peer::{
@@ -16,6 +13,9 @@ use ratelimit_core::protocol::peer::{
 use ratelimit_core::types::{BootCounter, ClusterVersion, NodeId, Role, SLOT_COUNT, VersionRange};
 use ratelimit_engine::clock;
 use ratelimit_server::node::{Node, NodeOptions};
+use ratelimit_transport::certs::CertificateAuthority;
+use ratelimit_transport::endpoint::UdpOptions;
+use ratelimit_transport::tls::Credentials;
 
 use super::{CLUSTER, PeerNetwork, TestNode, connected_pair, credentials, free_address, node_name};
 use crate::gossip::identity::{Address, MemberId};

@@ -3,8 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ratelimit_client::transport::certs::CertificateAuthority;
-use ratelimit_client::transport::endpoint::{UdpOptions, client_endpoint, peer_config};
 use ratelimit_core::policy::{Limit, Policy, PolicySet};
 use ratelimit_core::protocol::client::{
     CheckRequest, Request, RequestBody, Response, ResponseBody,
@@ -14,6 +12,8 @@ use ratelimit_core::protocol::peer::{Generation, PeerHelloResponse, PeerRejectio
 use ratelimit_core::types::{BootCounter, ClusterVersion, NodeId, Role};
 use ratelimit_engine::VersionGate;
 use ratelimit_server::node::{Node, NodeOptions};
+use ratelimit_transport::certs::CertificateAuthority;
+use ratelimit_transport::endpoint::{UdpOptions, client_endpoint, peer_config};
 
 use super::{PeerEvent, TestNode, connected_pair, credentials, free_address, node_name};
 use crate::consensus::ConsensusMessage;

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use ratelimit_client::transport::certs::CertificateAuthority;
-use ratelimit_client::transport::endpoint::UdpOptions;
 use ratelimit_core::policy::PolicySet;
 use ratelimit_core::telemetry::error_chain;
 use ratelimit_core::types::{BootCounter, ClusterVersion, NodeId, Role};
 use ratelimit_server::node::{Node, NodeOptions};
+use ratelimit_transport::certs::CertificateAuthority;
+use ratelimit_transport::endpoint::UdpOptions;
 
 use super::{CLUSTER, TestNode, credentials, free_address, node_name};
 use crate::gossip::identity::Address;

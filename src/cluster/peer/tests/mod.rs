@@ -8,13 +8,13 @@ mod snapshots;
 
 use std::sync::Arc;
 
-use ratelimit_client::transport::CloseCode;
-use ratelimit_client::transport::certs::CertificateAuthority;
-use ratelimit_client::transport::endpoint::{ServerEndpointConfig, UdpOptions, bind};
-use ratelimit_client::transport::tls::{ClientAuth, Credentials};
 use ratelimit_core::protocol::peer::Generation;
 use ratelimit_core::types::{BootCounter, ClusterVersion, NodeId, Role, SLOT_COUNT};
 use ratelimit_engine::VersionGate;
+use ratelimit_transport::CloseCode;
+use ratelimit_transport::certs::CertificateAuthority;
+use ratelimit_transport::endpoint::{ServerEndpointConfig, UdpOptions, bind};
+use ratelimit_transport::tls::{ClientAuth, Credentials};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 

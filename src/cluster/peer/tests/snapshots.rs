@@ -1,8 +1,8 @@
 //! Snapshot streams: ordering, and detection of aborted transfers.
 
-use ratelimit_client::transport::certs::CertificateAuthority;
 use ratelimit_core::protocol::snapshot::{SnapshotChunk, SnapshotRequest, WireRow};
 use ratelimit_core::types::{NodeId, Slot};
+use ratelimit_transport::certs::CertificateAuthority;
 
 use super::{PeerEvent, TestNode, connected_pair};
 use crate::peer::snapshot::SnapshotClient;

@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use quinn::Connection;
-use ratelimit_client::transport::CloseCode;
 use ratelimit_core::runtime::simulation;
 use ratelimit_core::runtime::simulation::CommitEvent;
 use ratelimit_core::types::{Epoch, NodeId, Position, Slot, SlotSet};
@@ -18,6 +17,7 @@ use ratelimit_engine::slots::ApplyRejection;
 use ratelimit_engine::storage::fail_stop::StorageFailed;
 use ratelimit_engine::table::Table;
 use ratelimit_engine::table::commit_record::{SlotGroup, collect_groups, split_groups};
+use ratelimit_transport::CloseCode;
 use tokio::sync::Notify;
 
 use crate::replication::sequencer::{ApplyOutcome, BufferedGroup, CommitSequencer, GroupAction};

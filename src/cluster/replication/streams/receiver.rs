@@ -12,7 +12,6 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use quinn::{RecvStream, SendStream};
-use ratelimit_client::transport::{CloseCode, with_ping_replies};
 use ratelimit_core::policy::Durability;
 use ratelimit_core::protocol::frame::{FrameBuffer, decode, encode_within};
 use ratelimit_core::protocol::replication::{
@@ -22,6 +21,7 @@ use ratelimit_core::runtime::{simulation, spawn_blocking};
 use ratelimit_core::types::{Epoch, NodeId, Slot, SlotTime};
 use ratelimit_engine::storage::fail_stop::StorageFailed;
 use ratelimit_engine::{CommitQuorum, Engine};
+use ratelimit_transport::{CloseCode, with_ping_replies};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quinn::{Connection, RecvStream, SendStream};
-use ratelimit_client::transport::{CloseCode, PING_INTERVAL, PingOutcome, Pinger};
 use ratelimit_core::policy::Durability;
 use ratelimit_core::protocol::frame::{FrameBuffer, decode};
 use ratelimit_core::protocol::replication::{
@@ -19,6 +18,7 @@ use ratelimit_core::protocol::replication::{
 use ratelimit_core::telemetry::Lateness;
 use ratelimit_core::types::{NodeId, Slot};
 use ratelimit_engine::{CommitQuorum, Engine, clock};
+use ratelimit_transport::{CloseCode, PING_INTERVAL, PingOutcome, Pinger};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use ratelimit_client::transport::certs::CertificateAuthority;
 use ratelimit_core::policy::Durability;
 use ratelimit_core::protocol::snapshot::{SlotRequest, SnapshotRequest};
 use ratelimit_core::types::{Epoch, NodeId, Position, Slot};
 use ratelimit_engine::slots::{Installation, SlotSource};
 use ratelimit_engine::test_util::ReplicaPair;
+use ratelimit_transport::certs::CertificateAuthority;
 
 use crate::consensus::{ConsensusEvent, FetchedSlot};
 use crate::replication::Replicator;

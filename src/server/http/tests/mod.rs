@@ -25,13 +25,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ratelimit_client::transport::certs::CertificateAuthority;
-use ratelimit_client::transport::tls::Credentials;
 use ratelimit_cluster::TransferStats;
 use ratelimit_core::telemetry::HistogramSnapshot;
 use ratelimit_core::types::{BearerToken, HeaderStyle, KeyFrom, MonoTime, Role};
 use ratelimit_engine::config::PolicyFile;
 use ratelimit_engine::{CommitLatencies, DegradedCounts, PolicyMetrics, WaitMetrics};
+use ratelimit_transport::certs::CertificateAuthority;
+use ratelimit_transport::tls::Credentials;
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;

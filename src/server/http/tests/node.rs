@@ -1,7 +1,7 @@
 //! The HTTP frontend of a real node.
 
-use ratelimit_client::transport::certs::{CA_VALIDITY, CERT_VALIDITY};
 use ratelimit_core::policy::{Limit, Limits, Policy, PolicySet};
+use ratelimit_transport::certs::{CA_VALIDITY, CERT_VALIDITY};
 
 use super::metrics::{parse_metrics, value};
 use super::*;

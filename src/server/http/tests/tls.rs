@@ -5,9 +5,9 @@ use std::task::{Context, Poll};
 
 use http::Uri;
 use hyper_util::rt::TokioIo;
-use ratelimit_client::transport::certs::CertificateAuthority;
-use ratelimit_client::transport::tls::web::{WebTls, WebTlsFiles};
 use ratelimit_core::types::Role;
+use ratelimit_transport::certs::CertificateAuthority;
+use ratelimit_transport::tls::web::{WebTls, WebTlsFiles};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::version::{TLS12, TLS13};

@@ -17,11 +17,6 @@ use futures_util::stream::FuturesUnordered;
 use quinn::{Connection, Endpoint, RecvStream, SendStream};
 use ratelimit_client::Handshake;
 use ratelimit_client::peer::PeerClientConfig;
-use ratelimit_client::transport::certs::CertificateAuthority;
-use ratelimit_client::transport::endpoint::{
-    ServerEndpointConfig, UdpOptions, bind, client_config,
-};
-use ratelimit_client::transport::tls::{ClientAuth, Credentials};
 use ratelimit_cluster::proxy::deferred::{DeferredCheck, Hop};
 use ratelimit_cluster::proxy::{Forwarder, ProxyOptions, RequestRouter};
 use ratelimit_core::protocol::client::{CheckRequest, WireDecision, WireSource};
@@ -30,6 +25,9 @@ use ratelimit_core::protocol::frame::{FrameBuffer, decode, encode};
 use ratelimit_core::protocol::hello::{ALPN_CLIENT, Hello, HelloResponse};
 use ratelimit_core::types::{Epoch, NodeId, Replicas, Role, Slot, SlotConfig, SlotRecord};
 use ratelimit_engine::{CheckMode, CheckResult, OWNER_UNREACHABLE, clock};
+use ratelimit_transport::certs::CertificateAuthority;
+use ratelimit_transport::endpoint::{ServerEndpointConfig, UdpOptions, bind, client_config};
+use ratelimit_transport::tls::{ClientAuth, Credentials};
 use tokio::task::JoinHandle;
 
 use self::fake::{FakeLimiter, RouterBackend};

@@ -1,11 +1,11 @@
 //! Waiters that enter at node 1 for a key of node 2.
 
 use futures_util::FutureExt;
-use ratelimit_client::transport::endpoint::client_endpoint;
 use ratelimit_core::protocol::client::{
     CallerId, MAX_WAIT_MS, Request, RequestBody, ResponseBody, WaitRequest,
 };
 use ratelimit_core::protocol::error::QueueScope;
+use ratelimit_transport::endpoint::client_endpoint;
 
 use super::*;
 use crate::per_host::caller_of;

@@ -6,15 +6,15 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use quinn::{ClientConfig, Connection, Endpoint, Incoming, RecvStream, SendStream};
-use ratelimit_client::transport::endpoint::{
-    ServerEndpointConfig, UdpOptions, bind, client_config, client_endpoint_from,
-};
-use ratelimit_client::transport::tls::ClientAuth;
-use ratelimit_client::transport::with_ping_replies;
 use ratelimit_client::{CertificateAuthority, Credentials, Outage, QueueScope, Role, WireError};
 use ratelimit_core::protocol::client::{Request, RequestBody, Response, ResponseBody};
 use ratelimit_core::protocol::frame::{self, FrameBuffer};
 use ratelimit_core::protocol::hello::ALPN_CLIENT;
+use ratelimit_transport::endpoint::{
+    ServerEndpointConfig, UdpOptions, bind, client_config, client_endpoint_from,
+};
+use ratelimit_transport::tls::ClientAuth;
+use ratelimit_transport::with_ping_replies;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::JoinSet;

@@ -2,10 +2,10 @@
 
 use futures_util::FutureExt as _;
 use quinn::Connection;
-use ratelimit_client::transport::CloseCode;
 use ratelimit_core::protocol::frame::FrameBuffer;
 use ratelimit_core::protocol::replication::OwnerFrame;
 use ratelimit_core::types::Position;
+use ratelimit_transport::CloseCode;
 
 use super::protocol_violations::{GROUP, commit, frame};
 use super::*;

@@ -2,7 +2,7 @@
 
 use std::sync::mpsc::{SyncSender, sync_channel};
 
-use ratelimit_client::transport::CloseCode;
+use ratelimit_transport::CloseCode;
 use tokio::sync::oneshot;
 
 use super::*;

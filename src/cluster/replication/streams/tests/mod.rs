@@ -11,10 +11,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ratelimit_client::transport::CloseCode;
-use ratelimit_client::transport::certs::CertificateAuthority;
-use ratelimit_client::transport::endpoint::{ServerEndpointConfig, UdpOptions, bind};
-use ratelimit_client::transport::tls::ClientAuth;
 use ratelimit_core::policy::{Durability, Limit, Policy, PolicySet};
 use ratelimit_core::protocol::client::CheckRequest;
 use ratelimit_core::protocol::peer::Generation;
@@ -29,6 +25,10 @@ use ratelimit_engine::test_util::options;
 use ratelimit_engine::{
     CheckMode, CommitBarrier, CommitQuorum, CommitStatus, Engine, NodeRole, OnEvicted, VersionGate,
 };
+use ratelimit_transport::CloseCode;
+use ratelimit_transport::certs::CertificateAuthority;
+use ratelimit_transport::endpoint::{ServerEndpointConfig, UdpOptions, bind};
+use ratelimit_transport::tls::ClientAuth;
 pub(crate) use rows::{assert_same, rows_of};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;

@@ -2,12 +2,12 @@
 //! state changes.
 
 use futures_util::future::BoxFuture;
-use ratelimit_client::transport::CloseCode;
 use ratelimit_core::protocol::frame::encode_within;
 use ratelimit_core::protocol::replication::{
     MAX_REPLICATION_FRAME_BYTES, OwnerFrame, ReplicaFrame,
 };
 use ratelimit_core::types::Position;
+use ratelimit_transport::CloseCode;
 
 use super::*;
 use crate::peer::Link;

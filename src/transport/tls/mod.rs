@@ -3,6 +3,7 @@
 //! The configurations are built by hand, because quinn's convenience constructors enable 0-RTT.
 
 mod client;
+#[warn(missing_docs, unnameable_types, clippy::missing_errors_doc)]
 mod credentials;
 #[expect(missing_docs, reason = "internal")]
 mod expiry;
@@ -10,14 +11,11 @@ mod expiry;
 mod server;
 #[cfg(test)]
 mod tests;
-#[doc(hidden)]
 pub mod web;
 
 pub(crate) use client::client_tls;
 pub use credentials::Credentials;
-#[doc(hidden)]
 pub use expiry::{CertExpiry, CertKind};
 pub use server::ClientAuth;
 pub(crate) use server::server_tls;
-#[doc(hidden)]
 pub use server::{Alpn, RemoteIdentity, certificate_name};

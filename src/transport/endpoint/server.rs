@@ -14,8 +14,8 @@ use ring::hmac::{HMAC_SHA256, Key};
 
 use super::config::{CONNECTION_WINDOW_BYTES, MAX_PEER_PAYLOAD_BYTES, UdpOptions, base_transport};
 use super::socket::QuicSocket;
-use crate::transport::TransportError;
-use crate::transport::tls::{ClientAuth, Credentials, server_tls};
+use crate::TransportError;
+use crate::tls::{ClientAuth, Credentials, server_tls};
 
 /// Long enough to make collisions negligible over a node's lifetime.
 const CONNECTION_ID_BYTES: usize = 8;
@@ -134,8 +134,8 @@ mod tests {
     use ratelimit_core::types::Role;
 
     use super::*;
-    use crate::transport::certs::CertificateAuthority;
-    use crate::transport::endpoint::{bind, client_endpoint, peer_config};
+    use crate::certs::CertificateAuthority;
+    use crate::endpoint::{bind, client_endpoint, peer_config};
 
     /// Returns the dialling and the accepting end of a connection between nodes.
     async fn connect(udp: UdpOptions) -> [Connection; 2] {

@@ -64,9 +64,9 @@ const ACK_THRESHOLD: u32 = 10;
 /// How packets are sent, for networks on which the defaults lose them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UdpOptions {
-    /// See [`ClientBuilder::disable_gso`](crate::ClientBuilder::disable_gso).
+    /// See `ClientBuilder::disable_gso`.
     pub disable_gso: bool,
-    /// See [`ClientBuilder::max_mtu`](crate::ClientBuilder::max_mtu).
+    /// See `ClientBuilder::max_mtu`.
     pub max_mtu: u16,
 }
 

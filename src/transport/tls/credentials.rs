@@ -16,10 +16,10 @@ use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, RootCertStore, SignatureScheme};
 
 use super::expiry::{CertExpiry, CertKind, not_after_of};
-use crate::transport::certs::{CertificateAuthority, IssuedCert};
-use crate::transport::files;
-use crate::transport::files::CA_CERT;
-use crate::transport::subject::{common_name, is_valid_name, role_of};
+use crate::certs::{CertificateAuthority, IssuedCert};
+use crate::files;
+use crate::files::CA_CERT;
+use crate::subject::{common_name, is_valid_name, role_of};
 
 /// The CA that a client or node trusts, and the certificate and key that it authenticates with.
 ///

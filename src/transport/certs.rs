@@ -421,7 +421,7 @@ mod tests {
     use x509_parser::pem::parse_x509_pem;
 
     use super::*;
-    use crate::transport::tls::Credentials;
+    use crate::tls::Credentials;
 
     #[test]
     fn no_certificate_is_issued_before_the_clock_is_set() {

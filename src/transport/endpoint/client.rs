@@ -9,8 +9,8 @@ use ratelimit_core::api::CertError;
 
 use super::config::{UdpOptions, client_transport};
 use super::socket::bind;
-use crate::transport::TransportError;
-use crate::transport::tls::{Credentials, client_tls};
+use crate::TransportError;
+use crate::tls::{Credentials, client_tls};
 
 /// The configuration for a client or admin connection that uses the protocol `alpn`.
 pub fn client_config(

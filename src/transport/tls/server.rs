@@ -13,7 +13,7 @@ use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::version::TLS13;
 
 use super::credentials::{Credentials, provider};
-use crate::transport::subject::{common_name, role_of};
+use crate::subject::{common_name, role_of};
 
 /// Whether clients must present a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

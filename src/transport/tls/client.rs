@@ -13,7 +13,7 @@ use rustls::{
 };
 
 use super::credentials::{Credentials, provider};
-use crate::transport::subject::role_of;
+use crate::subject::role_of;
 
 /// Builds the TLS configuration for connecting with the protocol `alpn`.
 pub(crate) fn client_tls(

@@ -19,7 +19,7 @@ const FAILURES_FOR_NEW_CAUSE: u32 = 4;
 ///
 /// Times are durations since any fixed instant.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct ConnectionLog {
+pub(super) struct ConnectionLog {
     throttle: LogThrottle,
     /// The current interval between warnings. `None` until an outage has been logged.
     outage_interval: Option<Duration>,
@@ -32,7 +32,7 @@ pub(crate) struct ConnectionLog {
 
 impl ConnectionLog {
     /// Creates a log that reports everything at debug level.
-    pub(crate) fn quiet() -> Self {
+    pub(super) fn quiet() -> Self {
         Self {
             is_quiet: true,
             ..Self::default()
@@ -40,7 +40,7 @@ impl ConnectionLog {
     }
 
     /// Logs that the connection was established.
-    pub(crate) fn restored(&mut self, now: Duration, address: SocketAddr) {
+    pub(super) fn restored(&mut self, now: Duration, address: SocketAddr) {
         if self.outage_interval.take().is_some() {
             self.throttle.restart(now);
             tracing::info!(%address, "connection restored");
@@ -49,7 +49,7 @@ impl ConnectionLog {
         }
     }
 
-    pub(crate) fn lost(&mut self, now: Duration, address: SocketAddr, cause: &str) {
+    pub(super) fn lost(&mut self, now: Duration, address: SocketAddr, cause: &str) {
         if let Some(suppressed) = self.check_failure(now, cause) {
             tracing::warn!(%address, cause, suppressed, "connection lost");
         } else {
@@ -59,13 +59,13 @@ impl ConnectionLog {
 
     /// Logs an orderly close, such as a node's shutdown. The node may be restarting, so failed
     /// attempts produce no warning for one interval.
-    pub(crate) fn closed_by_peer(&mut self, now: Duration, address: SocketAddr) {
+    pub(super) fn closed_by_peer(&mut self, now: Duration, address: SocketAddr) {
         self.throttle.restart(now);
         tracing::debug!(%address, "connection closed by peer");
     }
 
     /// Logs a failed connection attempt.
-    pub(crate) fn failed(&mut self, now: Duration, error: &dyn Error) {
+    pub(super) fn failed(&mut self, now: Duration, error: &dyn Error) {
         let cause = error.source().map(tracing::field::display);
         if let Some(suppressed) = self.check_failure(now, &error_chain(error)) {
             tracing::warn!(%error, cause, suppressed, "cannot connect");

@@ -13,10 +13,8 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use super::{
     Alpn, ClientAuth, Credentials, RemoteIdentity, certificate_name, client_tls, server_tls,
 };
-use crate::transport::certs::{CertificateAuthority, IfExists};
-use crate::transport::endpoint::{
-    ServerEndpointConfig, UdpOptions, bind, client_config, client_endpoint,
-};
+use crate::certs::{CertificateAuthority, IfExists};
+use crate::endpoint::{ServerEndpointConfig, UdpOptions, bind, client_config, client_endpoint};
 
 fn credentials(ca: &CertificateAuthority, role: Role) -> Credentials {
     let issued = ca.issue(role, "someone", &[]).unwrap();

@@ -13,7 +13,7 @@ use ratelimit_core::runtime::simulation;
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 use tokio::net::TcpStream;
 
-use crate::transport::TransportError;
+use crate::TransportError;
 
 /// Absorbs a pause of a few milliseconds in one worker under full load. The kernel may grant less
 /// (`net.core.rmem_max`).

@@ -238,7 +238,7 @@ mod tests {
     use ratelimit_core::types::Role;
 
     use super::*;
-    use crate::transport::certs::CertificateAuthority;
+    use crate::certs::CertificateAuthority;
 
     /// A directory with two certificates from one CA, and some invalid files.
     fn files() -> tempfile::TempDir {
