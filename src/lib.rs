@@ -19,9 +19,10 @@
 //! | `ctl` | `ratelimitctl`, the admin CLI |
 //! | `server` | the QUIC, HTTP, gRPC and Redis frontends, and the node that composes everything |
 //! | `cluster` | forwarding, consensus, replication, slot transfer and gossip |
-//! | `engine` | one node's limiter: algorithms, table, write-ahead log (WAL) and configuration |
+//! | `engine` | one node's limiter: algorithms, table and write-ahead log (WAL) |
 //! | `client` | the client that sends each request to the owner of its key |
 //! | `transport` | QUIC endpoints, TLS and certificates, for the client and the nodes alike |
+//! | `config` | `node.toml` and `limits.toml`, with their diagnostics |
 //! | `core` | types, policies, routing, wire messages, and the API's traits and errors |
 //!
 //! ## A check, from the socket to the WAL and back
@@ -67,8 +68,10 @@ pub use ratelimit_client::{
     ParseLayerError, QueueScope, RateLimiter, Reservation, ReserveCall, Reserved, RetryPolicy,
     Role, SettleError, Source, Usage, UsageEntry, UsageFilter, WaitCall, WireError,
 };
+#[doc(inline)]
+pub use ratelimit_config as config;
 pub use ratelimit_core::policy::{self, Policy, PolicySet};
-pub use ratelimit_engine::{EngineError, Limiter, LimiterOptions, config};
+pub use ratelimit_engine::{EngineError, Limiter, LimiterOptions};
 pub use ratelimit_server::{node, testing};
 
 /// Compiles the README's examples as doctests.

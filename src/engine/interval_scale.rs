@@ -7,10 +7,10 @@
 //!
 //! Waiting takes memory and disk space, so a node that is short of either does not wait.
 
+use ratelimit_config::StorageConfig;
 use ratelimit_core::protocol::admin::DiskSpace;
 use ratelimit_core::types::SlotTime;
 
-use crate::config::StorageConfig;
 use crate::table::Table;
 
 /// The scale grows by one step for this many keys in memory.

@@ -155,12 +155,12 @@ fn estimates(engine: &Engine) -> Vec<Estimate> {
 
 #[cfg(test)]
 mod tests {
+    use ratelimit_config::PolicyFile;
     use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody};
     use ratelimit_core::protocol::error::{KeyRefusal, WireError};
     use ratelimit_core::types::NodeId;
 
     use super::*;
-    use crate::config::PolicyFile;
     use crate::test_util::{open_engine, options};
     use crate::{NodeRole, OnEvicted};
 

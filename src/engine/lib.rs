@@ -17,7 +17,7 @@
 //! [`commands`] runs them against the table. [`wait`] queues the checks that wait for their turn.
 //!
 //! Beneath all this, [`algorithm`] has the types of limit, [`table`] holds the key states in
-//! memory, and [`storage`] makes them durable. [`config`] reads the configuration files.
+//! memory, and [`storage`] makes them durable.
 //!
 //! [`slots`] executes what consensus decides (freeze, install, serve, follow). [`startup`] recovers
 //! the data directory with the help of [`loader`], [`repair`] and [`incomplete`]. [`maintenance`]
@@ -25,7 +25,7 @@
 //! [`disk_space`]. [`backup`] copies the rows to a file, and builds a data directory from one.
 //! The [`version_gate`] says which encodings may be used during an upgrade.
 //!
-//! Applications get [`Limiter`] and [`config`] from the `distributed-rate-limiter` crate.
+//! Applications get [`Limiter`] from the `distributed-rate-limiter` crate.
 //! Everything else is internal to the workspace.
 
 #![allow(
@@ -43,8 +43,6 @@ mod checkpointer;
 pub mod clock;
 mod clock_stamp;
 mod commands;
-#[warn(missing_docs, unnameable_types, clippy::missing_errors_doc)]
-pub mod config;
 mod damage;
 pub mod data_dir;
 mod decide;

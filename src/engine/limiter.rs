@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use ratelimit_config::{AfterPowerLoss, StorageConfig, WaitersConfig};
 use ratelimit_core::api;
 use ratelimit_core::api::{
     AtomicDecision, BoxFuture, Check, CheckCall, CheckOptions, Cursor, DenialHints, Error,
@@ -23,7 +24,6 @@ use super::{
     CheckMode, CommitBarrier, Engine, EngineError, EngineOptions, NodeRole, OnEvicted,
     release_command_response,
 };
-use crate::config::{AfterPowerLoss, StorageConfig, WaitersConfig};
 use crate::table::prefetch_str;
 
 /// The embedded limiter waits only for its own disk.

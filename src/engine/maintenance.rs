@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use ratelimit_config::StorageConfig;
 use ratelimit_core::runtime::Thread;
 
 use super::checkpointer::Checkpointer;
@@ -11,7 +12,6 @@ use super::interval_scale::IntervalScale;
 use super::key_budgets::BudgetUpdater;
 use super::state_store::Wakeup;
 use super::{Engine, clock, clock_stamp};
-use crate::config::StorageConfig;
 use crate::storage::store::StoreOp;
 
 const TICK: Duration = Duration::from_secs(1);

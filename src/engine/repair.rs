@@ -7,6 +7,7 @@
 //! | unreadable range of rows | every slot that the range touches | the rows are copied to new files |
 //! | lost commits | every slot of which this node has the only copy | a checkpoint, then a new WAL |
 
+use ratelimit_config::AfterPowerLoss;
 use ratelimit_core::policy::MAX_WINDOW_MS;
 use ratelimit_core::types::{Slot, SlotSet, SlotTime, StateId};
 
@@ -15,7 +16,6 @@ use super::incomplete::HeldSlots;
 use super::quarantine::DURATION;
 use super::wal_source::WalSource;
 use super::{clock, quarantine};
-use crate::config::AfterPowerLoss;
 use crate::storage::fail_stop::FailStop;
 use crate::storage::recovery::{IdGap, RecoveryReport};
 use crate::storage::row_writer::{RowLock, RowWriter};

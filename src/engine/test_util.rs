@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ratelimit_config::{AfterPowerLoss, WaitersConfig};
 use ratelimit_core::policy::{Durability, Limit, Policy, PolicySet};
 use ratelimit_core::protocol::client::{CheckRequest, WireSource};
 use ratelimit_core::protocol::error::WireError;
@@ -18,7 +19,6 @@ use super::{
     CheckMode, ClusterHooks, Engine, EngineError, EngineOptions, NodeRole, OnEvicted,
     StoredSlotState,
 };
-use crate::config::{AfterPowerLoss, WaitersConfig};
 use crate::engine::NO_CLUSTER;
 use crate::storage::fail_stop::StorageFailed;
 use crate::storage::memory::MemoryStore;

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use ratelimit_engine::config::AfterPowerLoss;
+use ratelimit_config::AfterPowerLoss;
 
 use super::invariants::{Guarantee, LimitSpec};
 use super::lease_workload::{RESIZED, SLOWEST_CLOCK};

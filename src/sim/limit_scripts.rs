@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use futures_util::future::{join, join_all};
+use ratelimit_config::AfterPowerLoss;
 use ratelimit_core::policy::{KeyOverride, OverrideLayer};
 use ratelimit_core::protocol::admin::NodeCommand;
-use ratelimit_engine::config::AfterPowerLoss;
 
 use super::invariants::{Guarantee, LimitSpec};
 use super::limit_workload::{

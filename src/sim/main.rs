@@ -21,8 +21,8 @@ use clap::Parser;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
+use ratelimit_config::parse_duration;
 use ratelimit_engine::clock::mono_now;
-use ratelimit_engine::config::parse_duration;
 use ratelimit_sim::{Coverage, Outcome, Plan};
 use tracing_subscriber::filter::Targets;
 

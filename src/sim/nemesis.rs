@@ -6,10 +6,10 @@ use std::time::Duration;
 use clap::ValueEnum;
 use rand::seq::IteratorRandom;
 use rand::{random_bool, random_range};
+use ratelimit_config::AfterPowerLoss;
 use ratelimit_core::protocol::admin::NodeCommand;
 use ratelimit_core::routing::KeyHasher;
 use ratelimit_core::types::{ClusterVersion, NodeId, StateId};
-use ratelimit_engine::config::AfterPowerLoss;
 
 use super::disk::Disk;
 use super::limit_workload::choose;

@@ -2,9 +2,9 @@
 //! rarely produce the sequence, or the script asserts more about its outcome than they can.
 
 use clap::ValueEnum;
+use ratelimit_config::AfterPowerLoss;
 use ratelimit_core::protocol::admin::NodeCommand;
 use ratelimit_core::types::{ClusterVersion, Position, Slot};
-use ratelimit_engine::config::AfterPowerLoss;
 
 use super::machine::{Breakpoint, Crash};
 use super::network::{LinkQuality, MachineId};

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use ratelimit_client::{Admin, Client, ClientBuilder};
 use ratelimit_cluster::controller::ClusterHandle;
+use ratelimit_config::PolicyFile;
 use ratelimit_core::policy::PolicySet;
 use ratelimit_core::protocol::admin::NodeCommand;
 use ratelimit_core::telemetry::error_chain;
 use ratelimit_core::types::{ClusterVersion, NodeId, Role, Slot, SlotConfig, StateId};
 use ratelimit_engine::Engine;
-use ratelimit_engine::config::PolicyFile;
 use ratelimit_server::node::rejoin::launch_or_rejoin;
 use ratelimit_server::node::{Node, NodeOptions};
 use ratelimit_transport::certs::CertificateAuthority;

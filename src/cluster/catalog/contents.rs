@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use ratelimit_config::{ConfigError, PolicyFile, render_policies};
 use ratelimit_core::policy::PolicySet;
 use ratelimit_core::protocol::admin::{ActivePolicies, PolicyVersion};
 use ratelimit_core::runtime::simulation::{self, EncodingEvent};
 use ratelimit_core::types::{ClusterVersion, NodeId};
 use ratelimit_engine::clock;
-use ratelimit_engine::config::{ConfigError, PolicyFile, render_policies};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 

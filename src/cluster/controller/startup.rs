@@ -5,12 +5,12 @@ use std::error::Error;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use ratelimit_config::{ClusterConfig, ConfigError};
 use ratelimit_core::api::CertError;
 use ratelimit_core::policy::PolicySet;
 use ratelimit_core::protocol::peer::PeerRejection;
 use ratelimit_core::telemetry::error_chain;
 use ratelimit_core::types::{BootCounter, ClusterVersion, NodeId, Slot};
-use ratelimit_engine::config::{ClusterConfig, ConfigError};
 use ratelimit_engine::storage::store::StoreError;
 use ratelimit_engine::{Engine, NodeRole};
 use ratelimit_transport::certs;

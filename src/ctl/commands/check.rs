@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use ratelimit_config::parse_duration;
 use ratelimit_core::api::{AtomicDecision, Check, CheckOptions, RateLimiter};
 use ratelimit_core::policy::{Limits, MAX_LIMITS};
 use ratelimit_core::types::{Decision, Source};
-use ratelimit_engine::config::parse_duration;
 use serde::Serialize;
 
 use crate::connect::{Connector, REQUEST_TIMEOUT};

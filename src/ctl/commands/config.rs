@@ -3,12 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use ratelimit_core::api::CertError;
-use ratelimit_core::types::Role;
-use ratelimit_engine::config;
-use ratelimit_engine::config::{
+use ratelimit_config::{
     ConfigError, ConfigFileKind, Diagnostic, NodeConfig, NodeFlags, PolicyFile, Severity,
 };
+use ratelimit_core::api::CertError;
+use ratelimit_core::types::Role;
 use ratelimit_engine::data_dir::is_initialized;
 use ratelimit_server::node::check_http_files;
 use ratelimit_transport::tls::Credentials;
@@ -77,7 +76,7 @@ impl ConfigArgs {
 
 /// Returns the kind of the file, its warnings, and the problems with the files that it refers to.
 fn validate(file: &Path, no_files: bool) -> Result<(ConfigFileKind, Vec<Diagnostic>), ConfigError> {
-    let validated = config::validate(file)?;
+    let validated = ratelimit_config::validate(file)?;
     if no_files || validated.value != ConfigFileKind::Node {
         return Ok((validated.value, validated.warnings));
     }

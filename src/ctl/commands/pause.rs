@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ratelimit_client::Client;
-use ratelimit_engine::config::parse_duration;
+use ratelimit_config::parse_duration;
 use serde::Serialize;
 
 use crate::connect::{Connector, REQUEST_TIMEOUT};

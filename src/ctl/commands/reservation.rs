@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use ratelimit_config::parse_duration;
 use ratelimit_core::api::{DEFAULT_RESERVATION_TTL, Error, Reservation};
-use ratelimit_engine::config::parse_duration;
 use serde::Serialize;
 
 use super::check::{AtomicOutput, CheckList};

@@ -9,9 +9,9 @@
 //! After a power loss a copy is merely *truncated*: it lacks only commits that were not synced. It
 //! can still be used if no quorum has a better one, unless `after_power_loss` demands a quarantine.
 
+use ratelimit_config::AfterPowerLoss;
 use ratelimit_core::types::{Epoch, NodeId, SLOT_COUNT, Slot, SlotSet};
 
-use crate::config::AfterPowerLoss;
 use crate::storage::recovery::RecoveryReport;
 use crate::storage::store::{Store, StoreError};
 use crate::table::Table;

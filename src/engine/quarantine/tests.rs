@@ -2,6 +2,7 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
+use ratelimit_config::AfterPowerLoss;
 use ratelimit_core::policy::{
     Durability, MAX_LEASE_MS, MAX_WINDOW_MS, OnFailure, PolicySet, RawLimit,
 };
@@ -12,7 +13,6 @@ use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::{Epoch, SLOT_COUNT, StateId};
 
 use super::*;
-use crate::config::AfterPowerLoss;
 use crate::policies::INLINE_POLICIES_LABEL;
 use crate::slots::{ApplyRejection, SlotSource};
 use crate::table::codec::quarantine_row;

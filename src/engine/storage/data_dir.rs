@@ -14,6 +14,8 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use ratelimit_config::file_names::{ADMIN_TOKEN_FILE, CLIENT_TOKEN_FILE, POLICY_FILE};
+
 use super::open::OpenError;
 use super::store::StoreError;
 
@@ -31,15 +33,6 @@ const IGNORED_ENTRIES: [&str; 10] = [
     ".gitignore",
     "lost+found",
 ];
-
-/// The policy file of `ratelimitd start`.
-pub const POLICY_FILE: &str = "limits.toml";
-
-/// The admin token of `ratelimitd start`.
-pub const ADMIN_TOKEN_FILE: &str = "admin.token";
-
-/// The client token of `ratelimitd start --require-token`.
-pub const CLIENT_TOKEN_FILE: &str = "client.token";
 
 /// The name prefix of a file that is still being written. A directory with only such files counts
 /// as empty.

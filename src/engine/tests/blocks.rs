@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use ratelimit_config::PolicyFile;
 use ratelimit_core::api::check_atomic_batch;
 use ratelimit_core::policy::KeyOverride;
 use ratelimit_core::protocol::client::{CheckRequest, PolicyKey, RequestBody, ResponseBody};
 
-use crate::config::PolicyFile;
 use crate::storage::memory::MemoryStore;
 use crate::storage::store::StoreError;
 use crate::test_util::open_on;

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use ratelimit_config::PolicyFile;
 use ratelimit_core::policy::{Limits, PolicySet};
 use ratelimit_core::protocol::client::{
     CheckRequest, PolicyKey, RequestBody, ResponseBody, WireDecision, WireSource,
 };
 use ratelimit_core::types::Source;
 
-use crate::config::PolicyFile;
 use crate::test_util::{joins, open_engine, options};
 use crate::{CheckMode, Engine, Limiter, LimiterOptions, NodeRole, OnEvicted};
 

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use ratelimit_config::PolicyFile;
 use ratelimit_core::policy::{Durability, KeyOverride, Limits, PolicySet};
 use ratelimit_core::protocol::client::{CheckRequest, PolicyKey, RequestBody, ResponseBody};
 use ratelimit_core::types::{Epoch, Grant, Slot};
 
-use crate::config::PolicyFile;
 use crate::slots::SlotSource;
 use crate::storage::memory::MemoryStore;
 use crate::test_util::{install, open, open_on};

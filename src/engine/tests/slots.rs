@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use ratelimit_config::AfterPowerLoss;
 use ratelimit_core::policy::{Durability, MAX_LEASE_MS};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::{Epoch, Slot, SlotSet, SlotTime, StateId};
 
-use crate::config::AfterPowerLoss;
 use crate::slots::{Installation, SlotSource};
 use crate::table::codec::Row;
 use crate::test_util::{

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use ratelimit_config::PolicyFile;
 use ratelimit_core::api::Error;
 use ratelimit_core::policy::{KeyOverride, PolicySet};
 use ratelimit_core::protocol::client::{
@@ -16,7 +17,6 @@ use ratelimit_core::protocol::client::{
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::SlotSet;
 
-use crate::config::PolicyFile;
 use crate::storage::memory::MemoryStore;
 use crate::test_util::open_on;
 use crate::{Engine, Limiter, LimiterOptions, OnEvicted};

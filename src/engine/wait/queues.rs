@@ -13,7 +13,7 @@ use ratelimit_core::telemetry::{Histogram, HistogramSnapshot};
 use ratelimit_core::types::{Slot, StateId};
 use tokio::sync::Notify;
 
-use crate::config::WaitersConfig;
+use ratelimit_config::WaitersConfig;
 
 /// The wait queues of one node. A key has a queue only while it has waiters.
 #[derive(Debug, Default)]

@@ -2,7 +2,7 @@
 
 use std::net::{SocketAddr, ToSocketAddrs as _, UdpSocket};
 
-use ratelimit_engine::config::NodeConfig;
+use ratelimit_config::NodeConfig;
 
 /// Sets `cluster.advertise` if the node has seeds and listens on a wildcard address.
 pub(crate) fn infer(config: &mut NodeConfig) -> anyhow::Result<()> {

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::{Arg, Args, Parser, Subcommand};
-use ratelimit_engine::config::{LogFormat, NodeFlags, parse_listen_address};
+use ratelimit_config::{LogFormat, NodeFlags, parse_listen_address};
 
 use crate::pages::{Completions, Man};
 

@@ -11,8 +11,8 @@ use std::{env, io, thread};
 
 use anyhow::Context as _;
 use ratelimit_client::{Admin, Client, RingStatus};
+use ratelimit_config::PolicyFile;
 use ratelimit_core::types::Role;
-use ratelimit_engine::config::PolicyFile;
 use ratelimit_transport::tls::Credentials;
 use rustix::process::{Pid, Signal, getpid, kill_process};
 use tempfile::TempDir;

@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use ratelimit_engine::config::NodeConfig;
+use ratelimit_config::NodeConfig;
 
 /// Memory for everything but keys and commits: 45 MB when idle, plus headroom for connections.
 const BASE_BYTES: u64 = 64 << 20;

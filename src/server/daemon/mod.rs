@@ -21,7 +21,7 @@ use std::process::ExitCode;
 use anyhow::Context as _;
 use arguments::{Arguments, Command, Start};
 use clap::{CommandFactory as _, Parser as _};
-use ratelimit_engine::config::LogFormat;
+use ratelimit_config::LogFormat;
 use toml::de::{DeTable, DeValue};
 
 use crate::telemetry;

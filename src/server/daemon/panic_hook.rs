@@ -38,7 +38,7 @@ mod tests {
     use std::os::unix::process::ExitStatusExt as _;
     use std::process::Command;
 
-    use ratelimit_engine::config::LogFormat;
+    use ratelimit_config::LogFormat;
 
     use super::*;
 

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
-use ratelimit_core::policy::PolicySet;
-use ratelimit_engine::config::{
+use ratelimit_config::{
     ConfigError, Diagnostic, NodeConfig, NodeFlags, PolicyFile, PolicyFileWatcher, Validated,
 };
+use ratelimit_core::policy::PolicySet;
 use ratelimit_engine::data_dir::is_initialized;
 use tokio::sync::oneshot;
 use tokio::time::timeout;

@@ -6,10 +6,9 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use ratelimit_engine::config::{NodeConfig, PolicyFile, TokenRole};
-use ratelimit_engine::storage::data_dir::{
-    ADMIN_TOKEN_FILE, CLIENT_TOKEN_FILE, PARTIAL_FILE_PREFIX, POLICY_FILE, is_foreign, is_new,
-};
+use ratelimit_config::file_names::{ADMIN_TOKEN_FILE, CLIENT_TOKEN_FILE, POLICY_FILE};
+use ratelimit_config::{NodeConfig, PolicyFile, TokenRole};
+use ratelimit_engine::storage::data_dir::{PARTIAL_FILE_PREFIX, is_foreign, is_new};
 
 use crate::daemon::arguments::Start;
 use crate::daemon::first_steps::{connect_address, new_token, print, quote, sample_policies};

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use ratelimit_cluster::gossip::identity::Address;
+use ratelimit_config::HttpConfig;
 use ratelimit_engine::clock;
-use ratelimit_engine::config::HttpConfig;
 use ratelimit_engine::storage::store::{Store, StoreError};
 use ratelimit_transport::endpoint::ServerEndpointConfig;
 use ratelimit_transport::tls::web::{WebTls, WebTlsFiles};

@@ -3,10 +3,10 @@
 use std::error::Error as _;
 
 use ratelimit_cluster::controller::{ClusterStartError, STALE_COPY_HINT};
+use ratelimit_config::PasswordError;
 use ratelimit_core::api::CertError;
 use ratelimit_core::telemetry::error_chain;
 use ratelimit_engine::EngineError;
-use ratelimit_engine::config::PasswordError;
 use ratelimit_engine::storage::open::OpenError;
 use ratelimit_engine::storage::store::{REINITIALIZE_HINT, StoreError};
 use ratelimit_transport::TransportError;

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 use ratelimit_cluster::controller::ClusterHandle;
-use ratelimit_engine::config::{BearerToken, HttpConfig, InvalidToken, TokenConfig, TokenRole};
+use ratelimit_config::{BearerToken, HttpConfig, InvalidToken, TokenConfig, TokenRole};
 use ratelimit_engine::{Engine, clock};
 
 use super::certificates::{Certificates, load_https};

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use ratelimit_client::{Client, ClientBuilder};
 use ratelimit_cluster::controller::ClusterOptions;
-use ratelimit_core::types::ClusterVersion;
-use ratelimit_engine::config::{
+use ratelimit_config::{
     AfterPowerLoss, ClusterConfig, HttpConfig, RespConfig, StorageConfig, WaitersConfig,
 };
+use ratelimit_core::types::ClusterVersion;
 use ratelimit_engine::{EngineOptions, NodeRole};
 use ratelimit_transport::endpoint::{ServerEndpointConfig, UdpOptions};
 use ratelimit_transport::tls::{ClientAuth, Credentials};

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use ratelimit_engine::config::{Password, RespConfig};
+use ratelimit_config::{Password, RespConfig};
 
 use super::error::StartError;
 use super::listener::Listeners;

@@ -11,7 +11,7 @@ use std::ffi::OsStr;
 use std::io::{self, IsTerminal};
 
 use ratelimit_cluster::audit;
-use ratelimit_engine::config::{LogError, LogFormat, parse_level};
+use ratelimit_config::{LogError, LogFormat, parse_level};
 use tracing::{Dispatch, Subscriber};
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::fmt::writer::MakeWriterExt as _;

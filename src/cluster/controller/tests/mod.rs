@@ -10,8 +10,8 @@ mod shutdown;
 mod upgrade;
 mod wall_clock;
 
+use ratelimit_config::ClusterConfig;
 use ratelimit_core::types::{BootCounter, ClusterVersion, NodeId};
-use ratelimit_engine::config::ClusterConfig;
 use ratelimit_transport::endpoint::UdpOptions;
 use ratelimit_transport::tls::Credentials;
 

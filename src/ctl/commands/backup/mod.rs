@@ -8,12 +8,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use ratelimit_client::{Admin, Error};
+use ratelimit_config::parse_duration;
 use ratelimit_core::protocol::backup::BackupHeader;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::{MonoTime, SLOT_COUNT};
 use ratelimit_engine::backup::{BackupCollector, BackupSummary, PageError};
 use ratelimit_engine::clock::mono_now;
-use ratelimit_engine::config::parse_duration;
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ratelimit_client::{Admin, InitOutcome};
+use ratelimit_config::parse_duration;
 use ratelimit_core::protocol::admin::InitStep;
 use ratelimit_core::protocol::backup::RestoreStep;
 use ratelimit_core::protocol::frame::MAX_ADMIN_REQUEST_BYTES;
@@ -14,7 +15,6 @@ use ratelimit_engine::backup::{
     BackupDecoder, BackupSummary, Restore, RestoreError, RestoreOptions,
 };
 use ratelimit_engine::clock::wall_now_ms;
-use ratelimit_engine::config::parse_duration;
 use serde::Serialize;
 
 use super::{TRANSFER_TIMEOUT, show_progress};

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use ratelimit_client::InitOutcome;
+use ratelimit_config::parse_duration;
 use ratelimit_engine::clock::mono_now;
-use ratelimit_engine::config::parse_duration;
 use serde::Serialize;
 use tokio::time::sleep;
 

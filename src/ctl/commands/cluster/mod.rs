@@ -14,7 +14,7 @@ use clap::Subcommand;
 use data_loss::AcknowledgeLossArgs;
 use finalize::FinalizeArgs;
 use init::InitArgs;
-use ratelimit_engine::config::parse_duration;
+use ratelimit_config::parse_duration;
 use replicas::ReplicasArgs;
 use shrink::ShrinkArgs;
 use status::StatusArgs;

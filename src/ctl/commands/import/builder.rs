@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::ensure;
+use ratelimit_config::HeaderStyle;
 use ratelimit_core::policy::address::Ipv6Prefix;
 use ratelimit_core::policy::descriptors::{
     DescriptorRule, DomainRules, EntryMatch, KeyTemplate, RuleAction, ValueMatch, join_values,
 };
 use ratelimit_core::policy::{MAX_POLICY_NAME_BYTES, Policy, PolicySet};
-use ratelimit_engine::config::HeaderStyle;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::report::{ImportNote, Report};

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 use builder::PolicySetBuilder;
 use clap::Subcommand;
-use ratelimit_engine::config::render_policies;
+use ratelimit_config::render_policies;
 use report::{ImportNote, NoteKind};
 use serde::Serialize;
 use yaml::YamlText;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::builder::RangedU64ValueParser;
 use ratelimit_client::Routing;
-use ratelimit_engine::config::parse_duration;
+use ratelimit_config::parse_duration;
 
 use super::keys::KeyDistribution;
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use drain::{DrainGoal, DrainOutcome};
 use ratelimit_client::{Admin, NodeCommand, RingStatus};
-use ratelimit_engine::config::parse_duration;
+use ratelimit_config::parse_duration;
 use remove::Removal;
 use serde::Serialize;
 

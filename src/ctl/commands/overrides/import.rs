@@ -7,10 +7,10 @@ use std::path::PathBuf;
 
 use futures_util::{StreamExt as _, stream};
 use ratelimit_client::Client;
+use ratelimit_config::PolicyFile;
 use ratelimit_core::api::Error;
 use ratelimit_core::policy::PolicySet;
 use ratelimit_core::types::MAX_KEY_BYTES;
-use ratelimit_engine::config::PolicyFile;
 use serde::Serialize;
 
 use super::{OverrideObject, retry};

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use clap::Subcommand;
 pub(super) use object::OverrideObject;
+use ratelimit_config::parse_duration;
 use ratelimit_core::api::Error;
 use ratelimit_core::policy::{KeyOverride, Limits, OverrideLayer};
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_engine::config::parse_duration;
 use serde::Serialize;
 use tokio::time::sleep;
 

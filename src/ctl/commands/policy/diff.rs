@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::time::Duration;
 
+use ratelimit_config::format_duration;
 use ratelimit_core::policy::descriptors::{
     DescriptorRule, DescriptorRules, DomainRules, EntryMatch, RuleAction, ValueMatch,
 };
 use ratelimit_core::policy::{
     Durability, LimitKind, Limits, OnFailure, Policy, PolicySet, TimeZone,
 };
-use ratelimit_engine::config::format_duration;
 use serde::Serialize;
 
 use crate::format::{descriptor_entries, escape_truncated, plural};
@@ -339,7 +339,7 @@ fn diff_map<K: Ord, V: PartialEq + Display>(
 
 #[cfg(test)]
 mod tests {
-    use ratelimit_engine::config::PolicyFile;
+    use ratelimit_config::PolicyFile;
 
     use super::*;
 

@@ -14,8 +14,8 @@ use anyhow::Context as _;
 use clap::Subcommand;
 use diff::{ChangeKind, PolicyChange};
 use ratelimit_client::{ActivePolicies, Admin, Error};
+use ratelimit_config::PolicyFile;
 use ratelimit_core::policy::PolicySet;
-use ratelimit_engine::config::PolicyFile;
 use serde::Serialize;
 use tokio::time::sleep;
 

@@ -5,9 +5,9 @@ use axum::body::Body;
 use axum::response::{IntoResponse as _, Response};
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, ETAG, IF_MATCH};
 use http::{HeaderMap, StatusCode};
+use ratelimit_config::{ConfigError, PolicyFile, Severity, render_policies};
 use ratelimit_core::protocol::admin::{ActivePolicies, AdminRequest, AdminResponse};
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_engine::config::{ConfigError, PolicyFile, Severity, render_policies};
 use serde_json::json;
 use tokio::task::spawn_blocking;
 

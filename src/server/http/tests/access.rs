@@ -4,7 +4,7 @@ use envoy_types::pb::envoy::extensions::common::ratelimit::v3::RateLimitDescript
 use envoy_types::pb::envoy::extensions::common::ratelimit::v3::rate_limit_descriptor::Entry;
 use envoy_types::pb::envoy::service::ratelimit::v3::RateLimitRequest;
 use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_service_client::RateLimitServiceClient;
-use ratelimit_engine::config::{HttpConfig, PolicyFile, TokenConfig, TokenRole};
+use ratelimit_config::{HttpConfig, PolicyFile, TokenConfig, TokenRole};
 use serde_json::json;
 use tempfile::TempDir;
 use tonic::Code;

@@ -26,9 +26,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ratelimit_cluster::TransferStats;
+use ratelimit_config::PolicyFile;
 use ratelimit_core::telemetry::HistogramSnapshot;
 use ratelimit_core::types::{BearerToken, HeaderStyle, KeyFrom, MonoTime, Role};
-use ratelimit_engine::config::PolicyFile;
 use ratelimit_engine::{CommitLatencies, DegradedCounts, PolicyMetrics, WaitMetrics};
 use ratelimit_transport::certs::CertificateAuthority;
 use ratelimit_transport::tls::Credentials;

@@ -1,6 +1,6 @@
 //! Which requests take the fast path, and pipelining on both paths.
 
-use ratelimit_engine::config::TokenRole;
+use ratelimit_config::TokenRole;
 use serde_json::json;
 
 use super::*;

@@ -1,9 +1,9 @@
 //! The RESP frontend of a real node.
 
 use ratelimit_client::Role;
+use ratelimit_config::PolicyFile;
 use ratelimit_core::policy::{Limit, Policy, PolicySet};
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_engine::config::PolicyFile;
 
 use super::*;
 use crate::testing::Server;

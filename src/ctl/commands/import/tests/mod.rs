@@ -1,8 +1,8 @@
 mod model;
 
+use ratelimit_config::PolicyFile;
 use ratelimit_core::policy::PolicySet;
 use ratelimit_core::policy::descriptors::RuleAction;
-use ratelimit_engine::config::PolicyFile;
 
 use super::{InputFile, convert};
 

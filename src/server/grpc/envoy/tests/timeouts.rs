@@ -6,8 +6,8 @@ use std::time::Duration;
 use envoy_types::pb::envoy::service::ratelimit::v3::RateLimitResponse;
 use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::{Code, DescriptorStatus};
 use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_service_server::RateLimitService;
+use ratelimit_config::PolicyFile;
 use ratelimit_engine::clock::mono_now;
-use ratelimit_engine::config::PolicyFile;
 use tokio::time::timeout;
 use tonic::Request;
 

@@ -20,8 +20,8 @@ use toml::de::DeValue;
 use super::file_overrides::FileOverrideTarget;
 use super::reader::{TomlField, TomlTable};
 use super::redundancy::redundant_limits;
-use crate::config::diagnostic::{ConfigError, Diagnostic, Severity, Validated};
-use crate::config::source::{Reporter, SourceFile, Span};
+use crate::diagnostic::{ConfigError, Diagnostic, Severity, Validated};
+use crate::source::{Reporter, SourceFile, Span};
 
 /// The upper bound of `max_policies`. Each policy takes memory and has its own metrics.
 const MAX_POLICIES: usize = 65_536;
@@ -34,7 +34,7 @@ const MAX_KEYS: usize = 4_000_000_000;
 
 const MAX_BLOCK_FOR: Duration = Duration::from_millis(MAX_WINDOW_MS);
 
-pub(in crate::config) const TOP_LEVEL_KEYS: &[&str] = &[
+pub(crate) const TOP_LEVEL_KEYS: &[&str] = &[
     "max_policies",
     "allow_inline_limits",
     "ipv6_prefix",
@@ -69,7 +69,7 @@ const RULE_KEYS: &[&str] = &[
 ];
 const ENTRY_KEYS: &[&str] = &["key", "value", "exact"];
 
-pub(in crate::config) fn parse(source: &SourceFile) -> Result<Validated<PolicySet>, ConfigError> {
+pub(crate) fn parse(source: &SourceFile) -> Result<Validated<PolicySet>, ConfigError> {
     let (root, reporter) = source.parse();
     let mut parser = PolicyParser {
         reporter,

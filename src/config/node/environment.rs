@@ -12,9 +12,9 @@ use toml::Spanned;
 use toml::de::{DeString, DeTable, DeValue};
 
 use super::{NodeConfig, TABLES};
-use crate::config::diagnostic::{ConfigError, Diagnostic, Severity, Validated};
-use crate::config::source::SourceFile;
-use crate::config::suggest;
+use crate::diagnostic::{ConfigError, Diagnostic, Severity, Validated};
+use crate::source::SourceFile;
+use crate::suggest;
 
 const PREFIX: &str = "RATELIMITD_";
 

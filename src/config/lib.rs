@@ -5,6 +5,8 @@
 //! the repository's `config/` directory document every key.
 
 mod diagnostic;
+#[doc(hidden)]
+pub mod file_names;
 mod listen;
 mod log;
 mod node;

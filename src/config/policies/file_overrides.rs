@@ -3,7 +3,7 @@
 use ratelimit_core::policy::address::{AddressRange, Ipv6Prefix, looks_like_ipv6};
 
 use super::pattern::KeyPattern;
-use crate::config::source::{Reporter, Span};
+use crate::source::{Reporter, Span};
 
 /// The left side of an entry in `[policy.NAME.override]`, in canonical form.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

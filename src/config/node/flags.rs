@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use crate::config::{LogFormat, parse_listen_address};
+use crate::{LogFormat, parse_listen_address};
 
 /// Command-line flags that override the keys of `node.toml`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]

@@ -12,7 +12,7 @@ use serde::{Deserialize, Deserializer};
 
 use super::checks::is_loopback;
 use super::values::{self, DAY, HOUR, MINUTE, SECOND};
-use crate::config::LogFormat;
+use crate::LogFormat;
 
 const MAX_PASSWORD_BYTES: usize = 512;
 
@@ -122,7 +122,8 @@ pub struct StorageConfig {
 }
 
 impl StorageConfig {
-    pub(crate) const DEFAULT: Self = Self {
+    /// The same as [`Default::default`], for constants.
+    pub const DEFAULT: Self = Self {
         sync_interval: Duration::from_secs(1),
         checkpoint_interval: Duration::from_secs(5),
         checkpoint_bytes: 64 * MIB,
@@ -206,13 +207,20 @@ pub struct WaitersConfig {
     pub max_per_node: usize,
 }
 
+impl WaitersConfig {
+    /// The three bounds, from the narrowest to the widest.
+    pub const fn new(max_per_key: usize, max_per_caller: usize, max_per_node: usize) -> Self {
+        Self {
+            max_per_key,
+            max_per_caller,
+            max_per_node,
+        }
+    }
+}
+
 impl Default for WaitersConfig {
     fn default() -> Self {
-        Self {
-            max_per_key: 10_000,
-            max_per_caller: 2000,
-            max_per_node: 50_000,
-        }
+        Self::new(10_000, 2000, 50_000)
     }
 }
 

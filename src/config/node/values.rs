@@ -11,8 +11,8 @@ use std::time::Duration;
 use ratelimit_core::types::{HeaderStyle, KeyFrom, MAX_NAME_BYTES, TokenRole};
 use serde::de::{Deserialize, Deserializer, Error, Visitor};
 
-use crate::config::units::{UnitError, format_bytes, format_duration, parse_bytes, parse_duration};
-use crate::config::{LogFormat, parse_level, parse_listen_address, suggest};
+use crate::units::{UnitError, format_bytes, format_duration, parse_bytes, parse_duration};
+use crate::{LogFormat, parse_level, parse_listen_address, suggest};
 
 // Units for the bounds of `duration`, in milliseconds.
 pub(super) const SECOND: u64 = 1000;

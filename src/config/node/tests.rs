@@ -7,8 +7,8 @@ use ratelimit_core::types::{HeaderStyle, KeyFrom, TokenRole};
 use tempfile::TempDir;
 
 use super::*;
-use crate::config::LogFormat;
-use crate::config::diagnostic::summarize;
+use crate::LogFormat;
+use crate::diagnostic::summarize;
 
 /// Writes a `node.toml` and returns overrides that point to it.
 fn write_config(text: &str) -> (TempDir, NodeFlags) {
@@ -169,11 +169,7 @@ fn a_file_can_set_every_key() {
             disable_gso: true,
             max_mtu: 1400,
         },
-        waiters: WaitersConfig {
-            max_per_key: 8,
-            max_per_caller: 9,
-            max_per_node: 10,
-        },
+        waiters: WaitersConfig::new(8, 9, 10),
         log: LogConfig {
             format: LogFormat::Json,
             level: "debug".into(),
@@ -210,7 +206,7 @@ fn a_file_can_set_every_key() {
     assert_eq!(loaded.warnings, []);
 }
 
-const SAMPLE: &str = include_str!("../../../../config/node.toml");
+const SAMPLE: &str = include_str!("../../../config/node.toml");
 
 /// The sample, with the keys that it comments out.
 fn uncommented_sample() -> SourceFile {

@@ -7,7 +7,7 @@ use ratelimit_core::policy::{Limits, Policy, PolicySet, TimeZone};
 use toml_writer::{ToTomlKey, ToTomlValue, TomlStringBuilder};
 
 use super::pattern::KeyPattern;
-use crate::config::units::format_duration;
+use crate::units::format_duration;
 
 /// Renders `set` as a `limits.toml` that parses to the same set. Defaults are written explicitly,
 /// except those of `timezone`, `block_for`, `max_pause`, `max_ttl`, `max_keys` and `store_keys`,

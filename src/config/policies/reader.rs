@@ -10,9 +10,9 @@ use toml::Spanned;
 use toml::de::{DeString, DeTable, DeValue};
 use toml_writer::ToTomlKey;
 
-use crate::config::source::{Reporter, Span, TableKeys};
-use crate::config::suggest;
-use crate::config::units::{UnitError, format_duration, parse_duration};
+use crate::source::{Reporter, Span, TableKeys};
+use crate::suggest;
+use crate::units::{UnitError, format_duration, parse_duration};
 
 /// A TOML table and its position.
 #[derive(Debug, Clone)]

@@ -14,8 +14,8 @@ use ratelimit_core::policy::{
 use ratelimit_core::types::HeaderStyle;
 
 use super::*;
-use crate::config::Severity;
-use crate::config::diagnostic::summarize;
+use crate::Severity;
+use crate::diagnostic::summarize;
 
 fn parse_text(text: &str) -> Result<Validated<PolicySet>, ConfigError> {
     PolicyFile::parse("f", text)
@@ -93,7 +93,7 @@ fn parses_every_policy_key() {
 
 #[test]
 fn the_sample_has_no_warnings_and_shows_the_defaults() {
-    let sample = include_str!("../../../../config/limits.toml");
+    let sample = include_str!("../../../config/limits.toml");
     let parsed = parse_text(sample).unwrap();
     assert_eq!(parsed.warnings, []);
     let set = parsed.value;

@@ -8,8 +8,8 @@ use std::path::Path;
 use ratelimit_core::types::{KeyFrom, MAX_WEIGHT, TokenRole, parse_host_port};
 
 use super::sections::{ClusterConfig, HttpConfig, RespConfig};
-use crate::config::diagnostic::{Diagnostic, Severity};
-use crate::config::source::{SourceFile, Span};
+use crate::diagnostic::{Diagnostic, Severity};
+use crate::source::{SourceFile, Span};
 
 const MAX_SEEDS: usize = 32;
 const MAX_ZONE_BYTES: usize = 64;

@@ -29,8 +29,8 @@ use toml::de::{DeTable, DeValue};
 
 use super::diagnostic::{ConfigError, Diagnostic, Validated};
 use super::source::{Reporter, SourceFile, Span, TableKeys};
-use crate::config::{TokenRole, parse_level};
-use crate::storage::data_dir::{ADMIN_TOKEN_FILE, CLIENT_TOKEN_FILE, POLICY_FILE};
+use crate::file_names::{ADMIN_TOKEN_FILE, CLIENT_TOKEN_FILE, POLICY_FILE};
+use crate::{TokenRole, parse_level};
 
 #[rustfmt::skip]
 pub(super) const TOP_LEVEL_KEYS: &[&str] = &[
