@@ -2,8 +2,8 @@
 
 use criterion::{Criterion, criterion_group, criterion_main};
 use distributed_rate_limiter::policy::Limits;
+use ratelimit_algorithm::KeyState;
 use ratelimit_core::types::SlotTime;
-use ratelimit_engine::algorithm::KeyState;
 
 fn window(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("one key");

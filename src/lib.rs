@@ -19,10 +19,11 @@
 //! | `ctl` | `ratelimitctl`, the admin CLI |
 //! | `server` | the QUIC, HTTP, gRPC and Redis frontends, and the node that composes everything |
 //! | `cluster` | forwarding, consensus, replication, slot transfer and gossip |
-//! | `engine` | one node's limiter: algorithms, table and write-ahead log (WAL) |
+//! | `engine` | one node's limiter: the table of keys and the write-ahead log (WAL) |
 //! | `client` | the client that sends each request to the owner of its key |
 //! | `transport` | QUIC endpoints, TLS and certificates, for the client and the nodes alike |
 //! | `config` | `node.toml` and `limits.toml`, with their diagnostics |
+//! | `algorithm` | the sliding window and the other types of limit, without I/O |
 //! | `core` | types, policies, routing, wire messages, and the API's traits and errors |
 //!
 //! ## A check, from the socket to the WAL and back

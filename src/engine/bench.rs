@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use ratelimit_algorithm::KeyState;
+use ratelimit_algorithm::layout::{LayoutId, WindowLayout};
+use ratelimit_algorithm::reservation::Reservations;
 use ratelimit_core::policy::{Limit, Limits, Policy};
 use ratelimit_core::types::{ClusterVersion, Epoch, NodeId, Slot, SlotTime, StateId};
 
-use crate::algorithm::KeyState;
-use crate::algorithm::layout::{LayoutId, WindowLayout};
-use crate::algorithm::reservation::Reservations;
 use crate::table::codec::{decode_row, encode_row};
 use crate::table::slot_clocks::SlotClocks;
 use crate::table::{CheckOutcome, KeyQuery, Table, TableCapacity, Tenure};
@@ -74,7 +74,7 @@ impl CommitBench {
     pub fn check(&self, hash: u128, now: SlotTime) -> bool {
         let query = KeyQuery {
             id: StateId(hash),
-            name: crate::algorithm::KeyNameRef::default(),
+            name: ratelimit_algorithm::KeyNameRef::default(),
             policy: &self.policy,
             limits: &self.policy.limits,
             layout: self.layout,

@@ -4,10 +4,10 @@
 //! A node is *idle* while its last checkpoint holds every change. It then writes nothing, except
 //! for one checkpoint every few minutes.
 
+use ratelimit_algorithm::StartupClocks;
 use ratelimit_config::StorageConfig;
 
 use super::state_store::StateStore;
-use crate::algorithm::StartupClocks;
 use crate::storage::fail_stop::StorageFailed;
 use crate::storage::row_writer::Checkpoint;
 use crate::storage::store::DiskUsage;

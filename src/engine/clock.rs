@@ -6,7 +6,7 @@ use ratelimit_core::runtime::simulation;
 use ratelimit_core::types::MonoTime;
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::algorithm::StartupClocks;
+use ratelimit_algorithm::StartupClocks;
 
 /// Reads `CLOCK_MONOTONIC_RAW`, which all processes of one boot and time namespace share. NTP does
 /// not slew it, whereas chrony can make the other clocks run up to 8 % fast.

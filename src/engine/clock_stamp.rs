@@ -4,9 +4,9 @@
 //! Format: slot time in ms, monotonic time in ns and wall time in ms, each a little-endian `u64`,
 //! followed by the boot ID.
 
+use ratelimit_algorithm::{ClockStamp, StartupClocks};
 use ratelimit_core::types::{MonoTime, SlotTime};
 
-use crate::algorithm::{ClockStamp, StartupClocks};
 use crate::storage::store::{Store, StoreError};
 
 pub(crate) const META_KEY: &str = "clock";

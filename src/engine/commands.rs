@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use ratelimit_algorithm::slot_to_real_ms;
 use ratelimit_core::policy::{Durability, KeyOverride, MAX_POLICY_NAME_BYTES, MAX_WINDOW_MS};
 use ratelimit_core::protocol::error::{Outage, WireError};
 use ratelimit_core::types::{Slot, SlotTime};
@@ -12,7 +13,6 @@ use super::quarantine::QuarantineManager;
 use super::quorum::CommitQuorum;
 use super::response::{CommitBarrier, NO_QUORUM, OUTAGE_RETRY_MS};
 use super::state_store::{StateStore, StateUnavailable};
-use crate::algorithm::slot_to_real_ms;
 use crate::storage::store::StoreOp;
 use crate::table::{KeyQuery, LayerChange, LockedKey, UpdateError};
 

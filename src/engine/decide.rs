@@ -4,6 +4,8 @@
 use std::cell::Cell;
 use std::sync::Arc;
 
+use ratelimit_algorithm::reservation::MAX_RESERVATIONS;
+use ratelimit_algorithm::{LeaseTerms, Verdict, slot_to_real_ms, to_real_ms};
 use ratelimit_core::policy::{Limits, OnFailure};
 use ratelimit_core::protocol::client::{Receipt, WireDecision, WireSource};
 use ratelimit_core::protocol::error::{Outage, WireError};
@@ -17,8 +19,6 @@ use super::policies::ActivePolicy;
 use super::quorum::CommitQuorum;
 use super::response::{CheckMode, CommitBarrier, CommitStatus, OUTAGE_RETRY_MS, PendingDecision};
 use super::state_store::{StateStore, StateUnavailable};
-use crate::algorithm::reservation::MAX_RESERVATIONS;
-use crate::algorithm::{LeaseTerms, Verdict, slot_to_real_ms, to_real_ms};
 use crate::storage::store::StoreOp;
 use crate::table::top_keys::KeySample;
 use crate::table::{CheckOutcome, KeyQuery, ReservationRequest, Turn, WaiterQuery};

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use ratelimit_algorithm::slot_to_real_ms;
 use ratelimit_core::policy::{Durability, LimitKind, Policy, PolicySet};
 use ratelimit_core::protocol::admin::{HotKeys, KeyInspection, NodeStatus, PolicySummary};
 use ratelimit_core::protocol::client::{
@@ -13,7 +14,6 @@ use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::listing::ListRequest;
 use ratelimit_core::types::{DurabilityLevel, Slot, SlotTime};
 
-use crate::algorithm::slot_to_real_ms;
 use crate::commands::{CommandRunner, NotExecuted};
 use crate::decide::{Decider, OnEvicted, ResolvedCheck, is_denial, key_sample};
 use crate::disk_space::DiskSpaceMonitor;

@@ -12,7 +12,6 @@ use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::runtime::simulation::{self, LeaseChange, LeaseEvent};
 use ratelimit_core::types::{Grant, ReservationId, SlotTime};
 
-use crate::algorithm::{LimitUsage, to_real_ms};
 use crate::commands::{CommandRunner, NotExecuted};
 use crate::decide::{Claim, Claimed, Decider, OnEvicted, ResolvedCheck, is_denial, key_sample};
 use crate::hot_keys::HotKeyTracker;
@@ -447,19 +446,6 @@ impl Executor<'_> {
     fn check_available(&self, target: &PolicyKey<'_>) -> Result<(), NotExecuted> {
         self.commands
             .check_slot_available(self.resolver.slot_of(target.key))
-    }
-}
-
-impl From<LimitUsage> for WireUsage {
-    fn from(usage: LimitUsage) -> Self {
-        Self {
-            kind: usage.limit.kind(),
-            limit: usage.limit.permits(),
-            window_ms: usage.limit.window_ms(),
-            used: usage.used,
-            remaining: usage.limit.permits().saturating_sub(usage.used),
-            reset_after_ms: to_real_ms(usage.limit.kind(), usage.reset_after_ms),
-        }
     }
 }
 

@@ -16,7 +16,7 @@
 //! The [`executor`] handles the other operations on keys, such as refunds and overrides, and
 //! [`commands`] runs them against the table. [`wait`] queues the checks that wait for their turn.
 //!
-//! Beneath all this, [`algorithm`] has the types of limit, [`table`] holds the key states in
+//! Beneath all this, [`ratelimit_algorithm`] has the types of limit, [`table`] holds the key states in
 //! memory, and [`storage`] makes them durable.
 //!
 //! [`slots`] executes what consensus decides (freeze, install, serve, follow). [`startup`] recovers
@@ -35,7 +35,6 @@
     reason = "internal to the workspace, except for the modules that turn these lints on again"
 )]
 
-pub mod algorithm;
 pub mod backup;
 #[doc(hidden)]
 pub mod bench;

@@ -131,11 +131,11 @@ impl Limiter {
             max_clock_error: Some(Duration::from_secs(5)),
             after_power_loss: options.after_power_loss,
             max_in_flight: 0,
-            waiters: WaitersConfig {
-                max_per_key: options.max_waiters,
-                max_per_caller: options.max_waiters,
-                max_per_node: options.max_waiters,
-            },
+            waiters: WaitersConfig::new(
+                options.max_waiters,
+                options.max_waiters,
+                options.max_waiters,
+            ),
             role: NodeRole::Standalone,
             can_rejoin: false,
             supported_version: ClusterVersion::NEWEST,

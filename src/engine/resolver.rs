@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
+use ratelimit_algorithm::KeyNameRef;
+use ratelimit_algorithm::layout::LayoutRegistry;
 use ratelimit_core::policy::address::Ipv6Prefix;
 use ratelimit_core::policy::{Durability, Limits, PolicySet};
 use ratelimit_core::protocol::client::{CheckRequest, PolicyRef};
@@ -11,8 +13,6 @@ use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::routing::KeyHasher;
 use ratelimit_core::types::{Slot, validate_key};
 
-use crate::algorithm::KeyNameRef;
-use crate::algorithm::layout::LayoutRegistry;
 use crate::inline::InlinePolicies;
 use crate::policies::{ActivePolicy, PolicyRegistry};
 use crate::quarantine::QuarantineManager;

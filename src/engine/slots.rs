@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use ratelimit_algorithm::Quarantine;
 use ratelimit_core::runtime::simulation;
 use ratelimit_core::runtime::simulation::CommitEvent;
 use ratelimit_core::types::{
@@ -15,7 +16,6 @@ use ratelimit_core::types::{
 use super::damage::SurvivingRows;
 use super::quarantine::QuarantineManager;
 use super::state_store::StateStore;
-use crate::algorithm::Quarantine;
 use crate::storage::fail_stop::StorageFailed;
 use crate::storage::replicated::{QueuedRecord, ReplicatedRecord};
 use crate::storage::store::{SlotWrite, StoreError, StoreOp};

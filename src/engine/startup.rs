@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use ratelimit_algorithm::{SlotClock, resume_slot_clock};
 use ratelimit_config::{AfterPowerLoss, WaitersConfig};
 use ratelimit_core::types::{
     AtomicSlotSet, ClusterVersion, MonoTime, NodeId, SLOT_COUNT, Slot, SlotTime,
@@ -19,7 +20,6 @@ use super::state_store::StateStore;
 use super::version_gate::VersionGate;
 use super::wal_source::WalSource;
 use super::{clock, clock_stamp};
-use crate::algorithm::{SlotClock, resume_slot_clock};
 use crate::storage::NodeIdentity;
 use crate::storage::checkpoint::POSITIONS_KEY;
 use crate::storage::committer::Committer;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use ratelimit_algorithm::{SlotClock, StartupClocks};
 use ratelimit_core::telemetry::{LogThrottle, error_chain};
 use ratelimit_core::types::{AtomicSlotSet, MonoTime, Slot, SlotTime, StateId};
 use tokio::sync::Notify;
@@ -12,7 +13,6 @@ use tokio::sync::Notify;
 use super::startup::NodeRole;
 use super::wal_source::WalSource;
 use super::{clock, clock_stamp, damage};
-use crate::algorithm::{SlotClock, StartupClocks};
 use crate::storage::committer::Committer;
 use crate::storage::fail_stop::{FailStop, StorageFailed};
 use crate::storage::row_writer::{RowLock, RowWriter};

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use ratelimit_algorithm::to_real_ms;
 use ratelimit_core::policy::Durability;
 use ratelimit_core::protocol::admin::{
     ClockHealth, KeyInspection, LimitInspection, NodeStatus, PolicySummary, StorageHealth,
@@ -15,7 +16,6 @@ use super::policies::{ActivePolicy, PolicySnapshot};
 use super::quarantine::QuarantineManager;
 use super::startup::NodeInfo;
 use super::state_store::StateStore;
-use crate::algorithm::to_real_ms;
 use crate::table;
 use crate::table::KeyQuery;
 

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
+use ratelimit_algorithm::SlotClock;
+
 use super::clock;
 use super::quorum::CommitQuorum;
 use super::version_gate::VersionGate;
-use crate::algorithm::SlotClock;
 use crate::storage::checkpoint::CheckpointSource;
 use crate::storage::committer::CommitSource;
 use crate::storage::store::{StateRow, StoreError, StoreOp};

@@ -7,7 +7,7 @@ use std::process::Command;
 
 /// Code that must be deterministic, so that the simulator and property tests can drive it.
 const SANS_IO: [&str; 9] = [
-    "src/engine/algorithm",
+    "src/algorithm",
     "src/cluster/consensus",
     "src/cluster/gossip",
     "src/cluster/replication/tracker",

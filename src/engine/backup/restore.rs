@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use ratelimit_algorithm::{Quarantine, StartupClocks, real_to_slot_ms};
 use ratelimit_core::protocol::backup::{BackupHeader, BackupPolicies, SlotPart};
 use ratelimit_core::runtime::simulation;
 use ratelimit_core::types::{ClusterVersion, Position, Slot, SlotTime, StateId};
 
 use super::file::{BackupDecoder, BackupFileError, BackupSummary, Record};
-use crate::algorithm::{Quarantine, StartupClocks, real_to_slot_ms};
 use crate::startup::{NodeRole, current_boot, new_identity};
 use crate::storage::NodeIdentity;
 use crate::storage::memory::MemoryStore;

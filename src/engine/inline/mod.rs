@@ -4,20 +4,20 @@
 //! belong to that name. Everything else is derived from the request, so any node can resolve it and
 //! forgetting it loses nothing.
 //!
-//! Each combination of windows takes one of a fixed number of [layouts](crate::algorithm::layout)
+//! Each combination of windows takes one of a fixed number of [layouts](ratelimit_algorithm::layout)
 //! for as long as a key has counts under it, which can be a year. When they get scarce, keys
 //! with new windows use the extended form of state instead, which is slower but needs no layout.
 
 use std::sync::Arc;
 
 use quick_cache::sync::Cache;
+use ratelimit_algorithm::layout::LayoutRegistry;
 use ratelimit_core::policy::{Limit, LimitError, Limits, RawLimit, is_policy_name};
 use ratelimit_core::protocol::client::Namespace;
 use ratelimit_core::protocol::error::WireError;
 
 use super::policies::{ActivePolicy, PolicyRegistry, truncate_name};
 use super::quarantine::QuarantineManager;
-use crate::algorithm::layout::LayoutRegistry;
 
 /// About 4 MB. A miss costs only a few allocations.
 const CACHE_CAPACITY: usize = 4096;

@@ -1,14 +1,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use ratelimit_algorithm::layout::WindowLayout;
+use ratelimit_algorithm::reservation::Reservations;
+use ratelimit_algorithm::{KeyState, Quarantine};
 use ratelimit_core::policy::{Durability, Limit, Limits};
 use ratelimit_core::types::NodeId;
 
 use super::*;
 use crate::Engine;
-use crate::algorithm::layout::WindowLayout;
-use crate::algorithm::reservation::Reservations;
-use crate::algorithm::{KeyState, Quarantine};
 use crate::storage::memory::MemoryStore;
 use crate::storage::recovery::{RecoveryReport, recover};
 use crate::storage::store::{ALL_IDS, StateRow};

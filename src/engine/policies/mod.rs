@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use arc_swap::{ArcSwap, Guard};
+use ratelimit_algorithm::layout::{LayoutId, LayoutPins, LayoutRegistry, WindowLayout};
 use ratelimit_core::policy::address::{AddressRange, longest_range};
 use ratelimit_core::policy::descriptors::DescriptorRules;
 use ratelimit_core::policy::longest_prefix::longest_prefix;
@@ -15,7 +16,6 @@ use ratelimit_core::types::Slot;
 
 use super::metrics::{PolicyCounters, PolicyMetrics};
 use super::response::CommitBarrier;
-use crate::algorithm::layout::{LayoutId, LayoutPins, LayoutRegistry, WindowLayout};
 
 /// The metric label that all inline policies share. It is not a valid policy name.
 pub const INLINE_POLICIES_LABEL: &str = "(inline)";

@@ -18,11 +18,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
+use ratelimit_algorithm::Quarantine;
 use ratelimit_core::types::{Slot, SlotTime};
 
 use super::quorum::CommitQuorum;
 use super::state_store::StateStore;
-use crate::algorithm::Quarantine;
 use crate::storage::fail_stop::StorageFailed;
 use crate::storage::store::{Store, StoreError};
 use crate::table::codec::Row;

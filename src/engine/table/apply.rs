@@ -12,6 +12,7 @@
 
 use std::collections::BTreeMap;
 
+use ratelimit_algorithm::layout::{LayoutId, LayoutPins, WindowLayout};
 use ratelimit_core::types::{Position, Slot, SlotTime, StateId};
 
 use super::Table;
@@ -21,7 +22,6 @@ use super::load::{LoadedRow, TableLoadError};
 use super::row_store::RowStore;
 use super::stripe::Stripe;
 use super::stripes::Stripes;
-use crate::algorithm::layout::{LayoutId, LayoutPins, WindowLayout};
 
 /// The number of groups that are decoded, and their keys prefetched, before the first is applied.
 const PREFETCH_GROUPS: usize = 64;

@@ -234,11 +234,11 @@ impl StripeRange {
 mod tests {
     use std::panic::{AssertUnwindSafe, catch_unwind};
 
+    use ratelimit_algorithm::layout::LayoutId;
+    use ratelimit_algorithm::reservation::Reservations;
     use ratelimit_core::types::StateId;
 
     use super::*;
-    use crate::algorithm::layout::LayoutId;
-    use crate::algorithm::reservation::Reservations;
     use crate::table::memory::TableMemory;
     use crate::table::record_map::StateRecord;
 

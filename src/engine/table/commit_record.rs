@@ -21,6 +21,10 @@
 //! replication: the owner sends their bytes unchanged, and the replica wraps them in a record of
 //! its own.
 
+use ratelimit_algorithm::layout::{WindowLayout, WindowSpec};
+use ratelimit_algorithm::reservation::{ReservationPatch, Reservations};
+use ratelimit_algorithm::window::Bucket;
+use ratelimit_algorithm::{ExtendedState, KeyState, Quarantine};
 use ratelimit_core::runtime::simulation::{self, EncodingEvent};
 use ratelimit_core::types::{
     ByteReader, ClusterVersion, Epoch, MalformedBytes, NodeId, Position, Slot, SlotTime, StateId,
@@ -32,10 +36,6 @@ use super::codec::{
     put_reservations, put_value, read_body, read_bucket, read_patch, read_quarantine,
     read_reservations, read_spec, read_value,
 };
-use crate::algorithm::layout::{WindowLayout, WindowSpec};
-use crate::algorithm::reservation::{ReservationPatch, Reservations};
-use crate::algorithm::window::Bucket;
-use crate::algorithm::{ExtendedState, KeyState, Quarantine};
 
 const VERSION: u8 = 3;
 

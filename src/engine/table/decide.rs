@@ -4,6 +4,12 @@ use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use ratelimit_algorithm::layout::{LayoutId, WindowLayout, WindowSpec};
+use ratelimit_algorithm::reservation::{ReservationRequest, Reservations, UnknownReservation};
+use ratelimit_algorithm::{
+    Block, CalendarTime, CostAboveLimit, ExtendedState, KeyState, Layers, LeaseTerms, LimitContext,
+    Quarantine, Verdict, WallClock, backlog,
+};
 use ratelimit_core::policy::{KeyOverride, Limit, Limits, MAX_WINDOW_MS};
 use ratelimit_core::types::{Grant, RefundTag, ReservationId, SlotTime, StateId};
 
@@ -16,12 +22,6 @@ use super::query::{
 };
 use super::record_map::{RecordIndex, StateFlags, StateRecord};
 use super::stripes::{StripeGuard, Stripes};
-use crate::algorithm::layout::{LayoutId, WindowLayout, WindowSpec};
-use crate::algorithm::reservation::{ReservationRequest, Reservations, UnknownReservation};
-use crate::algorithm::{
-    Block, CalendarTime, CostAboveLimit, ExtendedState, KeyState, Layers, LeaseTerms, LimitContext,
-    Quarantine, Verdict, WallClock, backlog,
-};
 
 /// Retry hint for a waiter that is held up only by others, for an unknown time.
 const QUEUE_RETRY_MS: u64 = 1000;

@@ -14,7 +14,7 @@ use std::ops::RangeInclusive;
 use ratelimit_core::policy::OverrideLayer;
 use ratelimit_core::types::{Slot, StateId};
 
-use crate::algorithm::ExtendedState;
+use ratelimit_algorithm::ExtendedState;
 
 /// A reason to index a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

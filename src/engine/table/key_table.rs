@@ -2,6 +2,9 @@
 
 use std::sync::{Arc, OnceLock};
 
+use ratelimit_algorithm::layout::LayoutRegistry;
+use ratelimit_algorithm::reservation::ReservationRequest;
+use ratelimit_algorithm::{LeaseTerms, WallClock, WallTime};
 use ratelimit_core::types::{AtomicSlotSet, NodeId, ReservationId, SlotTime};
 
 use super::commit::CommitSequencer;
@@ -14,9 +17,6 @@ use super::slot_clocks::SlotClocks;
 use super::slots::Slots;
 use super::stripes::{STRIPE_COUNT, Stripes};
 use super::system_rows::SystemRows;
-use crate::algorithm::layout::LayoutRegistry;
-use crate::algorithm::reservation::ReservationRequest;
-use crate::algorithm::{LeaseTerms, WallClock, WallTime};
 
 /// The table's size and activity since the start.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -1,5 +1,8 @@
 //! Loads rows into the table: at startup, after an eviction, and when a slot is installed.
 
+use ratelimit_algorithm::layout::{LayoutPins, LayoutRegistry, TooManyLayouts};
+use ratelimit_algorithm::reservation::Reservations;
+use ratelimit_algorithm::{KeyState, Quarantine};
 use ratelimit_core::types::{Slot, SlotTime, StateId};
 
 use super::Table;
@@ -9,9 +12,6 @@ use super::manifest::InstalledSlot;
 use super::record_map::{StateFlags, StateRecord};
 use super::stripe::{MAX_ROWS_PER_LOCK, Stripe};
 use super::stripes::Stripes;
-use crate::algorithm::layout::{LayoutPins, LayoutRegistry, TooManyLayouts};
-use crate::algorithm::reservation::Reservations;
-use crate::algorithm::{KeyState, Quarantine};
 
 /// Why a row or a commit entry could not be loaded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

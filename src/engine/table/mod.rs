@@ -91,4 +91,4 @@ pub(crate) use slot_reader::{KeyCopy, SlotReader};
 pub(crate) use slot_states::NotInstalled;
 pub(crate) use tenure::Tenure;
 
-pub(crate) use crate::algorithm::reservation::ReservationRequest;
+pub(crate) use ratelimit_algorithm::reservation::ReservationRequest;

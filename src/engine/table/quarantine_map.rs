@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ratelimit_algorithm::Quarantine;
 use ratelimit_core::types::{Slot, SlotSet, SlotTime, StateId};
 
 use super::codec::{Row, quarantine_row};
-use crate::algorithm::Quarantine;
 
 /// One stripe's quarantines. All times are slot times.
 #[derive(Debug, Default)]

@@ -1,10 +1,10 @@
 //! The keys and slots that get no grants because their counts were lost.
 
+use ratelimit_algorithm::Quarantine;
 use ratelimit_core::types::{Slot, SlotTime, StateId};
 
 use super::Table;
 use super::codec::{Row, quarantine_row};
-use crate::algorithm::Quarantine;
 
 /// A summary of the slots that are quarantined as a whole.
 #[derive(Debug, Clone, Copy, Default)]

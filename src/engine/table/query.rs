@@ -1,14 +1,14 @@
 //! The arguments and results of operations on one key.
 
+use ratelimit_algorithm::layout::LayoutId;
+use ratelimit_algorithm::reservation::{ReservationEntry, ReservationRequest, UnknownReservation};
+use ratelimit_algorithm::window::Bucket;
+use ratelimit_algorithm::{CostAboveLimit, KeyNameRef, LimitUsage, Verdict};
 use ratelimit_core::policy::{KeyOverride, Limits, OverrideLayer, Policy};
 use ratelimit_core::protocol::error::KeyRefusal;
 use ratelimit_core::types::{Grant, RefundTag, ReservationId, SlotTime, StateId};
 
 use super::key_budget::KeyBudget;
-use crate::algorithm::layout::LayoutId;
-use crate::algorithm::reservation::{ReservationEntry, ReservationRequest, UnknownReservation};
-use crate::algorithm::window::Bucket;
-use crate::algorithm::{CostAboveLimit, KeyNameRef, LimitUsage, Verdict};
 
 /// Identifies a key's state and the limits that apply to it.
 #[derive(Debug, Clone, Copy)]
@@ -76,7 +76,7 @@ pub enum CheckOutcome {
     Full,
     /// The key is new, and its policy's [`KeyBudget`] is used up.
     NewKeyRefused(KeyRefusal),
-    /// The key has [`MAX_RESERVATIONS`](crate::algorithm::reservation::MAX_RESERVATIONS) open
+    /// The key has [`MAX_RESERVATIONS`](ratelimit_algorithm::reservation::MAX_RESERVATIONS) open
     /// reservations.
     TooManyReservations,
     /// The key's slot is not served by this node.

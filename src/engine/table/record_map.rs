@@ -8,8 +8,8 @@ use std::ops::{BitOr, Index, IndexMut};
 
 use ratelimit_core::types::StateId;
 
-use crate::algorithm::layout::LayoutId;
-use crate::algorithm::{ExtendedState, KeyState};
+use ratelimit_algorithm::layout::LayoutId;
+use ratelimit_algorithm::{ExtendedState, KeyState};
 
 pub(super) const RECORD_BYTES: usize = size_of::<Option<StateRecord>>();
 

@@ -3,6 +3,9 @@
 
 use std::collections::BTreeMap;
 
+use ratelimit_algorithm::{
+    CalendarTime, ExtendedState, KeyState, LimitContext, LimitUsage, OpenReservations, Quarantine,
+};
 use ratelimit_core::policy::{Limit, Limits, Policy};
 use ratelimit_core::types::{Epoch, Slot, SlotTime, StateId};
 
@@ -10,9 +13,6 @@ use super::Table;
 use super::codec::{decode_row, is_live_at};
 use super::key_index::{Candidates, IdRange, IndexQuery};
 use super::query::UpdateError;
-use crate::algorithm::{
-    CalendarTime, ExtendedState, KeyState, LimitContext, LimitUsage, OpenReservations, Quarantine,
-};
 
 /// A copy of a key's state.
 #[derive(Debug)]

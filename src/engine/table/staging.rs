@@ -100,8 +100,9 @@ impl StagedSnapshot {
 
 #[cfg(test)]
 mod tests {
+    use ratelimit_algorithm::Quarantine;
+
     use super::*;
-    use crate::algorithm::Quarantine;
     use crate::table::codec::{expires_at, quarantine_row};
 
     fn slot() -> Slot {

@@ -3,6 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use ratelimit_algorithm::layout::{LayoutId, LayoutRegistry, WindowLayout};
+use ratelimit_algorithm::reservation::Reservations;
+use ratelimit_algorithm::{ExtendedState, KeyState, Quarantine};
 use ratelimit_core::types::{ClusterVersion, Slot, SlotTime, StateId};
 
 use super::codec::{Row, decode_row, encode_row, is_live_at};
@@ -14,9 +17,6 @@ use super::record_map::{RecordIndex, RecordMap, StateFlags, StateRecord};
 use super::slot_clocks::SlotClocks;
 use super::slot_states::SlotStates;
 use super::system_rows::SystemRowMap;
-use crate::algorithm::layout::{LayoutId, LayoutRegistry, WindowLayout};
-use crate::algorithm::reservation::Reservations;
-use crate::algorithm::{ExtendedState, KeyState, Quarantine};
 
 /// Maximum number of rows processed per lock acquisition, which bounds how long checks can be
 /// blocked. Small in tests, to provoke interleavings.

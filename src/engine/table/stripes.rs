@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use crossbeam::utils::CachePadded;
+use ratelimit_algorithm::layout::LayoutRegistry;
 use ratelimit_core::types::{SLOT_COUNT, Slot, SlotSet, StateId};
 
 use super::memory::TableMemory;
@@ -11,7 +12,6 @@ use super::slot_clocks::SlotClocks;
 use super::slot_states::SLOTS_PER_STRIPE;
 use super::stripe::Stripe;
 use super::sync::{Mutex, MutexGuard};
-use crate::algorithm::layout::LayoutRegistry;
 
 /// 256: enough that threads rarely contend and that one stripe resizes within a millisecond, and
 /// few enough that all locks stay in cache.

@@ -7,14 +7,14 @@
 //! |---|---|
 //! | A restart or a failover has lost the grant. | The tag has another [`Tenure`]. |
 //! | The key has other sliding windows, which may have missed the grant. | The tag has other windows. |
-//! | The key's counts were replaced, or its windows have changed back. | The key has a [reset marker](crate::algorithm::reservation). |
+//! | The key's counts were replaced, or its windows have changed back. | The key has a [reset marker](ratelimit_algorithm::reservation). |
 //!
 //! A marker alone would miss a key whose state had expired before its windows changed. Token
 //! buckets and calendar quotas need neither: they know since when they have been counting.
 
 use ratelimit_core::types::{RefundTag, SplitMix64, StateId};
 
-use crate::algorithm::layout::WindowSpec;
+use ratelimit_algorithm::layout::WindowSpec;
 
 /// One process's unbroken service of one slot, identified by a random number.
 ///

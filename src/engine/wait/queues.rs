@@ -267,11 +267,7 @@ mod tests {
 
     use super::*;
 
-    const BOUNDS: WaitersConfig = WaitersConfig {
-        max_per_key: 4,
-        max_per_caller: 3,
-        max_per_node: 7,
-    };
+    const BOUNDS: WaitersConfig = WaitersConfig::new(4, 3, 7);
 
     #[derive(Debug, Clone)]
     enum Step {

@@ -13,9 +13,10 @@ use ratelimit_core::protocol::admin::ClockHealth;
 use ratelimit_core::types::NodeId;
 
 pub use self::trust::ClockReport;
+use ratelimit_algorithm::{WallClock, WallTime};
+
 use self::trust::{ClockTrust, has_stepped};
 use super::clock::{self, ClockReading};
-use crate::algorithm::{WallClock, WallTime};
 
 /// The published baseline while the clock is [`ClockHealth::Skewed`].
 const SKEWED: i64 = i64::MIN;

@@ -1,5 +1,6 @@
 //! Collects pipelined commands into one batch of checks, and writes their replies in command order.
 
+use ratelimit_algorithm::real_to_slot_ms;
 use ratelimit_core::policy::RawLimit;
 use ratelimit_core::protocol::client::{
     CheckRequest, Namespace, PolicyKey, PolicyRef, WireDecision,
@@ -7,7 +8,6 @@ use ratelimit_core::protocol::client::{
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::{ceil_seconds, validate_key};
 use ratelimit_engine::CheckResult;
-use ratelimit_engine::algorithm::real_to_slot_ms;
 
 use super::codec::{Arguments, ParseError, Parser, write_array, write_error, write_integer};
 use super::session::{RespCommand, RespError, RespSession};
@@ -316,10 +316,10 @@ impl Throttle {
 
 #[cfg(test)]
 mod tests {
+    use ratelimit_algorithm::{KeyState, slot_to_real_ms};
     use ratelimit_core::policy::{Limit, Limits};
     use ratelimit_core::protocol::client::WireSource;
     use ratelimit_core::types::SlotTime;
-    use ratelimit_engine::algorithm::{KeyState, slot_to_real_ms};
 
     use super::*;
 

@@ -2,9 +2,9 @@
 
 use std::sync::atomic::AtomicU64;
 
+use ratelimit_algorithm::Quarantine;
 use ratelimit_core::protocol::snapshot::{SlotRequest, SnapshotChunk, SnapshotRequest, WireRow};
 use ratelimit_core::types::{Epoch, NodeId, Position, Slot, SlotTime, StateId};
-use ratelimit_engine::algorithm::Quarantine;
 use ratelimit_engine::table::codec::quarantine_row;
 use ratelimit_engine::table::staging::SlotDigest;
 use ratelimit_transport::certs::CertificateAuthority;

@@ -12,9 +12,9 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use access_log::{LineParser, LogOptions};
+use ratelimit_algorithm::{KeyState, LimitContext};
 use ratelimit_core::policy::{LimitKind, Limits, TimeZone};
 use ratelimit_core::types::SlotTime;
-use ratelimit_engine::algorithm::{KeyState, LimitContext};
 use serde::Serialize;
 use traffic::Traffic;
 

@@ -13,6 +13,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Poll;
 
+use ratelimit_algorithm::layout::{LayoutId, WindowLayout};
 use ratelimit_core::policy::{Limit, Limits};
 use ratelimit_core::types::{
     ClusterVersion, DurabilityLevel, Epoch, NodeId, Slot, SlotTime, StateId,
@@ -21,7 +22,6 @@ use shuttle::sync::atomic::{AtomicU64, Ordering};
 use shuttle::sync::{Condvar, Mutex};
 use shuttle::{future, thread};
 
-use crate::algorithm::layout::{LayoutId, WindowLayout};
 use crate::storage::fail_stop::StorageFailed;
 use crate::storage::group_commit::{GroupCommit, Leader};
 use crate::storage::mutex::ShuttleMutex;
@@ -115,7 +115,7 @@ impl Harness {
     fn decide(&self, change: u64) -> (Count, u64) {
         let id = state_of(change);
         let query = KeyQuery {
-            name: crate::algorithm::KeyNameRef::default(),
+            name: ratelimit_algorithm::KeyNameRef::default(),
             id,
             policy: &ratelimit_core::policy::Policy::new(self.limits.clone()),
             limits: &self.limits,

@@ -1,9 +1,9 @@
 //! The fuzz target for rows.
 
+use ratelimit_algorithm::KeyState;
 use ratelimit_core::types::StateId;
 
 use super::{CodecError, DecodedState, decode_row, encode_row, quarantine_row, row_checksum};
-use crate::algorithm::KeyState;
 
 const ID: StateId = StateId(7);
 const OTHER_ID: StateId = StateId(8);

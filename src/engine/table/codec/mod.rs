@@ -30,12 +30,12 @@ use ratelimit_core::types::{
 };
 use smallvec::SmallVec;
 
-use crate::algorithm::layout::{WindowLayout, WindowSpec};
-use crate::algorithm::reservation::{
+use ratelimit_algorithm::layout::{WindowLayout, WindowSpec};
+use ratelimit_algorithm::reservation::{
     MAX_RESERVATIONS, ReservationEntry, ReservationPatch, Reservations, ResetMarker,
 };
-use crate::algorithm::window::Bucket;
-use crate::algorithm::{ExtendedState, KeyState, Quarantine};
+use ratelimit_algorithm::window::Bucket;
+use ratelimit_algorithm::{ExtendedState, KeyState, Quarantine};
 
 const ROW_VERSION: u8 = 1;
 const QUARANTINE_VERSION: u8 = 2;

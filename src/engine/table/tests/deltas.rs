@@ -4,13 +4,13 @@
 use std::time::Duration;
 
 use proptest::prelude::*;
+use ratelimit_algorithm::Quarantine;
 use ratelimit_core::policy::KeyOverride;
 use ratelimit_core::types::{ClusterVersion, Grant, NodeId, Position, ReservationId, Slot};
 
 use super::harness::{
     SLOTS, TestNode, capacity, epoch, is_granted, limits, ms, slot_set, start_of, state_id,
 };
-use crate::algorithm::Quarantine;
 use crate::table::codec::quarantine_row;
 use crate::table::commit_record::{self, EntryKind};
 use crate::table::{

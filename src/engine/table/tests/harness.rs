@@ -5,13 +5,13 @@ use std::sync::{Arc, LazyLock};
 
 use parking_lot::Mutex;
 use proptest::prelude::*;
+use ratelimit_algorithm::layout::WindowLayout;
+use ratelimit_algorithm::{WallClock, WallTime};
 use ratelimit_core::policy::{Limits, Policy};
 use ratelimit_core::types::{
     ClusterVersion, Epoch, NodeId, Position, Slot, SlotSet, SlotTime, StateId,
 };
 
-use crate::algorithm::layout::WindowLayout;
-use crate::algorithm::{WallClock, WallTime};
 use crate::table::codec::Row;
 use crate::table::manifest::{InstalledSlot, SlotManifest};
 use crate::table::staging::StagedSnapshot;
@@ -73,7 +73,7 @@ pub(super) fn query<'a>(table: &Table, limits: &'a Limits, id: StateId) -> KeyQu
     static POLICY: LazyLock<Policy> = LazyLock::new(|| Policy::new(Limits::UNLIMITED));
     KeyQuery {
         id,
-        name: crate::algorithm::KeyNameRef::default(),
+        name: ratelimit_algorithm::KeyNameRef::default(),
         policy: &POLICY,
         budget: &BUDGET,
         limits,

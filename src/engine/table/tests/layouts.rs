@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use ratelimit_algorithm::KeyState;
+use ratelimit_algorithm::layout::{LayoutId, LayoutRegistry, WindowLayout};
+use ratelimit_algorithm::reservation::Reservations;
 use ratelimit_core::types::SlotTime;
 
 use super::harness::{TestNode, capacity, limits, ms, query, state_id};
-use crate::algorithm::KeyState;
-use crate::algorithm::layout::{LayoutId, LayoutRegistry, WindowLayout};
-use crate::algorithm::reservation::Reservations;
 use crate::table::codec::encode_row;
 use crate::table::{KeyQuery, ReloadOutcome, load};
 

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
+use ratelimit_algorithm::layout::WindowLayout;
+use ratelimit_algorithm::reservation::Reservations;
+use ratelimit_algorithm::{KeyState, Verdict};
 use ratelimit_core::types::{Grant, ReservationId, SlotTime};
 
 use super::harness::{Step, TestNode, any_step, capacity, one_or_two_limits, state_id};
-use crate::algorithm::layout::WindowLayout;
-use crate::algorithm::reservation::Reservations;
-use crate::algorithm::{KeyState, Verdict};
 use crate::table::record_map::{RECORD_BYTES, StateFlags};
 use crate::table::{CheckOutcome, KeyUpdate, ReservationRequest, Table};
 

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
+use ratelimit_algorithm::reservation::{ReservationEntry, ResetMarker};
+use ratelimit_algorithm::window::Bucket;
 use ratelimit_core::types::{
     Grant, NodeId, Position, ReservationId, Slot, SlotPosition, SlotTime, StateId,
 };
@@ -11,8 +13,6 @@ use super::harness::{
     KEY_COUNT, OWNER, SLOTS, Step, TestNode, any_step, capacity, epoch, limits, ms, slot_set,
     start_of, state_id,
 };
-use crate::algorithm::reservation::{ReservationEntry, ResetMarker};
-use crate::algorithm::window::Bucket;
 use crate::table::codec::{Row, decode_row, quarantine_row};
 use crate::table::commit_record::{SlotGroup, split_groups};
 use crate::table::{

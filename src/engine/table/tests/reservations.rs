@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
+use ratelimit_algorithm::reservation::{MAX_RESERVATIONS, ReservationEntry};
 use ratelimit_core::policy::Limits;
 use ratelimit_core::protocol::replication::MAX_GROUPS_BYTES;
 use ratelimit_core::types::{Grant, ReservationId, SlotTime};
 
 use super::harness::{TestNode, capacity, is_granted, limits, ms, query, state_id};
-use crate::algorithm::reservation::{MAX_RESERVATIONS, ReservationEntry};
 use crate::table::codec::{MAX_ROW_BYTES, decode_row};
 use crate::table::staging::StagedSnapshot;
 use crate::table::{CheckOutcome, KeyQuery, KeyUpdate, ReservationRequest, Table};

@@ -1,14 +1,14 @@
 //! Freezing, dropping, quarantining and moving a single slot.
 
+use ratelimit_algorithm::layout::WindowLayout;
+use ratelimit_algorithm::reservation::Reservations;
+use ratelimit_algorithm::{KeyState, Quarantine};
 use ratelimit_core::policy::{MAX_LEASE_MS, MAX_WINDOW_MS};
 use ratelimit_core::types::{ClusterVersion, Position, ReservationId, Slot, SlotTime, StateId};
 
 use super::harness::{
     SLOTS, TestNode, capacity, epoch, is_granted, limits, ms, query, slot_set, state_id,
 };
-use crate::algorithm::layout::WindowLayout;
-use crate::algorithm::reservation::Reservations;
-use crate::algorithm::{KeyState, Quarantine};
 use crate::table::codec::{encode_row, quarantine_row};
 use crate::table::{
     CheckOutcome, KeyUpdate, ReloadOutcome, ReservationRequest, Tenure, UpdateError, commit_record,

@@ -1,9 +1,9 @@
 //! The cases of Gubernator's own functional tests (`functional_test.go`, version 2). Each step
 //! gives either the same result here or a different one for a stated reason.
 
+use ratelimit_algorithm::KeyState;
 use ratelimit_core::policy::Limits;
 use ratelimit_core::types::SlotTime;
-use ratelimit_engine::algorithm::KeyState;
 
 use super::*;
 

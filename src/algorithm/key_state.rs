@@ -46,7 +46,7 @@ impl KeyState {
     }
 
     /// Creates a state from the buckets of each sliding window, sorted by start time.
-    pub(crate) fn from_buckets(lists: [&[Bucket]; MAX_LIMITS]) -> Self {
+    pub fn from_buckets(lists: [&[Bucket]; MAX_LIMITS]) -> Self {
         Self(Repr::Windows(WindowCounts::from_lists(lists)))
     }
 
@@ -106,7 +106,7 @@ impl KeyState {
     }
 
     /// Returns the usage of each limit.
-    pub(crate) fn usage(&self, limits: &Limits, context: &LimitContext<'_>) -> Vec<LimitUsage> {
+    pub fn usage(&self, limits: &Limits, context: &LimitContext<'_>) -> Vec<LimitUsage> {
         match &self.0 {
             Repr::Windows(counts) if limits.is_windows_only() => counts.usage(limits, context.now),
             _ => self.matching(limits, context).usage(limits, context),
@@ -114,11 +114,7 @@ impl KeyState {
     }
 
     /// Returns the live buckets of each limit. Only sliding windows have any.
-    pub(crate) fn live_buckets(
-        &self,
-        limits: &Limits,
-        context: &LimitContext<'_>,
-    ) -> Vec<Vec<Bucket>> {
+    pub fn live_buckets(&self, limits: &Limits, context: &LimitContext<'_>) -> Vec<Vec<Bucket>> {
         let buckets = |index| match &self.0 {
             Repr::Windows(counts) if limits.is_windows_only() => counts.buckets(index).collect(),
             _ => self.matching(limits, context).buckets(index),
@@ -139,12 +135,7 @@ impl KeyState {
     }
 
     /// Counts `cost` even beyond the limits. A token bucket caps its debt.
-    pub(crate) fn count<'a>(
-        &mut self,
-        limits: &Limits,
-        cost: u64,
-        context: impl Into<LimitContext<'a>>,
-    ) {
+    pub fn count<'a>(&mut self, limits: &Limits, cost: u64, context: impl Into<LimitContext<'a>>) {
         let context = context.into();
         match &mut self.0 {
             Repr::Windows(counts) => counts.count(limits, cost, context.now),
@@ -171,7 +162,7 @@ impl KeyState {
 
     /// Notes that `grant` was rolled back, which voids a [block](super::block) that it has caused.
     /// Returns whether the state has changed.
-    pub(crate) fn excuse(&mut self, grant: Grant, now: SlotTime) -> bool {
+    pub fn excuse(&mut self, grant: Grant, now: SlotTime) -> bool {
         match &mut self.0 {
             Repr::Windows(_) => false,
             Repr::Extended(state) => state.excuse(grant, now),
@@ -207,7 +198,7 @@ impl KeyState {
     // In the methods below, `layout` and `from` are the layout that the state was counted under.
 
     /// The most permits that any limit still counts.
-    pub(crate) fn live_permits(&self, layout: &WindowLayout, context: &LimitContext<'_>) -> u64 {
+    pub fn live_permits(&self, layout: &WindowLayout, context: &LimitContext<'_>) -> u64 {
         match &self.0 {
             Repr::Windows(counts) => counts.live_permits(layout, context.now),
             Repr::Extended(state) => state.max_used(context),
@@ -215,7 +206,7 @@ impl KeyState {
     }
 
     /// The time at which the last count expires.
-    pub(crate) fn counts_expire_at(&self, layout: &WindowLayout) -> SlotTime {
+    pub fn counts_expire_at(&self, layout: &WindowLayout) -> SlotTime {
         match &self.0 {
             Repr::Windows(counts) => counts.expires_at(layout),
             Repr::Extended(state) => state.counts_expire_at(),
@@ -223,7 +214,7 @@ impl KeyState {
     }
 
     /// The time from which the state may be forgotten.
-    pub(crate) fn expires_at(&self, layout: &WindowLayout) -> SlotTime {
+    pub fn expires_at(&self, layout: &WindowLayout) -> SlotTime {
         match &self.0 {
             Repr::Windows(counts) => counts.expires_at(layout),
             Repr::Extended(state) => state.expires_at(),
@@ -231,7 +222,7 @@ impl KeyState {
     }
 
     #[inline]
-    pub(crate) fn extended(&self) -> Option<&ExtendedState> {
+    pub fn extended(&self) -> Option<&ExtendedState> {
         match &self.0 {
             Repr::Windows(_) => None,
             Repr::Extended(state) => Some(state),
@@ -239,7 +230,7 @@ impl KeyState {
     }
 
     /// Converts the state to the extended form, unless it has that already.
-    pub(crate) fn extend(&mut self, layout: &WindowLayout) -> &mut ExtendedState {
+    pub fn extend(&mut self, layout: &WindowLayout) -> &mut ExtendedState {
         if let Repr::Windows(counts) = &self.0 {
             *self = Box::new(ExtendedState::from_windows(counts, layout)).into();
         }
@@ -250,7 +241,7 @@ impl KeyState {
     }
 
     /// Like [`Self::adopt`], for limits that have no layout id. The state ends up extended.
-    pub(crate) fn adopt_extended(
+    pub fn adopt_extended(
         &mut self,
         from: &WindowLayout,
         limits: &Limits,
@@ -260,7 +251,7 @@ impl KeyState {
     }
 
     /// Whether the state is extended, and [`Self::adopt`] would leave it as it is.
-    pub(crate) fn is_extended_for(&self, limits: &Limits, now: SlotTime) -> bool {
+    pub fn is_extended_for(&self, limits: &Limits, now: SlotTime) -> bool {
         let Some(state) = self.extended() else {
             return false;
         };
@@ -269,18 +260,13 @@ impl KeyState {
     }
 
     /// Whether [`Self::adopt_extended`] would leave the state as it is.
-    pub(crate) fn has_counters_for(&self, limits: &Limits) -> bool {
+    pub fn has_counters_for(&self, limits: &Limits) -> bool {
         self.extended().is_some_and(|state| state.matches(limits))
     }
 
     /// Carries the usage over to `limits`, which must be counted. The state ends up compact, with
     /// the layout of `limits`, unless it needs the extended form.
-    pub(crate) fn adopt(
-        &mut self,
-        from: &WindowLayout,
-        limits: &Limits,
-        context: &LimitContext<'_>,
-    ) {
+    pub fn adopt(&mut self, from: &WindowLayout, limits: &Limits, context: &LimitContext<'_>) {
         let to = WindowLayout::from_limits(limits);
         if limits.is_windows_only() && self.extended().is_none() {
             return self.change_layout(from, &to, context.now);
@@ -294,7 +280,7 @@ impl KeyState {
 
     /// Makes the state compact, with the layout `to`, which must not be empty. Only the counts are
     /// kept.
-    pub(crate) fn change_layout(&mut self, from: &WindowLayout, to: &WindowLayout, now: SlotTime) {
+    pub fn change_layout(&mut self, from: &WindowLayout, to: &WindowLayout, now: SlotTime) {
         match &mut self.0 {
             Repr::Windows(counts) => counts.change_layout(from, to, now),
             Repr::Extended(state) => self.0 = Repr::Windows(state.to_windows(to, now)),
@@ -302,7 +288,7 @@ impl KeyState {
     }
 
     /// The buckets of a compact state's limit that start at or after `first`, oldest first.
-    pub(crate) fn buckets_since(
+    pub fn buckets_since(
         &self,
         list: usize,
         first: SlotTime,
@@ -315,13 +301,7 @@ impl KeyState {
 
     /// Applies one limit's buckets from a commit record to a compact state.
     #[inline]
-    pub(crate) fn merge(
-        &mut self,
-        list: usize,
-        spec: WindowSpec,
-        buckets: &[Bucket],
-        now: SlotTime,
-    ) {
+    pub fn merge(&mut self, list: usize, spec: WindowSpec, buckets: &[Bucket], now: SlotTime) {
         match &mut self.0 {
             Repr::Windows(counts) => counts.merge(list, spec, buckets, now),
             Repr::Extended(_) => unreachable!("an extended state has an empty layout"),
@@ -330,14 +310,14 @@ impl KeyState {
 
     /// Applies the delta of an extended state. A compact state comes from a newer row, which
     /// already counts the delta's grants.
-    pub(crate) fn merge_extended(&mut self, delta: ExtendedState, now: SlotTime) {
+    pub fn merge_extended(&mut self, delta: ExtendedState, now: SlotTime) {
         if let Repr::Extended(state) = &mut self.0 {
             state.merge(delta, now);
         }
     }
 
     /// See [`ExtendedState::mark_committed`].
-    pub(crate) fn mark_committed(&mut self, epoch: Epoch) {
+    pub fn mark_committed(&mut self, epoch: Epoch) {
         if let Repr::Extended(state) = &mut self.0 {
             state.mark_committed(epoch);
         }
@@ -345,7 +325,7 @@ impl KeyState {
 
     /// Heap addresses that the next check is likely to read, or `None` if nothing is on the heap.
     #[inline]
-    pub(crate) fn prefetch_addresses(&self) -> Option<[usize; 2]> {
+    pub fn prefetch_addresses(&self) -> Option<[usize; 2]> {
         match &self.0 {
             Repr::Windows(counts) => counts.prefetch_addresses(),
             Repr::Extended(state) => Some([std::ptr::from_ref(&**state).addr(); 2]),
@@ -353,7 +333,7 @@ impl KeyState {
     }
 
     #[inline]
-    pub(crate) fn heap_bytes(&self) -> usize {
+    pub fn heap_bytes(&self) -> usize {
         match &self.0 {
             Repr::Windows(counts) => counts.heap_bytes(),
             Repr::Extended(state) => state.heap_bytes(),

@@ -19,7 +19,14 @@
 //! - [`Quarantine`]: how long a key gets no grants after its counts were lost.
 //! - [`SlotClock`]: the time base, which never runs ahead of real time.
 
-pub(crate) mod backlog;
+#![allow(
+    missing_docs,
+    unnameable_types,
+    clippy::missing_errors_doc,
+    reason = "internal to the workspace"
+)]
+
+pub mod backlog;
 mod block;
 mod buckets;
 mod calendar;
@@ -30,29 +37,29 @@ mod extended;
 mod key_name;
 mod key_state;
 mod layers;
-pub(crate) mod layout;
+pub mod layout;
 mod lease;
 mod low_water;
 mod quarantine;
-pub(crate) mod reservation;
+pub mod reservation;
 mod slot_clock;
 #[cfg(test)]
 mod tests;
 mod token_bucket;
 mod verdict;
-pub(crate) mod window;
+pub mod window;
 mod window_counts;
 
-pub(crate) use block::Block;
+pub use block::Block;
 pub use context::LimitContext;
-pub(crate) use context::{CalendarTime, OpenReservations, WallClock, WallTime};
-pub(crate) use extended::ExtendedState;
-pub(crate) use key_name::KeyNameRef;
+pub use context::{CalendarTime, OpenReservations, WallClock, WallTime};
+pub use extended::ExtendedState;
+pub use key_name::KeyNameRef;
 pub use key_state::KeyState;
-pub(crate) use layers::Layers;
-pub(crate) use lease::LeaseTerms;
+pub use layers::Layers;
+pub use lease::LeaseTerms;
 pub use quarantine::Quarantine;
-pub(crate) use slot_clock::{ClockStamp, SlotClock, StartupClocks, resume_slot_clock};
+pub use slot_clock::{ClockStamp, SlotClock, StartupClocks, resume_slot_clock};
 pub use slot_clock::{real_to_slot_ms, slot_to_real_ms};
 pub use verdict::{CostAboveLimit, Verdict};
-pub(crate) use verdict::{LimitUsage, to_real_ms};
+pub use verdict::{LimitUsage, to_real_ms};

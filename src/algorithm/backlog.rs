@@ -7,12 +7,7 @@ use super::key_state::KeyState;
 
 /// The least time in which `permits` more can be granted, in milliseconds, if nothing is refunded.
 /// `permits` may exceed the limits. Concurrency limits are ignored.
-pub(crate) fn drain_ms(
-    state: &KeyState,
-    limits: &Limits,
-    permits: u64,
-    context: LimitContext<'_>,
-) -> u64 {
+pub fn drain_ms(state: &KeyState, limits: &Limits, permits: u64, context: LimitContext<'_>) -> u64 {
     let under_limit = |&limit: &Limit| {
         let backlog = Backlog::split(limit, permits)?;
         let cost = backlog.first.min(limits.min_permits());

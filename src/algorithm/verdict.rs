@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use ratelimit_core::policy::{Limit, LimitKind, Limits};
+use ratelimit_core::protocol::client::WireUsage;
 
 use super::slot_clock::slot_to_real_ms;
 
@@ -52,7 +53,7 @@ impl Verdict {
     /// that keep a limit safe would otherwise show as a whole second: `1/min` would report 61 s,
     /// and `10/min burst 100` 7 s instead of 6.
     #[inline]
-    pub(crate) fn real_replenish_after_ms(&self) -> u64 {
+    pub fn real_replenish_after_ms(&self) -> u64 {
         let real_ms = to_real_ms(self.kind, self.replenish_after_ms);
         if !self.granted {
             return real_ms;
@@ -65,7 +66,8 @@ impl Verdict {
     }
 
     /// Turns the verdict into a denial for a key that is blocked for `blocked_ms`.
-    pub(crate) fn blocked_for(self, blocked_ms: u64) -> Self {
+    #[must_use]
+    pub fn blocked_for(self, blocked_ms: u64) -> Self {
         let replenish_after_ms = if self.remaining > 0 {
             blocked_ms
         } else {
@@ -85,7 +87,7 @@ impl Verdict {
 /// Converts a duration in a [`Verdict`] or [`LimitUsage`] to real time. Those of a calendar quota
 /// are in wall time already, and those of a concurrency limit are only hints.
 #[inline]
-pub(crate) const fn to_real_ms(kind: LimitKind, ms: u64) -> u64 {
+pub const fn to_real_ms(kind: LimitKind, ms: u64) -> u64 {
     match kind {
         LimitKind::SlidingWindow | LimitKind::TokenBucket => slot_to_real_ms(ms),
         LimitKind::CalendarQuota | LimitKind::Concurrency => ms,
@@ -94,11 +96,24 @@ pub(crate) const fn to_real_ms(kind: LimitKind, ms: u64) -> u64 {
 
 /// How much of one limit a key has used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct LimitUsage {
-    pub(crate) limit: Limit,
-    pub(crate) used: u64,
+pub struct LimitUsage {
+    pub limit: Limit,
+    pub used: u64,
     /// Milliseconds until everything counted under the limit has expired.
-    pub(crate) reset_after_ms: u64,
+    pub reset_after_ms: u64,
+}
+
+impl From<LimitUsage> for WireUsage {
+    fn from(usage: LimitUsage) -> Self {
+        Self {
+            kind: usage.limit.kind(),
+            limit: usage.limit.permits(),
+            window_ms: usage.limit.window_ms(),
+            used: usage.used,
+            remaining: usage.limit.permits().saturating_sub(usage.used),
+            reset_after_ms: to_real_ms(usage.limit.kind(), usage.reset_after_ms),
+        }
+    }
 }
 
 /// The cost exceeds one of the limits, so the request can never be granted. Nothing was counted.
@@ -114,7 +129,7 @@ pub struct CostAboveLimit {
 impl CostAboveLimit {
     /// Fails if `cost` can never be granted under `limits`.
     #[inline]
-    pub(crate) fn check(limits: &Limits, cost: u64) -> Result<(), Self> {
+    pub fn check(limits: &Limits, cost: u64) -> Result<(), Self> {
         let limit = limits.min_permits();
         if cost > limit {
             return Err(Self { cost, limit });

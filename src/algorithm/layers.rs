@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::block::Block;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct Layers {
+pub struct Layers {
     block: Option<Block>,
     temporary: Option<Box<StoredOverride>>,
     permanent: Option<Box<StoredOverride>>,
@@ -29,17 +29,17 @@ struct StoredOverride {
 /// What applies to a key while it is not blocked. It has `limits` or a `tier` or, if it has
 /// neither, the limits of the policy file.
 #[derive(Debug)]
-pub(crate) struct KeySettings<'layers, 'policy> {
-    pub(crate) limits: Option<&'layers Limits>,
+pub struct KeySettings<'layers, 'policy> {
+    pub limits: Option<&'layers Limits>,
     /// The tier's name and its limits.
-    pub(crate) tier: Option<(&'policy String, &'policy Limits)>,
-    pub(crate) zone: &'policy TimeZone,
-    pub(crate) reset_day: u8,
+    pub tier: Option<(&'policy String, &'policy Limits)>,
+    pub zone: &'policy TimeZone,
+    pub reset_day: u8,
 }
 
 impl Layers {
     /// The layers of a key that has no overrides.
-    pub(crate) const NONE: &'static Self = &Self {
+    pub const NONE: &'static Self = &Self {
         block: None,
         temporary: None,
         permanent: None,
@@ -48,7 +48,7 @@ impl Layers {
     /// Takes each setting from the topmost layer that has it. A tier or a zone that no longer
     /// exists is skipped.
     #[inline]
-    pub(crate) fn settings<'policy>(
+    pub fn settings<'policy>(
         &self,
         policy: &'policy Policy,
         now: SlotTime,
@@ -77,26 +77,26 @@ impl Layers {
         self.block.filter(|block| now < block.until)
     }
 
-    pub(crate) fn is_blocked_by_admin(&self, now: SlotTime) -> bool {
+    pub fn is_blocked_by_admin(&self, now: SlotTime) -> bool {
         self.live_block(now)
             .is_some_and(|block| !block.is_automatic())
     }
 
     /// The time left of an automatic block, or 0.
-    pub(crate) fn automatic_block_ms(&self, now: SlotTime) -> u64 {
+    pub fn automatic_block_ms(&self, now: SlotTime) -> u64 {
         let block = self.block.filter(Block::is_automatic);
         block.map_or(0, |block| block.until.ms_since(now))
     }
 
     /// The time left of a pause, or 0.
     #[inline]
-    pub(crate) fn pause_ms(&self, now: SlotTime) -> u64 {
+    pub fn pause_ms(&self, now: SlotTime) -> u64 {
         let pause = self.block.filter(Block::is_pause);
         pause.map_or(0, |pause| pause.until.ms_since(now))
     }
 
     /// The time until the layer that gives the key its limits expires, if it does.
-    pub(crate) fn limits_expire_in_ms(&self, now: SlotTime) -> Option<u64> {
+    pub fn limits_expire_in_ms(&self, now: SlotTime) -> Option<u64> {
         if self.is_blocked_by_admin(now) {
             return left_ms(self.block?.until, now);
         }
@@ -105,12 +105,12 @@ impl Layers {
     }
 
     /// The time until the temporary override expires, if the key has one.
-    pub(crate) fn temporary_expires_in_ms(&self, now: SlotTime) -> Option<u64> {
+    pub fn temporary_expires_in_ms(&self, now: SlotTime) -> Option<u64> {
         left_ms(self.temporary.as_ref()?.expires_at, now).filter(|&ms| ms > 0)
     }
 
     /// The override in `layer`, with the time that it has left.
-    pub(crate) fn get(&self, layer: OverrideLayer, now: SlotTime) -> Option<KeyOverride> {
+    pub fn get(&self, layer: OverrideLayer, now: SlotTime) -> Option<KeyOverride> {
         match layer {
             OverrideLayer::Block => self.live_block(now).map(|block| KeyOverride {
                 expires_in_ms: left_ms(block.until, now),
@@ -123,14 +123,14 @@ impl Layers {
     }
 
     /// All overrides that have not expired, from the top down.
-    pub(crate) fn all(&self, now: SlotTime) -> impl Iterator<Item = KeyOverride> {
+    pub fn all(&self, now: SlotTime) -> impl Iterator<Item = KeyOverride> {
         OverrideLayer::ALL
             .into_iter()
             .filter_map(move |layer| self.get(layer, now))
     }
 
     /// Replaces the layer of `value`, on behalf of an admin.
-    pub(crate) fn set(&mut self, value: KeyOverride, now: SlotTime) {
+    pub fn set(&mut self, value: KeyOverride, now: SlotTime) {
         let layer = value.layer();
         let expires_at = value
             .expires_in_ms
@@ -143,7 +143,7 @@ impl Layers {
         }
     }
 
-    pub(crate) fn lift(&mut self, layer: OverrideLayer) {
+    pub fn lift(&mut self, layer: OverrideLayer) {
         match layer {
             OverrideLayer::Block => self.block = None,
             OverrideLayer::Temporary => self.temporary = None,
@@ -152,12 +152,12 @@ impl Layers {
     }
 
     /// Starts an automatic block, unless the key is blocked already.
-    pub(crate) fn impose(&mut self, block: Block, now: SlotTime) {
+    pub fn impose(&mut self, block: Block, now: SlotTime) {
         self.block = self.live_block(now).or(Some(block));
     }
 
     /// See [`Block::after_pause`].
-    pub(crate) fn pause(&mut self, duration_ms: u64, policy: &Policy, now: SlotTime) {
+    pub fn pause(&mut self, duration_ms: u64, policy: &Policy, now: SlotTime) {
         // A pause must not revive a block that was lifted by removing `block_for`.
         if !self.keeps_automatic_block(policy) {
             self.lift_automatic_block();
@@ -168,7 +168,7 @@ impl Layers {
 
     /// Whether an automatic block of this key applies under `policy`. Removing `block_for` lifts
     /// the blocks that it has imposed, but no pause.
-    pub(crate) fn keeps_automatic_block(&self, policy: &Policy) -> bool {
+    pub fn keeps_automatic_block(&self, policy: &Policy) -> bool {
         policy.block_for.is_some() || self.block.is_some_and(|block| block.is_pause())
     }
 
@@ -186,7 +186,7 @@ impl Layers {
     // Storage
 
     /// Whether `layer` holds anything, even if that has expired.
-    pub(crate) const fn stores(&self, layer: OverrideLayer) -> bool {
+    pub const fn stores(&self, layer: OverrideLayer) -> bool {
         match layer {
             OverrideLayer::Block => self.block.is_some(),
             OverrideLayer::Temporary => self.temporary.is_some(),

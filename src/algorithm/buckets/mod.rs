@@ -25,7 +25,7 @@ use std::ops::Range;
 use ratelimit_core::policy::MAX_LIMITS;
 use ratelimit_core::types::SlotTime;
 
-pub(crate) use self::bucket::Bucket;
+pub use self::bucket::Bucket;
 use self::bucket::total_permits;
 pub(super) use self::compact::CompactBuckets;
 use self::heap::HeapBuckets;

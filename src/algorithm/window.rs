@@ -13,7 +13,7 @@ use ratelimit_core::policy::{Limit, MAX_LEASE_MS};
 use ratelimit_core::types::{Grant, SlotTime};
 use serde::{Deserialize, Serialize};
 
-pub(crate) use super::buckets::Bucket;
+pub use super::buckets::Bucket;
 use super::buckets::BucketLists;
 use super::context::LimitContext;
 use super::counter::Counter;
@@ -189,7 +189,7 @@ pub(super) const fn widths_between(limit: Limit, earlier: SlotTime, now: SlotTim
 
 /// [`WindowSpec::oldest_live_start`] for a limit.
 #[inline]
-pub(crate) fn oldest_live_start(limit: Limit, now: SlotTime) -> SlotTime {
+pub fn oldest_live_start(limit: Limit, now: SlotTime) -> SlotTime {
     WindowSpec::from(limit).oldest_live_start(now)
 }
 
@@ -219,7 +219,7 @@ pub(super) fn retry_after_ms(
 }
 
 /// Skips the buckets that have expired at `now`. `buckets` must be sorted by start time.
-pub(crate) fn live_buckets(
+pub fn live_buckets(
     spec: impl Into<WindowSpec>,
     buckets: impl Iterator<Item = Bucket>,
     now: SlotTime,

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use super::verdict::LimitUsage;
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct Block {
+pub struct Block {
     /// [`SlotTime::MAX`] if it does not expire.
     pub(super) until: SlotTime,
     cause: Cause,
@@ -47,7 +47,7 @@ impl Block {
 
     /// Returns the block for a request of this `cost` that was denied at `now`, or `None` if it has
     /// exceeded only a concurrency limit: overlapping calls are no abuse.
-    pub(crate) fn after_denial(
+    pub fn after_denial(
         usage: &[LimitUsage],
         cost: u64,
         now: SlotTime,

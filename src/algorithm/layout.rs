@@ -26,14 +26,14 @@ const MAX_INLINE_LAYOUTS: usize = 1024;
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
 pub struct WindowSpec {
-    pub(crate) window_ms: u64,
-    pub(crate) bucket_ms: u64,
+    pub window_ms: u64,
+    pub bucket_ms: u64,
 }
 
 impl WindowSpec {
     /// Returns `None` if either length is out of bounds.
     #[inline]
-    pub(crate) fn new(window_ms: u64, bucket_ms: u64) -> Option<Self> {
+    pub fn new(window_ms: u64, bucket_ms: u64) -> Option<Self> {
         let is_valid = window_ms <= MAX_WINDOW_MS && (1..=window_ms).contains(&bucket_ms);
         is_valid.then_some(Self {
             window_ms,
@@ -43,7 +43,7 @@ impl WindowSpec {
 
     /// The specs of those `limits` that are sliding windows.
     #[inline]
-    pub(crate) fn all_of(limits: &Limits) -> impl Iterator<Item = Self> {
+    pub fn all_of(limits: &Limits) -> impl Iterator<Item = Self> {
         let is_window = |limit: &&Limit| limit.kind() == LimitKind::SlidingWindow;
         limits
             .as_slice()
@@ -85,7 +85,7 @@ pub struct WindowLayout {
 
 impl WindowLayout {
     /// The empty layout, unless all limits are sliding windows.
-    pub(crate) fn from_limits(limits: &Limits) -> Self {
+    pub fn from_limits(limits: &Limits) -> Self {
         if !limits.is_windows_only() {
             return Self::default();
         }
@@ -93,7 +93,7 @@ impl WindowLayout {
     }
 
     /// Builds a layout from at most [`MAX_LIMITS`] specs.
-    pub(crate) fn from_specs(specs: impl IntoIterator<Item = WindowSpec>) -> Self {
+    pub fn from_specs(specs: impl IntoIterator<Item = WindowSpec>) -> Self {
         let mut layout = Self::default();
         for (index, spec) in specs.into_iter().enumerate() {
             layout.specs[index] = spec;
@@ -102,7 +102,7 @@ impl WindowLayout {
     }
 
     /// Returns limits that have this layout, if there are any. Their permits are arbitrary.
-    pub(crate) fn to_limits(self) -> Option<Limits> {
+    pub fn to_limits(self) -> Option<Limits> {
         let limits = self.specs().iter().map(|spec| {
             // The width of a limit's buckets follows from its permits: small limits get 1 ms.
             let permits = if spec.bucket_ms == 1 { 1 } else { u64::MAX };
@@ -112,7 +112,7 @@ impl WindowLayout {
         (Self::from_limits(&limits) == self).then_some(limits)
     }
 
-    pub(crate) fn longest_window_ms(&self) -> u64 {
+    pub fn longest_window_ms(&self) -> u64 {
         let windows = self.specs.iter().map(|spec| spec.window_ms);
         windows.max().unwrap_or(0)
     }
@@ -125,11 +125,11 @@ impl WindowLayout {
 
 /// Identifies a layout in a [`LayoutRegistry`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub(crate) struct LayoutId(u16);
+pub struct LayoutId(u16);
 
 impl LayoutId {
     /// The id of the empty layout, which is always registered.
-    pub(crate) const EXTENDED: Self = Self(0);
+    pub const EXTENDED: Self = Self(0);
 
     fn index(self) -> usize {
         self.0.into()
@@ -142,11 +142,11 @@ impl LayoutId {
     "too many distinct combinations of windows are in use; use fewer, or retry later: a combination \
      is released a few minutes after its last count expires"
 )]
-pub(crate) struct TooManyLayouts;
+pub struct TooManyLayouts;
 
 /// Prevents the ids interned through it from being reused until it is dropped.
 #[derive(Debug, Default)]
-pub(crate) struct LayoutPins {
+pub struct LayoutPins {
     /// Consecutive lookups are usually for the same layout, which then needs no lock or allocation.
     last: Option<(WindowLayout, LayoutId, Arc<()>)>,
     earlier: BTreeMap<LayoutId, Arc<()>>,
@@ -154,7 +154,7 @@ pub(crate) struct LayoutPins {
 
 impl LayoutPins {
     /// The most recently pinned layout.
-    pub(crate) fn last(&self) -> Option<(&WindowLayout, LayoutId)> {
+    pub fn last(&self) -> Option<(&WindowLayout, LayoutId)> {
         self.last.as_ref().map(|(layout, id, _)| (layout, *id))
     }
 }
@@ -162,7 +162,7 @@ impl LayoutPins {
 /// Interns up to 65,536 layouts. An id is reused only when no key state and no [`LayoutPins`]
 /// refers to it; see [`Self::release`].
 #[derive(Debug)]
-pub(crate) struct LayoutRegistry {
+pub struct LayoutRegistry {
     inner: RwLock<RegistryInner>,
     /// The longest window of extended states, which their layout does not show.
     longest_extended_ms: AtomicU64,
@@ -208,12 +208,12 @@ impl LayoutRegistry {
     ///
     /// The caller must hold the stripe lock of the state that receives the id, or the id may be
     /// released in between. Otherwise use [`Self::intern_pinned`].
-    pub(crate) fn intern(&self, layout: WindowLayout) -> Result<LayoutId, TooManyLayouts> {
+    pub fn intern(&self, layout: WindowLayout) -> Result<LayoutId, TooManyLayouts> {
         self.intern_with(layout, |id, _| id)
     }
 
     /// Like [`Self::intern`], but the id stays valid for as long as `pins` exists.
-    pub(crate) fn intern_pinned(
+    pub fn intern_pinned(
         &self,
         layout: WindowLayout,
         pins: &mut LayoutPins,
@@ -232,14 +232,14 @@ impl LayoutRegistry {
 
     /// Whether an inline policy may have an id for `layout`. Concurrent callers can exceed
     /// [`MAX_INLINE_LAYOUTS`] by one each.
-    pub(crate) fn has_room_for(&self, layout: &WindowLayout) -> bool {
+    pub fn has_room_for(&self, layout: &WindowLayout) -> bool {
         let inner = self.inner.read();
         inner.ids.len() <= MAX_INLINE_LAYOUTS || inner.ids.contains_key(layout)
     }
 
     /// Keeps `id` until a state that is being evicted has expired. Otherwise the store could
     /// collect more live layouts than there are ids to load them with.
-    pub(crate) fn retain_for_evicted(&self, id: LayoutId) {
+    pub fn retain_for_evicted(&self, id: LayoutId) {
         let inner = self.inner.read();
         inner.entries[id.index()]
             .evicted
@@ -273,11 +273,7 @@ impl LayoutRegistry {
     /// `ids_per_stripe` must lazily yield the ids of all key states, reading each stripe under its
     /// lock. A state that receives an id after its stripe was scanned is safe, because that id was
     /// either pinned or interned (and so marked) after this call began.
-    pub(crate) fn release(
-        &self,
-        now: SlotTime,
-        ids_per_stripe: impl Iterator<Item = Vec<LayoutId>>,
-    ) {
+    pub fn release(&self, now: SlotTime, ids_per_stripe: impl Iterator<Item = Vec<LayoutId>>) {
         let mut inner = self.inner.write();
         if inner.ids.len() < MAX_INLINE_LAYOUTS / 2 {
             return;
@@ -315,13 +311,13 @@ impl LayoutRegistry {
 
     /// Notes the longest window of an extended state that has come from the store or from another
     /// node.
-    pub(crate) fn record_extended_window(&self, window_ms: u64) {
+    pub fn record_extended_window(&self, window_ms: u64) {
         self.longest_extended_ms
             .fetch_max(window_ms, Ordering::Relaxed);
     }
 
     /// The longest window of any layout or extended state that is or recently was in use.
-    pub(crate) fn longest_window_ms(&self) -> u64 {
+    pub fn longest_window_ms(&self) -> u64 {
         let inner = self.inner.read();
         let windows = inner
             .entries
@@ -330,7 +326,7 @@ impl LayoutRegistry {
         windows.fold(self.longest_extended_ms.load(Ordering::Relaxed), u64::max)
     }
 
-    pub(crate) fn get(&self, id: LayoutId) -> WindowLayout {
+    pub fn get(&self, id: LayoutId) -> WindowLayout {
         self.inner.read().entries[id.index()].layout
     }
 }

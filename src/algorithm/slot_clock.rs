@@ -17,43 +17,43 @@ const SLOWDOWN_DIVISOR: u64 = 2000;
 
 /// Converts monotonic time to slot time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct SlotClock {
+pub struct SlotClock {
     start: SlotTime,
     started: MonoTime,
 }
 
 impl SlotClock {
     /// Creates a clock that shows `start` at the monotonic time `now`.
-    pub(crate) const fn new(start: SlotTime, now: MonoTime) -> Self {
+    pub const fn new(start: SlotTime, now: MonoTime) -> Self {
         Self {
             start,
             started: now,
         }
     }
 
-    pub(crate) fn read(&self, now: MonoTime) -> SlotTime {
+    pub fn read(&self, now: MonoTime) -> SlotTime {
         self.start.plus_ms(slowed_ms(now.since(self.started)))
     }
 }
 
 /// A simultaneous reading of all clocks. The node stores one every second unless it is idle.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct ClockStamp {
-    pub(crate) slot: SlotTime,
-    pub(crate) mono: MonoTime,
+pub struct ClockStamp {
+    pub slot: SlotTime,
+    pub mono: MonoTime,
     /// Milliseconds since the Unix epoch.
-    pub(crate) wall_ms: u64,
+    pub wall_ms: u64,
     /// Identifies the boot, and the time namespace if there is one. Monotonic times are comparable
     /// only if this is equal.
-    pub(crate) boot_id: String,
+    pub boot_id: String,
 }
 
 /// The clocks at startup: a [`ClockStamp`] whose slot time is not known yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct StartupClocks {
-    pub(crate) mono: MonoTime,
-    pub(crate) wall_ms: u64,
-    pub(crate) boot_id: String,
+pub struct StartupClocks {
+    pub mono: MonoTime,
+    pub wall_ms: u64,
+    pub boot_id: String,
 }
 
 /// Resumes the slot clock from the stored `stamp` plus the downtime, but not below `highest_seen`,
@@ -62,7 +62,7 @@ pub(crate) struct StartupClocks {
 /// Within one boot, the monotonic clock gives the downtime. After a reboot, it is the wall-clock
 /// difference minus twice `max_error`, since the first reading may have been behind and the second
 /// ahead by that much. If `max_error` is `None`, no downtime is credited across a reboot.
-pub(crate) fn resume_slot_clock(
+pub fn resume_slot_clock(
     stamp: Option<&ClockStamp>,
     highest_seen: SlotTime,
     now: &StartupClocks,

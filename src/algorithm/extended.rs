@@ -40,7 +40,7 @@ use super::window_counts::WindowCounts;
 const MAX_REMEMBERED: usize = 2 * MAX_LIMITS;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct ExtendedState {
+pub struct ExtendedState {
     /// One per limit. They stay as they are while the key is unlimited or blocked.
     counters: Vec<AnyCounter>,
     retired: Vec<RetiredCounter>,
@@ -99,7 +99,7 @@ impl ExtendedState {
     }
 
     /// Whether a retired counter still counts.
-    pub(crate) fn has_retired_counters(&self, now: SlotTime) -> bool {
+    pub fn has_retired_counters(&self, now: SlotTime) -> bool {
         self.retired.iter().any(|retired| retired.until > now)
     }
 
@@ -335,7 +335,7 @@ impl ExtendedState {
     }
 
     /// Replaces the usage of the limit with this index.
-    pub(crate) fn set_used(&mut self, index: usize, used: u64, context: &LimitContext<'_>) {
+    pub fn set_used(&mut self, index: usize, used: u64, context: &LimitContext<'_>) {
         let counter = &mut self.counters[index];
         *counter = AnyCounter::new(counter.spec());
         if used > 0 {
@@ -344,7 +344,7 @@ impl ExtendedState {
     }
 
     /// Exempts `limit` from the quarantines that began before `now`, and last until `until`.
-    pub(crate) fn exempt(&mut self, limit: Limit, now: SlotTime, until: SlotTime) {
+    pub fn exempt(&mut self, limit: Limit, now: SlotTime, until: SlotTime) {
         let spec = limit.into();
         self.exemptions
             .retain(|old| old.spec != spec && old.until >= now);
@@ -358,35 +358,35 @@ impl ExtendedState {
     }
 
     /// Whether the usage of `limit` was set after the loss of counts at `lost_at`.
-    pub(crate) fn is_exempt(&self, limit: Limit, lost_at: SlotTime) -> bool {
+    pub fn is_exempt(&self, limit: Limit, lost_at: SlotTime) -> bool {
         self.exemptions
             .iter()
             .any(|exemption| exemption.at > lost_at && exemption.spec == limit.into())
     }
 
     /// When an admin last set the usage of the key while it was quarantined.
-    pub(crate) fn exempted_at(&self) -> Option<SlotTime> {
+    pub fn exempted_at(&self) -> Option<SlotTime> {
         self.exemptions.first().map(|exemption| exemption.at)
     }
 
     // Overrides and blocks
 
-    pub(crate) fn name(&self) -> Option<&KeyName> {
+    pub fn name(&self) -> Option<&KeyName> {
         self.name.as_deref()
     }
 
     /// Ignores a name that is too long to be stored, which only an embedded limiter's policy has.
-    pub(crate) fn set_name(&mut self, name: Option<KeyName>) {
+    pub fn set_name(&mut self, name: Option<KeyName>) {
         self.name = name.filter(KeyName::is_storable).map(Box::new);
     }
 
     #[inline]
-    pub(crate) fn layers(&self) -> &Layers {
+    pub fn layers(&self) -> &Layers {
         self.layers.as_deref().unwrap_or(Layers::NONE)
     }
 
     /// Applies `change`, and frees what has expired or been lifted.
-    pub(crate) fn change_layers(&mut self, now: SlotTime, change: impl FnOnce(&mut Layers)) {
+    pub fn change_layers(&mut self, now: SlotTime, change: impl FnOnce(&mut Layers)) {
         let mut layers = self.layers.take().unwrap_or_default();
         change(&mut layers);
         layers.drop_expired(now);
@@ -394,7 +394,7 @@ impl ExtendedState {
     }
 
     /// The overrides as they are listed, from the top layer down.
-    pub(crate) fn override_entries(&self, now: SlotTime) -> Vec<OverrideEntry> {
+    pub fn override_entries(&self, now: SlotTime) -> Vec<OverrideEntry> {
         let Some(name) = self.name() else {
             return Vec::new();
         };
@@ -405,12 +405,12 @@ impl ExtendedState {
     }
 
     /// Whether the state has any layers. They may have expired.
-    pub(crate) const fn stores_override(&self) -> bool {
+    pub const fn stores_override(&self) -> bool {
         self.layers.is_some()
     }
 
     /// The sliding windows among the state's limits.
-    pub(crate) fn windows(&self) -> impl Iterator<Item = WindowSpec> {
+    pub fn windows(&self) -> impl Iterator<Item = WindowSpec> {
         self.counters.iter().filter_map(|counter| match counter {
             AnyCounter::Window(window) => Some(window.spec()),
             _ => None,
@@ -418,7 +418,7 @@ impl ExtendedState {
     }
 
     /// How long a grant counts under the state's sliding windows or its layers' own limits, or 0.
-    pub(crate) fn longest_window_ms(&self) -> u64 {
+    pub fn longest_window_ms(&self) -> u64 {
         let windows = self.windows().map(|spec| spec.window_ms);
         windows.fold(self.layers().longest_window_ms(), u64::max)
     }
@@ -439,7 +439,7 @@ impl ExtendedState {
 
     /// The delta for a commit of `epoch`, given that only grants have changed the state, the first
     /// of them at `since`. `None` if the whole state must be committed.
-    pub(crate) fn delta(&self, epoch: Epoch, since: SlotTime) -> Option<Self> {
+    pub fn delta(&self, epoch: Epoch, since: SlotTime) -> Option<Self> {
         // Copies can differ at the start of an epoch. For example, a replica's snapshot may hold an
         // override that the previous owner never committed.
         if self.committed_in != Some(epoch.counter) {
@@ -465,7 +465,7 @@ impl ExtendedState {
     }
 
     /// Whether the state has the shape of a [delta](Self::delta).
-    pub(crate) const fn is_delta(&self) -> bool {
+    pub const fn is_delta(&self) -> bool {
         self.retired.is_empty()
             && self.layers.is_none()
             && self.name.is_none()
@@ -527,11 +527,11 @@ impl ExtendedState {
     }
 
     /// Appends the state in postcard's encoding.
-    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+    pub fn encode(&self, out: &mut Vec<u8>) {
         *out = postcard::to_extend(self, std::mem::take(out)).expect("a vector grows as needed");
     }
 
-    pub(crate) fn decode(reader: &mut ByteReader<'_>) -> Result<Self, MalformedBytes> {
+    pub fn decode(reader: &mut ByteReader<'_>) -> Result<Self, MalformedBytes> {
         let bytes = reader.remaining();
         let (mut state, rest) =
             postcard::take_from_bytes::<Self>(bytes).map_err(|_| MalformedBytes)?;

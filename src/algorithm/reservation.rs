@@ -40,7 +40,7 @@ use super::layout::{WindowLayout, WindowSpec};
 
 /// Maximum number of open reservations per key. Their row must fit in one frame.
 #[expect(clippy::cast_possible_truncation, reason = "a small constant")]
-pub(crate) const MAX_RESERVATIONS: usize = MAX_CONCURRENT as usize;
+pub const MAX_RESERVATIONS: usize = MAX_CONCURRENT as usize;
 
 /// Approximate memory of a key that has reservations: its map entry and one node of each tree.
 const BASE_BYTES: usize = 1600;
@@ -52,54 +52,54 @@ const FIRST_ID: ReservationId = ReservationId(0);
 
 /// The parameters of a new reservation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ReservationRequest {
+pub struct ReservationRequest {
     /// Chosen at random for each attempt, and kept if the attempt's request is resent.
-    pub(crate) id: ReservationId,
+    pub id: ReservationId,
     /// Shared by all attempts to make the same reservation.
-    pub(crate) idempotency_key: Option<u64>,
+    pub idempotency_key: Option<u64>,
     /// How long it stays open unless it is renewed.
-    pub(crate) ttl_ms: u64,
+    pub ttl_ms: u64,
 }
 
 /// A reservation that has not been settled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ReservationEntry {
-    pub(crate) id: ReservationId,
-    pub(crate) idempotency_key: Option<u64>,
+pub struct ReservationEntry {
+    pub id: ReservationId,
+    pub idempotency_key: Option<u64>,
     /// Another attempt relies on it, so the attempt that made it must not roll it back.
-    pub(crate) shared: bool,
+    pub shared: bool,
     /// The estimate, and when it was counted.
-    pub(crate) grant: Grant,
-    pub(crate) ttl_ms: u64,
+    pub grant: Grant,
+    pub ttl_ms: u64,
     /// The first time at which it is no longer open.
-    pub(crate) expires_at: SlotTime,
+    pub expires_at: SlotTime,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ResetMarker {
-    pub(crate) at: SlotTime,
+pub struct ResetMarker {
+    pub at: SlotTime,
     /// When the cleared data would have expired.
-    pub(crate) expires_at: SlotTime,
+    pub expires_at: SlotTime,
 }
 
 /// How a key's reservations have changed since its previous commit.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct ReservationPatch {
+pub struct ReservationPatch {
     /// The slot time of the commit.
-    pub(crate) at: SlotTime,
-    pub(crate) reset_marker: Option<ResetMarker>,
+    pub at: SlotTime,
+    pub reset_marker: Option<ResetMarker>,
     /// The reservations that have changed, and all that were made at or after `at`.
-    pub(crate) open: Vec<ReservationEntry>,
-    pub(crate) closed: Vec<ReservationId>,
+    pub open: Vec<ReservationEntry>,
+    pub closed: Vec<ReservationId>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("no open reservation has this id; it was settled, cancelled or has expired")]
-pub(crate) struct UnknownReservation;
+pub struct UnknownReservation;
 
 /// The reservations of one key. An operation on one of them takes amortized logarithmic time.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Reservations {
+pub struct Reservations {
     /// Includes expired entries until the next insertion.
     entries: BTreeMap<ReservationId, ReservationEntry>,
     by_grant_time: BTreeSet<(SlotTime, ReservationId)>,
@@ -113,7 +113,7 @@ pub(crate) struct Reservations {
 }
 
 impl Reservations {
-    pub(crate) const fn new() -> Self {
+    pub const fn new() -> Self {
         Self {
             entries: BTreeMap::new(),
             by_grant_time: BTreeSet::new(),
@@ -124,7 +124,7 @@ impl Reservations {
         }
     }
 
-    pub(crate) fn from_parts(
+    pub fn from_parts(
         reset_marker: Option<ResetMarker>,
         entries: impl IntoIterator<Item = ReservationEntry>,
     ) -> Self {
@@ -139,12 +139,12 @@ impl Reservations {
     }
 
     /// The reservations that can still be settled at `now`.
-    pub(crate) fn open_at(&self, now: SlotTime) -> impl Iterator<Item = &ReservationEntry> {
+    pub fn open_at(&self, now: SlotTime) -> impl Iterator<Item = &ReservationEntry> {
         self.entries().filter(move |entry| entry.expires_at > now)
     }
 
     /// What a concurrency limit needs to know about the reservations that are open at `now`.
-    pub(crate) fn summary(&self, now: SlotTime) -> OpenReservations {
+    pub fn summary(&self, now: SlotTime) -> OpenReservations {
         let first_open = (now.plus_ms(1), FIRST_ID);
         let Some(&(first_expiry, _)) = self.by_expiry.range(first_open..).next() else {
             return OpenReservations::NONE;
@@ -158,39 +158,39 @@ impl Reservations {
     }
 
     /// All entries, including expired ones, ordered by id.
-    pub(crate) fn entries(&self) -> impl ExactSizeIterator<Item = &ReservationEntry> {
+    pub fn entries(&self) -> impl ExactSizeIterator<Item = &ReservationEntry> {
         self.entries.values()
     }
 
-    pub(crate) const fn reset_marker(&self) -> Option<ResetMarker> {
+    pub const fn reset_marker(&self) -> Option<ResetMarker> {
         self.reset_marker
     }
 
     /// Approximate heap usage, including the key's entry in its stripe's map.
-    pub(crate) fn heap_bytes(&self) -> usize {
+    pub fn heap_bytes(&self) -> usize {
         match self.entries.len() {
             0 => self.reset_marker.map_or(0, |_| 2 * size_of::<Self>()),
             len => BASE_BYTES + len * ENTRY_BYTES,
         }
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.entries.is_empty() && self.reset_marker.is_none()
     }
 
     /// The time at which the last entry and the reset marker have expired.
-    pub(crate) fn expires_at(&self) -> SlotTime {
+    pub fn expires_at(&self) -> SlotTime {
         let last = self.by_expiry.last().map(|&(expires_at, _)| expires_at);
         let marker = self.reset_marker.map(|marker| marker.expires_at);
         last.max(marker).unwrap_or_default()
     }
 
-    pub(crate) fn is_full(&self, now: SlotTime) -> bool {
+    pub fn is_full(&self, now: SlotTime) -> bool {
         self.entries.len() >= MAX_RESERVATIONS && self.first_expired(now).is_none()
     }
 
     /// Opens a reservation for a `grant` that has just been counted, and drops expired entries.
-    pub(crate) fn open(&mut self, state: &mut KeyState, request: ReservationRequest, grant: Grant) {
+    pub fn open(&mut self, state: &mut KeyState, request: ReservationRequest, grant: Grant) {
         self.drop_expired(grant.at);
         self.put(ReservationEntry {
             id: request.id,
@@ -205,7 +205,7 @@ impl Reservations {
     }
 
     /// Returns the open reservation that `request` repeats, if any.
-    pub(crate) fn repeated_by(
+    pub fn repeated_by(
         &self,
         request: ReservationRequest,
         now: SlotTime,
@@ -220,7 +220,7 @@ impl Reservations {
 
     /// Like [`Self::repeated_by`], but also renews the reservation, because the caller
     /// measures the time to live from its own request.
-    pub(crate) fn repeat(
+    pub fn repeat(
         &mut self,
         request: ReservationRequest,
         now: SlotTime,
@@ -233,11 +233,7 @@ impl Reservations {
     }
 
     /// Restarts a reservation's time to live.
-    pub(crate) fn renew(
-        &mut self,
-        id: ReservationId,
-        now: SlotTime,
-    ) -> Result<(), UnknownReservation> {
+    pub fn renew(&mut self, id: ReservationId, now: SlotTime) -> Result<(), UnknownReservation> {
         self.get(id, now).map(|entry| self.restart(entry, now))
     }
 
@@ -245,7 +241,7 @@ impl Reservations {
     ///
     /// Unused permits are refunded from the bucket they were counted in. Additional permits are
     /// counted now, even beyond the limit, because they have already been used.
-    pub(crate) fn settle(
+    pub fn settle(
         &mut self,
         state: &mut KeyState,
         limits: &Limits,
@@ -271,7 +267,7 @@ impl Reservations {
     }
 
     /// Cancels a reservation, unless it is [shared](ReservationEntry::shared).
-    pub(crate) fn roll_back(
+    pub fn roll_back(
         &mut self,
         state: &mut KeyState,
         limits: &Limits,
@@ -288,7 +284,7 @@ impl Reservations {
 
     /// Clears `state` and all reservations. Leaves a reset marker until the cleared data would have
     /// expired, or until `lost_until` if counts that were lost could last longer.
-    pub(crate) fn reset(
+    pub fn reset(
         &mut self,
         state: &mut KeyState,
         layout: &WindowLayout,
@@ -309,7 +305,7 @@ impl Reservations {
 
     /// Voids the refunds of the grants up to `at`, for as long as they could find a live bucket in
     /// any of `windows`.
-    pub(crate) fn void_refunds(&mut self, at: SlotTime, windows: impl Iterator<Item = WindowSpec>) {
+    pub fn void_refunds(&mut self, at: SlotTime, windows: impl Iterator<Item = WindowSpec>) {
         let old = self.reset_marker;
         let at = old.map_or(at, |marker| marker.at.max(at));
         let expiries = windows.map(|spec| spec.bucket_expiry(at));
@@ -318,13 +314,13 @@ impl Reservations {
     }
 
     /// Returns `true` if the key was reset after `time`, or within the same millisecond.
-    pub(crate) fn was_reset_after(&self, time: SlotTime, now: SlotTime) -> bool {
+    pub fn was_reset_after(&self, time: SlotTime, now: SlotTime) -> bool {
         self.reset_marker
             .is_some_and(|marker| marker.expires_at > now && time <= marker.at)
     }
 
     /// Returns the changes for a commit at `now`, or `None` if it must contain all reservations.
-    pub(crate) fn take_patch(&mut self, now: SlotTime) -> Option<ReservationPatch> {
+    pub fn take_patch(&mut self, now: SlotTime) -> Option<ReservationPatch> {
         let mut ids = self.changed.replace(BTreeSet::new())?;
         ids.extend(self.made_since(now));
         if ids.len() >= self.entries.len() {
@@ -342,7 +338,7 @@ impl Reservations {
     }
 
     /// Applies a patch from the WAL or from the slot's owner.
-    pub(crate) fn apply(&mut self, patch: &ReservationPatch) {
+    pub fn apply(&mut self, patch: &ReservationPatch) {
         // Only a row that is newer than the patch has later reservations. See the module's example.
         let rewound: Vec<_> = self.made_since(patch.at).collect();
         for &id in rewound.iter().chain(&patch.closed) {

@@ -10,14 +10,14 @@ use serde::{Deserialize, Serialize};
 const INDEX_BYTES: usize = 96;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct KeyName {
-    pub(crate) policy: String,
+pub struct KeyName {
+    pub policy: String,
     /// For an IPv6 address, its network.
-    pub(crate) key: String,
+    pub key: String,
 }
 
 impl KeyName {
-    pub(crate) fn entry(&self, value: KeyOverride) -> OverrideEntry {
+    pub fn entry(&self, value: KeyOverride) -> OverrideEntry {
         OverrideEntry {
             policy: self.policy.clone(),
             key: self.key.clone(),
@@ -26,7 +26,7 @@ impl KeyName {
     }
 
     /// Whether it is short enough for a row. A longer one would not be decoded.
-    pub(crate) fn is_storable(&self) -> bool {
+    pub fn is_storable(&self) -> bool {
         self.policy.len() <= MAX_POLICY_NAME_BYTES && self.key.len() <= MAX_KEY_BYTES
     }
 
@@ -38,14 +38,14 @@ impl KeyName {
 
 /// A key's name as a request gives it. Few requests need the [`KeyName`], which allocates.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct KeyNameRef<'a> {
-    pub(crate) policy: &'a str,
-    pub(crate) key: &'a str,
-    pub(crate) ipv6_prefix: Ipv6Prefix,
+pub struct KeyNameRef<'a> {
+    pub policy: &'a str,
+    pub key: &'a str,
+    pub ipv6_prefix: Ipv6Prefix,
 }
 
 impl KeyNameRef<'_> {
-    pub(crate) fn to_name(self) -> KeyName {
+    pub fn to_name(self) -> KeyName {
         KeyName {
             policy: self.policy.to_owned(),
             key: self.ipv6_prefix.group(self.key).into_owned(),

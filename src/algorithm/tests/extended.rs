@@ -7,9 +7,9 @@ use ratelimit_core::types::{Grant, SlotTime};
 use ratelimit_golden::SerdeFormats;
 
 use super::{DAY, GrantLog, HOUR, Key, MINUTE, Step, any_step};
-use crate::algorithm::key_name::KeyName;
-use crate::algorithm::layout::WindowLayout;
-use crate::algorithm::{Block, ExtendedState, LimitUsage};
+use crate::key_name::KeyName;
+use crate::layout::WindowLayout;
+use crate::{Block, ExtendedState, LimitUsage};
 
 const ALL_KINDS: &str = "20/min, 1/s burst 30, 40/calendar-day, 5 concurrent";
 

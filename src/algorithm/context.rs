@@ -9,11 +9,11 @@ use ratelimit_core::types::SlotTime;
 /// suffices for sliding windows and token buckets.
 #[derive(Debug, Clone, Copy)]
 pub struct LimitContext<'a> {
-    pub(crate) now: SlotTime,
+    pub now: SlotTime,
     /// Required to decide a calendar quota. Without it, a quota stays in its stored period.
-    pub(crate) calendar: Option<CalendarTime<'a>>,
+    pub calendar: Option<CalendarTime<'a>>,
     /// Required to decide a concurrency limit.
-    pub(crate) open: OpenReservations,
+    pub open: OpenReservations,
 }
 
 impl<'a> LimitContext<'a> {
@@ -49,11 +49,11 @@ impl From<SlotTime> for LimitContext<'_> {
 
 /// A reading of the wall clock. The true time is within `max_error_ms` of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct WallTime {
-    pub(crate) unix_ms: u64,
-    pub(crate) max_error_ms: u64,
+pub struct WallTime {
+    pub unix_ms: u64,
+    pub max_error_ms: u64,
     /// Whether a majority of the cluster, or the operator, has confirmed the clock.
-    pub(crate) is_confirmed: bool,
+    pub is_confirmed: bool,
 }
 
 impl WallTime {
@@ -61,30 +61,30 @@ impl WallTime {
         self.unix_ms.saturating_sub(self.max_error_ms)
     }
 
-    pub(crate) const fn latest_ms(self) -> u64 {
+    pub const fn latest_ms(self) -> u64 {
         self.unix_ms.saturating_add(self.max_error_ms)
     }
 }
 
 /// The source of [`WallTime`].
-pub(crate) trait WallClock: Debug + Send + Sync {
+pub trait WallClock: Debug + Send + Sync {
     /// Returns `None` while the clock cannot be trusted. Must not block.
     fn read(&self) -> Option<WallTime>;
 }
 
 /// The wall time, and the calendar of one key.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct CalendarTime<'a> {
-    pub(crate) wall: WallTime,
-    pub(crate) zone: &'a TimeZone,
+pub struct CalendarTime<'a> {
+    pub wall: WallTime,
+    pub zone: &'a TimeZone,
     /// The day on which months start, from 1 to 31.
-    pub(crate) reset_day: u8,
+    pub reset_day: u8,
 }
 
 /// A summary of the reservations that a key has open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct OpenReservations {
-    pub(crate) count: u64,
+pub struct OpenReservations {
+    pub count: u64,
     pub(super) first_expiry: SlotTime,
     pub(super) last_expiry: SlotTime,
 }

@@ -13,17 +13,17 @@ use super::window::bucket_start;
 
 /// What a lease grants beyond the cost of its check.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct LeaseTerms {
+pub struct LeaseTerms {
     /// The number of further permits.
-    pub(crate) extra: u64,
+    pub extra: u64,
     /// How long they may be spent. Slot time is never faster than real time, so this holds in both.
-    pub(crate) valid_for_ms: u64,
+    pub valid_for_ms: u64,
 }
 
 impl LeaseTerms {
     /// Returns the terms for a client that wants `wanted` permits beyond its check, which has left
     /// `remaining`. A lease takes at most half of those, so that other clients get a share.
-    pub(crate) fn new(limits: &Limits, wanted: u64, remaining: u64, now: SlotTime) -> Self {
+    pub fn new(limits: &Limits, wanted: u64, remaining: u64, now: SlotTime) -> Self {
         let limits = limits.as_slice();
         if !limits.iter().copied().all(is_leasable) {
             return Self::default();
@@ -55,8 +55,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::algorithm::KeyState;
-    use crate::algorithm::layout::WindowLayout;
+    use crate::KeyState;
+    use crate::layout::WindowLayout;
 
     fn terms(limits: &str, wanted: u64, remaining: u64, now_ms: u64) -> (u64, u64) {
         let now = SlotTime::from_ms(now_ms);

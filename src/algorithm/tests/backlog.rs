@@ -1,7 +1,7 @@
 //! The bound on the time that a backlog takes, compared with granting it.
 
 use super::*;
-use crate::algorithm::backlog::drain_ms;
+use crate::backlog::drain_ms;
 
 const LIMITS: [&str; 6] = [
     "10/min",

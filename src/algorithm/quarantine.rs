@@ -13,14 +13,14 @@ use super::context::LimitContext;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Quarantine {
     /// When the counts were lost.
-    pub(crate) since: SlotTime,
+    pub since: SlotTime,
     /// When all of them would have expired. The quarantine ends then, even for a longer window.
     /// [`SlotTime::MAX`] marks a [restore](Self::after_restore).
-    pub(crate) until: SlotTime,
+    pub until: SlotTime,
     /// Whether a slot may have lost its stored overrides too, and no operator has acknowledged
     /// that. Overrides do not heal, so this outlasts `until`. Until then, an `unlimited` override
     /// does not exempt its key, because the commit that revoked it may be among the lost ones.
-    pub(crate) overrides_lost: bool,
+    pub overrides_lost: bool,
 }
 
 impl Quarantine {
@@ -31,7 +31,7 @@ impl Quarantine {
 
     /// A loss of counts whose windows were at most `window_ms` long. Leased permits may still be
     /// spent after the loss.
-    pub(crate) const fn with_window(since: SlotTime, window_ms: u64) -> Self {
+    pub const fn with_window(since: SlotTime, window_ms: u64) -> Self {
         let until = since.plus_ms(window_ms).plus_ms(MAX_LEASE_MS + 1);
         Self {
             since,
@@ -42,7 +42,7 @@ impl Quarantine {
 
     /// The loss of all changes since a backup. The overrides may be out of date, but the operator
     /// knows that, so there is no alert.
-    pub(crate) const fn after_restore(since: SlotTime) -> Self {
+    pub const fn after_restore(since: SlotTime) -> Self {
         Self {
             until: SlotTime::MAX,
             ..Self::new(since)
@@ -50,12 +50,13 @@ impl Quarantine {
     }
 
     /// Whether a change that has revoked an `unlimited` override may be missing.
-    pub(crate) fn has_stale_overrides(self) -> bool {
+    pub fn has_stale_overrides(self) -> bool {
         self.overrides_lost || self.until == SlotTime::MAX
     }
 
     /// The same loss of counts, once an operator has vouched for the overrides.
-    pub(crate) fn acknowledged(self) -> Self {
+    #[must_use]
+    pub fn acknowledged(self) -> Self {
         Self {
             since: self.since,
             until: if self.until == SlotTime::MAX {
@@ -68,13 +69,14 @@ impl Quarantine {
     }
 
     /// See [`Self::overrides_lost`].
-    pub(crate) const fn with_overrides_lost(mut self, overrides_lost: bool) -> Self {
+    #[must_use]
+    pub const fn with_overrides_lost(mut self, overrides_lost: bool) -> Self {
         self.overrides_lost = overrides_lost;
         self
     }
 
     /// When the loss can be forgotten.
-    pub(crate) const fn expires_at(self) -> SlotTime {
+    pub const fn expires_at(self) -> SlotTime {
         if self.overrides_lost {
             SlotTime::MAX
         } else {
@@ -84,7 +86,7 @@ impl Quarantine {
 
     /// The time left, or 0, for a key whose longest sliding window is `window_ms`. That includes
     /// the longest lease even if the key's limits allow none, because earlier limits may have.
-    pub(crate) fn left_ms(self, window_ms: u64, now: SlotTime) -> u64 {
+    pub fn left_ms(self, window_ms: u64, now: SlotTime) -> u64 {
         self.left_of(window_ms.saturating_add(MAX_LEASE_MS), now)
     }
 
@@ -97,7 +99,7 @@ impl Quarantine {
     /// The time left, or 0, under one limit of `policy`. Depending on the limit's type, a
     /// quarantine lasts one window plus the longest lease, the time to refill an empty bucket, the
     /// rest of the calendar period, or the longest time to live.
-    pub(crate) fn left_for(self, limit: Limit, policy: &Policy, context: &LimitContext<'_>) -> u64 {
+    pub fn left_for(self, limit: Limit, policy: &Policy, context: &LimitContext<'_>) -> u64 {
         let window_ms = match (limit.algorithm(), &context.calendar) {
             (Algorithm::SlidingWindow, _) => return self.left_ms(limit.window_ms(), context.now),
             (Algorithm::TokenBucket(_), _) => limit.window_ms(),
@@ -115,7 +117,8 @@ impl Quarantine {
     }
 
     /// A quarantine that lasts at least as long as both, for every window.
-    pub(crate) fn merge(self, other: Self) -> Self {
+    #[must_use]
+    pub fn merge(self, other: Self) -> Self {
         Self {
             since: self.since.max(other.since),
             until: self.until.max(other.until),
