@@ -14,37 +14,37 @@ use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::listing::ListRequest;
 use ratelimit_core::types::{DurabilityLevel, Slot, SlotTime};
 
-use crate::commands::{CommandRunner, NotExecuted};
-use crate::decide::{Decider, OnEvicted, ResolvedCheck, is_denial, key_sample};
-use crate::disk_space::DiskSpaceMonitor;
+use crate::clock::wall::WallClockMonitor;
 use crate::error::EngineError;
-use crate::executor::Executor;
-use crate::hot_keys::HotKeyTracker;
-use crate::incomplete::{self, IncompleteSlots};
-use crate::listing::Listing;
-use crate::metrics::{CommitLatencies, CounterBatch, DegradedReason, EngineCounters};
-use crate::policies::{self, ActivePolicy, PolicyCache, PolicyRegistry};
-use crate::quarantine::{self, QuarantineManager};
-use crate::quorum::{CommitQuorum, NoReplicas};
-use crate::resolver::Resolver;
+use crate::options::{EngineOptions, NodeInfo, NodeRole};
+use crate::policy::registry::{self, ActivePolicy, PolicyCache, PolicyRegistry};
+use crate::policy::resolver::Resolver;
+use crate::recovery::incomplete::{self, IncompleteSlots};
+use crate::recovery::startup::{self, ClusterHooks, OpenedStore, open_store};
+use crate::request::check::{Decider, OnEvicted, ResolvedCheck, is_denial, key_sample};
+use crate::request::command::Executor;
+use crate::request::command_runner::{CommandRunner, NotExecuted};
+use crate::request::listing::Listing;
+use crate::request::wait::{WaitQueues, Waiter};
 use crate::response::{
     CheckMode, CheckResult, CommitBarrier, CommitStatus, GrantTracker, OUTAGE_RETRY_MS,
     PendingDecision,
 };
 use crate::slots::SlotManager;
-use crate::startup::{
-    self, ClusterHooks, EngineOptions, NodeInfo, NodeRole, OpenedStore, open_store,
-};
-use crate::state_store::StateStore;
+use crate::state::clock_stamp;
+use crate::state::disk_space::DiskSpaceMonitor;
+use crate::state::quarantine::{self, QuarantineManager};
+use crate::state::quorum::{CommitQuorum, NoReplicas};
+use crate::state::state_store::StateStore;
+use crate::state::version_gate::VersionGate;
+use crate::state::wal_source::WalSource;
 use crate::storage::committer::Committer;
 use crate::storage::fail_stop::{FailStop, StorageFailed};
 use crate::storage::store::Store;
 use crate::table::Table;
-use crate::version_gate::VersionGate;
-use crate::wait::{WaitQueues, Waiter};
-use crate::wal_source::WalSource;
-use crate::wall_clock::WallClockMonitor;
-use crate::{clock_stamp, status};
+use crate::telemetry::hot_keys::HotKeyTracker;
+use crate::telemetry::metrics::{CommitLatencies, CounterBatch, DegradedReason, EngineCounters};
+use crate::telemetry::status;
 
 /// The hooks of an engine that is not part of a cluster.
 pub(crate) const NO_CLUSTER: ClusterHooks<NoReplicas> = ClusterHooks {
@@ -94,7 +94,7 @@ impl Engine {
         policies: &PolicySet,
         hooks: &ClusterHooks<Q>,
     ) -> Result<(Arc<Self>, Arc<Q>), EngineError> {
-        let window_ms = policies::longest_window_ms(policies);
+        let window_ms = registry::longest_window_ms(policies);
         let is_clock_unconfirmed = clock_stamp::needs_confirmation(&*opened.store)?;
         let recovered = startup::recover_node(opened, options, window_ms, hooks)?;
         let quorum: Arc<dyn CommitQuorum> = Arc::<Q>::clone(&recovered.quorum);
@@ -359,7 +359,7 @@ impl Engine {
             return Err(EngineError::Policies(message.into()));
         }
 
-        let longest_ms = policies::longest_window_ms(set);
+        let longest_ms = registry::longest_window_ms(set);
         self.quarantine.record_window(longest_ms)?;
         self.resolver.activate(set);
         self.waiters.wake_slots(|_| true);

@@ -5,7 +5,6 @@ use std::error::Error;
 use crate::storage::fail_stop::StorageFailed;
 use crate::storage::open::OpenError;
 use crate::storage::store::StoreError;
-use crate::version_gate::PromiseError;
 
 /// Why a limiter could not be opened, or could not activate new policies. No count has changed.
 #[derive(Debug, thiserror::Error)]
@@ -45,11 +44,5 @@ impl From<StoreError> for EngineError {
 impl From<StorageFailed> for EngineError {
     fn from(error: StorageFailed) -> Self {
         Self::Storage(Box::new(error))
-    }
-}
-
-impl From<PromiseError> for EngineError {
-    fn from(error: PromiseError) -> Self {
-        Self::DataDirectory(Box::new(error))
     }
 }

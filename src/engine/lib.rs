@@ -5,25 +5,22 @@
 //! nothing about the network; other replicas are reached only through [`CommitQuorum`].
 //!
 //! A check passes through:
-//! 1. [`resolver`]: key hashing, and the lookup among the configured [`policies`] or the
-//!    [`inline`] ones.
-//! 2. [`decide`]: the table lookup, and the fallbacks for quarantine, lost quorum and storage
-//!    failure.
-//! 3. [`state_store`]: loading the key from disk, if it was evicted.
-//! 4. [`Engine::wait_durable`]: group commit and replication. [`response`] has the types that hold
-//!    a grant back until then.
+//! 1. [`policy`], which finds its policy and hashes its key.
+//! 2. [`request::check`], which looks the key up in the [`table`]. There, [`ratelimit_algorithm`]
+//!    applies the limits. If the key was evicted, [`state`] first loads it from disk.
+//! 3. [`Engine::wait_durable`], which waits for [`storage`] and for the replicas. [`response`] has
+//!    the types that hold a grant back until then.
 //!
-//! The [`executor`] handles the other operations on keys, such as refunds and overrides, and
-//! [`commands`] runs them against the table. [`wait`] queues the checks that wait for their turn.
+//! The other modules work beside the checks:
 //!
-//! Beneath all this, [`ratelimit_algorithm`] has the types of limit, [`table`] holds the key states in
-//! memory, and [`storage`] makes them durable.
-//!
-//! [`slots`] executes what consensus decides (freeze, install, serve, follow). [`startup`] recovers
-//! the data directory with the help of [`loader`], [`repair`] and [`incomplete`]. [`maintenance`]
-//! runs the [`checkpointer`] in the background, and updates the [`key_budgets`] from the
-//! [`disk_space`]. [`backup`] copies the rows to a file, and builds a data directory from one.
-//! The [`version_gate`] says which encodings may be used during an upgrade.
+//! | module | job |
+//! |---|---|
+//! | [`recovery`] | start-up, also after a crash or a power loss |
+//! | [`slots`] | what consensus decides: freeze, install, serve and follow |
+//! | [`maintenance`] | checkpoints, sweeps and key budgets, in the background |
+//! | [`backup`] | copying the rows to a file, and building a data directory from one |
+//! | [`telemetry`] | metrics, hot keys and the status |
+//! | [`clock`] | the system's clocks, and whether the wall clock can be trusted |
 //!
 //! Applications get [`Limiter`] from the `distributed-rate-limiter` crate.
 //! Everything else is internal to the workspace.
@@ -38,66 +35,45 @@
 pub mod backup;
 #[doc(hidden)]
 pub mod bench;
-mod checkpointer;
 pub mod clock;
-mod clock_stamp;
-mod commands;
-mod damage;
-pub mod data_dir;
-mod decide;
-mod disk_space;
 mod engine;
 #[warn(missing_docs, unnameable_types, clippy::missing_errors_doc)]
 mod error;
-mod executor;
-mod hot_keys;
-mod incomplete;
-mod inline;
-mod interval_scale;
-mod key_budgets;
 #[warn(missing_docs, unnameable_types, clippy::missing_errors_doc)]
 mod limiter;
-mod listing;
-mod loader;
 pub mod maintenance;
-mod metrics;
-mod policies;
-mod quarantine;
-mod quorum;
-mod repair;
-mod resolver;
+mod options;
+mod policy;
+pub mod recovery;
+mod request;
 mod response;
 pub mod slots;
-mod startup;
-mod state_store;
-mod status;
+mod state;
 pub mod storage;
 pub mod table;
-mod version_gate;
-mod wait;
-mod wal_source;
-mod wall_clock;
+mod telemetry;
 
 #[cfg(any(test, feature = "test-util"))]
 pub mod test_util;
 #[cfg(test)]
 mod tests;
 
-pub use self::decide::OnEvicted;
+pub use self::clock::wall::ClockReport;
 pub use self::engine::Engine;
 pub use self::error::EngineError;
-pub use self::incomplete::StoredSlotState;
 pub use self::limiter::{Limiter, LimiterOptions};
-#[cfg(any(test, feature = "test-util"))]
-pub use self::metrics::DegradedCounts;
-pub use self::metrics::{CommitLatencies, DegradedReason, PolicyMetrics};
-pub use self::policies::INLINE_POLICIES_LABEL;
-pub use self::quorum::{CommitQuorum, SyncDemand};
+pub use self::options::{EngineOptions, NodeInfo, NodeRole};
+pub use self::policy::registry::INLINE_POLICIES_LABEL;
+pub use self::recovery::incomplete::StoredSlotState;
+pub use self::recovery::startup::{ClusterHooks, OpenedStore, open_store};
+pub use self::request::check::OnEvicted;
+pub use self::request::wait::{WaitMetrics, WaitPermit, WaitQueues, WaitRefusals};
 pub use self::response::{
     CheckMode, CheckResult, CommitBarrier, CommitStatus, GrantTracker, OWNER_UNREACHABLE,
     PendingDecision, release_command_response,
 };
-pub use self::startup::{ClusterHooks, EngineOptions, NodeInfo, NodeRole, OpenedStore, open_store};
-pub use self::version_gate::{PromiseError, VersionGate};
-pub use self::wait::{WaitMetrics, WaitPermit, WaitQueues, WaitRefusals};
-pub use self::wall_clock::ClockReport;
+pub use self::state::quorum::{CommitQuorum, SyncDemand};
+pub use self::state::version_gate::{PromiseError, VersionGate};
+#[cfg(any(test, feature = "test-util"))]
+pub use self::telemetry::metrics::DegradedCounts;
+pub use self::telemetry::metrics::{CommitLatencies, DegradedReason, PolicyMetrics};

@@ -19,12 +19,12 @@ use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::{ClusterVersion, Decision, Grant};
 use tokio::sync::OnceCell;
 
-use super::maintenance::MaintenanceThread;
-use super::{
+use crate::maintenance::MaintenanceThread;
+use crate::table::prefetch_str;
+use crate::{
     CheckMode, CommitBarrier, Engine, EngineError, EngineOptions, NodeRole, OnEvicted,
     release_command_response,
 };
-use crate::table::prefetch_str;
 
 /// The embedded limiter waits only for its own disk.
 const NO_TIMEOUT: Duration = Duration::MAX;

@@ -13,9 +13,10 @@ use ratelimit_core::types::{
     Epoch, NodeId, Position, Slot, SlotPosition, SlotSet, SlotTime, StateId,
 };
 
-use super::damage::SurvivingRows;
-use super::quarantine::QuarantineManager;
-use super::state_store::StateStore;
+use crate::request::wait::WaitQueues;
+use crate::state::damage::SurvivingRows;
+use crate::state::quarantine::QuarantineManager;
+use crate::state::state_store::StateStore;
 use crate::storage::fail_stop::StorageFailed;
 use crate::storage::replicated::{QueuedRecord, ReplicatedRecord};
 use crate::storage::store::{SlotWrite, StoreError, StoreOp};
@@ -26,7 +27,6 @@ use crate::table::{
     FuzzySnapshot, GroupOutcome, NotInstalled, PreparedSlot, ReplicaApplier, Table, TableLoadError,
     Tenure,
 };
-use crate::wait::WaitQueues;
 
 /// A slot state to install.
 #[derive(Debug)]

@@ -14,12 +14,8 @@ use ratelimit_core::protocol::client::{CheckRequest, WireSource};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::{ClusterVersion, Epoch, NodeId, Position, Slot, SlotTime};
 
-use super::slots::{ApplyRejection, Installation, SlotSource};
-use super::{
-    CheckMode, ClusterHooks, Engine, EngineError, EngineOptions, NodeRole, OnEvicted,
-    StoredSlotState,
-};
 use crate::engine::NO_CLUSTER;
+use crate::slots::{ApplyRejection, Installation, SlotSource};
 use crate::storage::fail_stop::StorageFailed;
 use crate::storage::memory::MemoryStore;
 use crate::storage::watermark::{BootId, Watermark, WatermarkFile};
@@ -27,6 +23,10 @@ use crate::table::FuzzySnapshot;
 use crate::table::codec::Row;
 use crate::table::commit_record::{parse, split_groups};
 use crate::table::staging::StagedSnapshot;
+use crate::{
+    CheckMode, ClusterHooks, Engine, EngineError, EngineOptions, NodeRole, OnEvicted,
+    StoredSlotState,
+};
 
 /// Encodes a stand-in for the cluster's acceptor state, which is opaque to the engine.
 pub fn encode_slot_state(state: StoredSlotState) -> Vec<u8> {
@@ -53,7 +53,7 @@ pub fn open_engine(
         decode_slot_state,
         ..NO_CLUSTER
     };
-    let store = super::open_store(options)?;
+    let store = crate::open_store(options)?;
     let (engine, _) = Engine::open_in_cluster(store, options, policies, &hooks)?;
     Ok(engine)
 }
@@ -61,7 +61,7 @@ pub fn open_engine(
 /// Opens a standalone engine that treats `store` as its disk, so that a test can inject faults.
 pub fn open_on(store: &Arc<MemoryStore>, policies: &PolicySet) -> Arc<Engine> {
     let options = options(None, NodeRole::Standalone);
-    let mut opened = super::startup::open_store(&options).unwrap();
+    let mut opened = crate::recovery::startup::open_store(&options).unwrap();
     opened.store = Arc::<MemoryStore>::clone(store);
     opened.info.persistent = true;
     Engine::open_in_cluster(opened, &options, policies, &NO_CLUSTER)

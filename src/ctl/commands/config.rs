@@ -8,7 +8,7 @@ use ratelimit_config::{
 };
 use ratelimit_core::api::CertError;
 use ratelimit_core::types::Role;
-use ratelimit_engine::data_dir::is_initialized;
+use ratelimit_engine::recovery::verify::is_initialized;
 use ratelimit_server::node::check_http_files;
 use ratelimit_transport::tls::Credentials;
 use serde::Serialize;

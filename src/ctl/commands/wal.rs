@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Subcommand;
-use ratelimit_engine::data_dir::{DataReport, read_data_dir};
+use ratelimit_engine::recovery::verify::{DataReport, read_data_dir};
 use serde::Serialize;
 
 use crate::error::{CliError, Exit};

@@ -13,7 +13,10 @@ use ratelimit_core::runtime::simulation;
 use ratelimit_core::types::{ClusterVersion, Position, Slot, SlotTime, StateId};
 
 use super::file::{BackupDecoder, BackupFileError, BackupSummary, Record};
-use crate::startup::{NodeRole, current_boot, new_identity};
+use crate::clock;
+use crate::options::NodeRole;
+use crate::recovery::startup::{current_boot, new_identity};
+use crate::state::clock_stamp;
 use crate::storage::NodeIdentity;
 use crate::storage::memory::MemoryStore;
 use crate::storage::open::OpenError;
@@ -21,7 +24,6 @@ use crate::storage::staged::StagedStore;
 use crate::storage::store::{Store, StoreError};
 use crate::table::codec::{decode_row, quarantine_row};
 use crate::table::manifest::{InstalledSlot, SlotManifest};
-use crate::{clock, clock_stamp};
 
 /// The metadata key of the backup's policies.
 const POLICIES_KEY: &str = "restored_policies";

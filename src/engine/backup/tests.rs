@@ -9,7 +9,7 @@ use ratelimit_core::types::{ClusterVersion, Slot, SlotSet, StateId};
 
 use super::page::read_part;
 use super::*;
-use crate::data_dir::is_initialized;
+use crate::recovery::verify::is_initialized;
 use crate::test_util::{check, open, open_engine, options, policies};
 use crate::{Engine, NodeRole, OnEvicted, clock};
 

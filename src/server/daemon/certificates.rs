@@ -9,7 +9,7 @@ use anyhow::Context as _;
 use ratelimit_config::NodeConfig;
 use ratelimit_core::api::CertError;
 use ratelimit_core::types::{Role, parse_host_port};
-use ratelimit_engine::data_dir::is_initialized;
+use ratelimit_engine::recovery::verify::is_initialized;
 use ratelimit_engine::storage::data_dir::PARTIAL_FILE_PREFIX;
 use ratelimit_transport::certs::{CertificateAuthority, IfExists};
 use ratelimit_transport::tls::Credentials;

@@ -7,7 +7,7 @@ use ratelimit_config::{
     ConfigError, Diagnostic, NodeConfig, NodeFlags, PolicyFile, PolicyFileWatcher, Validated,
 };
 use ratelimit_core::policy::PolicySet;
-use ratelimit_engine::data_dir::is_initialized;
+use ratelimit_engine::recovery::verify::is_initialized;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 

@@ -14,7 +14,7 @@ use ratelimit_core::protocol::admin::InitStep;
 use ratelimit_core::protocol::backup::{BackupPageRequest, RestoreStep};
 use ratelimit_core::types::{Slot, StateId};
 use ratelimit_engine::clock::wall_now_ms;
-use ratelimit_engine::data_dir::is_initialized;
+use ratelimit_engine::recovery::verify::is_initialized;
 use tempfile::TempDir;
 use time::OffsetDateTime;
 

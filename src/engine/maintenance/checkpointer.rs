@@ -1,0 +1,382 @@
+//! Decides when the maintenance thread writes to the store: clock stamps, checkpoints and
+//! compactions.
+//!
+//! A node is *idle* while its last checkpoint holds every change. It then writes nothing, except
+//! for one checkpoint every few minutes.
+
+use ratelimit_algorithm::StartupClocks;
+use ratelimit_config::StorageConfig;
+
+use crate::state::state_store::StateStore;
+use crate::storage::fail_stop::StorageFailed;
+use crate::storage::row_writer::Checkpoint;
+use crate::storage::store::DiskUsage;
+use crate::table::CheckpointCursor;
+
+/// A larger checkpoint is spread over several ticks, so that the thread keeps watching the clock
+/// and the disk. This many rows take about a second.
+const ROWS_PER_TICK: u64 = 1_000_000;
+
+/// An idle checkpoint stores only the clocks. A crash can set a replica's slot clocks back by this
+/// much, which prolongs denials. The write also reveals a disk that has failed.
+const TICKS_PER_IDLE_CHECKPOINT: u64 = 300;
+
+/// How far the wall clock may move against the monotonic clock before the stamp is renewed.
+const MAX_STAMP_DRIFT_MS: u64 = 10;
+
+/// How long most keys must be gone before their space is reclaimed, so that a pause between two
+/// bursts does not cause a compaction.
+const TICKS_PER_COMPACTION: u64 = 60;
+
+/// Runs on the maintenance thread, once per tick of about a second.
+#[derive(Debug)]
+pub(crate) struct Checkpointer {
+    ticks_per_checkpoint: u64,
+    bytes_per_checkpoint: u64,
+    /// The most log that this disk has room for, at any scale.
+    max_wal_bytes: u64,
+    rows_per_tick: u64,
+    running: Option<Checkpoint<CheckpointCursor>>,
+    /// The tick at which the last checkpoint began, or 0 before the first.
+    checkpointed_tick: u64,
+    /// The bytes that had been committed when the last checkpoint began.
+    checkpointed_bytes: u64,
+    /// The clocks in the stored stamp, if this process wrote it.
+    stamp: Option<StartupClocks>,
+    /// The most keys at any time since the last compaction.
+    peak_keys: u64,
+    /// The most keys since a compaction was last considered.
+    recent_keys: u64,
+}
+
+impl Checkpointer {
+    pub(crate) fn new(states: &StateStore, config: &StorageConfig) -> Self {
+        let disk = states.store().disk_usage();
+        Self {
+            ticks_per_checkpoint: config.checkpoint_interval.as_secs().max(1),
+            bytes_per_checkpoint: config.checkpoint_bytes,
+            max_wal_bytes: disk.map_or(u64::MAX, DiskUsage::max_log_bytes),
+            rows_per_tick: ROWS_PER_TICK,
+            running: None,
+            checkpointed_tick: 0,
+            checkpointed_bytes: 0,
+            stamp: None,
+            // Keys that expired while the node was down never enter the table.
+            peak_keys: states.recovered_entries(),
+            recent_keys: 0,
+        }
+    }
+
+    /// Writes whatever is due, and evicts states if the table needs it. `scale` is the current
+    /// [`IntervalScale`](crate::maintenance::interval_scale::IntervalScale). Blocks.
+    pub(crate) fn tick(
+        &mut self,
+        states: &StateStore,
+        tick: u64,
+        scale: u64,
+        clocks: StartupClocks,
+        eviction_requested: bool,
+    ) -> Result<(), StorageFailed> {
+        states.check_dir()?;
+        states.publish_clock(clocks.mono);
+
+        let table = states.table();
+        let wal_bytes = states.committer().bytes();
+        let new_wal_bytes = wal_bytes - self.checkpointed_bytes;
+        let is_idle = new_wal_bytes == 0 && table.unsaved_count() == 0;
+        let is_due = if is_idle {
+            tick - self.checkpointed_tick >= TICKS_PER_IDLE_CHECKPOINT
+        } else {
+            self.is_due(tick, new_wal_bytes, scale)
+        };
+        // Existing keys grow too, so the table can exceed its limit without any insert failing.
+        let needs_eviction = eviction_requested || table.evictor().is_over_memory_limit();
+        let needs_compaction = self.needs_compaction(states, tick);
+        // Eviction and compaction need all rows in the store by the end of this tick.
+        let is_urgent = needs_eviction || needs_compaction;
+
+        if is_urgent || is_due || !is_idle || !self.stamp_predicts(&clocks) {
+            states.save_clock_stamp(&clocks)?;
+            self.stamp = Some(clocks);
+        }
+
+        // A checkpoint that still runs when the next is due stops pausing, which bounds the log.
+        let is_late = is_due && self.running.is_some();
+        // An urgent one replaces a running one, which would miss keys that it has already passed.
+        let should_begin = is_urgent || (is_due && self.running.is_none());
+        if should_begin {
+            self.checkpointed_tick = tick;
+            self.checkpointed_bytes = wal_bytes;
+            let committer = states.committer();
+            self.running = Some(Checkpoint::begin(committer.source(), committer.committed()));
+        }
+        let max_rows = if is_urgent || is_late {
+            u64::MAX
+        } else {
+            self.rows_per_tick
+        };
+        self.advance(states, max_rows)?;
+
+        if needs_eviction {
+            table.evictor().evict_to_target(states.now());
+        }
+        if needs_compaction {
+            states.compact()?;
+        }
+        Ok(())
+    }
+
+    /// Whether a node that is not idle should begin a checkpoint.
+    fn is_due(&self, tick: u64, new_wal_bytes: u64, scale: u64) -> bool {
+        // The first one also truncates the previous process's log, which `new_wal_bytes` omits.
+        let is_first = self.checkpointed_tick == 0;
+        let scale = if is_first { 1 } else { scale };
+        let ticks = self.ticks_per_checkpoint.saturating_mul(scale);
+        let bytes = self.bytes_per_checkpoint.saturating_mul(scale);
+        tick - self.checkpointed_tick >= ticks || new_wal_bytes >= bytes.min(self.max_wal_bytes)
+    }
+
+    /// Continues the running checkpoint, if there is one.
+    fn advance(&mut self, states: &StateStore, max_rows: u64) -> Result<(), StorageFailed> {
+        let Some(checkpoint) = &mut self.running else {
+            return Ok(());
+        };
+        let source = states.committer().source();
+        let is_complete = checkpoint.advance(&states.row_writer(), source, max_rows)?;
+        if is_complete {
+            self.running = None;
+        }
+        Ok(())
+    }
+
+    /// Whether a restart would resume the same slot time from the stored stamp as from a new one.
+    /// After a suspend or a step of the wall clock it would not, and the slot clock could run
+    /// ahead.
+    fn stamp_predicts(&self, clocks: &StartupClocks) -> bool {
+        self.stamp.as_ref().is_some_and(|stamp| {
+            let elapsed_ms = clocks.mono.since(stamp.mono).as_millis();
+            let predicted_wall_ms = u128::from(stamp.wall_ms) + elapsed_ms;
+            let drift_ms = predicted_wall_ms.abs_diff(clocks.wall_ms.into());
+            stamp.boot_id == clocks.boot_id && drift_ms <= u128::from(MAX_STAMP_DRIFT_MS)
+        })
+    }
+
+    /// Whether more than half of the keys have expired or moved away. RocksDB compacts as it is
+    /// written to, so it would keep their rows once the traffic has stopped.
+    ///
+    /// Each compaction rewrites fewer rows than it drops, and without new keys there can be only a
+    /// logarithmic number of them.
+    fn needs_compaction(&mut self, states: &StateStore, tick: u64) -> bool {
+        self.recent_keys = self.recent_keys.max(states.table().counters().keys);
+        self.peak_keys = self.peak_keys.max(self.recent_keys);
+        if !tick.is_multiple_of(TICKS_PER_COMPACTION) {
+            return false;
+        }
+        let keys = std::mem::take(&mut self.recent_keys);
+        // `keys` excludes evicted keys, so it says nothing about the live rows while any are
+        // evicted.
+        let is_due = 2 * keys < self.peak_keys && !states.table().evictor().may_need_store();
+        if is_due {
+            self.peak_keys = keys;
+        }
+        is_due
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+    use std::sync::Arc;
+
+    use ratelimit_core::policy::Durability;
+    use ratelimit_core::types::MonoTime;
+
+    use super::*;
+    use crate::storage::memory::MemoryStore;
+    use crate::test_util::{check, open, open_engine, open_on, options, policies};
+    use crate::{Engine, NodeRole, clock};
+
+    /// Ticks a checkpointer on simulated clocks.
+    struct Driver {
+        engine: Arc<Engine>,
+        checkpointer: Checkpointer,
+        clocks: StartupClocks,
+        tick: u64,
+        scale: u64,
+        eviction_requested: bool,
+    }
+
+    impl Driver {
+        fn new(engine: Arc<Engine>) -> Self {
+            Self {
+                checkpointer: Checkpointer::new(engine.states(), &StorageConfig::default()),
+                engine,
+                clocks: clock::start_clocks(),
+                tick: 0,
+                scale: 1,
+                eviction_requested: false,
+            }
+        }
+
+        fn advance_clocks(&mut self, seconds: u64) {
+            let mono_ns = self.clocks.mono.as_ns() + seconds * 1_000_000_000;
+            self.clocks.mono = MonoTime::from_ns(mono_ns);
+            self.clocks.wall_ms += seconds * 1000;
+        }
+
+        fn run(&mut self, ticks: u64) -> Result<(), StorageFailed> {
+            (0..ticks).try_for_each(|_| {
+                self.tick += 1;
+                self.advance_clocks(1);
+                let states = self.engine.states();
+                let clocks = self.clocks.clone();
+                self.checkpointer.tick(
+                    states,
+                    self.tick,
+                    self.scale,
+                    clocks,
+                    self.eviction_requested,
+                )
+            })
+        }
+
+        fn in_memory() -> Self {
+            let store = Arc::new(MemoryStore::new());
+            Self::new(open_on(&store, &policies(Durability::Process)))
+        }
+
+        /// Grants and commits one permit for each of the first `keys` keys.
+        async fn grant(&self, keys: usize) {
+            assert_eq!(check(&self.engine, 0..keys), vec![Ok(true); keys]);
+            self.engine.committer().flush().await.unwrap();
+        }
+
+        /// Runs until the log is truncated, and returns the number of ticks.
+        fn ticks_until_truncation(&mut self) -> u64 {
+            let store = Arc::clone(self.engine.states().store());
+            let floor = store.journal_floor().unwrap();
+            let ticks = (1..100).find(|_| {
+                self.run(1).unwrap();
+                store.journal_floor().unwrap() > floor
+            });
+            ticks.expect("the log is never truncated")
+        }
+    }
+
+    #[tokio::test]
+    async fn the_scale_postpones_every_checkpoint_but_the_first() {
+        let mut driver = Driver::in_memory();
+        driver.scale = 4;
+        driver.grant(10).await;
+        assert_eq!(driver.ticks_until_truncation(), 5);
+
+        // Each commit is about twice the unscaled size.
+        driver.checkpointer.bytes_per_checkpoint = driver.engine.committer().bytes() / 2;
+        driver.grant(10).await;
+        assert_eq!(driver.ticks_until_truncation(), 20);
+
+        driver.grant(100).await;
+        assert_eq!(driver.ticks_until_truncation(), 1);
+    }
+
+    #[tokio::test]
+    async fn a_large_checkpoint_pauses_unless_it_is_late_or_keys_must_be_evicted() {
+        for (eviction_requested, expected_ticks) in [(false, 5), (true, 1)] {
+            let mut driver = Driver::in_memory();
+            driver.checkpointer.rows_per_tick = 10;
+            driver.grant(200).await;
+            driver.run(5).unwrap();
+            let unsaved = driver.engine.table().unsaved_count();
+            assert!((180..=190).contains(&unsaved), "{unsaved}");
+
+            driver.grant(200).await;
+            driver.eviction_requested = eviction_requested;
+            assert_eq!(driver.ticks_until_truncation(), expected_ticks);
+            // Only an eviction goes back for the keys that changed after they were written.
+            let is_all_saved = driver.engine.table().unsaved_count() == 0;
+            assert_eq!(is_all_saved, eviction_requested);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_crash_during_or_after_a_paused_checkpoint_loses_no_grant() {
+        for completes in [false, true] {
+            let dir = tempfile::tempdir().unwrap();
+            let mut driver = Driver::new(open(dir.path(), NodeRole::Standalone));
+            driver.checkpointer.rows_per_tick = 80;
+            driver.grant(200).await;
+            driver.run(5).unwrap();
+            driver.grant(100).await;
+            if completes {
+                assert_eq!(driver.ticks_until_truncation(), 2);
+            }
+            drop(driver);
+
+            // The limit is 3. The first hundred keys have used 2, and the others 1.
+            let engine = open(dir.path(), NodeRole::Standalone);
+            assert_eq!(check(&engine, 100..200), vec![Ok(true); 100]);
+            assert_eq!(check(&engine, 0..200), vec![Ok(true); 200]);
+            assert_eq!(check(&engine, 0..200), vec![Ok(false); 200]);
+        }
+    }
+
+    #[tokio::test]
+    async fn an_idle_node_writes_only_after_a_grant_a_clock_step_or_some_minutes() {
+        let triggers: [fn(&mut Driver); 3] = [
+            |driver| drop(check(&driver.engine, 0..1)),
+            |driver| driver.clocks.wall_ms += 1000,
+            |driver| driver.tick = TICKS_PER_IDLE_CHECKPOINT,
+        ];
+        for (n, trigger) in triggers.into_iter().enumerate() {
+            let store = Arc::new(MemoryStore::new());
+            let mut driver = Driver::new(open_on(&store, &policies(Durability::Process)));
+            driver.run(1).unwrap();
+            store.fail_write(1);
+            // An empty commit, as replication heartbeats cause.
+            driver.engine.committer().commit_all().await.unwrap();
+            assert_eq!(driver.run(2 * TICKS_PER_COMPACTION), Ok(()), "trigger {n}");
+            trigger(&mut driver);
+            assert_eq!(driver.run(1), Err(StorageFailed), "trigger {n}");
+        }
+    }
+
+    /// The total size of RocksDB's SST and WAL files.
+    fn stored_bytes(dir: &Path) -> u64 {
+        let entries = std::fs::read_dir(dir.join("db")).unwrap().flatten();
+        let is_data = |path: &Path| path.extension().is_some_and(|e| e == "sst" || e == "log");
+        let files = entries.filter(|entry| is_data(&entry.path()));
+        files.flat_map(|f| f.metadata()).map(|m| m.len()).sum()
+    }
+
+    #[tokio::test]
+    async fn the_space_of_expired_keys_is_reclaimed_without_traffic() {
+        const EXPIRED: usize = 4000;
+        for restart in [false, true] {
+            let dir = tempfile::tempdir().unwrap();
+            let mut options = options(Some(dir.path()), NodeRole::Standalone);
+            options.max_keys = 100_000;
+            let open = || open_engine(&options, &policies(Durability::Process)).unwrap();
+            let mut driver = Driver::new(open());
+            check(&driver.engine, 0..EXPIRED);
+            driver.engine.committer().flush().await.unwrap();
+            driver.run(TICKS_PER_COMPACTION).unwrap();
+            let full = stored_bytes(dir.path());
+
+            driver.advance_clocks(2 * 3600);
+            if restart {
+                // The stamp of a fictitious later time makes the clock resume from there.
+                let states = driver.engine.states();
+                states.save_clock_stamp(&driver.clocks).unwrap();
+                drop(driver);
+                driver = Driver::new(open());
+                assert_eq!(driver.engine.table().counters().keys, 0);
+            } else {
+                let later = driver.engine.now().plus_ms(2 * 3_600_000);
+                while driver.engine.table().evictor().sweep(later) > 0 {}
+            }
+            driver.run(TICKS_PER_COMPACTION).unwrap();
+            let left = stored_bytes(dir.path());
+            assert!(left < full / 3, "restart {restart}: {left} of {full} bytes");
+        }
+    }
+}

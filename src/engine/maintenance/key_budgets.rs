@@ -1,0 +1,269 @@
+//! Keeps each policy's [`KeyBudget`](crate::table::KeyBudget) up to date, from a census of the keys
+//! and from the free disk space.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use ratelimit_core::telemetry::LogThrottle;
+use ratelimit_core::types::policy_tag;
+
+use crate::state::disk_space::KeyRoom;
+use crate::storage::store::DiskUsage;
+use crate::table::Census;
+use crate::telemetry::metrics::PolicyCounters;
+use crate::{Engine, clock};
+
+/// A tick counts at least this many keys, which takes a few milliseconds in memory.
+const MIN_VISITS_PER_TICK: u64 = 100_000;
+
+/// The most ticks that a census takes if no key is evicted.
+const TICKS_PER_CENSUS: u64 = 5;
+
+/// Runs on the maintenance thread, once per tick of about a second.
+#[derive(Debug)]
+pub(crate) struct BudgetUpdater {
+    min_free_bytes: u64,
+    census: Census,
+    /// The policies that the running census will correct. Empty between two censuses.
+    estimates: Vec<Estimate>,
+    /// The number of refusals that have been logged.
+    logged_refusals: u64,
+    log: LogThrottle,
+}
+
+/// A policy's estimated number of keys at the start of a census.
+#[derive(Debug)]
+struct Estimate {
+    /// `None` for the inline policies, which come last and get all keys that are left.
+    tag: Option<u32>,
+    counters: Arc<PolicyCounters>,
+    keys: u64,
+}
+
+impl BudgetUpdater {
+    pub(crate) fn new(min_free_bytes: u64) -> Self {
+        Self {
+            min_free_bytes,
+            census: Census::default(),
+            estimates: Vec::new(),
+            logged_refusals: 0,
+            log: LogThrottle::default(),
+        }
+    }
+
+    /// Blocks on the store if keys are evicted.
+    pub(crate) fn tick(&mut self, engine: &Engine, disk: Option<DiskUsage>) {
+        let unsaved_keys = engine.table().unsaved_count();
+        let monitor = engine.disk_space();
+        let room = disk
+            .map(|disk| monitor.update(disk, self.min_free_bytes, unsaved_keys))
+            .unwrap_or_default();
+
+        let policies = Arc::clone(&engine.policies().current());
+        let has_max_keys = policies
+            .all()
+            .any(|active| active.policy.max_keys.is_some());
+        if has_max_keys || room != KeyRoom::default() {
+            self.advance_census(engine);
+        } else {
+            // Nothing is counted, and an old count must not apply to a bound that is set later.
+            self.census = Census::default();
+            self.estimates.clear();
+            for estimate in estimates(engine) {
+                estimate.counters.key_budget.correct(estimate.keys, 0);
+            }
+        }
+
+        let estimates = estimates(engine);
+        let most_keys = estimates
+            .iter()
+            .map(|estimate| estimate.keys)
+            .max()
+            .unwrap_or(0);
+        for estimate in &estimates {
+            // A policy with half as many keys as the largest is large too. Otherwise a flood that
+            // is spread over several policies would be stopped in only one of them.
+            let is_large = 2 * estimate.keys >= most_keys;
+            let new_keys = if is_large {
+                room.large_policy
+            } else {
+                room.small_policy
+            };
+            estimate.counters.key_budget.set_disk_room(new_keys);
+        }
+        self.log_refusals(engine, &estimates);
+    }
+
+    fn advance_census(&mut self, engine: &Engine) {
+        if self.estimates.is_empty() {
+            self.estimates = estimates(engine);
+        }
+
+        let table = engine.table();
+        let visits = MIN_VISITS_PER_TICK.max(table.counters().keys / TICKS_PER_CENSUS);
+        let visits = usize::try_from(visits).unwrap_or(usize::MAX);
+        let complete = self
+            .census
+            .advance(table, engine.now(), engine.states(), visits);
+        let Some(mut keys_by_tag) = complete else {
+            return;
+        };
+
+        for estimate in self.estimates.drain(..) {
+            let counted = match estimate.tag {
+                Some(tag) => keys_by_tag.remove(&tag).unwrap_or(0),
+                None => keys_by_tag.values().sum(),
+            };
+            estimate.counters.key_budget.correct(estimate.keys, counted);
+        }
+    }
+
+    fn log_refusals(&mut self, engine: &Engine, policies: &[Estimate]) {
+        let refusals = policies
+            .iter()
+            .map(|policy| policy.counters.new_keys_refused())
+            .sum();
+        let now = Duration::from_nanos(clock::mono_now().as_ns());
+        if refusals > self.logged_refusals && self.log.check(now).is_some() {
+            tracing::warn!(
+                checks = refusals - self.logged_refusals,
+                disk_free_bytes = engine.disk_space().latest().map(|space| space.free_bytes),
+                "refused new keys, because a policy has reached max_keys or a disk is nearly full; \
+                 ratelimit_new_keys_refused_total names the policy"
+            );
+            self.logged_refusals = refusals;
+        }
+        // The total falls when a policy is removed.
+        self.logged_refusals = self.logged_refusals.min(refusals);
+    }
+}
+
+/// The current estimates of all configured policies, followed by that of the inline ones.
+fn estimates(engine: &Engine) -> Vec<Estimate> {
+    let estimate = |tag, counters: &Arc<PolicyCounters>| Estimate {
+        tag,
+        counters: Arc::clone(counters),
+        keys: counters.key_budget.keys(),
+    };
+    let policies = engine.policies().current();
+    let configured = policies
+        .all()
+        .map(|policy| estimate(Some(policy_tag(policy.hash)), &policy.counters));
+    let inline = estimate(None, engine.policies().inline_counters());
+    configured.chain([inline]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use ratelimit_config::PolicyFile;
+    use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody};
+    use ratelimit_core::protocol::error::{KeyRefusal, WireError};
+    use ratelimit_core::types::NodeId;
+
+    use super::*;
+    use crate::test_util::{open_engine, options};
+    use crate::{NodeRole, OnEvicted};
+
+    const MIB: u64 = 1 << 20;
+
+    const POLICIES: &str = "\
+        policy.flood = { limit = '9/hour', on_failure = 'allow' }\n\
+        policy.other = { limit = '9/hour' }\n\
+        policy.bounded = { limit = '9/hour', on_failure = 'allow', max_keys = 50 }";
+
+    /// Opens an engine that evicts all but 16 keys.
+    fn open(dir: &tempfile::TempDir) -> Arc<Engine> {
+        let mut options = options(Some(dir.path()), NodeRole::Standalone);
+        options.max_keys = 16;
+        let policies = PolicyFile::parse("limits.toml", POLICIES).unwrap().value;
+        open_engine(&options, &policies).unwrap()
+    }
+
+    async fn check(engine: &Engine, policy: &str, key: u32) -> Result<(), KeyRefusal> {
+        let pending = engine.check_one(policy, &key.to_string(), 1);
+        engine.committer().flush().await.unwrap();
+        match pending.decision {
+            Ok(decision) => assert!(decision.allowed && decision.is_counted()),
+            Err(WireError::NewKeyRefused { cause }) => return Err(cause),
+            Err(error) => panic!("{error}"),
+        }
+        Ok(())
+    }
+
+    fn execute(engine: &Engine, command: &RequestBody<'_>) {
+        let (response, _) = engine.executor().execute(command, OnEvicted::Load).unwrap();
+        assert!(!matches!(response, ResponseBody::Failed(_)), "{response:?}");
+    }
+
+    #[tokio::test]
+    async fn max_keys_counts_evicted_keys_and_survives_a_restart() {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = open(&dir);
+        for key in 0..50 {
+            assert_eq!(check(&engine, "bounded", key).await, Ok(()));
+        }
+        assert_eq!(
+            check(&engine, "bounded", 50).await,
+            Err(KeyRefusal::MaxKeys)
+        );
+        engine.close().await.unwrap();
+        drop(engine);
+
+        let engine = open(&dir);
+        BudgetUpdater::new(0).tick(&engine, None);
+        assert_eq!(
+            check(&engine, "bounded", 50).await,
+            Err(KeyRefusal::MaxKeys)
+        );
+        assert_eq!(check(&engine, "bounded", 7).await, Ok(()));
+        assert_eq!(check(&engine, "other", 50).await, Ok(()));
+        assert_eq!(
+            engine
+                .policies()
+                .current()
+                .named("bounded")
+                .unwrap()
+                .counters
+                .key_budget
+                .keys(),
+            50
+        );
+    }
+
+    #[tokio::test]
+    async fn low_disk_space_refuses_the_largest_policy_first_and_spares_existing_keys() {
+        const REFUSED: Result<(), KeyRefusal> = Err(KeyRefusal::DiskSpace);
+        let dir = tempfile::tempdir().unwrap();
+        let engine = open(&dir);
+        for key in 0..100 {
+            check(&engine, "flood", key).await.unwrap();
+        }
+        // The watermark is a quarter of the disk: 16 MiB.
+        let mut updater = BudgetUpdater::new(1024 * MIB);
+        let cases = [
+            (60, None, Ok(()), Ok(())),
+            (30, None, REFUSED, Ok(())),
+            (15, None, REFUSED, REFUSED),
+            (60, Some(0), REFUSED, Ok(())),
+            (60, None, Ok(()), Ok(())),
+        ];
+        for (key, (free_mib, peer_headroom, flood, other)) in (100..).zip(cases) {
+            let disk = DiskUsage {
+                free_bytes: free_mib * MIB,
+                total_bytes: 64 * MIB,
+            };
+            engine
+                .disk_space()
+                .set_peer_headroom(NodeId(1), peer_headroom);
+            updater.tick(&engine, Some(disk));
+            assert_eq!(check(&engine, "flood", key).await, flood, "{key}");
+            assert_eq!(check(&engine, "other", key).await, other, "{key}");
+            assert_eq!(check(&engine, "flood", 0).await, Ok(()), "an existing key");
+
+            let admins_key = format!("set by an admin {key}");
+            let target = CheckRequest::named("flood", &admins_key, 0).target;
+            let used = vec![Some(3)];
+            execute(&engine, &RequestBody::SetUsage { target, used });
+        }
+    }
+}

@@ -1,0 +1,8 @@
+//! Finds the policy of a request.
+//!
+//! The [`resolver`] hashes the key, and looks the policy up in the [`registry`] of configured
+//! policies or among the [`inline`] ones.
+
+pub(crate) mod inline;
+pub(crate) mod registry;
+pub(crate) mod resolver;

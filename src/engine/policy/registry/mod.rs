@@ -1,0 +1,304 @@
+//! The configured policies, with everything a check needs precomputed.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use arc_swap::{ArcSwap, Guard};
+use ratelimit_algorithm::layout::{LayoutId, LayoutPins, LayoutRegistry, WindowLayout};
+use ratelimit_core::policy::address::{AddressRange, longest_range};
+use ratelimit_core::policy::descriptors::DescriptorRules;
+use ratelimit_core::policy::longest_prefix::longest_prefix;
+use ratelimit_core::policy::{Durability, Limits, MAX_POLICY_NAME_BYTES, Policy, PolicySet};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::routing::KeyHasher;
+use ratelimit_core::types::Slot;
+
+use crate::response::CommitBarrier;
+use crate::telemetry::metrics::{PolicyCounters, PolicyMetrics};
+
+/// The metric label that all inline policies share. It is not a valid policy name.
+pub const INLINE_POLICIES_LABEL: &str = "(inline)";
+
+/// Limits together with their interned window layout.
+#[derive(Debug, Clone)]
+pub(crate) struct ResolvedLimits {
+    pub(crate) limits: Limits,
+    pub(crate) layout: LayoutId,
+}
+
+/// A policy that is ready for checks.
+#[derive(Debug)]
+pub struct ActivePolicy {
+    pub(crate) name: String,
+    /// Hash of the name, which is mixed into state IDs.
+    pub(crate) hash: u64,
+    pub(crate) policy: Policy,
+    /// Whether a request defined this policy.
+    pub(crate) is_inline: bool,
+    /// All inline policies share one set of counters.
+    pub(crate) counters: Arc<PolicyCounters>,
+    default_limits: ResolvedLimits,
+    // The file overrides, in order of precedence.
+    exact: HashMap<String, ResolvedLimits>,
+    ranges: BTreeMap<AddressRange, ResolvedLimits>,
+    prefixes: BTreeMap<String, ResolvedLimits>,
+    /// Keeps the layouts registered for as long as the policy exists.
+    _pins: LayoutPins,
+}
+
+impl ActivePolicy {
+    fn new(
+        name: &str,
+        policy: Policy,
+        is_inline: bool,
+        hasher: &KeyHasher,
+        layouts: &LayoutRegistry,
+    ) -> Self {
+        let mut pins = LayoutPins::default();
+        let mut resolve = |limits: &Limits| {
+            let layout = WindowLayout::from_limits(limits);
+            // Only the extended form has room for a key's name.
+            let id = if policy.store_keys || (is_inline && !layouts.has_room_for(&layout)) {
+                None
+            } else {
+                layouts.intern_pinned(layout, &mut pins).ok()
+            };
+            // Without an id, keys use the extended form, which is slower but just as exact.
+            ResolvedLimits {
+                limits: limits.clone(),
+                layout: id.unwrap_or(LayoutId::EXTENDED),
+            }
+        };
+
+        let exact = policy
+            .exact
+            .iter()
+            .map(|(key, limits)| (key.clone(), resolve(limits)))
+            .collect();
+        let ranges = policy
+            .ranges
+            .iter()
+            .map(|(&range, limits)| (range, resolve(limits)))
+            .collect();
+        let prefixes = policy
+            .prefixes
+            .iter()
+            .map(|(prefix, limits)| (prefix.clone(), resolve(limits)))
+            .collect();
+        Self {
+            name: name.to_owned(),
+            hash: hasher.policy(name),
+            default_limits: resolve(&policy.limits),
+            policy,
+            is_inline,
+            counters: Arc::default(),
+            exact,
+            ranges,
+            prefixes,
+            _pins: pins,
+        }
+    }
+
+    /// Like [`Policy::limits_for`], but with the layout.
+    #[inline]
+    pub(crate) fn limits_for(&self, key: &str) -> &ResolvedLimits {
+        if self.exact.is_empty() && self.ranges.is_empty() && self.prefixes.is_empty() {
+            return &self.default_limits;
+        }
+        self.file_override_for(key).unwrap_or(&self.default_limits)
+    }
+
+    fn file_override_for(&self, key: &str) -> Option<&ResolvedLimits> {
+        self.exact
+            .get(key)
+            .or_else(|| longest_range(&self.ranges, key))
+            .or_else(|| longest_prefix(&self.prefixes, key))
+    }
+
+    /// The barrier for a change under this policy that goes into commit `commit_seq`.
+    ///
+    /// A policy with durability `none` gets a commit only if its slot is replicated, and then waits
+    /// like `process`.
+    pub(crate) fn barrier(&self, commit_seq: u64, slot: Slot) -> CommitBarrier {
+        let durability = self.policy.durability.max(Durability::Process);
+        CommitBarrier {
+            commit: commit_seq,
+            durability,
+            slot,
+            fails_open: self.policy.fails_open(),
+        }
+    }
+}
+
+/// A snapshot of the configured policies.
+#[derive(Debug, Default)]
+pub struct PolicySnapshot {
+    by_name: BTreeMap<String, Arc<ActivePolicy>>,
+    max_policies: usize,
+    allow_inline_limits: bool,
+    descriptors: Arc<DescriptorRules>,
+    /// Whether the cluster may have newer policies.
+    is_stale: AtomicBool,
+}
+
+impl PolicySnapshot {
+    pub fn named(&self, name: &str) -> Result<&Arc<ActivePolicy>, WireError> {
+        self.by_name.get(name).ok_or_else(|| {
+            let name = truncate_name(name);
+            self.refusal(WireError::UnknownPolicy { name })
+        })
+    }
+
+    pub fn set_stale(&self, is_stale: bool) {
+        self.is_stale.store(is_stale, Ordering::Relaxed);
+    }
+
+    /// The error for a request that needs something which these policies lack. If newer ones may
+    /// have it, the request is not at fault, and is retried by its client or a forwarding node.
+    pub(crate) fn refusal(&self, missing: WireError) -> WireError {
+        if self.is_stale.load(Ordering::Relaxed) {
+            WireError::Unavailable
+        } else {
+            missing
+        }
+    }
+
+    pub(crate) const fn allows_inline(&self) -> bool {
+        self.allow_inline_limits
+    }
+
+    /// All policies, sorted by name.
+    pub fn all(&self) -> impl ExactSizeIterator<Item = &Arc<ActivePolicy>> {
+        self.by_name.values()
+    }
+
+    /// The rules that map Envoy descriptors to policies.
+    pub const fn descriptors(&self) -> &Arc<DescriptorRules> {
+        &self.descriptors
+    }
+
+    pub(crate) const fn max_policies(&self) -> usize {
+        self.max_policies
+    }
+}
+
+/// Remembers the last policy looked up in a snapshot, since most batches use only one.
+pub(crate) struct PolicyCache<'a, 'name> {
+    snapshot: &'a PolicySnapshot,
+    last: Option<(&'name str, &'a ActivePolicy)>,
+}
+
+impl<'a, 'name> PolicyCache<'a, 'name> {
+    pub(crate) const fn new(snapshot: &'a PolicySnapshot) -> Self {
+        Self {
+            snapshot,
+            last: None,
+        }
+    }
+
+    #[inline]
+    pub(crate) fn get(&mut self, name: &'name str) -> Result<&'a ActivePolicy, WireError> {
+        match self.last {
+            // Callers of the embedded limiter usually pass the very same string.
+            Some((last, policy)) if std::ptr::eq(last, name) || last == name => Ok(policy),
+            _ => {
+                let policy = self.snapshot.named(name)?;
+                self.last = Some((name, policy));
+                Ok(policy)
+            }
+        }
+    }
+}
+
+/// Holds the current [`PolicySnapshot`] and replaces it atomically.
+#[derive(Debug)]
+pub struct PolicyRegistry {
+    hasher: KeyHasher,
+    current: ArcSwap<PolicySnapshot>,
+    /// Shared by all inline policies, because there is no bound on their names.
+    inline_counters: Arc<PolicyCounters>,
+}
+
+impl PolicyRegistry {
+    pub(crate) fn new(hasher: KeyHasher) -> Self {
+        Self {
+            hasher,
+            current: ArcSwap::default(),
+            inline_counters: Arc::default(),
+        }
+    }
+
+    /// Every batch on every thread calls this, so it takes no lock and touches no shared reference
+    /// count.
+    pub fn current(&self) -> Guard<Arc<PolicySnapshot>> {
+        self.current.load()
+    }
+
+    pub(crate) const fn hasher(&self) -> &KeyHasher {
+        &self.hasher
+    }
+
+    /// Replaces the configured policies.
+    pub(crate) fn replace(&self, set: &PolicySet, layouts: &LayoutRegistry) {
+        let previous = self.current();
+        let mut by_name = BTreeMap::new();
+        for (name, policy) in &set.policies {
+            let mut active = ActivePolicy::new(name, policy.clone(), false, &self.hasher, layouts);
+            if let Some(old) = previous.by_name.get(name) {
+                active.counters = Arc::clone(&old.counters);
+            }
+            by_name.insert(name.clone(), Arc::new(active));
+        }
+        self.current.store(Arc::new(PolicySnapshot {
+            by_name,
+            max_policies: set.max_policies,
+            allow_inline_limits: set.allow_inline_limits,
+            descriptors: Arc::new(set.descriptors.clone()),
+            is_stale: AtomicBool::new(false),
+        }));
+    }
+
+    /// Creates an inline policy. It is not registered, so no request can find it by name.
+    pub(crate) fn new_inline(
+        &self,
+        name: &str,
+        limits: Limits,
+        layouts: &LayoutRegistry,
+    ) -> Arc<ActivePolicy> {
+        let mut active = ActivePolicy::new(name, Policy::new(limits), true, &self.hasher, layouts);
+        active.counters = Arc::clone(&self.inline_counters);
+        Arc::new(active)
+    }
+
+    /// The counters that all inline policies share.
+    pub(crate) const fn inline_counters(&self) -> &Arc<PolicyCounters> {
+        &self.inline_counters
+    }
+
+    /// The metrics of all policies, sorted by name.
+    pub fn metrics(&self) -> Vec<PolicyMetrics> {
+        let snapshot = self.current();
+        let inline = snapshot
+            .allow_inline_limits
+            .then(|| self.inline_counters.snapshot(INLINE_POLICIES_LABEL));
+        let configured = snapshot
+            .all()
+            .map(|policy| policy.counters.snapshot(&policy.name));
+        inline.into_iter().chain(configured).collect()
+    }
+}
+
+/// The longest window of any policy, file override or tier in `set`.
+pub(crate) fn longest_window_ms(set: &PolicySet) -> u64 {
+    let limits = set.policies.values().flat_map(Policy::all_limits);
+    limits.map(Limits::longest_window_ms).max().unwrap_or(0)
+}
+
+/// Bounds a client-supplied name that is echoed in an error.
+pub(crate) fn truncate_name(name: &str) -> String {
+    name.chars().take(MAX_POLICY_NAME_BYTES).collect()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,818 @@
+//! Turns a table lookup into a decision, with the fallbacks for when the counts cannot be used:
+//! storage failure, quarantine, lost quorum, and evicted keys.
+
+use std::cell::Cell;
+use std::sync::Arc;
+
+use ratelimit_algorithm::reservation::MAX_RESERVATIONS;
+use ratelimit_algorithm::{LeaseTerms, Verdict, slot_to_real_ms, to_real_ms};
+use ratelimit_core::policy::{Limits, OnFailure};
+use ratelimit_core::protocol::client::{Receipt, WireDecision, WireSource};
+use ratelimit_core::protocol::error::{Outage, WireError};
+use ratelimit_core::runtime::simulation::VerdictEvent;
+use ratelimit_core::runtime::{simulation, spawn_blocking};
+use ratelimit_core::types::{RefundTag, ReservationId, SlotTime, StateId};
+use tokio::sync::Semaphore;
+
+use crate::policy::registry::ActivePolicy;
+use crate::response::{CheckMode, CommitBarrier, CommitStatus, OUTAGE_RETRY_MS, PendingDecision};
+use crate::state::quorum::CommitQuorum;
+use crate::state::state_store::{StateStore, StateUnavailable};
+use crate::storage::store::StoreOp;
+use crate::table::top_keys::KeySample;
+use crate::table::{CheckOutcome, KeyQuery, ReservationRequest, Turn, WaiterQuery};
+use crate::telemetry::metrics::{DegradedReason, EngineCounters};
+
+/// Attempts to load a key or free capacity for it before the check is rejected. An attempt can fail
+/// because of another eviction in the stripe, or because another key takes the freed space.
+pub(crate) const MAX_LOAD_ATTEMPTS: usize = 6;
+
+/// The most blocking threads that load the keys of waiters at once.
+const MAX_CONCURRENT_LOADS: usize = 4;
+
+/// Retry hint for a key that is blocked indefinitely. Waiting does not help, but a client that
+/// retries should notice when the block is lifted.
+const BLOCKED_RETRY_MS: u64 = 60_000;
+
+/// The limit reported for an unlimited key: the largest integer that JavaScript can hold.
+const UNLIMITED_PERMITS: u64 = (1 << 53) - 1;
+
+/// Retry hint when the table is full.
+const TABLE_FULL_RETRY_MS: u32 = 100;
+
+/// What to do when a request needs disk I/O, to load its key or to free capacity for it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OnEvicted {
+    /// Do the I/O, blocking the calling thread.
+    Load,
+    /// Return the request to the caller, which retries it on a thread that may block.
+    Defer,
+}
+
+/// A check whose policy has been looked up and whose key has been hashed.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ResolvedCheck<'a> {
+    pub(crate) query: KeyQuery<'a>,
+    pub(crate) policy: &'a ActivePolicy,
+}
+
+impl ResolvedCheck<'_> {
+    /// The barrier of a decision that has changed nothing.
+    fn confirmation(&self, commit_seq: u64) -> CommitBarrier {
+        CommitBarrier {
+            fails_open: self.policy.policy.fails_open(),
+            ..CommitBarrier::confirmation(commit_seq, self.query.id.slot())
+        }
+    }
+}
+
+/// What a request wants in addition to a granted check.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Claim {
+    /// Record the permits under a reservation.
+    Reservation(ReservationRequest),
+    /// Lease up to this many further permits.
+    Lease(u64),
+}
+
+/// The result of a [`Claim`].
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Claimed {
+    /// The reservation that the decision opened or repeated.
+    pub(crate) reservation: Option<ReservationId>,
+    pub(crate) lease: LeaseTerms,
+}
+
+/// The result of a waiter's attempt.
+#[derive(Debug)]
+pub(crate) enum Attempt {
+    /// Its answer, and the reservation that it has opened or repeated.
+    Decided(PendingDecision, Option<ReservationId>),
+    /// It keeps waiting. This is never the result once its time is up.
+    NotYet {
+        retry_ms: u64,
+    },
+    /// Pass this to [`Decider::load_off_thread`], and try again.
+    NeedsDisk(CheckOutcome),
+    NotServed,
+}
+
+/// The time, options and node health that all decisions of a batch share.
+#[derive(Debug)]
+pub(crate) struct DecisionContext {
+    now: SlotTime,
+    mode: CheckMode,
+    on_evicted: OnEvicted,
+    claim: Option<Claim>,
+    claimed: Cell<Claimed>,
+    storage_failed: bool,
+    any_slot_without_quorum: bool,
+}
+
+impl DecisionContext {
+    pub(crate) const fn now(&self) -> SlotTime {
+        self.now
+    }
+
+    pub(crate) const fn with_claim(self, claim: Claim) -> Self {
+        Self {
+            claim: Some(claim),
+            ..self
+        }
+    }
+
+    pub(crate) const fn claimed(&self) -> Claimed {
+        self.claimed.get()
+    }
+
+    /// Whether the table alone decides every key.
+    const fn is_healthy(&self) -> bool {
+        !self.storage_failed && !self.any_slot_without_quorum
+    }
+}
+
+/// Decides resolved checks.
+#[derive(Debug, Clone)]
+pub(crate) struct Decider {
+    states: Arc<StateStore>,
+    quorum: Arc<dyn CommitQuorum>,
+    counters: Arc<EngineCounters>,
+    load_permits: Arc<Semaphore>,
+}
+
+impl Decider {
+    pub(crate) fn new(
+        states: &Arc<StateStore>,
+        quorum: &Arc<dyn CommitQuorum>,
+        counters: &Arc<EngineCounters>,
+    ) -> Self {
+        Self {
+            states: Arc::clone(states),
+            quorum: Arc::clone(quorum),
+            counters: Arc::clone(counters),
+            load_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_LOADS)),
+        }
+    }
+
+    pub(crate) fn now(&self) -> SlotTime {
+        self.states.now()
+    }
+
+    pub(crate) fn context(&self, mode: CheckMode, on_evicted: OnEvicted) -> DecisionContext {
+        DecisionContext {
+            now: self.states.now(),
+            mode,
+            on_evicted,
+            claim: None,
+            claimed: Cell::default(),
+            storage_failed: self.states.fail_stop().is_tripped(),
+            any_slot_without_quorum: self.quorum.any_slot_without_quorum(),
+        }
+    }
+
+    /// Appends one decision per check and returns the indices of the deferred checks.
+    ///
+    /// The first pass decides the keys whose state fits in their table record and prefetches the
+    /// others, which the second pass decides.
+    #[inline]
+    pub(crate) fn decide_batch(
+        &self,
+        checks: &[Result<ResolvedCheck<'_>, WireError>],
+        context: &DecisionContext,
+        decisions: &mut Vec<PendingDecision>,
+    ) -> Vec<usize> {
+        let _guard = self.states.fail_stop().trip_on_panic(StoreOp::Request);
+        let table = self.states.table();
+        // A separate loop from the hashing, so that the CPU overlaps the cache and TLB misses.
+        for check in checks.iter().flatten() {
+            table.stripes().prefetch_home(check.query.id);
+        }
+
+        let use_fast_path = context.mode == CheckMode::Consume && context.is_healthy();
+        let start = decisions.len();
+        decisions.reserve(checks.len());
+        let mut undecided = Vec::new();
+        for (index, check) in checks.iter().enumerate() {
+            if let Ok(check) = check
+                && use_fast_path
+                && let Some(CheckOutcome::Decided {
+                    verdict,
+                    at,
+                    tag,
+                    commit_seq,
+                }) = table.check_fast_path(context.now, &check.query)
+            {
+                let mode = CheckMode::Consume;
+                decisions.push(from_verdict(check, mode, verdict, at, tag, commit_seq));
+            } else {
+                undecided.reserve(checks.len() - index);
+                undecided.push(index);
+                decisions.push(PendingDecision::PLACEHOLDER);
+            }
+        }
+
+        // The second pass. Whatever it does not decide stays in the list, and is deferred.
+        undecided.retain(|&index| {
+            let decision = match &checks[index] {
+                Ok(check) => self.decide(check, context),
+                Err(error) => Some(self.reject(error.clone())),
+            };
+            let Some(decision) = decision else {
+                return true;
+            };
+            decisions[start + index] = decision;
+            false
+        });
+        undecided
+    }
+
+    /// Decides one check. Returns `None` if it is deferred.
+    pub(crate) fn decide(
+        &self,
+        check: &ResolvedCheck<'_>,
+        context: &DecisionContext,
+    ) -> Option<PendingDecision> {
+        let _guard = self.states.fail_stop().trip_on_panic(StoreOp::Request);
+        let slot = check.query.id.slot();
+        // This node's problems must not affect keys that another node owns.
+        if !context.is_healthy() && !self.states.table().slots().is_served(slot) {
+            return None;
+        }
+        if context.storage_failed {
+            return Some(self.unavailable(check, StateUnavailable::StorageFailed));
+        }
+        if context.any_slot_without_quorum && self.quorum.lacks_quorum(slot) {
+            return self.decide_without_quorum(check, context);
+        }
+        self.decide_from_counts(check, context)
+    }
+
+    /// Makes one attempt for a waiter. While it has time left, it waits through blocks and outages.
+    pub(crate) fn attempt(&self, check: &ResolvedCheck<'_>, waiter: &WaiterQuery) -> Attempt {
+        let _guard = self.states.fail_stop().trip_on_panic(StoreOp::Request);
+        let context = self.context(CheckMode::Consume, OnEvicted::Defer);
+        if let Some(attempt) = self.attempt_in_outage(check, waiter, &context) {
+            return attempt;
+        }
+
+        let key = self.states.table().lock_key(context.now, &check.query);
+        let turn = key.map_or(Err(CheckOutcome::NotServed), |mut key| {
+            key.take_turn(waiter)
+        });
+        let (outcome, reservation) = match turn {
+            Ok(Turn::NotYet { retry_ms }) => return Attempt::NotYet { retry_ms },
+            Ok(Turn::Taken(outcome, reservation)) => (outcome, reservation),
+            Err(outcome) => (outcome, None),
+        };
+        match outcome {
+            CheckOutcome::Blocked {
+                expires_in_ms: Some(retry_ms),
+            } if waiter.can_wait(retry_ms) => Attempt::NotYet { retry_ms },
+            CheckOutcome::Quarantined { .. } | CheckOutcome::UntrustedClock
+                if waiter.left_ms > 0 =>
+            {
+                Attempt::NotYet {
+                    retry_ms: OUTAGE_RETRY_MS,
+                }
+            }
+            _ if needs_disk(outcome) => Attempt::NeedsDisk(outcome),
+            _ => match self.decide_from_outcome(check, &context, outcome) {
+                Some(pending) => Attempt::Decided(pending, reservation),
+                None => Attempt::NotServed,
+            },
+        }
+    }
+
+    /// Returns `None` unless the storage has failed or the key's slot has no quorum.
+    fn attempt_in_outage(
+        &self,
+        check: &ResolvedCheck<'_>,
+        waiter: &WaiterQuery,
+        context: &DecisionContext,
+    ) -> Option<Attempt> {
+        let not_yet = Attempt::NotYet {
+            retry_ms: OUTAGE_RETRY_MS,
+        };
+        if context.storage_failed {
+            // Only a failover can help, and that takes replicas.
+            if waiter.left_ms > 0 && self.quorum.is_active() {
+                return Some(not_yet);
+            }
+            let pending = self.unavailable(check, StateUnavailable::StorageFailed);
+            return Some(Attempt::Decided(pending, None));
+        }
+        if !self.quorum.lacks_quorum(check.query.id.slot()) {
+            return None;
+        }
+
+        match self.states.table().peek(context.now, &check.query) {
+            // These answers need no quorum.
+            CheckOutcome::CostAboveLimit(_) | CheckOutcome::Unlimited { commit_seq: None } => {}
+            outcome if needs_disk(outcome) => return Some(Attempt::NeedsDisk(outcome)),
+            _ if waiter.left_ms > 0 => return Some(not_yet),
+            _ => {}
+        }
+        Some(match self.decide_without_quorum(check, context) {
+            Some(pending) => Attempt::Decided(pending, None),
+            None => Attempt::NotServed,
+        })
+    }
+
+    /// Loads a key or frees capacity for it, as `outcome` asks, on a blocking thread. Returns the
+    /// [`KeyQuery::absent_at`] for the next attempt.
+    pub(crate) async fn load_off_thread(
+        &self,
+        id: StateId,
+        outcome: CheckOutcome,
+    ) -> Result<Option<u64>, StateUnavailable> {
+        let permit = Arc::clone(&self.load_permits).acquire_owned().await;
+        let states = Arc::clone(&self.states);
+        let load = spawn_blocking(move || {
+            let _permit = permit;
+            let _guard = states.fail_stop().trip_on_panic(StoreOp::Request);
+            if let CheckOutcome::NotLoaded { generation } = outcome {
+                return states.load_evicted(id, generation, states.now());
+            }
+            states.try_free_capacity_for(id)?;
+            // The key was known to be absent, but making room has evicted others since.
+            Ok(None)
+        });
+        load.await.unwrap_or(Err(StateUnavailable::StorageFailed))
+    }
+
+    /// Decides for a key that is blocked for `blocked_ms`, or with `None` for one that is
+    /// unlimited.
+    #[inline(never)]
+    fn decide_uncounted(
+        &self,
+        policy: &ActivePolicy,
+        blocked_ms: Option<u64>,
+        mode: CheckMode,
+    ) -> PendingDecision {
+        let shadow_denied = blocked_ms.is_some() && policy.policy.shadow;
+        let allowed = blocked_ms.is_none() || shadow_denied;
+        if mode == CheckMode::Consume {
+            self.counters.record_uncounted(blocked_ms.is_none());
+        }
+        let (source, limit, reset_after_ms) = match blocked_ms {
+            Some(blocked_ms) => (WireSource::Blocked, 0, blocked_ms),
+            None => (WireSource::Unlimited, UNLIMITED_PERMITS, 0),
+        };
+        PendingDecision {
+            decision: Ok(WireDecision {
+                allowed,
+                shadow_denied,
+                limit,
+                window_ms: 0,
+                remaining: limit,
+                reset_after_ms,
+                replenish_after_ms: reset_after_ms,
+                retry_after_ms: if allowed { 0 } else { reset_after_ms },
+                source,
+                receipt: Receipt::None,
+            }),
+            barrier: None,
+        }
+    }
+
+    /// Decides for a key whose state cannot be read, if its policy makes it unlimited or blocked.
+    /// An override that is stored with the key is then not applied.
+    pub(crate) fn decide_by_policy_alone(
+        &self,
+        policy: &ActivePolicy,
+        limits: &Limits,
+    ) -> Option<PendingDecision> {
+        if limits.is_counted() {
+            return None;
+        }
+        let blocked_ms = (*limits == Limits::BLOCKED).then_some(BLOCKED_RETRY_MS);
+        Some(self.decide_uncounted(policy, blocked_ms, CheckMode::Consume))
+    }
+
+    /// Without a quorum nothing can be counted. A key whose acknowledged counts fill its limit is
+    /// still denied; any other is answered by the policy's `on_failure`.
+    fn decide_without_quorum(
+        &self,
+        check: &ResolvedCheck<'_>,
+        context: &DecisionContext,
+    ) -> Option<PendingDecision> {
+        let peek = DecisionContext {
+            mode: CheckMode::Peek,
+            claimed: Cell::default(),
+            ..*context
+        };
+        let pending = self.decide_from_counts(check, &peek)?;
+        let is_unconfirmed = pending
+            .barrier
+            .is_some_and(|barrier| self.quorum.status(barrier) != CommitStatus::Durable);
+        let would_grant = pending.decision.as_ref().is_ok_and(|peeked| {
+            peeked.source == WireSource::Owner && peeked.allowed && !peeked.shadow_denied
+        });
+        if is_unconfirmed || would_grant {
+            let reason = DegradedReason::NoQuorum;
+            return Some(self.degraded_check(check, reason, OUTAGE_RETRY_MS));
+        }
+        Some(pending)
+    }
+
+    #[inline]
+    fn decide_from_counts(
+        &self,
+        check: &ResolvedCheck<'_>,
+        context: &DecisionContext,
+    ) -> Option<PendingDecision> {
+        let mut outcome = self.query_table(&check.query, context);
+        if needs_disk(outcome) {
+            outcome = match self.retry_with_store(outcome, check.query, context) {
+                Ok(outcome) => outcome?,
+                Err(StateUnavailable::Damaged) => return None,
+                Err(cause) => return Some(self.unavailable(check, cause)),
+            };
+        }
+        self.decide_from_outcome(check, context, outcome)
+    }
+
+    /// Returns `None` if the key's slot is not served.
+    #[inline]
+    fn decide_from_outcome(
+        &self,
+        check: &ResolvedCheck<'_>,
+        context: &DecisionContext,
+        outcome: CheckOutcome,
+    ) -> Option<PendingDecision> {
+        Some(match outcome {
+            CheckOutcome::Decided {
+                verdict,
+                at,
+                tag,
+                commit_seq,
+            } => from_verdict(check, context.mode, verdict, at, tag, commit_seq),
+            CheckOutcome::NotServed => return None,
+            CheckOutcome::Unlimited { commit_seq } => PendingDecision {
+                barrier: commit_seq.map(|seq| check.confirmation(seq)),
+                ..self.decide_uncounted(check.policy, None, context.mode)
+            },
+            CheckOutcome::Blocked { expires_in_ms } => {
+                let blocked_ms = expires_in_ms.map_or(BLOCKED_RETRY_MS, slot_to_real_ms);
+                self.decide_uncounted(check.policy, Some(blocked_ms), context.mode)
+            }
+            CheckOutcome::UntrustedClock => {
+                let reason = DegradedReason::UntrustedClock;
+                self.degraded_check(check, reason, OUTAGE_RETRY_MS)
+            }
+            CheckOutcome::CostAboveLimit(_)
+            | CheckOutcome::ReservationRequired
+            | CheckOutcome::NewKeyRefused(_)
+                if check.policy.policy.shadow =>
+            {
+                self.shadow_rejection(check, context.mode)
+            }
+            CheckOutcome::ReservationRequired => self.reject(WireError::ReservationRequired),
+            // Not `reject`: the metrics count this as a denial, not as an error.
+            CheckOutcome::CostAboveLimit(error) => {
+                PendingDecision::failed(WireError::CostAboveLimit {
+                    cost: error.cost,
+                    limit: error.limit,
+                })
+            }
+            CheckOutcome::Quarantined { retry_after_ms } => {
+                let reason = DegradedReason::Quarantine;
+                self.degraded_check(check, reason, retry_after_ms)
+            }
+            CheckOutcome::NotLoaded { .. } | CheckOutcome::Full => self.reject(self.table_full()),
+            CheckOutcome::NewKeyRefused(cause) => {
+                check.policy.counters.record_new_key_refused();
+                self.reject(WireError::NewKeyRefused { cause })
+            }
+            CheckOutcome::TooManyReservations => self.reject(WireError::TooManyReservations {
+                max: u32::try_from(MAX_RESERVATIONS).unwrap_or(u32::MAX),
+            }),
+        })
+    }
+
+    fn query_table(&self, query: &KeyQuery<'_>, context: &DecisionContext) -> CheckOutcome {
+        let table = self.states.table();
+        match (context.mode, context.claim) {
+            (CheckMode::Consume, None) => table.check(context.now, query),
+            (CheckMode::Consume, Some(Claim::Reservation(request))) => {
+                let (outcome, reservation) = table.reserve(context.now, query, request);
+                context.claimed.set(Claimed {
+                    reservation,
+                    ..Claimed::default()
+                });
+                outcome
+            }
+            (CheckMode::Consume, Some(Claim::Lease(wanted))) => {
+                let (outcome, lease) = table.lease(context.now, query, wanted);
+                context.claimed.set(Claimed {
+                    lease,
+                    ..Claimed::default()
+                });
+                outcome
+            }
+            (CheckMode::Peek, _) => table.peek(context.now, query),
+        }
+    }
+
+    /// Retries a query whose key may be on disk or did not fit in the table. Returns `None` if that
+    /// takes disk I/O and the context says to defer.
+    #[cold]
+    fn retry_with_store(
+        &self,
+        mut outcome: CheckOutcome,
+        mut query: KeyQuery<'_>,
+        context: &DecisionContext,
+    ) -> Result<Option<CheckOutcome>, StateUnavailable> {
+        if context.on_evicted == OnEvicted::Defer {
+            return Ok(self.retry_without_io(outcome, query, context));
+        }
+        for _ in 0..MAX_LOAD_ATTEMPTS {
+            if let CheckOutcome::NotLoaded { generation } = outcome {
+                query.absent_at = self
+                    .states
+                    .load_evicted(query.id, generation, context.now)?;
+            } else if outcome == CheckOutcome::Full {
+                self.states.try_free_capacity_for(query.id)?;
+            } else {
+                break;
+            }
+            outcome = self.query_table(&query, context);
+        }
+        Ok(Some(outcome))
+    }
+
+    fn retry_without_io(
+        &self,
+        outcome: CheckOutcome,
+        mut query: KeyQuery<'_>,
+        context: &DecisionContext,
+    ) -> Option<CheckOutcome> {
+        let CheckOutcome::NotLoaded { generation } = outcome else {
+            // The table is full. Without a disk to evict to, deferring would not help.
+            return (!self.states.is_persistent()).then_some(outcome);
+        };
+        // Most unknown keys are simply new, which the store can often tell without reading.
+        if !self.states.store().is_known_absent(query.id)
+            || self.states.damaged().contains(query.id.slot())
+        {
+            return None;
+        }
+        query.absent_at = Some(generation);
+        let outcome = self.query_table(&query, context);
+        (!needs_disk(outcome)).then_some(outcome)
+    }
+
+    /// In shadow mode, a check that can never be granted is reported like any other would-be
+    /// denial.
+    #[cold]
+    fn shadow_rejection(&self, check: &ResolvedCheck<'_>, mode: CheckMode) -> PendingDecision {
+        let now = self.states.now();
+        let query = KeyQuery {
+            cost: 0,
+            ..check.query
+        };
+        let peeked = self.states.table().peek(now, &query);
+        let verdict = if let CheckOutcome::Decided { verdict, .. } = peeked {
+            Verdict {
+                granted: false,
+                ..verdict
+            }
+        } else {
+            // The store has been consulted already, so the key has no counts.
+            let limit = self.known_limits(&query).smallest();
+            Verdict {
+                granted: false,
+                limit: limit.permits(),
+                window_ms: limit.window_ms(),
+                kind: limit.kind(),
+                remaining: limit.permits(),
+                reset_after_ms: 0,
+                replenish_after_ms: 0,
+                retry_after_ms: 0,
+                starts_block: false,
+            }
+        };
+        from_verdict(check, mode, verdict, now, None, None)
+    }
+
+    /// [`Self::degraded`] for a key of this node, whose override may be known.
+    #[cold]
+    fn degraded_check(
+        &self,
+        check: &ResolvedCheck<'_>,
+        reason: DegradedReason,
+        retry_after_ms: u64,
+    ) -> PendingDecision {
+        let limits = self.known_limits(&check.query);
+        self.degraded(check.policy, &limits, reason, retry_after_ms)
+    }
+
+    /// Denies a key whose state in memory has a block. That needs neither a disk nor the counts.
+    fn deny_by_known_block(&self, check: &ResolvedCheck<'_>) -> Option<PendingDecision> {
+        let key = self
+            .states
+            .table()
+            .lock_key(self.states.now(), &check.query);
+        let block = key.ok()?.known_block()?;
+        let context = self.context(CheckMode::Consume, OnEvicted::Defer);
+        self.decide_from_outcome(check, &context, block)
+    }
+
+    /// The key's limits. They include its overrides only if its state is in memory.
+    fn known_limits(&self, query: &KeyQuery<'_>) -> Limits {
+        match self.states.table().lock_key(self.states.now(), query) {
+            Ok(key) => key.limits(),
+            Err(_) => query.limits.clone(),
+        }
+    }
+
+    /// Answers according to the policy's `on_failure`: with a degraded grant, or with an error.
+    /// `limits` are those that apply to the key. A quarantine's `retry_after_ms` is in slot time.
+    #[inline(never)]
+    pub(crate) fn degraded(
+        &self,
+        active: &ActivePolicy,
+        limits: &Limits,
+        reason: DegradedReason,
+        retry_after_ms: u64,
+    ) -> PendingDecision {
+        let policy = &active.policy;
+        let allowed = policy.fails_open();
+        self.counters.record_degraded();
+        active.counters.record_degraded_reason(reason, allowed);
+
+        let retry_ms = match reason {
+            DegradedReason::Quarantine => slot_to_real_ms(retry_after_ms),
+            _ => retry_after_ms,
+        };
+        if !allowed {
+            let unavailable = |cause| WireError::CountsUnavailable { cause, retry_ms };
+            return PendingDecision::failed(match reason {
+                DegradedReason::StorageFailed => WireError::StorageFailed,
+                DegradedReason::Quarantine => unavailable(Outage::Quarantine),
+                DegradedReason::NoQuorum => unavailable(Outage::NoQuorum),
+                DegradedReason::OwnerUnreachable => unavailable(Outage::OwnerUnreachable),
+                DegradedReason::UntrustedClock => unavailable(Outage::UntrustedClock),
+            });
+        }
+
+        let (limit, window_ms) = match limits.as_slice() {
+            [] if *limits == Limits::UNLIMITED => (UNLIMITED_PERMITS, 0),
+            [] => (0, 0),
+            _ => (limits.smallest().permits(), limits.smallest().window_ms()),
+        };
+        PendingDecision {
+            decision: Ok(WireDecision {
+                allowed,
+                shadow_denied: policy.shadow && policy.on_failure == OnFailure::Deny,
+                limit,
+                window_ms,
+                remaining: 0,
+                reset_after_ms: retry_ms,
+                replenish_after_ms: retry_ms,
+                retry_after_ms: 0,
+                source: WireSource::Degraded,
+                receipt: Receipt::None,
+            }),
+            barrier: None,
+        }
+    }
+
+    /// Fails a check and counts the error.
+    #[inline(never)]
+    pub(crate) fn reject(&self, error: WireError) -> PendingDecision {
+        self.counters.record_errors(1);
+        PendingDecision::failed(error)
+    }
+
+    #[cold]
+    pub(crate) fn unavailable(
+        &self,
+        check: &ResolvedCheck<'_>,
+        cause: StateUnavailable,
+    ) -> PendingDecision {
+        if cause == StateUnavailable::UnknownFormat {
+            return self.reject(self.unavailable_error(cause));
+        }
+        if let Some(denial) = self.deny_by_known_block(check) {
+            return denial;
+        }
+        if let Some(decision) = self.decide_by_policy_alone(check.policy, check.query.limits) {
+            return decision;
+        }
+        if cause == StateUnavailable::StorageFailed && check.policy.policy.fails_open() {
+            let reason = DegradedReason::StorageFailed;
+            return self.degraded_check(check, reason, 0);
+        }
+        self.reject(self.unavailable_error(cause))
+    }
+
+    pub(crate) fn unavailable_error(&self, cause: StateUnavailable) -> WireError {
+        match cause {
+            StateUnavailable::TableFull => self.table_full(),
+            StateUnavailable::StorageFailed | StateUnavailable::UnknownFormat => {
+                WireError::StorageFailed
+            }
+            StateUnavailable::Damaged => WireError::Unavailable,
+        }
+    }
+
+    /// Wakes the maintenance thread to free memory, and returns the error to send meanwhile.
+    #[cold]
+    pub(crate) fn table_full(&self) -> WireError {
+        self.states.maintenance().request_eviction();
+        self.counters.record_overload();
+        WireError::Overloaded {
+            retry_ms: TABLE_FULL_RETRY_MS,
+        }
+    }
+}
+
+const fn needs_disk(outcome: CheckOutcome) -> bool {
+    matches!(outcome, CheckOutcome::NotLoaded { .. } | CheckOutcome::Full)
+}
+
+/// Builds the decision for a check that its counts decided at slot time `at`.
+#[inline]
+fn from_verdict(
+    check: &ResolvedCheck<'_>,
+    mode: CheckMode,
+    verdict: Verdict,
+    at: SlotTime,
+    tag: Option<RefundTag>,
+    commit_seq: Option<u64>,
+) -> PendingDecision {
+    if verdict.starts_block {
+        check.policy.counters.record_block_started();
+    }
+    let shadow_denied = check.policy.policy.shadow && !verdict.granted;
+    let counted = verdict.granted && mode == CheckMode::Consume;
+    simulation::observe(&VerdictEvent {
+        state: check.query.id,
+        at,
+        cost: check.query.cost,
+        is_granted: verdict.granted,
+        is_counted: counted,
+    });
+    let retry_after_ms = if shadow_denied {
+        0
+    } else {
+        to_real_ms(verdict.kind, verdict.retry_after_ms)
+    };
+
+    let has_changed = counted || verdict.starts_block;
+    let barrier = commit_seq.map(|seq| {
+        if has_changed {
+            check.policy.barrier(seq, check.query.id.slot())
+        } else {
+            check.confirmation(seq)
+        }
+    });
+    PendingDecision {
+        decision: Ok(WireDecision {
+            allowed: verdict.granted || shadow_denied,
+            shadow_denied,
+            limit: verdict.limit,
+            window_ms: verdict.window_ms,
+            remaining: verdict.remaining,
+            reset_after_ms: to_real_ms(verdict.kind, verdict.reset_after_ms),
+            replenish_after_ms: verdict.real_replenish_after_ms(),
+            retry_after_ms,
+            source: WireSource::Owner,
+            receipt: if counted {
+                Receipt::new(at, tag)
+            } else {
+                Receipt::None
+            },
+        }),
+        barrier,
+    }
+}
+
+/// Whether a check was denied by its counts or a block, or would have been without shadow mode.
+#[inline]
+pub(crate) fn is_denial(pending: &PendingDecision) -> bool {
+    match &pending.decision {
+        Ok(decision) => {
+            (!decision.allowed || decision.shadow_denied) && decision.source != WireSource::Degraded
+        }
+        Err(error) => matches!(error, WireError::CostAboveLimit { .. }),
+    }
+}
+
+/// Describes a check for the hot-key tracker, unless it failed or was deferred.
+#[inline]
+pub(crate) fn key_sample<'a>(
+    key: &'a str,
+    check: &ResolvedCheck<'a>,
+    pending: &PendingDecision,
+) -> Option<KeySample<'a>> {
+    let denied = is_denial(pending);
+    (denied || pending.decision.is_ok()).then_some(KeySample {
+        id: check.query.id,
+        policy: &check.policy.name,
+        policy_hash: check.policy.hash,
+        key,
+        denied,
+    })
+}

@@ -1,0 +1,524 @@
+//! Executes commands: every request about a key that is not a plain check or peek.
+
+use std::sync::Arc;
+
+use ratelimit_core::policy::{
+    Limits, MAX_RESERVATION_TTL, MAX_WINDOW_MS, OverrideEntry, OverrideLimits, Policy,
+};
+use ratelimit_core::protocol::client::{
+    CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireUsage,
+};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::runtime::simulation::{self, LeaseChange, LeaseEvent};
+use ratelimit_core::types::{Grant, ReservationId, SlotTime};
+
+use crate::policy::registry::ActivePolicy;
+use crate::policy::resolver::Resolver;
+use crate::request::check::{
+    Claim, Claimed, Decider, OnEvicted, ResolvedCheck, is_denial, key_sample,
+};
+use crate::request::command_runner::{CommandRunner, NotExecuted};
+use crate::request::wait::WaitQueues;
+use crate::response::{CheckMode, CommitBarrier, PendingDecision};
+use crate::table::{AppliedUpdate, KeyUpdate, LayerChange, ReservationRequest, Table};
+use crate::telemetry::hot_keys::HotKeyTracker;
+use crate::telemetry::metrics::{CounterBatch, EngineCounters};
+
+/// A response, and the commit that must be durable before it is sent.
+pub(crate) type PendingResponse = (ResponseBody, Option<CommitBarrier>);
+
+/// Resolves a command's policy and key, passes it on, and builds its response.
+///
+/// Reservations and leases include a check, so they go to the [`Decider`]. Everything else goes to
+/// the [`CommandRunner`].
+#[derive(Debug)]
+pub struct Executor<'a> {
+    pub(crate) resolver: &'a Resolver,
+    pub(crate) decider: &'a Decider,
+    pub(crate) commands: &'a CommandRunner,
+    pub(crate) table: &'a Table,
+    pub(crate) counters: &'a EngineCounters,
+    pub(crate) hot_keys: &'a HotKeyTracker,
+    pub(crate) waiters: &'a WaitQueues,
+}
+
+impl Executor<'_> {
+    /// Executes a [command](RequestBody::command_target). Returns `None` if it was
+    /// [deferred](NotExecuted::Deferred).
+    ///
+    /// An answer that was read from the slot without changing it, such as "unknown reservation",
+    /// gets a barrier too: it is true only if this node still owns the slot.
+    pub fn execute(
+        &self,
+        body: &RequestBody<'_>,
+        on_evicted: OnEvicted,
+    ) -> Option<PendingResponse> {
+        let slot = body
+            .command_target()
+            .map(|target| self.resolver.slot_of(target.key));
+        let Some(slot) = slot.filter(|&slot| self.table.replicated_slots.contains(slot)) else {
+            return self.execute_unconfirmed(body, on_evicted);
+        };
+
+        let epoch = self.table.slots().position(slot).epoch;
+        let (response, barrier) = self.execute_unconfirmed(body, on_evicted)?;
+        let depends_on_slot = matches!(
+            response,
+            ResponseBody::Refunded { .. }
+                | ResponseBody::RefundIgnored
+                | ResponseBody::Usage(_)
+                | ResponseBody::Overrides { .. }
+                | ResponseBody::Failed(
+                    WireError::UnknownReservation | WireError::TooManyReservations { .. }
+                )
+        );
+
+        if barrier.is_some() || !depends_on_slot {
+            return Some((response, barrier));
+        }
+        // If the slot has moved meanwhile, the command is deferred. It has changed nothing.
+        let commit_seq = self.table.commits().confirm_epoch(slot, epoch).ok()?;
+        let barrier = commit_seq.map(|seq| CommitBarrier::confirmation(seq, slot));
+        Some((response, barrier))
+    }
+
+    fn execute_unconfirmed(
+        &self,
+        body: &RequestBody<'_>,
+        on_evicted: OnEvicted,
+    ) -> Option<PendingResponse> {
+        let apply = |target, update| {
+            let (_, barrier) = self.update(target, update, on_evicted)?;
+            Ok((ResponseBody::Done, barrier))
+        };
+        let result = match body {
+            RequestBody::Refund { .. } | RequestBody::TaggedRefund { .. } => {
+                let (target, grant) = body.as_refund().expect("both are refunds");
+                self.refund(target, grant, on_evicted)
+            }
+            RequestBody::Reserve {
+                check,
+                ttl_ms,
+                id,
+                idempotency_key,
+            } => {
+                let request = ReservationRequest {
+                    id: ReservationId(*id),
+                    idempotency_key: *idempotency_key,
+                    ttl_ms: *ttl_ms,
+                };
+                self.reserve(check, request, on_evicted)
+            }
+            RequestBody::Lease { check, want } => self.lease(check, *want, on_evicted),
+            RequestBody::Settle {
+                target,
+                reservation,
+                actual,
+            } => apply(
+                target,
+                KeyUpdate::Settle(ReservationId(*reservation), *actual),
+            ),
+            RequestBody::Cancel {
+                target,
+                reservation,
+            } => apply(target, KeyUpdate::Settle(ReservationId(*reservation), 0)),
+            RequestBody::Rollback {
+                target,
+                reservation,
+            } => apply(target, KeyUpdate::Rollback(ReservationId(*reservation))),
+            RequestBody::Renew {
+                target,
+                reservation,
+            } => apply(target, KeyUpdate::Renew(ReservationId(*reservation))),
+            RequestBody::Reset { target } => {
+                self.update(target, KeyUpdate::Reset, on_evicted)
+                    .map(|(applied, barrier)| {
+                        (
+                            ResponseBody::Refunded {
+                                permits: applied.permits,
+                            },
+                            barrier,
+                        )
+                    })
+            }
+            RequestBody::Usage { target } => self
+                .usage(target, on_evicted)
+                .map(|usage| (ResponseBody::Usage(usage), None)),
+            RequestBody::SetUsage { target, used } => self.set_usage(target, used, on_evicted),
+            RequestBody::SetOverride { target, value } => {
+                self.change_override(target, LayerChange::Set(value), on_evicted)
+            }
+            RequestBody::DeleteOverride { target, layer } => {
+                self.change_override(target, LayerChange::Lift(*layer), on_evicted)
+            }
+            RequestBody::Pause {
+                target,
+                duration_ms,
+            } => self.pause(target, *duration_ms, on_evicted),
+            RequestBody::GetOverride { target } => self
+                .overrides(target, on_evicted)
+                .map(|entries| (ResponseBody::Overrides { entries }, None)),
+            // Too slow for a worker thread, even without disk I/O. See `Engine::list`.
+            RequestBody::List(_) => Err(NotExecuted::Deferred),
+            RequestBody::Check(_)
+            | RequestBody::Peek(_)
+            | RequestBody::ReplicaRoutes { .. }
+            | RequestBody::Wait(_)
+            | RequestBody::Abandon { .. } => {
+                let reason = "the request is not a command".into();
+                Err(WireError::Malformed { reason }.into())
+            }
+        };
+
+        match result {
+            Ok((response, barrier)) => {
+                observe_leases(body, &response);
+                Some((response, barrier))
+            }
+            Err(NotExecuted::Deferred) => None,
+            Err(NotExecuted::Rejected(error)) => {
+                // Only checks count as errors: settling an expired reservation, say, is routine.
+                if body.claimed_check().is_some() {
+                    self.counters.record_errors(1);
+                }
+                Some((ResponseBody::Failed(error), None))
+            }
+        }
+    }
+
+    /// Decides `request` like a check. If permits were counted, also opens a reservation for them
+    /// and returns its ID. See [`RequestBody::Reserve`] for repeated requests.
+    fn reserve(
+        &self,
+        request: &CheckRequest<'_>,
+        reservation: ReservationRequest,
+        on_evicted: OnEvicted,
+    ) -> Result<PendingResponse, NotExecuted> {
+        let (pending, claimed) = self.decide_with_claim(request, on_evicted, |policy| {
+            let ttl_ms = validate_ttl(&policy.policy, reservation.ttl_ms)?;
+            Ok(Claim::Reservation(ReservationRequest {
+                ttl_ms,
+                ..reservation
+            }))
+        })?;
+        let response = match pending.decision {
+            Ok(decision) => ResponseBody::Reserved {
+                decision,
+                reservation: claimed.reservation.map(|id| id.0),
+            },
+            Err(error) => ResponseBody::Failed(error),
+        };
+        Ok((response, pending.barrier))
+    }
+
+    /// See [`RequestBody::Lease`].
+    fn lease(
+        &self,
+        request: &CheckRequest<'_>,
+        want: u64,
+        on_evicted: OnEvicted,
+    ) -> Result<PendingResponse, NotExecuted> {
+        let claim = Claim::Lease(want.saturating_sub(request.cost));
+        let (pending, claimed) = self.decide_with_claim(request, on_evicted, |_| Ok(claim))?;
+        let response = match pending.decision {
+            Ok(decision) => ResponseBody::Leased {
+                decision,
+                extra: claimed.lease.extra,
+                valid_for_ms: claimed.lease.valid_for_ms,
+            },
+            Err(error) => ResponseBody::Failed(error),
+        };
+        Ok((response, pending.barrier))
+    }
+
+    fn decide_with_claim(
+        &self,
+        request: &CheckRequest<'_>,
+        on_evicted: OnEvicted,
+        claim: impl FnOnce(&ActivePolicy) -> Result<Claim, WireError>,
+    ) -> Result<(PendingDecision, Claimed), NotExecuted> {
+        let policy = &*self.served_policy(&request.target)?;
+        let query = self
+            .resolver
+            .key_query(policy, request.target.key, request.cost)?;
+        let context = self
+            .decider
+            .context(CheckMode::Consume, on_evicted)
+            .with_claim(claim(policy)?);
+        let check = ResolvedCheck { query, policy };
+        let pending = self
+            .decider
+            .decide(&check, &context)
+            .ok_or(NotExecuted::Deferred)?;
+
+        self.record_decision(&check, &pending, context.now());
+        Ok((pending, context.claimed()))
+    }
+
+    /// Finds the policy of a key whose slot is served here.
+    pub(crate) fn served_policy(
+        &self,
+        target: &PolicyKey<'_>,
+    ) -> Result<Arc<ActivePolicy>, NotExecuted> {
+        // Before the policy lookup, because the owner may know policies that this node does not.
+        if !self
+            .table
+            .slots()
+            .is_served(self.resolver.slot_of(target.key))
+        {
+            return Err(NotExecuted::Deferred);
+        }
+
+        Ok(self.resolver.find_policy(&target.policy)?)
+    }
+
+    /// Counts one decision in its policy's metrics and among the hot keys.
+    pub(crate) fn record_decision(
+        &self,
+        check: &ResolvedCheck<'_>,
+        pending: &PendingDecision,
+        now: SlotTime,
+    ) {
+        CounterBatch::default().record(&check.policy.counters, &pending.decision);
+        // The tracker takes batches, so this is a batch of one check with the index 0.
+        let denials = is_denial(pending).then_some(0).into_iter();
+        let describe = |_| key_sample(check.query.name.key, check, pending);
+        self.hot_keys.record(1, denials, now, describe);
+    }
+
+    /// See [`RequestBody::Refund`] and [`RequestBody::TaggedRefund`].
+    fn refund(
+        &self,
+        target: &PolicyKey<'_>,
+        grant: Grant,
+        on_evicted: OnEvicted,
+    ) -> Result<PendingResponse, NotExecuted> {
+        let (applied, barrier) = self.update(target, KeyUpdate::Refund(grant), on_evicted)?;
+        // A refund without a tag may come from a caller of protocol version 1.
+        let response = if applied.is_ignored && grant.tag.is_some() {
+            ResponseBody::RefundIgnored
+        } else {
+            ResponseBody::Refunded {
+                permits: applied.permits,
+            }
+        };
+        Ok((response, barrier))
+    }
+
+    /// Applies a change other than a check. Returns its result, and the commit to wait for.
+    pub(crate) fn update(
+        &self,
+        target: &PolicyKey<'_>,
+        update: KeyUpdate,
+        on_evicted: OnEvicted,
+    ) -> Result<(AppliedUpdate, Option<CommitBarrier>), NotExecuted> {
+        self.check_available(target)?;
+        let policy = self.resolver.find_policy(&target.policy)?;
+        let query = self.resolver.key_query(&policy, target.key, 0)?;
+        if update == KeyUpdate::Reset && !policy.policy.fails_open() {
+            if target.policy.has_unknown_limits() {
+                self.commands
+                    .check_reset_without_limits(query, on_evicted)?;
+            } else {
+                self.commands.check_reset_allowed(query, on_evicted)?;
+            }
+        }
+
+        let applied = self
+            .commands
+            .with_loaded_key(query, on_evicted, |key| key.update(update))?;
+        self.waiters.wake(query.id);
+
+        if let KeyUpdate::Settle(..) = update {
+            simulation::observe(&simulation::SettlementEvent { state: query.id });
+        }
+        let barrier = applied
+            .commit_seq
+            .map(|seq| policy.barrier(seq, query.id.slot()));
+        Ok((applied, barrier))
+    }
+
+    /// See [`RequestBody::SetUsage`].
+    fn set_usage(
+        &self,
+        target: &PolicyKey<'_>,
+        used: &[Option<u64>],
+        on_evicted: OnEvicted,
+    ) -> Result<PendingResponse, NotExecuted> {
+        self.check_available(target)?;
+        let policy = self.resolver.find_policy(&target.policy)?;
+        let query = self.resolver.key_query(&policy, target.key, 0)?;
+        let (replaced, barrier) = self.commands.set_usage(query, used, on_evicted)?;
+        self.waiters.wake(query.id);
+        policy.counters.record_usage_set();
+        Ok((ResponseBody::ReplacedUsage(replaced), barrier))
+    }
+
+    /// See [`RequestBody::SetOverride`] and [`RequestBody::DeleteOverride`].
+    fn change_override(
+        &self,
+        target: &PolicyKey<'_>,
+        change: LayerChange<'_>,
+        on_evicted: OnEvicted,
+    ) -> Result<PendingResponse, NotExecuted> {
+        let is_set = matches!(change, LayerChange::Set(_));
+        self.check_available(target)?;
+        let name = configured_name(&target.policy)?;
+        let policy = match self.resolver.find_policy(&target.policy) {
+            // Overrides outlive their policy. Any policy of the same name will do to delete one.
+            Err(_) if !is_set => {
+                self.resolver
+                    .policies()
+                    .new_inline(name, Limits::UNLIMITED, &self.table.layouts)
+            }
+            found => found?,
+        };
+        if let LayerChange::Set(value) = change
+            && let Some(OverrideLimits::Tier(_)) = value.limits
+            && let Err(reason) = policy.policy.validate_override(value)
+        {
+            let policies = self.resolver.policies().current();
+            let invalid = WireError::InvalidArgument { reason };
+            return Err(policies.refusal(invalid).into());
+        }
+
+        let query = self.resolver.key_query(&policy, target.key, 0)?;
+        let (replaced, barrier) = self.commands.change_override(query, change, on_evicted)?;
+        self.waiters.wake(query.id);
+        policy.counters.record_override_change(is_set);
+        Ok((ResponseBody::ReplacedOverride(replaced), barrier))
+    }
+
+    /// See [`RequestBody::Pause`]. The node that knows the caller's role has applied `max_pause`.
+    fn pause(
+        &self,
+        target: &PolicyKey<'_>,
+        duration_ms: u64,
+        on_evicted: OnEvicted,
+    ) -> Result<PendingResponse, NotExecuted> {
+        self.check_available(target)?;
+        let duration_ms = validate_pause(&target.policy, duration_ms)?;
+        let policy = self.resolver.find_policy(&target.policy)?;
+        let query = self.resolver.key_query(&policy, target.key, 0)?;
+        let barrier = self.commands.pause(query, duration_ms, on_evicted)?;
+        self.waiters.wake(query.id);
+        Ok((ResponseBody::Paused { duration_ms }, barrier))
+    }
+
+    /// See [`RequestBody::GetOverride`].
+    fn overrides(
+        &self,
+        target: &PolicyKey<'_>,
+        on_evicted: OnEvicted,
+    ) -> Result<Vec<OverrideEntry>, NotExecuted> {
+        self.check_available(target)?;
+        configured_name(&target.policy)?;
+        let policy = self.resolver.find_policy(&target.policy)?;
+        let query = self.resolver.key_query(&policy, target.key, 0)?;
+        let values = self
+            .commands
+            .with_loaded_key(query, on_evicted, |key| key.overrides())?;
+        let name = query.name.to_name();
+        Ok(values.into_iter().map(|value| name.entry(value)).collect())
+    }
+
+    /// Returns how much of each limit a key has used: no entry if it is unlimited, and one of
+    /// zeros if it is blocked. Fails if its counts are unavailable.
+    pub(crate) fn usage(
+        &self,
+        target: &PolicyKey<'_>,
+        on_evicted: OnEvicted,
+    ) -> Result<Vec<WireUsage>, NotExecuted> {
+        self.check_available(target)?;
+        let policy = self.resolver.find_policy(&target.policy)?;
+        let query = self.resolver.key_query(&policy, target.key, 0)?;
+        #[expect(
+            clippy::redundant_closure_for_method_calls,
+            reason = "the method's path is not generic over the key's lifetime"
+        )]
+        let usage = self
+            .commands
+            .with_loaded_key(query, on_evicted, |key| key.usage())?;
+        if usage.is_blocked {
+            return Ok(vec![WireUsage::default()]);
+        }
+        Ok(usage.limits.into_iter().map(WireUsage::from).collect())
+    }
+
+    fn check_available(&self, target: &PolicyKey<'_>) -> Result<(), NotExecuted> {
+        self.commands
+            .check_slot_available(self.resolver.slot_of(target.key))
+    }
+}
+
+/// The name of a policy that can have overrides. Fails for an inline policy.
+fn configured_name<'a>(policy: &PolicyRef<'a>) -> Result<&'a str, WireError> {
+    let PolicyRef::Named(name) = policy else {
+        let reason = "an inline policy cannot have overrides; send the key's own limits instead";
+        return Err(WireError::InvalidArgument {
+            reason: reason.to_owned(),
+        });
+    };
+    Ok(name)
+}
+
+/// Returns how long a pause lasts: at most [`MAX_WINDOW_MS`], so that it always ends.
+fn validate_pause(policy: &PolicyRef<'_>, duration_ms: u64) -> Result<u64, WireError> {
+    let reason = match (policy, duration_ms) {
+        (PolicyRef::Inline { .. }, _) => "an inline key cannot be paused; use a configured policy",
+        (PolicyRef::Named(_), 0) => "a pause must last at least 1 ms",
+        (PolicyRef::Named(_), _) => return Ok(duration_ms.min(MAX_WINDOW_MS)),
+    };
+    Err(WireError::InvalidArgument {
+        reason: reason.to_owned(),
+    })
+}
+
+/// Returns the time to live that a reservation gets. Clients know that it is capped at
+/// [`MAX_RESERVATION_TTL`], but not the policy's `max_ttl`, so exceeding that is an error.
+pub(crate) fn validate_ttl(policy: &Policy, ttl_ms: u64) -> Result<u64, WireError> {
+    let ttl_ms = ttl_ms.clamp(1, MAX_RESERVATION_TTL.as_secs() * 1000);
+    match policy.max_ttl.map(|max| max.as_millis()) {
+        Some(max_ms) if u128::from(ttl_ms) > max_ms => Err(WireError::InvalidArgument {
+            reason: format!(
+                "a time to live of {ttl_ms} ms exceeds the policy's max_ttl of {max_ms} ms; ask \
+                 for a shorter one and renew it"
+            ),
+        }),
+        _ => Ok(ttl_ms),
+    }
+}
+
+/// Shows the simulator a command that has leased or refunded permits.
+fn observe_leases(request: &RequestBody<'_>, response: &ResponseBody) {
+    if !simulation::is_active() {
+        return;
+    }
+    let change = match (request, response) {
+        (RequestBody::Refund { cost, .. } | RequestBody::TaggedRefund { cost, .. }, _) => {
+            LeaseChange::Refunded(*cost)
+        }
+        (
+            _,
+            &ResponseBody::Leased {
+                decision,
+                extra: extra @ 1..,
+                valid_for_ms,
+            },
+        ) => LeaseChange::Granted {
+            extra,
+            remaining: decision.remaining,
+            valid_for_ms,
+        },
+        _ => return,
+    };
+    if let Some(target) = request.command_target()
+        && let PolicyRef::Named(policy) = target.policy
+    {
+        simulation::observe(&LeaseEvent {
+            policy: policy.to_owned(),
+            key: target.key.to_owned(),
+            change,
+        });
+    }
+}

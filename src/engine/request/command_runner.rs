@@ -1,0 +1,312 @@
+//! Runs commands on keys whose policy has been resolved: loads evicted keys, turns the table's
+//! errors into responses, and makes pauses and an admin's changes durable.
+
+use std::sync::Arc;
+
+use ratelimit_algorithm::slot_to_real_ms;
+use ratelimit_core::policy::{Durability, KeyOverride, MAX_POLICY_NAME_BYTES, MAX_WINDOW_MS};
+use ratelimit_core::protocol::error::{Outage, WireError};
+use ratelimit_core::types::{Slot, SlotTime};
+
+use crate::request::check::{Decider, OnEvicted};
+use crate::response::{CommitBarrier, NO_QUORUM, OUTAGE_RETRY_MS};
+use crate::state::quarantine::QuarantineManager;
+use crate::state::quorum::CommitQuorum;
+use crate::state::state_store::{StateStore, StateUnavailable};
+use crate::storage::store::StoreOp;
+use crate::table::{KeyQuery, LayerChange, LockedKey, UpdateError};
+
+/// Attempts at an update whose key keeps being evicted before the update can be applied.
+const MAX_UPDATE_ATTEMPTS: usize = 8;
+
+/// Why a command was not executed. Nothing has changed.
+#[derive(Debug)]
+pub(crate) enum NotExecuted {
+    /// The slot is not served here, or the key needs disk I/O and the caller passed
+    /// [`OnEvicted::Defer`].
+    Deferred,
+    Rejected(WireError),
+}
+
+impl From<WireError> for NotExecuted {
+    fn from(error: WireError) -> Self {
+        Self::Rejected(error)
+    }
+}
+
+impl From<UpdateError> for NotExecuted {
+    fn from(error: UpdateError) -> Self {
+        Self::Rejected(match error {
+            UpdateError::NotLoaded { .. } | UpdateError::Full | UpdateError::NotServed => {
+                return Self::Deferred;
+            }
+            UpdateError::UntrustedClock => WireError::CountsUnavailable {
+                cause: Outage::UntrustedClock,
+                retry_ms: OUTAGE_RETRY_MS,
+            },
+            UpdateError::Quarantined { retry_after_ms } => WireError::CountsUnavailable {
+                cause: Outage::Quarantine,
+                retry_ms: slot_to_real_ms(retry_after_ms),
+            },
+            UpdateError::LimitCount { .. } | UpdateError::ConcurrencyUsage => {
+                WireError::InvalidArgument {
+                    reason: error.to_string(),
+                }
+            }
+            UpdateError::NewKeyRefused(cause) => WireError::NewKeyRefused { cause },
+            UpdateError::UnknownReservation(_) => WireError::UnknownReservation,
+        })
+    }
+}
+
+impl From<NotExecuted> for WireError {
+    fn from(not_executed: NotExecuted) -> Self {
+        match not_executed {
+            NotExecuted::Deferred => Self::Unavailable,
+            NotExecuted::Rejected(error) => error,
+        }
+    }
+}
+
+/// The counterpart of [`Decider`] for everything but checks.
+#[derive(Debug)]
+pub(crate) struct CommandRunner {
+    states: Arc<StateStore>,
+    quorum: Arc<dyn CommitQuorum>,
+    quarantine: Arc<QuarantineManager>,
+    decider: Decider,
+}
+
+impl CommandRunner {
+    pub(crate) fn new(
+        states: &Arc<StateStore>,
+        quorum: &Arc<dyn CommitQuorum>,
+        quarantine: &Arc<QuarantineManager>,
+        decider: &Decider,
+    ) -> Self {
+        Self {
+            states: Arc::clone(states),
+            quorum: Arc::clone(quorum),
+            quarantine: Arc::clone(quarantine),
+            decider: decider.clone(),
+        }
+    }
+
+    /// Checks that the slot is served here and has a quorum, and that the storage works.
+    pub(crate) fn check_slot_available(&self, slot: Slot) -> Result<(), NotExecuted> {
+        if !self.states.table().slots().is_served(slot) {
+            return Err(NotExecuted::Deferred);
+        }
+        if self.quorum.lacks_quorum(slot) {
+            return Err(NO_QUORUM.into());
+        }
+        if self.states.fail_stop().is_tripped() {
+            return Err(WireError::StorageFailed.into());
+        }
+        Ok(())
+    }
+
+    /// Runs `operation` under the key's lock, and again after loading the key if it was evicted.
+    pub(crate) fn with_loaded_key<T>(
+        &self,
+        mut query: KeyQuery<'_>,
+        on_evicted: OnEvicted,
+        operation: impl Fn(&mut LockedKey<'_>) -> Result<T, UpdateError>,
+    ) -> Result<T, NotExecuted> {
+        let _guard = self.states.fail_stop().trip_on_panic(StoreOp::Request);
+        for _ in 0..MAX_UPDATE_ATTEMPTS {
+            let now = self.states.now();
+            // The lock is released at the end of this statement, before any disk I/O.
+            let attempt = self
+                .states
+                .table()
+                .lock_key(now, &query)
+                .and_then(|mut key| operation(&mut key));
+            match attempt {
+                Ok(result) => return Ok(result),
+                Err(error) => self.prepare_retry(error, &mut query, now, on_evicted)?,
+            }
+        }
+        Err(self.decider.table_full().into())
+    }
+
+    /// Loads the key or frees capacity for it, if `error` asks for that, so that the caller can
+    /// retry. Any other error is final.
+    pub(crate) fn prepare_retry(
+        &self,
+        error: UpdateError,
+        query: &mut KeyQuery<'_>,
+        now: SlotTime,
+        on_evicted: OnEvicted,
+    ) -> Result<(), NotExecuted> {
+        match (error, on_evicted) {
+            (UpdateError::NotLoaded { generation }, OnEvicted::Load) => {
+                let loaded = self.states.load_evicted(query.id, generation, now);
+                if loaded == Err(StateUnavailable::Damaged) {
+                    return Err(NotExecuted::Deferred);
+                }
+                query.absent_at = loaded.map_err(|cause| self.decider.unavailable_error(cause))?;
+                Ok(())
+            }
+            (UpdateError::Full, OnEvicted::Load) => {
+                let freed = self.states.try_free_capacity_for(query.id);
+                Ok(freed.map_err(|cause| self.decider.unavailable_error(cause))?)
+            }
+            _ => Err(error.into()),
+        }
+    }
+
+    /// Rejects the reset of a key that would stay quarantined: a reset ends the key's own
+    /// quarantine, but not that of its slot.
+    pub(crate) fn check_reset_allowed(
+        &self,
+        query: KeyQuery<'_>,
+        on_evicted: OnEvicted,
+    ) -> Result<(), NotExecuted> {
+        let table = self.states.table();
+        if table
+            .quarantines()
+            .slot_left_ms(query.id.slot(), MAX_WINDOW_MS, self.states.now())
+            == 0
+        {
+            return Ok(());
+        }
+        #[expect(
+            clippy::redundant_closure_for_method_calls,
+            reason = "the method's path is not generic over the key's lifetime"
+        )]
+        let key = self.with_loaded_key(query, on_evicted, |key| key.inspect())?;
+        if key.slot_quarantine_ms == 0 {
+            return Ok(());
+        }
+        let remaining_s = slot_to_real_ms(key.slot_quarantine_ms).div_ceil(1000);
+        let reason = format!(
+            "the key's slot may have lost counts and is quarantined; the key stays denied for \
+             {remaining_s} s more, unless an admin sets its usage"
+        );
+        Err(WireError::CommandRefused { reason }.into())
+    }
+
+    /// Like [`check_reset_allowed`](Self::check_reset_allowed), for the reset of an inline key that
+    /// does not name the key's limits.
+    pub(crate) fn check_reset_without_limits(
+        &self,
+        query: KeyQuery<'_>,
+        on_evicted: OnEvicted,
+    ) -> Result<(), NotExecuted> {
+        if !self.with_loaded_key(query, on_evicted, |key| key.may_be_quarantined())? {
+            return Ok(());
+        }
+        let reason = "nothing was reset: the key may have lost counts, and a reset cannot end the \
+                      quarantine of an inline key; it ends one window after the loss"
+            .to_owned();
+        Err(WireError::CommandRefused { reason }.into())
+    }
+
+    /// Replaces the usage of the limits that have a value in `used`. Returns the earlier usage of
+    /// all limits.
+    pub(crate) fn set_usage(
+        &self,
+        query: KeyQuery<'_>,
+        used: &[Option<u64>],
+        on_evicted: OnEvicted,
+    ) -> Result<(Vec<u64>, Option<CommitBarrier>), NotExecuted> {
+        self.change_synced(query, on_evicted, |key| {
+            let before = key.inspect()?.usage.limits;
+            let replaced = before.iter().map(|limit| limit.used).collect();
+            Ok((replaced, key.set_usage(used)?))
+        })
+    }
+
+    /// Validates and sets one layer of a key, or lifts it. Returns what the layer held.
+    pub(crate) fn change_override(
+        &self,
+        query: KeyQuery<'_>,
+        change: LayerChange<'_>,
+        on_evicted: OnEvicted,
+    ) -> Result<(Option<KeyOverride>, Option<CommitBarrier>), NotExecuted> {
+        if let LayerChange::Set(value) = change {
+            let limits = query
+                .policy
+                .validate_override(value)
+                .map_err(|reason| WireError::InvalidArgument { reason })?;
+            if !query.name.to_name().is_storable() {
+                let reason = format!(
+                    "an override needs a policy name of at most {MAX_POLICY_NAME_BYTES} bytes; \
+                     shorten it"
+                );
+                return Err(WireError::InvalidArgument { reason }.into());
+            }
+            // A quarantine must outlast the override's windows, so the longest is persisted first.
+            // Rounding it up spares most overrides that extra sync.
+            let window_ms = limits.unwrap_or(query.limits).longest_window_ms();
+            if window_ms > self.quarantine.longest_window_ms() {
+                self.quarantine
+                    .record_window(window_ms.next_power_of_two())
+                    .map_err(|_| WireError::StorageFailed)?;
+            }
+        }
+        self.change_synced(query, on_evicted, |key| key.change_override(change))
+    }
+
+    /// Blocks a key for at least `duration_ms`.
+    pub(crate) fn pause(
+        &self,
+        query: KeyQuery<'_>,
+        duration_ms: u64,
+        on_evicted: OnEvicted,
+    ) -> Result<Option<CommitBarrier>, NotExecuted> {
+        let ((), barrier) = self.change_synced(query, on_evicted, |key| {
+            let commit_seq = key.pause(duration_ms)?;
+            Ok(((), commit_seq))
+        })?;
+        Ok(barrier)
+    }
+
+    /// Applies a pause or an admin's change to a key. Unlike counts, these are not restored by
+    /// later traffic, so they wait for a sync whatever the policy's durability.
+    fn change_synced<T>(
+        &self,
+        mut query: KeyQuery<'_>,
+        on_evicted: OnEvicted,
+        change: impl Fn(&mut LockedKey<'_>) -> Result<(T, Option<u64>), UpdateError>,
+    ) -> Result<(T, Option<CommitBarrier>), NotExecuted> {
+        query.journaled = self.states.is_persistent();
+        let (replaced, commit_seq) = self.with_loaded_key(query, on_evicted, change)?;
+        let barrier = commit_seq.map(|commit| CommitBarrier {
+            commit,
+            durability: Durability::Fsync,
+            slot: query.id.slot(),
+            fails_open: false,
+        });
+        Ok((replaced, barrier))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::panic::{AssertUnwindSafe, catch_unwind};
+
+    use super::*;
+    use crate::storage::memory::MemoryStore;
+    use crate::test_util::{check, open_on, policies};
+
+    #[tokio::test]
+    async fn an_embedded_engine_grants_nothing_after_a_panic_in_the_table() {
+        let engine = open_on(
+            &Arc::new(MemoryStore::new()),
+            &policies(Durability::Process),
+        );
+        assert_eq!(check(&engine, 0..1), [Ok(true)]);
+
+        let policies = engine.policies().current();
+        let query = engine
+            .resolver()
+            .key_query(policies.named("api").unwrap(), "key", 0)
+            .unwrap();
+        let runner = engine.executor().commands;
+        let broken = || runner.with_loaded_key::<()>(query, OnEvicted::Load, |_| panic!("a bug"));
+        catch_unwind(AssertUnwindSafe(broken)).unwrap_err();
+        assert_eq!(check(&engine, 0..1), [Err(WireError::StorageFailed)]);
+    }
+}

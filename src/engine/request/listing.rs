@@ -1,0 +1,283 @@
+//! Builds one page of a listing of overrides or usage, from all slots that this node serves.
+//!
+//! A slot is either read completely, up to where the page ends, or stays in the cursor. So an
+//! outage can end a listing with an error, but never makes it shorter.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use ratelimit_core::policy::{OverrideEntry, OverrideLayer};
+use ratelimit_core::protocol::client::{MAX_BATCH_SIZE, ResponseBody, WireUsage};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::listing::{
+    Cursor, ListEntry, ListFilter, ListRequest, OverrideFilter, UsageFilter, WireUsageEntry,
+};
+use ratelimit_core::types::{Slot, SlotSet, StateId, policy_tag};
+
+use crate::policy::registry::{PolicyRegistry, PolicySnapshot};
+use crate::request::command_runner::{CommandRunner, NotExecuted};
+use crate::response::CommitBarrier;
+use crate::state::state_store::StateStore;
+use crate::table::{IdRange, IndexQuery, KeyCopy, Property, RowStore as _, SlotReader};
+
+/// A page ends at this size, so that it fits in a frame with its last key and its cursor.
+const MAX_PAGE_BYTES: usize = 48 << 10;
+
+/// A page ends after this many keys or reads of the store, even if the filter has selected nothing.
+/// They bound the time that it takes.
+const MAX_VISITS: usize = 8192;
+const MAX_READS: usize = 1024;
+
+/// Answers one [`ListRequest`].
+#[derive(Debug)]
+pub(crate) struct Listing<'a> {
+    states: &'a StateStore,
+    commands: &'a CommandRunner,
+    policies: Arc<PolicySnapshot>,
+    request: &'a ListRequest,
+    query: IndexQuery,
+}
+
+/// A page under construction, and the work that it has taken.
+#[derive(Debug, Default)]
+struct PartialPage {
+    entries: Vec<ListEntry>,
+    /// One for each replicated slot that was read.
+    barriers: Vec<CommitBarrier>,
+    bytes: usize,
+    visits: usize,
+    reads: usize,
+}
+
+impl PartialPage {
+    fn push(&mut self, entry: ListEntry) {
+        self.bytes += postcard::to_stdvec(&entry).map_or(0, |encoded| encoded.len());
+        self.entries.push(entry);
+    }
+
+    /// A key's layers are never split over pages, so there must be room for all of them.
+    fn is_full(&self) -> bool {
+        self.entries.len() + OverrideLayer::ALL.len() > MAX_BATCH_SIZE
+            || self.bytes >= MAX_PAGE_BYTES
+            || self.visits >= MAX_VISITS
+            || self.reads >= MAX_READS
+    }
+}
+
+impl<'a> Listing<'a> {
+    pub(crate) fn new(
+        states: &'a StateStore,
+        commands: &'a CommandRunner,
+        registry: &PolicyRegistry,
+        request: &'a ListRequest,
+    ) -> Self {
+        let (policy, properties) = match &request.filter {
+            ListFilter::Overrides(OverrideFilter { policy, layer }) => {
+                let layers = OverrideLayer::ALL.into_iter();
+                let selected = layers.filter(|&other| layer.is_none_or(|layer| layer == other));
+                (policy.as_ref(), selected.map(Property::Layer).collect())
+            }
+            ListFilter::Usage(filter) => (Some(&filter.policy), vec![Property::Named]),
+        };
+        let query = IndexQuery {
+            properties,
+            policy_tag: policy.map(|name| policy_tag(registry.hasher().policy(name))),
+        };
+        Self {
+            states,
+            commands,
+            policies: Arc::clone(&registry.current()),
+            request,
+            query,
+        }
+    }
+
+    /// Returns the page, and the commits that must be durable before it is sent. Blocks.
+    pub(crate) fn page(&self) -> Result<(ResponseBody, Vec<CommitBarrier>), NotExecuted> {
+        self.validate()?;
+        let start = || Cursor::new(StateId(0), &Slot::all().collect());
+        let cursor = self.request.cursor.clone().unwrap_or_else(start);
+
+        let mut page = PartialPage::default();
+        let mut ended_at = self.read_slot(cursor.position(), &mut page)?;
+        let mut left: SlotSet = cursor.later_slots().clone();
+        for slot in cursor.later_slots().iter() {
+            if ended_at.is_some() {
+                break;
+            }
+            let entry_count = page.entries.len();
+            match self.read_slot(StateId::first_in_slot(slot), &mut page) {
+                Ok(position) => {
+                    ended_at = position;
+                    left.remove(slot);
+                }
+                // The slot has another owner, which a later request will ask.
+                Err(NotExecuted::Deferred) => page.entries.truncate(entry_count),
+                Err(rejected) => return Err(rejected),
+            }
+        }
+
+        let position = ended_at.or_else(|| left.iter().next().map(StateId::first_in_slot));
+        let response = ResponseBody::Page {
+            entries: page.entries,
+            next: position.map(|position| Cursor::new(position, &left)),
+        };
+        Ok((response, page.barriers))
+    }
+
+    fn validate(&self) -> Result<(), WireError> {
+        self.request.filter.validate()?;
+        if let ListFilter::Usage(UsageFilter { policy, .. }) = &self.request.filter
+            && !self.policies.named(policy)?.policy.store_keys
+        {
+            let reason = format!(
+                "policy `{policy}` stores only hashes of its keys, so they cannot be listed; add \
+                 `store_keys = true` to it in limits.toml"
+            );
+            return Err(WireError::InvalidArgument { reason });
+        }
+        Ok(())
+    }
+
+    /// Adds the keys from `first` to the end of its slot. If the page fills up before that, returns
+    /// where to continue.
+    fn read_slot(
+        &self,
+        first: StateId,
+        page: &mut PartialPage,
+    ) -> Result<Option<StateId>, NotExecuted> {
+        let slot = first.slot();
+        let table = self.states.table();
+        self.commands.check_slot_available(slot)?;
+        let reader = SlotReader::open(table, &self.query, slot, self.states.now())
+            .ok_or(NotExecuted::Deferred)?;
+
+        if table.quarantines().has_lost_overrides(slot) {
+            let reason = format!(
+                "slot {slot} has lost its overrides, so the list would be incomplete; import them \
+                 again, then run `ratelimitctl cluster acknowledge-loss`"
+            );
+            return Err(WireError::CommandRefused { reason }.into());
+        }
+        if let ListFilter::Usage(filter) = &self.request.filter {
+            reader.require_complete(&self.policies.named(&filter.policy)?.policy)?;
+        }
+
+        let ended_at = self.read_keys(&reader, first, page);
+        // The slot is about to be replaced with a good copy, which can then be read.
+        if self.states.damaged().contains(slot) {
+            return Err(NotExecuted::Deferred);
+        }
+        if let Some(commit) = reader.confirm()? {
+            page.barriers
+                .push(CommitBarrier::confirmation(commit, slot));
+        }
+        ended_at
+    }
+
+    fn read_keys(
+        &self,
+        reader: &SlotReader<'_>,
+        first: StateId,
+        page: &mut PartialPage,
+    ) -> Result<Option<StateId>, NotExecuted> {
+        let slot = first.slot();
+        for (range, candidates) in reader.candidates(first) {
+            if page.is_full() {
+                return Ok(Some(first.max(*range.ids(slot).start())));
+            }
+            let mut ids = candidates.in_memory;
+            if candidates.has_evicted {
+                page.reads += 1;
+                ids.extend(self.stored_ids(reader, slot, range)?);
+            }
+
+            for &id in ids.range(first..) {
+                if page.is_full() {
+                    return Ok(Some(id));
+                }
+                page.visits += 1;
+                let read_row = || {
+                    page.reads += 1;
+                    self.states.row(id).map_err(|_| WireError::StorageFailed)
+                };
+                if let Some(key) = reader.copy(id, read_row)? {
+                    self.add_key(reader, &key, page)?;
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the ids of the selected rows in a range.
+    fn stored_ids(
+        &self,
+        reader: &SlotReader<'_>,
+        slot: Slot,
+        range: IdRange,
+    ) -> Result<BTreeSet<StateId>, WireError> {
+        let rows = self
+            .states
+            .rows_in(&range.ids(slot))
+            .map_err(|_| WireError::StorageFailed)?;
+        let selected = rows.iter().filter(|(id, row)| reader.selects_row(*id, row));
+        let ids: BTreeSet<_> = selected.map(|(id, _)| *id).collect();
+        if ids.is_empty() {
+            reader.forget_range(range);
+        }
+        Ok(ids)
+    }
+
+    /// Adds what the filter selects of one key. That includes comparing the names of policies,
+    /// because two can have the same tag.
+    fn add_key(
+        &self,
+        reader: &SlotReader<'_>,
+        key: &KeyCopy,
+        page: &mut PartialPage,
+    ) -> Result<(), NotExecuted> {
+        match &self.request.filter {
+            ListFilter::Overrides(filter) => {
+                for entry in key.state.override_entries(key.at) {
+                    if self.selects_override(filter, key, &entry) {
+                        page.push(ListEntry::Override(entry));
+                    }
+                }
+            }
+            ListFilter::Usage(filter) => {
+                let Some(name) = key.state.name().filter(|name| name.policy == filter.policy)
+                else {
+                    return Ok(());
+                };
+                let policy = &self.policies.named(&filter.policy)?.policy;
+                let (tier, usage) = reader.usage(key, &name.key, policy)?;
+                let limits: Vec<_> = usage.into_iter().map(WireUsage::from).collect();
+                if filter.selects(&limits) {
+                    let key = name.key.clone();
+                    page.push(ListEntry::Usage(WireUsageEntry { key, tier, limits }));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn selects_override(
+        &self,
+        filter: &OverrideFilter,
+        key: &KeyCopy,
+        entry: &OverrideEntry,
+    ) -> bool {
+        let keeps_automatic = || {
+            let policy = self.policies.named(&entry.policy);
+            policy.is_ok_and(|active| key.state.layers().keeps_automatic_block(&active.policy))
+        };
+        filter
+            .policy
+            .as_ref()
+            .is_none_or(|name| *name == entry.policy)
+            && filter
+                .layer
+                .is_none_or(|layer| layer == entry.value.layer())
+            && (!entry.value.automatic || keeps_automatic())
+    }
+}

@@ -1,0 +1,13 @@
+//! Answers requests about keys.
+//!
+//! - [`check`] decides a check, and has the fallbacks for when its counts cannot be used.
+//! - [`command`] handles every other request about a key, such as a refund or an override. It
+//!   resolves the policy, and [`command_runner`] applies the change to the table.
+//! - [`wait`] queues the checks that wait for their turn.
+//! - [`listing`] builds one page of overrides or usage.
+
+pub(crate) mod check;
+pub(crate) mod command;
+pub(crate) mod command_runner;
+pub(crate) mod listing;
+pub(crate) mod wait;

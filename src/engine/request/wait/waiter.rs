@@ -1,0 +1,198 @@
+//! One waiter, from its arrival to its answer.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use ratelimit_core::policy::Policy;
+use ratelimit_core::protocol::client::{MAX_WAIT_MS, ResponseBody, WaitRequest};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::types::{MonoTime, ReservationId, StateId};
+use tokio::time::sleep;
+
+use super::queues::Place;
+use crate::clock::mono_now;
+use crate::request::check::{Attempt, MAX_LOAD_ATTEMPTS, ResolvedCheck};
+use crate::request::command::{Executor, PendingResponse, validate_ttl};
+use crate::request::command_runner::NotExecuted;
+use crate::response::PendingDecision;
+use crate::state::state_store::StateUnavailable;
+use crate::table::{ReservationRequest, WaiterQuery};
+
+/// The longest time between the attempts of a head. This is how it notices what sends no wake-up,
+/// such as a lost quorum, a step of the wall clock, or a quarantine that an admin has ended.
+const MAX_RETRY_MS: u64 = 1000;
+
+/// What a waiter does next.
+enum Step {
+    Answer(PendingResponse),
+    /// Sleeps until it is woken or its time is up. A head also has a retry time.
+    Sleep(Option<Duration>),
+}
+
+pub(crate) struct Waiter<'a> {
+    executor: Executor<'a>,
+    request: &'a WaitRequest<'a>,
+    arrived_at: MonoTime,
+    /// `None` until it has to wait, so that waiters of a key with room never hold each other up.
+    place: Option<Place<'a>>,
+    is_time_up: bool,
+}
+
+impl<'a> Waiter<'a> {
+    pub(crate) fn new(executor: Executor<'a>, request: &'a WaitRequest<'a>) -> Self {
+        Self {
+            executor,
+            request,
+            arrived_at: mono_now(),
+            place: None,
+            is_time_up: false,
+        }
+    }
+
+    /// See [`Engine::wait`](crate::Engine::wait).
+    pub(crate) async fn run(mut self) -> Result<PendingResponse, NotExecuted> {
+        let wait_ms = self.request.wait_ms;
+        if wait_ms > MAX_WAIT_MS {
+            let reason =
+                format!("a wait of {wait_ms} ms is too long; ask for at most {MAX_WAIT_MS} ms");
+            return Err(WireError::InvalidArgument { reason }.into());
+        }
+
+        let mut deadline = pin!(sleep(Duration::from_millis(wait_ms.into())));
+        loop {
+            let retry = match self.step().await? {
+                Step::Answer(response) => return Ok(response),
+                Step::Sleep(retry) => retry,
+            };
+            let place = self.place.as_ref().expect("it joins before it sleeps");
+            tokio::select! {
+                biased;
+                () = &mut deadline => self.is_time_up = true,
+                () = place.woken() => {}
+                () = sleep(retry.unwrap_or_default()), if retry.is_some() => {}
+            }
+        }
+    }
+
+    /// Makes attempts until the waiter is decided or must sleep.
+    async fn step(&mut self) -> Result<Step, NotExecuted> {
+        let Executor {
+            resolver, decider, ..
+        } = self.executor;
+        let request = &self.request.check;
+        // The key that was last looked up on disk, and the `absent_at` that this gave.
+        let mut last_load = None;
+        let mut loads = 0;
+        loop {
+            // The policy may have changed since the last attempt. A new IPv6 prefix length even
+            // changes the key, and the waiter then gives up its place in the old key's queue.
+            let policy = self.executor.served_policy(&request.target)?;
+            let mut query = resolver.key_query(&policy, request.target.key, request.cost)?;
+            let key = query.id;
+            self.place.take_if(|place| place.key() != key);
+            if let Some((loaded_key, generation)) = last_load
+                && loaded_key == key
+            {
+                query.absent_at = generation;
+            }
+
+            let check = ResolvedCheck {
+                query,
+                policy: &policy,
+            };
+            let waiter = self.query(&policy.policy, key)?;
+            match decider.attempt(&check, &waiter) {
+                Attempt::NotServed => return Err(NotExecuted::Deferred),
+                Attempt::Decided(pending, reservation) => {
+                    return Ok(self.answer(&check, pending, reservation));
+                }
+                // It tries again after joining: room that appeared just before would not wake it.
+                Attempt::NotYet { .. } if self.place.is_none() => self.join(key)?,
+                Attempt::NotYet { retry_ms } => {
+                    let retry = Duration::from_millis(retry_ms.clamp(1, MAX_RETRY_MS));
+                    return Ok(Step::Sleep(waiter.is_head().then_some(retry)));
+                }
+                Attempt::NeedsDisk(_) if loads == MAX_LOAD_ATTEMPTS => {
+                    return Err(decider.table_full().into());
+                }
+                Attempt::NeedsDisk(outcome) => {
+                    // It joins first, so that later waiters do not overtake it during the load.
+                    if self.place.is_none() && waiter.left_ms > 0 {
+                        self.join(key)?;
+                    }
+                    loads += 1;
+                    match decider.load_off_thread(key, outcome).await {
+                        Ok(generation) => last_load = Some((key, generation)),
+                        Err(StateUnavailable::Damaged) => return Err(NotExecuted::Deferred),
+                        Err(cause) => {
+                            let pending = decider.unavailable(&check, cause);
+                            return Ok(self.answer(&check, pending, None));
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    fn join(&mut self, key: StateId) -> Result<(), WireError> {
+        // A reservation may be cancelled, so its cost is not known to delay those behind it.
+        let known_cost = match self.request.reservation {
+            Some(_) => 0,
+            None => self.request.check.cost,
+        };
+        self.place = Some(self.executor.waiters.join(key, known_cost)?);
+        Ok(())
+    }
+
+    fn query(&self, policy: &Policy, key: StateId) -> Result<WaiterQuery, WireError> {
+        let reservation = match self.request.reservation {
+            Some(terms) => Some(ReservationRequest {
+                id: ReservationId(terms.id),
+                idempotency_key: terms.idempotency_key,
+                ttl_ms: validate_ttl(policy, terms.ttl_ms)?,
+            }),
+            None => None,
+        };
+        let cost_ahead = match &self.place {
+            Some(place) => place.cost_ahead(),
+            None => self.executor.waiters.queued_cost(key),
+        };
+        // A policy in shadow mode must not delay anybody.
+        let left_ms = if self.is_time_up || policy.shadow {
+            0
+        } else {
+            let waited_ms = u64::try_from(self.waited().as_millis()).unwrap_or(u64::MAX);
+            u64::from(self.request.wait_ms).saturating_sub(waited_ms)
+        };
+        Ok(WaiterQuery {
+            reservation,
+            cost_ahead,
+            left_ms,
+        })
+    }
+
+    /// Counts the waiter's one outcome, and builds its response.
+    fn answer(
+        &self,
+        check: &ResolvedCheck<'_>,
+        pending: PendingDecision,
+        reservation: Option<ReservationId>,
+    ) -> Step {
+        self.executor
+            .record_decision(check, &pending, self.executor.decider.now());
+        self.executor.waiters.record_waiting_time(self.waited());
+        let response = match pending.decision {
+            Ok(decision) if self.request.reservation.is_some() => ResponseBody::Reserved {
+                decision,
+                reservation: reservation.map(|id| id.0),
+            },
+            Ok(decision) => ResponseBody::Decisions(vec![Ok(decision)]),
+            Err(error) => ResponseBody::Failed(error),
+        };
+        Step::Answer((response, pending.barrier))
+    }
+
+    fn waited(&self) -> Duration {
+        mono_now().since(self.arrived_at)
+    }
+}

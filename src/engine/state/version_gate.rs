@@ -1,0 +1,167 @@
+//! The cluster versions of one node.
+//!
+//! | version | meaning | comes from |
+//! |---|---|---|
+//! | supported | the newest that the node can read | its release |
+//! | promised | what a release must support to open the data directory | the data directory |
+//! | active | the cluster version, in which the node sends and stores data | the catalog |
+//!
+//! **Invariant**: active ≤ promised ≤ supported. The cluster activates a version only after every
+//! node has promised it, so a node may store whatever it receives.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering};
+
+use parking_lot::Mutex;
+use ratelimit_core::types::{ClusterVersion, VersionRange};
+
+use crate::error::EngineError;
+use crate::options::{EngineOptions, NodeRole};
+use crate::storage::fail_stop::{FailStop, StorageFailed};
+use crate::storage::open::ensure_supported;
+use crate::storage::store::Store;
+
+/// Why a node cannot promise a version.
+#[derive(Debug, thiserror::Error)]
+pub enum PromiseError {
+    #[error("this release does not support cluster version {0}; upgrade it")]
+    Unsupported(ClusterVersion),
+    #[error(transparent)]
+    Storage(#[from] StorageFailed),
+}
+
+impl From<PromiseError> for EngineError {
+    fn from(error: PromiseError) -> Self {
+        Self::DataDirectory(Box::new(error))
+    }
+}
+
+/// Says which encodings a node may use. No version ever goes down.
+#[derive(Debug)]
+pub struct VersionGate {
+    supported: ClusterVersion,
+    /// Locked while a promise is being stored.
+    promised: Mutex<ClusterVersion>,
+    active: AtomicU16,
+    store: Arc<dyn Store>,
+    fail_stop: Arc<FailStop>,
+}
+
+impl VersionGate {
+    /// Reads the store's promise. A cluster node uses the oldest version until it has loaded its
+    /// catalog.
+    pub(crate) fn load(
+        store: &Arc<dyn Store>,
+        fail_stop: &Arc<FailStop>,
+        options: &EngineOptions,
+    ) -> Result<Arc<Self>, EngineError> {
+        let stored = store.promised_version()?;
+        let promised = stored.unwrap_or_else(|| options.initial_version());
+        let path = options.data_dir.clone().unwrap_or_default();
+        ensure_supported(&path, promised, options.supported_version)?;
+        if stored.is_none() {
+            store.put_promised_version(promised)?;
+        }
+
+        let active = match options.role {
+            NodeRole::Standalone => promised,
+            NodeRole::Bootstrap | NodeRole::Join { .. } => ClusterVersion::OLDEST,
+        };
+        Ok(Arc::new(Self {
+            supported: options.supported_version,
+            promised: Mutex::new(promised),
+            active: AtomicU16::new(active.0),
+            store: Arc::clone(store),
+            fail_stop: Arc::clone(fail_stop),
+        }))
+    }
+
+    /// A gate without a disk, at which `version` is active.
+    #[cfg(any(test, feature = "test-util"))]
+    pub fn in_memory(version: ClusterVersion) -> Arc<Self> {
+        Arc::new(Self {
+            supported: version.max(ClusterVersion::NEWEST),
+            promised: Mutex::new(version),
+            active: AtomicU16::new(version.0),
+            store: Arc::new(crate::storage::memory::MemoryStore::volatile()),
+            fail_stop: Arc::new(FailStop::new()),
+        })
+    }
+
+    pub const fn supported(&self) -> ClusterVersion {
+        self.supported
+    }
+
+    pub fn promised(&self) -> ClusterVersion {
+        *self.promised.lock()
+    }
+
+    pub fn active(&self) -> ClusterVersion {
+        ClusterVersion(self.active.load(Ordering::Acquire))
+    }
+
+    pub fn range(&self) -> VersionRange {
+        VersionRange {
+            promised: self.promised(),
+            supported: self.supported,
+        }
+    }
+
+    /// Durably rules out every release that does not support `version`. Blocks on the disk if the
+    /// promise is new, which happens once per upgrade.
+    pub fn promise(&self, version: ClusterVersion) -> Result<(), PromiseError> {
+        if version > self.supported {
+            return Err(PromiseError::Unsupported(version));
+        }
+        let mut promised = self.promised.lock();
+        if version <= *promised {
+            return Ok(());
+        }
+
+        self.fail_stop.check()?;
+        let stored = self.store.put_promised_version(version);
+        stored.map_err(|error| self.fail_stop.trip(error))?;
+        *promised = version;
+        tracing::info!(
+            cluster_version = version.0,
+            "the data directory now requires a release that supports this cluster version"
+        );
+        Ok(())
+    }
+
+    /// Promises `version`, and starts to use it. All other nodes must have promised it.
+    pub fn activate(&self, version: ClusterVersion) -> Result<(), PromiseError> {
+        self.promise(version)?;
+        self.active.fetch_max(version.0, Ordering::AcqRel);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ratelimit_core::policy::PolicySet;
+
+    use super::*;
+    use crate::test_util::{open_engine, options};
+    use crate::{Limiter, LimiterOptions};
+
+    #[tokio::test]
+    async fn an_embedded_limiter_can_be_rolled_back_until_it_is_finalized() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut previous = options(Some(dir.path()), NodeRole::Standalone);
+        previous.supported_version = ClusterVersion(ClusterVersion::NEWEST.0 - 1);
+        let open_previous = || open_engine(&previous, &PolicySet::default());
+        let current = LimiterOptions::at(dir.path(), PolicySet::default());
+        let open_current = || Limiter::open(current.clone()).unwrap();
+
+        open_previous().unwrap().close().await.unwrap();
+        open_current().close().await.unwrap();
+        open_previous().unwrap().close().await.unwrap();
+
+        let limiter = open_current();
+        assert_eq!(limiter.finalize_upgrade().unwrap(), ClusterVersion::NEWEST);
+        limiter.close().await.unwrap();
+        let error = open_previous().unwrap_err().to_string();
+        assert!(error.contains("cannot be rolled back"), "{error}");
+    }
+}

@@ -1,0 +1,278 @@
+//! The engine's counters, and the snapshots of them that the metrics endpoint exports.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use ratelimit_core::protocol::client::WireSource;
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::telemetry::HistogramSnapshot;
+
+use crate::response::CheckResult;
+use crate::table::KeyBudget;
+
+/// Why a request was answered by `on_failure` instead of by its counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DegradedReason {
+    StorageFailed,
+    /// Counts may have been lost, and could still count towards a limit.
+    Quarantine,
+    NoQuorum,
+    OwnerUnreachable,
+    /// The key has a calendar quota, and the wall clock cannot be trusted.
+    UntrustedClock,
+}
+
+impl DegradedReason {
+    /// All reasons, in declaration order.
+    pub const ALL: [Self; 5] = [
+        Self::StorageFailed,
+        Self::Quarantine,
+        Self::NoQuorum,
+        Self::OwnerUnreachable,
+        Self::UntrustedClock,
+    ];
+
+    /// The value of the metric label.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::StorageFailed => "storage_failed",
+            Self::Quarantine => "quarantine",
+            Self::NoQuorum => "no_majority",
+            Self::OwnerUnreachable => "owner_unreachable",
+            Self::UntrustedClock => "untrusted_clock",
+        }
+    }
+}
+
+/// The checks of one policy that this node has answered. Forwarded checks are counted by the node
+/// that decides them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PolicyMetrics {
+    pub policy: String,
+    pub allowed: u64,
+    pub denied: u64,
+    /// The part of `denied` whose keys are blocked.
+    pub blocked: u64,
+    /// Allowed only because the policy is in shadow mode.
+    pub shadow_denied: u64,
+    /// Answered by `on_failure`.
+    pub degraded: u64,
+    /// All degraded decisions, including peeks, in the order of [`DegradedReason::ALL`].
+    pub degraded_by_reason: [DegradedCounts; DegradedReason::ALL.len()],
+    /// Denials that have blocked their key, because the policy has `block_for`.
+    pub blocks_started: u64,
+    /// Checks refused because of `max_keys` or low disk space.
+    pub new_keys_refused: u64,
+    pub overrides_set: u64,
+    pub overrides_deleted: u64,
+    /// Times that an admin has set a key's usage.
+    pub usages_set: u64,
+}
+
+/// Degraded decisions by outcome.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct DegradedCounts {
+    pub allowed: u64,
+    /// Rejected with an error, because the policy fails closed.
+    pub denied: u64,
+}
+
+/// Latency histograms of the group commit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct CommitLatencies {
+    /// From collecting the dirty states to the end of the write.
+    pub total: HistogramSnapshot,
+    pub writes: HistogramSnapshot,
+    /// One sync can cover several commits.
+    pub syncs: HistogramSnapshot,
+}
+
+/// Node-wide counters since the process started. Other grants and denials are counted by the table.
+#[derive(Debug, Default)]
+pub struct EngineCounters {
+    unlimited: AtomicU64,
+    blocked: AtomicU64,
+    degraded: AtomicU64,
+    errors: AtomicU64,
+    overloaded: AtomicU64,
+}
+
+impl EngineCounters {
+    /// Counts a check of a key that is unlimited or blocked.
+    pub(crate) fn record_uncounted(&self, granted: bool) {
+        let counter = if granted {
+            &self.unlimited
+        } else {
+            &self.blocked
+        };
+        counter.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn unlimited(&self) -> u64 {
+        self.unlimited.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn blocked(&self) -> u64 {
+        self.blocked.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn record_degraded(&self) {
+        self.degraded.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn record_errors(&self, count: u64) {
+        self.errors.fetch_add(count, Ordering::Relaxed);
+    }
+
+    /// Counts a request that was rejected because a limit of the node was reached.
+    pub fn record_overload(&self) {
+        self.overloaded.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub fn degraded(&self) -> u64 {
+        self.degraded.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn errors(&self) -> u64 {
+        self.errors.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn overloaded(&self) -> u64 {
+        self.overloaded.load(Ordering::Relaxed)
+    }
+}
+
+/// The counters behind [`PolicyMetrics`]. They survive policy reloads.
+#[derive(Debug, Default)]
+pub(crate) struct PolicyCounters {
+    pub(crate) key_budget: KeyBudget,
+    allowed: AtomicU64,
+    denied: AtomicU64,
+    blocked: AtomicU64,
+    shadow_denied: AtomicU64,
+    degraded: AtomicU64,
+    /// `[allowed, denied]`, indexed by [`DegradedReason`].
+    degraded_by_reason: [[AtomicU64; 2]; DegradedReason::ALL.len()],
+    blocks_started: AtomicU64,
+    new_keys_refused: AtomicU64,
+    overrides_set: AtomicU64,
+    overrides_deleted: AtomicU64,
+    usages_set: AtomicU64,
+}
+
+impl PolicyCounters {
+    pub(crate) fn snapshot(&self, policy: &str) -> PolicyMetrics {
+        let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let blocked = load(&self.blocked);
+        let by_reason = self.degraded_by_reason.each_ref();
+        PolicyMetrics {
+            policy: policy.to_owned(),
+            allowed: load(&self.allowed),
+            denied: load(&self.denied) + blocked,
+            blocked,
+            shadow_denied: load(&self.shadow_denied),
+            degraded: load(&self.degraded),
+            degraded_by_reason: by_reason.map(|[allowed, denied]| DegradedCounts {
+                allowed: load(allowed),
+                denied: load(denied),
+            }),
+            blocks_started: load(&self.blocks_started),
+            new_keys_refused: load(&self.new_keys_refused),
+            overrides_set: load(&self.overrides_set),
+            overrides_deleted: load(&self.overrides_deleted),
+            usages_set: load(&self.usages_set),
+        }
+    }
+
+    pub(crate) fn record_block_started(&self) {
+        self.blocks_started.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn new_keys_refused(&self) -> u64 {
+        self.new_keys_refused.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn record_new_key_refused(&self) {
+        self.new_keys_refused.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Counts an override that was set, or else deleted.
+    pub(crate) fn record_override_change(&self, was_set: bool) {
+        let counter = if was_set {
+            &self.overrides_set
+        } else {
+            &self.overrides_deleted
+        };
+        counter.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn record_usage_set(&self) {
+        self.usages_set.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn record_degraded_reason(&self, reason: DegradedReason, was_allowed: bool) {
+        let [allowed, denied] = &self.degraded_by_reason[reason as usize];
+        let counter = if was_allowed { allowed } else { denied };
+        counter.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Counts a degraded check that is not part of a [`CounterBatch`].
+    pub(crate) fn record_degraded_check(&self) {
+        self.degraded.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+/// Accumulates the results of a batch locally, so that a check costs no write to shared memory.
+/// Flushes when the policy changes and on drop.
+#[derive(Debug, Default)]
+pub(crate) struct CounterBatch<'a> {
+    target: Option<&'a PolicyCounters>,
+    allowed: u64,
+    denied: u64,
+    blocked: u64,
+    shadow_denied: u64,
+    degraded: u64,
+}
+
+impl<'a> CounterBatch<'a> {
+    /// Counts one check, unless it failed.
+    #[inline]
+    pub(crate) fn record(&mut self, counters: &'a PolicyCounters, result: &CheckResult) {
+        if !self.target.is_some_and(|old| std::ptr::eq(old, counters)) {
+            self.flush();
+            self.target = Some(counters);
+        }
+        match result {
+            Ok(decision) if decision.source == WireSource::Degraded => self.degraded += 1,
+            Err(WireError::CountsUnavailable { .. }) => self.degraded += 1,
+            Ok(decision) if decision.shadow_denied => self.shadow_denied += 1,
+            Ok(decision) if decision.allowed => self.allowed += 1,
+            Ok(decision) if decision.source == WireSource::Blocked => self.blocked += 1,
+            Ok(_) | Err(WireError::CostAboveLimit { .. }) => self.denied += 1,
+            Err(_) => {}
+        }
+    }
+
+    fn flush(&mut self) {
+        let Some(target) = self.target.take() else {
+            return;
+        };
+        for (shared, local) in [
+            (&target.allowed, &mut self.allowed),
+            (&target.denied, &mut self.denied),
+            (&target.blocked, &mut self.blocked),
+            (&target.shadow_denied, &mut self.shadow_denied),
+            (&target.degraded, &mut self.degraded),
+        ] {
+            let count = std::mem::take(local);
+            if count > 0 {
+                shared.fetch_add(count, Ordering::Relaxed);
+            }
+        }
+    }
+}
+
+impl Drop for CounterBatch<'_> {
+    fn drop(&mut self) {
+        self.flush();
+    }
+}
