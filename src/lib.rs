@@ -26,6 +26,8 @@
 //! | `algorithm` | the sliding window and the other types of limit, without I/O |
 //! | `core` | types, policies, routing, wire messages, and the API's traits and errors |
 //!
+//! `src/algorithm/lib.rs` explains the sliding window, and proves its bound.
+//!
 //! ## A check, from the socket to the WAL and back
 //!
 //! 1. `src/server/quic` reads a stream and batches all checks that have arrived. Like every

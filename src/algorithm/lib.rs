@@ -1,9 +1,49 @@
 //! The rate-limiting algorithms, and the state that they keep for a key.
 //!
-//! This module does no I/O and reads no clock; the current time is always an argument.
+//! This crate does no I/O and reads no clock; the current time is always an argument.
+//!
+//! # The sliding window
+//!
+//! "2 per minute" means at most two grants in *any* minute, not in each minute of the clock:
+//!
+//! ```
+//! use ratelimit_algorithm::KeyState;
+//! use ratelimit_core::policy::Limits;
+//! use ratelimit_core::types::SlotTime;
+//!
+//! let limits: Limits = "2/min".parse().unwrap();
+//! let mut key = KeyState::new();
+//! let mut is_granted_at = |second: u64| {
+//!     let now = SlotTime::from_ms(second * 1000);
+//!     key.check(&limits, 1, now).unwrap().granted
+//! };
+//!
+//! assert!(is_granted_at(50));
+//! assert!(is_granted_at(55));
+//! assert!(!is_granted_at(61)); // A fixed window would have started afresh.
+//! assert!(is_granted_at(111)); // The first grant is over a minute old.
+//! assert!(!is_granted_at(112)); // The second is not.
+//! ```
+//!
+//! A key counts its grants in *buckets* of time. Up to a limit of 64 permits, a bucket is one
+//! millisecond wide, so the key has an exact log. Above that, it is 1/120 of the window, which
+//! bounds the memory of a key whatever its limit.
+//!
+//! A request is granted if its cost, plus the permits in every bucket that overlaps the last
+//! window, is at most the limit. The oldest of those buckets counts in full, even if part of it has
+//! left the window. So a permit may return up to one bucket late, but never early.
+//!
+//! ## Why no window exceeds the limit
+//!
+//! Take any interval `(s, s + window]`, and let `t` be the time of its last grant. Every other
+//! grant in it was made after `s`, and `s >= t - window`. So the buckets of all those grants
+//! overlapped the window that ended at `t`, and were in the sum when that last grant was decided.
+//! That sum, with the last grant's cost, was at most the limit.
+//!
+//! # Where things are
 //!
 //! Each type of limit implements [`counter::Counter`] in a file of its own, whose documentation
-//! states its guarantee and proves it:
+//! states its guarantee:
 //!
 //! - [`window`]: the sliding window. Start here.
 //! - [`token_bucket`]: a rate with bursts (GCRA).

@@ -6,8 +6,7 @@
 //! full, even though part of it may have left the window.
 //!
 //! **Invariant**: the permits granted in any interval `(s, s + window]` are at most the limit.
-//! Proof: let `t` be the time of the last grant in the interval. Every other grant in it happened
-//! after `s >= t - window`, so its bucket was part of the sum when the grant at `t` was decided.
+//! The [crate's documentation](crate) has the proof, and an example.
 
 use ratelimit_core::policy::{Limit, MAX_LEASE_MS};
 use ratelimit_core::types::{Grant, SlotTime};
