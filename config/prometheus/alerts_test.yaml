@@ -395,12 +395,6 @@ tests:
         values: 0+1000x15
       - series: 'ratelimit_envoy_check_duration_seconds_bucket{job="a", instance="envoy", le="+Inf"}'
         values: 0+1000x15
-      - series: 'ratelimit_gubernator_check_duration_seconds_bucket{job="a", instance="gubernator", le="0.1"}'
-        values: 0+980x15
-      - series: 'ratelimit_gubernator_check_duration_seconds_bucket{job="a", instance="gubernator", le="0.5"}'
-        values: 0+1000x15
-      - series: 'ratelimit_gubernator_check_duration_seconds_bucket{job="a", instance="gubernator", le="+Inf"}'
-        values: 0+1000x15
       - series: 'ratelimit_resp_check_duration_seconds_bucket{job="a", instance="resp", le="0.1"}'
         values: 0+980x15
       - series: 'ratelimit_resp_check_duration_seconds_bucket{job="a", instance="resp", le="0.5"}'
@@ -429,10 +423,6 @@ tests:
           - exp_labels: { severity: warning, job: a, instance: envoy }
             exp_annotations:
               summary: More than 1% of the requests to envoy take over 100 ms.
-              runbook: src/docs/runbooks/overload.md
-          - exp_labels: { severity: warning, job: a, instance: gubernator }
-            exp_annotations:
-              summary: More than 1% of the requests to gubernator take over 100 ms.
               runbook: src/docs/runbooks/overload.md
           - exp_labels: { severity: warning, job: a, instance: resp }
             exp_annotations:

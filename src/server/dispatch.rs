@@ -51,7 +51,6 @@ pub(crate) enum Frontend {
     Quic,
     Http,
     Envoy,
-    Gubernator,
     Resp,
 }
 

@@ -10,7 +10,7 @@
 //! |---|---|
 //! | [`quic`] | the native protocol, used by the Rust client, `ratelimitctl` and other nodes |
 //! | [`http`] | the REST API, health probes, metrics and the web console |
-//! | [`grpc`] | Envoy's rate limit service and Gubernator's API, on the HTTP listener |
+//! | [`grpc`] | Envoy's rate limit service, on the HTTP listener |
 //! | [`resp`] | the Redis protocol |
 //!
 //! A frontend only decodes requests and encodes responses; it never decides, counts or caches. All

@@ -8,7 +8,7 @@ use distributed_rate_limiter::client::{Client, Error};
 use distributed_rate_limiter::{KeyOverride, Limit};
 use ratelimit_core::protocol::admin::NodeCommand;
 use ratelimit_core::protocol::error::WireError;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::support::http::send;
 use crate::support::{
@@ -73,19 +73,12 @@ impl TestNode {
         send(self.listener("serving HTTP"), start, &headers, body).status
     }
 
-    /// Resets `key` over the protocols that have no admins, naming the policy where they can.
-    fn reset_over_redis_and_gubernator(&self, token: &str, key: &str) {
+    /// Resets `key` over the Redis protocol, which has no admins.
+    fn reset_over_redis(&self, key: &str) {
         let mut redis = TcpStream::connect(self.listener("serving the Redis protocol")).unwrap();
         write!(redis, "DEL {key}\r\n").unwrap();
         let reply = BufReader::new(redis).lines().next().unwrap();
         assert_eq!(reply.unwrap(), ":0");
-
-        let item = json!({
-            "name": "api", "unique_key": key, "limit": 5, "duration": 60_000,
-            "behavior": "RESET_REMAINING",
-        });
-        let body = json!({"requests": [item]}).to_string();
-        assert_eq!(self.http(token, "POST /v1/GetRateLimits", &body), 200);
     }
 }
 
@@ -168,9 +161,9 @@ async fn a_role_has_the_same_permissions_over_every_protocol() {
     assert_eq!(test.http(CLIENT_TOKEN, "PUT /v1/policies", POLICIES), 403);
     assert!(builder.connect_admin().await.is_err());
 
-    // Neither the other protocols nor the refund of a future grant reach a configured policy.
+    // Neither the Redis protocol nor the refund of a future grant reaches a configured policy.
     assert!(client.check("api", "paid").cost(7).await.unwrap().allowed);
-    test.reset_over_redis_and_gubernator(ADMIN_TOKEN, "paid");
+    test.reset_over_redis("paid");
     assert_eq!(client.usage("api", "paid").await.unwrap()[0].used, 7);
 
     let paid = client.check("monthly", "paid").cost(7).await.unwrap();
@@ -209,7 +202,7 @@ async fn every_change_writes_one_line_with_its_actor_and_both_values() {
         .wait_for(r#""actor":"policy file""#)
         .unwrap();
 
-    test.reset_over_redis_and_gubernator(CLIENT_TOKEN, "acme");
+    test.reset_over_redis("acme");
     test.node.stop();
 
     let log = test.node.log();
@@ -232,10 +225,7 @@ async fn every_change_writes_one_line_with_its_actor_and_both_values() {
     );
     assert_eq!(
         summaries(log, "ratelimit_audit::client"),
-        [
-            "anonymous | redis | usage.reset | redis/throttle | acme | 0 | 0 | ok",
-            "search | grpc | usage.reset | gubernator/api | acme | 0 | 0 | ok",
-        ]
+        ["anonymous | redis | usage.reset | redis/throttle | acme | 0 | 0 | ok",]
     );
     for line in log.audit_lines() {
         let expected = (line["protocol"] != "local").then_some("127.0.0.1");

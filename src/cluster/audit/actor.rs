@@ -12,8 +12,6 @@ use ratelimit_transport::tls::{RemoteIdentity, certificate_name};
 pub enum Protocol {
     Quic,
     Http,
-    /// Including the JSON form of a gRPC service.
-    Grpc,
     Redis,
     /// The request comes from the node's own process.
     Local,
@@ -24,7 +22,6 @@ impl Protocol {
         match self {
             Self::Quic => "quic",
             Self::Http => "http",
-            Self::Grpc => "grpc",
             Self::Redis => "redis",
             Self::Local => "local",
         }

@@ -408,6 +408,7 @@ pub enum Namespace {
     Native,
     Http,
     Envoy,
+    /// Reserved. The frontend is gone, but stored rows and older nodes may still name it.
     Gubernator,
     Redis,
 }

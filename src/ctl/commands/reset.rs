@@ -18,8 +18,8 @@ reset. Its open reservations are dropped too, and a pause or a block by `block_f
 Its override stays.
 
 The full name of an inline policy starts with the frontend that received its requests: native/NAME,
-http/NAME, envoy/UNIT, gubernator/NAME or redis/throttle. A client certificate can reset only
-native/NAME; every other policy requires an admin certificate.
+http/NAME, envoy/UNIT or redis/throttle. A client certificate can reset only native/NAME; every
+other policy requires an admin certificate.
 
 A reset cannot lift the quarantine of a whole slot, or of an inline policy's key.
 See `usage --set` and `cluster end-quarantine`.";

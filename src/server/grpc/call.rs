@@ -1,8 +1,7 @@
-//! Building blocks of the Envoy and Gubernator services: deadlines, owned checks and status codes.
+//! Building blocks of the Envoy service: deadlines, owned checks and status codes.
 
 use std::time::Duration;
 
-use ratelimit_cluster::audit::Actor;
 use ratelimit_core::api::OwnedTarget;
 use ratelimit_core::protocol::client::{
     CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody,
@@ -163,28 +162,10 @@ impl GrpcCheck {
             cost: self.cost,
         };
         let timeout = dispatcher.time_until(deadline);
-        refunded_permits(dispatcher.command(&refund, timeout).await)
-    }
-
-    /// Clears all counts of the key.
-    pub(super) async fn reset(
-        &self,
-        actor: &Actor,
-        dispatcher: &Dispatcher,
-        deadline: MonoTime,
-    ) -> Result<(), WireError> {
-        let reset = RequestBody::Reset {
-            target: self.target.get(),
-        };
-        let timeout = dispatcher.time_until(deadline);
-        refunded_permits(dispatcher.change(actor, &reset, timeout).await).map(drop)
-    }
-}
-
-fn refunded_permits(response: ResponseBody) -> Result<u64, WireError> {
-    match response {
-        ResponseBody::Refunded { permits } => Ok(permits),
-        other => Err(other.into_error().unwrap_or(WireError::Unavailable)),
+        match dispatcher.command(&refund, timeout).await {
+            ResponseBody::Refunded { permits } => Ok(permits),
+            other => Err(other.into_error().unwrap_or(WireError::Unavailable)),
+        }
     }
 }
 

@@ -10,7 +10,7 @@ use ratelimit_core::telemetry::LogThrottle;
 use ratelimit_engine::clock::mono_now;
 use tonic::Status;
 
-/// The failures of both gRPC services, including their JSON forms.
+/// The failures of the Envoy service, including its JSON form.
 #[derive(Debug, Default)]
 pub(crate) struct Failures {
     refusals: AtomicU64,
@@ -58,7 +58,7 @@ impl Failures {
                 code = ?status.code(),
                 reason = status.message(),
                 suppressed,
-                "cannot decide an Envoy or Gubernator request; {outcome}"
+                "cannot decide an Envoy request; {outcome}"
             );
         }
     }

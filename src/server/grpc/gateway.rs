@@ -1,4 +1,4 @@
-//! What the JSON forms of the Envoy and Gubernator services have in common.
+//! Protobuf's JSON mapping, and gRPC statuses as JSON.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -87,7 +87,7 @@ pub(super) fn body_error(rejection: BytesRejection) -> Status {
     Status::from_error(rejection.into())
 }
 
-/// A gRPC status, in the format of Gubernator's gateway.
+/// A gRPC status, in the format of grpc-gateway.
 #[derive(Serialize, JsonSchema)]
 pub(super) struct GatewayError<'a> {
     code: i32,

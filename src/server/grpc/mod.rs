@@ -1,5 +1,4 @@
-//! The gRPC services: Envoy's rate limit service and Gubernator's API, both also as JSON, and
-//! `grpc.health.v1`.
+//! The gRPC services: Envoy's rate limit service, which also has a JSON form, and `grpc.health.v1`.
 //!
 //! They form an axum router that is merged into the HTTP listener's.
 
@@ -7,7 +6,6 @@ mod call;
 mod envoy;
 mod failures;
 mod gateway;
-mod gubernator;
 #[cfg(test)]
 mod tests;
 
@@ -35,13 +33,11 @@ use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
 use self::call::{MAX_MESSAGE_BYTES, is_ready};
-pub(crate) use self::envoy::EnvoyCounters;
 use self::envoy::EnvoyService;
+pub(crate) use self::envoy::{EnvoyCounters, describe};
 use self::gateway::gateway_error;
-use self::gubernator::GubernatorService;
 use super::auth::{AccessError, Authenticator};
 use super::dispatch::{Dispatcher, Frontend};
-use super::openapi::Document;
 use super::per_host::{PerHostQuota, QuotaPermit};
 use super::tcp::RemoteAddress;
 
@@ -52,19 +48,16 @@ const MAX_HEALTH_MESSAGE_BYTES: usize = 4096;
 const MAX_TOTAL_MESSAGE_BYTES: usize = 64 * MAX_MESSAGE_BYTES;
 
 /// The services whose health can be queried. The empty name stands for the whole node.
-const HEALTH_SERVICES: [&str; 4] = [
+const HEALTH_SERVICES: [&str; 3] = [
     "",
     "envoy.service.ratelimit.v3.RateLimitService",
-    gubernator::SERVICE_NAME,
     "grpc.health.v1.Health",
 ];
 
 /// The routes that need no token.
-const HEALTH_PATHS: [&str; 5] = [
+const HEALTH_PATHS: [&str; 3] = [
     "/grpc.health.v1.Health/Check",
     "/grpc.health.v1.Health/Watch",
-    "/pb.gubernator.V1/HealthCheck",
-    "/v1/HealthCheck",
     "/healthcheck",
 ];
 
@@ -74,8 +67,6 @@ pub(crate) struct GrpcSetup {
     /// Whether the node is ready, as `/readyz` reports it. `None` until that is known.
     pub(crate) ready: watch::Receiver<Option<bool>>,
     pub(crate) auth: Authenticator,
-    /// Returns milliseconds since the Unix epoch, for Gubernator's `reset_time`.
-    pub(crate) wall_ms: fn() -> u64,
     pub(crate) envoy: Arc<EnvoyCounters>,
     /// Time allowed for receiving a request message.
     pub(crate) message_timeout: Duration,
@@ -88,17 +79,8 @@ pub(crate) fn routes(dispatcher: &Dispatcher, setup: GrpcSetup) -> Router {
     let envoy = Arc::new(envoy);
     let envoy_json = envoy::json_routes(Arc::clone(&envoy), setup.ready.clone());
     let envoy_grpc = envoy::grpc_routes(envoy);
-    let health = HealthService {
-        ready: setup.ready.clone(),
-    };
-
+    let health = HealthService { ready: setup.ready };
     let health = HealthServer::new(health).max_decoding_message_size(MAX_HEALTH_MESSAGE_BYTES);
-    let gubernator = GubernatorService::new(
-        dispatcher.for_frontend(Frontend::Gubernator),
-        setup.ready,
-        setup.wall_ms,
-        Arc::clone(&failures),
-    );
 
     let limiter = Arc::new(MessageLimiter::new(setup.message_timeout));
     let guard = map_request(move |mut request: Request| {
@@ -125,15 +107,9 @@ pub(crate) fn routes(dispatcher: &Dispatcher, setup: GrpcSetup) -> Router {
         }
     });
 
-    let router = gubernator
-        .json_gateway()
-        .merge(envoy_json)
-        .merge(envoy_grpc);
-
     // `Routes::default()` would add a fallback.
-    Routes::from(router)
+    Routes::from(envoy_json.merge(envoy_grpc))
         .add_service(health)
-        .add_service(gubernator)
         .into_axum_router()
         .route_layer(guard)
 }
@@ -289,10 +265,4 @@ const fn health_response(status: ServingStatus) -> HealthCheckResponse {
     HealthCheckResponse {
         status: status as i32,
     }
-}
-
-/// Adds this module's operations to the OpenAPI document.
-pub(crate) fn describe(document: &mut Document) {
-    envoy::describe(document);
-    gubernator::describe(document);
 }

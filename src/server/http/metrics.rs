@@ -379,8 +379,6 @@ fn write_latencies(out: &mut MetricWriter<'_>, dispatcher: &Dispatcher) -> fmt::
         "Time until the checks of an HTTP request are decided and durable.")?;
     out.histogram("ratelimit_envoy_check_duration_seconds", &dispatcher.latencies(Frontend::Envoy),
         "Time until a batch of Envoy checks is decided and durable.")?;
-    out.histogram("ratelimit_gubernator_check_duration_seconds", &dispatcher.latencies(Frontend::Gubernator),
-        "Time until a batch of Gubernator checks is decided and durable.")?;
     out.histogram("ratelimit_resp_check_duration_seconds", &dispatcher.latencies(Frontend::Resp),
         "Time until a batch of Redis protocol checks, such as a pipeline, is decided and durable.")
 }
@@ -398,9 +396,9 @@ fn write_http(out: &mut MetricWriter<'_>, http: &HttpCounters) -> fmt::Result {
 #[rustfmt::skip]
 fn write_envoy(out: &mut MetricWriter<'_>, envoy: &EnvoyCounters) -> fmt::Result {
     out.counter("ratelimit_grpc_refusals", envoy.failures.refusals(),
-        "Envoy requests and Gubernator items that could not be decided, as under overload, and got a marked OVER_LIMIT.")?;
+        "Envoy requests that could not be decided, as under overload, and got a marked OVER_LIMIT.")?;
     out.counter("ratelimit_grpc_errors", envoy.failures.errors(),
-        "Envoy and Gubernator calls that ended in an error, after which the caller may have failed open.")?;
+        "Envoy calls that ended in an error, after which the caller may have failed open.")?;
     out.counter("ratelimit_envoy_unknown_domain_requests", envoy.unknown_domains(),
         "Envoy requests for a domain without rules. They are allowed.")?;
     out.counter("ratelimit_envoy_unmatched_descriptors", envoy.unmatched_descriptors(),

@@ -283,7 +283,6 @@ impl HttpFrontend {
         let grpc_setup = GrpcSetup {
             ready: readiness.clone().spawn_watcher(),
             auth: self.auth.clone(),
-            wall_ms: self.wall_ms,
             envoy: Arc::clone(&envoy),
             message_timeout: self.limits.body_timeout,
         };
@@ -454,7 +453,7 @@ fn reject_other_methods(allowed: &'static str, handlers: MethodRouter) -> Method
     }
 }
 
-/// The 405 response of Gubernator's JSON routes. axum adds the `Allow` header.
+/// The 405 response of Envoy's JSON routes. axum adds the `Allow` header.
 async fn method_not_allowed() -> ApiError {
     Problem::MethodNotAllowed.with_detail("this method is not allowed here; see /openapi.json")
 }

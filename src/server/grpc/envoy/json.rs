@@ -314,7 +314,7 @@ fn value_json(value: &protobuf::Value) -> Value {
 }
 
 /// Adds this module's operations to the OpenAPI document.
-pub(in crate::grpc) fn describe(document: &mut Document) {
+pub(crate) fn describe(document: &mut Document) {
     document
         .operation("post", "/json", "shouldRateLimit")
         .summary("Envoy's ShouldRateLimit as JSON, like envoyproxy/ratelimit's")

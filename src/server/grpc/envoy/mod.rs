@@ -40,7 +40,8 @@ use ratelimit_core::types::{HeaderStyle, MonoTime};
 use ratelimit_engine::{CheckMode, CheckResult};
 use tonic::{Request, Response, Status};
 
-pub(super) use self::json::{describe, json_routes};
+pub(crate) use self::json::describe;
+pub(super) use self::json::json_routes;
 pub(super) use self::proto::grpc_routes;
 use self::response::{
     DAY_MS, DescriptorOutcome, build_refusal, build_response, is_degraded, is_over_limit,
@@ -57,7 +58,6 @@ const MAX_LOGGED_DOMAIN_CHARS: usize = 64;
 /// Counts the requests and descriptors that no policy decides.
 #[derive(Debug, Default)]
 pub(crate) struct EnvoyCounters {
-    /// Shared with the Gubernator service.
     pub(crate) failures: Arc<Failures>,
     unknown_domains: AtomicU64,
     unmatched_descriptors: AtomicU64,

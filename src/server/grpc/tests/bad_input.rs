@@ -61,9 +61,9 @@ async fn empty_or_oversized_request_is_rejected() {
 async fn post_from_a_web_page_is_rejected() {
     let node = TestNode::start(LIMITS).await;
     let mut router = node.router.clone();
+    let json = br#"{"domain":"edge","descriptors":[{"entries":[{"key":"k","value":"v"}]}]}"#;
     for (path, body) in [
-        ("/v1/GetRateLimits", &b"{}"[..]),
-        ("/pb.gubernator.V1/GetRateLimits", &[0; 5]),
+        ("/json", &json[..]),
         (
             "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit",
             &[0; 5],
@@ -86,12 +86,6 @@ async fn incomplete_message_times_out() {
     let mut router = node.router_with_timeout(Duration::from_millis(20));
     for (path, content_type, status, code) in [
         (
-            "/pb.gubernator.V1/GetRateLimits",
-            "application/grpc",
-            200,
-            None,
-        ),
-        (
             "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit",
             "application/grpc",
             200,
@@ -103,7 +97,7 @@ async fn incomplete_message_times_out() {
             200,
             Some("4"),
         ),
-        ("/v1/GetRateLimits", "application/json", 200, None),
+        ("/json", "application/json", 429, None),
     ] {
         // A valid prefix of a message, and then nothing.
         let prefix = stream::iter([Ok::<_, Status>(vec![0, 0, 0, 0, 9, 10])]);
@@ -134,7 +128,7 @@ async fn incomplete_messages_of_one_host_do_not_lock_out_others() {
     for _ in 0..64 {
         let prefix = stream::iter([Ok::<_, Status>(prefix.clone())]);
         let body = Body::from_stream(prefix.chain(stream::pending()));
-        let request = Request::post("/pb.gubernator.V1/GetRateLimits")
+        let request = Request::post("/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit")
             .header("content-type", "application/grpc")
             .extension(remote(1));
         let mut response = Box::pin(router.call(request.body(body).unwrap()));

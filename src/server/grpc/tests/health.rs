@@ -15,7 +15,7 @@ async fn health_follows_readiness() {
         service: service.to_owned(),
     };
     let rls = "envoy.service.ratelimit.v3.RateLimitService";
-    for service in ["", rls, "pb.gubernator.V1"] {
+    for service in ["", rls] {
         let response = client.check(request(service)).await.unwrap().into_inner();
         assert_eq!(response.status(), ServingStatus::Serving, "{service}");
     }

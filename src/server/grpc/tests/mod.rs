@@ -22,9 +22,6 @@ use crate::auth::Authenticator;
 use crate::dispatch::{Dispatcher, Frontend};
 use crate::testing::Server;
 
-/// The fixed wall clock.
-const WALL_MS: u64 = 1_700_000_000_000;
-
 /// A node, and its gRPC router served on a loopback port.
 pub(super) struct TestNode {
     node: Server,
@@ -50,7 +47,6 @@ impl TestNode {
         let setup = GrpcSetup {
             ready: ready.subscribe(),
             auth: Authenticator::default(),
-            wall_ms: || WALL_MS,
             envoy: Arc::clone(&envoy),
             message_timeout: Duration::from_secs(60),
         };
@@ -79,7 +75,6 @@ impl TestNode {
         let setup = GrpcSetup {
             ready: self.ready.subscribe(),
             auth: Authenticator::default(),
-            wall_ms: || WALL_MS,
             envoy: Arc::clone(&self.envoy),
             message_timeout,
         };
@@ -90,11 +85,9 @@ impl TestNode {
         self.node.node().dispatcher()
     }
 
-    /// Returns the number of latency samples for Envoy and for Gubernator.
-    pub(super) fn latency_samples(&self) -> [u64; 2] {
-        let dispatcher = self.dispatcher();
-        [Frontend::Envoy, Frontend::Gubernator]
-            .map(|frontend| dispatcher.latencies(frontend).counts.iter().sum())
+    pub(super) fn latency_samples(&self) -> u64 {
+        let latencies = self.dispatcher().latencies(Frontend::Envoy);
+        latencies.counts.iter().sum()
     }
 
     pub(super) fn channel(&self) -> Channel {

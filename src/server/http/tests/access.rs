@@ -155,10 +155,6 @@ async fn a_client_token_is_required_and_limited_on_every_http_route() {
         { "policy": "billing", "key": "k" },
     ]});
     let inline = json!({ "checks": [{ "policy": "other", "key": "k", "limit": "1/min" }] });
-    let gubernator = json!({ "requests": [
-        { "name": "search-x", "unique_key": "k", "hits": 1, "limit": 2, "duration": 3_600_000 },
-        { "name": "other", "unique_key": "k", "hits": 1, "limit": 2, "duration": 3_600_000 },
-    ]});
     let envoy = json!({ "domain": "edge", "descriptors": [
         { "entries": [{ "key": "billing", "value": "k" }] },
     ]});
@@ -173,7 +169,6 @@ async fn a_client_token_is_required_and_limited_on_every_http_route() {
         ("DELETE /v1/keys/search-eu/k", None),
         ("DELETE /v1/keys/other/k?limit=1/min", None),
         ("GET /v1/policies", None),
-        ("POST /v1/GetRateLimits", Some(&gubernator)),
         ("POST /json", Some(&envoy)),
     ] {
         for token in [None, Some(UNKNOWN)] {
@@ -203,11 +198,6 @@ async fn a_client_token_is_required_and_limited_on_every_http_route() {
         .send("GET /v1/check/search-eu?key=k", Some(SEARCH), None)
         .await;
     assert_eq!(reply.json()["remaining"], 1);
-    let permitted = json!({ "requests": [gubernator["requests"][0]] });
-    let reply = node
-        .send("POST /v1/GetRateLimits", Some(SEARCH), Some(&permitted))
-        .await;
-    assert_eq!(reply.json()["responses"][0]["remaining"], "1");
 
     for (start, status) in [
         ("DELETE /v1/keys/search-eu/k", 204),
@@ -220,7 +210,7 @@ async fn a_client_token_is_required_and_limited_on_every_http_route() {
         let reply = node.send(start, Some(SEARCH_ADMIN), None).await;
         assert_eq!(reply.status, status, "{start}");
     }
-    for path in ["/healthz", "/healthcheck", "/v1/HealthCheck", "/metrics"] {
+    for path in ["/healthz", "/healthcheck", "/metrics"] {
         let reply = node.send(&format!("GET {path}"), None, None).await;
         assert_ne!(reply.status, 401, "{path}");
     }
@@ -283,9 +273,8 @@ async fn envoys_json_endpoint_needs_the_same_token_as_grpc() {
 async fn a_reload_replaces_all_tokens_or_none() {
     let (node, dir) = TestNode::with_tokens();
     let accepts = async |token| {
-        let nothing = json!({ "requests": [] });
-        let reply = node.send("POST /v1/GetRateLimits", Some(token), Some(&nothing));
-        reply.await.status == 200
+        let reply = node.send("GET /v1/check/search-eu?key=k", Some(token), None);
+        reply.await.status != 401
     };
     let write = |file, token| std::fs::write(dir.path().join(file), token).unwrap();
     write(SEARCH, UNKNOWN);
@@ -367,7 +356,7 @@ async fn the_probe_listener_takes_over_monitoring_and_decides_no_checks() {
         ("GET /v1/hot-keys", [true, false]),
         ("GET /v1/check/billing?key=k", [true, false]),
         ("DELETE /v1/keys/billing/k", [true, false]),
-        ("POST /v1/GetRateLimits", [true, false]),
+        ("POST /json", [true, false]),
     ] {
         for (address, is_served) in listeners.into_iter().zip(expected) {
             let mut connection = RawConnection::connect(address).await;

@@ -121,7 +121,7 @@ async fn unknown_content_types_methods_and_paths_are_rejected() {
         ("GET /v1/reservations/t", 405, Some("DELETE")),
         ("GET /v1/check/", 404, None),
         ("POST /", 405, Some("GET, HEAD")),
-        ("PUT /v1/GetRateLimits", 405, Some("POST")),
+        ("PUT /json", 405, Some("POST")),
         ("GET /v2", 404, None),
         ("OPTIONS *", 404, None),
     ] {

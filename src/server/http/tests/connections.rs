@@ -291,7 +291,7 @@ async fn first_health_check_waits_for_the_first_status_query() {
         .status_permits
         .forget_permits(Semaphore::MAX_PERMITS);
     let mut first = server.connect().await;
-    let request = bodiless("GET /v1/HealthCheck", &[]);
+    let request = bodiless("GET /healthcheck", &[]);
     first.send(request.as_bytes()).await;
     assert_eq!(
         server.request(&bodiless("GET /healthz", &[])).await.status,
@@ -299,8 +299,7 @@ async fn first_health_check_waits_for_the_first_status_query() {
     );
     server.backend.status_permits.add_permits(100);
     // The fake backend reports failed storage.
-    let received = first.reply(false).await.unwrap().json();
-    assert_eq!(received["status"], "unhealthy");
+    assert_eq!(first.reply(false).await.unwrap().status, 500);
     assert_eq!(
         server.request(&bodiless("GET /readyz", &[])).await.status,
         503

@@ -44,12 +44,7 @@ async fn document_lists_exactly_the_routes_and_methods() {
     let api = frontend.rest_api(server.dispatcher());
     let (routes, _) = frontend.routes(&api, server.dispatcher(), &server.shutdown_signal());
     let known = routes.iter().map(|route| (route.path, route.methods));
-    let gateways = [
-        ("/json", "POST"),
-        ("/healthcheck", "GET, HEAD"),
-        ("/v1/GetRateLimits", "POST"),
-        ("/v1/HealthCheck", "GET, HEAD"),
-    ];
+    let gateways = [("/json", "POST"), ("/healthcheck", "GET, HEAD")];
     // These share the route of a key.
     let pauses = [
         ("/v1/keys/{policy}/{key}/pause", "POST"),
@@ -171,7 +166,6 @@ async fn real_responses_are_documented() {
     let authorization = &[authorization.as_str()][..];
     let one = "/v1/check/{policy}";
     let key = "/v1/keys/{policy}/{key}";
-    let gateway = "/v1/GetRateLimits";
     for (path, start, headers) in [
         (one, "GET /v1/check/free?key=a", &[][..]),
         (one, "GET /v1/check/deny?key=a", &[]),
@@ -194,9 +188,9 @@ async fn real_responses_are_documented() {
         ("/v1/cluster", "GET /v1/cluster", &[]),
         ("/v1/hot-keys", "GET /v1/hot-keys", &[]),
         ("/v1/hot-keys", "GET /v1/hot-keys", authorization),
-        (gateway, "POST /v1/GetRateLimits", &[]),
-        ("/v1/HealthCheck", "GET /v1/HealthCheck", &[]),
-        ("/v1/HealthCheck", "HEAD /v1/HealthCheck", &[]),
+        ("/json", "POST /json", &[]),
+        ("/healthcheck", "GET /healthcheck", &[]),
+        ("/healthcheck", "HEAD /healthcheck", &[]),
     ] {
         let method = start.split(' ').next().unwrap();
         let reply = server.request(&bodiless(start, headers)).await;
@@ -214,10 +208,8 @@ fn schemas_suit_client_generators() {
     let schemas = &document["components"]["schemas"];
     let limit = &schemas["Check"]["properties"]["limit"];
     assert_eq!(limit["type"], json!(["array", "null"]));
-    for name in ["hits", "algorithm"] {
-        let union = &schemas["RateLimitRequest"]["properties"][name];
-        assert!(!union.as_object().unwrap().contains_key("default"));
-    }
+    let union = &schemas["EnvoyRequest"]["properties"]["hitsAddend"];
+    assert!(!union.as_object().unwrap().contains_key("default"));
 }
 
 #[tokio::test]

@@ -439,7 +439,7 @@ async fn one_batch_of_descriptors_is_one_latency_sample() {
     let node = TestNode::start(LIMITS).await;
     let two = ["remote_address=1.2.3.4", "odd=1"];
     call(&node, &two, 1).await.unwrap();
-    assert_eq!(node.latency_samples(), [1, 0]);
+    assert_eq!(node.latency_samples(), 1);
 }
 
 #[tokio::test]
