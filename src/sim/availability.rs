@@ -11,7 +11,7 @@ use ratelimit_core::types::{Slot, SlotConfig};
 
 use super::machine::Crash;
 use super::network::{LinkQuality, MachineId, MachineLoss};
-use super::recorder::{measurement, violation};
+use super::recorder::{has_violation, measurement, violation};
 use super::time::{Millis, SECOND, now, sleep};
 use super::world::{CLIENT_MACHINE, World};
 
@@ -307,7 +307,7 @@ pub(crate) fn throttled() {
 fn throttle(world: &mut World, span: Millis, max_periods: u64) {
     let mut resumes_at = BTreeMap::new();
     let end = now() + span;
-    while now() < end {
+    while now() < end && !has_violation() {
         for id in world.machines() {
             let resumes_at = resumes_at.entry(id).or_insert(0);
             if *resumes_at <= now() {
