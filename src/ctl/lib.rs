@@ -88,7 +88,7 @@ enum Command {
     /// List the nodes, with their slots and their load
     Ring(commands::ring::RingArgs),
     /// Compare the state of a slot across its replicas
-    Slot(commands::slot::SlotArgs),
+    Slot(commands::debug::slot::SlotArgs),
     /// Create, check, shrink or recover a cluster, set its replicas, or finalize an upgrade
     Cluster(commands::cluster::ClusterArgs),
     /// Back up the policies, overrides, blocks and usage of a running cluster
@@ -96,7 +96,7 @@ enum Command {
     /// Create a single node's data directory from a backup
     Restore(commands::backup::restore::RestoreArgs),
     /// Show the most requested and most denied keys
-    Hot(commands::hot::HotArgs),
+    Hot(commands::debug::hot::HotArgs),
     /// Show a live dashboard of the cluster
     Top(commands::top::TopArgs),
     /// Drain, resume, reweight or remove a node
@@ -104,15 +104,15 @@ enum Command {
     /// Reset a key's usage to zero
     Reset(commands::reset::ResetArgs),
     /// Generate load and measure throughput and latency
-    Load(commands::load::LoadArgs),
+    Load(commands::debug::load::LoadArgs),
     /// Replay an access log to see what a limit would have denied
-    Replay(commands::replay::ReplayArgs),
+    Replay(commands::policy::replay::ReplayArgs),
     /// Inspect or verify a data directory
-    Wal(commands::wal::WalArgs),
+    Wal(commands::debug::wal::WalArgs),
     /// Validate a configuration file
     Config(commands::config::ConfigArgs),
     /// Convert the configuration of envoyproxy/ratelimit to a limits.toml
-    Import(commands::import::ImportArgs),
+    Import(commands::policy::import::ImportArgs),
     /// Create the cluster's certificate authority and issue certificates
     Certs(commands::certs::CertsArgs),
     /// Print a shell completion script
@@ -158,7 +158,7 @@ fn run(command: Command, connector: &Connector, output: Output) -> Result<Exit, 
         Command::Node(args) => block_on(args.run(connector, output)),
         Command::Reset(args) => block_on(args.run(connector, output)),
         Command::Top(_) => commands::top::run(connector, output),
-        Command::Load(args) => commands::load::run(&args, connector, output),
+        Command::Load(args) => commands::debug::load::run(&args, connector, output),
         Command::Replay(args) => args.run(output),
         Command::Wal(args) => args.run(output),
         Command::Config(args) => args.run(output),

@@ -3,10 +3,8 @@
 mod data_loss;
 mod finalize;
 mod init;
-mod node_status;
 mod replicas;
 mod shrink;
-mod status;
 
 use std::time::Duration;
 
@@ -17,8 +15,8 @@ use init::InitArgs;
 use ratelimit_config::parse_duration;
 use replicas::ReplicasArgs;
 use shrink::ShrinkArgs;
-use status::StatusArgs;
 
+use crate::commands::status::StatusArgs;
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::output::Output;

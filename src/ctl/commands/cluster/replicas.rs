@@ -5,8 +5,8 @@ use ratelimit_engine::clock::mono_now;
 use serde::Serialize;
 use tokio::time::sleep;
 
-use super::status::FaultTolerance;
 use crate::cluster::{ClusterClient, ClusterSnapshot, NodeReply};
+use crate::commands::status::FaultTolerance;
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::format::plural;

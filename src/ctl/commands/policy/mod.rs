@@ -2,7 +2,9 @@
 
 mod diff;
 mod history;
+pub(crate) mod import;
 mod list;
+pub(crate) mod replay;
 mod version_line;
 
 use std::fs::File;

@@ -1,9 +1,11 @@
 //! `cluster status`: reports the health of the cluster or of one node.
 
+mod node;
+
 use ratelimit_client::{Bottleneck, ClockHealth};
 use serde::Serialize;
 
-use super::node_status::NodeStatusOutput;
+use self::node::NodeStatusOutput;
 use crate::cluster::{ClusterClient, ClusterSnapshot, Health, HealthState, NodeReply, NodeSummary};
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};

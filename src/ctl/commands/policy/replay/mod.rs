@@ -18,7 +18,7 @@ use ratelimit_core::types::SlotTime;
 use serde::Serialize;
 use traffic::Traffic;
 
-use super::check::limits_from_flags;
+use crate::commands::check::limits_from_flags;
 use crate::error::{CliError, Exit};
 use crate::format::{escape_truncated, format_utc, number, with_percent};
 use crate::output::{Column, GREEN, Output, Page, RED, Render};
