@@ -37,7 +37,7 @@ const PREFIX_BYTES: usize = size_of::<u32>();
 ///
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 /// let admin = Client::builder()
-///     .seeds(["limits-1.example:7400"])
+///     .endpoints(["limits-1.example:7400"])
 ///     .tls(Credentials::load("/etc/limits", Role::Admin)?)
 ///     .timeout(Duration::from_secs(5))
 ///     .connect_admin()

@@ -13,7 +13,7 @@ use tokio::sync::{Notify, watch};
 
 use super::Client;
 use super::admin::Admin;
-use super::conn::{Dialer, EstablishedSession, Seed};
+use super::conn::{Dialer, Endpoint, EstablishedSession};
 use super::denial_cache::DenialCache;
 use super::driver::CallDriver;
 use super::options::{CallOptions, OnUnavailable, RetryPolicy, Routing};
@@ -43,13 +43,13 @@ pub const MAX_DENIAL_CACHE_SIZE: usize = 1 << 20;
 /// The default of [`ClientBuilder::rebalance_interval`].
 pub const DEFAULT_REBALANCE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Configures a [`Client`]. [`seeds`](Self::seeds) and [`tls`](Self::tls) are required.
+/// Configures a [`Client`]. [`endpoints`](Self::endpoints) and [`tls`](Self::tls) are required.
 ///
 /// An option that is out of range makes connecting fail with [`ConnectError::InvalidOption`].
 #[derive(Debug, Clone)]
 #[must_use = "a builder does nothing until it connects"]
 pub struct ClientBuilder {
-    seeds: Vec<Seed>,
+    endpoints: Vec<Endpoint>,
     tls: Option<Credentials>,
     udp: UdpOptions,
     options: CallOptions,
@@ -65,7 +65,7 @@ pub struct ClientBuilder {
 impl Default for ClientBuilder {
     fn default() -> Self {
         Self {
-            seeds: Vec::new(),
+            endpoints: Vec::new(),
             tls: None,
             udp: UdpOptions::default(),
             options: CallOptions::default(),
@@ -84,12 +84,12 @@ impl ClientBuilder {
     /// Sets the nodes to contact first, as `host:port` strings or socket addresses. All of them
     /// must belong to the same cluster.
     ///
-    /// The client discovers the other nodes from the first seed that responds, and falls back to
-    /// those if no seed is reachable later. Host names are resolved on every attempt and may stand
-    /// for several nodes. Each client tries the addresses in its own random order, to spread the
-    /// load; an [`Admin`] tries them in the order given.
-    pub fn seeds<S: Into<Seed>>(mut self, seeds: impl IntoIterator<Item = S>) -> Self {
-        self.seeds = seeds.into_iter().map(Into::into).collect();
+    /// The client discovers the other nodes from the first endpoint that responds, and falls back
+    /// to those if no endpoint is reachable later. Host names are resolved on every attempt and may
+    /// stand for several nodes. Each client tries the addresses in its own random order, to spread
+    /// the load; an [`Admin`] tries them in the order given.
+    pub fn endpoints<S: Into<Endpoint>>(mut self, endpoints: impl IntoIterator<Item = S>) -> Self {
+        self.endpoints = endpoints.into_iter().map(Into::into).collect();
         self
     }
 
@@ -130,7 +130,7 @@ impl ClientBuilder {
         self
     }
 
-    /// Sets the number of connections to the seeds and to each node in use, from 1 to
+    /// Sets the number of connections to the endpoints and to each node in use, from 1 to
     /// [`MAX_CONNECTIONS`]. The default is [`DEFAULT_CONNECTIONS`].
     pub const fn connections(mut self, connections: usize) -> Self {
         self.connections = connections;
@@ -154,8 +154,9 @@ impl ClientBuilder {
         self
     }
 
-    /// Sets about how often a client with [`Routing::Seeds`] chooses its seed again at random, so
-    /// that clients spread out after a node has restarted. Pending calls finish where they are.
+    /// Sets about how often a client with [`Routing::Endpoints`] chooses its endpoint again at
+    /// random, so that clients spread out after a node has restarted. Pending calls finish where
+    /// they are.
     ///
     /// It must be at least 1 ms. The default is [`DEFAULT_REBALANCE_INTERVAL`].
     pub const fn rebalance_interval(mut self, interval: Duration) -> Self {
@@ -218,7 +219,8 @@ impl ClientBuilder {
         self
     }
 
-    /// Connects to the first seed that responds. Further connections are made in the background.
+    /// Connects to the first endpoint that responds. Further connections are made in the
+    /// background.
     ///
     /// This must be called in a tokio runtime with I/O and time enabled. That runtime runs the
     /// client's tasks, including its timeouts, while calls may be awaited on any executor. Note
@@ -228,7 +230,7 @@ impl ClientBuilder {
     /// This method is cancel safe.
     ///
     /// # Errors
-    /// Fails if the configuration is invalid, or with the most informative error if no seed is
+    /// Fails if the configuration is invalid, or with the most informative error if no endpoint is
     /// reachable.
     pub async fn connect(self) -> Result<Client, ConnectError> {
         let dialer = self.dialer(ALPN_CLIENT)?.shuffled();
@@ -247,7 +249,7 @@ impl ClientBuilder {
     /// # use ratelimit_client::{Client, Credentials, OnUnavailable};
     /// # fn example(tls: Credentials) -> Result<(), Box<dyn std::error::Error>> {
     /// let client = Client::builder()
-    ///     .seeds(["limits.example:7400"])
+    ///     .endpoints(["limits.example:7400"])
     ///     .tls(tls)
     ///     .on_unavailable(OnUnavailable::Allow)
     ///     .connect_lazy()?;
@@ -264,8 +266,8 @@ impl ClientBuilder {
         Ok(self.start(dialer, None))
     }
 
-    /// Connects to the first seed that responds, for administration. The credentials must have the
-    /// admin or node role. Of the other options, only the timeout,
+    /// Connects to the first endpoint that responds, for administration. The credentials must have
+    /// the admin or node role. Of the other options, only the timeout,
     /// [`disable_gso`](Self::disable_gso) and [`max_mtu`](Self::max_mtu) are used.
     ///
     /// # Errors
@@ -286,15 +288,15 @@ impl ClientBuilder {
         check_range("rebalance_interval (in ms)", interval_ms, 1..=usize::MAX)?;
         let mtu_range = usize::from(MIN_MTU)..=usize::from(MAX_MTU);
         check_range("max_mtu", self.udp.max_mtu.into(), mtu_range)?;
-        if self.seeds.is_empty() {
-            return Err(ConnectError::NoSeeds);
+        if self.endpoints.is_empty() {
+            return Err(ConnectError::NoEndpoints);
         }
-        for seed in &self.seeds {
-            seed.parse()?;
+        for endpoint in &self.endpoints {
+            endpoint.parse()?;
         }
         let tls = self.tls.as_ref().ok_or(ConnectError::NoTls)?;
         Ok(Dialer::new(
-            self.seeds.clone(),
+            self.endpoints.clone(),
             client_config(tls, alpn, self.udp)?,
         ))
     }
@@ -314,7 +316,7 @@ impl ClientBuilder {
         let router = ClientRouter::new(Arc::clone(&context), self.routing, Arc::clone(&denials));
         router.start(session);
         context.tasks.spawn(watch_routes(Arc::clone(&router)));
-        if self.routing == Routing::Seeds {
+        if self.routing == Routing::Endpoints {
             let rebalance = Arc::clone(&router).rebalance(self.rebalance_interval);
             context.tasks.spawn(rebalance);
         }

@@ -26,8 +26,8 @@ use crate::options::{CallOptions, OnUnavailable, RetryPolicy};
 /// that purpose. Every call ends within its timeout, plus any time that it asks to wait, with a
 /// decision or with an [`Error`] that says whether it may have been counted.
 ///
-/// The client learns the slot map from a seed and follows its changes. It connects to a node when
-/// one of that node's keys is first used. While an owner is unreachable, requests go through
+/// The client learns the slot map from an endpoint and follows its changes. It connects to a node
+/// when one of that node's keys is first used. While an owner is unreachable, requests go through
 /// another node ([`Source::Proxied`](ratelimit_core::types::Source::Proxied)). Denials are cached;
 /// see [`ClientBuilder::denial_cache`]. Hot keys can be granted locally; see
 /// [`ClientBuilder::leases`].
@@ -38,7 +38,7 @@ use crate::options::{CallOptions, OnUnavailable, RetryPolicy};
 ///
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 /// let client = Client::builder()
-///     .seeds(["limits-1.example:7400", "limits-2.example:7400"])
+///     .endpoints(["limits-1.example:7400", "limits-2.example:7400"])
 ///     .tls(Credentials::load("/etc/limits", Role::Client)?)
 ///     .timeout(Duration::from_millis(100))
 ///     .on_unavailable(OnUnavailable::Allow)

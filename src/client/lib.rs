@@ -8,7 +8,7 @@
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! let client = Client::builder()
-//!     .seeds(["localhost:7400"])
+//!     .endpoints(["localhost:7400"])
 //!     .tls(Credentials::load("certs", Role::Client)?)
 //!     .connect()
 //!     .await?;
@@ -65,7 +65,7 @@ pub use builder::{
     DEFAULT_REBALANCE_INTERVAL, MAX_CONNECTIONS, MAX_DENIAL_CACHE_SIZE,
 };
 pub use client::Client;
-pub use conn::Seed;
+pub use conn::Endpoint;
 #[doc(hidden)] // For the cluster crate.
 pub use conn::{EncodedChecks, EncodedRequest, Handshake, deadline_slack, response_margin};
 pub use layer::{

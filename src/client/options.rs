@@ -87,8 +87,8 @@ pub enum Routing {
     /// The key's owner. This is the default.
     #[default]
     Owners,
-    /// A seed, which forwards the request to the owner.
-    Seeds,
+    /// An endpoint, which forwards the request to the owner.
+    Endpoints,
     /// A node other than the owner. Used by tests and the load generator to exercise forwarding.
     #[doc(hidden)]
     NonOwners,

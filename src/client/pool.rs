@@ -1,4 +1,4 @@
-//! The connections to one node, or to the seeds.
+//! The connections to one node, or to the endpoints.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use ratelimit_core::api::{ConnectError, Stopwatch};
 use ratelimit_core::types::NodeId;
 use tokio::sync::{Notify, watch};
 
-use super::conn::{Connector, Dialer, EstablishedSession, Health, ManagedConnection, Seed};
+use super::conn::{Connector, Dialer, Endpoint, EstablishedSession, Health, ManagedConnection};
 use super::tasks::ClientTasks;
 
 /// What all pools of a client have in common.
@@ -20,7 +20,7 @@ pub(crate) struct PoolContext {
     pub(crate) connections: usize,
     /// The maximum number of pending calls on each connection.
     pub(crate) max_pending: usize,
-    /// Connects to the seeds.
+    /// Connects to the endpoints.
     pub(crate) dialer: Dialer,
     pub(crate) tasks: ClientTasks,
     pub(crate) clock: Stopwatch,
@@ -43,19 +43,23 @@ impl PoolContext {
 #[derive(Debug)]
 pub(crate) struct NodePool {
     connections: Box<[Arc<ManagedConnection>]>,
-    /// `None` for the seed pool, whose connections are started by the router.
+    /// `None` for the endpoint pool, whose connections are started by the router.
     connector: Option<NodeConnector>,
     started: AtomicBool,
 }
 
 impl NodePool {
-    /// Creates the seed pool. The caller must run its connections.
-    pub(crate) fn for_seeds(context: &PoolContext) -> Arc<Self> {
+    /// Creates the endpoint pool. The caller must run its connections.
+    pub(crate) fn for_endpoints(context: &PoolContext) -> Arc<Self> {
         Self::new(context, None)
     }
 
     /// Creates a pool for a node of `cluster`. It connects when it is first used.
-    pub(crate) fn for_node(context: &Arc<PoolContext>, address: Seed, cluster: u128) -> Arc<Self> {
+    pub(crate) fn for_node(
+        context: &Arc<PoolContext>,
+        address: Endpoint,
+        cluster: u128,
+    ) -> Arc<Self> {
         let connector = NodeConnector {
             context: Arc::clone(context),
             address,
@@ -79,8 +83,8 @@ impl NodePool {
         &self.connections
     }
 
-    /// Returns the node's address, or `None` for the seed pool.
-    pub(crate) fn address(&self) -> Option<&Seed> {
+    /// Returns the node's address, or `None` for the endpoint pool.
+    pub(crate) fn address(&self) -> Option<&Endpoint> {
         self.connector.as_ref().map(|connector| &connector.address)
     }
 
@@ -120,7 +124,7 @@ impl NodePool {
 #[derive(Debug, Clone)]
 struct NodeConnector {
     context: Arc<PoolContext>,
-    address: Seed,
+    address: Endpoint,
     /// The cluster whose routes listed the address.
     cluster: u128,
 }

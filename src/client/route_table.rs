@@ -10,7 +10,7 @@ use ratelimit_core::policy::address::Ipv6Prefix;
 use ratelimit_core::protocol::routes::{NO_INDEX, ReplicaRoutes};
 use ratelimit_core::types::{MAX_ADVERTISED_REPLICAS, NodeId, SLOT_COUNT, Slot};
 
-use super::conn::Seed;
+use super::conn::Endpoint;
 
 /// A slot's owner, followed by its other replicas in failover order, as indices into
 /// [`RouteTable::nodes`].
@@ -20,7 +20,7 @@ pub(crate) type SlotReplicas = [Option<u16>; MAX_ADVERTISED_REPLICAS];
 pub(crate) struct KnownNode {
     pub(crate) id: NodeId,
     /// The advertised address, or `None` if it is not a valid `host:port`.
-    pub(crate) address: Option<Seed>,
+    pub(crate) address: Option<Endpoint>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -96,7 +96,8 @@ impl RouteTable {
         }
         let nodes = routes.nodes.iter().map(|node| KnownNode {
             id: NodeId(node.node),
-            address: Some(Seed::from(&node.address)).filter(|seed| seed.parse().is_ok()),
+            address: Some(Endpoint::from(&node.address))
+                .filter(|endpoint| endpoint.parse().is_ok()),
         });
         *self = Self {
             tag: routes.tag,

@@ -18,20 +18,20 @@ use ratelimit_core::routing::KeyHasher;
 use ratelimit_core::types::{NodeId, Slot};
 
 use super::conn::{
-    Connector, Dialer, EnqueueError, EstablishedSession, FanOut, Health, NodeConnection, Payload,
-    PendingResponse, Seed,
+    Connector, Dialer, Endpoint, EnqueueError, EstablishedSession, FanOut, Health, NodeConnection,
+    Payload, PendingResponse,
 };
 use super::denial_cache::DenialCache;
 use super::options::Routing;
 use super::pool::{NodePool, PoolContext};
 use super::route_table::{InvalidRoutes, RouteTable};
-use super::topology::{SEED_POOL, SendParams, Topology};
+use super::topology::{ENDPOINT_POOL, SendParams, Topology};
 
 pub(crate) struct ClientRouter {
     context: Arc<PoolContext>,
     routing: Routing,
     /// Replaced under the `state` lock, when the client rebalances.
-    seeds: ArcSwap<NodePool>,
+    endpoints: ArcSwap<NodePool>,
     topology: ArcSwap<Topology>,
     state: Mutex<RouterState>,
     /// Informed of changes to the cluster and its policies.
@@ -41,7 +41,7 @@ pub(crate) struct ClientRouter {
     closing: AtomicBool,
 }
 
-/// What a seed's handshake says about its cluster.
+/// What an endpoint's handshake says about its cluster.
 #[derive(Clone, Copy)]
 struct ClusterIdentity {
     id: u128,
@@ -59,15 +59,15 @@ impl ClusterIdentity {
 
 #[derive(Default)]
 struct RouterState {
-    /// `None` until a seed has responded.
+    /// `None` until an endpoint has responded.
     cluster: Option<ClusterIdentity>,
     routes: RouteTable,
     pools: BTreeMap<NodeId, Arc<NodePool>>,
-    /// The node at the other end of each established seed connection, by connection index.
-    seed_connections: BTreeMap<usize, NodeId>,
-    /// The node that all seed connections lead to, if they agree. The seed pool then doubles as
-    /// that node's pool, so that a single-node deployment needs no further connections.
-    seed_node: Option<NodeId>,
+    /// The node at the other end of each established endpoint connection, by connection index.
+    endpoint_connections: BTreeMap<usize, NodeId>,
+    /// The node that all endpoint connections lead to, if they agree. The endpoint pool then
+    /// doubles as that node's pool, so that a single-node deployment needs no further connections.
+    endpoint_node: Option<NodeId>,
 }
 
 impl ClientRouter {
@@ -76,12 +76,12 @@ impl ClientRouter {
         routing: Routing,
         denials: Arc<DenialCache>,
     ) -> Arc<Self> {
-        let seeds = NodePool::for_seeds(&context);
+        let endpoints = NodePool::for_endpoints(&context);
         Arc::new(Self {
             context,
             routing,
-            topology: ArcSwap::from_pointee(Topology::seeds_only(None, Arc::clone(&seeds))),
-            seeds: ArcSwap::new(seeds),
+            topology: ArcSwap::from_pointee(Topology::endpoints_only(None, Arc::clone(&endpoints))),
+            endpoints: ArcSwap::new(endpoints),
             state: Mutex::default(),
             denials,
             rotation: AtomicUsize::new(0),
@@ -89,21 +89,21 @@ impl ClientRouter {
         })
     }
 
-    /// Starts the seed connections. The first one takes over `session`, if there is one.
+    /// Starts the endpoint connections. The first one takes over `session`, if there is one.
     pub(crate) fn start(self: &Arc<Self>, session: Option<EstablishedSession>) {
         // Known as soon as `connect` returns, although the connections' tasks have yet to run.
         self.state.lock().cluster = session.as_ref().map(ClusterIdentity::of);
-        self.run_seed_pool(&self.seeds.load(), &self.context.dialer, session);
+        self.run_endpoint_pool(&self.endpoints.load(), &self.context.dialer, session);
     }
 
-    fn run_seed_pool(
+    fn run_endpoint_pool(
         self: &Arc<Self>,
         pool: &NodePool,
         dialer: &Dialer,
         mut session: Option<EstablishedSession>,
     ) {
         for (index, connection) in pool.connections().iter().enumerate() {
-            let connector = SeedConnector {
+            let connector = EndpointConnector {
                 router: Arc::clone(self),
                 dialer: dialer.clone(),
                 index,
@@ -113,18 +113,18 @@ impl ClientRouter {
         }
     }
 
-    /// Moves the seed pool to a random seed about every `interval`, until the client stops.
+    /// Moves the endpoint pool to a random endpoint about every `interval`, until the client stops.
     pub(crate) async fn rebalance(self: Arc<Self>, interval: Duration) {
         loop {
             let jitter = (interval / 4).mul_f64(rand::random());
             tokio::time::sleep(interval.saturating_add(jitter)).await;
 
-            // Connect first, so that no call waits for a seed that turns out to be down.
+            // Connect first, so that no call waits for an endpoint that turns out to be down.
             let dialer = self.context.dialer.clone().shuffled();
             let Ok(session) = dialer.connect().await else {
                 continue;
             };
-            let Some(old_pool) = self.replace_seed_pool(&dialer, session) else {
+            let Some(old_pool) = self.replace_endpoint_pool(&dialer, session) else {
                 continue;
             };
             for connection in old_pool.connections() {
@@ -136,7 +136,7 @@ impl ClientRouter {
 
     /// Sends new requests to the node of `session`, unless they go there already. Returns the pool
     /// that was replaced.
-    fn replace_seed_pool(
+    fn replace_endpoint_pool(
         self: &Arc<Self>,
         dialer: &Dialer,
         session: EstablishedSession,
@@ -157,9 +157,9 @@ impl ClientRouter {
             return None;
         }
 
-        let pool = NodePool::for_seeds(&self.context);
-        self.run_seed_pool(&pool, dialer, Some(session));
-        let old_pool = self.seeds.swap(pool);
+        let pool = NodePool::for_endpoints(&self.context);
+        self.run_endpoint_pool(&pool, dialer, Some(session));
+        let old_pool = self.endpoints.swap(pool);
         self.publish(&mut state);
         Some(old_pool)
     }
@@ -223,7 +223,7 @@ impl ClientRouter {
         self.context.tasks.stop();
     }
 
-    /// Returns one established connection to each node, starting with a seed.
+    /// Returns one established connection to each node, starting with an endpoint.
     pub(crate) fn established_connections(&self) -> Vec<NodeConnection> {
         let mut seen = BTreeSet::new();
         let topology = self.topology();
@@ -242,9 +242,9 @@ impl ClientRouter {
         Some(TokenKey::new(cluster.id, &cluster.key_secret))
     }
 
-    /// Returns the addresses of all known nodes, which serve as additional seeds.
-    pub(crate) fn known_addresses(&self) -> Vec<Seed> {
-        if self.routing == Routing::Seeds {
+    /// Returns the addresses of all known nodes, which serve as additional endpoints.
+    pub(crate) fn known_addresses(&self) -> Vec<Endpoint> {
+        if self.routing == Routing::Endpoints {
             return Vec::new();
         }
         let state = self.state.lock();
@@ -304,16 +304,16 @@ impl ClientRouter {
         }
     }
 
-    fn on_seed_connected(&self, index: usize, session: &EstablishedSession) {
+    fn on_endpoint_connected(&self, index: usize, session: &EstablishedSession) {
         let NodeConnection { node, cluster, .. } = session.connection;
         let mut state = self.state.lock();
         let cluster_changed = state.cluster_id() != Some(cluster);
         if cluster_changed {
             if state.cluster.is_some() {
-                tracing::warn!("the seeds now belong to a different cluster");
+                tracing::warn!("the endpoints now belong to a different cluster");
             }
             // Requests on the remaining connections would be counted in the old cluster.
-            self.seeds
+            self.endpoints
                 .load()
                 .connections()
                 .iter()
@@ -325,16 +325,16 @@ impl ClientRouter {
             self.denials.reset(self.context.clock.now());
         }
 
-        state.seed_connections.insert(index, node);
-        if state.update_seed_node() || cluster_changed {
+        state.endpoint_connections.insert(index, node);
+        if state.update_endpoint_node() || cluster_changed {
             self.publish(&mut state);
         }
     }
 
-    fn on_seed_disconnected(&self, index: usize) {
+    fn on_endpoint_disconnected(&self, index: usize) {
         let mut state = self.state.lock();
-        state.seed_connections.remove(&index);
-        if state.update_seed_node() {
+        state.endpoint_connections.remove(&index);
+        if state.update_endpoint_node() {
             self.publish(&mut state);
         }
     }
@@ -355,17 +355,17 @@ impl ClientRouter {
                 state.routes.ipv6_prefix(),
             )
         });
-        if self.routing == Routing::Seeds {
+        if self.routing == Routing::Endpoints {
             // Keys are hashed only for the denial cache.
-            let topology = Topology::seeds_only(hasher, self.seeds.load_full());
+            let topology = Topology::endpoints_only(hasher, self.endpoints.load_full());
             return self.topology.store(Arc::new(topology));
         }
 
         // Give each owner a pool. It keeps the one it has, unless its address has changed.
         let mut obsolete = std::mem::take(&mut state.pools);
-        let mut pools = vec![self.seeds.load_full()];
+        let mut pools = vec![self.endpoints.load_full()];
         let mut pool_indices: BTreeMap<NodeId, usize> = BTreeMap::new();
-        pool_indices.extend(state.seed_node.map(|node| (node, SEED_POOL)));
+        pool_indices.extend(state.endpoint_node.map(|node| (node, ENDPOINT_POOL)));
         for node in state.routes.owners() {
             if pool_indices.contains_key(&node.id) {
                 continue;
@@ -417,39 +417,39 @@ impl RouterState {
         self.cluster.map(|cluster| cluster.id)
     }
 
-    /// Recomputes `seed_node` and returns whether it changed. While all seed connections are down
-    /// it keeps its value, since they will probably return to the same node.
-    fn update_seed_node(&mut self) -> bool {
-        let mut nodes = self.seed_connections.values();
+    /// Recomputes `endpoint_node` and returns whether it changed. While all endpoint connections
+    /// are down it keeps its value, since they will probably return to the same node.
+    fn update_endpoint_node(&mut self) -> bool {
+        let mut nodes = self.endpoint_connections.values();
         let Some(&first) = nodes.next() else {
             return false;
         };
         let common = nodes.all(|&node| node == first).then_some(first);
-        std::mem::replace(&mut self.seed_node, common) != common
+        std::mem::replace(&mut self.endpoint_node, common) != common
     }
 }
 
-/// Connects to any seed, or failing that to any known node.
-struct SeedConnector {
+/// Connects to any endpoint, or failing that to any known node.
+struct EndpointConnector {
     router: Arc<ClientRouter>,
     dialer: Dialer,
-    /// The connection's index in the seed pool.
+    /// The connection's index in the endpoint pool.
     index: usize,
 }
 
-impl Connector for SeedConnector {
+impl Connector for EndpointConnector {
     async fn connect(&self) -> Result<EstablishedSession, ConnectError> {
         let known = self.router.known_addresses();
         self.dialer.connect_excluding(&BTreeSet::new(), known).await
     }
 
     fn on_connected(&self, session: &EstablishedSession) {
-        self.router.on_seed_connected(self.index, session);
+        self.router.on_endpoint_connected(self.index, session);
         self.router.context.connected.notify_one();
     }
 
     fn on_disconnected(&self) {
-        self.router.on_seed_disconnected(self.index);
+        self.router.on_endpoint_disconnected(self.index);
     }
 
     fn on_unresponsive(&self, node: NodeId) {
@@ -540,7 +540,10 @@ mod tests {
         assert_retired(&old).await;
         assert_eq!(pool_of_slot(&router, 0).address(), Some(&"b:1".into()));
         set_owners(&router, &[(7, "invalid")]);
-        assert!(Arc::ptr_eq(&pool_of_slot(&router, 0), &router.seeds.load()));
+        assert!(Arc::ptr_eq(
+            &pool_of_slot(&router, 0),
+            &router.endpoints.load()
+        ));
     }
 
     #[tokio::test]
@@ -553,29 +556,29 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_seed_pool_serves_a_node_only_while_all_its_connections_lead_there() {
+    async fn the_endpoint_pool_serves_a_node_only_while_all_its_connections_lead_there() {
         let router = router();
         set_owners(&router, &[(7, "a:1"), (8, "b:1")]);
-        for (index, node, uses_seed_pool) in [
+        for (index, node, uses_endpoint_pool) in [
             (0, Some(7), [true, false]),
             (1, Some(7), [true, false]),
             (0, None, [true, false]),
-            // All seed connections are down.
+            // All endpoint connections are down.
             (1, None, [true, false]),
             (0, Some(8), [false, true]),
             (1, Some(7), [false, false]),
         ] {
             if let Some(node) = node {
                 let mut state = router.state.lock();
-                state.seed_connections.insert(index, NodeId(node));
-                if state.update_seed_node() {
+                state.endpoint_connections.insert(index, NodeId(node));
+                if state.update_endpoint_node() {
                     router.publish(&mut state);
                 }
             } else {
-                router.on_seed_disconnected(index);
+                router.on_endpoint_disconnected(index);
             }
             let actual = [0, 1].map(|slot| pool_of_slot(&router, slot).address().is_none());
-            assert_eq!(actual, uses_seed_pool, "connection {index}: {node:?}");
+            assert_eq!(actual, uses_endpoint_pool, "connection {index}: {node:?}");
         }
     }
 }

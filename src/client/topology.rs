@@ -17,8 +17,8 @@ use super::denial_cache::DenialId;
 use super::pool::NodePool;
 use super::route_table::SlotReplicas;
 
-/// The index of the seed pool in [`Topology::pools`].
-pub(crate) const SEED_POOL: usize = 0;
+/// The index of the endpoint pool in [`Topology::pools`].
+pub(crate) const ENDPOINT_POOL: usize = 0;
 
 /// The values derived from the hash of a policy name and key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,7 +46,7 @@ pub(crate) struct SendParams {
 pub(crate) struct Topology {
     /// `None` until routes are known.
     hasher: Option<(KeyHasher, Ipv6Prefix)>,
-    /// The seed pool, followed by the node pools.
+    /// The endpoint pool, followed by the node pools.
     pools: Vec<Arc<NodePool>>,
     /// For each node of the route table, its index in `pools`.
     node_pools: Vec<Option<usize>>,
@@ -72,12 +72,17 @@ impl Topology {
         }
     }
 
-    /// Creates a topology that sends everything to the seeds.
-    pub(crate) fn seeds_only(
+    /// Creates a topology that sends everything to the endpoints.
+    pub(crate) fn endpoints_only(
         hasher: Option<(KeyHasher, Ipv6Prefix)>,
-        seeds: Arc<NodePool>,
+        endpoints: Arc<NodePool>,
     ) -> Self {
-        Self::new(hasher, vec![seeds], Vec::new(), &[SlotReplicas::default()])
+        Self::new(
+            hasher,
+            vec![endpoints],
+            Vec::new(),
+            &[SlotReplicas::default()],
+        )
     }
 
     pub(crate) fn pools(&self) -> &[Arc<NodePool>] {
@@ -119,7 +124,7 @@ impl Topology {
     /// the next replica's while the owner is not up.
     pub(crate) fn likely_pool(&self, slot: Option<Slot>) -> usize {
         let (owner, replicas) = self.replica_pools(slot);
-        let first = owner.unwrap_or(SEED_POOL);
+        let first = owner.unwrap_or(ENDPOINT_POOL);
         let mut candidates = std::iter::once(first).chain(replicas);
         let up = candidates.find(|index| self.pools[*index].has_connection(Health::Up));
         up.unwrap_or(first)
@@ -193,7 +198,7 @@ impl fmt::Debug for Topology {
 /// The state of one [`Topology::enqueue`].
 struct ConnectionSearch<'a> {
     pools: &'a [Arc<NodePool>],
-    /// The owner's pool. If it has none, the seed pool stands in for it.
+    /// The owner's pool. If it has none, the endpoint pool stands in for it.
     owner: Option<usize>,
     payload: Payload<'a>,
     params: SendParams,
@@ -206,7 +211,7 @@ impl ConnectionSearch<'_> {
     fn try_owner(&mut self, health: Health) -> Option<PendingResponse> {
         match self.owner {
             Some(owner) => self.try_pool(owner, Destination::Owner, health),
-            None => self.try_proxy(SEED_POOL, health),
+            None => self.try_proxy(ENDPOINT_POOL, health),
         }
     }
 
@@ -214,10 +219,10 @@ impl ConnectionSearch<'_> {
         self.try_pool(pool, Destination::Proxy, health)
     }
 
-    /// Tries the pools other than the owner's that are already in use, the seed pool first.
+    /// Tries the pools other than the owner's that are already in use, the endpoint pool first.
     fn try_others(&mut self, health: Health) -> Option<PendingResponse> {
         let pools = self.pools;
-        let owner = self.owner.unwrap_or(SEED_POOL);
+        let owner = self.owner.unwrap_or(ENDPOINT_POOL);
         (0..pools.len())
             .filter(|index| *index != owner && pools[*index].is_started())
             .find_map(|index| self.try_proxy(index, health))
@@ -282,14 +287,14 @@ mod tests {
     use super::*;
     use crate::tests::fake_node::pool_context;
 
-    const SEED: NodeId = NodeId(10);
+    const ENDPOINT: NodeId = NodeId(10);
     const OWNER: NodeId = NodeId(11);
     const REPLICA: NodeId = NodeId(12);
 
     /// Returns a topology with two connections to each node, each for one pending call.
     fn topology(slots: &[SlotReplicas]) -> Topology {
-        let pools = [SEED, OWNER, REPLICA].map(|node| {
-            let pool = NodePool::for_seeds(&pool_context(2, 1));
+        let pools = [ENDPOINT, OWNER, REPLICA].map(|node| {
+            let pool = NodePool::for_endpoints(&pool_context(2, 1));
             for connection in pool.connections() {
                 connection.simulate_connected(node);
             }
@@ -311,9 +316,9 @@ mod tests {
             (0, false, Some(OWNER)),
             (0, false, None),
             (0, true, Some(REPLICA)),
-            (1, false, Some(SEED)),
-            (1, false, Some(SEED)),
-            // The seeds are saturated, which says nothing about the owner.
+            (1, false, Some(ENDPOINT)),
+            (1, false, Some(ENDPOINT)),
+            // The endpoints are saturated, which says nothing about the owner.
             (1, false, Some(REPLICA)),
         ] {
             let params = SendParams {
@@ -342,7 +347,7 @@ mod tests {
         slots[4095] = [Some(1), None, None];
         assert_eq!(pools(&slots), [1, 1, 2]);
         slots[1] = [None; 3];
-        assert_eq!(pools(&slots), [1, SEED_POOL, 2]);
+        assert_eq!(pools(&slots), [1, ENDPOINT_POOL, 2]);
     }
 
     #[tokio::test]

@@ -242,7 +242,7 @@ impl<'a> ClusterInit<'a> {
         };
         let exchange = async {
             ensure_single_node(seed).await?;
-            let builder = self.builder.clone().seeds([seed]).timeout(limit);
+            let builder = self.builder.clone().endpoints([seed]).timeout(limit);
             let admin = match builder.connect_admin().await {
                 Ok(admin) => admin,
                 Err(error) => return unreachable(&error_chain(&error)),

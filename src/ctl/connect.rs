@@ -75,7 +75,7 @@ impl Connector {
 
     fn builder_with(&self, credentials: Credentials, timeout: Duration) -> ClientBuilder {
         Client::builder()
-            .seeds(&self.endpoint)
+            .endpoints(&self.endpoint)
             .tls(credentials)
             .timeout(timeout)
             .connections(1)
@@ -152,13 +152,14 @@ impl Connector {
         use_and_close(admin, f).await
     }
 
-    /// Opens an admin connection to the first of `seeds` that responds. The caller must close it.
+    /// Opens an admin connection to the first of `endpoints` that responds. The caller must close
+    /// it.
     pub(crate) async fn connect_admin(
         &self,
-        seeds: &[String],
+        endpoints: &[String],
         timeout: Duration,
     ) -> Result<Admin, CliError> {
-        let builder = self.admin_builder(timeout)?.seeds(seeds);
+        let builder = self.admin_builder(timeout)?.endpoints(endpoints);
         Ok(builder.connect_admin().await?)
     }
 

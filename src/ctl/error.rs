@@ -143,9 +143,9 @@ impl From<PollError> for CliError {
 impl From<ConnectError> for CliError {
     fn from(error: ConnectError) -> Self {
         let exit = match &error {
-            ConnectError::NoSeeds
+            ConnectError::NoEndpoints
             | ConnectError::NoTls
-            | ConnectError::InvalidSeed { .. }
+            | ConnectError::InvalidEndpoint { .. }
             | ConnectError::InvalidOption { .. }
             | ConnectError::Tls { .. } => Exit::Usage,
             // The node is full or is closing its port, so a later attempt may succeed.

@@ -388,7 +388,7 @@ impl Probes {
             .into_iter()
             .find(|id| !victims.contains(id));
         let proxied = world.client_of(&[proxy.expect("a node survives")]);
-        let builders = [world.client(), proxied.routing(Routing::Seeds)];
+        let builders = [world.client(), proxied.routing(Routing::Endpoints)];
         for (name, builder) in Self::CLIENTS.into_iter().zip(builders) {
             let stats = Rc::clone(&stats);
             world.spawn(async move {

@@ -276,7 +276,7 @@ fn restore(world: &mut World, file: Vec<u8>, accept_stale_usage: bool) {
         let Ok(InitOutcome::Founder(founder)) = admin.init_step(InitStep::FindFounder).await else {
             return violation("B3", "a waiting node does not name the founder");
         };
-        let admin = connect_admin(&any_node.seeds([&founder])).await;
+        let admin = connect_admin(&any_node.endpoints([&founder])).await;
         let admin = admin.expect("the founder is up");
 
         let upload = async |bytes: &[u8]| {

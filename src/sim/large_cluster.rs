@@ -99,7 +99,7 @@ pub(crate) fn run() {
 }
 
 async fn run_client(cluster: &StubCluster, tls: Credentials) {
-    let builder = Client::builder().seeds([address(0)]).tls(tls);
+    let builder = Client::builder().endpoints([address(0)]).tls(tls);
     let client = builder.connect().await.expect("the seed is up");
     let keys = key_for_every_slot();
 

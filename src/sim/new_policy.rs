@@ -152,7 +152,7 @@ fn late_node_and_others(world: &World) -> (MachineId, Vec<MachineId>) {
 }
 
 fn client_at(world: &World, id: MachineId) -> ClientBuilder {
-    world.client_of(&[id]).routing(Routing::Seeds)
+    world.client_of(&[id]).routing(Routing::Endpoints)
 }
 
 const fn is_unknown_policy<T>(result: &Result<T, Error>) -> bool {

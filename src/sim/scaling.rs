@@ -158,7 +158,7 @@ fn keys_by_owner(world: &World) -> Vec<Vec<String>> {
 /// Opens the forwarding connections that a cluster behind a load balancer has.
 fn forward_between_all_nodes(world: &mut World, keys: &[Vec<String>]) {
     for id in world.machines() {
-        let builder = world.client_of(&[id]).routing(Routing::Seeds);
+        let builder = world.client_of(&[id]).routing(Routing::Endpoints);
         let one_per_owner: Vec<_> = keys.iter().map(|owned| owned[0].clone()).collect();
         world.run_task(async move {
             let client = builder.connect_lazy().expect("the options are valid");

@@ -67,7 +67,7 @@ const POLICIES: [LimitSpec; 4] = [WINDOW, BUCKET, QUOTA, CONCURRENT];
 /// Without faults, all waiters are granted in order, with little waste and few requests.
 pub(crate) fn in_order() {
     let mut run = Run::start(600 * SECOND, |world| {
-        [1, 2, 3].map(|node| world.client_of(&[node]).routing(Routing::Seeds))
+        [1, 2, 3].map(|node| world.client_of(&[node]).routing(Routing::Endpoints))
     });
     run.finish();
     POLICIES.into_iter().for_each(check_all_granted);
@@ -104,7 +104,7 @@ pub(crate) fn in_order() {
 /// While the queues drain, successive owners are killed, stopped for a while, and shut down.
 pub(crate) fn with_failovers() {
     let mut run = Run::start(25 * SECOND, |world| {
-        let routings = [Routing::Owners, Routing::NonOwners, Routing::Seeds];
+        let routings = [Routing::Owners, Routing::NonOwners, Routing::Endpoints];
         routings.map(|routing| world.client().routing(routing))
     });
     let world = &mut run.world;

@@ -469,16 +469,16 @@ impl World {
         self.are_clients_paused = false;
     }
 
-    /// A client that has all current nodes as seeds.
+    /// A client that has all current nodes as endpoints.
     pub(crate) fn client(&self) -> ClientBuilder {
         self.client_of(&self.machines())
     }
 
-    pub(crate) fn client_of(&self, seeds: &[MachineId]) -> ClientBuilder {
-        let seeds = seeds.iter().map(|&id| address(id).to_string());
+    pub(crate) fn client_of(&self, endpoints: &[MachineId]) -> ClientBuilder {
+        let endpoints = endpoints.iter().map(|&id| address(id).to_string());
         let credentials = self.admin_credentials.clone();
         Client::builder()
-            .seeds(seeds)
+            .endpoints(endpoints)
             .tls(credentials)
             .connections(1)
     }

@@ -1,4 +1,4 @@
-//! Establishes connections: resolves seeds, races their addresses and performs the handshake.
+//! Establishes connections: resolves endpoints, races their addresses and performs the handshake.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
@@ -46,37 +46,37 @@ const NODE_FULL_RETRY_MS: u32 = 1000;
 
 /// The address of a node: a socket address, or a `host:port` that is resolved on every attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Seed(String);
+pub struct Endpoint(String);
 
-impl From<SocketAddr> for Seed {
+impl From<SocketAddr> for Endpoint {
     fn from(address: SocketAddr) -> Self {
         Self(address.to_string())
     }
 }
 
-impl From<&str> for Seed {
+impl From<&str> for Endpoint {
     fn from(address: &str) -> Self {
         Self(address.trim().to_owned())
     }
 }
 
-impl From<String> for Seed {
+impl From<String> for Endpoint {
     fn from(address: String) -> Self {
         address.as_str().into()
     }
 }
 
-impl From<&String> for Seed {
+impl From<&String> for Endpoint {
     fn from(address: &String) -> Self {
         address.as_str().into()
     }
 }
 
-impl Seed {
-    /// Splits the seed into host and port.
+impl Endpoint {
+    /// Splits the endpoint into host and port.
     pub(crate) fn parse(&self) -> Result<(&str, u16), ConnectError> {
-        parse_host_port(&self.0).ok_or_else(|| ConnectError::InvalidSeed {
-            seed: self.0.clone(),
+        parse_host_port(&self.0).ok_or_else(|| ConnectError::InvalidEndpoint {
+            endpoint: self.0.clone(),
         })
     }
 
@@ -87,7 +87,7 @@ impl Seed {
             .await
             .unwrap_or_else(|elapsed| Err(elapsed.into()))
             .map_err(|source| ConnectError::Resolve {
-                seed: self.0.clone(),
+                endpoint: self.0.clone(),
                 source,
             })?;
         let resolved = addresses.map(|address| ResolvedAddress {
@@ -152,7 +152,7 @@ impl NodeConnection {
         if self.quic.close_reason().is_some() {
             return;
         }
-        // `Endpoint::wait_idle` would also wait out the draining period, about 100 ms.
+        // quinn's `wait_idle` would also wait out the draining period, about 100 ms.
         let datagrams_sent = || self.quic.stats().udp_tx.datagrams;
         self.close();
         let before = datagrams_sent();
@@ -178,10 +178,10 @@ pub(crate) struct EstablishedSession {
     pub(crate) frames: FrameBuffer,
 }
 
-/// Connects to the first of its seeds that responds.
+/// Connects to the first of its endpoints that responds.
 #[derive(Debug, Clone)]
 pub(crate) struct Dialer {
-    seeds: Vec<Seed>,
+    endpoints: Vec<Endpoint>,
     /// Orders the addresses of one host name. `None` keeps the resolver's order.
     address_order: Option<RandomState>,
     config: ClientConfig,
@@ -196,10 +196,10 @@ enum DialStep {
 }
 
 impl Dialer {
-    /// Creates a dialer that tries `seeds` in order, with the client handshake.
-    pub(crate) fn new(seeds: Vec<Seed>, config: ClientConfig) -> Self {
+    /// Creates a dialer that tries `endpoints` in order, with the client handshake.
+    pub(crate) fn new(endpoints: Vec<Endpoint>, config: ClientConfig) -> Self {
         Self {
-            seeds,
+            endpoints,
             address_order: None,
             config,
             handshake: Handshake::client(),
@@ -216,38 +216,38 @@ impl Dialer {
         }
     }
 
-    /// Randomizes the order of the seeds and of their addresses, so that clients with the same
+    /// Randomizes the order of the endpoints and of their addresses, so that clients with the same
     /// configuration spread over the nodes.
     pub(crate) fn shuffled(mut self) -> Self {
-        self.seeds.shuffle(&mut rand::rng());
+        self.endpoints.shuffle(&mut rand::rng());
         self.address_order = Some(RandomState::new());
         self
     }
 
     /// Returns a dialer with the same credentials for a single node.
-    pub(crate) fn for_node(&self, address: Seed) -> Self {
+    pub(crate) fn for_node(&self, address: Endpoint) -> Self {
         Self::new(vec![address], self.config.clone())
     }
 
-    /// Tries every address of every seed once. Cancel safe.
+    /// Tries every address of every endpoint once. Cancel safe.
     pub(crate) async fn connect(&self) -> Result<EstablishedSession, ConnectError> {
         self.connect_excluding(&BTreeSet::new(), Vec::new()).await
     }
 
-    /// Like [`Dialer::connect`], but skips `excluded` and tries `extra_seeds` after its own seeds.
-    /// If all attempts fail, it returns the most informative error.
+    /// Like [`Dialer::connect`], but skips `excluded` and tries `extra_endpoints` after its own
+    /// endpoints. If all attempts fail, it returns the most informative error.
     pub(crate) async fn connect_excluding(
         &self,
         excluded: &BTreeSet<SocketAddr>,
-        extra_seeds: Vec<Seed>,
+        extra_endpoints: Vec<Endpoint>,
     ) -> Result<EstablishedSession, ConnectError> {
-        let mut seeds = self.seeds.iter().cloned().chain(extra_seeds);
+        let mut endpoints = self.endpoints.iter().cloned().chain(extra_endpoints);
         let mut addresses: Vec<ResolvedAddress> = Vec::new();
         let mut tried = 0;
-        let mut best_error = ConnectError::NoSeeds;
+        let mut best_error = ConnectError::NoEndpoints;
         let mut steps = JoinSet::new();
         loop {
-            // Start one more step: dial the next address, or else resolve the next seed.
+            // Start one more step: dial the next address, or else resolve the next endpoint.
             if let Some(target) = addresses.get(tried).cloned() {
                 tried += 1;
                 let dialer = self.clone();
@@ -256,9 +256,9 @@ impl Dialer {
                     Ok(DialStep::Connected(Box::new(session)))
                 });
             } else if addresses.len() < MAX_ADDRESSES
-                && let Some(seed) = seeds.next()
+                && let Some(endpoint) = endpoints.next()
             {
-                steps.spawn(async move { seed.resolve().await.map(DialStep::Resolved) });
+                steps.spawn(async move { endpoint.resolve().await.map(DialStep::Resolved) });
             } else if steps.is_empty() {
                 return Err(best_error);
             }
@@ -289,8 +289,8 @@ impl Dialer {
     }
 
     /// Sorts the addresses of one host name. The order is the same on every attempt, so that all of
-    /// a client's seed connections reach the same node. The address family that the resolver lists
-    /// first stays first, since that is the one this machine can reach.
+    /// a client's endpoint connections reach the same node. The address family that the resolver
+    /// lists first stays first, since that is the one this machine can reach.
     fn sort_addresses(&self, mut resolved: Vec<ResolvedAddress>) -> Vec<ResolvedAddress> {
         if let (Some(order), Some(first)) = (&self.address_order, resolved.first()) {
             let prefer_v6 = first.address.is_ipv6();
@@ -306,15 +306,14 @@ impl Dialer {
         target: &ResolvedAddress,
     ) -> Result<EstablishedSession, ConnectError> {
         let ResolvedAddress { address, ref host } = *target;
-        let endpoint =
-            client_endpoint_from(self.bind_ip, address).map_err(|error| match error {
-                TransportError::Socket { source, .. } => ConnectError::Socket(source),
-                other => ConnectError::Socket(std::io::Error::other(other)),
-            })?;
-        let connecting = endpoint
+        let socket = client_endpoint_from(self.bind_ip, address).map_err(|error| match error {
+            TransportError::Socket { source, .. } => ConnectError::Socket(source),
+            other => ConnectError::Socket(std::io::Error::other(other)),
+        })?;
+        let connecting = socket
             .connect_with(self.config.clone(), address, host)
-            .map_err(|error| ConnectError::InvalidSeed {
-                seed: format!("{host} ({error})"),
+            .map_err(|error| ConnectError::InvalidEndpoint {
+                endpoint: format!("{host} ({error})"),
             })?;
         let handshake = async {
             let quic = connecting.await.map_err(|error| classify(address, error))?;
@@ -435,7 +434,7 @@ fn classify(address: SocketAddr, error: ConnectionError) -> ConnectError {
 /// Ranks errors by how informative they are. A node's response says more than silence does.
 const fn error_rank(error: &ConnectError) -> u8 {
     match error {
-        ConnectError::NoSeeds => 0,
+        ConnectError::NoEndpoints => 0,
         ConnectError::Resolve { .. } => 1,
         ConnectError::Timeout { .. } | ConnectError::Socket(_) => 2,
         ConnectError::Transport { .. } => 3,
@@ -451,16 +450,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_needs_a_host_and_a_port() {
+    fn an_endpoint_needs_a_host_and_a_port() {
         let v6: SocketAddr = "[::1]:9".parse().unwrap();
-        for (seed, expected) in [
-            (Seed::from("a.example:7400"), Some(("a.example", 7400))),
-            (Seed::from(" 127.0.0.1:1 "), Some(("127.0.0.1", 1))),
-            (Seed::from(v6), Some(("::1", 9))),
-            (Seed::from("a.example"), None),
-            (Seed::from(""), None),
+        for (endpoint, expected) in [
+            (Endpoint::from("a.example:7400"), Some(("a.example", 7400))),
+            (Endpoint::from(" 127.0.0.1:1 "), Some(("127.0.0.1", 1))),
+            (Endpoint::from(v6), Some(("::1", 9))),
+            (Endpoint::from("a.example"), None),
+            (Endpoint::from(""), None),
         ] {
-            assert_eq!(seed.parse().ok(), expected, "{seed:?}");
+            assert_eq!(endpoint.parse().ok(), expected, "{endpoint:?}");
         }
     }
 

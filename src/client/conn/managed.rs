@@ -31,7 +31,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval for polling a connection that is being retired or given up.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// What differs between connections to seeds, to slot owners and to peer nodes.
+/// What differs between connections to endpoints, to slot owners and to peer nodes.
 pub(crate) trait Connector: Send + Sync + 'static {
     /// The longest delay between attempts while the node is at its connection limit. Every attempt
     /// costs it a handshake, and thousands of clients may be waiting.

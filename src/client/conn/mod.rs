@@ -23,7 +23,7 @@ mod stream;
 
 pub(crate) use calls::{AttemptResult, CallFailure, Reply};
 pub(crate) use dial::{Dialer, EstablishedSession, NodeConnection};
-pub use dial::{Handshake, Seed};
+pub use dial::{Endpoint, Handshake};
 pub(crate) use managed::{Connector, MAX_RECONNECT_DELAY, ManagedConnection};
 pub(crate) use multiplexer::{EnqueueError, Health, Payload, PendingResponse, StaleFilter};
 pub use request::{EncodedChecks, EncodedRequest};

@@ -136,8 +136,8 @@ async fn another_cost_gets_its_own_retry_time_or_error_from_the_node() {
 }
 
 #[tokio::test]
-async fn a_client_that_routes_through_seeds_caches_denials_until_the_policies_change() {
-    let mut fixture = DeniedClient::start_with(|builder| builder.routing(Routing::Seeds)).await;
+async fn a_client_that_routes_through_endpoints_caches_denials_until_the_policies_change() {
+    let mut fixture = DeniedClient::start_with(|builder| builder.routing(Routing::Endpoints)).await;
     fixture.assert_cached(5).await;
     let owner = fixture.node.sibling();
     let changed = ReplicaRoutes {

@@ -12,7 +12,7 @@ use super::fake_node::{
 };
 use crate::{Client, ClientBuilder};
 
-/// Two nodes that own half of the slots each, and a client whose seed is the first.
+/// Two nodes that own half of the slots each, and a client whose endpoint is the first.
 pub(super) struct TwoNodes {
     pub(super) first: FakeNode,
     pub(super) second: FakeNode,
@@ -60,7 +60,7 @@ impl TwoNodes {
         assert_eq!(
             decision.unwrap().remaining,
             1,
-            "the seed acts as a proxy until the new connection is up"
+            "the endpoint acts as a proxy until the new connection is up"
         );
         // Send checks until the new connection is in use.
         loop {
@@ -90,13 +90,13 @@ pub(super) fn not_owner(owner: &FakeNode, key: &str, epoch: u64) -> WireError {
 pub(super) const KEY: &str = "user-7";
 
 /// Three nodes that replicate every slot. The first owns nearly all slots, and the third is the
-/// seed.
+/// endpoint.
 pub(super) struct ThreeNodes {
     pub(super) client: Client,
     pub(super) owner: NodeStream,
     pub(super) next: NodeStream,
-    pub(super) seed: NodeStream,
-    /// The owner, the next replica and the seed.
+    pub(super) endpoint: NodeStream,
+    /// The owner, the next replica and the endpoint.
     pub(super) nodes: [FakeNode; 3],
     _watch: RouteWatch,
 }
@@ -120,17 +120,17 @@ impl ThreeNodes {
         let nodes = start_three_nodes();
         let [first, second, third] = &nodes;
         let builder = change(third.client());
-        let (client, seed) = tokio::join!(builder.connect(), third.accept_client());
+        let (client, endpoint) = tokio::join!(builder.connect(), third.accept_client());
         let client = client.unwrap();
-        let mut watch = seed.watch().await;
+        let mut watch = endpoint.watch().await;
         watch
             .send_routes(1, &replicated_routes(5, [first, second, third]))
             .await;
-        let mut seed = seed;
-        // The check goes through the seed instead of waiting for the new connections.
+        let mut endpoint = endpoint;
+        // The check goes through the endpoint instead of waiting for the new connections.
         let call = async { client.check("api", KEY).await.unwrap() };
         let script = async {
-            grant(&mut seed).await;
+            grant(&mut endpoint).await;
             (first.accept_client().await, second.accept_client().await)
         };
         let (_, (owner, next)) = tokio::join!(call, script);
@@ -138,7 +138,7 @@ impl ThreeNodes {
             client,
             owner,
             next,
-            seed,
+            endpoint,
             nodes,
             _watch: watch,
         };
@@ -153,7 +153,7 @@ impl ThreeNodes {
                 client,
                 owner,
                 next,
-                seed,
+                endpoint,
                 ..
             } = self;
             let call = async { client.check("api", KEY).await.unwrap().remaining };
@@ -161,7 +161,7 @@ impl ThreeNodes {
                 tokio::select! {
                     frame = owner.frame() => owner.decide(&frame, |_| Ok(granted(1))).await,
                     frame = next.frame() => next.decide(&frame, |_| Ok(granted(2))).await,
-                    frame = seed.frame() => seed.decide(&frame, |_| Ok(granted(3))).await,
+                    frame = endpoint.frame() => endpoint.decide(&frame, |_| Ok(granted(3))).await,
                 }
             };
             let by_owner = tokio::join!(call, script).0 == 1;

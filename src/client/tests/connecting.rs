@@ -126,23 +126,25 @@ async fn a_client_without_a_certificate_connects_if_the_node_allows_it() {
 }
 
 #[tokio::test]
-async fn missing_or_invalid_seeds_and_missing_credentials_are_rejected() {
+async fn missing_or_invalid_endpoints_and_missing_credentials_are_rejected() {
     let tls = credentials(&CertificateAuthority::create("test").unwrap(), Role::Client);
     let none: [&str; 0] = [];
-    let error = Client::builder().seeds(none).tls(tls.clone());
+    let error = Client::builder().endpoints(none).tls(tls.clone());
     assert!(matches!(
         error.connect().await.unwrap_err(),
-        ConnectError::NoSeeds
+        ConnectError::NoEndpoints
     ));
-    let error = Client::builder().seeds(["127.0.0.1:1"]);
+    let error = Client::builder().endpoints(["127.0.0.1:1"]);
     assert!(matches!(
         error.connect().await.unwrap_err(),
         ConnectError::NoTls
     ));
-    let error = Client::builder().seeds(["127.0.0.1:1", "host"]).tls(tls);
+    let error = Client::builder()
+        .endpoints(["127.0.0.1:1", "host"])
+        .tls(tls);
     assert!(matches!(
         error.connect().await.unwrap_err(),
-        ConnectError::InvalidSeed { seed } if seed == "host"
+        ConnectError::InvalidEndpoint { endpoint } if endpoint == "host"
     ));
 }
 
@@ -193,23 +195,27 @@ async fn an_undecodable_handshake_response_is_reported() {
 }
 
 #[tokio::test]
-async fn an_unresponsive_seed_does_not_block_the_next_one() {
+async fn an_unresponsive_endpoint_does_not_block_the_next_one() {
     let unresponsive = FakeNode::start();
     let node = FakeNode::start();
-    let seeds = [
+    let endpoints = [
         unresponsive.endpoint.local_addr().unwrap(),
         node.endpoint.local_addr().unwrap(),
     ];
-    let dialer = node.client().seeds(seeds).dialer(ALPN_CLIENT).unwrap();
+    let dialer = node
+        .client()
+        .endpoints(endpoints)
+        .dialer(ALPN_CLIENT)
+        .unwrap();
     let (session, _stream) = tokio::join!(dialer.connect(), node.accept_client());
     session.unwrap();
 }
 
 #[tokio::test]
-async fn clients_with_the_same_seeds_spread_over_them() {
+async fn clients_with_the_same_endpoints_spread_over_them() {
     let one = FakeNode::start();
     let other = one.sibling();
-    let seeds = [&one, &other].map(FakeNode::address);
+    let endpoints = [&one, &other].map(FakeNode::address);
     let mut first_choices = BTreeSet::new();
     // This fails by chance once in 2^31 runs.
     for _ in 0..32 {
@@ -219,7 +225,7 @@ async fn clients_with_the_same_seeds_spread_over_them() {
                 stream = other.accept_client() => (other.node, stream),
             }
         };
-        let builder = one.client().seeds(&seeds);
+        let builder = one.client().endpoints(&endpoints);
         let (client, (id, _stream)) = tokio::join!(builder.connect(), accepted);
         client.unwrap();
         first_choices.insert(id);
@@ -228,7 +234,7 @@ async fn clients_with_the_same_seeds_spread_over_them() {
 }
 
 #[test]
-fn a_slow_dns_lookup_does_not_block_the_next_seed() {
+fn a_slow_dns_lookup_does_not_block_the_next_endpoint() {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .max_blocking_threads(1)
@@ -240,7 +246,7 @@ fn a_slow_dns_lookup_does_not_block_the_next_seed() {
     runtime.block_on(async {
         let node = FakeNode::start();
         let name = "localhost:1";
-        let builder = node.client().seeds([name, &node.address()]);
+        let builder = node.client().endpoints([name, &node.address()]);
         let dialer = builder.dialer(ALPN_CLIENT).unwrap();
         let connected = async { tokio::join!(dialer.connect(), node.accept_client()).0 };
         tokio::select! {
@@ -254,8 +260,8 @@ fn a_slow_dns_lookup_does_not_block_the_next_seed() {
 async fn a_client_of_a_partitioned_node_gets_its_routes_from_another_one() {
     let node = FakeNode::start();
     let other = node.sibling();
-    let seeds = [&node, &other].map(FakeNode::address);
-    let (client, stream) = node.connected(node.client().seeds(seeds)).await;
+    let endpoints = [&node, &other].map(FakeNode::address);
+    let (client, stream) = node.connected(node.client().endpoints(endpoints)).await;
     let mut watch = stream.watch().await;
     watch.fail(1, WireError::Unavailable).await;
     let dedicated = tokio::select! {
@@ -277,7 +283,7 @@ async fn a_client_of_a_partitioned_node_gets_its_routes_from_another_one() {
 }
 
 #[tokio::test]
-async fn a_seed_in_another_cluster_closes_the_connections_to_the_old_one() {
+async fn an_endpoint_in_another_cluster_closes_the_connections_to_the_old_one() {
     let node = FakeNode::start();
     let (_client, first) = node.connected(node.client().connections(2)).await;
     let mut second = node.accept_client().await;

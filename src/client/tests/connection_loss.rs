@@ -268,11 +268,11 @@ async fn calls_fail_at_once_while_no_node_is_reachable() {
 }
 
 #[tokio::test]
-async fn the_next_seed_is_used_when_the_first_is_down() {
+async fn the_next_endpoint_is_used_when_the_first_is_down() {
     let first = FakeNode::start();
     let second = first.sibling();
-    let seeds = [&first, &second].map(|node| node.endpoint.local_addr().unwrap());
-    let (client, stream) = first.connected(first.client().seeds(seeds)).await;
+    let endpoints = [&first, &second].map(|node| node.endpoint.local_addr().unwrap());
+    let (client, stream) = first.connected(first.client().endpoints(endpoints)).await;
     stream.close();
     let call = async { client.check("api", "user").await.unwrap() };
     let script = async {

@@ -44,7 +44,7 @@ async fn requests_go_to_the_next_replica_while_the_owner_is_down() {
     tokio::select! {
         _ = async { tokio::join!(calls, script) } => {}
         () = down => {}
-        frame = cluster.seed.frame() => panic!("the seed received {:?}", frame.keys()),
+        frame = cluster.endpoint.frame() => panic!("the endpoint received {:?}", frame.keys()),
     }
 }
 
@@ -61,7 +61,7 @@ async fn a_saturated_owner_sheds_checks_but_not_refunds() {
                 assert!(matches!(error, Error::Overloaded), "{error:?}");
             }
             frame = cluster.next.frame() => panic!("the replica received {:?}", frame.keys()),
-            frame = cluster.seed.frame() => panic!("the seed received {:?}", frame.keys()),
+            frame = cluster.endpoint.frame() => panic!("the endpoint received {:?}", frame.keys()),
         }
         // A refund goes through the replica, or its permits would stay counted.
         let at = SlotTime::from_ms(1);
@@ -162,14 +162,14 @@ async fn an_unresponsive_owner_is_bypassed_and_its_checks_follow_the_retry_polic
         let [first, second, third] = start_three_nodes();
         let (mut owner, first) = FreezableNode::start(&first).await;
         let builder = third.client().retry_policy(retry_policy);
-        let (client, seed) = tokio::join!(builder.connect(), third.accept_client());
+        let (client, endpoint) = tokio::join!(builder.connect(), third.accept_client());
         let client = client.unwrap();
-        let mut seed = seed;
-        let mut watch = seed.watch().await;
+        let mut endpoint = endpoint;
+        let mut watch = endpoint.watch().await;
         let routes = replicated_routes(5, [&first, &second, &third]);
         watch.send_routes(1, &routes).await;
         let (_, mut next) = tokio::join!(async { client.check("api", KEY).await }, async {
-            grant(&mut seed).await;
+            grant(&mut endpoint).await;
             second.accept_client().await
         });
         // Serve as proxies until the checks reach the owner.
@@ -177,7 +177,7 @@ async fn an_unresponsive_owner_is_bypassed_and_its_checks_follow_the_retry_polic
         let others = async {
             loop {
                 tokio::select! {
-                    frame = seed.frame() => seed.decide(&frame, |_| Ok(granted(1))).await,
+                    frame = endpoint.frame() => endpoint.decide(&frame, |_| Ok(granted(1))).await,
                     frame = next.frame() => next.decide(&frame, |_| Ok(granted(1))).await,
                 }
             }

@@ -89,7 +89,7 @@ impl FakeNode {
     /// Returns a builder for a client with one connection to this node.
     pub(super) fn client(&self) -> ClientBuilder {
         Client::builder()
-            .seeds([self.endpoint.local_addr().unwrap()])
+            .endpoints([self.endpoint.local_addr().unwrap()])
             .tls(credentials(&self.authority, Role::Client))
             .connections(1)
             .timeout(std::time::Duration::from_secs(60))
@@ -112,8 +112,8 @@ impl FakeNode {
     /// Refuses the next connection, and waits until `client` has noticed.
     pub(super) async fn refuse_until_down(&self, client: &Client) {
         self.refuse().await;
-        let seeds = Arc::clone(&client.driver.router().topology().pools()[0]);
-        while !seeds.has_connection(Health::Down) {
+        let endpoints = Arc::clone(&client.driver.router().topology().pools()[0]);
+        while !endpoints.has_connection(Health::Down) {
             tokio::task::yield_now().await;
         }
     }
@@ -414,10 +414,10 @@ pub(super) fn reserved(decision: WireDecision, reservation: u64) -> ResponseBody
     }
 }
 
-/// Returns a dialer whose only seed does not respond.
+/// Returns a dialer whose only endpoint does not respond.
 pub(crate) fn unconnected_dialer() -> Dialer {
     let tls = credentials(&CertificateAuthority::create("test").unwrap(), Role::Client);
-    let builder = Client::builder().seeds(["127.0.0.1:1"]).tls(tls);
+    let builder = Client::builder().endpoints(["127.0.0.1:1"]).tls(tls);
     builder.dialer(ALPN_CLIENT).unwrap()
 }
 

@@ -247,7 +247,7 @@ async fn the_route_watch_moves_to_another_node_when_its_connection_is_lost() {
 }
 
 #[tokio::test]
-async fn known_nodes_replace_a_seed_that_is_down() {
+async fn known_nodes_replace_an_endpoint_that_is_down() {
     let mut cluster = TwoNodes::start().await;
     cluster.stream.close();
     drop((cluster.watch, cluster.stream));
@@ -297,11 +297,11 @@ async fn a_single_node_needs_no_second_connection() {
 }
 
 #[tokio::test]
-async fn the_routes_are_discarded_when_the_seed_joins_another_cluster() {
+async fn the_routes_are_discarded_when_the_endpoint_joins_another_cluster() {
     let (cluster, other) = TwoNodes::connected().await;
     drop(other);
     cluster.stream.close();
-    // The client reconnects to the seed, which now has a different cluster id and secret.
+    // The client reconnects to the endpoint, which now has a different cluster id and secret.
     let other_cluster = Welcome {
         node: 9,
         cluster: 2,

@@ -283,7 +283,7 @@ impl<'a> Round<'a> {
 
     fn query(&self, address: String, connection: Option<Admin>) -> Query {
         Query {
-            builder: self.poller.builder.clone().seeds([&address]),
+            builder: self.poller.builder.clone().endpoints([&address]),
             address,
             connection,
             previous: None,
@@ -373,7 +373,7 @@ impl<'a> Round<'a> {
         }
         let first = self.poller.endpoints.first();
         let failure = first.and_then(|endpoint| self.poller.failures.remove(endpoint));
-        Err(failure.map_or_else(|| ConnectError::NoSeeds.into(), |failure| failure.error))
+        Err(failure.map_or_else(|| ConnectError::NoEndpoints.into(), |failure| failure.error))
     }
 
     fn finish(mut self) -> Vec<NodeReply> {

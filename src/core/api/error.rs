@@ -195,9 +195,9 @@ impl From<WireError> for Error {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConnectError {
-    /// The builder has no seeds.
-    #[error("no seeds configured; pass at least one host:port to seeds()")]
-    NoSeeds,
+    /// The builder has no endpoints.
+    #[error("no endpoints configured; pass at least one host:port to endpoints()")]
+    NoEndpoints,
     /// The builder has no TLS credentials.
     #[error("no certificates configured; pass the cluster's CA and a client certificate to tls()")]
     NoTls,
@@ -213,17 +213,17 @@ pub enum ConnectError {
         /// The largest valid value.
         max: usize,
     },
-    /// A seed is not of the form `host:port`.
-    #[error("invalid address `{seed}`; expected host:port, such as limits.example:7400")]
-    InvalidSeed {
-        /// The seed as configured.
-        seed: String,
+    /// An endpoint is not of the form `host:port`.
+    #[error("invalid address `{endpoint}`; expected host:port, such as limits.example:7400")]
+    InvalidEndpoint {
+        /// The endpoint as configured.
+        endpoint: String,
     },
-    /// A seed's host name could not be resolved.
-    #[error("cannot resolve `{seed}`")]
+    /// An endpoint's host name could not be resolved.
+    #[error("cannot resolve `{endpoint}`")]
     Resolve {
-        /// The seed as configured.
-        seed: String,
+        /// The endpoint as configured.
+        endpoint: String,
         /// The resolver's error.
         #[source]
         source: io::Error,

@@ -207,7 +207,7 @@ impl<'a> DevCluster<'a> {
             let quic = connect_address(node.quic);
             let http = connect_address(node.http);
             let client = Client::builder()
-                .seeds([quic.to_string()])
+                .endpoints([quic.to_string()])
                 .tls(credentials.clone());
             // A node opens its HTTP port when it is a member of the cluster.
             let connect = async || {

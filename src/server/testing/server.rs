@@ -96,7 +96,7 @@ impl Server {
     /// A client builder that is preconfigured with this server's address and a client certificate.
     pub fn client(&self) -> ClientBuilder {
         Client::builder()
-            .seeds([self.node.address().to_string()])
+            .endpoints([self.node.address().to_string()])
             .tls(self.client.clone())
     }
 

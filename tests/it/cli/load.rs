@@ -125,7 +125,7 @@ fn an_outage_shows_in_the_latency_and_the_unsent_count() {
     let dir = TempDir::new().unwrap();
     let path = dir.path().join("history.jsonl");
     // The calls in flight fill a whole chunk of the history, so it is written immediately.
-    let shape = "--threads 1 --concurrency 8 --batch 64 --rate 20000 --route seeds";
+    let shape = "--threads 1 --concurrency 8 --batch 64 --rate 20000 --route endpoints";
     let times = "--duration 1h --deadline 500ms --policy few -o json --history";
     let words = ["load"].into_iter().chain(shape.split(' '));
     let words = words.chain(times.split(' ')).chain(path.to_str());

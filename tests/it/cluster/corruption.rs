@@ -90,7 +90,7 @@ async fn cluster_with_corrupt_rows(victim: usize, offset: u64) -> Cluster {
 }
 
 async fn assert_all_blocked(cluster: &Cluster, when: &str) {
-    let builder = cluster.client_with_seeds(&cluster.running());
+    let builder = cluster.client_with_endpoints(&cluster.running());
     let builder = builder.timeout(HANG_TIMEOUT);
     let client = &connected(async || builder.clone().connect().await).await;
     let assert_blocked = |key: String| async move {
@@ -137,7 +137,7 @@ async fn a_failover_to_a_corrupt_copy_unblocks_no_key() {
     cluster.kill(0);
 
     // The damaged slots have only one good copy that is reachable, so their checks may fail.
-    let builder = cluster.client_with_seeds(&[1, 2]);
+    let builder = cluster.client_with_endpoints(&[1, 2]);
     let builder = builder.timeout(Duration::from_secs(2));
     let client = connected(async || builder.clone().connect().await).await;
     let keys: Vec<_> = keys().collect();

@@ -108,7 +108,7 @@ async fn a_client_that_cannot_reach_an_owner_is_served_by_it_through_the_replica
         }
     }
     let builder = cluster
-        .client_with_seeds(&[0])
+        .client_with_endpoints(&[0])
         .retry_policy(RetryPolicy::AtMostOnce);
     let client = builder.connect().await.unwrap();
     let key = &keys[0];
@@ -131,7 +131,7 @@ async fn a_client_that_cannot_reach_an_owner_is_served_by_it_through_the_replica
 async fn a_partitioned_node_redirects_its_clients() {
     let cluster = replicated(4).await;
     // The client gets its slot map from this node only.
-    let client = cluster.client_with_seeds(&[2]).denial_cache(0);
+    let client = cluster.client_with_endpoints(&[2]).denial_cache(0);
     let client = client.connect().await.unwrap();
     let keys: Vec<String> = (0..60).map(|n| format!("key-{n}")).collect();
     for key in &keys {
@@ -268,7 +268,7 @@ async fn without_a_quorum_nothing_is_granted_and_no_count_is_lost() {
     cluster.kill(1);
     cluster.kill(2);
     let survivor = cluster
-        .client_with_seeds(&[0])
+        .client_with_endpoints(&[0])
         .timeout(Duration::from_secs(1));
     let survivor = survivor.connect().await.unwrap();
     // Let the grants that were in flight when the quorum was lost finish.

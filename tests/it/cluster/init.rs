@@ -15,7 +15,11 @@ const KEYS: usize = 100;
 
 /// Checks each key once through a node, and returns how many were allowed.
 async fn allowed_at(cluster: &Cluster, node: usize) -> usize {
-    let client = cluster.client_with_seeds(&[node]).connect().await.unwrap();
+    let client = cluster
+        .client_with_endpoints(&[node])
+        .connect()
+        .await
+        .unwrap();
     let mut allowed = 0;
     for key in 0..KEYS {
         let decision = client.check("once", &key.to_string()).await.unwrap();

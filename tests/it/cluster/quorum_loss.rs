@@ -17,7 +17,9 @@ async fn after_a_total_outage_the_first_node_back_applies_on_failure() {
     (0..3).for_each(|index| cluster.kill(index));
     cluster.restart(0);
     // Send every check to node 0.
-    let client = cluster.client_with_seeds(&[0]).routing(Routing::Seeds);
+    let client = cluster
+        .client_with_endpoints(&[0])
+        .routing(Routing::Endpoints);
     let client = connected(async || client.clone().connect().await).await;
     // Enough keys that every node owns some.
     let keys: Vec<String> = (0..36).map(|n| format!("key-{n}")).collect();
@@ -111,7 +113,7 @@ async fn the_last_copy_keeps_its_overrides_and_usage_and_serves_once_the_operato
     }
     cluster.wait_balanced().await;
 
-    let client = cluster.client_with_seeds(&[2]);
+    let client = cluster.client_with_endpoints(&[2]);
     let client = connected(async || client.clone().connect().await).await;
     for key in keys("blocked") {
         let decision = until_available(async || client.check("monthly", &key).await).await;
@@ -142,7 +144,7 @@ async fn the_last_copy_keeps_its_overrides_and_usage_and_serves_once_the_operato
     cluster.kill(2);
     cluster.restart(2);
     cluster.wait_balanced().await;
-    let client = cluster.client_with_seeds(&[2]);
+    let client = cluster.client_with_endpoints(&[2]);
     let client = connected(async || client.clone().connect().await).await;
     for key in keys("used") {
         let decision = client.check("monthly", &key).await.unwrap();
@@ -203,7 +205,7 @@ async fn a_cluster_rebuilt_from_a_stopped_node_keeps_its_blocks_and_reports_the_
     });
     assert_eq!(status.0, Some(1), "{}", status.1);
 
-    let client = cluster.client_with_seeds(&[0]);
+    let client = cluster.client_with_endpoints(&[0]);
     let client = connected(async || client.clone().connect().await).await;
     for key in &keys {
         let decision = until_available(async || client.check("open", key).await).await;

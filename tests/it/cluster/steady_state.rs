@@ -25,7 +25,13 @@ async fn clients_of_different_nodes_share_one_count() {
     let mut granted = 0;
     let mut clients = Vec::new();
     for index in 0..3 {
-        clients.push(cluster.client_with_seeds(&[index]).connect().await.unwrap());
+        clients.push(
+            cluster
+                .client_with_endpoints(&[index])
+                .connect()
+                .await
+                .unwrap(),
+        );
     }
     for round in 0..500 {
         let decision = clients[round % 3].check("long", "shared").await.unwrap();

@@ -403,19 +403,19 @@ impl Cluster {
         self.members.iter().for_each(|member| member.relay.cut(&[]));
     }
 
-    /// Returns a client builder with the given nodes as seeds.
-    pub(crate) fn client_with_seeds(&self, seeds: &[usize]) -> ClientBuilder {
-        let seeds = seeds.iter().map(|&index| self.address(index));
+    /// Returns a client builder with the given nodes as endpoints.
+    pub(crate) fn client_with_endpoints(&self, endpoints: &[usize]) -> ClientBuilder {
+        let endpoints = endpoints.iter().map(|&index| self.address(index));
         Client::builder()
-            .seeds(seeds)
+            .endpoints(endpoints)
             .tls(self.credentials(Role::Client))
             .timeout(CLIENT_TIMEOUT)
     }
 
-    /// Returns a client builder with all nodes as seeds.
+    /// Returns a client builder with all nodes as endpoints.
     pub(crate) fn client(&self) -> ClientBuilder {
         let all: Vec<usize> = (0..self.members.len()).collect();
-        self.client_with_seeds(&all)
+        self.client_with_endpoints(&all)
     }
 
     /// Connects a [`Client`] that has the admin role, and so may manage overrides.
@@ -436,7 +436,7 @@ impl Cluster {
 
     async fn admin_at(&self, address: SocketAddr) -> Admin {
         let builder = Client::builder()
-            .seeds([address])
+            .endpoints([address])
             .tls(self.credentials(Role::Admin))
             .timeout(HANG_TIMEOUT);
         connected(async || builder.clone().connect_admin().await).await

@@ -126,7 +126,7 @@ impl Sandbox {
     pub(crate) fn client(&self, node: &Node) -> ClientBuilder {
         let address = node.address();
         Client::builder()
-            .seeds([address])
+            .endpoints([address])
             .tls(self.credentials(Role::Client))
             // These tests are about the node, so every check must reach it.
             .denial_cache(0)
@@ -145,7 +145,7 @@ impl Sandbox {
     pub(crate) async fn admin(&self, node: &Node) -> Admin {
         let address = node.address();
         let builder = Client::builder()
-            .seeds([address])
+            .endpoints([address])
             .tls(self.credentials(Role::Admin))
             .timeout(super::HANG_TIMEOUT);
         connected(async || builder.clone().connect_admin().await).await

@@ -140,9 +140,9 @@ class Connection:
 class Client(contextlib.AsyncExitStack):
     """Call `poll_routes` before the first check. Leaving the context closes all connections."""
 
-    def __init__(self, seed, certs):
+    def __init__(self, endpoint, certs):
         super().__init__()
-        self.seed, self.certs, self.tag = seed, certs, 0
+        self.endpoint, self.certs, self.tag = endpoint, certs, 0
         self.connections, self.lock = {}, asyncio.Lock()
 
     async def dial(self, address, versions=(1, 1)):
@@ -166,26 +166,26 @@ class Client(contextlib.AsyncExitStack):
         async with self.lock:
             if address not in self.connections:
                 connection = await self.dial(address)
-                if connection.cluster != self.connections.get(self.seed, connection).cluster:
+                if connection.cluster != self.connections.get(self.endpoint, connection).cluster:
                     raise ConnectionError(f"{address} belongs to another cluster")
                 self.connections[address] = connection
             return self.connections[address]
 
     async def poll_routes(self, deadline_ms=20_000):
         """Waits until the routes change or the deadline is near. Returns whether they changed."""
-        seed, known = await self.connection(self.seed), self.tag
-        reply = await seed.request(varint(REPLICA_ROUTES) + varint(known), deadline_ms)
+        endpoint, known = await self.connection(self.endpoint), self.tag
+        reply = await endpoint.request(varint(REPLICA_ROUTES) + varint(known), deadline_ms)
         self.tag, _policies, [self.ipv6_prefix] = reply.varint(), reply.varint(), reply.read(1)
         nodes = reply.list(lambda: (reply.varint(), reply.string()))
         sets = reply.list(lambda: [reply.varint() for _ in range(3)])
         runs = reply.list(lambda: (reply.varint(), reply.varint()))
-        owners = [self.seed if owner == NO_INDEX else nodes[owner][1] for owner, _, _ in sets]
+        owners = [self.endpoint if owner == NO_INDEX else nodes[owner][1] for owner, _, _ in sets]
         self.owners = [owners[index] for length, index in runs for _ in range(length)]
-        assert len(self.owners) == seed.slot_count
+        assert len(self.owners) == endpoint.slot_count
         return self.tag != known
 
     def slot(self, key):
-        secret = self.connections[self.seed].key_secret
+        secret = self.connections[self.endpoint].key_secret
         return siphash13(secret, group(key, self.ipv6_prefix).encode()) >> 116
 
     async def check(self, policy, key, cost=1):

@@ -80,13 +80,13 @@ async def test_nodes_group_and_hash_the_keys_in_the_manual_as_it_says(client, cl
     vectors = [(row["key"], row["grouped"]) for row in table("IPv6 keys")]
     for key, grouped in vectors + [(row["key"], row["key"]) for row in table("Routing")]:
         command = [BIN_DIR / "ratelimitctl", "inspect", "api", key, "-o", "json"]
-        command += ["--endpoint", client.seed, "--certs", cluster["certs"]]
+        command += ["--endpoint", client.endpoint, "--certs", cluster["certs"]]
         inspected = json.loads(await asyncio.to_thread(subprocess.check_output, command))
         assert (inspected["key"], inspected["slot"]) == (grouped, client.slot(key))
 
 
 async def test_each_example_request_gets_the_documented_response(client):
-    connection = await client.connection(client.seed)
+    connection = await client.connection(client.endpoint)
     responses = {row["name"]: row["response"] for row in table("`RequestBody`")}
     requests = {re.search(r"[A-Z]\w+", e.value)[0]: e for e in EXAMPLES if e.kind == "Request"}
 
@@ -120,8 +120,8 @@ async def test_only_version_2_has_tags_and_a_refund_needs_the_right_one(client):
         reply = await connection.exchange(varint(200) + varint(9999) + body)
         return decode_all("Response", reply.read())
 
-    old = await client.dial(client.seed, versions=(1, 1))
-    new = await client.dial(client.seed, versions=(1, 2))
+    old = await client.dial(client.endpoint, versions=(1, 1))
+    new = await client.dial(client.endpoint, versions=(1, 2))
     # Some of these keys are forwarded to their owners.
     for number in range(8):
         target = varint(0) + text("api") + text(f"refund-{number}")
@@ -134,7 +134,7 @@ async def test_only_version_2_has_tags_and_a_refund_needs_the_right_one(client):
 
 
 async def test_a_stream_survives_malformed_and_expired_requests(client):
-    connection = await client.connection(client.seed)
+    connection = await client.connection(client.endpoint)
     for body, expected in [("07 64 7f", "(7,Failed(Malformed("), ("08 00 00 00", "(8,Failed(Dead")]:
         reply = await connection.exchange(bytes.fromhex(body))
         assert decode_all("Response", reply.read()).startswith(expected)
@@ -142,8 +142,8 @@ async def test_a_stream_survives_malformed_and_expired_requests(client):
 
 
 async def test_the_newest_common_version_is_chosen(client):
-    assert (await client.dial(client.seed, versions=(1, 300))).version == 2
+    assert (await client.dial(client.endpoint, versions=(1, 300))).version == 2
     with pytest.raises(NodeError) as raised:
-        await client.dial(client.seed, versions=(3, 300))
+        await client.dial(client.endpoint, versions=(3, 300))
     number, fields = raised.value.args
     assert decode_all("Error", varint(number) + fields) == "VersionMismatch(1,2)"

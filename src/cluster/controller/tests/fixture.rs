@@ -56,7 +56,7 @@ impl Fixture {
         let node_address = Address::new(&node.address().to_string()).unwrap();
         let connect = |role| {
             Client::builder()
-                .seeds([node.address()])
+                .endpoints([node.address()])
                 .tls(credentials(&authority, role, "someone"))
                 .timeout(Duration::from_secs(60))
         };

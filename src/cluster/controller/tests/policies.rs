@@ -49,7 +49,7 @@ async fn start(
     options.cluster.join = join.iter().map(SocketAddr::to_string).collect();
     let node = Node::start(&options, file).unwrap();
     let admin = Client::builder()
-        .seeds([node.address()])
+        .endpoints([node.address()])
         .tls(credentials(authority, Role::Admin, "operator"))
         .timeout(Duration::from_secs(60));
     let admin = admin.connect_admin().await.unwrap();
@@ -161,7 +161,7 @@ async fn all_nodes_and_clients_group_addresses_by_the_clusters_prefix() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let client = Client::builder()
-        .seeds([second.address()])
+        .endpoints([second.address()])
         .tls(credentials(&authority, Role::Client, "someone"))
         .timeout(Duration::from_secs(60));
     let client = client.connect().await.unwrap();
@@ -192,7 +192,7 @@ async fn the_only_worker_keeps_serving_while_a_policy_change_waits_for_the_disk(
     let authority = CertificateAuthority::create("test").unwrap();
     let (node, admin) = start(&authority, &policies("5/hour"), &[]).await;
     let client = Client::builder()
-        .seeds([node.address()])
+        .endpoints([node.address()])
         .tls(credentials(&authority, Role::Client, "someone"))
         .timeout(Duration::from_secs(60));
     let client = client.connect().await.unwrap();

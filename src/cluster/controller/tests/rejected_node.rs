@@ -49,7 +49,7 @@ async fn join_once(authority: &CertificateAuthority, dir: &Path, seed: &mut Test
 /// Waits until the node reports that it was removed, and returns the reason.
 async fn removal_reason(authority: &CertificateAuthority, node: &Node) -> String {
     let admin = Client::builder()
-        .seeds([node.address()])
+        .endpoints([node.address()])
         .tls(credentials(authority, Role::Admin, "someone"))
         .timeout(Duration::from_secs(60));
     let admin = admin.connect_admin().await.unwrap();

@@ -59,7 +59,7 @@ impl Machines {
 
     async fn admin(&self, node: &Node) -> Admin {
         let builder = Client::builder()
-            .seeds([node.address()])
+            .endpoints([node.address()])
             .tls(credentials(&self.authority, Role::Admin, "operator"))
             .timeout(TIMEOUT);
         builder.connect_admin().await.unwrap()

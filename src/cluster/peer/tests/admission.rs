@@ -244,7 +244,7 @@ async fn untrusted_certificates_and_other_roles_are_rejected() {
     let node = Node::start(&options, &PolicySet::default()).unwrap();
     let address = Address::new(&node.address().to_string()).unwrap();
     let admin = Client::builder()
-        .seeds([node.address()])
+        .endpoints([node.address()])
         .tls(credentials(&authority, Role::Admin, "someone"))
         .timeout(Duration::from_secs(60))
         .connect_admin()

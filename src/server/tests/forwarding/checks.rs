@@ -12,7 +12,7 @@ use super::*;
 
 async fn client(cluster: &Cluster, node: u128) -> Client {
     Client::builder()
-        .seeds([cluster.node(node).clients])
+        .endpoints([cluster.node(node).clients])
         .tls(credentials(&cluster.authority, Role::Client))
         .connections(1)
         .timeout(LONG)

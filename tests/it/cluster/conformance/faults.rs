@@ -70,8 +70,8 @@ fn to_builder(case: &Value, proxy: &Proxy) -> ClientBuilder {
         _ => OnUnavailable::Error,
     };
     Client::builder()
-        .seeds(proxy.addresses.clone())
-        .routing(Routing::Seeds)
+        .endpoints(proxy.addresses.clone())
+        .routing(Routing::Endpoints)
         .tls(tls)
         .on_unavailable(on_unavailable)
         .timeout(duration("timeout_ms").unwrap_or(HANG_TIMEOUT))

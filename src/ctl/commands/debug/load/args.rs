@@ -132,7 +132,7 @@ pub(super) enum RouteArg {
     #[default]
     Owners,
     /// One of the endpoints, regardless of the key's owner
-    Seeds,
+    Endpoints,
     /// Any node but the owner, so that every check is forwarded
     Others,
 }
@@ -141,7 +141,7 @@ impl From<RouteArg> for Routing {
     fn from(route: RouteArg) -> Self {
         match route {
             RouteArg::Owners => Self::Owners,
-            RouteArg::Seeds => Self::Seeds,
+            RouteArg::Endpoints => Self::Endpoints,
             RouteArg::Others => Self::NonOwners,
         }
     }
