@@ -277,7 +277,7 @@ def render_replicas(results):
     clusters = table(
         ["nodes", "replicas", "route", "server CPU, ns", "client CPU, ns", "network bytes"],
         (
-            [row["nodes"], row["replicas"], "routed" if row["route"] == "owners" else "proxied"]
+            [row["nodes"], row["replicas"], "routed" if row["route"] == "owners" else "forwarded"]
             + [format_summary(values(row, "server_cpu_ns"))]
             + [median(row, "client_cpu_ns"), median(row, "network_bytes")]
             for row in results["replicas"]
@@ -286,7 +286,7 @@ def render_replicas(results):
     return f"""## Replicas and forwarding
 
 `{" ".join(map(str, LOAD))}`, over {KEYS:,} keys. A routed check goes to its owner, and a
-proxied one to another node.
+forwarded one to another node.
 
 {clusters}
 """

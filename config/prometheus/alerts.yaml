@@ -26,7 +26,7 @@ groups:
       - alert: RatelimitKeysUnavailable
         expr: |
           1 - sum by (cluster, namespace, job) (
-            ratelimit_slots_served - ratelimit_slots_without_majority
+            ratelimit_slots_served - ratelimit_slots_without_quorum
           ) / 4096 > 0
           unless on (cluster, namespace, job) changes(ratelimit_slots_served[2m]) > 0
           unless

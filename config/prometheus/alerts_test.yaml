@@ -11,7 +11,7 @@ tests:
         values: 1x9 stale 1x19
       - series: 'ratelimit_slots_served{job="a", instance="a1"}'
         values: 4096x9 stale 4096x19
-      - series: 'ratelimit_slots_without_majority{job="a", instance="a1"}'
+      - series: 'ratelimit_slots_without_quorum{job="a", instance="a1"}'
         values: 0x9 stale 0x19
       - series: 'ratelimit_slots_under_replicated{job="a", instance="a1"}'
         values: 0x9 stale 0x19
@@ -32,7 +32,7 @@ tests:
         values: stale 1 1 stale 1 1 stale 1 1 stale 1 1 stale 1 1 stale 1 1 1x9
       - series: 'ratelimit_slots_served{job="a", instance="a1"}'
         values: stale 1365 2048 stale 1365 2048 stale 1365 2048 stale 1365 2048 stale 1365 2048 stale 1365 2048 1366x9
-      - series: 'ratelimit_slots_without_majority{job="a", instance="a1"}'
+      - series: 'ratelimit_slots_without_quorum{job="a", instance="a1"}'
         values: stale 0 0 stale 0 0 stale 0 0 stale 0 0 stale 0 0 stale 0 0 0x9
       - series: 'ratelimit_slots_under_replicated{job="a", instance="a1"}'
         values: stale 0 2048 stale 0 2048 stale 0 2048 stale 0 2048 stale 0 2048 stale 0 2048 0x9
@@ -44,7 +44,7 @@ tests:
         values: 1 stale 1 1 stale 1 1 stale 1 1 stale 1 1 stale 1 1 stale 1 1x9
       - series: 'ratelimit_slots_served{job="a", instance="a2"}'
         values: 2048 stale 1365 2048 stale 1365 2048 stale 1365 2048 stale 1365 2048 stale 1365 2048 stale 1365 1365x9
-      - series: 'ratelimit_slots_without_majority{job="a", instance="a2"}'
+      - series: 'ratelimit_slots_without_quorum{job="a", instance="a2"}'
         values: 0 stale 0 0 stale 0 0 stale 0 0 stale 0 0 stale 0 0 stale 0 0x9
       - series: 'ratelimit_slots_under_replicated{job="a", instance="a2"}'
         values: 2048 stale 0 2048 stale 0 2048 stale 0 2048 stale 0 2048 stale 0 2048 stale 0 0x9
@@ -56,7 +56,7 @@ tests:
         values: 1 1 stale 1 1 stale 1 1 stale 1 1 stale 1 1 stale 1 1 stale 1x9
       - series: 'ratelimit_slots_served{job="a", instance="a3"}'
         values: 1365 2048 stale 1365 2048 stale 1365 2048 stale 1365 2048 stale 1365 2048 stale 1365 2048 stale 1365x9
-      - series: 'ratelimit_slots_without_majority{job="a", instance="a3"}'
+      - series: 'ratelimit_slots_without_quorum{job="a", instance="a3"}'
         values: 0 0 stale 0 0 stale 0 0 stale 0 0 stale 0 0 stale 0 0 stale 0x9
       - series: 'ratelimit_slots_under_replicated{job="a", instance="a3"}'
         values: 0 2048 stale 0 2048 stale 0 2048 stale 0 2048 stale 0 2048 stale 0 2048 stale 0x9
@@ -102,7 +102,7 @@ tests:
         values: 1x20
       - series: 'ratelimit_slots_served{job="a", instance="a1"}'
         values: 2048x20
-      - series: 'ratelimit_slots_without_majority{job="a", instance="a1"}'
+      - series: 'ratelimit_slots_without_quorum{job="a", instance="a1"}'
         values: 0x20
       - series: 'ratelimit_nodes{job="a", instance="a1", state="alive"}'
         values: 2x4 1x15
@@ -112,11 +112,11 @@ tests:
         values: 1x4 stale
       - series: 'ratelimit_slots_served{job="a", instance="a2"}'
         values: 2048x4 stale
-      - series: 'ratelimit_slots_without_majority{job="a", instance="a2"}'
+      - series: 'ratelimit_slots_without_quorum{job="a", instance="a2"}'
         values: 0x4 stale
       - series: 'ratelimit_slots_served{job="b", instance="b1"}'
         values: 4096x20
-      - series: 'ratelimit_slots_without_majority{job="b", instance="b1"}'
+      - series: 'ratelimit_slots_without_quorum{job="b", instance="b1"}'
         values: 0x20
       - series: 'ratelimit_nodes{job="b", instance="b1", state="down"}'
         values: 0x20
@@ -144,11 +144,11 @@ tests:
     input_series:
       - series: 'ratelimit_slots_served{job="a", instance="a1"}'
         values: 2048x20
-      - series: 'ratelimit_slots_without_majority{job="a", instance="a1"}'
+      - series: 'ratelimit_slots_without_quorum{job="a", instance="a1"}'
         values: 0 2048x19
       - series: 'ratelimit_slots_served{job="a", instance="a2"}'
         values: 2048 4096x19
-      - series: 'ratelimit_slots_without_majority{job="a", instance="a2"}'
+      - series: 'ratelimit_slots_without_quorum{job="a", instance="a2"}'
         values: 0x9 4096x10
     alert_rule_test:
       - { alertname: RatelimitKeysUnavailable, eval_time: 9m, exp_alerts: [] }
@@ -167,7 +167,7 @@ tests:
         values: 1x20
       - series: 'ratelimit_slots_served{job="a", instance="a1"}'
         values: 2048x20
-      - series: 'ratelimit_slots_without_majority{job="a", instance="a1"}'
+      - series: 'ratelimit_slots_without_quorum{job="a", instance="a1"}'
         values: 0x20
       - series: 'ratelimit_nodes{job="a", instance="a1", state="alive"}'
         values: 2x20

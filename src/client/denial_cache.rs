@@ -122,7 +122,7 @@ impl DenialCache {
             && !decision.retry_after.is_zero()
             && !decision.window.is_zero()
             && cost > 0
-            && matches!(decision.source, Source::Owner | Source::Proxied);
+            && matches!(decision.source, Source::Owner | Source::Forwarded);
         if !is_cacheable {
             return;
         }
@@ -277,7 +277,7 @@ mod tests {
             cache.insert(7, cost, MS, &decision);
             assert_eq!(len(&cache), 0, "cost {cost}: {decision:?}");
         }
-        cache.insert(7, 1, MS, &from(Source::Proxied));
+        cache.insert(7, 1, MS, &from(Source::Forwarded));
         assert_eq!(len(&cache), 1);
     }
 

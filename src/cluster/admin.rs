@@ -201,14 +201,14 @@ impl AdminApi {
                 PolicyFileState::Same | PolicyFileState::Differs => String::new(),
             },
             not_owner: proxy.not_owner,
-            handoff_timeouts: proxy.owner_wait_timeouts,
+            hand_off_timeouts: proxy.owner_wait_timeouts,
             peers_refused: view.rejected_messages,
             freezes: view.freezes.count,
             longest_freeze_ms: u64::try_from(view.freezes.longest.as_millis()).unwrap_or(u64::MAX),
             removed_from_cluster: view.removal_reason.clone().unwrap_or_default(),
             replacement_blocked: view.replacement_obstacle.clone().unwrap_or_default(),
             replica_links: replica_links(&self.replicator.replica_lags(), &view),
-            without_majority: self.replicator.slots_without_quorum(),
+            without_quorum: self.replicator.slots_without_quorum(),
             acknowledgements_refused: rejected_acks(&self.replicator.rejections()),
             ..self.engine.status()
         }

@@ -35,10 +35,10 @@ pub(crate) fn with_percent(text: &str, part: u64, total: u64) -> String {
 }
 
 /// Formats the share of a node's checks that it forwarded instead of deciding them itself.
-pub(crate) fn proxied_share(decided: u64, proxied: u64) -> String {
-    match decided.saturating_add(proxied) {
+pub(crate) fn forwarded_share(decided: u64, forwarded: u64) -> String {
+    match decided.saturating_add(forwarded) {
         0 => "-".to_owned(),
-        total => percent(proxied, total),
+        total => percent(forwarded, total),
     }
 }
 

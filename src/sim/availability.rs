@@ -377,7 +377,7 @@ struct Probes {
 }
 
 impl Probes {
-    const CLIENTS: [&str; 2] = ["routed", "proxied"];
+    const CLIENTS: [&str; 2] = ["routed", "forwarded"];
 
     /// Starts one client that routes to owners, and one that sends everything to a node which is
     /// not among `victims`. Returns once they are warmed up.
@@ -387,8 +387,8 @@ impl Probes {
             .machines()
             .into_iter()
             .find(|id| !victims.contains(id));
-        let proxied = world.client_of(&[proxy.expect("a node survives")]);
-        let builders = [world.client(), proxied.routing(Routing::Endpoints)];
+        let forwarded = world.client_of(&[proxy.expect("a node survives")]);
+        let builders = [world.client(), forwarded.routing(Routing::Endpoints)];
         for (name, builder) in Self::CLIENTS.into_iter().zip(builders) {
             let stats = Rc::clone(&stats);
             world.spawn(async move {

@@ -34,7 +34,7 @@ const REQUIRED_COVERAGE: [&str; 36] = [
     "packet: duplicated",
     "node: stepped down",
     "check: allowed by owner",
-    "check: allowed by proxied",
+    "check: allowed by forwarded",
     "check: denied by cached",
     "check: Timeout",
     "refund: done",

@@ -93,7 +93,7 @@ pub(crate) fn policy_file() -> String {
     text
 }
 
-/// Starts a client that routes to owners and one whose requests are proxied. They run until the
+/// Starts a client that routes to owners and one whose requests are forwarded. They run until the
 /// returned flag is cleared.
 pub(crate) fn start(world: &World) -> Rc<Cell<bool>> {
     let is_running = Rc::new(Cell::new(true));

@@ -52,7 +52,7 @@ fn forwarded_checks_are_limited() {
             retry_after * 1000 >= wait_ms && wait_ms > 0,
             "{retry_after} {wait_ms}"
         );
-        decision["source"] == "proxied"
+        decision["source"] == "forwarded"
     });
     let body = r#"{"checks":[{"policy":"api","key":"a"},{"policy":"nope","key":"a"}]}"#;
     let (status, head, body) = dev.send(&format!(

@@ -50,13 +50,13 @@ impl TwoNodes {
             keys,
             ..
         } = &mut cluster;
-        let proxied = client.check("api", &keys[1]);
+        let forwarded = client.check("api", &keys[1]);
         let script = async {
             let frame = stream.frame().await;
             stream.decide(&frame, |_| Ok(granted(1))).await;
             second.accept_client().await
         };
-        let (decision, mut other) = tokio::join!(async { proxied.await }, script);
+        let (decision, mut other) = tokio::join!(async { forwarded.await }, script);
         assert_eq!(
             decision.unwrap().remaining,
             1,

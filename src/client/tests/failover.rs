@@ -78,11 +78,11 @@ async fn a_saturated_owner_sheds_checks_but_not_refunds() {
 }
 
 #[tokio::test]
-async fn proxied_checks_do_not_share_a_frame_with_checks_for_the_owner() {
+async fn forwarded_checks_do_not_share_a_frame_with_checks_for_the_owner() {
     let (mut cluster, other) = TwoNodes::connected().await;
     other.close();
     wait_for_healthy_pools(&cluster.client, 1).await;
-    let [own, proxied] = cluster.keys.clone().map(|key| {
+    let [own, forwarded] = cluster.keys.clone().map(|key| {
         let client = cluster.client.clone();
         tokio::spawn(async move { client.check("api", &key).await.unwrap().remaining })
     });
@@ -93,7 +93,7 @@ async fn proxied_checks_do_not_share_a_frame_with_checks_for_the_owner() {
     cluster.stream.decide(&frame, |_| Ok(granted(1))).await;
     assert_eq!(own.await.unwrap(), 1);
     cluster.stream.decide(&late, |_| Ok(granted(2))).await;
-    assert_eq!(proxied.await.unwrap(), 2);
+    assert_eq!(forwarded.await.unwrap(), 2);
 }
 
 /// A node on its own thread. Once frozen, it does not even acknowledge packets.

@@ -81,7 +81,7 @@ fn node_load(engine: &Engine, cluster: &ClusterHandle) -> NodeLoad {
         slots: u32::try_from(slots).expect("there are 4,096 slots"),
         keys: counters.keys,
         checks: counters.grants + counters.denials,
-        proxied: cluster.forwarder.counts().proxied,
+        forwarded: cluster.forwarder.counts().forwarded,
         degraded: engine.counters().degraded(),
         // The two values are not read atomically.
         unsynced_commits: committer.committed().saturating_sub(committer.synced()),
@@ -160,7 +160,7 @@ pub(super) fn slot_view(
         clock_ms: clock.map_or(0, SlotTime::as_ms),
         followed: status.followed.map(wire_epoch),
         in_sync: wire_ids(&peers_in_sync(&replicator.in_sync_slots(), slot)),
-        without_majority: serves && replicator.lacks_quorum(slot),
+        without_quorum: serves && replicator.lacks_quorum(slot),
         targets: targets.map_or_else(Vec::new, |replicas| wire_ids(replicas.as_slice())),
     }
 }

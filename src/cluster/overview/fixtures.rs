@@ -64,12 +64,12 @@ pub fn healthy(count: u16) -> Vec<NodeReply> {
         let mut ring = ring(node, &members, &runs);
         ring.load.keys = 12_345;
         ring.load.checks = 90_000;
-        ring.load.proxied = 10_000;
+        ring.load.forwarded = 10_000;
         ring.load.uptime_ms = 10_000;
         ring.load.unsynced_commits = 3;
         let mut reply = reply(ring);
         let rates = &mut reply.result.as_mut().unwrap().rates;
-        (rates.checks, rates.proxied) = (9000, 1000);
+        (rates.checks, rates.forwarded) = (9000, 1000);
         reply
     };
     members.iter().map(node_reply).collect()

@@ -176,7 +176,7 @@ impl StoppedSlots {
         let status = report.status.as_ref();
 
         // A partitioned node also counts slots that have failed over to others.
-        let without_quorum = status.map_or(0, |s| s.without_majority).min(served);
+        let without_quorum = status.map_or(0, |s| s.without_quorum).min(served);
         let quarantined = status.map_or(0, |s| s.quarantined_slots);
         // A node that is too busy to list its slots still counts them.
         let unserved = match report.ring.replicas.wanted {
@@ -751,7 +751,7 @@ mod tests {
         let both_damaged = health(replicated(3), |n| {
             damage(n, 1);
             damage(n, 2);
-            status_mut(&mut n[0]).without_majority = 1366;
+            status_mut(&mut n[0]).without_quorum = 1366;
         });
         assert_eq!(
             both_damaged.summary,
@@ -791,7 +791,7 @@ mod tests {
         for reply in &mut replies {
             ring_mut(reply).nodes[2].state = NodeState::Removed;
         }
-        let health = health(replies, |n| status_mut(&mut n[0]).without_majority = 9);
+        let health = health(replies, |n| status_mut(&mut n[0]).without_quorum = 9);
         let nodes = numbered(&[3]);
         assert_eq!(steps(&health), [NextStep::RepeatRemoval { nodes }]);
     }
@@ -824,13 +824,13 @@ mod tests {
                 |n| {
                     kill(n, 1);
                     kill(n, 2);
-                    status_mut(&mut n[0]).without_majority = 1366;
+                    status_mut(&mut n[0]).without_quorum = 1366;
                 },
                 "100 % of keys are unavailable as seen from 10.0.0.1:7400, because \
                  10.0.0.2:7400, 10.0.0.3:7400 are down or cut off.",
             ),
             (
-                |n| status_mut(&mut n[0]).without_majority = 410,
+                |n| status_mut(&mut n[0]).without_quorum = 410,
                 "10 % of keys are unavailable, because owners cannot reach a quorum of their \
                  replicas.",
             ),
@@ -894,7 +894,7 @@ mod tests {
                     fail_over(n);
                     ring_mut(&mut n[0]).replicas.sets[0].in_sync = 0b011;
                     disconnect(&mut n[0], &[3]);
-                    status_mut(&mut n[2]).without_majority = 1365;
+                    status_mut(&mut n[2]).without_quorum = 1365;
                 },
                 "67 % are under-replicated, because replication is down between 10.0.0.1:7400 and \
                  10.0.0.3:7400.",
@@ -960,10 +960,7 @@ mod tests {
         let cases: [(Change, [u64; 3]); 6] = [
             (|_| {}, [0, 0, 0]),
             (|n| kill(n, 2), [0, 0, 1365]),
-            (
-                |n| status_mut(&mut n[0]).without_majority = 410,
-                [410, 0, 0],
-            ),
+            (|n| status_mut(&mut n[0]).without_quorum = 410, [410, 0, 0]),
             (|n| status_mut(&mut n[1]).quarantined_slots = 2, [0, 2, 0]),
             (
                 |n| status_mut(&mut n[1]).storage = StorageHealth::Failed("disk full".into()),

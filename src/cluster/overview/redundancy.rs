@@ -58,7 +58,7 @@ impl Redundancy {
             possible: most_common(settings().map(|s| s.possible)).unwrap_or(0),
             members: most_common(settings().map(|s| s.members)).unwrap_or(0),
             slot_count: slots.slot_count(),
-            without_quorum: statuses.map(|status| status.without_majority).sum(),
+            without_quorum: statuses.map(|status| status.without_quorum).sum(),
             has_unreachable_nodes: reports.len() < replies.len(),
             disconnected: disconnected_pairs(&reports),
             ..Self::default()

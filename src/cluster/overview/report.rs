@@ -124,7 +124,7 @@ pub struct CheckRates {
     /// Decided by this node.
     pub checks: u64,
     /// Forwarded to the owner.
-    pub proxied: u64,
+    pub forwarded: u64,
     pub degraded: u64,
     pub grants: u64,
     pub denials: u64,
@@ -143,7 +143,7 @@ impl CounterSample {
             uptime_ms: load.uptime_ms,
             totals: CheckRates {
                 checks: load.checks,
-                proxied: load.proxied,
+                forwarded: load.forwarded,
                 degraded: load.degraded,
                 grants: status.map_or(0, |status| status.grants),
                 denials: status.map_or(0, |status| status.denials),
@@ -163,7 +163,7 @@ impl CounterSample {
         let before = previous.totals;
         CheckRates {
             checks: rate(now.checks, before.checks),
-            proxied: rate(now.proxied, before.proxied),
+            forwarded: rate(now.forwarded, before.forwarded),
             degraded: rate(now.degraded, before.degraded),
             grants: rate(now.grants, before.grants),
             denials: rate(now.denials, before.denials),
@@ -186,13 +186,13 @@ mod tests {
 
     #[test]
     fn rates_cover_the_time_since_the_previous_sample_or_the_start() {
-        let sample = |uptime_ms, checks, proxied| {
+        let sample = |uptime_ms, checks, forwarded| {
             let mut load = NodeLoad::default();
-            (load.uptime_ms, load.checks, load.proxied) = (uptime_ms, checks, proxied);
+            (load.uptime_ms, load.checks, load.forwarded) = (uptime_ms, checks, forwarded);
             CounterSample::new(&load, None)
         };
         let now = sample(10_000, 5000, 100);
-        for (previous, checks, proxied) in [
+        for (previous, checks, forwarded) in [
             (None, 500, 10),
             (Some(sample(8000, 4000, 100)), 500, 0),
             // The node has restarted.
@@ -202,7 +202,7 @@ mod tests {
         ] {
             let expected = CheckRates {
                 checks,
-                proxied,
+                forwarded,
                 ..CheckRates::default()
             };
             assert_eq!(now.rates_since(previous), expected, "{previous:?}");

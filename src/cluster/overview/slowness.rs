@@ -95,7 +95,7 @@ mod tests {
     fn verdict(measure: impl Fn(&mut [NodeReply])) -> String {
         let mut replies = replicated(3);
         disconnect(&mut replies[0], &[2, 3]);
-        status_mut(&mut replies[0]).without_majority = 1000;
+        status_mut(&mut replies[0]).without_quorum = 1000;
         vitals_mut(&mut replies[0]).links = [2, 3]
             .map(|peer| LinkLoss {
                 node: node_id(peer),

@@ -59,7 +59,7 @@ impl Default for ProxyOptions {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ProxyCounts {
     /// Checks and commands forwarded to other nodes.
-    pub proxied: u64,
+    pub forwarded: u64,
     /// `NotOwner` errors sent and received.
     pub not_owner: u64,
     /// Requests that timed out waiting for their slot to get an owner.
@@ -109,7 +109,7 @@ pub struct Forwarder {
     ipv6_prefix: Mutex<Ipv6Prefix>,
     options: ProxyOptions,
     unreachable_log: Mutex<NodeLogThrottle>,
-    proxied: AtomicU64,
+    forwarded: AtomicU64,
     not_owner: AtomicU64,
     owner_wait_timeouts: AtomicU64,
 }
@@ -136,7 +136,7 @@ impl Forwarder {
             ipv6_prefix: Mutex::default(),
             options,
             unreachable_log: Mutex::default(),
-            proxied: AtomicU64::new(0),
+            forwarded: AtomicU64::new(0),
             not_owner: AtomicU64::new(0),
             owner_wait_timeouts: AtomicU64::new(0),
         }
@@ -148,7 +148,7 @@ impl Forwarder {
 
     pub fn counts(&self) -> ProxyCounts {
         ProxyCounts {
-            proxied: self.proxied.load(Ordering::Relaxed),
+            forwarded: self.forwarded.load(Ordering::Relaxed),
             not_owner: self.not_owner.load(Ordering::Relaxed),
             owner_wait_timeouts: self.owner_wait_timeouts.load(Ordering::Relaxed),
         }
@@ -291,7 +291,7 @@ impl Forwarder {
     /// Fails with `NotOwner` if another node owns `slot`.
     pub fn check_not_remote(&self, slot: Slot) -> Result<(), WireError> {
         match self.route(slot) {
-            SlotRoute::Proxy(_) => Err(self.not_owner(slot)),
+            SlotRoute::Forward(_) => Err(self.not_owner(slot)),
             SlotRoute::Local | SlotRoute::Unknown => Ok(()),
         }
     }
@@ -337,7 +337,7 @@ impl Forwarder {
     ) -> Option<Result<ResponseBody, ForwardError>> {
         let replicas = self.map.owner_info(request.slot)?.replicas;
         for &relay in replicas.as_slice() {
-            let has_moved = self.route(request.slot) != SlotRoute::Proxy(owner);
+            let has_moved = self.route(request.slot) != SlotRoute::Forward(owner);
             if has_moved || self.is_partitioned() || request.remaining().is_zero() {
                 break;
             }
@@ -371,7 +371,7 @@ impl Forwarder {
         let timeout = request.remaining();
         let result = client.request(encoded, request.load, timeout, moved).await;
         if let Ok(_) | Err(ForwardError::InDoubt) = result {
-            self.proxied
+            self.forwarded
                 .fetch_add(encoded.checks().max(1) as u64, Ordering::Relaxed);
         }
         result

@@ -110,7 +110,7 @@ impl Request for Checks {
         let ResponseBody::Decisions(mut results) = body else {
             return Vec::new();
         };
-        results.iter_mut().flatten().for_each(mark_proxied);
+        results.iter_mut().flatten().for_each(mark_forwarded);
         results
     }
 
@@ -204,9 +204,11 @@ impl Request for Command {
     fn decode_response(mut body: ResponseBody) -> Vec<Result<ResponseBody, WireError>> {
         match &mut body {
             ResponseBody::Reserved { decision, .. } | ResponseBody::Leased { decision, .. } => {
-                mark_proxied(decision);
+                mark_forwarded(decision);
             }
-            ResponseBody::Decisions(results) => results.iter_mut().flatten().for_each(mark_proxied),
+            ResponseBody::Decisions(results) => {
+                results.iter_mut().flatten().for_each(mark_forwarded)
+            }
             _ => {}
         }
         vec![command_result(body)]
@@ -269,8 +271,8 @@ pub(super) fn command_result(body: ResponseBody) -> Result<ResponseBody, WireErr
 }
 
 /// Marks an owner's decision as having passed through this node.
-fn mark_proxied(decision: &mut WireDecision) {
+fn mark_forwarded(decision: &mut WireDecision) {
     if decision.source == WireSource::Owner {
-        decision.source = WireSource::Proxied;
+        decision.source = WireSource::Forwarded;
     }
 }

@@ -415,7 +415,7 @@ impl RetryLoop {
             return Destination::Nowhere;
         }
         match self.forwarder.route(slot) {
-            SlotRoute::Proxy(owner) => Destination::Remote(owner),
+            SlotRoute::Forward(owner) => Destination::Remote(owner),
             _ if self.local.limiter().serves(slot) => Destination::Local,
             _ if self.forwarder.is_unavailable(slot) => Destination::Nowhere,
             SlotRoute::Local | SlotRoute::Unknown => Destination::Unserved,

@@ -314,7 +314,7 @@ pub struct NodeLoad {
     /// Checks decided by this node.
     pub checks: u64,
     /// Checks forwarded to their owners.
-    pub proxied: u64,
+    pub forwarded: u64,
     /// Degraded decisions, made without the key's counts.
     pub degraded: u64,
     /// Commits appended but not yet synced.
@@ -665,7 +665,7 @@ pub struct NodeStatus {
     /// Checks rejected because another node owns their slot.
     pub not_owner: u64,
     /// Checks that timed out while their slot was being handed off.
-    pub handoff_timeouts: u64,
+    pub hand_off_timeouts: u64,
     /// Rejected peer connections and messages: unknown nodes, wrong roles and protocol violations.
     pub peers_refused: u64,
     /// Why the node's policy file is invalid, or empty. The previous set stays active meanwhile.
@@ -683,7 +683,7 @@ pub struct NodeStatus {
     /// The replication streams to neighbours, and a broken link for any other unreachable member.
     pub replica_links: Vec<ReplicaLink>,
     /// Served slots that grant nothing because a quorum of their replicas is unreachable.
-    pub without_majority: u64,
+    pub without_quorum: u64,
     /// Rejected replica acknowledgements, as `(reason, count)`. Some are normal after a reconnect
     /// or a hand-off.
     pub acknowledgements_refused: Vec<(String, u64)>,

@@ -721,7 +721,7 @@ pub(crate) fn ceil_millis(duration: Duration) -> u64 {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WireSource {
     Owner,
-    Proxied,
+    Forwarded,
     Cached,
     Degraded,
     Unlimited,
@@ -733,7 +733,7 @@ impl From<Source> for WireSource {
         match source {
             // The owner has counted leased permits.
             Source::Owner | Source::Leased => Self::Owner,
-            Source::Proxied => Self::Proxied,
+            Source::Forwarded => Self::Forwarded,
             Source::Cached => Self::Cached,
             Source::Degraded => Self::Degraded,
             Source::Unlimited => Self::Unlimited,
@@ -746,7 +746,7 @@ impl From<WireSource> for Source {
     fn from(source: WireSource) -> Self {
         match source {
             WireSource::Owner => Self::Owner,
-            WireSource::Proxied => Self::Proxied,
+            WireSource::Forwarded => Self::Forwarded,
             WireSource::Cached => Self::Cached,
             WireSource::Degraded => Self::Degraded,
             WireSource::Unlimited => Self::Unlimited,

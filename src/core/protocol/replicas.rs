@@ -56,7 +56,7 @@ pub struct SlotView {
     /// The ids of the other replicas that are in sync. Only the serving node knows this.
     pub in_sync: Vec<u128>,
     /// Whether the node serves the slot but has lost its quorum, and so grants nothing.
-    pub without_majority: bool,
+    pub without_quorum: bool,
     /// The ids of the nodes that should hold the slot, with the intended owner first.
     pub targets: Vec<u128>,
 }

@@ -146,7 +146,7 @@ pub enum Source {
     /// The key's owner, contacted directly.
     Owner,
     /// The key's owner, reached through another node.
-    Proxied,
+    Forwarded,
     /// The client's cache of denials that are still valid.
     Cached,
     /// A fallback, because the key's counts were unavailable: the policy's `on_failure` or the
@@ -169,7 +169,7 @@ impl Source {
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Owner => "owner",
-            Self::Proxied => "proxied",
+            Self::Forwarded => "forwarded",
             Self::Cached => "cached",
             Self::Degraded => "degraded",
             Self::Unlimited => "unlimited",

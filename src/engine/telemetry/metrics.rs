@@ -36,7 +36,7 @@ impl DegradedReason {
         match self {
             Self::StorageFailed => "storage_failed",
             Self::Quarantine => "quarantine",
-            Self::NoQuorum => "no_majority",
+            Self::NoQuorum => "no_quorum",
             Self::OwnerUnreachable => "owner_unreachable",
             Self::UntrustedClock => "untrusted_clock",
         }

@@ -50,7 +50,7 @@ type Source string
 
 const (
 	SourceOwner     Source = "owner"     // the node that owns the key
-	SourceProxied   Source = "proxied"   // the owner, reached through another node
+	SourceForwarded Source = "forwarded" // the owner, reached through another node
 	SourceCached    Source = "cached"    // this client's cache of denials, or its own wait queue
 	SourceDegraded  Source = "degraded"  // a fallback, because the counts were unavailable
 	SourceUnlimited Source = "unlimited" // the policy or an override, which exempts the key

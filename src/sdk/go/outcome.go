@@ -68,7 +68,7 @@ func (r *reporter) report(operation Operation, checks []Check, start time.Time, 
 		if failure.Code != "cancelled" && !IsCallerError(failure) {
 			r.checkFailed(start, failure, checks)
 		}
-	} else if result.hasSource(SourceOwner) || result.hasSource(SourceProxied) {
+	} else if result.hasSource(SourceOwner) || result.hasSource(SourceForwarded) {
 		r.outages.logRecovery(r.log(), start, checks)
 		r.rejections.logRecovery(r.log(), start, checks)
 	}

@@ -157,7 +157,7 @@ fn write_checks(out: &mut MetricWriter<'_>, status: &NodeStatus, node: &NodeMetr
         "Requests and connections rejected because the node was overloaded.")?;
     out.counter("ratelimit_not_owner", status.not_owner,
         "Checks rejected because this node does not own the key.")?;
-    out.counter("ratelimit_handoff_timeouts", status.handoff_timeouts,
+    out.counter("ratelimit_hand_off_timeouts", status.hand_off_timeouts,
         "Checks that timed out waiting for a slot hand-off.")?;
     out.gauge("ratelimit_connections", status.connections,
         "Open connections of all protocols.")?;
@@ -309,7 +309,7 @@ fn write_cluster(out: &mut MetricWriter<'_>, status: &NodeStatus, ring: &RingSta
         "Cluster members by state, as seen by this node and including it.")?;
     out.gauge("ratelimit_new_nodes_possible", ring.remaining_node_ids(),
         "Number of new nodes that can still join. The cluster remembers every node that it has ever had, and at most 256 can be members at once.")?;
-    out.counter("ratelimit_proxied_checks", ring.load.proxied, "Checks forwarded to their owners.")?;
+    out.counter("ratelimit_forwarded_checks", ring.load.forwarded, "Checks forwarded to their owners.")?;
     out.counter("ratelimit_peers_refused", status.peers_refused,
         "Peer connections and messages that were rejected.")?;
     out.gauge("ratelimit_removed_from_cluster", (!status.removed_from_cluster.is_empty()).into(),
@@ -333,7 +333,7 @@ fn write_slots(out: &mut MetricWriter<'_>, status: &NodeStatus, ring: &RingStatu
         "Replica slots that are not receiving commits.")?;
     out.gauges("ratelimit_slots_under_replicated", sample(under_replicated),
         "Served slots with fewer in-sync replicas than configured, if there are enough nodes for that. One more failure may make them unavailable.")?;
-    out.gauge("ratelimit_slots_without_majority", status.without_majority,
+    out.gauge("ratelimit_slots_without_quorum", status.without_quorum,
         "Served slots that grant nothing because they have no quorum.")?;
     out.gauge("ratelimit_hand_offs", ring.hand_offs.len() as u64, "Incoming hand-offs in progress.")?;
     out.gauge("ratelimit_hand_off_slots", moving_slots, "Slots in incoming hand-offs.")?;

@@ -312,7 +312,7 @@ impl KeyHistory {
                 (Guarantee::Overrides { default, .. }, _) => {
                     self.check_override(requested, denial.limit, default, faults);
                 }
-                (Guarantee::Block { duration }, Source::Owner | Source::Proxied) => {
+                (Guarantee::Block { duration }, Source::Owner | Source::Forwarded) => {
                     let left = Millis::try_from(denial.retry_after.as_millis());
                     let until = requested + left.unwrap_or(duration).min(duration);
                     self.blocks.push(now()..=until - RETRY_ROUNDING);

@@ -118,7 +118,10 @@ async fn a_client_that_cannot_reach_an_owner_is_served_by_it_through_the_replica
     while client.check("long", key).await.is_err() {}
     for key in &keys {
         let decision = client.check("long", key).await.unwrap();
-        assert_eq!((decision.allowed, decision.source), (true, Source::Proxied));
+        assert_eq!(
+            (decision.allowed, decision.source),
+            (true, Source::Forwarded)
+        );
         let owner = admin.owner(key).await.unwrap().owner;
         assert_eq!(
             owner, unreachable,

@@ -29,7 +29,7 @@ async fn remote_keys(node: SocketAddr) -> Vec<String> {
     for key in (0..60).map(|n| format!("key-{n}")) {
         let path = format!("/v1/check/closed?key={key}&cost=0&timeout_ms=10000");
         let reply = Connection::open(node).await.get(&path).await.unwrap();
-        if reply.json()["source"] == "proxied" {
+        if reply.json()["source"] == "forwarded" {
             keys.push(key);
         }
     }

@@ -54,7 +54,7 @@ async fn a_reservation_is_settled_exactly_once_at_another_node_after_its_owner_i
     let mut third = Connection::open(cluster.http(2)).await;
     let keys = [
         key_with_source(&mut owner, "owner").await,
-        key_with_source(&mut owner, "proxied").await,
+        key_with_source(&mut owner, "forwarded").await,
     ];
     let checks = keys
         .each_ref()

@@ -41,7 +41,7 @@ async fn a_flood_of_waiters_is_bounded_and_ends_when_its_caller_hangs_up() {
     eventually("a key of the second node is exhausted", || {
         key += 1;
         let path = format!("/v1/check/api?key={key}&cost=100&timeout_ms=60000");
-        get(entry, &path, &[]).json()["source"] == "proxied"
+        get(entry, &path, &[]).json()["source"] == "forwarded"
     });
 
     let mut flood: JoinSet<_> = (0..FLOOD).map(|_| wait(FLOODER, entry, key)).collect();

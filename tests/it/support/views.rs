@@ -110,7 +110,7 @@ pub(crate) fn is_served(views: &[(RingStatus, NodeStatus)]) -> bool {
                 served += usize::from(slots);
             }
         }
-        if status.without_majority > 0 || !status.storage.is_ok() {
+        if status.without_quorum > 0 || !status.storage.is_ok() {
             return false;
         }
     }

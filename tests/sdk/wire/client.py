@@ -17,7 +17,7 @@ from cryptography.x509 import NameOID
 CHECK, REPLICA_ROUTES = 0, 7
 FAILED = 4
 NO_INDEX = 65535
-SOURCES = ["Owner", "Proxied", "Cached", "Degraded", "Unlimited", "Blocked"]
+SOURCES = ["Owner", "Forwarded", "Cached", "Degraded", "Unlimited", "Blocked"]
 IPV4_IN_IPV6 = [ipaddress.ip_network(n) for n in ("::ffff:0:0/96", "64:ff9b::/96")]
 GROUPED = [ipaddress.ip_network(n) for n in ("2000::/3", "fc00::/7", "fe80::/10")]
 IPV6_KEY = re.compile(r"(\[)?([\da-fA-F:.]+)(?:%[\w.-]*)?(?(1)\])(/\d+)?", re.ASCII)

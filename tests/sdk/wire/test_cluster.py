@@ -73,7 +73,7 @@ async def test_other_nodes_forward_a_check_to_the_owner(client, cluster):
         return [await (await client.connection(a)).check("five", key) for a in addresses]
 
     decisions = [(d["source"], d["remaining"]) for d in await with_stable_routes(client, run)]
-    assert decisions == [("Proxied", 4), ("Proxied", 3), ("Owner", 2)]
+    assert decisions == [("Forwarded", 4), ("Forwarded", 3), ("Owner", 2)]
 
 
 async def test_nodes_group_and_hash_the_keys_in_the_manual_as_it_says(client, cluster):

@@ -190,7 +190,7 @@ fn a_decision_round_trips() {
             cost: 5,
             tag: Some(RefundTag(9)),
         }),
-        ..Decision::new(true, 10, 4, Source::Proxied)
+        ..Decision::new(true, 10, 4, Source::Forwarded)
     };
     // Durations are rounded up to whole milliseconds on the wire.
     let expected = Decision {

@@ -52,7 +52,7 @@ pub enum SlotRoute {
     /// This node owns the slot.
     Local,
     /// Forward it to this owner.
-    Proxy(NodeId),
+    Forward(NodeId),
     /// No owner is known yet.
     Unknown,
 }
@@ -92,7 +92,7 @@ impl SlotMap {
         match self.owner(slot) {
             // It became local after the check above.
             Some(node) if node == self.me => SlotRoute::Local,
-            Some(node) => SlotRoute::Proxy(node),
+            Some(node) => SlotRoute::Forward(node),
             None => SlotRoute::Unknown,
         }
     }

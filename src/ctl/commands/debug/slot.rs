@@ -175,7 +175,7 @@ struct NodeColumn {
     clock_ms: u64,
     followed: Option<EpochOutput>,
     in_sync: Vec<NodeId>,
-    without_majority: bool,
+    without_quorum: bool,
 }
 
 impl NodeColumn {
@@ -197,14 +197,14 @@ impl NodeColumn {
             clock_ms: view.clock_ms,
             followed: view.followed.and_then(EpochOutput::new),
             in_sync: view.in_sync.iter().copied().map(NodeId).collect(),
-            without_majority: view.without_majority,
+            without_quorum: view.without_quorum,
         }
     }
 
     /// Returns one cell for each of [`ROW_LABELS`].
     fn cells(&self, page: &Page) -> [String; ROW_LABELS.len()] {
         let role = match self.role {
-            _ if self.serves && self.without_majority => page.paint(RED, "owner, no quorum"),
+            _ if self.serves && self.without_quorum => page.paint(RED, "owner, no quorum"),
             SlotRole::Owner if !self.serves => page.paint(RED, "owner, not serving"),
             SlotRole::Owner => "owner".to_owned(),
             SlotRole::Replica => "replica".to_owned(),
@@ -369,7 +369,7 @@ in sync   00000001                    -                           -
         proposal.version = 8;
         proposal.owner = node_id(4);
         proposer.accepted = Some((epoch(13, 4), proposal));
-        replies[1].result.as_mut().unwrap().without_majority = true;
+        replies[1].result.as_mut().unwrap().without_quorum = true;
         replies[2].result = Err("timeout".into());
         let text = SlotOutput::new(5, &replies, false).to_plain_text(None);
         for expected in [

@@ -13,7 +13,7 @@ use crate::cluster::{
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::format::{
-    NodeId, PolicyHash, bar, bytes, escape, escape_truncated, number, percent, proxied_share,
+    NodeId, PolicyHash, bar, bytes, escape, escape_truncated, forwarded_share, number, percent,
 };
 use crate::output::{Column, Output, Page, RED, Render};
 use crate::target::OneNodeArgs;
@@ -32,11 +32,11 @@ Queries the endpoints and every node that they know. For each slot, the table us
 most nodes report. Disagreements are listed below it.
 
 Columns:
-  OWNS      the node's share of the slots; the bar is relative to the largest share
-  REPLICAS  slots that the node replicates for other owners
-  BEHIND    replicated slots that have not caught up
-  PROXIED   share of the node's checks that it forwarded to their owners
-  UNSYNCED  commits that are not yet fsynced, which a power loss would lose
+  OWNS       the node's share of the slots; the bar is relative to the largest share
+  REPLICAS   slots that the node replicates for other owners
+  BEHIND     replicated slots that have not caught up
+  FORWARDED  share of the node's checks that it forwarded to their owners
+  UNSYNCED   commits that are not yet fsynced, which a power loss would lose
 
 With --node, lists the members as that node sees them, including former ones:
   BOOTS     how many times the member has started
@@ -158,7 +158,7 @@ struct NodeRow {
     behind: Option<u32>,
     keys: Option<u64>,
     checks_per_second: Option<u64>,
-    proxied_per_second: Option<u64>,
+    forwarded_per_second: Option<u64>,
     degraded_per_second: Option<u64>,
     unsynced_commits: Option<u64>,
     round_trip_us: Option<u64>,
@@ -181,16 +181,16 @@ impl NodeRow {
             behind: report.map(|r| r.ring.replicas.behind),
             keys: report.map(|r| r.ring.load.keys),
             checks_per_second: report.map(|r| r.rates.checks),
-            proxied_per_second: report.map(|r| r.rates.proxied),
+            forwarded_per_second: report.map(|r| r.rates.forwarded),
             degraded_per_second: report.map(|r| r.rates.degraded),
             unsynced_commits: report.map(|r| r.ring.load.unsynced_commits),
             round_trip_us: report.map(|r| r.round_trip_us),
         }
     }
 
-    fn proxied_share(&self) -> Option<String> {
-        let proxied = self.proxied_per_second?;
-        Some(proxied_share(self.checks_per_second?, proxied))
+    fn forwarded_share(&self) -> Option<String> {
+        let forwarded = self.forwarded_per_second?;
+        Some(forwarded_share(self.checks_per_second?, forwarded))
     }
 }
 
@@ -255,7 +255,7 @@ impl RingOutput {
         columns.extend([
             Column::right("KEYS").optional(5),
             Column::right("CHECKS/S").optional(1),
-            Column::right("PROXIED").optional(2),
+            Column::right("FORWARDED").optional(2),
             Column::right("UNSYNCED").optional(7),
             Column::right("ROUND TRIP").optional(6),
         ]);
@@ -282,7 +282,7 @@ impl RingOutput {
             let load = [
                 node.keys.map(number),
                 node.checks_per_second.map(number),
-                node.proxied_share(),
+                node.forwarded_share(),
                 node.unsynced_commits.map(number),
                 node.round_trip_us.map(format_round_trip),
             ];
@@ -454,10 +454,10 @@ mod tests {
     #[test]
     fn a_healthy_cluster_is_a_single_table() {
         let header = "NODE      ADDRESS        STATE    OWNS                        SLOTS    KEYS  \
-                      CHECKS/S  PROXIED  UNSYNCED  ROUND TRIP\n";
+                      CHECKS/S  FORWARDED  UNSYNCED  ROUND TRIP\n";
         let row = |n: u8, bar: &str, slots: &str| {
             format!(
-                "0000000{n}  10.0.0.{n}:7400  alive  33.3 %  {bar}  {slots}  12,345     9,000   \
+                "0000000{n}  10.0.0.{n}:7400  alive  33.3 %  {bar}  {slots}  12,345     9,000     \
                  10.0 %         3      500 µs\n"
             )
         };
@@ -552,7 +552,7 @@ mod tests {
         assert_eq!(node["node"], "00000001-0000-0000-0000-000000000000");
         assert_eq!(node["address"], format!("{host}.example:7400"));
         assert_eq!(node["checks_per_second"], 9000);
-        assert_eq!(node["proxied_per_second"], 1000);
+        assert_eq!(node["forwarded_per_second"], 1000);
         assert_eq!(node["target_slots"], 2048);
         assert_eq!(json["nodes"][1]["keys"], Value::Null);
     }

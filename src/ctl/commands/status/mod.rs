@@ -75,7 +75,7 @@ pub(super) struct FaultTolerance {
     slot_count: u64,
     under_replicated: u64,
     unserved: u64,
-    without_majority: u64,
+    without_quorum: u64,
     /// Slots that lost data, until `acknowledge-loss`.
     lost_slots: u64,
     /// How many more distinct nodes can ever join.
@@ -133,7 +133,7 @@ impl FaultTolerance {
             slot_count: cluster.slots.slot_count(),
             under_replicated: redundancy.under_replicated,
             unserved: redundancy.unserved,
-            without_majority: redundancy.without_quorum,
+            without_quorum: redundancy.without_quorum,
             lost_slots: statuses.map(|status| status.lost_slots).sum(),
             new_nodes_possible: node_ids.min(),
             nodes: cluster.nodes.iter().map(node_health).collect(),

@@ -151,7 +151,7 @@ impl Render for NodeStatusOutput {
             ("errors", number(status.errors)),
             ("overloaded", number(status.overloaded)),
             ("wrong owner", number(status.not_owner)),
-            ("hand-off timeouts", number(status.handoff_timeouts)),
+            ("hand-off timeouts", number(status.hand_off_timeouts)),
             ("peer rejections", number(status.peers_refused)),
         ]);
 
@@ -197,7 +197,7 @@ struct ClusterSection {
     states: BTreeMap<&'static str, usize>,
     slots: u64,
     slot_count: u64,
-    proxied: u64,
+    forwarded: u64,
     hand_offs: usize,
     policies: PolicyHash,
     /// The members whose policies differ from this node's.
@@ -221,7 +221,7 @@ impl ClusterSection {
             states,
             slots: ring.load.slots.into(),
             slot_count: SlotAssignment::from_ring(ring).slot_count(),
-            proxied: ring.load.proxied,
+            forwarded: ring.load.forwarded,
             hand_offs: ring.hand_offs.len(),
             policies,
             other_policies: members()
@@ -253,7 +253,7 @@ impl ClusterSection {
         page.fields(&[
             ("nodes", join(states, ", ")),
             ("slots", usage(self.slots, self.slot_count, number)),
-            ("proxied", number(self.proxied)),
+            ("forwarded", number(self.forwarded)),
             ("hand-offs", self.hand_offs.to_string()),
             ("hand-off pauses", freezes),
             ("policies", policies),
@@ -317,7 +317,7 @@ impl ReplicaSection {
         let mut fields = vec![
             ("configured", configured),
             ("under-replicated", problem_slots(self.under_replicated)),
-            ("without quorum", problem_slots(status.without_majority)),
+            ("without quorum", problem_slots(status.without_quorum)),
             ("held as replica", plural(self.held, "slot")),
             ("lagging", problem_slots(self.behind.into())),
             ("rejected acks", rejected),
@@ -419,7 +419,7 @@ mod tests {
             section(&output(NodeStatus::default(), Some(&ring)), "cluster"),
             "nodes            2 alive, 1 down\n\
              slots            1,024 of 4,096  (25.0 %)\n\
-             proxied          0\n\
+             forwarded        0\n\
              hand-offs        0\n\
              hand-off pauses  none\n\
              policies         abcd0000, different on 00000002"
@@ -452,7 +452,7 @@ mod tests {
         ring.replicas.held = 7;
         ring.replicas.behind = 2;
         let mut status = NodeStatus {
-            without_majority: 5,
+            without_quorum: 5,
             acknowledgements_refused: vec![("stale epoch".to_owned(), 4)],
             ..NodeStatus::default()
         };

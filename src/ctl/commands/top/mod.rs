@@ -25,7 +25,7 @@ use self::traffic::Traffic;
 use crate::cluster::{ClusterClient, ClusterSnapshot, NodeReply, NodeSummary, warnings};
 use crate::connect::{Connector, block_on};
 use crate::error::{CliError, Exit};
-use crate::format::{NodeId, bytes, escape, escape_truncated, number, plural, proxied_share};
+use crate::format::{NodeId, bytes, escape, escape_truncated, forwarded_share, number, plural};
 use crate::output::Output;
 
 const HELP: &str = "\
@@ -146,14 +146,14 @@ const COLUMNS: [DashboardColumn; 10] = {
     [
         column("NODE", 8, Alignment::Left, 0),
         column("ADDRESS", 22, Alignment::Left, 0),
-        column("STATE", 9, Alignment::Left, 68),
+        column("STATE", 9, Alignment::Left, 69),
         column("SLOTS", 6, Alignment::Right, 60),
-        column("KEYS", 11, Alignment::Right, 102),
+        column("KEYS", 11, Alignment::Right, 103),
         column("CHECKS/S", 10, Alignment::Right, 0),
-        column("GRANTED/S", 10, Alignment::Right, 90),
+        column("GRANTED/S", 10, Alignment::Right, 91),
         column("DENIED/S", 10, Alignment::Right, 80),
-        column("PROXIED", 8, Alignment::Right, 60),
-        column("DEGRADED/S", 10, Alignment::Right, 113),
+        column("FORWARDED", 9, Alignment::Right, 60),
+        column("DEGRADED/S", 10, Alignment::Right, 114),
     ]
 };
 
@@ -279,7 +279,7 @@ impl DashboardRow {
                 number(rates.checks),
                 number(rates.grants),
                 number(rates.denials),
-                proxied_share(rates.checks, rates.proxied),
+                forwarded_share(rates.checks, rates.forwarded),
                 number(rates.degraded),
             ]);
         }
@@ -509,10 +509,10 @@ mod tests {
         let expected = [
             "3 nodes   18,000 checks/s   24,690 keys (including replicas)",
             "",
-            "NODE     ADDRESS                STATE      SLOTS   CHECKS/S   DENIED/S  PROXIED",
-            "00000001 10.0.0.1:7400          alive      1,366      9,000          0   10.0 %",
-            "00000002 10.0.0.2:7400          alive      1,365      9,000          0   10.0 %",
-            "00000003 10.0.0.3:7400          alive      1,365          ?          ?        ?",
+            "NODE     ADDRESS                STATE      SLOTS   CHECKS/S   DENIED/S FORWARDED",
+            "00000001 10.0.0.1:7400          alive      1,366      9,000          0    10.0 %",
+            "00000002 10.0.0.2:7400          alive      1,365      9,000          0    10.0 %",
+            "00000003 10.0.0.3:7400          alive      1,365          ?          ?         ?",
             "",
             "00000001 → 00000002  7 slots  install  0 B",
             "! 00000003 at 10.0.0.99:7400 is unreachable: timeout",

@@ -12,12 +12,12 @@ export interface Check {
 /**
  * What made a decision:
  *
- * - `owner`, `proxied`: the node that counts the key.
+ * - `owner`, `forwarded`: the node that counts the key.
  * - `cached`: a recent denial of the same request, or a wait that ended in this client's queue.
  * - `degraded`: a fallback during an outage, either `onUnavailable` or the policy's `on_failure`.
  * - `unlimited`, `blocked`: the policy, an override or a pause, without counting.
  */
-export type Source = "owner" | "proxied" | "cached" | "degraded" | "unlimited" | "blocked";
+export type Source = "owner" | "forwarded" | "cached" | "degraded" | "unlimited" | "blocked";
 
 /** The outcome of one check. The numbers describe the limit that decided. */
 export interface Decision {

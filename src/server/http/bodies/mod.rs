@@ -29,7 +29,7 @@ pub(super) const MAX_ID_BYTES: usize = 256;
 /// The sources that a node reports. Only the Rust client has leases.
 const SOURCES: [Source; 6] = [
     Source::Owner,
-    Source::Proxied,
+    Source::Forwarded,
     Source::Cached,
     Source::Degraded,
     Source::Unlimited,

@@ -95,7 +95,7 @@ mod tests {
             reset_after_ms: 3,
             replenish_after_ms: 4,
             retry_after_ms: 5,
-            source: Source::Proxied,
+            source: Source::Forwarded,
             shadow_denied: false,
             limits,
         };

@@ -210,7 +210,7 @@ async fn denial_reasons_and_commit_latencies_are_exported() {
         ("over_limit", 4.0),
         ("blocked", 1.0),
         ("quarantine", 8.0),
-        ("no_majority", 32.0),
+        ("no_quorum", 32.0),
         ("owner_unreachable", 128.0),
         ("untrusted_clock", 512.0),
     ] {

@@ -41,7 +41,7 @@ async fn a_batch_that_spans_owners_keeps_its_order_and_reports_each_source() {
             let source = if key.starts_with('1') {
                 Source::Owner
             } else {
-                Source::Proxied
+                Source::Forwarded
             };
             assert!(decision.allowed);
             let found = (decision.limit, decision.source);
@@ -55,7 +55,7 @@ async fn a_batch_that_spans_owners_keeps_its_order_and_reports_each_source() {
             assert_eq!(cluster.node(node).limiter.counted(key), expected);
         }
     }
-    assert_eq!(cluster.node(1).forwarder.counts().proxied, 12);
+    assert_eq!(cluster.node(1).forwarder.counts().forwarded, 12);
 }
 
 #[tokio::test]
@@ -85,7 +85,7 @@ async fn peeks_are_forwarded_as_peeks() {
     let results = node
         .decide_all(&requests, CheckMode::Peek, LONG, Hop::Client)
         .await;
-    assert_eq!(results[1], granted("21:b", WireSource::Proxied));
+    assert_eq!(results[1], granted("21:b", WireSource::Forwarded));
     assert_eq!(cluster.node(2).limiter.total_counted(), 0);
 }
 
@@ -116,13 +116,13 @@ async fn a_not_owner_redirect_is_followed_and_remembered() {
     let keys = ["20:moved", "21:stays", "20:too"];
     let results = one.decide(&keys, LONG, Hop::Client).await;
     for (key, answer) in keys.iter().zip(results) {
-        assert_eq!(answer, granted(key, WireSource::Proxied));
+        assert_eq!(answer, granted(key, WireSource::Forwarded));
     }
     let counted =
         [&two.limiter, &three.limiter].map(|limiter| keys.map(|key| limiter.counted(key)));
     assert_eq!(counted, [[0, 1, 0], [1, 0, 1]]);
     assert_eq!(
-        two.forwarder.counts().proxied,
+        two.forwarder.counts().forwarded,
         0,
         "a forwarded check is never forwarded again"
     );
@@ -151,12 +151,12 @@ async fn nodes_that_redirect_to_each_other_are_retried_with_a_backoff() {
         three.serve(20);
     };
     let (results, ()) = tokio::join!(checks, learn);
-    let expected = ["20:lost", "21:fine"].map(|key| granted(key, WireSource::Proxied));
+    let expected = ["20:lost", "21:fine"].map(|key| granted(key, WireSource::Forwarded));
     assert_eq!(results, expected);
     // Timers never fire early, so this holds on any machine.
     assert!(clock::mono_now().since(started) >= Duration::from_millis(50));
-    let proxied = [two, three].map(|node| node.forwarder.counts().proxied);
-    assert_eq!(proxied, [0, 0]);
+    let forwarded = [two, three].map(|node| node.forwarder.counts().forwarded);
+    assert_eq!(forwarded, [0, 0]);
 }
 
 #[tokio::test]
@@ -184,8 +184,8 @@ async fn a_burst_on_a_policy_that_fails_open_is_decided_by_its_owner() {
     let burst = (0..24).map(|_| one.decide_all(&batch, CheckMode::Consume, LONG, Hop::Client));
     let other = one.decide(&["20:other"], LONG, Hop::Client);
     let (burst, other) = futures_util::future::join(join_all(burst), other).await;
-    assert_eq!(other, [granted("20:other", WireSource::Proxied)]);
-    let grant = granted("20:hot", WireSource::Proxied);
+    assert_eq!(other, [granted("20:other", WireSource::Forwarded)]);
+    let grant = granted("20:hot", WireSource::Forwarded);
     let (allowed, refused): (Vec<_>, Vec<_>) =
         burst.iter().flatten().partition(|result| **result == grant);
     assert!(!refused.is_empty() && refused.into_iter().all(is_overloaded));
@@ -216,7 +216,7 @@ async fn a_check_waits_for_room_and_is_otherwise_overloaded() {
         futures_util::future::join(waiting, release).await.0
     };
     let (_, waited) = futures_util::future::join(first, others).await;
-    assert_eq!(waited, [granted("20:b", WireSource::Proxied)]);
+    assert_eq!(waited, [granted("20:b", WireSource::Forwarded)]);
     assert_eq!(*one.limiter.overloads.lock(), 1);
 }
 
@@ -245,7 +245,7 @@ async fn an_unresponsive_owner_leaves_capacity_for_the_others() {
         results
     };
     let (silent, other) = tokio::join!(silent, other);
-    assert_eq!(other, [granted("30:x", WireSource::Proxied)]);
+    assert_eq!(other, [granted("30:x", WireSource::Forwarded)]);
     let waited = silent.iter().filter(|results| results[0].is_ok());
     assert!((4..=8).contains(&waited.count()), "{silent:?}");
     assert!(
@@ -283,7 +283,7 @@ async fn all_workers_share_one_queue_limit_per_owner() {
         cluster.node(2).limiter.release();
     };
     let (results, ()) = tokio::join!(first, other_worker);
-    assert_eq!(results, [granted("20:a", WireSource::Proxied)]);
+    assert_eq!(results, [granted("20:a", WireSource::Forwarded)]);
 }
 
 #[tokio::test]

@@ -42,7 +42,7 @@ async fn commands_are_executed_by_the_owner() {
     let done = one.execute(refund("20:a"), LONG, Hop::Client).await;
     assert_eq!(done, ResponseBody::Refunded { permits: 3 });
     let reserved = one.execute(reserve("20:a"), LONG, Hop::Client).await;
-    let decision = granted("20:a", WireSource::Proxied).unwrap();
+    let decision = granted("20:a", WireSource::Forwarded).unwrap();
     let reservation = Some(7);
     let expected = ResponseBody::Reserved {
         decision,

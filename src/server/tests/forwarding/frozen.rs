@@ -38,7 +38,7 @@ async fn checks_follow_a_frozen_slot_to_its_new_owner() {
         one.set_owner(10, 5, 2);
     };
     let (results, ()) = tokio::join!(checks, hand_off);
-    assert_eq!(results, [granted("10:a", WireSource::Proxied)]);
+    assert_eq!(results, [granted("10:a", WireSource::Forwarded)]);
 }
 
 #[tokio::test]
@@ -91,7 +91,7 @@ async fn a_frozen_slot_delays_no_other_key() {
     let tasks = one.backend.defer(&deferred_checks, Hop::Client);
     let mut tasks: FuturesUnordered<_> = tasks.into_iter().collect();
     let first = tasks.next().await.unwrap();
-    let expected = (1, granted("20:b", WireSource::Proxied));
+    let expected = (1, granted("20:b", WireSource::Forwarded));
     assert_eq!(first.results, [expected]);
     one.serve(10);
     assert_eq!(tasks.next().await.unwrap().results[0].0, 0);
@@ -109,7 +109,7 @@ async fn checks_follow_a_slot_through_any_number_of_owners() {
     cluster.node(5).set_owner(20, 4, 5);
     cluster.node(5).serve(20);
     let results = cluster.node(1).decide(&["20:a"], LONG, Hop::Client).await;
-    assert_eq!(results, [granted("20:a", WireSource::Proxied)]);
+    assert_eq!(results, [granted("20:a", WireSource::Forwarded)]);
     assert_eq!(cluster.node(5).limiter.counted("20:a"), 1);
 }
 
@@ -134,7 +134,7 @@ async fn checks_that_wait_together_continue_separately() {
     let (results, ()) = tokio::join!(checks, hand_off);
     let expected = [
         granted("10:a", WireSource::Owner),
-        granted("11:bb", WireSource::Proxied),
+        granted("11:bb", WireSource::Forwarded),
     ];
     assert_eq!(results, expected);
 }

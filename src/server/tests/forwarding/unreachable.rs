@@ -107,7 +107,7 @@ fn with_flaky_owner(answer: Responder) -> (Cluster, FlakyNode) {
 async fn a_lost_check_is_resent() {
     let (cluster, flaky) = with_flaky_owner(answer);
     let results = cluster.node(1).decide(&["50:a"], LONG, Hop::Client).await;
-    assert_eq!(results, [granted("50:a", WireSource::Proxied)]);
+    assert_eq!(results, [granted("50:a", WireSource::Forwarded)]);
     assert_eq!(*flaky.seen.lock(), ["check"; 2]);
 }
 
@@ -160,7 +160,7 @@ async fn reconnect_backoff_is_skipped_once_the_owner_is_known_to_be_alive() {
             one.forwarder.mark_reachable(NodeId(9));
         }
         let results = one.decide(&["50:a"], LONG, Hop::Client).await;
-        assert_eq!(results, [granted("50:a", WireSource::Proxied)]);
+        assert_eq!(results, [granted("50:a", WireSource::Forwarded)]);
     }
 }
 
@@ -194,7 +194,7 @@ async fn only_a_request_that_has_failed_over_waits_for_a_quorum() {
         });
     let one = cluster.node(1);
     let results = one.decide(&["50:a"], LONG, Hop::Client).await;
-    assert_eq!(results, [granted("50:a", WireSource::Proxied)]);
+    assert_eq!(results, [granted("50:a", WireSource::Forwarded)]);
     let results = one.decide(&["50:a"], LONG, Hop::Client).await;
     assert_eq!(results, [Err(NO_QUORUM)]);
 }
@@ -224,7 +224,7 @@ async fn a_dead_owner_affects_only_its_own_keys() {
     let dead = one.decide(&["50:a", "50:bb"], SHORT, Hop::Client);
     let (dead, alive) = tokio::join!(dead, one.decide(&["20:c"], LONG, Hop::Client));
     assert_eq!(dead, [UNAVAILABLE, UNAVAILABLE]);
-    assert_eq!(alive, [granted("20:c", WireSource::Proxied)]);
+    assert_eq!(alive, [granted("20:c", WireSource::Forwarded)]);
 }
 
 #[tokio::test]
@@ -289,14 +289,14 @@ async fn checks_for_an_unreachable_owner_are_relayed_through_one_other_replica()
         let three = cluster.node(3);
         let results = one.decide(&["20:a"], LONG, Hop::Client).await;
         let expected = if relay_reaches_owner {
-            granted("20:a", WireSource::Proxied)
+            granted("20:a", WireSource::Forwarded)
         } else {
             UNAVAILABLE
         };
         assert_eq!(results, [expected]);
         assert_eq!(two.limiter.counted("20:a"), u32::from(relay_reaches_owner));
-        let proxied = [one, three].map(|node| node.forwarder.counts().proxied);
-        assert_eq!(proxied, [1, u64::from(relay_reaches_owner)]);
+        let forwarded = [one, three].map(|node| node.forwarder.counts().forwarded);
+        assert_eq!(forwarded, [1, u64::from(relay_reaches_owner)]);
     }
 }
 
@@ -309,7 +309,7 @@ async fn commands_are_relayed_too() {
         let reserved = one.execute(reserve("20:a"), LONG, Hop::Client).await;
         let expected = if relay_reaches_owner {
             let reserved = ResponseBody::Reserved {
-                decision: granted("20:a", WireSource::Proxied).unwrap(),
+                decision: granted("20:a", WireSource::Forwarded).unwrap(),
                 reservation: Some(7),
             };
             [ResponseBody::Refunded { permits: 3 }, reserved]
@@ -334,7 +334,7 @@ async fn a_check_that_a_relay_may_have_forwarded_is_resent_but_a_refund_is_not()
             assert_eq!(lost, ResponseBody::Failed(WireError::ResponseLost));
         } else {
             let results = one.decide(&["50:a"], LONG, Hop::Client).await;
-            assert_eq!(results, [granted("50:a", WireSource::Proxied)]);
+            assert_eq!(results, [granted("50:a", WireSource::Forwarded)]);
         }
         assert_eq!(flaky.seen.lock().len(), if is_command { 1 } else { 2 });
     }
@@ -361,7 +361,7 @@ async fn a_check_follows_a_slot_that_a_stopped_owner_handed_off() {
         incoming.refuse();
     };
     let (results, ()) = tokio::join!(check, hand_off);
-    assert_eq!(results, [granted("22:a", WireSource::Proxied)]);
+    assert_eq!(results, [granted("22:a", WireSource::Forwarded)]);
     assert_eq!(cluster.node(2).limiter.counted("22:a"), 1);
 }
 
@@ -406,10 +406,10 @@ async fn requests_that_are_queued_for_a_dead_owner_go_to_its_successor() {
         one.set_replicas(20, 3, &[2, 1, 9].map(NodeId));
     };
     let (results, refunded, ()) = tokio::join!(check, refund, failover);
-    assert_eq!(results, [granted("20:a", WireSource::Proxied)]);
+    assert_eq!(results, [granted("20:a", WireSource::Forwarded)]);
     assert_eq!(refunded, ResponseBody::Refunded { permits: 3 });
     assert_eq!(two.limiter.total_counted(), 2);
-    assert_eq!(one.forwarder.counts().proxied, 2);
+    assert_eq!(one.forwarder.counts().forwarded, 2);
 }
 
 #[tokio::test]
@@ -425,7 +425,10 @@ async fn a_bounded_number_of_checks_wait_for_the_failover_of_an_unreachable_owne
     let mut waiting = std::pin::pin!(one.decide(&["50:a"], LONG, Hop::Client));
     assert!(waiting.as_mut().now_or_never().is_none());
     let results = one.decide(&["50:b", "20:c"], LONG, Hop::Client).await;
-    assert_eq!(results, [UNAVAILABLE, granted("20:c", WireSource::Proxied)]);
+    assert_eq!(
+        results,
+        [UNAVAILABLE, granted("20:c", WireSource::Forwarded)]
+    );
     one.set_replicas(50, 2, &[1, 7, 8].map(NodeId));
     one.serve(50);
     assert_eq!(waiting.await, [granted("50:a", WireSource::Owner)]);

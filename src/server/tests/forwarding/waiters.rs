@@ -81,7 +81,7 @@ async fn a_flood_is_bounded_keeps_its_order_and_holds_up_no_check() {
 
     let check = RequestBody::Check(vec![request("free", KEY)]);
     client.send_frames(&[frame(0, check)]).await;
-    assert_eq!(client.response().await.body, grant(WireSource::Proxied));
+    assert_eq!(client.response().await.body, grant(WireSource::Forwarded));
 }
 
 #[tokio::test]
@@ -92,7 +92,7 @@ async fn the_owner_charges_the_original_caller() {
     let response = cluster
         .node(1)
         .execute(waiter("free", 0), LONG, Hop::Client);
-    assert_eq!(response.await, grant(WireSource::Proxied));
+    assert_eq!(response.await, grant(WireSource::Forwarded));
     assert_eq!(owner.arrivals()[0].caller, CallerId(7));
 }
 
@@ -129,7 +129,7 @@ async fn a_waiter_follows_its_slot_with_the_time_that_is_left() {
     cluster.node(3).limiter.grant_waiters();
     cluster.node(2).limiter.freeze(20);
     cluster.node(2).set_owner(20, 9, 3);
-    assert_eq!(client.response().await.body, grant(WireSource::Proxied));
+    assert_eq!(client.response().await.body, grant(WireSource::Forwarded));
     let wait_ms = cluster.node(3).limiter.arrivals()[0].wait_ms;
     assert!((1..HOUR_MS).contains(&wait_ms), "{wait_ms}");
 }

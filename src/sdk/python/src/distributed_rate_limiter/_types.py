@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from math import ceil
 from typing import Literal, NamedTuple, TypeAlias
 
-Source: TypeAlias = Literal["owner", "proxied", "cached", "degraded", "unlimited", "blocked"]
+Source: TypeAlias = Literal["owner", "forwarded", "cached", "degraded", "unlimited", "blocked"]
 LimitType: TypeAlias = Literal["sliding_window", "token_bucket", "calendar_quota", "concurrency"]
 InlineLimit: TypeAlias = str | Sequence[str] | None
 OverrideLayer: TypeAlias = Literal["block", "temporary", "permanent"]
