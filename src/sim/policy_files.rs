@@ -1,5 +1,5 @@
 //! Policy files that reach the nodes at different times, amid an admin's changes, rollbacks,
-//! restarts and removals. One node only seeds, and the others follow their files.
+//! restarts and removals. All nodes but one follow their files.
 //!
 //! Somebody has asked for a change when an admin applies it, or when a newly published file reaches
 //! the first follower. Each such change must create one version, and nothing else may (C4).
@@ -42,7 +42,7 @@ impl Set {
 
 struct Deployment {
     world: World,
-    seeder: MachineId,
+    non_follower: MachineId,
     /// The files that have been published to the followers, in order.
     published: Vec<Set>,
     /// How many of those each follower has received.
@@ -66,14 +66,14 @@ pub(crate) fn run() {
 impl Deployment {
     fn start() -> Self {
         let first = Set(0);
-        let seeder = random_range(1..=NODES);
+        let non_follower = random_range(1..=NODES);
         let world = World::start(NODES, &first.text(), move |options| {
-            options.follow_policies = machine_at(options.listen) != seeder;
+            options.follow_policies = machine_at(options.listen) != non_follower;
         });
-        let followers = (1..=NODES).filter(|&id| id != seeder);
+        let followers = (1..=NODES).filter(|&id| id != non_follower);
         Self {
             world,
-            seeder,
+            non_follower,
             published: vec![first],
             received: followers.map(|id| (id, 1)).collect(),
             versions: vec![first],
@@ -102,7 +102,7 @@ impl Deployment {
                 self.apply(good);
             }
             8 => self.deliver_backlog(choose(&self.followers())),
-            9 => self.write_file(self.seeder, new),
+            9 => self.write_file(self.non_follower, new),
             10 => self.reload(choose(&self.world.machines())),
             _ => self.restart(choose(&self.world.machines())),
         }
@@ -121,7 +121,7 @@ impl Deployment {
         let survivor = self.world.machines()[0];
         self.reload(survivor);
         let edit = self.new_set();
-        if survivor == self.seeder {
+        if survivor == self.non_follower {
             self.write_file(survivor, edit);
         } else {
             self.publish(edit);
@@ -238,7 +238,7 @@ impl Deployment {
     }
 
     fn active(&self) -> Set {
-        *self.versions.last().expect("the seed is the first")
+        *self.versions.last().expect("there is an initial version")
     }
 
     fn followers(&self) -> Vec<MachineId> {

@@ -245,6 +245,6 @@ pub(crate) fn lost_slot(world: &mut World) {
         world.command(others[0], NodeCommand::Remove { node: lost.0 });
     }
     world.settle();
-    let third = replace(world, others[0], &second).expect("the slot has been reseeded");
+    let third = replace(world, others[0], &second).expect("the slot has been reinitialized");
     assert_eq!(third.version, 3);
 }

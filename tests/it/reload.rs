@@ -99,11 +99,11 @@ async fn sighup_reloads_the_file_even_if_it_is_unchanged() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_node_that_only_seeds_reports_an_edit_but_not_an_applied_change() {
+async fn a_node_that_does_not_follow_reports_an_edit_but_not_an_applied_change() {
     let sandbox = Sandbox::new(&policy("100/hour"));
     let start = || {
         let anywhere = SocketAddr::from(([127, 0, 0, 1], 0));
-        let mut node = Node::spawn(sandbox.seeding_command(anywhere), anywhere);
+        let mut node = Node::spawn(sandbox.non_following_command(anywhere), anywhere);
         node.wait_serving();
         node
     };
@@ -114,13 +114,13 @@ async fn a_node_that_only_seeds_reports_an_edit_but_not_an_applied_change() {
     let log = node.log().snapshot();
     assert!(!log.contains("policy apply"), "{log}");
 
-    log_after(&node, "only as a seed", || {
+    log_after(&node, "does not follow it", || {
         write(&sandbox, &policy("7/hour"));
     });
     node.stop();
     write(&sandbox, &policy("8/hour"));
     let node = start();
-    node.log().wait_for("only as a seed").unwrap();
+    node.log().wait_for("does not follow it").unwrap();
     let client = client(&sandbox, &node).await;
     assert_eq!(check_key(&client, "user-7").await, (5, 4, true));
 }

@@ -1,6 +1,6 @@
 //! Decides when the node's own policy file is applied. Sans-IO.
 //!
-//! A node either **follows** its file, or uses it only as the **seed** of a new cluster. A node that
+//! A node either **follows** its file, or uses it only to **initialize** a new cluster. A node that
 //! follows it sends each change to the catalog's owner, which [applies it once](find_applied),
 //! however many nodes receive it.
 //!
@@ -47,7 +47,7 @@ pub(super) enum LoadReason {
 pub(super) enum FileAction {
     /// The file is unchanged or invalid.
     None,
-    /// The file has changed, but it is only a seed.
+    /// The file has changed, but the node does not follow it.
     IgnoreChange,
     /// The change is [pending](FileTracker::pending).
     Apply,

@@ -15,7 +15,7 @@
 //!    caller's next request may use it at any node. It waits only briefly for a slow one.
 //!
 //! **Invariant**: a copy is made only of a committed catalog, and is replaced only by a newer one.
-//! The exception is the first copy of a new cluster, whose only node seeds the slot from it.
+//! The exception is the first copy of a new cluster, whose only node fills the slot from it.
 //!
 //! [`contents`] and [`message`] have the data. [`file`](mod@file) decides when the node's own
 //! policy file is applied. [`finalize`] prepares a new cluster version.

@@ -125,7 +125,7 @@ impl CatalogOwner {
     }
 
     /// Brings the slot and the copies into agreement, if this node serves the slot. That activates
-    /// a change whose writer has died, and seeds a slot that is new or has lost data.
+    /// a change whose writer has died, and initializes a slot that is new or has lost data.
     pub(super) async fn reconcile(&self) -> Result<(), RequestError> {
         let Some(rows) = CatalogRows::open(&self.engine) else {
             return Ok(());

@@ -446,7 +446,7 @@ fn log_loaded_file(action: FileAction, state: &PolicyFileState) {
              not changed"
         ),
         (PolicyFileState::Differs, FileAction::IgnoreChange) => tracing::warn!(
-            "the policy file was edited, but this node uses it only as a seed, so the edit has no \
+            "the policy file was edited, but this node does not follow it, so the edit has no \
              effect; see what it would change with `ratelimitctl policy diff FILE`, and activate \
              it with `policy apply FILE`. To apply future edits, set follow_policies"
         ),

@@ -35,7 +35,7 @@ struct TestCluster {
 }
 
 impl TestCluster {
-    /// All files allow one permit, and that of node 0 has seeded the cluster.
+    /// All files allow one permit, and that of node 0 has initialized the cluster.
     fn new(node_count: usize, is_following: bool) -> Self {
         let author = Author::File(NodeId(0));
         let mut cluster = Self::without_nodes(1, author);
@@ -212,7 +212,7 @@ fn applied_policies_stay_until_a_followed_file_changes() {
 }
 
 #[test]
-fn each_edit_of_a_seed_is_reported_once_and_never_applied() {
+fn each_edit_of_an_initial_file_is_reported_once_and_never_applied() {
     let mut cluster = TestCluster::new(1, false);
     cluster.apply(2);
     assert_eq!(cluster.restart(0, 1), FileAction::None);

@@ -22,7 +22,7 @@ pub struct NodeFlags {
     /// Policy file [default: limits.toml]
     #[arg(long, value_name = "FILE")]
     pub policies: Option<PathBuf>,
-    /// Apply changes of the policy file, instead of using it only to seed a new cluster
+    /// Apply changes of the policy file, which otherwise only initializes a new cluster
     #[arg(long)]
     pub follow_policies: bool,
     /// Certificate directory [default: certs in the data directory]

@@ -80,7 +80,7 @@ pub struct NodeConfig {
     /// The policy file. Default: `limits.toml`.
     #[serde(deserialize_with = "values::path")]
     pub policies: PathBuf,
-    /// Apply changes of the policy file. Default: `false`, with which the file is only the seed of
+    /// Apply changes of the policy file. Default: `false`, with which the file only initializes
     /// a new cluster.
     pub follow_policies: bool,
     /// The certificate directory. See [`Self::certs_dir`] for the default.

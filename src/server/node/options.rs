@@ -40,7 +40,7 @@ pub struct NodeOptions {
     pub cluster: ClusterConfig,
     /// Apply changes of this node's policies to the whole cluster, both at startup and through
     /// [`Node::set_policies`](super::Node::set_policies). Default: false, with which they only
-    /// seed a new cluster.
+    /// initialize a new cluster.
     pub follow_policies: bool,
     /// Maximum time for handing slots off at shutdown. Default: 30 s.
     pub drain_timeout: Duration,

@@ -62,9 +62,9 @@ impl Node {
     /// In a cluster with three replicas, a node with a join list sets a damaged or stale data
     /// directory aside, and joins as a new member.
     ///
-    /// `policies` is the content of its policy file. They seed a new cluster. Otherwise the stored
-    /// policies apply, unless the node [follows](NodeOptions::follow_policies) a file that has
-    /// changed.
+    /// `policies` is the content of its policy file. They initialize a new cluster. Otherwise the
+    /// stored policies apply, unless the node [follows](NodeOptions::follow_policies) a file that
+    /// has changed.
     ///
     /// # Errors
     /// See [`StartError`].

@@ -74,13 +74,13 @@ impl Sandbox {
 
     /// Returns the `ratelimitd serve` command for these files.
     pub(crate) fn command(&self, listen: SocketAddr) -> Command {
-        let mut command = self.seeding_command(listen);
+        let mut command = self.non_following_command(listen);
         command.arg("--follow-policies");
         command
     }
 
     /// Like [`Self::command`], for a node that does not follow its policy file.
-    pub(crate) fn seeding_command(&self, listen: SocketAddr) -> Command {
+    pub(crate) fn non_following_command(&self, listen: SocketAddr) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_ratelimitd"));
         command.arg("serve").arg("--create");
         command.arg("--config").arg(self.settings());
