@@ -34,10 +34,10 @@ pub const MAX_CONNECTIONS: usize = 1024;
 /// and takes a few megabytes at most.
 pub const DEFAULT_MAX_PENDING: usize = 16_384;
 
-/// The default of [`ClientBuilder::denial_cache`], which takes about a megabyte when full.
+/// The default of [`ClientBuilder::denial_cache_size`], which takes about a megabyte when full.
 pub const DEFAULT_DENIAL_CACHE_SIZE: usize = 10_000;
 
-/// The maximum of [`ClientBuilder::denial_cache`].
+/// The maximum of [`ClientBuilder::denial_cache_size`].
 pub const MAX_DENIAL_CACHE_SIZE: usize = 1 << 20;
 
 /// The default of [`ClientBuilder::rebalance_interval`].
@@ -175,7 +175,7 @@ impl ClientBuilder {
     ///
     /// A refund, settlement, reset or override through this client drops the key's entry at once.
     /// Those of other clients, and policy changes, take effect within a second.
-    pub const fn denial_cache(mut self, size: usize) -> Self {
+    pub const fn denial_cache_size(mut self, size: usize) -> Self {
         self.denial_cache_size = size;
         self
     }
@@ -282,7 +282,7 @@ impl ClientBuilder {
         check_range("connections", self.connections, 1..=MAX_CONNECTIONS)?;
         check_range("max_pending", self.max_pending, 1..=usize::MAX)?;
         let cache_size = self.denial_cache_size;
-        check_range("denial_cache", cache_size, 0..=MAX_DENIAL_CACHE_SIZE)?;
+        check_range("denial_cache_size", cache_size, 0..=MAX_DENIAL_CACHE_SIZE)?;
         let interval_ms =
             usize::try_from(self.rebalance_interval.as_millis()).unwrap_or(usize::MAX);
         check_range("rebalance_interval (in ms)", interval_ms, 1..=usize::MAX)?;

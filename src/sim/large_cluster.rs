@@ -100,7 +100,7 @@ pub(crate) fn run() {
 
 async fn run_client(cluster: &StubCluster, tls: Credentials) {
     let builder = Client::builder().endpoints([address(0)]).tls(tls);
-    let client = builder.connect().await.expect("the seed is up");
+    let client = builder.connect().await.expect("the endpoint is up");
     let keys = key_for_every_slot();
 
     // The routes arrive in the background. The first check for a node then opens its connections,

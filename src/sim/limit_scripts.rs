@@ -397,7 +397,7 @@ fn late_rollback(world: &mut World) {
     let builder = world.client().timeout(Duration::from_secs(20));
     let environment = Rc::clone(world.environment());
     world.spawn(async move {
-        let caller = LimitCaller::new(builder.denial_cache(0), environment);
+        let caller = LimitCaller::new(builder.denial_cache_size(0), environment);
         // Connects to both owners, and uses up the other key.
         for _ in 0..3 {
             caller.client.check(CLOSED.name, &other_key).await.ok();
@@ -461,7 +461,7 @@ pub(crate) fn with_client(world: &mut World, work: impl AsyncFnOnce(&LimitCaller
     let builder = world.client().timeout(Duration::from_secs(5));
     let environment = Rc::clone(world.environment());
     world.run_task(async move {
-        work(&LimitCaller::new(builder.denial_cache(0), environment)).await;
+        work(&LimitCaller::new(builder.denial_cache_size(0), environment)).await;
     });
 }
 

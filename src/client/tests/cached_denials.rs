@@ -24,7 +24,7 @@ struct DeniedClient {
 impl DeniedClient {
     /// Returns a client that has been denied a cost of 5 for a minute.
     async fn start(denials: usize) -> Self {
-        Self::start_with(|builder| builder.denial_cache(denials)).await
+        Self::start_with(|builder| builder.denial_cache_size(denials)).await
     }
 
     async fn start_with(configure: impl FnOnce(ClientBuilder) -> ClientBuilder) -> Self {

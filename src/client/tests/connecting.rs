@@ -373,7 +373,10 @@ async fn options_out_of_range_are_rejected() {
         (node.client().connections(1025), "connections"),
         (node.client().max_pending(0), "max_pending"),
         (node.client().max_mtu(1279), "max_mtu"),
-        (node.client().denial_cache(usize::MAX), "denial_cache"),
+        (
+            node.client().denial_cache_size(usize::MAX),
+            "denial_cache_size",
+        ),
     ] {
         let error = builder.connect_lazy().unwrap_err();
         assert!(

@@ -207,7 +207,7 @@ impl Request for Command {
                 mark_forwarded(decision);
             }
             ResponseBody::Decisions(results) => {
-                results.iter_mut().flatten().for_each(mark_forwarded)
+                results.iter_mut().flatten().for_each(mark_forwarded);
             }
             _ => {}
         }

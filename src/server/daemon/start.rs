@@ -102,7 +102,7 @@ fn banner(node: &Node, config: &NodeConfig, is_first_run: bool) -> String {
     let policies = PolicyFile::new(&policy_file).load().ok();
     let policy_state = match policies {
         Some(_) if config.follow_policies => "reloaded when it changes",
-        Some(_) => "only a seed, because follow_policies is false",
+        Some(_) => "not followed, because follow_policies is false",
         None => "missing or invalid, so the stored policies apply",
     };
 

@@ -21,7 +21,7 @@ on_failure = \"allow\"
 ";
 
 async fn uncached_client(cluster: &Cluster) -> Client {
-    let builder = cluster.client_with_endpoints(&[0]).denial_cache(0);
+    let builder = cluster.client_with_endpoints(&[0]).denial_cache_size(0);
     connected(async || builder.clone().connect().await).await
 }
 

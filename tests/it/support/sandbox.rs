@@ -129,7 +129,7 @@ impl Sandbox {
             .endpoints([address])
             .tls(self.credentials(Role::Client))
             // These tests are about the node, so every check must reach it.
-            .denial_cache(0)
+            .denial_cache_size(0)
     }
 
     /// Connects a client that has an admin certificate.

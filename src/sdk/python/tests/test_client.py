@@ -313,11 +313,11 @@ def test_policies_are_replaced_only_if_unchanged(client: Client, key: str) -> No
     old = client.get_policies()
     with pytest.raises(drl.InvalidRequestError, match="line 1"):
         client.put_policies("nonsense", etag=old.etag)
-    text = f'{old.text}\n[policy.p{key}]\nlimit = "7/min"\n'
+    text = f'{old.toml}\n[policy.p{key}]\nlimit = "7/min"\n'
     assert client.put_policies(text, etag=old.etag) != old.etag
-    assert f"p{key}" in client.get_policies().text
+    assert f"p{key}" in client.get_policies().toml
     with pytest.raises(drl.PoliciesChangedError):
-        client.put_policies(old.text, etag=old.etag)
+        client.put_policies(old.toml, etag=old.etag)
 
 
 def test_tls_and_tokens(

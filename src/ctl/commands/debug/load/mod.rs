@@ -193,7 +193,7 @@ impl<'a> LoadRun<'a> {
                     .client_builder(self.args.deadline)?
                     .routing(self.args.route.into())
                     .leases(self.args.leases)
-                    .denial_cache(self.args.denial_cache);
+                    .denial_cache_size(self.args.denial_cache);
                 clients.push(builder.connect().await?);
             }
             Ok(())

@@ -22,7 +22,7 @@ from ._types import (
     NamedLimit,
     Override,
     OverrideLayer,
-    Policies,
+    PolicyFile,
     Usage,
 )
 
@@ -41,8 +41,8 @@ __all__ = [
     "Outcome",
     "Override",
     "OverrideLayer",
-    "Policies",
     "PoliciesChangedError",
+    "PolicyFile",
     "ProtocolError",
     "RateLimitExceededError",
     "RateLimiterError",

@@ -18,7 +18,7 @@ from ._http import JSON, Request
 from ._operation import Operation
 from ._options import require_duration
 from ._retry import Channel
-from ._types import Check, InlineLimit, Override, OverrideLayer, Policies, Usage
+from ._types import Check, InlineLimit, Override, OverrideLayer, PolicyFile, Usage
 
 
 class Admin:
@@ -92,15 +92,15 @@ class Admin:
             lambda r: ([*map(parse_override, r.json["overrides"])], r.json["next_cursor"]),
         )
 
-    def get_policies(self) -> Operation[Policies]:
+    def get_policies(self) -> Operation[PolicyFile]:
         request = Request("GET", "/v1/policies")
-        return self._channel.call(request, lambda r: Policies(r.body.decode(), r.headers["etag"]))
+        return self._channel.call(request, lambda r: PolicyFile(r.body.decode(), r.headers["etag"]))
 
-    def put_policies(self, text: str, etag: str) -> Operation[str]:
+    def put_policies(self, toml: str, etag: str) -> Operation[str]:
         if not etag.isprintable():
             raise ValueError(f"invalid etag {etag!r}: pass the one from get_policies()")
         headers = f"Content-Type: application/toml\r\nIf-Match: {etag}\r\n"
-        request = Request("PUT", "/v1/policies", text.encode(), headers, repeatable=False)
+        request = Request("PUT", "/v1/policies", toml.encode(), headers, repeatable=False)
         try:
             return (yield from self._channel.call(request, lambda r: r.headers["etag"]))
         finally:

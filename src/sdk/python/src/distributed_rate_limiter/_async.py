@@ -22,7 +22,7 @@ from ._types import (
     InlineLimit,
     Override,
     OverrideLayer,
-    Policies,
+    PolicyFile,
     Usage,
 )
 
@@ -160,13 +160,13 @@ class AsyncClient:
             if cursor is None:
                 return
 
-    async def get_policies(self) -> Policies:
+    async def get_policies(self) -> PolicyFile:
         """Returns the policy file. Needs an admin token."""
         return await self._run(self._admin.get_policies())
 
-    async def put_policies(self, text: str, *, etag: str) -> str:
+    async def put_policies(self, toml: str, *, etag: str) -> str:
         """Like `Client.put_policies`."""
-        return await self._run(self._admin.put_policies(text, etag))
+        return await self._run(self._admin.put_policies(toml, etag))
 
     async def aclose(self) -> None:
         """Waits for the batches and reservations in flight, and then acts like `Client.close`.

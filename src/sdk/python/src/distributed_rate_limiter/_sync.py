@@ -20,7 +20,7 @@ from ._types import (
     InlineLimit,
     Override,
     OverrideLayer,
-    Policies,
+    PolicyFile,
     Usage,
 )
 
@@ -187,17 +187,17 @@ class Client:
             if cursor is None:
                 return
 
-    def get_policies(self) -> Policies:
+    def get_policies(self) -> PolicyFile:
         """Returns the policy file. Needs an admin token."""
         return self._run(self._admin.get_policies())
 
-    def put_policies(self, text: str, *, etag: str) -> str:
+    def put_policies(self, toml: str, *, etag: str) -> str:
         """Replaces version `etag` of the policy file, and returns the new version's tag.
 
         Needs an admin token. Raises `PoliciesChangedError` if `etag` is out of date. The new
         policies can be used as soon as this returns.
         """
-        return self._run(self._admin.put_policies(text, etag))
+        return self._run(self._admin.put_policies(toml, etag))
 
     def close(self) -> None:
         """Waits for the clean-up of reservations, stops probing and closes the idle connections.

@@ -127,10 +127,10 @@ class Override:
 
 
 @dataclass(frozen=True, slots=True)
-class Policies:
+class PolicyFile:
     """The cluster's policy file as TOML, and the version that `put_policies` needs."""
 
-    text: str
+    toml: str
     etag: str
 
 
