@@ -1,7 +1,7 @@
 # A cluster of three nodes on one machine. From the repository root:
 #
 #   docker compose -f config/compose.yaml up --detach
-#   docker compose -f config/compose.yaml exec node-1 ratelimitctl cluster status
+#   docker compose -f config/compose.yaml exec node-1 ratelimitctl status
 #   docker compose -f config/compose.yaml exec node-1 cat /etc/ratelimit/certs/admin.token
 #
 # The console and the HTTP API are at http://127.0.0.1:7480/, and the other nodes' at 7481 and 7482.

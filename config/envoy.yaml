@@ -1,6 +1,6 @@
 # Envoy in front of a service, with its rate limit filter backed by three ratelimitd nodes.
 # The [[envoy]] section of limits.toml with the same domain maps descriptors to policies. To convert
-# an envoyproxy/ratelimit configuration, run `ratelimitctl import envoy FILE > limits.toml`.
+# an envoyproxy/ratelimit configuration, run `ratelimitctl policy import envoy FILE > limits.toml`.
 static_resources:
   listeners:
     - name: ingress

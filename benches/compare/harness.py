@@ -1,4 +1,4 @@
-"""What all benchmarks share: processes, our nodes, `ratelimitctl load`, and statistics. Linux only."""
+"""What all benchmarks share: processes, our nodes, load, and statistics. Linux only."""
 
 import contextlib
 import json
@@ -215,7 +215,7 @@ class Cluster(Server):
         if not is_single:
             self.wait_until(self.is_balanced)
         if self.replicas > 1:
-            self.wait_until(lambda: self.ctl("cluster", "status")["may_lose_one"])
+            self.wait_until(lambda: self.ctl("status")["may_lose_one"])
 
     def run_ctl(self, *arguments, timeout=120):
         return run(self.binaries / "ratelimitctl", *arguments, cwd=self.directory, timeout=timeout)
@@ -232,5 +232,5 @@ class Cluster(Server):
         return on_target == len(self.addresses) and not ring["hand_offs"]
 
     def load(self, *arguments):
-        """Returns the report of `ratelimitctl load`, with the fields that `measure` adds."""
-        return self.measure(lambda: self.ctl("load", "--policy", "load", *arguments, timeout=900))
+        """Returns the report of `ratelimitctl debug load`, with the fields that `measure` adds."""
+        return self.measure(lambda: self.ctl("debug", "load", "--policy", "load", *arguments, timeout=900))

@@ -1,7 +1,7 @@
 //! The load generator of `tools/bench` for RESP and Gubernator. It is compiled with plain `rustc`.
 //!
 //! Unlike `redis-benchmark`, it counts grants and has an open loop. It prints the same JSON as
-//! `ratelimitctl load`. Arguments are `name=value`; see [`Options`]. Linux only.
+//! `ratelimitctl debug load`. Arguments are `name=value`; see [`Options`]. Linux only.
 
 use std::collections::{HashMap, VecDeque};
 use std::ffi::{c_int, c_short, c_ulong};
@@ -387,7 +387,7 @@ fn generate(mut connections: Vec<Connection>, options: &Options, seed: u64) -> i
             break;
         }
 
-        // The schedule advances once per millisecond, like the timers of `ratelimitctl load`.
+        // The schedule advances once per millisecond, like the timers of `ratelimitctl debug load`.
         let due = (elapsed.min(options.duration).as_millis() as f64 * rate / 1000.0) as usize;
         for (index, connection) in connections.iter_mut().enumerate() {
             let new_checks = if rate > 0.0 {

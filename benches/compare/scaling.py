@@ -56,7 +56,7 @@ class Node(Cluster):
 
     def start(self):
         super().start()
-        # `ratelimitctl load` draws keys at random, and would take much longer to reach them all.
+        # `debug load` draws keys at random, and would take much longer to reach them all.
         address = (HOST, self.resp_ports[0])
         with ThreadPoolExecutor() as pool, socket.create_connection(address, 60) as connection:
             pool.submit(self.check_every_key, connection)

@@ -9,13 +9,8 @@ use ratelimit_core::protocol::error::WireError;
 use crate::output::{self, StdoutError};
 
 pub(crate) const EXIT_CODES_HELP: &str = "\
-Exit codes:
-  0  success; for a check: allowed
-  1  negative result: denied, invalid, different, corrupt, or the cluster cannot lose a node
-  2  usage error, or an unreadable file
-  3  no node is reachable, or the key's counts are unavailable
-  4  the node rejected the request
-  5  internal error";
+Exit codes: 0 success or allowed; 1 denied, unhealthy, invalid or different; 2 usage error;
+3 unreachable or unavailable; 4 rejected by the node; 5 internal error";
 
 /// The exit code of the process. Scripts depend on the numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

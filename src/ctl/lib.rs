@@ -11,6 +11,7 @@ mod connect;
 mod csv;
 mod error;
 mod format;
+mod help;
 mod interrupt;
 mod lines;
 mod output;
@@ -19,12 +20,14 @@ mod prompt;
 mod reference;
 mod stall;
 mod target;
+#[cfg(test)]
+mod tests;
 mod watch;
 
 use std::process::ExitCode;
 
 use anyhow::Context as _;
-use clap::{CommandFactory as _, Parser, Subcommand};
+use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use ratelimit_server::pages;
 
 use crate::connect::{Connector, block_on};
@@ -42,7 +45,7 @@ use crate::output::{Output, OutputFormat, StdoutError};
     max_term_width = 100
 )]
 struct Cli {
-    /// Output format: table, json for scripts, or csv for `usage POLICY`
+    /// Output format: table, json, or csv for `usage POLICY`
     #[arg(
         short,
         long,
@@ -59,62 +62,53 @@ struct Cli {
     command: Command,
 }
 
+// `help::SECTIONS` puts these under headings.
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Check a key against a policy, or several keys atomically
+    /// Show if the node or cluster is healthy, and what to do if not
+    Status(commands::status::StatusArgs),
+    /// Show a live dashboard of nodes, policies and hot keys
+    Top(commands::top::TopArgs),
+    /// Count a request against a key's limits, and show if it is allowed
     Check(commands::check::CheckArgs),
-    /// Show or set how much of each limit a key has used, or list a policy's keys
+    /// Show or set how much a key has used, or list a policy's keys
     Usage(commands::usage::UsageArgs),
-    /// Count an estimated cost and print a reservation token
-    Reserve(commands::reservation::ReserveArgs),
-    /// Replace a reservation's estimate with the actual cost
-    Settle(commands::reservation::SettleArgs),
-    /// Restart a reservation's time to live
-    Renew(commands::reservation::TokenArgs),
-    /// Refund a reservation
-    Cancel(commands::reservation::TokenArgs),
-    /// Hold back all callers of a key for a while
-    Pause(commands::pause::PauseArgs),
-    /// Show a key's owner and replicas, and its counts, overrides and reservations
+    /// List, change, try out or import the policies that define limits
+    Policy(commands::policy::PolicyArgs),
+
+    /// Show a key's counts, overrides, reservations and replicas
     Inspect(commands::inspect::InspectArgs),
-    /// Set, list, export or import the overrides of individual keys
+    /// Reset a key's usage to zero
+    Reset(commands::reset::ResetArgs),
+    /// Give a key its own limits, or list, export or import overrides
     Override(commands::overrides::OverrideArgs),
     /// Deny all requests of a key
     Block(commands::overrides::block::BlockArgs),
     /// Lift a key's block
     Unblock(commands::overrides::block::UnblockArgs),
-    /// List, export, compare or apply the cluster's policies
-    Policy(commands::policy::PolicyArgs),
+    /// Hold back all callers of a key for a while
+    Pause(commands::pause::PauseArgs),
+    /// Reserve an estimated cost, then settle, renew or cancel it
+    Reservation(commands::reservation::ReservationArgs),
+
     /// List the nodes, with their slots and their load
     Ring(commands::ring::RingArgs),
-    /// Compare the state of a slot across its replicas
-    Slot(commands::debug::slot::SlotArgs),
-    /// Create, check, shrink or recover a cluster, set its replicas, or finalize an upgrade
+    /// Drain, resume, reweight or remove a node
+    Node(commands::node::NodeArgs),
+    /// Create, change or recover a cluster, or finalize an upgrade
     Cluster(commands::cluster::ClusterArgs),
-    /// Back up the policies, overrides, blocks and usage of a running cluster
+    /// Save the policies, overrides, blocks and usage to a file
     Backup(commands::backup::BackupArgs),
     /// Create a single node's data directory from a backup
     Restore(commands::backup::restore::RestoreArgs),
-    /// Show the most requested and most denied keys
-    Hot(commands::debug::hot::HotArgs),
-    /// Show a live dashboard of the cluster
-    Top(commands::top::TopArgs),
-    /// Drain, resume, reweight or remove a node
-    Node(commands::node::NodeArgs),
-    /// Reset a key's usage to zero
-    Reset(commands::reset::ResetArgs),
-    /// Generate load and measure throughput and latency
-    Load(commands::debug::load::LoadArgs),
-    /// Replay an access log to see what a limit would have denied
-    Replay(commands::policy::replay::ReplayArgs),
-    /// Inspect or verify a data directory
-    Wal(commands::debug::wal::WalArgs),
+    /// Examine hot keys, a slot or a data directory, or generate load
+    #[command(subcommand)]
+    Debug(commands::debug::DebugCommand),
+
+    /// Create a certificate authority and issue certificates
+    Certs(commands::certs::CertsArgs),
     /// Validate a configuration file
     Config(commands::config::ConfigArgs),
-    /// Convert the configuration of envoyproxy/ratelimit to a limits.toml
-    Import(commands::policy::import::ImportArgs),
-    /// Create the cluster's certificate authority and issue certificates
-    Certs(commands::certs::CertsArgs),
     /// Print a shell completion script
     Completions(pages::Completions),
     /// Write a man page for each command
@@ -123,10 +117,18 @@ enum Command {
 
 /// Runs `ratelimitctl` with the process's arguments.
 pub fn main() -> ExitCode {
-    let cli = Cli::parse();
-    let exit = run(cli.command, &cli.connector, Output::new(cli.output))
+    let exit = parse()
+        .and_then(|cli| run(cli.command, &cli.connector, Output::new(cli.output)))
         .unwrap_or_else(|error| error.report());
     ExitCode::from(exit as u8)
+}
+
+/// Parses the process's arguments. For `--help` and most mistakes, clap ends the process.
+fn parse() -> Result<Cli, CliError> {
+    help::with_sections(Cli::command())
+        .try_get_matches()
+        .and_then(|matches| Cli::from_arg_matches(&matches))
+        .map_err(|error| help::explain_moved_command(&error).unwrap_or_else(|| error.exit()))
 }
 
 fn run(command: Command, connector: &Connector, output: Output) -> Result<Exit, CliError> {
@@ -137,33 +139,26 @@ fn run(command: Command, connector: &Connector, output: Output) -> Result<Exit, 
     }
 
     match command {
+        Command::Status(args) => block_on(args.run(connector, output)),
+        Command::Top(_) => commands::top::run(connector, output),
         Command::Check(args) => block_on(args.run(connector, output)),
         Command::Usage(args) => block_on(args.run(connector, output)),
-        Command::Reserve(args) => block_on(args.run(connector, output)),
-        Command::Settle(args) => block_on(args.run(connector, output)),
-        Command::Renew(args) => block_on(args.renew(connector, output)),
-        Command::Cancel(args) => block_on(args.cancel(connector, output)),
-        Command::Pause(args) => block_on(args.run(connector, output)),
+        Command::Policy(args) => block_on(args.run(connector, output)),
         Command::Inspect(args) => block_on(args.run(connector, output)),
+        Command::Reset(args) => block_on(args.run(connector, output)),
         Command::Override(args) => block_on(args.run(connector, output)),
         Command::Block(args) => block_on(args.run(connector, output)),
         Command::Unblock(args) => block_on(args.run(connector, output)),
-        Command::Policy(args) => block_on(args.run(connector, output)),
+        Command::Pause(args) => block_on(args.run(connector, output)),
+        Command::Reservation(args) => block_on(args.run(connector, output)),
         Command::Ring(args) => block_on(args.run(connector, output)),
-        Command::Slot(args) => block_on(args.run(connector, output)),
+        Command::Node(args) => block_on(args.run(connector, output)),
         Command::Cluster(args) => block_on(args.run(connector, output)),
         Command::Backup(args) => block_on(args.run(connector, output)),
         Command::Restore(args) => args.run(output),
-        Command::Hot(args) => block_on(args.run(connector, output)),
-        Command::Node(args) => block_on(args.run(connector, output)),
-        Command::Reset(args) => block_on(args.run(connector, output)),
-        Command::Top(_) => commands::top::run(connector, output),
-        Command::Load(args) => commands::debug::load::run(&args, connector, output),
-        Command::Replay(args) => args.run(output),
-        Command::Wal(args) => args.run(output),
-        Command::Config(args) => args.run(output),
-        Command::Import(args) => args.run(output),
+        Command::Debug(command) => command.run(connector, output),
         Command::Certs(args) => args.run(output),
+        Command::Config(args) => args.run(output),
         Command::Completions(args) => {
             args.write(Cli::command()).map_err(StdoutError)?;
             Ok(Exit::Success)

@@ -7,7 +7,7 @@ use std::{env, fs};
 
 use clap::{Command, CommandFactory as _};
 
-use crate::Cli;
+use crate::{Cli, help};
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/cli.md");
 const MARKER: &str =
@@ -57,7 +57,8 @@ fn the_page_matches_the_help_texts() {
     let (introduction, _) = current.split_once(MARKER).expect("the page has the marker");
 
     let mut expected = format!("{introduction}{MARKER}");
-    for program in [Cli::command(), ratelimit_server::daemon::command_line()] {
+    let ctl = help::with_sections(Cli::command());
+    for program in [ctl, ratelimit_server::daemon::command_line()] {
         write_sections(&mut expected, program.get_name(), &program);
     }
 

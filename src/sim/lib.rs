@@ -20,7 +20,7 @@
 //! | [`new_policy`] | clients that use a change of the policies at once |
 //! | [`backup`] | a backup amid faults, restored into a new cluster |
 //! | [`nemesis`] | random faults and operator commands |
-//! | [`operator`] | repairs permanent faults by following the advice of `cluster status` |
+//! | [`operator`] | repairs permanent faults by following the advice of `ratelimitctl status` |
 //! | [`burst`] | more checks than a node's queues hold |
 //! | [`availability`] | scripted faults, with bounds on what callers notice |
 //! | [`catch_up`] | the bytes transferred to a replica that was briefly away |

@@ -1,6 +1,6 @@
 //! An operator with spare machines, who repairs a cluster by following its advice.
 //!
-//! The operator polls the nodes as `ratelimitctl cluster status` does, and takes the [`NextStep`]
+//! The operator polls the nodes as `ratelimitctl status` does, and takes the [`NextStep`]
 //! of each finding. Beyond that, it knows only which disks still exist. If that does not bring the
 //! cluster back to full health, the advice is wrong.
 

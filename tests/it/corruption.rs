@@ -291,7 +291,7 @@ async fn a_missing_file_prevents_the_start_and_is_named() {
         &[
             "is damaged",
             "start with a directory that is empty",
-            "ratelimitctl wal verify",
+            "ratelimitctl debug wal verify",
         ],
     );
 }

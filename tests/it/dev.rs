@@ -32,7 +32,7 @@ fn the_banner_shows_that_counts_survive_the_loss_of_their_owner() {
     let json = |command: &str| -> Value {
         serde_json::from_str(&run(&format!("{command} -o json"))).unwrap()
     };
-    run("ratelimitctl cluster status");
+    run("ratelimitctl status");
     run(&line("ratelimitctl check"));
     let key = dev.value("ratelimitctl usage demo");
     let owner = json(&format!("ratelimitctl inspect {key}"));

@@ -74,7 +74,7 @@ pub(super) enum Obstacle {
     OwnerUnreachable(NodeId),
     #[error(
         "the policies and settings are stored in slot 0, which is moving or has no quorum; try \
-         again, and see `ratelimitctl cluster status` if this persists"
+         again, and see `ratelimitctl status` if this persists"
     )]
     NoQuorum,
     #[error(

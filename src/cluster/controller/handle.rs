@@ -120,7 +120,7 @@ pub(super) enum RecoveryObstacle {
     Unreachable(NodeId),
     #[error(
         "they are waiting for node {0}, which needs a working disk and must reach all other nodes; \
-         fix what `ratelimitctl cluster status` reports"
+         fix what `ratelimitctl status` reports"
     )]
     WaitingFor(NodeId),
 }

@@ -19,7 +19,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What to do if a node that has lost its data cannot get it back from a quorum.
 pub const NO_QUORUM_HINT: &str = "If a node with intact data is down, start it. Then run \
-    `ratelimitctl cluster status` against an intact node, which says whether to wait or to run \
+    `ratelimitctl status` against an intact node, which says whether to wait or to run \
     `ratelimitctl node remove`";
 
 /// The progress of replacing this node's predecessors.

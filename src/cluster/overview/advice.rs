@@ -1,6 +1,6 @@
 //! What an operator should do about a fault.
 //!
-//! All advice in `ratelimitctl cluster status` and the console is rendered from a [`NextStep`]. The
+//! All advice in `ratelimitctl status` and the console is rendered from a [`NextStep`]. The
 //! simulator's operator acts on the same values, which tests that the advice works.
 
 use std::fmt;
@@ -212,7 +212,7 @@ impl fmt::Display for NextStep {
             }
             Self::CorrectPolicyFile { node } => write!(
                 f,
-                "Correct the file; the node's log and `ratelimitctl cluster status --node {}` show \
+                "Correct the file; the node's log and `ratelimitctl status --node {}` show \
                  the error. The previous policies stay active.",
                 node.node
             ),

@@ -17,7 +17,7 @@ use super::warnings::{different_clusters, policy_mismatches};
 /// Further warnings are only counted.
 const MAX_WARNINGS: usize = 20;
 
-/// The verdict that `ratelimitctl cluster status` and the console show. It contains no keys.
+/// The verdict that `ratelimitctl status` and the console show. It contains no keys.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Health {
     pub state: HealthState,

@@ -67,7 +67,7 @@ fn advice(error: &PeerDialError) -> Option<&'static str> {
             "if it is running, allow UDP traffic to it, or correct its --advertise"
         }
         PeerDialError::ConnectionFailed { source, .. } if is_waiting_to_join(source) => {
-            "it is running, but has no usable data directory; `ratelimitctl cluster status` says \
+            "it is running, but has no usable data directory; `ratelimitctl status` says \
              what to do"
         }
         PeerDialError::ConnectionFailed { source, .. } => connection_advice(source),

@@ -24,7 +24,7 @@ Examples:
   ratelimitctl check crawler example.com --wait 1min && curl https://example.com
 
 An allowed check consumes permits unless you pass --peek. Several keys are counted together or not
-at all. A key with a concurrency limit needs `reserve` instead.
+at all. A key with a concurrency limit needs `reservation reserve` instead.
 
 Exits with 0 if allowed, 1 if denied, and 3 during an outage.";
 
@@ -72,7 +72,7 @@ impl CheckArgs {
     }
 }
 
-// The arguments of `check` and `reserve` that say what to count.
+// The arguments of `check` and `reservation reserve` that say what to count.
 #[derive(Debug, clap::Args)]
 pub(super) struct CheckList {
     /// Policy name and key, such as a user ID; may be repeated

@@ -1,7 +1,8 @@
-//! `reserve`, `settle`, `renew` and `cancel`: permits for work whose cost is known only afterwards.
+//! `reservation`: permits for work whose cost is known only afterwards.
 
 use std::time::Duration;
 
+use clap::Subcommand;
 use ratelimit_config::parse_duration;
 use ratelimit_core::api::{DEFAULT_RESERVATION_TTL, Error, Reservation};
 use serde::Serialize;
@@ -11,18 +12,53 @@ use crate::connect::{Connector, REQUEST_TIMEOUT};
 use crate::error::{CliError, Exit};
 use crate::output::{Output, Page, Render};
 
+const HELP: &str = "\
+Examples:
+  token=$(ratelimitctl reservation reserve tokens team-3 --cost 4000) &&
+    ratelimitctl reservation settle \"$token\" 2750";
+
 const RESERVE_HELP: &str = "\
 Examples:
-  token=$(ratelimitctl reserve tokens team-3 --cost 4000) && ratelimitctl settle \"$token\" 2750
-  ratelimitctl reserve requests user-7 tokens team-3 --cost 1,4000 --ttl 10min --id job-17
-  ratelimitctl reserve deployments production --wait 1hour
+  ratelimitctl reservation reserve tokens team-3 --cost 4000
+  ratelimitctl reservation reserve requests user-7 tokens team-3 --cost 1,4000 --id job-17
+  ratelimitctl reservation reserve deployments production --ttl 10min --wait 1hour
 
 Prints a token for `settle`, `renew` and `cancel`, which the HTTP API accepts too. A reservation
 that expires stays counted in full. Exits with 0 if allowed and 1 if denied.";
 
 #[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(crate) struct ReservationArgs {
+    #[command(subcommand)]
+    command: ReservationCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum ReservationCommand {
+    /// Count an estimated cost and print a reservation token
+    Reserve(ReserveArgs),
+    /// Replace a reservation's estimate with the actual cost
+    Settle(SettleArgs),
+    /// Restart a reservation's time to live
+    Renew(TokenArgs),
+    /// Refund a reservation
+    Cancel(TokenArgs),
+}
+
+impl ReservationArgs {
+    pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
+        match self.command {
+            ReservationCommand::Reserve(args) => args.run(connector, output).await,
+            ReservationCommand::Settle(args) => args.run(connector, output).await,
+            ReservationCommand::Renew(args) => args.renew(connector, output).await,
+            ReservationCommand::Cancel(args) => args.cancel(connector, output).await,
+        }
+    }
+}
+
+#[derive(Debug, clap::Args)]
 #[command(after_help = RESERVE_HELP)]
-pub(crate) struct ReserveArgs {
+struct ReserveArgs {
     #[command(flatten)]
     checks: CheckList,
     /// How long the reservation stays open unless it is renewed; at most a day, or the policy's
@@ -36,7 +72,7 @@ pub(crate) struct ReserveArgs {
 }
 
 impl ReserveArgs {
-    pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
+    async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
         let checks = self.checks.parse()?;
         let (decision, reservation) = connector
             .with_waiting_client(async |client| {
@@ -82,27 +118,19 @@ impl Render for ReserveOutput {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct TokenArgs {
+struct TokenArgs {
     /// The token that `reserve` printed
     #[arg(allow_hyphen_values = true)]
     token: String,
 }
 
 impl TokenArgs {
-    pub(crate) async fn renew(
-        self,
-        connector: &Connector,
-        output: Output,
-    ) -> Result<Exit, CliError> {
+    async fn renew(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
         let renew = async |reservation: Reservation| reservation.renew().await;
         self.run(connector, output, "renewed", renew).await
     }
 
-    pub(crate) async fn cancel(
-        self,
-        connector: &Connector,
-        output: Output,
-    ) -> Result<Exit, CliError> {
+    async fn cancel(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
         let cancel =
             async |reservation: Reservation| reservation.cancel().await.map_err(Error::from);
         self.run(connector, output, "cancelled", cancel).await
@@ -119,7 +147,7 @@ impl TokenArgs {
             .with_client(REQUEST_TIMEOUT, async |client| {
                 let reservation = client.reservation_from_token(&self.token).ok_or_else(|| {
                     CliError::message(Exit::Usage, "not a reservation token of this cluster")
-                        .hint("pass the whole token that `ratelimitctl reserve` printed")
+                        .hint("pass the whole token that `reservation reserve` printed")
                 })?;
                 Ok::<_, CliError>(operation(reservation).await?)
             })
@@ -130,7 +158,7 @@ impl TokenArgs {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct SettleArgs {
+struct SettleArgs {
     #[command(flatten)]
     token: TokenArgs,
     /// The actual cost of each reserved key, in order; it may exceed the estimate
@@ -139,7 +167,7 @@ pub(crate) struct SettleArgs {
 }
 
 impl SettleArgs {
-    pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
+    async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
         let Self { token, costs } = self;
         let settle = async |reservation: Reservation| {
             reservation.settle_all(costs).await.map_err(Error::from)

@@ -1,4 +1,4 @@
-//! Read-only verification of a data directory, for `ratelimitctl wal`.
+//! Read-only verification of a data directory, for `ratelimitctl debug wal`.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -17,7 +17,7 @@ const MAX_LISTED_ERRORS: usize = 20;
 
 /// The contents and health of a data directory. Fields that cannot be read are `None`.
 ///
-/// Scripts rely on the field names, through `ratelimitctl wal -o json`.
+/// Scripts rely on the field names, through `ratelimitctl debug wal -o json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct DataReport {

@@ -1,4 +1,4 @@
-//! Read-only inspection of a data directory, for `ratelimitctl wal status` and `wal verify`.
+//! Read-only inspection of a data directory, for `ratelimitctl debug wal`.
 //!
 //! This works on a damaged directory, and on one that a running node is using.
 

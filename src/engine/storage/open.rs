@@ -66,8 +66,8 @@ pub enum OpenError {
     FileMissing { path: PathBuf, name: String },
     /// RocksDB cannot open the database, because files are damaged or missing.
     #[error(
-        "the database in {path} is damaged, and `ratelimitctl wal verify {path}` lists what can be \
-         read; {REINITIALIZE_HINT}"
+        "the database in {path} is damaged, and `ratelimitctl debug wal verify {path}` lists what \
+         can be read; {REINITIALIZE_HINT}"
     )]
     Damaged { path: PathBuf, source: BoxError },
     #[error("meta value `{name}` in {path} is missing or damaged; {REINITIALIZE_HINT}")]

@@ -365,7 +365,7 @@ pub enum StoreError {
     #[error("meta value `{name}` has an unknown format; run the version that wrote it")]
     MetaUndecodable { name: String },
     /// A row or commit record is damaged.
-    #[error("stored rows cannot be read; `ratelimitctl wal verify` lists the damage")]
+    #[error("stored rows cannot be read; `ratelimitctl debug wal verify` lists the damage")]
     Unreadable { source: BoxError },
     /// Stored data has a valid checksum, so it is not damaged, but it cannot be decoded.
     #[error(

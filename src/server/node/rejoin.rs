@@ -72,7 +72,7 @@ pub async fn launch_or_rejoin(
     tracing::warn!(
         path = %path.display(),
         "set the data directory aside, and joining as a new member; delete the old data once \
-         `ratelimitctl cluster status` exits with 0"
+         `ratelimitctl status` exits with 0"
     );
     Box::pin(launch()).await
 }

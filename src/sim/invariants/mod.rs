@@ -55,7 +55,7 @@
 //!   never takes part again.
 //! - **T4** to **T6** A proposer installs the data and the clock that a quorum's promises select,
 //!   and only then proposes itself.
-//! - **A1** Once the faults have stopped, following the advice of `cluster status` restores full
+//! - **A1** Once the faults have stopped, following the advice of `status` restores full
 //!   health; see [`crate::operator`].
 //! - **A2** That advice never is to remove a node that is running.
 //! - **Liveness** Once the faults have stopped, all slots reach their targets and all keys are

@@ -52,13 +52,7 @@ fn passing_a_data_directory_as_certs_suggests_its_subdirectory() {
     let certs = data.join("certs").to_str().unwrap().to_owned();
     let made = ctl(&["certs", "init", "--dir", &certs]);
     assert!(made.status.success(), "{}", text(&made.stderr));
-    let output = ctl(&[
-        "cluster",
-        "status",
-        "--node",
-        "--certs",
-        data.to_str().unwrap(),
-    ]);
+    let output = ctl(&["status", "--node", "--certs", data.to_str().unwrap()]);
     let stderr = text(&output.stderr);
     assert_eq!(output.status.code(), Some(2), "{stderr}");
     assert!(stderr.contains(&certs), "{stderr}");

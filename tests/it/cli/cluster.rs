@@ -18,9 +18,9 @@ fn invalid_arguments_are_rejected_before_connecting() {
         (&["ring", "--watch", "0"], "1..=3600"),
         (&["node", "weight", "17"], "1..=16"),
         (&["inspect"], "no key specified"),
-        (&["slot"], "<SLOT>"),
-        (&["slot", "4096"], "0..4096"),
-        (&["slot", "1", "--key", "a"], "cannot be used with"),
+        (&["debug", "slot"], "<SLOT>"),
+        (&["debug", "slot", "4096"], "0..4096"),
+        (&["debug", "slot", "1", "--key", "a"], "cannot be used with"),
         (&["cluster", "set", "replicas", "2"], "must be 1 or 3"),
         (
             &["cluster", "end-quarantine", "1"],

@@ -1,4 +1,4 @@
-//! `import` prints a `limits.toml` that behaves like its input, or fails and says why.
+//! `policy import` prints a `limits.toml` that behaves like its input, or fails and says why.
 
 use std::fs;
 
@@ -24,7 +24,7 @@ fn fixture(name: &str) -> String {
 
 /// Imports a fixture, which must need no notes, and applies the result.
 fn apply(cluster: &Cluster, name: &str) {
-    let imported = ctl(&["import", "envoy", &fixture(name)]);
+    let imported = ctl(&["policy", "import", "envoy", &fixture(name)]);
     assert_eq!(text(&imported.stderr), "", "{name}");
     assert!(imported.status.success(), "{name}");
     let file = cluster.policies().with_file_name("imported.toml");
@@ -106,7 +106,7 @@ fn a_file_that_cannot_be_converted_exactly_is_refused() {
         ("envoy-quota-mode", true, &[":3: difference: `quota_mode`"]),
     ] {
         let file = fixture(name);
-        let refused = ctl(&["import", "envoy", &file]);
+        let refused = ctl(&["policy", "import", "envoy", &file]);
         let printed = text(&refused.stderr);
         assert_eq!(refused.status.code(), Some(1), "{printed}");
         assert_eq!(text(&refused.stdout), "");
@@ -114,7 +114,7 @@ fn a_file_that_cannot_be_converted_exactly_is_refused() {
             assert!(printed.contains(note), "{note} in {printed}");
         }
         assert_eq!(printed.contains("--allow-lossy"), is_lossy, "{printed}");
-        let lossy = ctl(&["import", "envoy", &file, "--allow-lossy"]);
+        let lossy = ctl(&["policy", "import", "envoy", &file, "--allow-lossy"]);
         assert_eq!(lossy.status.code(), Some(i32::from(!is_lossy)), "{name}");
         assert_eq!(lossy.stdout.is_empty(), !is_lossy, "{name}");
     }
@@ -128,7 +128,7 @@ fn a_lossy_result_is_valid_and_its_differences_are_reported() {
     let yaml = yaml.to_str().unwrap();
     let limits = limits.to_str().unwrap();
     fs::write(yaml, ENVOY).unwrap();
-    let imported = ctl(&["import", "envoy", "--allow-lossy", yaml]);
+    let imported = ctl(&["policy", "import", "envoy", "--allow-lossy", yaml]);
     assert!(imported.status.success(), "{}", text(&imported.stderr));
     let lines: Vec<&str> = text(&imported.stderr).lines().collect();
     assert_eq!(lines.len(), 1, "{lines:#?}");
@@ -145,6 +145,7 @@ fn a_lossy_result_is_valid_and_its_differences_are_reported() {
         "{shown}"
     );
     let json = json_of(&ctl(&[
+        "policy",
         "import",
         "envoy",
         "--allow-lossy",
@@ -156,7 +157,7 @@ fn a_lossy_result_is_valid_and_its_differences_are_reported() {
     assert_eq!(json["notes"].as_array().unwrap().len(), 1);
 
     fs::write(yaml, "a: [").unwrap();
-    let broken = ctl(&["import", "envoy", yaml]);
+    let broken = ctl(&["policy", "import", "envoy", yaml]);
     assert_eq!(broken.status.code(), Some(2));
     assert!(
         text(&broken.stderr).contains("f.yaml"),
@@ -164,7 +165,9 @@ fn a_lossy_result_is_valid_and_its_differences_are_reported() {
         text(&broken.stderr)
     );
     assert_eq!(
-        ctl(&["import", "envoy", "/nonexistent.yaml"]).status.code(),
+        ctl(&["policy", "import", "envoy", "/nonexistent.yaml"])
+            .status
+            .code(),
         Some(2)
     );
 }
@@ -178,7 +181,14 @@ fn several_files_are_merged_and_notes_name_their_file() {
         fs::write(&file, ENVOY.replace("edge", domain)).unwrap();
         file.to_str().unwrap().to_owned()
     });
-    let imported = ctl(&["import", "envoy", "--allow-lossy", &files[0], &files[1]]);
+    let imported = ctl(&[
+        "policy",
+        "import",
+        "envoy",
+        "--allow-lossy",
+        &files[0],
+        &files[1],
+    ]);
     let limits = text(&imported.stdout);
     let notes = text(&imported.stderr);
     for domain in domains {
@@ -196,7 +206,7 @@ fn a_file_without_limits_is_rejected() {
     let yaml = yaml.to_str().unwrap();
     for written in ["colour: red", ""] {
         fs::write(yaml, written).unwrap();
-        let refused = ctl(&["import", "envoy", yaml]);
+        let refused = ctl(&["policy", "import", "envoy", yaml]);
         let printed = text(&refused.stderr);
         assert_eq!(refused.status.code(), Some(2), "{printed}");
         assert_eq!(text(&refused.stdout), "");

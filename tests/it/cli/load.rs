@@ -1,4 +1,4 @@
-//! `load`.
+//! `debug load`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -38,6 +38,7 @@ fn the_report_matches_the_history_and_no_key_exceeds_its_limit() {
         &["--concurrency", "4", "--rate", "400"],
     ] {
         let common = [
+            "debug",
             "load",
             "--policy",
             "few",
@@ -94,6 +95,7 @@ fn assert_signal_ends_a_load(signal: &str) {
     let file = path.to_str().unwrap();
     let child = server
         .command(&[
+            "debug",
             "load",
             "--policy",
             "few",
@@ -127,7 +129,7 @@ fn an_outage_shows_in_the_latency_and_the_unsent_count() {
     // The calls in flight fill a whole chunk of the history, so it is written immediately.
     let shape = "--threads 1 --concurrency 8 --batch 64 --rate 20000 --route endpoints";
     let times = "--duration 1h --deadline 500ms --policy few -o json --history";
-    let words = ["load"].into_iter().chain(shape.split(' '));
+    let words = ["debug", "load"].into_iter().chain(shape.split(' '));
     let words = words.chain(times.split(' ')).chain(path.to_str());
     let child = server
         .command(&words.collect::<Vec<_>>())
@@ -169,16 +171,15 @@ fn assert_load_closes_its_connections(max_connections: usize) {
         options.max_connections = max_connections;
     });
     let shape = "--threads 1 --connections 300 --concurrency 300 --duration 100ms";
-    let words = ["load", "--policy", "few"].into_iter();
+    let words = ["debug", "load", "--policy", "few"].into_iter();
     let words: Vec<_> = words.chain(shape.split(' ')).collect();
     let output = server.ctl(&words);
     let could_begin = max_connections > 300;
     assert_eq!(output.status.success(), could_begin, "{output:?}");
     let ended_ns = now_ns();
-    eventually(
-        "only the connection of `cluster status --node` is open",
-        || server.json(&["cluster", "status", "--node"])["connections"] == 1,
-    );
+    eventually("only the connection of `status --node` is open", || {
+        server.json(&["status", "--node"])["connections"] == 1
+    });
     // An abandoned connection would time out after 30 s.
     assert!(
         now_ns() - ended_ns < 20_000_000_000,
@@ -190,6 +191,7 @@ fn assert_load_closes_its_connections(max_connections: usize) {
 fn a_history_that_cannot_be_written_ends_the_load() {
     let server = InProcessNode::start(&[("few", &["5/hour"])]);
     let output = server.ctl(&[
+        "debug",
         "load",
         "--policy",
         "few",

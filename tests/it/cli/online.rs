@@ -216,9 +216,18 @@ fn every_type_of_limit_is_shown_and_its_usage_can_be_set() {
         |shown: &Value, name: &str| [0, 1, 2, 3].map(|at| shown["limits"][at][name].clone());
     let exit = |arguments: &[&str]| server.ctl(arguments).status.code();
     assert_eq!(exit(&["check", "llm", "k"]), Some(4));
-    assert_eq!(exit(&["load", "--policy", "llm"]), Some(2));
+    assert_eq!(exit(&["debug", "load", "--policy", "llm"]), Some(2));
 
-    server.json(&["reserve", "llm", "k", "--cost", "5", "--ttl", "1h"]);
+    server.json(&[
+        "reservation",
+        "reserve",
+        "llm",
+        "k",
+        "--cost",
+        "5",
+        "--ttl",
+        "1h",
+    ]);
     let usage = server.json(&[
         "usage",
         "llm",
@@ -255,7 +264,7 @@ fn policies_and_status_describe_the_node() {
     });
     assert_eq!(policies["policies"][0], expected);
     assert_eq!(policies["policies"].as_array().unwrap().len(), 2);
-    let status = server.json(&["cluster", "status", "--node"]);
+    let status = server.json(&["status", "--node"]);
     for (name, expected) in [
         ("checks", json!(1)),
         ("grants", json!(1)),
@@ -267,7 +276,7 @@ fn policies_and_status_describe_the_node() {
     }
     for page in [
         server.ctl(&["policy", "list"]),
-        server.ctl(&["cluster", "status", "--node"]),
+        server.ctl(&["status", "--node"]),
     ] {
         assert!(page.status.success() && !page.stdout.contains(&b'\x1b'));
     }
@@ -287,7 +296,7 @@ fn one_node_is_selected_by_its_id_or_without_any_endpoint_by_its_address() {
         &["--node", &address, "--endpoint", &silent_address],
     ] {
         let run = |command: &[&str]| server.json(&[command, selection].concat());
-        assert_eq!(run(&["cluster", "status"])["address"], address);
+        assert_eq!(run(&["status"])["address"], address);
         assert_eq!(run(&["ring"])["members"][0]["slots"], 4096);
         assert_eq!(run(&["ring", "--diff"])["to_move"], 0);
     }
@@ -305,8 +314,11 @@ fn a_rejected_request_exits_with_4() {
         (&["check", "few", "user-7", "--cost", "3"], "never pass"),
         (&["inspect", "fewer", "user-7"], "`fewer`"),
         (&["reset", "fewer", "user-7"], "`fewer`"),
-        (&["load", "--policy", "fewer"], "`fewer`"),
-        (&["load", "--policy", "few", "--cost", "3"], "never pass"),
+        (&["debug", "load", "--policy", "fewer"], "`fewer`"),
+        (
+            &["debug", "load", "--policy", "few", "--cost", "3"],
+            "never pass",
+        ),
     ] {
         let output = server.ctl(arguments);
         let stderr = text(&output.stderr);
@@ -337,8 +349,8 @@ fn an_unreachable_node_exits_with_3() {
 fn missing_certificates_exit_with_2_and_a_hint() {
     for arguments in [
         &["check", "api", "user-7"][..],
-        &["cluster", "status", "--node"],
-        &["load", "--policy", "api"],
+        &["status", "--node"],
+        &["debug", "load", "--policy", "api"],
     ] {
         let output = ctl(arguments);
         assert_eq!(output.status.code(), Some(2), "{arguments:?}");
@@ -354,11 +366,7 @@ fn missing_certificates_exit_with_2_and_a_hint() {
 fn a_single_node_is_not_warned_about_replicas() {
     let server = InProcessNode::start(&[("api", &["10/min"])]);
     assert_eq!(server.json(&["ring"])["replicas_wanted"], 3);
-    for arguments in [
-        &["cluster", "status"][..],
-        &["ring"],
-        &["cluster", "status", "--node"],
-    ] {
+    for arguments in [&["status"][..], &["ring"], &["status", "--node"]] {
         let printed = text(&server.ctl(arguments).stdout).to_lowercase();
         assert!(
             !printed.is_empty() && !printed.contains("replica"),
@@ -396,7 +404,7 @@ fn changing_the_replica_count_explains_its_effect() {
             0,
             "is already 3, but the cluster has only 1 active node".to_owned(),
         ),
-        (&["cluster", "status"], 0, "The node is healthy".to_owned()),
+        (&["status"], 0, "The node is healthy".to_owned()),
     ] {
         // The node acknowledges a change before it has applied it.
         let mut result = run(arguments);
@@ -416,7 +424,7 @@ fn slot_shows_the_consensus_state() {
     server.json(&["check", "api", "user-7"]);
     let owner = server.json(&["inspect", "user-7"]);
     assert_eq!(owner["replicas"][0]["in_sync"], true);
-    let shown = server.json(&["slot", "--key", "user-7"]);
+    let shown = server.json(&["debug", "slot", "--key", "user-7"]);
     assert_eq!(shown["slot"], owner["slot"]);
     let node = &shown["nodes"][0];
     assert_eq!(node["role"], "owner");
@@ -428,7 +436,7 @@ fn slot_shows_the_consensus_state() {
     assert_eq!(node["promised"], node["chosen"]["epoch"]);
     let number = owner["slot"].to_string();
     assert_eq!(
-        server.json(&["slot", &number])["nodes"][0]["complete"],
+        server.json(&["debug", "slot", &number])["nodes"][0]["complete"],
         true
     );
 }
@@ -459,11 +467,11 @@ fn check_counts_several_keys_together_or_not_at_all() {
 #[test]
 fn a_script_waits_out_a_pause_unless_that_is_hopeless() {
     let server = InProcessNode::start(&[("api", &["100/hour"])]);
-    for command in ["check", "reserve"] {
-        let key = command;
+    for command in [&["check"][..], &["reservation", "reserve"]] {
+        let key = command[0];
         let wait = || {
             server
-                .ctl(&[command, "api", key, "--wait", "1min"])
+                .ctl(&[command, &["api", key, "--wait", "1min"]].concat())
                 .status
                 .code()
         };
@@ -480,8 +488,11 @@ fn a_script_waits_out_a_pause_unless_that_is_hopeless() {
 #[test]
 fn an_interrupted_waiter_leaves_the_queue_and_dies_by_the_signal() {
     let server = InProcessNode::start(&[("api", &["100000/hour"])]);
-    for (command, signal) in [("check", Signal::INT), ("reserve", Signal::TERM)] {
-        let key = command;
+    for (command, signal) in [
+        (&["check"][..], Signal::INT),
+        (&["reservation", "reserve"], Signal::TERM),
+    ] {
+        let key = command[0];
         // There is room for this check, so only a waiter ahead of it can get it denied.
         let is_queue_empty = || {
             let probe = server.ctl(&["check", "api", key, "--wait", "1ms"]);
@@ -489,7 +500,7 @@ fn an_interrupted_waiter_leaves_the_queue_and_dies_by_the_signal() {
         };
         server.json(&["check", "api", key]);
         let mut waiter = server
-            .command(&[command, "api", key, "--cost", "100000", "--wait", "3h"])
+            .command(&[command, &["api", key, "--cost", "100000", "--wait", "3h"]].concat())
             .spawn()
             .unwrap();
         eventually("the waiter is queued", || !is_queue_empty());
@@ -504,7 +515,7 @@ fn an_interrupted_waiter_leaves_the_queue_and_dies_by_the_signal() {
 fn a_reservation_token_can_be_renewed_and_closed_once() {
     let server = InProcessNode::start(&[("tokens", &["100/hour"])]);
     let reserve = |id| {
-        let keys = ["reserve", "tokens", "a", "tokens", "b"];
+        let keys = ["reservation", "reserve", "tokens", "a", "tokens", "b"];
         let output =
             server.ctl(&[&keys[..], &["--cost", "10,60", "--ttl", "1h", "--id", id]].concat());
         let token = text(&output.stdout).trim().to_owned();
@@ -517,17 +528,29 @@ fn a_reservation_token_can_be_renewed_and_closed_once() {
     let token = reserve("job-1").unwrap();
     assert_eq!(reserve("job-1").as_ref(), Some(&token));
     assert_eq!(reserve("job-2"), None);
-    assert_eq!(exit(&["cancel", &token[..token.len() - 4]]), Some(2));
-    assert_eq!(exit(&["cancel", &format!("-{token}")]), Some(2));
-    assert_eq!(exit(&["settle", &token, "1"]), Some(4));
-    assert_eq!(server.json(&["renew", &token])["status"], "renewed");
+    assert_eq!(
+        exit(&["reservation", "cancel", &token[..token.len() - 4]]),
+        Some(2)
+    );
+    assert_eq!(
+        exit(&["reservation", "cancel", &format!("-{token}")]),
+        Some(2)
+    );
+    assert_eq!(exit(&["reservation", "settle", &token, "1"]), Some(4));
+    assert_eq!(
+        server.json(&["reservation", "renew", &token])["status"],
+        "renewed"
+    );
     assert_eq!(used(), [10, 60]);
 
     assert_eq!(
-        server.json(&["settle", &token, "15", "5"])["status"],
+        server.json(&["reservation", "settle", &token, "15", "5"])["status"],
         "settled"
     );
-    assert_eq!(exit(&["cancel", &token]), Some(4));
-    assert_eq!(exit(&["cancel", &reserve("job-2").unwrap()]), Some(0));
+    assert_eq!(exit(&["reservation", "cancel", &token]), Some(4));
+    assert_eq!(
+        exit(&["reservation", "cancel", &reserve("job-2").unwrap()]),
+        Some(0)
+    );
     assert_eq!(used(), [15, 5]);
 }

@@ -1,4 +1,4 @@
-//! `replay`, and behaviour that all commands share.
+//! `policy replay`, and behaviour that all commands share.
 
 use std::fs;
 use std::io::Write;
@@ -21,7 +21,7 @@ a - - [17/May/2015:10:00:00 +0000] \"GET /y HTTP/1.1\" 200 1
 #[test]
 fn replay_sums_up_as_json() {
     let output = ctl_with(
-        &["replay", "-", "--limit", "2/min", "-o", "json"],
+        &["policy", "replay", "-", "--limit", "2/min", "-o", "json"],
         LOG.as_bytes(),
     );
     assert_eq!(output.status.code(), Some(0));
@@ -45,7 +45,7 @@ fn replay_rejects_a_concurrency_limit_and_an_unknown_zone() {
         (["--timezone", "Mars/Olympus"], "is not a time zone"),
     ] {
         let arguments = [
-            &["replay", "-", "--limit", "2/calendar-day"],
+            &["policy", "replay", "-", "--limit", "2/calendar-day"],
             &arguments[..],
         ]
         .concat();
@@ -67,7 +67,9 @@ fn replay_reads_plain_and_gzip_files_by_any_key() {
     for (by, keys) in [("ip", 2), ("path", 2), ("regex: ([0-9]+) 1$", 1)] {
         for log in [&plain, &zipped] {
             let log = log.to_str().unwrap();
-            let output = ctl(&["replay", log, "--limit", "1/s", "--by", by, "-o", "json"]);
+            let output = ctl(&[
+                "policy", "replay", log, "--limit", "1/s", "--by", by, "-o", "json",
+            ]);
             assert_eq!(output.status.code(), Some(0), "{by}");
             assert_eq!(json_of(&output)["keys"], keys, "{by} in {log}");
         }
@@ -82,7 +84,7 @@ fn replay_recognizes_common_formats_and_wrappers() {
     assert!(!samples.is_empty());
     for log in samples {
         let log = log.to_str().unwrap();
-        let output = ctl(&["replay", log, "--limit", "2/min", "-o", "json"]);
+        let output = ctl(&["policy", "replay", log, "--limit", "2/min", "-o", "json"]);
         assert_eq!(output.status.code(), Some(0), "{log}");
         let report = json_of(&output);
         let counts = ["requests", "keys", "denied", "skipped_lines"].map(|name| &report[name]);
@@ -95,7 +97,7 @@ fn replay_recognizes_common_formats_and_wrappers() {
 fn replay_exits_with_2_if_no_request_could_be_read() {
     for (log, by) in [("", "ip"), ("not a request\n", "ip"), (LOG, "user")] {
         let output = ctl_with(
-            &["replay", "-", "--limit", "1/s", "--by", by],
+            &["policy", "replay", "-", "--limit", "1/s", "--by", by],
             log.as_bytes(),
         );
         let stderr = text(&output.stderr);
@@ -111,7 +113,7 @@ fn replay_limits_addresses_as_a_node_does() {
         |ip: &str| format!("{ip} - - [17/May/2015:10:00:02 +0000] \"GET / HTTP/1.1\" 200 1\n");
     let log = ["2001:db8::1", "2001:db8::2:1", "192.0.2.1"].map(line);
     let output = ctl_with(
-        &["replay", "-", "--limit", "1/min", "-o", "json"],
+        &["policy", "replay", "-", "--limit", "1/min", "-o", "json"],
         log.concat().as_bytes(),
     );
     let report = json_of(&output);
@@ -122,25 +124,37 @@ fn replay_limits_addresses_as_a_node_does() {
 #[test]
 fn invalid_usage_exits_with_2_and_explains_on_stderr() {
     for (arguments, expected) in [
-        (&["replay", "-", "--limit", "1/fortnight"][..], "fortnight"),
         (
-            &["replay", "-", "--limit", "1/s", "--by", "color"],
+            &["policy", "replay", "-", "--limit", "1/fortnight"][..],
+            "fortnight",
+        ),
+        (
+            &["policy", "replay", "-", "--limit", "1/s", "--by", "color"],
             "regex:PATTERN",
         ),
         (
-            &["replay", "-", "--limit", "1/s", "--by", "regex:("],
+            &["policy", "replay", "-", "--limit", "1/s", "--by", "regex:("],
             "unclosed group",
         ),
         (
-            &["replay", "/nonexistent/log", "--limit", "1/s"],
+            &["policy", "replay", "/nonexistent/log", "--limit", "1/s"],
             "/nonexistent/log",
         ),
         (
-            &["replay", "-", "--limit", "1/s", "--pattern", "(?<ip>.*)"],
+            &[
+                "policy",
+                "replay",
+                "-",
+                "--limit",
+                "1/s",
+                "--pattern",
+                "(?<ip>.*)",
+            ],
             "(?<time>",
         ),
-        (&["replay", "-"], "--limit"),
-        (&["replai"], "replay"),
+        (&["policy", "replay", "-"], "--limit"),
+        (&["policy", "replai"], "replay"),
+        (&["replay", "-"], "`ratelimitctl policy replay`"),
         (&[], "Usage"),
     ] {
         let output = ctl(arguments);
@@ -156,7 +170,7 @@ fn a_closed_stdout_ends_the_command_quietly() {
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
     let log = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/cli/logs/compose.log");
-    let output = command(&["replay", log, "--limit", "1/s"])
+    let output = command(&["policy", "replay", log, "--limit", "1/s"])
         .stdin(Stdio::null())
         .stdout(writer)
         .stderr(Stdio::piped())

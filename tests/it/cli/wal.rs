@@ -1,4 +1,4 @@
-//! `wal`, on the directory of a node that ran in this process.
+//! `debug wal`, on the directory of a node that ran in this process.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -13,7 +13,7 @@ use super::online::InProcessNode;
 use crate::support::wrap_command;
 
 fn wal(action: &str, dir: &Path) -> (Option<i32>, Value) {
-    let output = ctl(&["wal", action, dir.to_str().unwrap(), "-o", "json"]);
+    let output = ctl(&["debug", "wal", action, dir.to_str().unwrap(), "-o", "json"]);
     assert!(output.stderr.is_empty(), "{}", text(&output.stderr));
     (output.status.code(), json_of(&output))
 }
@@ -87,7 +87,7 @@ fn an_unreadable_file_is_not_reported_as_corrupt() {
     server.stop();
     let file = largest_file(&dir);
     fs::set_permissions(&file, Permissions::from_mode(0o000)).unwrap();
-    let mut verify = command(&["wal", "verify", dir.to_str().unwrap()]);
+    let mut verify = command(&["debug", "wal", "verify", dir.to_str().unwrap()]);
     if fs::read(&file).is_ok() {
         // Drop the capabilities that let root read any file.
         let mut setpriv = Command::new("setpriv");
@@ -104,7 +104,7 @@ fn an_unreadable_file_is_not_reported_as_corrupt() {
 fn a_path_that_is_not_a_data_directory_is_reported() {
     let dir = TempDir::new().unwrap();
     for path in [dir.path(), &dir.path().join("missing")] {
-        let output = ctl(&["wal", "verify", path.to_str().unwrap()]);
+        let output = ctl(&["debug", "wal", "verify", path.to_str().unwrap()]);
         let stderr = text(&output.stderr);
         assert_eq!(output.status.code(), Some(2), "{stderr}");
         assert!(stderr.contains(path.to_str().unwrap()), "{stderr}");

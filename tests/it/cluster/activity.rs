@@ -42,7 +42,7 @@ async fn hot_finds_fifty_denied_logins_among_other_denied_traffic() {
         drop(client.reserve("login", "bob", 1).await.unwrap());
     }
 
-    let (code, output) = cluster.ctl(1, &["hot", "-o", "json"]);
+    let (code, output) = cluster.ctl(1, &["debug", "hot", "-o", "json"]);
     assert_eq!(code, Some(0), "{output}");
     let hot: Value = serde_json::from_str(&output).unwrap();
     let denied = hot["denied"].as_array().unwrap();

@@ -261,8 +261,8 @@ async fn a_single_node_gets_back_its_evicted_keys_and_blocks_but_not_its_tokens(
     set_overrides(&node.client_as_admin().await, OVERRIDES).await;
     assert!(node.admin(0).await.status().await.unwrap().keys < OVERRIDES);
     ctl(&node, 0, "block api abuser --for 1h", 0);
-    let token = ctl(&node, 0, "reserve jobs long --ttl 1h", 0);
-    ctl(&node, 0, "reserve jobs short --ttl 2s", 0);
+    let token = ctl(&node, 0, "reservation reserve jobs long --ttl 1h", 0);
+    ctl(&node, 0, "reservation reserve jobs short --ttl 2s", 0);
     ctl(&node, 0, &format!("backup {file}"), 0);
 
     let data_dir = node.data(0).display().to_string();
@@ -278,7 +278,7 @@ async fn a_single_node_gets_back_its_evicted_keys_and_blocks_but_not_its_tokens(
     ctl(&node, 0, "check api abuser", 1);
 
     // Nobody can close the old reservations, so they hold their permits until they expire.
-    let printed = ctl(&node, 0, &format!("cancel {}", token.trim()), 2);
+    let printed = ctl(&node, 0, &format!("reservation cancel {}", token.trim()), 2);
     assert!(printed.contains("token"), "{printed}");
     assert_eq!(used(&client, "jobs", "long").await, 1);
     let expiry = async {

@@ -105,7 +105,7 @@ async fn assert_all_blocked(cluster: &Cluster, when: &str) {
 async fn assert_heals(cluster: &Cluster) {
     cluster.wait_in_sync().await;
     eventually("the cluster is healthy", || {
-        cluster.ctl(0, &["cluster", "status"]).0 == Some(0)
+        cluster.ctl(0, &["status"]).0 == Some(0)
     });
     for (node, status) in cluster.statuses().await {
         assert_eq!(status.lost_slots, 0, "node {node}");

@@ -1,4 +1,4 @@
-//! The health verdict of `GET /v1/cluster` and `ratelimitctl cluster status`, and readiness.
+//! The health verdict of `GET /v1/cluster` and `ratelimitctl status`, and readiness.
 
 use std::thread;
 use std::time::Duration;
@@ -10,14 +10,14 @@ use super::{eventually_async, load, policies, random};
 use crate::support::http::get;
 use crate::support::{Cluster, Machine, eventually};
 
-/// Waits until the first node's verdict and the first line of `cluster status` start with
+/// Waits until the first node's verdict and the first line of `status` start with
 /// `summary`, and returns the node's view.
 async fn wait_for_verdict(cluster: &Cluster, summary: &str) -> Value {
     let mut view = Value::Null;
     eventually_async(summary, || {
         view = get(cluster.http(0), "/v1/cluster", &[]).json();
         let shown = view["health"]["summary"].as_str().unwrap_or_default();
-        let status = || cluster.ctl(0, &["cluster", "status"]).1;
+        let status = || cluster.ctl(0, &["status"]).1;
         shown.starts_with(summary) && status().starts_with(shown)
     })
     .await;
@@ -64,11 +64,11 @@ async fn a_returning_node_is_not_ready_until_it_knows_the_owners() {
     eventually_async("the node is ready", || readiness().status == 200).await;
 }
 
-/// Waits until `cluster status` names `cause`, and asserts that it then blames nothing in `wrong`.
+/// Waits until `status` names `cause`, and asserts that it then blames nothing in `wrong`.
 fn assert_diagnosis(cluster: &Cluster, cause: &str, wrong: &[&str]) {
     let mut status = String::new();
     eventually(cause, || {
-        status = cluster.ctl(0, &["cluster", "status"]).1;
+        status = cluster.ctl(0, &["status"]).1;
         status.contains(cause)
     });
     assert!(!wrong.iter().any(|word| status.contains(word)), "{status}");

@@ -207,7 +207,7 @@ async fn the_permit_of_a_dead_holder_returns_after_its_time_to_live_and_not_befo
     // The process takes the permit and exits, which leaves it neither renewed nor released.
     let started_ns = now_ns();
     let ttl = format!("{}s", TTL.as_secs());
-    let (code, printed) = cluster.ctl(0, &["reserve", "held", "key", "--ttl", &ttl]);
+    let (code, printed) = cluster.ctl(0, &["reservation", "reserve", "held", "key", "--ttl", &ttl]);
     assert_eq!(code, Some(0), "{printed}");
 
     loop {

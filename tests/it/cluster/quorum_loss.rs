@@ -133,7 +133,7 @@ async fn the_last_copy_keeps_its_overrides_and_usage_and_serves_once_the_operato
         );
         assert!(is_quarantined, "{key}: {result:?}");
     }
-    let (code, printed) = cluster.ctl(2, &["cluster", "status"]);
+    let (code, printed) = cluster.ctl(2, &["status"]);
     assert_eq!(code, Some(1), "{printed}");
     assert!(printed.contains("acknowledge-loss"), "{printed}");
 
@@ -200,7 +200,7 @@ async fn a_cluster_rebuilt_from_a_stopped_node_keeps_its_blocks_and_reports_the_
     cluster.wait_balanced().await;
     let mut status = (None, String::new());
     eventually("every slot has three replicas", || {
-        status = cluster.ctl(0, &["cluster", "status"]);
+        status = cluster.ctl(0, &["status"]);
         status.1.contains("tolerates the loss of any one node")
     });
     assert_eq!(status.0, Some(1), "{}", status.1);

@@ -33,7 +33,7 @@ async fn assert_replaced(cluster: &Cluster, used: u64) {
     let replaced = log.wait_for("replaced the node that had this address");
     assert!(replaced.is_some(), "{}", log.snapshot());
     eventually("the cluster is healthy", || {
-        cluster.ctl(0, &["cluster", "status"]).0 == Some(0)
+        cluster.ctl(0, &["status"]).0 == Some(0)
     });
     assert_usage(cluster, used).await;
     assert_no_needless_advice(cluster);
@@ -175,11 +175,11 @@ async fn a_damaged_directory_stays_in_place_while_the_others_have_no_quorum() {
     assert_replaced(&cluster, 1).await;
 }
 
-/// Waits until `cluster status` prints `text`, and returns all that it prints.
+/// Waits until `status` prints `text`, and returns all that it prints.
 fn wait_for_status(cluster: &Cluster, text: &str) -> String {
     let mut printed = String::new();
     eventually(&format!("the status says `{text}`"), || {
-        (_, printed) = cluster.ctl(0, &["cluster", "status"]);
+        (_, printed) = cluster.ctl(0, &["status"]);
         printed.contains(text)
     });
     printed
@@ -202,7 +202,7 @@ async fn two_damaged_nodes_say_why_they_wait_and_the_advice_brings_them_back() {
         let logged = cluster.node(index).log().wait_for("damaged, waiting");
         let readiness = get(cluster.damaged_probes(index), "/readyz", &[]);
         assert_eq!(readiness.status, 503);
-        let (_, own_status) = cluster.ctl(index, &["cluster", "status", "--node"]);
+        let (_, own_status) = cluster.ctl(index, &["status", "--node"]);
         for text in [logged.unwrap(), readiness.body, own_status] {
             assert!(text.contains("damaged, waiting"), "{text}");
             assert!(text.contains("ratelimitctl node remove"), "{text}");
@@ -223,7 +223,7 @@ async fn two_damaged_nodes_say_why_they_wait_and_the_advice_brings_them_back() {
     wait_for_status(&cluster, "acknowledge-loss");
     eventually("the cluster is healthy", || {
         cluster.ctl(0, &["cluster", "acknowledge-loss", "--resume", "--yes"]);
-        cluster.ctl(0, &["cluster", "status"]).0 == Some(0)
+        cluster.ctl(0, &["status"]).0 == Some(0)
     });
     assert_usage(&cluster, 1).await;
 }
@@ -262,12 +262,7 @@ async fn a_wiped_node_waits_for_a_quorum_and_then_replaces_its_old_identity() {
     eventually("the node says why it waits", || {
         get(cluster.http(2), "/readyz", &[]).body.contains(reason)
     });
-    assert!(
-        cluster
-            .ctl(2, &["cluster", "status", "--node"])
-            .1
-            .contains(reason)
-    );
+    assert!(cluster.ctl(2, &["status", "--node"]).1.contains(reason));
     cluster.restart(1);
     assert_replaced(&cluster, 1).await;
 }

@@ -28,7 +28,7 @@ const PLAN_PERMITS: u64 = 1_000_000;
 const COMMANDS: [&str; 9] = [
     "override set plan visitor --limit 1000/day",
     "check plan visitor long visitor",
-    "reserve plan visitor",
+    "reservation reserve plan visitor",
     "usage plan visitor",
     "inspect plan visitor",
     "override list",
@@ -56,11 +56,19 @@ fn ctl(cluster: &Cluster, command: &str) -> Result<String, String> {
 }
 
 fn assert_commands_work(cluster: &Cluster) {
-    for command in COMMANDS {
+    // The binaries of cluster version 1 have other names for two of the commands.
+    let has_old_names = ctl(cluster, "reservation --help").is_err();
+    let spell = |command: &'static str| match command {
+        "status" if has_old_names => "cluster status",
+        _ if has_old_names => command.trim_start_matches("reservation "),
+        _ => command,
+    };
+
+    for command in COMMANDS.map(spell) {
         ctl(cluster, command).expect(command);
     }
     eventually("the cluster is healthy", || {
-        ctl(cluster, "cluster status").is_ok()
+        ctl(cluster, spell("status")).is_ok()
     });
 }
 

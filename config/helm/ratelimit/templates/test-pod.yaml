@@ -1,4 +1,4 @@
-{{- $command := list "ratelimitctl" "cluster" "status" }}
+{{- $command := list "ratelimitctl" "status" }}
 {{- if eq (int .Values.replicaCount) 2 }}
 {{- /* A cluster of two cannot lose a node, so only check that one node responds. */}}
 {{- $command = append $command "--node" }}

@@ -5,7 +5,7 @@
 //! order, else the child for any value. It never backtracks. A descriptor matches only a rule that
 //! ends where its own entries end.
 //!
-//! Apart from the ranges, this is how envoyproxy/ratelimit matches, and `ratelimitctl import`
+//! Apart from the ranges, this is how envoyproxy/ratelimit matches, and `policy import`
 //! depends on that.
 
 use std::collections::BTreeMap;

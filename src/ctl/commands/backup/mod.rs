@@ -113,7 +113,7 @@ fn incomplete(missing_slots: usize, failures: &[String]) -> CliError {
         message.push_str(failure);
     }
     CliError::message(Exit::Unreachable, message)
-        .hint("`ratelimitctl cluster status` says why slots are unavailable")
+        .hint("`ratelimitctl status` says why slots are unavailable")
 }
 
 /// A backup in progress.

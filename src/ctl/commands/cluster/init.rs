@@ -141,7 +141,7 @@ async fn wait_until_formed(
         if stall_detector.is_stalled(progress.clone(), mono_now()) {
             let message = format!("the new cluster has stopped forming: {progress}");
             return Err(CliError::message(Exit::Negative, message)
-                .hint("see `ratelimitctl cluster status` and the nodes' logs"));
+                .hint("see `ratelimitctl status` and the nodes' logs"));
         }
         sleep(POLL_INTERVAL).await;
     }

@@ -1,4 +1,4 @@
-//! `cluster`: creates a cluster, reports fault tolerance and changes cluster-wide settings.
+//! `cluster`: creates a cluster and changes cluster-wide settings.
 
 mod data_loss;
 mod finalize;
@@ -16,7 +16,6 @@ use ratelimit_config::parse_duration;
 use replicas::ReplicasArgs;
 use shrink::ShrinkArgs;
 
-use crate::commands::status::StatusArgs;
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::output::Output;
@@ -25,8 +24,6 @@ const HELP: &str = "\
 Examples:
   ratelimitctl cluster init
   ratelimitctl cluster init --restore limits.backup
-  ratelimitctl cluster status
-  ratelimitctl cluster status --node limits-2.example:7400
   ratelimitctl cluster set replicas 3
   ratelimitctl cluster finalize
   ratelimitctl cluster shrink --keep limits-1:7400,limits-2:7400,limits-3:7400
@@ -52,15 +49,6 @@ enum ClusterCommand {
     ///
     /// If the cluster already exists, it changes nothing and exits with 0, or with --restore with 4.
     Init(InitArgs),
-    /// Show the health of the cluster, or with --node the health and counters of one node
-    ///
-    /// Queries every node. The first line says how the cluster is, and what to do next. Exits with
-    /// 0 if all keys are available and the cluster can lose a node, and otherwise with 1.
-    ///
-    /// A slot survives the loss of a node if a quorum of in-sync replicas remains. Lagging replicas
-    /// do not count, even if they are about to catch up. A single node exits with 0 if it is
-    /// healthy.
-    Status(StatusArgs),
     /// Change a cluster-wide setting
     #[command(subcommand)]
     Set(ClusterSetting),
@@ -125,7 +113,6 @@ impl ClusterArgs {
     pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
         match self.command {
             ClusterCommand::Init(init) => init.run(connector, output).await,
-            ClusterCommand::Status(status) => status.run(connector, output).await,
             ClusterCommand::Set(ClusterSetting::Replicas(args)) => {
                 args.run(connector, output).await
             }

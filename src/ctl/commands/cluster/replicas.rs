@@ -153,7 +153,7 @@ impl Render for ReplicasOutput {
         } else if self.stalled.is_some() {
             format!("{setting}, but replication has made no progress for a minute:")
         } else {
-            format!("{setting}; `ratelimitctl cluster status` shows the progress")
+            format!("{setting}; `ratelimitctl status` shows the progress")
         };
         page.line(&summary);
 
@@ -193,7 +193,7 @@ mod tests {
     #[test]
     fn set_replicas_warns_about_too_few_nodes() {
         for (output, expected) in [
-            (set(1, 3, 3), "is now 3; `ratelimitctl cluster status`"),
+            (set(1, 3, 3), "is now 3; `ratelimitctl status`"),
             (set(3, 3, 5), "is already 3; "),
             (
                 set(1, 3, 2),

@@ -1,4 +1,4 @@
-//! `hot`: shows the most requested and most denied keys of the cluster.
+//! `debug hot`: shows the most requested and most denied keys of the cluster.
 
 use ratelimit_client::{HotKey, HotKeys};
 use serde::Serialize;
@@ -12,9 +12,9 @@ use crate::watch::WatchArgs;
 
 const HELP: &str = "\
 Examples:
-  ratelimitctl hot
-  ratelimitctl hot --limit 5 --watch
-  ratelimitctl hot -o json | jq -r '.denied[0].key'
+  ratelimitctl debug hot
+  ratelimitctl debug hot --limit 5 --watch
+  ratelimitctl debug hot -o json | jq -r '.denied[0].key'
 
 Covers the last 60 to 90 seconds. Denials include blocked keys and shadow mode. They are counted
 exactly while they are rare and estimated during a flood, and each policy gets its share of the

@@ -1,4 +1,4 @@
-//! `slot`: compares the consensus and replication state of one slot across nodes.
+//! `debug slot`: compares the consensus and replication state of one slot across nodes.
 
 use std::fmt::{self, Display};
 
@@ -14,10 +14,10 @@ use crate::watch::WatchArgs;
 
 const HELP: &str = "\
 Examples:
-  ratelimitctl slot 1234
-  ratelimitctl slot --key user-7
-  ratelimitctl slot 1234 --all
-  ratelimitctl slot 1234 -o json | jq '.nodes[] | {node, n, followed}'
+  ratelimitctl debug slot 1234
+  ratelimitctl debug slot --key user-7
+  ratelimitctl debug slot 1234 --all
+  ratelimitctl debug slot 1234 -o json | jq '.nodes[] | {node, n, followed}'
 
 Queries every node and shows one column for each node that holds the slot or is about to. A slot's
 owner and replicas are chosen by Paxos. Epochs are written as COUNTER/NODE.

@@ -1,4 +1,4 @@
-//! `wal`: inspects and verifies a data directory.
+//! `debug wal`: inspects and verifies a data directory.
 
 use std::path::PathBuf;
 
@@ -12,9 +12,9 @@ use crate::output::{GREEN, Output, Page, RED, Render};
 
 const HELP: &str = "\
 Examples:
-  ratelimitctl wal status /var/lib/ratelimit
-  ratelimitctl wal verify /var/lib/ratelimit
-  ratelimitctl wal verify backup -o json | jq '.damage'
+  ratelimitctl debug wal status /var/lib/ratelimit
+  ratelimitctl debug wal verify /var/lib/ratelimit
+  ratelimitctl debug wal verify backup -o json | jq '.damage'
 
 Both commands read every record and print the same report. `verify` also exits with 1 if any
 acknowledged data is missing or corrupt.

@@ -26,7 +26,7 @@ Examples:
 
 A key has the same owner under all policies. The target is the node that the hash ring selects; if
 it differs from the owner, the key is about to move. A replica that is not in sync is still
-catching up with the owner. For more detail, use `slot --key KEY`.
+catching up with the owner. For more detail, use `debug slot --key KEY`.
 
 Only the owner can report the counts. While it is down, the command still shows the owner and the
 replicas, and exits with 3 if you named a policy.

@@ -197,7 +197,7 @@ async fn check_ok_to_stop(
             node,
             done: false,
             slots: None,
-            message: format!("must keep running: {reason}; see `ratelimitctl cluster status`"),
+            message: format!("must keep running: {reason}; see `ratelimitctl status`"),
             exit: Exit::Negative,
         },
     })

@@ -1,10 +1,10 @@
-//! `policy`: lists, exports, compares, applies and rolls back the cluster's policy set.
+//! `policy`: reads and changes the cluster's policy set, and helps to write one.
 
 mod diff;
 mod history;
-pub(crate) mod import;
+mod import;
 mod list;
-pub(crate) mod replay;
+mod replay;
 mod version_line;
 
 use std::fs::File;
@@ -38,6 +38,7 @@ Examples:
   ratelimitctl policy history
   ratelimitctl policy diff 6 7
   ratelimitctl policy rollback 6
+  ratelimitctl policy replay access.log --limit 30/hour
 
 The first line from `show` records the active version. `apply` refuses a file with that line if the
 policies have changed since, and updates the line after it has applied the file.
@@ -45,7 +46,7 @@ policies have changed since, and updates the line after it has applied the file.
 Applied policies outlast restarts. If a node follows its policy file, the next change of that file
 replaces them, so make the same change there.
 
-Requires an admin certificate.";
+`replay` and `import` work offline. The others require an admin certificate.";
 
 /// An admin request is limited to 1 MiB, including its envelope.
 const MAX_FILE_BYTES: usize = 1024 * 1024 - 1024;
@@ -96,6 +97,10 @@ enum PolicyCommand {
         #[arg(long)]
         yes: bool,
     },
+    /// Replay an access log to see what a limit would have denied
+    Replay(replay::ReplayArgs),
+    /// Convert the configuration of envoyproxy/ratelimit to a limits.toml
+    Import(import::ImportArgs),
 }
 
 #[derive(Debug, clap::Args)]
@@ -115,6 +120,8 @@ impl PolicyArgs {
         match self.command {
             PolicyCommand::List => return list::run(connector, output).await,
             PolicyCommand::History => return history::run(connector, output).await,
+            PolicyCommand::Replay(args) => return args.run(output),
+            PolicyCommand::Import(args) => return args.run(output),
             PolicyCommand::Show { version } => {
                 let show = async |admin: &Admin| show(admin, version).await;
                 output.print(&connector.with_catalog(show).await?)?;

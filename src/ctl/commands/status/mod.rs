@@ -1,4 +1,4 @@
-//! `cluster status`: reports the health of the cluster or of one node.
+//! `status`: reports the health of the cluster or of one node.
 
 mod node;
 
@@ -16,23 +16,27 @@ use crate::watch::WatchArgs;
 
 const HELP: &str = "\
 Examples:
-  ratelimitctl cluster status --watch
-  ratelimitctl cluster status && sudo reboot
-  ratelimitctl cluster status --node limits-2.example:7400
-  ratelimitctl cluster status --node -o json | jq -e '.storage == \"ok\"'
+  ratelimitctl status
+  ratelimitctl status --watch
+  ratelimitctl status --node limits-2.example:7400
+  ratelimitctl status --node -o json | jq -e '.storage == \"ok\"'
 
-With --node, the command works even if all other nodes are unreachable. It exits with 0 whenever
-the node responds, which does not mean that the node can be stopped safely. Counters start at zero
-when the node starts.
+The first line gives the verdict, and what to do next. A single node exits with 0 if it is healthy.
+A cluster exits with 0 if all keys are available and it can lose a node: every slot would keep a
+quorum of in-sync replicas. Otherwise the exit code is 1.
+
+With --node, it shows the health of one node and its counters since it started, even if all other
+nodes are unreachable. It then exits with 0 whenever the node responds, which does not mean that
+the node can be stopped safely.
 
 Requires an admin certificate.";
 
-/// `cluster status` warns when fewer new nodes than this can still join.
+/// `status` warns when fewer new nodes than this can still join.
 const LOW_NODE_IDS: u64 = 1024;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
-pub(super) struct StatusArgs {
+pub(crate) struct StatusArgs {
     #[command(flatten)]
     node: OneNodeArgs,
     #[command(flatten)]
@@ -40,7 +44,7 @@ pub(super) struct StatusArgs {
 }
 
 impl StatusArgs {
-    pub(super) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
+    pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
         if let Some(node) = self.node.selected() {
             let fetch = async || node.query(connector, NodeStatusOutput::fetch).await;
             return self.watch.print(output, fetch).await;
@@ -61,7 +65,7 @@ impl StatusArgs {
     }
 }
 
-/// The output of `cluster status`.
+/// The output of `status`.
 #[derive(Debug, Serialize)]
 pub(super) struct FaultTolerance {
     health: Health,

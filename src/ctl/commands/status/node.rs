@@ -1,4 +1,4 @@
-//! `cluster status --node`: shows the health and counters of one node.
+//! `status --node`: shows the health and counters of one node.
 
 use std::collections::BTreeMap;
 

@@ -34,11 +34,11 @@ Examples:
   ratelimitctl top --endpoint limits-1.example:7400,limits-2.example:7400
 
 Polls every node once a second. Latency and the rates of policies are those of the latest 5
-seconds, and the keys are those that `hot` lists. Unavailable checks have failed or were answered
-by their policy's on_failure.
+seconds, and the keys are those that `debug hot` lists. Unavailable checks have failed or were
+answered by their policy's on_failure.
 
 Scroll through the nodes with the arrow keys, PageUp, PageDown, Home and End. Quit with q, Esc or
-Ctrl-C. In scripts, use `ring --watch -o json` and `hot -o json` instead.
+Ctrl-C. In scripts, use `ring --watch -o json` and `debug hot -o json` instead.
 
 Requires an admin certificate.";
 

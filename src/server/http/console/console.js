@@ -135,7 +135,7 @@ async function refreshCluster() {
     showBanner({
       state: "disconnected",
       summary: `The node at ${location.host} ${problem}.${age}`,
-      action: "Open the console on another node, or run `ratelimitctl cluster status`. This page keeps trying.",
+      action: "Open the console on another node, or run `ratelimitctl status`. This page keeps trying.",
       warnings: response.status ? [response.message] : [],
     });
   }

@@ -176,7 +176,7 @@ impl Chaos {
             }
             if since(began_ns) > RECOVERY_TIMEOUT {
                 let first = indices[0];
-                let (_, status) = self.cluster.ctl(first, &["cluster", "status"]);
+                let (_, status) = self.cluster.ctl(first, &["status"]);
                 let (_, ring) = self.cluster.ctl(first, &["ring"]);
                 unreachable!("never {what}:\n{status}\n{ring}");
             }
@@ -202,17 +202,17 @@ impl Chaos {
         Some(views)
     }
 
-    /// Waits until `ratelimitctl cluster status` also reports a healthy cluster.
+    /// Waits until `ratelimitctl status` also reports a healthy cluster.
     async fn wait_for_healthy_status(&self) {
         let began_ns = now_ns();
         loop {
-            let (code, printed) = self.cluster.ctl(0, &["cluster", "status", "-o", "json"]);
+            let (code, printed) = self.cluster.ctl(0, &["status", "-o", "json"]);
             if code == Some(0) && printed.contains("\"under_replicated\":0") {
                 return;
             }
             assert!(
                 since(began_ns) < RECOVERY_TIMEOUT,
-                "cluster status still reports: {printed}"
+                "`status` still reports: {printed}"
             );
             sleep(POLL_INTERVAL).await;
         }

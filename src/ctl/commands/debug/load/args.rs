@@ -1,4 +1,4 @@
-//! The flags of `load`.
+//! The flags of `debug load`.
 
 use std::num::{NonZeroU32, NonZeroU64, NonZeroUsize};
 use std::path::PathBuf;
@@ -18,10 +18,10 @@ const MAX_DURATION: Duration = Duration::from_secs(86_400);
 
 const HELP: &str = "\
 Examples:
-  ratelimitctl load --policy api
-  ratelimitctl load --policy api --keys 1000000 --connections 50 --concurrency 800
-  ratelimitctl load --policy api --dist zipf --batch 64 --duration 1m -o json
-  ratelimitctl load --policy api --rate 5000 --history checks.jsonl
+  ratelimitctl debug load --policy api
+  ratelimitctl debug load --policy api --keys 1000000 --connections 50 --concurrency 800
+  ratelimitctl debug load --policy api --dist zipf --batch 64 --duration 1m -o json
+  ratelimitctl debug load --policy api --rate 5000 --history checks.jsonl
 
 Runs --concurrency workers in a closed loop: each sends its next request when the previous one has
 completed, or 10 ms after an error. Latency is measured per request, so a batch counts once, and

@@ -1,4 +1,4 @@
-//! `load`: a closed-loop load generator.
+//! `debug load`: a closed-loop load generator.
 //!
 //! Each load thread has its own runtime, connections and [`Worker`]s. The main thread shows the
 //! progress and stops the run.
@@ -65,7 +65,7 @@ async fn probe(client: &Client, args: &LoadArgs) -> Result<(), CliError> {
     let limits = client.usage(&args.policy, KEY).await.unwrap_or_default();
     if limits.iter().any(|it| it.kind == LimitKind::Concurrency) {
         let message = format!("policy {} has a concurrency limit", args.policy);
-        let hint = "`load` sends checks, not reservations; choose a policy without one";
+        let hint = "`debug load` sends checks, not reservations; choose a policy without one";
         return Err(CliError::message(Exit::Usage, message).hint(hint));
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! `import`: converts the configuration of envoyproxy/ratelimit to a `limits.toml`.
+//! `policy import`: converts the configuration of envoyproxy/ratelimit to a `limits.toml`.
 
 mod builder;
 mod envoy;
@@ -26,8 +26,9 @@ use crate::output::{self, Output, Page, Render};
 
 const HELP: &str = "\
 Examples:
-  ratelimitctl import envoy config/*.yaml > limits.toml
-  kubectl get configmap ratelimit -o yaml | ratelimitctl import envoy /dev/stdin > limits.toml
+  ratelimitctl policy import envoy config/*.yaml > limits.toml
+  kubectl get configmap ratelimit -o yaml |
+    ratelimitctl policy import envoy /dev/stdin > limits.toml
 
 Prints a complete limits.toml that behaves like the input, except that its windows slide and denied
 requests are not counted. If the input is invalid or cannot be converted exactly, it prints the
@@ -37,7 +38,7 @@ const MAX_FILE_BYTES: usize = 16 << 20;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
-pub(crate) struct ImportArgs {
+pub(super) struct ImportArgs {
     #[command(subcommand)]
     command: ImportCommand,
     /// Print the result even if it behaves differently from the input
@@ -57,7 +58,7 @@ enum ImportCommand {
 }
 
 impl ImportArgs {
-    pub(crate) fn run(self, output: Output) -> Result<Exit, CliError> {
+    pub(super) fn run(self, output: Output) -> Result<Exit, CliError> {
         let ImportCommand::Envoy { files: paths } = self.command;
         let files = paths
             .iter()

@@ -1,4 +1,4 @@
-//! `replay`: shows what a limit would have done to the traffic in an access log.
+//! `policy replay`: shows what a limit would have done to the traffic in an access log.
 //!
 //! The requests are decided offline by the server's own algorithm, using the log's timestamps.
 
@@ -24,12 +24,12 @@ use crate::format::{escape_truncated, format_utc, number, with_percent};
 use crate::output::{Column, GREEN, Output, Page, RED, Render};
 
 const HELP: &str = r#"Examples:
-  ratelimitctl replay access.log.gz --limit 30/hour
-  ratelimitctl replay access.log --limit 10/s --limit 1000/hour --by user
-  ratelimitctl replay access.log --limit 5000/calendar-day --timezone Europe/Berlin
-  zcat *.gz | ratelimitctl replay - --limit 5/min --by 'regex:"POST /login.* "([^"]*)"$'
-  kubectl logs deploy/caddy | ratelimitctl replay - --limit 100/min --by field:request.host
-  ratelimitctl replay app.log --limit 100/min --pattern '^(?<time>\S+) \S+ (?<ip>\S+)'
+  ratelimitctl policy replay access.log.gz --limit 30/hour
+  ratelimitctl policy replay access.log --limit 10/s --limit 1000/hour --by user
+  ratelimitctl policy replay access.log --limit 5000/calendar-day --timezone Europe/Berlin
+  zcat *.gz | ratelimitctl policy replay - --limit 5/min --by 'regex:"POST /login.* "([^"]*)"$'
+  kubectl logs deploy/caddy | ratelimitctl policy replay - --limit 100/min --by field:request.host
+  ratelimitctl policy replay app.log --limit 100/min --pattern '^(?<time>\S+) \S+ (?<ip>\S+)'
 
 Recognized formats: the common and combined formats of Apache and nginx; the defaults of Envoy,
 Istio, HAProxy, AWS load balancers and CloudFront; and JSON lines with the usual field names. A

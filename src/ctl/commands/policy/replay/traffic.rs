@@ -161,7 +161,7 @@ impl Traffic {
 
 fn open_error(error: OpenError) -> CliError {
     if let OpenError::Compressed { path, program } = &error {
-        let hint = format!("{program} -dc {path} | ratelimitctl replay - …");
+        let hint = format!("{program} -dc {path} | ratelimitctl policy replay - …");
         return CliError::usage(error).hint(hint);
     }
     CliError::usage(error)
