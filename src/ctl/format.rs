@@ -98,6 +98,14 @@ pub(crate) fn descriptor_entries(entries: &[EntryMatch]) -> String {
     join(entries.iter().map(format), ", ")
 }
 
+/// Escapes `text`, and ends it with an ellipsis if it has more than `width` characters.
+pub(crate) fn ellipsize(text: &str, width: u16) -> String {
+    let text = escape(text);
+    let width = usize::from(width);
+    let ellipsis = usize::from(text.chars().count() > width);
+    escape_truncated(&text, width.saturating_sub(ellipsis))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,6 +1,7 @@
 //! `backup`: copies every slot from its owner into one file.
 
 pub(crate) mod restore;
+mod transfer;
 
 use std::fs::File;
 use std::io::BufWriter;
@@ -18,18 +19,14 @@ use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
+use self::transfer::{TRANSFER_TIMEOUT, show_progress};
 use crate::atomic_file::AtomicFile;
 use crate::cluster::{ClusterClient, NodeReply};
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
-use crate::format::{bar, bytes, escape, percent, plural};
+use crate::format::{bytes, escape, plural};
 use crate::output::{self, Output, Page, Render};
 use crate::stall::POLL_INTERVAL;
-
-/// The timeout of a request that carries rows, for which a node reads or writes its disk.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
-
-const BAR_WIDTH: u16 = 30;
 
 const HELP: &str = "\
 Checks continue during the backup. Every node that owns slots must be reachable at its advertised
@@ -180,14 +177,6 @@ impl<'a> Backup<'a> {
         }
         Ok(())
     }
-}
-
-/// Draws a progress bar, if stderr is a terminal.
-fn show_progress(activity: &str, done: u64, total: u64) {
-    let filled = bar(done, total, BAR_WIDTH);
-    let width = usize::from(BAR_WIDTH);
-    let share = percent(done, total);
-    output::eprint_status(&format!("{activity} [{filled:width$}] {share}"));
 }
 
 #[derive(Debug, Serialize)]

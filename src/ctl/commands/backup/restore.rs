@@ -17,7 +17,7 @@ use ratelimit_engine::backup::{
 use ratelimit_engine::clock::wall_now_ms;
 use serde::Serialize;
 
-use super::{TRANSFER_TIMEOUT, show_progress};
+use super::transfer::{TRANSFER_TIMEOUT, show_progress};
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::format::{duration, plural};

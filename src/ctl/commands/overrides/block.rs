@@ -5,7 +5,7 @@ use std::time::Duration;
 use ratelimit_core::policy::KeyOverride;
 use serde::Serialize;
 
-use super::{Target, parse_expiry};
+use super::args::{Target, parse_expiry};
 use crate::commands::inspect::inspect_key;
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};

@@ -1,5 +1,6 @@
 //! `override`, `block` and `unblock`: the overrides that are stored with their keys.
 
+mod args;
 pub(crate) mod block;
 mod export;
 mod import;
@@ -9,17 +10,17 @@ use std::time::Duration;
 
 use clap::Subcommand;
 pub(super) use object::OverrideObject;
-use ratelimit_config::parse_duration;
 use ratelimit_core::api::Error;
 use ratelimit_core::policy::{KeyOverride, Limits, OverrideLayer};
 use ratelimit_core::protocol::error::WireError;
 use serde::Serialize;
 use tokio::time::sleep;
 
+use self::args::{Target, parse_expiry};
 use super::check::limits_from_flags;
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
-use crate::format::{escape, millis};
+use crate::format::millis;
 use crate::output::{Output, Page, Render, eprint_line};
 
 const HELP: &str = "\
@@ -70,21 +71,6 @@ enum OverrideCommand {
     Export(export::ExportArgs),
     /// Set the overrides in a file that `export` wrote
     Import(import::ImportArgs),
-}
-
-// The arguments that name a key.
-#[derive(Debug, clap::Args, Serialize)]
-struct Target {
-    /// Policy name
-    policy: String,
-    /// Key, such as a user ID
-    key: String,
-}
-
-impl Target {
-    fn describe(&self) -> String {
-        format!("key {} under policy {}", escape(&self.key), self.policy)
-    }
 }
 
 #[derive(Debug, clap::Args)]
@@ -166,13 +152,6 @@ impl SetArgs {
         value.reset_day = self.reset_day;
         value.timezone.clone_from(&self.timezone);
         Ok(value)
-    }
-}
-
-fn parse_expiry(text: &str) -> Result<Duration, String> {
-    match parse_duration(text) {
-        Ok(Duration::ZERO) => Err("must be at least 1ms; omit --for to never expire".to_owned()),
-        result => result.map_err(|error| error.to_string()),
     }
 }
 

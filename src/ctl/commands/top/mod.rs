@@ -25,7 +25,7 @@ use self::traffic::Traffic;
 use crate::cluster::{ClusterClient, ClusterSnapshot, NodeReply, NodeSummary, warnings};
 use crate::connect::{Connector, block_on};
 use crate::error::{CliError, Exit};
-use crate::format::{NodeId, bytes, escape, escape_truncated, forwarded_share, number, plural};
+use crate::format::{NodeId, bytes, ellipsize, escape, forwarded_share, number, plural};
 use crate::output::Output;
 
 const HELP: &str = "\
@@ -254,14 +254,6 @@ impl Dashboard {
         let notes = self.notes[first_note..].join("\n");
         frame.render_widget(Paragraph::new(notes), notes_area);
     }
-}
-
-/// Escapes `text`, and ends it with an ellipsis if it has more than `width` characters.
-fn ellipsize(text: &str, width: u16) -> String {
-    let text = escape(text);
-    let width = usize::from(width);
-    let ellipsis = usize::from(text.chars().count() > width);
-    escape_truncated(&text, width.saturating_sub(ellipsis))
 }
 
 impl DashboardRow {

@@ -10,8 +10,7 @@ use ratatui::text::Line;
 use ratatui::widgets::{Row, Table};
 use ratelimit_client::{CheckCounts, HotKey, HotKeys, NodeActivity};
 
-use super::ellipsize;
-use crate::format::{duration, number};
+use crate::format::{duration, ellipsize, number};
 
 /// The lines that are not a policy or a key: the latency, two blank lines, two headers and the
 /// total.

@@ -5,7 +5,7 @@ use ratelimit_core::api::{UsageEntry, UsageFilter};
 use ratelimit_core::policy::LimitKind;
 use serde::Serialize;
 
-use super::LimitUsage;
+use super::limit::LimitUsage;
 use crate::commands::overrides::retry;
 use crate::connect::Connector;
 use crate::error::CliError;

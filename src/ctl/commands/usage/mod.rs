@@ -1,19 +1,19 @@
 //! `usage`: shows or sets how much of each limit a key has used, or lists a policy's keys.
 
+mod limit;
 mod list;
 
 use std::str::FromStr;
-use std::time::Duration;
 
-use ratelimit_core::api::Usage;
-use ratelimit_core::policy::{CalendarPeriod, Limit, LimitKind};
+use ratelimit_core::policy::Limit;
 use serde::Serialize;
 
+use self::limit::LimitUsage;
 use super::check::InlineLimits;
 use super::inspect::{KeyExceptions, inspect_key};
 use crate::connect::{Connector, REQUEST_TIMEOUT};
 use crate::error::{CliError, Exit};
-use crate::format::{duration, millis, number};
+use crate::format::{duration, number};
 use crate::output::{self, Column, Output, Page, Render};
 
 const HELP: &str = "\
@@ -160,46 +160,6 @@ struct UsageOutput {
     /// Only an admin can read these.
     #[serde(flatten)]
     exceptions: Option<KeyExceptions>,
-}
-
-#[derive(Debug, Serialize)]
-struct LimitUsage {
-    #[serde(rename = "type")]
-    kind: LimitKind,
-    limit: u64,
-    window_ms: u64,
-    used: u64,
-    remaining: u64,
-    reset_after_ms: u64,
-}
-
-impl LimitUsage {
-    fn describe_window(&self) -> String {
-        // The response has only the nominal length of a calendar period, not its name.
-        let window = Duration::from_millis(self.window_ms);
-        let has_window = |&period: &CalendarPeriod| {
-            Limit::calendar(1, period).is_ok_and(|limit| limit.window() == window)
-        };
-        let period = CalendarPeriod::ALL.into_iter().find(has_window);
-        match (self.kind, period) {
-            (LimitKind::Concurrency, _) => String::new(),
-            (LimitKind::CalendarQuota, Some(period)) => period.as_str().to_owned(),
-            _ => duration(self.window_ms),
-        }
-    }
-}
-
-impl From<Usage> for LimitUsage {
-    fn from(usage: Usage) -> Self {
-        Self {
-            kind: usage.kind,
-            limit: usage.limit,
-            window_ms: millis(usage.window),
-            used: usage.used,
-            remaining: usage.remaining,
-            reset_after_ms: millis(usage.reset_after),
-        }
-    }
 }
 
 impl Render for UsageOutput {
