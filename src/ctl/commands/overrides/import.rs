@@ -115,7 +115,7 @@ impl ImportFile {
     fn read(mut reader: LineReader<impl BufRead>, policies: &PolicySet) -> io::Result<Self> {
         let mut file = Self::default();
         // Lines are set concurrently, so it would be undefined which of two for one layer wins.
-        let mut line_of_key = HashMap::new();
+        let mut line_of_layer = HashMap::new();
         let mut number = 0;
         while let Some(line) = reader.next()? {
             number += 1;
@@ -131,7 +131,7 @@ impl ImportFile {
                 continue;
             }
 
-            match validate(json, policies).map(|key| line_of_key.entry(key)) {
+            match validate(json, policies).map(|layer| line_of_layer.entry(layer)) {
                 Ok(Entry::Vacant(entry)) => {
                     entry.insert(number);
                     file.valid.push(ValidLine {
@@ -166,8 +166,12 @@ fn parse(json: &[u8]) -> Result<OverrideObject, String> {
         .map_err(|error| error.to_string().replace(" at line 1 column", " at column"))
 }
 
-/// Checks a line as the key's owner would. Returns a string that identifies its key and layer.
-fn validate(json: &[u8], policies: &PolicySet) -> Result<String, String> {
+/// Identifies one layer of one key.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct LayerId(String);
+
+/// Checks a line as the key's owner would, and returns the layer that it sets.
+fn validate(json: &[u8], policies: &PolicySet) -> Result<LayerId, String> {
     let object = parse(json)?;
     let OverrideObject { policy, key, .. } = &object;
     if !(1..=MAX_KEY_BYTES).contains(&key.len()) {
@@ -179,7 +183,7 @@ fn validate(json: &[u8], policies: &PolicySet) -> Result<String, String> {
     let value = object.value()?;
     configured.validate_override(&value)?;
     let key = policies.ipv6_prefix.group(key);
-    Ok(format!("{} {policy} {key}", value.layer()))
+    Ok(LayerId(format!("{} {policy} {key}", value.layer())))
 }
 
 async fn set_all(client: &Client, lines: &[ValidLine]) -> Result<(), CliError> {

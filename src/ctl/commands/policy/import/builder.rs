@@ -20,9 +20,30 @@ const MAX_POLICIES: usize = 65_536;
 /// One entry of a descriptor.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct DescriptorEntry {
-    pub(super) matcher: EntryMatch,
+    pub(super) key: String,
+    pub(super) value: EntryValue,
     /// All matching values share one counter, instead of having one each.
     pub(super) shared: bool,
+}
+
+impl DescriptorEntry {
+    pub(super) fn matcher(&self) -> EntryMatch {
+        let key = self.key.clone();
+        let value = match self.value.clone() {
+            EntryValue::Exact(text) => ValueMatch::Exact(text),
+            EntryValue::Wildcard(text) => ValueMatch::Wildcard(text),
+            EntryValue::Any => ValueMatch::Any,
+        };
+        EntryMatch { key, value }
+    }
+}
+
+/// The cases of [`ValueMatch`] that envoyproxy/ratelimit has.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum EntryValue {
+    Exact(String),
+    Wildcard(String),
+    Any,
 }
 
 #[derive(Debug)]
@@ -73,7 +94,7 @@ impl PolicySetBuilder {
         descriptor: &[DescriptorEntry],
         rule: ImportedRule,
     ) {
-        let entries: Vec<_> = descriptor.iter().map(|e| e.matcher.clone()).collect();
+        let entries: Vec<_> = descriptor.iter().map(DescriptorEntry::matcher).collect();
         let id = (domain.to_owned(), entries.clone());
         if self.rule_ids.contains(&id) {
             let reason = "an earlier limit has the same entries";
@@ -92,7 +113,7 @@ impl PolicySetBuilder {
                     self.report.skip(line, reason);
                     return;
                 }
-                let name = policy_name(domain, &entries);
+                let name = policy_name(domain, descriptor);
                 self.policies.insert(name.clone(), *policy);
                 RuleAction::Limit { policy: name, key }
             }
@@ -139,9 +160,9 @@ impl PolicySetBuilder {
 ///
 /// Returns `None` if an entry's name cannot be written as a placeholder.
 fn shared_key(descriptor: &[DescriptorEntry]) -> Option<KeyTemplate> {
-    let names = descriptor.iter().map(|entry| entry.matcher.key.as_str());
+    let names = descriptor.iter().map(|entry| entry.key.as_str());
     let segments = descriptor.iter().enumerate().map(|(index, entry)| {
-        let EntryMatch { key, value } = &entry.matcher;
+        let EntryMatch { key, value } = &entry.matcher();
         if entry.shared || matches!(value, ValueMatch::Exact(_)) {
             return value.to_string().replace('{', "{{").replace('}', "}}");
         }
@@ -164,17 +185,16 @@ fn shared_key(descriptor: &[DescriptorEntry]) -> Option<KeyTemplate> {
 ///
 /// Counts are stored under the name. It must therefore depend on no other rule, and this function
 /// must never change.
-fn policy_name(domain: &str, entries: &[EntryMatch]) -> String {
+fn policy_name(domain: &str, entries: &[DescriptorEntry]) -> String {
     // `name` joins the `words`. Unlike the name, the `identity` tells any two descriptors apart.
     let mut words = vec![domain];
     let mut identity = vec![domain];
     let mut name = domain.to_owned();
-    for EntryMatch { key, value } in entries {
+    for DescriptorEntry { key, value, .. } in entries {
         let (kind, text) = match value {
-            ValueMatch::Exact(text) => ("exact", Some(text.as_str())),
-            ValueMatch::Wildcard(text) => ("wildcard", Some(text.as_str())),
-            ValueMatch::Any => ("any", None),
-            ValueMatch::Range(_) => unreachable!("envoyproxy/ratelimit has no address ranges"),
+            EntryValue::Exact(text) => ("exact", Some(text.as_str())),
+            EntryValue::Wildcard(text) => ("wildcard", Some(text.as_str())),
+            EntryValue::Any => ("any", None),
         };
         identity.extend([key.as_str(), kind, text.unwrap_or_default()]);
         words.push(key);

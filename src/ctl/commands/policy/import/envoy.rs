@@ -7,10 +7,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use ratelimit_core::policy::descriptors::{EntryMatch, MAX_ENTRIES, ValueMatch};
+use ratelimit_core::policy::descriptors::MAX_ENTRIES;
 use ratelimit_core::policy::{Limit, Policy};
 
-use super::builder::{DescriptorEntry, ImportedAction, ImportedRule, PolicySetBuilder};
+use super::builder::{DescriptorEntry, EntryValue, ImportedAction, ImportedRule, PolicySetBuilder};
 use super::report::Report;
 use super::yaml::{YamlField, YamlNode};
 
@@ -96,7 +96,7 @@ fn import_children(
         let Some(entry) = read_entry(node, &mut builder.report) else {
             continue;
         };
-        if !seen.insert(entry.matcher.clone()) {
+        if !seen.insert(entry.matcher()) {
             builder
                 .report
                 .error(line, "an earlier descriptor has the same key and value");
@@ -139,17 +139,16 @@ fn read_entry(node: YamlNode<'_>, report: &mut Report) -> Option<DescriptorEntry
 
     // The original has no address ranges: a value that looks like one matches only its own text.
     let value = match value {
-        None => ValueMatch::Any,
-        Some(text) if text.contains('*') => ValueMatch::Wildcard(text),
-        Some(text) => ValueMatch::Exact(text),
+        None => EntryValue::Any,
+        Some(text) if text.contains('*') => EntryValue::Wildcard(text),
+        Some(text) => EntryValue::Exact(text),
     };
 
     let shared = report.flag(node, "share_threshold");
-    if shared && !matches!(value, ValueMatch::Wildcard(_)) && !key.contains('*') {
+    if shared && !matches!(value, EntryValue::Wildcard(_)) && !key.contains('*') {
         report.error(node.line(), "`share_threshold` needs a `*` in the value");
     }
-    let matcher = EntryMatch { key, value };
-    Some(DescriptorEntry { matcher, shared })
+    Some(DescriptorEntry { key, value, shared })
 }
 
 /// Reports the settings that change responses and have no equivalent here. `detailed_metric` and
