@@ -22,6 +22,7 @@ mod stall;
 mod target;
 #[cfg(test)]
 mod tests;
+mod transfer;
 mod watch;
 
 use std::process::ExitCode;
@@ -83,9 +84,9 @@ enum Command {
     /// Give a key its own limits, or list, export or import overrides
     Override(commands::overrides::OverrideArgs),
     /// Deny all requests of a key
-    Block(commands::overrides::block::BlockArgs),
+    Block(commands::block::BlockArgs),
     /// Lift a key's block
-    Unblock(commands::overrides::block::UnblockArgs),
+    Unblock(commands::block::UnblockArgs),
     /// Hold back all callers of a key for a while
     Pause(commands::pause::PauseArgs),
     /// Reserve an estimated cost, then settle, renew or cancel it
@@ -100,7 +101,7 @@ enum Command {
     /// Save the policies, overrides, blocks and usage to a file
     Backup(commands::backup::BackupArgs),
     /// Create a single node's data directory from a backup
-    Restore(commands::backup::restore::RestoreArgs),
+    Restore(commands::restore::RestoreArgs),
     /// Examine hot keys, a slot or a data directory, or generate load
     #[command(subcommand)]
     Debug(commands::debug::DebugCommand),

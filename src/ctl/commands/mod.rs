@@ -1,6 +1,7 @@
 //! The subcommands, one module each.
 
 pub(crate) mod backup;
+pub(crate) mod block;
 pub(crate) mod certs;
 pub(crate) mod check;
 pub(crate) mod cluster;
@@ -13,6 +14,7 @@ pub(crate) mod pause;
 pub(crate) mod policy;
 pub(crate) mod reservation;
 pub(crate) mod reset;
+pub(crate) mod restore;
 pub(crate) mod ring;
 pub(crate) mod status;
 pub(crate) mod top;

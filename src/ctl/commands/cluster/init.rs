@@ -10,7 +10,7 @@ use serde::Serialize;
 use tokio::time::sleep;
 
 use crate::cluster::{ClusterClient, ClusterSnapshot};
-use crate::commands::backup::restore::{BackupFile, RestoreOutput};
+use crate::commands::restore::{BackupFile, RestoreOutput};
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::format::{escape, plural};

@@ -9,20 +9,20 @@ use crate::format::escape;
 
 // The arguments that name a key.
 #[derive(Debug, clap::Args, Serialize)]
-pub(super) struct Target {
+pub(crate) struct Target {
     /// Policy name
-    pub(super) policy: String,
+    pub(crate) policy: String,
     /// Key, such as a user ID
-    pub(super) key: String,
+    pub(crate) key: String,
 }
 
 impl Target {
-    pub(super) fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         format!("key {} under policy {}", escape(&self.key), self.policy)
     }
 }
 
-pub(super) fn parse_expiry(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_expiry(text: &str) -> Result<Duration, String> {
     match parse_duration(text) {
         Ok(Duration::ZERO) => Err("must be at least 1ms; omit --for to never expire".to_owned()),
         result => result.map_err(|error| error.to_string()),

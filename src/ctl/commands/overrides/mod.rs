@@ -1,7 +1,6 @@
-//! `override`, `block` and `unblock`: the overrides that are stored with their keys.
+//! `override`: the overrides that are stored with their keys.
 
-mod args;
-pub(crate) mod block;
+pub(super) mod args;
 mod export;
 mod import;
 mod object;

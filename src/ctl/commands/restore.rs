@@ -17,11 +17,11 @@ use ratelimit_engine::backup::{
 use ratelimit_engine::clock::wall_now_ms;
 use serde::Serialize;
 
-use super::transfer::{TRANSFER_TIMEOUT, show_progress};
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::format::{duration, plural};
 use crate::output::{self, Output, Page, Render};
+use crate::transfer::{TRANSFER_TIMEOUT, show_progress};
 
 /// Fits in an admin request with room to spare.
 const CHUNK_BYTES: usize = MAX_ADMIN_REQUEST_BYTES / 2;

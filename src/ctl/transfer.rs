@@ -6,12 +6,12 @@ use crate::format::{bar, percent};
 use crate::output;
 
 /// The timeout of a request that carries rows, for which a node reads or writes its disk.
-pub(super) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
 
 const BAR_WIDTH: u16 = 30;
 
 /// Draws a progress bar, if stderr is a terminal.
-pub(super) fn show_progress(activity: &str, done: u64, total: u64) {
+pub(crate) fn show_progress(activity: &str, done: u64, total: u64) {
     let filled = bar(done, total, BAR_WIDTH);
     let width = usize::from(BAR_WIDTH);
     let share = percent(done, total);

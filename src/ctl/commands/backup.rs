@@ -1,8 +1,5 @@
 //! `backup`: copies every slot from its owner into one file.
 
-pub(crate) mod restore;
-mod transfer;
-
 use std::fs::File;
 use std::io::BufWriter;
 use std::path::PathBuf;
@@ -19,7 +16,6 @@ use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
-use self::transfer::{TRANSFER_TIMEOUT, show_progress};
 use crate::atomic_file::AtomicFile;
 use crate::cluster::{ClusterClient, NodeReply};
 use crate::connect::Connector;
@@ -27,6 +23,7 @@ use crate::error::{CliError, Exit};
 use crate::format::{bytes, escape, plural};
 use crate::output::{self, Output, Page, Render};
 use crate::stall::POLL_INTERVAL;
+use crate::transfer::{TRANSFER_TIMEOUT, show_progress};
 
 const HELP: &str = "\
 Checks continue during the backup. Every node that owns slots must be reachable at its advertised

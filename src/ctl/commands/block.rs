@@ -5,8 +5,8 @@ use std::time::Duration;
 use ratelimit_core::policy::KeyOverride;
 use serde::Serialize;
 
-use super::args::{Target, parse_expiry};
-use crate::commands::inspect::inspect_key;
+use super::inspect::inspect_key;
+use super::overrides::args::{Target, parse_expiry};
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::format::{duration, millis};
