@@ -3,7 +3,7 @@
 //! They form an axum router that is merged into the HTTP listener's.
 
 mod call;
-mod envoy;
+pub(crate) mod envoy;
 mod failures;
 mod gateway;
 #[cfg(test)]

@@ -11,17 +11,6 @@ use axum::extract::{DefaultBodyLimit, State};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use envoy_types::pb::envoy::extensions::common::ratelimit::v3::RateLimitDescriptor;
-use envoy_types::pb::envoy::extensions::common::ratelimit::v3::rate_limit_descriptor::{
-    Entry, RateLimitOverride,
-};
-use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_service_server::RateLimitService as _;
-use envoy_types::pb::envoy::service::ratelimit::v3::{
-    RateLimitRequest, RateLimitResponse, rate_limit_response,
-};
-use envoy_types::pb::envoy::r#type::v3::RateLimitUnit;
-use envoy_types::pb::google::protobuf::value::Kind;
-use envoy_types::pb::google::protobuf::{self, UInt64Value};
 use http::StatusCode;
 use http::request::Parts;
 use ratelimit_core::protocol::object::Object;
@@ -33,6 +22,10 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Status};
 
 use super::EnvoyService;
+use super::messages::{
+    self, Entry, Kind, RateLimitDescriptor, RateLimitOverride, RateLimitRequest, RateLimitResponse,
+    Unit,
+};
 use crate::grpc::call::{MAX_MESSAGE_BYTES, is_ready};
 use crate::grpc::gateway::{GatewayError, NumberOrString, RawString, body_error, gateway_error};
 use crate::openapi::{Document, JSON};
@@ -88,7 +81,7 @@ async fn should_rate_limit(
 }
 
 fn json_response(response: &RateLimitResponse) -> Response {
-    let http_status = if response.overall_code() == rate_limit_response::Code::OverLimit {
+    let http_status = if response.overall_code() == messages::Code::OverLimit {
         StatusCode::TOO_MANY_REQUESTS
     } else {
         StatusCode::OK
@@ -173,14 +166,14 @@ fn descriptor(Object(json): Object<JsonDescriptor>) -> Result<RateLimitDescripto
     Ok(RateLimitDescriptor {
         entries: json.entries.into_iter().flatten().map(entry).collect(),
         limit: json.limit.map(limit_override).transpose()?,
-        hits_addend: unsigned(json.hits_addend, "hits_addend")?.map(|value| UInt64Value { value }),
+        hits_addend: unsigned(json.hits_addend, "hits_addend")?,
         is_negative_hits: json.is_negative_hits.unwrap_or(false),
     })
 }
 
 fn limit_override(Object(json): Object<JsonLimit>) -> Result<RateLimitOverride, Status> {
     let unit = match json.unit {
-        Some(NumberOrString::String(name)) => RateLimitUnit::from_str_name(&name).map(i32::from),
+        Some(NumberOrString::String(name)) => Unit::from_request_name(&name).map(i32::from),
         number => number.and_then(|number| number.integer()),
     };
     let message = "`unit` must be SECOND, MINUTE, HOUR, DAY, MONTH or YEAR";
@@ -264,7 +257,7 @@ impl<'a> JsonResponse<'a> {
             });
         Self {
             dynamic_metadata: response.dynamic_metadata.as_ref().map(struct_json),
-            overall_code: response.overall_code().as_str_name(),
+            overall_code: response.overall_code().name(),
             response_headers_to_add: headers.collect(),
             statuses: response.statuses.iter().map(JsonStatus::new).collect(),
         }
@@ -272,14 +265,14 @@ impl<'a> JsonResponse<'a> {
 }
 
 impl<'a> JsonStatus<'a> {
-    fn new(status: &'a rate_limit_response::DescriptorStatus) -> Self {
+    fn new(status: &'a messages::DescriptorStatus) -> Self {
         let current_limit = status.current_limit.as_ref().map(|limit| JsonCurrentLimit {
             name: &limit.name,
             requests_per_unit: limit.requests_per_unit,
-            unit: (limit.unit != 0).then(|| limit.unit().as_str_name()),
+            unit: (limit.unit != 0).then(|| limit.unit().name()),
         });
         Self {
-            code: status.code().as_str_name(),
+            code: status.code().name(),
             current_limit,
             duration_until_reset: status
                 .duration_until_reset
@@ -294,7 +287,7 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-fn struct_json(message: &protobuf::Struct) -> Map<String, Value> {
+fn struct_json(message: &messages::Struct) -> Map<String, Value> {
     message
         .fields
         .iter()
@@ -302,14 +295,11 @@ fn struct_json(message: &protobuf::Struct) -> Map<String, Value> {
         .collect()
 }
 
-fn value_json(value: &protobuf::Value) -> Value {
+fn value_json(value: &messages::Value) -> Value {
     match &value.kind {
-        None | Some(Kind::NullValue(_)) => Value::Null,
-        Some(Kind::NumberValue(number)) => json!(number),
+        None => Value::Null,
         Some(Kind::StringValue(text)) => json!(text),
         Some(Kind::BoolValue(flag)) => json!(flag),
-        Some(Kind::StructValue(message)) => struct_json(message).into(),
-        Some(Kind::ListValue(list)) => list.values.iter().map(value_json).collect(),
     }
 }
 

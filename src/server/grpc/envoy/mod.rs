@@ -12,10 +12,11 @@
 //!    would be refunded instead.
 
 mod json;
+pub(crate) mod messages;
 mod proto;
 mod response;
 #[cfg(test)]
-pub(super) mod tests;
+pub(crate) mod tests;
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -23,11 +24,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use envoy_types::pb::envoy::extensions::common::ratelimit::v3::RateLimitDescriptor;
-use envoy_types::pb::envoy::extensions::common::ratelimit::v3::rate_limit_descriptor::RateLimitOverride;
-use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_service_server::RateLimitService;
-use envoy_types::pb::envoy::service::ratelimit::v3::{RateLimitRequest, RateLimitResponse};
-use envoy_types::pb::envoy::r#type::v3::RateLimitUnit;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use ratelimit_core::policy::RawLimit;
@@ -42,6 +38,9 @@ use tonic::{Request, Response, Status};
 
 pub(crate) use self::json::describe;
 pub(super) use self::json::json_routes;
+use self::messages::{
+    RateLimitDescriptor, RateLimitOverride, RateLimitRequest, RateLimitResponse, Unit,
+};
 pub(super) use self::proto::grpc_routes;
 use self::response::{
     DAY_MS, DescriptorOutcome, build_refusal, build_response, is_degraded, is_over_limit,
@@ -100,8 +99,7 @@ pub(super) struct EnvoyService {
     unmatched_log: Mutex<LogThrottle>,
 }
 
-#[tonic::async_trait]
-impl RateLimitService for EnvoyService {
+impl EnvoyService {
     async fn should_rate_limit(
         &self,
         request: Request<RateLimitRequest>,
@@ -111,9 +109,7 @@ impl RateLimitService for EnvoyService {
         })?;
         Ok(response.into())
     }
-}
 
-impl EnvoyService {
     /// Decides a request. Envoy may allow it after an error, so this fails only if there is nothing
     /// to limit, or if the error [may fail open](WireError::may_fail_open).
     async fn decide(
@@ -517,8 +513,8 @@ fn plan(
     };
 
     // Zero means "unset" in the request's `hits_addend`, but is a real value in the descriptor's.
-    let cost = match &descriptor.hits_addend {
-        Some(hits) => hits.value,
+    let cost = match descriptor.hits_addend {
+        Some(hits) => hits,
         None => u64::from(request.hits_addend.max(1)),
     };
 
@@ -543,14 +539,14 @@ fn plan(
 /// The policy is named after the unit. A new number of requests therefore keeps the usage, while a
 /// descriptor that is sent with limits of two units has two counts, as in envoyproxy/ratelimit.
 fn override_policy(limit: RateLimitOverride) -> Result<Option<PolicyRef<'static>>, Status> {
-    let (name, window_ms) = match RateLimitUnit::try_from(limit.unit) {
-        Ok(RateLimitUnit::Second) => ("second", 1000),
-        Ok(RateLimitUnit::Minute) => ("minute", 60_000),
-        Ok(RateLimitUnit::Hour) => ("hour", 3_600_000),
-        Ok(RateLimitUnit::Day) => ("day", DAY_MS),
-        Ok(RateLimitUnit::Month) => ("month", 30 * DAY_MS),
-        Ok(RateLimitUnit::Year) => ("year", 365 * DAY_MS),
-        Ok(RateLimitUnit::Unknown) | Err(_) => {
+    let (name, window_ms) = match Unit::try_from(limit.unit) {
+        Ok(Unit::Second) => ("second", 1000),
+        Ok(Unit::Minute) => ("minute", 60_000),
+        Ok(Unit::Hour) => ("hour", 3_600_000),
+        Ok(Unit::Day) => ("day", DAY_MS),
+        Ok(Unit::Month) => ("month", 30 * DAY_MS),
+        Ok(Unit::Year) => ("year", 365 * DAY_MS),
+        Ok(Unit::Unknown | Unit::Week) | Err(_) => {
             let problem = format!("unknown unit {} in a limit override", limit.unit);
             return Err(Status::invalid_argument(problem));
         }

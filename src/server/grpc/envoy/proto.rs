@@ -1,26 +1,22 @@
 //! The gRPC form of `ShouldRateLimit`.
 //!
 //! Envoy's schema declares descriptor values as strings, but Envoy fills them with the raw bytes of
-//! headers. The generated types reject a message that is not UTF-8, so these decode bytes instead.
+//! headers. prost rejects a string that is not UTF-8, so the types here decode bytes instead.
 
 use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::State;
 use axum::routing::post;
-use envoy_types::pb::envoy::extensions::common::ratelimit::v3::RateLimitDescriptor;
-use envoy_types::pb::envoy::extensions::common::ratelimit::v3::rate_limit_descriptor::{
-    Entry, RateLimitOverride,
-};
-use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_service_server::RateLimitService as _;
-use envoy_types::pb::envoy::service::ratelimit::v3::{RateLimitRequest, RateLimitResponse};
-use envoy_types::pb::google::protobuf::UInt64Value;
 use prost::Message;
 use tonic::codegen::BoxFuture;
 use tonic::server::ClientStreamingService;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::EnvoyService;
+use super::messages::{
+    Entry, RateLimitDescriptor, RateLimitOverride, RateLimitRequest, RateLimitResponse,
+};
 use crate::grpc::call::{codec, read_message};
 use crate::long_key::escape_invalid_utf8;
 
@@ -77,7 +73,7 @@ struct RawDescriptor {
     #[prost(message, optional, tag = "2")]
     limit: Option<RateLimitOverride>,
     #[prost(message, optional, tag = "3")]
-    hits_addend: Option<UInt64Value>,
+    hits_addend: Option<u64>,
     #[prost(bool, tag = "4")]
     is_negative_hits: bool,
 }

@@ -1,18 +1,14 @@
 //! Builds a `RateLimitResponse` from the outcomes of its descriptors.
 
-use envoy_types::pb::envoy::config::core::v3::HeaderValue;
-use envoy_types::pb::envoy::service::ratelimit::v3::RateLimitResponse;
-use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::rate_limit::Unit;
-use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::{
-    Code, DescriptorStatus, RateLimit,
-};
-use envoy_types::pb::google::protobuf::value::Kind;
-use envoy_types::pb::google::protobuf::{Duration as ProtoDuration, Struct, Value};
 use ratelimit_core::protocol::client::{WireDecision, WireSource};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::{HeaderStyle, Quota, QuotaUsage, ceil_seconds, render_quotas};
 use ratelimit_engine::CheckResult;
 
+use super::messages::{
+    Code, DescriptorStatus, HeaderValue, Kind, ProtoDuration, RateLimit, RateLimitResponse, Struct,
+    Unit, Value,
+};
 use crate::grpc::call::GrpcCheck;
 
 pub(super) const DAY_MS: u64 = 24 * 3_600_000;
@@ -126,7 +122,6 @@ impl DescriptorOutcome {
                 unit: unit(limit.window_ms) as i32,
                 name: limit.policy,
             }),
-            ..DescriptorStatus::default()
         }
     }
 }
@@ -207,7 +202,6 @@ pub(super) fn build_response(
             .into_iter()
             .map(DescriptorOutcome::into_status)
             .collect(),
-        ..RateLimitResponse::default()
     }
 }
 
@@ -268,7 +262,6 @@ fn header(name: &str, value: String) -> HeaderValue {
     HeaderValue {
         key: name.to_owned(),
         value,
-        raw_value: Vec::new(),
     }
 }
 

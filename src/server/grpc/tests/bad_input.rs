@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use axum::body::{Body, Bytes, to_bytes};
 use axum::http::Request;
-use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::Code as Over;
 use futures_util::{StreamExt as _, stream};
 use tonic::codegen::Service as _;
 use tonic::{Code, Status};
@@ -15,6 +14,7 @@ use tonic_health::pb::health_client::HealthClient;
 use super::TestNode;
 use crate::dispatch::poll_once;
 use crate::grpc::call::MAX_MESSAGE_BYTES;
+use crate::grpc::envoy::messages::Code as Over;
 use crate::grpc::envoy::tests::call_domain;
 use crate::grpc::{MAX_TOTAL_MESSAGE_BYTES, MessageLimiter};
 use crate::tcp::RemoteAddress;

@@ -1,9 +1,5 @@
 //! Tokens, `key_from` and the probe listener, on a real node.
 
-use envoy_types::pb::envoy::extensions::common::ratelimit::v3::RateLimitDescriptor;
-use envoy_types::pb::envoy::extensions::common::ratelimit::v3::rate_limit_descriptor::Entry;
-use envoy_types::pb::envoy::service::ratelimit::v3::RateLimitRequest;
-use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_service_client::RateLimitServiceClient;
 use ratelimit_config::{HttpConfig, PolicyFile, TokenConfig, TokenRole};
 use serde_json::json;
 use tempfile::TempDir;
@@ -13,6 +9,8 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
 use super::*;
+use crate::grpc::envoy::messages::{Entry, RateLimitDescriptor, RateLimitRequest};
+use crate::grpc::envoy::tests::should_rate_limit;
 use crate::testing;
 
 const POLICIES: &str = r#"
@@ -236,10 +234,9 @@ async fn envoy_needs_a_token_for_every_policy_of_its_request() {
             let value = format!("Bearer {token}").parse().unwrap();
             request.metadata_mut().insert("authorization", value);
         }
-        let mut client = RateLimitServiceClient::new(node.channel());
-        let response = client.should_rate_limit(request).await;
+        let response = should_rate_limit(node.channel(), request).await;
         let response = response.map_err(|status| status.code());
-        response.map(|response| response.get_ref().statuses[0].limit_remaining)
+        response.map(|response| response.statuses[0].limit_remaining)
     };
     assert_eq!(call(None, &["search"]).await, Err(Code::Unauthenticated));
     assert_eq!(

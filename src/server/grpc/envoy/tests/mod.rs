@@ -4,20 +4,20 @@
 //! `remaining/limit UNIT`.
 mod json;
 mod limit_types;
+mod messages;
 mod rules;
 mod timeouts;
 
-use envoy_types::pb::envoy::extensions::common::ratelimit::v3::RateLimitDescriptor;
-use envoy_types::pb::envoy::extensions::common::ratelimit::v3::rate_limit_descriptor::{
-    Entry, RateLimitOverride,
-};
-use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::{Code, DescriptorStatus};
-use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_service_client::RateLimitServiceClient;
-use envoy_types::pb::envoy::service::ratelimit::v3::{RateLimitRequest, RateLimitResponse};
-use envoy_types::pb::google::protobuf::UInt64Value;
 use futures_util::future::join_all;
 use tonic::Status;
+use tonic::client::Grpc;
+use tonic::transport::Channel;
+use tonic_prost::ProstCodec;
 
+use super::messages::{
+    Code, DescriptorStatus, Entry, RateLimitDescriptor, RateLimitOverride, RateLimitRequest,
+    RateLimitResponse,
+};
 use crate::grpc::tests::TestNode;
 
 const LIMITS: &str = r#"
@@ -67,8 +67,7 @@ fn descriptor(text: &str) -> RateLimitDescriptor {
             let value = value.to_owned();
             out.entries.push(Entry { key, value });
         } else if let Some(hits) = word.strip_prefix("hits:") {
-            let value = hits.parse().unwrap();
-            out.hits_addend = Some(UInt64Value { value });
+            out.hits_addend = Some(hits.parse().unwrap());
         } else if let Some((permits, unit)) = word
             .strip_prefix("limit:")
             .and_then(|limit| limit.split_once(':'))
@@ -86,7 +85,7 @@ fn descriptor(text: &str) -> RateLimitDescriptor {
 }
 
 /// Builds a request from descriptors in the format of [`descriptor`].
-pub(super) fn request<T: AsRef<str>>(
+pub(crate) fn request<T: AsRef<str>>(
     domain: &str,
     descriptors: &[T],
     hits: u32,
@@ -113,11 +112,22 @@ pub(in crate::grpc) async fn call_domain(
     descriptors: &[impl AsRef<str>],
     hits: u32,
 ) -> Result<RateLimitResponse, Status> {
-    let mut client = RateLimitServiceClient::new(node.channel());
-    client
-        .should_rate_limit(request(domain, descriptors, hits))
-        .await
-        .map(tonic::Response::into_inner)
+    let request = tonic::Request::new(request(domain, descriptors, hits));
+    should_rate_limit(node.channel(), request).await
+}
+
+/// Calls the service over gRPC, as Envoy does.
+pub(crate) async fn should_rate_limit(
+    channel: Channel,
+    request: tonic::Request<RateLimitRequest>,
+) -> Result<RateLimitResponse, Status> {
+    let path = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
+    let mut client = Grpc::new(channel);
+    client.ready().await.unwrap();
+    let response = client
+        .unary(request, path.parse().unwrap(), ProstCodec::default())
+        .await?;
+    Ok(response.into_inner())
 }
 
 fn summarize(response: &RateLimitResponse) -> String {
@@ -139,7 +149,7 @@ fn summarize(response: &RateLimitResponse) -> String {
                 "{code} {}/{} {}",
                 status.limit_remaining,
                 limit.requests_per_unit,
-                limit.unit().as_str_name()
+                limit.unit().name()
             ),
         }
     };

@@ -3,9 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use envoy_types::pb::envoy::service::ratelimit::v3::RateLimitResponse;
-use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::{Code, DescriptorStatus};
-use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_service_server::RateLimitService;
 use ratelimit_config::PolicyFile;
 use ratelimit_engine::clock::mono_now;
 use tokio::time::timeout;
@@ -13,6 +10,7 @@ use tonic::Request;
 
 use super::request;
 use crate::auth::Authenticator;
+use crate::grpc::envoy::messages::{Code, DescriptorStatus, RateLimitResponse};
 use crate::grpc::envoy::{EnvoyCounters, EnvoyService};
 use crate::tests::fake_backend::FakeBackend;
 use crate::{Server, ServerLimits};
