@@ -1,9 +1,9 @@
 //! Builds an OpenAPI 3.1 document.
 //!
-//! Each module with HTTP handlers has a function `describe` that adds its operations. `schemars`
-//! derives the schemas from the types that the handlers read and write, so the doc comments of
-//! those types are published.
+//! `schemars` derives the schemas from the types that the handlers read and write, so the doc
+//! comments of those types are published.
 
+use http::Method;
 use schemars::generate::SchemaSettings;
 use schemars::transform::RecursiveTransform;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
@@ -41,10 +41,10 @@ impl Document {
         }
     }
 
-    /// Adds an operation. `method` is in lower case. Generated clients name a function after `id`.
-    pub(crate) fn operation(&mut self, method: &str, path: &str, id: &str) -> Operation<'_> {
-        let json = &mut self.paths[path][method];
-        json["operationId"] = json!(id);
+    /// Adds an operation. A wildcard such as `{*key}` in `path` becomes an ordinary parameter.
+    pub(crate) fn operation(&mut self, method: &Method, path: &str) -> Operation<'_> {
+        let path = path.replace("{*", "{");
+        let json = &mut self.paths[path][method.as_str().to_lowercase()];
         Operation {
             json,
             requests: &mut self.requests,
@@ -56,13 +56,8 @@ impl Document {
     /// Adds `HEAD` to a path whose `GET` has been described.
     pub(crate) fn add_head(&mut self, path: &str) {
         let mut head = self.paths[path]["get"].clone();
-        for (member, suffix) in [
-            ("operationId", "Head"),
-            ("summary", ", without a response body"),
-        ] {
-            let text = head[member].as_str().expect("GET has been described");
-            head[member] = json!(format!("{text}{suffix}"));
-        }
+        append(&mut head["operationId"], "Head");
+        append(&mut head["summary"], ", without a response body");
 
         let responses = head["responses"]
             .as_object_mut()
@@ -96,6 +91,19 @@ pub(crate) struct Operation<'a> {
 }
 
 impl Operation<'_> {
+    /// Generated clients name a function after `id`.
+    pub(crate) fn id(&mut self, id: &str) -> &mut Self {
+        self.json["operationId"] = json!(id);
+        self
+    }
+
+    /// Extends the ID and the summary, to tell this operation from a similar one.
+    pub(crate) fn variant(&mut self, id_suffix: &str, summary_suffix: &str) -> &mut Self {
+        append(&mut self.json["operationId"], id_suffix);
+        append(&mut self.json["summary"], summary_suffix);
+        self
+    }
+
     pub(crate) fn summary(&mut self, text: &str) -> &mut Self {
         self.json["summary"] = json!(text);
         self
@@ -195,6 +203,11 @@ impl Operation<'_> {
     fn current_response(&mut self) -> &mut Value {
         &mut self.json["responses"][&self.status]
     }
+}
+
+fn append(text: &mut Value, suffix: &str) {
+    let start = text.as_str().expect("the text has been set");
+    *text = json!(format!("{start}{suffix}"));
 }
 
 /// Appends to an array that may not exist yet.

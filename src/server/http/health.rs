@@ -10,7 +10,7 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::State;
 use axum::response::Response;
-use http::{StatusCode, Uri};
+use http::{Method, StatusCode, Uri};
 use ratelimit_cluster::TransferStats;
 use ratelimit_cluster::audit::Actor;
 use ratelimit_core::protocol::admin::{
@@ -28,8 +28,8 @@ use super::openapi::RestOperation as _;
 use super::problem::{ApiError, Problem};
 use super::request::{Param, QueryParams};
 use super::response::json;
+use super::routes::Routes;
 use crate::dispatch::Dispatcher;
-use crate::openapi::Document;
 use crate::shutdown::ShutdownSignal;
 
 /// Twice the time that a status query can take while the controller writes to disk.
@@ -249,10 +249,7 @@ pub(super) async fn healthz() -> Response {
 
 /// `GET /readyz`: 200, or 503 with the reasons. With `in_sync=1`, all of the node's replicas must
 /// also be in sync.
-pub(super) async fn readyz(
-    State(readiness): State<Readiness>,
-    uri: Uri,
-) -> Result<Response, ApiError> {
+async fn readyz(State(readiness): State<Readiness>, uri: Uri) -> Result<Response, ApiError> {
     let query = QueryParams::parse(uri.query(), &[Param::InSync])?;
     let mut reasons = readiness.reasons_not_ready().await;
     if query.in_sync {
@@ -362,21 +359,23 @@ fn probe_response(status: ProbeStatus) -> Response {
     json(StatusCode::OK, &ProbeBody { status }).map(Body::from)
 }
 
-/// Adds this module's operations to the OpenAPI document.
-pub(super) fn describe(document: &mut Document) {
-    document
-        .operation("get", "/healthz", "alive")
+/// Declares this module's operations.
+pub(super) fn add_routes(routes: &mut Routes, readiness: &Readiness) {
+    routes
+        .add(Method::GET, "/healthz", healthz, readiness)
+        .id("alive")
         .summary("Liveness probe")
         .json_response::<ProbeBody>(200, "The process is running");
-    document.add_head("/healthz");
+    routes.add_head("/healthz");
 
-    document
-        .operation("get", "/readyz", "ready")
+    routes
+        .add(Method::GET, "/readyz", readyz, readiness)
+        .id("ready")
         .summary("Readiness probe")
         .query(&[Param::InSync])
         .json_response::<ProbeBody>(200, "The node is ready")
         .problems(&[Problem::BadRequest, Problem::NotReady]);
-    document.add_head("/readyz");
+    routes.add_head("/readyz");
 }
 
 #[cfg(test)]

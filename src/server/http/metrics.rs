@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
+use http::Method;
 use http::header::CONTENT_TYPE;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, prometheus_text};
@@ -21,9 +22,9 @@ use tokio::task::spawn_blocking;
 use super::health::{NodeMetrics, StatusProbe, StatusSnapshot};
 use super::openapi::RestOperation as _;
 use super::problem::{ApiError, HttpCounters, Problem};
+use super::routes::Routes;
 use crate::dispatch::{Dispatcher, Frontend};
 use crate::grpc::EnvoyCounters;
-use crate::openapi::Document;
 
 /// The state of the `/metrics` handler.
 #[derive(Debug)]
@@ -73,9 +74,7 @@ impl MetricsEndpoint {
 }
 
 /// `GET /metrics`.
-pub(super) async fn scrape(
-    State(endpoint): State<Arc<MetricsEndpoint>>,
-) -> Result<Response, ApiError> {
+async fn scrape(State(endpoint): State<Arc<MetricsEndpoint>>) -> Result<Response, ApiError> {
     let text = endpoint.encode().await.ok_or_else(|| {
         Problem::Unavailable.with_detail("timed out collecting node status; see the node's log")
     })?;
@@ -494,13 +493,14 @@ const fn to_f64(value: u64) -> f64 {
     value as f64
 }
 
-/// Adds this module's operations to the OpenAPI document.
-pub(super) fn describe(document: &mut Document) {
-    document
-        .operation("get", "/metrics", "metrics")
+/// Declares this module's operations.
+pub(super) fn add_routes(routes: &mut Routes, endpoint: &Arc<MetricsEndpoint>) {
+    routes
+        .add(Method::GET, "/metrics", scrape, endpoint)
+        .id("metrics")
         .summary("Prometheus metrics")
         .response(200, "Prometheus text format, version 0.0.4")
         .content::<String>("text/plain")
         .problems(&[Problem::Unavailable]);
-    document.add_head("/metrics");
+    routes.add_head("/metrics");
 }

@@ -21,6 +21,7 @@ mod openapi;
 mod problem;
 mod request;
 mod response;
+mod routes;
 #[cfg(test)]
 mod tests;
 
@@ -33,9 +34,9 @@ use axum::Router;
 use axum::extract::Request;
 use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse as _, Response};
-use axum::routing::{MethodRouter, delete, get, post};
-use http::header::{ALLOW, CONTENT_TYPE};
-use http::{Method, StatusCode};
+use axum::routing::get;
+use http::StatusCode;
+use http::header::CONTENT_TYPE;
 use parking_lot::Mutex;
 use ratelimit_client::ClientBuilder;
 use ratelimit_core::telemetry::LogThrottle;
@@ -57,10 +58,10 @@ use self::health::{Readiness, StatusProbe};
 use self::key_source::KeySource;
 use self::metrics::MetricsEndpoint;
 pub(crate) use self::not_ready::serve_not_ready;
-use self::openapi::OpenApiDocument;
 use self::problem::{ApiError, HttpCounters, Problem};
 use self::request::{HttpLimits, MAX_TIMEOUT, truncate};
 use self::response::ResponseRenderer;
+use self::routes::{RouteTable, Routes};
 use super::auth::{AccessToken, Authenticator};
 use super::dispatch::{Dispatcher, Frontend};
 use super::grpc::{self, EnvoyCounters, GrpcSetup};
@@ -140,24 +141,6 @@ struct Services {
     probes: HyperServer,
 }
 
-#[derive(Clone)]
-struct Route {
-    path: &'static str,
-    /// The methods, as the `Allow` header lists them.
-    methods: &'static str,
-    handlers: MethodRouter,
-}
-
-impl Route {
-    const fn new(path: &'static str, methods: &'static str, handlers: MethodRouter) -> Self {
-        Self {
-            path,
-            methods,
-            handlers,
-        }
-    }
-}
-
 impl HttpFrontend {
     pub(crate) fn new(
         settings: &HttpSettings,
@@ -212,7 +195,15 @@ impl HttpFrontend {
         self.services.get_or_init(|| {
             let api = self.rest_api(dispatcher);
             let (routes, grpc_setup) = self.routes(&api, dispatcher, shutdown);
-            let (main, probes) = self.split_routes(routes);
+            let Routes {
+                mut table,
+                document,
+            } = routes;
+            let key_required = self.key_source.is_empty();
+            let document = openapi::finish(document, self.renderer.deny_status(), key_required);
+            table.insert(openapi::PATH.to_owned(), openapi::route(&document));
+
+            let (main, probes) = self.split_routes(table);
             let counters = || Arc::clone(&self.counters);
             let server =
                 |router| HyperServer::new(router, self.limits, dispatcher.clone(), counters());
@@ -225,19 +216,21 @@ impl HttpFrontend {
     }
 
     /// Returns the routes of the main listener and those of the probe listener.
-    fn split_routes(&self, mut routes: Vec<Route>) -> (Vec<Route>, Vec<Route>) {
+    fn split_routes(&self, mut routes: RouteTable) -> (RouteTable, RouteTable) {
         let mut probes = routes.clone();
-        probes.retain(|Route { path, .. }| {
-            PROBE_PATHS.contains(path) || *path == METRICS_PATH || path.starts_with(CLUSTER_PATH)
+        probes.retain(|path, _| {
+            PROBE_PATHS.contains(&path.as_str())
+                || path == METRICS_PATH
+                || path.starts_with(CLUSTER_PATH)
         });
         if self.has_probe_listener {
-            for route in &mut routes {
-                if route.path == METRICS_PATH {
+            for (path, route) in &mut routes {
+                if path == METRICS_PATH {
                     route.handlers = get(|| async {
                         Problem::NotFound
                             .with_detail("this has moved to the address in probe_listen")
                     });
-                } else if route.path.starts_with(CLUSTER_PATH) {
+                } else if path.starts_with(CLUSTER_PATH) {
                     let guard = from_fn_with_state(self.auth.clone(), cluster::require_token);
                     route.handlers = route.handlers.clone().route_layer(guard);
                 }
@@ -276,7 +269,7 @@ impl HttpFrontend {
         api: &Arc<RestApi>,
         dispatcher: &Dispatcher,
         shutdown: &ShutdownSignal,
-    ) -> (Vec<Route>, GrpcSetup) {
+    ) -> (Routes, GrpcSetup) {
         let probe = StatusProbe::new(dispatcher.clone(), Arc::clone(&self.metrics_source));
         let readiness = Readiness::new(probe.clone(), shutdown.clone());
         let envoy = Arc::<EnvoyCounters>::default();
@@ -292,42 +285,19 @@ impl HttpFrontend {
         let auth = self.auth.clone();
         let builder = self.admin_builder.clone();
         let monitor = ClusterMonitor::new(probe, dispatcher.clone(), auth, builder);
-        let key_required = self.key_source.is_empty();
-        let document = OpenApiDocument::new(self.renderer.deny_status(), key_required);
 
-        let with_api = |methods: MethodRouter<Arc<RestApi>>| methods.with_state(Arc::clone(api));
-        let key = get(keys::usage).put(keys::set_usage).delete(keys::reset);
-        let key_override = with_api(
-            get(overrides::get)
-                .put(overrides::put)
-                .delete(overrides::delete),
-        );
-        #[rustfmt::skip]
-        let routes = vec![
-            Route::new("/v1/check/{policy}", "GET, HEAD, POST", with_api(get(checks::check).post(checks::check))),
-            Route::new("/v1/check", "POST", with_api(post(checks::check_all))),
-            Route::new("/v1/batch", "POST", with_api(post(checks::batch))),
-            Route::new("/v1/reservations", "POST", with_api(post(reservations::reserve))),
-            Route::new("/v1/reservations/{token}", "DELETE", with_api(delete(reservations::cancel))),
-            Route::new("/v1/reservations/{token}/settle", "POST", with_api(post(reservations::settle))),
-            Route::new("/v1/reservations/{token}/renew", "POST", with_api(post(reservations::renew))),
-            Route::new("/v1/keys/{policy}", "GET, PUT, DELETE", with_api(key.clone())),
-            Route::new("/v1/keys/{policy}/{*key}", "GET, PUT, DELETE", with_api(key.post(keys::pause))),
-            Route::new("/v1/usage", "GET", with_api(get(listings::usage))),
-            Route::new("/v1/overrides", "GET", with_api(get(listings::overrides))),
-            Route::new("/v1/overrides/{policy}", "GET, PUT, DELETE", key_override.clone()),
-            Route::new("/v1/overrides/{policy}/{*key}", "GET, PUT, DELETE", key_override),
-            Route::new("/v1/policies", "GET, PUT", with_api(get(policies::get).put(policies::put))),
-            Route::new("/v1/policies/history", "GET", with_api(get(policies::history))),
-            Route::new("/v1/policies/history/{version}", "GET", with_api(get(policies::version))),
-            Route::new(CLUSTER_PATH, "GET", get(cluster::get).with_state(Arc::clone(&monitor))),
-            Route::new("/v1/cluster/policies/{policy}", "GET", get(cluster::policy).with_state(Arc::clone(&monitor))),
-            Route::new("/v1/hot-keys", "GET", get(cluster::hot_keys).with_state(monitor)),
-            Route::new("/healthz", "GET, HEAD", get(health::healthz)),
-            Route::new("/readyz", "GET, HEAD", get(health::readyz).with_state(readiness)),
-            Route::new(METRICS_PATH, "GET, HEAD", get(metrics::scrape).with_state(metrics)),
-            Route::new("/openapi.json", "GET, HEAD", get(openapi::document).with_state(document)),
-        ];
+        let mut routes = Routes::new();
+        checks::add_routes(&mut routes, api);
+        reservations::add_routes(&mut routes, api);
+        keys::add_routes(&mut routes, api);
+        listings::add_routes(&mut routes, api);
+        overrides::add_routes(&mut routes, api);
+        policies::add_routes(&mut routes, api);
+        cluster::add_routes(&mut routes, &monitor);
+        health::add_routes(&mut routes, &readiness);
+        metrics::add_routes(&mut routes, &metrics);
+        // Envoy's JSON routes are in the gRPC router, whose authentication and limits they share.
+        grpc::describe(&mut routes.document);
         (routes, grpc_setup)
     }
 }
@@ -421,13 +391,10 @@ impl Services {
     }
 }
 
-fn router(routes: Vec<Route>, grpc: Router) -> Router {
+fn router(routes: RouteTable, grpc: Router) -> Router {
     let mut router = Router::new();
-    for route in routes {
-        router = router.route(
-            route.path,
-            reject_other_methods(route.methods, route.handlers),
-        );
+    for (path, route) in routes {
+        router = router.route(&path, route.reject_other_methods());
     }
     router
         .merge(grpc)
@@ -435,22 +402,6 @@ fn router(routes: Vec<Route>, grpc: Router) -> Router {
         .fallback(not_found)
         // Converts the handlers to services once instead of on every request.
         .with_state(())
-}
-
-/// Responds with 405 to methods that are not in `allowed`. That includes `HEAD`, which axum derives
-/// from `GET`.
-fn reject_other_methods(allowed: &'static str, handlers: MethodRouter) -> MethodRouter {
-    let reject = move |method: Method| async move {
-        let method = truncate(method.as_str(), 32);
-        Problem::MethodNotAllowed
-            .with_detail(format!("{method} is not allowed here; use {allowed}"))
-            .with_header(ALLOW, allowed)
-    };
-    if allowed.contains("HEAD") {
-        handlers.fallback(reject)
-    } else {
-        handlers.head(reject).fallback(reject)
-    }
 }
 
 /// The 405 response of Envoy's JSON routes. axum adds the `Allow` header.

@@ -1,25 +1,22 @@
 //! Serves `/openapi.json`. It also has what the descriptions of the REST operations share.
 
-use std::sync::{Arc, OnceLock};
-
 use axum::body::Bytes;
-use axum::extract::State;
-use axum::response::{IntoResponse as _, Response};
-use http::StatusCode;
+use axum::routing::get;
 use http::header::CONTENT_TYPE;
+use http::{Method, StatusCode};
 use ratelimit_core::policy::{LimitKind, MAX_LIMITS, OverrideLayer};
 use ratelimit_core::protocol::client::MAX_WAIT_MS;
 use ratelimit_core::types::MAX_KEY_BYTES;
 use schemars::JsonSchema;
 use serde_json::{Map, Value, json};
 
-use super::api::{checks, keys, listings, overrides, policies, reservations};
 use super::bodies::{DEFAULT_COST, DenialBody, ProblemBody};
 use super::problem::{PROBLEM_JSON, Problem};
 use super::request::{MAX_TIMEOUT, Param};
-use super::{cluster, health, metrics};
-use crate::grpc;
+use super::routes::Route;
 use crate::openapi::{Document, JSON, Operation};
+
+pub(super) const PATH: &str = "/openapi.json";
 
 const API_DESCRIPTION: &str = "\
     The HTTP API of the rate limiter. Times in headers are rounded up to whole seconds. A \
@@ -58,95 +55,60 @@ pub(super) const OUTAGE: &[Problem] = &[
     Problem::DeadlineExceeded,
 ];
 
-/// The OpenAPI document of this node, built on first use.
-#[derive(Debug)]
-pub(super) struct OpenApiDocument {
-    deny_status: StatusCode,
-    key_required: bool,
-    json: OnceLock<Bytes>,
+/// Returns the route that serves `document`.
+pub(super) fn route(document: &Value) -> Route {
+    let json = Bytes::from(document.to_string());
+    Route::file(get(|| async { ([(CONTENT_TYPE, JSON)], json) }))
 }
 
-/// `GET /openapi.json`.
-pub(super) async fn document(State(document): State<Arc<OpenApiDocument>>) -> Response {
-    let json = document
-        .json
-        .get_or_init(|| document.build().to_string().into());
-    ([(CONTENT_TYPE, "application/json")], json.clone()).into_response()
+/// Completes the document of this node. `key_required` is set if the node has no `key_from`.
+pub(super) fn finish(mut document: Document, deny_status: StatusCode, key_required: bool) -> Value {
+    document
+        .operation(&Method::GET, PATH)
+        .id("openapi")
+        .summary("This document")
+        .json_response::<Map<String, Value>>(200, "The OpenAPI document");
+    document.add_head(PATH);
+
+    let mut document = document.into_json();
+    document["info"] = json!({
+        "title": "distributed-rate-limiter",
+        "version": env!("CARGO_PKG_VERSION"),
+        "license": {"name": env!("CARGO_PKG_LICENSE"), "identifier": env!("CARGO_PKG_LICENSE")},
+        "description": API_DESCRIPTION,
+    });
+    document["servers"] = json!([{"url": "/"}]);
+    document["components"]["securitySchemes"]["bearer"] =
+        json!({"type": "http", "scheme": "bearer", "description": TOKEN_DESCRIPTION});
+    document["x-problems"] = Problem::ALL
+        .into_iter()
+        .map(|problem| (problem.info().code, describe_problem(problem)))
+        .collect();
+
+    // The rest depends on the node's settings.
+    if key_required {
+        require_key(&mut document);
+    }
+
+    for method in ["get", "head", "post"] {
+        let operation = &mut document["paths"]["/v1/check/{policy}"][method];
+        apply_deny_status(deny_status, &mut operation["responses"]);
+    }
+    document
 }
 
-impl OpenApiDocument {
-    /// `key_required` is set if the node has no `key_from`.
-    pub(super) fn new(deny_status: StatusCode, key_required: bool) -> Arc<Self> {
-        Arc::new(Self {
-            deny_status,
-            key_required,
-            json: OnceLock::new(),
-        })
-    }
-
-    pub(super) fn build(&self) -> Value {
-        let mut document = describe_operations().into_json();
-        document["info"] = json!({
-            "title": "distributed-rate-limiter",
-            "version": env!("CARGO_PKG_VERSION"),
-            "license": {"name": env!("CARGO_PKG_LICENSE"), "identifier": env!("CARGO_PKG_LICENSE")},
-            "description": API_DESCRIPTION,
-        });
-        document["servers"] = json!([{"url": "/"}]);
-        document["components"]["securitySchemes"]["bearer"] =
-            json!({"type": "http", "scheme": "bearer", "description": TOKEN_DESCRIPTION});
-        document["x-problems"] = Problem::ALL
-            .into_iter()
-            .map(|problem| (problem.info().code, describe_problem(problem)))
-            .collect();
-
-        // The rest depends on the node's settings.
-        if self.key_required {
-            require_key(&mut document);
-        }
-
-        for method in ["get", "head", "post"] {
-            let operation = &mut document["paths"]["/v1/check/{policy}"][method];
-            self.apply_deny_status(&mut operation["responses"]);
-        }
-        document
-    }
-
-    fn apply_deny_status(&self, responses: &mut Value) {
-        let responses = responses.as_object_mut().expect("an operation has them");
-        let denied = responses.remove("429").expect("a check can be denied");
-        responses
-            .entry(self.deny_status.as_str())
-            .and_modify(|error| error["description"] = json!("Denied, or an error"))
-            .or_insert(denied);
-    }
+fn apply_deny_status(deny_status: StatusCode, responses: &mut Value) {
+    let responses = responses.as_object_mut().expect("an operation has them");
+    let denied = responses.remove("429").expect("a check can be denied");
+    responses
+        .entry(deny_status.as_str())
+        .and_modify(|error| error["description"] = json!("Denied, or an error"))
+        .or_insert(denied);
 }
 
 fn describe_problem(problem: Problem) -> Value {
     let info = problem.info();
     json!({"title": info.title, "status": info.status.as_u16(), "type": problem.type_uri()})
-}
-
-fn describe_operations() -> Document {
-    let mut document = Document::new();
-    checks::describe(&mut document);
-    reservations::describe(&mut document);
-    keys::describe(&mut document);
-    listings::describe(&mut document);
-    overrides::describe(&mut document);
-    policies::describe(&mut document);
-    cluster::describe(&mut document);
-    health::describe(&mut document);
-    metrics::describe(&mut document);
-    grpc::describe(&mut document);
-
-    document
-        .operation("get", "/openapi.json", "openapi")
-        .summary("This document")
-        .json_response::<Map<String, Value>>(200, "The OpenAPI document");
-    document.add_head("/openapi.json");
-
-    document
 }
 
 /// Makes the key of a check required. `POST /v1/check/{policy}` is left alone, because OpenAPI
@@ -166,6 +128,24 @@ fn require_key(document: &mut Value) {
     check["properties"]["key"]["type"] = json!("string");
 }
 
+/// Where a request about one key has that key. The two forms are separate operations.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum KeyLocation {
+    Path,
+    Query,
+}
+
+impl KeyLocation {
+    /// Returns the route of this form. `prefix` ends in a slash.
+    pub(super) fn path(self, prefix: &str) -> String {
+        let parameters = match self {
+            Self::Path => "{policy}/{*key}",
+            Self::Query => "{policy}",
+        };
+        format!("{prefix}{parameters}")
+    }
+}
+
 /// Describes an [`Operation`] in the terms of the REST API.
 pub(super) trait RestOperation {
     /// A token is needed only if the node has client tokens.
@@ -177,6 +157,9 @@ pub(super) trait RestOperation {
     fn admin_token(&mut self) -> &mut Self;
 
     fn policy_in_path(&mut self) -> &mut Self;
+
+    /// Adds the policy and the key. Call it after setting the ID and the summary.
+    fn key_in(&mut self, location: KeyLocation) -> &mut Self;
 
     fn query(&mut self, params: &[Param]) -> &mut Self;
 
@@ -216,6 +199,23 @@ impl RestOperation for Operation<'_> {
 
     fn policy_in_path(&mut self) -> &mut Self {
         self.path_parameter("policy", "Name of a policy.")
+    }
+
+    fn key_in(&mut self, location: KeyLocation) -> &mut Self {
+        self.policy_in_path();
+        match location {
+            KeyLocation::Path => {
+                self.path_parameter("key", "The key: 1 to 256 bytes of UTF-8, percent-encoded.")
+            }
+            KeyLocation::Query => {
+                let mut key = key_parameter(
+                    "The key. Unlike a path segment, it can be . or .. with every HTTP client.",
+                );
+                key["required"] = true.into();
+                self.variant("ByQuery", "; the key is in the query")
+                    .parameter(key)
+            }
+        }
     }
 
     fn query(&mut self, params: &[Param]) -> &mut Self {

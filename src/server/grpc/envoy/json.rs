@@ -11,8 +11,8 @@ use axum::extract::{DefaultBodyLimit, State};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use http::StatusCode;
 use http::request::Parts;
+use http::{Method, StatusCode};
 use ratelimit_core::protocol::object::Object;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -30,13 +30,16 @@ use crate::grpc::call::{MAX_MESSAGE_BYTES, is_ready};
 use crate::grpc::gateway::{GatewayError, NumberOrString, RawString, body_error, gateway_error};
 use crate::openapi::{Document, JSON};
 
+const JSON_PATH: &str = "/json";
+const HEALTH_PATH: &str = "/healthcheck";
+
 pub(in crate::grpc) fn json_routes(
     service: Arc<EnvoyService>,
     ready: watch::Receiver<Option<bool>>,
 ) -> Router {
     Router::new()
-        .route("/json", post(should_rate_limit).with_state(service))
-        .route("/healthcheck", get(health_check).with_state(ready))
+        .route(JSON_PATH, post(should_rate_limit).with_state(service))
+        .route(HEALTH_PATH, get(health_check).with_state(ready))
         .layer(DefaultBodyLimit::max(MAX_MESSAGE_BYTES))
 }
 
@@ -306,7 +309,8 @@ fn value_json(value: &messages::Value) -> Value {
 /// Adds this module's operations to the OpenAPI document.
 pub(crate) fn describe(document: &mut Document) {
     document
-        .operation("post", "/json", "shouldRateLimit")
+        .operation(&Method::POST, JSON_PATH)
+        .id("shouldRateLimit")
         .summary("Envoy's ShouldRateLimit as JSON, like envoyproxy/ratelimit's")
         .body::<JsonRequest>(JSON)
         .json_response::<JsonResponse<'_>>(200, "Every descriptor is within its limit")
@@ -320,10 +324,11 @@ pub(crate) fn describe(document: &mut Document) {
         .json_response::<GatewayError<'_>>(503, "The node could not decide the request");
 
     document
-        .operation("get", "/healthcheck", "envoyHealthCheck")
+        .operation(&Method::GET, HEALTH_PATH)
+        .id("envoyHealthCheck")
         .summary("Readiness, like envoyproxy/ratelimit's health check")
         .response(200, "Ready")
         .content::<String>("text/plain")
         .response(500, "Not ready");
-    document.add_head("/healthcheck");
+    document.add_head(HEALTH_PATH);
 }

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::net::IpAddr;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -29,7 +30,7 @@ use crate::http::request::{
     require_json,
 };
 use crate::http::response::{AtomicView, DecisionView, decision_response};
-use crate::openapi::Document;
+use crate::http::routes::Routes;
 
 /// The query parameters of an atomic check or a reservation.
 pub(super) const ATOMIC_PARAMS: &[Param] = &[Param::TimeoutMs, Param::WaitMs];
@@ -145,7 +146,7 @@ impl SingleCheck {
 }
 
 /// `GET`, `HEAD` and `POST /v1/check/{policy}`.
-pub(in crate::http) async fn check(request: ApiRequest, method: Method, body: Body) -> ApiResult {
+async fn check(request: ApiRequest, method: Method, body: Body) -> ApiResult {
     let api = &request.api;
     // Do not wait for the body of a `GET`: a proxy may forward `Content-Length` without the body.
     let body = if method == Method::POST {
@@ -195,7 +196,7 @@ pub(super) fn query_or_body<T>(
 }
 
 /// `POST /v1/check`.
-pub(in crate::http) async fn check_all(request: ApiRequest, body: Body) -> ApiResult {
+async fn check_all(request: ApiRequest, body: Body) -> ApiResult {
     let api = &request.api;
     let query = request.query(ATOMIC_PARAMS)?;
     let timeout = api.timeout(&query);
@@ -238,7 +239,7 @@ pub(in crate::http) async fn check_all_on_fast_path(
 }
 
 /// `POST /v1/batch`.
-pub(in crate::http) async fn batch(request: ApiRequest, body: Body) -> ApiResult {
+async fn batch(request: ApiRequest, body: Body) -> ApiResult {
     let api = &request.api;
     let timeout = request.timeout()?;
     require_json(&request.headers)?;
@@ -425,10 +426,11 @@ fn too_many(name: &str, count: usize, max: usize) -> ApiError {
     Problem::BatchTooLarge.with_detail(format!("{count} {name} exceed the maximum of {max}"))
 }
 
-/// Adds this module's operations to the OpenAPI document.
-pub(in crate::http) fn describe(document: &mut Document) {
-    document
-        .operation("get", "/v1/check/{policy}", "check")
+/// Declares this module's operations.
+pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
+    routes
+        .add(Method::GET, "/v1/check/{policy}", check, api)
+        .id("check")
         .summary("Check one key")
         .client_token()
         .policy_in_path()
@@ -439,11 +441,12 @@ pub(in crate::http) fn describe(document: &mut Document) {
         .problems(INVALID_CHECK)
         .problems(OUTAGE)
         .problems(&[Problem::NewKeyRefused, Problem::QueueFull]);
-    document.add_head("/v1/check/{policy}");
+    routes.add_head("/v1/check/{policy}");
 
     let key = key_parameter("The key, unless it is in the body or key_from is configured.");
-    document
-        .operation("post", "/v1/check/{policy}", "checkByBody")
+    routes
+        .add(Method::POST, "/v1/check/{policy}", check, api)
+        .id("checkByBody")
         .summary("Check one key, with key, cost and limit in the query or the body")
         .client_token()
         .policy_in_path()
@@ -458,8 +461,9 @@ pub(in crate::http) fn describe(document: &mut Document) {
         .problems(OUTAGE)
         .problems(&[Problem::NewKeyRefused, Problem::QueueFull]);
 
-    document
-        .operation("post", "/v1/check", "checkAll")
+    routes
+        .add(Method::POST, "/v1/check", check_all, api)
+        .id("checkAll")
         .summary("Count all checks of one request, or none")
         .client_token()
         .query(ATOMIC_PARAMS)
@@ -471,8 +475,9 @@ pub(in crate::http) fn describe(document: &mut Document) {
         .problems(OUTAGE)
         .problems(&[Problem::NewKeyRefused, Problem::QueueFull]);
 
-    document
-        .operation("post", "/v1/batch", "batch")
+    routes
+        .add(Method::POST, "/v1/batch", batch, api)
+        .id("batch")
         .summary("Decide unrelated requests in one round trip")
         .description(
             "Each request is treated like a body of POST /v1/check. One that is invalid in any \

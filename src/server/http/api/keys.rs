@@ -1,23 +1,25 @@
 //! Reads, sets or resets the counts of one key, or pauses it.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use http::StatusCode;
+use axum::routing::post;
 use http::header::ALLOW;
+use http::{Method, StatusCode};
 use ratelimit_core::policy::{MAX_LIMITS, OverrideLayer, RawLimit};
 use ratelimit_core::protocol::client::{PolicyKey, RequestBody, ResponseBody};
 use ratelimit_core::protocol::error::WireError;
 
-use super::{ApiRequest, ApiResult, policy_ref};
+use super::{ApiRequest, ApiResult, RestApi, policy_ref};
 use crate::auth::{AccessError, Caller};
 use crate::http::bodies::{LimitUsage, PauseBody, PausedBody, SetUsageBody, UsageBody};
-use crate::http::openapi::{INVALID_CHECK, OUTAGE, RestOperation as _, key_parameter};
+use crate::http::openapi::{INVALID_CHECK, KeyLocation, OUTAGE, RestOperation as _};
 use crate::http::problem::{ApiError, Problem};
 use crate::http::request::{Param, decode_path};
 use crate::http::response::json;
-use crate::openapi::{Document, Operation};
+use crate::http::routes::Routes;
 
 const PATH: &str = "/v1/keys/";
 /// Follows the key, or the policy if the key is in the query.
@@ -77,7 +79,7 @@ impl<'a> KeyRequest<'a> {
 }
 
 /// `GET /v1/keys/{policy}/{key}`.
-pub(in crate::http) async fn usage(request: ApiRequest) -> ApiResult {
+async fn usage(request: ApiRequest) -> ApiResult {
     let key = KeyRequest::parse(
         &request,
         request.path_after(PATH),
@@ -91,10 +93,7 @@ pub(in crate::http) async fn usage(request: ApiRequest) -> ApiResult {
 }
 
 /// `PUT /v1/keys/{policy}/{key}`.
-pub(in crate::http) async fn set_usage(
-    request: ApiRequest,
-    body: Body,
-) -> Result<StatusCode, ApiError> {
+async fn set_usage(request: ApiRequest, body: Body) -> Result<StatusCode, ApiError> {
     let key = KeyRequest::parse(
         &request,
         request.path_after(PATH),
@@ -115,7 +114,7 @@ pub(in crate::http) async fn set_usage(
 }
 
 /// `DELETE /v1/keys/{policy}/{key}`.
-pub(in crate::http) async fn reset(request: ApiRequest) -> Result<StatusCode, ApiError> {
+async fn reset(request: ApiRequest) -> Result<StatusCode, ApiError> {
     let key = KeyRequest::parse(
         &request,
         request.path_after(PATH),
@@ -134,7 +133,7 @@ pub(in crate::http) async fn reset(request: ApiRequest) -> Result<StatusCode, Ap
 /// `POST /v1/keys/{policy}/{key}/pause`.
 ///
 /// A key may contain slashes, so the router cannot match the suffix, and sends every `POST` here.
-pub(in crate::http) async fn pause(request: ApiRequest, body: Body) -> ApiResult {
+async fn pause(request: ApiRequest, body: Body) -> ApiResult {
     let Some(path) = request.path_after(PATH).strip_suffix(PAUSE_SUFFIX) else {
         return Err(Problem::MethodNotAllowed
             .with_detail("POST is not allowed here; to pause the key, append /pause")
@@ -162,31 +161,26 @@ pub(in crate::http) async fn pause(request: ApiRequest, body: Body) -> ApiResult
     Ok(json(StatusCode::OK, &PausedBody { paused_for_ms }).map(Body::from))
 }
 
-/// Adds this module's operations to the OpenAPI document.
-pub(in crate::http) fn describe(document: &mut Document) {
+/// Declares this module's operations.
+pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
     for location in [KeyLocation::Path, KeyLocation::Query] {
-        location
-            .operation(
-                document,
-                "get",
-                "/v1/keys/{policy}/{key}",
-                "usage",
-                "Read a key's usage of each of its limits, without counting",
-            )
+        let path = location.path(PATH);
+        routes
+            .add(Method::GET, &path, usage, api)
+            .id("usage")
+            .summary("Read a key's usage of each of its limits, without counting")
+            .key_in(location)
             .client_token()
             .query(PARAMS)
             .json_response::<UsageBody>(200, "The usage")
             .problems(INVALID_CHECK)
             .problems(OUTAGE);
 
-        location
-            .operation(
-                document,
-                "put",
-                "/v1/keys/{policy}/{key}",
-                "setUsage",
-                "Replace a key's usage, and end its quarantine",
-            )
+        routes
+            .add(Method::PUT, &path, set_usage, api)
+            .id("setUsage")
+            .summary("Replace a key's usage, and end its quarantine")
+            .key_in(location)
             .admin_token()
             .query(PARAMS)
             .json_body::<SetUsageBody>()
@@ -194,14 +188,11 @@ pub(in crate::http) fn describe(document: &mut Document) {
             .problems(INVALID_CHECK)
             .problems(OUTAGE);
 
-        location
-            .operation(
-                document,
-                "delete",
-                "/v1/keys/{policy}/{key}",
-                "reset",
-                "Reset all counts of a key (without `limit`, this needs an admin token)",
-            )
+        routes
+            .add(Method::DELETE, &path, reset, api)
+            .id("reset")
+            .summary("Reset all counts of a key (without `limit`, this needs an admin token)")
+            .key_in(location)
             .client_token()
             .query(PARAMS)
             .response(204, "The key was reset durably")
@@ -209,14 +200,12 @@ pub(in crate::http) fn describe(document: &mut Document) {
             .problems(OUTAGE)
             .problems(&[Problem::CommandRefused]);
 
-        location
-            .operation(
-                document,
-                "post",
-                "/v1/keys/{policy}/{key}/pause",
-                "pause",
-                "Deny all checks of a key for a while",
-            )
+        routes
+            .document
+            .operation(&Method::POST, &format!("{path}{PAUSE_SUFFIX}"))
+            .id("pause")
+            .summary("Deny all checks of a key for a while")
+            .key_in(location)
             .description(
                 "A client may do this if the policy has max_pause. Waiters keep their places, and \
                  a longer block is not shortened.",
@@ -229,48 +218,8 @@ pub(in crate::http) fn describe(document: &mut Document) {
             .problems(OUTAGE)
             .problems(&[Problem::NewKeyRefused]);
     }
-}
 
-/// The two forms of a [`KeyRequest`], which are separate operations in OpenAPI.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum KeyLocation {
-    Path,
-    Query,
-}
-
-impl KeyLocation {
-    /// Adds an operation whose `path` has the parameters `{policy}` and `{key}`.
-    pub(super) fn operation<'a>(
-        self,
-        document: &'a mut Document,
-        method: &str,
-        path: &str,
-        id: &str,
-        summary: &str,
-    ) -> Operation<'a> {
-        match self {
-            Self::Path => {
-                let mut operation = document.operation(method, path, id);
-                operation
-                    .summary(summary)
-                    .policy_in_path()
-                    .path_parameter("key", "The key: 1 to 256 bytes of UTF-8, percent-encoded.");
-                operation
-            }
-            Self::Query => {
-                let mut key = key_parameter(
-                    "The key. Unlike a path segment, it can be . or .. with every HTTP client.",
-                );
-                key["required"] = true.into();
-
-                let path = path.replace("/{key}", "");
-                let mut operation = document.operation(method, &path, &format!("{id}ByQuery"));
-                operation
-                    .summary(&format!("{summary}; the key is in the query"))
-                    .policy_in_path()
-                    .parameter(key);
-                operation
-            }
-        }
-    }
+    // Both forms of a pause match this route; see `pause`.
+    let handler = post(pause).with_state(Arc::clone(api));
+    routes.add_unlisted(&KeyLocation::Path.path(PATH), handler);
 }

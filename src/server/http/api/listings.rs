@@ -1,17 +1,19 @@
 //! Lists overrides and usage.
 
+use std::sync::Arc;
+
 use axum::body::Body;
-use http::StatusCode;
+use http::{Method, StatusCode};
 use ratelimit_core::api::{self, Cursor, MIN_DISK_TIMEOUT, OverrideFilter, Page, UsageFilter};
 use ratelimit_core::protocol::listing::{ListEntry, ListFilter, ListRequest};
 
-use super::{ApiRequest, ApiResult};
+use super::{ApiRequest, ApiResult, RestApi};
 use crate::http::bodies::{KeyUsageBody, LimitUsage, OverrideBody, OverridesBody, UsagePageBody};
 use crate::http::openapi::{OUTAGE, RestOperation as _};
 use crate::http::problem::{ApiError, Problem};
 use crate::http::request::{Param, QueryParams, bad_request};
 use crate::http::response::json;
-use crate::openapi::Document;
+use crate::http::routes::Routes;
 
 const OVERRIDE_PARAMS: &[Param] = &[Param::Cursor, Param::Policy, Param::Layer, Param::TimeoutMs];
 const USAGE_PARAMS: &[Param] = &[
@@ -26,7 +28,7 @@ const USAGE_PARAMS: &[Param] = &[
 const TARGET_PAGE_SIZE: usize = 1000;
 
 /// `GET /v1/overrides`.
-pub(in crate::http) async fn overrides(request: ApiRequest) -> ApiResult {
+async fn overrides(request: ApiRequest) -> ApiResult {
     let query = request.query(OVERRIDE_PARAMS)?;
     let policy = query.policy.as_deref();
     match policy {
@@ -51,7 +53,7 @@ pub(in crate::http) async fn overrides(request: ApiRequest) -> ApiResult {
 }
 
 /// `GET /v1/usage`.
-pub(in crate::http) async fn usage(request: ApiRequest) -> ApiResult {
+async fn usage(request: ApiRequest) -> ApiResult {
     let query = request.query(USAGE_PARAMS)?;
     let Some(policy) = query.policy.as_deref() else {
         return Err(bad_request(
@@ -128,13 +130,14 @@ fn parse_cursor(text: &str) -> Result<Cursor, ApiError> {
     })
 }
 
-/// Adds this module's operations to the OpenAPI document.
-pub(in crate::http) fn describe(document: &mut Document) {
+/// Declares this module's operations.
+pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
     const PAGING: &str = "Repeat the request with next_cursor as cursor until that is null. A \
         page can be empty even if it is not the last.";
 
-    document
-        .operation("get", "/v1/overrides", "listOverrides")
+    routes
+        .add(Method::GET, "/v1/overrides", overrides, api)
+        .id("listOverrides")
         .summary("List the stored overrides, one page at a time")
         .description(PAGING)
         .admin_token()
@@ -147,8 +150,9 @@ pub(in crate::http) fn describe(document: &mut Document) {
         ])
         .problems(OUTAGE);
 
-    document
-        .operation("get", "/v1/usage", "listUsage")
+    routes
+        .add(Method::GET, "/v1/usage", usage, api)
+        .id("listUsage")
         .summary("List the usage of a policy's keys, one page at a time")
         .description(PAGING)
         .admin_token()

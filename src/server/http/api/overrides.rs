@@ -1,19 +1,21 @@
 //! Sets, reads and deletes the overrides that are stored with keys.
 
+use std::sync::Arc;
+
 use axum::body::Body;
-use http::StatusCode;
+use http::{Method, StatusCode};
 use ratelimit_core::policy::{KeyOverride, MAX_POLICY_NAME_BYTES};
 use ratelimit_core::protocol::client::{RequestBody, ResponseBody};
 
-use super::keys::{KeyLocation, KeyRequest};
-use super::{ApiRequest, ApiResult};
+use super::keys::KeyRequest;
+use super::{ApiRequest, ApiResult, RestApi};
 use crate::auth::Caller;
 use crate::http::bodies::{OverrideBody, SetOverrideBody};
-use crate::http::openapi::{OUTAGE, RestOperation as _};
+use crate::http::openapi::{KeyLocation, OUTAGE, RestOperation as _};
 use crate::http::problem::{ApiError, Problem};
 use crate::http::request::{Param, parse_limits};
 use crate::http::response::json;
-use crate::openapi::Document;
+use crate::http::routes::Routes;
 
 const PATH: &str = "/v1/overrides/";
 const PARAMS: &[Param] = &[Param::Layer, Param::TimeoutMs];
@@ -21,7 +23,7 @@ const PARAMS: &[Param] = &[Param::Layer, Param::TimeoutMs];
 const PUT_PARAMS: &[Param] = &[Param::TimeoutMs];
 
 /// `PUT /v1/overrides/{policy}/{key}`.
-pub(in crate::http) async fn put(request: ApiRequest, body: Body) -> Result<StatusCode, ApiError> {
+async fn put(request: ApiRequest, body: Body) -> Result<StatusCode, ApiError> {
     let key = parse_key(&request, PUT_PARAMS)?;
     let value = to_override(request.parse_body(body).await?)?;
     let command = RequestBody::SetOverride {
@@ -32,7 +34,7 @@ pub(in crate::http) async fn put(request: ApiRequest, body: Body) -> Result<Stat
 }
 
 /// `DELETE /v1/overrides/{policy}/{key}`.
-pub(in crate::http) async fn delete(request: ApiRequest) -> Result<StatusCode, ApiError> {
+async fn delete(request: ApiRequest) -> Result<StatusCode, ApiError> {
     let key = parse_key(&request, PARAMS)?;
     let command = RequestBody::DeleteOverride {
         target: key.target(),
@@ -42,7 +44,7 @@ pub(in crate::http) async fn delete(request: ApiRequest) -> Result<StatusCode, A
 }
 
 /// `GET /v1/overrides/{policy}/{key}`.
-pub(in crate::http) async fn get(request: ApiRequest) -> ApiResult {
+async fn get(request: ApiRequest) -> ApiResult {
     let key = parse_key(&request, PARAMS)?;
     let command = RequestBody::GetOverride {
         target: key.target(),
@@ -112,8 +114,8 @@ fn to_override(body: SetOverrideBody) -> Result<KeyOverride, ApiError> {
     })
 }
 
-/// Adds this module's operations to the OpenAPI document.
-pub(in crate::http) fn describe(document: &mut Document) {
+/// Declares this module's operations.
+pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
     let invalid = [
         Problem::BadRequest,
         Problem::KeyEmpty,
@@ -123,14 +125,12 @@ pub(in crate::http) fn describe(document: &mut Document) {
         Problem::UnknownPolicy,
     ];
     for location in [KeyLocation::Path, KeyLocation::Query] {
-        location
-            .operation(
-                document,
-                "get",
-                "/v1/overrides/{policy}/{key}",
-                "getOverride",
-                "Read a key's top layer, or the one named",
-            )
+        let path = location.path(PATH);
+        routes
+            .add(Method::GET, &path, get, api)
+            .id("getOverride")
+            .summary("Read a key's top layer, or the one named")
+            .key_in(location)
             .admin_token()
             .query(PARAMS)
             .json_response::<OverrideBody>(200, "The override")
@@ -138,14 +138,11 @@ pub(in crate::http) fn describe(document: &mut Document) {
             .problems(OUTAGE)
             .problems(&[Problem::NoOverride]);
 
-        location
-            .operation(
-                document,
-                "put",
-                "/v1/overrides/{policy}/{key}",
-                "setOverride",
-                "Replace one layer of a key",
-            )
+        routes
+            .add(Method::PUT, &path, put, api)
+            .id("setOverride")
+            .summary("Replace one layer of a key")
+            .key_in(location)
             .description(
                 "The limit `blocked` sets the block. Any other override sets the temporary layer \
                  if it has expires_in_ms, and otherwise the permanent one. The key keeps its other \
@@ -158,14 +155,11 @@ pub(in crate::http) fn describe(document: &mut Document) {
             .problems(&invalid)
             .problems(OUTAGE);
 
-        location
-            .operation(
-                document,
-                "delete",
-                "/v1/overrides/{policy}/{key}",
-                "deleteOverride",
-                "Lift a key's top layer, or the one named",
-            )
+        routes
+            .add(Method::DELETE, &path, delete, api)
+            .id("deleteOverride")
+            .summary("Lift a key's top layer, or the one named")
+            .key_in(location)
             .description("Without `layer`, a repeated request lifts the next layer too.")
             .admin_token()
             .query(PARAMS)

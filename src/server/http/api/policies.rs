@@ -1,17 +1,19 @@
 //! Reads and replaces the cluster's policy file, with an entity tag against lost updates, and
 //! reads its earlier versions.
 
+use std::sync::Arc;
+
 use axum::body::Body;
 use axum::response::{IntoResponse as _, Response};
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, ETAG, IF_MATCH};
-use http::{HeaderMap, StatusCode};
+use http::{HeaderMap, Method, StatusCode};
 use ratelimit_config::{ConfigError, PolicyFile, Severity, render_policies};
 use ratelimit_core::protocol::admin::{ActivePolicies, AdminRequest, AdminResponse};
 use ratelimit_core::protocol::error::WireError;
 use serde_json::json;
 use tokio::task::spawn_blocking;
 
-use super::{ApiRequest, ApiResult};
+use super::{ApiRequest, ApiResult, RestApi};
 use crate::http::bodies::{
     PolicyErrorBody, PolicyErrorsBody, PolicyHistoryBody, PolicyVersionBody,
 };
@@ -19,12 +21,12 @@ use crate::http::openapi::RestOperation as _;
 use crate::http::problem::{ApiError, PROBLEM_JSON, Problem};
 use crate::http::request::Param;
 use crate::http::response;
-use crate::openapi::Document;
+use crate::http::routes::Routes;
 
 const TOML: &str = "application/toml";
 
 /// `GET /v1/policies`.
-pub(in crate::http) async fn get(request: ApiRequest) -> ApiResult {
+async fn get(request: ApiRequest) -> ApiResult {
     request.caller.may_administer_all()?;
     match execute(&request, &AdminRequest::ActivePolicies).await? {
         AdminResponse::ActivePolicies(active) => Ok(policy_file(active)),
@@ -33,7 +35,7 @@ pub(in crate::http) async fn get(request: ApiRequest) -> ApiResult {
 }
 
 /// `PUT /v1/policies`. The body may have any content type, because few clients know TOML's.
-pub(in crate::http) async fn put(request: ApiRequest, body: Body) -> ApiResult {
+async fn put(request: ApiRequest, body: Body) -> ApiResult {
     request.caller.may_administer_all()?;
     let max_bytes = request.api.limits.max_bulk_body_bytes;
     let body = request.read(body, max_bytes).await?;
@@ -72,7 +74,7 @@ pub(in crate::http) async fn put(request: ApiRequest, body: Body) -> ApiResult {
 }
 
 /// `GET /v1/policies/history`.
-pub(in crate::http) async fn history(request: ApiRequest) -> ApiResult {
+async fn history(request: ApiRequest) -> ApiResult {
     request.caller.may_administer_all()?;
     let history = match execute(&request, &AdminRequest::PolicyHistory).await? {
         AdminResponse::PolicyHistory(history) => history,
@@ -91,7 +93,7 @@ pub(in crate::http) async fn history(request: ApiRequest) -> ApiResult {
 }
 
 /// `GET /v1/policies/history/{version}`.
-pub(in crate::http) async fn version(request: ApiRequest) -> ApiResult {
+async fn version(request: ApiRequest) -> ApiResult {
     request.caller.may_administer_all()?;
     let is_canonical = request.query(&[Param::Canonical])?.canonical;
     let not_found = || {
@@ -202,24 +204,27 @@ fn invalid_file(errors: Vec<PolicyErrorBody<'_>>) -> Response {
         .map(Body::from)
 }
 
-/// Adds this module's operations to the OpenAPI document.
-pub(in crate::http) fn describe(document: &mut Document) {
-    document
-        .operation("get", "/v1/policies", "getPolicies")
+/// Declares this module's operations.
+pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
+    routes
+        .add(Method::GET, "/v1/policies", get, api)
+        .id("getPolicies")
         .summary("Read the cluster's policy file")
         .admin_token()
         .response(200, "The active policy file")
         .content::<String>(TOML)
         .header::<String>("ETag", "Identifies this version, for If-Match.");
 
-    document
-        .operation("get", "/v1/policies/history", "getPolicyHistory")
+    routes
+        .add(Method::GET, "/v1/policies/history", history, api)
+        .id("getPolicyHistory")
         .summary("List the last 20 versions of the policy file")
         .admin_token()
         .json_response::<PolicyHistoryBody>(200, "The versions, newest first");
 
-    document
-        .operation("get", "/v1/policies/history/{version}", "getPolicyVersion")
+    routes
+        .add(Method::GET, "/v1/policies/history/{version}", version, api)
+        .id("getPolicyVersion")
         .summary("Read a version of the policy file")
         .admin_token()
         .path_parameter("version", "A version from the history.")
@@ -241,8 +246,9 @@ pub(in crate::http) fn describe(document: &mut Document) {
         "schema": {"type": "string"},
         "description": "The ETag of the version that was edited, or * to replace any version.",
     });
-    document
-        .operation("put", "/v1/policies", "putPolicies")
+    routes
+        .add(Method::PUT, "/v1/policies", put, api)
+        .id("putPolicies")
         .summary("Replace the cluster's policy file")
         .admin_token()
         .parameter(if_match)

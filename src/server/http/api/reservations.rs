@@ -1,16 +1,17 @@
 //! Reservations: estimates that are counted at once, and settled or cancelled later.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use http::StatusCode;
+use http::{Method, StatusCode};
 use ratelimit_core::api::{DEFAULT_RESERVATION_TTL, ReservationHandle};
 use ratelimit_core::protocol::error::WireError;
 use serde_json::json;
 
 use super::checks::{ATOMIC_PARAMS, ValidChecks, query_or_body};
 use super::waiter::Waiter;
-use super::{ApiRequest, ApiResult};
+use super::{ApiRequest, ApiResult, RestApi};
 use crate::http::bodies::{
     DecisionsBody, MAX_ID_BYTES, MAX_TTL_MS, ReservationBody, ReserveBody, SettleBody,
 };
@@ -18,10 +19,10 @@ use crate::http::openapi::{ATOMIC_DENIAL, INVALID_CHECK, OUTAGE, RestOperation a
 use crate::http::problem::{ApiError, Problem};
 use crate::http::request::{Param, bad_request, parse_json};
 use crate::http::response::AtomicView;
-use crate::openapi::Document;
+use crate::http::routes::Routes;
 
 /// `POST /v1/reservations`.
-pub(in crate::http) async fn reserve(request: ApiRequest, body: Body) -> ApiResult {
+async fn reserve(request: ApiRequest, body: Body) -> ApiResult {
     let api = &request.api;
     let query = request.query(ATOMIC_PARAMS)?;
     let timeout = api.timeout(&query);
@@ -64,10 +65,7 @@ pub(in crate::http) async fn reserve(request: ApiRequest, body: Body) -> ApiResu
 }
 
 /// `POST /v1/reservations/{token}/settle`.
-pub(in crate::http) async fn settle(
-    request: ApiRequest,
-    body: Body,
-) -> Result<StatusCode, ApiError> {
+async fn settle(request: ApiRequest, body: Body) -> Result<StatusCode, ApiError> {
     let dispatcher = &request.api.dispatcher;
     let timeout = request.timeout()?;
     let SettleBody { costs } = request.parse_body(body).await?;
@@ -84,7 +82,7 @@ pub(in crate::http) async fn settle(
 }
 
 /// `POST /v1/reservations/{token}/renew`.
-pub(in crate::http) async fn renew(request: ApiRequest) -> Result<StatusCode, ApiError> {
+async fn renew(request: ApiRequest) -> Result<StatusCode, ApiError> {
     let dispatcher = &request.api.dispatcher;
     let timeout = request.timeout()?;
     dispatcher.renew(&open_token(&request)?, timeout).await?;
@@ -92,7 +90,7 @@ pub(in crate::http) async fn renew(request: ApiRequest) -> Result<StatusCode, Ap
 }
 
 /// `DELETE /v1/reservations/{token}`.
-pub(in crate::http) async fn cancel(request: ApiRequest) -> Result<StatusCode, ApiError> {
+async fn cancel(request: ApiRequest) -> Result<StatusCode, ApiError> {
     let dispatcher = &request.api.dispatcher;
     let timeout = request.timeout()?;
     dispatcher.cancel(&open_token(&request)?, timeout).await?;
@@ -112,11 +110,12 @@ fn open_token(request: &ApiRequest) -> Result<ReservationHandle, ApiError> {
     Ok(reservation)
 }
 
-/// Adds this module's operations to the OpenAPI document.
-pub(in crate::http) fn describe(document: &mut Document) {
+/// Declares this module's operations.
+pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
     let returned_token = json!({"token": "$response.body#/reservation"});
-    document
-        .operation("post", "/v1/reservations", "reserve")
+    routes
+        .add(Method::POST, "/v1/reservations", reserve, api)
+        .id("reserve")
         .summary("Count estimates, all or none, to be settled later")
         .client_token()
         .query(ATOMIC_PARAMS)
@@ -136,8 +135,9 @@ pub(in crate::http) fn describe(document: &mut Document) {
         ]);
 
     let token = "The reservation's token, which is valid at any node.";
-    document
-        .operation("post", "/v1/reservations/{token}/settle", "settle")
+    routes
+        .add(Method::POST, "/v1/reservations/{token}/settle", settle, api)
+        .id("settle")
         .summary("Replace a reservation's estimates with the real costs")
         .client_token()
         .path_parameter("token", token)
@@ -147,8 +147,9 @@ pub(in crate::http) fn describe(document: &mut Document) {
         .problems(&[Problem::BadRequest, Problem::UnknownReservation])
         .problems(OUTAGE);
 
-    document
-        .operation("post", "/v1/reservations/{token}/renew", "renew")
+    routes
+        .add(Method::POST, "/v1/reservations/{token}/renew", renew, api)
+        .id("renew")
         .summary("Restart a reservation's time to live")
         .client_token()
         .path_parameter("token", token)
@@ -157,8 +158,9 @@ pub(in crate::http) fn describe(document: &mut Document) {
         .problems(&[Problem::BadRequest, Problem::UnknownReservation])
         .problems(OUTAGE);
 
-    document
-        .operation("delete", "/v1/reservations/{token}", "cancel")
+    routes
+        .add(Method::DELETE, "/v1/reservations/{token}", cancel, api)
+        .id("cancel")
         .summary("Refund a reservation's estimates")
         .client_token()
         .path_parameter("token", token)

@@ -15,7 +15,7 @@ use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use http::header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE};
-use http::{HeaderMap, StatusCode, Uri};
+use http::{HeaderMap, Method, StatusCode, Uri};
 use ratelimit_client::{Admin, ClientBuilder};
 use ratelimit_cluster::audit::Actor;
 use ratelimit_cluster::overview::{ClusterPoller, ClusterSnapshot, NodeReport};
@@ -36,9 +36,9 @@ use super::openapi::RestOperation as _;
 use super::problem::{ApiError, Problem};
 use super::request::decode_path;
 use super::response::json;
+use super::routes::Routes;
 use crate::auth::Authenticator;
 use crate::dispatch::Dispatcher;
-use crate::openapi::Document;
 
 /// How long the result of a poll answers all requests.
 const CACHE_TTL: Duration = Duration::from_secs(1);
@@ -53,7 +53,7 @@ const TRAFFIC_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_HOT_KEYS: usize = 20;
 
 /// `GET /v1/cluster`.
-pub(super) async fn get(State(monitor): State<Arc<ClusterMonitor>>) -> Result<Response, ApiError> {
+async fn get(State(monitor): State<Arc<ClusterMonitor>>) -> Result<Response, ApiError> {
     let headers = [
         (CONTENT_TYPE, "application/json"),
         (CACHE_CONTROL, "no-store"),
@@ -62,7 +62,7 @@ pub(super) async fn get(State(monitor): State<Arc<ClusterMonitor>>) -> Result<Re
 }
 
 /// `GET /v1/cluster/policies/{policy}`.
-pub(super) async fn policy(
+async fn policy(
     State(monitor): State<Arc<ClusterMonitor>>,
     uri: Uri,
 ) -> Result<Response, ApiError> {
@@ -81,7 +81,7 @@ pub(super) async fn policy(
 }
 
 /// `GET /v1/hot-keys`.
-pub(super) async fn hot_keys(
+async fn hot_keys(
     State(monitor): State<Arc<ClusterMonitor>>,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
@@ -305,10 +305,11 @@ fn now_ms() -> i64 {
     (mono_now().as_ns() / 1_000_000).cast_signed()
 }
 
-/// Adds this module's operations to the OpenAPI document.
-pub(super) fn describe(document: &mut Document) {
-    document
-        .operation("get", "/v1/cluster", "getCluster")
+/// Declares this module's operations.
+pub(super) fn add_routes(routes: &mut Routes, monitor: &Arc<ClusterMonitor>) {
+    routes
+        .add(Method::GET, "/v1/cluster", get, monitor)
+        .id("getCluster")
         .summary("The health, nodes and recent traffic of the whole cluster")
         .description(
             "The node polls the others, and caches the result for a second. The response \
@@ -318,8 +319,14 @@ pub(super) fn describe(document: &mut Document) {
         .json_response::<ClusterView<'_>>(200, "The cluster as this node sees it")
         .problems(&[Problem::Unauthorized, Problem::Unavailable]);
 
-    document
-        .operation("get", "/v1/cluster/policies/{policy}", "getPolicyTraffic")
+    routes
+        .add(
+            Method::GET,
+            "/v1/cluster/policies/{policy}",
+            policy,
+            monitor,
+        )
+        .id("getPolicyTraffic")
         .summary("The limits and recent traffic of one policy")
         .description("It needs a token only where /v1/cluster does.")
         .path_parameter(
@@ -334,8 +341,9 @@ pub(super) fn describe(document: &mut Document) {
             Problem::Unavailable,
         ]);
 
-    document
-        .operation("get", "/v1/hot-keys", "getHotKeys")
+    routes
+        .add(Method::GET, "/v1/hot-keys", hot_keys, monitor)
+        .id("getHotKeys")
         .summary("The most denied and the most requested keys of the whole cluster")
         .description("A token that is limited to some policies gets only their keys.")
         .admin_token()

@@ -3,7 +3,7 @@
 use axum::routing::get;
 use http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 
-use super::Route;
+use super::routes::Route;
 
 const HTML: &str = "text/html; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";
@@ -40,7 +40,7 @@ const FILES: &[(&str, &str, &str)] = &[
 const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
                    connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-pub(super) fn routes() -> impl Iterator<Item = Route> {
+pub(super) fn routes() -> impl Iterator<Item = (String, Route)> {
     FILES.iter().map(|&(path, content_type, content)| {
         let headers = [
             (CONTENT_TYPE, content_type),
@@ -49,6 +49,6 @@ pub(super) fn routes() -> impl Iterator<Item = Route> {
             (CACHE_CONTROL, "no-cache"),
         ];
         let handler = move || std::future::ready((headers.clone(), content));
-        Route::new(path, "GET, HEAD", get(handler))
+        (path.to_owned(), Route::file(get(handler)))
     })
 }

@@ -5,12 +5,25 @@ use std::collections::BTreeSet;
 use serde_json::json;
 
 use super::*;
-use crate::http::openapi::OpenApiDocument;
+use crate::http::openapi::finish;
 use crate::http::problem::Problem;
+use crate::http::routes::Routes;
+
+fn routes() -> Routes {
+    let server = Server::new(
+        Arc::new(FakeBackend::default()),
+        ServerLimits::default(),
+        || MonoTime::from_ns(0),
+    );
+    let frontend = HttpFrontend::new(&settings(), Arc::new(FixedMetrics)).unwrap();
+    let api = frontend.rest_api(server.dispatcher());
+    let (routes, _) = frontend.routes(&api, server.dispatcher(), &server.shutdown_signal());
+    routes
+}
 
 fn build(deny_status: u16, key_required: bool) -> Value {
     let deny_status = http::StatusCode::from_u16(deny_status).unwrap();
-    OpenApiDocument::new(deny_status, key_required).build()
+    finish(routes().document, deny_status, key_required)
 }
 
 /// Follows a `$ref`, which must resolve, or returns `value` itself.
@@ -35,32 +48,30 @@ fn operations(document: &Value) -> BTreeSet<(String, String)> {
 #[tokio::test]
 async fn document_lists_exactly_the_routes_and_methods() {
     let document = build(429, true);
-    let server = Server::new(
-        Arc::new(FakeBackend::default()),
-        ServerLimits::default(),
-        || MonoTime::from_ns(0),
-    );
-    let frontend = HttpFrontend::new(&settings(), Arc::new(FixedMetrics)).unwrap();
-    let api = frontend.rest_api(server.dispatcher());
-    let (routes, _) = frontend.routes(&api, server.dispatcher(), &server.shutdown_signal());
-    let known = routes.iter().map(|route| (route.path, route.methods));
-    let gateways = [("/json", "POST"), ("/healthcheck", "GET, HEAD")];
-    // These share the route of a key.
-    let pauses = [
-        ("/v1/keys/{policy}/{key}/pause", "POST"),
-        ("/v1/keys/{policy}/pause", "POST"),
-    ];
-    let known = known.chain(gateways).chain(pauses);
-    let known = known.flat_map(|(path, methods)| {
-        let methods = methods.split(", ");
-        methods.map(|method| (method.to_owned(), path.replace('*', "")))
+    let table = routes().table;
+    let listed = table.iter().flat_map(|(path, route)| {
+        let methods = route.allowed.iter();
+        methods.map(|method| (method.as_str(), path.as_str()))
     });
+    let others = [
+        ("GET", "/openapi.json"),
+        ("HEAD", "/openapi.json"),
+        ("POST", "/json"),
+        ("GET", "/healthcheck"),
+        ("HEAD", "/healthcheck"),
+        // These share the route of a key.
+        ("POST", "/v1/keys/{policy}/{key}/pause"),
+        ("POST", "/v1/keys/{policy}/pause"),
+    ];
+    let known = listed
+        .chain(others)
+        .map(|(method, path)| (method.to_owned(), path.replace('*', "")));
     assert_eq!(operations(&document), known.collect());
     assert_eq!(document["info"]["version"], env!("CARGO_PKG_VERSION"));
 }
 
-#[test]
-fn every_problem_is_listed_by_an_operation() {
+#[tokio::test]
+async fn every_problem_is_listed_by_an_operation() {
     let document = build(403, true);
     let mut listed = BTreeSet::new();
     for (method, path) in operations(&document) {
@@ -98,8 +109,8 @@ fn every_problem_is_listed_by_an_operation() {
     );
 }
 
-#[test]
-fn key_is_required_unless_key_from_is_set() {
+#[tokio::test]
+async fn key_is_required_unless_key_from_is_set() {
     for expected in [true, false] {
         let document = build(429, expected);
         for method in ["get", "head"] {
@@ -115,8 +126,8 @@ fn key_is_required_unless_key_from_is_set() {
     }
 }
 
-#[test]
-fn references_resolve_and_arrays_have_item_types() {
+#[tokio::test]
+async fn references_resolve_and_arrays_have_item_types() {
     fn visit(value: &Value, document: &Value) {
         match value {
             Value::Object(object) => {
@@ -198,8 +209,8 @@ async fn real_responses_are_documented() {
     }
 }
 
-#[test]
-fn schemas_suit_client_generators() {
+#[tokio::test]
+async fn schemas_suit_client_generators() {
     let document = build(429, true);
     // It would shadow Java's annotation.
     assert!(document["components"]["schemas"].get("Override").is_none());
