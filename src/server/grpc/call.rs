@@ -9,7 +9,6 @@ use ratelimit_core::protocol::client::{
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::{MonoTime, SlotTime};
 use ratelimit_engine::{CheckMode, CheckResult};
-use tokio::sync::watch;
 use tonic::metadata::MetadataMap;
 use tonic::server::Grpc;
 use tonic::{Code, Status, Streaming};
@@ -79,12 +78,6 @@ pub(super) async fn read_message<T>(
         }
     })?;
     message.ok_or_else(|| Status::invalid_argument("the call has no message"))
-}
-
-/// Waits until readiness is known, and returns it.
-pub(super) async fn is_ready(mut ready: watch::Receiver<Option<bool>>) -> bool {
-    let known = ready.wait_for(Option::is_some).await;
-    known.is_ok_and(|ready| *ready == Some(true))
 }
 
 /// A check that owns its strings, so that it can outlive the request message.

@@ -6,6 +6,7 @@ mod call;
 pub(crate) mod envoy;
 mod failures;
 mod gateway;
+mod health;
 #[cfg(test)]
 mod tests;
 
@@ -21,21 +22,20 @@ use axum::extract::Request;
 use axum::middleware::map_request;
 use axum::response::Response;
 use bytes::Bytes;
-use futures_util::stream::{self, BoxStream, Stream, StreamExt as _};
+use futures_util::stream::{Stream, StreamExt as _};
 use http::header::{AUTHORIZATION, CONTENT_TYPE, ORIGIN, WWW_AUTHENTICATE};
 use http::{HeaderValue, Method, StatusCode};
 use tokio::sync::watch;
 use tokio::time::{Sleep, sleep};
 use tonic::Status;
 use tonic::service::Routes;
-use tonic_health::pb::health_check_response::ServingStatus;
-use tonic_health::pb::health_server::{Health, HealthServer};
-use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
+use tonic_health::pb::health_server::HealthServer;
 
-use self::call::{MAX_MESSAGE_BYTES, is_ready};
+use self::call::MAX_MESSAGE_BYTES;
 use self::envoy::EnvoyService;
 pub(crate) use self::envoy::{EnvoyCounters, describe};
 use self::gateway::gateway_error;
+use self::health::HealthService;
 use super::auth::{AccessError, Authenticator};
 use super::dispatch::{Dispatcher, Frontend};
 use super::per_host::{PerHostQuota, QuotaPermit};
@@ -46,13 +46,6 @@ const MAX_HEALTH_MESSAGE_BYTES: usize = 4096;
 
 /// Buffered request bytes of all connections.
 const MAX_TOTAL_MESSAGE_BYTES: usize = 64 * MAX_MESSAGE_BYTES;
-
-/// The services whose health can be queried. The empty name stands for the whole node.
-const HEALTH_SERVICES: [&str; 3] = [
-    "",
-    "envoy.service.ratelimit.v3.RateLimitService",
-    "grpc.health.v1.Health",
-];
 
 /// The routes that need no token.
 const HEALTH_PATHS: [&str; 3] = [
@@ -205,64 +198,5 @@ impl Stream for LimitedBody {
             }
         };
         Poll::Ready(Some(Err(axum::Error::new(status))))
-    }
-}
-
-/// Implements `grpc.health.v1`: `SERVING` while the node is ready, otherwise `NOT_SERVING`.
-#[derive(Debug)]
-struct HealthService {
-    ready: watch::Receiver<Option<bool>>,
-}
-
-#[tonic::async_trait]
-impl Health for HealthService {
-    type WatchStream = BoxStream<'static, Result<HealthCheckResponse, Status>>;
-
-    async fn check(
-        &self,
-        request: tonic::Request<HealthCheckRequest>,
-    ) -> Result<tonic::Response<HealthCheckResponse>, Status> {
-        if !HEALTH_SERVICES.contains(&request.get_ref().service.as_str()) {
-            return Err(Status::not_found("unknown service"));
-        }
-        let ready = is_ready(self.ready.clone()).await;
-        Ok(health_response(serving_status(ready)).into())
-    }
-
-    async fn watch(
-        &self,
-        request: tonic::Request<HealthCheckRequest>,
-    ) -> Result<tonic::Response<Self::WatchStream>, Status> {
-        let mut ready = self.ready.clone();
-        ready.mark_changed();
-        // Ends when the node has shut down.
-        let changes = stream::unfold(ready, |mut ready| async {
-            ready.changed().await.ok()?;
-            let known = *ready.wait_for(Option::is_some).await.ok()?;
-            Some((serving_status(known == Some(true)), ready))
-        });
-        let statuses = if HEALTH_SERVICES.contains(&request.get_ref().service.as_str()) {
-            changes.boxed()
-        } else {
-            // The protocol requires the call to stay open, in case the service appears later.
-            stream::iter([ServingStatus::ServiceUnknown])
-                .chain(changes.filter(|_| std::future::ready(false)))
-                .boxed()
-        };
-        Ok(statuses.map(health_response).map(Ok).boxed().into())
-    }
-}
-
-const fn serving_status(ready: bool) -> ServingStatus {
-    if ready {
-        ServingStatus::Serving
-    } else {
-        ServingStatus::NotServing
-    }
-}
-
-const fn health_response(status: ServingStatus) -> HealthCheckResponse {
-    HealthCheckResponse {
-        status: status as i32,
     }
 }

@@ -26,8 +26,9 @@ use super::messages::{
     self, Entry, Kind, RateLimitDescriptor, RateLimitOverride, RateLimitRequest, RateLimitResponse,
     Unit,
 };
-use crate::grpc::call::{MAX_MESSAGE_BYTES, is_ready};
+use crate::grpc::call::MAX_MESSAGE_BYTES;
 use crate::grpc::gateway::{GatewayError, NumberOrString, RawString, body_error, gateway_error};
+use crate::grpc::health::is_ready;
 use crate::openapi::{Document, JSON};
 
 const JSON_PATH: &str = "/json";

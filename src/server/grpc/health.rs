@@ -1,0 +1,80 @@
+//! Reports the readiness of the node through `grpc.health.v1`.
+
+use futures_util::stream::{self, BoxStream, StreamExt as _};
+use tokio::sync::watch;
+use tonic::Status;
+use tonic_health::pb::health_check_response::ServingStatus;
+use tonic_health::pb::health_server::Health;
+use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
+
+/// The services whose health can be queried. The empty name stands for the whole node.
+const HEALTH_SERVICES: [&str; 3] = [
+    "",
+    "envoy.service.ratelimit.v3.RateLimitService",
+    "grpc.health.v1.Health",
+];
+
+/// Waits until readiness is known, and returns it.
+pub(super) async fn is_ready(mut ready: watch::Receiver<Option<bool>>) -> bool {
+    let known = ready.wait_for(Option::is_some).await;
+    known.is_ok_and(|ready| *ready == Some(true))
+}
+
+/// Implements `grpc.health.v1`: `SERVING` while the node is ready, otherwise `NOT_SERVING`.
+#[derive(Debug)]
+pub(super) struct HealthService {
+    pub(super) ready: watch::Receiver<Option<bool>>,
+}
+
+#[tonic::async_trait]
+impl Health for HealthService {
+    type WatchStream = BoxStream<'static, Result<HealthCheckResponse, Status>>;
+
+    async fn check(
+        &self,
+        request: tonic::Request<HealthCheckRequest>,
+    ) -> Result<tonic::Response<HealthCheckResponse>, Status> {
+        if !HEALTH_SERVICES.contains(&request.get_ref().service.as_str()) {
+            return Err(Status::not_found("unknown service"));
+        }
+        let ready = is_ready(self.ready.clone()).await;
+        Ok(health_response(serving_status(ready)).into())
+    }
+
+    async fn watch(
+        &self,
+        request: tonic::Request<HealthCheckRequest>,
+    ) -> Result<tonic::Response<Self::WatchStream>, Status> {
+        let mut ready = self.ready.clone();
+        ready.mark_changed();
+        // Ends when the node has shut down.
+        let changes = stream::unfold(ready, |mut ready| async {
+            ready.changed().await.ok()?;
+            let known = *ready.wait_for(Option::is_some).await.ok()?;
+            Some((serving_status(known == Some(true)), ready))
+        });
+        let statuses = if HEALTH_SERVICES.contains(&request.get_ref().service.as_str()) {
+            changes.boxed()
+        } else {
+            // The protocol requires the call to stay open, in case the service appears later.
+            stream::iter([ServingStatus::ServiceUnknown])
+                .chain(changes.filter(|_| std::future::ready(false)))
+                .boxed()
+        };
+        Ok(statuses.map(health_response).map(Ok).boxed().into())
+    }
+}
+
+const fn serving_status(ready: bool) -> ServingStatus {
+    if ready {
+        ServingStatus::Serving
+    } else {
+        ServingStatus::NotServing
+    }
+}
+
+const fn health_response(status: ServingStatus) -> HealthCheckResponse {
+    HealthCheckResponse {
+        status: status as i32,
+    }
+}
