@@ -14,16 +14,25 @@ const HEALTH_SERVICES: [&str; 3] = [
     "grpc.health.v1.Health",
 ];
 
+/// Whether the node should receive traffic, as `/readyz` reports it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReadyState {
+    /// The first evaluation has not finished. Health checks wait for it.
+    Unknown,
+    Ready,
+    NotReady,
+}
+
 /// Waits until readiness is known, and returns it.
-pub(super) async fn is_ready(mut ready: watch::Receiver<Option<bool>>) -> bool {
-    let known = ready.wait_for(Option::is_some).await;
-    known.is_ok_and(|ready| *ready == Some(true))
+pub(super) async fn is_ready(mut ready: watch::Receiver<ReadyState>) -> bool {
+    let known = ready.wait_for(|state| *state != ReadyState::Unknown).await;
+    known.is_ok_and(|ready| *ready == ReadyState::Ready)
 }
 
 /// Implements `grpc.health.v1`: `SERVING` while the node is ready, otherwise `NOT_SERVING`.
 #[derive(Debug)]
 pub(super) struct HealthService {
-    pub(super) ready: watch::Receiver<Option<bool>>,
+    pub(super) ready: watch::Receiver<ReadyState>,
 }
 
 #[tonic::async_trait]
@@ -50,8 +59,11 @@ impl Health for HealthService {
         // Ends when the node has shut down.
         let changes = stream::unfold(ready, |mut ready| async {
             ready.changed().await.ok()?;
-            let known = *ready.wait_for(Option::is_some).await.ok()?;
-            Some((serving_status(known == Some(true)), ready))
+            let known = *ready
+                .wait_for(|state| *state != ReadyState::Unknown)
+                .await
+                .ok()?;
+            Some((serving_status(known == ReadyState::Ready), ready))
         });
         let statuses = if HEALTH_SERVICES.contains(&request.get_ref().service.as_str()) {
             changes.boxed()

@@ -36,6 +36,7 @@ use self::envoy::EnvoyService;
 pub(crate) use self::envoy::{EnvoyCounters, describe};
 use self::gateway::gateway_error;
 use self::health::HealthService;
+pub(crate) use self::health::ReadyState;
 use super::auth::{AccessError, Authenticator};
 use super::dispatch::{Dispatcher, Frontend};
 use super::per_host::{PerHostQuota, QuotaPermit};
@@ -57,8 +58,7 @@ const HEALTH_PATHS: [&str; 3] = [
 /// What the gRPC services share with the HTTP frontend.
 #[derive(Debug, Clone)]
 pub(crate) struct GrpcSetup {
-    /// Whether the node is ready, as `/readyz` reports it. `None` until that is known.
-    pub(crate) ready: watch::Receiver<Option<bool>>,
+    pub(crate) ready: watch::Receiver<ReadyState>,
     pub(crate) auth: Authenticator,
     pub(crate) envoy: Arc<EnvoyCounters>,
     /// Time allowed for receiving a request message.
@@ -182,7 +182,10 @@ impl Stream for LimitedBody {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let status = match self.chunks.poll_next_unpin(cx) {
-            Poll::Ready(Some(Ok(chunk))) if !self.permit.try_grow(chunk.len()) => {
+            Poll::Ready(Some(Ok(chunk))) => {
+                if self.permit.try_grow(chunk.len()) {
+                    return Poll::Ready(Some(Ok(chunk)));
+                }
                 Status::resource_exhausted(
                     "too many messages are being received at once; retry later",
                 )

@@ -13,7 +13,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::Router;
@@ -133,24 +133,20 @@ impl HyperServer {
             // Drives hyper, and checks the host's quotas whenever hyper has nothing left to do.
             let serving = poll_fn(|cx| {
                 activity.bytes_this_poll.store(0, Ordering::Relaxed);
-                match connection.as_mut().poll(cx) {
-                    Poll::Pending if !activity.charge_cancelled(&mut cancellations) => {
-                        Poll::Ready(Err("too many cancelled requests".into()))
-                    }
-                    // hyper has written all that it could, so the remaining chunks are waiting for
-                    // the client.
-                    Poll::Pending
-                        if !activity.charge_unread(self.dispatcher.admission(), peer.ip()) =>
-                    {
-                        Poll::Ready(Err("too many unread responses".into()))
-                    }
-                    Poll::Pending
-                        if activity.waiting.is_set() && read_ahead.poll_closed(cx).is_ready() =>
-                    {
-                        Poll::Ready(Err("a waiter has hung up".into()))
-                    }
-                    poll => poll,
+                if let Poll::Ready(result) = connection.as_mut().poll(cx) {
+                    return Poll::Ready(result);
                 }
+
+                activity.charge_cancelled(&mut cancellations)?;
+                // hyper has written all that it could, so the remaining chunks are waiting for the
+                // client.
+                activity.charge_unread(self.dispatcher.admission(), peer.ip())?;
+
+                if activity.waiting.is_set() {
+                    ready!(read_ahead.poll_closed(cx));
+                    return Poll::Ready(Err(CloseReason::WaiterHungUp.into()));
+                }
+                Poll::Pending
             });
             tokio::select! {
                 result = serving => {
@@ -214,6 +210,17 @@ impl HyperServer {
             .keep_alive_timeout(KEEP_ALIVE_TIMEOUT);
         builder
     }
+}
+
+/// Why the node closes a connection that hyper would keep open.
+#[derive(Debug, thiserror::Error)]
+enum CloseReason {
+    #[error("too many cancelled requests")]
+    TooManyCancelled,
+    #[error("too many unread responses")]
+    TooManyUnread,
+    #[error("a waiter has hung up")]
+    WaiterHungUp,
 }
 
 /// Routes the requests of one connection.
@@ -311,22 +318,21 @@ struct UnreadChunk {
 }
 
 impl Activity {
-    /// Charges new cancellations to `permit`. Returns `false` if the host has exceeded its quota.
-    fn charge_cancelled(&self, permit: &mut QuotaPermit) -> bool {
+    /// Charges new cancellations to `permit`. Fails if the host has exceeded its quota.
+    fn charge_cancelled(&self, permit: &mut QuotaPermit) -> Result<(), CloseReason> {
         let cancelled = self.cancelled.swap(0, Ordering::Relaxed);
-        cancelled == 0 || permit.try_grow(cancelled)
+        let fits = cancelled == 0 || permit.try_grow(cancelled);
+        fits.then_some(()).ok_or(CloseReason::TooManyCancelled)
     }
 
-    /// Charges new unread chunks to the host of `reader`. Returns `false` if it has exceeded its
-    /// quota.
-    fn charge_unread(&self, admission: &Admission, reader: IpAddr) -> bool {
-        self.unread.lock().values_mut().all(|chunk| {
-            if chunk.permit.is_none() {
-                chunk.permit =
-                    admission.reserve_unread_tcp(reader, chunk.bytes + CHUNK_OVERHEAD_BYTES);
-            }
-            chunk.permit.is_some()
-        })
+    /// Charges new unread chunks to the host of `reader`. Fails if it has exceeded its quota.
+    fn charge_unread(&self, admission: &Admission, reader: IpAddr) -> Result<(), CloseReason> {
+        let mut unread = self.unread.lock();
+        for chunk in unread.values_mut().filter(|chunk| chunk.permit.is_none()) {
+            let permit = admission.reserve_unread_tcp(reader, chunk.bytes + CHUNK_OVERHEAD_BYTES);
+            chunk.permit = Some(permit.ok_or(CloseReason::TooManyUnread)?);
+        }
+        Ok(())
     }
 }
 

@@ -30,6 +30,7 @@ use super::request::{Param, QueryParams};
 use super::response::json;
 use super::routes::Routes;
 use crate::dispatch::Dispatcher;
+use crate::grpc::ReadyState;
 use crate::shutdown::ShutdownSignal;
 
 /// Twice the time that a status query can take while the controller writes to disk.
@@ -194,21 +195,24 @@ impl Readiness {
         Self { probe, shutdown }
     }
 
-    /// Spawns a task that evaluates readiness until shutdown. The value is `None` until the first
-    /// result.
-    pub(super) fn spawn_watcher(self) -> watch::Receiver<Option<bool>> {
-        let (sender, receiver) = watch::channel(None);
+    /// Spawns a task that evaluates readiness until shutdown.
+    pub(super) fn spawn_watcher(self) -> watch::Receiver<ReadyState> {
+        let (sender, receiver) = watch::channel(ReadyState::Unknown);
         tokio::spawn(async move {
             let mut shutting_down = pin!(self.shutdown.triggered());
             loop {
-                let ready = self.reasons_not_ready().await.is_empty();
-                sender.send_if_modified(|current| current.replace(ready) != Some(ready));
+                let state = if self.reasons_not_ready().await.is_empty() {
+                    ReadyState::Ready
+                } else {
+                    ReadyState::NotReady
+                };
+                sender.send_if_modified(|current| std::mem::replace(current, state) != state);
                 tokio::select! {
                     () = &mut shutting_down => break,
                     () = sleep(READINESS_INTERVAL) => {}
                 }
             }
-            sender.send_replace(Some(false));
+            sender.send_replace(ReadyState::NotReady);
         });
         receiver
     }

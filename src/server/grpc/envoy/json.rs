@@ -28,7 +28,7 @@ use super::messages::{
 };
 use crate::grpc::call::MAX_MESSAGE_BYTES;
 use crate::grpc::gateway::{GatewayError, NumberOrString, RawString, body_error, gateway_error};
-use crate::grpc::health::is_ready;
+use crate::grpc::health::{ReadyState, is_ready};
 use crate::openapi::{Document, JSON};
 
 const JSON_PATH: &str = "/json";
@@ -36,7 +36,7 @@ const HEALTH_PATH: &str = "/healthcheck";
 
 pub(in crate::grpc) fn json_routes(
     service: Arc<EnvoyService>,
-    ready: watch::Receiver<Option<bool>>,
+    ready: watch::Receiver<ReadyState>,
 ) -> Router {
     Router::new()
         .route(JSON_PATH, post(should_rate_limit).with_state(service))
@@ -44,7 +44,7 @@ pub(in crate::grpc) fn json_routes(
         .layer(DefaultBodyLimit::max(MAX_MESSAGE_BYTES))
 }
 
-async fn health_check(State(ready): State<watch::Receiver<Option<bool>>>) -> Response {
+async fn health_check(State(ready): State<watch::Receiver<ReadyState>>) -> Response {
     if is_ready(ready).await {
         "OK".into_response()
     } else {

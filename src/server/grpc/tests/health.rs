@@ -6,6 +6,7 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
 use super::TestNode;
+use crate::grpc::ReadyState;
 
 #[tokio::test]
 async fn health_follows_readiness() {
@@ -25,7 +26,7 @@ async fn health_follows_readiness() {
     let mut watched = client.watch(request(rls)).await.unwrap().into_inner();
     let first = watched.message().await.unwrap().unwrap();
     assert_eq!(first.status(), ServingStatus::Serving);
-    node.ready.send_replace(Some(false));
+    node.ready.send_replace(ReadyState::NotReady);
     let next = watched.message().await.unwrap().unwrap();
     assert_eq!(next.status(), ServingStatus::NotServing);
     let response = client.check(request("")).await.unwrap().into_inner();

@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tonic::transport::{Channel, Endpoint};
 
-use super::{EnvoyCounters, GrpcSetup, routes};
+use super::{EnvoyCounters, GrpcSetup, ReadyState, routes};
 use crate::auth::Authenticator;
 use crate::dispatch::{Dispatcher, Frontend};
 use crate::testing::Server;
@@ -26,7 +26,7 @@ use crate::testing::Server;
 pub(super) struct TestNode {
     node: Server,
     pub(super) router: Router,
-    pub(super) ready: watch::Sender<Option<bool>>,
+    pub(super) ready: watch::Sender<ReadyState>,
     pub(super) envoy: Arc<EnvoyCounters>,
     address: SocketAddr,
     running: JoinHandle<()>,
@@ -42,7 +42,7 @@ impl TestNode {
     pub(super) async fn start(limits: &str) -> Self {
         let set = PolicyFile::parse("limits.toml", limits).unwrap().value;
         let node = Server::start_with(&set, |_| {}).unwrap();
-        let ready = watch::Sender::new(Some(true));
+        let ready = watch::Sender::new(ReadyState::Ready);
         let envoy = Arc::new(EnvoyCounters::default());
         let setup = GrpcSetup {
             ready: ready.subscribe(),

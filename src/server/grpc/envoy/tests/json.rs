@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use tonic::codegen::Service as _;
 
 use super::LIMITS;
+use crate::grpc::ReadyState;
 use crate::grpc::call::MAX_MESSAGE_BYTES;
 use crate::grpc::tests::TestNode;
 
@@ -107,6 +108,6 @@ async fn the_health_check_follows_readiness() {
     let node = TestNode::start(LIMITS).await;
     let request = || Request::get("/healthcheck").body(Body::empty()).unwrap();
     assert_eq!(send(&node, request()).await, (200, "OK".to_owned()));
-    node.ready.send_replace(Some(false));
+    node.ready.send_replace(ReadyState::NotReady);
     assert_eq!(send(&node, request()).await.0, 500);
 }
