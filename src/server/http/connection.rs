@@ -61,6 +61,11 @@ const CLOSE_GRACE: Duration = Duration::from_secs(1);
 /// short response.
 const CHUNK_OVERHEAD_BYTES: usize = 1024;
 
+// The halves of a connection are boxed, so that hyper and h2 are not compiled again for each type
+// of stream.
+pub(super) type BoxedReader = Box<dyn AsyncRead + Unpin + Send>;
+pub(super) type BoxedWriter = Box<dyn AsyncWrite + Unpin + Send>;
+
 /// Serves connections with hyper and the axum router.
 #[derive(Debug)]
 pub(super) struct HyperServer {
@@ -90,8 +95,8 @@ impl HyperServer {
 
     pub(super) async fn serve(
         &self,
-        reader: impl AsyncRead + Unpin + Send + 'static,
-        writer: impl AsyncWrite + Unpin + Send + 'static,
+        reader: BoxedReader,
+        writer: BoxedWriter,
         peer: SocketAddr,
         expiry: ConnectionExpiry,
         shutdown: &ShutdownSignal,

@@ -363,7 +363,13 @@ impl TcpFrontend for ProbeFrontend {
         let (reader, writer) = stream.into_split();
         let server = &self.0.services(&dispatcher, &shutdown).probes;
         server
-            .serve(reader, writer, peer, ConnectionExpiry::NEVER, &shutdown)
+            .serve(
+                Box::new(reader),
+                Box::new(writer),
+                peer,
+                ConnectionExpiry::NEVER,
+                &shutdown,
+            )
             .await;
     }
 }
@@ -386,7 +392,7 @@ impl Services {
         let (reader, writer) = split(stream);
         let reader = Cursor::new(unhandled).chain(reader);
         self.hyper
-            .serve(reader, writer, peer, expiry, shutdown)
+            .serve(Box::new(reader), Box::new(writer), peer, expiry, shutdown)
             .await;
     }
 }

@@ -13,10 +13,11 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto::Builder;
 use ratelimit_transport::tls::web::WebTls;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{join, split};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 
+use super::connection::{BoxedReader, BoxedWriter};
 use super::problem::Problem;
 use super::{accept_tls, health};
 use crate::tcp::ACCEPT_BACKOFF;
@@ -56,22 +57,21 @@ pub(crate) async fn serve_not_ready(
 
 async fn serve_connection(stream: TcpStream, tls: Option<&Arc<WebTls>>, reason: Arc<str>) {
     let Some(tls) = tls else {
-        return serve_requests(stream, reason).await;
+        let (reader, writer) = stream.into_split();
+        return serve_requests(Box::new(reader), Box::new(writer), reason).await;
     };
     if let Ok(Some(stream)) = accept_tls(tls, stream).await {
-        serve_requests(stream, reason).await;
+        let (reader, writer) = split(stream);
+        serve_requests(Box::new(reader), Box::new(writer), reason).await;
     }
 }
 
-async fn serve_requests(
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    reason: Arc<str>,
-) {
+async fn serve_requests(reader: BoxedReader, writer: BoxedWriter, reason: Arc<str>) {
     let service = service_fn(move |request: http::Request<_>| {
         respond(request.uri().path().to_owned(), Arc::clone(&reason))
     });
     let builder = Builder::new(TokioExecutor::new());
-    let served = builder.serve_connection(TokioIo::new(stream), service);
+    let served = builder.serve_connection(TokioIo::new(join(reader, writer)), service);
     if let Err(error) = served.await {
         tracing::debug!(%error, "connection lost");
     }
