@@ -15,7 +15,7 @@ use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame;
 use ratelimit_core::protocol::frame::FrameBuffer;
 use ratelimit_core::protocol::routes::ReplicaRoutes;
-use ratelimit_transport::Backoff;
+use ratelimit_core::types::Backoff;
 use tokio::time::error::Elapsed;
 use tokio::time::{sleep, timeout};
 

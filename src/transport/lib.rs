@@ -14,7 +14,6 @@
     reason = "internal to the workspace, except for the modules that turn these lints on again"
 )]
 
-mod backoff;
 #[warn(missing_docs, unnameable_types, clippy::missing_errors_doc)]
 pub mod certs;
 mod close;
@@ -25,7 +24,6 @@ mod ping;
 mod subject;
 pub mod tls;
 
-pub use backoff::Backoff;
 pub use close::CloseCode;
 pub use error::TransportError;
 pub use error::{ALERT_CERT_EXPIRED, tls_alert};

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use ratelimit_core::types::MonoTime;
-use ratelimit_transport::Backoff;
+use ratelimit_core::types::{Backoff, MonoTime};
 
 use crate::catalog::Revision;
 

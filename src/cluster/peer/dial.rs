@@ -12,13 +12,13 @@ use ratelimit_core::protocol::hello::VERSIONS;
 use ratelimit_core::protocol::peer::{
     ConnectionKind, PeerHello, PeerHelloResponse, PeerRejection, PeerWelcome,
 };
-use ratelimit_core::types::NodeId;
+use ratelimit_core::types::{Backoff, NodeId};
 use ratelimit_engine::clock;
 use ratelimit_transport::endpoint::{
     UdpOptions, client_endpoint_from, control_config, peer_config,
 };
 use ratelimit_transport::tls::{Credentials, certificate_name};
-use ratelimit_transport::{Backoff, CloseCode, TransportError, tls_alert};
+use ratelimit_transport::{CloseCode, TransportError, tls_alert};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ratelimit_core::protocol::peer::{ConnectionKind, PeerRejection};
-use ratelimit_transport::Backoff;
+use ratelimit_core::types::Backoff;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 

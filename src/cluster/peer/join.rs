@@ -5,11 +5,13 @@ use std::time::Duration;
 use ratelimit_core::api::{CERT_EXPIRED_HINT, CertError};
 use ratelimit_core::protocol::peer::{PeerHello, PeerRejection};
 use ratelimit_core::telemetry::error_chain;
-use ratelimit_core::types::{BootCounter, ClusterVersion, NodeId, SLOT_COUNT, VersionRange};
+use ratelimit_core::types::{
+    Backoff, BootCounter, ClusterVersion, NodeId, SLOT_COUNT, VersionRange,
+};
 use ratelimit_engine::clock;
+use ratelimit_transport::ALERT_CERT_EXPIRED;
 use ratelimit_transport::endpoint::UdpOptions;
 use ratelimit_transport::tls::Credentials;
-use ratelimit_transport::{ALERT_CERT_EXPIRED, Backoff};
 
 use super::dial::{
     Handshaker, MAX_REDIAL_BACKOFF, PeerDialError, more_informative, try_each_address,

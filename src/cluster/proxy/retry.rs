@@ -26,9 +26,8 @@ use ratelimit_client::peer::{ForwardError, ForwardPermit};
 use ratelimit_core::protocol::client::{RequestBody, ResponseBody};
 use ratelimit_core::protocol::error::{Outage, WireError};
 use ratelimit_core::routing::slot_map::SlotRoute;
-use ratelimit_core::types::{MonoTime, NodeId, Slot, max_queue_wait};
+use ratelimit_core::types::{Backoff, MonoTime, NodeId, Slot, max_queue_wait};
 use ratelimit_engine::{OnEvicted, clock};
-use ratelimit_transport::Backoff;
 
 use super::deferred::{BoxedTask, DeferredCheck, DeferredResults, Hop, with_margin};
 use super::forwarder::{ForwardRequest, Forwarder};

@@ -3,6 +3,7 @@
 
 mod address;
 mod atomic_slot_set;
+mod backoff;
 mod byte_reader;
 #[warn(missing_docs, reason = "part of the public API")]
 mod decision;
@@ -28,6 +29,7 @@ mod wire;
 
 pub use address::parse_host_port;
 pub use atomic_slot_set::AtomicSlotSet;
+pub use backoff::Backoff;
 pub use byte_reader::{ByteReader, MalformedBytes, put_varint};
 pub use decision::{Allowed, Decision, Denied, Grant, RefundTag, ReservationId, Source};
 pub use durability::DurabilityLevel;
