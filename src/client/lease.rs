@@ -19,7 +19,7 @@ use crossbeam::utils::CachePadded;
 use parking_lot::Mutex;
 use ratelimit_core::api::Check;
 use ratelimit_core::runtime::lease_clock;
-use ratelimit_core::types::{Decision, Grant, Source};
+use ratelimit_core::types::{Backoff, Decision, Grant, Source};
 use tokio::sync::watch;
 
 use super::denial_cache::DenialId;
@@ -40,8 +40,8 @@ const IDLE_TIME: Duration = Duration::from_secs(2);
 /// The factor by which leases grow while they run out. The smallest is this many times the cost.
 const GROWTH: u64 = 4;
 
-/// The range of the pause after a lease that was of no use.
-const MIN_BACKOFF: Duration = Duration::from_millis(1);
+/// The pause after a lease that was of no use.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(1), MAX_BACKOFF);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Checks do not start to wait for a request that is older than this, because its node may be down.
@@ -273,7 +273,8 @@ impl LeasedKey {
 struct Demand {
     /// The number of extra permits to ask for.
     size: u64,
-    backoff: Duration,
+    /// The number of leases in a row that were of no use, although the key was within its limit.
+    useless_leases: u32,
     /// No lease is requested before this time.
     resume_at: Duration,
     last_seen: Duration,
@@ -300,12 +301,12 @@ impl Demand {
         // After a lease that was of no use, pause: until the retry time if the key is over its
         // limit, and otherwise for twice as long as the last time.
         if spent > 0 {
-            self.backoff = Duration::ZERO;
+            self.useless_leases = 0;
         } else if let Some(terms) = terms.filter(|terms| !terms.decision.allowed) {
             self.resume_at = lease.started_at + terms.decision.retry_after.min(MAX_BACKOFF);
         } else {
-            self.backoff = (self.backoff * 2).clamp(MIN_BACKOFF, MAX_BACKOFF);
-            self.resume_at = now + self.backoff;
+            self.useless_leases = self.useless_leases.saturating_add(1);
+            self.resume_at = now + BACKOFF.delay_after(self.useless_leases);
         }
         spent > 0
     }

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use ratelimit_core::api::Error;
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_core::types::{NodeId, Slot};
+use ratelimit_core::types::{Backoff, NodeId, Slot};
 
 use super::conn::{CallFailure, StaleFilter};
 use super::topology::SendParams;
@@ -67,7 +67,7 @@ pub(crate) struct RetryState {
     /// The requests that have been sent and have failed.
     requests: u8,
     resends: u8,
-    next_backoff: Duration,
+    backoff: Backoff,
     /// The last response in which a node said that the policy fails closed.
     counting_failure: Option<Box<WireError>>,
 }
@@ -96,7 +96,7 @@ impl RetryState {
             redirected: false,
             requests: 0,
             resends: 0,
-            next_backoff: INITIAL_BACKOFF,
+            backoff: Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF),
             counting_failure: None,
         }
     }
@@ -236,10 +236,9 @@ impl RetryState {
         });
     }
 
-    /// Returns the next backoff with jitter added, and doubles it.
+    /// Returns the next backoff with jitter added.
     fn back_off(&mut self, jitter: f64) -> Duration {
-        let delay = self.next_backoff;
-        self.next_backoff = MAX_BACKOFF.min(delay * 2);
+        let delay = self.backoff.next_delay();
         // The slot may move again in the meantime.
         self.redirected = false;
         delay.mul_f64(1.0 + jitter / 2.0)

@@ -5,11 +5,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use ratelimit_core::telemetry::{LogThrottle, error_chain};
+use ratelimit_core::types::Backoff;
 
-/// During an outage, the interval between warnings doubles from the minimum to the maximum. A node
-/// may be down for days.
-const MIN_INTERVAL: Duration = LogThrottle::DEFAULT_INTERVAL;
-const MAX_INTERVAL: Duration = Duration::from_secs(600);
+/// The intervals between the warnings of one outage. They grow, because a node may be down for days.
+const INTERVALS: Backoff = Backoff::new(LogThrottle::DEFAULT_INTERVAL, Duration::from_secs(600));
 
 /// The interval is reset once this many consecutive failures have had a different cause than the
 /// last warning. Two causes that alternate do not reset it.
@@ -21,8 +20,8 @@ const FAILURES_FOR_NEW_CAUSE: u32 = 4;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct ConnectionLog {
     throttle: LogThrottle,
-    /// The current interval between warnings. `None` until an outage has been logged.
-    outage_interval: Option<Duration>,
+    /// The number of warnings about the current outage. A new cause sets it back to 1.
+    warnings: u32,
     /// The cause given in the last warning, without digits.
     logged_cause: String,
     /// The number of consecutive failures with a different cause.
@@ -41,7 +40,8 @@ impl ConnectionLog {
 
     /// Logs that the connection was established.
     pub(super) fn restored(&mut self, now: Duration, address: SocketAddr) {
-        if self.outage_interval.take().is_some() {
+        if self.warnings > 0 {
+            self.warnings = 0;
             self.throttle.restart(now);
             tracing::info!(%address, "connection restored");
         } else {
@@ -90,18 +90,17 @@ impl ConnectionLog {
         }
 
         if self.other_causes >= FAILURES_FOR_NEW_CAUSE {
-            self.outage_interval = self.outage_interval.map(|_| MIN_INTERVAL);
+            self.warnings = self.warnings.min(1);
         }
 
-        let interval = self.outage_interval;
-        self.throttle.set_interval(interval.unwrap_or(MIN_INTERVAL));
+        let interval = INTERVALS.delay_after(self.warnings);
+        self.throttle.set_interval(interval);
         let suppressed = self.throttle.check(now)?;
 
         // A warning is due. The next one waits twice as long.
         self.logged_cause = cause;
         self.other_causes = 0;
-        let doubled = interval.map(|interval| MAX_INTERVAL.min(interval * 2));
-        self.outage_interval = Some(doubled.unwrap_or(MIN_INTERVAL));
+        self.warnings = self.warnings.saturating_add(1);
         Some(suppressed)
     }
 }
@@ -175,8 +174,8 @@ mod tests {
         log.restored(Duration::ZERO, ADDRESS);
         assert_eq!(log, ConnectionLog::default());
         log.lost(Duration::ZERO, ADDRESS, "test");
-        assert!(log.outage_interval.is_some());
+        assert_eq!(log.warnings, 1);
         log.restored(Duration::ZERO, ADDRESS);
-        assert!(log.outage_interval.is_none());
+        assert_eq!(log.warnings, 0);
     }
 }

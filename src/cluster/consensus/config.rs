@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use ratelimit_core::types::Backoff;
+
 /// Tuning parameters of [`super::Consensus`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ConsensusConfig {
@@ -90,10 +92,7 @@ impl Default for ConsensusConfig {
 impl ConsensusConfig {
     /// The backoff after `failures` consecutive failures.
     pub(super) fn backoff(&self, failures: u8) -> Duration {
-        let factor = 2u32.saturating_pow(u32::from(failures.saturating_sub(1)));
-        self.min_backoff
-            .saturating_mul(factor)
-            .min(self.max_backoff)
+        Backoff::new(self.min_backoff, self.max_backoff).delay_after(failures.into())
     }
 
     /// The extra time that messages about `slots` slots need, compared with one batch.
