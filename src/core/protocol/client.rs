@@ -11,7 +11,8 @@ use super::bounded;
 use super::error::WireError;
 use super::listing::{Cursor, ListEntry, ListRequest};
 use super::routes::ReplicaRoutes;
-use crate::policy::{KeyOverride, LimitKind, OverrideEntry, OverrideLayer, RawLimit};
+pub use super::usage::WireUsage;
+use crate::policy::{KeyOverride, OverrideEntry, OverrideLayer, RawLimit};
 use crate::types::{Decision, Grant, RefundTag, SlotTime, Source};
 
 /// The maximum number of checks in one request.
@@ -514,21 +515,6 @@ pub struct EarlyDecision {
     /// The check's position in the request.
     pub index: u32,
     pub result: Result<WireDecision, WireError>,
-}
-
-/// How much of one limit a key has used.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WireUsage {
-    pub limit: u64,
-    pub window_ms: u64,
-    /// Exceeds `limit` if that was lowered, or a reservation was settled above its estimate.
-    pub used: u64,
-    pub remaining: u64,
-    /// The time until the whole limit is available again.
-    pub reset_after_ms: u64,
-    /// `type` in the HTTP API.
-    #[serde(rename = "type")]
-    pub kind: LimitKind,
 }
 
 impl ResponseBody {

@@ -8,8 +8,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 
 use super::bounded;
-use super::client::WireUsage;
 use super::error::WireError;
+use super::usage::WireUsage;
 use crate::policy::{LimitKind, MAX_LIMITS, MAX_POLICY_NAME_BYTES, OverrideEntry, OverrideLayer};
 use crate::types::{Slot, SlotSet, StateId};
 

@@ -29,6 +29,7 @@ pub mod replicas;
 pub mod replication;
 pub mod routes;
 pub mod snapshot;
+mod usage;
 pub mod vitals;
 
 #[cfg(test)]

@@ -25,7 +25,7 @@ use std::cmp::Reverse;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::placement::PlacementNode;
+use super::node::PlacementNode;
 use crate::types::NodeId;
 
 /// The number of copysets of each owner.

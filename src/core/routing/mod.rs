@@ -7,6 +7,7 @@
 
 mod copysets;
 mod key_hash;
+mod node;
 pub mod placement;
 mod ring;
 pub mod slot_map;

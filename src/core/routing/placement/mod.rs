@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::copysets::{self, ROUNDS};
+pub use super::node::PlacementNode;
 use super::ring;
 use crate::types::{NodeId, Replicas};
 
@@ -15,18 +16,6 @@ pub const MIN_NODES_FOR_REPLICATION: usize = 3;
 
 /// The most nodes that hold replicas of one owner's slots, while all nodes are available.
 pub const MAX_PARTNERS: usize = 2 * ROUNDS;
-
-/// A node that slots can be placed on.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PlacementNode {
-    pub node: NodeId,
-    /// Its relative share of the slots.
-    pub weight: u32,
-    /// Its failure domain. A node with an empty zone counts as a zone of its own.
-    pub zone: String,
-    /// It is stopping or down, but may return. It keeps its replicas but should own no slots.
-    pub unavailable: bool,
-}
 
 /// The replication factor that a cluster of `nodes` actually uses when `wanted` is configured.
 ///

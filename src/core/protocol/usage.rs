@@ -1,0 +1,20 @@
+//! A key's usage, as responses and listings report it.
+
+use serde::{Deserialize, Serialize};
+
+use crate::policy::LimitKind;
+
+/// How much of one limit a key has used.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WireUsage {
+    pub limit: u64,
+    pub window_ms: u64,
+    /// Exceeds `limit` if that was lowered, or a reservation was settled above its estimate.
+    pub used: u64,
+    pub remaining: u64,
+    /// The time until the whole limit is available again.
+    pub reset_after_ms: u64,
+    /// `type` in the HTTP API.
+    #[serde(rename = "type")]
+    pub kind: LimitKind,
+}
