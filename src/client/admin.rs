@@ -10,7 +10,7 @@ use ratelimit_core::protocol::admin::{
     KeyOwner, NodeActivity, NodeCommand, NodeStatus, PolicySummary, PolicyVersion, RingStatus,
 };
 use ratelimit_core::protocol::backup::{BackupHeader, BackupPage, BackupPageRequest};
-use ratelimit_core::protocol::client::PolicyKey;
+use ratelimit_core::protocol::call::{self, AdminCall};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame;
 use ratelimit_core::protocol::frame::{
@@ -68,7 +68,8 @@ impl Admin {
 
     /// Returns the counts of `key` under `policy`.
     pub async fn inspect(&self, policy: &str, key: &str) -> Result<KeyInspection, Error> {
-        self.inspect_target(Check::new(policy, key).target()?).await
+        let target = Check::new(policy, key).target()?;
+        self.call(call::admin::inspect(target)).await
     }
 
     /// Returns the counts of `key` under an inline policy, as `limits` would see them. `policy` is
@@ -80,55 +81,34 @@ impl Admin {
         limits: impl Into<Limits>,
     ) -> Result<KeyInspection, Error> {
         let check = Check::new(policy, key).limits(limits);
-        self.inspect_target(check.operator_target()?).await
-    }
-
-    async fn inspect_target(&self, target: PolicyKey<'_>) -> Result<KeyInspection, Error> {
-        match self.call(&AdminRequest::Inspect(target)).await? {
-            AdminResponse::KeyInspection(inspection) => Ok(inspection),
-            _ => Err(Error::UnexpectedResponse),
-        }
+        let target = check.operator_target()?;
+        self.call(call::admin::inspect(target)).await
     }
 
     /// Lists the node's configured policies by name.
     pub async fn policies(&self) -> Result<Vec<PolicySummary>, Error> {
-        match self.call(&AdminRequest::Policies).await? {
-            AdminResponse::Policies(policies) => Ok(policies),
-            _ => Err(Error::UnexpectedResponse),
-        }
+        self.call(call::admin::policies()).await
     }
 
     /// Returns the node's status and counters.
     pub async fn status(&self) -> Result<NodeStatus, Error> {
-        match self.call(&AdminRequest::NodeStatus).await? {
-            AdminResponse::NodeStatus(status) => Ok(*status),
-            _ => Err(Error::UnexpectedResponse),
-        }
+        self.call(call::admin::node_status()).await
     }
 
     /// Returns what the node has measured about its CPU, its disk and its network. A node whose
     /// release supports only cluster version 1 refuses this.
     pub async fn vitals(&self) -> Result<NodeVitals, Error> {
-        match self.call(&AdminRequest::Vitals).await? {
-            AdminResponse::Vitals(vitals) => Ok(vitals),
-            _ => Err(Error::UnexpectedResponse),
-        }
+        self.call(call::admin::vitals()).await
     }
 
     /// Returns the most frequently checked of the keys that the node owns.
     pub async fn hot_keys(&self) -> Result<HotKeys, Error> {
-        match self.call(&AdminRequest::Hot).await? {
-            AdminResponse::Hot(keys) => Ok(*keys),
-            _ => Err(Error::UnexpectedResponse),
-        }
+        self.call(call::admin::hot_keys()).await
     }
 
     /// Returns the node's recent traffic, with at most `max_samples` samples.
     pub async fn activity(&self, max_samples: u16) -> Result<NodeActivity, Error> {
-        match self.call(&AdminRequest::Activity { max_samples }).await? {
-            AdminResponse::Activity(activity) => Ok(*activity),
-            _ => Err(Error::UnexpectedResponse),
-        }
+        self.call(call::admin::activity(max_samples)).await
     }
 
     /// Creates a cluster from the nodes in this node's join list, unless there already is one.
@@ -142,19 +122,13 @@ impl Admin {
 
     #[doc(hidden)]
     pub async fn init_step(&self, step: InitStep<'_>) -> Result<InitOutcome, Error> {
-        match self.call(&AdminRequest::Init(step)).await? {
-            AdminResponse::Init(outcome) => Ok(outcome),
-            _ => Err(Error::UnexpectedResponse),
-        }
+        self.call(call::admin::init(step)).await
     }
 
     /// Begins a backup, for `ratelimitctl`.
     #[doc(hidden)]
     pub async fn backup_header(&self) -> Result<BackupHeader, Error> {
-        match self.call(&AdminRequest::BackupHeader).await? {
-            AdminResponse::BackupHeader(header) => Ok(header),
-            _ => Err(Error::UnexpectedResponse),
-        }
+        self.call(call::admin::backup_header()).await
     }
 
     /// Reads some of the requested slots that the node serves, for `ratelimitctl`.
@@ -164,38 +138,24 @@ impl Admin {
         request: BackupPageRequest,
         timeout: Duration,
     ) -> Result<BackupPage, Error> {
-        match self
-            .call_within(timeout, &AdminRequest::BackupPage(request))
-            .await?
-        {
-            AdminResponse::BackupPage(page) => Ok(page),
-            _ => Err(Error::UnexpectedResponse),
-        }
+        self.call_within(timeout, call::admin::backup_page(request))
+            .await
     }
 
     /// Returns the node's view of the cluster.
     pub async fn ring(&self) -> Result<RingStatus, Error> {
-        match self.call(&AdminRequest::RingStatus).await? {
-            AdminResponse::RingStatus(ring) => Ok(*ring),
-            _ => Err(Error::UnexpectedResponse),
-        }
+        self.call(call::admin::ring_status()).await
     }
 
     /// Returns the owner of `key` according to the node.
     pub async fn owner(&self, key: &str) -> Result<KeyOwner, Error> {
         validate_key(key)?;
-        match self.call(&AdminRequest::KeyOwner(key)).await? {
-            AdminResponse::KeyOwner(owner) => Ok(owner),
-            _ => Err(Error::UnexpectedResponse),
-        }
+        self.call(call::admin::key_owner(key)).await
     }
 
     /// Returns the node's state for a slot, numbered from 0 to 4095.
     pub async fn slot(&self, slot: u16) -> Result<SlotView, Error> {
-        match self.call(&AdminRequest::Slot(slot)).await? {
-            AdminResponse::Slot(view) => Ok(*view),
-            _ => Err(Error::UnexpectedResponse),
-        }
+        self.call(call::admin::slot(slot)).await
     }
 
     /// Submits a cluster command. It returns once the node has accepted the command; use
@@ -216,18 +176,12 @@ impl Admin {
     /// in the cluster's current state. Commands are idempotent, so it is safe to retry after any
     /// error.
     pub async fn node_command(&self, command: NodeCommand) -> Result<(), Error> {
-        match self.call(&AdminRequest::Node(command)).await? {
-            AdminResponse::Done => Ok(()),
-            _ => Err(Error::UnexpectedResponse),
-        }
+        self.call(call::admin::node_command(command)).await
     }
 
     /// Returns the node's active policy set as `limits.toml` text.
     pub async fn policy_file(&self) -> Result<ActivePolicies, Error> {
-        match self.call(&AdminRequest::ActivePolicies).await? {
-            AdminResponse::ActivePolicies(policies) => Ok(policies),
-            _ => Err(Error::UnexpectedResponse),
-        }
+        self.call(call::admin::active_policies()).await
     }
 
     /// Activates the policies of a `limits.toml` of at most 1 MiB on the whole cluster. It returns
@@ -243,10 +197,7 @@ impl Admin {
     /// After an error for which [`Error::may_have_counted`] holds, the outcome is unknown: either
     /// all nodes activate the policies, or none does.
     pub async fn apply_policies(&self, text: &str) -> Result<ActivePolicies, Error> {
-        match self.call(&AdminRequest::PolicyApply(text)).await? {
-            AdminResponse::Applied { active, .. } => Ok(active),
-            _ => Err(Error::UnexpectedResponse),
-        }
+        self.call(call::admin::apply_policies(text)).await
     }
 
     /// Like [`Admin::apply_policies`], but only if `expected` is still the active set, so that a
@@ -259,28 +210,20 @@ impl Admin {
         expected: &ActivePolicies,
         text: &str,
     ) -> Result<ActivePolicies, Error> {
-        let request = AdminRequest::PolicyReplace(vec![(expected.version, expected.hash)], text);
-        match self.call(&request).await? {
-            AdminResponse::Applied { active, .. } => Ok(active),
-            _ => Err(Error::UnexpectedResponse),
-        }
+        let expected = vec![(expected.version, expected.hash)];
+        self.call(call::admin::replace_policies(expected, text))
+            .await
     }
 
     /// Lists the last 20 versions of the policies that the node knows of, newest first.
     pub async fn policy_history(&self) -> Result<Vec<PolicyVersion>, Error> {
-        match self.call(&AdminRequest::PolicyHistory).await? {
-            AdminResponse::PolicyHistory(versions) => Ok(versions),
-            _ => Err(Error::UnexpectedResponse),
-        }
+        self.call(call::admin::policy_history()).await
     }
 
     /// Returns a version of the policies as `limits.toml` text, or `None` if the cluster does not
     /// keep it. To roll back, pass the text to [`Admin::replace_policies`].
     pub async fn policy_text(&self, version: u64) -> Result<Option<String>, Error> {
-        match self.call(&AdminRequest::PolicyText(version)).await? {
-            AdminResponse::PolicyText(text) => Ok(text),
-            _ => Err(Error::UnexpectedResponse),
-        }
+        self.call(call::admin::policy_text(version)).await
     }
 
     /// Closes the connection, and returns once the node has been notified.
@@ -295,12 +238,17 @@ impl Admin {
         self.session.connection.quic.stats().udp_rx.datagrams
     }
 
-    /// Sends a request, and converts an error response into `Err`.
-    async fn call(&self, request: &AdminRequest<'_>) -> Result<AdminResponse, Error> {
-        self.call_within(self.timeout, request).await
+    async fn call<T>(&self, call: AdminCall<'_, T>) -> Result<T, Error> {
+        self.call_within(self.timeout, call).await
     }
 
-    async fn call_within(
+    async fn call_within<T>(&self, timeout: Duration, call: AdminCall<'_, T>) -> Result<T, Error> {
+        let response = self.exchange(timeout, call.request()).await?;
+        Ok(call.result(response)?)
+    }
+
+    /// Sends a request, and decodes its response.
+    async fn exchange(
         &self,
         timeout: Duration,
         request: &AdminRequest<'_>,
@@ -325,11 +273,8 @@ impl Admin {
         let mut frames = FrameBuffer::with_max(MAX_ADMIN_RESPONSE_BYTES);
         frames.push(&bytes);
         let body = frames.take().ok().flatten();
-        match body.and_then(|body| frame::decode(body).ok()) {
-            Some(AdminResponse::Failed(error)) => Err(error.into()),
-            Some(response) => Ok(response),
-            None => Err(Error::UnexpectedResponse),
-        }
+        let response = body.and_then(|body| frame::decode(body).ok());
+        response.ok_or(Error::UnexpectedResponse)
     }
 
     async fn round_trip(

@@ -9,6 +9,7 @@ use futures_util::FutureExt;
 use futures_util::future::join_all;
 use ratelimit_core::api::{Check, DenialHints, Error, coop_yield};
 use ratelimit_core::protocol::batch::CheckKind;
+use ratelimit_core::protocol::call;
 use ratelimit_core::protocol::client::{
     CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WaitRequest, WireDecision,
 };
@@ -17,7 +18,7 @@ use tokio::sync::oneshot;
 
 use super::conn::{
     AttemptResult, CallFailure, EncodedChecks, EncodedRequest, MAX_CHECK_BYTES, Payload,
-    PendingResponse, Reply, encode_check,
+    PendingResponse, Reply, check_results, encode_check,
 };
 use super::denial_cache::{DenialCache, DenialId};
 use super::lease::{LeaseHolder, LeaseStep, LeaseTable, Revocation};
@@ -203,32 +204,25 @@ impl CallDriver {
                 key: &key,
             };
             let route = driver.route(&target());
-            let request = RequestBody::Lease {
-                check: CheckRequest {
-                    target: target(),
-                    cost,
-                },
-                want: holder.want(),
-            };
+            let check = CheckRequest::named(&policy, &key, cost);
+            let call = call::key::lease(check, holder.want());
             let class = check_class(options);
             let slot = route.map(|route| route.slot);
             let elapsed = driver.now().saturating_sub(started_at);
             let timeout = options.timeout.saturating_sub(elapsed);
             let remaining = CallOptions { timeout, ..options };
-            let response = driver.command(class, slot, &request, remaining).await;
-            let Ok(ResponseBody::Leased {
-                decision,
-                extra,
-                valid_for_ms,
-            }) = response
-            else {
-                _ = sender.send(Err(response.err().unwrap_or(Error::UnexpectedResponse)));
-                return;
+            let response = driver.command(class, slot, call.request(), remaining).await;
+            let leased = match response.and_then(|response| Ok(call.result(response)?)) {
+                Ok(leased) => leased,
+                Err(error) => {
+                    _ = sender.send(Err(error));
+                    return;
+                }
             };
 
             let id = cacheable_id(route, false);
-            let decision = driver.record_decision(id, cost, started_at, decision);
-            let expires_at = holder.activate(decision, extra, valid_for_ms);
+            let decision = driver.record_decision(id, cost, started_at, leased.decision);
+            let expires_at = holder.activate(decision, leased.extra, leased.valid_for_ms);
             _ = sender.send(Ok(decision));
 
             // This timer only prompts the refund. Every local check reads the lease clock.
@@ -398,10 +392,7 @@ impl CallDriver {
         {
             self.reporter.report_failed_cleanup(error);
         }
-        match reply? {
-            Reply::Body(body) => Ok(body),
-            Reply::Decision(_) => Err(Error::UnexpectedResponse),
-        }
+        reply.map(Reply::into_body)
     }
 
     /// Enqueues a request until it succeeds or `retry` gives up.
@@ -588,16 +579,12 @@ impl CallDriver {
                 Some(enqueued) => outcome_of(enqueued).await,
                 None => Err(CallFailure::TimedOut { sent: false }),
             };
-            match outcome {
-                Ok(Reply::Body(ResponseBody::Decisions(results))) if results.len() == count => {
+            match outcome.and_then(|reply| check_results(reply.into_body(), count)) {
+                Ok(results) => {
                     let results = results.into_iter();
                     outcomes.extend(results.map(|result| result.map_err(CallFailure::Refused)));
                 }
-                other => {
-                    let unexpected = CallFailure::Fatal(Error::UnexpectedResponse);
-                    let failure = other.err().unwrap_or(unexpected);
-                    outcomes.extend(std::iter::repeat_n(Err(failure), count));
-                }
+                Err(failure) => outcomes.extend(std::iter::repeat_n(Err(failure), count)),
             }
         }
         entries.into_iter().zip(outcomes)
@@ -642,9 +629,7 @@ async fn outcome_of(enqueued: Result<PendingResponse, Error>) -> AttemptResult {
 
 /// Treats an error in place of a waiter's decision as a failure of its request.
 fn waiter_response(reply: Reply) -> Result<ResponseBody, CallFailure> {
-    let Reply::Body(response) = reply else {
-        return Err(CallFailure::Fatal(Error::UnexpectedResponse));
-    };
+    let response = reply.into_body();
     if let ResponseBody::Decisions(results) = &response
         && let [Err(error)] = results.as_slice()
     {

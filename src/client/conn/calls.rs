@@ -29,6 +29,28 @@ pub(crate) enum Reply {
     Body(ResponseBody),
 }
 
+impl Reply {
+    /// Returns the response as the node would send it to this caller alone.
+    pub(crate) fn into_body(self) -> ResponseBody {
+        match self {
+            Self::Decision(decision) => ResponseBody::Decisions(vec![Ok(decision)]),
+            Self::Body(body) => body,
+        }
+    }
+}
+
+/// Returns the results in the response to a request of `count` checks.
+pub(crate) fn check_results(
+    response: ResponseBody,
+    count: usize,
+) -> Result<Vec<Result<WireDecision, WireError>>, CallFailure> {
+    match response {
+        ResponseBody::Decisions(results) if results.len() == count => Ok(results),
+        ResponseBody::Failed(error) => Err(CallFailure::Refused(error)),
+        _ => Err(CallFailure::Fatal(Error::UnexpectedResponse)),
+    }
+}
+
 /// The reason why one attempt failed, in the detail needed to decide on a retry.
 #[derive(Debug, Clone)]
 pub(crate) enum CallFailure {

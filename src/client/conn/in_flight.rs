@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::task::Waker;
 use std::time::Duration;
 
-use ratelimit_core::api::Error;
 use ratelimit_core::protocol::client::{EarlyDecision, ResponseBody};
 
-use super::calls::{CallFailure, CallId, CallSlab, Reply};
+use super::calls::{CallFailure, CallId, CallSlab, Reply, check_results};
 
 /// The minimum time for which an unanswered request is remembered, even if its callers time out
 /// sooner. The liveness probe only runs while a request is outstanding, and needs one second.
@@ -48,23 +47,19 @@ impl SentRequest {
             (Recipients::Single(id) | Recipients::Waiter(id), body) => {
                 complete(id, Ok(Reply::Body(body)));
             }
-            (Recipients::PerCheck(ids), ResponseBody::Decisions(results))
-                if ids.len() == results.len() =>
-            {
-                for (id, result) in ids.into_iter().zip(results) {
-                    let outcome = result.map(Reply::Decision).map_err(CallFailure::Refused);
-                    complete(id, outcome);
+            (Recipients::PerCheck(ids), body) => match check_results(body, ids.len()) {
+                Ok(results) => {
+                    for (id, result) in ids.into_iter().zip(results) {
+                        let outcome = result.map(Reply::Decision).map_err(CallFailure::Refused);
+                        complete(id, outcome);
+                    }
                 }
-            }
-            (Recipients::PerCheck(ids), body) => {
-                let failure = match body {
-                    ResponseBody::Failed(error) => CallFailure::Refused(error),
-                    _ => CallFailure::Fatal(Error::UnexpectedResponse),
-                };
-                for id in ids {
-                    complete(id, Err(failure.clone()));
+                Err(failure) => {
+                    for id in ids {
+                        complete(id, Err(failure.clone()));
+                    }
                 }
-            }
+            },
         }
     }
 }

@@ -21,7 +21,7 @@ mod request;
 mod send_queue;
 mod stream;
 
-pub(crate) use calls::{AttemptResult, CallFailure, Reply};
+pub(crate) use calls::{AttemptResult, CallFailure, Reply, check_results};
 pub(crate) use dial::{Dialer, EstablishedSession, NodeConnection};
 pub use dial::{Endpoint, Handshake};
 pub(crate) use managed::{Connector, MAX_RECONNECT_DELAY, ManagedConnection};

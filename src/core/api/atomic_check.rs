@@ -25,15 +25,15 @@ use futures_util::future::{FutureExt, join, join_all, select};
 use siphasher::sip::SipHasher13;
 
 use super::Stopwatch;
-use super::backend::{BackendError, FinishOnDrop, SharedBackend, cleanup_backend};
+use super::backend::{BackendError, FinishOnDrop, SharedBackend, cleanup_backend, send};
 use super::handle::ReservationHandle;
 use super::hints::DenialHints;
 use super::outcome::AtomicOutcome;
 use super::target::OwnedTarget;
 use crate::protocol::batch::CheckKind;
+use crate::protocol::call;
 use crate::protocol::client::{
-    CheckRequest, PolicyKey, Receipt, RequestBody, ReservationTerms, ResponseBody, WaitRequest,
-    WireDecision,
+    CheckRequest, PolicyKey, Receipt, RequestBody, ReservationTerms, ResponseBody, WireDecision,
 };
 use crate::protocol::error::WireError;
 use crate::types::Grant;
@@ -325,26 +325,8 @@ impl<E: BackendError> AtomicCall<E> {
         let request = part
             .reservation
             .expect("a call only checks or only reserves");
-        let body = match max_wait {
-            Some(max_wait) => {
-                RequestBody::Wait(WaitRequest::new(part.request(), Some(request), max_wait))
-            }
-            None => RequestBody::Reserve {
-                check: part.request(),
-                ttl_ms: request.ttl_ms,
-                id: request.id,
-                idempotency_key: request.idempotency_key,
-            },
-        };
-
-        let result = match self.backend.execute(&body, timeout).await {
-            Ok(ResponseBody::Reserved {
-                decision,
-                reservation,
-            }) => Ok((decision, reservation)),
-            Ok(_) => Err(E::UNEXPECTED_RESPONSE),
-            Err(error) => Err(error),
-        };
+        let call = call::key::reserve(part.request(), request, max_wait);
+        let result = send(&*self.backend, call, timeout).await;
 
         part.counted = match &result {
             Ok((_, None)) => Counted::No,

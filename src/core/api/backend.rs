@@ -13,6 +13,7 @@ use super::call_outcome::Outcome;
 use super::error::Error;
 use super::hints::DenialHints;
 use crate::protocol::batch::CheckKind;
+use crate::protocol::call::{CallError, ClientCall};
 use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision};
 use crate::protocol::error::WireError;
 
@@ -78,28 +79,33 @@ pub trait KeyBackend<E>: Send + Sync + 'static {
 
 pub(crate) type SharedBackend<E> = Arc<dyn KeyBackend<E>>;
 
+/// Has `backend` [execute](KeyBackend::execute) a call, and returns its result.
+pub(super) async fn send<T, E: BackendError>(
+    backend: &dyn KeyBackend<E>,
+    call: ClientCall<'_, T>,
+    timeout: Duration,
+) -> Result<T, E> {
+    let response = backend.execute(call.request(), timeout).await?;
+    Ok(call.result(response)?)
+}
+
 /// See [`KeyBackend::for_cleanup`].
 pub(super) fn cleanup_backend<E: BackendError>(backend: &SharedBackend<E>) -> SharedBackend<E> {
     backend.for_cleanup().unwrap_or_else(|| Arc::clone(backend))
 }
 
 /// The error type of a [`KeyBackend`].
-pub trait BackendError: Clone + From<WireError> + Into<Error> + Send + Sync + 'static {
-    /// The error for a response that does not match its request.
-    const UNEXPECTED_RESPONSE: Self;
-
+pub trait BackendError:
+    Clone + From<WireError> + From<CallError> + Into<Error> + Send + Sync + 'static
+{
     fn to_error(&self) -> Error {
         self.clone().into()
     }
 }
 
-impl BackendError for Error {
-    const UNEXPECTED_RESPONSE: Self = Self::UnexpectedResponse;
-}
+impl BackendError for Error {}
 
-impl BackendError for WireError {
-    const UNEXPECTED_RESPONSE: Self = Self::ResponseLost;
-}
+impl BackendError for WireError {}
 
 /// Runs a task in the caller's own task, and moves it to the background only if it is dropped
 /// unfinished.

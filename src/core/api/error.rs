@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::api::{CERT_EXPIRED_HINT, CertError};
+use crate::protocol::call::CallError;
 use crate::protocol::error::{QueueScope, WireError};
 use crate::types::KeyError;
 
@@ -173,6 +174,15 @@ impl Error {
         match self {
             Self::Refused(error) => Some(error),
             _ => None,
+        }
+    }
+}
+
+impl From<CallError> for Error {
+    fn from(error: CallError) -> Self {
+        match error {
+            CallError::Failed(error) => error.into(),
+            CallError::UnexpectedResponse => Self::UnexpectedResponse,
         }
     }
 }

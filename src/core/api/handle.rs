@@ -9,9 +9,10 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
-use super::backend::{BackendError, KeyBackend};
+use super::backend::{BackendError, KeyBackend, send};
 use super::target::OwnedTarget;
-use crate::protocol::client::{PolicyKey, RequestBody, ResponseBody};
+use crate::protocol::call::{self, ClientCall};
+use crate::protocol::client::PolicyKey;
 use crate::protocol::error::WireError;
 
 /// Everything that is needed to close a reservation, from any node or client.
@@ -63,12 +64,10 @@ impl ReservationHandle {
         timeout: Duration,
     ) -> Result<(), E> {
         self.validate_costs(costs)?;
-        let requests = self.requests(|part, target, reservation| RequestBody::Settle {
-            target,
-            reservation,
-            actual: self.cost_of_part(part, costs),
+        let calls = self.calls(|part, target, reservation| {
+            call::key::settle(target, reservation, self.cost_of_part(part, costs))
         });
-        execute_all(backend, &requests, timeout).await.closed()
+        execute_all(backend, calls, timeout).await.closed()
     }
 
     /// Adds up the costs of the checks that were merged into `part`.
@@ -86,11 +85,8 @@ impl ReservationHandle {
         backend: &dyn KeyBackend<E>,
         timeout: Duration,
     ) -> Result<(), E> {
-        let requests = self.requests(|_, target, reservation| RequestBody::Cancel {
-            target,
-            reservation,
-        });
-        execute_all(backend, &requests, timeout).await.closed()
+        let calls = self.calls(|_, target, id| call::key::cancel(target, id));
+        execute_all(backend, calls, timeout).await.closed()
     }
 
     /// Restarts the time to live.
@@ -99,18 +95,15 @@ impl ReservationHandle {
         backend: &dyn KeyBackend<E>,
         timeout: Duration,
     ) -> Result<(), E> {
-        let requests = self.requests(|_, target, reservation| RequestBody::Renew {
-            target,
-            reservation,
-        });
-        execute_all(backend, &requests, timeout).await.renewed()
+        let calls = self.calls(|_, target, id| call::key::renew(target, id));
+        execute_all(backend, calls, timeout).await.renewed()
     }
 
-    /// Builds a request for each counted part, from its index, its target and its id.
-    fn requests<'a>(
+    /// Builds a call for each counted part, from its index, its target and its id.
+    fn calls<'a>(
         &'a self,
-        build: impl Fn(usize, PolicyKey<'a>, u64) -> RequestBody<'a>,
-    ) -> Vec<RequestBody<'a>> {
+        build: impl Fn(usize, PolicyKey<'a>, u64) -> ClientCall<'a, ()>,
+    ) -> Vec<ClientCall<'a, ()>> {
         self.parts
             .iter()
             .enumerate()
@@ -157,12 +150,12 @@ impl<E: BackendError> PartResponses<E> {
 
 async fn execute_all<E: BackendError>(
     backend: &dyn KeyBackend<E>,
-    requests: &[RequestBody<'_>],
+    calls: Vec<ClientCall<'_, ()>>,
     timeout: Duration,
 ) -> PartResponses<E> {
-    let calls: Vec<_> = requests
-        .iter()
-        .map(|request| backend.execute(request, timeout))
+    let pending: Vec<_> = calls
+        .into_iter()
+        .map(|call| send(backend, call, timeout))
         .collect();
     let mut responses = PartResponses {
         any_done: false,
@@ -170,14 +163,10 @@ async fn execute_all<E: BackendError>(
         error: None,
     };
 
-    for response in join_all(calls).await {
-        let error = match response {
-            Ok(ResponseBody::Done) => {
-                responses.any_done = true;
-                continue;
-            }
-            Ok(_) => E::UNEXPECTED_RESPONSE,
-            Err(error) => error,
+    for response in join_all(pending).await {
+        let Err(error) = response else {
+            responses.any_done = true;
+            continue;
         };
         let classified = error.to_error();
         if classified.refusal() == Some(&WireError::UnknownReservation) {

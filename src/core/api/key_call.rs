@@ -4,12 +4,12 @@ use std::fmt;
 use std::time::Duration;
 
 use super::BoxFuture;
-use super::backend::KeyBackend;
+use super::backend::{KeyBackend, send};
 use super::check::Check;
 use super::error::Error;
 use super::usage::{Usage, read_usage};
 use crate::policy::Limits;
-use crate::protocol::client::{RequestBody, ResponseBody};
+use crate::protocol::call;
 use crate::types::Grant;
 
 type Operation<'a, T> =
@@ -49,12 +49,7 @@ impl<'a> KeyCall<'a, u64> {
             check,
             operation: Box::new(move |check| {
                 Box::pin(async move {
-                    let request = RequestBody::refund(check.target()?, grant);
-                    match backend.execute(&request, timeout).await? {
-                        ResponseBody::Refunded { permits } => Ok(permits),
-                        ResponseBody::RefundIgnored => Ok(0),
-                        _ => Err(Error::UnexpectedResponse),
-                    }
+                    send(backend, call::key::refund(check.target()?, grant), timeout).await
                 })
             }),
         }
@@ -69,11 +64,8 @@ impl<'a> KeyCall<'a, ()> {
             operation: Box::new(move |check| {
                 Box::pin(async move {
                     let target = check.operator_target()?;
-                    let request = RequestBody::Reset { target };
-                    match backend.execute(&request, timeout).await? {
-                        ResponseBody::Refunded { .. } => Ok(()),
-                        _ => Err(Error::UnexpectedResponse),
-                    }
+                    send(backend, call::key::reset(target), timeout).await?;
+                    Ok(())
                 })
             }),
         }

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use super::backend::{BackendError, KeyBackend};
+use super::backend::{BackendError, KeyBackend, send};
 use super::error::Error;
 use super::overrides::MIN_DISK_TIMEOUT;
 use super::usage::Usage;
 use crate::policy::OverrideEntry;
-use crate::protocol::client::{RequestBody, ResponseBody};
+use crate::protocol::call::{self, CallError};
 use crate::protocol::listing::{
     Cursor, ListEntry, ListFilter, ListRequest, OverrideFilter, UsageFilter,
 };
@@ -82,13 +82,10 @@ pub async fn read_page<T, E: BackendError>(
     convert: impl Fn(ListEntry) -> Option<T>,
 ) -> Result<Page<T>, E> {
     request.filter.validate()?;
-    let request = RequestBody::List(request);
-    let ResponseBody::Page { entries, next } = backend.execute(&request, timeout).await? else {
-        return Err(E::UNEXPECTED_RESPONSE);
-    };
+    let (entries, next) = send(backend, call::key::list(request), timeout).await?;
     let entries: Option<Vec<T>> = entries.into_iter().map(convert).collect();
     Ok(Page {
-        entries: entries.ok_or(E::UNEXPECTED_RESPONSE)?,
+        entries: entries.ok_or(CallError::UnexpectedResponse)?,
         next,
     })
 }

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use super::backend::KeyBackend;
+use super::backend::{KeyBackend, send};
 use super::check::Check;
 use super::error::Error;
 use crate::policy::{KeyOverride, MAX_LIMITS, OverrideLayer};
-use crate::protocol::client::{RequestBody, ResponseBody};
+use crate::protocol::call;
 use crate::protocol::error::WireError;
 
 /// A sync or a scan can take far longer than the timeouts that suit checks, and a change that times
@@ -24,8 +24,8 @@ pub async fn set_override(
     timeout: Duration,
 ) -> Result<Option<KeyOverride>, Error> {
     let target = Check::new(policy, key).target()?;
-    let request = RequestBody::SetOverride { target, value };
-    change_layer(backend, &request, timeout).await
+    let call = call::key::set_override(target, value);
+    send(backend, call, timeout.max(MIN_DISK_TIMEOUT)).await
 }
 
 /// Lifts `layer`, or with `None` the top layer, and returns what it held.
@@ -38,20 +38,8 @@ pub async fn delete_override(
     timeout: Duration,
 ) -> Result<Option<KeyOverride>, Error> {
     let target = Check::new(policy, key).target()?;
-    let request = RequestBody::DeleteOverride { target, layer };
-    change_layer(backend, &request, timeout).await
-}
-
-async fn change_layer(
-    backend: &dyn KeyBackend<Error>,
-    request: &RequestBody<'_>,
-    timeout: Duration,
-) -> Result<Option<KeyOverride>, Error> {
-    let timeout = timeout.max(MIN_DISK_TIMEOUT);
-    match backend.execute(request, timeout).await? {
-        ResponseBody::ReplacedOverride(old) => Ok(old),
-        _ => Err(Error::UnexpectedResponse),
-    }
+    let call = call::key::delete_override(target, layer);
+    send(backend, call, timeout.max(MIN_DISK_TIMEOUT)).await
 }
 
 /// Reads `layer`, or with `None` the top layer.
@@ -64,10 +52,7 @@ pub async fn get_override(
     timeout: Duration,
 ) -> Result<Option<KeyOverride>, Error> {
     let target = Check::new(policy, key).target()?;
-    let request = RequestBody::GetOverride { target };
-    let ResponseBody::Overrides { entries } = backend.execute(&request, timeout).await? else {
-        return Err(Error::UnexpectedResponse);
-    };
+    let entries = send(backend, call::key::get_overrides(target), timeout).await?;
     let mut values = entries.into_iter().map(|entry| entry.value);
     Ok(values.find(|value| layer.is_none_or(|layer| layer == value.layer())))
 }
@@ -88,11 +73,6 @@ pub async fn set_usage(
         );
         return Err(WireError::InvalidArgument { reason }.into());
     }
-    let used = used.to_vec();
-    let request = RequestBody::SetUsage { target, used };
-    let timeout = timeout.max(MIN_DISK_TIMEOUT);
-    match backend.execute(&request, timeout).await? {
-        ResponseBody::ReplacedUsage(_) => Ok(()),
-        _ => Err(Error::UnexpectedResponse),
-    }
+    let call = call::key::set_usage(target, used.to_vec());
+    send(backend, call, timeout.max(MIN_DISK_TIMEOUT)).await
 }

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use super::backend::{BackendError, KeyBackend};
+use super::backend::{BackendError, KeyBackend, send};
 use crate::policy::LimitKind;
-use crate::protocol::client::{PolicyKey, RequestBody, ResponseBody, WireUsage};
+use crate::protocol::call;
+use crate::protocol::client::{PolicyKey, WireUsage};
 
 /// A key's usage of one limit. See `Client::usage`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -45,9 +46,5 @@ pub async fn read_usage<E: BackendError>(
     target: PolicyKey<'_>,
     timeout: Duration,
 ) -> Result<Vec<WireUsage>, E> {
-    let request = RequestBody::Usage { target };
-    match backend.execute(&request, timeout).await? {
-        ResponseBody::Usage(limits) => Ok(limits),
-        _ => Err(E::UNEXPECTED_RESPONSE),
-    }
+    send(backend, call::key::usage(target), timeout).await
 }

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use super::backend::KeyBackend;
+use super::backend::{KeyBackend, send};
 use super::check::Check;
 use super::error::Error;
 use super::overrides::MIN_DISK_TIMEOUT;
-use crate::protocol::client::{RequestBody, ResponseBody, WaitRequest, ceil_millis};
+use crate::protocol::call;
+use crate::protocol::client::ceil_millis;
 use crate::types::Decision;
 
 /// See `Client::wait`. The `timeout` comes on top of `max_wait`.
@@ -17,14 +18,9 @@ pub async fn wait(
     max_wait: Duration,
     timeout: Duration,
 ) -> Result<Decision, Error> {
-    let request = RequestBody::Wait(WaitRequest::new(check.to_request()?, None, max_wait));
-    let ResponseBody::Decisions(results) = backend.execute(&request, timeout).await? else {
-        return Err(Error::UnexpectedResponse);
-    };
-    match results.as_slice() {
-        [result] => Ok(result.clone()?.decision(check.permits())),
-        _ => Err(Error::UnexpectedResponse),
-    }
+    let call = call::key::wait(check.to_request()?, max_wait);
+    let decision = send(backend, call, timeout).await?;
+    Ok(decision.decision(check.permits()))
 }
 
 /// See `Client::pause`.
@@ -36,13 +32,8 @@ pub async fn pause(
     duration: Duration,
     timeout: Duration,
 ) -> Result<Duration, Error> {
-    let request = RequestBody::Pause {
-        target: Check::new(policy, key).target()?,
-        duration_ms: ceil_millis(duration),
-    };
-    let timeout = timeout.max(MIN_DISK_TIMEOUT);
-    match backend.execute(&request, timeout).await? {
-        ResponseBody::Paused { duration_ms } => Ok(Duration::from_millis(duration_ms)),
-        _ => Err(Error::UnexpectedResponse),
-    }
+    let target = Check::new(policy, key).target()?;
+    let call = call::key::pause(target, ceil_millis(duration));
+    let duration_ms = send(backend, call, timeout.max(MIN_DISK_TIMEOUT)).await?;
+    Ok(Duration::from_millis(duration_ms))
 }

@@ -95,6 +95,17 @@ pub enum AdminResponse {
     Vitals(NodeVitals),
 }
 
+impl AdminResponse {
+    /// Turns [`Self::Failed`] into an error.
+    pub fn into_result(self) -> Result<Self, WireError> {
+        if let Self::Failed(error) = self {
+            Err(error)
+        } else {
+            Ok(self)
+        }
+    }
+}
+
 /// The steps by which nodes with empty data directories create a cluster. The *founder* is the
 /// node at the lowest address of the join list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -9,6 +9,8 @@
 //! Each message is one [`frame`]: a length and a `postcard` body. `postcard` encodes enum variants
 //! by position, so new variants must be appended, and no message can gain a field.
 //! `tests/formats/README.md` describes how to change a format.
+//!
+//! [`call`] pairs each request with the response that answers it.
 #![warn(clippy::wildcard_enum_match_arm)]
 
 #[warn(missing_docs, reason = "part of the public API")]
@@ -16,6 +18,7 @@ pub mod admin;
 pub mod backup;
 pub mod batch;
 pub mod bounded;
+pub mod call;
 pub mod client;
 #[warn(missing_docs, reason = "part of the public API")]
 pub mod error;

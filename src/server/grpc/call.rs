@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use ratelimit_core::api::OwnedTarget;
-use ratelimit_core::protocol::client::{
-    CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody,
-};
+use ratelimit_core::protocol::call;
+use ratelimit_core::protocol::client::{CheckRequest, PolicyKey, PolicyRef};
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_core::types::{MonoTime, SlotTime};
+use ratelimit_core::types::{Grant, MonoTime, SlotTime};
 use ratelimit_engine::{CheckMode, CheckResult};
 use tonic::metadata::MetadataMap;
 use tonic::server::Grpc;
@@ -149,16 +148,11 @@ impl GrpcCheck {
         dispatcher: &Dispatcher,
         deadline: MonoTime,
     ) -> Result<u64, WireError> {
-        let refund = RequestBody::Refund {
-            target: self.target.get(),
-            at_ms: SlotTime::MAX.as_ms(),
-            cost: self.cost,
-        };
+        let oldest_permits = Grant::untagged(SlotTime::MAX, self.cost);
+        let refund = call::key::refund(self.target.get(), oldest_permits);
         let timeout = dispatcher.time_until(deadline);
-        match dispatcher.command(&refund, timeout).await {
-            ResponseBody::Refunded { permits } => Ok(permits),
-            other => Err(other.into_error().unwrap_or(WireError::Unavailable)),
-        }
+        let response = dispatcher.command(refund.request(), timeout).await;
+        Ok(refund.result(response)?)
     }
 }
 

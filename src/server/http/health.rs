@@ -13,9 +13,8 @@ use axum::response::Response;
 use http::{Method, StatusCode, Uri};
 use ratelimit_cluster::TransferStats;
 use ratelimit_cluster::audit::Actor;
-use ratelimit_core::protocol::admin::{
-    AdminRequest, AdminResponse, NodeState, NodeStatus, RingNode, RingStatus, StorageHealth,
-};
+use ratelimit_core::protocol::admin::{NodeState, NodeStatus, RingNode, RingStatus, StorageHealth};
+use ratelimit_core::protocol::call::{self, AdminCall};
 use ratelimit_core::protocol::vitals::NodeVitals;
 use ratelimit_engine::{CommitLatencies, PolicyMetrics, WaitMetrics};
 use ratelimit_transport::tls::CertExpiry;
@@ -147,40 +146,26 @@ impl StatusProbe {
         let dispatcher = self.dispatcher.clone();
         // Spawned, so that the query completes for the other callers even if this one is cancelled.
         let query = tokio::spawn(async move {
-            let status = match dispatcher
-                .backend()
-                .admin(&AdminRequest::NodeStatus, &Actor::THIS_NODE)
-                .await
-            {
-                AdminResponse::NodeStatus(status) => Some(status),
-                _ => None,
-            };
-            let ring = match dispatcher
-                .backend()
-                .admin(&AdminRequest::RingStatus, &Actor::THIS_NODE)
-                .await
-            {
-                AdminResponse::RingStatus(ring) => *ring,
-                _ => RingStatus::default(),
-            };
-            let vitals = match dispatcher
-                .backend()
-                .admin(&AdminRequest::Vitals, &Actor::THIS_NODE)
-                .await
-            {
-                AdminResponse::Vitals(vitals) => vitals,
-                _ => NodeVitals::default(),
-            };
+            let status = query_node(&dispatcher, call::admin::node_status()).await;
+            let ring = query_node(&dispatcher, call::admin::ring_status()).await;
+            let vitals = query_node(&dispatcher, call::admin::vitals()).await;
             let snapshot = Arc::new(StatusSnapshot {
-                status,
-                ring,
-                vitals,
+                status: status.map(Box::new),
+                ring: ring.unwrap_or_default(),
+                vitals: vitals.unwrap_or_default(),
             });
             *latest = CompletedQuery { sequence, snapshot };
             Arc::clone(&latest.snapshot)
         });
         timeout(QUERY_TIMEOUT, query).await.ok()?.ok()
     }
+}
+
+/// Asks this node about itself. Returns `None` if the call fails.
+pub(super) async fn query_node<T>(dispatcher: &Dispatcher, call: AdminCall<'_, T>) -> Option<T> {
+    let backend = dispatcher.backend();
+    let response = backend.admin(call.request(), &Actor::THIS_NODE).await;
+    call.result(response).ok()
 }
 
 /// Decides whether the node should receive traffic.

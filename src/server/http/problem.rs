@@ -10,6 +10,7 @@ use http::header::{
     CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE,
 };
 use ratelimit_core::api::AtomicError;
+use ratelimit_core::protocol::call::CallError;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::ceil_seconds;
 use serde::Serialize;
@@ -282,6 +283,17 @@ impl ApiError {
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         self.into_http().map(Body::from)
+    }
+}
+
+impl From<CallError> for ApiError {
+    fn from(error: CallError) -> Self {
+        match error {
+            CallError::Failed(error) => error.into(),
+            CallError::UnexpectedResponse => {
+                Problem::Internal.with_detail("unexpected response from the owner")
+            }
+        }
     }
 }
 

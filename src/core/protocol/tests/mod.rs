@@ -1,5 +1,6 @@
 //! Tests that span several protocol modules.
 
+mod calls;
 mod framing;
 mod golden;
 mod peer_limits;

@@ -9,7 +9,8 @@ use axum::routing::post;
 use http::header::ALLOW;
 use http::{Method, StatusCode};
 use ratelimit_core::policy::{MAX_LIMITS, OverrideLayer, RawLimit};
-use ratelimit_core::protocol::client::{PolicyKey, RequestBody, ResponseBody};
+use ratelimit_core::protocol::call::{self, CallError};
+use ratelimit_core::protocol::client::{PolicyKey, RequestBody};
 use ratelimit_core::protocol::error::WireError;
 
 use super::{ApiRequest, ApiResult, RestApi, policy_ref};
@@ -141,22 +142,18 @@ async fn pause(request: ApiRequest, body: Body) -> ApiResult {
     };
     let key = KeyRequest::parse(&request, path, &[Param::TimeoutMs], Caller::may_check)?;
     let PauseBody { duration_ms } = request.parse_body(body).await?;
-    let command = RequestBody::Pause {
-        target: key.target(),
-        // A negative duration gets the same error as zero.
-        duration_ms: u64::try_from(duration_ms).unwrap_or(0),
-    };
+    // A negative duration gets the same error as zero.
+    let call = call::key::pause(key.target(), u64::try_from(duration_ms).unwrap_or(0));
 
     let dispatcher = &request.api.dispatcher;
     let actor = request.actor();
-    let paused_for_ms = match dispatcher.change(&actor, &command, key.timeout).await {
-        ResponseBody::Paused { duration_ms } => duration_ms,
+    let response = dispatcher.change(&actor, call.request(), key.timeout).await;
+    let paused_for_ms = match call.result(response) {
         // The policy has no `max_pause`.
-        ResponseBody::Failed(WireError::CommandRefused { reason }) => {
+        Err(CallError::Failed(WireError::CommandRefused { reason })) => {
             return Err(Problem::Forbidden.with_detail(reason));
         }
-        ResponseBody::Failed(error) => return Err(error.into()),
-        _ => return Err(Problem::Internal.with_detail("unexpected response from the owner")),
+        result => result?,
     };
     Ok(json(StatusCode::OK, &PausedBody { paused_for_ms }).map(Body::from))
 }

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use axum::body::Body;
 use http::{Method, StatusCode};
 use ratelimit_core::policy::{KeyOverride, MAX_POLICY_NAME_BYTES};
-use ratelimit_core::protocol::client::{RequestBody, ResponseBody};
+use ratelimit_core::protocol::call;
+use ratelimit_core::protocol::client::RequestBody;
 
 use super::keys::KeyRequest;
 use super::{ApiRequest, ApiResult, RestApi};
@@ -46,14 +47,10 @@ async fn delete(request: ApiRequest) -> Result<StatusCode, ApiError> {
 /// `GET /v1/overrides/{policy}/{key}`.
 async fn get(request: ApiRequest) -> ApiResult {
     let key = parse_key(&request, PARAMS)?;
-    let command = RequestBody::GetOverride {
-        target: key.target(),
-    };
-    let response = request.api.dispatcher.command(&command, key.timeout).await;
-    let ResponseBody::Overrides { entries } = response.into_result()? else {
-        return Err(Problem::Internal.with_detail("unexpected response from the owner"));
-    };
-    let mut top_down = entries.into_iter();
+    let call = call::key::get_overrides(key.target());
+    let dispatcher = &request.api.dispatcher;
+    let response = dispatcher.command(call.request(), key.timeout).await;
+    let mut top_down = call.result(response)?.into_iter();
     let entry = match key.layer {
         Some(layer) => top_down
             .find(|entry| entry.value.layer() == layer)

@@ -8,7 +8,8 @@ use axum::response::{IntoResponse as _, Response};
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, ETAG, IF_MATCH};
 use http::{HeaderMap, Method, StatusCode};
 use ratelimit_config::{ConfigError, PolicyFile, Severity, render_policies};
-use ratelimit_core::protocol::admin::{ActivePolicies, AdminRequest, AdminResponse};
+use ratelimit_core::protocol::admin::ActivePolicies;
+use ratelimit_core::protocol::call::{self, AdminCall};
 use ratelimit_core::protocol::error::WireError;
 use serde_json::json;
 use tokio::task::spawn_blocking;
@@ -28,10 +29,8 @@ const TOML: &str = "application/toml";
 /// `GET /v1/policies`.
 async fn get(request: ApiRequest) -> ApiResult {
     request.caller.may_administer_all()?;
-    match execute(&request, &AdminRequest::ActivePolicies).await? {
-        AdminResponse::ActivePolicies(active) => Ok(policy_file(active)),
-        other => unexpected(&other),
-    }
+    let active = execute(&request, call::admin::active_policies()).await?;
+    Ok(policy_file(active))
 }
 
 /// `PUT /v1/policies`. The body may have any content type, because few clients know TOML's.
@@ -62,12 +61,11 @@ async fn put(request: ApiRequest, body: Body) -> ApiResult {
 
     // This node's copy may be out of date, so the precondition travels with the change.
     let change = match expected {
-        Some(expected) => AdminRequest::PolicyReplace(expected, text),
-        None => AdminRequest::PolicyApply(text),
+        Some(expected) => call::admin::replace_policies(expected, text),
+        None => call::admin::apply_policies(text),
     };
-    match execute(&request, &change).await {
-        Ok(AdminResponse::Applied { active, .. }) => Ok(policy_file(active)),
-        Ok(other) => unexpected(&other),
+    match execute(&request, change).await {
+        Ok(active) => Ok(policy_file(active)),
         Err(WireError::Malformed { reason }) => Ok(rejection(&reason)),
         Err(error) => Err(error.into()),
     }
@@ -76,10 +74,7 @@ async fn put(request: ApiRequest, body: Body) -> ApiResult {
 /// `GET /v1/policies/history`.
 async fn history(request: ApiRequest) -> ApiResult {
     request.caller.may_administer_all()?;
-    let history = match execute(&request, &AdminRequest::PolicyHistory).await? {
-        AdminResponse::PolicyHistory(history) => history,
-        other => unexpected(&other),
-    };
+    let history = execute(&request, call::admin::policy_history()).await?;
     let versions = history.into_iter().map(|entry| PolicyVersionBody {
         version: entry.version,
         etag: entity_tag(&entry.tag()),
@@ -102,10 +97,8 @@ async fn version(request: ApiRequest) -> ApiResult {
     };
     let version = request.path_after("/v1/policies/history/");
     let version = version.parse().map_err(|_| not_found())?;
-    let text = match execute(&request, &AdminRequest::PolicyText(version)).await? {
-        AdminResponse::PolicyText(text) => text.ok_or_else(not_found)?,
-        other => unexpected(&other),
-    };
+    let text = execute(&request, call::admin::policy_text(version)).await?;
+    let text = text.ok_or_else(not_found)?;
     let text = if is_canonical {
         to_canonical(text).await?
     } else {
@@ -127,19 +120,10 @@ async fn to_canonical(text: String) -> Result<String, ApiError> {
     })
 }
 
-async fn execute(
-    request: &ApiRequest,
-    command: &AdminRequest<'_>,
-) -> Result<AdminResponse, WireError> {
+async fn execute<T>(request: &ApiRequest, call: AdminCall<'_, T>) -> Result<T, WireError> {
     let backend = request.api.dispatcher.backend();
-    match backend.admin(command, &request.actor()).await {
-        AdminResponse::Failed(error) => Err(error),
-        response => Ok(response),
-    }
-}
-
-fn unexpected(response: &AdminResponse) -> ! {
-    unreachable!("{response:?} does not answer the request about the policy file")
+    let response = backend.admin(call.request(), &request.actor()).await;
+    Ok(call.result(response)?)
 }
 
 fn entity_tag(tag: &str) -> String {

@@ -7,14 +7,13 @@ use std::time::Duration;
 use axum::body::Body;
 use ratelimit_core::api::{OwnedTarget, WireAtomicDecision, reserve_waiting};
 use ratelimit_core::policy::Limits;
-use ratelimit_core::protocol::client::{
-    CallerId, CheckRequest, MAX_WAIT_MS, RequestBody, ResponseBody, WaitRequest, WireDecision,
-};
+use ratelimit_core::protocol::call;
+use ratelimit_core::protocol::client::{CheckRequest, MAX_WAIT_MS, WireDecision};
 use ratelimit_core::protocol::error::{QueueScope, WireError};
 
 use super::{ApiRequest, ApiResult};
 use crate::dispatch::Dispatcher;
-use crate::http::problem::{ApiError, BufferedResponse, Problem};
+use crate::http::problem::{ApiError, BufferedResponse};
 use crate::http::request::bad_request;
 use crate::http::response::{AtomicView, DecisionView, ResponseRenderer};
 use crate::per_host::QuotaPermit;
@@ -111,20 +110,10 @@ impl Waiter {
     }
 
     async fn decide(&self) -> Result<WireDecision, ApiError> {
-        let command = RequestBody::Wait(WaitRequest {
-            check: self.check_request(),
-            reservation: None,
-            wait_ms: self.wait_ms,
-            // The dispatcher fills it in.
-            caller: CallerId::default(),
-        });
-        let response = self.dispatcher.command(&command, self.timeout).await;
-        if let ResponseBody::Decisions(mut results) = response.into_result()?
-            && let Some(result) = results.pop()
-        {
-            return Ok(result?);
-        }
-        Err(Problem::Internal.with_detail("unexpected response from the owner"))
+        let max_wait = Duration::from_millis(self.wait_ms.into());
+        let call = call::key::wait(self.check_request(), max_wait);
+        let response = self.dispatcher.command(call.request(), self.timeout).await;
+        Ok(call.result(response)?)
     }
 
     fn check_request(&self) -> CheckRequest<'_> {

@@ -17,11 +17,9 @@ use futures_util::future::join_all;
 use http::header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE};
 use http::{HeaderMap, Method, StatusCode, Uri};
 use ratelimit_client::{Admin, ClientBuilder};
-use ratelimit_cluster::audit::Actor;
 use ratelimit_cluster::overview::{ClusterPoller, ClusterSnapshot, NodeReport};
-use ratelimit_core::protocol::admin::{
-    AdminRequest, AdminResponse, HotKeys, NodeActivity, PolicySummary,
-};
+use ratelimit_core::protocol::admin::{HotKeys, NodeActivity, PolicySummary};
+use ratelimit_core::protocol::call;
 use ratelimit_core::types::MonoTime;
 use ratelimit_engine::clock::mono_now;
 use tokio::join;
@@ -30,7 +28,7 @@ use tokio::time::{sleep, timeout};
 
 use self::history::{History, NodeTraffic};
 use self::view::{ClusterView, HotKeysView, PolicyDetailView};
-use super::health::StatusProbe;
+use super::health::{StatusProbe, query_node};
 use super::key_source::HeaderLookup as _;
 use super::openapi::RestOperation as _;
 use super::problem::{ApiError, Problem};
@@ -229,10 +227,9 @@ impl ClusterMonitor {
         }
 
         let fetched = join_all(fetches).await;
-        let policies = match self.admin(AdminRequest::Policies).await {
-            AdminResponse::Policies(policies) => policies,
-            _ => Vec::new(),
-        };
+        let policies = query_node(&self.dispatcher, call::admin::policies())
+            .await
+            .unwrap_or_default();
 
         let mut all_hot_keys = Vec::new();
         for (reply, (report, received_ms)) in replies.iter().zip(fetched) {
@@ -259,22 +256,9 @@ impl ClusterMonitor {
     }
 
     async fn fetch_local(&self, max_samples: u16) -> TrafficReport {
-        let hot_keys = match self.admin(AdminRequest::Hot).await {
-            AdminResponse::Hot(hot_keys) => Some(*hot_keys),
-            _ => None,
-        };
-        let activity = match self.admin(AdminRequest::Activity { max_samples }).await {
-            AdminResponse::Activity(activity) => Some(*activity),
-            _ => None,
-        };
+        let hot_keys = query_node(&self.dispatcher, call::admin::hot_keys()).await;
+        let activity = query_node(&self.dispatcher, call::admin::activity(max_samples)).await;
         TrafficReport { activity, hot_keys }
-    }
-
-    async fn admin(&self, request: AdminRequest<'static>) -> AdminResponse {
-        self.dispatcher
-            .backend()
-            .admin(&request, &Actor::THIS_NODE)
-            .await
     }
 }
 

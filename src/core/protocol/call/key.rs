@@ -1,0 +1,166 @@
+//! The calls that read and change keys. [`RequestBody`] says what each of them does.
+//!
+//! Checks and peeks are not here, because they are [encoded in batches](crate::protocol::batch).
+
+use std::time::Duration;
+
+use super::{CallError, ClientCall};
+use crate::policy::{KeyOverride, OverrideEntry, OverrideLayer};
+use crate::protocol::client::{
+    CheckRequest, PolicyKey, RequestBody, ReservationTerms, ResponseBody, WaitRequest,
+    WireDecision, WireUsage,
+};
+use crate::protocol::error::WireError;
+use crate::protocol::listing::{Cursor, ListEntry, ListRequest};
+use crate::types::Grant;
+
+/// The fields of [`ResponseBody::Leased`].
+#[derive(Debug, Clone, Copy)]
+pub struct Leased {
+    pub decision: WireDecision,
+    pub extra: u64,
+    pub valid_for_ms: u64,
+}
+
+/// With `max_wait`, the reservation waits for its turn. The result includes its id, if any permits
+/// are counted for it.
+pub fn reserve(
+    check: CheckRequest<'_>,
+    terms: ReservationTerms,
+    max_wait: Option<Duration>,
+) -> ClientCall<'_, (WireDecision, Option<u64>)> {
+    let request = match max_wait {
+        Some(max_wait) => RequestBody::Wait(WaitRequest::new(check, Some(terms), max_wait)),
+        None => RequestBody::Reserve {
+            check,
+            ttl_ms: terms.ttl_ms,
+            id: terms.id,
+            idempotency_key: terms.idempotency_key,
+        },
+    };
+    call! {
+        request,
+        ResponseBody::Reserved { decision, reservation } => (decision, reservation),
+    }
+}
+
+pub fn settle(target: PolicyKey<'_>, reservation: u64, actual: u64) -> ClientCall<'_, ()> {
+    call! {
+        RequestBody::Settle { target, reservation, actual },
+        ResponseBody::Done => (),
+    }
+}
+
+pub fn cancel(target: PolicyKey<'_>, reservation: u64) -> ClientCall<'_, ()> {
+    call! {
+        RequestBody::Cancel { target, reservation },
+        ResponseBody::Done => (),
+    }
+}
+
+pub fn renew(target: PolicyKey<'_>, reservation: u64) -> ClientCall<'_, ()> {
+    call! {
+        RequestBody::Renew { target, reservation },
+        ResponseBody::Done => (),
+    }
+}
+
+pub fn wait(check: CheckRequest<'_>, max_wait: Duration) -> ClientCall<'_, WireDecision> {
+    call! {
+        RequestBody::Wait(WaitRequest::new(check, None, max_wait)),
+        ResponseBody::Decisions(results) => only_decision(&results)?,
+    }
+}
+
+pub fn lease(check: CheckRequest<'_>, want: u64) -> ClientCall<'_, Leased> {
+    call! {
+        RequestBody::Lease { check, want },
+        ResponseBody::Leased { decision, extra, valid_for_ms } => {
+            Leased { decision, extra, valid_for_ms }
+        },
+    }
+}
+
+/// The result is the number of permits refunded.
+pub fn refund(target: PolicyKey<'_>, grant: Grant) -> ClientCall<'_, u64> {
+    call! {
+        RequestBody::refund(target, grant),
+        ResponseBody::Refunded { permits } => permits,
+        ResponseBody::RefundIgnored => 0,
+    }
+}
+
+/// The result is the number of permits that were still counted.
+pub fn reset(target: PolicyKey<'_>) -> ClientCall<'_, u64> {
+    call! {
+        RequestBody::Reset { target },
+        ResponseBody::Refunded { permits } => permits,
+    }
+}
+
+/// The result is how long this pause lasts, in milliseconds.
+pub fn pause(target: PolicyKey<'_>, duration_ms: u64) -> ClientCall<'_, u64> {
+    call! {
+        RequestBody::Pause { target, duration_ms },
+        ResponseBody::Paused { duration_ms } => duration_ms,
+    }
+}
+
+pub fn usage(target: PolicyKey<'_>) -> ClientCall<'_, Vec<WireUsage>> {
+    call! {
+        RequestBody::Usage { target },
+        ResponseBody::Usage(limits) => limits,
+    }
+}
+
+pub fn set_usage(target: PolicyKey<'_>, used: Vec<Option<u64>>) -> ClientCall<'_, ()> {
+    call! {
+        RequestBody::SetUsage { target, used },
+        ResponseBody::ReplacedUsage(_) => (),
+    }
+}
+
+/// The result lists the key's layers from the top down.
+pub fn get_overrides(target: PolicyKey<'_>) -> ClientCall<'_, Vec<OverrideEntry>> {
+    call! {
+        RequestBody::GetOverride { target },
+        ResponseBody::Overrides { entries } => entries,
+    }
+}
+
+/// The result is what the layer held before.
+pub fn set_override(
+    target: PolicyKey<'_>,
+    value: KeyOverride,
+) -> ClientCall<'_, Option<KeyOverride>> {
+    call! {
+        RequestBody::SetOverride { target, value },
+        ResponseBody::ReplacedOverride(old) => old,
+    }
+}
+
+/// The result is what the layer held before.
+pub fn delete_override(
+    target: PolicyKey<'_>,
+    layer: Option<OverrideLayer>,
+) -> ClientCall<'_, Option<KeyOverride>> {
+    call! {
+        RequestBody::DeleteOverride { target, layer },
+        ResponseBody::ReplacedOverride(old) => old,
+    }
+}
+
+/// The result is a page's entries, and the cursor of the next page.
+pub fn list(request: ListRequest) -> ClientCall<'static, (Vec<ListEntry>, Option<Cursor>)> {
+    call! {
+        RequestBody::List(request),
+        ResponseBody::Page { entries, next } => (entries, next),
+    }
+}
+
+fn only_decision(results: &[Result<WireDecision, WireError>]) -> Result<WireDecision, CallError> {
+    match results {
+        [result] => Ok(result.clone()?),
+        _ => Err(CallError::UnexpectedResponse),
+    }
+}
