@@ -79,9 +79,7 @@ impl AdminApi {
             }
             NodeCommand::Remove { node } => Some(member(node)?.state.to_string()),
             NodeCommand::Weight(_) => Some(member(ring.node)?.weight.to_string()),
-            NodeCommand::Replicas(_) if ring.replicas.wanted > 0 => {
-                Some(ring.replicas.wanted.to_string())
-            }
+            NodeCommand::Replicas(_) => Some(ring.replicas.wanted?.to_string()),
             NodeCommand::Finalize => Some(self.engine.versions().active().to_string()),
             _ => None,
         }
@@ -196,17 +194,17 @@ impl AdminApi {
             policy_file_differs: policy_file == PolicyFileState::Differs,
             policy_file_error: match policy_file {
                 PolicyFileState::Invalid(error) => {
-                    error.chars().take(MAX_FILE_ERROR_CHARS).collect()
+                    Some(error.chars().take(MAX_FILE_ERROR_CHARS).collect())
                 }
-                PolicyFileState::Same | PolicyFileState::Differs => String::new(),
+                PolicyFileState::Same | PolicyFileState::Differs => None,
             },
             not_owner: proxy.not_owner,
             hand_off_timeouts: proxy.owner_wait_timeouts,
             peers_refused: view.rejected_messages,
             freezes: view.freezes.count,
             longest_freeze_ms: u64::try_from(view.freezes.longest.as_millis()).unwrap_or(u64::MAX),
-            removed_from_cluster: view.removal_reason.clone().unwrap_or_default(),
-            replacement_blocked: view.replacement_obstacle.clone().unwrap_or_default(),
+            removed_from_cluster: view.removal_reason.clone(),
+            replacement_blocked: view.replacement_obstacle.clone(),
             replica_links: replica_links(&self.replicator.replica_lags(), &view),
             without_quorum: self.replicator.slots_without_quorum(),
             acknowledgements_refused: rejected_acks(&self.replicator.rejections()),

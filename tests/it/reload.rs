@@ -206,20 +206,22 @@ async fn an_invalid_file_at_restart_is_reported_and_the_stored_policies_are_used
     assert_eq!(check_key(&client, "user-7").await, (5, 3, true));
     let fetch_status = || async { sandbox.admin(&node).await.status().await.unwrap() };
     let status = fetch_status().await;
+    let error = status.policy_file_error.as_deref().unwrap_or_default();
     assert!(
-        status.policy_file_error.contains("fortnight") && !status.policy_file_differs,
+        error.contains("fortnight") && !status.policy_file_differs,
         "{status:?}"
     );
     log_after(&node, "policies reloaded", || {
         write(&sandbox, &policy("4/hour"));
     });
     assert_eq!(check_key(&client, "user-7").await, (4, 1, true));
-    assert_eq!(fetch_status().await.policy_file_error, "");
+    assert_eq!(fetch_status().await.policy_file_error, None);
     log_after(&node, "limits.toml:1:", || write(&sandbox, "limit"));
     assert!(
         fetch_status()
             .await
             .policy_file_error
+            .unwrap()
             .contains("limits.toml:1:")
     );
 }

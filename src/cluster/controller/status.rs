@@ -60,9 +60,9 @@ pub(crate) async fn key_owner(engine: &Engine, cluster: &ClusterHandle, key: &st
         slot: slot.number(),
         epoch: owner.map_or(0, |owner| owner.epoch.counter),
         version: owner.map_or(0, |owner| owner.version),
-        owner: owner.map_or(0, |owner| owner.node.0),
-        owner_address: address.map_or_else(String::new, |address| address.to_string()),
-        target: target_owner(&cluster.view(), slot).map_or(0, |node| node.0),
+        owner: owner.map(|owner| owner.node.0),
+        owner_address: address.map(|address| address.to_string()),
+        target: target_owner(&cluster.view(), slot).map(|node| node.0),
         replicas: local.chosen.map_or_else(Vec::new, |config| config.replicas),
         served: local.serves,
         in_sync: local.in_sync,
@@ -174,7 +174,7 @@ pub(super) fn ring_replicas(
     placement: &Placement,
 ) -> RingReplicas {
     let mut ring = RingReplicas {
-        wanted: placement.desired_replicas(),
+        wanted: Some(placement.desired_replicas()),
         possible: u8::try_from(placement.replica_count()).unwrap_or(u8::MAX),
         members: u32::try_from(placement.node_count()).unwrap_or(u32::MAX),
         ..RingReplicas::default()

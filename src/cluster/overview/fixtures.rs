@@ -88,7 +88,7 @@ pub fn replicated(count: u16) -> Vec<NodeReply> {
         let runs = ring.runs.iter();
         ring.replicas.runs = runs.map(|&(len, o, _)| (len, group_index(o))).collect();
         ring.replicas.sets = vec![group];
-        ring.replicas.wanted = 3;
+        ring.replicas.wanted = Some(3);
         ring.replicas.possible = 3;
         ring.replicas.members = count.into();
         ring.replicas.held = 2 * 4096 / u32::from(count);

@@ -151,11 +151,12 @@ impl Health {
 fn describe_healthy(cluster: &ClusterSnapshot<'_>) -> String {
     match (cluster.nodes.len(), cluster.redundancy.wanted) {
         (1, _) => "the node is healthy and all keys are available".to_owned(),
-        (nodes, 1) => format!(
+        (nodes, None) => format!("the cluster is healthy: all {nodes} nodes are up"),
+        (nodes, Some(1)) => format!(
             "the cluster is healthy, but has no redundancy: if one of its {nodes} nodes fails, \
              that node's keys are unavailable until it returns"
         ),
-        (nodes, replicas) => format!(
+        (nodes, Some(replicas)) => format!(
             "the cluster is healthy: all {nodes} nodes are up and every key has {replicas} replicas"
         ),
     }
@@ -180,8 +181,8 @@ impl StoppedSlots {
         let quarantined = status.map_or(0, |s| s.quarantined_slots);
         // A node that is too busy to list its slots still counts them.
         let unserved = match report.ring.replicas.wanted {
-            0 => idle.saturating_sub(report.ring.load.slots.into()),
-            _ => idle,
+            None => idle.saturating_sub(report.ring.load.slots.into()),
+            Some(_) => idle,
         };
         Self {
             without_quorum,
@@ -461,11 +462,11 @@ fn references(nodes: &[&NodeSummary<'_>]) -> Vec<NodeRef> {
 /// Returns why a node that responds grants nothing.
 fn node_failure(node: &NodeSummary<'_>, status: &NodeStatus) -> Option<Fault> {
     let name = node.name();
-    if !status.removed_from_cluster.is_empty() {
+    if let Some(instructions) = &status.removed_from_cluster {
         let cause = format!("{name} was removed from the cluster");
         let next_step = NextStep::RejoinNode {
             node: node.into(),
-            instructions: escape(&status.removed_from_cluster),
+            instructions: escape(instructions),
         };
         return Some(Fault::new(cause, next_step));
     }
@@ -514,7 +515,7 @@ fn node_warnings(node: &NodeSummary<'_>) -> Vec<Fault> {
     let status = report.status.as_ref();
     let has_failed = status.is_some_and(|status| node_failure(node, status).is_some());
     let is_explained = has_failed || node.bottleneck().is_some();
-    if !is_explained && (status.is_none() || report.ring.replicas.wanted == 0) {
+    if !is_explained && (status.is_none() || report.ring.replicas.wanted.is_none()) {
         let next_step = NextStep::InspectNode { node: node.into() };
         warn(format!("{name} does not report its full status"), next_step);
     }
@@ -538,7 +539,7 @@ fn node_warnings(node: &NodeSummary<'_>) -> Vec<Fault> {
         warn(format!("on {name}, {cause}"), next_step);
     }
     // The error quotes the file, which may contain keys.
-    if !status.policy_file_error.is_empty() {
+    if status.policy_file_error.is_some() {
         let next_step = NextStep::CorrectPolicyFile { node: node.into() };
         warn(format!("the policy file of {name} is invalid"), next_step);
     }
@@ -551,14 +552,15 @@ fn too_few_nodes(cluster: &ClusterSnapshot<'_>) -> Option<Fault> {
     let mut entries = cluster.reports.iter().flat_map(|report| &report.ring.nodes);
     let has_lost_nodes = entries.any(|entry| entry.state == NodeState::Removed);
     let is_cluster = cluster.nodes.len() > 1 || has_lost_nodes;
-    if !is_cluster || !cluster.unreachable.is_empty() || redundancy.possible >= redundancy.wanted {
+    let wanted = redundancy.wanted?;
+    if !is_cluster || !cluster.unreachable.is_empty() || redundancy.possible >= wanted {
         return None;
     }
 
     let is_drained = |node: &&NodeSummary<'_>| node.state == Some(NodeState::Draining);
     let drained: Vec<_> = cluster.nodes.iter().filter(is_drained).collect();
     let next_step = if drained.is_empty() {
-        let missing = u32::from(redundancy.wanted).saturating_sub(redundancy.members);
+        let missing = u32::from(wanted).saturating_sub(redundancy.members);
         let count = missing.max(1);
         NextStep::AddNodes { count }
     } else {
@@ -607,7 +609,7 @@ mod tests {
         let mut replies = replicated(nodes);
         for reply in &mut replies {
             let replicas = &mut ring_mut(reply).replicas;
-            (replicas.wanted, replicas.possible) = (wanted, 1);
+            (replicas.wanted, replicas.possible) = (Some(wanted), 1);
             replicas.sets[0].replicas.truncate(1);
             replicas.sets[0].in_sync = 1;
         }
@@ -740,7 +742,7 @@ mod tests {
         assert_eq!(steps(&health(replies.clone(), |_| {})), [WAIT_FOR_REBUILD]);
 
         let stuck = health(replies, |n| {
-            status_mut(&mut n[1]).replacement_blocked = "no quorum".into();
+            status_mut(&mut n[1]).replacement_blocked = Some("no quorum".into());
         });
         let nodes = numbered(&[3]);
         assert_eq!(steps(&stuck), [NextStep::RemoveNodes { nodes }]);
@@ -840,7 +842,7 @@ mod tests {
                  (disk full).",
             ),
             (
-                |n| status_mut(&mut n[1]).removed_from_cluster = "it was removed".into(),
+                |n| status_mut(&mut n[1]).removed_from_cluster = Some("it was removed".into()),
                 "33 % of keys are unavailable, because 10.0.0.2:7400 was removed from the cluster.",
             ),
             (
@@ -920,7 +922,7 @@ mod tests {
                  stepped by more than twice clock.max_error.",
             ),
             (
-                |n| status_mut(&mut n[0]).policy_file_error = "\"key-7\" = \"9/week\"".into(),
+                |n| status_mut(&mut n[0]).policy_file_error = Some("\"key-7\" = \"9/week\"".into()),
                 "The policy file of 10.0.0.1:7400 is invalid.",
             ),
             (
@@ -938,7 +940,7 @@ mod tests {
             (
                 |n| {
                     let replicas = &mut ring_mut(&mut n[0]).replicas;
-                    (replicas.wanted, replicas.runs) = (0, Vec::new());
+                    (replicas.wanted, replicas.runs) = (None, Vec::new());
                 },
                 "10.0.0.1:7400 does not report its full status.",
             ),

@@ -66,10 +66,11 @@ impl PollError {
     fn without_ring(error: Error, status: Option<&NodeStatus>) -> Self {
         if let Some(status) = status
             && let Some(cause) = damage_of(status)
+            && let Some(explanation) = &status.replacement_blocked
         {
             return Self::Damaged {
                 cause: cause.to_owned(),
-                explanation: status.replacement_blocked.clone(),
+                explanation: explanation.clone(),
             };
         }
         error.into()

@@ -22,8 +22,8 @@ pub(super) const TWO_COPIES: &str = "both keep every key, but grants stop while 
 /// not count, even though they may catch up soon.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Redundancy {
-    /// The configured number of replicas, or 0 if no node reported it.
-    pub wanted: u8,
+    /// The configured number of replicas, if any node has reported it.
+    pub wanted: Option<u8>,
     /// The number of replicas that the current members allow.
     pub possible: u8,
     /// Nodes that accept slots.
@@ -50,11 +50,11 @@ impl Redundancy {
         let reports: Vec<_> = replies.iter().filter_map(NodeReply::response).collect();
         let settings = || {
             let all = reports.iter().map(|report| &report.ring.replicas);
-            all.filter(|replicas| replicas.wanted > 0)
+            all.filter(|replicas| replicas.wanted.is_some())
         };
         let statuses = reports.iter().filter_map(|report| report.status.as_ref());
         let mut this = Self {
-            wanted: most_common(settings().map(|s| s.wanted)).unwrap_or(0),
+            wanted: most_common(settings().filter_map(|s| s.wanted)),
             possible: most_common(settings().map(|s| s.possible)).unwrap_or(0),
             members: most_common(settings().map(|s| s.members)).unwrap_or(0),
             slot_count: slots.slot_count(),
@@ -82,7 +82,7 @@ impl Redundancy {
             } else {
                 *this.unserved_by_owner.entry(owner).or_default() += 1;
                 // If no node has listed its slots, nothing is known about which are served.
-                if this.wanted > 0 {
+                if this.wanted.is_some() {
                     this.unserved += 1;
                 }
             }
@@ -119,7 +119,7 @@ impl Redundancy {
 
     /// Returns whether every slot would survive the loss of any one node.
     pub fn tolerates_node_loss(&self) -> bool {
-        self.wanted > 1
+        self.wanted.is_some_and(|wanted| wanted > 1)
             && self.unserved == 0
             && self.without_quorum == 0
             && self.critical_slots.is_empty()
@@ -186,9 +186,10 @@ impl Redundancy {
     }
 
     fn describe_served_slots(&self, name: impl Fn(NodeId) -> String, all_served: bool) -> String {
-        let wanted = self.wanted;
+        let Some(wanted) = self.wanted else {
+            return "no node reports its replicas".to_owned();
+        };
         match wanted {
-            0 => "no node reports its replicas".to_owned(),
             1 => format!("1 replica per slot: {NO_REDUNDANCY}"),
             _ if self.possible == 2 => {
                 format!("{wanted} replicas are configured, but only 2 nodes remain: {TWO_COPIES}")
@@ -342,7 +343,7 @@ mod tests {
     fn a_single_replica_tolerates_no_loss() {
         let single = |nodes: u16, wanted| {
             with_all(replicated(nodes), |replicas| {
-                (replicas.wanted, replicas.possible) = (wanted, 1);
+                (replicas.wanted, replicas.possible) = (Some(wanted), 1);
                 replicas.sets[0].replicas.truncate(1);
                 replicas.sets[0].in_sync = 1;
             })

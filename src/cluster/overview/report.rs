@@ -94,7 +94,7 @@ impl NodeReport {
     /// Whether the node cannot take over from the member that had its address.
     pub(super) fn is_replacement_blocked(&self) -> bool {
         let status = self.status.as_ref();
-        status.is_some_and(|status| !status.replacement_blocked.is_empty())
+        status.is_some_and(|status| status.replacement_blocked.is_some())
     }
 }
 
@@ -104,14 +104,14 @@ pub fn damaged_status(cause: String, explanation: String) -> NodeStatus {
     NodeStatus {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         storage: StorageHealth::Failed(cause),
-        replacement_blocked: explanation,
+        replacement_blocked: Some(explanation),
         ..NodeStatus::default()
     }
 }
 
 /// Returns the cause, if `status` is a [`damaged_status`].
 pub fn damage_of(status: &NodeStatus) -> Option<&str> {
-    let is_waiting = status.boot_counter == 0 && !status.replacement_blocked.is_empty();
+    let is_waiting = status.boot_counter == 0 && status.replacement_blocked.is_some();
     match &status.storage {
         StorageHealth::Failed(cause) if is_waiting => Some(cause),
         StorageHealth::Failed(_) | StorageHealth::Ok => None,

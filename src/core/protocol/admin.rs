@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::backup::{BackupHeader, BackupPage, BackupPageRequest, RestoreStep};
 use super::client::PolicyKey;
 use super::error::WireError;
+use super::none_as_default;
 use super::replicas::{ReplicaLink, RingReplicas, SlotView};
 use super::vitals::NodeVitals;
 use crate::policy::{KeyOverride, LimitKind, OverrideLayer};
@@ -343,12 +344,15 @@ pub struct KeyOwner {
     pub epoch: u64,
     /// The version of the slot's configuration.
     pub version: u64,
-    /// The owner's id, or 0 if unknown.
-    pub owner: u128,
-    /// The owner's address, or empty if unknown.
-    pub owner_address: String,
-    /// The id of the node that the ring assigns the slot to.
-    pub target: u128,
+    /// The owner's id, if known.
+    #[serde(with = "none_as_default")]
+    pub owner: Option<u128>,
+    /// The owner's address, if known.
+    #[serde(with = "none_as_default")]
+    pub owner_address: Option<String>,
+    /// The id of the node that the ring assigns the slot to, if any.
+    #[serde(with = "none_as_default")]
+    pub target: Option<u128>,
     /// The ids of the slot's replicas, including the owner.
     pub replicas: Vec<u128>,
     /// Whether the reporting node serves the slot. Only then is `in_sync` known.
@@ -679,18 +683,20 @@ pub struct NodeStatus {
     pub hand_off_timeouts: u64,
     /// Rejected peer connections and messages: unknown nodes, wrong roles and protocol violations.
     pub peers_refused: u64,
-    /// Why the node's policy file is invalid, or empty. The previous set stays active meanwhile.
-    pub policy_file_error: String,
+    /// Why the node's policy file is invalid, if it is. The previous set stays active meanwhile.
+    #[serde(with = "none_as_default")]
+    pub policy_file_error: Option<String>,
     /// Completed slot freezes for hand-offs. A slot counts each time that it is frozen.
     pub freezes: u64,
     /// The longest freeze, during which checks for the slot had to wait.
     pub longest_freeze_ms: u64,
-    /// Why the cluster has removed this node and what to do about it, or empty. A removed node
+    /// Why the cluster has removed this node and what to do about it, if it has. A removed node
     /// serves nothing.
-    pub removed_from_cluster: String,
-    /// Why the node cannot replace the member that had its address and what to do about it, or
-    /// empty.
-    pub replacement_blocked: String,
+    #[serde(with = "none_as_default")]
+    pub removed_from_cluster: Option<String>,
+    /// Why the node cannot replace the member that had its address, and what to do about it.
+    #[serde(with = "none_as_default")]
+    pub replacement_blocked: Option<String>,
     /// The replication streams to neighbours, and a broken link for any other unreachable member.
     pub replica_links: Vec<ReplicaLink>,
     /// Served slots that grant nothing because a quorum of their replicas is unreachable.

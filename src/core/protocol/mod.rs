@@ -25,6 +25,7 @@ pub mod error;
 pub mod frame;
 pub mod hello;
 pub mod listing;
+mod none_as_default;
 pub mod object;
 pub mod peer;
 #[warn(missing_docs, reason = "part of the public API")]

@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::none_as_default;
+
 /// A slot's epoch, which is also a Paxos ballot.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SlotEpoch {
@@ -74,8 +76,10 @@ pub struct ReplicaGroup {
 /// One node's view of replication in the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RingReplicas {
-    /// The configured replication factor, or 0 if not reported.
-    pub wanted: u8,
+    /// The configured replication factor. `None` if the node was too busy to report, or its disk
+    /// has stalled. The other fields then say nothing either.
+    #[serde(with = "none_as_default")]
+    pub wanted: Option<u8>,
     /// The replication factor that the current members can provide.
     pub possible: u8,
     /// The number of nodes that accept slots. A node that is down counts until the cluster gives up
@@ -135,7 +139,7 @@ mod tests {
         };
         for (possible, expected) in [(3, 1000), (1, 0)] {
             let replicas = RingReplicas {
-                wanted: 3,
+                wanted: Some(3),
                 possible,
                 sets: vec![group(0b111), group(0b001)],
                 runs: vec![(3000, 0), (1000, 1), (96, u16::MAX)],

@@ -485,7 +485,7 @@ async fn example_key(admins: &[Admin]) -> Option<(String, String)> {
         let owner = first.owner(&key).await.ok()?;
         // `served` means that the node that was asked, here the first, serves the key.
         if !owner.served || admins.len() == 1 {
-            return Some((key, owner.owner_address));
+            return Some((key, owner.owner_address?));
         }
     }
     None

@@ -257,14 +257,9 @@ fn failures(status: &NodeStatus) -> Vec<String> {
     if let StorageHealth::Failed(cause) = &status.storage {
         reasons.push(format!("storage is unavailable: {cause}"));
     }
-    if !status.replacement_blocked.is_empty() {
-        reasons.push(status.replacement_blocked.clone());
-    }
-    if !status.removed_from_cluster.is_empty() {
-        reasons.push(format!(
-            "removed from the cluster: {}",
-            status.removed_from_cluster
-        ));
+    reasons.extend(status.replacement_blocked.clone());
+    if let Some(reason) = &status.removed_from_cluster {
+        reasons.push(format!("removed from the cluster: {reason}"));
     }
     reasons
 }
@@ -315,7 +310,7 @@ fn isolated(ring: &RingStatus) -> Option<String> {
 /// While a replica is behind, losing another node may leave its slot without a quorum.
 fn out_of_sync(ring: &RingStatus) -> Option<String> {
     let replicas = &ring.replicas;
-    if replicas.wanted == 0 {
+    if replicas.wanted.is_none() {
         return Some("the node's replication status is unknown".to_owned());
     }
     let behind = replicas.behind;
@@ -396,7 +391,7 @@ mod tests {
         };
         assert!(failures(&status).is_empty());
         status.storage = StorageHealth::Failed("disk full".into());
-        status.removed_from_cluster = "removed".into();
+        status.removed_from_cluster = Some("removed".into());
         assert_eq!(failures(&status).len(), 2);
         for (state, ready) in [(Alive, true), (Draining, false), (Left, false)] {
             assert_eq!(leaving(&ring(state, &[Alive])).is_none(), ready, "{state}");
@@ -463,10 +458,11 @@ mod tests {
 
     #[test]
     fn node_is_in_sync_if_it_reports_no_slots_behind() {
-        for (wanted, behind, in_sync) in [(0, 0, false), (3, 7, false), (3, 0, true)] {
+        for (wanted, behind, in_sync) in [(None, 0, false), (Some(3), 7, false), (Some(3), 0, true)]
+        {
             let mut ring = RingStatus::default();
             (ring.replicas.wanted, ring.replicas.behind) = (wanted, behind);
-            assert_eq!(out_of_sync(&ring).is_none(), in_sync, "{wanted} {behind}");
+            assert_eq!(out_of_sync(&ring).is_none(), in_sync, "{wanted:?} {behind}");
         }
     }
 }

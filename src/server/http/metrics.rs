@@ -132,7 +132,7 @@ fn write_process(out: &mut MetricWriter<'_>, status: &NodeStatus, node: &NodeMet
 
 #[rustfmt::skip]
 fn write_checks(out: &mut MetricWriter<'_>, status: &NodeStatus, node: &NodeMetrics) -> fmt::Result {
-    let file_invalid = !status.policy_file_error.is_empty();
+    let file_invalid = status.policy_file_error.is_some();
     let file_differs = status.policy_file_differs || file_invalid;
     let blocks = node.policies.iter()
         .map(|policy| ([("policy", policy.policy.as_str())], policy.blocks_started));
@@ -311,7 +311,7 @@ fn write_cluster(out: &mut MetricWriter<'_>, status: &NodeStatus, ring: &RingSta
     out.counter("ratelimit_forwarded_checks", ring.load.forwarded, "Checks forwarded to their owners.")?;
     out.counter("ratelimit_peers_refused", status.peers_refused,
         "Peer connections and messages that were rejected.")?;
-    out.gauge("ratelimit_removed_from_cluster", (!status.removed_from_cluster.is_empty()).into(),
+    out.gauge("ratelimit_removed_from_cluster", status.removed_from_cluster.is_some().into(),
         "1 if this node has been removed from the cluster.")
 }
 
@@ -320,8 +320,9 @@ fn write_slots(out: &mut MetricWriter<'_>, status: &NodeStatus, ring: &RingStatu
     let replicas = &ring.replicas;
     // Without a replication status these gauges have no sample, because a zero would look healthy.
     let sample = |value: Option<u64>| value.map(|value| ([], value));
-    let if_reported = |count: u32| sample((replicas.wanted > 0).then_some(count.into()));
-    let under_replicated = (replicas.wanted > 0).then(|| replicas.under_replicated_slots());
+    let is_reported = replicas.wanted.is_some();
+    let if_reported = |count: u32| sample(is_reported.then_some(count.into()));
+    let under_replicated = is_reported.then(|| replicas.under_replicated_slots());
     let moving_slots = ring.hand_offs.iter().map(|hand_off| u64::from(hand_off.slots)).sum();
     out.gauge("ratelimit_slots_served", ring.load.slots.into(), "Slots that this node serves.")?;
     out.gauges("ratelimit_replicas", if_reported(replicas.possible.into()),

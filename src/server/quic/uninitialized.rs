@@ -155,7 +155,7 @@ async fn execute(
             Ok(AdminResponse::NodeStatus(Box::new(status.clone())))
         }
         (Standby::Damaged(status), _) => Err(WireError::CommandRefused {
-            reason: status.replacement_blocked.clone(),
+            reason: status.replacement_blocked.clone().unwrap_or_default(),
         }),
         (Standby::New(_), _) => Err(WireError::CommandRefused {
             reason: CloseCode::Uninitialized.to_string(),

@@ -103,7 +103,7 @@ async fn a_client_that_cannot_reach_an_owner_is_served_by_it_through_the_replica
     let mut keys = Vec::new();
     for n in 0..60 {
         let key = format!("key-{n}");
-        if admin.owner(&key).await.unwrap().owner == unreachable {
+        if admin.owner(&key).await.unwrap().owner == Some(unreachable) {
             keys.push(key);
         }
     }
@@ -122,7 +122,7 @@ async fn a_client_that_cannot_reach_an_owner_is_served_by_it_through_the_replica
             (decision.allowed, decision.source),
             (true, Source::Forwarded)
         );
-        let owner = admin.owner(key).await.unwrap().owner;
+        let owner = admin.owner(key).await.unwrap().owner.unwrap();
         assert_eq!(
             owner, unreachable,
             "the owner is healthy and keeps its slots"

@@ -113,7 +113,14 @@ async fn leases_grant_nearly_the_whole_limit_locally_and_never_more() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leases_hold_the_limit_when_the_owner_is_killed() {
     let mut cluster = start_cluster().await;
-    let owner = cluster.admin(0).await.owner(KEY).await.unwrap().owner;
+    let owner = cluster
+        .admin(0)
+        .await
+        .owner(KEY)
+        .await
+        .unwrap()
+        .owner
+        .unwrap();
     let mut index = 0;
     while cluster.admin(index).await.ring().await.unwrap().node != owner {
         index += 1;

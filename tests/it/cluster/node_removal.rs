@@ -67,10 +67,9 @@ async fn a_removed_node_stops_granting_once_it_learns_of_the_removal() {
         );
     }
     let status = cluster.admin(2).await.status().await.unwrap();
+    let reason = status.removed_from_cluster.as_deref().unwrap_or_default();
     assert!(
-        status
-            .removed_from_cluster
-            .contains("was removed from the cluster; stop it"),
+        reason.contains("was removed from the cluster; stop it"),
         "{status:?}"
     );
 

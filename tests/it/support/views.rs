@@ -85,7 +85,7 @@ fn describe(view: &RingStatus) -> String {
     let lagging: Vec<_> = replicas
         .sets
         .iter()
-        .filter(|set| set.in_sync.count_ones() < replicas.wanted.into())
+        .filter(|set| set.in_sync.count_ones() < replicas.wanted.unwrap_or(0).into())
         .map(|set| (set.replicas.len(), set.in_sync))
         .collect();
 
@@ -153,7 +153,7 @@ pub(crate) fn are_in_sync(views: &[RingStatus]) -> bool {
         let replicas = &view.replicas;
         for &(slots, set) in &replicas.runs {
             if let Some(set) = replicas.sets.get(usize::from(set)) {
-                if set.in_sync.count_ones() < replicas.wanted.into() {
+                if set.in_sync.count_ones() < replicas.wanted.unwrap_or(0).into() {
                     return false;
                 }
                 in_sync_slots += usize::from(slots);

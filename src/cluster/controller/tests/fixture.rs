@@ -132,7 +132,7 @@ impl Fixture {
     /// The chosen configuration of the test key's slot, according to the node.
     pub(super) async fn chosen(&self) -> SlotConfig {
         let info = self.admin.owner("key").await.unwrap();
-        let owner = NodeId(info.owner);
+        let owner = NodeId(info.owner.unwrap_or_default());
         SlotConfig {
             version: info.version,
             epoch: Epoch {

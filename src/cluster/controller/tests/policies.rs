@@ -130,7 +130,7 @@ async fn a_new_node_takes_slots_only_once_it_has_the_clusters_policies() {
     let seeds = [bootstrap_node.address()];
     let (joined, admin) = start(&authority, &policies("1000/hour"), &seeds).await;
     let target = admin.owner("key").await.unwrap().target;
-    assert_eq!(target, 0, "it would take slots with its own policies");
+    assert_eq!(target, None, "it would take slots with its own policies");
     operator
         .apply_policies("policy.api.limit = \"5/hour\"")
         .await

@@ -56,8 +56,8 @@ async fn removal_reason(authority: &CertificateAuthority, node: &Node) -> String
     let reason = async {
         loop {
             let status = admin.status().await.unwrap();
-            if !status.removed_from_cluster.is_empty() {
-                return status.removed_from_cluster;
+            if let Some(reason) = status.removed_from_cluster {
+                return reason;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }

@@ -80,10 +80,10 @@ struct ReplicasOutput {
 }
 
 impl ReplicasOutput {
-    const fn new(current: &RingReplicas, replicas: u8) -> Self {
+    fn new(current: &RingReplicas, replicas: u8) -> Self {
         Self {
             replicas,
-            changed: current.wanted != replicas,
+            changed: current.wanted != Some(replicas),
             nodes: current.members,
             done: false,
             stalled: None,
@@ -124,10 +124,10 @@ impl ReplicasOutput {
     fn observe(&mut self, replies: &[NodeReply]) -> u64 {
         let cluster = ClusterSnapshot::new(replies);
         let redundancy = &cluster.redundancy;
-        if redundancy.wanted > 0 {
+        if redundancy.wanted.is_some() {
             self.nodes = redundancy.members;
         }
-        if redundancy.wanted != self.replicas {
+        if redundancy.wanted != Some(self.replicas) {
             // The setting has not reached most nodes yet.
             return cluster.slots.slot_count();
         }
@@ -171,7 +171,7 @@ mod tests {
 
     fn set(from: u8, to: u8, members: u32) -> ReplicasOutput {
         let current = RingReplicas {
-            wanted: from,
+            wanted: Some(from),
             members,
             ..RingReplicas::default()
         };

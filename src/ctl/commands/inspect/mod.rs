@@ -191,12 +191,10 @@ async fn with_owner<T>(
     timeout: Duration,
     request: impl AsyncFnOnce(&Admin) -> Result<T, Error>,
 ) -> Result<T, CliError> {
-    if owner.served || owner.owner_address.is_empty() {
-        return Ok(request(endpoint).await?);
+    match &owner.owner_address {
+        Some(address) if !owner.served => connector.with_admin_at(address, timeout, request).await,
+        _ => Ok(request(endpoint).await?),
     }
-    connector
-        .with_admin_at(&owner.owner_address, timeout, request)
-        .await
 }
 
 /// What sets a key apart from the others of its policy.

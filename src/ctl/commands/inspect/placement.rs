@@ -31,23 +31,21 @@ struct ReplicaOutput {
 
 impl Placement {
     pub(super) fn new(owner: &KeyOwner, ring: &RingStatus) -> Self {
-        // On the wire, 0 stands for an unknown node.
-        let known = |node| (node != 0).then_some(NodeId(node));
         let replica = |&node: &u128| ReplicaOutput {
             node: NodeId(node),
             address: find_member(ring, NodeId(node)).map(|member| escape(&member.address)),
-            owner: node == owner.owner,
+            owner: Some(node) == owner.owner,
             in_sync: owner
                 .served
-                .then(|| node == owner.owner || owner.in_sync.contains(&node)),
+                .then(|| Some(node) == owner.owner || owner.in_sync.contains(&node)),
         };
         Self {
             slot: owner.slot,
-            owner: known(owner.owner),
-            owner_address: Some(escape(&owner.owner_address)).filter(|a| !a.is_empty()),
+            owner: owner.owner.map(NodeId),
+            owner_address: owner.owner_address.as_deref().map(escape),
             epoch: owner.epoch,
             version: owner.version,
-            target: known(owner.target),
+            target: owner.target.map(NodeId),
             replicas: owner.replicas.iter().map(replica).collect(),
         }
     }
@@ -108,18 +106,18 @@ mod tests {
     fn shows_unknown_owners_and_pending_moves() {
         #[rustfmt::skip]
         let cases = [
-            (1, 1, "owner    00000001-0000-0000-0000-000000000000 at a:1\nepoch    5\n"),
-            (1, 1, "target   same as owner\n"),
-            (1, 2, "target   00000002-0000-0000-0000-000000000000 (the slot is about to move)\n"),
-            (0, 2, "owner    unknown\n"),
-            (0, 0, "target   unknown\n"),
+            (Some(1), Some(1), "owner    00000001-0000-0000-0000-000000000000 at a:1\nepoch    5\n"),
+            (Some(1), Some(1), "target   same as owner\n"),
+            (Some(1), Some(2), "target   00000002-0000-0000-0000-000000000000 (the slot is about to move)\n"),
+            (None, Some(2), "owner    unknown\n"),
+            (None, None, "target   unknown\n"),
         ];
         for (node, target, expected) in cases {
             let owner = KeyOwner {
                 epoch: 5,
-                owner: node_id(node),
-                target: node_id(target),
-                owner_address: "a:1".into(),
+                owner: node.map(node_id),
+                target: target.map(node_id),
+                owner_address: Some("a:1".into()),
                 ..KeyOwner::default()
             };
             let output = inspect(&owner, &RingStatus::default());
@@ -131,8 +129,8 @@ mod tests {
     #[test]
     fn shows_whether_replicas_are_in_sync() {
         let mut owner = KeyOwner {
-            owner: node_id(1),
-            target: node_id(1),
+            owner: Some(node_id(1)),
+            target: Some(node_id(1)),
             replicas: [1, 2, 3].map(node_id).to_vec(),
             in_sync: vec![node_id(3)],
             ..KeyOwner::default()

@@ -83,7 +83,7 @@ fn obstacle(cluster: &ClusterSnapshot<'_>, node: NodeId) -> Option<String> {
     }
 
     // Only the node that serves a slot knows which of its replicas are in sync.
-    let is_unknown = redundancy.wanted == 0 || redundancy.unserved > 0;
+    let is_unknown = redundancy.wanted.is_none() || redundancy.unserved > 0;
     is_unknown.then(|| "some slots are not being served, and may need it to recover".to_owned())
 }
 

@@ -88,7 +88,7 @@ impl<'a> Removal<'a> {
 
         let owned = SlotAssignment::from_ring(self.ring).owned_by(self.id());
         let slots = plural(owned, "slot");
-        let is_replicated = self.ring.replicas.wanted > 1;
+        let is_replicated = self.ring.replicas.wanted.is_some_and(|wanted| wanted > 1);
         match (owned, is_replicated) {
             (0, false) => "It owns no slots, so no counts are lost.".to_owned(),
             (0, true) => "It owns no slots, and other nodes hold its replicas.".to_owned(),
@@ -114,7 +114,7 @@ impl<'a> Removal<'a> {
                 && !has_departed(node.state)
         };
         let remaining = self.ring.nodes.iter().filter(remains).count();
-        let wanted = self.ring.replicas.wanted;
+        let wanted = self.ring.replicas.wanted?;
         if wanted <= 1 || remaining >= usize::from(wanted) {
             return None;
         }
@@ -218,7 +218,7 @@ mod tests {
             ),
         ] {
             let mut ring = view(1, Down);
-            ring.replicas.wanted = replicas;
+            ring.replicas.wanted = Some(replicas);
             if !owns_slots {
                 ring.runs = vec![(4096, 0, 0)];
             }
@@ -230,7 +230,7 @@ mod tests {
     #[test]
     fn the_prompt_says_that_one_of_two_survivors_takes_every_quorum_with_it() {
         let mut ring = ring(1, &[1, 2], &[(4096, 0, 0)]);
-        ring.replicas.wanted = 3;
+        ring.replicas.wanted = Some(3);
         ring.replicas.possible = 2;
         let question = remove_node_2(&ring, &[]).question();
         assert!(question.contains("all keys are quarantined"), "{question}");
@@ -240,7 +240,7 @@ mod tests {
     fn the_warning_says_how_many_copies_remain() {
         for (nodes, expected) in [(3, "Both keep every slot"), (2, "only ONE replica")] {
             let mut ring = ring(1, &[1, 2, 3][..nodes], &[(4096, 0, 0)]);
-            ring.replicas.wanted = 3;
+            ring.replicas.wanted = Some(3);
             ring.replicas.possible = u8::try_from(nodes).unwrap();
             let warning = remove_node_2(&ring, &[]).replica_warning().unwrap();
             assert!(warning.contains(expected), "{warning}");
@@ -258,7 +258,7 @@ mod tests {
             (3, 1, Alive, false),
         ] {
             let mut ring = ring(1, &[1, 2, 3, 4][..nodes], &[(4096, 0, 0)]);
-            ring.replicas.wanted = replicas;
+            ring.replicas.wanted = Some(replicas);
             ring.nodes[2].state = third_node;
             let warning = remove_node_2(&ring, &[]).replica_warning();
             assert_eq!(

@@ -221,7 +221,7 @@ impl RingOutput {
             slot_count: cluster.slots.slot_count(),
             unowned: cluster.slots.unowned(),
             agreed: cluster.is_consistent(),
-            replicas_wanted: cluster.redundancy.wanted,
+            replicas_wanted: cluster.redundancy.wanted.unwrap_or(0),
             under_replicated: cluster.redundancy.under_replicated,
             nodes: cluster.nodes.iter().map(NodeRow::new).collect(),
             hand_offs: cluster

@@ -132,7 +132,7 @@ impl FaultTolerance {
             may_lose_one: redundancy.tolerates_node_loss(),
             summary: redundancy.summary(address),
             broken_links: redundancy.disconnection_warning(address),
-            replicas_wanted: redundancy.wanted,
+            replicas_wanted: redundancy.wanted.unwrap_or(0),
             replicas_possible: redundancy.possible,
             slot_count: cluster.slots.slot_count(),
             under_replicated: redundancy.under_replicated,

@@ -59,8 +59,8 @@ impl NodeStatusOutput {
             )),
         };
 
-        let policy_file = if !status.policy_file_error.is_empty() {
-            let error = status.policy_file_error.replace('\n', " ");
+        let policy_file = if let Some(error) = &status.policy_file_error {
+            let error = error.replace('\n', " ");
             red(&format!(
                 "invalid, the previous policies remain active: {error}"
             ))
@@ -71,11 +71,11 @@ impl NodeStatusOutput {
         };
 
         let mut fields = vec![("storage", storage)];
-        if !status.replacement_blocked.is_empty() {
-            fields.push(("replacement", red(&status.replacement_blocked)));
+        if let Some(reason) = &status.replacement_blocked {
+            fields.push(("replacement", red(reason)));
         }
-        if !status.removed_from_cluster.is_empty() {
-            fields.push(("removed", red(&status.removed_from_cluster)));
+        if let Some(reason) = &status.removed_from_cluster {
+            fields.push(("removed", red(reason)));
         }
         if let Some(problem) = status.clock.problem() {
             fields.push(("clock", red(problem)));
@@ -121,8 +121,10 @@ impl Serialize for NodeStatusOutput {
 impl Render for NodeStatusOutput {
     fn render(&self, page: &mut Page) {
         let status = &self.status;
-        if damage_of(status).is_some() {
-            let explanation = page.paint(RED, &status.replacement_blocked);
+        if damage_of(status).is_some()
+            && let Some(explanation) = &status.replacement_blocked
+        {
+            let explanation = page.paint(RED, explanation);
             page.fields(&[("node", self.address.clone()), ("storage", explanation)]);
             return;
         }
@@ -284,7 +286,7 @@ struct ReplicaSection {
 impl ReplicaSection {
     fn new(replicas: &RingReplicas) -> Self {
         Self {
-            wanted: replicas.wanted,
+            wanted: replicas.wanted.unwrap_or(0),
             possible: replicas.possible,
             under_replicated: replicas.under_replicated_slots(),
             held: replicas.held,
@@ -366,7 +368,7 @@ mod tests {
         let status = NodeStatus {
             storage: StorageHealth::Failed("the disk hangs".to_owned()),
             quarantined_keys: 7,
-            policy_file_error: "x".repeat(1000),
+            policy_file_error: Some("x".repeat(1000)),
             ..NodeStatus::default()
         };
         let text = output(status, Some(&ring(1, &[1, 2], &[(4096, 0, 0)]))).to_plain_text(None);
@@ -430,7 +432,7 @@ mod tests {
     fn too_few_nodes_for_replication_are_mentioned_unless_there_is_only_one() {
         for (members, is_mentioned) in [(&[1][..], false), (&[1, 2], true)] {
             let mut ring = ring(1, members, &[(4096, 0, 0)]);
-            ring.replicas.wanted = 3;
+            ring.replicas.wanted = Some(3);
             ring.replicas.possible = 1;
             let text = output(NodeStatus::default(), Some(&ring)).to_plain_text(None);
             let expected = "3 per slot, but only enough nodes for 1";
@@ -447,7 +449,7 @@ mod tests {
         });
         ring.replicas.sets = groups.to_vec();
         ring.replicas.runs = vec![(1000, 0), (3096, 1)];
-        ring.replicas.wanted = 3;
+        ring.replicas.wanted = Some(3);
         ring.replicas.possible = 3;
         ring.replicas.held = 7;
         ring.replicas.behind = 2;

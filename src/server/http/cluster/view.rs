@@ -151,7 +151,7 @@ impl<'a> ClusterView<'a> {
             node: hex_id(local.0),
             version: env!("CARGO_PKG_VERSION"),
             health: Health::new(cluster).into(),
-            replicas: cluster.redundancy.wanted,
+            replicas: cluster.redundancy.wanted.unwrap_or(0),
             nodes: cluster
                 .nodes
                 .iter()
