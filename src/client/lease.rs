@@ -141,7 +141,8 @@ impl LeaseTable {
             was_used = demand.adapt(&lease, clock, now);
         }
 
-        // Local grants do not heat a key, so a lease that was used also proves demand.
+        // `is_hot` counts only the checks that needed a node, so it misses those that a lease has
+        // granted. Also request a new lease if the last one was used.
         let is_in_demand = is_hot || was_used;
         if now < demand.resume_at || !is_in_demand {
             return LeaseStep::Bypass;

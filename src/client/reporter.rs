@@ -113,7 +113,8 @@ impl FailureLog {
 
     #[cold]
     fn record_failure(&self, error: Option<&Error>) {
-        // An end user must not be able to use up a warning.
+        // Warnings are throttled. If invalid input caused one, an end user could suppress the
+        // warning about a real problem.
         if let Some(error) = error.filter(|error| error.is_invalid_input()) {
             tracing::debug!(%error, "invalid key or cost");
             return;
@@ -144,7 +145,8 @@ impl FailureLog {
     fn record_recovery(&self) {
         let mut throttle = self.outages.lock();
         if self.has_warned.swap(false, Ordering::Relaxed) {
-            // Calls that began during the outage may yet time out, which is no new outage.
+            // Calls that began during the outage may still time out. Restart the throttle, so that
+            // they are not logged as a new outage.
             throttle.restart(self.clock.now());
             tracing::info!("rate limiter recovered");
         }
