@@ -53,10 +53,12 @@ pub mod consensus;
 pub mod controller;
 pub mod gossip;
 pub mod init;
+mod options;
 pub mod overview;
 pub mod peer;
 pub mod proxy;
 pub(crate) mod replication;
+mod revision;
 #[cfg(test)]
 mod test_util;
 pub(crate) mod transfer;

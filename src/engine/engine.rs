@@ -25,6 +25,7 @@ use crate::request::check::{Decider, OnEvicted, ResolvedCheck, is_denial, key_sa
 use crate::request::command::Executor;
 use crate::request::command_runner::{CommandRunner, NotExecuted};
 use crate::request::listing::Listing;
+use crate::request::status;
 use crate::request::wait::{WaitQueues, Waiter};
 use crate::response::{
     CheckMode, CheckResult, CommitBarrier, CommitStatus, GrantTracker, OUTAGE_RETRY_MS,
@@ -44,7 +45,6 @@ use crate::storage::store::Store;
 use crate::table::Table;
 use crate::telemetry::hot_keys::HotKeyTracker;
 use crate::telemetry::metrics::{CommitLatencies, CounterBatch, DegradedReason, EngineCounters};
-use crate::telemetry::status;
 
 /// The hooks of an engine that is not part of a cluster.
 pub(crate) const NO_CLUSTER: ClusterHooks<NoReplicas> = ClusterHooks {

@@ -14,9 +14,8 @@ use ratelimit_core::types::{
 };
 
 use crate::request::wait::WaitQueues;
-use crate::state::damage::SurvivingRows;
 use crate::state::quarantine::QuarantineManager;
-use crate::state::state_store::StateStore;
+use crate::state::state_store::{StateStore, SurvivingRows};
 use crate::storage::fail_stop::StorageFailed;
 use crate::storage::replicated::{QueuedRecord, ReplicatedRecord};
 use crate::storage::store::{SlotWrite, StoreError, StoreOp};

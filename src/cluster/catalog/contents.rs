@@ -11,6 +11,8 @@ use ratelimit_engine::clock;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::revision::Revision;
+
 /// The versions of the policies that are kept, including the active one.
 pub(super) const MAX_VERSIONS: usize = 20;
 
@@ -112,25 +114,6 @@ impl VersionEntry {
 
     pub(super) fn has_text(&self, text: &[u8]) -> bool {
         xxh3_64(text) == self.text_checksum
-    }
-}
-
-/// Identifies a catalog.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Revision {
-    pub(crate) policies: u64,
-    pub(crate) settings: u64,
-    /// Of the head. It tells apart two catalogs that got the same numbers because data was lost.
-    pub(crate) checksum: u64,
-}
-
-impl Revision {
-    pub(crate) fn is_newer_than(self, other: Self) -> bool {
-        (self.policies, self.settings) > (other.policies, other.settings)
-    }
-
-    pub(super) fn conflicts_with(self, other: Self) -> bool {
-        self != other && !self.is_newer_than(other) && !other.is_newer_than(self)
     }
 }
 

@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 use super::contents::{
     Author, Catalog, MAX_POLICY_TEXT_BYTES, ParsedPolicies, REPLICA_COUNTS, RawCatalog, encode,
 };
-use crate::controller::ClusterStartError;
+use crate::options::ClusterStartError;
 use crate::proxy::Forwarder;
 
 /// Metadata key of the copy.

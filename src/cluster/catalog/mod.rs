@@ -35,6 +35,5 @@ mod tests;
 pub use self::contents::Catalog;
 #[cfg(test)]
 pub(crate) use self::contents::MAX_POLICY_TEXT_BYTES;
-pub(crate) use self::contents::Revision;
 pub use self::file::PolicyFileState;
 pub use self::service::CatalogService;

@@ -10,13 +10,14 @@ use ratelimit_engine::Engine;
 use tokio::time::timeout;
 
 use super::contents::{
-    Author, Catalog, MAX_POLICY_TEXT_BYTES, ParsedPolicies, REPLICA_COUNTS, RawCatalog, Revision,
+    Author, Catalog, MAX_POLICY_TEXT_BYTES, ParsedPolicies, REPLICA_COUNTS, RawCatalog,
 };
 use super::copy::{self, LocalCopy};
 use super::file::{NO_POLICIES_MESSAGE, find_applied};
 use super::message::{Obstacle, Outcome, PolicyChange, RequestError};
 use super::peers::PeerRevisions;
 use super::rows::{CatalogRows, WriteError};
+use crate::revision::Revision;
 
 /// How long a change waits for earlier ones.
 const TURN_TIMEOUT: Duration = Duration::from_secs(3);

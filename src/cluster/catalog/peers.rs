@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use ratelimit_core::types::NodeId;
 use tokio::sync::watch;
 
-use super::contents::Revision;
+use crate::revision::Revision;
 
 /// Each of the other members, with the revision that it has announced on its current connection.
 #[derive(Debug, Default)]

@@ -13,7 +13,7 @@ use ratelimit_engine::{Engine, PromiseError, clock};
 use tokio::runtime::Handle;
 use tokio::time::{sleep, timeout};
 
-use super::contents::{Author, Catalog, ParsedPolicies, Revision, encode};
+use super::contents::{Author, Catalog, ParsedPolicies, encode};
 use super::copy::{self, LocalCopy};
 use super::file::{
     FileAction, FileContents, FileProgress, FileTracker, LoadReason, PolicyFileState, check_length,
@@ -23,9 +23,10 @@ use super::message::{Obstacle, Outcome, PolicyChange, Promise, Request, RequestE
 use super::owner::CatalogOwner;
 use super::peers::PeerRevisions;
 use crate::audit::admin_change;
-use crate::controller::{ClusterOptions, ClusterStartError, LoadedPolicyFile};
+use crate::options::{ClusterOptions, ClusterStartError, LoadedPolicyFile};
 use crate::peer::{SnapshotClient, SnapshotStreamError};
 use crate::proxy::Forwarder;
+use crate::revision::Revision;
 
 /// Metadata key of the [`FileProgress`].
 const FILE_PROGRESS_KEY: &str = "policy_file";

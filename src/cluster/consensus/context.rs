@@ -8,13 +8,16 @@ use ratelimit_core::types::{Epoch, MonoTime, NodeId, Slot, SlotConfig, SplitMix6
 
 use super::config::ConsensusConfig;
 use super::event::{ConsensusEffect, TaskId};
-use super::force_recovery::FORCED_JUMP;
 use super::ignored::{IgnoreReason, IgnoredCounts};
 use super::message::ConsensusMessage;
 use super::outbox::Outbox;
 use super::reply_timer::ReplyTimer;
 use super::slot_table::SlotTable;
 use super::state::is_well_formed;
+
+/// The least by which a [forced recovery](super::force_recovery) raises a slot's version and the
+/// ballot counter: far more than a lone node uses by restarting.
+pub(super) const FORCED_JUMP: u64 = 1 << 20;
 
 /// Counters up to this value are always plausible, even to a node that has just joined and seen
 /// none. The largest legitimate increase is forced recovery, at most 2^28 per removed node.

@@ -18,16 +18,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ratelimit_core::types::{NodeId, Replicas, Slot, SlotConfig, SlotSet};
 
-use super::context::RoleContext;
+use super::context::{FORCED_JUMP, RoleContext};
 use super::event::TaskId;
 use super::ignored::IgnoreReason;
 use super::owner::OwnerRole;
 use super::proposer::Proposer;
 use super::state::Completeness;
-
-/// The minimum increase of version and ballot counter: far more than a lone node uses by
-/// restarting.
-pub(super) const FORCED_JUMP: u64 = 1 << 20;
 
 /// The forced configurations being installed.
 #[derive(Debug, Default)]

@@ -9,9 +9,10 @@ use ratelimit_engine::clock;
 use tokio::task::JoinSet;
 
 use super::fetch_backoff::FetchBackoff;
-use crate::catalog::{CatalogService, Revision};
+use crate::catalog::CatalogService;
 use crate::peer::ChunkWriter;
 use crate::peer::frame::PeerFrame;
+use crate::revision::Revision;
 
 /// Limit on the requests from peers that are answered at once.
 const MAX_REQUESTS: usize = 64;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use ratelimit_core::types::{Backoff, MonoTime};
 
-use crate::catalog::Revision;
+use crate::revision::Revision;
 
 const MAX_BACKOFF: Duration = Duration::from_secs(64);
 

@@ -57,9 +57,8 @@ mod unsynced;
 pub use handle::ClusterHandle;
 pub(crate) use handle::ClusterView;
 pub use replacement::NO_QUORUM_HINT;
-pub use startup::{
-    ClusterOptions, ClusterStartError, GENERATIONS_KEY, LoadedPolicyFile, STALE_COPY_HINT,
-    is_cluster_replicated, join_cluster,
-};
+pub use startup::{GENERATIONS_KEY, STALE_COPY_HINT, is_cluster_replicated, join_cluster};
 pub(crate) use status::{key_owner, ring_status};
 pub use thread::ControllerThread;
+
+pub use crate::options::{ClusterOptions, ClusterStartError, LoadedPolicyFile};

@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 
 use super::event_loop::Controller;
 use super::handle::{ClusterHandle, ControllerCommand};
-use super::startup::{ClusterOptions, ClusterStartError, LoadedPolicyFile};
+use crate::options::{ClusterOptions, ClusterStartError, LoadedPolicyFile};
 use crate::peer::PeerListener;
 use crate::replication::Replicator;
 

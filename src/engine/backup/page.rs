@@ -11,10 +11,11 @@ use ratelimit_core::runtime::spawn_blocking;
 use ratelimit_core::telemetry::error_chain;
 use ratelimit_core::types::{SlotSet, StateId};
 
+use crate::clock;
+use crate::engine::Engine;
 use crate::response::{CommitBarrier, CommitStatus, GrantTracker as _};
 use crate::storage::store::StoreError;
 use crate::table::FuzzySnapshot;
-use crate::{Engine, clock};
 
 /// The size at which a slot is split into parts. A page ends once it has reached this size too, so
 /// it has less than twice as much.

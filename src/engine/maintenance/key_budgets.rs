@@ -7,11 +7,12 @@ use std::time::Duration;
 use ratelimit_core::telemetry::LogThrottle;
 use ratelimit_core::types::policy_tag;
 
+use crate::clock;
+use crate::engine::Engine;
 use crate::state::disk_space::KeyRoom;
 use crate::storage::store::DiskUsage;
 use crate::table::Census;
 use crate::telemetry::metrics::PolicyCounters;
-use crate::{Engine, clock};
 
 /// A tick counts at least this many keys, which takes a few milliseconds in memory.
 const MIN_VISITS_PER_TICK: u64 = 100_000;

@@ -11,13 +11,14 @@ use std::time::Duration;
 use ratelimit_config::StorageConfig;
 use ratelimit_core::runtime::Thread;
 
+use crate::clock;
+use crate::engine::Engine;
 use crate::maintenance::checkpointer::Checkpointer;
 use crate::maintenance::interval_scale::IntervalScale;
 use crate::maintenance::key_budgets::BudgetUpdater;
 use crate::state::clock_stamp;
 use crate::state::state_store::Wakeup;
 use crate::storage::store::StoreOp;
-use crate::{Engine, clock};
 
 const TICK: Duration = Duration::from_secs(1);
 

@@ -10,4 +10,5 @@ pub(crate) mod check;
 pub(crate) mod command;
 pub(crate) mod command_runner;
 pub(crate) mod listing;
+pub(crate) mod status;
 pub(crate) mod wait;

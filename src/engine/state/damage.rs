@@ -6,12 +6,9 @@
 
 use ratelimit_core::types::{AtomicSlotSet, Slot, StateId};
 
-use crate::state::state_store::StateStore;
 use crate::storage::recovery::IdGap;
 use crate::storage::store::{ScanOutcome, StateRow, Store, StoreError};
-use crate::table::RowStore;
-use crate::table::codec::{CodecError, Row, decode_row};
-use crate::table::staging::MAX_CHUNK_BYTES;
+use crate::table::codec::{CodecError, decode_row};
 
 /// Verifies a stored row. One with a valid checksum is not corrupt, even if it cannot be decoded.
 pub(crate) fn verify(id: StateId, row: &[u8]) -> Result<(), StoreError> {
@@ -47,49 +44,4 @@ pub(crate) fn discard_blocks(store: &dyn Store, damaged: &AtomicSlotSet) -> Resu
             .map(mark)
             .collect()
     })
-}
-
-/// The rows that can still be read, for a slot that has no better copy.
-pub(crate) struct SurvivingRows<'a>(pub(crate) &'a StateStore);
-
-impl SurvivingRows<'_> {
-    fn survives(id: StateId, row: &[u8]) -> Result<bool, StoreError> {
-        match verify(id, row) {
-            Ok(()) => Ok(true),
-            Err(StoreError::Unreadable { .. }) => Ok(false),
-            Err(error) => Err(error),
-        }
-    }
-}
-
-impl RowStore for SurvivingRows<'_> {
-    type Error = StoreError;
-
-    fn row(&self, id: StateId) -> Result<Option<Vec<u8>>, StoreError> {
-        match self.0.read_blocks(|store| store.state(id))? {
-            Some(row) if Self::survives(id, &row)? => Ok(Some(row)),
-            _ => Ok(None),
-        }
-    }
-
-    fn rows(&self, slot: Slot, mut after: Option<StateId>) -> Result<Vec<Row>, StoreError> {
-        // An empty page marks the end, so a page of only corrupt rows is followed by the next.
-        let mut surviving = Vec::new();
-        while surviving.is_empty() {
-            let read_page = |store: &dyn Store| store.slot_rows(slot, after, MAX_CHUNK_BYTES);
-            let page = self.0.read_blocks(read_page)?;
-            if page.is_empty() {
-                break;
-            }
-            for (id, row) in page {
-                after = Some(id);
-                if Self::survives(id, &row)? {
-                    surviving.push((id, row));
-                }
-            }
-        }
-        Ok(surviving)
-    }
-
-    fn free_capacity_for(&self, _: StateId) {}
 }

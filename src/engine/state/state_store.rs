@@ -146,7 +146,7 @@ impl StateStore {
     }
 
     /// Runs `read`. If it meets a damaged block, repairs the store and runs it again.
-    pub(crate) fn read_blocks<T>(
+    fn read_blocks<T>(
         &self,
         read: impl Fn(&dyn Store) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
@@ -395,6 +395,51 @@ impl std::fmt::Debug for StateStore {
             .field("persistent", &self.persistent)
             .finish_non_exhaustive()
     }
+}
+
+/// The rows that can still be read, for a slot that has no better copy.
+pub(crate) struct SurvivingRows<'a>(pub(crate) &'a StateStore);
+
+impl SurvivingRows<'_> {
+    fn survives(id: StateId, row: &[u8]) -> Result<bool, StoreError> {
+        match damage::verify(id, row) {
+            Ok(()) => Ok(true),
+            Err(StoreError::Unreadable { .. }) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+impl RowStore for SurvivingRows<'_> {
+    type Error = StoreError;
+
+    fn row(&self, id: StateId) -> Result<Option<Vec<u8>>, StoreError> {
+        match self.0.read_blocks(|store| store.state(id))? {
+            Some(row) if Self::survives(id, &row)? => Ok(Some(row)),
+            _ => Ok(None),
+        }
+    }
+
+    fn rows(&self, slot: Slot, mut after: Option<StateId>) -> Result<Vec<Row>, StoreError> {
+        // An empty page marks the end, so a page of only corrupt rows is followed by the next.
+        let mut surviving = Vec::new();
+        while surviving.is_empty() {
+            let read_page = |store: &dyn Store| store.slot_rows(slot, after, MAX_CHUNK_BYTES);
+            let page = self.0.read_blocks(read_page)?;
+            if page.is_empty() {
+                break;
+            }
+            for (id, row) in page {
+                after = Some(id);
+                if Self::survives(id, &row)? {
+                    surviving.push((id, row));
+                }
+            }
+        }
+        Ok(surviving)
+    }
+
+    fn free_capacity_for(&self, _: StateId) {}
 }
 
 /// Wakes the maintenance thread before its next tick.

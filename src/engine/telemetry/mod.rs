@@ -1,5 +1,4 @@
-//! What the engine reports: its [`metrics`], its [`hot_keys`], and its [`status`] for admins.
+//! What the engine reports: its [`metrics`] and its [`hot_keys`].
 
 pub(crate) mod hot_keys;
 pub(crate) mod metrics;
-pub(crate) mod status;

@@ -6,10 +6,10 @@ use ratelimit_core::types::NodeId;
 use ratelimit_engine::ClockReport;
 use serde::{Deserialize, Serialize};
 
-use crate::catalog::Revision;
 use crate::consensus::ConsensusMessage;
 use crate::gossip::history::RosterHistory;
 use crate::gossip::roster::RosterEntry;
+use crate::revision::Revision;
 
 /// Maximum entries per [`PeerFrame::Generations`]. Each takes up to 39 bytes.
 pub(crate) const MAX_GENERATIONS: usize = 1024;
