@@ -10,7 +10,7 @@ use ratelimit_core::types::{ClusterVersion, Epoch, NodeId, Slot, SlotTime, State
 
 use crate::table::codec::{decode_row, encode_row};
 use crate::table::slot_clocks::SlotClocks;
-use crate::table::{CheckOutcome, KeyQuery, Table, TableCapacity, Tenure};
+use crate::table::{KeyQuery, Table, TableCapacity, Tenure};
 
 /// An arbitrary state id for the benchmark rows.
 const ID: StateId = StateId(7);
@@ -85,7 +85,7 @@ impl CommitBench {
             absent_at: None,
         };
         let outcome = self.table.check(now, &query);
-        matches!(outcome, CheckOutcome::Decided { verdict, .. } if verdict.granted)
+        outcome.is_ok_and(|decided| decided.verdict.granted)
     }
 
     /// Takes a commit and returns the size of its record in bytes.

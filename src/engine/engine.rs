@@ -334,10 +334,7 @@ impl Engine {
         let key = self.resolver.ipv6_prefix().group(target.key);
         loop {
             let now = self.now();
-            let inspected = self
-                .table()
-                .lock_key(now, &query)
-                .and_then(|mut key| key.inspect());
+            let inspected = self.table().with_key(now, &query, |mut key| key.inspect());
             match inspected {
                 Ok(state) => return Ok(status::key_inspection(&key, &query, state)),
                 Err(error) => {

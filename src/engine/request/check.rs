@@ -11,7 +11,7 @@ use ratelimit_core::protocol::client::{Receipt, WireDecision, WireSource};
 use ratelimit_core::protocol::error::{Outage, WireError};
 use ratelimit_core::runtime::simulation::VerdictEvent;
 use ratelimit_core::runtime::{simulation, spawn_blocking};
-use ratelimit_core::types::{RefundTag, ReservationId, SlotTime, StateId};
+use ratelimit_core::types::{ReservationId, SlotTime, StateId};
 use tokio::sync::Semaphore;
 
 use crate::policy::registry::ActivePolicy;
@@ -20,7 +20,9 @@ use crate::state::quorum::CommitQuorum;
 use crate::state::state_store::{StateStore, StateUnavailable};
 use crate::storage::store::StoreOp;
 use crate::table::top_keys::KeySample;
-use crate::table::{CheckOutcome, KeyQuery, ReservationRequest, Turn, WaiterQuery};
+use crate::table::{
+    CheckOutcome, Decided, KeyQuery, NoVerdict, ReservationRequest, Turn, Unusable, WaiterQuery,
+};
 use crate::telemetry::metrics::{DegradedReason, EngineCounters};
 
 /// Attempts to load a key or free capacity for it before the check is rejected. An attempt can fail
@@ -93,7 +95,7 @@ pub(crate) enum Attempt {
         retry_ms: u64,
     },
     /// Pass this to [`Decider::load_off_thread`], and try again.
-    NeedsDisk(CheckOutcome),
+    NeedsDisk(Unusable),
     NotServed,
 }
 
@@ -195,15 +197,9 @@ impl Decider {
         for (index, check) in checks.iter().enumerate() {
             if let Ok(check) = check
                 && use_fast_path
-                && let Some(CheckOutcome::Decided {
-                    verdict,
-                    at,
-                    tag,
-                    commit_seq,
-                }) = table.check_fast_path(context.now, &check.query)
+                && let Some(decided) = table.check_fast_path(context.now, &check.query)
             {
-                let mode = CheckMode::Consume;
-                decisions.push(from_verdict(check, mode, verdict, at, tag, commit_seq));
+                decisions.push(from_verdict(check, CheckMode::Consume, decided));
             } else {
                 undecided.reserve(checks.len() - index);
                 undecided.push(index);
@@ -255,27 +251,26 @@ impl Decider {
             return attempt;
         }
 
-        let key = self.states.table().lock_key(context.now, &check.query);
-        let turn = key.map_or(Err(CheckOutcome::NotServed), |mut key| {
-            key.take_turn(waiter)
-        });
+        let table = self.states.table();
+        let turn = table.with_key(context.now, &check.query, |mut key| key.take_turn(waiter));
         let (outcome, reservation) = match turn {
             Ok(Turn::NotYet { retry_ms }) => return Attempt::NotYet { retry_ms },
-            Ok(Turn::Taken(outcome, reservation)) => (outcome, reservation),
-            Err(outcome) => (outcome, None),
+            Ok(Turn::Taken(decided, reservation)) => (Ok(decided), reservation),
+            Ok(Turn::TooLate(denial)) => (Ok(denial), None),
+            Err(reason) => (Err(reason), None),
         };
         match outcome {
-            CheckOutcome::Blocked {
+            Err(NoVerdict::Blocked {
                 expires_in_ms: Some(retry_ms),
-            } if waiter.can_wait(retry_ms) => Attempt::NotYet { retry_ms },
-            CheckOutcome::Quarantined { .. } | CheckOutcome::UntrustedClock
+            }) if waiter.can_wait(retry_ms) => Attempt::NotYet { retry_ms },
+            Err(NoVerdict::Unusable(Unusable::Quarantined { .. } | Unusable::UntrustedClock))
                 if waiter.left_ms > 0 =>
             {
                 Attempt::NotYet {
                     retry_ms: OUTAGE_RETRY_MS,
                 }
             }
-            _ if needs_disk(outcome) => Attempt::NeedsDisk(outcome),
+            Err(NoVerdict::Unusable(cause)) if cause.needs_disk() => Attempt::NeedsDisk(cause),
             _ => match self.decide_from_outcome(check, &context, outcome) {
                 Some(pending) => Attempt::Decided(pending, reservation),
                 None => Attempt::NotServed,
@@ -307,8 +302,10 @@ impl Decider {
 
         match self.states.table().peek(context.now, &check.query) {
             // These answers need no quorum.
-            CheckOutcome::CostAboveLimit(_) | CheckOutcome::Unlimited { commit_seq: None } => {}
-            outcome if needs_disk(outcome) => return Some(Attempt::NeedsDisk(outcome)),
+            Err(NoVerdict::CostAboveLimit(_) | NoVerdict::Unlimited { commit_seq: None }) => {}
+            Err(NoVerdict::Unusable(cause)) if cause.needs_disk() => {
+                return Some(Attempt::NeedsDisk(cause));
+            }
             _ if waiter.left_ms > 0 => return Some(not_yet),
             _ => {}
         }
@@ -318,19 +315,19 @@ impl Decider {
         })
     }
 
-    /// Loads a key or frees capacity for it, as `outcome` asks, on a blocking thread. Returns the
+    /// Loads a key or frees capacity for it, as `cause` asks, on a blocking thread. Returns the
     /// [`KeyQuery::absent_at`] for the next attempt.
     pub(crate) async fn load_off_thread(
         &self,
         id: StateId,
-        outcome: CheckOutcome,
+        cause: Unusable,
     ) -> Result<Option<u64>, StateUnavailable> {
         let permit = Arc::clone(&self.load_permits).acquire_owned().await;
         let states = Arc::clone(&self.states);
         let load = spawn_blocking(move || {
             let _permit = permit;
             let _guard = states.fail_stop().trip_on_panic(StoreOp::Request);
-            if let CheckOutcome::NotLoaded { generation } = outcome {
+            if let Unusable::NotLoaded { generation } = cause {
                 return states.load_evicted(id, generation, states.now());
             }
             states.try_free_capacity_for(id)?;
@@ -440,51 +437,51 @@ impl Decider {
         context: &DecisionContext,
         outcome: CheckOutcome,
     ) -> Option<PendingDecision> {
-        Some(match outcome {
-            CheckOutcome::Decided {
-                verdict,
-                at,
-                tag,
-                commit_seq,
-            } => from_verdict(check, context.mode, verdict, at, tag, commit_seq),
-            CheckOutcome::NotServed => return None,
-            CheckOutcome::Unlimited { commit_seq } => PendingDecision {
+        let reason = match outcome {
+            Ok(decided) => return Some(from_verdict(check, context.mode, decided)),
+            Err(reason) => reason,
+        };
+        Some(match reason {
+            NoVerdict::Unusable(Unusable::NotServed) => return None,
+            NoVerdict::Unlimited { commit_seq } => PendingDecision {
                 barrier: commit_seq.map(|seq| check.confirmation(seq)),
                 ..self.decide_uncounted(check.policy, None, context.mode)
             },
-            CheckOutcome::Blocked { expires_in_ms } => {
+            NoVerdict::Blocked { expires_in_ms } => {
                 let blocked_ms = expires_in_ms.map_or(BLOCKED_RETRY_MS, slot_to_real_ms);
                 self.decide_uncounted(check.policy, Some(blocked_ms), context.mode)
             }
-            CheckOutcome::UntrustedClock => {
+            NoVerdict::Unusable(Unusable::UntrustedClock) => {
                 let reason = DegradedReason::UntrustedClock;
                 self.degraded_check(check, reason, OUTAGE_RETRY_MS)
             }
-            CheckOutcome::CostAboveLimit(_)
-            | CheckOutcome::ReservationRequired
-            | CheckOutcome::NewKeyRefused(_)
+            NoVerdict::CostAboveLimit(_)
+            | NoVerdict::ReservationRequired
+            | NoVerdict::Unusable(Unusable::NewKeyRefused(_))
                 if check.policy.policy.shadow =>
             {
                 self.shadow_rejection(check, context.mode)
             }
-            CheckOutcome::ReservationRequired => self.reject(WireError::ReservationRequired),
+            NoVerdict::ReservationRequired => self.reject(WireError::ReservationRequired),
             // Not `reject`: the metrics count this as a denial, not as an error.
-            CheckOutcome::CostAboveLimit(error) => {
+            NoVerdict::CostAboveLimit(error) => {
                 PendingDecision::failed(WireError::CostAboveLimit {
                     cost: error.cost,
                     limit: error.limit,
                 })
             }
-            CheckOutcome::Quarantined { retry_after_ms } => {
+            NoVerdict::Unusable(Unusable::Quarantined { retry_after_ms }) => {
                 let reason = DegradedReason::Quarantine;
                 self.degraded_check(check, reason, retry_after_ms)
             }
-            CheckOutcome::NotLoaded { .. } | CheckOutcome::Full => self.reject(self.table_full()),
-            CheckOutcome::NewKeyRefused(cause) => {
+            NoVerdict::Unusable(Unusable::NotLoaded { .. } | Unusable::Full) => {
+                self.reject(self.table_full())
+            }
+            NoVerdict::Unusable(Unusable::NewKeyRefused(cause)) => {
                 check.policy.counters.record_new_key_refused();
                 self.reject(WireError::NewKeyRefused { cause })
             }
-            CheckOutcome::TooManyReservations => self.reject(WireError::TooManyReservations {
+            NoVerdict::TooManyReservations => self.reject(WireError::TooManyReservations {
                 max: u32::try_from(MAX_RESERVATIONS).unwrap_or(u32::MAX),
             }),
         })
@@ -495,20 +492,20 @@ impl Decider {
         match (context.mode, context.claim) {
             (CheckMode::Consume, None) => table.check(context.now, query),
             (CheckMode::Consume, Some(Claim::Reservation(request))) => {
-                let (outcome, reservation) = table.reserve(context.now, query, request);
+                let (decided, reservation) = table.reserve(context.now, query, request)?;
                 context.claimed.set(Claimed {
                     reservation,
                     ..Claimed::default()
                 });
-                outcome
+                Ok(decided)
             }
             (CheckMode::Consume, Some(Claim::Lease(wanted))) => {
-                let (outcome, lease) = table.lease(context.now, query, wanted);
+                let (decided, lease) = table.lease(context.now, query, wanted)?;
                 context.claimed.set(Claimed {
                     lease,
                     ..Claimed::default()
                 });
-                outcome
+                Ok(decided)
             }
             (CheckMode::Peek, _) => table.peek(context.now, query),
         }
@@ -527,14 +524,16 @@ impl Decider {
             return Ok(self.retry_without_io(outcome, query, context));
         }
         for _ in 0..MAX_LOAD_ATTEMPTS {
-            if let CheckOutcome::NotLoaded { generation } = outcome {
-                query.absent_at = self
-                    .states
-                    .load_evicted(query.id, generation, context.now)?;
-            } else if outcome == CheckOutcome::Full {
-                self.states.try_free_capacity_for(query.id)?;
-            } else {
-                break;
+            match outcome {
+                Err(NoVerdict::Unusable(Unusable::NotLoaded { generation })) => {
+                    query.absent_at =
+                        self.states
+                            .load_evicted(query.id, generation, context.now)?;
+                }
+                Err(NoVerdict::Unusable(Unusable::Full)) => {
+                    self.states.try_free_capacity_for(query.id)?;
+                }
+                _ => break,
             }
             outcome = self.query_table(&query, context);
         }
@@ -547,7 +546,7 @@ impl Decider {
         mut query: KeyQuery<'_>,
         context: &DecisionContext,
     ) -> Option<CheckOutcome> {
-        let CheckOutcome::NotLoaded { generation } = outcome else {
+        let Err(NoVerdict::Unusable(Unusable::NotLoaded { generation })) = outcome else {
             // The table is full. Without a disk to evict to, deferring would not help.
             return (!self.states.is_persistent()).then_some(outcome);
         };
@@ -572,7 +571,7 @@ impl Decider {
             ..check.query
         };
         let peeked = self.states.table().peek(now, &query);
-        let verdict = if let CheckOutcome::Decided { verdict, .. } = peeked {
+        let verdict = if let Ok(Decided { verdict, .. }) = peeked {
             Verdict {
                 granted: false,
                 ..verdict
@@ -592,7 +591,13 @@ impl Decider {
                 starts_block: false,
             }
         };
-        from_verdict(check, mode, verdict, now, None, None)
+        let denial = Decided {
+            verdict,
+            at: now,
+            tag: None,
+            commit_seq: None,
+        };
+        from_verdict(check, mode, denial)
     }
 
     /// [`Self::degraded`] for a key of this node, whose override may be known.
@@ -615,7 +620,7 @@ impl Decider {
             .lock_key(self.states.now(), &check.query);
         let block = key.ok()?.known_block()?;
         let context = self.context(CheckMode::Consume, OnEvicted::Defer);
-        self.decide_from_outcome(check, &context, block)
+        self.decide_from_outcome(check, &context, Err(block))
     }
 
     /// The key's limits. They include its overrides only if its state is in memory.
@@ -729,19 +734,18 @@ impl Decider {
 }
 
 const fn needs_disk(outcome: CheckOutcome) -> bool {
-    matches!(outcome, CheckOutcome::NotLoaded { .. } | CheckOutcome::Full)
+    matches!(outcome, Err(NoVerdict::Unusable(cause)) if cause.needs_disk())
 }
 
-/// Builds the decision for a check that its counts decided at slot time `at`.
+/// Builds the decision for a check that its counts have decided.
 #[inline]
-fn from_verdict(
-    check: &ResolvedCheck<'_>,
-    mode: CheckMode,
-    verdict: Verdict,
-    at: SlotTime,
-    tag: Option<RefundTag>,
-    commit_seq: Option<u64>,
-) -> PendingDecision {
+fn from_verdict(check: &ResolvedCheck<'_>, mode: CheckMode, decided: Decided) -> PendingDecision {
+    let Decided {
+        verdict,
+        at,
+        tag,
+        commit_seq,
+    } = decided;
     if verdict.starts_block {
         check.policy.counters.record_block_started();
     }

@@ -14,7 +14,7 @@ use crate::state::quarantine::QuarantineManager;
 use crate::state::quorum::CommitQuorum;
 use crate::state::state_store::{StateStore, StateUnavailable};
 use crate::storage::store::StoreOp;
-use crate::table::{KeyQuery, LayerChange, LockedKey, UpdateError};
+use crate::table::{KeyQuery, LayerChange, LockedKey, Unusable, UpdateError};
 
 /// Attempts at an update whose key keeps being evicted before the update can be applied.
 const MAX_UPDATE_ATTEMPTS: usize = 8;
@@ -34,28 +34,35 @@ impl From<WireError> for NotExecuted {
     }
 }
 
-impl From<UpdateError> for NotExecuted {
-    fn from(error: UpdateError) -> Self {
+impl From<Unusable> for NotExecuted {
+    fn from(error: Unusable) -> Self {
         Self::Rejected(match error {
-            UpdateError::NotLoaded { .. } | UpdateError::Full | UpdateError::NotServed => {
+            Unusable::NotLoaded { .. } | Unusable::Full | Unusable::NotServed => {
                 return Self::Deferred;
             }
-            UpdateError::UntrustedClock => WireError::CountsUnavailable {
+            Unusable::UntrustedClock => WireError::CountsUnavailable {
                 cause: Outage::UntrustedClock,
                 retry_ms: OUTAGE_RETRY_MS,
             },
-            UpdateError::Quarantined { retry_after_ms } => WireError::CountsUnavailable {
+            Unusable::Quarantined { retry_after_ms } => WireError::CountsUnavailable {
                 cause: Outage::Quarantine,
                 retry_ms: slot_to_real_ms(retry_after_ms),
             },
-            UpdateError::LimitCount { .. } | UpdateError::ConcurrencyUsage => {
-                WireError::InvalidArgument {
-                    reason: error.to_string(),
-                }
-            }
-            UpdateError::NewKeyRefused(cause) => WireError::NewKeyRefused { cause },
-            UpdateError::UnknownReservation(_) => WireError::UnknownReservation,
+            Unusable::NewKeyRefused(cause) => WireError::NewKeyRefused { cause },
         })
+    }
+}
+
+impl From<UpdateError> for NotExecuted {
+    fn from(error: UpdateError) -> Self {
+        match error {
+            UpdateError::Unusable(cause) => cause.into(),
+            UpdateError::LimitCount { .. } | UpdateError::ConcurrencyUsage => {
+                let reason = error.to_string();
+                WireError::InvalidArgument { reason }.into()
+            }
+            UpdateError::UnknownReservation(_) => WireError::UnknownReservation.into(),
+        }
     }
 }
 
@@ -116,12 +123,10 @@ impl CommandRunner {
         let _guard = self.states.fail_stop().trip_on_panic(StoreOp::Request);
         for _ in 0..MAX_UPDATE_ATTEMPTS {
             let now = self.states.now();
-            // The lock is released at the end of this statement, before any disk I/O.
             let attempt = self
                 .states
                 .table()
-                .lock_key(now, &query)
-                .and_then(|mut key| operation(&mut key));
+                .with_key(now, &query, |mut key| operation(&mut key));
             match attempt {
                 Ok(result) => return Ok(result),
                 Err(error) => self.prepare_retry(error, &mut query, now, on_evicted)?,
@@ -140,7 +145,7 @@ impl CommandRunner {
         on_evicted: OnEvicted,
     ) -> Result<(), NotExecuted> {
         match (error, on_evicted) {
-            (UpdateError::NotLoaded { generation }, OnEvicted::Load) => {
+            (UpdateError::Unusable(Unusable::NotLoaded { generation }), OnEvicted::Load) => {
                 let loaded = self.states.load_evicted(query.id, generation, now);
                 if loaded == Err(StateUnavailable::Damaged) {
                     return Err(NotExecuted::Deferred);
@@ -148,7 +153,7 @@ impl CommandRunner {
                 query.absent_at = loaded.map_err(|cause| self.decider.unavailable_error(cause))?;
                 Ok(())
             }
-            (UpdateError::Full, OnEvicted::Load) => {
+            (UpdateError::Unusable(Unusable::Full), OnEvicted::Load) => {
                 let freed = self.states.try_free_capacity_for(query.id);
                 Ok(freed.map_err(|cause| self.decider.unavailable_error(cause))?)
             }

@@ -17,7 +17,7 @@ use crossbeam::utils::CachePadded;
 use ratelimit_core::types::{AtomicSlotSet, ClusterVersion, Epoch, NodeId, Slot, SlotTime};
 
 use super::commit_record::{CommitHeader, GroupWriter, write_record};
-use super::query::UpdateError;
+use super::query::Unusable;
 use super::stripe::{DirtyKey, Stripe};
 use super::stripes::{STRIPE_COUNT, Stripes};
 use super::sync::{AtomicU64, Mutex};
@@ -110,14 +110,10 @@ impl CommitSequencer {
 
     /// Returns the commit that confirms what was read from `slot` since it was at `epoch`, or
     /// `None` if the slot has no other replica. Fails if that epoch is no longer served.
-    pub(crate) fn confirm_epoch(
-        &self,
-        slot: Slot,
-        epoch: Epoch,
-    ) -> Result<Option<u64>, UpdateError> {
+    pub(crate) fn confirm_epoch(&self, slot: Slot, epoch: Epoch) -> Result<Option<u64>, Unusable> {
         let mut stripe = self.stripes.lock(slot);
         if !stripe.slots().is_served(slot) || stripe.slots().position(slot).epoch != epoch {
-            return Err(UpdateError::NotServed);
+            return Err(Unusable::NotServed);
         }
         Ok(self.confirm(&mut stripe, slot))
     }

@@ -17,8 +17,8 @@ use super::commit::CommitSequencer;
 use super::evictor::Evictor;
 use super::prefetch::prefetch;
 use super::query::{
-    AppliedUpdate, CheckOutcome, KeyDetails, KeyQuery, KeyUpdate, KeyUsage, LayerChange, Turn,
-    UpdateError, WaiterQuery,
+    AppliedUpdate, Decided, KeyDetails, KeyQuery, KeyUpdate, KeyUsage, LayerChange, NoVerdict,
+    Turn, Unusable, UpdateError, WaiterQuery,
 };
 use super::record_map::{RecordIndex, StateFlags, StateRecord};
 use super::stripes::{StripeGuard, Stripes};
@@ -27,41 +27,6 @@ use super::stripes::{StripeGuard, Stripes};
 const QUEUE_RETRY_MS: u64 = 1000;
 
 static EMPTY_STATE: KeyState = KeyState::new();
-
-/// Why a key's counts cannot be used.
-enum Unusable {
-    /// The state is not in memory, but may be in the store.
-    NotLoaded {
-        generation: u64,
-    },
-    Quarantined {
-        retry_after_ms: u64,
-    },
-    UntrustedClock,
-    Full,
-}
-
-impl From<Unusable> for CheckOutcome {
-    fn from(cause: Unusable) -> Self {
-        match cause {
-            Unusable::NotLoaded { generation } => Self::NotLoaded { generation },
-            Unusable::Quarantined { retry_after_ms } => Self::Quarantined { retry_after_ms },
-            Unusable::UntrustedClock => Self::UntrustedClock,
-            Unusable::Full => Self::Full,
-        }
-    }
-}
-
-impl From<Unusable> for UpdateError {
-    fn from(cause: Unusable) -> Self {
-        match cause {
-            Unusable::NotLoaded { generation } => Self::NotLoaded { generation },
-            Unusable::Quarantined { retry_after_ms } => Self::Quarantined { retry_after_ms },
-            Unusable::UntrustedClock => Self::UntrustedClock,
-            Unusable::Full => Self::Full,
-        }
-    }
-}
 
 /// How much longer a key is quarantined, in slot time. Zero means that it is not.
 #[derive(Clone, Copy)]
@@ -139,9 +104,9 @@ impl<'a> LockedKey<'a> {
         })
     }
 
-    // Decisions. Outcomes other than `Decided` may be returned as `Err`, so that `?` works.
+    // Decisions
 
-    pub(super) fn check(&mut self) -> Result<CheckOutcome, CheckOutcome> {
+    pub(super) fn check(&mut self) -> Result<Decided, NoVerdict> {
         if self.query.is_inline && self.query.cost == 0 {
             // It counts nothing, so it must not change the key's windows either.
             return self.peek();
@@ -151,18 +116,18 @@ impl<'a> LockedKey<'a> {
         if effective.limits().needs_reservation() {
             return match self.query.cost {
                 0 => self.peek(),
-                _ => Err(CheckOutcome::ReservationRequired),
+                _ => Err(NoVerdict::ReservationRequired),
             };
         }
         let index = self.prepare_to_count(found, &effective)?;
         self.require_not_paused(found)?;
-        Ok(self.check_record(index, effective.limits(), effective.context))
+        self.check_record(index, effective.limits(), effective.context)
     }
 
     /// Decides the check if that touches only the key's home cell. Otherwise prefetches what
     /// [`Self::check`] will need, and returns `None`.
     #[inline]
-    pub(super) fn check_fast_path(&mut self, stripes: &Stripes) -> Option<CheckOutcome> {
+    pub(super) fn check_fast_path(&mut self, stripes: &Stripes) -> Option<Decided> {
         let records = self.stripe.records();
         let Some(index) = records.find_at_home(self.query.id) else {
             stripes.prefetch_probes(self.query.id);
@@ -187,10 +152,10 @@ impl<'a> LockedKey<'a> {
         {
             return None;
         }
-        Some(self.check_record(index, limits, context))
+        self.check_record(index, limits, context).ok()
     }
 
-    pub(super) fn peek(&mut self) -> Result<CheckOutcome, CheckOutcome> {
+    pub(super) fn peek(&mut self) -> Result<Decided, NoVerdict> {
         let found = self.find()?;
         let effective = self.effective_limits(found);
         let verdict = self.preview(found, &effective)?;
@@ -202,14 +167,14 @@ impl<'a> LockedKey<'a> {
         &mut self,
         found: Option<RecordIndex>,
         effective: &EffectiveLimits<'_>,
-    ) -> Result<Verdict, CheckOutcome> {
+    ) -> Result<Verdict, NoVerdict> {
         self.require_counted(found, effective)?;
         self.require_decidable(found, effective)?;
         self.follow_policy_change(found, effective);
         let state = self.state(found, effective);
         let mut verdict = state
             .peek(effective.limits(), self.query.cost, effective.context)
-            .map_err(CheckOutcome::CostAboveLimit)?;
+            .map_err(NoVerdict::CostAboveLimit)?;
         self.require_not_paused(found)?;
         let blocked_ms = self.blocked_ms(found);
         if blocked_ms > 0 {
@@ -219,20 +184,15 @@ impl<'a> LockedKey<'a> {
     }
 
     /// Decides a check and, if it is granted, counts up to `wanted` further permits.
-    pub(super) fn lease(
-        &mut self,
-        wanted: u64,
-    ) -> Result<(CheckOutcome, LeaseTerms), CheckOutcome> {
-        let outcome = self.check()?;
-        let CheckOutcome::Decided { verdict, .. } = outcome else {
-            return Err(outcome);
-        };
-        if !verdict.granted || self.query.cost == 0 {
+    pub(super) fn lease(&mut self, wanted: u64) -> Result<(Decided, LeaseTerms), NoVerdict> {
+        let decided = self.check()?;
+        let without_lease = (decided, LeaseTerms::default());
+        if !decided.verdict.granted || self.query.cost == 0 {
             // Nothing was counted, so there is no grant to extend.
-            return Err(outcome);
+            return Ok(without_lease);
         }
         let Some(index) = self.find()? else {
-            return Err(outcome);
+            return Ok(without_lease);
         };
 
         // A leased permit must be spent before its bucket ends. Suppose that an override has
@@ -242,19 +202,19 @@ impl<'a> LockedKey<'a> {
         // early.
         let extended = self.extended(Some(index));
         if extended.is_some_and(|state| state.has_retired_counters(self.now)) {
-            return Err(outcome);
+            return Ok(without_lease);
         }
         // Permits that are leased and never spent can cause a denial, which must not block the key.
         if self.query.policy.block_for.is_some() {
-            return Err(outcome);
+            return Ok(without_lease);
         }
 
         let effective = self.effective_limits(Some(index));
         let limits = effective.limits();
         let context = effective.context;
-        let terms = LeaseTerms::new(limits, wanted, verdict.remaining, self.now);
+        let terms = LeaseTerms::new(limits, wanted, decided.verdict.remaining, self.now);
         if terms.extra == 0 {
-            return Err(outcome);
+            return Ok(without_lease);
         }
 
         let verdict = self
@@ -271,14 +231,14 @@ impl<'a> LockedKey<'a> {
     pub(super) fn reserve(
         &mut self,
         request: ReservationRequest,
-    ) -> Result<(CheckOutcome, Option<ReservationId>), CheckOutcome> {
+    ) -> Result<(Decided, Option<ReservationId>), NoVerdict> {
         let found = self.find()?;
         let effective = self.effective_limits(found);
         let index = self.prepare_to_count(found, &effective)?;
         self.require_not_paused(found)?;
         if self.blocked_ms(found) > 0 {
             // The block denies a repeated request too.
-            let denial = self.check_record(index, effective.limits(), effective.context);
+            let denial = self.check_record(index, effective.limits(), effective.context)?;
             return Ok((denial, None));
         }
 
@@ -288,8 +248,8 @@ impl<'a> LockedKey<'a> {
             .stripe
             .modify_with_reservations(index, |_, open| open.repeat(request, now));
         if let Some(entry) = repeated {
-            let outcome = self.repeat_grant(index, &effective, entry.grant);
-            return Ok((outcome, Some(entry.id)));
+            let decided = self.repeat_grant(index, &effective, entry.grant);
+            return Ok((decided, Some(entry.id)));
         }
 
         // With a concurrency limit, a full list means that the limit is reached: a denial, not an
@@ -297,12 +257,12 @@ impl<'a> LockedKey<'a> {
         if self.stripe.reservations(self.query.id).is_full(now)
             && !effective.limits().needs_reservation()
         {
-            return Err(CheckOutcome::TooManyReservations);
+            return Err(NoVerdict::TooManyReservations);
         }
 
         let verdict = self
             .count_if_allowed(index, effective.limits(), effective.context)
-            .map_err(CheckOutcome::CostAboveLimit)?;
+            .map_err(NoVerdict::CostAboveLimit)?;
         if !verdict.granted {
             let denial = self.deny(index, verdict, effective.limits(), &effective.context);
             return Ok((denial, None));
@@ -312,18 +272,18 @@ impl<'a> LockedKey<'a> {
         self.stripe
             .modify_with_reservations(index, |state, open| open.open(state, request, grant));
         let commit_seq = self.record_change(index, StateFlags::NEEDS_FULL_COMMIT);
-        let outcome = self.granted(verdict, effective.limits(), commit_seq);
-        Ok((outcome, Some(request.id)))
+        let decided = self.granted(verdict, effective.limits(), commit_seq);
+        Ok((decided, Some(request.id)))
     }
 
     /// Makes a waiter's attempt. Its ordinary check runs only once that is known to pass, so
-    /// waiting starts no block. A waiter that cannot be granted in time gets its denial as `Err`.
-    pub(crate) fn take_turn(&mut self, waiter: &WaiterQuery) -> Result<Turn, CheckOutcome> {
+    /// waiting starts no block.
+    pub(crate) fn take_turn(&mut self, waiter: &WaiterQuery) -> Result<Turn, NoVerdict> {
         let found = self.find()?;
         let effective = self.effective_limits(found);
         let cost = self.query.cost;
         if effective.limits().needs_reservation() && waiter.reservation.is_none() && cost > 0 {
-            return Err(CheckOutcome::ReservationRequired);
+            return Err(NoVerdict::ReservationRequired);
         }
 
         // A repeat of an open reservation counts nothing more, so it skips the queue. It waits out
@@ -335,15 +295,15 @@ impl<'a> LockedKey<'a> {
         if repeated.is_none() || self.blocked_ms(found) > 0 {
             let verdict = self.preview(found, &effective)?;
             if !verdict.granted || !waiter.is_head() {
-                return self.wait_or_deny(waiter, verdict, found, &effective);
+                return Ok(self.wait_or_deny(waiter, verdict, found, &effective));
             }
         }
 
-        let (outcome, reservation) = match waiter.reservation {
+        let (decided, reservation) = match waiter.reservation {
             Some(request) => self.reserve(request)?,
             None => (self.check()?, None),
         };
-        Ok(Turn::Taken(outcome, reservation))
+        Ok(Turn::Taken(decided, reservation))
     }
 
     /// Decides whether a waiter that cannot be granted now has any hope. `verdict` is what it would
@@ -354,7 +314,7 @@ impl<'a> LockedKey<'a> {
         verdict: Verdict,
         found: Option<RecordIndex>,
         effective: &EffectiveLimits<'_>,
-    ) -> Result<Turn, CheckOutcome> {
+    ) -> Turn {
         if let Some(index) = found {
             self.stripe.mark_recent(index);
         }
@@ -372,7 +332,7 @@ impl<'a> LockedKey<'a> {
         let open = self.stripe.reservations(self.query.id).summary(self.now);
         let earliest_ms = if open.count > 0 { 0 } else { retry_ms };
         if waiter.can_wait(earliest_ms.max(self.blocked_ms(found))) {
-            return Ok(Turn::NotYet { retry_ms });
+            return Turn::NotYet { retry_ms };
         }
 
         self.stripe.count_decision(false);
@@ -386,7 +346,7 @@ impl<'a> LockedKey<'a> {
             ..verdict
         };
         // The denial must not depend on a commit: if that failed, `on_failure` could allow it.
-        Err(self.decided(denial, None))
+        Turn::TooLate(self.decided(denial, None))
     }
 
     /// Allows a repeated reservation without counting it again.
@@ -398,12 +358,12 @@ impl<'a> LockedKey<'a> {
         index: RecordIndex,
         effective: &EffectiveLimits<'_>,
         grant: Grant,
-    ) -> CheckOutcome {
+    ) -> Decided {
         self.stripe.count_decision(true);
         self.stripe.mark_recent(index);
         let state = &self.stripe.records()[index].state;
         let peeked = state.peek(effective.limits(), 0, effective.context);
-        CheckOutcome::Decided {
+        Decided {
             verdict: Verdict {
                 granted: true,
                 retry_after_ms: 0,
@@ -421,15 +381,15 @@ impl<'a> LockedKey<'a> {
         index: RecordIndex,
         limits: &Limits,
         context: LimitContext<'_>,
-    ) -> CheckOutcome {
+    ) -> Result<Decided, NoVerdict> {
         match self.count_if_allowed(index, limits, context) {
-            Ok(verdict) if self.query.cost == 0 => self.decided_without_change(verdict),
+            Ok(verdict) if self.query.cost == 0 => Ok(self.decided_without_change(verdict)),
             Ok(verdict) if verdict.granted => {
                 let commit_seq = self.record_change(index, StateFlags::NONE);
-                self.granted(verdict, limits, commit_seq)
+                Ok(self.granted(verdict, limits, commit_seq))
             }
-            Ok(verdict) => self.deny(index, verdict, limits, &context),
-            Err(error) => CheckOutcome::CostAboveLimit(error),
+            Ok(verdict) => Ok(self.deny(index, verdict, limits, &context)),
+            Err(error) => Err(NoVerdict::CostAboveLimit(error)),
         }
     }
 
@@ -461,7 +421,7 @@ impl<'a> LockedKey<'a> {
         verdict: Verdict,
         limits: &Limits,
         context: &LimitContext<'_>,
-    ) -> CheckOutcome {
+    ) -> Decided {
         match self.query.policy.block_for {
             Some(duration) if self.blocked_ms(Some(index)) == 0 => {
                 self.start_block(index, verdict, limits, context, duration)
@@ -478,7 +438,7 @@ impl<'a> LockedKey<'a> {
         limits: &Limits,
         context: &LimitContext<'_>,
         duration: Duration,
-    ) -> CheckOutcome {
+    ) -> Decided {
         let blocked_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let usage = self.stripe.records()[index].state.usage(limits, context);
         let Some(block) = Block::after_denial(&usage, self.query.cost, self.now, blocked_ms) else {
@@ -516,7 +476,7 @@ impl<'a> LockedKey<'a> {
     /// But the new owner may have counted more since, or settled the key's reservations. So a
     /// grant, or any verdict on a key with open reservations, needs a quorum's confirmation.
     #[inline]
-    fn decided_without_change(&mut self, verdict: Verdict) -> CheckOutcome {
+    fn decided_without_change(&mut self, verdict: Verdict) -> Decided {
         let id = self.query.id;
         if !self.commits.is_replicated(id.slot()) {
             return self.decided(verdict, None);
@@ -540,8 +500,8 @@ impl<'a> LockedKey<'a> {
     }
 
     #[inline]
-    const fn decided(&self, verdict: Verdict, commit_seq: Option<u64>) -> CheckOutcome {
-        CheckOutcome::Decided {
+    const fn decided(&self, verdict: Verdict, commit_seq: Option<u64>) -> Decided {
+        Decided {
             verdict,
             at: self.now,
             tag: None,
@@ -551,8 +511,8 @@ impl<'a> LockedKey<'a> {
 
     /// Reports permits that have just been counted under `limits`.
     #[inline]
-    fn granted(&self, verdict: Verdict, limits: &Limits, commit_seq: Option<u64>) -> CheckOutcome {
-        CheckOutcome::Decided {
+    fn granted(&self, verdict: Verdict, limits: &Limits, commit_seq: Option<u64>) -> Decided {
+        Decided {
             verdict,
             at: self.now,
             tag: self.refund_tag(WindowSpec::all_of(limits)),
@@ -667,7 +627,7 @@ impl<'a> LockedKey<'a> {
         {
             // Nothing was counted since the loss, or that check would have removed the entry.
             0 => Ok(AppliedUpdate::NO_CHANGE),
-            retry_after_ms => Err(UpdateError::Quarantined { retry_after_ms }),
+            retry_after_ms => Err(Unusable::Quarantined { retry_after_ms }.into()),
         }
     }
 
@@ -718,7 +678,7 @@ impl<'a> LockedKey<'a> {
             });
         }
         if effective.lacks_wall_time() {
-            return Err(UpdateError::UntrustedClock);
+            return Err(Unusable::UntrustedClock.into());
         }
 
         // Validate every value before anything changes.
@@ -732,9 +692,10 @@ impl<'a> LockedKey<'a> {
                 Some(used) => changes.push((position, used, quarantine.longest_ms())),
                 // The key's own quarantine is one row, so it can end only for all limits.
                 None if quarantine.key_ms > 0 => {
-                    return Err(UpdateError::Quarantined {
+                    return Err(Unusable::Quarantined {
                         retry_after_ms: quarantine.key_ms,
-                    });
+                    }
+                    .into());
                 }
                 None => {}
             }
@@ -807,10 +768,10 @@ impl<'a> LockedKey<'a> {
                 .evictor
                 .ensure_capacity(&mut self.stripe, self.query.id)
             {
-                return Err(UpdateError::Full);
+                return Err(Unusable::Full.into());
             }
             let admitted = self.query.budget.admit(policy.max_keys);
-            admitted.map_err(UpdateError::NewKeyRefused)?;
+            admitted.map_err(Unusable::NewKeyRefused)?;
             self.insert(&effective)
         };
 
@@ -832,7 +793,7 @@ impl<'a> LockedKey<'a> {
                 .quarantine_left(found, limits, &effective.context)
                 .key_ms;
             if retry_after_ms > 0 {
-                return Err(UpdateError::Quarantined { retry_after_ms });
+                return Err(Unusable::Quarantined { retry_after_ms }.into());
             }
             self.stripe.quarantine_mut().remove(self.query.id);
         }
@@ -871,12 +832,12 @@ impl<'a> LockedKey<'a> {
         self.effective_limits(found).limits().clone()
     }
 
-    /// The outcome of a key that has a block of any kind, as far as its state in memory shows.
-    pub(crate) fn known_block(&mut self) -> Option<CheckOutcome> {
+    /// The key's block, of any kind, as far as its state in memory shows.
+    pub(crate) fn known_block(&mut self) -> Option<NoVerdict> {
         let found = Some(self.stripe.records().find(self.query.id)?);
         if *self.effective_limits(found).limits() == Limits::BLOCKED {
             let expires_in_ms = self.layers(found).limits_expire_in_ms(self.now);
-            return Some(CheckOutcome::Blocked { expires_in_ms });
+            return Some(NoVerdict::Blocked { expires_in_ms });
         }
         self.require_no_automatic_block(found).err()
     }
@@ -1027,20 +988,20 @@ impl<'a> LockedKey<'a> {
         effective
     }
 
-    /// Returns the key's record, converted to its limits, or the outcome to return instead.
+    /// Returns the key's record, converted to its limits. A new key is inserted.
     #[inline]
     fn prepare_to_count(
         &mut self,
         found: Option<RecordIndex>,
         effective: &EffectiveLimits<'_>,
-    ) -> Result<RecordIndex, CheckOutcome> {
+    ) -> Result<RecordIndex, NoVerdict> {
         self.require_counted(found, effective)?;
         self.require_decidable(found, effective)?;
 
         // A request that can never be granted must neither allocate a record nor convert one.
         if let Err(error) = CostAboveLimit::check(effective.limits(), self.query.cost) {
             self.stripe.count_decision(false);
-            return Err(CheckOutcome::CostAboveLimit(error));
+            return Err(NoVerdict::CostAboveLimit(error));
         }
 
         if let Some(index) = found {
@@ -1053,20 +1014,20 @@ impl<'a> LockedKey<'a> {
             .evictor
             .ensure_capacity(&mut self.stripe, self.query.id)
         {
-            return Err(CheckOutcome::Full);
+            return Err(Unusable::Full.into());
         }
         let admitted = self.query.budget.admit(self.query.policy.max_keys);
-        admitted.map_err(CheckOutcome::NewKeyRefused)?;
+        admitted.map_err(Unusable::NewKeyRefused)?;
         Ok(self.insert(effective))
     }
 
-    /// Fails with the outcome of a key that is unlimited or blocked.
+    /// Fails if the key is unlimited or blocked.
     #[inline]
     fn require_counted(
         &mut self,
         found: Option<RecordIndex>,
         effective: &EffectiveLimits<'_>,
-    ) -> Result<(), CheckOutcome> {
+    ) -> Result<(), NoVerdict> {
         if effective.limits().is_counted() {
             return Ok(());
         }
@@ -1089,37 +1050,34 @@ impl<'a> LockedKey<'a> {
             } else {
                 self.commits.confirm(&mut self.stripe, self.query.id.slot())
             };
-            return Err(CheckOutcome::Unlimited { commit_seq });
+            return Err(NoVerdict::Unlimited { commit_seq });
         }
 
         let expires_in_ms = self.layers(found).limits_expire_in_ms(self.now);
-        Err(CheckOutcome::Blocked { expires_in_ms })
+        Err(NoVerdict::Blocked { expires_in_ms })
     }
 
-    /// Fails with the outcome of a paused key.
+    /// Fails if the key is paused.
     #[inline]
-    fn require_not_paused(&mut self, found: Option<RecordIndex>) -> Result<(), CheckOutcome> {
+    fn require_not_paused(&mut self, found: Option<RecordIndex>) -> Result<(), NoVerdict> {
         let pause_ms = self.layers(found).pause_ms(self.now);
         if let Some(index) = found
             && pause_ms > 0
         {
             self.stripe.mark_recent(index);
             let expires_in_ms = Some(pause_ms);
-            return Err(CheckOutcome::Blocked { expires_in_ms });
+            return Err(NoVerdict::Blocked { expires_in_ms });
         }
         Ok(())
     }
 
-    /// Fails with the outcome of a key that a pause or `block_for` has blocked.
-    fn require_no_automatic_block(
-        &mut self,
-        found: Option<RecordIndex>,
-    ) -> Result<(), CheckOutcome> {
+    /// Fails if a pause or `block_for` has blocked the key.
+    fn require_no_automatic_block(&mut self, found: Option<RecordIndex>) -> Result<(), NoVerdict> {
         self.require_not_paused(found)?;
         let blocked_ms = self.blocked_ms(found);
         if blocked_ms > 0 {
             let expires_in_ms = Some(blocked_ms);
-            return Err(CheckOutcome::Blocked { expires_in_ms });
+            return Err(NoVerdict::Blocked { expires_in_ms });
         }
         Ok(())
     }
@@ -1131,7 +1089,7 @@ impl<'a> LockedKey<'a> {
         &mut self,
         found: Option<RecordIndex>,
         effective: &EffectiveLimits<'_>,
-    ) -> Result<(), CheckOutcome> {
+    ) -> Result<(), NoVerdict> {
         if let Err(unusable) = self.require_usable(found, effective) {
             self.require_no_automatic_block(found)?;
             return Err(unusable.into());

@@ -12,7 +12,7 @@ use super::decide::LockedKey;
 use super::evictor::{Evictor, TableCapacity};
 use super::memory::TableMemory;
 use super::quarantines::Quarantines;
-use super::query::{CheckOutcome, KeyQuery, UpdateError};
+use super::query::{Decided, KeyQuery, NoVerdict, Unusable};
 use super::slot_clocks::SlotClocks;
 use super::slots::Slots;
 use super::stripes::{STRIPE_COUNT, Stripes};
@@ -160,11 +160,8 @@ impl Table {
     // Decisions
 
     /// Decides a check, and counts its cost if it is granted.
-    pub fn check(&self, now: SlotTime, query: &KeyQuery<'_>) -> CheckOutcome {
-        let Ok(mut key) = self.lock_key(now, query) else {
-            return CheckOutcome::NotServed;
-        };
-        key.check().unwrap_or_else(|outcome| outcome)
+    pub fn check(&self, now: SlotTime, query: &KeyQuery<'_>) -> Result<Decided, NoVerdict> {
+        self.lock_key(now, query)?.check()
     }
 
     /// Decides a check if that needs only the cache line loaded by [`Stripes::prefetch_home`].
@@ -173,21 +170,14 @@ impl Table {
     /// A batch overlaps its cache misses by making three passes: `prefetch_home` for every key,
     /// this method for every key, and `check` for those that remain.
     #[inline]
-    pub(crate) fn check_fast_path(
-        &self,
-        now: SlotTime,
-        query: &KeyQuery<'_>,
-    ) -> Option<CheckOutcome> {
+    pub(crate) fn check_fast_path(&self, now: SlotTime, query: &KeyQuery<'_>) -> Option<Decided> {
         let mut key = self.lock_key(now, query).ok()?;
         key.check_fast_path(&self.stripes)
     }
 
     /// Returns what [`Self::check`] would decide, without counting or inserting anything.
-    pub(crate) fn peek(&self, now: SlotTime, query: &KeyQuery<'_>) -> CheckOutcome {
-        let Ok(mut key) = self.lock_key(now, query) else {
-            return CheckOutcome::NotServed;
-        };
-        key.peek().unwrap_or_else(|outcome| outcome)
+    pub(crate) fn peek(&self, now: SlotTime, query: &KeyQuery<'_>) -> Result<Decided, NoVerdict> {
+        self.lock_key(now, query)?.peek()
     }
 
     /// Decides a check, and leases up to `wanted` further permits if it is granted.
@@ -196,12 +186,8 @@ impl Table {
         now: SlotTime,
         query: &KeyQuery<'_>,
         wanted: u64,
-    ) -> (CheckOutcome, LeaseTerms) {
-        let without_lease = |outcome| (outcome, LeaseTerms::default());
-        let Ok(mut key) = self.lock_key(now, query) else {
-            return without_lease(CheckOutcome::NotServed);
-        };
-        key.lease(wanted).unwrap_or_else(without_lease)
+    ) -> Result<(Decided, LeaseTerms), NoVerdict> {
+        self.lock_key(now, query)?.lease(wanted)
     }
 
     /// Decides a check, and opens a reservation if it is granted. A request that repeats an open
@@ -211,12 +197,18 @@ impl Table {
         now: SlotTime,
         query: &KeyQuery<'_>,
         request: ReservationRequest,
-    ) -> (CheckOutcome, Option<ReservationId>) {
-        let Ok(mut key) = self.lock_key(now, query) else {
-            return (CheckOutcome::NotServed, None);
-        };
-        key.reserve(request)
-            .unwrap_or_else(|outcome| (outcome, None))
+    ) -> Result<(Decided, Option<ReservationId>), NoVerdict> {
+        self.lock_key(now, query)?.reserve(request)
+    }
+
+    /// Runs `operation` under the key's lock, which is released before this returns.
+    pub(crate) fn with_key<T, E: From<Unusable>>(
+        &self,
+        now: SlotTime,
+        query: &KeyQuery<'_>,
+        operation: impl FnOnce(LockedKey<'_>) -> Result<T, E>,
+    ) -> Result<T, E> {
+        operation(self.lock_key(now, query)?)
     }
 
     /// Locks a key for any operation on it. Fails if its slot is not served.
@@ -225,7 +217,7 @@ impl Table {
         &'a self,
         now: SlotTime,
         query: &'a KeyQuery<'a>,
-    ) -> Result<LockedKey<'a>, UpdateError> {
+    ) -> Result<LockedKey<'a>, Unusable> {
         LockedKey::acquire(
             &self.stripes,
             &self.evictor,
@@ -234,6 +226,6 @@ impl Table {
             query,
             now,
         )
-        .ok_or(UpdateError::NotServed)
+        .ok_or(Unusable::NotServed)
     }
 }

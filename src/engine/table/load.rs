@@ -148,7 +148,7 @@ pub(crate) fn load_at_startup(
     Ok(())
 }
 
-/// Loads an evicted state after [`super::CheckOutcome::NotLoaded`]. `row` is `None` if the store
+/// Loads an evicted state after [`super::Unusable::NotLoaded`]. `row` is `None` if the store
 /// has none.
 ///
 /// The row is ignored if the state is in memory by now. It is also ignored if the stripe has

@@ -82,9 +82,9 @@ pub(crate) use key_index::{IdRange, IndexQuery, Property};
 pub use key_table::Table;
 pub(crate) use load::{PreparedSlot, ReloadOutcome, TableLoadError};
 pub(crate) use prefetch::prefetch_str;
-pub use query::CheckOutcome;
 pub(crate) use query::{
-    AppliedUpdate, KeyDetails, KeyQuery, KeyUpdate, LayerChange, Turn, UpdateError, WaiterQuery,
+    AppliedUpdate, CheckOutcome, Decided, KeyDetails, KeyQuery, KeyUpdate, LayerChange, NoVerdict,
+    Turn, Unusable, UpdateError, WaiterQuery,
 };
 pub(crate) use row_store::RowStore;
 pub(crate) use slot_reader::{KeyCopy, SlotReader};

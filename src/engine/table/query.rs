@@ -35,19 +35,58 @@ pub struct KeyQuery<'a> {
     pub(crate) absent_at: Option<u64>,
 }
 
-/// The result of a check, peek or reservation. Only `Decided` can have counted anything.
+/// The result of a check, peek or reservation.
+pub(crate) type CheckOutcome = Result<Decided, NoVerdict>;
+
+/// A request that the key's counts have granted or denied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CheckOutcome {
-    Decided {
-        verdict: Verdict,
-        /// The slot time of the decision.
-        at: SlotTime,
-        /// What a refund must name, if permits were counted.
-        tag: Option<RefundTag>,
-        /// The commit that must be durable before the decision is sent. It has the decision's
-        /// change, or else confirms the state on which the decision rests.
-        commit_seq: Option<u64>,
+pub struct Decided {
+    pub verdict: Verdict,
+    /// The slot time of the decision.
+    pub at: SlotTime,
+    /// What a refund must name, if permits were counted.
+    pub tag: Option<RefundTag>,
+    /// The commit that must be durable before the decision is sent. It has the decision's change,
+    /// or else confirms the state on which the decision rests.
+    pub commit_seq: Option<u64>,
+}
+
+/// Why a key's counts cannot be used now. Checks, updates and reads all fail in these ways.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Unusable {
+    #[error("the key's slot is not served by this node")]
+    NotServed,
+    /// The state may have been evicted. Pass its row to [`super::load::reload_evicted`] and retry.
+    #[error("the state must be read from the store first")]
+    NotLoaded {
+        /// The stripe's eviction generation.
+        generation: u64,
     },
+    /// The key is new, and nothing can be evicted right now.
+    #[error("the table is full")]
+    Full,
+    /// The key is new, and its policy's [`KeyBudget`] is used up.
+    #[error("there is no room for a new key")]
+    NewKeyRefused(KeyRefusal),
+    /// The key is denied until the lost counts would have expired.
+    #[error("the key's counts were lost")]
+    Quarantined { retry_after_ms: u64 },
+    /// The key has a calendar quota, which needs the date.
+    #[error("the wall clock cannot be trusted")]
+    UntrustedClock,
+}
+
+impl Unusable {
+    /// Whether a retry can succeed after loading the key, or after evicting others.
+    pub(crate) const fn needs_disk(self) -> bool {
+        matches!(self, Self::NotLoaded { .. } | Self::Full)
+    }
+}
+
+/// Why the key's counts have not decided a request. Nothing was counted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NoVerdict {
+    Unusable(Unusable),
     /// The key's limits allow everything.
     Unlimited {
         /// The commit that confirms the key's stored override, if one is needed.
@@ -61,26 +100,15 @@ pub enum CheckOutcome {
     CostAboveLimit(CostAboveLimit),
     /// The key has a concurrency limit, which only a reservation can pass.
     ReservationRequired,
-    /// The key has a calendar quota, and the wall clock cannot be trusted.
-    UntrustedClock,
-    /// The key's counts were lost, so it is denied until they would have expired.
-    Quarantined {
-        retry_after_ms: u64,
-    },
-    /// The state may have been evicted. Pass its row to [`super::load::reload_evicted`] and retry.
-    NotLoaded {
-        /// The stripe's eviction generation.
-        generation: u64,
-    },
-    /// The key is new, the table is full, and nothing can be evicted right now.
-    Full,
-    /// The key is new, and its policy's [`KeyBudget`] is used up.
-    NewKeyRefused(KeyRefusal),
     /// The key has [`MAX_RESERVATIONS`](ratelimit_algorithm::reservation::MAX_RESERVATIONS) open
     /// reservations.
     TooManyReservations,
-    /// The key's slot is not served by this node.
-    NotServed,
+}
+
+impl From<Unusable> for NoVerdict {
+    fn from(cause: Unusable) -> Self {
+        Self::Unusable(cause)
+    }
 }
 
 /// What a waiter's attempt needs in addition to its [`KeyQuery`].
@@ -108,7 +136,9 @@ impl WaiterQuery {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Turn {
     /// It has had its ordinary check, which may have opened or repeated a reservation.
-    Taken(CheckOutcome, Option<ReservationId>),
+    Taken(Decided, Option<ReservationId>),
+    /// It cannot be granted before its time is up. This is its denial.
+    TooLate(Decided),
     /// Nothing has been counted, not even a denial.
     NotYet { retry_ms: u64 },
 }
@@ -163,23 +193,8 @@ impl AppliedUpdate {
 /// Why a key could not be updated or read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum UpdateError {
-    /// See [`CheckOutcome::NotLoaded`].
-    #[error("the state must be read from the store first")]
-    NotLoaded { generation: u64 },
-    #[error("the key's slot is not served by this node")]
-    NotServed,
-    /// See [`CheckOutcome::Quarantined`].
-    #[error("the key's counts were lost")]
-    Quarantined { retry_after_ms: u64 },
-    /// See [`CheckOutcome::UntrustedClock`].
-    #[error("the wall clock cannot be trusted")]
-    UntrustedClock,
-    /// See [`CheckOutcome::Full`].
-    #[error("the table is full")]
-    Full,
-    /// See [`CheckOutcome::NewKeyRefused`].
-    #[error("there is no room for a new key")]
-    NewKeyRefused(KeyRefusal),
+    #[error(transparent)]
+    Unusable(#[from] Unusable),
     #[error(
         "the key has {limits} limits with a usage; send one value or null for each, in their order"
     )]

@@ -12,7 +12,7 @@ use ratelimit_core::types::{Epoch, Slot, SlotTime, StateId};
 use super::Table;
 use super::codec::{decode_row, is_live_at};
 use super::key_index::{Candidates, IdRange, IndexQuery};
-use super::query::UpdateError;
+use super::query::Unusable;
 
 /// A copy of a key's state.
 #[derive(Debug)]
@@ -69,7 +69,7 @@ impl<'a> SlotReader<'a> {
 
     /// Returns the commit that confirms that this node still owns the slot, if it has other
     /// replicas. Fails if the slot has been frozen since the reader was opened.
-    pub(crate) fn confirm(self) -> Result<Option<u64>, UpdateError> {
+    pub(crate) fn confirm(self) -> Result<Option<u64>, Unusable> {
         self.table.commits().confirm_epoch(self.slot, self.epoch)
     }
 
@@ -143,7 +143,7 @@ impl<'a> SlotReader<'a> {
 
     /// Fails while counts that were lost may matter under any limit of `policy`. It does not
     /// suffice to ask the keys, because a lost key has left no name.
-    pub(crate) fn require_complete(&self, policy: &Policy) -> Result<(), UpdateError> {
+    pub(crate) fn require_complete(&self, policy: &Policy) -> Result<(), Unusable> {
         if self.quarantines.is_empty() {
             return Ok(());
         }
@@ -164,7 +164,7 @@ impl<'a> SlotReader<'a> {
         key: &KeyCopy,
         name: &str,
         policy: &Policy,
-    ) -> Result<(Option<String>, Vec<LimitUsage>), UpdateError> {
+    ) -> Result<(Option<String>, Vec<LimitUsage>), Unusable> {
         let settings = key.state.layers().settings(policy, key.at);
         let (tier, limits) = match (settings.tier, settings.limits) {
             (Some((tier, limits)), _) => (Some(tier.clone()), limits),
@@ -179,7 +179,7 @@ impl<'a> SlotReader<'a> {
         context.open = key.open;
         if limits.needs_wall_time() {
             context.calendar = Some(CalendarTime {
-                wall: self.table.wall_time().ok_or(UpdateError::UntrustedClock)?,
+                wall: self.table.wall_time().ok_or(Unusable::UntrustedClock)?,
                 zone: settings.zone,
                 reset_day: settings.reset_day,
             });
@@ -196,7 +196,7 @@ impl<'a> SlotReader<'a> {
         limits: impl Iterator<Item = &'l Limit>,
         policy: &Policy,
         context: &LimitContext<'_>,
-    ) -> Result<(), UpdateError> {
+    ) -> Result<(), Unusable> {
         let mut retry_after_ms = 0;
         for &limit in limits {
             for quarantine in &self.quarantines {
@@ -205,7 +205,7 @@ impl<'a> SlotReader<'a> {
         }
         match retry_after_ms {
             0 => Ok(()),
-            _ => Err(UpdateError::Quarantined { retry_after_ms }),
+            _ => Err(Unusable::Quarantined { retry_after_ms }),
         }
     }
 }

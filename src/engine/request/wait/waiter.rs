@@ -115,13 +115,13 @@ impl<'a> Waiter<'a> {
                 Attempt::NeedsDisk(_) if loads == MAX_LOAD_ATTEMPTS => {
                     return Err(decider.table_full().into());
                 }
-                Attempt::NeedsDisk(outcome) => {
+                Attempt::NeedsDisk(cause) => {
                     // It joins first, so that later waiters do not overtake it during the load.
                     if self.place.is_none() && waiter.left_ms > 0 {
                         self.join(key)?;
                     }
                     loads += 1;
-                    match decider.load_off_thread(key, outcome).await {
+                    match decider.load_off_thread(key, cause).await {
                         Ok(generation) => last_load = Some((key, generation)),
                         Err(StateUnavailable::Damaged) => return Err(NotExecuted::Deferred),
                         Err(cause) => {

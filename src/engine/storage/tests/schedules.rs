@@ -27,7 +27,7 @@ use crate::storage::group_commit::{GroupCommit, Leader};
 use crate::storage::mutex::ShuttleMutex;
 use crate::storage::sequence_watch::Wakers;
 use crate::table::slot_clocks::SlotClocks;
-use crate::table::{CheckOutcome, KeyQuery, Table, TableCapacity, Tenure, commit_record};
+use crate::table::{Decided, KeyQuery, Table, TableCapacity, Tenure, commit_record};
 
 /// All checks happen at this time, so each state has a single bucket.
 const NOW: SlotTime = SlotTime::from_ms(1000);
@@ -127,14 +127,14 @@ impl Harness {
             absent_at: None,
         };
         let outcome = match self.table.check_fast_path(NOW, &query) {
-            Some(outcome) => outcome,
+            Some(decided) => Ok(decided),
             None => self.table.check(NOW, &query),
         };
-        let CheckOutcome::Decided {
+        let Ok(Decided {
             verdict,
             commit_seq: Some(seq),
             ..
-        } = outcome
+        }) = outcome
         else {
             panic!("{outcome:?}");
         };

@@ -14,7 +14,8 @@ use super::harness::{
 use crate::table::codec::quarantine_row;
 use crate::table::commit_record::{self, EntryKind};
 use crate::table::{
-    CheckOutcome, GroupOutcome, KeyUpdate, LayerChange, ReplicaApplier, ReservationRequest, Tenure,
+    GroupOutcome, KeyUpdate, LayerChange, NoVerdict, ReplicaApplier, ReservationRequest, Tenure,
+    Unusable,
 };
 
 const KEY: u8 = 2;
@@ -193,7 +194,10 @@ fn a_delta_does_not_end_the_quarantine_of_a_key_whose_row_was_lost() {
     node.disk.rows.insert(id, row);
     node.restart();
     let outcome = node.check(KEY, 1);
-    assert!(matches!(outcome, CheckOutcome::Quarantined { .. }));
+    assert!(matches!(
+        outcome,
+        Err(NoVerdict::Unusable(Unusable::Quarantined { .. }))
+    ));
 }
 
 #[derive(Debug, Clone)]
@@ -218,7 +222,7 @@ impl Step {
                 node.set_wall_time(Some(node.now.as_ms()));
             }
             Self::Check(cost) => {
-                node.check(KEY, cost);
+                node.check(KEY, cost).ok();
             }
             Self::Refund => {
                 let grant = Grant::untagged(node.now, 1);

@@ -5,7 +5,7 @@ use ratelimit_core::types::{Grant, ReservationId, SlotTime, SplitMix64, StateId}
 use super::harness::{TestNode, capacity, is_granted, limits, ms, query, state_id};
 use crate::table::query::AppliedUpdate;
 use crate::table::stripes::{STRIPE_COUNT, stripe_of};
-use crate::table::{CheckOutcome, KeyQuery, KeyUpdate, ReservationRequest, TableCapacity};
+use crate::table::{KeyQuery, KeyUpdate, NoVerdict, ReservationRequest, TableCapacity, Unusable};
 
 const UNLIMITED: TableCapacity = capacity(u64::MAX);
 const MANY_KEYS: u64 = 100 * STRIPE_COUNT as u64;
@@ -24,7 +24,7 @@ fn grant_and_save(node: &mut TestNode, ids: impl Iterator<Item = StateId>) {
     for id in ids {
         let mut query = query(&node.table, &node.limits, id);
         let mut outcome = node.table.check(SlotTime::ZERO, &query);
-        if let CheckOutcome::NotLoaded { generation } = outcome {
+        if let Err(NoVerdict::Unusable(Unusable::NotLoaded { generation })) = outcome {
             query.absent_at = Some(generation);
             outcome = node.table.check(SlotTime::ZERO, &query);
         }
@@ -116,7 +116,7 @@ fn the_store_may_be_needed_while_evicted_states_are_live_or_the_table_is_nearly_
 #[test]
 fn a_reservation_counts_as_recent_use() {
     let mut node = node_with(capacity(2));
-    node.check(0, 1);
+    node.check(0, 1).unwrap();
     node.reserve(
         2,
         1,
@@ -125,11 +125,12 @@ fn a_reservation_counts_as_recent_use() {
             idempotency_key: None,
             ttl_ms: 300,
         },
-    );
+    )
+    .unwrap();
     node.commit();
     node.checkpoint();
     // If both keys count as used, the victim is the first after the new key's home cell: key 0.
-    node.check(4, 1);
+    node.check(4, 1).unwrap();
     let in_memory = [0, 2, 4].map(|key| node.is_in_memory(state_id(key)));
     assert_eq!(in_memory, [false, true, true]);
 }
@@ -146,12 +147,11 @@ fn without_a_store_a_refunded_key_expires_like_any_other() {
         ..query(&node.table, &node.limits, state_id(0))
     };
     let at = ms(5);
-    node.table.check(at, &query);
+    node.table.check(at, &query).unwrap();
     let refund = KeyUpdate::Refund(Grant::untagged(at, 1));
     assert_eq!(
         node.table
-            .lock_key(at, &query)
-            .and_then(|mut key| key.update(refund)),
+            .with_key(at, &query, |mut key| key.update(refund)),
         Ok(AppliedUpdate {
             is_ignored: false,
             permits: 1,

@@ -14,8 +14,8 @@ use super::harness::{
     OWNER, SLOTS, TestNode, capacity, epoch, is_granted, limits, ms, query, state_id,
 };
 use crate::table::{
-    CheckOutcome, GroupOutcome, KeyUpdate, LayerChange, ReplicaApplier, ReservationRequest,
-    UpdateError, commit_record,
+    CheckOutcome, Decided, GroupOutcome, KeyUpdate, LayerChange, NoVerdict, ReplicaApplier,
+    ReservationRequest, Unusable, UpdateError, commit_record,
 };
 
 const KEY: u8 = 2;
@@ -74,7 +74,7 @@ fn reserve(node: &mut TestNode, id: u64, cost: u64) -> CheckOutcome {
 #[track_caller]
 fn retry_after_ms(outcome: CheckOutcome) -> u64 {
     match outcome {
-        CheckOutcome::Decided { verdict, .. } => verdict.retry_after_ms,
+        Ok(Decided { verdict, .. }) => verdict.retry_after_ms,
         other => panic!("{other:?}"),
     }
 }
@@ -89,7 +89,7 @@ fn is_compact(node: &TestNode) -> bool {
 fn an_override_beats_the_file_and_keeps_the_usage() {
     for file in ["unlimited", "blocked", "5/hour"] {
         let mut node = new_node("5/hour");
-        node.check(KEY, 3);
+        node.check(KEY, 3).unwrap();
         node.limits = limits(file);
         set(&mut node, own("9/hour"));
         let query = query(&node.table, &node.limits, state_id(KEY));
@@ -100,7 +100,7 @@ fn an_override_beats_the_file_and_keeps_the_usage() {
         set(&mut node, own("unlimited"));
         assert_eq!(
             node.check(KEY, 99),
-            CheckOutcome::Unlimited { commit_seq: None }
+            Err(NoVerdict::Unlimited { commit_seq: None })
         );
         node.limits = limits("5/hour");
         set(&mut node, None);
@@ -112,7 +112,7 @@ fn an_override_beats_the_file_and_keeps_the_usage() {
 #[test]
 fn a_key_follows_edits_of_its_tier() {
     let mut node = new_node("5/hour");
-    node.check(KEY, 2);
+    node.check(KEY, 2).unwrap();
     set(&mut node, KeyOverride::tier("pro"));
     for (tier, permits) in [(Some("50/hour"), 50), (Some("1/s burst 70"), 70), (None, 5)] {
         node.policy.tiers = (tier.map(|it| ("pro".to_owned(), limits(it))).into_iter()).collect();
@@ -133,7 +133,10 @@ fn an_override_lasts_until_it_expires_however_idle_its_key_is() {
     node.now = ms(HOUR - 1);
     assert_eq!(node.table.evictor().sweep(node.now), 0);
     let expires_in_ms = Some(1);
-    assert_eq!(node.check(KEY, 1), CheckOutcome::Blocked { expires_in_ms });
+    assert_eq!(
+        node.check(KEY, 1),
+        Err(NoVerdict::Blocked { expires_in_ms })
+    );
     assert_eq!(get(&mut node), Some(block(1)));
     node.now = ms(HOUR);
     assert_eq!((usage(&mut node), get(&mut node)), (vec![(0, 5)], None));
@@ -145,9 +148,9 @@ fn an_override_lasts_until_it_expires_however_idle_its_key_is() {
 #[test]
 fn a_temporary_override_keeps_the_months_usage() {
     let mut node = new_node("100/calendar-month");
-    node.check(KEY, 40);
+    node.check(KEY, 40).unwrap();
     set(&mut node, own("999/s").expires_in(Duration::from_secs(60)));
-    node.check(KEY, 20);
+    node.check(KEY, 20).unwrap();
     node.commit();
     node.checkpoint();
     node.now = ms(DAY);
@@ -160,7 +163,7 @@ fn a_temporary_override_keeps_the_months_usage() {
 fn an_override_can_move_the_reset_day() {
     let mut node = new_node("5/hour");
     set(&mut node, own("1/calendar-month").reset_day(15));
-    node.check(KEY, 1);
+    node.check(KEY, 1).unwrap();
     assert_eq!(retry_after_ms(node.check(KEY, 1)), 14 * DAY);
 }
 
@@ -168,7 +171,7 @@ fn an_override_can_move_the_reset_day() {
 fn a_reset_keeps_the_override() {
     let mut node = new_node("5/hour");
     set(&mut node, own("9/calendar-day, 2 concurrent"));
-    reserve(&mut node, 1, 7);
+    reserve(&mut node, 1, 7).unwrap();
     assert_eq!(node.update(KEY, KeyUpdate::Reset), Ok(7));
     node.commit();
     node.restart();
@@ -339,7 +342,7 @@ fn debt_is_capped_by_the_burst_that_applies_to_the_key() {
 #[test]
 fn only_a_reservation_passes_a_concurrency_limit() {
     let mut node = new_node("2 concurrent");
-    assert_eq!(node.check(KEY, 1), CheckOutcome::ReservationRequired);
+    assert_eq!(node.check(KEY, 1), Err(NoVerdict::ReservationRequired));
     assert_eq!(node.check(KEY, 0), node.peek(KEY));
     // A repeated request takes no second permit.
     let granted = [1, 1, 2, 3, 2].map(|id| is_granted(reserve(&mut node, id, 9)));
@@ -383,7 +386,7 @@ fn a_quota_resets_at_midnight_even_if_the_slot_clock_missed_it() {
     for (restart_at, used) in [(DAY - 1, 5), (DAY, 0)] {
         let mut node = new_node("5/calendar-day");
         node.set_wall_time(Some(23 * HOUR));
-        node.check(KEY, 5);
+        node.check(KEY, 5).unwrap();
         node.commit();
         node.set_wall_time(Some(restart_at));
         node.restart();
@@ -394,12 +397,21 @@ fn a_quota_resets_at_midnight_even_if_the_slot_clock_missed_it() {
 #[test]
 fn an_untrusted_wall_clock_affects_only_calendar_quotas() {
     let mut node = new_node("5/calendar-day");
-    node.check(KEY, 3);
+    node.check(KEY, 3).unwrap();
     node.set_wall_time(None);
-    assert_eq!(node.check(KEY, 1), CheckOutcome::UntrustedClock);
-    assert_eq!(node.peek(KEY), CheckOutcome::UntrustedClock);
+    assert_eq!(
+        node.check(KEY, 1),
+        Err(NoVerdict::Unusable(Unusable::UntrustedClock))
+    );
+    assert_eq!(
+        node.peek(KEY),
+        Err(NoVerdict::Unusable(Unusable::UntrustedClock))
+    );
     let refused = set_usage(&mut node, &[Some(0)]);
-    assert_eq!(refused, Err(UpdateError::UntrustedClock));
+    assert_eq!(
+        refused,
+        Err(UpdateError::Unusable(Unusable::UntrustedClock))
+    );
     set(&mut node, own("1/s burst 9"));
     assert!(is_granted(node.check(KEY, 1)));
     set(&mut node, None);
@@ -438,8 +450,11 @@ fn a_quarantine_lasts_until_anything_granted_before_it_has_lapsed() {
                 node.set_wall_time(Some(10 * HOUR + elapsed_ms));
                 reserve(&mut node, 1, 1)
             });
-            let left = [length_ms + 1, 2]
-                .map(|retry_after_ms| CheckOutcome::Quarantined { retry_after_ms });
+            let left = [length_ms + 1, 2].map(|retry_after_ms| {
+                Err(NoVerdict::Unusable(Unusable::Quarantined {
+                    retry_after_ms,
+                }))
+            });
             assert_eq!(outcomes[..2], left, "{text}");
             assert!(is_granted(outcomes[2]), "{text}");
         }
@@ -449,7 +464,7 @@ fn a_quarantine_lasts_until_anything_granted_before_it_has_lapsed() {
 #[test]
 fn setting_the_usage_changes_only_the_given_limits() {
     let mut node = new_node("9/hour, 1/s burst 9, 9/calendar-day, 9 concurrent");
-    reserve(&mut node, 1, 5);
+    reserve(&mut node, 1, 5).unwrap();
     set_usage(&mut node, &[Some(0), None, Some(12), None]).unwrap();
     for (used, error) in [
         (&[Some(1)][..], UpdateError::LimitCount { limits: 4 }),
@@ -472,7 +487,10 @@ fn setting_the_usage_ends_only_the_quarantine_of_those_limits() {
             set_usage(&mut node, &[None, Some(0)]).ok();
             let outcome = reserve(&mut node, 1, 1);
             assert!(
-                matches!(outcome, CheckOutcome::Quarantined { .. }),
+                matches!(
+                    outcome,
+                    Err(NoVerdict::Unusable(Unusable::Quarantined { .. }))
+                ),
                 "{other}"
             );
         }
@@ -488,7 +506,7 @@ fn a_limit_that_an_override_adds_stays_quarantined_after_the_usage_was_set() {
     set(&mut node, own("100/calendar-month"));
     assert!(matches!(
         node.check(KEY, 1),
-        CheckOutcome::Quarantined { .. }
+        Err(NoVerdict::Unusable(Unusable::Quarantined { .. }))
     ));
 }
 
@@ -509,7 +527,10 @@ fn setting_the_usage_ends_the_keys_quarantine_but_not_a_later_one() {
         assert!(is_granted(node.check(KEY, 1)));
         lose_counts(&node);
         let outcome = node.check(KEY, 1);
-        assert!(matches!(outcome, CheckOutcome::Quarantined { .. }));
+        assert!(matches!(
+            outcome,
+            Err(NoVerdict::Unusable(Unusable::Quarantined { .. }))
+        ));
     }
 }
 
@@ -518,11 +539,14 @@ fn a_pause_applies_during_a_quarantine_and_does_not_end_it() {
     let mut node = new_node("5/day");
     node.table.quarantines().add_slot(SLOTS[0], DAY, node.now);
     node.command(KEY, |key| key.pause(MINUTE)).unwrap();
-    assert!(matches!(node.check(KEY, 1), CheckOutcome::Blocked { .. }));
+    assert!(matches!(node.check(KEY, 1), Err(NoVerdict::Blocked { .. })));
 
     node.now = ms(HOUR);
     let outcome = node.check(KEY, 1);
-    assert!(matches!(outcome, CheckOutcome::Quarantined { .. }));
+    assert!(matches!(
+        outcome,
+        Err(NoVerdict::Unusable(Unusable::Quarantined { .. }))
+    ));
 }
 
 #[test]
@@ -533,7 +557,10 @@ fn an_override_does_not_end_a_quarantine() {
         node.now = ms(5000);
         try_set(&mut node, KEY, Some(own("9/hour"))).ok();
         let outcome = node.check(KEY, 1);
-        assert!(matches!(outcome, CheckOutcome::Quarantined { .. }));
+        assert!(matches!(
+            outcome,
+            Err(NoVerdict::Unusable(Unusable::Quarantined { .. }))
+        ));
     }
 }
 

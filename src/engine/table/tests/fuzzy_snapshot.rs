@@ -9,7 +9,7 @@ use ratelimit_core::types::{Grant, SlotTime, StateId};
 use super::harness::{KEY_COUNT, SLOTS, Step, TestNode, any_step, capacity, limits, slot_set};
 use crate::table::codec::Row;
 use crate::table::staging::StagedSnapshot;
-use crate::table::{CheckOutcome, FuzzySnapshot, KeyUpdate};
+use crate::table::{FuzzySnapshot, KeyUpdate};
 
 struct SnapshotReceiver {
     snapshot: FuzzySnapshot,
@@ -50,7 +50,7 @@ fn apply(node: &mut TestNode, step: Step) {
     match step {
         Step::Wait(ms) => node.now = node.now.plus_ms(ms),
         Step::Check { key, cost } | Step::Reserve { key, cost } => {
-            node.check(key, cost);
+            node.check(key, cost).unwrap();
         }
         Step::Refund { key, cost } => {
             let grant = Grant::untagged(node.now, cost);
@@ -104,7 +104,7 @@ proptest! {
             replica.restart();
             for key in 0..KEY_COUNT {
                 let expected = owner.peek(key);
-                prop_assert!(matches!(expected, CheckOutcome::Decided { .. }), "{:?}", expected);
+                prop_assert!(expected.is_ok(), "{:?}", expected);
                 prop_assert_eq!(replica.peek(key), expected, "key {}", key);
             }
         }

@@ -16,9 +16,9 @@ use crate::table::codec::Row;
 use crate::table::manifest::{InstalledSlot, SlotManifest};
 use crate::table::staging::StagedSnapshot;
 use crate::table::{
-    CheckOutcome, CheckpointCursor, FuzzySnapshot, KeyQuery, KeyUpdate, LockedKey, PreparedSlot,
-    ReloadOutcome, ReservationRequest, RowStore, Table, TableCapacity, Tenure, UpdateError, apply,
-    checkpoint, commit_record, load,
+    CheckOutcome, CheckpointCursor, Decided, FuzzySnapshot, KeyQuery, KeyUpdate, LockedKey,
+    NoVerdict, PreparedSlot, ReloadOutcome, ReservationRequest, RowStore, Table, TableCapacity,
+    Tenure, Unusable, UpdateError, apply, checkpoint, commit_record, load,
 };
 
 pub(super) const OWNER: NodeId = NodeId(1);
@@ -64,7 +64,7 @@ pub(super) const fn capacity(max_keys: u64) -> TableCapacity {
 }
 
 pub(super) const fn is_granted(outcome: CheckOutcome) -> bool {
-    matches!(outcome, CheckOutcome::Decided { verdict, .. } if verdict.granted)
+    matches!(outcome, Ok(Decided { verdict, .. }) if verdict.granted)
 }
 
 /// A journaled query for one permit.
@@ -368,7 +368,9 @@ impl TestNode {
         request: ReservationRequest,
     ) -> CheckOutcome {
         self.with_retries(key, cost, |table, now, query| {
-            table.reserve(now, query, request).0
+            table
+                .reserve(now, query, request)
+                .map(|(decided, _)| decided)
         })
     }
 
@@ -386,18 +388,14 @@ impl TestNode {
     ) -> Result<T, UpdateError> {
         let mut result = None;
         self.with_retries(key, 0, |table, now, query| {
-            let attempt = table
-                .lock_key(now, query)
-                .and_then(|mut key| operation(&mut key));
+            let attempt = table.with_key(now, query, |mut key| operation(&mut key));
             match *result.insert(attempt) {
-                Err(UpdateError::NotLoaded { generation }) => {
-                    CheckOutcome::NotLoaded { generation }
-                }
-                Err(UpdateError::Full) => CheckOutcome::Full,
+                Err(UpdateError::Unusable(cause)) => Err(cause.into()),
                 // Any outcome that ends the retries.
-                _ => CheckOutcome::NotServed,
+                _ => Err(NoVerdict::Unusable(Unusable::NotServed)),
             }
-        });
+        })
+        .ok();
         result.unwrap()
     }
 
@@ -418,8 +416,8 @@ impl TestNode {
         };
         for _ in 0..4 {
             let is_full = match operation(&self.table, self.now, &query) {
-                CheckOutcome::Full => true,
-                CheckOutcome::NotLoaded { generation } => {
+                Err(NoVerdict::Unusable(Unusable::Full)) => true,
+                Err(NoVerdict::Unusable(Unusable::NotLoaded { generation })) => {
                     let row = self.disk.rows.get(&id).map(Vec::as_slice);
                     let reloaded =
                         load::reload_evicted(&self.table, id, row, generation, self.now).unwrap();

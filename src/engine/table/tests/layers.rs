@@ -9,7 +9,7 @@ use ratelimit_core::policy::{KeyOverride, Limits, OverrideLayer, OverrideLimits}
 use ratelimit_core::types::Grant;
 
 use super::harness::{TestNode, capacity, is_granted, limits, ms};
-use crate::table::{CheckOutcome, KeyUpdate, LayerChange};
+use crate::table::{Decided, KeyUpdate, LayerChange, NoVerdict};
 
 const KEY: u8 = 2;
 const HOUR: u64 = 3_600_000;
@@ -50,7 +50,7 @@ fn set(node: &mut TestNode, value: &KeyOverride) {
 
 /// The key's limit, what is left of it, and the Unix time at which it resets.
 fn quota(node: &mut TestNode) -> (u64, u64, u64) {
-    let CheckOutcome::Decided { verdict, at, .. } = node.peek(KEY) else {
+    let Ok(Decided { verdict, at, .. }) = node.peek(KEY) else {
         panic!("the key has no quota");
     };
     (
@@ -65,7 +65,7 @@ fn a_plan_keeps_its_usage_and_reset_day_beneath_other_layers() {
     for cover in ["blocked", "unlimited", "99/calendar-month", "99/s"] {
         let mut node = new_node(monthly);
         set(&mut node, &KeyOverride::tier("pro").reset_day(15));
-        node.check(KEY, 2);
+        node.check(KEY, 2).unwrap();
         let brief = KeyOverride::limits(limits(cover)).expires_in(Duration::from_secs(1));
         set(&mut node, &brief);
         let counted = u64::from(is_granted(node.check(KEY, 1)));
@@ -106,7 +106,7 @@ fn a_quota_resets_by_the_topmost_reset_day_and_time_zone() {
 fn a_month_that_a_new_reset_day_has_extended_outlasts_a_layer_without_a_quota() {
     let mut node = new_node(monthly);
     set_time(&mut node, 19 * DAY);
-    node.check(KEY, FILE_PERMITS);
+    node.check(KEY, FILE_PERMITS).unwrap();
     set(&mut node, &KeyOverride::default().reset_day(15));
     let trial = KeyOverride::limits(limits("99/s")).expires_in(Duration::from_millis(14 * DAY));
     set(&mut node, &trial);
@@ -270,7 +270,7 @@ fn compare_with_model(limits_of: fn(u64) -> Limits, steps: Vec<Step>) {
             }
             Step::Check => {
                 let outcome = node.check(KEY, 1);
-                let is_unlimited = matches!(outcome, CheckOutcome::Unlimited { .. });
+                let is_unlimited = matches!(outcome, Err(NoVerdict::Unlimited { .. }));
                 assert_eq!(is_unlimited || is_granted(outcome), model.check(now_ms));
             }
             Step::Refund => {
@@ -343,7 +343,7 @@ proptest! {
         let mut node = new_node(monthly);
         set_time(&mut node, start_ms);
         set(&mut node, &first);
-        node.check(KEY, 1);
+        node.check(KEY, 1).unwrap();
         let (_, _, resets_at) = quota(&mut node);
 
         let mut granted = 1;

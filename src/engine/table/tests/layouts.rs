@@ -27,7 +27,7 @@ fn fill(registry: &LayoutRegistry, first_ms: u64) -> usize {
 fn the_id_of_an_evicted_state_is_kept_for_one_window() {
     let mut node = TestNode::standalone(limits("5/s"), capacity(100));
     let key = query(&node.table, &node.limits, state_id(1));
-    node.table.check(SlotTime::ZERO, &key);
+    node.table.check(SlotTime::ZERO, &key).unwrap();
     node.commit();
     node.checkpoint();
     let table = &node.table;
@@ -46,7 +46,7 @@ fn ids_of_unused_layouts_are_released() {
         journaled: false,
         ..query(&table, &limits, state_id(1))
     };
-    table.check(SlotTime::ZERO, &query);
+    table.check(SlotTime::ZERO, &query).unwrap();
     let fill = |first_ms| fill(&table.layouts, first_ms);
     let available = fill(10_000);
     assert_eq!(fill(20_000), 0);

@@ -10,7 +10,7 @@ use ratelimit_core::types::{Grant, ReservationId, SlotTime};
 
 use super::harness::{Step, TestNode, any_step, capacity, one_or_two_limits, state_id};
 use crate::table::record_map::{RECORD_BYTES, StateFlags};
-use crate::table::{CheckOutcome, KeyUpdate, ReservationRequest, Table};
+use crate::table::{CheckOutcome, Decided, KeyUpdate, ReservationRequest, Table};
 
 const RESERVATION_TTL_MS: u64 = 300;
 
@@ -103,7 +103,7 @@ fn slot_time(node: &TestNode, key: u8) -> SlotTime {
 
 #[track_caller]
 fn assert_decided(outcome: CheckOutcome, expected: Verdict, now: SlotTime) {
-    let CheckOutcome::Decided { verdict, at, .. } = outcome else {
+    let Ok(Decided { verdict, at, .. }) = outcome else {
         panic!("{outcome:?}")
     };
     assert_eq!((verdict, at), (expected, now));

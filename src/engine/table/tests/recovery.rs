@@ -4,7 +4,7 @@ use ratelimit_core::types::Grant;
 
 use super::harness::{TestNode, capacity, is_granted, limits, ms, state_id};
 use crate::table::codec::quarantine_row;
-use crate::table::{CheckOutcome, KeyUpdate};
+use crate::table::{KeyUpdate, NoVerdict, Unusable};
 
 fn node_with(limit: &str) -> TestNode {
     TestNode::standalone(limits(limit), capacity(9))
@@ -146,7 +146,10 @@ fn a_reset_ends_the_keys_quarantine_across_restarts() {
         let [reset, other] = [2, 4].map(|key| node.check(key, 100));
         assert!(is_granted(reset), "{reset:?}");
         assert!(
-            matches!(other, CheckOutcome::Quarantined { .. }),
+            matches!(
+                other,
+                Err(NoVerdict::Unusable(Unusable::Quarantined { .. }))
+            ),
             "{other:?}"
         );
         // This grant predates the loss, but is in the same bucket as the new one.

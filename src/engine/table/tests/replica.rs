@@ -16,8 +16,8 @@ use super::harness::{
 use crate::table::codec::{Row, decode_row, quarantine_row};
 use crate::table::commit_record::{SlotGroup, split_groups};
 use crate::table::{
-    CheckOutcome, FuzzySnapshot, GroupOutcome, KeyUpdate, ReplicaApplier, ReservationRequest,
-    RowStore, Table, TableLoadError, Tenure, commit_record,
+    Decided, FuzzySnapshot, GroupOutcome, KeyUpdate, ReplicaApplier, ReservationRequest, RowStore,
+    Table, TableLoadError, Tenure, commit_record,
 };
 
 const SLOT: Slot = SLOTS[0];
@@ -51,11 +51,11 @@ impl TestOwner {
             Step::Checkpoint => node.checkpoint(),
             Step::Sweep => node.sweep_and_evict(),
             Step::Check { key, cost } => {
-                if let CheckOutcome::Decided {
+                if let Ok(Decided {
                     at,
                     commit_seq: Some(_),
                     ..
-                } = node.check(key, cost)
+                }) = node.check(key, cost)
                 {
                     self.last_grants.insert(key, Grant::untagged(at, cost));
                 }
@@ -75,7 +75,7 @@ impl TestOwner {
                     ttl_ms: 700,
                 };
                 let outcome = node.reserve(key, cost, request);
-                assert!(matches!(outcome, CheckOutcome::Decided { .. }));
+                assert!(outcome.is_ok(), "{outcome:?}");
             }
             Step::Settle { key, actual } => {
                 let last = self.last_reservations.get(&key).copied().unwrap_or(0);

@@ -11,7 +11,7 @@ use ratelimit_core::types::{Grant, ReservationId, SlotTime};
 use super::harness::{TestNode, capacity, is_granted, limits, ms, query, state_id};
 use crate::table::codec::{MAX_ROW_BYTES, decode_row};
 use crate::table::staging::StagedSnapshot;
-use crate::table::{CheckOutcome, KeyQuery, KeyUpdate, ReservationRequest, Table};
+use crate::table::{Decided, KeyQuery, KeyUpdate, NoVerdict, ReservationRequest, Table};
 
 const KEY: u8 = 0;
 const LIMIT: u64 = 1_000_000;
@@ -52,7 +52,7 @@ struct Ledger {
 
 impl Ledger {
     fn read(node: &mut TestNode) -> Self {
-        let CheckOutcome::Decided { verdict, .. } = node.peek(KEY) else {
+        let Ok(Decided { verdict, .. }) = node.peek(KEY) else {
             panic!("the key is not served")
         };
         let stripe = node.table.stripes().lock(state_id(KEY).slot());
@@ -204,7 +204,7 @@ proptest! {
                         prop_assert!(versions.iter().any(matches), "reservation {}", id);
                     }
                     // As the first commit of the new epoch would.
-                    node.reserve(KEY, 0, request(99, None));
+                    node.reserve(KEY, 0, request(99, None)).ok();
                     cancel(&mut node, 99);
                     node.commit();
                     versions.clear();
@@ -225,11 +225,11 @@ fn replaying_a_patch_onto_a_newer_row_drops_the_reservations_whose_counts_it_rew
         reserve_each(&mut node, 0..5);
         node.commit();
         node.checkpoint();
-        node.reserve(KEY, 1, request(5, None));
+        node.reserve(KEY, 1, request(5, None)).unwrap();
         node.commit();
         let committed = Ledger::read(&mut node);
         node.now = node.now.plus_ms(delay_ms);
-        node.reserve(KEY, 3, request(6, None));
+        node.reserve(KEY, 3, request(6, None)).unwrap();
         save_rows(&mut node);
         node.restart();
         assert_eq!(Ledger::read(&mut node), committed);
@@ -260,7 +260,7 @@ fn a_key_with_the_most_reservations_has_small_commits_and_a_row_that_fits_a_fram
     };
     reserve_each(&mut node, 0..max);
     let outcome = node.reserve(KEY, 1, request(max, None));
-    assert_eq!(outcome, CheckOutcome::TooManyReservations);
+    assert_eq!(outcome, Err(NoVerdict::TooManyReservations));
     assert!(commit_bytes(&mut node) <= MAX_ROW_BYTES.min(MAX_GROUPS_BYTES));
 
     assert!(
@@ -310,8 +310,8 @@ fn a_request_that_counts_nothing_does_not_shorten_an_inline_window() {
             let replay = KeyUpdate::Settle(ReservationId(7), 0);
             assert!(
                 table
-                    .lock_key(ms(1), &inline(table, short, 0))
-                    .and_then(|mut key| key.update(replay))
+                    .with_key(ms(1), &inline(table, short, 0), |mut key| key
+                        .update(replay))
                     .is_err()
             );
         },
@@ -319,24 +319,23 @@ fn a_request_that_counts_nothing_does_not_shorten_an_inline_window() {
             let renew = KeyUpdate::Renew(ReservationId(1));
             assert!(
                 table
-                    .lock_key(ms(1), &inline(table, short, 0))
-                    .and_then(|mut key| key.update(renew))
+                    .with_key(ms(1), &inline(table, short, 0), |mut key| key.update(renew))
                     .is_ok()
             );
         },
         |table, short| assert!(is_granted(table.check(ms(1), &inline(table, short, 0)))),
         |table, short| assert!(!is_granted(table.check(ms(1), &inline(table, short, 6)))),
         |table, short| {
-            let (outcome, _) = table.reserve(ms(1), &inline(table, short, 6), request(2, None));
-            assert!(!is_granted(outcome));
+            let reserved = table.reserve(ms(1), &inline(table, short, 6), request(2, None));
+            assert!(!reserved.is_ok_and(|(decided, _)| decided.verdict.granted));
         },
     ];
     for (index, send) in requests.into_iter().enumerate() {
         let mut node = new_node();
         let long = limits("3/hour");
         let table = &node.table;
-        let (outcome, _) = table.reserve(ms(0), &inline(table, &long, 3), request(1, None));
-        assert!(is_granted(outcome));
+        let reserved = table.reserve(ms(0), &inline(table, &long, 3), request(1, None));
+        assert!(reserved.is_ok_and(|(decided, _)| decided.verdict.granted));
         send(table, &limits("5/100ms"));
         node.now = ms(1);
         node.commit();
@@ -344,8 +343,9 @@ fn a_request_that_counts_nothing_does_not_shorten_an_inline_window() {
         assert_eq!(node.table.evictor().sweep(ms(60_000)), 0, "request {index}");
         let usage = node
             .table
-            .lock_key(ms(60_000), &inline(&node.table, &long, 0))
-            .and_then(|mut key| key.usage());
+            .with_key(ms(60_000), &inline(&node.table, &long, 0), |mut key| {
+                key.usage()
+            });
         assert_eq!(usage.unwrap().limits[0].used, 3, "request {index}");
     }
 }

@@ -11,8 +11,8 @@ use super::harness::{
 };
 use crate::table::codec::{encode_row, quarantine_row};
 use crate::table::{
-    CheckOutcome, KeyUpdate, ReloadOutcome, ReservationRequest, Tenure, UpdateError, commit_record,
-    load,
+    Decided, KeyUpdate, NoVerdict, ReloadOutcome, ReservationRequest, Tenure, Unusable,
+    UpdateError, commit_record, load,
 };
 
 /// The slot of the even keys.
@@ -43,19 +43,23 @@ fn a_frozen_slot_rejects_everything_and_does_not_affect_its_neighbours() {
         idempotency_key: None,
         ttl_ms: 5,
     };
-    assert_eq!(node.check(2, 1), CheckOutcome::NotServed);
-    assert_eq!(node.peek(2), CheckOutcome::NotServed);
-    assert_eq!(node.reserve(2, 1, request), CheckOutcome::NotServed);
+    assert_eq!(
+        node.check(2, 1),
+        Err(NoVerdict::Unusable(Unusable::NotServed))
+    );
+    assert_eq!(node.peek(2), Err(NoVerdict::Unusable(Unusable::NotServed)));
+    assert_eq!(
+        node.reserve(2, 1, request),
+        Err(NoVerdict::Unusable(Unusable::NotServed))
+    );
     assert_eq!(
         node.update(2, KeyUpdate::Reset),
-        Err(UpdateError::NotServed)
+        Err(UpdateError::Unusable(Unusable::NotServed))
     );
     let query = query(&node.table, &node.limits, state_id(2));
     assert_eq!(
-        node.table
-            .lock_key(START, &query)
-            .and_then(|mut key| key.inspect()),
-        Err(UpdateError::NotServed)
+        node.table.with_key(START, &query, |mut key| key.inspect()),
+        Err(UpdateError::Unusable(Unusable::NotServed))
     );
 
     node.now = START.plus_ms(1000);
@@ -75,7 +79,7 @@ fn a_frozen_slot_rejects_everything_and_does_not_affect_its_neighbours() {
 fn a_dropped_slot_leaves_nothing_behind() {
     let mut node = new_node();
     for key in 0..20 {
-        node.check(key, 1);
+        node.check(key, 1).unwrap();
     }
     node.table.quarantines().add_key(state_id(22), START);
     node.table.slots().remove(SLOT);
@@ -146,7 +150,10 @@ fn an_earlier_quarantine_does_not_shorten_a_later_one() {
     node.now = ms(1012);
     let outcome = node.check(0, 1);
     assert!(
-        matches!(outcome, CheckOutcome::Quarantined { .. }),
+        matches!(
+            outcome,
+            Err(NoVerdict::Unusable(Unusable::Quarantined { .. }))
+        ),
         "{outcome:?}"
     );
 }
@@ -154,7 +161,7 @@ fn an_earlier_quarantine_does_not_shorten_a_later_one() {
 #[test]
 fn partial_counts_of_a_quarantined_key_are_never_saved() {
     let mut node = new_node();
-    node.check(4, 1);
+    node.check(4, 1).unwrap();
     node.table.quarantines().add_key(state_id(4), START);
     node.checkpoint();
     assert!(node.disk.rows.is_empty());
@@ -164,8 +171,8 @@ fn partial_counts_of_a_quarantined_key_are_never_saved() {
 #[test]
 fn a_quarantine_moves_with_its_slot_and_ends_by_the_slot_clock() {
     let mut source = new_node();
-    source.check(2, 1);
-    source.check(4, 1);
+    source.check(2, 1).unwrap();
+    source.check(4, 1).unwrap();
     source.table.quarantines().add_key(state_id(4), START);
     source.table.slots().freeze(&slot_set(&[SLOT]), START);
     let (rows, clock) = source.snapshot(SLOT);
@@ -178,9 +185,9 @@ fn a_quarantine_moves_with_its_slot_and_ends_by_the_slot_clock() {
     target.now = ms(90_001);
     assert_eq!(
         target.check(4, 1),
-        CheckOutcome::Quarantined {
+        Err(NoVerdict::Unusable(Unusable::Quarantined {
             retry_after_ms: 1001 + MAX_LEASE_MS
-        }
+        }))
     );
     target.now = ms(91_003 + MAX_LEASE_MS);
     assert!(is_granted(target.check(4, 1)));
@@ -196,7 +203,9 @@ fn a_quarantined_slot_denies_all_its_keys_for_one_window_and_a_lease() {
     for key in [2, 4] {
         assert_eq!(
             node.check(key, 1),
-            CheckOutcome::Quarantined { retry_after_ms: 1 }
+            Err(NoVerdict::Unusable(Unusable::Quarantined {
+                retry_after_ms: 1
+            }))
         );
     }
     assert!(is_granted(node.check(1, 1)));
@@ -217,7 +226,7 @@ fn a_row_read_before_its_slot_was_reinstalled_is_not_loaded() {
     stripe.slots_mut().record_evicted(SLOT, START.plus_ms(9000));
     drop(stripe);
     let outcome = node.table.check(START, &query(&node.table, &limits, id));
-    let CheckOutcome::NotLoaded { generation } = outcome else {
+    let Err(NoVerdict::Unusable(Unusable::NotLoaded { generation })) = outcome else {
         panic!("{outcome:?}")
     };
 
@@ -225,5 +234,5 @@ fn a_row_read_before_its_slot_was_reinstalled_is_not_loaded() {
     let reloaded = load::reload_evicted(&node.table, id, Some(&stale_row), generation, START);
     assert_eq!(reloaded, Ok(ReloadOutcome::Retry));
     let outcome = node.table.check(START, &query(&node.table, &limits, id));
-    assert!(matches!(outcome, CheckOutcome::Decided { verdict, .. } if verdict.remaining == 4));
+    assert!(matches!(outcome, Ok(Decided { verdict, .. }) if verdict.remaining == 4));
 }

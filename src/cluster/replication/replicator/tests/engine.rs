@@ -107,9 +107,7 @@ fn a_check_prepared_before_its_slot_got_a_learner_is_committed() {
     let slots = [query.id.slot()].into_iter().collect();
     replicator(&engine).add_learner(A, 5, &slots);
     let outcome = engine.table().check(engine.now(), &query);
-    let CheckOutcome::Decided { commit_seq, .. } = outcome else {
-        panic!("{outcome:?}");
-    };
+    let commit_seq = outcome.unwrap().commit_seq;
     assert!(commit_seq.is_some());
 }
 
