@@ -536,22 +536,66 @@ impl<'a> LockedKey<'a> {
         // A block stops new grants. Earlier ones are still settled under the key's limits.
         let effective = self.limits_beneath_block(self.layers(found));
         self.follow_policy_change(found, &effective);
-        if update == KeyUpdate::Reset {
-            if self.query.is_inline && self.stripe.quarantine().contains(self.query.id) {
-                return self.keep_quarantine(found, &effective);
+        let context = effective.context;
+        match update {
+            KeyUpdate::Reset => {
+                if self.query.is_inline && self.stripe.quarantine().contains(self.query.id) {
+                    return self.keep_quarantine(found, &effective);
+                }
+                Ok(self.reset(found, &effective))
             }
-            return Ok(self.reset(found, &effective));
+            KeyUpdate::Refund(grant) => self.refund(found, &effective, grant),
+            KeyUpdate::Settle(id, actual) => {
+                self.change_reservation(found, &effective, |open, state, limits| {
+                    open.settle(state, limits, id, actual, context)
+                })
+            }
+            KeyUpdate::Rollback(id) => {
+                self.change_reservation(found, &effective, |open, state, limits| {
+                    open.roll_back(state, limits, id, context)
+                })
+            }
+            KeyUpdate::Renew(id) => {
+                self.change_reservation(found, &effective, |open, _, _| open.renew(id, context.now))
+            }
         }
-        if let (KeyUpdate::Refund(grant), Some(index)) = (update, found)
-            && self.is_void(index, grant)
-        {
+    }
+
+    fn refund(
+        &mut self,
+        found: Option<RecordIndex>,
+        effective: &EffectiveLimits<'_>,
+        grant: Grant,
+    ) -> Result<AppliedUpdate, UpdateError> {
+        let Some(index) = found else {
+            return Ok(AppliedUpdate::NO_CHANGE);
+        };
+        if self.is_void(index, grant) {
             return Ok(AppliedUpdate::IGNORED);
         }
-        match found {
-            Some(index) => Ok(self.update_record(index, update, &effective)?),
-            None if matches!(update, KeyUpdate::Refund(_)) => Ok(AppliedUpdate::NO_CHANGE),
-            None => Err(UnknownReservation.into()),
+
+        let limits = self.limits_for_update(index, effective)?;
+        let now = self.now;
+        // A quota or a token bucket would treat a time in the future like an unknown one. Only some
+        // callers may refund without a time, so such a refund returns nothing.
+        let is_in_future = grant.at > now && grant.at != SlotTime::MAX;
+        let mut refunded = 0;
+        let mut changed_block = false;
+        self.stripe.modify_with_reservations(index, |state, _| {
+            if !is_in_future {
+                refunded = state.refund(&limits, grant, effective.context);
+                changed_block = state.excuse(grant, now);
+            }
+        });
+
+        if refunded == 0 && !changed_block {
+            return Ok(AppliedUpdate::NO_CHANGE);
         }
+        Ok(AppliedUpdate {
+            permits: refunded,
+            commit_seq: self.record_rewrite(index),
+            is_ignored: false,
+        })
     }
 
     /// Whether a refund of `grant` could take the permits of other grants. See [`super::tenure`].
@@ -562,55 +606,41 @@ impl<'a> LockedKey<'a> {
         has_other_tag || reservations.was_reset_after(grant.at, self.now)
     }
 
-    fn update_record(
+    /// Applies `change` to the key's open reservations and counts, and commits the result.
+    fn change_reservation(
         &mut self,
-        index: RecordIndex,
-        update: KeyUpdate,
+        found: Option<RecordIndex>,
         effective: &EffectiveLimits<'_>,
-    ) -> Result<AppliedUpdate, UnknownReservation> {
-        // An update names the inline limits of its grant, which later checks may have replaced.
-        // Suppose that a reservation under `10/s` is settled after checks under `10/min`. Going
-        // back to `10/s` would erase those checks, so it uses the windows that the key has now.
-        let has_other_windows = self.stripe.records()[index].layout != self.query.layout
-            && self.extended(Some(index)).is_none();
-        let stored_limits = if has_other_windows {
-            let layout = self.layout_of(index);
-            Some(layout.to_limits().ok_or(UnknownReservation)?)
-        } else {
-            None
-        };
-
-        let limits = stored_limits.as_ref().unwrap_or_else(|| effective.limits());
-        let now = self.now;
-        let context = effective.context;
-        let mut refunded = 0;
-        let mut changed_block = false;
+        change: impl FnOnce(&mut Reservations, &mut KeyState, &Limits) -> Result<(), UnknownReservation>,
+    ) -> Result<AppliedUpdate, UpdateError> {
+        let index = found.ok_or(UnknownReservation)?;
+        let limits = self.limits_for_update(index, effective)?;
         self.stripe
-            .modify_with_reservations(index, |state, open| match update {
-                KeyUpdate::Refund(grant) => {
-                    // To a quota or a token bucket, an invented time in the future would be as good
-                    // as an unknown one, which needs a permission.
-                    let is_in_future = grant.at > now && grant.at != SlotTime::MAX;
-                    if !is_in_future {
-                        refunded = state.refund(limits, grant, context);
-                        changed_block = state.excuse(grant, now);
-                    }
-                    Ok(())
-                }
-                KeyUpdate::Settle(id, actual) => open.settle(state, limits, id, actual, context),
-                KeyUpdate::Rollback(id) => open.roll_back(state, limits, id, context),
-                KeyUpdate::Renew(id) => open.renew(id, now),
-                KeyUpdate::Reset => unreachable!("a reset needs no record"),
-            })?;
-
-        if matches!(update, KeyUpdate::Refund(_)) && refunded == 0 && !changed_block {
-            return Ok(AppliedUpdate::NO_CHANGE);
-        }
+            .modify_with_reservations(index, |state, open| change(open, state, &limits))?;
         Ok(AppliedUpdate {
-            permits: refunded,
+            permits: 0,
             commit_seq: self.record_rewrite(index),
             is_ignored: false,
         })
+    }
+
+    /// The limits under which an earlier grant is refunded or settled.
+    ///
+    /// An update names the inline limits of its grant, which later checks may have replaced.
+    /// Suppose that a reservation under `10/s` is settled after checks under `10/min`. Going back
+    /// to `10/s` would erase those checks, so it uses the windows that the key has now.
+    fn limits_for_update<'e>(
+        &self,
+        index: RecordIndex,
+        effective: &'e EffectiveLimits<'_>,
+    ) -> Result<Cow<'e, Limits>, UnknownReservation> {
+        let has_other_windows = self.stripe.records()[index].layout != self.query.layout
+            && self.extended(Some(index)).is_none();
+        if !has_other_windows {
+            return Ok(Cow::Borrowed(effective.limits()));
+        }
+        let stored = self.layout_of(index).to_limits();
+        stored.map(Cow::Owned).ok_or(UnknownReservation)
     }
 
     /// Answers the reset of an inline key whose counts were lost. Any client can send that, so it
