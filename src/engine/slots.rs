@@ -18,7 +18,7 @@ use crate::state::quarantine::QuarantineManager;
 use crate::state::state_store::{StateStore, SurvivingRows};
 use crate::storage::fail_stop::StorageFailed;
 use crate::storage::replicated::{QueuedRecord, ReplicatedRecord};
-use crate::storage::store::{SlotWrite, StoreError, StoreOp};
+use crate::storage::store::{SlotWrite, Store, StoreError, StoreOp};
 use crate::table::codec::{Row, quarantine_row};
 use crate::table::commit_record::{CommitHeader, SlotGroup, write_groups};
 use crate::table::manifest::{InstalledSlot, SlotManifest};
@@ -151,7 +151,7 @@ impl SlotManager {
             for install in pending {
                 match install.prepared {
                     Some(prepared) => {
-                        table.slots().install(prepared, &install.manifest);
+                        prepared.load_into(table, &install.manifest);
                         self.states.damaged().set(install.slot, false);
                     }
                     None => table
@@ -160,7 +160,9 @@ impl SlotManager {
                 }
             }
         };
-        self.states.row_writer().install(&writes, update_table)
+        self.states
+            .row_writer()
+            .write_then(|store| store.install(&writes), update_table)
     }
 
     /// Decodes an installation and builds its write.
@@ -286,7 +288,8 @@ impl SlotManager {
         table.slots().freeze(slots, self.states.now());
         self.waiters.wake_slots(|slot| slots.contains(slot));
         let manifest = SlotManifest::Dropped.encode();
-        self.states.row_writer().drop_slots(slots, &manifest, || {
+        let write = |store: &dyn Store| store.drop_slots(slots, &manifest);
+        self.states.row_writer().write_then(write, || {
             for slot in slots.iter() {
                 table.slots().remove(slot);
                 self.states.damaged().set(slot, false);
@@ -415,7 +418,8 @@ impl SlotManager {
             .map(|(slot, manifest)| (*slot, SlotManifest::Installed(*manifest).encode()))
             .collect();
         if !encoded.is_empty() {
-            self.states.row_writer().put_manifests(&encoded, || {
+            let write = |store: &dyn Store| store.put_slot_manifests(&encoded);
+            self.states.row_writer().write_then(write, || {
                 for (slot, manifest) in &adopted {
                     table.slots().install_local_state(*slot, manifest);
                 }

@@ -6,11 +6,10 @@
 //! until the table matches it.
 
 use parking_lot::Mutex;
-use ratelimit_core::types::{Slot, SlotSet};
 
 use super::checkpoint::{CHUNK_ROWS, CheckpointSource, CheckpointStats, POSITIONS_KEY};
 use super::fail_stop::{FailStop, StorageFailed};
-use super::store::{SlotWrite, StateRow, Store, StoreError};
+use super::store::{StateRow, Store, StoreError};
 
 /// Serializes the writers of rows.
 #[derive(Debug, Default)]
@@ -124,43 +123,15 @@ impl RowWriter<'_> {
         Ok(rows.len() as u64)
     }
 
-    /// Installs `slots` (see [`Store::install`]) and calls `update_table`.
-    pub(crate) fn install(
-        &self,
-        slots: &[SlotWrite],
-        update_table: impl FnOnce(),
-    ) -> Result<(), StorageFailed> {
-        self.write_then(|store| store.install(slots), update_table)
-    }
-
-    /// Writes slot manifests and calls `update_table`. It writes no rows, but takes the lock so
-    /// that a checkpoint cannot read any between the two steps.
-    pub fn put_manifests(
-        &self,
-        manifests: &[(Slot, Vec<u8>)],
-        update_table: impl FnOnce(),
-    ) -> Result<(), StorageFailed> {
-        self.write_then(|store| store.put_slot_manifests(manifests), update_table)
-    }
-
-    /// Drops `slots` (see [`Store::drop_slots`]) and calls `update_table`.
-    pub(crate) fn drop_slots(
-        &self,
-        slots: &SlotSet,
-        manifest: &[u8],
-        update_table: impl FnOnce(),
-    ) -> Result<(), StorageFailed> {
-        self.write_then(|store| store.drop_slots(slots, manifest), update_table)
-    }
-
     /// Runs `work` while no rows are being written.
     pub(crate) fn exclusively<T>(&self, work: impl FnOnce() -> T) -> T {
         let _guard = self.lock.0.lock();
         work()
     }
 
-    /// Updates the store and then the table under one acquisition of the lock.
-    fn write_then(
+    /// Updates the store and then the table under one acquisition of the lock, so that a
+    /// checkpoint cannot read any rows between the two steps.
+    pub fn write_then(
         &self,
         write: impl FnOnce(&dyn Store) -> Result<(), StoreError>,
         update_table: impl FnOnce(),

@@ -11,7 +11,6 @@ use super::evictor::Evictor;
 use super::manifest::InstalledSlot;
 use super::record_map::{StateFlags, StateRecord};
 use super::stripe::{MAX_ROWS_PER_LOCK, Stripe};
-use super::stripes::Stripes;
 
 /// Why a row or a commit entry could not be loaded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -229,15 +228,15 @@ impl PreparedSlot {
         Ok(prepared)
     }
 
-    pub(super) const fn slot(&self) -> Slot {
-        self.slot
-    }
+    /// Replaces all that `table` has of this slot. The store must already have the rows, so they
+    /// need neither a commit nor a checkpoint. No checkpoint may run concurrently.
+    pub(crate) fn load_into(self, table: &Table, installed: &InstalledSlot) {
+        table.slots().remove(self.slot);
 
-    /// Inserts the states into a table that has none of this slot. The store already has the rows,
-    /// so they need neither a commit nor a checkpoint.
-    pub(super) fn install(self, stripes: &Stripes, evictor: &Evictor, installed: &InstalledSlot) {
+        let stripes = table.stripes();
+        let evictor = table.evictor();
         let mut stripe = stripes.lock(self.slot);
-        stripe.slots_mut().install(self.slot, installed);
+        stripe.slots_mut().reset_to(self.slot, installed);
         for (id, value) in self.system {
             stripe.system_rows_mut().load(id, value);
         }

@@ -208,7 +208,7 @@ impl SlotStates {
     // Life cycle
 
     /// Resets the slot to `installed`, not yet served.
-    pub(super) fn install(&mut self, slot: Slot, installed: &InstalledSlot) {
+    pub(super) fn reset_to(&mut self, slot: Slot, installed: &InstalledSlot) {
         self.observe_epoch(installed.position.epoch);
         self.published.close(slot);
         self.gates[index(slot)] = Gate {
@@ -221,11 +221,11 @@ impl SlotStates {
         self.cold[index(slot)].replay_after = installed.replay_after;
     }
 
-    /// Like [`Self::install`], for the data already in the table. Within the same epoch, the table
+    /// Like [`Self::reset_to`], for the data already in the table. Within the same epoch, the table
     /// may be ahead of the manifest, and keeps its position.
     pub(super) fn install_local_state(&mut self, slot: Slot, installed: &InstalledSlot) {
         let previous = self.position(slot);
-        self.install(slot, installed);
+        self.reset_to(slot, installed);
         if let Some(log) = self.log_mut(slot)
             && log.position.epoch == previous.epoch
         {
@@ -233,10 +233,10 @@ impl SlotStates {
         }
     }
 
-    /// Like [`Self::install`], for a manifest from before a restart. The slot cannot be served
+    /// Like [`Self::reset_to`], for a manifest from before a restart. The slot cannot be served
     /// until it is installed again, but its clock keeps running.
     pub(super) fn load_manifest(&mut self, slot: Slot, installed: &InstalledSlot) {
-        self.install(slot, installed);
+        self.reset_to(slot, installed);
         self.set_phase(slot, SlotPhase::Frozen);
     }
 

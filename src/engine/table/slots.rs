@@ -3,7 +3,6 @@
 use ratelimit_core::types::{Epoch, Position, Slot, SlotPosition, SlotSet, SlotTime};
 
 use super::Table;
-use super::load::PreparedSlot;
 use super::manifest::InstalledSlot;
 use super::slot_states::NotInstalled;
 use super::stripe::MAX_ROWS_PER_LOCK;
@@ -165,12 +164,6 @@ impl<'a> Slots<'a> {
         };
         let replay_after = stripe.slots().replay_after(slot).unwrap_or(position);
         self.manifest(position, replay_after, clock, now)
-    }
-
-    /// Replaces all data of a slot.
-    pub(crate) fn install(self, prepared: PreparedSlot, installed: &InstalledSlot) {
-        self.remove(prepared.slot());
-        prepared.install(self.table.stripes(), self.table.evictor(), installed);
     }
 
     /// Installs a slot with the data that the table already has.

@@ -85,11 +85,15 @@ fn no_checkpoint_brings_a_replaced_or_dropped_row_back() {
             let update_table = || table.0.lock()[usize::from(index)] = replaced;
             if replaced.is_dropped {
                 let slots: SlotSet = [slot(index)].into_iter().collect();
-                writer.drop_slots(&slots, b"gone", update_table).unwrap();
+                writer
+                    .write_then(|store| store.drop_slots(&slots, b"gone"), update_table)
+                    .unwrap();
             } else {
                 let rows = vec![row(index, 1, replaced.number)];
                 let install = install_of(index, 1, Some(rows));
-                writer.install(&[install], update_table).unwrap();
+                writer
+                    .write_then(|store| store.install(&[install]), update_table)
+                    .unwrap();
             }
             while checkpoints.load(Ordering::Relaxed) < round / 8 {
                 std::thread::yield_now();

@@ -303,7 +303,7 @@ impl TestNode {
         self.disk
             .manifests
             .insert(slot, SlotManifest::Installed(installed));
-        self.table.slots().install(prepared, &installed);
+        prepared.load_into(&self.table, &installed);
     }
 
     /// Installs a slot at the start of `epoch` with its clock at `clock`, and serves it.

@@ -103,7 +103,7 @@ async fn block_row_writes(engine: &Arc<Engine>) -> (SyncSender<()>, JoinHandle<b
         engine
             .states()
             .row_writer()
-            .put_manifests(&[], wait)
+            .write_then(|_| Ok(()), wait)
             .unwrap();
         in_time
     });
