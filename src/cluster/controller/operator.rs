@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
-use ratelimit_core::protocol::admin::NodeCommand;
 use ratelimit_core::types::{ClusterVersion, MAX_WEIGHT, NodeId, SlotSet};
 use ratelimit_engine::{Engine, clock};
 
 use super::coordinator::Coordinator;
 use super::drain::Drain;
-use super::handle::{CommandError, RecoveryObstacle};
+use super::handle::{CommandError, OperatorCommand, RecoveryObstacle};
 use super::recovery::{self, Trigger};
 use crate::gossip::roster::MemberStatus;
 use crate::gossip::swim::Liveness;
@@ -18,13 +17,13 @@ use crate::gossip::swim::Liveness;
 const MIN_SILENCE: Duration = Duration::from_secs(2);
 
 /// The parts of the controller that an operator's command may change.
-pub(super) struct OperatorCommands<'a> {
+pub(super) struct CommandTarget<'a> {
     engine: &'a Engine,
     coordinator: &'a mut Coordinator,
     drain: &'a mut Drain,
 }
 
-impl<'a> OperatorCommands<'a> {
+impl<'a> CommandTarget<'a> {
     pub(super) const fn new(
         engine: &'a Engine,
         coordinator: &'a mut Coordinator,
@@ -37,39 +36,38 @@ impl<'a> OperatorCommands<'a> {
         }
     }
 
-    pub(super) async fn execute(&mut self, command: NodeCommand) -> Result<(), CommandError> {
+    pub(super) async fn execute(&mut self, command: OperatorCommand) -> Result<(), CommandError> {
         match command {
-            NodeCommand::Drain => {
+            OperatorCommand::Drain => {
                 self.ensure_enough_other_nodes()?;
                 tracing::info!("draining: moving this node's slots to other nodes");
                 self.coordinator.set_status(MemberStatus::Draining).await;
             }
-            NodeCommand::Resume if self.coordinator.members().status() == MemberStatus::Left => {
+            OperatorCommand::Resume
+                if self.coordinator.members().status() == MemberStatus::Left =>
+            {
                 return Err(CommandError::AlreadyLeft);
             }
-            NodeCommand::Resume => {
+            OperatorCommand::Resume => {
                 tracing::info!("resumed: this node takes slots again");
                 self.drain.cancel_leave();
                 self.coordinator.set_status(MemberStatus::Active).await;
             }
-            NodeCommand::Leave => {
+            OperatorCommand::Leave => {
                 self.ensure_enough_other_nodes()?;
                 tracing::info!("leaving the cluster: draining this node first");
                 self.drain.leave_when_drained();
                 self.coordinator.set_status(MemberStatus::Draining).await;
             }
-            NodeCommand::Weight(weight) if !(1..=MAX_WEIGHT).contains(&weight) => {
+            OperatorCommand::Weight(weight) if !(1..=MAX_WEIGHT).contains(&weight) => {
                 return Err(CommandError::InvalidWeight(weight));
             }
-            NodeCommand::Weight(weight) => {
+            OperatorCommand::Weight(weight) => {
                 tracing::info!(weight, "node weight changed until the next restart");
                 self.coordinator.set_weight(weight).await;
             }
-            NodeCommand::Replicas(_) | NodeCommand::Finalize => {
-                unreachable!("the handle passes this to the catalog")
-            }
-            NodeCommand::Remove { node } => self.remove_node(NodeId(node)).await?,
-            NodeCommand::EndQuarantines(window_ms) => {
+            OperatorCommand::Remove(node) => self.remove_node(node).await?,
+            OperatorCommand::EndQuarantines { window_ms } => {
                 tracing::warn!(
                     window_ms,
                     "operator ended all quarantines older than this window"
@@ -79,17 +77,17 @@ impl<'a> OperatorCommands<'a> {
                     .end_older_than(window_ms, self.engine.now())
                     .await?;
             }
-            NodeCommand::ResumeAfterLoss => {
+            OperatorCommand::ResumeAfterLoss => {
                 tracing::warn!(
                     "operator resumed all quarantined slots from their surviving copies"
                 );
                 self.engine.quarantine().resume_after_loss().await?;
             }
-            NodeCommand::ConfirmClock => {
+            OperatorCommand::ConfirmClock => {
                 tracing::info!("an operator has confirmed the wall clock");
                 self.engine.wall_clock().confirm();
             }
-            NodeCommand::AcknowledgeLoss => {
+            OperatorCommand::AcknowledgeLoss => {
                 tracing::info!("operator cleared the alert about lost overrides");
                 self.engine.quarantine().acknowledge_loss().await?;
             }

@@ -24,7 +24,7 @@ use super::generation::GenerationWriter;
 use super::handle::{ClusterHandle, ControllerCommand};
 use super::loss_alert::LossAlert;
 use super::members::Members;
-use super::operator::OperatorCommands;
+use super::operator::CommandTarget;
 use super::packet_loss::PacketLoss;
 use super::placement::{Placement, holds_slots};
 use super::recovery::{self, Trigger};
@@ -450,9 +450,9 @@ impl Controller {
     /// Executes a command. Its reply is dropped if the caller has stopped waiting.
     async fn on_command(&mut self, command: ControllerCommand) {
         match command {
-            ControllerCommand::Node(command, reply) => {
+            ControllerCommand::Operator(command, reply) => {
                 let result =
-                    OperatorCommands::new(&self.engine, &mut self.coordinator, &mut self.drain)
+                    CommandTarget::new(&self.engine, &mut self.coordinator, &mut self.drain)
                         .execute(command)
                         .await;
                 reply.send(result).ok();
