@@ -46,6 +46,15 @@ pub(super) enum NewReplicas {
     Exactly(Replicas),
 }
 
+/// Whether a quorum has replied in a proposal's current phase.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Replies {
+    Enough,
+    TooFew,
+    /// The phase waits for a snapshot or for the disk instead.
+    NotNeeded,
+}
+
 /// How a proposal ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ProposalOutcome {
@@ -269,23 +278,28 @@ impl SlotProposal {
         }
     }
 
-    /// Whether the current phase has enough replies, or `None` if it does not wait for replies.
-    pub(super) fn has_quorum(&self, cx: &RoleContext) -> Option<bool> {
-        match &self.phase {
-            ProposalPhase::Preparing => Some(self.prepare_result(cx) != PrepareResult::Wait),
+    /// Whether the current phase has enough replies.
+    pub(super) fn replies(&self, cx: &RoleContext) -> Replies {
+        let has_quorum = match &self.phase {
+            ProposalPhase::Preparing => self.prepare_result(cx) != PrepareResult::Wait,
             ProposalPhase::Adopting { adopted, .. } => {
-                Some(adopted.len() >= self.new_replicas().quorum())
+                adopted.len() >= self.new_replicas().quorum()
             }
-            ProposalPhase::Finishing(_) | ProposalPhase::Accepting(_) => {
-                Some(self.chosen().is_some())
+            ProposalPhase::Finishing(_) | ProposalPhase::Accepting(_) => self.chosen().is_some(),
+            ProposalPhase::Fetching { .. } | ProposalPhase::Installing { .. } => {
+                return Replies::NotNeeded;
             }
-            ProposalPhase::Fetching { .. } | ProposalPhase::Installing { .. } => None,
+        };
+        if has_quorum {
+            Replies::Enough
+        } else {
+            Replies::TooFew
         }
     }
 
     /// Enters the next phase if the current one has enough replies.
     pub(super) fn advance(&mut self, cx: &mut RoleContext) -> Option<ProposalOutcome> {
-        if self.has_quorum(cx) != Some(true) {
+        if self.replies(cx) != Replies::Enough {
             return None;
         }
         match self.phase {
@@ -306,7 +320,7 @@ impl SlotProposal {
     /// enough. They keep acknowledging its commits until it has stopped granting, so no grant fails
     /// for lack of a quorum.
     pub(super) fn send_prepares(&mut self, cx: &mut RoleContext) {
-        if self.phase != ProposalPhase::Preparing || self.has_quorum(cx) == Some(true) {
+        if self.phase != ProposalPhase::Preparing || self.replies(cx) == Replies::Enough {
             return;
         }
         let owner = self.base.owner;
@@ -817,7 +831,7 @@ impl SlotProposal {
     /// Whether the replies of the current phase are overdue, or can only be had with a new ballot.
     pub(super) fn is_stalled(&self, cx: &RoleContext, timeout: Duration) -> bool {
         let timed_out = cx.now().since(self.waiting_since) > timeout;
-        (timed_out || self.needs_new_ballot(cx)) && self.has_quorum(cx) == Some(false)
+        (timed_out || self.needs_new_ballot(cx)) && self.replies(cx) == Replies::TooFew
     }
 
     /// Whether no promise is outstanding and an interrupted acceptor has reconnected.

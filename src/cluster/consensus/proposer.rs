@@ -13,7 +13,7 @@ use super::context::RoleContext;
 use super::event::{FetchedSlot, MoveProgress, MoveStage, TaskId};
 use super::ignored::IgnoreReason;
 use super::message::{SlotPromise, SlotRejection};
-use super::proposal::{NewReplicas, ProposalOutcome, ProposalReason, SlotProposal};
+use super::proposal::{NewReplicas, ProposalOutcome, ProposalReason, Replies, SlotProposal};
 
 /// A request to start a round.
 #[derive(Debug)]
@@ -400,10 +400,10 @@ impl ProposerRound {
         let mut waiting_stages = Vec::new();
         for (&slot, proposal) in &self.proposals {
             let stage = proposal.stage();
-            match proposal.has_quorum(cx) {
-                Some(true) => ready.push((slot, stage)),
-                Some(false) if !waiting_stages.contains(&stage) => waiting_stages.push(stage),
-                Some(false) | None => {}
+            match proposal.replies(cx) {
+                Replies::Enough => ready.push((slot, stage)),
+                Replies::TooFew if !waiting_stages.contains(&stage) => waiting_stages.push(stage),
+                Replies::TooFew | Replies::NotNeeded => {}
             }
         }
 

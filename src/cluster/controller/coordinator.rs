@@ -25,8 +25,8 @@ use crate::gossip::history::RosterHistory;
 use crate::gossip::identity::{Address, MemberId};
 use crate::gossip::roster::{MemberStatus, RosterEntry, RosterError};
 use crate::gossip::swim::{Liveness, SwimEvent};
-use crate::peer::PeerNetwork;
 use crate::peer::frame::PeerFrame;
+use crate::peer::{DataDirAdvice, PeerNetwork};
 use crate::replication::Replicator;
 use crate::replication::streams::ReplicationStreams;
 use crate::transfer::FinishedTransfer;
@@ -48,8 +48,8 @@ pub(super) struct Coordinator {
     removal_reason: Option<String>,
     /// Whether the published [`ClusterView`] is out of date.
     view_changed: bool,
-    /// What connecting nodes are told: the last result of [`quorums::can_spare_a_node`].
-    can_spare_a_node: Option<bool>,
+    /// What connecting nodes are told: the last result of [`quorums::data_dir_advice`].
+    advice: DataDirAdvice,
     /// The local health multiplier that consensus and SWIM were last given.
     multiplier: u32,
 }
@@ -76,7 +76,7 @@ impl Coordinator {
             neighbours_outdated: true,
             removal_reason: None,
             view_changed: true,
-            can_spare_a_node: None,
+            advice: DataDirAdvice::AskAgain,
             multiplier: 1,
         }
     }
@@ -251,15 +251,15 @@ impl Coordinator {
 
     /// Updates what a connecting node is told about setting its data directory aside.
     pub(super) fn refresh_welcome(&mut self) {
-        self.can_spare_a_node = quorums::can_spare_a_node(self.consensus(), &self.members);
-        self.network.set_replicated(self.can_spare_a_node);
+        self.advice = quorums::data_dir_advice(self.consensus(), &self.members);
+        self.network.set_advice(self.advice);
     }
 
     /// Whether connecting nodes are still told that some slot has only one replica, although none
     /// has. A damaged node stops on that answer, so it cannot wait for the periodic refresh.
     pub(super) fn is_welcome_outdated(&self) -> bool {
         let mut configs = self.consensus().chosen_configs();
-        self.can_spare_a_node == Some(false) && configs.all(|config| config.replicas.quorum() > 1)
+        self.advice == DataDirAdvice::Keep && configs.all(|config| config.replicas.quorum() > 1)
     }
 
     // Peers.
@@ -587,7 +587,7 @@ impl Coordinator {
             PeerRejection::StaleDataDir { .. } => {
                 let reason = rejection.to_string();
                 let will_rejoin =
-                    can_rejoin && quorums::is_replicated(self.consensus()) != Some(false);
+                    can_rejoin && !quorums::is_known_to_lack_replicas(self.consensus());
                 // Persisted too, so that the next start sets the directory aside, or fails before
                 // it serves anything. But the only copy of a slot is not given up for a clone that
                 // started later.

@@ -6,6 +6,7 @@ use ratelimit_core::types::{NodeId, Replicas, Slot, SlotSet};
 
 use super::members::Members;
 use crate::consensus::Consensus;
+use crate::peer::DataDirAdvice;
 
 /// The slots of which this node is the only replica, and which it can therefore serve alone.
 ///
@@ -36,26 +37,27 @@ pub(super) fn fellow_replicas(consensus: &Consensus, members: &Members) -> BTree
         .collect()
 }
 
-/// Whether a node that is not connected may set its data directory aside. `None` tells it to
-/// wait, because some slot has no reachable quorum without it.
-pub(super) fn can_spare_a_node(consensus: &Consensus, members: &Members) -> Option<bool> {
-    if !is_replicated(consensus)? {
-        return Some(false);
-    }
+/// Whether a node that is not connected may set its data directory aside.
+pub(super) fn data_dir_advice(consensus: &Consensus, members: &Members) -> DataDirAdvice {
     let has_quorum = |slot| {
         consensus
             .chosen(slot)
             .is_some_and(|config| members.reaches_quorum_of(&config.replicas))
     };
-    Slot::all().all(has_quorum).then_some(true)
+    if is_known_to_lack_replicas(consensus) {
+        DataDirAdvice::Keep
+    } else if Slot::all().all(has_quorum) {
+        DataDirAdvice::SetAside
+    } else {
+        DataDirAdvice::AskAgain
+    }
 }
 
-/// Whether every slot has several replicas, or `None` if some configuration is unknown.
-pub(super) fn is_replicated(consensus: &Consensus) -> Option<bool> {
-    Slot::all().try_fold(true, |so_far, slot| {
-        let replicas = consensus.chosen(slot)?.replicas;
-        Some(so_far && replicas.quorum() > 1)
-    })
+/// Whether this node knows the configuration of every slot, and one of them has a single replica.
+pub(super) fn is_known_to_lack_replicas(consensus: &Consensus) -> bool {
+    let knows_all = Slot::all().all(|slot| consensus.chosen(slot).is_some());
+    let mut configs = consensus.chosen_configs();
+    knows_all && configs.any(|config| config.replicas.quorum() == 1)
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use crate::consensus::{AcceptorState, Consensus};
 use crate::gossip::generations::Generations;
 use crate::gossip::roster::{MAX_NAME_BYTES, MemberStatus, Roster};
 use crate::options::{ClusterOptions, ClusterStartError};
-use crate::peer::{JoinError, Joined, JoiningNode, join};
+use crate::peer::{DataDirAdvice, JoinError, Joined, JoiningNode, join};
 
 // Every certificate name must fit into a roster entry.
 const _: () = assert!(certs::MAX_NAME_BYTES <= MAX_NAME_BYTES);
@@ -66,10 +66,11 @@ pub async fn is_cluster_replicated(
 ) -> Result<bool, ClusterStartError> {
     loop {
         let joined = wait_for_seed(options, NodeId(rand::random())).await?;
-        if let Some(is_replicated) = joined.is_replicated {
-            return Ok(is_replicated);
+        match joined.advice {
+            DataDirAdvice::SetAside => return Ok(true),
+            DataDirAdvice::Keep => return Ok(false),
+            DataDirAdvice::AskAgain => tokio::time::sleep(SEED_RETRY_DELAY).await,
         }
-        tokio::time::sleep(SEED_RETRY_DELAY).await;
     }
 }
 

@@ -20,6 +20,7 @@ use ratelimit_transport::tls::certificate_name;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use super::data_dir_advice::DataDirAdvice;
 use super::link::{Link, ReadFrameError, read_frame};
 use super::local::LocalPeer;
 use super::newcomers::Newcomers;
@@ -46,8 +47,8 @@ pub(super) struct PeerAdmission {
     generations: Mutex<Generations>,
     /// The peers that share slots with this node, and have not accepted a hello from it yet.
     pending_checks: watch::Sender<BTreeSet<NodeId>>,
-    /// See [`PeerWelcome::is_replicated`].
-    is_replicated: Mutex<Option<bool>>,
+    /// What this node tells others in its welcome.
+    advice: Mutex<DataDirAdvice>,
 }
 
 #[derive(Debug, Clone)]
@@ -87,7 +88,7 @@ impl PeerAdmission {
             next_connection_id: AtomicU64::new(1),
             generations: Mutex::default(),
             pending_checks: watch::Sender::default(),
-            is_replicated: Mutex::default(),
+            advice: Mutex::default(),
         })
     }
 
@@ -103,19 +104,20 @@ impl PeerAdmission {
         &self.generations
     }
 
-    pub(super) fn set_replicated(&self, is_replicated: Option<bool>) {
-        *self.is_replicated.lock() = is_replicated;
+    pub(super) fn set_advice(&self, advice: DataDirAdvice) {
+        *self.advice.lock() = advice;
     }
 
     /// The response to an admitted peer.
     pub(super) fn welcome(&self, version: u16, kind: ConnectionKind, to: &Address) -> PeerWelcome {
-        let mut is_replicated = *self.is_replicated.lock();
+        let mut advice = *self.advice.lock();
         // Removing two damaged nodes leaves their slots with one replica. The operator has given up
         // the data of those nodes, so they must not keep it for the sake of such slots.
-        if kind == ConnectionKind::Join && is_replicated == Some(false) {
-            is_replicated = Some(self.was_removed_at(to));
+        if kind == ConnectionKind::Join && advice == DataDirAdvice::Keep && self.was_removed_at(to)
+        {
+            advice = DataDirAdvice::SetAside;
         }
-        self.local.welcome(version, kind, is_replicated)
+        self.local.welcome(version, kind, advice)
     }
 
     /// Whether a node at `address` was removed, and no member has had that address since.

@@ -13,6 +13,7 @@ use ratelimit_transport::ALERT_CERT_EXPIRED;
 use ratelimit_transport::endpoint::UdpOptions;
 use ratelimit_transport::tls::Credentials;
 
+use super::data_dir_advice::DataDirAdvice;
 use super::dial::{
     Handshaker, MAX_REDIAL_BACKOFF, PeerDialError, more_informative, try_each_address,
 };
@@ -35,8 +36,7 @@ pub(crate) struct Joined {
     pub(crate) cluster: ClusterIdentity,
     /// The seed that responded.
     pub(crate) seed: MemberId,
-    /// Whether every slot has several replicas, or `None` if the seed does not know yet.
-    pub(crate) is_replicated: Option<bool>,
+    pub(crate) advice: DataDirAdvice,
 }
 
 /// Why joining failed. No state was changed on any node.
@@ -177,6 +177,6 @@ async fn try_seed(
             key_secret,
         },
         seed: MemberId::new(NodeId(welcome.node), address, BootCounter(welcome.boot)),
-        is_replicated: welcome.is_replicated,
+        advice: DataDirAdvice::from_wire(welcome.is_replicated),
     })
 }

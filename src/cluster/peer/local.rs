@@ -15,6 +15,7 @@ use ratelimit_core::types::VersionRange;
 use ratelimit_engine::VersionGate;
 use ratelimit_transport::endpoint::UdpOptions;
 
+use super::data_dir_advice::DataDirAdvice;
 use crate::gossip::identity::MemberId;
 
 /// The values that are fixed when a cluster is created.
@@ -78,7 +79,7 @@ impl LocalPeer {
         &self,
         version: u16,
         kind: ConnectionKind,
-        is_replicated: Option<bool>,
+        advice: DataDirAdvice,
     ) -> PeerWelcome {
         PeerWelcome {
             version,
@@ -89,7 +90,7 @@ impl LocalPeer {
             address: self.identity.address.as_str().to_owned(),
             key_secret: (kind == ConnectionKind::Join).then_some(self.cluster.key_secret),
             max_in_flight: self.max_in_flight,
-            is_replicated,
+            is_replicated: advice.to_wire(),
             versions: self.versions.range(),
         }
     }

@@ -24,6 +24,7 @@
 
 mod admission;
 mod connector;
+mod data_dir_advice;
 mod dial;
 mod dial_failures;
 mod discovery;
@@ -42,6 +43,7 @@ mod snapshot;
 pub(crate) mod tests;
 mod watchdog;
 
+pub(crate) use data_dir_advice::DataDirAdvice;
 pub(crate) use dial::{PeerDialer, keep_connected};
 pub(crate) use event::PeerEvent;
 pub(crate) use join::{JoinError, Joined, JoiningNode, join};

@@ -18,6 +18,7 @@ use tokio::task::JoinSet;
 
 use super::admission::PeerAdmission;
 use super::connector::Connector;
+use super::data_dir_advice::DataDirAdvice;
 use super::dial::{PeerDialError, PeerDialer};
 use super::dial_failures::DialFailures;
 use super::discovery::{Connectivity, discover_peers};
@@ -149,9 +150,9 @@ impl PeerNetwork {
         self.admission.require_checks_by(peers);
     }
 
-    /// Sets what joining nodes are told: whether every slot has several replicas, if that is known.
-    pub(crate) fn set_replicated(&self, is_replicated: Option<bool>) {
-        self.admission.set_replicated(is_replicated);
+    /// Sets what joining nodes are told about their old data directories.
+    pub(crate) fn set_advice(&self, advice: DataDirAdvice) {
+        self.admission.set_advice(advice);
     }
 
     /// Sets the peers to stay connected to, at most [`MAX_NODES`].

@@ -11,6 +11,7 @@ use ratelimit_transport::certs::CertificateAuthority;
 
 use crate::gossip::identity::Address;
 use crate::gossip::roster::{MemberStatus, Roster, RosterEntry};
+use crate::peer::DataDirAdvice;
 use crate::peer::PeerEvent;
 use crate::peer::frame::roster_frames;
 use crate::peer::tests::{CLUSTER, TestNode, credentials, free_address, node_name};
@@ -82,7 +83,7 @@ async fn a_node_that_a_seed_rejects_is_removed_and_does_not_start_again() {
         let mut roster = Roster::default();
         roster.merge(entry(id, boot, status)).unwrap();
         seed.with_network(|net| net.set_roster(roster)).await;
-        seed.with_network(|net| net.set_replicated(Some(false)))
+        seed.with_network(|net| net.set_advice(DataDirAdvice::Keep))
             .await;
 
         let node = start(&authority, dir.path(), &address).await.unwrap();
@@ -116,7 +117,7 @@ async fn a_node_on_a_copied_data_directory_is_removed_once_it_reaches_the_origin
     assert!(reason.contains(expected), "{reason}");
     stop(copy).await;
     let mut seed = start_in(1);
-    seed.with_network(|net| net.set_replicated(Some(false)))
+    seed.with_network(|net| net.set_advice(DataDirAdvice::Keep))
         .await;
     let again = start(&authority, dir.path(), &seed.address).await;
     assert!(matches!(again, Err(StartError::Stale { .. })), "{again:?}");
