@@ -26,9 +26,9 @@ const START_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// datagrams, and the server closes the control connections that peers have dialled.
 const LEAVE_DELAY: Duration = Duration::from_millis(10);
 
-/// Scheduler yields after the controller exits, in which connections send their close frames. Each
-/// needs two or three.
-const SHUTDOWN_YIELDS: usize = 16;
+/// The longest that the thread outlives the controller, so that its connections can close. A peer
+/// that misses the close notices only after a timeout.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Owns the controller's thread. Dropping it stops the controller.
 #[derive(Debug)]
@@ -60,16 +60,17 @@ impl ControllerThread {
             Controller::new(engine, replicator, options, policy_file, workers, stop_rx)?;
         let unreplicated = controller.unreplicated_slots();
         let cluster = controller.handle();
-        let listener = controller.listener();
+        let listener = controller.network().listener();
+        let dialer = controller.network().dialer();
 
         let (started, started_rx) = oneshot::channel();
         let fail_stop = Arc::clone(engine.fail_stop());
         let main = async move || {
             let _guard = fail_stop.trip_on_panic(StoreOp::Consensus);
             Box::pin(controller.run(seeds, started)).await;
-            for _ in 0..SHUTDOWN_YIELDS {
-                tokio::task::yield_now().await;
-            }
+            tokio::time::timeout(CLOSE_TIMEOUT, dialer.wait_idle())
+                .await
+                .ok();
         };
         let thread = Thread::spawn("controller", main).map_err(ClusterStartError::Thread)?;
         let this = Self {

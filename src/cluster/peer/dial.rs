@@ -119,7 +119,7 @@ pub(super) struct Handshaker {
     endpoints: Mutex<Endpoints>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 struct Endpoints {
     v4: Option<Endpoint>,
     v6: Option<Endpoint>,
@@ -349,6 +349,14 @@ impl PeerDialer {
                 let address = address.clone();
                 Err(PeerDialError::PeerRejected { address, reason })
             }
+        }
+    }
+
+    /// Waits until every connection that was dialled has finished closing. Cancel safe.
+    pub(crate) async fn wait_idle(&self) {
+        let Endpoints { v4, v6 } = self.handshaker.endpoints.lock().clone();
+        for endpoint in [v4, v6].into_iter().flatten() {
+            endpoint.wait_idle().await;
         }
     }
 }

@@ -106,6 +106,11 @@ impl PeerNetwork {
         Arc::clone(&self.listener)
     }
 
+    /// The dialer of this runtime's control and snapshot connections.
+    pub(crate) fn dialer(&self) -> Arc<PeerDialer> {
+        Arc::clone(&self.dialer)
+    }
+
     /// Creates a dialer with its own sockets, for use on another runtime.
     ///
     /// # Errors

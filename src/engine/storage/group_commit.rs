@@ -27,6 +27,9 @@ use crate::storage::mutex::GenericMutex;
 /// A request that has just arrived passes through three tasks before it is decided (endpoint,
 /// connection and stream), and a stream polls its pending responses twice per wake-up. With one
 /// yield, `fsync` throughput is a quarter lower; four to eight perform the same.
+///
+/// There is no event to wait for instead: often no other request is on its way, and tokio's
+/// shortest timer would add a millisecond to every commit.
 const YIELDS_BEFORE_SYNC: usize = 5;
 
 /// Tracks which commits are durable, and elects the task that writes the next one.

@@ -38,7 +38,7 @@ use crate::gossip::roster::{MemberStatus, RosterEntry};
 use crate::gossip::swim::{Swim, SwimConfig, SwimEvent};
 use crate::options::{ClusterOptions, ClusterStartError, LoadedPolicyFile};
 use crate::peer::frame::PeerFrame;
-use crate::peer::{ChunkWriter, ClusterIdentity, LocalPeer, PeerEvent, PeerListener, PeerNetwork};
+use crate::peer::{ChunkWriter, ClusterIdentity, LocalPeer, PeerEvent, PeerNetwork};
 use crate::proxy::{Forwarder, ProxyOptions, peer_setup, relay_setup};
 use crate::replication::Replicator;
 use crate::replication::streams::{ReplicationStreams, StreamRuntime};
@@ -47,6 +47,9 @@ use crate::vitals::VitalsMonitor;
 
 /// Scheduler yields before a sync, so that messages which have already arrived can share it. The
 /// QUIC endpoint, the connection and the stream reader each need one to pass a message along.
+///
+/// There is no event to wait for instead: often no message is on its way, and tokio's shortest
+/// timer would add a millisecond to every sync.
 const YIELDS_BEFORE_SYNC: usize = 6;
 
 /// What the main loop waits for.
@@ -198,8 +201,8 @@ impl Controller {
         Arc::clone(&self.handle)
     }
 
-    pub(super) fn listener(&self) -> Arc<PeerListener> {
-        self.coordinator.network().listener()
+    pub(super) const fn network(&self) -> &PeerNetwork {
+        self.coordinator.network()
     }
 
     /// The slots of which this node is the only replica.
