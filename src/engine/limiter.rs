@@ -19,12 +19,13 @@ use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::{ClusterVersion, Decision, Grant};
 use tokio::sync::OnceCell;
 
+use crate::engine::Engine;
+use crate::error::EngineError;
 use crate::maintenance::MaintenanceThread;
+use crate::options::{EngineOptions, NodeRole};
+use crate::request::check::OnEvicted;
+use crate::response::{CheckMode, CommitBarrier, release_command_response};
 use crate::table::prefetch_str;
-use crate::{
-    CheckMode, CommitBarrier, Engine, EngineError, EngineOptions, NodeRole, OnEvicted,
-    release_command_response,
-};
 
 /// The embedded limiter waits only for its own disk.
 const NO_TIMEOUT: Duration = Duration::MAX;

@@ -5,6 +5,7 @@
 //!   resolves the policy, and [`command_runner`] applies the change to the table.
 //! - [`wait`] queues the checks that wait for their turn.
 //! - [`listing`] builds one page of overrides or usage.
+//! - [`status`] describes a key, a policy or the node to an admin.
 
 pub(crate) mod check;
 pub(crate) mod command;

@@ -90,10 +90,6 @@ impl Table {
         self.wall_clock.get()?.read()
     }
 
-    pub(super) const fn node(&self) -> NodeId {
-        self.node
-    }
-
     pub fn counters(&self) -> TableCounters {
         let mut counters = TableCounters {
             keys: self.memory.keys(),
@@ -129,16 +125,16 @@ impl Table {
 
     // The parts
 
-    pub const fn slots(&self) -> Slots<'_> {
-        Slots::new(self)
+    pub fn slots(&self) -> Slots<'_> {
+        Slots::new(&self.stripes, &self.clocks, self.node)
     }
 
-    pub const fn quarantines(&self) -> Quarantines<'_> {
-        Quarantines::new(self)
+    pub fn quarantines(&self) -> Quarantines<'_> {
+        Quarantines::new(&self.stripes, &self.clocks, &self.commits)
     }
 
-    pub const fn system_rows(&self) -> SystemRows<'_> {
-        SystemRows::new(self)
+    pub fn system_rows(&self) -> SystemRows<'_> {
+        SystemRows::new(&self.stripes, &self.commits, self.quarantines())
     }
 
     pub const fn commits(&self) -> &CommitSequencer {
@@ -153,6 +149,7 @@ impl Table {
         &self.stripes
     }
 
+    #[cfg(test)]
     pub(super) fn clocks(&self) -> &SlotClocks {
         &self.clocks
     }

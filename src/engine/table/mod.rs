@@ -12,7 +12,7 @@
 //! | [`slots`], [`slot_states`], [`slot_clocks`] | whether each slot is served, its clock and its log position |
 //! | [`quarantines`], [`quarantine_map`] | keys and slots that get no grants because their counts were lost |
 //! | [`tenure`] | the tags that keep a refund from taking the permits of another grant |
-//! | [`system_rows`] | the cluster's own rows, which hold its policies |
+//! | [`system_rows`], [`system_row_map`] | the cluster's own rows, which hold its policies |
 //! | [`evictor`], [`memory`] | expiry, eviction to the store, and memory accounting |
 //! | [`key_budget`], [`census`] | bounding and counting each policy's keys |
 //! | [`checkpoint`], [`load`] | rows written to and read from the store |
@@ -64,6 +64,7 @@ pub mod staging;
 mod stripe;
 mod stripes;
 mod sync;
+mod system_row_map;
 pub mod system_rows;
 mod tenure;
 #[cfg(test)]

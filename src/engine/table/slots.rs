@@ -1,39 +1,46 @@
 //! The life cycle of the table's slots. [`super::slot_states`] has the state diagram.
 
-use ratelimit_core::types::{Epoch, Position, Slot, SlotPosition, SlotSet, SlotTime};
+use ratelimit_core::types::{Epoch, NodeId, Position, Slot, SlotPosition, SlotSet, SlotTime};
 
-use super::Table;
 use super::manifest::InstalledSlot;
+use super::slot_clocks::SlotClocks;
 use super::slot_states::NotInstalled;
 use super::stripe::MAX_ROWS_PER_LOCK;
+use super::stripes::Stripes;
 use super::tenure::Tenure;
 
-/// Reads and changes the slots of a [`Table`], each under its stripe's lock.
+/// Reads and changes the slots of a table, each under its stripe's lock.
 ///
 /// Parameters named `now` are readings of the node's clock. Other times are slot times.
 #[derive(Debug, Clone, Copy)]
 pub struct Slots<'a> {
-    table: &'a Table,
+    stripes: &'a Stripes,
+    clocks: &'a SlotClocks,
+    node: NodeId,
 }
 
 impl<'a> Slots<'a> {
-    pub(super) const fn new(table: &'a Table) -> Self {
-        Self { table }
+    pub(super) const fn new(stripes: &'a Stripes, clocks: &'a SlotClocks, node: NodeId) -> Self {
+        Self {
+            stripes,
+            clocks,
+            node,
+        }
     }
 
     /// Whether the slot is served. Takes no lock; every decision checks again under the stripe's.
     pub fn is_served(self, slot: Slot) -> bool {
-        self.table.clocks().is_served(slot)
+        self.clocks.is_served(slot)
     }
 
     /// Whether the slot applies the commits of an owner on another node.
     pub fn is_followed(self, slot: Slot) -> bool {
-        self.table.stripes().lock(slot).slots().is_followed(slot)
+        self.stripes.lock(slot).slots().is_followed(slot)
     }
 
     /// Whether this node has the slot's data.
     pub fn contains(self, slot: Slot) -> bool {
-        self.table.stripes().lock(slot).slots().contains(slot)
+        self.stripes.lock(slot).slots().contains(slot)
     }
 
     /// The slots whose data this node has.
@@ -43,7 +50,7 @@ impl<'a> Slots<'a> {
 
     /// The slot's current time, which is at least as late as any decision made in it.
     pub fn time(self, slot: Slot, now: SlotTime) -> SlotTime {
-        let mut stripe = self.table.stripes().lock(slot);
+        let mut stripe = self.stripes.lock(slot);
         stripe.advance(now);
         stripe.slot_time(slot)
     }
@@ -51,14 +58,14 @@ impl<'a> Slots<'a> {
     /// The slot's log position, including commits not yet in the WAL. The default if it is not
     /// local.
     pub fn position(self, slot: Slot) -> Position {
-        self.table.stripes().lock(slot).slots().position(slot)
+        self.stripes.lock(slot).slots().position(slot)
     }
 
     /// The clock of every local slot, and the log position that it would recover after a crash,
     /// given that the commits up to `appended_seq` are in the WAL.
     pub(crate) fn durable_positions(self, appended_seq: u64) -> Vec<SlotPosition> {
         let positions = Slot::all().filter_map(|slot| {
-            let stripe = self.table.stripes().lock(slot);
+            let stripe = self.stripes.lock(slot);
             Some(SlotPosition {
                 slot,
                 position: stripe.slots().durable_position(slot, appended_seq)?,
@@ -70,7 +77,7 @@ impl<'a> Slots<'a> {
 
     /// The highest epoch counter found in any manifest, installation or WAL record.
     pub(crate) fn max_epoch_counter(self) -> u64 {
-        let stripes = self.table.stripes().lock_each();
+        let stripes = self.stripes.lock_each();
         let counters = stripes.map(|stripe| stripe.slots().max_epoch_counter());
         counters.max().unwrap_or(0)
     }
@@ -79,7 +86,7 @@ impl<'a> Slots<'a> {
 
     /// Adds a slot from its stored manifest. It must be installed again before it can be served.
     pub(crate) fn load_manifest(self, slot: Slot, installed: &InstalledSlot) {
-        let mut stripe = self.table.stripes().lock(slot);
+        let mut stripe = self.stripes.lock(slot);
         stripe.slots_mut().load_manifest(slot, installed);
     }
 
@@ -90,7 +97,7 @@ impl<'a> Slots<'a> {
 
     /// Advances a local slot to the position and clock stored by the last checkpoint.
     pub(crate) fn restore_position(self, slot: Slot, position: Position, clock: SlotTime) {
-        let mut stripe = self.table.stripes().lock(slot);
+        let mut stripe = self.stripes.lock(slot);
         stripe.slots_mut().record_recovered(slot, position, clock);
     }
 
@@ -104,8 +111,7 @@ impl<'a> Slots<'a> {
         epoch: Epoch,
         tenure: Tenure,
     ) -> Result<(), NotInstalled> {
-        self.table
-            .stripes()
+        self.stripes
             .lock(slot)
             .slots_mut()
             .serve(slot, epoch, tenure)
@@ -114,7 +120,7 @@ impl<'a> Slots<'a> {
     /// Starts serving a local slot at `epoch` without an installation, keeping its clock. Safe only
     /// on a node whose slots cannot be owned by any other.
     pub(crate) fn serve_standalone(self, slot: Slot, epoch: Epoch, tenure: Tenure) {
-        let mut stripe = self.table.stripes().lock(slot);
+        let mut stripe = self.stripes.lock(slot);
         stripe.slots_mut().serve_standalone(slot, epoch, tenure);
     }
 
@@ -122,7 +128,7 @@ impl<'a> Slots<'a> {
     /// this returns.
     pub(crate) fn freeze(self, slots: &SlotSet, now: SlotTime) {
         for slot in slots.iter() {
-            let mut stripe = self.table.stripes().lock(slot);
+            let mut stripe = self.stripes.lock(slot);
             let now = stripe.advance(now);
             stripe.slots_mut().freeze(slot, now);
         }
@@ -140,7 +146,7 @@ impl<'a> Slots<'a> {
         clock: SlotTime,
         now: SlotTime,
     ) -> InstalledSlot {
-        if position.epoch.node == self.table.node() {
+        if position.epoch.node == self.node {
             InstalledSlot::owned(position, replay_after, clock, now)
         } else {
             InstalledSlot::replica(position, replay_after, clock)
@@ -157,7 +163,7 @@ impl<'a> Slots<'a> {
         clock: SlotTime,
         now: SlotTime,
     ) -> InstalledSlot {
-        let stripe = self.table.stripes().lock(slot);
+        let stripe = self.stripes.lock(slot);
         let position = match stripe.slots().durable_position(slot, appended_seq) {
             Some(durable) if durable.epoch == position.epoch => position.min(durable),
             _ => position,
@@ -168,28 +174,28 @@ impl<'a> Slots<'a> {
 
     /// Installs a slot with the data that the table already has.
     pub(crate) fn install_local_state(self, slot: Slot, installed: &InstalledSlot) {
-        let mut stripe = self.table.stripes().lock(slot);
+        let mut stripe = self.stripes.lock(slot);
         stripe.slots_mut().install_local_state(slot, installed);
     }
 
     /// Removes all data of a slot.
     pub(crate) fn remove(self, slot: Slot) {
-        let ids = self.table.stripes().lock(slot).detach_slot(slot);
+        let ids = self.stripes.lock(slot).detach_slot(slot);
         for batch in ids.chunks(MAX_ROWS_PER_LOCK) {
-            let mut stripe = self.table.stripes().lock(slot);
+            let mut stripe = self.stripes.lock(slot);
             for &id in batch {
                 stripe.remove(id);
             }
         }
-        self.table.stripes().lock(slot).shrink_if_sparse();
+        self.stripes.lock(slot).shrink_if_sparse();
     }
 
     // Following
 
     /// Makes a slot that is at another node's `epoch`, and not served, accept that node's commits.
     pub fn follow(self, slot: Slot, epoch: Epoch) -> Result<(), NotInstalled> {
-        let mut stripe = self.table.stripes().lock(slot);
-        if epoch.node == self.table.node() {
+        let mut stripe = self.stripes.lock(slot);
+        if epoch.node == self.node {
             return Err(stripe.slots().not_installed(slot, epoch));
         }
         stripe.slots_mut().follow(slot, epoch)
@@ -197,18 +203,18 @@ impl<'a> Slots<'a> {
 
     /// Stops accepting commits for a slot whose data is about to be replaced.
     pub fn unfollow(self, slot: Slot) {
-        self.table.stripes().lock(slot).slots_mut().unfollow(slot);
+        self.stripes.lock(slot).slots_mut().unfollow(slot);
     }
 
     /// Records that the groups of a followed slot up to `position` are in the local WAL.
     pub(crate) fn mark_journaled(self, slot: Slot, position: Position) {
-        let mut stripe = self.table.stripes().lock(slot);
+        let mut stripe = self.stripes.lock(slot);
         stripe.slots_mut().mark_journaled(slot, position);
     }
 
     /// Advances a slot's clock to the time reported by its owner, if it is following `epoch`.
     pub fn advance_replica_clock(self, slot: Slot, epoch: Epoch, clock: SlotTime) {
-        let mut stripe = self.table.stripes().lock(slot);
+        let mut stripe = self.stripes.lock(slot);
         stripe.slots_mut().advance_replica_clock(slot, epoch, clock);
     }
 
@@ -229,7 +235,7 @@ impl<'a> Slots<'a> {
             position,
             clock,
         } = expected;
-        let mut stripe = self.table.stripes().lock(slot);
+        let mut stripe = self.stripes.lock(slot);
         let slots = stripe.slots_mut();
         let can_adopt = slots.position(slot) == position
             && slots.durable_position(slot, appended_seq) == Some(position)

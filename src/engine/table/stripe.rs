@@ -16,7 +16,7 @@ use super::quarantine_map::QuarantineMap;
 use super::record_map::{RecordIndex, RecordMap, StateFlags, StateRecord};
 use super::slot_clocks::SlotClocks;
 use super::slot_states::SlotStates;
-use super::system_rows::SystemRowMap;
+use super::system_row_map::SystemRowMap;
 
 /// Maximum number of rows processed per lock acquisition, which bounds how long checks can be
 /// blocked. Small in tests, to provoke interleavings.
