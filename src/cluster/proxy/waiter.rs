@@ -14,7 +14,8 @@ use super::request::Command;
 
 /// Counts towards this node's bounds until it is dropped, whichever node owns its key.
 pub(super) struct Waiter {
-    original: Command,
+    /// The [`WaitRequest`], encoded because it borrows from the frame in which it arrived.
+    original: Vec<u8>,
     waits_until: MonoTime,
     /// The request's ordinary timeout, which comes on top of the wait.
     timeout: Duration,
@@ -41,7 +42,7 @@ impl Waiter {
         };
         let permit = limiter.admit_waiter(request.caller)?;
         Ok(Self {
-            original: Command::new(&RequestBody::Wait(request.clone())),
+            original: postcard::to_allocvec(request).expect("a request can be encoded"),
             waits_until: clock::mono_now().plus(wait),
             timeout: with_margin(timeout),
             _permit: permit,
@@ -98,9 +99,8 @@ impl Waiter {
 
     /// Returns the request with the time that is left.
     fn request(&self) -> WaitRequest<'_> {
-        let RequestBody::Wait(original) = self.original.body() else {
-            unreachable!("the command was made from a waiter");
-        };
+        let original: WaitRequest<'_> =
+            postcard::from_bytes(&self.original).expect("this node has encoded the request");
         WaitRequest {
             caller: original.caller,
             ..WaitRequest::new(original.check, original.reservation, self.time_left())
