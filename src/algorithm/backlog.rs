@@ -13,7 +13,8 @@ pub fn drain_ms(state: &KeyState, limits: &Limits, permits: u64, context: LimitC
         let cost = backlog.first.min(limits.min_permits());
         let verdict = state.peek(limits, cost, context).ok()?;
 
-        // The time that another limit imposes passes alongside, so it must not be added.
+        // The verdict's delay may be that of another limit. Both limits recover at the same time,
+        // so add the delay only if it is this limit's own.
         let is_deciding = verdict.kind == limit.kind()
             && verdict.limit == limit.permits()
             && verdict.window_ms == limit.window_ms();

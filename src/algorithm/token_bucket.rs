@@ -151,7 +151,7 @@ impl Counter for TokenBucket {
             self.since = now;
         }
         self.full_at = self.full_at.saturating_add(self.ticks_for(cost));
-        // No state may be kept for ever.
+        // Cap the debt at the longest window, so that the state expires eventually.
         self.cap_ticks(u128::from(MAX_WINDOW_MS) * self.ticks_per_ms(), now);
         if now >= self.since {
             self.marks.record_grant(now, self.ticks_until_full(now));

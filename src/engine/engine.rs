@@ -456,7 +456,8 @@ impl Engine {
 
     pub fn hot_keys(&self) -> HotKeys {
         let mut report = self.hot_keys.report(self.now());
-        // A sample has whichever address of its group was seen.
+        // A sample of an IPv6 key holds one caller's address. Report the prefix, which is what the
+        // limit applies to.
         for hot in report.requested.iter_mut().chain(&mut report.denied) {
             hot.key = self.resolver.ipv6_prefix().group(&hot.key).into_owned();
         }

@@ -198,7 +198,8 @@ impl PendingDecision {
                 ..grant
             })
         } else {
-            // Also for a denial. `Unavailable` would make a caller such as Envoy fail open.
+            // An unconfirmed denial gets this error too. It must not get `Unavailable`, on which a
+            // caller such as Envoy would fail open.
             Err(error)
         };
     }

@@ -114,7 +114,8 @@ impl CompactBuckets {
         if let Ok(steps) = u8::try_from(widths)
             && let Ok(width_ms) = u32::try_from(width_ms)
         {
-            // A single bucket lies on any grid.
+            // Buckets are stored as steps apart. With only one bucket there are no steps yet, so
+            // their width can still change.
             if self.len == 1 {
                 self.step_ms = width_ms;
             }

@@ -118,7 +118,8 @@ impl CatalogOwner {
             .head()
             .find(version)
             .and_then(|entry| rows.text(entry));
-        // A slot that has moved away takes its rows along.
+        // If the slot has moved away during the read, its rows may be gone. Fail, instead of
+        // reporting that the version does not exist.
         if !rows.is_still_served() {
             return Err(Obstacle::NoQuorum.into());
         }

@@ -262,7 +262,8 @@ impl CatalogService {
             .peers
             .find(|announced| announced.is_some_and(|revision| revision.policies > version));
 
-        // A node that hears nobody misses changes, unless they cannot be made without it.
+        // A node that hears no peer may have missed a change. The exception is the only replica of
+        // the catalog's slot, without which nothing can change.
         let local = self.engine.info().node;
         let slot = self.forwarder.map().owner_info(Slot::SYSTEM);
         let is_only_replica = slot.is_some_and(|slot| slot.replicas.as_slice() == [local]);

@@ -244,7 +244,8 @@ fn tick_now(cx: &mut RoleContext) {
 
 /// The owners of the slots that this node could fail over.
 pub(super) fn monitored_owners(cx: &RoleContext) -> BTreeSet<NodeId> {
-    // A replica that is not the owner is one of several.
+    // If this node votes in a slot that another node owns, the slot has several replicas. So their
+    // number needs no check.
     let table = cx.slots();
     table
         .by_owner()

@@ -269,7 +269,8 @@ impl FollowerRole {
         let candidates = if is_replica {
             as_replica
         } else if is_overdue {
-            // The slots that are next may never move.
+            // The slots that are next in line may be stuck. After `max_hold`, fetch any that are
+            // due.
             let due = behind.iter().filter(|&slot| is_due(slot));
             due.take(batch_slots).collect()
         } else {

@@ -200,7 +200,8 @@ impl Pacer {
         let lost_copies = cx.lost_copies(planned.slot);
 
         if is_hand_off && self.is_disk_slow {
-            // The slot would be no better off here.
+            // This node's own disk is slow, so taking the slot over would not help it. Do not
+            // hurry.
             Urgency::Voluntary
         } else if self.unavailable.contains(&planned.from.owner) {
             Urgency::Evacuation

@@ -71,7 +71,8 @@ impl ReplyTimer {
             return;
         };
 
-        // Anything longer was an outage, which says nothing about the next reply.
+        // A reply that took longer than `PEAK_RETENTION` was delayed by an outage, and does not
+        // predict the next one. Ignore it.
         let reply_time = now.since(sent.sent_at);
         if (self.peak(now)..=PEAK_RETENTION).contains(&reply_time) {
             self.peak = reply_time;

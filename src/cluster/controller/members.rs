@@ -224,7 +224,8 @@ impl Members {
     }
 
     pub(super) fn send_roster(&self, peer: NodeId, network: &mut PeerNetwork) {
-        // The history goes first, so that the peer never places a node by the wrong position.
+        // A node's position on the ring depends on the history. Send that first, or the peer would
+        // briefly compute wrong targets.
         for part in self.roster.history().split() {
             network.send(peer, &PeerFrame::RosterHistory(part));
         }
@@ -474,7 +475,7 @@ impl Members {
         match entry.status {
             MemberStatus::Left => NodeState::Left,
             MemberStatus::Removed => NodeState::Removed,
-            // It may have died in the middle of its drain.
+            // A node that dies while it drains keeps that status in the roster. Report it as down.
             MemberStatus::Draining | MemberStatus::Stopping if self.is_down(entry.node) => {
                 NodeState::Down
             }

@@ -396,7 +396,8 @@ fn rebuild_or_remove(
     nodes: &[&NodeSummary<'_>],
     unavailable_slots: u64,
 ) -> NextStep {
-    // A successor knows whether it is stuck. A damaged node waits until all slots have a quorum.
+    // If a new node is replacing this one, it reports whether it is blocked. Otherwise the damaged
+    // node rebuilds itself, but only once all slots have a quorum.
     let is_stuck = |node: &&NodeSummary<'_>| match successor(cluster, node) {
         Some(report) => report.is_replacement_blocked(),
         None => unavailable_slots > 0,
@@ -431,7 +432,8 @@ fn down_nodes(cluster: &ClusterSnapshot<'_>, down: &[&NodeSummary<'_>]) -> Fault
         };
     }
 
-    // A minority cannot tell dead nodes from a partition, beyond which all may be well.
+    // If at most half of the nodes respond, the others may be healthy on the far side of a
+    // partition. Do not assume that they are dead.
     let responding: Vec<_> = cluster
         .nodes
         .iter()

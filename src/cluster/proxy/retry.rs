@@ -363,7 +363,8 @@ impl RetryLoop {
                 Destination::Remote(owner) => self.forward(&job, owner, &mut None).await.remove(0),
                 Destination::Local => self.wait_locally(waiter).await,
                 Destination::Unserved => Outcome::NotExecuted,
-                // This outage never ends, but another node can serve the caller.
+                // A removed node never reaches an owner again, so waiting is futile. Fail now, so
+                // that the caller tries another node.
                 Destination::Nowhere
                     if self.forwarder.is_removed() && !waiter.time_left().is_zero() =>
                 {
@@ -631,7 +632,8 @@ impl RetryLoop {
             executed = match self.local.run_blocking(job.remaining(), load).await {
                 Ok(executed) => executed,
                 Err(WireError::ResponseLost) => return job.all(|| Outcome::InDoubt),
-                // The job has already waited for a thread.
+                // No blocking thread became free in time. Report overload instead of queueing
+                // again.
                 Err(_) => {
                     let shed = self.shed(job).into_iter();
                     return shed.map(|(_, result)| Outcome::Final(result)).collect();

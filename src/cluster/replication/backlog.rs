@@ -106,7 +106,8 @@ impl Backlog {
             return found;
         }
 
-        // A slot advances one commit at a time, so it never gets past one that is left out.
+        // Take a group only if it directly follows the last one taken for its slot. So if a commit
+        // is missing, none of the later ones is taken.
         for group in self.groups() {
             let Some(commits) = found.get_mut(&group.slot) else {
                 continue;

@@ -102,7 +102,8 @@ impl Checkpointer {
 
         // A checkpoint that still runs when the next is due stops pausing, which bounds the log.
         let is_late = is_due && self.running.is_some();
-        // An urgent one replaces a running one, which would miss keys that it has already passed.
+        // An urgent checkpoint starts over, even if one is running. That one would miss the keys
+        // that have changed since it passed them.
         let should_begin = is_urgent || (is_due && self.running.is_none());
         if should_begin {
             self.checkpointed_tick = tick;

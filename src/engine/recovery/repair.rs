@@ -58,7 +58,7 @@ impl<'a> Repair<'a> {
         window_ms: u64,
     ) -> Result<(), EngineError> {
         if let Some(reason) = full_quarantine_reason(report, after_power_loss) {
-            // Overrides are synced, so a power loss alone takes none.
+            // Overrides are synced before they are acknowledged, so only damage can lose them.
             let overrides_lost = report.lost_commits.is_some();
             self.quarantine_all(&reason, window_ms, overrides_lost)?;
         }

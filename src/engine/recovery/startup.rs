@@ -307,7 +307,8 @@ fn load_states(
     max_clock_error: Option<Duration>,
 ) -> Result<(RecoveryReport, SlotClock), EngineError> {
     let stamp = clock_stamp::read(store)?;
-    // Crediting too much would expire counts and blocks for good; too little only prolongs them.
+    // Count the downtime only if the wall clock can be trusted. Too much of it would expire counts
+    // and blocks for good, while too little only prolongs them.
     let is_unconfirmed = clock_stamp::needs_confirmation(store)?;
     let max_clock_error = max_clock_error.filter(|_| !is_unconfirmed);
 

@@ -315,7 +315,8 @@ fn can_apply(stripe: &Stripe, entry: &CommitEntry, time: SlotTime) -> bool {
     };
 
     let is_newer_full_state = entry.is_full() && time > quarantine.since;
-    // A reset may itself have discovered the loss, in the same millisecond.
+    // If loading the key for a reset has revealed the loss, the reset and the quarantine have the
+    // same time. The reset still ends the quarantine.
     let is_reset = entry
         .state
         .reservations

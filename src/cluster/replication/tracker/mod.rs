@@ -182,7 +182,8 @@ impl QuorumTracker {
     /// following it.
     pub(crate) fn start_serving(&mut self, slot: Slot, chosen: &SlotConfig, in_sync: &[NodeId]) {
         self.remove_slot(slot);
-        // Whatever was in doubt stays so, but the commits of the new epoch are not.
+        // Commits of earlier epochs that were in doubt remain in doubt. End that range at the last
+        // commit so far, so that it excludes those of the new epoch.
         let earlier_epochs = Watermarks::both(self.last_seq);
         self.in_doubt[slot] = self.in_doubt[slot].min(earlier_epochs);
         if chosen.owner != self.local_node {

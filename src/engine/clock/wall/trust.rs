@@ -171,7 +171,7 @@ impl ClockTrust {
         let agreeing = count(Vote::Agrees);
         let disagreeing = count(Vote::Disagrees);
         let cluster_size = self.peer_count.max(votes.len()) + 1;
-        // This node agrees with itself.
+        // Add this node's own vote.
         let has_majority = agreeing + 1 > cluster_size / 2;
 
         if has_majority && agreeing > 0 {

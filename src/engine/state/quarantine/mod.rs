@@ -102,7 +102,8 @@ impl QuarantineManager {
         if window_ms <= self.longest_window_ms() {
             return Ok(());
         }
-        // The other clients of this thread are stuck behind the sync too.
+        // The sync below blocks this thread, and so all of its clients. Register it as one that
+        // clients are waiting for.
         let _sync_demand = self.quorum.sync_demand().register();
         let _guard = self.write_lock.lock();
         if window_ms > self.longest_window_ms() {

@@ -159,7 +159,8 @@ impl RecentSketches {
     fn heaviest(&self, period: u64, group: u64) -> Vec<TopKey> {
         let sketch = self.0.get(&period).and_then(|groups| groups.get(&group));
         let mut entries: Vec<_> = sketch.into_iter().flat_map(TopKeys::entries).collect();
-        // Under a flood, most entries hold a single sample of great weight.
+        // Under heavy load each sample stands for many checks, so a key that was sampled once, by
+        // chance, looks hot. Rank such keys last.
         entries.sort_unstable_by_key(|entry| (entry.samples == 1, Reverse(entry.weight())));
         let heaviest = entries.into_iter().take(MAX_REPORTED_KEYS);
         heaviest.cloned().collect()

@@ -39,7 +39,7 @@ impl Sampler {
     pub(super) const fn new() -> Self {
         Self {
             rng: 0x9e37_79b9_7f4a_7c15,
-            // An average gap, or the first check of every thread would always be sampled.
+            // Start with an average gap. With 0, every thread's first check would be sampled.
             skip: 127,
             second: 0,
             by_key: FrequentIds::EMPTY,
