@@ -26,7 +26,12 @@
 //! | `algorithm` | the sliding window and the other types of limit, without I/O |
 //! | `core` | types, policies, routing, wire messages, and the API's traits and errors |
 //!
-//! `src/algorithm/lib.rs` explains the sliding window, and proves its bound.
+//! ## Where to start
+//!
+//! | question | explanation | code |
+//! |---|---|---|
+//! | How does a sliding window decide? | `src/algorithm/lib.rs` | `peek_limit` in `src/algorithm/window_counts/mod.rs` |
+//! | What happens at start-up after a power loss? | `src/engine/recovery/mod.rs` | `recover_node` in `src/engine/recovery/startup.rs` |
 //!
 //! ## A check, from the socket to the WAL and back
 //!

@@ -33,6 +33,8 @@
 //! window, is at most the limit. The oldest of those buckets counts in full, even if part of it has
 //! left the window. So a permit may return up to one bucket late, but never early.
 //!
+//! In the code, this rule is `peek_limit` in [`window_counts`].
+//!
 //! ## Why no window exceeds the limit
 //!
 //! Take any interval `(s, s + window]`, and let `t` be the time of its last grant. Every other
@@ -45,7 +47,7 @@
 //! Each type of limit implements [`counter::Counter`] in a file of its own, whose documentation
 //! states its guarantee:
 //!
-//! - [`window`]: the sliding window. Start here.
+//! - [`window`]: the sliding window. A key with only such limits uses [`window_counts`] instead.
 //! - [`token_bucket`]: a rate with bursts (GCRA).
 //! - [`calendar`]: a quota per day, month or other period of a time zone.
 //! - [`concurrency`]: a number of open reservations.

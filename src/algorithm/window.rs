@@ -7,6 +7,9 @@
 //!
 //! **Invariant**: the permits granted in any interval `(s, s + window]` are at most the limit.
 //! The [crate's documentation](crate) has the proof, and an example.
+//!
+//! This module has the arithmetic of buckets. The comparison with the limit is in
+//! [`super::window_counts`], or in [`Counter::peek`] for a key with an extended state.
 
 use ratelimit_core::policy::{Limit, MAX_LEASE_MS};
 use ratelimit_core::types::{Grant, SlotTime};

@@ -1,4 +1,7 @@
 //! The compact state of a key that has only sliding windows. Most checks take this path.
+//!
+//! [`WindowCounts::peek_limit`] decides a request under one window. [`WindowCounts::check`] counts
+//! it if every window allows it, and has a shortcut for the most common grant.
 
 use std::cmp::Reverse;
 
@@ -144,6 +147,8 @@ impl WindowCounts {
         limits.as_slice().iter().enumerate().map(usage).collect()
     }
 
+    /// The rule of the sliding window: grant if `cost`, plus the permits in all buckets that overlap
+    /// the window ending at `now`, is at most the limit.
     fn peek_limit(&self, list: usize, limit: Limit, cost: u64, now: SlotTime) -> Verdict {
         // `used` exceeds the limit if the limit was lowered or a reservation was settled above its
         // estimate.

@@ -1,5 +1,5 @@
 //! What happens before the controller runs: joining a cluster, and loading the cluster state from
-//! disk.
+//! disk. The counts are loaded by [`ratelimit_engine::recovery`], which also handles a power loss.
 
 use std::time::Duration;
 

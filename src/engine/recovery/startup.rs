@@ -1,5 +1,6 @@
 //! Startup: opens the store, loads it into the table, resumes the slot clock, and quarantines
-//! whatever may have lost counts.
+//! whatever may have lost counts. The [parent module](super) explains the steps, and what a power
+//! loss changes.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -110,6 +111,7 @@ pub(crate) fn recover_node<Q: CommitQuorum>(
     table.commits().set_open_seq(report.next_commit);
     let table = Arc::new(table);
 
+    // After a power loss or damage, replicated slots are marked, to be restored from other nodes.
     let held = HeldSlots::classify(info.node, &acceptor_states, &table, hooks.decode_slot_state);
     if options.can_rejoin && held.are_all_replicated() {
         ensure_undamaged(&*store, &report)?;
@@ -123,6 +125,8 @@ pub(crate) fn recover_node<Q: CommitQuorum>(
         Arc::<Q>::clone(&quorum),
         Arc::clone(&versions),
     );
+    // No other node can restore the remaining slots. Damage quarantines them, and a power loss does
+    // if `after_power_loss` says so.
     Repair::new(&*store, &source, &fail_stop, &held).run(
         &report,
         options.after_power_loss,

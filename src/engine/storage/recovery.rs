@@ -1,4 +1,5 @@
 //! Recovery: load the rows, replay the journal, and report what may be missing.
+//! [`crate::recovery`] acts on the report, and describes the whole start-up.
 //!
 //! Commit records hold absolute counts, so replaying one that a row already includes is harmless.
 //! The engine quarantines every key whose counts may be incomplete:
