@@ -4,42 +4,18 @@ use std::borrow::Cow;
 use std::net::IpAddr;
 
 use http::header::FORWARDED;
-use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use http::{HeaderName, StatusCode};
 use ratelimit_core::policy::address::parse_address;
 use ratelimit_core::types::KeyFrom;
 
 use super::problem::{ApiError, Problem};
-use super::request::bad_request;
+use super::request::{HeaderLookup, bad_request};
 use crate::long_key::{escape_invalid_utf8, shorten};
 
 const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
 /// Starts a key of the form `header:NAME:VALUE`.
 const QUALIFIED_PREFIX: &str = "header:";
-
-/// The headers of a request, as hyper or the fast path has parsed them.
-pub(super) trait HeaderLookup {
-    /// Returns the value of each header line called `name`, in order.
-    fn values(&self, name: &HeaderName) -> impl DoubleEndedIterator<Item = &[u8]>;
-
-    fn first(&self, name: &HeaderName) -> Option<&[u8]> {
-        self.values(name).next()
-    }
-}
-
-impl HeaderLookup for HeaderMap {
-    fn values(&self, name: &HeaderName) -> impl DoubleEndedIterator<Item = &[u8]> {
-        self.get_all(name).into_iter().map(HeaderValue::as_bytes)
-    }
-}
-
-impl HeaderLookup for [httparse::Header<'_>] {
-    fn values(&self, name: &HeaderName) -> impl DoubleEndedIterator<Item = &[u8]> {
-        self.iter()
-            .filter(move |header| header.name.eq_ignore_ascii_case(name.as_str()))
-            .map(|header| header.value)
-    }
-}
 
 /// Takes the key from the first source that a request has.
 #[derive(Debug, Clone)]
@@ -248,6 +224,8 @@ fn resembles_address(text: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use http::{HeaderMap, HeaderValue};
+
     use super::*;
 
     type Expected = Result<&'static str, Problem>;

@@ -7,11 +7,11 @@ use std::time::Duration;
 use axum::body::{Body, HttpBody as _};
 use futures_util::StreamExt as _;
 use http::header::{ACCEPT, CONTENT_TYPE};
+use http::{HeaderMap, HeaderName, HeaderValue};
 use ratelimit_core::policy::{LimitError, LimitKind, Limits, OverrideLayer, RawLimit};
 use ratelimit_core::protocol::object::Object;
 use tokio::time::timeout;
 
-use super::key_source::HeaderLookup;
 use super::problem::{ApiError, Problem};
 use crate::per_host::{PerHostQuota, QuotaPermit};
 
@@ -32,6 +32,30 @@ const OVERLOADED_RETRY_MS: u64 = 100;
 
 /// Longest part of a parameter that is quoted in an error.
 const MAX_QUOTED_CHARS: usize = 64;
+
+/// The headers of a request, as hyper or the fast path has parsed them.
+pub(super) trait HeaderLookup {
+    /// Returns the value of each header line called `name`, in order.
+    fn values(&self, name: &HeaderName) -> impl DoubleEndedIterator<Item = &[u8]>;
+
+    fn first(&self, name: &HeaderName) -> Option<&[u8]> {
+        self.values(name).next()
+    }
+}
+
+impl HeaderLookup for HeaderMap {
+    fn values(&self, name: &HeaderName) -> impl DoubleEndedIterator<Item = &[u8]> {
+        self.get_all(name).into_iter().map(HeaderValue::as_bytes)
+    }
+}
+
+impl HeaderLookup for [httparse::Header<'_>] {
+    fn values(&self, name: &HeaderName) -> impl DoubleEndedIterator<Item = &[u8]> {
+        self.iter()
+            .filter(move |header| header.name.eq_ignore_ascii_case(name.as_str()))
+            .map(|header| header.value)
+    }
+}
 
 /// HTTP-specific limits, in addition to the server's. Only tests change them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -20,14 +20,13 @@ use crate::http::bodies::{
     BatchBody, BatchResult, BatchResults, CheckBody, ChecksBody, DEFAULT_COST, DecisionBody,
     DecisionsBody, KeyField, SingleCheckBody, WellFormedBatch,
 };
-use crate::http::key_source::HeaderLookup;
 use crate::http::openapi::{
     ATOMIC_DENIAL, INVALID_CHECK, OUTAGE, RestOperation as _, key_parameter,
 };
 use crate::http::problem::{ApiError, BufferedResponse, Problem};
 use crate::http::request::{
-    BufferedBody, Param, QueryParams, bad_request, decode_path, parse_inline_limits, parse_json,
-    require_json,
+    BufferedBody, HeaderLookup, Param, QueryParams, bad_request, decode_path, parse_inline_limits,
+    parse_json, require_json,
 };
 use crate::http::response::{AtomicView, DecisionView, decision_response};
 use crate::http::routes::Routes;

@@ -25,10 +25,11 @@ use serde::de::DeserializeOwned;
 
 use self::checks::CheckContext;
 use super::hang_up::WaitingFlag;
-use super::key_source::{HeaderLookup, KeySource};
+use super::key_source::KeySource;
 use super::problem::ApiError;
 use super::request::{
-    BodyReader, BufferedBody, HttpLimits, Param, QueryParams, parse_json, require_json,
+    BodyReader, BufferedBody, HeaderLookup, HttpLimits, Param, QueryParams, parse_json,
+    require_json,
 };
 use super::response::ResponseRenderer;
 use crate::auth::{Authenticator, Caller};
