@@ -18,6 +18,7 @@ mod output;
 mod prompt;
 #[cfg(test)]
 mod reference;
+mod retry;
 mod stall;
 mod target;
 #[cfg(test)]

@@ -8,12 +8,13 @@ use ratelimit_core::api::OverrideFilter;
 use ratelimit_core::policy::OverrideLayer;
 use serde::Serialize;
 
-use super::{OverrideObject, retry};
+use super::object::OverrideObject;
 use crate::atomic_file::AtomicFile;
 use crate::connect::Connector;
 use crate::error::CliError;
 use crate::format::{duration, escape, plural};
 use crate::output::{Column, Output, Page, Render, StdoutError};
+use crate::retry::retry;
 
 const EXPORT_HELP: &str = r#"Each line is an override object of the HTTP API, with the time that is left until it expires:
   {"policy":"api","key":"user-7","layer":"temporary","tier":"pro","expires_in_ms":86400000}

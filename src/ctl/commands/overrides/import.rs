@@ -13,12 +13,13 @@ use ratelimit_core::policy::PolicySet;
 use ratelimit_core::types::MAX_KEY_BYTES;
 use serde::Serialize;
 
-use super::{OverrideObject, retry};
+use super::object::OverrideObject;
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::format::{escape, number, plural};
 use crate::lines::{self, Line, LineReader, MAX_LINE_BYTES};
 use crate::output::{self, Output, Page, Render};
+use crate::retry::retry;
 
 const HELP: &str = "\
 The whole file is checked against the active policies first, and nothing is set if a line is

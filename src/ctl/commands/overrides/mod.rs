@@ -9,11 +9,8 @@ use std::time::Duration;
 
 use clap::Subcommand;
 pub(super) use object::OverrideObject;
-use ratelimit_core::api::Error;
 use ratelimit_core::policy::{KeyOverride, Limits, OverrideLayer};
-use ratelimit_core::protocol::error::WireError;
 use serde::Serialize;
-use tokio::time::sleep;
 
 use self::args::{Target, parse_expiry};
 use super::check::limits_from_flags;
@@ -40,14 +37,6 @@ come from the topmost layer that has them.
 usage. `inspect` shows all layers of a key.
 
 Requires an admin certificate.";
-
-/// With the delays below, a request is retried for about half a minute, which outlasts a failover.
-const MAX_RETRIES: usize = 20;
-const FIRST_RETRY_DELAY: Duration = Duration::from_millis(50);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
-
-/// An outage that the node expects to last longer, such as a quarantine, is not waited for.
-const MAX_OUTAGE: Duration = Duration::from_secs(30);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
@@ -199,58 +188,5 @@ impl Render for DeleteOutput {
             ),
             None => format!("{target} had nothing to lift"),
         });
-    }
-}
-
-/// Repeats an idempotent request while the cluster is unavailable, so that a failover does not end
-/// a long export or import.
-pub(super) async fn retry<T>(request: impl AsyncFn() -> Result<T, Error>) -> Result<T, Error> {
-    let is_brief_outage = |error: &Error| {
-        let wait_ms = error.refusal().and_then(WireError::retry_after_ms);
-        error.is_unavailable() && wait_ms.unwrap_or(0) <= millis(MAX_OUTAGE)
-    };
-
-    let mut delay = FIRST_RETRY_DELAY;
-    for _ in 0..MAX_RETRIES {
-        match request().await {
-            Err(error) if is_brief_outage(&error) => sleep(delay).await,
-            result => return result,
-        }
-        delay = MAX_RETRY_DELAY.min(delay * 2);
-    }
-    request().await
-}
-
-#[cfg(test)]
-mod tests {
-    use std::cell::Cell;
-
-    use ratelimit_core::protocol::error::Outage;
-
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn only_brief_outages_are_retried_and_not_forever() {
-        let quarantine = WireError::CountsUnavailable {
-            cause: Outage::Quarantine,
-            retry_ms: 3_600_000,
-        };
-        for (error, failures, expected) in [
-            (Error::ConnectionLost, 3, (true, 4)),
-            (Error::ConnectionLost, 99, (false, MAX_RETRIES + 1)),
-            (Error::Refused(WireError::KeyEmpty), 3, (false, 1)),
-            (Error::Refused(quarantine), 3, (false, 1)),
-        ] {
-            let attempts = Cell::new(0);
-            let result = retry(async || {
-                attempts.set(attempts.get() + 1);
-                if attempts.get() > failures {
-                    Ok(())
-                } else {
-                    Err(error.clone())
-                }
-            });
-            assert_eq!((result.await.is_ok(), attempts.get()), expected, "{error}");
-        }
     }
 }

@@ -6,11 +6,11 @@ use ratelimit_core::policy::LimitKind;
 use serde::Serialize;
 
 use super::limit::LimitUsage;
-use crate::commands::overrides::retry;
 use crate::connect::Connector;
 use crate::error::CliError;
 use crate::format::{duration, escape, number, percent};
 use crate::output::{Column, Output, Page, Render};
+use crate::retry::retry;
 
 const CSV_HEADER: [&str; 10] = [
     "policy",
