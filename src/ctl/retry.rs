@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use ratelimit_core::api::Error;
 use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::types::Backoff;
 use tokio::time::sleep;
 
 use crate::format::millis;
@@ -24,13 +25,12 @@ pub(crate) async fn retry<T>(request: impl AsyncFn() -> Result<T, Error>) -> Res
         error.is_unavailable() && wait_ms.unwrap_or(0) <= millis(MAX_OUTAGE)
     };
 
-    let mut delay = FIRST_RETRY_DELAY;
+    let mut backoff = Backoff::new(FIRST_RETRY_DELAY, MAX_RETRY_DELAY);
     for _ in 0..MAX_RETRIES {
         match request().await {
-            Err(error) if is_brief_outage(&error) => sleep(delay).await,
+            Err(error) if is_brief_outage(&error) => sleep(backoff.next_delay()).await,
             result => return result,
         }
-        delay = MAX_RETRY_DELAY.min(delay * 2);
     }
     request().await
 }
