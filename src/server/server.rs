@@ -77,7 +77,10 @@ impl Server {
         first: crate::quic::HelloStream,
     ) -> Option<ratelimit_transport::CloseCode> {
         let version = ratelimit_core::protocol::hello::VERSIONS.1;
-        self.quic.serve_forwarded(connection, version, first).await
+        let caller = crate::auth::Caller::of_connection(connection)?;
+        self.quic
+            .serve_forwarded(connection, caller, version, first)
+            .await
     }
 
     /// Stops accepting connections and requests. Requests that were already read have `drain` to

@@ -3,9 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use quinn::Connection;
 use ratelimit_core::types::Role;
-use ratelimit_transport::tls::{RemoteIdentity, certificate_name};
 
 /// How a request reached the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,7 +26,7 @@ impl Protocol {
     }
 }
 
-/// The sender of a request. Cheap to clone.
+/// What the audit log records about the sender of a request. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Actor {
     /// The name of its token or certificate, if it has one.
@@ -53,20 +51,6 @@ impl Actor {
         Self {
             name: Some("policy file".into()),
             ..Self::THIS_NODE
-        }
-    }
-
-    /// The other end of an established QUIC connection.
-    pub fn of_connection(connection: &Connection) -> Self {
-        let role = match RemoteIdentity::of(connection) {
-            RemoteIdentity::Authenticated(role) => role,
-            RemoteIdentity::Anonymous | RemoteIdentity::WithoutRole => Role::Client,
-        };
-        Self {
-            name: certificate_name(connection).map(Arc::from),
-            role,
-            address: Some(connection.remote_address().ip()),
-            protocol: Protocol::Quic,
         }
     }
 

@@ -225,22 +225,6 @@ impl<'a> RequestBody<'a> {
         Some((target, Grant { at, cost, tag }))
     }
 
-    /// Whether the request needs the admin role.
-    pub const fn is_admin_command(&self) -> bool {
-        // Whoever chooses a key's limits gains nothing by resetting it.
-        if let Self::Reset { target } = self {
-            return matches!(target.policy, PolicyRef::Named(_));
-        }
-        matches!(
-            self,
-            Self::SetOverride { .. }
-                | Self::DeleteOverride { .. }
-                | Self::GetOverride { .. }
-                | Self::List(_)
-                | Self::SetUsage { .. }
-        )
-    }
-
     /// The check that is part of a reservation, a lease or a waiter.
     pub const fn claimed_check(&self) -> Option<&CheckRequest<'a>> {
         let (Self::Reserve { check, .. }

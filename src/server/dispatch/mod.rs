@@ -419,9 +419,6 @@ impl Dispatcher {
         body: &RequestBody<'_>,
         timeout: Duration,
     ) -> ResponseBody {
-        if body.is_admin_command() && !actor.is_admin() {
-            return ResponseBody::Failed(role_refused(Role::Admin));
-        }
         let admitted = self.wait_for_room(Admission::has_capacity, 1, timeout);
         match admitted.await {
             Some(timeout) => self.start_change(actor, body, timeout).await,

@@ -8,19 +8,18 @@ use ratelimit_cluster::audit::{Actor, key_change};
 use ratelimit_cluster::proxy::{CommandResponse, DeferredCheck, Hop, with_margin};
 use ratelimit_core::policy::Durability;
 use ratelimit_core::protocol::batch::{BatchedBody, BatchedRequest, read_request};
-use ratelimit_core::protocol::client::{
-    CheckRequest, Namespace, PolicyRef, RequestBody, ResponseBody,
-};
+use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame::FrameBuffer;
 use ratelimit_core::runtime::simulation;
-use ratelimit_core::types::{MonoTime, Role, SlotTime};
+use ratelimit_core::types::MonoTime;
 use ratelimit_engine::{CheckMode, CommitBarrier, PendingDecision};
 
 use super::framing::{encode_decisions, encode_error, encode_response};
 use super::pending::{DecisionIndex, MAX_COUPLING, PendingResponses};
 use crate::activity::{CheckOutcome, CheckPolicies};
-use crate::dispatch::{Dispatcher, role_refused};
+use crate::auth::{Caller, Permission};
+use crate::dispatch::Dispatcher;
 
 /// Capacity of each vector that an idle stream retains.
 const IDLE_CAPACITY: usize = 256;
@@ -41,6 +40,7 @@ pub(super) struct RequestBatch {
     /// The stream's protocol version.
     version: u16,
     actor: Actor,
+    caller: Caller,
     /// The earliest time at which the batch can have arrived.
     arrived: MonoTime,
     /// How long the batch may have been queued before it was read. It is deducted from each
@@ -96,13 +96,20 @@ enum AdmittedBody {
 }
 
 impl RequestBatch {
-    pub(super) fn new(dispatcher: Dispatcher, hop: Hop, version: u16, actor: Actor) -> Self {
+    pub(super) fn new(
+        dispatcher: Dispatcher,
+        hop: Hop,
+        version: u16,
+        actor: Actor,
+        caller: Caller,
+    ) -> Self {
         Self {
             arrived: dispatcher.now(),
             dispatcher,
             hop,
             version,
             actor,
+            caller,
             queued_ms: 0,
             spare: Checks::default(),
             decisions: BatchDecisions::default(),
@@ -204,36 +211,20 @@ impl RequestBatch {
         Ok(())
     }
 
-    /// Only nodes, which forward requests, and operators may manage overrides, set usage, reset
-    /// the keys of configured policies, or use the inline policies of other frontends.
     fn authorize(
         &self,
         request: &BatchedRequest<'_>,
         checks: &[CheckRequest<'_>],
         peeks: &[CheckRequest<'_>],
     ) -> Result<(), WireError> {
-        let (command, is_admin_command) = match &request.body {
-            BatchedBody::Command(body) => (body.command_target(), body.is_admin_command()),
-            _ => (None, false),
-        };
-        let targets = checks.iter().chain(peeks).map(|check| &check.target);
-        let uses_other_namespace = targets.chain(command).any(|target| match target.policy {
-            PolicyRef::Inline { namespace, .. } => namespace != Namespace::Native,
-            PolicyRef::Named(_) => false,
-        });
-        if (uses_other_namespace || is_admin_command) && !self.actor.is_admin() {
-            return Err(role_refused(Role::Admin));
+        let protocol = self.caller.protocol();
+        if let BatchedBody::Command(command) = &request.body {
+            self.caller
+                .authorize(Permission::for_command(command, protocol))?;
         }
-
-        // A refund that names no grant would be a reset that leaves no line in the audit log. Nodes
-        // forward such refunds for the Envoy rules that allow them.
-        if let BatchedBody::Command(body) = &request.body
-            && let Some((target, grant)) = body.as_refund()
-            && grant.at == SlotTime::MAX
-            && matches!(target.policy, PolicyRef::Named(_))
-            && self.actor.role != Role::Node
-        {
-            return Err(role_refused(Role::Node));
+        for check in checks.iter().chain(peeks) {
+            self.caller
+                .authorize(Permission::for_check(&check.target.policy, protocol))?;
         }
         Ok(())
     }

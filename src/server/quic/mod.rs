@@ -26,14 +26,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use quinn::{Connection, ConnectionError, Endpoint, Incoming, RecvStream, SendStream};
-use ratelimit_cluster::audit::Actor;
 use ratelimit_cluster::peer::{PeerAcceptor, PeerSessionOutcome, RejectReason};
 use ratelimit_cluster::proxy::Hop;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame::{FrameBuffer, decode, encode};
 use ratelimit_core::protocol::hello::{Hello, VERSIONS, Welcome, negotiate_version};
 use ratelimit_core::types::Role;
-use ratelimit_transport::tls::{Alpn, RemoteIdentity};
+use ratelimit_transport::tls::Alpn;
 use ratelimit_transport::{ALERT_CERT_EXPIRED, CloseCode, tls_alert, with_ping_replies};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::timeout;
@@ -42,6 +41,7 @@ use self::framing::{FrameReadError, read_frame};
 use self::stream::{RequestStream, StreamEnd, serve_admin_stream};
 pub(crate) use self::uninitialized::{Standby, serve_uninitialized};
 use super::admission::Admit;
+use super::auth::{Caller, Permission};
 use super::dispatch::Dispatcher;
 use super::per_host::ConnectionPermit;
 use super::shutdown::{ShutdownSignal, log_panic};
@@ -142,10 +142,10 @@ impl QuicFrontend {
             return;
         };
 
-        let close = match authorized_protocol(&connection) {
-            Some(Alpn::Client) => self.serve_client(&connection).await,
-            Some(Alpn::Admin) => self.serve_admin(&connection).await,
-            Some(Alpn::Peer) => self.serve_peer(&connection).await,
+        let close = match authorize(&connection) {
+            Some((Alpn::Client, caller)) => self.serve_client(&connection, caller).await,
+            Some((Alpn::Admin, caller)) => self.serve_admin(&connection, caller).await,
+            Some((Alpn::Peer, caller)) => self.serve_peer(&connection, caller).await,
             None => {
                 self.report_rejection(address, RejectReason::Role);
                 Some(CloseCode::RoleRefused)
@@ -206,7 +206,7 @@ impl QuicFrontend {
     }
 
     /// Serves a client. A connection that is shed is drained in the same way as on shutdown.
-    async fn serve_client(&self, connection: &Connection) -> Close {
+    async fn serve_client(&self, connection: &Connection, caller: Caller) -> Close {
         let from = connection.remote_address().ip();
         let permit = self.dispatcher.admission().admit_client(from);
         let Some(mut guard) = self.dispatcher.register_connection(permit) else {
@@ -215,9 +215,9 @@ impl QuicFrontend {
 
         // A node uses the client protocol to relay requests when it cannot reach their owner
         // itself.
-        let hop = match RemoteIdentity::of(connection) {
-            RemoteIdentity::Authenticated(Role::Node) => Hop::Relayed,
-            _ => Hop::Client,
+        let hop = match caller.role() {
+            Role::Node => Hop::Relayed,
+            Role::Client | Role::Admin => Hop::Client,
         };
 
         let (start_drain, draining) = ShutdownSignal::channel();
@@ -225,7 +225,8 @@ impl QuicFrontend {
             match self.exchange_hello(connection, &draining).await {
                 Ok((version, first)) => {
                     let kind = StreamKind::Requests { hop, version };
-                    let streams = self.serve_streams(connection, kind, Some(first), &draining);
+                    let streams =
+                        self.serve_streams(connection, caller, kind, Some(first), &draining);
                     with_ping_replies(connection, || true, streams).await
                 }
                 Err(code) => Some(code),
@@ -242,7 +243,7 @@ impl QuicFrontend {
         shed_code.or(close)
     }
 
-    async fn serve_admin(&self, connection: &Connection) -> Close {
+    async fn serve_admin(&self, connection: &Connection, caller: Caller) -> Close {
         let permit = self.dispatcher.admission().admit_peer_or_admin();
         let Some(_guard) = self.dispatcher.register_connection(permit) else {
             return Some(CloseCode::Full);
@@ -250,13 +251,13 @@ impl QuicFrontend {
         if let Err(code) = self.exchange_hello(connection, &self.shutdown).await {
             return Some(code);
         }
-        self.serve_streams(connection, StreamKind::Admin, None, &self.shutdown)
+        self.serve_streams(connection, caller, StreamKind::Admin, None, &self.shutdown)
             .await
     }
 
     /// Hands a connection to the cluster layer, which hands it back if it carries forwarded
     /// requests.
-    async fn serve_peer(&self, connection: &Connection) -> Close {
+    async fn serve_peer(&self, connection: &Connection, caller: Caller) -> Close {
         let permit = self.dispatcher.admission().admit_peer_or_admin();
         let Some(_guard) = self.dispatcher.register_connection(permit) else {
             return Some(CloseCode::Full);
@@ -271,7 +272,7 @@ impl QuicFrontend {
         match outcome {
             PeerSessionOutcome::Requests(peer) => {
                 tracing::debug!(peer = %peer.node, "serving forwarded requests");
-                self.serve_forwarded(connection, peer.version, peer.stream)
+                self.serve_forwarded(connection, caller, peer.version, peer.stream)
                     .await
             }
             PeerSessionOutcome::Closed(close) => close,
@@ -281,12 +282,13 @@ impl QuicFrontend {
     pub(crate) async fn serve_forwarded(
         &self,
         connection: &Connection,
+        caller: Caller,
         version: u16,
         first: HelloStream,
     ) -> Close {
         let hop = Hop::Forwarded;
         let kind = StreamKind::Requests { hop, version };
-        let streams = self.serve_streams(connection, kind, Some(first), &self.shutdown);
+        let streams = self.serve_streams(connection, caller, kind, Some(first), &self.shutdown);
         with_ping_replies(connection, || true, streams).await
     }
 
@@ -313,6 +315,7 @@ impl QuicFrontend {
     async fn serve_streams(
         &self,
         connection: &Connection,
+        caller: Caller,
         kind: StreamKind,
         first: Option<HelloStream>,
         shutdown: &ShutdownSignal,
@@ -324,17 +327,16 @@ impl QuicFrontend {
                     let connection = connection.clone();
                     let stream = RequestStream::new(
                         &dispatcher,
+                        caller.clone(),
                         hop,
                         version,
                         connection,
-                        send,
-                        recv,
-                        buffer,
+                        (send, recv, buffer),
                     );
                     streams.spawn(stream.serve(shutdown.clone()))
                 }
                 StreamKind::Admin => {
-                    let actor = Actor::of_connection(connection);
+                    let actor = caller.actor(connection.remote_address().ip());
                     streams.spawn(serve_admin_stream(dispatcher, actor, send, recv))
                 }
             };
@@ -418,16 +420,27 @@ fn accept_hello(hello: Option<&Hello>, address: SocketAddr) -> Result<u16, WireE
     Ok(version)
 }
 
-/// Returns the negotiated protocol if the role in the remote certificate may use it.
-fn authorized_protocol(connection: &Connection) -> Option<Alpn> {
+/// Returns the negotiated protocol and the caller, if its certificate permits that protocol.
+fn authorize(connection: &Connection) -> Option<(Alpn, Caller)> {
     let alpn = Alpn::of(connection)?;
-    let role = RemoteIdentity::of(connection);
-    if alpn.allows(role) {
-        return Some(alpn);
+    let permission = permission_for(alpn);
+    match Caller::of_connection(connection) {
+        Some(caller) if caller.authorize(permission).is_ok() => Some((alpn, caller)),
+        caller => {
+            let address = connection.remote_address();
+            let role = caller.map(|caller| caller.role());
+            tracing::debug!(%address, ?role, protocol = ?alpn, "role refused");
+            None
+        }
     }
-    let address = connection.remote_address();
-    tracing::debug!(%address, ?role, needed = %alpn.required_role(), "role refused");
-    None
+}
+
+const fn permission_for(alpn: Alpn) -> Permission<'static> {
+    match alpn {
+        Alpn::Client => Permission::Connect,
+        Alpn::Admin => Permission::AdministerAll,
+        Alpn::Peer => Permission::ActAsNode,
+    }
 }
 
 /// Classifies a handshake failure. Returns `None` unless a TLS alert has ended it: any other cause,
@@ -473,8 +486,35 @@ fn sanitize_agent(agent: &str) -> String {
 mod tests {
     use bytes::Bytes;
     use quinn::{ConnectionClose, TransportErrorCode};
+    use ratelimit_transport::tls::RemoteIdentity;
 
     use super::*;
+
+    #[test]
+    fn each_alpn_protocol_allows_only_its_roles() {
+        for (remote, expected) in [
+            (RemoteIdentity::WithoutRole, [false, false, false]),
+            (RemoteIdentity::Anonymous, [true, false, false]),
+            (
+                RemoteIdentity::Authenticated(Role::Client),
+                [true, false, false],
+            ),
+            (
+                RemoteIdentity::Authenticated(Role::Admin),
+                [true, true, false],
+            ),
+            (
+                RemoteIdentity::Authenticated(Role::Node),
+                [true, true, true],
+            ),
+        ] {
+            let allowed = [Alpn::Client, Alpn::Admin, Alpn::Peer].map(|alpn| {
+                Caller::of_certificate(remote, None)
+                    .is_some_and(|caller| caller.authorize(permission_for(alpn)).is_ok())
+            });
+            assert_eq!(allowed, expected, "{remote:?}");
+        }
+    }
 
     #[test]
     fn reject_reason_identifies_which_side_refused_the_certificate() {

@@ -22,6 +22,7 @@ use super::batch::RequestBatch;
 use super::framing::{FrameReadError, MAX_READ_BYTES, read_frame};
 use super::pending::{Completion, PendingResponses};
 use crate::admission::ServerLimits;
+use crate::auth::Caller;
 use crate::dispatch::{Dispatcher, poll_once};
 use crate::shutdown::ShutdownSignal;
 
@@ -83,12 +84,11 @@ impl RequestStream {
     /// `input` holds any bytes that were already read from `recv`.
     pub(super) fn new(
         dispatcher: &Dispatcher,
+        caller: Caller,
         hop: Hop,
         version: u16,
         connection: Connection,
-        send: SendStream,
-        recv: RecvStream,
-        input: FrameBuffer,
+        (send, recv, input): (SendStream, RecvStream, FrameBuffer),
     ) -> Self {
         let dispatcher = dispatcher.for_caller(connection.remote_address().ip());
         Self {
@@ -96,7 +96,8 @@ impl RequestStream {
                 dispatcher.clone(),
                 hop,
                 version,
-                Actor::of_connection(&connection),
+                caller.actor(connection.remote_address().ip()),
+                caller,
             ),
             pending: PendingResponses::new(&dispatcher, version),
             last_polled: dispatcher.now(),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use quinn::{Connection, Endpoint, Incoming};
-use ratelimit_cluster::audit::{Actor, admin_change};
+use ratelimit_cluster::audit::admin_change;
 use ratelimit_cluster::init::ClusterInit;
 use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse, InitOutcome, NodeStatus};
 use ratelimit_core::protocol::error::WireError;
@@ -21,8 +21,9 @@ use tokio::time::timeout;
 
 use super::framing::read_frame;
 use super::stream::{read_admin_request, write_admin_response};
-use super::{CLOSE_TIMEOUT, authorized_protocol, reply_to_hello};
+use super::{CLOSE_TIMEOUT, authorize, reply_to_hello};
 use crate::admission::ServerLimits;
+use crate::auth::Caller;
 
 /// Per endpoint, including handshakes.
 const MAX_CONNECTIONS: usize = 256;
@@ -76,10 +77,10 @@ async fn serve_connection(incoming: Incoming, standby: Standby<'_>) {
         return;
     };
 
-    let code = match authorized_protocol(&connection) {
-        Some(Alpn::Admin) => serve_admin(&connection, standby, &limits).await,
-        Some(Alpn::Client) => CloseCode::Uninitialized,
-        Some(Alpn::Peer) => {
+    let code = match authorize(&connection) {
+        Some((Alpn::Admin, caller)) => serve_admin(&connection, &caller, standby, &limits).await,
+        Some((Alpn::Client, _)) => CloseCode::Uninitialized,
+        Some((Alpn::Peer, _)) => {
             let hello = timeout(limits.hello_timeout, read_peer_hello(&connection)).await;
             // Other nodes that are waiting to join have no cluster id.
             if let Ok(Some(hello)) = hello
@@ -103,6 +104,7 @@ async fn read_peer_hello(connection: &Connection) -> Option<PeerHello> {
 
 async fn serve_admin(
     connection: &Connection,
+    caller: &Caller,
     standby: Standby<'_>,
     limits: &ServerLimits,
 ) -> CloseCode {
@@ -120,7 +122,7 @@ async fn serve_admin(
         return code;
     }
 
-    let actor = Actor::of_connection(connection);
+    let actor = caller.actor(connection.remote_address().ip());
     while let Ok((mut send, mut recv)) = connection.accept_bi().await {
         let mut buffer = FrameBuffer::with_max(MAX_ADMIN_REQUEST_BYTES);
         let Ok(frame) = read_admin_request(limits, &mut send, &mut recv, &mut buffer).await else {

@@ -86,26 +86,6 @@ impl Alpn {
             _ => None,
         }
     }
-
-    /// Whether `remote` may use this protocol. Every role may act as a client. A node may also act
-    /// as an admin, which gives it no power that it lacks as a peer.
-    pub fn allows(self, remote: RemoteIdentity) -> bool {
-        match remote {
-            RemoteIdentity::Anonymous => self == Self::Client,
-            RemoteIdentity::Authenticated(role) => {
-                self == Self::Client || role == Role::Node || role == self.required_role()
-            }
-            RemoteIdentity::WithoutRole => false,
-        }
-    }
-
-    pub const fn required_role(self) -> Role {
-        match self {
-            Self::Client => Role::Client,
-            Self::Admin => Role::Admin,
-            Self::Peer => Role::Node,
-        }
-    }
 }
 
 /// The other end of a connection, according to its certificate.

@@ -49,22 +49,14 @@ async fn connect(
 }
 
 #[tokio::test]
-async fn each_alpn_protocol_allows_only_its_roles() {
+async fn the_handshake_tells_the_protocol_the_role_and_the_name() {
     let ca = CertificateAuthority::create("test").unwrap();
     let node = node(&credentials(&ca, Role::Node), ClientAuth::Optional);
     let cases = [
-        (ALPN_CLIENT, None, true),
-        (ALPN_CLIENT, Some(Role::Node), true),
-        (ALPN_CLIENT, Some(Role::Client), true),
-        (ALPN_CLIENT, Some(Role::Admin), true),
-        (ALPN_ADMIN, None, false),
-        (ALPN_ADMIN, Some(Role::Node), true),
-        (ALPN_ADMIN, Some(Role::Client), false),
-        (ALPN_ADMIN, Some(Role::Admin), true),
-        (ALPN_PEER, None, false),
-        (ALPN_PEER, Some(Role::Node), true),
-        (ALPN_PEER, Some(Role::Client), false),
-        (ALPN_PEER, Some(Role::Admin), false),
+        (ALPN_CLIENT, None, Alpn::Client),
+        (ALPN_CLIENT, Some(Role::Client), Alpn::Client),
+        (ALPN_ADMIN, Some(Role::Admin), Alpn::Admin),
+        (ALPN_PEER, Some(Role::Node), Alpn::Peer),
     ];
     for (alpn, role, expected) in cases {
         let credentials = match role {
@@ -79,12 +71,7 @@ async fn each_alpn_protocol_allows_only_its_roles() {
             remote,
             role.map_or(RemoteIdentity::Anonymous, RemoteIdentity::Authenticated)
         );
-        assert_eq!(
-            negotiated.allows(remote),
-            expected,
-            "{negotiated:?} {remote:?}"
-        );
-        assert!(!negotiated.allows(RemoteIdentity::WithoutRole));
+        assert_eq!(negotiated, expected);
         let name = role.map(|_| "someone".to_owned());
         assert_eq!(certificate_name(&server_end), name);
     }

@@ -48,7 +48,7 @@ use self::response::{
 };
 use super::call::{GrpcCheck, call_timeout, decision_deadline, to_status};
 use super::failures::Failures;
-use crate::auth::Caller;
+use crate::auth::{Caller, Permission};
 use crate::dispatch::Dispatcher;
 
 /// Longest prefix of a domain name that is logged.
@@ -144,7 +144,7 @@ impl EnvoyService {
             if let DescriptorAction::Consume(check)
             | DescriptorAction::Report(check)
             | DescriptorAction::Refund(check) = action
-                && let Err(error) = caller.may_check(check.policy_name())
+                && let Err(error) = caller.authorize(Permission::Check(check.policy_name()))
             {
                 return Ok(self.refuse(count, &error.into()));
             }

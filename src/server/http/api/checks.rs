@@ -15,7 +15,7 @@ use ratelimit_engine::CheckMode;
 
 use super::waiter::Waiter;
 use super::{ApiRequest, ApiResult, RestApi, policy_ref};
-use crate::auth::Caller;
+use crate::auth::{Caller, Permission};
 use crate::http::bodies::{
     BatchBody, BatchResult, BatchResults, CheckBody, ChecksBody, DEFAULT_COST, DecisionBody,
     DecisionsBody, KeyField, SingleCheckBody, WellFormedBatch,
@@ -80,7 +80,7 @@ impl SingleCheck {
         params: QueryParams<'_>,
     ) -> Result<Self, ApiError> {
         let policy = decode_path(policy)?;
-        context.caller.may_check(&policy)?;
+        context.caller.authorize(Permission::Check(&policy))?;
         let timeout = context.api.timeout(&params);
         let inline = params.inline_limits()?;
         let key = match params.key {
@@ -393,7 +393,7 @@ fn validate<'a, 'body>(
     context: &CheckContext<'body, impl HeaderLookup + ?Sized>,
     check: &'a mut CheckBody<'body>,
 ) -> Result<(CheckRequest<'a>, Limits), ApiError> {
-    context.caller.may_check(&check.policy)?;
+    context.caller.authorize(Permission::Check(&check.policy))?;
 
     // A derived key is stored in `check`, so that the result can borrow it like any other.
     let KeyField(key) = match &mut check.key {

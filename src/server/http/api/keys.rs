@@ -14,7 +14,7 @@ use ratelimit_core::protocol::client::{PolicyKey, RequestBody};
 use ratelimit_core::protocol::error::WireError;
 
 use super::{ApiRequest, ApiResult, RestApi, policy_ref};
-use crate::auth::{AccessError, Caller};
+use crate::auth::Permission;
 use crate::http::bodies::{LimitUsage, PauseBody, PausedBody, SetUsageBody, UsageBody};
 use crate::http::openapi::{INVALID_CHECK, KeyLocation, OUTAGE, RestOperation as _};
 use crate::http::problem::{ApiError, Problem};
@@ -40,17 +40,17 @@ pub(super) struct KeyRequest<'a> {
 }
 
 impl<'a> KeyRequest<'a> {
-    /// Applies `authorize` to the policy before it looks at the rest of the request. `path` starts at
-    /// the policy, and `params` are the query parameters that are allowed besides `key`.
+    /// Requires `permission` for the policy before it looks at the rest of the request. `path` starts
+    /// at the policy, and `params` are the query parameters that are allowed besides `key`.
     pub(super) fn parse(
         request: &'a ApiRequest,
         path: &'a str,
         params: &[Param],
-        authorize: fn(&Caller, &str) -> Result<(), AccessError>,
+        permission: fn(&str) -> Permission<'_>,
     ) -> Result<Self, ApiError> {
         let mut segments = path.splitn(2, '/');
         let policy = decode_path(segments.next().unwrap_or_default())?;
-        authorize(&request.caller, &policy)?;
+        request.caller.authorize(permission(&policy))?;
         let (key, query) = if let Some(key) = segments.next() {
             let query = request.query(params)?;
             (decode_path(key)?, query)
@@ -81,12 +81,9 @@ impl<'a> KeyRequest<'a> {
 
 /// `GET /v1/keys/{policy}/{key}`.
 async fn usage(request: ApiRequest) -> ApiResult {
-    let key = KeyRequest::parse(
-        &request,
-        request.path_after(PATH),
-        PARAMS,
-        Caller::may_check,
-    )?;
+    let key = KeyRequest::parse(&request, request.path_after(PATH), PARAMS, |policy| {
+        Permission::Check(policy)
+    })?;
     let dispatcher = &request.api.dispatcher;
     let usage = dispatcher.usage(key.target(), key.timeout).await?;
     let limits = usage.into_iter().map(LimitUsage::from).collect();
@@ -95,12 +92,9 @@ async fn usage(request: ApiRequest) -> ApiResult {
 
 /// `PUT /v1/keys/{policy}/{key}`.
 async fn set_usage(request: ApiRequest, body: Body) -> Result<StatusCode, ApiError> {
-    let key = KeyRequest::parse(
-        &request,
-        request.path_after(PATH),
-        PARAMS,
-        Caller::may_administer,
-    )?;
+    let key = KeyRequest::parse(&request, request.path_after(PATH), PARAMS, |policy| {
+        Permission::Administer(policy)
+    })?;
     let SetUsageBody { used } = request.parse_body(body).await?;
     // Only the owner knows the key's limits, but a long list would not fit in a request to it.
     if used.len() > MAX_LIMITS {
@@ -116,18 +110,14 @@ async fn set_usage(request: ApiRequest, body: Body) -> Result<StatusCode, ApiErr
 
 /// `DELETE /v1/keys/{policy}/{key}`.
 async fn reset(request: ApiRequest) -> Result<StatusCode, ApiError> {
-    let key = KeyRequest::parse(
-        &request,
-        request.path_after(PATH),
-        PARAMS,
-        Caller::may_check,
-    )?;
+    let key = KeyRequest::parse(&request, request.path_after(PATH), PARAMS, |policy| {
+        Permission::Check(policy)
+    })?;
     let reset = RequestBody::Reset {
         target: key.target(),
     };
-    if reset.is_admin_command() {
-        request.caller.may_administer(&key.policy)?;
-    }
+    let permission = Permission::for_command(&reset, request.caller.protocol());
+    request.caller.authorize(permission)?;
     request.change(&reset, key.timeout).await
 }
 
@@ -140,7 +130,9 @@ async fn pause(request: ApiRequest, body: Body) -> ApiResult {
             .with_detail("POST is not allowed here; to pause the key, append /pause")
             .with_header(ALLOW, "GET, PUT, DELETE"));
     };
-    let key = KeyRequest::parse(&request, path, &[Param::TimeoutMs], Caller::may_check)?;
+    let key = KeyRequest::parse(&request, path, &[Param::TimeoutMs], |policy| {
+        Permission::Check(policy)
+    })?;
     let PauseBody { duration_ms } = request.parse_body(body).await?;
     // A negative duration gets the same error as zero.
     let call = call::key::pause(key.target(), u64::try_from(duration_ms).unwrap_or(0));

@@ -8,6 +8,7 @@ use ratelimit_core::api::{self, Cursor, MIN_DISK_TIMEOUT, OverrideFilter, Page, 
 use ratelimit_core::protocol::listing::{ListEntry, ListFilter, ListRequest};
 
 use super::{ApiRequest, ApiResult, RestApi};
+use crate::auth::Permission;
 use crate::http::bodies::{KeyUsageBody, LimitUsage, OverrideBody, OverridesBody, UsagePageBody};
 use crate::http::openapi::{OUTAGE, RestOperation as _};
 use crate::http::problem::{ApiError, Problem};
@@ -32,8 +33,8 @@ async fn overrides(request: ApiRequest) -> ApiResult {
     let query = request.query(OVERRIDE_PARAMS)?;
     let policy = query.policy.as_deref();
     match policy {
-        Some(policy) => request.caller.may_administer(policy)?,
-        None => request.caller.may_administer_all()?,
+        Some(policy) => request.caller.authorize(Permission::Administer(policy))?,
+        None => request.caller.authorize(Permission::AdministerAll)?,
     }
 
     let filter = OverrideFilter {
@@ -60,7 +61,7 @@ async fn usage(request: ApiRequest) -> ApiResult {
             "missing `policy`; name one that has store_keys = true",
         ));
     };
-    request.caller.may_administer(policy)?;
+    request.caller.authorize(Permission::Administer(policy))?;
 
     let filter = UsageFilter {
         policy: policy.to_owned(),

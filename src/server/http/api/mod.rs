@@ -18,7 +18,7 @@ use axum::response::Response;
 use http::header::AUTHORIZATION;
 use http::request::Parts;
 use http::{HeaderMap, StatusCode, Uri};
-use ratelimit_cluster::audit::{Actor, Protocol};
+use ratelimit_cluster::audit::Actor;
 use ratelimit_core::policy::RawLimit;
 use ratelimit_core::protocol::client::{Namespace, PolicyRef, RequestBody};
 use serde::de::DeserializeOwned;
@@ -131,7 +131,7 @@ impl ApiRequest {
     }
 
     fn actor(&self) -> Actor {
-        self.caller.actor(Some(self.remote), Protocol::Http)
+        self.caller.actor(self.remote)
     }
 
     fn query(&self, allowed: &[Param]) -> Result<QueryParams<'_>, ApiError> {

@@ -10,7 +10,7 @@ use ratelimit_core::protocol::client::RequestBody;
 
 use super::keys::KeyRequest;
 use super::{ApiRequest, ApiResult, RestApi};
-use crate::auth::Caller;
+use crate::auth::Permission;
 use crate::http::bodies::{OverrideBody, SetOverrideBody};
 use crate::http::openapi::{KeyLocation, OUTAGE, RestOperation as _};
 use crate::http::problem::{ApiError, Problem};
@@ -66,12 +66,9 @@ async fn get(request: ApiRequest) -> ApiResult {
 }
 
 fn parse_key<'a>(request: &'a ApiRequest, params: &[Param]) -> Result<KeyRequest<'a>, ApiError> {
-    KeyRequest::parse(
-        request,
-        request.path_after(PATH),
-        params,
-        Caller::may_administer,
-    )
+    KeyRequest::parse(request, request.path_after(PATH), params, |policy| {
+        Permission::Administer(policy)
+    })
 }
 
 /// Validates the form of an override. The key's owner validates what depends on the policy, such as

@@ -15,6 +15,7 @@ use serde_json::json;
 use tokio::task::spawn_blocking;
 
 use super::{ApiRequest, ApiResult, RestApi};
+use crate::auth::Permission;
 use crate::http::bodies::{
     PolicyErrorBody, PolicyErrorsBody, PolicyHistoryBody, PolicyVersionBody,
 };
@@ -28,14 +29,14 @@ const TOML: &str = "application/toml";
 
 /// `GET /v1/policies`.
 async fn get(request: ApiRequest) -> ApiResult {
-    request.caller.may_administer_all()?;
+    request.caller.authorize(Permission::AdministerAll)?;
     let active = execute(&request, call::admin::active_policies()).await?;
     Ok(policy_file(active))
 }
 
 /// `PUT /v1/policies`. The body may have any content type, because few clients know TOML's.
 async fn put(request: ApiRequest, body: Body) -> ApiResult {
-    request.caller.may_administer_all()?;
+    request.caller.authorize(Permission::AdministerAll)?;
     let max_bytes = request.api.limits.max_bulk_body_bytes;
     let body = request.read(body, max_bytes).await?;
     let expected = expected_versions(&request.headers)?;
@@ -73,7 +74,7 @@ async fn put(request: ApiRequest, body: Body) -> ApiResult {
 
 /// `GET /v1/policies/history`.
 async fn history(request: ApiRequest) -> ApiResult {
-    request.caller.may_administer_all()?;
+    request.caller.authorize(Permission::AdministerAll)?;
     let history = execute(&request, call::admin::policy_history()).await?;
     let versions = history.into_iter().map(|entry| PolicyVersionBody {
         version: entry.version,
@@ -89,7 +90,7 @@ async fn history(request: ApiRequest) -> ApiResult {
 
 /// `GET /v1/policies/history/{version}`.
 async fn version(request: ApiRequest) -> ApiResult {
-    request.caller.may_administer_all()?;
+    request.caller.authorize(Permission::AdministerAll)?;
     let is_canonical = request.query(&[Param::Canonical])?.canonical;
     let not_found = || {
         Problem::NotFound

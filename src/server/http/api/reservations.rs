@@ -12,6 +12,7 @@ use serde_json::json;
 use super::checks::{ATOMIC_PARAMS, ValidChecks, query_or_body};
 use super::waiter::Waiter;
 use super::{ApiRequest, ApiResult, RestApi};
+use crate::auth::Permission;
 use crate::http::bodies::{
     DecisionsBody, MAX_ID_BYTES, MAX_TTL_MS, ReservationBody, ReserveBody, SettleBody,
 };
@@ -105,7 +106,9 @@ fn open_token(request: &ApiRequest) -> Result<ReservationHandle, ApiError> {
     let token_key = request.api.dispatcher.token_key();
     let reservation = token_key.open(token).ok_or(WireError::UnknownReservation)?;
     for target in reservation.targets() {
-        request.caller.may_check(target.policy.name())?;
+        request
+            .caller
+            .authorize(Permission::Check(target.policy.name()))?;
     }
     Ok(reservation)
 }

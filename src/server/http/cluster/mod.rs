@@ -34,7 +34,7 @@ use super::problem::{ApiError, Problem};
 use super::request::{HeaderLookup as _, decode_path};
 use super::response::json;
 use super::routes::Routes;
-use crate::auth::Authenticator;
+use crate::auth::{Authenticator, Permission};
 use crate::dispatch::Dispatcher;
 
 /// How long the result of a poll answers all requests.
@@ -83,7 +83,7 @@ async fn hot_keys(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let caller = monitor.auth.authenticate(headers.first(&AUTHORIZATION))?;
-    caller.require_any_admin_token()?;
+    caller.authorize(Permission::AdministerAny)?;
     let mut reports = monitor.latest().await?.hot_keys.clone();
     for report in &mut reports {
         report.denied.retain(|hot| caller.covers(&hot.policy));
@@ -100,7 +100,7 @@ pub(super) async fn require_token(
     next: Next,
 ) -> Result<Response, ApiError> {
     let caller = auth.authenticate(request.headers().first(&AUTHORIZATION))?;
-    caller.may_monitor()?;
+    caller.authorize(Permission::Monitor)?;
     Ok(next.run(request).await)
 }
 

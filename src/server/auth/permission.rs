@@ -1,0 +1,89 @@
+//! What each request needs.
+
+use ratelimit_cluster::audit::Protocol;
+use ratelimit_core::protocol::client::{Namespace, PolicyRef, RequestBody};
+use ratelimit_core::types::SlotTime;
+
+/// Something that a caller may or may not do. An inline limit goes by the name that the caller gave
+/// it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Permission<'a> {
+    /// Connect, and learn which node owns which slot.
+    Connect,
+    /// Check, reserve and pause the keys of a policy, read their usage, and reset inline keys.
+    Check(&'a str),
+    /// Read the state of the cluster where that needs a credential. Any will do.
+    Monitor,
+    /// Change or list the usage and the overrides of a policy's keys.
+    Administer(&'a str),
+    /// Ask for something that is then reduced to the caller's own policies, such as the hot keys.
+    AdministerAny,
+    /// Do what concerns all policies, such as replacing the policy file or removing a node.
+    AdministerAll,
+    /// Take part in the cluster.
+    ActAsNode,
+}
+
+impl<'a> Permission<'a> {
+    /// What it takes to check a key of `policy` over `protocol`. Each protocol has its own inline
+    /// keys, and only an admin may touch those of another.
+    #[inline]
+    pub(crate) const fn for_check(policy: &PolicyRef<'a>, protocol: Protocol) -> Self {
+        match *policy {
+            PolicyRef::Named(name) => Self::Check(name),
+            PolicyRef::Inline {
+                namespace, name, ..
+            } => match (protocol, namespace) {
+                (Protocol::Quic, Namespace::Native)
+                | (Protocol::Http, Namespace::Http)
+                | (Protocol::Redis, Namespace::Redis) => Self::Check(name),
+                _ => Self::Administer(name),
+            },
+        }
+    }
+
+    /// What it takes to send `command` over `protocol`.
+    pub(crate) fn for_command(command: &RequestBody<'a>, protocol: Protocol) -> Self {
+        let is_configured = |policy: &PolicyRef<'_>| matches!(policy, PolicyRef::Named(_));
+        match command {
+            // A refund that names no grant would be a reset that leaves no line in the audit log.
+            // Nodes forward such refunds for the Envoy rules that allow them.
+            RequestBody::Refund { target, at_ms, .. }
+            | RequestBody::TaggedRefund { target, at_ms, .. }
+                if SlotTime::from_ms(*at_ms) == SlotTime::MAX && is_configured(&target.policy) =>
+            {
+                Self::ActAsNode
+            }
+
+            // An inline key is different: whoever chooses its limits gains nothing by a reset.
+            RequestBody::Reset { target } if is_configured(&target.policy) => {
+                Self::Administer(target.policy.name())
+            }
+            RequestBody::SetOverride { target, .. }
+            | RequestBody::DeleteOverride { target, .. }
+            | RequestBody::GetOverride { target }
+            | RequestBody::SetUsage { target, .. } => Self::Administer(target.policy.name()),
+
+            RequestBody::Refund { target, .. }
+            | RequestBody::TaggedRefund { target, .. }
+            | RequestBody::Reset { target }
+            | RequestBody::Settle { target, .. }
+            | RequestBody::Cancel { target, .. }
+            | RequestBody::Rollback { target, .. }
+            | RequestBody::Renew { target, .. }
+            | RequestBody::Usage { target }
+            | RequestBody::Pause { target, .. } => Self::for_check(&target.policy, protocol),
+            RequestBody::Reserve { check, .. } | RequestBody::Lease { check, .. } => {
+                Self::for_check(&check.target.policy, protocol)
+            }
+            RequestBody::Wait(waiter) => Self::for_check(&waiter.check.target.policy, protocol),
+
+            // These can name any number of policies. Checks and peeks are not commands, and
+            // frontends authorize them one by one.
+            RequestBody::List(_) | RequestBody::Check(_) | RequestBody::Peek(_) => {
+                Self::AdministerAll
+            }
+            RequestBody::ReplicaRoutes { .. } | RequestBody::Abandon { .. } => Self::Connect,
+        }
+    }
+}
