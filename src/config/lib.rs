@@ -25,9 +25,8 @@ pub use log::{LogError, LogFormat, parse_level};
 #[doc(hidden)]
 pub use node::NodeFlags;
 pub use node::{
-    AfterPowerLoss, ClockConfig, ClusterConfig, HttpConfig, LogConfig, NodeConfig, Password,
-    PasswordError, RespConfig, ServerConfig, StorageConfig, TableConfig, TokenConfig, UdpConfig,
-    WaitersConfig,
+    AfterPowerLoss, ClockConfig, ClusterConfig, HttpConfig, LogConfig, NodeConfig, RespConfig,
+    ServerConfig, StorageConfig, TableConfig, TokenConfig, UdpConfig, WaitersConfig,
 };
 pub use policies::{PolicyFile, render_policies};
 pub use ratelimit_core::types::{BearerToken, HeaderStyle, InvalidToken, KeyFrom, TokenRole};

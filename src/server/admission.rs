@@ -37,7 +37,7 @@ pub(crate) struct ServerLimits {
     /// validated clients.
     pub(crate) max_handshakes: usize,
     pub(crate) handshake_timeout: Duration,
-    /// Time for a new connection to send its hello, or its password over RESP.
+    /// Time for a new connection to send its hello, or its token over RESP.
     pub(crate) hello_timeout: Duration,
     /// Checks of one stream that await their response. With a 2 ms fsync the default allows 4
     /// million grants per second.

@@ -49,7 +49,7 @@ mod tests;
 pub use self::{http::fast_path::fuzz::fuzz_fast_path, resp::fuzz::fuzz_resp};
 
 pub(crate) use self::admission::ServerLimits;
-pub(crate) use self::auth::AccessToken;
+pub(crate) use self::auth::{AccessToken, Authenticator};
 pub(crate) use self::backend::Backend;
 pub(crate) use self::dispatch::Dispatcher;
 pub(crate) use self::http::{

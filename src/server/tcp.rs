@@ -1,4 +1,4 @@
-//! The accept loop and write path shared by the TCP frontends.
+//! The accept loop, TLS handshake and write path shared by the TCP frontends.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -6,12 +6,17 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use ratelimit_core::telemetry::LogThrottle;
+use ratelimit_engine::clock::mono_now;
 use ratelimit_transport::endpoint::configure_tcp;
+use ratelimit_transport::tls::web::WebTls;
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
 
 use super::admission::Admission;
 use super::dispatch::{Dispatcher, poll_once};
@@ -107,6 +112,73 @@ pub(crate) async fn serve<F: TcpFrontend>(
     drop(listener);
     shutdown.drain(&mut connections, protocol).await;
     connections.shutdown().await;
+}
+
+/// The TLS side of a listener.
+#[derive(Debug)]
+pub(crate) struct TlsListener {
+    tls: Arc<WebTls>,
+    protocol: &'static str,
+    failure_log: Mutex<LogThrottle>,
+}
+
+/// A TLS handshake has failed or timed out, and that has been logged.
+#[derive(Debug)]
+pub(crate) struct HandshakeFailed;
+
+impl TlsListener {
+    pub(crate) fn new(tls: Arc<WebTls>, protocol: &'static str) -> Self {
+        Self {
+            tls,
+            protocol,
+            failure_log: Mutex::default(),
+        }
+    }
+
+    /// Runs [`accept_tls`] within `time_limit`. Also returns `None` on shutdown.
+    pub(crate) async fn accept(
+        &self,
+        stream: TcpStream,
+        peer: SocketAddr,
+        time_limit: Duration,
+        shutdown: &ShutdownSignal,
+    ) -> Result<Option<TlsStream<TcpStream>>, HandshakeFailed> {
+        let result = tokio::select! {
+            biased;
+            () = shutdown.triggered() => return Ok(None),
+            result = timeout(time_limit, accept_tls(&self.tls, stream)) => result,
+        };
+        match result {
+            Ok(Ok(stream)) => return Ok(stream),
+            Ok(Err(error)) => self.log_failure(peer, &error),
+            Err(_) => tracing::debug!(address = %peer, "TLS handshake timed out"),
+        }
+        Err(HandshakeFailed)
+    }
+
+    /// A caller that cannot connect may fail open, so the node must not keep quiet about it.
+    fn log_failure(&self, peer: SocketAddr, error: &io::Error) {
+        let protocol = self.protocol;
+        let now = Duration::from_nanos(mono_now().as_ns());
+        let suppressed = self.failure_log.lock().check(now);
+        if let Some(suppressed) = suppressed {
+            tracing::warn!(address = %peer, %error, protocol, suppressed, "TLS handshake failed");
+        } else {
+            tracing::debug!(address = %peer, %error, protocol, "TLS handshake failed");
+        }
+    }
+}
+
+/// Returns `None` if the peer disconnects without sending anything, as a TCP health check does.
+pub(crate) async fn accept_tls(
+    tls: &WebTls,
+    stream: TcpStream,
+) -> io::Result<Option<TlsStream<TcpStream>>> {
+    if !matches!(stream.peek(&mut [0]).await, Ok(1..)) {
+        return Ok(None);
+    }
+    let acceptor = TlsAcceptor::from(tls.current());
+    acceptor.accept(stream).await.map(Some)
 }
 
 /// Writes and flushes `responses` to the client at `reader`.

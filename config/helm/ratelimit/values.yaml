@@ -77,18 +77,16 @@ adminToken:
   # is not for tools that only render the chart.
   existingSecret: ""
 
-# The token that HTTP and gRPC clients must send. `config` can add more, as [[http.tokens]] tables.
+# The token for HTTP, gRPC and Redis clients. `config` can add more, as [[http.tokens]] tables.
 clientToken:
   # Without any client token, whoever can reach the Service can use up every limit.
   enabled: true
   # A Secret with the key `token`. Default: the chart generates one, as for adminToken.
   existingSecret: ""
 
-# The Redis protocol, on port 7479.
+# The Redis protocol, on port 7479. Clients send the client token as their password.
 redis:
   enabled: false
-  # A Secret with the key `password`. Required if enabled.
-  existingSecret: ""
 
 # The Service for HTTP, gRPC and Redis clients.
 service:

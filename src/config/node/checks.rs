@@ -7,7 +7,7 @@ use std::path::Path;
 
 use ratelimit_core::types::{KeyFrom, MAX_WEIGHT, TokenRole, parse_host_port};
 
-use super::sections::{ClusterConfig, HttpConfig, RespConfig};
+use super::sections::{ClusterConfig, HttpConfig, RespConfig, is_loopback};
 use crate::diagnostic::{Diagnostic, Severity};
 use crate::source::{SourceFile, Span};
 
@@ -209,10 +209,6 @@ fn ip_and_port(address: &str) -> Option<SocketAddr> {
     Some(SocketAddr::new(ip, port))
 }
 
-pub(super) fn is_loopback(address: SocketAddr) -> bool {
-    address.ip().to_canonical().is_loopback()
-}
-
 /// Returns whether a node has stored data in `data_dir`. Certificates do not count, and neither
 /// does the database without SST files that an interrupted first start leaves behind.
 pub(super) fn has_data(data_dir: &Path) -> bool {
@@ -225,7 +221,7 @@ pub(super) fn has_data(data_dir: &Path) -> bool {
 }
 
 pub(super) fn check_http(http: &HttpConfig) -> Vec<SettingProblem> {
-    let mut problems = Vec::from_iter(check_http_tls(http));
+    let mut problems = Vec::new();
     let needs_token = http.has_token(TokenRole::Client);
     if let Some(listen) = http.listen
         && http.is_exposed()
@@ -311,7 +307,7 @@ fn check_key_from(http: &HttpConfig, needs_token: bool) -> Vec<SettingProblem> {
     problems
 }
 
-fn check_http_tls(http: &HttpConfig) -> Option<SettingProblem> {
+pub(super) fn check_tls(http: &HttpConfig, resp: &RespConfig) -> Option<SettingProblem> {
     let both_or_neither = "set both for HTTPS, or neither for plain HTTP";
     Some(match (&http.tls_cert, &http.tls_key, &http.tls_client_ca) {
         (Some(_), None, _) => {
@@ -327,7 +323,12 @@ fn check_http_tls(http: &HttpConfig) -> Option<SettingProblem> {
             SettingProblem::error("http.tls_client_ca", message)
                 .hint("client certificates can be checked only over HTTPS")
         }
-        (Some(_), Some(_), _) if http.listen.is_none() => {
+        (None, None, None) if resp.tls => SettingProblem::error(
+            "resp.tls",
+            "`tls` uses the certificate of [http], but there is none",
+        )
+        .hint("set `tls_cert` and `tls_key` in [http]"),
+        (Some(_), Some(_), _) if http.listen.is_none() && !resp.tls => {
             let message = "`tls_cert` has no effect unless `http.listen` is set";
             SettingProblem::warning("http.tls_cert", message)
                 .hint("set it to an address such as \"0.0.0.0:7480\", or pass --http")
@@ -336,9 +337,13 @@ fn check_http_tls(http: &HttpConfig) -> Option<SettingProblem> {
     })
 }
 
-pub(super) fn check_resp(resp: &RespConfig, insecure: bool) -> Option<SettingProblem> {
+pub(super) fn check_resp(
+    resp: &RespConfig,
+    http: &HttpConfig,
+    insecure: bool,
+) -> Option<SettingProblem> {
     let listen = resp.listen?;
-    if is_loopback(listen) || resp.password.is_some() || resp.password_file.is_some() {
+    if is_loopback(listen) || http.has_token(TokenRole::Client) {
         return None;
     }
     let problem = if insecure {
@@ -346,9 +351,11 @@ pub(super) fn check_resp(resp: &RespConfig, insecure: bool) -> Option<SettingPro
         SettingProblem::warning("resp.listen", message)
     } else {
         let message = format!(
-            "`resp.listen` ({listen}) is not a loopback address, so a password is required"
+            "`resp.listen` ({listen}) is not a loopback address, so a client token is required"
         );
         SettingProblem::error("resp.listen", message)
     };
-    Some(problem.hint("set `password_file` in [resp], or listen on 127.0.0.1"))
+    let hint = "add a client token in [[http.tokens]], pass --require-token to `start`, or listen \
+                on 127.0.0.1";
+    Some(problem.hint(hint))
 }

@@ -21,8 +21,8 @@ use checks::{Origins, SettingProblem};
 use environment::Environment;
 pub use flags::NodeFlags;
 pub use sections::{
-    ClockConfig, ClusterConfig, HttpConfig, LogConfig, Password, PasswordError, RespConfig,
-    ServerConfig, StorageConfig, TableConfig, TokenConfig, UdpConfig, WaitersConfig,
+    ClockConfig, ClusterConfig, HttpConfig, LogConfig, RespConfig, ServerConfig, StorageConfig,
+    TableConfig, TokenConfig, UdpConfig, WaitersConfig,
 };
 use serde::{Deserialize, Deserializer};
 use toml::de::{DeTable, DeValue};
@@ -59,9 +59,16 @@ const TABLES: &[TableKeys<'_>] = &[
         "token_file", "token_name", "timeout", "max_connection_age", "tls_cert", "tls_key",
         "tls_client_ca", "tokens",
     ]),
-    ("resp", &["listen", "password", "password_file"]),
+    ("resp", &["listen", "tls"]),
     ("udp", &["disable_gso", "max_mtu"]),
 ];
+
+/// What to do instead of setting `key`, if that is a dotted key which no longer exists.
+fn removed_key_hint(key: &str) -> Option<String> {
+    let hint = "the Redis port has no password of its own; remove this, add a client token in \
+                [[http.tokens]], and have clients send that with AUTH";
+    matches!(key, "resp.password" | "resp.password_file").then(|| hint.to_owned())
+}
 
 /// The settings of one node. Each field is the key of the same name in `node.toml`.
 ///
@@ -173,9 +180,6 @@ impl NodeConfig {
     /// Like [`Self::load_with_env`], with the defaults of `ratelimitd start`: HTTP is on, the
     /// policy file is followed, and it and the tokens are in the data directory.
     ///
-    /// The client token is used if `require_token` is set or its file exists, so that forgetting
-    /// the flag on a later start does not open the node to everybody.
-    ///
     /// # Errors
     /// As for [`Self::load_with_env`], and if the settings are those of a cluster.
     #[doc(hidden)]
@@ -199,21 +203,45 @@ impl NodeConfig {
             config.policies = config.data_dir.join(POLICY_FILE);
         }
 
-        let http = &mut config.http;
         let default_address = SocketAddr::from((Ipv4Addr::LOCALHOST, 7480));
-        http.listen.get_or_insert(default_address);
+        config.http.listen.get_or_insert(default_address);
+        config.add_start_tokens(require_token);
+
+        let diagnostics = origins.diagnose(config.problems());
+        Validated::new(config, diagnostics)
+    }
+
+    /// Adds the tokens that `ratelimitd start` keeps in the data directory, for roles that have none.
+    ///
+    /// The client token is used if `require_token` is set or its file exists, so that forgetting
+    /// the flag on a later start does not open the node to everybody.
+    #[doc(hidden)]
+    pub fn add_start_tokens(&mut self, require_token: bool) {
+        let http = &mut self.http;
         if !http.has_token(TokenRole::Admin) {
-            http.token_file = Some(config.data_dir.join(ADMIN_TOKEN_FILE));
+            http.token_file = Some(self.data_dir.join(ADMIN_TOKEN_FILE));
         }
-        let client_token = config.data_dir.join(CLIENT_TOKEN_FILE);
+        let client_token = self.data_dir.join(CLIENT_TOKEN_FILE);
         let has_file = client_token.symlink_metadata().is_ok();
         if (require_token || has_file) && !http.has_token(TokenRole::Client) {
             let token = TokenConfig::new(client_token, TokenRole::Client);
             http.tokens.push(token);
         }
+    }
 
-        let diagnostics = origins.diagnose(config.problems());
-        Validated::new(config, diagnostics)
+    /// Reads the settings of a running node again, to reload its tokens.
+    ///
+    /// They are not validated as a whole. Otherwise the last client token of a public Redis port
+    /// could not be revoked.
+    ///
+    /// # Errors
+    /// Returns [`ConfigError`] if the file is unreadable, or a key or a value is invalid.
+    #[doc(hidden)]
+    pub fn reread(
+        flags: NodeFlags,
+        variables: &[(OsString, OsString)],
+    ) -> Result<Self, ConfigError> {
+        Self::merge(flags, variables).map(|(config, _)| config)
     }
 
     /// Combines the file, the variables and the flags, without validating the result as a whole.
@@ -257,7 +285,7 @@ impl NodeConfig {
 
     /// Returns whether `listen` may be reachable from other machines.
     pub fn is_public(&self) -> bool {
-        !checks::is_loopback(self.listen)
+        !sections::is_loopback(self.listen)
     }
 
     /// Returns `cluster.advertise`, or else `listen` unless that is a wildcard address. With
@@ -277,7 +305,6 @@ impl NodeConfig {
             ("http.tls_cert", self.http.tls_cert.as_mut()),
             ("http.tls_key", self.http.tls_key.as_mut()),
             ("http.tls_client_ca", self.http.tls_client_ca.as_mut()),
-            ("resp.password_file", self.resp.password_file.as_mut()),
         ];
         let tokens = self.http.tokens.iter_mut();
         let token_files = tokens.map(|token| ("http.tokens", Some(&mut token.file)));
@@ -401,8 +428,9 @@ impl NodeConfig {
     }
 
     fn check_frontends(&self) -> Vec<SettingProblem> {
-        let mut problems = checks::check_http(&self.http);
-        problems.extend(checks::check_resp(&self.resp, self.insecure));
+        let mut problems = Vec::from_iter(checks::check_tls(&self.http, &self.resp));
+        problems.extend(checks::check_http(&self.http));
+        problems.extend(checks::check_resp(&self.resp, &self.http, self.insecure));
         problems
     }
 }
@@ -516,6 +544,7 @@ fn report_unknown_key(
     if let Some((key, _)) = table.and_then(|table| table.get_key_value(key.as_str()))
         && let Some(known) = TABLES.iter().find(|(table, _)| *table == name)
     {
-        reporter.unknown_key(key, *known, TABLES, None);
+        let hint = removed_key_hint(&format!("{name}.{}", key.get_ref()));
+        reporter.unknown_key(key, *known, TABLES, hint);
     }
 }

@@ -1,6 +1,5 @@
 //! The tables of `node.toml`.
 
-use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,13 +7,10 @@ use std::time::Duration;
 use bytesize::{GIB, KIB, MIB, TIB};
 use ratelimit_core::protocol::{MAX_MTU, MIN_MTU};
 use ratelimit_core::types::{BearerToken, HeaderStyle, KeyFrom, MAX_WEIGHT, TokenRole};
-use serde::{Deserialize, Deserializer};
+use serde::Deserialize;
 
-use super::checks::is_loopback;
 use super::values::{self, DAY, HOUR, MINUTE, SECOND};
 use crate::LogFormat;
-
-const MAX_PASSWORD_BYTES: usize = 512;
 
 /// `[cluster]`: how the node finds its peers and takes part in the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -308,7 +304,7 @@ pub struct HttpConfig {
     /// The [name](TokenConfig::name) of the token in `token_file` or `token`. Default: `"admin"`.
     #[serde(deserialize_with = "values::token_name")]
     pub token_name: String,
-    /// `[[http.tokens]]`. Once any is a client token, every check over HTTP and gRPC needs a token.
+    /// `[[http.tokens]]`. Once any is a client token, checks over HTTP, gRPC and Redis need one.
     /// Without an admin token, the admin endpoints are disabled. Default: none.
     pub tokens: Vec<TokenConfig>,
     /// The timeout of requests that do not specify one, 1 ms to 1 min. Default: 1 s.
@@ -415,7 +411,8 @@ impl TokenConfig {
     }
 }
 
-/// `[resp]`: the Redis protocol.
+/// `[resp]`: the Redis protocol. Its callers send one of the [tokens](HttpConfig::tokens) of
+/// `[http]` with `AUTH`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -423,79 +420,11 @@ pub struct RespConfig {
     /// The TCP address to listen on. Default: `None`, which disables the protocol.
     #[serde(deserialize_with = "values::socket_address")]
     pub listen: Option<SocketAddr>,
-    /// The password that clients must send with `AUTH`, unencrypted. Required unless `listen` is a
-    /// loopback address or the node is `insecure`. Default: none.
-    pub password: Option<Password>,
-    /// A file whose first line is the password. Takes precedence over `password`.
-    #[serde(deserialize_with = "values::path")]
-    pub password_file: Option<PathBuf>,
+    /// Serve TLS with the certificate of `[http]`, and its `tls_client_ca` if that is set. Default:
+    /// `false`, with which tokens are sent unencrypted.
+    pub tls: bool,
 }
 
-impl RespConfig {
-    /// Returns the password, reading `password_file` if that is set.
-    ///
-    /// # Errors
-    /// Returns [`PasswordError`] if the file is unreadable or its first line is empty or too long.
-    pub fn load_password(&self) -> Result<Option<Password>, PasswordError> {
-        let Some(path) = &self.password_file else {
-            return Ok(self.password.clone());
-        };
-        let text = std::fs::read_to_string(path).map_err(|source| PasswordError::File {
-            path: path.clone(),
-            source,
-        })?;
-        Password::new(text.lines().next().unwrap_or_default()).map(Some)
-    }
-}
-
-/// A password of 1 to 512 bytes. Its `Debug` output is redacted.
-#[derive(Clone, PartialEq, Eq)]
-pub struct Password(String);
-
-impl Password {
-    /// Creates a password.
-    ///
-    /// # Errors
-    /// Returns [`PasswordError::Length`] if `text` is empty or longer than 512 bytes.
-    pub fn new(text: &str) -> Result<Self, PasswordError> {
-        if (1..=MAX_PASSWORD_BYTES).contains(&text.len()) {
-            Ok(Self(text.to_owned()))
-        } else {
-            Err(PasswordError::Length)
-        }
-    }
-
-    /// Returns the password in plain text.
-    pub fn expose_secret(&self) -> &str {
-        &self.0
-    }
-}
-
-impl fmt::Debug for Password {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Password")
-    }
-}
-
-impl<'de> Deserialize<'de> for Password {
-    fn deserialize<D: Deserializer<'de>>(de: D) -> Result<Self, D::Error> {
-        Self::new(&values::string(de, "a password")?).map_err(serde::de::Error::custom)
-    }
-}
-
-/// The password of the Redis protocol could not be loaded.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum PasswordError {
-    /// The password file could not be read.
-    #[error("cannot read the [resp] password from {}", path.display())]
-    File {
-        /// The path of the file.
-        path: PathBuf,
-        /// The underlying error.
-        source: std::io::Error,
-    },
-    /// The password is empty or too long.
-    #[error("the [resp] password must be 1 to {MAX_PASSWORD_BYTES} bytes long")]
-    Length,
+pub(super) fn is_loopback(address: SocketAddr) -> bool {
+    address.ip().to_canonical().is_loopback()
 }

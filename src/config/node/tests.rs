@@ -123,7 +123,7 @@ const EVERY_KEY: &str = r#"
     tls_client_ca = "clients.pem"
     [resp]
     listen = "127.0.0.1:8"
-    password_file = "secret"
+    tls = true
 "#;
 
 #[test]
@@ -197,8 +197,7 @@ fn a_file_can_set_every_key() {
         },
         resp: RespConfig {
             listen: Some("127.0.0.1:8".parse().unwrap()),
-            password: None,
-            password_file: Some(dir.path().join("secret")),
+            tls: true,
         },
     };
     let loaded = NodeConfig::load(overrides).unwrap();
@@ -314,7 +313,6 @@ fn an_invalid_value_is_reported_with_its_key_and_position() {
         ("http.deny_status", "200", "must be from 400 to 599"),
         ("http.headers", r#""x""#, "expected \""),
         ("http.timeout", r#""2min""#, "must be from 1ms to 1min"),
-        ("resp.password", r#""""#, "the [resp] password must be 1 to 512 bytes long"),
     ];
     for (key, value, message) in cases {
         let column = key.len() + 4;
@@ -627,13 +625,15 @@ fn a_flag_can_supply_the_certificate_for_a_key_in_the_file() {
 }
 
 #[test]
-fn public_resp_requires_a_password_or_insecure() {
+fn public_resp_requires_a_client_token_or_insecure() {
     let public = "[resp]\nlisten = \"0.0.0.0:7479\"\n";
     assert_prefixes(
         &file_diagnostics(public),
         &["2:10: error: `resp.listen` (0.0.0.0:7479) is not a loopback address"],
     );
-    assert_prefixes(&file_diagnostics(&format!("{public}password = \"p\"")), &[]);
+    let with_token = |role| format!("{public}[[http.tokens]]\nfile = 't'\nrole = '{role}'");
+    assert_prefixes(&file_diagnostics(&with_token("client")), &[]);
+    assert_prefixes(&file_diagnostics(&with_token("admin")), &["2:10: error"]);
 
     let (_dir, mut overrides) = write_config("insecure = true");
     overrides.resp = Some("0.0.0.0:7479".parse().unwrap());
@@ -644,21 +644,29 @@ fn public_resp_requires_a_password_or_insecure() {
 }
 
 #[test]
-fn the_password_is_the_first_line_of_its_file() {
-    let (dir, overrides) = write_config("[resp]\npassword_file = \"secret\"");
-    let resp = NodeConfig::load(overrides).unwrap().value.resp;
-    let missing = resp.load_password().unwrap_err();
-    assert!(matches!(missing, PasswordError::File { .. }), "{missing}");
-    for (text, expected) in [
-        ("open sesame\nx", Some("open sesame")),
-        ("\nx", None),
-        ("", None),
+fn a_leftover_password_is_an_error_that_names_its_replacement() {
+    for error in [
+        parse_text("resp.password = 'p'").unwrap_err(),
+        parse_text("resp.password_file = 'p'").unwrap_err(),
+        load_env(NodeFlags::default(), &[("RATELIMITD_RESP_PASSWORD", "p")]).unwrap_err(),
+        load_env(
+            NodeFlags::default(),
+            &[("RATELIMITD_RESP_PASSWORD_FILE", "p")],
+        )
+        .unwrap_err(),
     ] {
-        fs::write(dir.path().join("secret"), text).unwrap();
-        let password = resp.load_password().ok().flatten();
-        assert_eq!(password.as_ref().map(Password::expose_secret), expected);
-        assert!(!format!("{password:?}").contains("sesame"));
+        assert!(error.to_string().contains("[[http.tokens]]"), "{error}");
     }
+}
+
+#[test]
+fn tls_on_the_redis_port_needs_the_certificate_of_http() {
+    assert_prefixes(
+        &file_diagnostics("resp.tls = true"),
+        &["1:12: error: `tls` uses the certificate"],
+    );
+    let complete = "resp.tls = true\nhttp.tls_cert = 'c'\nhttp.tls_key = 'k'";
+    assert_prefixes(&file_diagnostics(complete), &[]);
 }
 
 #[test]
@@ -789,7 +797,7 @@ fn a_variable_overrides_the_file_and_a_flag_overrides_both() {
 fn the_key_determines_the_type_of_a_variable() {
     let variables = [
         ("RATELIMITD_CLUSTER_ZONE", "1"),
-        ("RATELIMITD_RESP_PASSWORD", "[\"a\", 1]"),
+        ("RATELIMITD_HTTP_TOKEN_NAME", "[\"a\", 1]"),
         ("RATELIMITD_LOG_LEVEL", "info,quinn=warn"),
         (
             "RATELIMITD_HTTP_KEY_FROM",
@@ -798,7 +806,7 @@ fn the_key_determines_the_type_of_a_variable() {
     ];
     let config = load_env(NodeFlags::default(), &variables).unwrap().value;
     assert_eq!(config.cluster.zone, "1");
-    assert_eq!(config.resp.password.unwrap().expose_secret(), "[\"a\", 1]");
+    assert_eq!(config.http.token_name, "[\"a\", 1]");
     assert_eq!(config.log.level, "info,quinn=warn");
     assert_eq!(config.http.key_from.len(), 2);
     for (text, expected) in [
@@ -848,7 +856,7 @@ fn an_invalid_variable_is_named_in_the_error() {
         ("HTTP_TOKENS", "[{ file = 't', role = 'client', policies = [] }]", "`policies` is empty"),
         ("HTTP_TLS_KEY", "k", "`tls_key` requires `tls_cert`"),
         ("CLUSTER_JOIN", "a:1,b", "address \"b\" has no port"),
-        ("RESP_LISTEN", "0.0.0.0:1", "a password is required"),
+        ("RESP_LISTEN", "0.0.0.0:1", "a client token is required"),
         ("CONFIG", "no/such/file", "cannot read \"no/such/file\""),
     ];
     for (suffix, value, cause) in cases {

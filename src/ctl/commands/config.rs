@@ -9,7 +9,7 @@ use ratelimit_config::{
 use ratelimit_core::api::CertError;
 use ratelimit_core::types::Role;
 use ratelimit_engine::recovery::verify::is_initialized;
-use ratelimit_server::node::check_http_files;
+use ratelimit_server::node::check_frontend_files;
 use ratelimit_transport::tls::Credentials;
 use serde::Serialize;
 
@@ -109,7 +109,7 @@ fn validate(file: &Path, no_files: bool) -> Result<(ConfigFileKind, Vec<Diagnost
     Ok((ConfigFileKind::Node, diagnostics))
 }
 
-/// Loads the certificates, password and token as `ratelimitd serve` would.
+/// Loads the certificates and tokens as `ratelimitd serve` would.
 fn credential_problems(config: &NodeConfig) -> Vec<(Severity, anyhow::Error)> {
     let mut problems = Vec::new();
     let dir = config.certs_dir();
@@ -127,10 +127,7 @@ fn credential_problems(config: &NodeConfig) -> Vec<(Severity, anyhow::Error)> {
         }
     }
 
-    if let Err(error) = config.resp.load_password() {
-        problems.push((Severity::Error, error.into()));
-    }
-    for error in check_http_files(&config.http) {
+    for error in check_frontend_files(config) {
         problems.push((Severity::Error, error.into()));
     }
     problems

@@ -103,6 +103,22 @@ impl Authenticator {
         let identity = identity.inspect_err(|error| self.refusals.record(None, error))?;
         Ok(Caller::new(identity, Protocol::Http))
     }
+
+    /// Identifies a caller of the Redis port from the token that it has sent with `AUTH`. Returns
+    /// `None` where [`authenticate`](Self::authenticate) would fail.
+    pub(crate) fn authenticate_redis(&self, token: Option<&SecretHash>) -> Option<Caller> {
+        let tokens = self.tokens.load();
+        let identity = match token {
+            Some(token) => tokens.identify(token),
+            None => tokens.anonymous(AccessError::MissingToken),
+        };
+        Some(Caller::new(identity.ok()?, Protocol::Redis))
+    }
+
+    /// Whether checks need a token.
+    pub(crate) fn is_required(&self) -> bool {
+        self.tokens.load().is_required
+    }
 }
 
 impl TokenSet {

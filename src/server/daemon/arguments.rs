@@ -56,7 +56,7 @@ an environment variable: RATELIMITD_DATA_DIR sets data_dir, and RATELIMITD_HTTP_
 in [http]. Lists are comma-separated. RATELIMITD_CONFIG names the file. An option takes precedence
 over a variable, and a variable over the file.
 
-SIGHUP reloads the policy file, certificates, tokens and password. Changes to the policy file are
+SIGHUP reloads the policy file, the certificates and the tokens. Changes to the policy file are
 also picked up automatically, but applied only with --follow-policies. SIGTERM or SIGINT shuts the
 node down gracefully: it hands its slots off (for at most `drain_timeout`, 30 s by default),
 finishes requests in flight, syncs all counts and exits with status 0. A second signal makes it exit
@@ -98,8 +98,8 @@ Examples:
 #[derive(Debug, Args)]
 #[command(mut_args = describe_for_start)]
 pub(crate) struct Start {
-    /// Create client.token in the data directory; as long as that file exists, checks over HTTP and
-    /// gRPC need a token
+    /// Create client.token in the data directory; as long as that file exists, checks over HTTP,
+    /// gRPC and Redis need a token
     #[arg(long)]
     pub(crate) require_token: bool,
     #[command(flatten)]

@@ -22,16 +22,21 @@ const STARTUP_GRACE: Duration = Duration::from_secs(3);
 
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(86_400);
 
+/// Reads the settings again on SIGHUP. Only their tokens are used.
+type RereadSettings<'a> = &'a dyn Fn() -> anyhow::Result<NodeConfig>;
+
 /// Runs the node until it is stopped.
 pub(crate) fn run(arguments: &NodeFlags) -> anyhow::Result<()> {
     let variables: Vec<_> = std::env::vars_os().collect();
     let settings = NodeConfig::load_with_env(arguments.clone(), &variables)?;
-    run_node(settings, |_, _| {})
+    let reread = || Ok(NodeConfig::reread(arguments.clone(), &variables)?);
+    run_node(settings, &reread, |_, _| {})
 }
 
 /// Runs a node with these settings until it is stopped. Calls `on_serving` once it takes requests.
 pub(crate) fn run_node(
     settings: Validated<NodeConfig>,
+    reread: RereadSettings<'_>,
     on_serving: impl Fn(&Node, &NodeConfig),
 ) -> anyhow::Result<()> {
     let mut config = settings.value;
@@ -49,15 +54,19 @@ pub(crate) fn run_node(
     };
 
     let mut listener = SignalListener::start(SignalAction::Reload)?;
+    let mut inherited_tokens = None;
     loop {
-        let node = match start_interruptible(options(&config)?, policies, &mut listener)? {
+        let mut options = options(&config)?;
+        options.inherited_tokens = inherited_tokens;
+        let node = match start_interruptible(options, policies, &mut listener)? {
             Startup::Serving(node) => node,
             Startup::Interrupted(Some(node)) => return stop(node, Duration::ZERO, listener),
             Startup::Interrupted(None) => return Ok(()),
         };
+        inherited_tokens = Some(node.tokens().clone());
         log_serving(&node, &config);
         on_serving(&node, &config);
-        match run_until_stopped(&node, &mut watcher, &mut listener) {
+        match run_until_stopped(&node, reread, &mut watcher, &mut listener) {
             Next::Exit => return stop(node, config.server.drain_timeout, listener),
             Next::Restart => node
                 .stop(Duration::ZERO)
@@ -81,7 +90,7 @@ fn log_serving(node: &Node, config: &NodeConfig) {
         tracing::info!(%address, "serving probes and metrics");
     }
     if let Some(address) = node.resp_address() {
-        tracing::info!(%address, "serving the Redis protocol");
+        tracing::info!(%address, tls = config.resp.tls, "serving the Redis protocol");
     }
     if config.advertised_address().is_none() {
         tracing::info!(
@@ -207,6 +216,7 @@ fn warn(warnings: &[Diagnostic]) {
 /// secrets, and warns about expiring certificates.
 fn run_until_stopped(
     node: &Node,
+    reread: RereadSettings<'_>,
     watcher: &mut PolicyFileWatcher,
     listener: &mut SignalListener,
 ) -> Next {
@@ -218,7 +228,7 @@ fn run_until_stopped(
             let loaded = tokio::select! {
                 action = signals.next() => match action {
                     SignalAction::Reload => {
-                        reload_secrets(node);
+                        reload_secrets(node, reread);
                         watcher.load()
                     }
                     SignalAction::Stop(signal) => {
@@ -240,26 +250,22 @@ fn run_until_stopped(
     })
 }
 
-/// Reloads certificates, tokens and password. Whatever fails to load keeps its old value.
-fn reload_secrets(node: &Node) {
-    let results = [
-        ("the node certificate", node.reload_certificate()),
-        ("the HTTPS certificate", node.reload_http_certificate()),
-        ("the bearer tokens", node.reload_tokens()),
-        ("the [resp] password", node.reload_password()),
-    ];
-    for (secret, result) in results {
-        match result {
-            Ok(true) => tracing::info!("reloaded {secret}"),
-            // Not configured, or unchanged.
-            Ok(false) => {}
-            Err(error) => {
-                let error = anyhow::Error::new(error);
-                tracing::error!("cannot reload {secret}, keeping the old one: {error:#}");
-            }
-        }
-    }
+/// Reloads certificates and tokens. Whatever fails to load stays as it was.
+fn reload_secrets(node: &Node, reread: RereadSettings<'_>) {
+    log_reload("the node certificate", node.reload_certificate());
+    log_reload("the HTTPS certificate", node.reload_http_certificate());
+    let tokens = reread().and_then(|config| Ok(node.reload_tokens(&config.http)?));
+    log_reload("the bearer tokens", tokens);
     node.log_certificate_warnings();
+}
+
+fn log_reload(secret: &str, result: Result<bool, impl Into<anyhow::Error>>) {
+    match result.map_err(Into::into) {
+        Ok(true) => tracing::info!("reloaded {secret}"),
+        // Not configured, or unchanged.
+        Ok(false) => {}
+        Err(error) => tracing::error!("cannot reload {secret}, keeping the old one: {error:#}"),
+    }
 }
 
 /// Passes a reloaded policy file to the node. If it is invalid, the old policies stay active.

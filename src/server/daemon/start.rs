@@ -25,7 +25,16 @@ pub(crate) fn run(arguments: &Start) -> anyhow::Result<()> {
     create_files(&settings.value, is_first_run)?;
     settings.value.create = is_first_run;
 
-    serve::run_node(settings, |node, config| {
+    let data_dir = settings.value.data_dir.clone();
+    let reread = || {
+        let mut config = NodeConfig::reread((*arguments.node).clone(), &variables)?;
+        // The running node keeps its directory, whatever the file says by now.
+        config.data_dir.clone_from(&data_dir);
+        config.add_start_tokens(arguments.require_token);
+        create_tokens(&config)?;
+        Ok(config)
+    };
+    serve::run_node(settings, &reread, |node, config| {
         print(&banner(node, config, is_first_run));
     })
 }
@@ -40,29 +49,36 @@ fn create_files(config: &NodeConfig, is_first_run: bool) -> anyhow::Result<()> {
     );
     certificates::load_or_generate(config)?;
 
-    let create = |name: &str, text: &str| {
-        create_if_missing(dir, name, text).with_context(|| {
-            let dir = dir.display();
-            format!("cannot create {name} in {dir}; check its owner and free space")
-        })
-    };
     if is_first_run {
         // The directory holds secrets, and is often inside a project's repository.
-        create(".gitignore", "*\n")?;
+        create(dir, ".gitignore", "*\n")?;
     }
     // On a later run, such as after a restore, the sample would replace the stored policies.
     if is_first_run && config.policies == dir.join(POLICY_FILE) {
-        create(POLICY_FILE, &sample_policies())?;
+        create(dir, POLICY_FILE, &sample_policies())?;
     }
+    create_tokens(config)
+}
+
+/// Creates those tokens in the data directory that `config` uses, if they are missing.
+fn create_tokens(config: &NodeConfig) -> anyhow::Result<()> {
+    let dir = &config.data_dir;
     for (role, name) in [
         (TokenRole::Admin, ADMIN_TOKEN_FILE),
         (TokenRole::Client, CLIENT_TOKEN_FILE),
     ] {
         if token_file(config, role) == Some(&dir.join(name)) {
-            create(name, &format!("{}\n", new_token()))?;
+            create(dir, name, &format!("{}\n", new_token()))?;
         }
     }
     Ok(())
+}
+
+fn create(dir: &Path, name: &str, text: &str) -> anyhow::Result<()> {
+    create_if_missing(dir, name, text).with_context(|| {
+        let dir = dir.display();
+        format!("cannot create {name} in {dir}; check its owner and free space")
+    })
 }
 
 /// Creates a file that only its owner can read. After a crash it is either complete or missing.

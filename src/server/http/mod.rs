@@ -25,7 +25,7 @@ mod routes;
 #[cfg(test)]
 mod tests;
 
-use std::io::{self, Cursor};
+use std::io::Cursor;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -37,16 +37,11 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
-use parking_lot::Mutex;
 use ratelimit_client::ClientBuilder;
-use ratelimit_core::telemetry::LogThrottle;
 use ratelimit_core::types::{HeaderStyle, KeyFrom};
 use ratelimit_transport::tls::web::WebTls;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, split};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
-use tokio_rustls::TlsAcceptor;
-use tokio_rustls::server::TlsStream;
 
 use self::api::{RestApi, checks, keys, listings, overrides, policies, reservations};
 use self::cluster::ClusterMonitor;
@@ -62,11 +57,11 @@ use self::problem::{ApiError, HttpCounters, Problem};
 use self::request::{HttpLimits, MAX_TIMEOUT, truncate};
 use self::response::ResponseRenderer;
 use self::routes::{RouteTable, Routes};
-use super::auth::{AccessToken, Authenticator};
+use super::auth::Authenticator;
 use super::dispatch::{Dispatcher, Frontend};
 use super::grpc::{self, EnvoyCounters, GrpcSetup};
 use super::shutdown::ShutdownSignal;
-use super::tcp::TcpFrontend;
+use super::tcp::{HandshakeFailed, TcpFrontend, TlsListener};
 
 /// Served on both listeners, because load balancers probe the port that they send requests to.
 const PROBE_PATHS: [&str; 2] = ["/healthz", "/readyz"];
@@ -90,8 +85,7 @@ pub(crate) struct HttpSettings {
     pub(crate) key_from: Vec<KeyFrom>,
     /// The number of proxies in front of the node whose forwarding headers are trusted.
     pub(crate) trusted_proxies: usize,
-    /// If any of these is a client token, every check needs a token.
-    pub(crate) tokens: Vec<AccessToken>,
+    pub(crate) auth: Authenticator,
     /// The timeout of a request without `timeout_ms`.
     pub(crate) timeout: Duration,
     /// `None` keeps connections for as long as they are used.
@@ -123,8 +117,7 @@ pub(crate) struct HttpFrontend {
     auth: Authenticator,
     default_timeout: Duration,
     max_connection_age: Option<Duration>,
-    tls: Option<Arc<WebTls>>,
-    handshake_log: Mutex<LogThrottle>,
+    tls: Option<TlsListener>,
     has_probe_listener: bool,
     admin_builder: ClientBuilder,
     wall_ms: fn() -> u64,
@@ -165,11 +158,13 @@ impl HttpFrontend {
             limits,
             renderer: ResponseRenderer::new(settings.headers, deny_status),
             key_source,
-            auth: Authenticator::new(&settings.tokens),
+            auth: settings.auth.clone(),
             default_timeout: settings.timeout.min(MAX_TIMEOUT),
             max_connection_age: settings.max_connection_age,
-            tls: settings.tls.clone(),
-            handshake_log: Mutex::default(),
+            tls: settings
+                .tls
+                .clone()
+                .map(|tls| TlsListener::new(tls, Self::NAME)),
             has_probe_listener: settings.has_probe_listener,
             admin_builder: settings.admin_builder.clone(),
             wall_ms: settings.wall_ms,
@@ -184,11 +179,6 @@ impl HttpFrontend {
     /// connection.
     pub(crate) fn start_readiness_probe(&self, dispatcher: &Dispatcher, shutdown: &ShutdownSignal) {
         self.services(dispatcher, shutdown);
-    }
-
-    /// Replaces the bearer tokens.
-    pub(crate) fn set_tokens(&self, tokens: &[AccessToken]) {
-        self.auth.set_tokens(tokens);
     }
 
     fn services(&self, dispatcher: &Dispatcher, shutdown: &ShutdownSignal) -> &Services {
@@ -239,17 +229,6 @@ impl HttpFrontend {
         routes.extend(console::routes());
         probes.extend(console::routes());
         (routes, probes)
-    }
-
-    /// A proxy that cannot connect may fail open, so the node must not keep quiet about it.
-    fn log_failed_handshake(&self, peer: SocketAddr, error: &io::Error, dispatcher: &Dispatcher) {
-        let now = Duration::from_nanos(dispatcher.now().as_ns());
-        let suppressed = self.handshake_log.lock().check(now);
-        if let Some(suppressed) = suppressed {
-            tracing::warn!(address = %peer, %error, suppressed, "TLS handshake failed");
-        } else {
-            tracing::debug!(address = %peer, %error, "TLS handshake failed");
-        }
     }
 
     fn rest_api(&self, dispatcher: &Dispatcher) -> Arc<RestApi> {
@@ -319,30 +298,13 @@ impl TcpFrontend for HttpFrontend {
         let Some(tls) = &self.tls else {
             return services.serve(stream, peer, expiry, &shutdown).await;
         };
-        let result = tokio::select! {
-            biased;
-            () = shutdown.triggered() => return,
-            result = timeout(self.limits.handshake_timeout, accept_tls(tls, stream)) => result,
-        };
-        match result {
-            Ok(Ok(Some(stream))) => return services.serve(stream, peer, expiry, &shutdown).await,
-            Ok(Ok(None)) => return,
-            Ok(Err(error)) => self.log_failed_handshake(peer, &error, &dispatcher),
-            Err(_) => tracing::debug!(address = %peer, "TLS handshake timed out"),
+        let timeout = self.limits.handshake_timeout;
+        match tls.accept(stream, peer, timeout, &shutdown).await {
+            Ok(Some(stream)) => services.serve(stream, peer, expiry, &shutdown).await,
+            Ok(None) => {}
+            Err(HandshakeFailed) => self.counters.record_failed_handshake(),
         }
-        self.counters.record_failed_handshake();
     }
-}
-
-/// Returns `None` if the peer disconnects without sending anything, as a TCP health check does.
-async fn accept_tls(tls: &WebTls, stream: TcpStream) -> io::Result<Option<TlsStream<TcpStream>>> {
-    if !matches!(stream.peek(&mut [0]).await, Ok(1..)) {
-        return Ok(None);
-    }
-    TlsAcceptor::from(tls.current())
-        .accept(stream)
-        .await
-        .map(Some)
 }
 
 /// Serves the probes, the metrics and the console of an [`HttpFrontend`] over plain HTTP, for

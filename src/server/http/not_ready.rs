@@ -18,9 +18,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 
 use super::connection::{BoxedReader, BoxedWriter};
+use super::health;
 use super::problem::Problem;
-use super::{accept_tls, health};
-use crate::tcp::ACCEPT_BACKOFF;
+use crate::tcp::{ACCEPT_BACKOFF, accept_tls};
 
 const MAX_CONNECTIONS: usize = 64;
 

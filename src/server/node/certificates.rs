@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use ratelimit_cluster::gossip::identity::Address;
-use ratelimit_config::HttpConfig;
+use ratelimit_config::{HttpConfig, RespConfig};
 use ratelimit_engine::clock;
 use ratelimit_engine::storage::store::{Store, StoreError};
 use ratelimit_transport::endpoint::ServerEndpointConfig;
@@ -32,7 +32,7 @@ impl Certificates {
     pub(super) fn load(options: &NodeOptions) -> Result<Self, StartError> {
         Ok(Self {
             node: options.credentials.clone(),
-            https: load_https(&options.http)?,
+            https: load_https(&options.http, &options.resp)?,
             advertised_host: advertised_host(options),
         })
     }
@@ -108,9 +108,12 @@ struct IncompleteTlsConfig {
     missing: &'static str,
 }
 
-/// Loads the HTTPS certificate. Returns `None` if HTTP is disabled or does not use TLS.
-pub(super) fn load_https(config: &HttpConfig) -> Result<Option<Arc<WebTls>>, StartError> {
-    if config.listen.is_none() {
+/// Loads the HTTPS certificate. Returns `None` if no TCP listener uses TLS.
+pub(super) fn load_https(
+    config: &HttpConfig,
+    resp: &RespConfig,
+) -> Result<Option<Arc<WebTls>>, StartError> {
+    if config.listen.is_none() && !resp.tls {
         return Ok(None);
     }
     let incomplete = |given, missing| Err(StartError::http(IncompleteTlsConfig { given, missing }));
@@ -127,6 +130,7 @@ pub(super) fn load_https(config: &HttpConfig) -> Result<Option<Arc<WebTls>>, Sta
         (Some(_), None, _) => incomplete("tls_cert", "tls_key"),
         (None, Some(_), _) => incomplete("tls_key", "tls_cert"),
         (None, None, Some(_)) => incomplete("tls_client_ca", "tls_cert"),
+        (None, None, None) if resp.tls => incomplete("resp.tls", "tls_cert"),
         (None, None, None) => Ok(None),
     }
 }

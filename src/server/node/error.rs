@@ -3,7 +3,6 @@
 use std::error::Error as _;
 
 use ratelimit_cluster::controller::{ClusterStartError, STALE_COPY_HINT};
-use ratelimit_config::PasswordError;
 use ratelimit_core::api::CertError;
 use ratelimit_core::telemetry::error_chain;
 use ratelimit_engine::EngineError;
@@ -87,12 +86,12 @@ pub enum StartError {
         /// The cause.
         reason: String,
     },
-    /// The HTTP settings, certificate or token are unusable.
+    /// The HTTP settings or certificate are unusable.
     #[error("cannot set up the HTTP frontend")]
     Http(#[source] Box<dyn std::error::Error + Send + Sync>),
-    /// The password for the Redis protocol is missing or unreadable.
+    /// A bearer token is unusable.
     #[error(transparent)]
-    Password(#[from] PasswordError),
+    Tokens(Box<dyn std::error::Error + Send + Sync>),
     /// A thread or runtime could not be started.
     #[error("cannot start a thread; check the process's resource limits")]
     Thread(#[source] std::io::Error),

@@ -21,12 +21,12 @@ mod listener;
 mod options;
 #[doc(hidden)]
 pub mod rejoin;
-mod resp;
 mod run;
+mod tokens;
 mod workers;
 
 pub use self::error::StartError;
 #[doc(hidden)]
-pub use self::http::check_http_files;
+pub use self::http::check_frontend_files;
 pub use self::options::NodeOptions;
 pub use self::run::Node;

@@ -15,6 +15,7 @@ use ratelimit_transport::endpoint::{ServerEndpointConfig, UdpOptions};
 use ratelimit_transport::tls::{ClientAuth, Credentials};
 
 use super::error::StartError;
+use super::tokens::Tokens;
 use crate::ServerLimits;
 
 /// Options for starting a [`Node`](super::Node). `ratelimitd serve` fills them in from `node.toml`.
@@ -67,6 +68,9 @@ pub struct NodeOptions {
     pub http: HttpConfig,
     /// The Redis protocol frontend. Disabled by default.
     pub resp: RespConfig,
+    /// The tokens of this process's previous node. They replace those of `http`, so that rebuilding
+    /// a node does not undo a reload.
+    pub(crate) inherited_tokens: Option<Tokens>,
     /// Lets a test imitate another release.
     #[doc(hidden)]
     pub supported_version: ClusterVersion,
@@ -98,6 +102,7 @@ impl NodeOptions {
             waiters: WaitersConfig::default(),
             http: HttpConfig::default(),
             resp: RespConfig::default(),
+            inherited_tokens: None,
             supported_version: ClusterVersion::NEWEST,
         }
     }

@@ -101,7 +101,7 @@ async fn report_damage_until<T>(
     let http = &options.http;
     let (probe_address, tls) = match http.probe_listen {
         Some(address) => (Some(address), None),
-        None => (http.listen, load_https(http)?),
+        None => (http.listen, load_https(http, &options.resp)?),
     };
     let listener = probe_address.map(listen).transpose()?;
     let probes = pin!(serve_not_ready(listener, tls.as_ref(), &explanation));

@@ -10,6 +10,7 @@ use ratelimit_cluster::controller::{ControllerThread, LoadedPolicyFile};
 use ratelimit_cluster::open_engine;
 use ratelimit_cluster::proxy::RequestRouter;
 use ratelimit_cluster::upload::BackupUpload;
+use ratelimit_config::HttpConfig;
 use ratelimit_core::policy::PolicySet;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::runtime::block_on;
@@ -29,9 +30,9 @@ use super::http::{HttpHandle, NodeMetricsSource};
 use super::listener::Listeners;
 use super::options::NodeOptions;
 use super::rejoin::launch_or_rejoin;
-use super::resp::RespHandle;
+use super::tokens::Tokens;
 use super::workers::Workers;
-use crate::Server;
+use crate::{RespFrontend, Server};
 
 /// How long a node with an HTTP frontend keeps serving after shutdown begins, so that load
 /// balancers notice: up to 1 s until its health status changes, 1 s until the next probe
@@ -49,7 +50,8 @@ pub struct Node {
     controller: ControllerThread,
     server: Arc<Server>,
     http: Option<HttpHandle>,
-    resp: Option<RespHandle>,
+    resp_address: Option<SocketAddr>,
+    tokens: Tokens,
     _fallback_worker: FallbackWorker,
     drain_timeout: Duration,
     certificates: Certificates,
@@ -119,7 +121,10 @@ impl Node {
         let worker_count = options.worker_count();
         let sockets = bind(options.listen, worker_count).map_err(StartError::Listen)?;
         let address = sockets[0].local_addr().unwrap_or(options.listen);
-        let resp_password = options.resp.load_password()?;
+        let tokens = match &options.inherited_tokens {
+            Some(tokens) => tokens.clone(),
+            None => Tokens::load(&options.http, &options.resp)?,
+        };
 
         let cluster_options = options.cluster_options(address);
         let role = if is_new && !options.cluster.join.is_empty() {
@@ -159,11 +164,11 @@ impl Node {
         // kernel accepts connections at once. They are bound before the controller starts, so that
         // a node that cannot bind them never announces itself to the cluster.
         let mut listeners = Listeners::new(worker_count);
-        let resp = RespHandle::bind(&options.resp, resp_password.as_ref(), &mut listeners)?;
+        let resp_address = bind_resp(options, &certificates, &tokens, &mut listeners)?;
         // The metrics need the cluster handle, which exists only once the controller has started.
         let cluster_cell = Arc::new(OnceLock::new());
         let metrics = NodeMetricsSource::new(&engine, &cluster_cell, &certificates);
-        let http = HttpHandle::bind(options, &certificates, metrics, &mut listeners)?;
+        let http = HttpHandle::bind(options, &certificates, &tokens, metrics, &mut listeners)?;
 
         let maintenance = MaintenanceThread::start(Arc::clone(&engine), options.storage.clone())
             .map_err(StartError::Thread)?;
@@ -201,7 +206,8 @@ impl Node {
             controller,
             server,
             http,
-            resp,
+            resp_address,
+            tokens,
             workers,
             _fallback_worker: fallback_worker,
             drain_timeout: options.drain_timeout,
@@ -230,8 +236,8 @@ impl Node {
     }
 
     /// The listen address for the Redis protocol, if enabled.
-    pub fn resp_address(&self) -> Option<SocketAddr> {
-        self.resp.as_ref().map(RespHandle::address)
+    pub const fn resp_address(&self) -> Option<SocketAddr> {
+        self.resp_address
     }
 
     /// The number of active policies.
@@ -286,25 +292,20 @@ impl Node {
         self.certificates.reload_https()
     }
 
-    /// Reloads the HTTP bearer tokens. Returns false if there is no token file.
+    /// Replaces the bearer tokens with those of `config`, whose other settings are ignored. Returns
+    /// false if the node serves only QUIC.
+    ///
+    /// The change applies to the next request, also on open connections. If checks have needed a
+    /// token, they still do, even if `config` has none.
     ///
     /// # Errors
-    /// [`StartError::Http`]. All old tokens stay in use.
-    pub fn reload_tokens(&self) -> Result<bool, StartError> {
-        self.http
-            .as_ref()
-            .map_or(Ok(false), HttpHandle::reload_tokens)
+    /// [`StartError::Tokens`]. All old tokens stay in use.
+    pub fn reload_tokens(&self, config: &HttpConfig) -> Result<bool, StartError> {
+        self.tokens.reload(config)
     }
 
-    /// Reloads the password of the Redis protocol. Authenticated connections stay open. Returns
-    /// false if there is no password file.
-    ///
-    /// # Errors
-    /// [`StartError::Password`]. The old password stays in use.
-    pub fn reload_password(&self) -> Result<bool, StartError> {
-        self.resp
-            .as_ref()
-            .map_or(Ok(false), RespHandle::reload_password)
+    pub(crate) const fn tokens(&self) -> &Tokens {
+        &self.tokens
     }
 
     /// Resolves when the node has stepped down: its storage failed, and other replicas are taking
@@ -373,4 +374,19 @@ impl Drop for Node {
     fn drop(&mut self) {
         self.server.shutdown(Duration::ZERO);
     }
+}
+
+/// Binds the Redis port if it is enabled, and returns its address.
+fn bind_resp(
+    options: &NodeOptions,
+    certificates: &Certificates,
+    tokens: &Tokens,
+    listeners: &mut Listeners,
+) -> Result<Option<SocketAddr>, StartError> {
+    let Some(listen) = options.resp.listen else {
+        return Ok(None);
+    };
+    let tls = certificates.https().filter(|_| options.resp.tls);
+    let frontend = RespFrontend::new(tokens.authenticator(), tls.cloned());
+    listeners.bind(listen, &Arc::new(frontend)).map(Some)
 }

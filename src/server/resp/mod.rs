@@ -23,22 +23,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use ratelimit_cluster::audit::{Actor, Protocol};
+use ratelimit_cluster::audit::Actor;
 use ratelimit_core::protocol::client::{MAX_BATCH_SIZE, PolicyKey, RequestBody, ResponseBody};
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_core::types::Role;
 use ratelimit_engine::CheckMode;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use ratelimit_transport::tls::web::WebTls;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use self::codec::{Parser, write_error, write_integer};
 use self::pipeline::{NextStep, Pipeline, write_limiter_error};
 use self::session::RespSession;
+use super::auth::Authenticator;
 use super::dispatch::{Dispatcher, Frontend, poll_once};
-use super::secret::Secret;
 use super::shutdown::ShutdownSignal;
-use super::tcp::{TcpFrontend, write_responses};
+use super::tcp::{TcpFrontend, TlsListener, write_responses};
 
 /// The protocol has no deadlines, and clients typically give up after a few seconds.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -57,23 +57,40 @@ const MAX_LINGER_BYTES: usize = 1 << 20;
 /// Serves all connections of the RESP listener.
 #[derive(Debug)]
 pub(crate) struct RespFrontend {
-    password: Option<Secret>,
+    auth: Authenticator,
+    tls: Option<TlsListener>,
     next_client_id: AtomicU64,
 }
 
 impl RespFrontend {
-    /// Without a password, clients need not authenticate.
-    pub(crate) fn new(password: Option<&str>) -> Self {
+    pub(crate) fn new(auth: Authenticator, tls: Option<Arc<WebTls>>) -> Self {
         Self {
-            password: password.map(|password| Secret::new(password.as_bytes())),
+            auth,
+            tls: tls.map(|tls| TlsListener::new(tls, Self::NAME)),
             next_client_id: AtomicU64::new(1),
         }
     }
 
-    /// Replaces the password. Has no effect if none was configured.
-    pub(crate) fn set_password(&self, password: &str) {
-        if let Some(secret) = &self.password {
-            secret.replace(password.as_bytes());
+    async fn serve_stream(
+        &self,
+        stream: impl AsyncRead + AsyncWrite + Unpin,
+        peer: SocketAddr,
+        dispatcher: Dispatcher,
+        shutdown: ShutdownSignal,
+    ) {
+        let client_id = self.next_client_id.fetch_add(1, Ordering::Relaxed);
+        let connection = RespConnection {
+            stream,
+            remote: peer.ip(),
+            dispatcher: dispatcher.for_frontend(Frontend::Resp),
+            session: RespSession::new(client_id, self.auth.clone()),
+            parser: Parser::default(),
+            input: Vec::new(),
+            read_size: MIN_READ_BYTES,
+            output: Vec::new(),
+        };
+        if let Err(error) = connection.serve(shutdown).await {
+            tracing::debug!(address = %peer, %error, "connection lost");
         }
     }
 }
@@ -88,25 +105,22 @@ impl TcpFrontend for RespFrontend {
         dispatcher: Dispatcher,
         shutdown: ShutdownSignal,
     ) {
-        let client_id = self.next_client_id.fetch_add(1, Ordering::Relaxed);
-        let connection = RespConnection {
-            stream,
-            remote: peer.ip(),
-            dispatcher: dispatcher.for_frontend(Frontend::Resp),
-            session: RespSession::new(client_id, self.password.clone()),
-            parser: Parser::default(),
-            input: Vec::new(),
-            read_size: MIN_READ_BYTES,
-            output: Vec::new(),
+        let Some(tls) = &self.tls else {
+            return self.serve_stream(stream, peer, dispatcher, shutdown).await;
         };
-        if let Err(error) = connection.serve(shutdown).await {
-            tracing::debug!(address = %peer, %error, "connection lost");
-        }
+        // Boxed, so that connections without TLS do not pay for its buffers.
+        let serve_tls = Box::pin(async {
+            let timeout = dispatcher.limits().handshake_timeout;
+            if let Ok(Some(stream)) = tls.accept(stream, peer, timeout, &shutdown).await {
+                self.serve_stream(stream, peer, dispatcher, shutdown).await;
+            }
+        });
+        serve_tls.await;
     }
 }
 
-struct RespConnection {
-    stream: TcpStream,
+struct RespConnection<S> {
+    stream: S,
     remote: IpAddr,
     dispatcher: Dispatcher,
     session: RespSession,
@@ -120,7 +134,7 @@ struct RespConnection {
 /// What the client must send before a timeout. An authenticated client may stay idle indefinitely.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Awaiting {
-    Password,
+    Token,
     RestOfCommand,
 }
 
@@ -131,7 +145,7 @@ enum Flow {
     Close,
 }
 
-impl RespConnection {
+impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
     async fn serve(mut self, shutdown: ShutdownSignal) -> io::Result<()> {
         let mut shutting_down = pin!(shutdown.triggered());
         let mut timer = pin!(sleep(Duration::ZERO));
@@ -145,7 +159,7 @@ impl RespConnection {
             {
                 let limits = self.dispatcher.limits();
                 timer.set(sleep(match awaiting {
-                    Awaiting::Password => limits.hello_timeout,
+                    Awaiting::Token => limits.hello_timeout,
                     Awaiting::RestOfCommand => limits.slow_frame_timeout,
                 }));
             }
@@ -180,7 +194,7 @@ impl RespConnection {
 
     const fn awaiting(&self) -> Option<Awaiting> {
         if !self.session.is_authenticated() {
-            Some(Awaiting::Password)
+            Some(Awaiting::Token)
         } else if self.input.is_empty() {
             None
         } else {
@@ -214,8 +228,8 @@ impl RespConnection {
                 .decide(&pipeline.checks(), CheckMode::Consume, CHECK_TIMEOUT)
                 .await;
             pipeline.write_replies(&results, &mut self.output);
-            if let Some(targets) = pipeline.deletion() {
-                match delete(&self.dispatcher, self.remote, targets).await {
+            if let Some((caller, targets)) = pipeline.deletion() {
+                match delete(&self.dispatcher, &caller.actor(self.remote), targets).await {
                     Ok(deleted) => write_integer(&mut self.output, deleted),
                     Err(error) => write_limiter_error(&mut self.output, &error),
                 }
@@ -277,20 +291,13 @@ impl RespConnection {
 /// Resets `targets` in order, and returns how many of them had counts. Stops at the first error.
 async fn delete(
     dispatcher: &Dispatcher,
-    remote: IpAddr,
+    actor: &Actor,
     targets: Vec<PolicyKey<'_>>,
 ) -> Result<u64, WireError> {
-    // All clients share one password, so they have no names.
-    let actor = Actor {
-        name: None,
-        role: Role::Client,
-        address: Some(remote),
-        protocol: Protocol::Redis,
-    };
     let mut deleted = 0;
     for target in targets {
         let reset = RequestBody::Reset { target };
-        match dispatcher.change(&actor, &reset, CHECK_TIMEOUT).await {
+        match dispatcher.change(actor, &reset, CHECK_TIMEOUT).await {
             ResponseBody::Refunded { permits } => deleted += u64::from(permits > 0),
             // The key may be quarantined, so it was not deleted. `DEL` cannot name the key's
             // limits, so an error could go on for much longer than the key's own quarantine.

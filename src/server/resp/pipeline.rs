@@ -10,7 +10,8 @@ use ratelimit_core::types::{ceil_seconds, validate_key};
 use ratelimit_engine::CheckResult;
 
 use super::codec::{Arguments, ParseError, Parser, write_array, write_error, write_integer};
-use super::session::{RespCommand, RespError, RespSession};
+use super::session::{RespCommand, RespError, RespSession, SessionCommand};
+use crate::auth::Caller;
 
 /// A pipeline ends once its immediate replies exceed this size, because a short command can have a
 /// long reply.
@@ -37,8 +38,8 @@ pub(super) enum NextStep {
 #[derive(Debug, Default)]
 pub(super) struct Pipeline<'a> {
     checks: Vec<PipelinedCheck<'a>>,
-    /// The keys of a `DEL`. It ends the pipeline, because later checks must see its effect.
-    deletion: Option<Vec<&'a str>>,
+    /// The sender and keys of a `DEL`. It ends the pipeline, since later checks must see its effect.
+    deletion: Option<(Caller, Vec<&'a str>)>,
     /// The concatenated replies of all commands that need no decision.
     immediate_replies: Vec<u8>,
 }
@@ -71,6 +72,7 @@ impl<'a> Pipeline<'a> {
         session: &mut RespSession,
         max_checks: usize,
     ) -> (usize, NextStep) {
+        session.refresh_caller();
         let mut consumed = 0;
         let next = loop {
             if self.checks.len() >= max_checks
@@ -100,7 +102,8 @@ impl<'a> Pipeline<'a> {
             if let Err(error) = &command {
                 write_error(&mut self.immediate_replies, error);
             }
-            if command == Ok(RespCommand::Quit) || session.is_locked_out() {
+            if command == Ok(RespCommand::Session(SessionCommand::Quit)) || session.is_locked_out()
+            {
                 break NextStep::Quit;
             }
         };
@@ -114,31 +117,43 @@ impl<'a> Pipeline<'a> {
         session: &mut RespSession,
     ) -> Result<RespCommand, RespError> {
         let command = RespCommand::lookup(arguments)?;
-        session.authorize(command)?;
+        session.check_state(command)?;
         match command {
-            RespCommand::RateLimit => self.push_rate_limit(arguments)?,
-            RespCommand::Throttle => self.push_throttle(arguments)?,
+            RespCommand::RateLimit => self.push_rate_limit(arguments, session)?,
+            RespCommand::Throttle => {
+                session.authorize(THROTTLE_POLICY)?;
+                self.push_throttle(arguments)?;
+            }
             RespCommand::Delete => {
+                let caller = session.authorize(THROTTLE_POLICY)?.clone();
                 // An invalid key cannot exist, so it is not an error.
                 let keys = (1..arguments.len())
                     .filter_map(|index| parse_str(arguments.get(index)).ok())
                     .filter(|key| validate_key(key).is_ok());
-                self.deletion = Some(keys.collect());
+                self.deletion = Some((caller, keys.collect()));
             }
-            _ => session.execute(command, arguments, &mut self.immediate_replies)?,
+            RespCommand::Session(command) => {
+                session.execute(command, arguments, &mut self.immediate_replies)?
+            }
         }
         Ok(command)
     }
 
     /// `RATELIMIT policy key [cost]`
-    fn push_rate_limit(&mut self, arguments: &Arguments<'a, '_>) -> Result<(), RespError> {
+    fn push_rate_limit(
+        &mut self,
+        arguments: &Arguments<'a, '_>,
+        session: &RespSession,
+    ) -> Result<(), RespError> {
         let cost = match arguments.len() {
             3 => 1,
             4 => parse_u64(arguments.get(3))?,
             _ => return Err(RespError::Arity("ratelimit")),
         };
+        let policy = parse_str(arguments.get(1))?;
+        session.authorize(policy)?;
         self.checks.push(PipelinedCheck {
-            policy: CheckPolicy::Named(parse_str(arguments.get(1))?),
+            policy: CheckPolicy::Named(policy),
             key: parse_str(arguments.get(2))?,
             cost,
             reply_offset: self.immediate_replies.len(),
@@ -182,13 +197,14 @@ impl<'a> Pipeline<'a> {
             .collect()
     }
 
-    /// The keys to reset after the checks, if the pipeline ends with a `DEL`.
-    pub(super) fn deletion(&self) -> Option<Vec<PolicyKey<'a>>> {
-        let targets = self.deletion.as_ref()?.iter().map(|&key| PolicyKey {
+    /// Who resets which keys after the checks, if the pipeline ends with a `DEL`.
+    pub(super) fn deletion(&self) -> Option<(&Caller, Vec<PolicyKey<'a>>)> {
+        let (caller, keys) = self.deletion.as_ref()?;
+        let targets = keys.iter().map(|&key| PolicyKey {
             policy: PolicyRef::for_reset(Namespace::Redis, THROTTLE_POLICY),
             key,
         });
-        Some(targets.collect())
+        Some((caller, targets.collect()))
     }
 
     /// Appends all replies but that of a `DEL`, given the `results` of [`Pipeline::checks`].
@@ -322,12 +338,13 @@ mod tests {
     use ratelimit_core::types::SlotTime;
 
     use super::*;
+    use crate::auth::Authenticator;
 
     /// Runs `CL.THROTTLE key ARGUMENTS` at a slot time, and returns the integers of the reply.
     fn throttle(state: &mut KeyState, at_ms: u64, arguments: &str) -> String {
         let mut input = format!("CL.THROTTLE key {arguments}\r\n").into_bytes();
         let mut parser = Parser::default();
-        let mut session = RespSession::new(1, None);
+        let mut session = RespSession::new(1, Authenticator::default());
         let mut pipeline = Pipeline::default();
         pipeline.fill(&mut input, &mut parser, &mut session, 1);
 

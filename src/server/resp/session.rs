@@ -5,7 +5,8 @@ use super::codec::{
     Arguments, RespVersion, write_array, write_bulk, write_empty_set, write_integer, write_map,
     write_null, write_simple,
 };
-use crate::secret::Secret;
+use crate::auth::{AccessError, Authenticator, Caller, Permission};
+use crate::secret::SecretHash;
 
 /// Failed authentication attempts after which the connection is closed.
 const MAX_AUTH_FAILURES: u32 = 8;
@@ -31,10 +32,18 @@ const CLIENT_SUBCOMMANDS: [&str; 5] = ["setinfo", "setname", "getname", "id", "t
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RespCommand {
+    RateLimit,
+    Throttle,
+    Delete,
+    Session(SessionCommand),
+}
+
+/// A command that does not need the limiter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SessionCommand {
     Auth,
     Client,
     Command,
-    Delete,
     Discard,
     Echo,
     Exec,
@@ -43,10 +52,8 @@ pub(super) enum RespCommand {
     Multi,
     Ping,
     Quit,
-    RateLimit,
     Reset,
     Select,
-    Throttle,
 }
 
 struct CommandSpec {
@@ -75,6 +82,15 @@ const fn spec(
     }
 }
 
+const fn session(
+    command: SessionCommand,
+    name: &'static str,
+    arity: i8,
+    summary: &'static str,
+) -> CommandSpec {
+    spec(RespCommand::Session(command), name, arity, 0, summary)
+}
+
 /// Searched linearly, so the most frequent commands come first.
 #[rustfmt::skip]
 const COMMANDS: [CommandSpec; 17] = [
@@ -84,19 +100,19 @@ const COMMANDS: [CommandSpec; 17] = [
         "CL.THROTTLE key max_burst count period [quantity]: checks a key against an inline limit"),
     spec(RespCommand::Delete, "del", -2, 1, "Resets keys of CL.THROTTLE"),
     spec(RespCommand::Delete, "unlink", -2, 1, "Resets keys of CL.THROTTLE"),
-    spec(RespCommand::Ping, "ping", -1, 0, "Returns PONG, or the given message"),
-    spec(RespCommand::Auth, "auth", -2, 0, "Authenticates the connection"),
-    spec(RespCommand::Hello, "hello", -1, 0, "Selects the protocol version"),
-    spec(RespCommand::Client, "client", -2, 0, "Gets or sets connection attributes"),
-    spec(RespCommand::Command, "command", -1, 0, "Describes the supported commands"),
-    spec(RespCommand::Echo, "echo", 2, 0, "Returns the given message"),
-    spec(RespCommand::Info, "info", -1, 0, "Returns information about the server"),
-    spec(RespCommand::Select, "select", 2, 0, "Selects a database; only 0 exists"),
-    spec(RespCommand::Multi, "multi", 1, 0, "Starts a transaction, in which every command fails"),
-    spec(RespCommand::Exec, "exec", 1, 0, "Ends a transaction with an error"),
-    spec(RespCommand::Discard, "discard", 1, 0, "Discards a transaction"),
-    spec(RespCommand::Reset, "reset", 1, 0, "Resets the connection"),
-    spec(RespCommand::Quit, "quit", -1, 0, "Closes the connection"),
+    session(SessionCommand::Ping, "ping", -1, "Returns PONG, or the given message"),
+    session(SessionCommand::Auth, "auth", -2, "Authenticates the connection"),
+    session(SessionCommand::Hello, "hello", -1, "Selects the protocol version"),
+    session(SessionCommand::Client, "client", -2, "Gets or sets connection attributes"),
+    session(SessionCommand::Command, "command", -1, "Describes the supported commands"),
+    session(SessionCommand::Echo, "echo", 2, "Returns the given message"),
+    session(SessionCommand::Info, "info", -1, "Returns information about the server"),
+    session(SessionCommand::Select, "select", 2, "Selects a database; only 0 exists"),
+    session(SessionCommand::Multi, "multi", 1, "Starts a transaction, in which every command fails"),
+    session(SessionCommand::Exec, "exec", 1, "Ends a transaction with an error"),
+    session(SessionCommand::Discard, "discard", 1, "Discards a transaction"),
+    session(SessionCommand::Reset, "reset", 1, "Resets the connection"),
+    session(SessionCommand::Quit, "quit", -1, "Closes the connection"),
 ];
 
 impl RespCommand {
@@ -158,11 +174,8 @@ pub(super) enum RespError {
     NoAuth,
     #[error("WRONGPASS invalid username-password pair or user is disabled.")]
     WrongPassword,
-    #[error(
-        "ERR AUTH <password> called without any password configured for the default user. Are you \
-         sure your configuration is correct?"
-    )]
-    NoPasswordConfigured,
+    #[error("NOPERM {0}")]
+    NoPermission(#[from] AccessError),
     #[error("NOPROTO unsupported protocol version; use 2 or 3")]
     UnsupportedVersion,
     #[error("ERR transactions are not supported, and nothing was counted; pipeline without MULTI")]
@@ -182,26 +195,44 @@ pub(super) struct RespSession {
     /// Set between `MULTI` and `EXEC`. Clients look only at the reply to `EXEC`, so nothing in
     /// between may count.
     in_transaction: bool,
-    password: Option<Secret>,
-    authenticated: bool,
+    auth: Authenticator,
+    /// From the last successful `AUTH`.
+    token: Option<SecretHash>,
+    /// `None` until the client has sent a token that is needed, and once that is revoked.
+    caller: Option<Caller>,
     auth_failures: u32,
 }
 
 impl RespSession {
-    pub(super) const fn new(client_id: u64, password: Option<Secret>) -> Self {
+    pub(super) fn new(client_id: u64, auth: Authenticator) -> Self {
         Self {
             client_id,
             client_name: Vec::new(),
             version: RespVersion::Resp2,
             in_transaction: false,
-            password,
-            authenticated: false,
+            token: None,
+            caller: auth.authenticate_redis(None),
+            auth,
             auth_failures: 0,
         }
     }
 
     pub(super) const fn is_authenticated(&self) -> bool {
-        self.password.is_none() || self.authenticated
+        self.caller.is_some()
+    }
+
+    /// Looks the connection's token up again, because a reload may have changed or revoked it.
+    pub(super) fn refresh_caller(&mut self) {
+        self.caller = self.auth.authenticate_redis(self.token.as_ref());
+    }
+
+    /// Returns the caller, if it may check the keys of `policy`.
+    pub(super) fn authorize(&self, policy: &str) -> Result<&Caller, RespError> {
+        let Some(caller) = &self.caller else {
+            return Err(RespError::NoAuth);
+        };
+        caller.authorize(Permission::Check(policy))?;
+        Ok(caller)
     }
 
     pub(super) const fn is_locked_out(&self) -> bool {
@@ -209,32 +240,34 @@ impl RespSession {
     }
 
     /// Fails if `command` may not run in the connection's current state.
-    pub(super) const fn authorize(&self, command: RespCommand) -> Result<(), RespError> {
-        use RespCommand::{Auth, Discard, Exec, Hello, Quit, Reset};
-        if !self.is_authenticated() && !matches!(command, Auth | Hello | Quit | Reset) {
+    pub(super) const fn check_state(&self, command: RespCommand) -> Result<(), RespError> {
+        use RespCommand::Session;
+        use SessionCommand::{Auth, Discard, Exec, Hello, Quit, Reset};
+        if !self.is_authenticated() && !matches!(command, Session(Auth | Hello | Quit | Reset)) {
             Err(RespError::NoAuth)
-        } else if self.in_transaction && !matches!(command, Discard | Exec | Quit | Reset) {
+        } else if self.in_transaction && !matches!(command, Session(Discard | Exec | Quit | Reset))
+        {
             Err(RespError::InTransaction)
         } else {
             Ok(())
         }
     }
 
-    /// Executes a command that does not need the limiter, and appends its reply unless it fails.
+    /// Executes `command`, and appends its reply unless it fails.
     pub(super) fn execute(
         &mut self,
-        command: RespCommand,
+        command: SessionCommand,
         arguments: &Arguments<'_, '_>,
         out: &mut Vec<u8>,
     ) -> Result<(), RespError> {
         match command {
-            RespCommand::Ping => match arguments.len() {
+            SessionCommand::Ping => match arguments.len() {
                 1 => write_simple(out, "PONG"),
                 2 => write_bulk(out, arguments.get(1)),
                 _ => return Err(RespError::Arity("ping")),
             },
-            RespCommand::Echo => write_bulk(out, arguments.get(1)),
-            RespCommand::Auth => {
+            SessionCommand::Echo => write_bulk(out, arguments.get(1)),
+            SessionCommand::Auth => {
                 match arguments.len() {
                     2 => self.authenticate(None, arguments.get(1))?,
                     3 => self.authenticate(Some(arguments.get(1)), arguments.get(2))?,
@@ -242,45 +275,40 @@ impl RespSession {
                 }
                 write_simple(out, "OK");
             }
-            RespCommand::Hello => self.hello(arguments, out)?,
-            RespCommand::Client => self.client(arguments, out)?,
-            RespCommand::Command => describe_commands(arguments, self.version, out)?,
-            RespCommand::Info => write_bulk(out, INFO),
-            RespCommand::Select if arguments.is(1, "0") => write_simple(out, "OK"),
-            RespCommand::Select => return Err(RespError::UnknownDatabase),
-            RespCommand::Multi | RespCommand::Discard => {
-                self.in_transaction = command == RespCommand::Multi;
+            SessionCommand::Hello => self.hello(arguments, out)?,
+            SessionCommand::Client => self.client(arguments, out)?,
+            SessionCommand::Command => describe_commands(arguments, self.version, out)?,
+            SessionCommand::Info => write_bulk(out, INFO),
+            SessionCommand::Select if arguments.is(1, "0") => write_simple(out, "OK"),
+            SessionCommand::Select => return Err(RespError::UnknownDatabase),
+            SessionCommand::Multi | SessionCommand::Discard => {
+                self.in_transaction = command == SessionCommand::Multi;
                 write_simple(out, "OK");
             }
-            RespCommand::Exec => {
+            SessionCommand::Exec => {
                 self.in_transaction = false;
                 return Err(RespError::TransactionAborted);
             }
-            RespCommand::Reset => {
+            SessionCommand::Reset => {
                 *self = Self {
                     auth_failures: self.auth_failures,
-                    ..Self::new(self.client_id, self.password.take())
+                    ..Self::new(self.client_id, self.auth.clone())
                 };
                 write_simple(out, "RESET");
             }
-            RespCommand::Quit => write_simple(out, "OK"),
-            RespCommand::RateLimit | RespCommand::Throttle | RespCommand::Delete => {
-                unreachable!("the pipeline queues the commands that need the limiter")
-            }
+            SessionCommand::Quit => write_simple(out, "OK"),
         }
         Ok(())
     }
 
-    /// The only user is `default`. As in Redis, it accepts any password if none is configured, but
-    /// `AUTH` without a user name then fails.
+    /// The only user is `default`, and its password is a token. As over HTTP, a node that requires
+    /// no token ignores an unknown one, so that clients can send theirs before the node has it.
     fn authenticate(&mut self, user: Option<&[u8]>, password: &[u8]) -> Result<(), RespError> {
-        let password_matches = match &self.password {
-            Some(secret) => secret.matches(password),
-            None if user.is_none() => return Err(RespError::NoPasswordConfigured),
-            None => true,
-        };
-        if password_matches && user.is_none_or(|user| user == b"default") {
-            self.authenticated = true;
+        let token = SecretHash::of(password);
+        let caller = self.auth.authenticate_redis(Some(&token));
+        if caller.is_some() && user.is_none_or(|user| user == b"default") {
+            self.token = Some(token);
+            self.caller = caller;
             return Ok(());
         }
         self.auth_failures += 1;

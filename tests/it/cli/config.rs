@@ -88,15 +88,13 @@ listen = \"127.0.0.1:7480\"
 token_file = \"no-token\"
 tls_cert = \"no-tls\"
 tls_key = \"no-tls-key\"
-[resp]
-password_file = \"no-password\"
 ";
     fs::write(&file, written).unwrap();
     let file = file.to_str().unwrap();
     let refused = ctl(&["config", "validate", file]);
     let printed = text(&refused.stdout);
     assert_eq!(refused.status.code(), Some(1), "{printed}");
-    for name in ["no-limits", "no-certs", "no-token", "no-tls", "no-password"] {
+    for name in ["no-limits", "no-certs", "no-token", "no-tls"] {
         let path = dir.path().join(name).display().to_string();
         assert!(printed.contains(&path), "{name} in {printed}");
     }

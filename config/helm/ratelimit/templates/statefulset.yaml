@@ -86,7 +86,9 @@ spec:
             - {name: RATELIMITD_HTTP_TOKEN_NAME, value: {{ .Values.adminToken.name | quote }}}
             {{- if .Values.redis.enabled }}
             - {name: RATELIMITD_RESP_LISTEN, value: "0.0.0.0:7479"}
-            - {name: RATELIMITD_RESP_PASSWORD_FILE, value: /etc/ratelimit/secrets/redis-password}
+            {{- if not (or .Values.clientToken.enabled (contains "tokens" (toString .Values.config))) }}
+            {{- fail "redis.enabled needs a client token; set clientToken.enabled, or add one to config" }}
+            {{- end }}
             {{- end }}
             # For `kubectl exec POD -- ratelimitctl`. Port forwarding does not support QUIC.
             - {name: RATELIMIT_ENDPOINT, value: "$(RATELIMITD_CLUSTER_ADVERTISE)"}
@@ -151,11 +153,6 @@ spec:
               - secret:
                   name: {{ include "ratelimit.clientTokenSecret" . }}
                   items: [{key: token, path: client-token}]
-              {{- end }}
-              {{- if .Values.redis.enabled }}
-              - secret:
-                  name: {{ required "redis.existingSecret is required if redis.enabled is true" .Values.redis.existingSecret }}
-                  items: [{key: password, path: redis-password}]
               {{- end }}
         {{- include "ratelimit.certVolumes" $roles | nindent 8 }}
         {{- with .Values.extraVolumes }}

@@ -46,19 +46,26 @@ const ANY_PORT: &str = "127.0.0.1:0";
 struct TestNode {
     server: testing::Server,
     address: SocketAddr,
+    config: HttpConfig,
 }
 
 impl TestNode {
     fn start(configure: impl FnOnce(&mut HttpConfig)) -> Self {
         let set = PolicyFile::parse("limits.toml", POLICIES).unwrap().value;
+        let mut config = HttpConfig::default();
         let server = testing::Server::start_with(&set, |options| {
             options.http.listen = ANY_PORT.parse().ok();
             options.http.timeout = Duration::from_secs(30);
             configure(&mut options.http);
+            config = options.http.clone();
         });
         let server = server.unwrap();
         let address = server.node().http_address().unwrap();
-        Self { server, address }
+        Self {
+            server,
+            address,
+            config,
+        }
     }
 
     /// Starts a node with a client and an admin token for `search-*`, each in a file that is named
@@ -277,14 +284,14 @@ async fn a_reload_replaces_all_tokens_or_none() {
     write(SEARCH, UNKNOWN);
     for unusable in ["short", UNKNOWN] {
         write(SEARCH_ADMIN, unusable);
-        node.server.node().reload_tokens().unwrap_err();
+        node.server.node().reload_tokens(&node.config).unwrap_err();
         assert_eq!(
             [accepts(SEARCH).await, accepts(UNKNOWN).await],
             [true, false]
         );
     }
     write(SEARCH_ADMIN, SEARCH_ADMIN);
-    assert!(node.server.node().reload_tokens().unwrap());
+    assert!(node.server.node().reload_tokens(&node.config).unwrap());
     assert_eq!(
         [accepts(SEARCH).await, accepts(UNKNOWN).await],
         [false, true]

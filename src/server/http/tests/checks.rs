@@ -211,7 +211,7 @@ async fn admin_endpoints_require_the_token() {
     );
 
     let open = HttpSettings {
-        tokens: Vec::new(),
+        auth: Authenticator::default(),
         ..settings()
     };
     let server = TestServer::with(&open, HttpLimits::default()).await;
@@ -377,7 +377,7 @@ async fn token_must_cover_every_policy_of_a_request() {
         ..AccessToken::admin("client", BearerToken::parse("client-0123456789").unwrap())
     };
     let mut settings = settings();
-    settings.tokens.push(client);
+    settings.auth = admin_token_and([client]);
     let server = TestServer::with(&settings, HttpLimits::default()).await;
     let send = async |start: &str, authorization: &str, body: &Value| {
         let head = format!("{JSON}\r\n{authorization}");

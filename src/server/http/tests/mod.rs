@@ -41,12 +41,20 @@ use super::request::HttpLimits;
 use super::{HttpFrontend, HttpSettings, MetricsSource, NodeMetrics};
 use crate::tests::fake_backend::FakeBackend;
 use crate::tests::serve_on_loopback;
-use crate::{AccessToken, Server, ServerLimits, testing};
+use crate::{AccessToken, Authenticator, Server, ServerLimits, testing};
 
 const TOKEN: &str = "0123456789abcdef";
 const ADMIN: &str = "Authorization: Bearer 0123456789abcdef";
 const JSON: &str = "Content-Type: application/json";
 const LONG: Duration = Duration::from_secs(3600);
+
+/// Knows [`TOKEN`] as an admin token, and `others`.
+fn admin_token_and(others: impl IntoIterator<Item = AccessToken>) -> Authenticator {
+    let admin = AccessToken::admin("test", BearerToken::parse(TOKEN).unwrap());
+    let mut tokens = vec![admin];
+    tokens.extend(others);
+    Authenticator::new(&tokens)
+}
 
 fn settings() -> HttpSettings {
     let authority = CertificateAuthority::create("test").unwrap();
@@ -56,10 +64,7 @@ fn settings() -> HttpSettings {
         deny_status: 429,
         key_from: Vec::new(),
         trusted_proxies: 0,
-        tokens: vec![AccessToken::admin(
-            "test",
-            BearerToken::parse(TOKEN).unwrap(),
-        )],
+        auth: admin_token_and([]),
         timeout: Duration::from_secs(30),
         max_connection_age: None,
         tls: None,

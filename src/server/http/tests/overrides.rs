@@ -241,8 +241,10 @@ async fn only_an_admin_of_the_policy_may_use_these_endpoints() {
         ..AccessToken::admin(secret, BearerToken::parse(&secret.repeat(16)).unwrap())
     };
     let mut settings = settings();
-    settings.tokens.push(token("c", TokenRole::Client, "free"));
-    settings.tokens.push(token("a", TokenRole::Admin, "other"));
+    settings.auth = admin_token_and([
+        token("c", TokenRole::Client, "free"),
+        token("a", TokenRole::Admin, "other"),
+    ]);
     let server = TestServer::with(&settings, HttpLimits::default()).await;
     for start in [
         "GET /v1/overrides",

@@ -169,12 +169,12 @@ fn batch_of(requests: &[String]) -> String {
 async fn posts_stay_on_the_fast_path_and_get_the_same_response_as_from_hyper() {
     let mut settings = settings();
     settings.key_from = vec![KeyFrom::Header("x-api-key".into())];
-    settings.tokens.push(AccessToken {
+    settings.auth = admin_token_and([AccessToken {
         name: "client".to_owned(),
         secret: BearerToken::parse("client-0123456789").unwrap(),
         role: TokenRole::Client,
         policies: Some(vec!["free".to_owned()]),
-    });
+    }]);
     let server = TestServer::with(&settings, patient_limits()).await;
     let mut fast = server.connect().await;
 

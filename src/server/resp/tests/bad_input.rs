@@ -39,7 +39,7 @@ async fn checks_before_a_protocol_error_are_still_decided() {
 }
 
 #[tokio::test]
-async fn incomplete_command_and_missing_password_time_out() {
+async fn incomplete_command_and_missing_token_time_out() {
     let limits = ServerLimits {
         slow_frame_timeout: Duration::from_millis(20),
         hello_timeout: Duration::from_millis(20),
@@ -58,10 +58,10 @@ async fn incomplete_command_and_missing_password_time_out() {
         "an idle connection stays open"
     );
 
-    let protected = TestServer::start(limits, Some("p")).await;
+    let protected = TestServer::start(limits, Some("open-sesame-0123")).await;
     let mut anonymous = protected.connect().await;
     let mut authenticated = protected.connect().await;
-    assert_eq!(exchange(&mut authenticated, b"AUTH p\r\n").await, "+OK\r\n");
+    assert_eq!(exchange(&mut authenticated, b"AUTH open-sesame-0123\r\n").await, "+OK\r\n");
     assert_eq!(anonymous.read(&mut [0; 1]).await.unwrap(), 0);
     assert_eq!(exchange(&mut authenticated, b"PING\r\n").await, "+PONG\r\n");
 }

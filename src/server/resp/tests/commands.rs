@@ -28,9 +28,7 @@ const EXCHANGES: &[(&str, &str)] = &[
     ("INFO REPLICATION",
         "$86\r\n# Server\r\nserver_name:ratelimitd\r\nserver_version:0.1.0\r\n\r\n\
          # Replication\r\nrole:master\r\n\r\n"),
-    ("AUTH x",
-        "-ERR AUTH <password> called without any password configured for the default user. \
-         Are you sure your configuration is correct?\r\n"),
+    ("AUTH x", "+OK\r\n"),
     ("AUTH default x\r\nPING", "+OK\r\n+PONG\r\n"),
     ("AUTH root x", "-WRONGPASS invalid username-password pair or user is disabled.\r\n"),
     ("HELLO 4", "-NOPROTO unsupported protocol version; use 2 or 3\r\n"),
@@ -230,8 +228,8 @@ async fn replies_wait_for_durability_and_keep_their_order() {
 }
 
 #[tokio::test]
-async fn commands_require_the_password() {
-    let server = TestServer::start(ServerLimits::default(), Some("open sesame")).await;
+async fn commands_require_a_token() {
+    let server = TestServer::start(ServerLimits::default(), Some("open-sesame-0123")).await;
     let no_auth = "-NOAUTH Authentication required.\r\n";
     let wrong = "-WRONGPASS invalid username-password pair or user is disabled.\r\n";
     for (input, expected) in [
@@ -239,18 +237,21 @@ async fn commands_require_the_password() {
         ("RATELIMIT free k", no_auth.to_owned()),
         ("HELLO 3", no_auth.to_owned()),
         ("AUTH open", format!("{wrong}{no_auth}")),
-        ("AUTH \"open sesame \"", format!("{wrong}{no_auth}")),
-        ("AUTH root \"open sesame\"", format!("{wrong}{no_auth}")),
+        ("AUTH \"open-sesame-0123 \"", format!("{wrong}{no_auth}")),
         (
-            "AUTH \"open sesame\"\r\nPING",
+            "AUTH root \"open-sesame-0123\"",
+            format!("{wrong}{no_auth}"),
+        ),
+        (
+            "AUTH \"open-sesame-0123\"\r\nPING",
             "+OK\r\n+PONG\r\n".to_owned(),
         ),
         (
-            "AUTH default \"open sesame\"\r\nPING",
+            "AUTH default \"open-sesame-0123\"\r\nPING",
             "+OK\r\n+PONG\r\n".to_owned(),
         ),
         (
-            "AUTH \"open sesame\"\r\nRESET",
+            "AUTH \"open-sesame-0123\"\r\nRESET",
             format!("+OK\r\n+RESET\r\n{no_auth}"),
         ),
     ] {

@@ -8,7 +8,7 @@ mod parser;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ratelimit_core::types::MonoTime;
+use ratelimit_core::types::{BearerToken, MonoTime, TokenRole};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
@@ -16,7 +16,7 @@ use tokio::task::JoinHandle;
 use super::RespFrontend;
 use crate::tests::fake_backend::FakeBackend;
 use crate::tests::serve_on_loopback;
-use crate::{Server, ServerLimits};
+use crate::{AccessToken, Authenticator, Server, ServerLimits};
 
 const LONG: Duration = Duration::from_secs(3600);
 
@@ -29,10 +29,15 @@ struct TestServer {
 }
 
 impl TestServer {
-    async fn start(limits: ServerLimits, password: Option<&str>) -> Self {
+    async fn start(limits: ServerLimits, token: Option<&str>) -> Self {
         let backend = Arc::new(FakeBackend::default());
         let server = Server::new(Arc::clone(&backend), limits, || MonoTime::from_ns(0));
-        let (address, running) = serve_on_loopback(&server, RespFrontend::new(password)).await;
+        let token = token.map(|secret| AccessToken {
+            role: TokenRole::Client,
+            ..AccessToken::admin("test", BearerToken::parse(secret).unwrap())
+        });
+        let frontend = RespFrontend::new(Authenticator::new(token.as_slice()), None);
+        let (address, running) = serve_on_loopback(&server, frontend).await;
         Self {
             backend,
             server,
