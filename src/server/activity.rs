@@ -14,7 +14,7 @@ use parking_lot::{Mutex, MutexGuard};
 use ratelimit_core::policy::MAX_POLICY_NAME_BYTES;
 use ratelimit_core::protocol::admin::{ActivitySample, CheckCounts, PolicyActivity};
 use ratelimit_core::protocol::client::{
-    CheckRequest, PolicyRef, RequestBody, ResponseBody, WireDecision, WireSource,
+    CheckRequest, PolicyRef, ResponseBody, WireDecision, WireSource,
 };
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::telemetry::{BUCKET_BOUNDS_US, Histogram, STRIPES, thread_stripe};
@@ -90,7 +90,7 @@ pub(crate) struct CheckPolicies(SmallVec<[(PolicyName, usize); 1]>);
 
 impl CheckPolicies {
     #[inline]
-    pub(crate) fn of(checks: &[CheckRequest<'_>]) -> Self {
+    pub(crate) fn of<'a>(checks: impl IntoIterator<Item = &'a CheckRequest<'a>>) -> Self {
         let mut policies = Self::default();
         for check in checks {
             let name = match check.target.policy {
@@ -105,11 +105,6 @@ impl CheckPolicies {
             }
         }
         policies
-    }
-
-    /// Reservations, leases and waiters are the only commands that count as a check.
-    pub(crate) fn of_command(command: &RequestBody<'_>) -> Self {
-        Self::of(command.claimed_check().map_or(&[], std::slice::from_ref))
     }
 
     pub(crate) fn is_empty(&self) -> bool {

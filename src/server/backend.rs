@@ -1,4 +1,4 @@
-//! The interface between the protocol frontends and the limiter.
+//! The interface between the dispatcher and the limiter.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -16,10 +16,10 @@ use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::hello::Welcome;
 use ratelimit_engine::{CheckMode, GrantTracker, PendingDecision};
 
-/// The limiter as the frontends see it: the local engine plus forwarding to other nodes.
+/// The limiter as the dispatcher sees it: the local engine plus forwarding to other nodes.
 ///
 /// No method may block, because all of them run on worker threads.
-pub(crate) trait Backend: Debug + Send + Sync + 'static {
+pub(crate) trait Backend: PolicyLookup + Debug + Send + Sync + 'static {
     /// Decides `checks` as one batch and appends one decision per check, in order.
     ///
     /// Returns the ascending indices of the checks that cannot be decided immediately, because
@@ -42,7 +42,7 @@ pub(crate) trait Backend: Debug + Send + Sync + 'static {
     /// Tells when the results of [`Backend::decide`] and [`Backend::command`] may be sent.
     fn grants(&self) -> &dyn GrantTracker;
 
-    /// Executes an admin request. The frontend has already authorized it.
+    /// Executes an admin request. The dispatcher has already authorized it.
     fn admin<'a>(
         &'a self,
         request: &'a AdminRequest<'_>,
@@ -52,6 +52,15 @@ pub(crate) trait Backend: Debug + Send + Sync + 'static {
     /// Builds the reply to a hello that negotiated protocol `version`.
     fn welcome(&self, version: u16) -> Welcome;
 
+    /// Updates the connection count in the node's status.
+    fn set_open_connections(&self, open: usize);
+
+    /// Counts a request or connection that was rejected because a limit was reached.
+    fn record_overload(&self);
+}
+
+/// What a frontend may look up in the active policies.
+pub(crate) trait PolicyLookup {
     /// Returns the limits that apply to `check`, or the error that deciding it would give whatever
     /// the counts are. Works for the keys of any node, and counts nothing.
     fn validate(&self, check: &CheckRequest<'_>) -> Result<Limits, WireError>;
@@ -65,10 +74,4 @@ pub(crate) trait Backend: Debug + Send + Sync + 'static {
     /// Returns how IPv6 addresses are grouped. The limiter groups every key that is an address;
     /// a frontend needs this only for the parts of a key that it composes.
     fn ipv6_prefix(&self) -> Ipv6Prefix;
-
-    /// Updates the connection count in the node's status.
-    fn set_open_connections(&self, open: usize);
-
-    /// Counts a request or connection that was rejected because a limit was reached.
-    fn record_overload(&self);
 }

@@ -14,9 +14,9 @@
 //! | [`resp`] | the Redis protocol |
 //!
 //! A frontend only decodes requests and encodes responses; it never decides, counts or caches. All
-//! frontends share one [`Dispatcher`], which applies [`admission`] control and calls the
-//! [`Backend`] with one batch of checks at a time. A grant is never sent before its commit is as
-//! durable as its policy requires.
+//! frontends ask [`auth`] what their caller may do, and share one [`Dispatcher`], which applies
+//! [`admission`] control and calls the [`Backend`] with one batch of checks at a time. A grant is
+//! never sent before its commit is as durable as its policy requires.
 //!
 //! Every queue and buffer is bounded by [`ServerLimits`], and [`per_host`] keeps a single host from
 //! using up a limit. Invalid input ends the offending stream or connection and affects no other.

@@ -1,51 +1,53 @@
 //! The [`Dispatcher`], through which every frontend reaches the backend.
+//!
+//! Every request takes the same steps:
+//!
+//! 1. It is [authorized](crate::auth) and [admitted](crate::admission).
+//! 2. It is started: checks as a [`CheckBatch`], and anything else by [`start_command`].
+//! 3. Its result is held back until it is durable, and its outcome and latency are recorded.
+//!
+//! HTTP, gRPC and Redis call [`Dispatcher::decide`] and [`Dispatcher::command`], which wait for the
+//! result. A QUIC stream must go on reading, so it starts requests and collects their results later.
+
+mod checks;
+mod command;
 
 use std::future::poll_fn;
+use std::iter;
 use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use futures_util::future::{Either, select};
-use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use ratelimit_cluster::audit::{Actor, key_change};
-use ratelimit_cluster::proxy::{
-    BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop, with_margin,
-};
+use ratelimit_cluster::audit::Actor;
+use ratelimit_cluster::proxy::{CommandResponse, Hop, with_margin};
 use ratelimit_core::api;
 use ratelimit_core::api::{
     AtomicOutcome, BoxFuture, DenialHints, KeyBackend, ReservationHandle, TokenKey,
 };
+use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse};
 use ratelimit_core::protocol::batch::CheckKind;
-use ratelimit_core::protocol::client::{
-    CallerId, CheckRequest, PolicyKey, RequestBody, ResponseBody, WaitRequest, WireUsage,
-};
+use ratelimit_core::protocol::call::AdminCall;
+use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody};
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_core::protocol::hello::VERSIONS;
+use ratelimit_core::protocol::hello::{VERSIONS, Welcome};
 use ratelimit_core::telemetry::{HistogramSnapshot, StripedHistogram};
-use ratelimit_core::types::{MonoTime, Role, max_queue_wait};
-use ratelimit_engine::{
-    CheckMode, CheckResult, CommitBarrier, PendingDecision, release_command_response,
-};
-use smallvec::SmallVec;
+use ratelimit_core::types::{MonoTime, max_queue_wait};
+use ratelimit_engine::{CheckMode, CheckResult, CommitBarrier};
 use tokio::sync::watch;
 use tokio::task::yield_now;
 
+pub(crate) use self::checks::{CheckBatch, CheckTerms, LateTask, MAX_COUPLING};
+pub(crate) use self::command::start_command;
 use super::activity::{ActivityRecorder, CheckOutcome, CheckPolicies};
 use super::admission::{Admission, OVERLOADED, ServerLimits};
-use super::backend::Backend;
-use super::per_host::{ConnectionPermit, caller_of};
+use super::auth::{AccessError, Caller, Permission};
+use super::backend::{Backend, PolicyLookup};
+use super::per_host::ConnectionPermit;
 
-/// Selects a latency histogram.
-///
-/// QUIC records one sample per request, from the arrival of its frame until its response is ready;
-/// long polls and waiters are excluded. The others record one sample per call of
-/// [`Dispatcher::decide`].
-///
-/// Rejected requests are never recorded, because their low latency would hide an overload.
+/// The frontend that a request has arrived at.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Frontend {
     Quic,
@@ -60,16 +62,26 @@ const ADMISSION_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const FRONTEND_COUNT: usize = Frontend::Resp as usize + 1;
 
 /// Applies admission control, calls the backend and records latencies. Cheap to clone.
-///
-/// HTTP, gRPC and RESP call [`decide`](Self::decide) and [`command`](Self::command), which resolve
-/// when the result may be sent. A QUIC stream keeps reading while responses are pending, so it
-/// calls [`decide_local`](Self::decide_local) and does its own waiting.
 #[derive(Debug, Clone)]
 pub(crate) struct Dispatcher {
     inner: Arc<DispatcherInner>,
     frontend: Frontend,
-    /// Whose bound a waiter counts towards.
-    caller: CallerId,
+    /// Set by [`for_caller`](Self::for_caller).
+    origin: Option<Arc<Origin>>,
+}
+
+/// Where requests come from.
+#[derive(Debug)]
+struct Origin {
+    caller: Caller,
+    address: IpAddr,
+    hop: Hop,
+}
+
+impl Origin {
+    fn actor(&self) -> Actor {
+        self.caller.actor(self.address)
+    }
 }
 
 #[derive(Debug)]
@@ -108,7 +120,7 @@ impl Dispatcher {
         Self {
             inner,
             frontend: Frontend::Quic,
-            caller: CallerId::default(),
+            origin: None,
         }
     }
 
@@ -120,16 +132,38 @@ impl Dispatcher {
         }
     }
 
-    /// Returns a clone whose waiters count towards the bound of the host with this `address`.
-    pub(crate) fn for_caller(&self, address: IpAddr) -> Self {
+    /// Returns a clone that acts for `caller`, which is connected from `address`. Waiters need one
+    /// for their bound, and changes for the audit log.
+    pub(crate) fn for_caller(&self, caller: Caller, address: IpAddr, hop: Hop) -> Self {
         Self {
-            caller: caller_of(address),
+            origin: Some(Arc::new(Origin {
+                caller,
+                address,
+                hop,
+            })),
             ..self.clone()
         }
     }
 
-    pub(crate) fn backend(&self) -> &dyn Backend {
+    /// Fails if the frontend has not said who is calling.
+    fn origin(&self) -> Result<&Origin, WireError> {
+        self.origin
+            .as_deref()
+            .ok_or_else(|| AccessError::NotAdmin.into())
+    }
+
+    pub(crate) fn hop(&self) -> Hop {
+        self.origin
+            .as_ref()
+            .map_or(Hop::Client, |origin| origin.hop)
+    }
+
+    fn backend(&self) -> &dyn Backend {
         &*self.inner.backend
+    }
+
+    pub(crate) fn policies(&self) -> &dyn PolicyLookup {
+        self.backend()
     }
 
     pub(crate) fn admission(&self) -> &Admission {
@@ -172,28 +206,46 @@ impl Dispatcher {
         };
         let call = self.activity().start_call(policies);
 
-        let admitted = self.wait_for_room(Admission::has_capacity, checks.len(), timeout);
-        let Some(timeout) = admitted.await else {
-            return vec![Err(self.reject_overloaded()); checks.len()];
+        let load = checks.len();
+        let timeout = match self.admit(Admission::has_capacity, load, timeout).await {
+            Ok(timeout) => timeout,
+            Err(error) => return vec![Err(error); checks.len()],
         };
         let started = self.now();
-        let results = self.decide_admitted(checks, mode, timeout).await;
+        let batch = CheckBatch::start(self, checks, mode, |_| CheckTerms { timeout, load });
+        let results = batch.finish(self, timeout).await;
         let latency = self.record_latency(1, started);
         call.finish(results.iter().map(CheckOutcome::of), latency);
         results
     }
 
-    /// Waits briefly until `admits` accepts `checks`, and returns what is left of `timeout`.
-    /// Returns `None` if the request must be rejected as overloaded.
+    /// Admits `checks` once `admits` accepts them, and returns what is left of `timeout`.
+    ///
+    /// On a full node a request waits briefly, except over QUIC, whose clients and peers wait and
+    /// retry by themselves.
+    async fn admit(
+        &self,
+        admits: fn(&Admission, usize) -> bool,
+        checks: usize,
+        timeout: Duration,
+    ) -> Result<Duration, WireError> {
+        if admits(self.admission(), checks) {
+            return Ok(timeout);
+        }
+        if self.frontend == Frontend::Quic {
+            return Err(self.reject_overloaded());
+        }
+        // Boxed, so that this rare path does not enlarge the future of every check.
+        let time_left = Box::pin(self.wait_for_room(admits, checks, timeout)).await;
+        time_left.ok_or_else(|| self.reject_overloaded())
+    }
+
     async fn wait_for_room(
         &self,
         admits: fn(&Admission, usize) -> bool,
         checks: usize,
         timeout: Duration,
     ) -> Option<Duration> {
-        if admits(self.admission(), checks) {
-            return Some(timeout);
-        }
         let _permit = self.admission().admit_waiting(checks)?;
         let deadline = self.now().plus(timeout);
         let room = async {
@@ -201,8 +253,7 @@ impl Dispatcher {
                 tokio::time::sleep(ADMISSION_POLL_INTERVAL).await;
             }
         };
-        // Boxed, so that this rare path does not enlarge the future of every check.
-        Box::pin(tokio::time::timeout(max_queue_wait(timeout), room))
+        tokio::time::timeout(max_queue_wait(timeout), room)
             .await
             .ok()?;
         Some(self.time_until(deadline))
@@ -218,190 +269,48 @@ impl Dispatcher {
         self.decide(&[check], mode, timeout).await.swap_remove(0)
     }
 
-    async fn decide_admitted(
-        &self,
-        checks: &[CheckRequest<'_>],
-        mode: CheckMode,
-        timeout: Duration,
-    ) -> Vec<CheckResult> {
-        let mut decisions = Vec::with_capacity(checks.len());
-        let deferred = self.decide_or_defer(checks, mode, &mut decisions);
-        let barriers: SmallVec<[_; 4]> = decisions
-            .iter()
-            .filter_map(|decision| decision.barrier)
-            .collect();
-        let local_checks = checks.len() - deferred.len();
-        let durable = self.wait_durable(&barriers, local_checks, timeout);
-
-        if deferred.is_empty() {
-            durable.await;
-        } else {
-            let forwarded = async {
-                let admitted = self.wait_for_room(Admission::can_defer, deferred.len(), timeout);
-                let Some(timeout) = admitted.await else {
-                    return self.reject_deferred(&deferred, &mut decisions);
-                };
-                let deferred_checks: Vec<_> = deferred
-                    .iter()
-                    .map(|&index| DeferredCheck {
-                        request: &checks[index],
-                        mode,
-                        timeout,
-                        load: checks.len(),
-                    })
-                    .collect();
-                let tasks = self.backend().defer(&deferred_checks, Hop::Client);
-                self.run_deferred(tasks, &deferred, &mut decisions).await;
-            };
-            // The local commit and the requests to other nodes overlap.
-            tokio::join!(durable, forwarded);
-        }
-
-        decisions
-            .into_iter()
-            .map(|decision| decision.release(self.backend().grants()))
-            .collect()
-    }
-
-    /// Runs `tasks` to completion and stores their results in `decisions`, at the `deferred`
-    /// indices.
-    async fn run_deferred(
-        &self,
-        tasks: Vec<BoxedTask<DeferredResults>>,
-        deferred: &[usize],
-        decisions: &mut [PendingDecision],
-    ) {
-        let mut permit = self.admission().track_deferred(deferred.len());
-        let _buffered = self.admission().track_buffered(decisions.len());
-        let mut tasks: FuturesUnordered<_> = tasks.into_iter().collect();
-        while let Some(done) = tasks.next().await {
-            tasks.extend(done.remaining);
-            permit.release(done.results.len());
-            for (position, result) in done.results {
-                decisions[deferred[position]].decision = result;
+    /// Executes a request other than a check or a peek, and resolves once its effect is durable.
+    ///
+    /// What belongs in the audit log is refused unless the [caller](Self::for_caller) is known.
+    pub(crate) async fn command(&self, body: &RequestBody<'_>, timeout: Duration) -> ResponseBody {
+        let admitted = match body {
+            // The wait queues have their own bounds.
+            RequestBody::Wait(_) => Ok(timeout),
+            _ => self.admit(Admission::has_capacity, 1, timeout).await,
+        };
+        match admitted {
+            Ok(timeout) => start_command(self, body, self.now(), timeout).await,
+            Err(error) => {
+                self.record_rejection(&self.policies_to_count(body.claimed_check()), &error);
+                ResponseBody::Failed(error)
             }
         }
     }
 
-    /// Calls [`Backend::decide`] with an empty `decisions` and returns the indices of the deferred
-    /// checks.
-    ///
-    /// Deferred checks are preset to `Unavailable`, so that nothing is granted unless they are
-    /// resolved.
-    fn decide_or_defer(
-        &self,
-        checks: &[CheckRequest<'_>],
-        mode: CheckMode,
-        decisions: &mut Vec<PendingDecision>,
-    ) -> Vec<usize> {
-        let deferred = self.backend().decide(checks, mode, decisions);
-        assert_eq!(decisions.len(), checks.len(), "one decision per check");
-        for &index in &deferred {
-            decisions[index] = PendingDecision::PLACEHOLDER;
-        }
-        deferred
-    }
-
-    /// Like [`decide_or_defer`](Self::decide_or_defer), but if the node cannot defer any more, the
-    /// checks fail with `Overloaded` at once. QUIC clients and peers wait and retry by themselves.
-    pub(crate) fn decide_local(
-        &self,
-        checks: &[CheckRequest<'_>],
-        mode: CheckMode,
-        decisions: &mut Vec<PendingDecision>,
-    ) -> Vec<usize> {
-        let deferred = self.decide_or_defer(checks, mode, decisions);
-        if deferred.is_empty() || self.admission().can_defer(deferred.len()) {
-            return deferred;
-        }
-        self.reject_deferred(&deferred, decisions);
-        Vec::new()
-    }
-
-    /// Fails the `deferred` checks with `Overloaded`.
-    fn reject_deferred(&self, deferred: &[usize], decisions: &mut [PendingDecision]) {
-        let overloaded = PendingDecision::failed(self.reject_overloaded());
-        for &index in deferred {
-            decisions[index] = overloaded.clone();
+    /// Executes an admin request for the [caller](Self::for_caller). It bypasses admission control,
+    /// so that an overloaded node can still be operated.
+    pub(crate) async fn admin(&self, request: &AdminRequest<'_>) -> AdminResponse {
+        let actor = self.origin().and_then(|origin| {
+            origin.caller.authorize(Permission::AdministerAll)?;
+            Ok(origin.actor())
+        });
+        match actor {
+            Ok(actor) => self.backend().admin(request, &actor).await,
+            Err(error) => AdminResponse::Failed(error),
         }
     }
 
-    /// Executes a request other than a check or a peek, and resolves once its effect is durable.
-    ///
-    /// Refuses what belongs in the audit log, which must go through [`change`](Self::change).
-    pub(crate) async fn command(&self, body: &RequestBody<'_>, timeout: Duration) -> ResponseBody {
-        if key_change::is_audited(body) {
-            return ResponseBody::Failed(role_refused(Role::Admin));
-        }
-        if let RequestBody::Wait(waiter) = body {
-            return self
-                .start_waiter(waiter.clone(), timeout, Hop::Client)
-                .await;
-        }
-        let call = self.activity().start_call(CheckPolicies::of_command(body));
-        let Some(timeout) = self
-            .wait_for_room(Admission::has_capacity, 1, timeout)
-            .await
-        else {
-            return ResponseBody::Failed(self.reject_overloaded());
-        };
-
-        let started = self.now();
-        let pending = self.backend().command(body, timeout, Hop::Client);
-        let response = self.finish_command(pending, timeout).await;
-        // A rejection has no latency to record.
-        if !matches!(response, ResponseBody::Failed(WireError::Overloaded { .. })) {
-            let outcome = CheckOutcome::of_reservation(&response);
-            call.finish([outcome], self.now().since(started));
-        }
-        response
+    /// Asks this node about itself, as a probe does. Returns `None` if the call fails.
+    pub(crate) async fn query_node<T>(&self, call: AdminCall<'_, T>) -> Option<T> {
+        let response = self.backend().admin(call.request(), &Actor::THIS_NODE);
+        call.result(response.await).ok()
     }
 
-    /// Returns the task that answers `waiter`, within its wait plus `timeout`. Dropping the task
-    /// takes the waiter out of its queue.
-    ///
-    /// Waiters have their own bounds, so they bypass admission control. No latency is recorded, and
-    /// no outcome if the caller gives up: neither says anything about the node's health.
-    pub(crate) fn start_waiter(
-        &self,
-        mut waiter: WaitRequest<'_>,
-        timeout: Duration,
-        hop: Hop,
-    ) -> BoxedTask<ResponseBody> {
-        // The node that the client is connected to names the caller and counts the outcome.
-        let mut policies = CheckPolicies::default();
-        if hop == Hop::Client {
-            waiter.caller = self.caller;
-            policies = CheckPolicies::of(std::slice::from_ref(&waiter.check));
-        }
-        let pending = self
-            .backend()
-            .command(&RequestBody::Wait(waiter), timeout, hop);
-
-        let dispatcher = self.clone();
-        Box::pin(async move {
-            let response = match pending {
-                CommandResponse::Ready(body, barrier) => {
-                    dispatcher.release_command(body, barrier, timeout).await
-                }
-                CommandResponse::Deferred(task) | CommandResponse::LongPoll(task) => {
-                    dispatcher.unless_dismissed(task).await
-                }
-            };
-            let outcome = CheckOutcome::of_waiter(&response);
-            dispatcher.activity().stripe().record(&policies, [outcome]);
-            response
-        })
-    }
-
-    async fn unless_dismissed(&self, waiter: BoxedTask<ResponseBody>) -> ResponseBody {
-        let mut dismissed = self.inner.waiters_dismissed.subscribe();
-        let dismissed = pin!(dismissed.wait_for(|dismissed| *dismissed));
-        // Not `tokio::select!`, which polls no branch once the task has used up its budget. A later
-        // waiter of the same stream could then reach the queue first.
-        match select(dismissed, waiter).await {
-            Either::Left(_) => ResponseBody::Failed(WireError::Unavailable),
-            Either::Right((response, _)) => response,
+    /// Builds the reply to a hello that negotiated protocol `version`.
+    pub(crate) fn welcome(&self, version: u16) -> Welcome {
+        Welcome {
+            max_in_flight: u32::try_from(self.limits().max_in_flight).unwrap_or(u32::MAX),
+            ..self.backend().welcome(version)
         }
     }
 
@@ -409,97 +318,6 @@ impl Dispatcher {
     /// instead of delaying the shutdown.
     pub(crate) fn dismiss_waiters(&self) {
         self.inner.waiters_dismissed.send_replace(true);
-    }
-
-    /// Changes a key on behalf of `actor`, and records that in the audit log. Resolves once the
-    /// change is durable.
-    pub(crate) async fn change(
-        &self,
-        actor: &Actor,
-        body: &RequestBody<'_>,
-        timeout: Duration,
-    ) -> ResponseBody {
-        let admitted = self.wait_for_room(Admission::has_capacity, 1, timeout);
-        match admitted.await {
-            Some(timeout) => self.start_change(actor, body, timeout).await,
-            None => ResponseBody::Failed(self.reject_overloaded()),
-        }
-    }
-
-    /// Starts a [`change`](Self::change) that has been authorized and admitted.
-    ///
-    /// It runs to its end even if the returned task is dropped, so that a caller cannot keep the
-    /// old value and the outcome out of the audit log by hanging up.
-    pub(crate) fn start_change(
-        &self,
-        actor: &Actor,
-        body: &RequestBody<'_>,
-        timeout: Duration,
-    ) -> BoxedTask<ResponseBody> {
-        let entry = key_change::begin(actor, body);
-        let pending = match self.apply_max_pause(actor, body) {
-            Ok(body) => self.backend().command(&body, timeout, Hop::Client),
-            Err(error) => CommandResponse::Ready(ResponseBody::Failed(error), None),
-        };
-        let dispatcher = self.clone();
-        let task = tokio::spawn(async move {
-            let response = dispatcher
-                .finish_command(pending, with_margin(timeout))
-                .await;
-            if let Some(entry) = entry {
-                key_change::finish(entry, &response);
-            }
-            response
-        });
-        Box::pin(async {
-            let lost = ResponseBody::Failed(WireError::ResponseLost);
-            task.await.unwrap_or(lost)
-        })
-    }
-
-    /// Returns `change` as `actor` may make it: a client's pause is cut to the policy's
-    /// `max_pause`. Refusing a longer one would leave the key unpaused.
-    fn apply_max_pause<'a>(
-        &self,
-        actor: &Actor,
-        change: &RequestBody<'a>,
-    ) -> Result<RequestBody<'a>, WireError> {
-        let mut change = change.clone();
-        if let RequestBody::Pause {
-            target,
-            duration_ms,
-        } = &mut change
-            && !actor.is_admin()
-        {
-            let Some(max_pause) = self.backend().max_pause(&target.policy)? else {
-                let reason = format!(
-                    "policy `{}` does not let clients pause its keys; set its `max_pause` in \
-                     limits.toml, or pause as an admin",
-                    target.policy.name()
-                );
-                return Err(WireError::CommandRefused { reason });
-            };
-            let max_ms = u64::try_from(max_pause.as_millis()).unwrap_or(u64::MAX);
-            *duration_ms = max_ms.min(*duration_ms);
-        }
-        Ok(change)
-    }
-
-    /// Waits for the commit of an executed command, or runs a deferred one.
-    async fn finish_command(&self, pending: CommandResponse, timeout: Duration) -> ResponseBody {
-        match pending {
-            CommandResponse::Ready(body, barrier) => {
-                self.release_command(body, barrier, timeout).await
-            }
-            CommandResponse::Deferred(task) | CommandResponse::LongPoll(task) => {
-                let admitted = self.wait_for_room(Admission::can_defer, 1, timeout).await;
-                if admitted.is_none() {
-                    return ResponseBody::Failed(self.reject_overloaded());
-                }
-                let _permit = self.admission().track_deferred(1);
-                task.await
-            }
-        }
     }
 
     /// Counts all of `checks` or none. If the future is dropped, a call with several checks
@@ -552,61 +370,24 @@ impl Dispatcher {
         api::reserve_atomic(Arc::new(self.clone()), checks, ttl, id, timeout).await
     }
 
-    /// Replaces a reservation's estimates with `costs`, one per check. Safe to retry.
-    pub(crate) async fn settle(
-        &self,
-        reservation: &ReservationHandle,
-        costs: &[u64],
-        timeout: Duration,
-    ) -> Result<(), WireError> {
-        reservation.settle(self, costs, timeout).await
-    }
-
-    /// Restarts a reservation's time to live. Safe to retry.
-    pub(crate) async fn renew(
-        &self,
-        reservation: &ReservationHandle,
-        timeout: Duration,
-    ) -> Result<(), WireError> {
-        reservation.renew(self, timeout).await
-    }
-
-    /// Refunds a reservation's estimates. Safe to retry.
-    pub(crate) async fn cancel(
-        &self,
-        reservation: &ReservationHandle,
-        timeout: Duration,
-    ) -> Result<(), WireError> {
-        reservation.cancel(self, timeout).await
-    }
-
-    /// Returns a key's usage of each limit, in the policy's order.
-    pub(crate) async fn usage(
-        &self,
-        target: PolicyKey<'_>,
-        timeout: Duration,
-    ) -> Result<Vec<WireUsage>, WireError> {
-        api::read_usage(self, target, timeout).await
-    }
-
     /// Returns the key of the cluster's reservation tokens.
     pub(crate) fn token_key(&self) -> &TokenKey {
         let derive = || {
-            let welcome = self.backend().welcome(VERSIONS.1);
+            let welcome = self.welcome(VERSIONS.1);
             TokenKey::new(welcome.cluster, &welcome.key_secret)
         };
         self.inner.token_key.get_or_init(derive)
     }
 
-    /// Waits until an executed command is durable, and returns the response to send.
-    pub(crate) async fn release_command(
-        &self,
-        body: ResponseBody,
-        barrier: Option<CommitBarrier>,
-        timeout: Duration,
-    ) -> ResponseBody {
-        self.wait_durable(barrier.as_slice(), 1, timeout).await;
-        release_command_response(body, barrier, self.backend().grants())
+    /// How much of a request's `timeout` its commit may take.
+    ///
+    /// A client must learn that a commit has failed before its own timeout, after which it may fail
+    /// open whatever the policy says. A forwarding node has left a margin already.
+    pub(crate) fn commit_timeout(&self, timeout: Duration) -> Duration {
+        match self.hop() {
+            Hop::Client => with_margin(timeout),
+            Hop::Relayed | Hop::Forwarded => timeout,
+        }
     }
 
     /// Waits for `barriers`, counting `checks` as in flight meanwhile.
@@ -628,13 +409,54 @@ impl Dispatcher {
 
     /// Counts a rejection and returns the error to send.
     pub(crate) fn reject_overloaded(&self) -> WireError {
-        self.backend().record_overload();
+        self.record_overload();
         OVERLOADED
+    }
+
+    /// Counts a request or connection that was rejected because a limit was reached.
+    pub(crate) fn record_overload(&self) {
+        self.backend().record_overload();
+    }
+
+    /// The policies under which to count the outcomes of `checks`. Only the node that the client is
+    /// connected to counts them.
+    #[inline]
+    pub(crate) fn policies_to_count<'a>(
+        &self,
+        checks: impl IntoIterator<Item = &'a CheckRequest<'a>>,
+    ) -> CheckPolicies {
+        match self.hop() {
+            Hop::Client => CheckPolicies::of(checks),
+            Hop::Relayed | Hop::Forwarded => CheckPolicies::default(),
+        }
+    }
+
+    /// Counts the checks of a request that was not started. Its latency is not recorded, because
+    /// quick rejections would hide an overload.
+    pub(crate) fn record_rejection(&self, policies: &CheckPolicies, error: &WireError) {
+        let outcomes = iter::repeat(CheckOutcome::of_error(error));
+        self.activity().stripe().record(policies, outcomes);
+    }
+
+    /// Records the results and the latency of `requests`, which have arrived together.
+    pub(crate) fn record_results<'a>(
+        &self,
+        requests: impl ExactSizeIterator<Item = (&'a CheckPolicies, &'a [CheckResult])>,
+        arrived: MonoTime,
+    ) {
+        let latency = self.record_latency(requests.len(), arrived);
+        let mut stripe = self.activity().stripe();
+        let mut counted = 0;
+        for (policies, results) in requests.filter(|(policies, _)| !policies.is_empty()) {
+            stripe.record(policies, results.iter().map(CheckOutcome::of));
+            counted += 1;
+        }
+        stripe.record_latency(counted, latency);
     }
 
     /// Records that `requests` which arrived together at `started` are complete, and returns how
     /// long they took.
-    pub(crate) fn record_latency(&self, requests: usize, started: MonoTime) -> Duration {
+    fn record_latency(&self, requests: usize, started: MonoTime) -> Duration {
         let latency = self.now().since(started);
         self.inner.latencies[self.frontend as usize].record_many(requests as u64, latency);
         latency
@@ -648,7 +470,7 @@ impl Dispatcher {
     /// it has none.
     pub(crate) fn register_connection<P>(&self, permit: Option<P>) -> Option<OpenConnection<P>> {
         if permit.is_none() {
-            self.backend().record_overload();
+            self.record_overload();
             return None;
         }
         self.report_open_connections();
@@ -720,7 +542,7 @@ impl OpenConnection<ConnectionPermit> {
         if let Some(permit) = &mut self.permit {
             permit.wait_until_shed().await;
         }
-        self.dispatcher.backend().record_overload();
+        self.dispatcher.record_overload();
     }
 }
 
@@ -729,12 +551,6 @@ impl<P> Drop for OpenConnection<P> {
         self.permit = None;
         self.dispatcher.report_open_connections();
     }
-}
-
-/// The error for a caller that lacks the role `needed`.
-pub(crate) fn role_refused(needed: Role) -> WireError {
-    let needed = needed.to_string();
-    WireError::RoleRefused { needed }
 }
 
 /// Polls `future` once. Unlike `FutureExt::now_or_never`, this registers the current task's waker.

@@ -73,7 +73,7 @@ pub(super) async fn read_message<T>(
 ) -> Result<T, Status> {
     let message = stream.message().await.inspect_err(|status| {
         if status.code() == Code::ResourceExhausted {
-            dispatcher.backend().record_overload();
+            dispatcher.record_overload();
         }
     })?;
     message.ok_or_else(|| Status::invalid_argument("the call has no message"))

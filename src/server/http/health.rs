@@ -12,9 +12,8 @@ use axum::extract::State;
 use axum::response::Response;
 use http::{Method, StatusCode, Uri};
 use ratelimit_cluster::TransferStats;
-use ratelimit_cluster::audit::Actor;
 use ratelimit_core::protocol::admin::{NodeState, NodeStatus, RingNode, RingStatus, StorageHealth};
-use ratelimit_core::protocol::call::{self, AdminCall};
+use ratelimit_core::protocol::call;
 use ratelimit_core::protocol::vitals::NodeVitals;
 use ratelimit_engine::{CommitLatencies, PolicyMetrics, WaitMetrics};
 use ratelimit_transport::tls::CertExpiry;
@@ -146,9 +145,9 @@ impl StatusProbe {
         let dispatcher = self.dispatcher.clone();
         // Spawned, so that the query completes for the other callers even if this one is cancelled.
         let query = tokio::spawn(async move {
-            let status = query_node(&dispatcher, call::admin::node_status()).await;
-            let ring = query_node(&dispatcher, call::admin::ring_status()).await;
-            let vitals = query_node(&dispatcher, call::admin::vitals()).await;
+            let status = dispatcher.query_node(call::admin::node_status()).await;
+            let ring = dispatcher.query_node(call::admin::ring_status()).await;
+            let vitals = dispatcher.query_node(call::admin::vitals()).await;
             let snapshot = Arc::new(StatusSnapshot {
                 status: status.map(Box::new),
                 ring: ring.unwrap_or_default(),
@@ -159,13 +158,6 @@ impl StatusProbe {
         });
         timeout(QUERY_TIMEOUT, query).await.ok()?.ok()
     }
-}
-
-/// Asks this node about itself. Returns `None` if the call fails.
-pub(super) async fn query_node<T>(dispatcher: &Dispatcher, call: AdminCall<'_, T>) -> Option<T> {
-    let backend = dispatcher.backend();
-    let response = backend.admin(call.request(), &Actor::THIS_NODE).await;
-    call.result(response).ok()
 }
 
 /// Decides whether the node should receive traffic.

@@ -19,7 +19,7 @@ use ratelimit_core::protocol::hello::Welcome;
 use ratelimit_core::types::SLOT_COUNT;
 use ratelimit_engine::{CheckMode, Engine, GrantTracker, PendingDecision};
 
-use crate::Backend;
+use crate::backend::{Backend, PolicyLookup};
 
 /// The production [`Backend`].
 #[derive(Debug)]
@@ -51,6 +51,24 @@ impl NodeBackend {
     }
 }
 
+impl PolicyLookup for NodeBackend {
+    fn validate(&self, check: &CheckRequest<'_>) -> Result<Limits, WireError> {
+        self.engine.resolver().validate(check)
+    }
+
+    fn max_pause(&self, policy: &PolicyRef<'_>) -> Result<Option<Duration>, WireError> {
+        self.engine.resolver().max_pause(policy)
+    }
+
+    fn ipv6_prefix(&self) -> Ipv6Prefix {
+        self.engine.resolver().ipv6_prefix()
+    }
+
+    fn descriptor_rules(&self) -> Arc<DescriptorRules> {
+        Arc::clone(self.engine.policies().current().descriptors())
+    }
+}
+
 impl Backend for NodeBackend {
     fn decide(
         &self,
@@ -79,22 +97,6 @@ impl Backend for NodeBackend {
             key_secret: info.key_secret,
             max_in_flight: info.max_in_flight,
         }
-    }
-
-    fn validate(&self, check: &CheckRequest<'_>) -> Result<Limits, WireError> {
-        self.engine.resolver().validate(check)
-    }
-
-    fn max_pause(&self, policy: &PolicyRef<'_>) -> Result<Option<Duration>, WireError> {
-        self.engine.resolver().max_pause(policy)
-    }
-
-    fn ipv6_prefix(&self) -> Ipv6Prefix {
-        self.engine.resolver().ipv6_prefix()
-    }
-
-    fn descriptor_rules(&self) -> Arc<DescriptorRules> {
-        Arc::clone(self.engine.policies().current().descriptors())
     }
 
     fn admin<'a>(

@@ -6,7 +6,7 @@ use ratelimit_core::protocol::client::{Response, ResponseBody};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame::{FrameBuffer, FrameError, encode};
 use ratelimit_core::protocol::hello::has_refund_tags;
-use ratelimit_engine::PendingDecision;
+use ratelimit_engine::CheckResult;
 use serde::ser::{Serialize, Serializer};
 
 /// Request bytes after which a stream stops reading and decides a batch.
@@ -39,12 +39,11 @@ pub(super) async fn read_frame<'a>(
     buffer.take().ok().flatten().ok_or(FrameReadError::TooLarge)
 }
 
-/// Appends the response to a check or peek request, in protocol `version`. It ignores the
-/// decisions' barriers.
+/// Appends the response to a check or peek request, in protocol `version`.
 pub(super) fn encode_decisions(
     version: u16,
     id: u64,
-    decisions: &[PendingDecision],
+    decisions: &[CheckResult],
     out: &mut Vec<u8>,
 ) {
     let frame = |strip_error_text| Decisions {
@@ -86,15 +85,15 @@ fn append(frame: &impl Serialize, out: &mut Vec<u8>) {
 
 /// Serializes like a `Vec<CheckResult>`.
 struct DecisionList<'a> {
-    decisions: &'a [PendingDecision],
+    decisions: &'a [CheckResult],
     version: u16,
     strip_error_text: bool,
 }
 
 impl Serialize for DecisionList<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let results = self.decisions.iter().map(|pending| {
-            let mut result = pending.decision.as_ref().copied();
+        let results = self.decisions.iter().map(|result| {
+            let mut result = result.as_ref().copied();
             if let Ok(decision) = &mut result
                 && !has_refund_tags(self.version)
             {

@@ -4,11 +4,11 @@
 //! Each stream then gets its own task, which repeats these steps:
 //!
 //! 1. [`stream`] reads everything that has arrived, without waiting for more.
-//! 2. [`batch`] decodes the complete frames, rejects expired or excess requests, and decides all
-//!    checks as one batch.
+//! 2. [`batch`] decodes the complete frames, rejects expired or excess requests, and passes all
+//!    checks to the [dispatcher](crate::dispatch) as one batch.
 //! 3. Responses that need no fsync wait for a single commit and are sent in a single write.
 //! 4. Responses that need an fsync, another node or a disk read move to [`pending`], and the stream
-//!    keeps reading. So do [`waiters`].
+//!    keeps reading. So do commands and [`waiters`].
 //!
 //! Requests on one stream may be executed and answered in any order. Within a batch, commands run
 //! before checks. A client that needs ordering must wait for each response.
@@ -130,7 +130,7 @@ impl QuicFrontend {
             }
             Admit::Refuse => {
                 tracing::debug!(%address, "connection refused: too many handshakes");
-                self.dispatcher.backend().record_overload();
+                self.dispatcher.record_overload();
                 incoming.refuse();
             }
         }
@@ -181,7 +181,7 @@ impl QuicFrontend {
             () = self.shutdown.triggered() => return None,
             () = permit.wait_until_shed() => {
                 tracing::debug!(%address, "handshake shed: too many from this host");
-                self.dispatcher.backend().record_overload();
+                self.dispatcher.record_overload();
                 return None;
             }
             result = handshake => result,
@@ -299,10 +299,7 @@ impl QuicFrontend {
         shutdown: &ShutdownSignal,
     ) -> Result<(u16, HelloStream), CloseCode> {
         let limits = self.dispatcher.limits();
-        let welcome = |version| Welcome {
-            max_in_flight: u32::try_from(limits.max_in_flight).unwrap_or(u32::MAX),
-            ..self.dispatcher.backend().welcome(version)
-        };
+        let welcome = |version| self.dispatcher.welcome(version);
         tokio::select! {
             result = timeout(limits.hello_timeout, reply_to_hello(connection, welcome)) => {
                 result.unwrap_or(Err(CloseCode::NoHello))
@@ -320,31 +317,25 @@ impl QuicFrontend {
         first: Option<HelloStream>,
         shutdown: &ShutdownSignal,
     ) -> Close {
-        let spawn = |streams: &mut JoinSet<StreamEnd>, send, recv, buffer| {
-            let dispatcher = self.dispatcher.clone();
-            match kind {
-                StreamKind::Requests { hop, version } => {
-                    let connection = connection.clone();
-                    let stream = RequestStream::new(
-                        &dispatcher,
-                        caller.clone(),
-                        hop,
-                        version,
-                        connection,
-                        (send, recv, buffer),
-                    );
-                    streams.spawn(stream.serve(shutdown.clone()))
-                }
-                StreamKind::Admin => {
-                    let actor = caller.actor(connection.remote_address().ip());
-                    streams.spawn(serve_admin_stream(dispatcher, actor, send, recv))
-                }
-            };
+        let address = connection.remote_address().ip();
+        let dispatcher = |hop| self.dispatcher.for_caller(caller.clone(), address, hop);
+        let spawn = |streams: &mut JoinSet<StreamEnd>, stream: HelloStream| match kind {
+            StreamKind::Requests { hop, version } => {
+                let caller = caller.clone();
+                let connection = connection.clone();
+                let stream =
+                    RequestStream::new(dispatcher(hop), caller, version, connection, stream);
+                streams.spawn(stream.serve(shutdown.clone()))
+            }
+            StreamKind::Admin => {
+                let (send, recv, _) = stream;
+                streams.spawn(serve_admin_stream(dispatcher(Hop::Client), send, recv))
+            }
         };
 
         let mut streams = JoinSet::new();
-        if let Some((send, recv, buffer)) = first {
-            spawn(&mut streams, send, recv, buffer);
+        if let Some(first) = first {
+            spawn(&mut streams, first);
         }
 
         let mut shutting_down = pin!(shutdown.triggered());
@@ -359,7 +350,7 @@ impl QuicFrontend {
                 }
                 accepted = connection.accept_bi() => {
                     let (send, recv) = accepted.ok()?;
-                    spawn(&mut streams, send, recv, FrameBuffer::default());
+                    spawn(&mut streams, (send, recv, FrameBuffer::default()));
                 }
             }
         }

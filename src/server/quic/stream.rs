@@ -5,8 +5,6 @@ use std::pin::{Pin, pin};
 
 use bytes::Bytes;
 use quinn::{Connection, ReadError, RecvStream, SendStream};
-use ratelimit_cluster::audit::Actor;
-use ratelimit_cluster::proxy::Hop;
 use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame::{
@@ -51,12 +49,14 @@ pub(super) enum StreamEnd {
 /// reads slowly.
 pub(super) struct RequestStream {
     dispatcher: Dispatcher,
+    caller: Caller,
+    /// The negotiated protocol version.
+    version: u16,
     connection: Connection,
     send: SendStream,
     recv: RecvStream,
     chunks: [Bytes; MAX_CHUNKS],
     input: FrameBuffer,
-    batch: RequestBatch,
     pending: PendingResponses,
     output: Vec<u8>,
     /// Whether `input` holds the beginning of a frame.
@@ -83,22 +83,15 @@ struct ReadResult {
 impl RequestStream {
     /// `input` holds any bytes that were already read from `recv`.
     pub(super) fn new(
-        dispatcher: &Dispatcher,
+        dispatcher: Dispatcher,
         caller: Caller,
-        hop: Hop,
         version: u16,
         connection: Connection,
         (send, recv, input): (SendStream, RecvStream, FrameBuffer),
     ) -> Self {
-        let dispatcher = dispatcher.for_caller(connection.remote_address().ip());
         Self {
-            batch: RequestBatch::new(
-                dispatcher.clone(),
-                hop,
-                version,
-                caller.actor(connection.remote_address().ip()),
-                caller,
-            ),
+            caller,
+            version,
             pending: PendingResponses::new(&dispatcher, version),
             last_polled: dispatcher.now(),
             dispatcher,
@@ -218,20 +211,16 @@ impl RequestStream {
     ) -> Result<(), StreamEnd> {
         let buffered = self.input.len();
         let queued = self.last_polled.since(arrived);
-        let framing = self.batch.decide(
-            &mut self.input,
+        let batch = RequestBatch {
+            dispatcher: &self.dispatcher,
+            caller: &self.caller,
+            version: self.version,
             arrived,
-            queued,
-            &mut self.pending,
-            &mut self.output,
-        );
-
-        // Start forwarding before waiting for the local commit, so that the two overlap.
-        self.pending.encode_ready(&mut self.output).await;
-        self.batch
-            .respond(&mut self.pending, &mut self.output)
-            .await;
-        self.pending.encode_ready(&mut self.output).await;
+            queued_ms: u64::try_from(queued.as_millis()).unwrap_or(u64::MAX),
+            pending: &mut self.pending,
+            output: &mut self.output,
+        };
+        let framing = batch.serve(&mut self.input).await;
         self.flush().await?;
         if framing.is_err() {
             self.drain_pending().await?;
@@ -352,7 +341,6 @@ async fn read_chunks(recv: &mut RecvStream, chunks: &mut [Bytes]) -> ReadResult 
 /// Serves an admin stream, which carries one request and one response.
 pub(super) async fn serve_admin_stream(
     dispatcher: Dispatcher,
-    actor: Actor,
     mut send: SendStream,
     mut recv: RecvStream,
 ) -> StreamEnd {
@@ -363,7 +351,7 @@ pub(super) async fn serve_admin_stream(
         Err(end) => return end,
     };
     let response = match decode::<AdminRequest<'_>>(frame) {
-        Ok(request) => dispatcher.backend().admin(&request, &actor).await,
+        Ok(request) => dispatcher.admin(&request).await,
         Err(error) => admin_error(error.to_string()),
     };
     write_admin_response(limits, &mut send, response).await

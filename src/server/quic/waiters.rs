@@ -1,7 +1,7 @@
-//! The waiters that have arrived on one stream.
+//! The waiters, or the long polls, that have arrived on one stream.
 //!
-//! They can stay for hours, so they do not count as in flight. The bounds of the wait queues limit
-//! their number instead.
+//! They can stay for hours, so they do not count as in flight, and they are cancelled instead of
+//! awaited when the stream ends. The bounds of the wait queues limit the number of waiters.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -17,14 +17,18 @@ use ratelimit_core::protocol::error::WireError;
 
 /// Dropping this takes the waiters out of their queues.
 #[derive(Default)]
-pub(super) struct StreamWaiters {
+pub(super) struct LongRequests {
     /// New tasks are first polled in the order in which they were added, so waiters reach their
     /// queues in the order of the stream.
     tasks: FuturesUnordered<BoxedTask<Response>>,
     by_request_id: BTreeMap<u64, AbortHandle>,
 }
 
-impl StreamWaiters {
+impl LongRequests {
+    pub(super) fn len(&self) -> usize {
+        self.by_request_id.len()
+    }
+
     /// Adds the task that answers request `id`, unless another waiter has that id.
     pub(super) fn push(&mut self, id: u64, task: BoxedTask<ResponseBody>) -> Result<(), WireError> {
         let Entry::Vacant(entry) = self.by_request_id.entry(id) else {

@@ -23,8 +23,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use ratelimit_cluster::audit::Actor;
-use ratelimit_core::protocol::client::{MAX_BATCH_SIZE, PolicyKey, RequestBody, ResponseBody};
+use ratelimit_cluster::proxy::Hop;
+use ratelimit_core::protocol::call::{self, CallError};
+use ratelimit_core::protocol::client::{MAX_BATCH_SIZE, PolicyKey};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_engine::CheckMode;
 use ratelimit_transport::tls::web::WebTls;
@@ -229,7 +230,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
                 .await;
             pipeline.write_replies(&results, &mut self.output);
             if let Some((caller, targets)) = pipeline.deletion() {
-                match delete(&self.dispatcher, &caller.actor(self.remote), targets).await {
+                let dispatcher =
+                    self.dispatcher
+                        .for_caller(caller.clone(), self.remote, Hop::Client);
+                match delete(&dispatcher, targets).await {
                     Ok(deleted) => write_integer(&mut self.output, deleted),
                     Err(error) => write_limiter_error(&mut self.output, &error),
                 }
@@ -289,20 +293,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
 }
 
 /// Resets `targets` in order, and returns how many of them had counts. Stops at the first error.
-async fn delete(
-    dispatcher: &Dispatcher,
-    actor: &Actor,
-    targets: Vec<PolicyKey<'_>>,
-) -> Result<u64, WireError> {
+async fn delete(dispatcher: &Dispatcher, targets: Vec<PolicyKey<'_>>) -> Result<u64, WireError> {
     let mut deleted = 0;
     for target in targets {
-        let reset = RequestBody::Reset { target };
-        match dispatcher.change(actor, &reset, CHECK_TIMEOUT).await {
-            ResponseBody::Refunded { permits } => deleted += u64::from(permits > 0),
+        let reset = call::key::reset(target);
+        let response = dispatcher.command(reset.request(), CHECK_TIMEOUT).await;
+        match reset.result(response) {
+            Ok(permits) => deleted += u64::from(permits > 0),
             // The key may be quarantined, so it was not deleted. `DEL` cannot name the key's
             // limits, so an error could go on for much longer than the key's own quarantine.
-            ResponseBody::Failed(WireError::CommandRefused { .. }) => {}
-            other => return Err(other.into_error().unwrap_or(WireError::Unavailable)),
+            Err(CallError::Failed(WireError::CommandRefused { .. })) => {}
+            Err(error) => return Err(error.into()),
         }
     }
     Ok(deleted)

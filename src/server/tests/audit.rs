@@ -10,6 +10,7 @@ use ratelimit_core::protocol::client::{PolicyKey, RequestBody};
 use ratelimit_core::runtime::isolate_test;
 use ratelimit_core::types::MonoTime;
 
+use super::as_admin;
 use super::fake_backend::FakeBackend;
 use crate::dispatch::poll_once;
 use crate::{Dispatcher, ServerLimits};
@@ -45,7 +46,7 @@ async fn a_change_is_recorded_even_if_its_caller_hangs_up() {
     // The caller leaves while the commit is pending.
     backend.update_progress(|progress| progress.synced = 0);
     assert_eq!(
-        poll_once(dispatcher.change(&actor, &reset, timeout)).await,
+        poll_once(as_admin(&dispatcher).command(&reset, timeout)).await,
         None
     );
     backend.update_progress(|progress| progress.synced = 1);
@@ -53,7 +54,7 @@ async fn a_change_is_recorded_even_if_its_caller_hangs_up() {
 
     // No quorum confirms the commit.
     backend.in_doubt_slots.lock().insert(0);
-    dispatcher.change(&actor, &reset, timeout).await;
+    as_admin(&dispatcher).command(&reset, timeout).await;
     expect_line(r#"key="k" new="0" outcome="unknown""#);
 
     // The caller leaves during a node command.

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ratelimit_cluster::audit::Actor;
 use ratelimit_core::protocol::client::ResponseBody;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_engine::CheckMode;
@@ -21,7 +20,7 @@ fn dispatcher(server_limits: ServerLimits) -> (Arc<FakeBackend>, Dispatcher) {
     let backend = Arc::new(FakeBackend::default());
     let clock = || MonoTime::from_ns(0);
     let dispatcher = Dispatcher::new(Arc::clone(&backend) as _, server_limits, clock);
-    (backend, dispatcher)
+    (backend, dispatcher.for_frontend(Frontend::Http))
 }
 
 /// Returns the future's output if it is ready without waiting.
@@ -122,7 +121,6 @@ async fn a_full_node_rejects_a_batch_without_counting() {
         max_total_in_flight: 1,
         ..ServerLimits::default()
     });
-    let dispatcher = dispatcher.for_frontend(Frontend::Http);
     let permit = dispatcher.admission().track_in_flight(1);
     let checks = [single_check("free", "k"), single_check("free", "k")];
     let results = dispatcher.decide(&checks, CheckMode::Consume, LONG).await;
@@ -197,15 +195,12 @@ async fn commands_wait_like_checks() {
         target: single_check("free", "k").target,
     };
     assert_eq!(
-        dispatcher.change(&Actor::THIS_NODE, &reset, LONG).await,
+        as_admin(&dispatcher).command(&reset, LONG).await,
         ResponseBody::Refunded { permits: 0 }
     );
     backend.in_doubt_slots.lock().insert(0);
     let lost = ResponseBody::Failed(WireError::ResponseLost);
-    assert_eq!(
-        dispatcher.change(&Actor::THIS_NODE, &reset, LONG).await,
-        lost
-    );
+    assert_eq!(as_admin(&dispatcher).command(&reset, LONG).await, lost);
     let cancel = RequestBody::Cancel {
         target: single_check("free", "k").target,
         reservation: 1,

@@ -27,7 +27,7 @@ use ratelimit_engine::{
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 
-use crate::Backend;
+use crate::backend::{Backend, PolicyLookup};
 
 /// The last written and the last synced commit, and whether storage has failed.
 #[derive(Debug, Clone, Copy)]
@@ -211,6 +211,27 @@ impl FakeBackend {
     }
 }
 
+impl PolicyLookup for FakeBackend {
+    fn validate(&self, check: &CheckRequest<'_>) -> Result<Limits, WireError> {
+        match Self::decide_check(check).decision {
+            Err(error) if !error.is_counting_failure() => Err(error),
+            _ => Ok(Limit::per_minute(1).into()),
+        }
+    }
+
+    fn max_pause(&self, _: &PolicyRef<'_>) -> Result<Option<Duration>, WireError> {
+        Ok(None)
+    }
+
+    fn ipv6_prefix(&self) -> Ipv6Prefix {
+        Ipv6Prefix::default()
+    }
+
+    fn descriptor_rules(&self) -> Arc<DescriptorRules> {
+        Arc::clone(&self.rules.lock())
+    }
+}
+
 impl Backend for FakeBackend {
     fn decide(
         &self,
@@ -326,25 +347,6 @@ impl Backend for FakeBackend {
             key_secret: [0; 16],
             max_in_flight: 0,
         }
-    }
-
-    fn validate(&self, check: &CheckRequest<'_>) -> Result<Limits, WireError> {
-        match Self::decide_check(check).decision {
-            Err(error) if !error.is_counting_failure() => Err(error),
-            _ => Ok(Limit::per_minute(1).into()),
-        }
-    }
-
-    fn max_pause(&self, _: &PolicyRef<'_>) -> Result<Option<Duration>, WireError> {
-        Ok(None)
-    }
-
-    fn ipv6_prefix(&self) -> Ipv6Prefix {
-        Ipv6Prefix::default()
-    }
-
-    fn descriptor_rules(&self) -> Arc<DescriptorRules> {
-        Arc::clone(&self.rules.lock())
     }
 
     fn admin<'a>(

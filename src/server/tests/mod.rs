@@ -18,6 +18,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use quinn::{Connection, ConnectionError, Endpoint, RecvStream, SendStream, VarInt};
+use ratelimit_cluster::proxy::Hop;
 use ratelimit_core::protocol::client::{
     CheckRequest, Request, RequestBody, Response, ResponseBody,
 };
@@ -29,12 +30,13 @@ use ratelimit_transport::certs::CertificateAuthority;
 use ratelimit_transport::endpoint::{
     ServerEndpointConfig, UdpOptions, bind, client_config, client_endpoint,
 };
-use ratelimit_transport::tls::{ClientAuth, Credentials};
+use ratelimit_transport::tls::{ClientAuth, Credentials, RemoteIdentity};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
 use self::fake_backend::FakeBackend;
-use super::{Server, ServerLimits, TcpFrontend};
+use super::auth::Caller;
+use super::{Dispatcher, Server, ServerLimits, TcpFrontend};
 
 thread_local! {
     /// The server's clock, which only the test advances.
@@ -43,6 +45,12 @@ thread_local! {
 
 fn advance_ms(ms: u64) {
     NOW_MS.set(NOW_MS.get() + ms);
+}
+
+/// A clone of `dispatcher` that acts for an admin.
+pub(crate) fn as_admin(dispatcher: &Dispatcher) -> Dispatcher {
+    let admin = Caller::of_certificate(RemoteIdentity::Authenticated(Role::Admin), None).unwrap();
+    dispatcher.for_caller(admin, [127, 0, 0, 1].into(), Hop::Client)
 }
 
 /// Serves `frontend` on a free port until the server shuts down.

@@ -127,14 +127,14 @@ impl EnvoyService {
             return Ok(self.refuse(0, &Status::invalid_argument(problem)));
         }
 
-        let rules = self.dispatcher.backend().descriptor_rules();
+        let rules = self.dispatcher.policies().descriptor_rules();
         let Some(domain) = rules.domain(&request.domain) else {
             self.record_unknown_domain(&request.domain);
             let outcomes = vec![DescriptorOutcome::allowed(); count];
             return Ok(build_response(outcomes, HeaderStyle::None));
         };
 
-        let ipv6_prefix = self.dispatcher.backend().ipv6_prefix();
+        let ipv6_prefix = self.dispatcher.policies().ipv6_prefix();
         let actions = match plan_request(request, domain, ipv6_prefix) {
             Ok(actions) => actions,
             Err(status) => return Ok(self.refuse(count, &status)),

@@ -128,7 +128,7 @@ impl SingleCheck {
         };
 
         // An invalid check goes to the engine too, which rejects it and records it in the metrics.
-        let limits = api.dispatcher.backend().validate(&check).ok();
+        let limits = api.dispatcher.policies().validate(&check).ok();
         let result = api
             .dispatcher
             .decide_one(check, CheckMode::Consume, self.timeout)
@@ -409,7 +409,7 @@ fn validate<'a, 'body>(
         target: PolicyKey { policy, key },
         cost: check.cost.unwrap_or(DEFAULT_COST),
     };
-    let limits = context.api.dispatcher.backend().validate(&check)?;
+    let limits = context.api.dispatcher.policies().validate(&check)?;
     Ok((check, limits))
 }
 

@@ -8,6 +8,7 @@ use axum::body::Body;
 use axum::routing::post;
 use http::header::ALLOW;
 use http::{Method, StatusCode};
+use ratelimit_core::api::read_usage;
 use ratelimit_core::policy::{MAX_LIMITS, OverrideLayer, RawLimit};
 use ratelimit_core::protocol::call::{self, CallError};
 use ratelimit_core::protocol::client::{PolicyKey, RequestBody};
@@ -85,7 +86,7 @@ async fn usage(request: ApiRequest) -> ApiResult {
         Permission::Check(policy)
     })?;
     let dispatcher = &request.api.dispatcher;
-    let usage = dispatcher.usage(key.target(), key.timeout).await?;
+    let usage = read_usage(dispatcher, key.target(), key.timeout).await?;
     let limits = usage.into_iter().map(LimitUsage::from).collect();
     Ok(json(StatusCode::OK, &UsageBody { limits }).map(Body::from))
 }
@@ -116,8 +117,6 @@ async fn reset(request: ApiRequest) -> Result<StatusCode, ApiError> {
     let reset = RequestBody::Reset {
         target: key.target(),
     };
-    let permission = Permission::for_command(&reset, request.caller.protocol());
-    request.caller.authorize(permission)?;
     request.change(&reset, key.timeout).await
 }
 
@@ -137,9 +136,10 @@ async fn pause(request: ApiRequest, body: Body) -> ApiResult {
     // A negative duration gets the same error as zero.
     let call = call::key::pause(key.target(), u64::try_from(duration_ms).unwrap_or(0));
 
-    let dispatcher = &request.api.dispatcher;
-    let actor = request.actor();
-    let response = dispatcher.change(&actor, call.request(), key.timeout).await;
+    let response = request
+        .dispatcher()
+        .command(call.request(), key.timeout)
+        .await;
     let paused_for_ms = match call.result(response) {
         // The policy has no `max_pause`.
         Err(CallError::Failed(WireError::CommandRefused { reason })) => {

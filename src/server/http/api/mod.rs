@@ -18,7 +18,7 @@ use axum::response::Response;
 use http::header::AUTHORIZATION;
 use http::request::Parts;
 use http::{HeaderMap, StatusCode, Uri};
-use ratelimit_cluster::audit::Actor;
+use ratelimit_cluster::proxy::Hop;
 use ratelimit_core::policy::RawLimit;
 use ratelimit_core::protocol::client::{Namespace, PolicyRef, RequestBody};
 use serde::de::DeserializeOwned;
@@ -32,7 +32,7 @@ use super::request::{
     require_json,
 };
 use super::response::ResponseRenderer;
-use crate::auth::{Authenticator, Caller};
+use crate::auth::{Authenticator, Caller, Permission};
 use crate::dispatch::Dispatcher;
 use crate::per_host::PerHostQuota;
 use crate::tcp::RemoteAddress;
@@ -130,8 +130,12 @@ impl ApiRequest {
         self.uri.path().strip_prefix(prefix).unwrap_or_default()
     }
 
-    fn actor(&self) -> Actor {
-        self.caller.actor(self.remote)
+    /// A dispatcher that acts for the caller.
+    fn dispatcher(&self) -> Dispatcher {
+        let caller = self.caller.clone();
+        self.api
+            .dispatcher
+            .for_caller(caller, self.remote, Hop::Client)
     }
 
     fn query(&self, allowed: &[Param]) -> Result<QueryParams<'_>, ApiError> {
@@ -174,11 +178,9 @@ impl ApiRequest {
         command: &RequestBody<'_>,
         timeout: Duration,
     ) -> Result<StatusCode, ApiError> {
-        let response = self
-            .api
-            .dispatcher
-            .change(&self.actor(), command, timeout)
-            .await;
+        let permission = Permission::for_command(command, self.caller.protocol());
+        self.caller.authorize(permission)?;
+        let response = self.dispatcher().command(command, timeout).await;
         response.into_result()?;
         Ok(StatusCode::NO_CONTENT)
     }

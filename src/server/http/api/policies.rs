@@ -122,8 +122,7 @@ async fn to_canonical(text: String) -> Result<String, ApiError> {
 }
 
 async fn execute<T>(request: &ApiRequest, call: AdminCall<'_, T>) -> Result<T, WireError> {
-    let backend = request.api.dispatcher.backend();
-    let response = backend.admin(call.request(), &request.actor()).await;
+    let response = request.dispatcher().admin(call.request()).await;
     Ok(call.result(response)?)
 }
 

@@ -78,7 +78,7 @@ async fn settle(request: ApiRequest, body: Body) -> Result<StatusCode, ApiError>
             costs.len()
         )));
     }
-    dispatcher.settle(&reservation, &costs, timeout).await?;
+    reservation.settle(dispatcher, &costs, timeout).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -86,7 +86,7 @@ async fn settle(request: ApiRequest, body: Body) -> Result<StatusCode, ApiError>
 async fn renew(request: ApiRequest) -> Result<StatusCode, ApiError> {
     let dispatcher = &request.api.dispatcher;
     let timeout = request.timeout()?;
-    dispatcher.renew(&open_token(&request)?, timeout).await?;
+    open_token(&request)?.renew(dispatcher, timeout).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -94,7 +94,7 @@ async fn renew(request: ApiRequest) -> Result<StatusCode, ApiError> {
 async fn cancel(request: ApiRequest) -> Result<StatusCode, ApiError> {
     let dispatcher = &request.api.dispatcher;
     let timeout = request.timeout()?;
-    dispatcher.cancel(&open_token(&request)?, timeout).await?;
+    open_token(&request)?.cancel(dispatcher, timeout).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -52,7 +52,7 @@ impl Waiter {
             return Err(bad_request(detail));
         };
         let api = &request.api;
-        let limits = api.dispatcher.backend().validate(check)?;
+        let limits = api.dispatcher.policies().validate(check)?;
 
         let mut connection = api.waiting_connections.permit(request.remote);
         if let Some(waiting) = &request.waiting {
@@ -63,7 +63,7 @@ impl Waiter {
             waiting.set();
         }
         Ok(Self {
-            dispatcher: api.dispatcher.for_caller(request.remote),
+            dispatcher: request.dispatcher(),
             renderer: api.renderer,
             target: OwnedTarget::new(&check.target),
             cost: check.cost,

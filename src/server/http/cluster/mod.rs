@@ -28,7 +28,7 @@ use tokio::time::{sleep, timeout};
 
 use self::history::{History, NodeTraffic};
 use self::view::{ClusterView, HotKeysView, PolicyDetailView};
-use super::health::{StatusProbe, query_node};
+use super::health::StatusProbe;
 use super::openapi::RestOperation as _;
 use super::problem::{ApiError, Problem};
 use super::request::{HeaderLookup as _, decode_path};
@@ -226,7 +226,9 @@ impl ClusterMonitor {
         }
 
         let fetched = join_all(fetches).await;
-        let policies = query_node(&self.dispatcher, call::admin::policies())
+        let policies = self
+            .dispatcher
+            .query_node(call::admin::policies())
             .await
             .unwrap_or_default();
 
@@ -255,8 +257,11 @@ impl ClusterMonitor {
     }
 
     async fn fetch_local(&self, max_samples: u16) -> TrafficReport {
-        let hot_keys = query_node(&self.dispatcher, call::admin::hot_keys()).await;
-        let activity = query_node(&self.dispatcher, call::admin::activity(max_samples)).await;
+        let hot_keys = self.dispatcher.query_node(call::admin::hot_keys()).await;
+        let activity = self
+            .dispatcher
+            .query_node(call::admin::activity(max_samples))
+            .await;
         TrafficReport { activity, hot_keys }
     }
 }

@@ -61,7 +61,10 @@ async fn incomplete_command_and_missing_token_time_out() {
     let protected = TestServer::start(limits, Some("open-sesame-0123")).await;
     let mut anonymous = protected.connect().await;
     let mut authenticated = protected.connect().await;
-    assert_eq!(exchange(&mut authenticated, b"AUTH open-sesame-0123\r\n").await, "+OK\r\n");
+    assert_eq!(
+        exchange(&mut authenticated, b"AUTH open-sesame-0123\r\n").await,
+        "+OK\r\n"
+    );
     assert_eq!(anonymous.read(&mut [0; 1]).await.unwrap(), 0);
     assert_eq!(exchange(&mut authenticated, b"PING\r\n").await, "+PONG\r\n");
 }

@@ -29,7 +29,7 @@ use ratelimit_engine::{
 };
 use tokio::sync::watch;
 
-use crate::Backend;
+use crate::backend::{Backend, PolicyLookup};
 
 /// Changes under the policy `free` are durable immediately; under `held`, only after
 /// [`FakeLimiter::release`]. Only the policy `open` fails open.
@@ -301,6 +301,25 @@ pub(super) struct RouterBackend {
     pub(super) limiter: Arc<FakeLimiter>,
 }
 
+impl PolicyLookup for RouterBackend {
+    fn validate(&self, check: &CheckRequest<'_>) -> Result<Limits, WireError> {
+        let name = check.target.policy.name().to_owned();
+        Err(WireError::UnknownPolicy { name })
+    }
+
+    fn max_pause(&self, _: &PolicyRef<'_>) -> Result<Option<Duration>, WireError> {
+        Ok(None)
+    }
+
+    fn ipv6_prefix(&self) -> Ipv6Prefix {
+        Ipv6Prefix::default()
+    }
+
+    fn descriptor_rules(&self) -> Arc<DescriptorRules> {
+        Arc::default()
+    }
+}
+
 impl Backend for RouterBackend {
     fn decide(
         &self,
@@ -321,23 +340,6 @@ impl Backend for RouterBackend {
 
     fn welcome(&self, _version: u16) -> Welcome {
         welcome()
-    }
-
-    fn validate(&self, check: &CheckRequest<'_>) -> Result<Limits, WireError> {
-        let name = check.target.policy.name().to_owned();
-        Err(WireError::UnknownPolicy { name })
-    }
-
-    fn max_pause(&self, _: &PolicyRef<'_>) -> Result<Option<Duration>, WireError> {
-        Ok(None)
-    }
-
-    fn ipv6_prefix(&self) -> Ipv6Prefix {
-        Ipv6Prefix::default()
-    }
-
-    fn descriptor_rules(&self) -> Arc<DescriptorRules> {
-        Arc::default()
     }
 
     fn admin<'a>(

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use ratelimit_cluster::audit::Actor;
 use ratelimit_core::policy::KeyOverride;
 use ratelimit_core::protocol::client::{PolicyKey, RequestBody};
 
@@ -28,10 +27,8 @@ async fn set_override(node: &TestNode, key: &str, value: KeyOverride) {
         target: PolicyKey::named("api", key),
         value,
     };
-    let actor = Actor::THIS_NODE;
-    let response = node
-        .dispatcher()
-        .change(&actor, &command, Duration::from_secs(60));
+    let dispatcher = crate::tests::as_admin(node.dispatcher());
+    let response = dispatcher.command(&command, Duration::from_secs(60));
     response.await.into_result().unwrap();
 }
 

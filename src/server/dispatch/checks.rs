@@ -1,0 +1,327 @@
+//! A batch of checks, from the moment that it is decided until its results may be sent.
+
+use std::future::ready;
+use std::mem;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use ratelimit_cluster::proxy::{BoxedTask, DeferredCheck, DeferredResults};
+use ratelimit_core::policy::Durability;
+use ratelimit_core::protocol::client::CheckRequest;
+use ratelimit_core::types::{Backoff, MonoTime};
+use ratelimit_engine::{CheckMode, CheckResult, CommitBarrier, PendingDecision};
+use smallvec::SmallVec;
+
+use super::{Dispatcher, poll_once};
+use crate::admission::{Admission, Permit};
+
+/// How long a check on a stream waits for others of its batch or request once it is ready. They may
+/// come from different callers, and a slot without a quorum must not delay other slots. Nearly all
+/// batches finish sooner, and answering them as a whole is cheaper.
+pub(crate) const MAX_COUPLING: Duration = Duration::from_millis(5);
+
+/// The intervals at which late grants are examined one by one.
+const GRANT_INTERVALS: Backoff = Backoff::new(MAX_COUPLING, Duration::from_millis(100));
+
+/// Yields final results by their index in the batch, and further tasks for its other checks.
+pub(crate) type LateTask = BoxedTask<DeferredResults>;
+
+/// What a check inherits from the request that it arrived in.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct CheckTerms {
+    pub(crate) timeout: Duration,
+    /// The checks that the caller has outstanding. The more, the sooner a busy node refuses it.
+    pub(crate) load: usize,
+}
+
+/// Checks that have been decided here, or deferred to another node or a disk read.
+///
+/// Results leave only through [`finish`](Self::finish) and [`finish_early`](Self::finish_early), so
+/// no frontend can send a grant that is not durable.
+pub(crate) struct CheckBatch {
+    /// One per check. Those in `late` are `Unavailable`, so that a lost task grants nothing.
+    decisions: Vec<PendingDecision>,
+    /// The indices of the checks whose results come from `tasks`.
+    late: Vec<usize>,
+    tasks: Vec<LateTask>,
+}
+
+/// The outcome of [`CheckBatch::finish_early`].
+pub(crate) struct PartialResults {
+    /// One per check. All are final, except for the placeholders at `late`.
+    pub(crate) results: Vec<CheckResult>,
+    /// In ascending order.
+    pub(crate) late: Vec<usize>,
+    /// Together they yield each late result exactly once.
+    pub(crate) tasks: Vec<LateTask>,
+}
+
+impl CheckBatch {
+    /// Decides or defers `checks`, which have been authorized and admitted. `terms` describes the
+    /// check at an index.
+    pub(crate) fn start(
+        dispatcher: &Dispatcher,
+        checks: &[CheckRequest<'_>],
+        mode: CheckMode,
+        terms: impl Fn(usize) -> CheckTerms,
+    ) -> Self {
+        let mut decisions = Vec::with_capacity(checks.len());
+        let late = dispatcher.backend().decide(checks, mode, &mut decisions);
+        assert_eq!(decisions.len(), checks.len(), "one decision per check");
+        if late.is_empty() {
+            let tasks = Vec::new();
+            return Self {
+                decisions,
+                late,
+                tasks,
+            };
+        }
+
+        let mut deferred = Vec::with_capacity(late.len());
+        for &index in &late {
+            decisions[index] = PendingDecision::PLACEHOLDER;
+            let request = &checks[index];
+            let CheckTerms { timeout, load } = terms(index);
+            deferred.push(DeferredCheck {
+                request,
+                mode,
+                timeout,
+                load,
+            });
+        }
+        let tasks = defer(dispatcher, &deferred, late.clone());
+        Self {
+            decisions,
+            late,
+            tasks,
+        }
+    }
+
+    /// Waits for all results. A grant that is not durable within `timeout` is replaced.
+    pub(super) async fn finish(
+        mut self,
+        dispatcher: &Dispatcher,
+        timeout: Duration,
+    ) -> Vec<CheckResult> {
+        let barriers = self.barriers();
+        let local_checks = self.decisions.len() - self.late.len();
+        let durable = dispatcher.wait_durable(&barriers, local_checks, timeout);
+
+        if self.tasks.is_empty() {
+            durable.await;
+        } else {
+            let _buffered = dispatcher.admission().track_buffered(self.decisions.len());
+            // The local commit and the requests to other nodes overlap.
+            tokio::join!(durable, self.run_tasks());
+        }
+
+        let grants = dispatcher.backend().grants();
+        let decisions = self.decisions.into_iter();
+        decisions.map(|decision| decision.release(grants)).collect()
+    }
+
+    /// For a stream, which must go on reading: waits only for the local commit, and for replicas up
+    /// to [`MAX_COUPLING`]. Grants that need longer or an fsync become late, as deferred checks are.
+    ///
+    /// `deadline` tells when the grant at an index is replaced if it is still not durable.
+    pub(crate) async fn finish_early(
+        mut self,
+        dispatcher: &Dispatcher,
+        deadline: impl Fn(usize) -> MonoTime,
+    ) -> PartialResults {
+        let needs_fsync = |barrier: CommitBarrier| barrier.durability == Durability::Fsync;
+        self.make_late(dispatcher, needs_fsync, &deadline);
+
+        let barriers = self.barriers();
+        if !barriers.is_empty() {
+            self.start_tasks().await;
+            let grants = dispatcher.backend().grants();
+            let all_durable = grants.wait_durable(&barriers, Some(MAX_COUPLING)).await;
+            if !all_durable {
+                for decision in &mut self.decisions {
+                    decision.try_release(grants, false);
+                }
+                self.make_late(dispatcher, |_| true, &deadline);
+            }
+        }
+
+        // Each barrier has now been reached, or has moved to a task together with its grant.
+        let results = self.decisions.into_iter().map(|pending| pending.decision);
+        PartialResults {
+            results: results.collect(),
+            late: self.late,
+            tasks: self.tasks,
+        }
+    }
+
+    fn barriers(&self) -> SmallVec<[CommitBarrier; 4]> {
+        let decisions = self.decisions.iter();
+        decisions.filter_map(|decision| decision.barrier).collect()
+    }
+
+    /// Runs the tasks to completion, and stores their results.
+    async fn run_tasks(&mut self) {
+        let mut tasks: FuturesUnordered<_> = self.tasks.drain(..).collect();
+        while let Some(done) = tasks.next().await {
+            tasks.extend(done.remaining);
+            for (index, result) in done.results {
+                self.decisions[index].decision = result;
+            }
+        }
+    }
+
+    /// Polls each task once, so that its request is under way while the batch is committed.
+    async fn start_tasks(&mut self) {
+        for task in &mut self.tasks {
+            if let Some(done) = poll_once(&mut *task).await {
+                *task = Box::pin(ready(done));
+            }
+        }
+    }
+
+    /// Moves the grants whose barrier `is_slow` to a task.
+    fn make_late(
+        &mut self,
+        dispatcher: &Dispatcher,
+        is_slow: impl Fn(CommitBarrier) -> bool,
+        deadline: impl Fn(usize) -> MonoTime,
+    ) {
+        let mut grants = Vec::new();
+        for (index, decision) in self.decisions.iter_mut().enumerate() {
+            if decision.barrier.is_some_and(&is_slow) {
+                self.late.push(index);
+                grants.push(LateGrant {
+                    index,
+                    pending: mem::replace(decision, PendingDecision::PLACEHOLDER),
+                    deadline: deadline(index),
+                });
+            }
+        }
+        if !grants.is_empty() {
+            self.late.sort_unstable();
+            self.tasks
+                .push(release_grants(dispatcher.clone(), grants, GRANT_INTERVALS));
+        }
+    }
+}
+
+/// Returns the tasks that decide `checks`, which are at `indices` of their batch, or that fail them
+/// with `Overloaded` if the node has deferred too many others.
+fn defer(
+    dispatcher: &Dispatcher,
+    checks: &[DeferredCheck<'_>],
+    indices: Vec<usize>,
+) -> Vec<LateTask> {
+    // These do nothing until they are polled.
+    let tasks = dispatcher.backend().defer(checks, dispatcher.hop());
+    if dispatcher.admission().can_defer(checks.len()) {
+        return Deferral::new(dispatcher, indices).track(tasks);
+    }
+
+    let timeouts = checks.iter().map(|check| check.timeout);
+    let timeout = timeouts.min().unwrap_or_default();
+    let dispatcher = dispatcher.clone();
+    let once_admitted = async move {
+        let admitted = dispatcher.admit(Admission::can_defer, indices.len(), timeout);
+        match admitted.await {
+            Ok(_) => DeferredResults {
+                results: Vec::new(),
+                remaining: Deferral::new(&dispatcher, indices).track(tasks),
+            },
+            Err(error) => DeferredResults {
+                results: indices
+                    .iter()
+                    .map(|&index| (index, Err(error.clone())))
+                    .collect(),
+                remaining: Vec::new(),
+            },
+        }
+    };
+    vec![Box::pin(once_admitted)]
+}
+
+/// The deferred checks of one batch.
+struct Deferral {
+    /// Their indices in the batch. The backend numbers them from 0 instead.
+    indices: Vec<usize>,
+    /// Counts those that are still undecided.
+    permit: Mutex<Permit>,
+}
+
+impl Deferral {
+    fn new(dispatcher: &Dispatcher, indices: Vec<usize>) -> Arc<Self> {
+        let permit = Mutex::new(dispatcher.admission().track_deferred(indices.len()));
+        Arc::new(Self { indices, permit })
+    }
+
+    /// Makes the backend's `tasks` report batch indices, and release their share of the permit.
+    fn track(self: &Arc<Self>, tasks: Vec<BoxedTask<DeferredResults>>) -> Vec<LateTask> {
+        let track_one = |task: BoxedTask<DeferredResults>| -> LateTask {
+            let deferral = Arc::clone(self);
+            Box::pin(async move {
+                let mut done = task.await;
+                deferral.permit.lock().release(done.results.len());
+                for (index, _) in &mut done.results {
+                    *index = deferral.indices[*index];
+                }
+                done.remaining = deferral.track(done.remaining);
+                done
+            })
+        };
+        tasks.into_iter().map(track_one).collect()
+    }
+}
+
+/// A local decision that waits for an fsync or for slow replicas.
+struct LateGrant {
+    index: usize,
+    pending: PendingDecision,
+    deadline: MonoTime,
+}
+
+/// Returns the task that waits for `grants`. If they are not all durable within the next interval,
+/// it yields those that are durable or out of time, and the others wait again for twice as long.
+fn release_grants(
+    dispatcher: Dispatcher,
+    grants: Vec<LateGrant>,
+    mut intervals: Backoff,
+) -> LateTask {
+    let now = dispatcher.now();
+    let time_left = |grant: &LateGrant| grant.deadline.since(now);
+    let interval = grants
+        .iter()
+        .map(time_left)
+        .fold(intervals.next_delay(), Duration::min);
+    let permit = dispatcher.admission().track_in_flight(grants.len());
+    Box::pin(async move {
+        let tracker = dispatcher.backend().grants();
+        let barriers: Vec<_> = grants
+            .iter()
+            .filter_map(|grant| grant.pending.barrier)
+            .collect();
+        let durable = tracker.wait_durable(&barriers, None);
+        let all_durable = tokio::time::timeout(interval, durable).await == Ok(true);
+        drop(permit);
+
+        let now = dispatcher.now();
+        let mut results = Vec::new();
+        let mut waiting = Vec::new();
+        for mut grant in grants {
+            let is_final = all_durable || grant.pending.try_release(tracker, grant.deadline <= now);
+            if is_final {
+                results.push((grant.index, grant.pending.decision));
+            } else {
+                waiting.push(grant);
+            }
+        }
+
+        let mut remaining = Vec::new();
+        if !waiting.is_empty() {
+            remaining.push(release_grants(dispatcher, waiting, intervals));
+        }
+        DeferredResults { results, remaining }
+    })
+}

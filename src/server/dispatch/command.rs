@@ -1,0 +1,189 @@
+//! Commands, which are all requests other than checks and peeks.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::future::{Either, select};
+use ratelimit_cluster::audit::key_change;
+use ratelimit_cluster::proxy::{BoxedTask, CommandResponse, Hop};
+use ratelimit_core::protocol::client::{RequestBody, ResponseBody, WaitRequest};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::types::{MonoTime, Role};
+use ratelimit_engine::release_command_response;
+
+use super::Dispatcher;
+use crate::activity::CheckOutcome;
+use crate::admission::Admission;
+use crate::per_host::caller_of;
+
+/// Starts a command that has been authorized and admitted. The task yields its response once its
+/// effect is durable.
+pub(crate) fn start_command(
+    dispatcher: &Dispatcher,
+    command: &RequestBody<'_>,
+    arrived: MonoTime,
+    timeout: Duration,
+) -> BoxedTask<ResponseBody> {
+    if let RequestBody::Wait(waiter) = command {
+        return start_waiter(dispatcher.clone(), waiter.clone(), timeout);
+    }
+    // A change that another node passes on is in that node's audit log.
+    if dispatcher.hop() == Hop::Client && key_change::is_audited(command) {
+        return start_change(dispatcher, command, arrived, timeout);
+    }
+    execute(dispatcher.clone(), command, arrived, timeout)
+}
+
+/// Passes `command` to the backend, and records its outcome and latency.
+fn execute(
+    dispatcher: Dispatcher,
+    command: &RequestBody<'_>,
+    arrived: MonoTime,
+    timeout: Duration,
+) -> BoxedTask<ResponseBody> {
+    let policies = dispatcher.policies_to_count(command.claimed_check());
+    let pending = dispatcher
+        .backend()
+        .command(command, timeout, dispatcher.hop());
+    Box::pin(async move {
+        let is_long_poll = matches!(pending, CommandResponse::LongPoll(_));
+        let call = dispatcher.activity().start_call(policies);
+        let response = finish(&dispatcher, pending, timeout).await;
+
+        let is_rejected = matches!(response, ResponseBody::Failed(WireError::Overloaded { .. }));
+        if !is_long_poll && !is_rejected {
+            let latency = dispatcher.record_latency(1, arrived);
+            call.finish([CheckOutcome::of_reservation(&response)], latency);
+        }
+        response
+    })
+}
+
+/// Returns the task that answers `waiter`, within its wait plus `timeout`. Dropping the task takes
+/// the waiter out of its queue.
+///
+/// No latency is recorded, and no outcome if the caller gives up: neither says anything about the
+/// node's health.
+fn start_waiter(
+    dispatcher: Dispatcher,
+    mut waiter: WaitRequest<'_>,
+    timeout: Duration,
+) -> BoxedTask<ResponseBody> {
+    // Only the node that the client is connected to knows whose bound the waiter counts towards.
+    if let Some(origin) = &dispatcher.origin
+        && origin.hop == Hop::Client
+    {
+        waiter.caller = caller_of(origin.address);
+    }
+    let policies = dispatcher.policies_to_count([&waiter.check]);
+    let command = RequestBody::Wait(waiter);
+    let pending = dispatcher
+        .backend()
+        .command(&command, timeout, dispatcher.hop());
+    Box::pin(async move {
+        let response = finish(&dispatcher, pending, timeout).await;
+        let outcome = CheckOutcome::of_waiter(&response);
+        dispatcher.activity().stripe().record(&policies, [outcome]);
+        response
+    })
+}
+
+/// Changes a key, and records that in the audit log.
+///
+/// The change runs to its end even if the returned task is dropped, so that a caller cannot keep
+/// the old value and the outcome out of the audit log by hanging up.
+fn start_change(
+    dispatcher: &Dispatcher,
+    change: &RequestBody<'_>,
+    arrived: MonoTime,
+    timeout: Duration,
+) -> BoxedTask<ResponseBody> {
+    let actor = match dispatcher.origin() {
+        Ok(origin) => origin.actor(),
+        Err(error) => return failed(error),
+    };
+    let entry = key_change::begin(&actor, change);
+    let response = match apply_max_pause(dispatcher, actor.role, change) {
+        Ok(change) => execute(dispatcher.clone(), &change, arrived, timeout),
+        Err(error) => failed(error),
+    };
+
+    let task = tokio::spawn(async move {
+        let response = response.await;
+        if let Some(entry) = entry {
+            key_change::finish(entry, &response);
+        }
+        response
+    });
+    Box::pin(async {
+        let lost = ResponseBody::Failed(WireError::ResponseLost);
+        task.await.unwrap_or(lost)
+    })
+}
+
+/// Cuts a client's pause to the policy's `max_pause`. Refusing a longer one would leave the key
+/// unpaused.
+fn apply_max_pause<'a>(
+    dispatcher: &Dispatcher,
+    role: Role,
+    change: &RequestBody<'a>,
+) -> Result<RequestBody<'a>, WireError> {
+    let mut change = change.clone();
+    if let RequestBody::Pause {
+        target,
+        duration_ms,
+    } = &mut change
+        && role == Role::Client
+    {
+        let Some(max_pause) = dispatcher.policies().max_pause(&target.policy)? else {
+            let reason = format!(
+                "policy `{}` does not let clients pause its keys; set its `max_pause` in \
+                 limits.toml, or pause as an admin",
+                target.policy.name()
+            );
+            return Err(WireError::CommandRefused { reason });
+        };
+        let max_ms = u64::try_from(max_pause.as_millis()).unwrap_or(u64::MAX);
+        *duration_ms = max_ms.min(*duration_ms);
+    }
+    Ok(change)
+}
+
+/// Waits for the commit of a command that was executed here, or else runs its task.
+async fn finish(
+    dispatcher: &Dispatcher,
+    pending: CommandResponse,
+    timeout: Duration,
+) -> ResponseBody {
+    match pending {
+        CommandResponse::Ready(body, barrier) => {
+            let timeout = dispatcher.commit_timeout(timeout);
+            dispatcher
+                .wait_durable(barrier.as_slice(), 1, timeout)
+                .await;
+            release_command_response(body, barrier, dispatcher.backend().grants())
+        }
+        CommandResponse::Deferred(task) => {
+            if let Err(error) = dispatcher.admit(Admission::can_defer, 1, timeout).await {
+                return ResponseBody::Failed(error);
+            }
+            let _permit = dispatcher.admission().track_deferred(1);
+            task.await
+        }
+        // It takes no permit, because idle clients would otherwise use up the node's capacity.
+        CommandResponse::LongPoll(task) => {
+            let mut dismissed = dispatcher.inner.waiters_dismissed.subscribe();
+            let dismissed = pin!(dismissed.wait_for(|dismissed| *dismissed));
+            // Not `tokio::select!`, which polls no branch once the task has used up its budget. A
+            // later waiter of the same stream could then reach the queue first.
+            match select(dismissed, task).await {
+                Either::Left(_) => ResponseBody::Failed(WireError::Unavailable),
+                Either::Right((response, _)) => response,
+            }
+        }
+    }
+}
+
+fn failed(error: WireError) -> BoxedTask<ResponseBody> {
+    Box::pin(std::future::ready(ResponseBody::Failed(error)))
+}
