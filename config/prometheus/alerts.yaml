@@ -176,10 +176,9 @@ groups:
 
       - alert: RatelimitLatencyHigh
         expr: |
-          histogram_quantile(0.99, rate(ratelimit_quic_request_duration_seconds_bucket[5m])) > 0.1
-          or histogram_quantile(0.99, rate(ratelimit_http_check_duration_seconds_bucket[5m])) > 0.1
-          or histogram_quantile(0.99, rate(ratelimit_envoy_check_duration_seconds_bucket[5m])) > 0.1
-          or histogram_quantile(0.99, rate(ratelimit_resp_check_duration_seconds_bucket[5m])) > 0.1
+          max without (protocol) (
+            histogram_quantile(0.99, rate(ratelimit_request_duration_seconds_bucket[5m])) > 0.1
+          )
         for: 10m
         labels:
           severity: warning

@@ -377,35 +377,35 @@ tests:
   - name: Each protocol is slow on one node
     interval: 1m
     input_series:
-      - series: 'ratelimit_quic_request_duration_seconds_bucket{job="a", instance="quic", le="0.1"}'
+      - series: 'ratelimit_request_duration_seconds_bucket{protocol="quic", job="a", instance="quic", le="0.1"}'
         values: 0+980x15
-      - series: 'ratelimit_quic_request_duration_seconds_bucket{job="a", instance="quic", le="0.5"}'
+      - series: 'ratelimit_request_duration_seconds_bucket{protocol="quic", job="a", instance="quic", le="0.5"}'
         values: 0+1000x15
-      - series: 'ratelimit_quic_request_duration_seconds_bucket{job="a", instance="quic", le="+Inf"}'
+      - series: 'ratelimit_request_duration_seconds_bucket{protocol="quic", job="a", instance="quic", le="+Inf"}'
         values: 0+1000x15
-      - series: 'ratelimit_http_check_duration_seconds_bucket{job="a", instance="http", le="0.1"}'
+      - series: 'ratelimit_request_duration_seconds_bucket{protocol="http", job="a", instance="http", le="0.1"}'
         values: 0+980x15
-      - series: 'ratelimit_http_check_duration_seconds_bucket{job="a", instance="http", le="0.5"}'
+      - series: 'ratelimit_request_duration_seconds_bucket{protocol="http", job="a", instance="http", le="0.5"}'
         values: 0+1000x15
-      - series: 'ratelimit_http_check_duration_seconds_bucket{job="a", instance="http", le="+Inf"}'
+      - series: 'ratelimit_request_duration_seconds_bucket{protocol="http", job="a", instance="http", le="+Inf"}'
         values: 0+1000x15
-      - series: 'ratelimit_envoy_check_duration_seconds_bucket{job="a", instance="envoy", le="0.1"}'
+      - series: 'ratelimit_request_duration_seconds_bucket{protocol="envoy", job="a", instance="envoy", le="0.1"}'
         values: 0+980x15
-      - series: 'ratelimit_envoy_check_duration_seconds_bucket{job="a", instance="envoy", le="0.5"}'
+      - series: 'ratelimit_request_duration_seconds_bucket{protocol="envoy", job="a", instance="envoy", le="0.5"}'
         values: 0+1000x15
-      - series: 'ratelimit_envoy_check_duration_seconds_bucket{job="a", instance="envoy", le="+Inf"}'
+      - series: 'ratelimit_request_duration_seconds_bucket{protocol="envoy", job="a", instance="envoy", le="+Inf"}'
         values: 0+1000x15
-      - series: 'ratelimit_resp_check_duration_seconds_bucket{job="a", instance="resp", le="0.1"}'
+      - series: 'ratelimit_request_duration_seconds_bucket{protocol="redis", job="a", instance="resp", le="0.1"}'
         values: 0+980x15
-      - series: 'ratelimit_resp_check_duration_seconds_bucket{job="a", instance="resp", le="0.5"}'
+      - series: 'ratelimit_request_duration_seconds_bucket{protocol="redis", job="a", instance="resp", le="0.5"}'
         values: 0+1000x15
-      - series: 'ratelimit_resp_check_duration_seconds_bucket{job="a", instance="resp", le="+Inf"}'
+      - series: 'ratelimit_request_duration_seconds_bucket{protocol="redis", job="a", instance="resp", le="+Inf"}'
         values: 0+1000x15
-      - series: 'ratelimit_http_check_duration_seconds_bucket{job="a", instance="fast", le="0.1"}'
+      - series: 'ratelimit_request_duration_seconds_bucket{protocol="http", job="a", instance="fast", le="0.1"}'
         values: 0+995x15
-      - series: 'ratelimit_http_check_duration_seconds_bucket{job="a", instance="fast", le="0.5"}'
+      - series: 'ratelimit_request_duration_seconds_bucket{protocol="http", job="a", instance="fast", le="0.5"}'
         values: 0+1000x15
-      - series: 'ratelimit_http_check_duration_seconds_bucket{job="a", instance="fast", le="+Inf"}'
+      - series: 'ratelimit_request_duration_seconds_bucket{protocol="http", job="a", instance="fast", le="+Inf"}'
         values: 0+1000x15
     alert_rule_test:
       - { alertname: RatelimitLatencyHigh, eval_time: 10m, exp_alerts: [] }

@@ -8,7 +8,7 @@ use axum::response::{IntoResponse as _, Response};
 use http::Method;
 use http::header::CONTENT_TYPE;
 use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, prometheus_text};
+use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet, prometheus_text};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 use ratelimit_cluster::TransferStats;
@@ -371,16 +371,27 @@ fn write_transfers(out: &mut MetricWriter<'_>, transfers: TransferStats) -> fmt:
         "Bytes received in slot transfers.")
 }
 
-#[rustfmt::skip]
 fn write_latencies(out: &mut MetricWriter<'_>, dispatcher: &Dispatcher) -> fmt::Result {
-    out.histogram("ratelimit_quic_request_duration_seconds", &dispatcher.latencies(Frontend::Quic),
-        "Time from the arrival of a QUIC request until it is decided and durable. Includes requests forwarded by other nodes.")?;
-    out.histogram("ratelimit_http_check_duration_seconds", &dispatcher.latencies(Frontend::Http),
-        "Time until the checks of an HTTP request are decided and durable.")?;
-    out.histogram("ratelimit_envoy_check_duration_seconds", &dispatcher.latencies(Frontend::Envoy),
-        "Time until a batch of Envoy checks is decided and durable.")?;
-    out.histogram("ratelimit_resp_check_duration_seconds", &dispatcher.latencies(Frontend::Resp),
-        "Time until a batch of Redis protocol checks, such as a pipeline, is decided and durable.")
+    let name = "ratelimit_request_duration_seconds";
+    let help = "Time until a request, or a batch of checks, is decided and durable. QUIC includes \
+                the requests that other nodes forward.";
+    let mut metric = out
+        .0
+        .encode_descriptor(name, help, None, MetricType::Histogram)?;
+    for (frontend, protocol) in [
+        (Frontend::Quic, "quic"),
+        (Frontend::Http, "http"),
+        (Frontend::Envoy, "envoy"),
+        (Frontend::Resp, "redis"),
+    ] {
+        let labels = [("protocol", protocol)];
+        encode_durations(
+            metric.encode_family(&labels)?,
+            &dispatcher.latencies(frontend),
+            1,
+        )?;
+    }
+    Ok(())
 }
 
 #[rustfmt::skip]
@@ -471,19 +482,29 @@ impl MetricWriter<'_> {
         scale: u32,
         help: &str,
     ) -> fmt::Result {
-        let scale = f64::from(scale);
-        let buckets: Vec<_> = BUCKET_BOUNDS_US
-            .iter()
-            .map(|&us| to_f64(us) * scale / 1e6)
-            .chain([f64::INFINITY])
-            .zip(histogram.counts)
-            .collect();
-        let sum = to_f64(histogram.sum_ns) * scale / 1e9;
-        let count = histogram.counts.iter().sum();
-        self.0
-            .encode_descriptor(name, help, None, MetricType::Histogram)?
-            .encode_histogram::<NoLabelSet>(sum, count, &buckets, None)
+        let metric = self
+            .0
+            .encode_descriptor(name, help, None, MetricType::Histogram)?;
+        encode_durations(metric, histogram, scale)
     }
+}
+
+/// Writes the samples of `histogram` in seconds, multiplied by `scale`.
+fn encode_durations(
+    mut metric: MetricEncoder<'_>,
+    histogram: &HistogramSnapshot,
+    scale: u32,
+) -> fmt::Result {
+    let scale = f64::from(scale);
+    let buckets: Vec<_> = BUCKET_BOUNDS_US
+        .iter()
+        .map(|&us| to_f64(us) * scale / 1e6)
+        .chain([f64::INFINITY])
+        .zip(histogram.counts)
+        .collect();
+    let sum = to_f64(histogram.sum_ns) * scale / 1e9;
+    let count = histogram.counts.iter().sum();
+    metric.encode_histogram::<NoLabelSet>(sum, count, &buckets, None)
 }
 
 #[expect(

@@ -97,7 +97,7 @@ fn assert_conventions(families: &BTreeMap<String, MetricFamily>) {
             for label in labels.keys() {
                 let known = [
                     "policy", "outcome", "reason", "kind", "class", "state", "scope", "version",
-                    "source", "le",
+                    "source", "protocol", "le",
                 ];
                 assert!(
                     known.contains(&label.as_str()),
@@ -183,11 +183,11 @@ async fn metrics_follow_the_format_and_conventions() {
         metric("ratelimit_http_errors_total", &[("kind", "not-found")]),
         1.0
     );
-    let durations = &families["ratelimit_http_check_duration_seconds"];
+    let durations = &families["ratelimit_request_duration_seconds"];
     let with_suffix = |suffix: &str| {
         let samples = durations.samples.iter();
         samples
-            .filter(|(name, ..)| name.ends_with(suffix))
+            .filter(|(name, labels, _)| name.ends_with(suffix) && labels["protocol"] == "http")
             .map(|(.., value)| *value)
             .collect::<Vec<_>>()
     };

@@ -162,7 +162,12 @@ async fn metrics_count_decisions() {
         (api("allowed"), api("denied"), api("degraded")),
         (3.0, 1.0, 0.0)
     );
-    assert!(metric("ratelimit_quic_request_duration_seconds", &[]) > 0.0);
+    assert!(
+        metric(
+            "ratelimit_request_duration_seconds",
+            &[("protocol", "quic")]
+        ) > 0.0
+    );
     assert_eq!(metric("ratelimit_keys", &[]), 2.0);
     assert_eq!(metric("ratelimit_slots_served", &[]), 4096.0);
     assert_eq!(metric("ratelimit_nodes", &[("state", "alive")]), 1.0);
