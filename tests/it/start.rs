@@ -10,6 +10,7 @@ use distributed_rate_limiter::Credentials;
 use distributed_rate_limiter::Role;
 use tempfile::TempDir;
 
+use crate::resp::{RedisConnection, reload};
 use crate::support::http::{self, Reply};
 use crate::support::{Log, Node, eventually};
 
@@ -134,6 +135,21 @@ fn an_exposed_node_asks_for_a_token_and_then_keeps_requiring_it() {
         assert_eq!(started.check("api").status == 401, needs_token);
         started.assert_commands_work();
     }
+}
+
+#[test]
+fn require_token_also_closes_the_redis_port() {
+    let dir = TempDir::new().unwrap();
+    let arguments = ["--require-token", "--resp", ":0", "--log-format", "json"];
+    let started = Started::new(dir.path(), &arguments);
+    let token = fs::read_to_string(dir.path().join("data/client.token")).unwrap();
+
+    let mut redis = RedisConnection::open(&started.node);
+    assert_eq!(redis.send("RATELIMIT api alice"), "-NOAUTH");
+    assert_eq!(redis.send(&format!("AUTH {}", token.trim())), "+OK");
+    // The token is in no settings file, but a reload keeps it.
+    assert!(reload(&started.node));
+    assert_eq!(redis.send("RATELIMIT api alice"), "*5");
 }
 
 #[test]

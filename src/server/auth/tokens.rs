@@ -216,6 +216,19 @@ mod tests {
     }
 
     #[test]
+    fn an_admin_token_gives_only_a_clients_permissions_over_redis() {
+        let auth = Authenticator::new(&[token("a", TokenRole::Admin, None)]);
+        let caller = auth
+            .authenticate_redis(Some(&SecretHash::of(&[b'a'; 16])))
+            .unwrap();
+        assert_eq!(caller.authorize(Permission::Check("api")), Ok(()));
+        assert_eq!(
+            caller.authorize(Permission::Administer("api")),
+            Err(AccessError::NotAdmin)
+        );
+    }
+
+    #[test]
     fn roles_and_patterns_limit_what_a_token_may_do() {
         let search = Some(["search-*", "login"].as_slice());
         let auth = Authenticator::new(&[

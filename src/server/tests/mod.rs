@@ -4,6 +4,7 @@
 mod activity;
 mod admin;
 mod audit;
+mod authorization;
 mod bad_input;
 mod deferred;
 mod dispatcher;

@@ -333,3 +333,33 @@ async fn reloaded_certificate_applies_to_new_connections() {
         );
     }
 }
+
+#[tokio::test]
+async fn the_redis_port_can_use_the_certificate_and_the_client_ca() {
+    let dir = tempfile::TempDir::new().unwrap();
+    let authority = CertificateAuthority::create("web").unwrap();
+    write_certificate(&authority, dir.path());
+    let policies = PolicyFile::parse("limits.toml", "policy.api.limit = '1/day'").unwrap();
+    let server = testing::Server::start_with(&policies.value, |options| {
+        options.http.tls_cert = Some(dir.path().join("own.pem"));
+        options.http.tls_key = Some(dir.path().join("own.key"));
+        options.http.tls_client_ca = Some(dir.path().join("ca.pem"));
+        options.resp.listen = Some(([127, 0, 0, 1], 0).into());
+        options.resp.tls = true;
+    });
+    let server = server.unwrap();
+    let address = server.node().resp_address().unwrap();
+    let is_served = async |stream: &mut dyn Transport| {
+        let mut reply = [0; 5];
+        drop(stream.write_all(b"PING\r\n").await);
+        stream.read_exact(&mut reply).await.is_ok() && &reply == b"+PONG"
+    };
+
+    assert!(!is_served(&mut TcpStream::connect(address).await.unwrap()).await);
+    for client_ca in [None, Some(&authority)] {
+        let mut config = client_config(&authority, b"", client_ca);
+        config.alpn_protocols.clear();
+        let mut stream = open(address, Arc::new(config)).await.unwrap();
+        assert_eq!(is_served(&mut stream).await, client_ca.is_some());
+    }
+}
