@@ -18,10 +18,9 @@ use super::limit_workload::choose;
 use super::machine::{Crash, MAX_CLOCK_ERROR};
 use super::network::MachineId;
 use super::recorder::{count, has_violation, violation};
-use super::scripts::{disconnect, reconnect};
 use super::time::{Millis, SECOND, now, sleep};
 use super::workload::{self, key};
-use super::world::{World, address};
+use super::world::{World, address, disconnect, reconnect};
 
 /// No grant of this policy expires during a run.
 const QUOTA: &str = "quota";

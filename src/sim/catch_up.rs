@@ -8,10 +8,9 @@ use ratelimit_engine::table::codec::{Row, decode_row};
 use super::machine::Crash;
 use super::network::MachineId;
 use super::recorder::{measurement, violation};
-use super::scripts::{disconnect, reconnect};
 use super::time::{Millis, SECOND};
 use super::workload::key;
-use super::world::World;
+use super::world::{World, disconnect, reconnect};
 
 const POLICIES: &str = "[policy.api]\nlimit = \"1000/h\"\n";
 

@@ -10,10 +10,9 @@ use ratelimit_core::types::{NodeId, Replicas, Slot};
 
 use super::machine::Crash;
 use super::network::MachineId;
-use super::scripts::{disconnect, reconnect};
 use super::time::SECOND;
 use super::workload;
-use super::world::World;
+use super::world::{World, disconnect, reconnect};
 
 /// Nothing else is asserted about this policy's keys.
 const POLICY: &str = "scratch";

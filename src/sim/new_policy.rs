@@ -11,10 +11,9 @@ use super::limit_workload::choose;
 use super::machine::Crash;
 use super::network::{LinkQuality, MachineId};
 use super::recorder::violation;
-use super::scripts::{disconnect, reconnect};
 use super::time::{SECOND, now, sleep};
 use super::workload::key;
-use super::world::World;
+use super::world::{World, disconnect, reconnect};
 
 const INVARIANT: &str = "C5: a change applies once it has returned";
 

@@ -14,9 +14,8 @@ use super::invariants::PolicyHistory;
 use super::machine::Crash;
 use super::network::MachineId;
 use super::recorder::{has_violation, violation};
-use super::scripts::{disconnect, reconnect};
 use super::time::{SECOND, sleep};
-use super::world::World;
+use super::world::{World, disconnect, reconnect};
 
 /// Starts the unused policy that makes each text unique.
 const MARKER: &str = "\n[policy.marker]\n";

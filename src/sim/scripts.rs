@@ -11,7 +11,7 @@ use super::network::{LinkQuality, MachineId};
 use super::operator::Operator;
 use super::recorder::{count_of, violation};
 use super::time::{SECOND, sleep};
-use super::world::World;
+use super::world::{World, disconnect, reconnect};
 use super::{lost_nodes, policy_workload, workload};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -502,22 +502,6 @@ fn owned_by(world: &World, id: MachineId) -> Vec<Slot> {
 
 fn served_slots(world: &World) -> usize {
     Slot::all().filter(|&slot| world.is_served(slot)).count()
-}
-
-/// Cuts both directions of the links between `id` and `others`.
-pub(crate) fn disconnect(world: &World, id: MachineId, others: &[MachineId]) {
-    for &other in others {
-        world.network().cut(id, other);
-        world.network().cut(other, id);
-    }
-}
-
-/// Undoes [`disconnect`].
-pub(crate) fn reconnect(world: &World, id: MachineId, others: &[MachineId]) {
-    for &other in others {
-        world.network().reconnect(id, other);
-        world.network().reconnect(other, id);
-    }
 }
 
 /// Runs until some node reaches `point`, and possibly crashes it there.

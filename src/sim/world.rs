@@ -653,3 +653,19 @@ pub(crate) fn issue(
     })
     .expect("the names are valid")
 }
+
+/// Cuts both directions of the links between `id` and `others`.
+pub(crate) fn disconnect(world: &World, id: MachineId, others: &[MachineId]) {
+    for &other in others {
+        world.network().cut(id, other);
+        world.network().cut(other, id);
+    }
+}
+
+/// Undoes [`disconnect`].
+pub(crate) fn reconnect(world: &World, id: MachineId, others: &[MachineId]) {
+    for &other in others {
+        world.network().reconnect(id, other);
+        world.network().reconnect(other, id);
+    }
+}

@@ -17,7 +17,6 @@ use tokio::time::{sleep, timeout};
 use super::certificates::load_https;
 use super::error::StartError;
 use super::options::NodeOptions;
-use super::run::Node;
 use crate::{Standby, serve_not_ready, serve_uninitialized};
 
 /// A cluster that can do without the node's data says so within this time.
@@ -32,11 +31,11 @@ const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 ///
 /// # Errors
 /// Fails if the last `launch` does, or if the data directory cannot be set aside.
-pub async fn launch_or_rejoin(
+pub async fn launch_or_rejoin<N>(
     options: &NodeOptions,
-    launch: impl AsyncFn() -> Result<Node, StartError>,
+    launch: impl AsyncFn() -> Result<N, StartError>,
     set_aside: impl FnOnce() -> Result<PathBuf, OpenError>,
-) -> Result<Node, StartError> {
+) -> Result<N, StartError> {
     let error = match Box::pin(launch()).await {
         Ok(node) => return Ok(node),
         Err(error) => error,
