@@ -8,17 +8,17 @@
 //!    checks to the [dispatcher](crate::dispatch) as one batch.
 //! 3. Responses that need no fsync wait for a single commit and are sent in a single write.
 //! 4. Responses that need an fsync, another node or a disk read move to [`pending`], and the stream
-//!    keeps reading. So do commands and [`waiters`].
+//!    keeps reading. So do commands and [waiters](long_requests).
 //!
 //! Requests on one stream may be executed and answered in any order. Within a batch, commands run
 //! before checks. A client that needs ordering must wait for each response.
 
 mod batch;
 mod framing;
+mod long_requests;
 mod pending;
 mod stream;
 mod uninitialized;
-mod waiters;
 
 use std::net::SocketAddr;
 use std::pin::pin;

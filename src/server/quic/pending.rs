@@ -20,7 +20,7 @@ use ratelimit_engine::CheckResult;
 use tokio::time::sleep;
 
 use super::framing::{encode_decisions, encode_error, encode_response, response};
-use super::waiters::LongRequests;
+use super::long_requests::LongRequests;
 use crate::activity::{CheckOutcome, CheckPolicies};
 use crate::admission::Permit;
 use crate::dispatch::{Dispatcher, LateTask, MAX_COUPLING, poll_once};
