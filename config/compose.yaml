@@ -91,7 +91,7 @@ services:
   init:
     <<: *container
     entrypoint: [ratelimitctl]
-    command: [cluster, init, "--endpoint=node-1:7400", --certs=/etc/ratelimit/certs]
+    command: [cluster, init, "--endpoints=node-1:7400", --certs=/etc/ratelimit/certs]
     volumes: [*certs]
     depends_on: [node-1, node-2, node-3]
     restart: on-failure

@@ -222,7 +222,7 @@ class Cluster(Server):
 
     def ctl(self, *arguments, timeout=120):
         """Runs `ratelimitctl` against the cluster, and returns its JSON output."""
-        connection = ("--endpoint", ",".join(self.addresses), "--certs", "certs", "-o", "json")
+        connection = ("--endpoints", ",".join(self.addresses), "--certs", "certs", "-o", "json")
         return json.loads(self.run_ctl(*arguments, *connection, timeout=timeout))
 
     def is_balanced(self):

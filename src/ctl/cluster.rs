@@ -96,7 +96,7 @@ impl<'a> ClusterClient<'a> {
             Some(poller) => poller,
             None => ClusterPoller::new(
                 self.connector.admin_builder(REQUEST_TIMEOUT)?,
-                self.connector.endpoints().to_vec(),
+                self.connector.endpoints()?,
             ),
         };
         Ok(self.poller.insert(poller))

@@ -1,4 +1,4 @@
-//! Connections to nodes, as configured by `--endpoint` and `--certs`.
+//! Connections to nodes, as configured by `--endpoints` and `--certs`.
 //!
 //! Close a connection before its runtime shuts down, or the node keeps it until its idle timeout.
 
@@ -17,21 +17,23 @@ pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longer than a node waits for the owner of the catalog, so that its explanation arrives.
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(20);
 
+const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
+
 /// The global connection flags.
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Connection")]
 pub(crate) struct Connector {
-    /// Nodes to connect to, as host:port; the first that responds is used
+    /// Nodes to try in turn, as host:port (default: 127.0.0.1:7400)
     #[arg(
         long,
+        alias = "endpoint",
         global = true,
-        env = "RATELIMIT_ENDPOINT",
+        env = "RATELIMIT_ENDPOINTS",
         hide_env_values = true,
         value_name = "ADDR,…",
-        value_delimiter = ',',
-        default_value = "127.0.0.1:7400"
+        value_delimiter = ','
     )]
-    endpoint: Vec<String>,
+    endpoints: Vec<String>,
     /// Directory containing ca.pem and an admin or client certificate with its key
     #[arg(
         long,
@@ -64,18 +66,41 @@ pub(crate) struct Connector {
 }
 
 impl Connector {
-    pub(crate) fn endpoints(&self) -> &[String] {
-        &self.endpoint
+    /// Returns the QUIC endpoints. The SDKs read the same variable, so their URLs are skipped.
+    pub(crate) fn endpoints(&self) -> Result<Vec<String>, CliError> {
+        if self.endpoints.is_empty() {
+            // Whoever has set the former variable does not mean the default address.
+            if std::env::var_os("RATELIMIT_ENDPOINT").is_some() {
+                let error = CliError::message(Exit::Usage, "RATELIMIT_ENDPOINT is no longer read");
+                return Err(error.hint("rename it to RATELIMIT_ENDPOINTS"));
+            }
+            return Ok(vec![DEFAULT_ENDPOINT.to_owned()]);
+        }
+
+        let addresses: Vec<String> = self
+            .endpoints
+            .iter()
+            .map(|endpoint| endpoint.trim().to_owned())
+            .filter(|endpoint| !endpoint.is_empty() && !endpoint.contains("://"))
+            .collect();
+        if addresses.is_empty() {
+            let message = "no endpoint is a host:port; ratelimitctl uses QUIC, and skips URLs";
+            return Err(CliError::message(Exit::Usage, message).hint(
+                "add a node's QUIC address to --endpoints or RATELIMIT_ENDPOINTS, as in \
+                 limits.example:7400,http://limits.example:7480",
+            ));
+        }
+        Ok(addresses)
     }
 
     /// Returns a builder for a client with one connection per node.
     pub(crate) fn client_builder(&self, timeout: Duration) -> Result<ClientBuilder, CliError> {
-        Ok(self.builder_with(self.client_credentials()?, timeout))
+        let builder = self.builder_with(self.client_credentials()?, timeout);
+        Ok(builder.endpoints(self.endpoints()?))
     }
 
     fn builder_with(&self, credentials: Credentials, timeout: Duration) -> ClientBuilder {
         Client::builder()
-            .endpoints(&self.endpoint)
             .tls(credentials)
             .timeout(timeout)
             .connections(1)
@@ -83,7 +108,7 @@ impl Connector {
             .max_mtu(self.max_mtu)
     }
 
-    /// Returns a builder with the admin certificate.
+    /// Returns a builder with the admin certificate, and without endpoints.
     pub(crate) fn admin_builder(&self, timeout: Duration) -> Result<ClientBuilder, CliError> {
         Ok(self.builder_with(self.admin_credentials()?, timeout))
     }
@@ -119,8 +144,8 @@ impl Connector {
         &self,
         f: impl AsyncFnOnce(&Client) -> Result<T, E>,
     ) -> Result<T, CliError> {
-        let credentials = self.admin_credentials()?;
-        connect_and_close(self.builder_with(credentials, REQUEST_TIMEOUT), f).await
+        let builder = self.admin_builder(REQUEST_TIMEOUT)?;
+        connect_and_close(builder.endpoints(self.endpoints()?), f).await
     }
 
     /// Runs `f` with a new admin connection to one of the endpoints, then closes it.
@@ -128,7 +153,8 @@ impl Connector {
         &self,
         f: impl AsyncFnOnce(&Admin) -> Result<T, E>,
     ) -> Result<T, CliError> {
-        let admin = self.connect_admin(&self.endpoint, REQUEST_TIMEOUT).await?;
+        let endpoints = self.endpoints()?;
+        let admin = self.connect_admin(&endpoints, REQUEST_TIMEOUT).await?;
         use_and_close(admin, f).await
     }
 
@@ -137,7 +163,8 @@ impl Connector {
         &self,
         f: impl AsyncFnOnce(&Admin) -> Result<T, E>,
     ) -> Result<T, CliError> {
-        let admin = self.connect_admin(&self.endpoint, CATALOG_TIMEOUT).await?;
+        let endpoints = self.endpoints()?;
+        let admin = self.connect_admin(&endpoints, CATALOG_TIMEOUT).await?;
         use_and_close(admin, f).await
     }
 

@@ -78,11 +78,14 @@ fn forwarded_checks_are_limited() {
 #[test]
 fn the_printed_endpoints_work_when_listening_on_all_addresses() {
     let dev = DevCluster::start("0.0.0.0:0", &["--nodes", "2"]);
-    let endpoints = dev.value("RATELIMIT_ENDPOINT=");
+    let endpoints = dev.value("RATELIMIT_ENDPOINTS=");
     let endpoints = endpoints.trim_matches('\'');
-    assert_eq!(endpoints.split(',').count(), 2, "{endpoints}");
-    for endpoint in endpoints.split(',') {
-        let peek = format!("ratelimitctl check api user-42 --peek --endpoint {endpoint}");
+    let (urls, addresses): (Vec<_>, Vec<_>) = endpoints
+        .split(',')
+        .partition(|endpoint| endpoint.starts_with("http://127.0.0.1:"));
+    assert_eq!((urls.len(), addresses.len()), (2, 2), "{endpoints}");
+    for endpoint in addresses {
+        let peek = format!("ratelimitctl check api user-42 --peek --endpoints {endpoint}");
         eventually(&format!("{endpoint} answers"), || {
             dev.shell(&peek).status.success()
         });

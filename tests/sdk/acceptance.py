@@ -65,7 +65,7 @@ async def run_application(command, endpoints, timeout_ms):
     environment = {
         **os.environ,
         "PORT": str(port),
-        "RATELIMIT_URL": ",".join(endpoints),
+        "RATELIMIT_ENDPOINTS": ",".join(endpoints),
         "TIMEOUT_MS": str(timeout_ms),
     }
     process = await asyncio.create_subprocess_exec(

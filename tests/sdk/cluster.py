@@ -93,7 +93,7 @@ def wait_until_ready(nodes, address):
     """Waits until every node has joined, and every slot is served with its replicas in sync."""
     deadline = time.monotonic() + START_TIMEOUT_S
     while True:
-        arguments = ["status", "--endpoint", address, "--certs", "certs", "-o", "json"]
+        arguments = ["status", "--endpoints", address, "--certs", "certs", "-o", "json"]
         status = ratelimitctl(*arguments, check=False)
         if status.stdout and is_ready(json.loads(status.stdout), len(nodes)):
             return

@@ -49,7 +49,8 @@ pub async fn read_page(
     request: BackupPageRequest,
 ) -> Result<Vec<SlotPart>, WireError> {
     if request.cluster != engine.info().cluster {
-        let reason = "the node belongs to another cluster than the backup; check --endpoint".into();
+        let reason =
+            "the node belongs to another cluster than the backup; check --endpoints".into();
         return Err(WireError::CommandRefused { reason });
     }
 

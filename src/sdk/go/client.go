@@ -38,7 +38,7 @@ type Client struct {
 }
 
 // New returns a client for the nodes at the given URLs or, if there are none, at those in
-// $RATELIMIT_URL, separated by commas. It connects on first use.
+// $RATELIMIT_ENDPOINTS, separated by commas. It connects on first use.
 func New(endpoints []string, options ...Option) (*Client, error) {
 	cfg, err := newConfig(endpoints, options)
 	if err != nil {

@@ -201,7 +201,7 @@ func TestPolicies(t *testing.T) {
 }
 
 func TestEnvironmentIsTheDefault(t *testing.T) {
-	t.Setenv("RATELIMIT_URL", "http://127.0.0.1:1, "+cluster.Endpoints[0]+",")
+	t.Setenv("RATELIMIT_ENDPOINTS", "127.0.0.1:7400,http://127.0.0.1:1, "+cluster.Endpoints[0]+",")
 	t.Setenv("RATELIMIT_TOKEN", cluster.AdminToken)
 	_, _, err := newClient(t, nil).Policies(t.Context())
 	check(t, err)

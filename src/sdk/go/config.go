@@ -83,12 +83,14 @@ func newConfig(endpoints []string, options []Option) (config, error) {
 	}
 	cfg.token = strings.TrimSpace(cmp.Or(cfg.token, os.Getenv("RATELIMIT_TOKEN")))
 	if len(endpoints) == 0 {
-		endpoints = strings.Fields(strings.ReplaceAll(os.Getenv("RATELIMIT_URL"), ",", " "))
+		endpoints = strings.Fields(strings.ReplaceAll(os.Getenv("RATELIMIT_ENDPOINTS"), ",", " "))
+		// Entries without a scheme are QUIC addresses, for ratelimitctl.
+		endpoints = slices.DeleteFunc(endpoints, func(entry string) bool { return !strings.Contains(entry, "://") })
 	}
 
 	switch {
 	case len(endpoints) == 0:
-		return cfg, errors.New("no endpoints; pass the URL of at least one node, or set RATELIMIT_URL")
+		return cfg, errors.New("no endpoints; pass a URL such as http://127.0.0.1:7480, or add one to RATELIMIT_ENDPOINTS")
 	case cfg.timeout < time.Millisecond:
 		return cfg, fmt.Errorf("the timeout must be at least 1ms, but is %v", cfg.timeout)
 	case cfg.rebalanceInterval <= 0:

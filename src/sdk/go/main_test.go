@@ -27,7 +27,7 @@ var cluster *testcluster.Cluster
 
 func TestMain(m *testing.M) {
 	os.Setenv("RATELIMIT_BIN_DIR", testcluster.BinDir())
-	os.Unsetenv("RATELIMIT_URL")
+	os.Unsetenv("RATELIMIT_ENDPOINTS")
 	os.Unsetenv("RATELIMIT_TOKEN")
 	var err error
 	if cluster, err = testcluster.Start(); err != nil {

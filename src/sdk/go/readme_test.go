@@ -41,7 +41,7 @@ func TestReadmes(t *testing.T) {
 	command := exec.Command("sh", "-euc", script)
 	command.Dir = directory
 	command.Env = append(command.Environ(),
-		"CLONE="+testcluster.RepoPath("."), "RATELIMIT_URL="+node.Endpoints[0], "RATELIMIT_TOKEN="+node.AdminToken)
+		"CLONE="+testcluster.RepoPath("."), "RATELIMIT_ENDPOINTS="+node.Endpoints[0], "RATELIMIT_TOKEN="+node.AdminToken)
 	if output, err := command.CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, output)
 	}

@@ -347,10 +347,9 @@ impl<'a> DevCluster<'a> {
 
     /// What a test suite needs to reach the nodes, on one line.
     fn to_json(&self) -> String {
-        let url = |node: &DevNode| format!("http://{}", connect_address(node.http));
         let quic = |node: &DevNode| connect_address(node.quic);
         let description = serde_json::json!({
-            "endpoints": self.nodes.iter().map(url).collect::<Vec<_>>(),
+            "endpoints": self.nodes.iter().map(DevNode::url).collect::<Vec<_>>(),
             "quic": self.nodes.iter().map(quic).collect::<Vec<_>>(),
             "certs": self.dir.path().join("certs").to_string_lossy(),
             "admin_token": self.token,
@@ -364,7 +363,8 @@ impl<'a> DevCluster<'a> {
         let http = connect_address(first.http);
         let ExampleCheck { policy, cost } = &self.example;
         let endpoint = |node: &DevNode| connect_address(node.quic).to_string();
-        let endpoints: Vec<_> = self.nodes.iter().map(endpoint).collect();
+        let urls = self.nodes.iter().map(DevNode::url);
+        let endpoints: Vec<_> = self.nodes.iter().map(endpoint).chain(urls).collect();
         let mut lines = vec![
             format!("Console      http://{http}/"),
             format!("Admin token  {}", self.token),
@@ -381,7 +381,7 @@ impl<'a> DevCluster<'a> {
                 "  export PATH={}:\"$PATH\"",
                 quote(self.program.parent().unwrap_or(&self.program))
             ),
-            format!("  export RATELIMIT_ENDPOINT='{}'", endpoints.join(",")),
+            format!("  export RATELIMIT_ENDPOINTS='{}'", endpoints.join(",")),
             format!(
                 "  export RATELIMIT_CERTS={}",
                 quote(&self.dir.path().join("certs"))
@@ -425,6 +425,10 @@ impl Drop for DevCluster<'_> {
 }
 
 impl DevNode {
+    fn url(&self) -> String {
+        format!("http://{}", connect_address(self.http))
+    }
+
     fn spawn(&mut self, program: &Path) -> anyhow::Result<()> {
         let mut command = Command::new(program);
         command.args(["serve", "--supervised", "--config"]);

@@ -142,7 +142,7 @@ fn banner(node: &Node, config: &NodeConfig, is_first_run: bool) -> String {
     lines.extend([
         "\nIn another terminal, check a key and read its usage:".to_owned(),
         format!("  curl -i{authorization} '{url}/v1/check/{policy}?key=user-42'"),
-        format!("  export RATELIMIT_ENDPOINT='{endpoint}' RATELIMIT_CERTS={certs}"),
+        format!("  export RATELIMIT_ENDPOINTS='{endpoint},{url}' RATELIMIT_CERTS={certs}"),
         format!("  ratelimitctl usage {policy} user-42"),
     ]);
 

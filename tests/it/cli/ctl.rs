@@ -30,7 +30,7 @@ pub(crate) fn command(arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_ratelimitctl"));
     command
         .args(arguments)
-        .env_remove("RATELIMIT_ENDPOINT")
+        .env_remove("RATELIMIT_ENDPOINTS")
         .env_remove("RATELIMIT_CERTS");
     command
 }

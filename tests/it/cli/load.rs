@@ -133,7 +133,7 @@ fn an_outage_shows_in_the_latency_and_the_unsent_count() {
     let words = words.chain(times.split(' ')).chain(path.to_str());
     let child = server
         .command(&words.collect::<Vec<_>>())
-        .env("RATELIMIT_ENDPOINT", relay.address().to_string())
+        .env("RATELIMIT_ENDPOINTS", relay.address().to_string())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()

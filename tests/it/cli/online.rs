@@ -87,7 +87,7 @@ impl InProcessNode {
     pub(crate) fn command(&self, arguments: &[&str]) -> std::process::Command {
         let mut command = command(arguments);
         command
-            .env("RATELIMIT_ENDPOINT", self.node.address().to_string())
+            .env("RATELIMIT_ENDPOINTS", self.node.address().to_string())
             .env("RATELIMIT_CERTS", self.certs.path());
         command
     }
@@ -293,7 +293,7 @@ fn one_node_is_selected_by_its_id_or_without_any_endpoint_by_its_address() {
 
     for selection in [
         &["--node", id_prefix][..],
-        &["--node", &address, "--endpoint", &silent_address],
+        &["--node", &address, "--endpoints", &silent_address],
     ] {
         let run = |command: &[&str]| server.json(&[command, selection].concat());
         assert_eq!(run(&["status"])["address"], address);
@@ -337,12 +337,34 @@ fn an_unreachable_node_exits_with_3() {
     let output = server
         .command(&["check", "api", "user-7"])
         .env(
-            "RATELIMIT_ENDPOINT",
+            "RATELIMIT_ENDPOINTS",
             silent.local_addr().unwrap().to_string(),
         )
         .output()
         .unwrap();
     assert_eq!(output.status.code(), Some(3), "{}", text(&output.stderr));
+}
+
+#[test]
+fn urls_are_skipped_and_an_unusable_variable_never_means_the_default_address() {
+    let server = InProcessNode::start(&[("api", &["10/min"])]);
+    let address = server.node.address().to_string();
+    let url = "http://127.0.0.1:1";
+    for (variable, value, code) in [
+        ("RATELIMIT_ENDPOINTS", format!("{url}, {address},"), 0),
+        ("RATELIMIT_ENDPOINTS", url.to_owned(), 2),
+        ("RATELIMIT_ENDPOINT", address, 2),
+    ] {
+        let output = server
+            .command(&["check", "api", "user-7"])
+            .env_remove("RATELIMIT_ENDPOINTS")
+            .env(variable, value)
+            .output()
+            .unwrap();
+        let error = text(&output.stderr);
+        assert_eq!(output.status.code(), Some(code), "{error}");
+        assert_eq!(error.contains("RATELIMIT_ENDPOINTS"), code != 0, "{error}");
+    }
 }
 
 #[test]

@@ -331,6 +331,7 @@ impl Cluster {
             .args(args)
             .arg("--certs")
             .arg(self.dir.path().join("certs"));
+        // The previous release knows only this spelling.
         command
             .arg("--endpoint")
             .arg(self.address(index).to_string());

@@ -80,7 +80,7 @@ async def test_nodes_group_and_hash_the_keys_in_the_manual_as_it_says(client, cl
     vectors = [(row["key"], row["grouped"]) for row in table("IPv6 keys")]
     for key, grouped in vectors + [(row["key"], row["key"]) for row in table("Routing")]:
         command = [BIN_DIR / "ratelimitctl", "inspect", "api", key, "-o", "json"]
-        command += ["--endpoint", client.endpoint, "--certs", cluster["certs"]]
+        command += ["--endpoints", client.endpoint, "--certs", cluster["certs"]]
         inspected = json.loads(await asyncio.to_thread(subprocess.check_output, command))
         assert (inspected["key"], inspected["slot"]) == (grouped, client.slot(key))
 

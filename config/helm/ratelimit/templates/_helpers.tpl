@@ -169,7 +169,7 @@ spec:
       {{- include "ratelimit.container" $ | nindent 6 }}
       {{- $fields | nindent 6 }}
       env:
-        - {name: RATELIMIT_ENDPOINT, value: {{ include "ratelimit.seeds" $ | quote }}}
+        - {name: RATELIMIT_ENDPOINTS, value: {{ include "ratelimit.seeds" $ | quote }}}
         - {name: RATELIMIT_CERTS, value: /etc/ratelimit/certs}
       resources: {{- toYaml $.Values.initResources | nindent 8 }}
       volumeMounts:

@@ -91,7 +91,7 @@ spec:
             {{- end }}
             {{- end }}
             # For `kubectl exec POD -- ratelimitctl`. Port forwarding does not support QUIC.
-            - {name: RATELIMIT_ENDPOINT, value: "$(RATELIMITD_CLUSTER_ADVERTISE)"}
+            - {name: RATELIMIT_ENDPOINTS, value: "$(RATELIMITD_CLUSTER_ADVERTISE)"}
             - {name: RATELIMIT_CERTS, value: /etc/ratelimit/certs}
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}

@@ -90,7 +90,7 @@ fn cluster_exists() -> CliError {
 
 async fn request_init(connector: &Connector) -> Result<InitOutcome, CliError> {
     let admin = connector
-        .connect_admin(connector.endpoints(), INIT_TIMEOUT)
+        .connect_admin(&connector.endpoints()?, INIT_TIMEOUT)
         .await?;
     let outcome = admin.init_cluster().await;
     admin.close().await;

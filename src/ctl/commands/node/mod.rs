@@ -312,7 +312,8 @@ impl TargetNode {
         let ambiguous = |message: String| {
             CliError::message(Exit::Usage, message).hint("select the node with --node")
         };
-        let [endpoint] = connector.endpoints() else {
+        let endpoints = connector.endpoints()?;
+        let [endpoint] = endpoints.as_slice() else {
             return Err(ambiguous("several endpoints were given".to_owned()));
         };
         let check_and_run = async |admin: &Admin| {

@@ -31,7 +31,7 @@ use crate::output::Output;
 const HELP: &str = "\
 Examples:
   ratelimitctl top
-  ratelimitctl top --endpoint limits-1.example:7400,limits-2.example:7400
+  ratelimitctl top --endpoints limits-1.example:7400,limits-2.example:7400
 
 Polls every node once a second. Latency and the rates of policies are those of the latest 5
 seconds, and the keys are those that `debug hot` lists. Unavailable checks have failed or were

@@ -1,6 +1,6 @@
 """Limits each user and each address, with policies that `tools/dev` serves.
 
-Run `RATELIMIT_URL=http://127.0.0.1:7480 uvicorn fastapi_app:app` here, and then
+Run `RATELIMIT_ENDPOINTS=http://127.0.0.1:7480 uvicorn fastapi_app:app` here, and then
 `curl -i -H 'x-user: alice' http://127.0.0.1:8000/`.
 """
 

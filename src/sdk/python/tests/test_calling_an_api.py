@@ -26,7 +26,7 @@ def node() -> Iterator[Node]:
 
 def run_workers(node: Node, *arguments: str) -> str:
     command = [sys.executable, str(EXAMPLE / "workers.py"), *arguments]
-    environment = {**os.environ, "RATELIMIT_URL": node.endpoints[0]}
+    environment = {**os.environ, "RATELIMIT_ENDPOINTS": node.endpoints[0]}
     return subprocess.check_output(command, env=environment, text=True, timeout=5 * TIMEOUT)
 
 

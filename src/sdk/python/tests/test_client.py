@@ -374,10 +374,11 @@ def test_a_rejected_client_certificate_is_not_an_outage(connect: Connect, cluste
 def test_the_environment_supplies_what_is_left_out(
     connect: Connect, cluster: Cluster, key: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delenv("RATELIMIT_URL", raising=False)
-    with pytest.raises(ValueError, match="RATELIMIT_URL"):
+    monkeypatch.delenv("RATELIMIT_ENDPOINTS", raising=False)
+    with pytest.raises(ValueError, match="RATELIMIT_ENDPOINTS"):
         connect(None)
-    monkeypatch.setenv("RATELIMIT_URL", ", ".join([REFUSING, *cluster.endpoints]))
+    entries = ["127.0.0.1:7400", REFUSING, *cluster.endpoints]
+    monkeypatch.setenv("RATELIMIT_ENDPOINTS", ", ".join(entries))
     monkeypatch.setenv("RATELIMIT_TOKEN", cluster.admin_token)
     connect(None).reset("api", key)
     with pytest.raises(drl.UnauthorizedError):

@@ -207,7 +207,7 @@ def test_on_unavailable_decides_in_an_outage(store: Store, mode: str) -> None:
 
 
 def test_a_bare_uri_reads_the_environment(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("RATELIMIT_URL", store.uri.replace("drl", "http"))
+    monkeypatch.setenv("RATELIMIT_ENDPOINTS", store.uri.replace("drl", "http"))
     store.uri = "drl://"
     assert blocking(store).hit(FIVE, "alice")
 

@@ -72,7 +72,7 @@ def test_the_examples_run() -> None:
         url = node.endpoints[0]
         parts = [LONG_DEFAULT_TIMEOUT, DJANGO_SETTINGS, *code_blocks(USAGE), SEND_REQUESTS]
         code = re.sub(r"http://127.0.0.1:748\d", url, "\n".join(parts))
-        environment = {**os.environ, "RATELIMIT_URL": url, "ADMIN_TOKEN": node.admin_token}
+        environment = {**os.environ, "RATELIMIT_ENDPOINTS": url, "ADMIN_TOKEN": node.admin_token}
         subprocess.run([sys.executable, "-c", code], cwd=SDK, env=environment, check=True)
 
 

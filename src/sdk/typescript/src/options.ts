@@ -7,7 +7,7 @@ import type { TlsOptions, Transport } from "./transport.js";
 export interface ClientOptions {
   /**
    * The HTTP addresses of some or all nodes, such as `http://127.0.0.1:7480`. Defaults to the
-   * comma-separated list in the environment variable `RATELIMIT_URL`.
+   * URLs in the comma-separated environment variable `RATELIMIT_ENDPOINTS`.
    */
   endpoints?: readonly string[];
   /** The bearer token, if the nodes require one. Defaults to `RATELIMIT_TOKEN`. */
@@ -69,11 +69,12 @@ export function requirePositive(value: number, name: string): void {
 }
 
 function endpointsFromEnvironment(): string[] {
-  const items = environmentVariable("RATELIMIT_URL")?.split(",") ?? [];
-  const endpoints = items.map((item) => item.trim()).filter(Boolean);
+  const items = environmentVariable("RATELIMIT_ENDPOINTS")?.split(",") ?? [];
+  // Items without a scheme are QUIC addresses, for ratelimitctl.
+  const endpoints = items.map((item) => item.trim()).filter((item) => item.includes("://"));
   if (endpoints.length > 0) return endpoints;
   throw new TypeError(
-    "the rate limiter has no endpoints; pass the option endpoints, or set RATELIMIT_URL to a comma-separated list of URLs",
+    "the rate limiter has no endpoints; pass the option endpoints, or add a URL such as http://127.0.0.1:7480 to the comma-separated list in RATELIMIT_ENDPOINTS",
   );
 }
 

@@ -24,7 +24,7 @@ export interface TestNodeOptions {
 
 /** A running node. It does not keep this process alive, and exits with it. */
 export interface TestNode extends AsyncDisposable {
-  /** The node's HTTP address, for `endpoints` or `RATELIMIT_URL`. */
+  /** The node's HTTP address, for `endpoints` or `RATELIMIT_ENDPOINTS`. */
   readonly url: string;
   readonly adminToken: string;
   /**

@@ -27,7 +27,7 @@ await writeFile(policies, sample.replace(/(?<=^allow_inline_limits = )false/m, "
 process.env.RATELIMIT_BIN_DIR ??= `${REPOSITORY}target/debug`;
 const node = await startTestNode({ policies });
 after(() => node.stop());
-process.env.RATELIMIT_URL = ` ${REFUSING}, ${node.url}`;
+process.env.RATELIMIT_ENDPOINTS = `127.0.0.1:7400, ${REFUSING}, ${node.url}`;
 process.env.RATELIMIT_TOKEN = node.adminToken;
 
 /** Reads a file, and adapts its code to the test's node and to a busy machine. */
@@ -204,6 +204,9 @@ test("neither probes nor a forgotten test node keep a process alive", async () =
 
 test("a client without any endpoints says how to give them", async () => {
   const program = 'new (require("distributed-rate-limiter").Client)()';
-  const env = { ...process.env, RATELIMIT_URL: undefined };
-  await assert.rejects(run("node", ["--eval", program], { cwd: PACKAGE, env }), /RATELIMIT_URL/);
+  const env = { ...process.env, RATELIMIT_ENDPOINTS: undefined };
+  await assert.rejects(
+    run("node", ["--eval", program], { cwd: PACKAGE, env }),
+    /RATELIMIT_ENDPOINTS/,
+  );
 });

@@ -25,7 +25,7 @@ async function startWorker(t: TestContext, setup?: string) {
   const worker = new Miniflare({
     modules: [{ type: "ESModule", path: "worker.js", contents: outputFiles[0]?.text }],
     compatibilityDate: "2025-09-01",
-    bindings: { RATELIMIT_URL: endpoints.join() },
+    bindings: { RATELIMIT_ENDPOINTS: endpoints.join() },
     cf: false,
     // workerd prints a stack trace for each failed connection.
     handleRuntimeStdio(stdout: Readable, stderr: Readable) {

@@ -38,7 +38,9 @@ class Options(TypedDict, total=False):
 def resolve_endpoints(urls: Urls, token: str | None, tls: ssl.SSLContext | None) -> list[Endpoint]:
     """Takes whatever the application has left out from the environment."""
     if urls is None:
-        urls = os.environ.get("RATELIMIT_URL", "")
+        # Entries without a scheme are QUIC addresses, for ratelimitctl.
+        entries = os.environ.get("RATELIMIT_ENDPOINTS", "").split(",")
+        urls = [entry.strip() for entry in entries if "://" in entry]
     if token is None:
         token = os.environ.get("RATELIMIT_TOKEN", "").strip()
     if isinstance(urls, str):
@@ -46,8 +48,8 @@ def resolve_endpoints(urls: Urls, token: str | None, tls: ssl.SSLContext | None)
     endpoints = [Endpoint(url, token, tls) for url in urls]
     if not endpoints:
         raise ValueError(
-            "the client has no endpoints: pass them, or set RATELIMIT_URL to comma-separated URLs"
-            " such as http://127.0.0.1:7480"
+            "the client has no endpoints: pass them, or add a URL such as http://127.0.0.1:7480"
+            " to the comma-separated list in RATELIMIT_ENDPOINTS"
         )
     return endpoints
 

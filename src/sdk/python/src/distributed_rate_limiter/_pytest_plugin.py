@@ -28,14 +28,14 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
     early_config.stash[_NODE] = node
 
     environment = pytest.MonkeyPatch()
-    environment.setenv("RATELIMIT_URL", ",".join(node.endpoints))
+    environment.setenv("RATELIMIT_ENDPOINTS", ",".join(node.endpoints))
     environment.setenv("RATELIMIT_TOKEN", "")
     early_config.add_cleanup(environment.undo)
 
 
 @pytest.fixture
 def ratelimit_node(pytestconfig: pytest.Config) -> Node:
-    """The node at `$RATELIMIT_URL`, without any counts, overrides or reservations."""
+    """The node at `$RATELIMIT_ENDPOINTS`, without any counts, overrides or reservations."""
     if _NODE not in pytestconfig.stash:
         pytest.fail('set ratelimit_policies = "limits.toml" in the pytest settings', pytrace=False)
     node = pytestconfig.stash[_NODE]

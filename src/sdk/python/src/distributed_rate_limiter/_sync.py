@@ -28,7 +28,7 @@ from ._types import (
 class Client:
     """A client for the nodes at `endpoints`, such as "http://127.0.0.1:7480".
 
-    Without `endpoints`, it reads comma-separated URLs from `$RATELIMIT_URL`.
+    Without `endpoints`, it reads comma-separated URLs from `$RATELIMIT_ENDPOINTS`.
 
     It connects on first use, is thread-safe, and may be created or used before a fork. Share one
     client in a process, so that concurrent checks share requests. See `Options` for the settings.

@@ -67,7 +67,7 @@ class SimpleRateThrottle(throttling.SimpleRateThrottle):  # type: ignore[misc]
     """
 
     client: ClassVar[Client | None] = None
-    """By default the setting `RATELIMIT_CLIENT`, or else a client for `$RATELIMIT_URL`."""
+    """By default the setting `RATELIMIT_CLIENT`, or else a client for `$RATELIMIT_ENDPOINTS`."""
     _retry_after: float | None = None
 
     def __init_subclass__(cls, **kwargs: Any) -> None:

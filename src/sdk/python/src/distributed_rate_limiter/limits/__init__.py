@@ -2,7 +2,7 @@
 
 Importing this module registers the URI `drl://[:token@]host:port[,host:port...]`, `drls://` for
 HTTPS, and `async+drl://` and `async+drls://` for `limits.aio`. A bare `drl://` takes the endpoints
-from `RATELIMIT_URL`. The cluster needs `allow_inline_limits`.
+from `RATELIMIT_ENDPOINTS`. The cluster needs `allow_inline_limits`.
 
 The README lists the storage options, and what differs from Redis.
 """

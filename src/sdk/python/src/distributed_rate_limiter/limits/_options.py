@@ -41,7 +41,7 @@ def client_arguments(uri: str, options: dict[str, Any]) -> dict[str, Any]:
     if hosts := parts.netloc.rpartition("@")[2]:
         arguments["endpoints"] = [f"{scheme}://{host.strip()}" for host in hosts.split(",")]
     elif scheme == "https":
-        raise ConfigurationError("drls:// needs hosts; write drl:// to use RATELIMIT_URL")
+        raise ConfigurationError("drls:// needs hosts; write drl:// to use RATELIMIT_ENDPOINTS")
     if parts.password:
         arguments["token"] = unquote(parts.password)
 
