@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use rand::seq::IndexedRandom;
 use rand::{random_bool, random_range};
 use ratelimit_client::{Client, ClientBuilder, Routing};
-use ratelimit_core::api::{DEFAULT_TIMEOUT, Error, Reservation};
+use ratelimit_core::api::{Error, Reservation};
 use ratelimit_core::policy::{KeyOverride, OverrideLayer, OverrideLimits};
 use ratelimit_core::types::{Decision, Grant, Source};
 
@@ -19,7 +19,7 @@ use super::machine::Environment;
 use super::recorder;
 use super::time::{Millis, SECOND, now, sleep};
 use super::workload::{count_result, key};
-use super::world::World;
+use super::world::{CALL_TIMEOUT, World};
 
 pub(crate) const BUCKET: LimitSpec = LimitSpec {
     name: "bucket",
@@ -505,7 +505,7 @@ impl LimitCaller {
         if let Some(max_wait) = self.max_wait {
             recorder::count(&format!("waiter: {outcome}"));
             let waited = Duration::from_millis(now() - requested);
-            if waited > max_wait + DEFAULT_TIMEOUT + TIMER_ROUNDING {
+            if waited > max_wait + CALL_TIMEOUT + TIMER_ROUNDING {
                 let details = format!("{}/{key}: {result:?} after {waited:?}", policy.name);
                 recorder::violation("W1: a waiter is answered by its deadline", details);
             }

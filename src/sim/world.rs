@@ -30,6 +30,9 @@ use super::time::{self, Millis, SECOND, now};
 
 const PORT: u16 = 7400;
 
+/// Shorter than the default, so that a slow failover shows as failed calls.
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+
 pub(crate) const CLIENT_MACHINE: MachineId = 0;
 
 /// Clients that have a machine of their own run on this one and the following.
@@ -480,6 +483,7 @@ impl World {
         Client::builder()
             .endpoints(endpoints)
             .tls(credentials)
+            .timeout(CALL_TIMEOUT)
             .connections(1)
     }
 

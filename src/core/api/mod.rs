@@ -64,9 +64,9 @@ pub use self::usage::read_usage;
 pub use self::waiting::{pause, wait};
 pub use crate::protocol::listing::{Cursor, OverrideFilter, ParseCursorError, UsageFilter};
 
-/// The default timeout of a call. It outlasts a failover, yet is short enough that callers do not
-/// pile up behind an unhealthy node.
-pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The default timeout of a call, in all clients. It outlasts a failover, yet is short enough that
+/// callers do not pile up behind an unhealthy node.
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The future type of the [`RateLimiter`] methods. Create one with `Box::pin(async { .. })`.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
