@@ -93,7 +93,7 @@ export function rejectProxyFailure(response: HttpResponse): void {
   const { status } = response;
   if (!PROXY_FAILURES.includes(status) || parseProblem(response)) return;
   throw new TransportError(`a proxy responded with ${status}`, {
-    code: "unavailable",
+    code: "unreachable",
     wasSent: true,
     retryAfterMs: retryAfterHeader(response),
   });

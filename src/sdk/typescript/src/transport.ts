@@ -73,8 +73,7 @@ export function connectionError(
     const details = { code: "too-many-open-files", wasSent: false, failsClosed: true, cause };
     return new TransportError(`${message}; raise the limit on open files`, details);
   }
-  const code = wasSent ? "response-lost" : "unreachable";
-  return new TransportError(message, { code, wasSent, cause });
+  return new TransportError(message, { code: "unreachable", wasSent, cause });
 }
 
 export function timeoutError(timeoutMs: number, wasSent: boolean): TransportError {

@@ -3,15 +3,15 @@ from ._types import AtomicDecision
 SENDER_ERRORS = ("key-empty", "key-too-long", "key-not-utf8", "cost-negative", "cost-above-limit")
 """Keys and costs come from the application's incoming requests, so any end user can cause these."""
 
-_FAIL_OPEN_CODES = ("unavailable", "deadline-exceeded", "body-timeout", "overloaded")
+_FAIL_OPEN_CODES = ("unreachable", "unavailable", "deadline-exceeded", "body-timeout", "overloaded")
 
 
 class RateLimiterError(Exception):
     """The base class of this package's errors.
 
-    `code` is the HTTP API's name for the problem, such as "unknown-policy". If `may_have_counted`
-    is false, repeating the call cannot count twice. `retry_after` is the seconds that the node
-    asked to wait before that, or 0.
+    `code` is the HTTP API's name for the problem, such as "unknown-policy", or one of the client's
+    own, such as "unreachable" or "closed". If `may_have_counted` is false, repeating the call
+    cannot count twice. `retry_after` is the seconds that the node asked to wait before that, or 0.
     """
 
     def __init__(
