@@ -152,6 +152,8 @@ func (r *runner) run(s step, raw json.RawMessage) (result object, err error) {
 		if call.op != "settle" && call.op != "cancel" {
 			call.join()
 		}
+	case "close":
+		r.client.Close()
 	case "reopen":
 		r.client.Close()
 		r.client = r.newClient()

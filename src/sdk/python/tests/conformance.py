@@ -175,6 +175,8 @@ class FaultRunner(Runner):
             case "abandon":
                 self._cancellations[step["call"]].result(TIMEOUT)()
                 self._calls[step["call"]].exception(TIMEOUT)
+            case "close":
+                self.client.close()
             case "reopen":
                 self.client.close()
                 self._open()

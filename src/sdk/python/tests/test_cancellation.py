@@ -57,7 +57,8 @@ def test_clean_up_outlives_the_event_loop(cluster: Cluster, key: str) -> None:
 
     async def main() -> None:
         reservation = await client.reserve("streams", key, cost=100, ttl=3600)
-        await client.aclose()  # Settling now has to connect, which takes longer than the loop runs.
+        # Settling now has to connect, which takes longer than the loop runs.
+        await client._transport().close()
         with anyio.move_on_after(0):
             await reservation.settle(7)
 

@@ -101,10 +101,11 @@ def test_cancelled_waiters_undo_only_what_was_sent(cluster: Cluster, key: str) -
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
-            await client.aclose()
-            release.set()
+            assert client._core.wait_queues.get().is_empty()
+        release.set()
 
-            assert len(granted) == len(repeated) == 4
+        assert len(granted) == len(repeated) == 4
+        async with drl.AsyncClient(url, timeout=TIMEOUT) as client:
             assert [usage.used for usage in await client.usage("streams", key)] == [0, 0]
             assert await client.reserve("streams", key, max_wait=0)
 
@@ -160,6 +161,5 @@ def test_closing_ends_the_waiters_that_are_held_back_too(cluster: Cluster, key: 
                 with pytest.raises(drl.RateLimiterError, match="closed") as error:
                     task.result()
                 assert error.value.may_have_counted == (index < 4)
-            assert await client.wait("load", key, max_wait=0)
 
     asyncio.run(main())

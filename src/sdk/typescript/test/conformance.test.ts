@@ -207,6 +207,7 @@ class Runner implements AsyncDisposable {
         controller.abort();
         if (["check", "wait", "reserve"].includes(op)) await result.catch(() => {});
       },
+      close: () => this.#client.close(),
       reopen: async () => {
         await this.#client.close();
         this.#client = new Client(this.#options);

@@ -121,6 +121,7 @@ pub(super) const fn problem_code(error: &Error) -> &'static str {
         Error::Refused(WireError::ResponseLost) => "response-lost",
         Error::Refused(WireError::StorageFailed) => "storage-failed",
         Error::QueueFull { .. } => "queue-full",
+        Error::Closed => "closed",
         _ => "unexpected",
     }
 }

@@ -139,6 +139,7 @@ impl Runner {
                 call.abort();
                 _ = call.await;
             }
+            "close" => self.client.clone().unwrap().close().await.unwrap(),
             "reopen" => {
                 if let Some(client) = self.client.take() {
                     client.close().await.unwrap();

@@ -64,9 +64,8 @@ class Core:
         return result.decisions[0]
 
     def end_waiters(self) -> WaitQueues:
-        """Returns the queues that the present waiters are about to leave. Later ones may wait."""
+        """Returns the queues that the waiters are about to leave."""
         queues = self.wait_queues.get()
-        self.wait_queues = PerProcess(WaitQueues)
         queues.close()
         return queues
 
@@ -77,6 +76,7 @@ class Core:
         reporter = self.reporter.get()
         started_at = monotonic()
         try:
+            self.channel.require_open()  # `ask` might answer from the denial cache.
             result = yield from ask
         except RateLimiterError as error:
             fallback = self._fallback(checks, error)

@@ -65,7 +65,7 @@ class AbandonedError(RateLimiterError):
 
 
 class ClosedError(RateLimiterError):
-    """The client was closed while the call was waiting. Applications know it by its code."""
+    """The client has been closed. Applications know it by its code."""
 
 
 class RateLimitExceededError(RateLimiterError):
@@ -82,7 +82,7 @@ class RateLimitExceededError(RateLimiterError):
 
 
 def closed_error(*, may_have_counted: bool) -> ClosedError:
-    return ClosedError("the client was closed during the wait", "closed", may_have_counted)
+    return ClosedError("the client is closed; create a new one", "closed", may_have_counted)
 
 
 def may_fail_open(error: RateLimiterError) -> bool:

@@ -126,6 +126,7 @@ class ReservationState:
 
     def renew(self, *, background: bool = False) -> Operation[None]:
         if self._path:
+            self._core.channel.require_open()
             sent_at = monotonic()
             request = Request("POST", f"{self._path}/renew")
             yield from self._core.channel.call(request, expect_no_content, background=background)

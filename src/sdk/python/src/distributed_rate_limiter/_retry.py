@@ -55,18 +55,26 @@ class Channel:
         self._timeout = timeout
         self._has_alternative = len(endpoints) > 1
         self._balancer = PerProcess(partial(Balancer, endpoints, rebalance_interval))
+        self._is_closed = False
 
     def is_down(self) -> bool:
         """Whether the circuit breakers of all endpoints are open."""
         return self._balancer.get().all_open()
 
     def close(self) -> None:
+        self._is_closed = True
         self._balancer.get().reset()
+
+    def require_open(self) -> None:
+        if self._is_closed:
+            raise closed_error(may_have_counted=False)
 
     def call(
         self, request: Request, parse: Callable[[Response], T], *, background: bool = False
     ) -> Operation[T]:
-        """Sends `request` until it is answered. In the `background`, even if `is_down()`."""
+        """Sends `request` until it is answered. In the `background`, even if down or closed."""
+        if not background:
+            self.require_open()
         validate_target(request.target)
         balancer = self._balancer.get()
         if balancer.all_open() and not background:

@@ -204,7 +204,7 @@ class Client:
 
         First it ends the waiters, which takes about a second. They raise a `RateLimiterError` with
         the code "closed". Each of the two steps takes at most `timeout`, or 10 seconds if that is
-        more. The client stays usable.
+        more. Later calls raise the same error, and reservations that are still open expire.
         """
         self._core.end_waiters().wait_until_empty(self._core.channel.background_timeout)
         self._core.cleanup.get().wait(self._core.channel.background_timeout)
