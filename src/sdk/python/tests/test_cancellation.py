@@ -4,11 +4,14 @@ import asyncio
 import signal
 import threading
 from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from typing import Annotated, Any
 
 import anyio
 import pytest
+from fastapi import Depends, FastAPI
 from starlette.responses import StreamingResponse
-from starlette.types import Message
+from starlette.types import ASGIApp, Message
 from support import TIMEOUT, Cluster, eventually, listen, relay
 
 from distributed_rate_limiter import AsyncClient, Client
@@ -91,37 +94,75 @@ def test_an_interrupted_blocking_reservation_is_returned(cluster: Cluster, key: 
     assert cost_and_permits(cluster, key) == [0, 0]
 
 
+async def stall_and_hang_up(app: ASGIApp) -> None:
+    """The caller stops reading and hangs up, so the body's generator is suspended at a `yield`."""
+    stalled = asyncio.Event()
+
+    async def send(message: Message) -> None:
+        if message["type"] == "http.response.body":
+            stalled.set()
+            await anyio.sleep_forever()
+
+    async def receive() -> Message:
+        await stalled.wait()
+        return {"type": "http.disconnect"}
+
+    scope = {"type": "http", "method": "GET", "path": "/", "query_string": b"", "headers": []}
+    await app(scope, receive, send)
+
+
 @pytest.mark.parametrize("nested", [False, True])
-def test_an_abandoned_generator_settles(cluster: Cluster, key: str, nested: bool) -> None:
-    """The caller stops reading and hangs up, so the generator is suspended at its `yield`."""
+def test_a_generator_in_aclosing_settles(cluster: Cluster, key: str, nested: bool) -> None:
+    client = AsyncClient(cluster.endpoints, timeout=TIMEOUT)
+    app = FastAPI()
 
-    async def main(client: AsyncClient) -> None:
-        stalled = asyncio.Event()
+    async def chunks() -> AsyncGenerator[str]:
+        async with client.reserve("streams", key, cost=100, ttl=3600) as reservation:
+            try:
+                yield "chunk"
+            finally:
+                await reservation.settle(7)
 
-        async def chunks() -> AsyncGenerator[str]:
-            async with client.reserve("streams", key, cost=100, ttl=3600) as reservation:
-                try:
-                    yield "chunk"
-                finally:
-                    await reservation.settle(7)
+    async def pass_on(source: AsyncGenerator[str]) -> AsyncGenerator[str]:
+        async with aclosing(source):
+            async for chunk in source:
+                yield chunk
 
-        async def send(message: Message) -> None:
-            if message["type"] == "http.response.body":
-                stalled.set()
-                await anyio.sleep_forever()
+    # These references keep the garbage collector from closing the generators.
+    inner = chunks()
+    outer = pass_on(inner) if nested else inner
 
-        async def receive() -> Message:
-            await stalled.wait()
-            return {"type": "http.disconnect"}
+    async def closing_body() -> AsyncGenerator[AsyncGenerator[str]]:
+        async with aclosing(outer):
+            yield outer
 
-        # These references keep the garbage collector from closing the generators.
-        inner = chunks()
-        body = (chunk async for chunk in inner) if nested else inner
+    @app.get("/")
+    async def stream(body: Annotated[Any, Depends(closing_body)]) -> StreamingResponse:
+        return StreamingResponse(body)
+
+    async def main() -> None:
         async with client:
-            await StreamingResponse(body)({"type": "http"}, receive, send)
-            await asyncio.to_thread(eventually, lambda: cost_and_permits(cluster, key) == [7, 0])
+            await stall_and_hang_up(app)
+            assert cost_and_permits(cluster, key) == [7, 0]
 
-    asyncio.run(main(AsyncClient(cluster.endpoints, timeout=TIMEOUT)))
+    asyncio.run(main())
+
+
+def test_a_generator_that_nobody_closes_is_not_renewed(cluster: Cluster, key: str) -> None:
+    client = AsyncClient(cluster.endpoints, timeout=TIMEOUT)
+    errors: list[Exception] = []
+
+    async def chunks() -> AsyncGenerator[str]:
+        async with client.reserve("streams", key, cost=100, ttl=3, on_renewal_error=errors.append):
+            yield "chunk"
+
+    async def main() -> None:
+        async with client, aclosing(chunks()) as body:
+            await stall_and_hang_up(StreamingResponse(body))
+            await asyncio.to_thread(eventually, lambda: cost_and_permits(cluster, key) == [100, 0])
+            assert "aclosing" in str(errors[-1])
+
+    asyncio.run(main())
 
 
 def test_a_cancelled_task_still_enters_the_block(cluster: Cluster, key: str) -> None:

@@ -10,7 +10,6 @@ from ._admin import Admin
 from ._async_transport import AsyncTransport
 from ._core import Core
 from ._errors import RateLimiterError
-from ._generators import close_generators, enclosing_generators
 from ._operation import Operation, T
 from ._options import Options, Urls
 from ._reservation import DEFAULT_MAX_HOLD, DEFAULT_TTL, RenewalErrorHandler, ReservationState
@@ -239,7 +238,6 @@ class AsyncReservation:
     async def __aenter__(self) -> Self:
         holder = asyncio.current_task()
         assert holder is not None
-        self._generators = await enclosing_generators(holder)
         holder.add_done_callback(self._holder_finished)
         # A cancelled task's traceback would keep a generator with this block from being collected.
         self._holder = weakref.ref(holder)
@@ -255,12 +253,11 @@ class AsyncReservation:
     def _holder_finished(self, holder: asyncio.Task[Any]) -> None:
         """Called if the block outlives the task that entered it, as in a suspended generator.
 
-        A task that ended normally may have handed the generator on. Settling here would discard
-        the real cost, which the generator reports when it is closed.
+        Renewal stops, unless the task ended normally and so may have handed the generator on.
+        Settling here would discard the real cost, which the generator reports when it is closed.
         """
         if holder.cancelled():
             self._state.is_orphaned = True
-            self._transport().detach(close_generators(self._generators))
 
     async def _close(self, operation: Operation[None]) -> None:
         def log_failure(error: BaseException | None) -> None:

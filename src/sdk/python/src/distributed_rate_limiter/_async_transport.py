@@ -2,10 +2,10 @@
 
 import asyncio
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from time import monotonic
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
 from ._batch import WATCH_INTERVAL, Attempt, Batcher, merge, split
 from ._errors import ProtocolError
@@ -34,7 +34,7 @@ class AsyncTransport:
         self._batcher = Batcher[asyncio.Future[Reply]]()
         self._overtake: asyncio.TimerHandle | None = None
         self._batches: dict[asyncio.Task[None], list[asyncio.Future[Reply]]] = {}
-        self._detached: set[asyncio.Task[None]] = set()
+        self._shielded: set[asyncio.Task[None]] = set()
 
     async def run(self, operation: Operation[T]) -> T:
         reply: Reply | None = None
@@ -69,7 +69,9 @@ class AsyncTransport:
             if not task.cancelled():
                 if_abandoned(task.exception())
 
-        task = self.detach(self.run(operation))
+        task = self.loop.create_task(self.run(operation))
+        self._shielded.add(task)
+        task.add_done_callback(self._shielded.discard)
         try:
             await asyncio.wait([task])  # Unlike `await task`, this does not pass a cancellation on.
         except asyncio.CancelledError:
@@ -79,13 +81,6 @@ class AsyncTransport:
                 task.add_done_callback(finish)
             raise
         task.result()
-
-    def detach(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Runs `work` in a task that `close` waits for."""
-        task = self.loop.create_task(work)
-        self._detached.add(task)
-        task.add_done_callback(self._detached.discard)
-        return task
 
     async def send(self, attempt: Attempt) -> Reply:
         if not attempt.request.batch_size:
@@ -108,7 +103,7 @@ class AsyncTransport:
             raise
 
     async def close(self) -> None:
-        if in_flight := [*self._batches, *self._detached]:
+        if in_flight := [*self._batches, *self._shielded]:
             await asyncio.wait(in_flight)
         for endpoint in self._idle:
             self._close_idle(endpoint)

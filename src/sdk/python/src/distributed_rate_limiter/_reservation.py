@@ -150,7 +150,7 @@ class ReservationState:
             message = "the reservation has reached max_hold; stop its work, or raise max_hold"
             self._report(UnknownReservationError(message, "reservation-expired"))
         elif self.is_orphaned:
-            message = "the reservation's task was cancelled; close the generator that holds it"
+            message = "the reservation's task was cancelled; wrap its generator in aclosing()"
             self._report(UnknownReservationError(message, "reservation-expired"))
         elif self._attempted_at >= self._deadline():
             message = "the reservation was not renewed within its time to live; stop its work"
