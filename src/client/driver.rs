@@ -591,7 +591,8 @@ impl CallDriver {
     }
 
     fn lookup_denial(&self, id: Option<DenialId>, cost: u64, now: Duration) -> Option<Decision> {
-        self.denials.get(id?, cost, now)
+        let denial = self.denials.get(id?, cost, now)?;
+        (!self.router.is_closed()).then_some(denial)
     }
 
     /// Converts a node's decision, and caches it if it is a denial.

@@ -203,7 +203,7 @@ impl ClientRouter {
         })
     }
 
-    fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.closing.load(Ordering::Relaxed) || self.context.tasks.is_stopped()
     }
 

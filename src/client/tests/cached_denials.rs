@@ -298,3 +298,12 @@ async fn the_cache_is_bypassed_while_the_route_watch_is_down() {
     new_watch.send_routes(1, &routes(1, &[node])).await;
     fixture.assert_cached(5).await;
 }
+
+#[tokio::test]
+async fn a_closed_client_does_not_answer_from_its_cache() {
+    let fixture = DeniedClient::start(16).await;
+    fixture.assert_cached(5).await;
+    fixture.client.clone().close().await.unwrap();
+    let result = fixture.client.check("api", "user").cost(5).await;
+    assert!(matches!(result, Err(crate::Error::Closed)), "{result:?}");
+}
