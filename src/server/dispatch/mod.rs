@@ -39,7 +39,7 @@ use ratelimit_engine::{CheckMode, CheckResult, CommitBarrier};
 use tokio::sync::watch;
 use tokio::task::yield_now;
 
-pub(crate) use self::checks::{CheckBatch, CheckTerms, LateTask, MAX_COUPLING};
+pub(crate) use self::checks::{CheckBatch, CheckTerms, LateTask, MAX_COUPLING, PartialResults};
 pub(crate) use self::command::start_command;
 use super::activity::{ActivityRecorder, CheckOutcome, CheckPolicies};
 use super::admission::{Admission, OVERLOADED, ServerLimits};

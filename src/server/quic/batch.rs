@@ -17,7 +17,9 @@ use super::framing::{encode_decisions, encode_error, encode_response};
 use super::pending::{PendingRequest, PendingResponses};
 use crate::activity::CheckPolicies;
 use crate::auth::{Caller, Permission};
-use crate::dispatch::{CheckBatch, CheckTerms, Dispatcher, MAX_COUPLING, start_command};
+use crate::dispatch::{
+    CheckBatch, CheckTerms, Dispatcher, MAX_COUPLING, PartialResults, start_command,
+};
 
 /// The input contains an oversized frame or one without a request id, so the stream cannot
 /// continue.
@@ -72,12 +74,19 @@ impl RequestBatch<'_> {
 
         let started_checks = checks.start(self.dispatcher, CheckMode::Consume);
         let started_peeks = peeks.start(self.dispatcher, CheckMode::Peek);
-        // Peeks are answered first, because they seldom wait for the commit.
-        if let Some(batch) = started_peeks {
-            self.respond(peeks, batch).await;
+        // Start forwarding commands before waiting for the commit, so that the two overlap.
+        self.pending.encode_ready(self.output).await;
+
+        let read_at = self.read_at();
+        let (check_results, peek_results) = tokio::join!(
+            checks.finish(started_checks, self.dispatcher, read_at),
+            peeks.finish(started_peeks, self.dispatcher, read_at),
+        );
+        if let Some(results) = check_results {
+            self.respond(checks, results);
         }
-        if let Some(batch) = started_checks {
-            self.respond(checks, batch).await;
+        if let Some(results) = peek_results {
+            self.respond(peeks, results);
         }
         self.pending.encode_ready(self.output).await;
         input.consume(bytes_read);
@@ -216,16 +225,13 @@ impl RequestBatch<'_> {
         encode_error(id, error, self.output);
     }
 
-    /// Waits for the commit of `batch`, and answers the requests that have no late result.
-    async fn respond(&mut self, mut group: Group<'_>, batch: CheckBatch) {
-        // Start forwarding commands before waiting for the commit, so that the two overlap.
-        self.pending.encode_ready(self.output).await;
+    fn read_at(&self) -> MonoTime {
+        self.arrived.plus(Duration::from_millis(self.queued_ms))
+    }
 
+    /// Answers the requests that have no late result, and moves the others to `pending`.
+    fn respond(&mut self, mut group: Group<'_>, partial: PartialResults) {
         let dispatcher = self.dispatcher;
-        let read_at = || self.arrived.plus(Duration::from_millis(self.queued_ms));
-        let deadline =
-            |index| read_at().plus(dispatcher.commit_timeout(group.terms(index).timeout));
-        let partial = batch.finish_early(dispatcher, deadline).await;
         let results_of = |request: &AdmittedRequest| &partial.results[request.range.clone()];
 
         if !partial.late.is_empty() {
@@ -243,7 +249,7 @@ impl RequestBatch<'_> {
                 );
                 self.pending.push_checks(batch_key, first, pending);
             }
-            if dispatcher.now().since(read_at()) >= MAX_COUPLING {
+            if dispatcher.now().since(self.read_at()) >= MAX_COUPLING {
                 self.pending.encode_early(self.output);
             }
         }
@@ -267,6 +273,17 @@ impl Group<'_> {
     fn start(&self, dispatcher: &Dispatcher, mode: CheckMode) -> Option<CheckBatch> {
         let start = || CheckBatch::start(dispatcher, &self.checks, mode, |index| self.terms(index));
         (!self.requests.is_empty()).then(start)
+    }
+
+    /// Waits for the commit of what [`start`](Self::start) has returned.
+    async fn finish(
+        &self,
+        batch: Option<CheckBatch>,
+        dispatcher: &Dispatcher,
+        read_at: MonoTime,
+    ) -> Option<PartialResults> {
+        let deadline = |index| read_at.plus(dispatcher.commit_timeout(self.terms(index).timeout));
+        Some(batch?.finish_early(dispatcher, deadline).await)
     }
 
     /// The terms of the request that has the check at `index`.
