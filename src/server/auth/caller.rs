@@ -85,9 +85,13 @@ impl Caller {
             Permission::Check(policy) => self.require_policy(policy),
             Permission::Monitor if self.principal().is_some() => Ok(()),
             Permission::Monitor => Err(AccessError::MonitoringNeedsToken),
-            Permission::Administer(policy) => self.require_admin().and(self.require_policy(policy)),
+            Permission::Administer(policy) => self
+                .require_admin()
+                .and_then(|()| self.require_policy(policy)),
             Permission::AdministerAny => self.require_admin(),
-            Permission::AdministerAll => self.require_admin().and(self.require_all_policies()),
+            Permission::AdministerAll => self
+                .require_admin()
+                .and_then(|()| self.require_all_policies()),
             Permission::ActAsNode if self.role() == Role::Node => Ok(()),
             Permission::ActAsNode => Err(AccessError::NotNode),
         };

@@ -14,6 +14,7 @@ use ratelimit_engine::release_command_response;
 use super::Dispatcher;
 use crate::activity::CheckOutcome;
 use crate::admission::Admission;
+use crate::auth::Permission;
 use crate::per_host::caller_of;
 
 /// Starts a command that has been authorized and admitted. The task yields its response once its
@@ -50,6 +51,7 @@ fn execute(
         let call = dispatcher.activity().start_call(policies);
         let response = finish(&dispatcher, pending, timeout).await;
 
+        // Dropping `call` counts a rejected check as unavailable, and records no latency.
         let is_rejected = matches!(response, ResponseBody::Failed(WireError::Overloaded { .. }));
         if !is_long_poll && !is_rejected {
             let latency = dispatcher.record_latency(1, arrived);
@@ -98,8 +100,9 @@ fn start_change(
     arrived: MonoTime,
     timeout: Duration,
 ) -> BoxedTask<ResponseBody> {
-    let actor = match dispatcher.origin() {
-        Ok(origin) => origin.actor(),
+    let permission = |protocol| Permission::for_command(change, protocol);
+    let actor = match dispatcher.authorized_actor(permission) {
+        Ok(actor) => actor,
         Err(error) => return failed(error),
     };
     let entry = key_change::begin(&actor, change);

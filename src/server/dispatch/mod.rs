@@ -2,7 +2,8 @@
 //!
 //! Every request takes the same steps:
 //!
-//! 1. It is [authorized](crate::auth) and [admitted](crate::admission).
+//! 1. Its frontend [authorizes](crate::auth) it, and it is [admitted](crate::admission). The
+//!    dispatcher repeats the authorization only for what belongs in the audit log.
 //! 2. It is started: checks as a [`CheckBatch`], and anything else by [`start_command`].
 //! 3. Its result is held back until it is durable, and its outcome and latency are recorded.
 //!
@@ -21,7 +22,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use ratelimit_cluster::audit::Actor;
+use ratelimit_cluster::audit::{Actor, Protocol};
 use ratelimit_cluster::proxy::{CommandResponse, Hop, with_margin};
 use ratelimit_core::api;
 use ratelimit_core::api::{
@@ -78,12 +79,6 @@ struct Origin {
     hop: Hop,
 }
 
-impl Origin {
-    fn actor(&self) -> Actor {
-        self.caller.actor(self.address)
-    }
-}
-
 #[derive(Debug)]
 struct DispatcherInner {
     backend: Arc<dyn Backend>,
@@ -132,8 +127,8 @@ impl Dispatcher {
         }
     }
 
-    /// Returns a clone that acts for `caller`, which is connected from `address`. Waiters need one
-    /// for their bound, and changes for the audit log.
+    /// Returns a clone that acts for `caller`, which is connected from `address`. The address is
+    /// used to limit the waiters per host, and the audit log names the caller.
     pub(crate) fn for_caller(&self, caller: Caller, address: IpAddr, hop: Hop) -> Self {
         Self {
             origin: Some(Arc::new(Origin {
@@ -145,11 +140,16 @@ impl Dispatcher {
         }
     }
 
-    /// Fails if the frontend has not said who is calling.
-    fn origin(&self) -> Result<&Origin, WireError> {
-        self.origin
-            .as_deref()
-            .ok_or_else(|| AccessError::NotAdmin.into())
+    /// Returns whom to name in the audit log, if the caller is known and has `permission`.
+    fn authorized_actor<'a>(
+        &self,
+        permission: impl FnOnce(Protocol) -> Permission<'a>,
+    ) -> Result<Actor, WireError> {
+        let origin = self.origin.as_ref().ok_or(AccessError::NotAdmin)?;
+        origin
+            .caller
+            .authorize(permission(origin.caller.protocol()))?;
+        Ok(origin.caller.actor(origin.address))
     }
 
     pub(crate) fn hop(&self) -> Hop {
@@ -290,11 +290,7 @@ impl Dispatcher {
     /// Executes an admin request for the [caller](Self::for_caller). It bypasses admission control,
     /// so that an overloaded node can still be operated.
     pub(crate) async fn admin(&self, request: &AdminRequest<'_>) -> AdminResponse {
-        let actor = self.origin().and_then(|origin| {
-            origin.caller.authorize(Permission::AdministerAll)?;
-            Ok(origin.actor())
-        });
-        match actor {
+        match self.authorized_actor(|_| Permission::AdministerAll) {
             Ok(actor) => self.backend().admin(request, &actor).await,
             Err(error) => AdminResponse::Failed(error),
         }

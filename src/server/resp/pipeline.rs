@@ -133,7 +133,7 @@ impl<'a> Pipeline<'a> {
                 self.deletion = Some((caller, keys.collect()));
             }
             RespCommand::Session(command) => {
-                session.execute(command, arguments, &mut self.immediate_replies)?
+                session.execute(command, arguments, &mut self.immediate_replies)?;
             }
         }
         Ok(command)
