@@ -69,6 +69,7 @@ async fn sighup_adds_changes_and_revokes_tokens_also_on_open_connections() {
     let steps = [
         ("{ file = 'alice', role = 'client' }",                   true,  "*5",      200),
         ("{ file = 'missing', role = 'client' }",                 false, "*5",      200),
+        ("{ file = 'alice', role = 'client', policies = [] }",    false, "*5",      200),
         ("not TOML",                                              false, "*5",      200),
         ("{ file = 'alice', role = 'client', policies = ['x'] }", true,  "-NOPERM", 403),
         ("",                                                      true,  "-NOAUTH", 401),
@@ -99,5 +100,11 @@ async fn sighup_adds_changes_and_revokes_tokens_also_on_open_connections() {
     assert_eq!(redis.send(&format!("AUTH {ALICE}")), "-WRONGPASS");
     assert_eq!(redis.send(&format!("AUTH {BOB}")), "+OK");
     assert_eq!(redis.send("RATELIMIT api k"), "*5");
+
+    // A token's file can be replaced even while the settings are broken.
+    set_tokens("not TOML");
+    fs::write(sandbox.policies().with_file_name("bob"), ALICE).unwrap();
+    assert!(!reload(&node));
+    assert_eq!(redis.send("RATELIMIT api k"), "-NOAUTH");
     node.stop();
 }

@@ -153,6 +153,35 @@ fn require_token_also_closes_the_redis_port() {
 }
 
 #[test]
+fn a_reload_replaces_a_generated_token_that_was_retired_or_deleted() {
+    let dir = TempDir::new().unwrap();
+    let settings = dir.path().join("node.toml");
+    let generated = dir.path().join("data/client.token");
+    let read_token = || fs::read_to_string(&generated).unwrap();
+    fs::write(&settings, "").unwrap();
+    fs::write(dir.path().join("own"), "a-token-of-our-own").unwrap();
+    drop(Started::new(dir.path(), &["--require-token"]));
+
+    let started = Started::new(dir.path(), &["--config", "node.toml"]);
+    let accepts = |token: &str| {
+        let header = format!("Authorization: Bearer {}", token.trim());
+        http::get(started.http, "/v1/check/api?key=k", &[&header]).status != 401
+    };
+    let retired = read_token();
+    for text in ["http.tokens = [{ file = 'own', role = 'client' }]", ""] {
+        fs::write(&settings, text).unwrap();
+        assert!(reload(&started.node));
+        assert!(!accepts(&retired));
+    }
+
+    let deleted = read_token();
+    assert!(accepts(&deleted));
+    fs::remove_file(&generated).unwrap();
+    assert!(reload(&started.node));
+    assert!(!accepts(&deleted) && accepts(&read_token()));
+}
+
+#[test]
 fn settings_take_precedence_over_the_generated_files() {
     let dir = TempDir::new().unwrap();
     let dir = dir.path();

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use ratelimit_config::{
-    ConfigError, Diagnostic, NodeConfig, NodeFlags, PolicyFile, PolicyFileWatcher, Validated,
+    ConfigError, Diagnostic, HttpConfig, NodeConfig, NodeFlags, PolicyFile, PolicyFileWatcher,
+    Validated,
 };
 use ratelimit_core::policy::PolicySet;
 use ratelimit_engine::recovery::verify::is_initialized;
@@ -22,21 +23,21 @@ const STARTUP_GRACE: Duration = Duration::from_secs(3);
 
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(86_400);
 
-/// Reads the settings again on SIGHUP. Only their tokens are used.
-type RereadSettings<'a> = &'a dyn Fn() -> anyhow::Result<NodeConfig>;
+/// Reads the token entries again on SIGHUP, given those in effect.
+type RereadTokens<'a> = &'a dyn Fn(&HttpConfig) -> anyhow::Result<HttpConfig>;
 
 /// Runs the node until it is stopped.
 pub(crate) fn run(arguments: &NodeFlags) -> anyhow::Result<()> {
     let variables: Vec<_> = std::env::vars_os().collect();
     let settings = NodeConfig::load_with_env(arguments.clone(), &variables)?;
-    let reread = || Ok(NodeConfig::reread(arguments.clone(), &variables)?);
+    let reread = |_: &HttpConfig| Ok(NodeConfig::reread(arguments.clone(), &variables)?.http);
     run_node(settings, &reread, |_, _| {})
 }
 
 /// Runs a node with these settings until it is stopped. Calls `on_serving` once it takes requests.
 pub(crate) fn run_node(
     settings: Validated<NodeConfig>,
-    reread: RereadSettings<'_>,
+    reread: RereadTokens<'_>,
     on_serving: impl Fn(&Node, &NodeConfig),
 ) -> anyhow::Result<()> {
     let mut config = settings.value;
@@ -54,6 +55,10 @@ pub(crate) fn run_node(
     };
 
     let mut listener = SignalListener::start(SignalAction::Reload)?;
+    let mut tokens = TokenReloader {
+        reread,
+        current: config.http.clone(),
+    };
     let mut inherited_tokens = None;
     loop {
         let mut options = options(&config)?;
@@ -66,7 +71,7 @@ pub(crate) fn run_node(
         inherited_tokens = Some(node.tokens().clone());
         log_serving(&node, &config);
         on_serving(&node, &config);
-        match run_until_stopped(&node, reread, &mut watcher, &mut listener) {
+        match run_until_stopped(&node, &mut tokens, &mut watcher, &mut listener) {
             Next::Exit => return stop(node, config.server.drain_timeout, listener),
             Next::Restart => node
                 .stop(Duration::ZERO)
@@ -216,7 +221,7 @@ fn warn(warnings: &[Diagnostic]) {
 /// secrets, and warns about expiring certificates.
 fn run_until_stopped(
     node: &Node,
-    reread: RereadSettings<'_>,
+    tokens: &mut TokenReloader<'_>,
     watcher: &mut PolicyFileWatcher,
     listener: &mut SignalListener,
 ) -> Next {
@@ -228,7 +233,7 @@ fn run_until_stopped(
             let loaded = tokio::select! {
                 action = signals.next() => match action {
                     SignalAction::Reload => {
-                        reload_secrets(node, reread);
+                        reload_secrets(node, tokens);
                         watcher.load()
                     }
                     SignalAction::Stop(signal) => {
@@ -251,12 +256,34 @@ fn run_until_stopped(
 }
 
 /// Reloads certificates and tokens. Whatever fails to load stays as it was.
-fn reload_secrets(node: &Node, reread: RereadSettings<'_>) {
+fn reload_secrets(node: &Node, tokens: &mut TokenReloader<'_>) {
     log_reload("the node certificate", node.reload_certificate());
     log_reload("the HTTPS certificate", node.reload_http_certificate());
-    let tokens = reread().and_then(|config| Ok(node.reload_tokens(&config.http)?));
-    log_reload("the bearer tokens", tokens);
+    log_reload("the bearer tokens", tokens.reload(node));
     node.log_certificate_warnings();
+}
+
+struct TokenReloader<'a> {
+    reread: RereadTokens<'a>,
+    /// Has the entries that are in effect.
+    current: HttpConfig,
+}
+
+impl TokenReloader<'_> {
+    fn reload(&mut self, node: &Node) -> anyhow::Result<bool> {
+        match (self.reread)(&self.current) {
+            Ok(config) => {
+                let is_reloaded = node.reload_tokens(&config)?;
+                self.current = config;
+                Ok(is_reloaded)
+            }
+            // A typo elsewhere in node.toml must not keep a leaked token valid.
+            Err(error) => {
+                node.reload_tokens(&self.current)?;
+                Err(error.context("only the files of the old entries were read again"))
+            }
+        }
+    }
 }
 
 fn log_reload(secret: &str, result: Result<bool, impl Into<anyhow::Error>>) {

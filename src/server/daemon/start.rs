@@ -7,13 +7,19 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use ratelimit_config::file_names::{ADMIN_TOKEN_FILE, CLIENT_TOKEN_FILE, POLICY_FILE};
-use ratelimit_config::{NodeConfig, PolicyFile, TokenRole};
+use ratelimit_config::{HttpConfig, NodeConfig, PolicyFile, TokenRole};
 use ratelimit_engine::storage::data_dir::{PARTIAL_FILE_PREFIX, is_foreign, is_new};
 
 use crate::daemon::arguments::Start;
 use crate::daemon::first_steps::{connect_address, new_token, print, quote, sample_policies};
 use crate::daemon::{certificates, serve};
 use crate::node::Node;
+
+/// The tokens in the data directory. Each is used if the settings have none of its role.
+const TOKEN_FILES: [(TokenRole, &str); 2] = [
+    (TokenRole::Admin, ADMIN_TOKEN_FILE),
+    (TokenRole::Client, CLIENT_TOKEN_FILE),
+];
 
 /// Runs the node until it is stopped.
 pub(crate) fn run(arguments: &Start) -> anyhow::Result<()> {
@@ -26,13 +32,14 @@ pub(crate) fn run(arguments: &Start) -> anyhow::Result<()> {
     settings.value.create = is_first_run;
 
     let data_dir = settings.value.data_dir.clone();
-    let reread = || {
+    let reread = |current: &HttpConfig| {
         let mut config = NodeConfig::reread((*arguments.node).clone(), &variables)?;
         // The running node keeps its directory, whatever the file says by now.
         config.data_dir.clone_from(&data_dir);
-        config.add_start_tokens(arguments.require_token);
+        discard_retired_tokens(&config, current)?;
+        config.add_start_tokens(current.has_token(TokenRole::Client));
         create_tokens(&config)?;
-        Ok(config)
+        Ok(config.http)
     };
     serve::run_node(settings, &reread, |node, config| {
         print(&banner(node, config, is_first_run));
@@ -60,14 +67,28 @@ fn create_files(config: &NodeConfig, is_first_run: bool) -> anyhow::Result<()> {
     create_tokens(config)
 }
 
+/// Deletes the tokens in the data directory that a reload would bring back to life.
+///
+/// For example, an entry in `node.toml` has replaced `client.token`, and is now removed. The node
+/// falls back to `client.token`, whose former holders must not get in again.
+fn discard_retired_tokens(new: &NodeConfig, current: &HttpConfig) -> anyhow::Result<()> {
+    for (role, name) in TOKEN_FILES {
+        let path = new.data_dir.join(name);
+        let is_retired = token_file(current, role).is_some_and(|file| *file != path);
+        if is_retired && !new.http.has_token(role) && path.exists() {
+            let file = path.display();
+            std::fs::remove_file(&path).with_context(|| format!("cannot replace {file}"))?;
+            tracing::info!(%file, "this token is in use again, so it gets a new secret");
+        }
+    }
+    Ok(())
+}
+
 /// Creates those tokens in the data directory that `config` uses, if they are missing.
 fn create_tokens(config: &NodeConfig) -> anyhow::Result<()> {
     let dir = &config.data_dir;
-    for (role, name) in [
-        (TokenRole::Admin, ADMIN_TOKEN_FILE),
-        (TokenRole::Client, CLIENT_TOKEN_FILE),
-    ] {
-        if token_file(config, role) == Some(&dir.join(name)) {
+    for (role, name) in TOKEN_FILES {
+        if token_file(&config.http, role) == Some(&dir.join(name)) {
             create(dir, name, &format!("{}\n", new_token()))?;
         }
     }
@@ -97,8 +118,7 @@ fn create_if_missing(dir: &Path, name: &str, text: &str) -> io::Result<()> {
 }
 
 /// The file of the first token that has `role`.
-fn token_file(config: &NodeConfig, role: TokenRole) -> Option<&PathBuf> {
-    let http = &config.http;
+fn token_file(http: &HttpConfig, role: TokenRole) -> Option<&PathBuf> {
     if role == TokenRole::Admin && http.token_file.is_some() {
         return http.token_file.as_ref();
     }
@@ -127,16 +147,17 @@ fn banner(node: &Node, config: &NodeConfig, is_first_run: bool) -> String {
         format!("Data         {} ({data_state})", data_dir.display()),
         format!("Policies     {} ({policy_state})", policy_file.display()),
     ];
-    if let Some(file) = token_file(config, TokenRole::Admin) {
+    if let Some(file) = token_file(&config.http, TokenRole::Admin) {
         lines.push(format!("Admin token  in {}", absolute(file).display()));
     }
 
     let first_policy = policies.and_then(|file| file.value.policies.into_keys().next());
     let policy = first_policy.as_deref().unwrap_or("POLICY");
-    let authorization = token_file(config, TokenRole::Client).map_or_else(String::new, |file| {
-        let file = quote(&absolute(file));
-        format!(" -H \"Authorization: Bearer $(cat {file})\"")
-    });
+    let authorization =
+        token_file(&config.http, TokenRole::Client).map_or_else(String::new, |file| {
+            let file = quote(&absolute(file));
+            format!(" -H \"Authorization: Bearer $(cat {file})\"")
+        });
     let endpoint = connect_address(node.address());
     let certs = quote(&absolute(&config.certs_dir()));
     lines.extend([

@@ -57,7 +57,7 @@ impl Tokens {
         if !has_client_token && self.authenticator.is_required() {
             tracing::warn!(
                 "no client token is left, so only admins can check keys; add one and send SIGHUP, \
-                 because after a restart checks would need no token at all"
+                 because a restart would open HTTP to everybody, or fail if the Redis port is public"
             );
         }
         Ok(true)
@@ -81,6 +81,8 @@ enum TokenError {
         "this node takes keys from `Authorization`, where a client token would go; change `key_from`, and restart it"
     )]
     KeyFromAuthorization,
+    #[error("`policies` of token `{name}` is empty; remove the entry to revoke the token")]
+    NoPolicies { name: String },
 }
 
 impl From<TokenError> for StartError {
@@ -101,6 +103,10 @@ fn read_tokens(config: &HttpConfig) -> Result<Vec<AccessToken>, TokenError> {
         ..TokenConfig::new(file, TokenRole::Admin)
     });
     for entry in shorthand.iter().chain(&config.tokens) {
+        if entry.policies.as_ref().is_some_and(Vec::is_empty) {
+            let name = entry.name_or_default();
+            return Err(TokenError::NoPolicies { name });
+        }
         let secret = read_token_file(&entry.file)?;
         if let Some(other) = tokens.iter().find(|token| token.secret == secret) {
             let other = other.name.clone();
