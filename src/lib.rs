@@ -31,6 +31,7 @@
 //! | question | explanation | code |
 //! |---|---|---|
 //! | How does a sliding window decide? | `src/algorithm/lib.rs` | `peek_limit` in `src/algorithm/window_counts/mod.rs` |
+//! | Where is a caller authorized? | `src/server/auth/mod.rs` | `Caller::authorize` in `src/server/auth/caller.rs` |
 //! | What happens at start-up after a power loss? | `src/engine/recovery/mod.rs` | `recover_node` in `src/engine/recovery/startup.rs` |
 //!
 //! ## A check, from the socket to the WAL and back

@@ -154,7 +154,7 @@ impl Caller {
         }
     }
 
-    /// Only HTTP and gRPC are used by proxies, which may hide a refusal by failing open.
+    /// Logs refusals over HTTP, which includes gRPC, because a proxy that fails open hides them.
     #[cold]
     fn log_refusal(&self, error: &AccessError) {
         if self.protocol == Protocol::Http

@@ -3,7 +3,8 @@
 //! 1. A frontend turns its credential into a [`Caller`]. QUIC has a certificate
 //!    ([`Caller::of_connection`]). HTTP, gRPC and Redis have a token ([`Authenticator`]).
 //! 2. Before anything is counted, it names the [`Permission`] that the request needs.
-//! 3. [`Caller::authorize`] decides. Nothing else refuses a caller for its role or its policies.
+//! 3. [`Caller::authorize`] decides. Only a client's pause has one more condition: the dispatcher
+//!    caps or refuses it according to the policy's `max_pause`.
 
 mod caller;
 mod error;

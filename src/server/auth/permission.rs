@@ -4,15 +4,15 @@ use ratelimit_cluster::audit::Protocol;
 use ratelimit_core::protocol::client::{Namespace, PolicyRef, RequestBody};
 use ratelimit_core::types::SlotTime;
 
-/// Something that a caller may or may not do. An inline limit goes by the name that the caller gave
-/// it.
+/// Something that a caller may or may not do. Each `&str` is a policy's name, or the name that was
+/// sent with an inline limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Permission<'a> {
     /// Connect, and learn which node owns which slot.
     Connect,
     /// Check, reserve and pause the keys of a policy, read their usage, and reset inline keys.
     Check(&'a str),
-    /// Read the state of the cluster where that needs a credential. Any will do.
+    /// Read `/v1/cluster` on the main listener when `probe_listen` is set. Any valid token will do.
     Monitor,
     /// Change or list the usage and the overrides of a policy's keys.
     Administer(&'a str),
@@ -46,8 +46,8 @@ impl<'a> Permission<'a> {
     pub(crate) fn for_command(command: &RequestBody<'a>, protocol: Protocol) -> Self {
         let is_configured = |policy: &PolicyRef<'_>| matches!(policy, PolicyRef::Named(_));
         match command {
-            // A refund that names no grant would be a reset that leaves no line in the audit log.
-            // Nodes forward such refunds for the Envoy rules that allow them.
+            // `SlotTime::MAX` names no grant, and refunds the oldest permits: a reset without a line
+            // in the audit log. Nodes forward such refunds for the Envoy rules that allow them.
             RequestBody::Refund { target, at_ms, .. }
             | RequestBody::TaggedRefund { target, at_ms, .. }
                 if SlotTime::from_ms(*at_ms) == SlotTime::MAX && is_configured(&target.policy) =>
@@ -55,7 +55,8 @@ impl<'a> Permission<'a> {
                 Self::ActAsNode
             }
 
-            // An inline key is different: whoever chooses its limits gains nothing by a reset.
+            // Only a configured policy's key needs an admin. A client may reset an inline key
+            // (below), since it chooses that limit anyway.
             RequestBody::Reset { target } if is_configured(&target.policy) => {
                 Self::Administer(target.policy.name())
             }
@@ -78,8 +79,8 @@ impl<'a> Permission<'a> {
             }
             RequestBody::Wait(waiter) => Self::for_check(&waiter.check.target.policy, protocol),
 
-            // These can name any number of policies. Checks and peeks are not commands, and
-            // frontends authorize them one by one.
+            // A listing can span all policies. Checks and peeks go through `for_check` instead; if
+            // one gets here, require an admin.
             RequestBody::List(_) | RequestBody::Check(_) | RequestBody::Peek(_) => {
                 Self::AdministerAll
             }

@@ -73,7 +73,7 @@ impl Authenticator {
 
     /// Replaces all tokens.
     ///
-    /// From the first client token on, checks need a token. That never ends, because revoking the
+    /// From the first client token on, checks need a token until the node restarts: revoking the
     /// last client token must not let everybody in.
     pub(crate) fn set_tokens(&self, tokens: &[AccessToken]) {
         let has_role = |role| tokens.iter().any(|token| token.role == role);

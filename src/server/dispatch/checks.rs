@@ -123,8 +123,9 @@ impl CheckBatch {
         decisions.map(|decision| decision.release(grants)).collect()
     }
 
-    /// For a stream, which must go on reading: waits only for the local commit, and for replicas up
-    /// to [`MAX_COUPLING`]. Grants that need longer or an fsync become late, as deferred checks are.
+    /// Waits for the local commit, and at most [`MAX_COUPLING`] for replicas, so that a QUIC stream
+    /// can go on reading. The other results are *late*, and come from tasks: deferred checks, and
+    /// grants that wait for an fsync or for slow replicas.
     ///
     /// `deadline` tells when the grant at an index is replaced if it is still not durable.
     pub(crate) async fn finish_early(

@@ -29,10 +29,10 @@ impl LongRequests {
         self.by_request_id.len()
     }
 
-    /// Adds the task that answers request `id`, unless another waiter has that id.
+    /// Adds the task that answers request `id`, unless another request has that id.
     pub(super) fn push(&mut self, id: u64, task: BoxedTask<ResponseBody>) -> Result<(), WireError> {
         let Entry::Vacant(entry) = self.by_request_id.entry(id) else {
-            let reason = format!("another waiter on this stream has the id {id}");
+            let reason = format!("another pending request on this stream has the id {id}");
             return Err(WireError::Malformed { reason });
         };
         let (task, handle) = abortable(task);
@@ -53,17 +53,17 @@ impl LongRequests {
         }
     }
 
-    /// Polls for the next response. Stays pending if there is no waiter.
+    /// Polls for the next response. Stays pending if there is no request.
     pub(super) fn poll_response(&mut self, cx: &mut Context<'_>) -> Poll<Response> {
         if self.by_request_id.is_empty() {
             return Poll::Pending;
         }
-        let response = ready!(self.tasks.poll_next_unpin(cx)).expect("every waiter has a task");
+        let response = ready!(self.tasks.poll_next_unpin(cx)).expect("every request has a task");
         self.by_request_id.remove(&response.id);
         Poll::Ready(response)
     }
 
-    /// Drops all waiters, and returns the ids of their requests.
+    /// Drops all requests, and returns their ids.
     pub(super) fn cancel_all(&mut self) -> impl Iterator<Item = u64> {
         self.tasks.clear();
         mem::take(&mut self.by_request_id).into_keys()

@@ -6,9 +6,9 @@
 //! 1. [`stream`] reads everything that has arrived, without waiting for more.
 //! 2. [`batch`] decodes the complete frames, rejects expired or excess requests, and passes all
 //!    checks to the [dispatcher](crate::dispatch) as one batch.
-//! 3. Responses that need no fsync wait for a single commit and are sent in a single write.
-//! 4. Responses that need an fsync, another node or a disk read move to [`pending`], and the stream
-//!    keeps reading. So do commands and [waiters](long_requests).
+//! 3. Responses that are ready after one commit are sent in a single write.
+//! 4. Responses that wait for an fsync, slow replicas, another node or a disk read move to
+//!    [`pending`], and the stream keeps reading. So do commands and [waiters](long_requests).
 //!
 //! Requests on one stream may be executed and answered in any order. Within a batch, commands run
 //! before checks. A client that needs ordering must wait for each response.
