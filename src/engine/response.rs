@@ -169,24 +169,29 @@ impl PendingDecision {
         if status == CommitStatus::Pending && !expired {
             return false;
         }
-        if let Some(error) = status.error() {
-            // A commit that is merely slow, as in a burst, must not turn a denial into a grant.
-            let is_slow_denial = status == CommitStatus::Pending
-                && self
-                    .decision
-                    .as_ref()
-                    .is_ok_and(|decision| !decision.allowed);
-            self.replace_grant(error, barrier.fails_open && !is_slow_denial, tracker);
+        if status != CommitStatus::Durable {
+            self.replace_grant(barrier, status, tracker);
         }
         self.barrier = None;
         true
     }
 
     #[cold]
-    fn replace_grant(&mut self, error: WireError, fails_open: bool, tracker: &dyn GrantTracker) {
+    fn replace_grant(
+        &mut self,
+        barrier: CommitBarrier,
+        status: CommitStatus,
+        tracker: &dyn GrantTracker,
+    ) {
         let Ok(grant) = self.decision else {
             return;
         };
+        let Some(error) = status.error() else {
+            return;
+        };
+        // A commit that is merely slow, as in a burst, must not turn a denial into a grant.
+        let is_slow_denial = status == CommitStatus::Pending && !grant.allowed;
+        let fails_open = barrier.fails_open && !is_slow_denial;
         tracker.record_replaced_grant(fails_open);
         self.decision = if fails_open {
             Ok(WireDecision {
@@ -214,7 +219,8 @@ pub fn release_command_response(
     let Some(barrier) = barrier else {
         return body;
     };
-    let Some(error) = tracker.commit_status(barrier).error() else {
+    let status = tracker.commit_status(barrier);
+    let Some(error) = status.error() else {
         return body;
     };
 
@@ -224,7 +230,7 @@ pub fn release_command_response(
             decision: Ok(decision),
             barrier: None,
         };
-        pending.replace_grant(error.clone(), barrier.fails_open, tracker);
+        pending.replace_grant(barrier, status, tracker);
         pending.decision
     };
     match body {
@@ -245,5 +251,58 @@ pub fn release_command_response(
         | ResponseBody::Overrides { .. }
         | ResponseBody::Page { .. } => ResponseBody::Failed(unconfirmed(error)),
         _ => ResponseBody::Failed(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Every commit has this status.
+    impl GrantTracker for CommitStatus {
+        fn wait_durable<'a>(
+            &'a self,
+            _: &'a [CommitBarrier],
+            _: Option<Duration>,
+        ) -> BoxFuture<'a, bool> {
+            Box::pin(async { *self == Self::Durable })
+        }
+
+        fn commit_status(&self, _: CommitBarrier) -> CommitStatus {
+            *self
+        }
+
+        fn record_replaced_grant(&self, _: bool) {}
+    }
+
+    #[test]
+    fn a_slow_commit_does_not_turn_a_denied_waiter_reservation_or_lease_into_a_grant() {
+        let denial = WireDecision {
+            allowed: false,
+            shadow_denied: false,
+            limit: 1,
+            window_ms: 1000,
+            remaining: 0,
+            reset_after_ms: 1000,
+            replenish_after_ms: 1000,
+            retry_after_ms: 1000,
+            source: WireSource::Owner,
+            receipt: Receipt::None,
+        };
+        let barrier = CommitBarrier {
+            fails_open: true,
+            ..CommitBarrier::confirmation(1, Slot::new(0).unwrap())
+        };
+        let release = |body| release_command_response(body, Some(barrier), &CommitStatus::Pending);
+
+        let lost = WireError::ResponseLost;
+        for body in [
+            ResponseBody::unreserved(denial),
+            ResponseBody::unleased(denial),
+        ] {
+            assert_eq!(release(body), ResponseBody::Failed(lost.clone()));
+        }
+        let waiter = release(ResponseBody::Decisions(vec![Ok(denial)]));
+        assert_eq!(waiter, ResponseBody::Decisions(vec![Err(lost)]));
     }
 }
