@@ -153,17 +153,19 @@ async fn a_client_that_routes_through_endpoints_caches_denials_until_the_policie
 async fn a_loop_of_calls_that_complete_immediately_does_not_starve_other_tasks() {
     let fixture = DeniedClient::start(100).await;
     let client = &fixture.client;
-    // After this, calls that miss the cache complete immediately too.
-    client.driver.router().context().tasks.stop();
     for call in 0..6 {
+        if call == 4 {
+            // The earlier calls hit the cache. After this, the others fail immediately.
+            client.driver.router().context().tasks.stop();
+        }
         let other = tokio::spawn(async {});
         while !other.is_finished() {
             match call {
                 0 => fixture.assert_cached(5).await,
-                1 => drop(client.check("api", "other").await.unwrap_err()),
+                1 => drop(client.reserve("api", "user", 5).await.unwrap()),
                 2 => drop(client.check_batch([("api", "user", 5)]).await),
                 3 => drop(client.check_all([("api", "user", 5)]).await.unwrap()),
-                4 => drop(client.reserve("api", "user", 5).await.unwrap()),
+                4 => drop(client.check("api", "other").await.unwrap_err()),
                 _ => drop(client.reset("api", "user").await.unwrap_err()),
             }
         }
