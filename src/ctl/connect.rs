@@ -84,7 +84,7 @@ impl Connector {
             .filter(|endpoint| !endpoint.is_empty() && !endpoint.contains("://"))
             .collect();
         if addresses.is_empty() {
-            let message = "no endpoint is a host:port; ratelimitctl uses QUIC, and skips URLs";
+            let message = "no endpoint is a host:port; `ratelimitctl` uses QUIC, and skips URLs";
             return Err(CliError::message(Exit::Usage, message).hint(
                 "add a node's QUIC address to --endpoints or RATELIMIT_ENDPOINTS, as in \
                  limits.example:7400,http://limits.example:7480",

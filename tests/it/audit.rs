@@ -73,11 +73,11 @@ impl TestNode {
         send(self.listener("serving HTTP"), start, &headers, body).status
     }
 
-    /// Resets `key` over the Redis protocol, which has no admins.
+    /// Resets `key` over the Redis protocol, where even an admin token makes only a client.
     fn reset_over_redis(&self, key: &str) {
         let mut redis = TcpStream::connect(self.listener("serving the Redis protocol")).unwrap();
-        write!(redis, "DEL {key}\r\n").unwrap();
-        let reply = BufReader::new(redis).lines().next().unwrap();
+        write!(redis, "AUTH {ADMIN_TOKEN}\r\nDEL {key}\r\n").unwrap();
+        let reply = BufReader::new(redis).lines().nth(1).unwrap();
         assert_eq!(reply.unwrap(), ":0");
     }
 }
@@ -225,7 +225,7 @@ async fn every_change_writes_one_line_with_its_actor_and_both_values() {
     );
     assert_eq!(
         summaries(log, "ratelimit_audit::client"),
-        ["anonymous | redis | usage.reset | redis/throttle | acme | 0 | 0 | ok",]
+        ["billing | redis | usage.reset | redis/throttle | acme | 0 | 0 | ok",]
     );
     for line in log.audit_lines() {
         let expected = (line["protocol"] != "local").then_some("127.0.0.1");

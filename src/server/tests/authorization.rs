@@ -344,7 +344,7 @@ impl RealNode {
     async fn http(&self, credential: Credential, start: &str, body: &str) -> (u16, String) {
         let format = if body == POLICIES { "toml" } else { "json" };
         let mut head = vec![
-            format!("{start} HTTP/1.1\r\nHost: h\r\nConnection: close"),
+            format!("{start} HTTP/1.1\r\nHost: h\r\nIf-Match: *\r\nConnection: close"),
             format!("Content-Type: application/{format}"),
             format!("Content-Length: {}", body.len()),
         ];
