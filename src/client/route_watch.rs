@@ -94,7 +94,7 @@ pub(crate) async fn watch_routes(router: Arc<ClientRouter>) {
             unavailable.clear();
         }
         failures += 1;
-        sleep(backoff.next_jittered_delay()).await;
+        sleep(backoff.next_jittered_delay(rand::random())).await;
     }
 }
 
@@ -147,7 +147,7 @@ async fn poll_routes(
         let routes = timeout(POLL_TIMEOUT, stream.poll(known_tag)).await??;
         router.apply_routes(connection.cluster, &routes)?;
         if routes.tag == known_tag && clock.now() < started_at + MIN_UNCHANGED_INTERVAL {
-            sleep(backoff.next_jittered_delay()).await;
+            sleep(backoff.next_jittered_delay(rand::random())).await;
         } else {
             backoff.reset();
         }

@@ -217,14 +217,14 @@ impl ManagedConnection {
                         backoff.reset();
                         backoff_when_full.reset();
                     }
-                    backoff.next_jittered_delay()
+                    backoff.next_jittered_delay(rand::random())
                 }
                 Err(error) => {
                     log.failed(now(), &error);
                     let delay = if is_node_full(&error) {
-                        backoff_when_full.next_jittered_delay()
+                        backoff_when_full.next_jittered_delay(rand::random())
                     } else {
-                        backoff.next_jittered_delay()
+                        backoff.next_jittered_delay(rand::random())
                     };
                     self.multiplexer.set_down(error);
                     delay

@@ -35,7 +35,7 @@ impl FetchBackoff {
         if now < self.not_before {
             return false;
         }
-        self.not_before = now.plus(self.backoff.next_jittered_delay());
+        self.not_before = now.plus(self.backoff.next_jittered_delay(rand::random()));
         true
     }
 }

@@ -387,7 +387,7 @@ pub(crate) async fn keep_connected<D, S>(
         tokio::select! {
             biased;
             () = retry_now.notified(), if dial_failed => backoff.reset(),
-            () = tokio::time::sleep(backoff.next_jittered_delay()) => {}
+            () = tokio::time::sleep(backoff.next_jittered_delay(rand::random())) => {}
         }
     }
 }

@@ -90,7 +90,7 @@ pub(super) async fn discover_peers(
         }
 
         if current == Connectivity::Isolated {
-            tokio::time::sleep(backoff.next_jittered_delay()).await;
+            tokio::time::sleep(backoff.next_jittered_delay(rand::random())).await;
         } else {
             let isolated = connectivity.wait_for(|state| *state == Connectivity::Isolated);
             drop(timeout(PARTIAL_PROBE_INTERVAL, isolated).await);

@@ -127,7 +127,7 @@ pub(crate) async fn join(
             let cause = error_chain(&last);
             tracing::info!(cause, "no seed has admitted this node yet; still trying");
         }
-        tokio::time::sleep(backoff.next_jittered_delay()).await;
+        tokio::time::sleep(backoff.next_jittered_delay(rand::random())).await;
     }
 }
 

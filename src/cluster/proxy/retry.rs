@@ -327,7 +327,10 @@ impl RetryLoop {
                 return self.shed(&job).into();
             };
 
-            let mut pause = job.backoff.next_jittered_delay().min(job.remaining());
+            let mut pause = job
+                .backoff
+                .next_jittered_delay(rand::random())
+                .min(job.remaining());
             if is_overloaded {
                 pause = pause.min(MAX_QUEUE_BACKOFF).min(job.queue_time_left());
             }
@@ -389,7 +392,10 @@ impl RetryLoop {
                 return results;
             }
 
-            let delay = job.backoff.next_jittered_delay().min(max_delay);
+            let delay = job
+                .backoff
+                .next_jittered_delay(rand::random())
+                .min(max_delay);
             drop(tokio::time::timeout(delay, self.moved(&job.parts, destination)).await);
 
             job.request = waiter.to_command();

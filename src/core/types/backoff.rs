@@ -42,10 +42,10 @@ impl Backoff {
         self.delay_after(self.failures)
     }
 
-    /// Returns a random 10 % to 100 % of [`Self::next_delay`], so that those who have failed
-    /// together do not retry together.
-    pub fn next_jittered_delay(&mut self) -> Duration {
-        shorten(self.next_delay(), rand::random())
+    /// Returns 10 % to 100 % of [`Self::next_delay`], so that those who have failed together do not
+    /// retry together. The caller draws `random` from 0 to 1.
+    pub fn next_jittered_delay(&mut self, random: f64) -> Duration {
+        shorten(self.next_delay(), random)
     }
 
     /// Starts again from the initial delay. Call this after a success.
