@@ -4,8 +4,10 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::Duration;
 
 use ratelimit_client::Routing;
+use ratelimit_core::api::DEFAULT_TIMEOUT;
 use ratelimit_core::protocol::admin::NodeCommand;
 use ratelimit_core::types::{Slot, SlotConfig};
 
@@ -13,7 +15,7 @@ use super::machine::Crash;
 use super::network::{LinkQuality, MachineId, MachineLoss};
 use super::recorder::{has_violation, measurement, violation};
 use super::time::{Millis, SECOND, now, sleep};
-use super::world::{CLIENT_MACHINE, World};
+use super::world::{CALL_TIMEOUT, CLIENT_MACHINE, World};
 
 const POLICIES: &str = "[policy.probe]\nlimit = \"1000000/min\"\n";
 
@@ -179,7 +181,8 @@ pub(crate) fn throttled_drain() {
 
 fn start_throttled(nodes: u8) -> (World, Probes) {
     let mut world = start(nodes, LinkQuality::default());
-    let probes = Probes::start(&mut world, THROTTLED_INTERVAL, &[VICTIM]);
+    // Under this quota, a hand-off can keep a slot frozen for longer than `CALL_TIMEOUT`.
+    let probes = Probes::with_timeout(&mut world, THROTTLED_INTERVAL, &[VICTIM], DEFAULT_TIMEOUT);
     for id in world.machines() {
         world.machine(id).set_cpu_quota(Some(THROTTLED_MILLICORES));
     }
@@ -368,7 +371,7 @@ struct Waits {
     max: Millis,
 }
 
-/// Clients with default options that check every key at a fixed interval.
+/// Clients that check every key at a fixed interval.
 struct Probes {
     /// Each key's slot configuration before the fault.
     slots: Vec<SlotConfig>,
@@ -382,6 +385,15 @@ impl Probes {
     /// Starts one client that routes to owners, and one that sends everything to a node which is
     /// not among `victims`. Returns once they are warmed up.
     fn start(world: &mut World, interval: Millis, victims: &[MachineId]) -> Self {
+        Self::with_timeout(world, interval, victims, CALL_TIMEOUT)
+    }
+
+    fn with_timeout(
+        world: &mut World,
+        interval: Millis,
+        victims: &[MachineId],
+        timeout: Duration,
+    ) -> Self {
         let stats = Rc::<RefCell<BTreeMap<_, KeyStats>>>::default();
         let proxy = world
             .machines()
@@ -390,6 +402,7 @@ impl Probes {
         let forwarded = world.client_of(&[proxy.expect("a node survives")]);
         let builders = [world.client(), forwarded.routing(Routing::Endpoints)];
         for (name, builder) in Self::CLIENTS.into_iter().zip(builders) {
+            let builder = builder.timeout(timeout);
             let stats = Rc::clone(&stats);
             world.spawn(async move {
                 let client = builder.connect_lazy().expect("the options are valid");
