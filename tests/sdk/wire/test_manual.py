@@ -54,6 +54,7 @@ def rust_types(source):
 
 SOURCE = rust(
     *(f"core/protocol/{name}.rs" for name in ("client", "error", "hello", "listing", "routes")),
+    "core/protocol/usage.rs",
     "core/policy/key_override.rs",
     "transport/close.rs",
 )
