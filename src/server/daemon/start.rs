@@ -36,7 +36,7 @@ pub(crate) fn run(arguments: &Start) -> anyhow::Result<()> {
         let mut config = NodeConfig::reread((*arguments.node).clone(), &variables)?;
         // The running node keeps its directory, whatever the file says by now.
         config.data_dir.clone_from(&data_dir);
-        discard_retired_tokens(&config, current)?;
+        replace_retired_tokens(&config, current)?;
         config.add_start_tokens(current.has_token(TokenRole::Client));
         create_tokens(&config)?;
         Ok(config.http)
@@ -67,17 +67,18 @@ fn create_files(config: &NodeConfig, is_first_run: bool) -> anyhow::Result<()> {
     create_tokens(config)
 }
 
-/// Deletes the tokens in the data directory that a reload would bring back to life.
+/// Gives new secrets to the tokens in the data directory that a reload would make valid again.
 ///
 /// For example, an entry in `node.toml` has replaced `client.token`, and is now removed. The node
 /// falls back to `client.token`, whose former holders must not get in again.
-fn discard_retired_tokens(new: &NodeConfig, current: &HttpConfig) -> anyhow::Result<()> {
+fn replace_retired_tokens(new: &NodeConfig, current: &HttpConfig) -> anyhow::Result<()> {
     for (role, name) in TOKEN_FILES {
         let path = new.data_dir.join(name);
         let is_retired = token_file(current, role).is_some_and(|file| *file != path);
         if is_retired && !new.http.has_token(role) && path.exists() {
             let file = path.display();
-            std::fs::remove_file(&path).with_context(|| format!("cannot replace {file}"))?;
+            replace(&new.data_dir, name, &format!("{}\n", new_token()))
+                .with_context(|| format!("cannot replace {file}"))?;
             tracing::info!(%file, "this token is in use again, so it gets a new secret");
         }
     }
@@ -109,12 +110,22 @@ fn create_if_missing(dir: &Path, name: &str, text: &str) -> io::Result<()> {
         return Ok(());
     }
 
+    write_temporary(dir, text)?.persist_noclobber(path)?;
+    File::open(dir)?.sync_all()
+}
+
+/// Replaces a file atomically. Without `client.token`, the next start would require no token.
+fn replace(dir: &Path, name: &str, text: &str) -> io::Result<()> {
+    write_temporary(dir, text)?.persist(dir.join(name))?;
+    File::open(dir)?.sync_all()
+}
+
+fn write_temporary(dir: &Path, text: &str) -> io::Result<tempfile::NamedTempFile> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     let mut file = tempfile::NamedTempFile::with_prefix_in(PARTIAL_FILE_PREFIX, dir)?;
     file.write_all(text.as_bytes())?;
     file.as_file().sync_all()?;
-    file.persist_noclobber(path)?;
-    File::open(dir)?.sync_all()
+    Ok(file)
 }
 
 /// The file of the first token that has `role`.
