@@ -86,14 +86,16 @@ func (c *Client) sendWaiter(ctx context.Context, req request, check Check) reply
 	return answer
 }
 
-// Pause denies a key to all clients for duration, which must be positive. Call it when the API that
-// the key stands for answers 429. Waiters keep their places, and a longer pause or block stays.
+// Pause denies a key to all clients for duration. Call it when the API that the key stands for
+// answers 429, with the result of [RetryAfter]. Waiters keep their places, and a longer pause or
+// block stays. A duration of zero or less does nothing. To address an inline policy, pass its limits.
 //
-// It returns how long this pause lasts. Without an admin token, that is at most the policy's
-// max_pause, and the call fails with [ErrUnauthorized] if the policy has none.
-func (c *Client) Pause(ctx context.Context, policy, key string, duration time.Duration) (time.Duration, error) {
+// It returns how long this pause lasts, which is 0 for an unlimited key. Without an admin token, it
+// is at most the policy's max_pause, or max_inline_pause for an inline policy. If that is not set,
+// the call fails with [ErrUnauthorized].
+func (c *Client) Pause(ctx context.Context, policy, key string, duration time.Duration, limits ...string) (time.Duration, error) {
 	if duration <= 0 {
-		return 0, invalid("bad-request", "the duration of a pause must be positive, but is %v", duration)
+		return 0, nil
 	}
 	check := NewCheck(policy, key)
 	if err := check.validateKey(); err != nil {
@@ -101,7 +103,7 @@ func (c *Client) Pause(ctx context.Context, policy, key string, duration time.Du
 	}
 	defer c.denials.invalidate([]Check{check})
 
-	req := keyRequest(http.MethodPost, policy, key, nil)
+	req := keyRequest(http.MethodPost, policy, key, limits)
 	req.path += "/pause"
 	req.body = fmt.Appendf(nil, `{"duration_ms":%d}`, max(duration.Milliseconds(), 1))
 	response, err := c.transport.call(ctx, req)

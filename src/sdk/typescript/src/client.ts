@@ -4,6 +4,7 @@ import { DenialCache } from "./denial-cache.js";
 import { Endpoints, type Operation } from "./endpoints.js";
 import { closedError, InvalidRequestError, ProtocolError, UnavailableError } from "./errors.js";
 import { type ClientOptions, resolveOptions } from "./options.js";
+import { pauseMs } from "./pause.js";
 import {
   decodeAtomicDecision,
   decodeBody,
@@ -12,7 +13,6 @@ import {
   decodeUsage,
   encodeBody,
   encodeOverride,
-  encodePause,
   encodeUsage,
   expectNoContent,
   expectStatus,
@@ -134,22 +134,27 @@ export class Client implements AsyncDisposable {
   }
 
   /**
-   * Denies a key to all clients for `durationMs`, which must be positive. Call it when the API that
-   * the key stands for answers 429. Waiters keep their places, and a longer pause or block stays.
+   * Denies a key to all clients for a while. Call it when the API that the key stands for answers
+   * 429. Waiters keep their places, and a longer pause or block stays.
    *
-   * Returns the milliseconds that this pause lasts: without an admin token, at most the policy's
-   * `max_pause`.
+   * `duration` is a number of milliseconds, or the `Retry-After` header as it came. A header that
+   * is missing or unreadable pauses for 1 s. Zero and dates in the past do nothing.
    *
-   * @throws {UnauthorizedError} If the policy has no `max_pause`, and the token is not an admin's.
+   * Returns the milliseconds that this pause lasts, which is 0 for an `unlimited` key. Without an
+   * admin token, it is at most the policy's `max_pause`, or `max_inline_pause` if `limit` is given.
+   *
+   * @throws {UnauthorizedError} If that maximum is not set, and the token is not an admin's.
    */
   async pause(
     policy: string,
     key: string,
-    durationMs: number,
-    { signal }: CallOptions = {},
+    duration: number | string | null | undefined,
+    { limit, signal }: KeyOptions = {},
   ): Promise<number> {
-    const path = `/v1/keys/${encodeURIComponent(policy)}/pause?${new URLSearchParams({ key })}`;
-    const body = encodePause(policy, durationMs);
+    const durationMs = pauseMs(duration);
+    if (durationMs === 0) return 0;
+    const path = keyPath(policy, key, limit, "/pause");
+    const body = encodeBody({ duration_ms: durationMs });
     const decode = (response: HttpResponse) =>
       field(decodeBody(response, 200), "paused_for_ms", "number");
     try {
@@ -422,10 +427,10 @@ export class Client implements AsyncDisposable {
 }
 
 /** Puts the key in the query, because URL parsers remove `.` and `..` from paths. */
-function keyPath(policy: string, key: string, limits: Check["limit"] = []): string {
+function keyPath(policy: string, key: string, limits: Check["limit"] = [], suffix = ""): string {
   const query = new URLSearchParams({ key });
   for (const limit of [limits].flat()) query.append("limit", limit);
-  return `/v1/keys/${encodeURIComponent(policy)}?${query}`;
+  return `/v1/keys/${encodeURIComponent(policy)}${suffix}?${query}`;
 }
 
 function overridePath(policy: string, key: string, layer?: OverrideLayer): string {

@@ -197,12 +197,6 @@ export function encodeUsage(policy: string, used: readonly (number | null)[]): s
   return encodeBody({ used });
 }
 
-export function encodePause(policy: string, durationMs: number): string {
-  const wholeMs = Math.ceil(durationMs);
-  requireWhole(wholeMs, "the duration of a pause", policy);
-  return encodeBody({ duration_ms: wholeMs });
-}
-
 export function decodeAtomicDecision(body: Json, checkCount: number): AtomicDecision {
   return {
     allowed: field(body, "allowed", "boolean"),

@@ -286,6 +286,12 @@ test("pause takes any key, and returns its duration", async () => {
   assert.equal((await client.check("upstream", "..")).source, "blocked");
 });
 
+test("pause takes any number", async () => {
+  assert.equal(await client.pause("upstream", "..", -1), 0);
+  assert.equal(await client.pause("upstream", "..", Number.NaN), 1000);
+  assert.ok((await client.pause("upstream", "..", Number.POSITIVE_INFINITY)) >= 3_600_000);
+});
+
 test("invalid requests are errors, even if outages are allowed", async () => {
   const lenient = connect(node, { onUnavailable: "allow" });
   const name = InvalidRequestError.name;

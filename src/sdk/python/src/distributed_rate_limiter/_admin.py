@@ -16,7 +16,7 @@ from ._codec import (
 from ._errors import InvalidRequestError
 from ._http import JSON, Request
 from ._operation import Operation
-from ._options import require_duration
+from ._pause import pause_ms
 from ._retry import Channel
 from ._types import Check, InlineLimit, Override, OverrideLayer, PolicyFile, Usage
 
@@ -35,12 +35,15 @@ class Admin:
     def set_usage(self, policy: str, key: str, used: Sequence[int | None]) -> Operation[None]:
         return self._change("PUT", _key_target(policy, key, None), {"used": list(used)})
 
-    def pause(self, policy: str, key: str, duration: float) -> Operation[float]:
+    def pause(
+        self, policy: str, key: str, duration: float | str | None, limit: InlineLimit
+    ) -> Operation[float]:
         validate_key(policy, key)
-        require_duration("duration", duration)
-        query = urlencode({"key": key})
-        target = f"/v1/keys/{quote(policy, safe='')}/pause?{query}"
-        body = encode_body({"duration_ms": ceil(duration * 1000)})
+        duration_ms = pause_ms(duration)
+        if duration_ms == 0:
+            return 0.0
+        target = _key_target(policy, key, limit, "/pause")
+        body = encode_body({"duration_ms": duration_ms})
         request = Request("POST", target, body, JSON)
         try:
             return (yield from self._channel.call(request, parse_pause))
@@ -117,9 +120,9 @@ class Admin:
             self._denials.clear()
 
 
-def _key_target(policy: str, key: str, limit: InlineLimit) -> str:
+def _key_target(policy: str, key: str, limit: InlineLimit, suffix: str = "") -> str:
     query = urlencode({"key": key, "limit": limit or ()}, doseq=True)
-    return f"/v1/keys/{quote(policy, safe='')}?{query}"
+    return f"/v1/keys/{quote(policy, safe='')}{suffix}?{query}"
 
 
 def _override_target(policy: str, key: str, layer: OverrideLayer | None) -> str:

@@ -92,9 +92,11 @@ class AsyncClient:
         state = ReservationState(self._core, checks, ttl, max_hold, id, on_renewal_error)
         return _PendingReservation(self, state)
 
-    async def pause(self, policy: str, key: str, duration: float) -> float:
+    async def pause(
+        self, policy: str, key: str, duration: float | str | None, *, limit: InlineLimit = None
+    ) -> float:
         """Like `Client.pause`."""
-        return await self._run(self._admin.pause(policy, key, duration))
+        return await self._run(self._admin.pause(policy, key, duration, limit))
 
     async def usage(self, policy: str, key: str, *, limit: InlineLimit = None) -> list[Usage]:
         """Returns the usage of each of the key's limits, and counts nothing."""

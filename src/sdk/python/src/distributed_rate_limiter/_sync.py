@@ -105,16 +105,20 @@ class Client:
         self._run(state.open())
         return Reservation(self, state)
 
-    def pause(self, policy: str, key: str, duration: float) -> float:
-        """Denies the key to all clients for `duration` seconds, which must be positive.
+    def pause(
+        self, policy: str, key: str, duration: float | str | None, *, limit: InlineLimit = None
+    ) -> float:
+        """Denies the key to all clients for a while. Waiters keep their places.
 
-        Call it when the API that the key stands for answers 429. Waiters keep their places, and a
-        longer pause or block stays.
+        Call it when the API that the key stands for answers 429. `duration` is in seconds, or is
+        the `Retry-After` header as it came. A header that is missing or unreadable pauses for 1 s.
+        Zero and dates in the past do nothing, and a longer pause or block stays.
 
-        Returns how long this pause lasts. Without an admin token, that is at most the policy's
-        `max_pause`, and the call raises `UnauthorizedError` if the policy has none.
+        Returns how long this pause lasts, which is 0 for an `unlimited` key. Without an admin
+        token, it is at most the policy's `max_pause`, or `max_inline_pause` if `limit` is given.
+        If that is not set, the call raises `UnauthorizedError`.
         """
-        return self._run(self._admin.pause(policy, key, duration))
+        return self._run(self._admin.pause(policy, key, duration, limit))
 
     def usage(self, policy: str, key: str, *, limit: InlineLimit = None) -> list[Usage]:
         """Returns the usage of each of the key's limits, and counts nothing."""
