@@ -13,7 +13,7 @@ use super::listing::{Cursor, ListEntry, ListRequest};
 use super::routes::ReplicaRoutes;
 pub use super::usage::WireUsage;
 use crate::policy::{KeyOverride, OverrideEntry, OverrideLayer, RawLimit};
-use crate::types::{Decision, Grant, RefundTag, SlotTime, Source};
+use crate::types::{ClusterVersion, Decision, Grant, RefundTag, SlotTime, Source};
 
 /// The maximum number of checks in one request.
 pub const MAX_BATCH_SIZE: usize = 1024;
@@ -223,6 +223,11 @@ impl<'a> RequestBody<'a> {
         };
         let at = SlotTime::from_ms(at_ms);
         Some((target, Grant { at, cost, tag }))
+    }
+
+    /// The cluster version that the request needs. Until that is finalized, nodes refuse it.
+    pub const fn cluster_version(&self) -> ClusterVersion {
+        ClusterVersion::V1
     }
 
     /// The check that is part of a reservation, a lease or a waiter.

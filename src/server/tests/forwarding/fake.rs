@@ -248,6 +248,10 @@ impl LocalLimiter for FakeLimiter {
         Some((body, self.barrier(target)))
     }
 
+    fn cluster_version(&self) -> ClusterVersion {
+        ClusterVersion::NEWEST
+    }
+
     fn is_enforced(&self, check: &CheckRequest<'_>) -> Result<bool, WireError> {
         Ok(check.target.policy != PolicyRef::Named("shadow"))
     }
