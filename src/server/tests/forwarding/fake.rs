@@ -22,7 +22,7 @@ use ratelimit_core::protocol::client::{
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::hello::{VERSIONS, Welcome};
 use ratelimit_core::protocol::listing::ListRequest;
-use ratelimit_core::types::Slot;
+use ratelimit_core::types::{ClusterVersion, Slot};
 use ratelimit_engine::{
     CheckMode, CheckResult, CommitBarrier, CommitStatus, GrantTracker, OWNER_UNREACHABLE,
     OnEvicted, PendingDecision, WaitPermit, WaitQueues,
