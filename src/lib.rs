@@ -52,7 +52,7 @@
 //!    decision if its policy fails open.
 //!
 //! An atomic check sends all of its keys down this path as one batch, and refunds the grants if any
-//! key is denied. HTTP, Envoy, [`Client`] and [`Limiter`] all use `src/core/api/atomic_check.rs`.
+//! key is denied. HTTP, Envoy, [`Client`] and [`Limiter`] all use `src/core/api/atomic_check/mod.rs`.
 //!
 //! ## How a slot gets its owner
 //!
