@@ -13,6 +13,9 @@ Once the cluster is ready, this prints one line of JSON:
 
 With --secure the endpoints use HTTPS, with certificates from the same CA. The binaries are taken
 from $RATELIMIT_BIN_DIR, or else from target/debug.
+
+With --dev this runs the cluster of tools/dev instead, on free ports, for the examples in the
+documentation. It then prints neither `pids` nor `control`.
 """
 
 import argparse
@@ -24,6 +27,7 @@ import json
 import os
 import random
 import secrets
+import shlex
 import signal
 import socket
 import ssl
@@ -138,6 +142,15 @@ def run_cluster(node_count, policies=POLICIES, https=False, needs_token=False):
         }
 
 
+def exec_dev_cluster():
+    """Replaces this process with the command that tools/dev runs after building."""
+    last_line = (HERE.parents[1] / "tools/dev").read_text().splitlines()[-1]
+    _exec, _program, *arguments, _own_arguments = shlex.split(last_line)
+    program = BIN_DIR / "ratelimitd"
+    arguments += ["--listen", "127.0.0.1:0", "--json", "--log-level", "error,ratelimit_audit=off"]
+    os.execv(program, [program, *arguments])
+
+
 def with_key_suffix(value, suffix):
     """Returns a copy of some steps in which the keys have a suffix."""
     if isinstance(value, list):
@@ -224,7 +237,10 @@ async def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--nodes", type=int, choices=(1, 3), default=1)
     parser.add_argument("--secure", action="store_true", help="use HTTPS and require a token")
+    parser.add_argument("--dev", action="store_true", help="run the cluster of tools/dev")
     options = parser.parse_args()
+    if options.dev:
+        exec_dev_cluster()
 
     with contextlib.ExitStack() as cleanup:
         nodes = run_cluster(options.nodes, https=options.secure, needs_token=options.secure)

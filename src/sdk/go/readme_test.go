@@ -12,48 +12,79 @@ import (
 	"testing"
 
 	"distributed-rate-limiter/ratelimit/internal/testcluster"
-	"distributed-rate-limiter/ratelimit/ratelimittest"
 )
 
 // The examples of this module's README and of the repository's are installed as the former says,
-// and run against the policies of tools/dev.
+// and run against the cluster of tools/dev.
 func TestReadmes(t *testing.T) {
 	t.Parallel()
-	policies := testcluster.RepoPath("config/limits.toml")
-	node := ratelimittest.New(t, ratelimittest.Config{Policies: policies})
+	dev := startCluster(t, "--dev")
 
-	_, frontPage, _ := strings.Cut(codeBlocks(t, testcluster.RepoPath("README.md"), "go"), "\n") // without its import
-	examples := codeBlocks(t, "README.md", "go")
-	examples += "func Example_frontPage() {\nctx := context.Background()\n" + frontPage + "// Output:\n}\n"
-	arguments := fmt.Sprintf("%#v, ratelimit.WithTimeout(time.Minute)", node.Endpoints)
+	commands := ""
+	examples := readFile(t, "testdata/readme.go")
+	tests := readFile(t, "testdata/readme_test.go")
+	for _, block := range codeBlocks(t, "README.md") {
+		switch {
+		case block.language == "sh":
+			commands += block.code
+		case block.language == "go" && strings.HasPrefix(block.code, "func Test"):
+			tests += block.code
+		case block.language == "go":
+			examples += block.code
+		default:
+			t.Fatalf("nothing runs this block of README.md:\n%s", block.code)
+		}
+	}
+	for _, block := range codeBlocks(t, testcluster.RepoPath("README.md")) {
+		if block.language == "go" {
+			_, statements, _ := strings.Cut(block.code, "\n") // without its import
+			examples += "func frontPage(ctx context.Context) {\n" + statements + "}\n"
+		}
+	}
+	arguments := fmt.Sprintf("%#v, ratelimit.WithTimeout(time.Minute)", dev.Endpoints)
 	examples = regexp.MustCompile(`\[\]string\{("http://127.0.0.1:748[0-2]",? ?)+\}`).ReplaceAllString(examples, arguments)
 
 	directory := t.TempDir()
 	for name, content := range map[string]string{
-		"main_test.go": readFile(t, "testdata/readme_test.go") + examples,
-		"limits.toml":  readFile(t, policies),
+		"main.go":      examples,
+		"main_test.go": tests,
+		"limits.toml":  readFile(t, testcluster.RepoPath("config/limits.toml")),
 		"go.sum":       readFile(t, "grpclimit/go.sum"), // saves asking the checksum database
 	} {
 		check(t, os.WriteFile(filepath.Join(directory, name), []byte(content), 0o600))
 	}
 
-	script := "go mod init app\n" + codeBlocks(t, "README.md", "sh") + "go test -vet=off -timeout=2m"
+	script := "go mod init app\n" + commands +
+		"go test -vet=off -timeout=2m -coverprofile=coverage\n" +
+		"go tool cover -func=coverage"
 	command := exec.Command("sh", "-euc", script)
 	command.Dir = directory
 	command.Env = append(command.Environ(),
-		"CLONE="+testcluster.RepoPath("."), "RATELIMIT_ENDPOINTS="+node.Endpoints[0], "RATELIMIT_TOKEN="+node.AdminToken)
-	if output, err := command.CombinedOutput(); err != nil {
+		"CLONE="+testcluster.RepoPath("."),
+		"RATELIMIT_ENDPOINTS="+strings.Join(dev.Endpoints, ","),
+		"ADMIN_TOKEN="+dev.AdminToken)
+	output, err := command.CombinedOutput()
+	if err != nil {
 		t.Fatalf("%v\n%s", err, output)
+	}
+	for _, uncalled := range regexp.MustCompile(`(\w+)\s+0\.0%`).FindAllSubmatch(output, -1) {
+		t.Errorf("make testdata/readme_test.go call %s", uncalled[1])
 	}
 }
 
-// codeBlocks joins the blocks of one language in a Markdown file.
-func codeBlocks(t *testing.T, path, language string) string {
-	code := ""
-	for _, block := range regexp.MustCompile("(?s)```"+language+"\n(.*?)```").FindAllStringSubmatch(readFile(t, path), -1) {
-		code += block[1]
+type codeBlock struct {
+	language string
+	code     string
+}
+
+// codeBlocks returns all fenced blocks of a Markdown file.
+func codeBlocks(t *testing.T, path string) []codeBlock {
+	fenced := regexp.MustCompile("(?s)(?:```|~~~)(.*?)\n(.*?)(?:```|~~~)")
+	var blocks []codeBlock
+	for _, match := range fenced.FindAllStringSubmatch(readFile(t, path), -1) {
+		blocks = append(blocks, codeBlock{language: match[1], code: match[2]})
 	}
-	return code
+	return blocks
 }
 
 func readFile(t *testing.T, path string) string {

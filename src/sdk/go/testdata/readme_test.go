@@ -1,14 +1,12 @@
-// TestReadmes appends the examples of README.md to this file, and runs it in a module of its own.
+// This calls the examples of README.md. TestReadmes appends those that are tests themselves.
 package main
 
 import (
 	"context"
-	"errors"
-	"fmt"
-	"log"
 	"net"
 	"net/http"
 	"net/http/httptest"
+	"os"
 	"testing"
 	"time"
 
@@ -18,12 +16,12 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
 	"distributed-rate-limiter/ratelimit"
-	"distributed-rate-limiter/ratelimit/grpclimit"
 	"distributed-rate-limiter/ratelimit/ratelimittest"
 )
 
 func Example() {
 	main()
+	frontPage(context.Background())
 	// Output: true 98
 }
 
@@ -39,7 +37,11 @@ func TestFunctions(t *testing.T) {
 	defer limiter.Close()
 	check(generate(t.Context(), limiter, "customer"))
 	check(crawl(t.Context(), limiter, "example.com"))
-	check(administer(t.Context(), limiter))
+
+	admin, err := ratelimit.New(nil, ratelimit.WithTimeout(time.Minute), ratelimit.WithToken(os.Getenv("ADMIN_TOKEN")))
+	check(err)
+	defer admin.Close()
+	check(administer(t.Context(), admin))
 
 	checks := []ratelimit.Check{ratelimit.NewCheck("llm", "forgetful")}
 	reservation, err := limiter.Reserve(t.Context(), checks, ratelimit.MaxHold(time.Millisecond))

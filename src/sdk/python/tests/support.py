@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -31,9 +31,9 @@ Cancellation: TypeAlias = Future[Callable[[], object]]
 class Cluster:
     endpoints: list[str]
     quic: list[str]
-    pids: list[int]
     certs: str
     admin_token: str
+    pids: list[int] = field(default_factory=list)
     client_token: str | None = None
     control: str = ""
 

@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { cp, mkdir, mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
+import { Session } from "node:inspector/promises";
 import { createRequire } from "node:module";
 import { tmpdir } from "node:os";
 import { basename, join } from "node:path";
@@ -13,40 +14,47 @@ import {
   UnavailableError,
 } from "distributed-rate-limiter";
 import { startTestNode } from "distributed-rate-limiter/testing";
-import { PACKAGE, PATIENT, REFUSING, REPOSITORY, run, SILENT } from "./support.js";
+import { PACKAGE, PATIENT, REFUSING, REPOSITORY, run, SILENT, startCluster } from "./support.js";
 
 const require = createRequire(import.meta.url);
 const directory = await mkdtemp(join(tmpdir(), "sdk-"));
 after(() => rm(directory, { recursive: true }));
 
-// The policies of tools/dev, with the inline limits that the stores need.
-const policies = join(directory, "limits.toml");
-const sample = await readFile(`${REPOSITORY}config/limits.toml`, "utf8");
-await writeFile(policies, sample.replace(/(?<=^allow_inline_limits = )false/m, "true"));
+const policies = `${REPOSITORY}config/limits.toml`;
 
 process.env.RATELIMIT_BIN_DIR ??= `${REPOSITORY}target/debug`;
-const node = await startTestNode({ policies });
-after(() => node.stop());
-process.env.RATELIMIT_ENDPOINTS = `127.0.0.1:7400, ${REFUSING}, ${node.url}`;
-process.env.RATELIMIT_TOKEN = node.adminToken;
+const dev = await startCluster("--dev");
+after(() => dev.stop());
+const [url] = dev.endpoints;
+process.env.RATELIMIT_ENDPOINTS = `127.0.0.1:7400, ${REFUSING}, ${url}`;
+process.env.ADMIN_TOKEN = dev.admin_token;
+delete process.env.RATELIMIT_TOKEN;
+const admin = new Client({ ...PATIENT, token: dev.admin_token });
 
 /** Reads a file, and adapts its code to the test's node and to a busy machine. */
 async function readAdapted(path: string): Promise<string> {
   return (await readFile(path, "utf8"))
-    .replaceAll("http://127.0.0.1:7480", node.url)
+    .replaceAll("http://127.0.0.1:7480", url)
     .replaceAll("new Client()", "new Client({})")
     .replaceAll("new Client({", `new Client({ timeoutMs: ${PATIENT.timeoutMs},`);
 }
 
+const FENCED_BLOCK = /(?:```|~~~)(.*?)\n(.*?)(?:```|~~~)/gs;
+
 /** Returns a page's blocks in one language. */
 async function codeBlocks(page: string, language: string): Promise<string[]> {
   const text = await readAdapted(page);
-  const blocks = [...text.matchAll(/```(\w+)\n(.*?)```/gs)];
+  const blocks = [...text.matchAll(FENCED_BLOCK)];
   return blocks.filter((block) => block[1] === language).map((block) => block[2] ?? "");
 }
 
 const README = `${PACKAGE}/README.md`;
 const examples = await codeBlocks(README, "ts");
+
+test("each of the README's blocks is in a language that is run below", async () => {
+  const blocks = [...(await readAdapted(README)).matchAll(FENCED_BLOCK)];
+  assert.deepEqual(new Set(blocks.map((block) => block[1])), new Set(["sh", "js", "ts"]));
+});
 
 test("installed as the README says", async (t) => {
   const clone = join(directory, "clone");
@@ -63,7 +71,7 @@ test("installed as the README says", async (t) => {
     npm_config_prefer_offline: "true",
     npm_config_audit: "false",
   };
-  const [commands = ""] = await codeBlocks(README, "sh");
+  const commands = (await codeBlocks(README, "sh")).join("");
   await run("sh", ["-ec", commands.replace("/path/to/clone", clone)], { cwd, env });
   await rm(clone, { recursive: true });
   await run("npm", ["ci"], { cwd, env });
@@ -77,11 +85,12 @@ test("installed as the README says", async (t) => {
   });
 
   await t.test("it runs the README's test under Jest, without any configuration", async () => {
-    const [example = ""] = await codeBlocks(README, "js");
-    await writeFile(join(cwd, "login.test.js"), example);
+    for (const [index, example] of (await codeBlocks(README, "js")).entries()) {
+      await writeFile(join(cwd, `example-${index}.test.js`), example);
+    }
     await cp(policies, join(cwd, "limits.toml"));
     const jest = [require.resolve("jest/bin/jest"), "--testTimeout=60000"];
-    assert.match((await run("node", jest, { cwd })).stderr, /1 passed/);
+    assert.match((await run("node", jest, { cwd })).stderr, /Tests: +\d+ passed/);
   });
 
   await t.test("it has types for both formats", async () => {
@@ -118,23 +127,26 @@ test("both formats have the same exports, and recognise each other's errors", as
 const FRAMEWORKS = {
   hono: {
     create: 'const app = new (await import("hono")).Hono();',
-    request: 'const { status } = await app.get("/", (c) => c.text("")).request("/", { headers });',
+    route: 'app.get("/", (c) => c.text(""));',
+    request: 'const { status } = await app.request("/", { headers });',
   },
   fastify: {
     create: 'const app = (await import("fastify")).default();',
-    request:
-      'const status = (await app.get("/", () => "").inject({ url: "/", headers })).statusCode;',
+    route: 'app.get("/", () => "");',
+    request: 'const status = (await app.inject({ url: "/", headers })).statusCode;',
   },
   express: {
     create: 'const app = (await import("express")).default();',
+    route: "app.use((req, res) => res.end());",
     request: `
-      const server = app.use((req, res) => res.end()).listen(0);
-      const { status } = await fetch("http://127.0.0.1:" + server.address().port, { headers });
+      const server = app.listen(0);
+      const { port } = server.address() as { port: number };
+      const { status } = await fetch("http://127.0.0.1:" + port, { headers });
       server.close();`,
   },
 };
 
-/** Adds what an example takes from earlier ones, and a request if it sets up an application. */
+/** Adds what an example takes from earlier ones. If it sets up an application, exports `get`. */
 function complete(example: string): string {
   const lines = [example];
   if (!example.includes("const limiter")) {
@@ -146,21 +158,55 @@ function complete(example: string): string {
   const [, framework] = Object.entries(FRAMEWORKS).find(([name]) => example.includes(name)) ?? [];
   if (framework) {
     if (!example.includes("const app")) lines.unshift(framework.create);
-    lines.push('const headers = { "x-user": "user-1", "x-api-key": "key-1" };', framework.request);
-    lines.push('(await import("node:assert")).equal(status, 200);');
+    lines.push(`
+      ${framework.route}
+      export async function get(headers: Record<string, string>) {
+        ${framework.request}
+        return status;
+      }`);
   }
   return lines.join("\n");
 }
 
-test("the README's examples run", async (t) => {
-  assert.notEqual(examples.length, 0);
-  await node.reset();
+/** Checks the examples' types, and returns the paths of their JavaScript. */
+async function compileExamples(): Promise<string[]> {
+  const sources = [];
+  for (const [index, example] of examples.entries()) {
+    const path = `${PACKAGE}/build/readme-example-${index}.ts`;
+    await writeFile(path, complete(example));
+    sources.push(path);
+  }
+  const options = ["--strict", "--skipLibCheck", "--module", "nodenext", "--target", "es2022"];
+  const tsc = [require.resolve("typescript/bin/tsc"), ...options, ...sources];
+  await run("node", tsc, { cwd: PACKAGE }).catch((error) => assert.fail(error.stdout));
+  return sources.map((path) => path.replace(/ts$/, "js"));
+}
+
+test("the README's examples run, with every function that they define", async (t) => {
+  const paths = await compileExamples();
+  await admin.reset("api", "user-42");
+  await admin.block("api", "blocked-user");
   t.mock.method(console, "log", () => {});
   const warn = t.mock.method(console, "warn");
-  for (const [index, example] of examples.entries()) {
-    const path = `${PACKAGE}/build/readme-example-${index}.js`;
-    await writeFile(path, complete(example));
-    await import(path);
+
+  const inspector = new Session();
+  inspector.connect();
+  t.after(() => inspector.disconnect());
+  await inspector.post("Profiler.enable");
+  await inspector.post("Profiler.startPreciseCoverage", { callCount: true });
+
+  for (const path of paths) {
+    const code = await readFile(path, "utf8");
+    const { get } = await import(path);
+    if (get) assert.equal(await get({ "x-user": "user-1" }), 200, code);
+    if (code.includes("x-user")) assert.equal(await get({ "x-user": "blocked-user" }), 429, code);
+
+    const coverage = await inspector.post("Profiler.takePreciseCoverage");
+    const script = coverage.result.find((script) => basename(script.url) === basename(path));
+    assert.ok(script);
+    for (const { count, startOffset, endOffset } of script.functions.flatMap((f) => f.ranges)) {
+      assert.ok(count > 0, `make this test call ${code.slice(startOffset, endOffset)}`);
+    }
   }
   assert.equal(warn.mock.callCount(), 0);
 });
@@ -168,14 +214,19 @@ test("the README's examples run", async (t) => {
 test("the runnable example runs", async () => {
   const path = `${PACKAGE}/build/basic-example.js`;
   await writeFile(path, await readAdapted(`${PACKAGE}/examples/basic.js`));
-  const { stdout } = await run("node", [path, node.url]);
+  const { stdout } = await run("node", [path, url]);
   assert.match(stdout, /used 4 of 100/);
 });
 
 test("resetting a test node also empties the denial cache of a long-lived client", async (t) => {
+  const node = await startTestNode({ policies });
+  t.after(() => node.stop());
   // With the clock stopped, cached denials never expire.
   t.mock.method(performance, "now", () => 0);
-  const client: Client = new (require("distributed-rate-limiter").Client)(PATIENT);
+  const client: Client = new (require("distributed-rate-limiter").Client)({
+    ...PATIENT,
+    endpoints: [node.url],
+  });
   const check = () => client.check("login", "reset", { cost: 3 });
   await check();
   await check();
