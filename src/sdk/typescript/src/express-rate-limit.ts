@@ -1,6 +1,7 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import type { ClientRateLimitInfo, Options, Store } from "express-rate-limit";
 import type { Client } from "./client.js";
+import { FixedWindowCounter } from "./fixed-window-counter.js";
 import {
   type Count,
   type Counter,
@@ -118,11 +119,10 @@ export class RateLimitStore implements Store {
     this.#middleware = middleware;
 
     // A store sees neither what a function returns, nor the `delayAfter` of express-slow-down,
-    // which passes a limit of 0. A key's first hit then starts its window, and the rest are excess.
-    const given =
+    // which passes a limit of 0.
+    const limit =
       typeof middleware.limit === "function" ? 0 : parseLimit("limit", middleware.limit);
-    const isLimitHidden = given === 0;
-    const limit = isLimitHidden ? 1 : given;
+    const isLimitHidden = limit === 0;
     const windowMs = parseWindow("windowMs", middleware.windowMs);
     const refundable = this.#mayRefund();
 
@@ -141,7 +141,8 @@ export class RateLimitStore implements Store {
     this.#counter = (clientKey) => {
       const options = { policy, key: storeKey(keyPrefix + clientKey), limit, windowMs, refundable };
       if (configured !== undefined) return new PolicyCounter(this.#client, options);
-      return new InlineCounter(this.#client, options, isLimitHidden ? "decisive" : "reported");
+      if (isLimitHidden) return new FixedWindowCounter(this.#client, options);
+      return new InlineCounter(this.#client, options, "reported");
     };
   }
 

@@ -1,9 +1,10 @@
 import type { FastifyRateLimitStore, FastifyRateLimitStoreCtor } from "@fastify/rate-limit";
 import type { Client } from "./client.js";
+import { ComputedWindows } from "./computed-windows.js";
+import { PenaltyCounter } from "./penalty-counter.js";
 import {
   type Count,
   type CounterOptions,
-  currentWindow,
   type Excess,
   failOpenOnlyInOutage,
   InlineCounter,
@@ -49,7 +50,12 @@ const OPTION_TYPES: OptionTypes<StoreOptions> = { prefix: ["string", "undefined"
 export function createStore(client: Client, options: StoreOptions = {}): FastifyRateLimitStoreCtor {
   validateClient("createStore", client, "check");
   validateOptions("createStore", options, OPTION_TYPES);
-  const shared = { client, prefix: options.prefix ?? "", recentHits: new RecentHits() };
+  const shared = {
+    client,
+    prefix: options.prefix ?? "",
+    recentHits: new RecentHits(),
+    windows: new ComputedWindows(client),
+  };
   return class extends Store {
     constructor(limiter: LimiterOptions) {
       super(shared, limiter);
@@ -62,6 +68,7 @@ interface Shared {
   client: Client;
   prefix: string;
   recentHits: RecentHits;
+  windows: ComputedWindows;
 }
 
 class Store implements FastifyRateLimitStore {
@@ -131,12 +138,18 @@ class Store implements FastifyRateLimitStore {
     };
   }
 
-  async #counter(options: CounterOptions, { startsWindow = false } = {}): Promise<InlineCounter> {
-    const { client } = this.#shared;
-    const windowMs = this.#isWindowComputed()
-      ? await currentWindow(client, options, startsWindow)
-      : options.windowMs;
-    return new InlineCounter(client, { ...options, windowMs }, this.#excess);
+  async #counter(options: CounterOptions, { startsWindow = false } = {}) {
+    const { client, windows } = this.#shared;
+    let { key, windowMs } = options;
+    if (this.#isWindowComputed()) {
+      const inForce = startsWindow ? windows.open(key, windowMs) : windows.read(key);
+      windowMs = (await inForce) ?? windowMs;
+      // Under one key, a late hit of a short window would drop the counts of the next, longer one.
+      key = storeKey(`${key} ${windowMs}`);
+    }
+    const counter = new InlineCounter(client, { ...options, key, windowMs }, this.#excess);
+    if (!this.#limiter.continueExceeding) return counter;
+    return new PenaltyCounter(client, { ...options, windowMs }, counter);
   }
 
   #isWindowComputed(): boolean {
@@ -160,9 +173,8 @@ function excessOf({ ban = -1, continueExceeding, exponentialBackoff }: LimiterOp
       "the distributed-rate-limiter store cannot combine ban with continueExceeding; remove one",
     );
   }
-  // In the plugin's own stores, this takes priority over `exponentialBackoff`.
-  if (continueExceeding) return "penalized";
-  if (exponentialBackoff) {
+  // In the plugin's own stores, `continueExceeding` takes priority over `exponentialBackoff`.
+  if (exponentialBackoff && !continueExceeding) {
     throw new TypeError(
       "the distributed-rate-limiter store does not support exponentialBackoff; use continueExceeding or ban",
     );

@@ -7,9 +7,9 @@ import { isLongerThan, MAX_KEY_BYTES } from "./protocol.js";
 import type { Reservation } from "./reservation.js";
 import type { Decision } from "./types.js";
 
-const MAX_WINDOW_MS = 366 * 24 * 3_600_000;
+export const MAX_WINDOW_MS = 366 * 24 * 3_600_000;
 /** A limit that is never reached, for keys that only count. */
-const UNREACHABLE_LIMIT = Number.MAX_SAFE_INTEGER;
+export const UNREACHABLE_LIMIT = Number.MAX_SAFE_INTEGER;
 /** A hit that is older than this stays counted. */
 const REFUND_PERIOD_MS = 300_000;
 
@@ -42,10 +42,8 @@ export interface CounterOptions {
  *
  * - `ignored`: nothing, so they need not be counted.
  * - `reported`: it denies them all, and passes the number on or bans by it.
- * - `penalized`: each one keeps the key denied for another window.
- * - `decisive`: it compares the number with a limit that the store is not told.
  */
-export type Excess = "ignored" | "reported" | "penalized" | "decisive";
+export type Excess = "ignored" | "reported";
 
 /**
  * Counts hits under an inline limit.
@@ -69,7 +67,7 @@ export class InlineCounter implements Counter {
 
   async increment(): Promise<Count> {
     const { limit, windowMs } = this.#options;
-    if (limit === 0 || (await this.#isPenalized())) return this.#countExcess(windowMs);
+    if (limit === 0) return this.#countExcess(windowMs);
 
     const hit = await countHit(this.#client, this.#options, inlineLimit(limit, windowMs));
     const count = countOf(hit, limit);
@@ -85,7 +83,6 @@ export class InlineCounter implements Counter {
 
     const excess = await this.#peek(this.#excessPolicy);
     const hits = Math.max(admitted.hits, limit) + excess.hits;
-    if (this.#excess === "penalized" && excess.hits > 0) return { ...excess, hits };
     return admitted.hits < limit ? admitted : { ...admitted, hits };
   }
 
@@ -96,10 +93,6 @@ export class InlineCounter implements Counter {
       this.#client.reset(policy, key, { limit }),
       this.#client.reset(this.#excessPolicy, key, { limit }),
     ]);
-  }
-
-  async #isPenalized(): Promise<boolean> {
-    return this.#excess === "penalized" && (await this.#peek(this.#excessPolicy)).hits > 0;
   }
 
   async #countExcess(retryAfterMs: number): Promise<Count> {
@@ -114,11 +107,8 @@ export class InlineCounter implements Counter {
         inlineLimit(UNREACHABLE_LIMIT, windowMs),
       );
       const hits = limit + Math.max(1, usedPermits(decision));
-      // A penalty is not rounded down to the window: a caller who came back early would renew it.
-      const penaltyMs = this.#excess === "penalized" ? decision.resetAfterMs : 0;
-      return { hits, resetAfterMs: Math.max(retryAfterMs, penaltyMs), reservation };
-    } catch (error) {
-      if (this.#excess === "decisive") throw error;
+      return { hits, resetAfterMs: retryAfterMs, reservation };
+    } catch {
       // The request is known to be over the limit, so the host must not get to fail open.
       return denial;
     }
@@ -164,12 +154,22 @@ interface Hit {
   reservation?: Reservation;
 }
 
-async function countHit(client: Client, options: CounterOptions, limit?: string): Promise<Hit> {
+export async function countHit(
+  client: Client,
+  options: CounterOptions,
+  limit?: string,
+  cost = 1,
+): Promise<Hit> {
   const { policy, key, windowMs, refundable } = options;
   if (refundable) {
     try {
       const ttlMs = Math.min(windowMs, REFUND_PERIOD_MS);
-      const reservation = await client.reserve(policy, key, { limit, ttlMs, autoRenew: false });
+      const reservation = await client.reserve(policy, key, {
+        limit,
+        cost,
+        ttlMs,
+        autoRenew: false,
+      });
       return { decision: reservation.decisions[0] as Decision, reservation };
     } catch (error) {
       // Beyond the bound on a key's open reservations, hits are counted without a refund.
@@ -177,7 +177,7 @@ async function countHit(client: Client, options: CounterOptions, limit?: string)
       if (!isFull) throw error;
     }
   }
-  return { decision: await client.check(policy, key, { limit }) };
+  return { decision: await client.check(policy, key, { limit, cost }) };
 }
 
 function countOf({ decision, reservation }: Hit, limit: number): Count {
@@ -197,47 +197,24 @@ function countOf({ decision, reservation }: Hit, limit: number): Count {
 }
 
 /** Reads an inline key. Unlike `usage`, a check of cost 0 is batched and obeys `onUnavailable`. */
-async function peek(client: Client, policy: string, key: string, windowMs: number): Promise<Count> {
+export async function peek(
+  client: Client,
+  policy: string,
+  key: string,
+  windowMs: number,
+): Promise<Count> {
   const limit = inlineLimit(UNREACHABLE_LIMIT, windowMs);
   const decision = await client.check(policy, key, { limit, cost: 0 });
   return { hits: usedPermits(decision), resetAfterMs: Math.min(decision.resetAfterMs, windowMs) };
 }
 
-/**
- * Returns the window that is in force for a key. If there is none, it is `requestedMs`, and
- * `shouldStart` puts it in force for that long.
- *
- * As in Redis, later hits cannot change it: a shorter window would drop counts. It is stored as a
- * grant whose cost and lifetime are both the window, such as 60,000 permits under `60000/60000ms`.
- */
-export async function currentWindow(
-  client: Client,
-  { policy, key, windowMs: requestedMs }: CounterOptions,
-  shouldStart: boolean,
-): Promise<number> {
-  const windowPolicy = `${policy}-window`;
-  const { hits: storedMs } = await peek(client, windowPolicy, key, MAX_WINDOW_MS);
-  const isChange = storedMs > 0 && storedMs !== requestedMs;
-  if (isChange) {
-    // The longest window also shows a grant that has expired but is not yet removed.
-    const { hits } = await peek(client, windowPolicy, key, storedMs);
-    if (hits > 0) return storedMs;
-  }
-  if (shouldStart) {
-    const limit = inlineLimit(requestedMs, requestedMs);
-    if (isChange) await client.reset(windowPolicy, key, { limit });
-    // This is denied, and changes nothing, if the window is already in force.
-    await client.check(windowPolicy, key, { limit, cost: requestedMs });
-  }
-  return requestedMs;
-}
-
-function usedPermits(decision: Decision): number {
+/** Returns the count of a key whose limit is `UNREACHABLE_LIMIT`. */
+export function usedPermits(decision: Decision): number {
   return failedOpen(decision) ? 0 : UNREACHABLE_LIMIT - decision.remaining;
 }
 
 /** Throws for a degraded denial: hosts would report it as 429, but an outage is a 503. */
-function failedOpen({ source, allowed }: Decision): boolean {
+export function failedOpen({ source, allowed }: Decision): boolean {
   if (source !== "degraded") return false;
   if (allowed) return true;
   const details = { code: "unavailable", mayHaveCounted: true, failsClosed: true };
@@ -271,12 +248,12 @@ export async function refund({ reservation }: Count): Promise<void> {
  * A node keeps a grant until its bucket ends, up to 1/120 of the window late, so a host would show
  * 61 s for a minute. A time far beyond the window, such as that of a block, stays as it is.
  */
-function roundToWindow(timeMs: number, windowMs: number): number {
+export function roundToWindow(timeMs: number, windowMs: number): number {
   const isRounding = timeMs <= windowMs * 1.02 + 1;
   return isRounding ? Math.min(timeMs, windowMs) : timeMs;
 }
 
-function inlineLimit(limit: number, windowMs: number): string {
+export function inlineLimit(limit: number, windowMs: number): string {
   return `${limit}/${windowMs}ms`;
 }
 

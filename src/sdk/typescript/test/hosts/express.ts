@@ -53,7 +53,6 @@ function application(middleware: RateLimitRequestHandler, store: Store, property
 
 const limitOfPlan = async (req: Request) => (req.get("plan") === "pro" ? 4 : 2);
 const BY_PLAN = { requests: ["/", "/", "/", PRO, PRO], statuses: [200, 200, 429, 200, 429] };
-const HIDDEN_LIMIT = "requests over the limit also count for a whole window; see below";
 const REFUND = "a request that takes over five minutes stays counted";
 const FAILURES = {
   requests: ["/fail", "/fail", "/fail", "/", "/", "/", "/"],
@@ -159,12 +158,10 @@ export const expressRateLimit: Host<Partial<Options>> = {
       options: { limit: limitOfPlan },
       label: "`limit` as a function",
       ...BY_PLAN,
-      note: HIDDEN_LIMIT,
     },
     {
       options: { max: () => 2, passOnStoreError: true },
       label: "`max` as a function",
-      note: HIDDEN_LIMIT,
     },
     {
       options: { limit: () => 2, skipFailedRequests: true },
@@ -206,8 +203,8 @@ export const expressSlowDown: Host<Partial<SlowDownOptions>> = {
     { options: { delayMs: 2, validate: false } },
     { options: { delayMs: async (used) => used * 2, maxDelayMs: 7 } },
     { options: { delayMs: undefined, maxDelayMs: () => 3 } },
-    { options: { delayAfter: 0 }, statuses: [429, 429, 429, 429], note: HIDDEN_LIMIT },
-    { options: { delayAfter: limitOfPlan }, ...BY_PLAN, note: HIDDEN_LIMIT },
+    { options: { delayAfter: 0 }, statuses: [429, 429, 429, 429] },
+    { options: { delayAfter: limitOfPlan }, ...BY_PLAN },
     ...SHARED_CASES,
   ],
 };

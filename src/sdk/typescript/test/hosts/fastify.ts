@@ -171,10 +171,12 @@ export const fastifyRateLimit: Host<Options> = {
       options: { nameSpace: "app" },
       note: "all namespaces share their counts, because a store is not told them; use `prefix`",
     },
+    { options: { continueExceeding: true } },
     {
-      options: { continueExceeding: true },
-      stricter: [200, 200, 429, 429],
-      note: "the penalty, and its `Retry-After`, can be up to 1 % longer than the window",
+      options: { continueExceeding: true, timeWindow: () => HOUR_MS },
+      label: "`continueExceeding`",
+      requests: ["/own", "/own", "/own", "/own/peek", "/own"],
+      statuses: [200, 200, 429, 429, 429],
     },
     {
       options: { skipOnError: true },

@@ -1,6 +1,7 @@
 // What a sequence of requests cannot compare with Redis: failures, policies, races and expiry.
 
 import assert from "node:assert/strict";
+import { randomUUID } from "node:crypto";
 import { describe, type TestContext, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Client } from "distributed-rate-limiter";
@@ -31,6 +32,21 @@ async function assertStatus(t: TestContext, client: Client, failsOpen: boolean, 
   ]);
   const replies = await Promise.all(applications.map((get) => get()));
   assert.deepEqual(statusesOf(replies), Array(replies.length).fill(status));
+}
+
+/** Returns a function that hits one key of a Fastify store, and says whether `max: 3` admits it. */
+function fastifyHits(client: Client, prefix: string, limiter: object) {
+  const Store = createStore(client, { prefix });
+  const store = new Store(limiter);
+  return (windowMs: number) =>
+    new Promise<boolean>((resolve, reject) => {
+      store.incr(
+        "key",
+        (error, result) => (result ? resolve(result.current <= 3) : reject(error)),
+        windowMs,
+        3,
+      );
+    });
 }
 
 export function describeStores({ client, connect, adminToken }: Servers): void {
@@ -154,13 +170,116 @@ export function describeStores({ client, connect, adminToken }: Servers): void {
       assert.ok(Number(replies[2]?.headers["retry-after"]) > 3000);
     });
 
+    test("give concurrent first requests the window of the first", async () => {
+      const hit = fastifyHits(client, randomUUID(), { timeWindow() {} });
+      const results = await times(30, (index) => hit(index % 2 === 0 ? HOUR_MS : 1));
+      assert.equal(results.filter(Boolean).length, 3);
+      await sleep(10);
+      assert.equal(await hit(1), false);
+    });
+
+    test("agree on one window among instances", async () => {
+      const prefix = randomUUID();
+      const results = await times(6, (index) => {
+        const hit = fastifyHits(connect(), prefix, { timeWindow() {} });
+        return times(5, () => hit((index + 1) * HOUR_MS));
+      });
+      assert.equal(results.flat().filter(Boolean).length, 3);
+    });
+
+    test("keep a window that another instance has started meanwhile", async (t) => {
+      const prefix = randomUUID();
+      const hit = fastifyHits(client, prefix, { timeWindow() {} });
+      const slowClient = connect();
+      // The slow instance finds no window, and the other then starts one and uses it up.
+      const overtaken: Client["check"] = async (...args) => {
+        const decision = await client.check(...args);
+        await times(3, () => hit(HOUR_MS));
+        await sleep(10);
+        return decision;
+      };
+      t.mock.method(slowClient, "check", overtaken, { times: 1 });
+      assert.equal(await fastifyHits(slowClient, prefix, { timeWindow() {} })(1), false);
+      assert.equal(await hit(HOUR_MS), false);
+    });
+
+    test("start each window at zero if the limit is hidden from them", async (t) => {
+      const applications = await Promise.all([
+        deploy(t, expressRateLimit, { client }, { windowMs: 500, limit: () => 4 }),
+        deploy(t, expressSlowDown, { client }, { windowMs: 500, delayAfter: 4 }),
+      ]);
+      for (const get of applications) {
+        // The caller never pauses, and is still served four times in a row after a denial.
+        const statuses: number[] = [];
+        await until(async () => {
+          statuses.push((await get()).status);
+          return statuses.join().endsWith("429,200,200,200,200");
+        });
+      }
+    });
+
+    test("admit exactly a hidden limit among instances", async (t) => {
+      const prefix = randomUUID();
+      const instances = await times(3, () =>
+        deploy(t, expressRateLimit, { client: connect() }, { limit: () => 4 }, prefix),
+      );
+      const replies = await Promise.all(instances.map((get) => times(10, () => get())));
+      assert.equal(admitted(replies.flat()), 4);
+    });
+
+    test("report a penalty of exactly the window", async (t) => {
+      for (const seconds of [5, 366 * 24 * 3600]) {
+        const options = { max: 0, continueExceeding: true, timeWindow: seconds * 1000 };
+        const get = await deploy(t, fastifyRateLimit, { client }, options);
+        for (const { headers } of await send(get, ["/", "/", "/"])) {
+          assert.equal(headers["retry-after"], `${seconds}`);
+        }
+      }
+    });
+
+    test("renew a penalty with each denial", async () => {
+      const prefix = randomUUID();
+      const hit = fastifyHits(client, prefix, { timeWindow: HOUR_MS, continueExceeding: true });
+      const penalty = [`fastify-${HOUR_MS}-penalty`, `${prefix}global key`] as const;
+      const limit = `1000/s burst ${HOUR_MS}`;
+      await client.check(...penalty, { limit, cost: HOUR_MS / 2 });
+      assert.equal(await hit(HOUR_MS), false);
+      const { resetAfterMs } = await client.check(...penalty, { limit, cost: 0 });
+      assert.ok(resetAfterMs > 0.8 * HOUR_MS && resetAfterMs <= HOUR_MS + 1);
+    });
+
+    test("start no penalty for permits that are only late in returning", async (t) => {
+      const lateClient = connect();
+      const hit = fastifyHits(lateClient, randomUUID(), {
+        timeWindow: HOUR_MS,
+        continueExceeding: true,
+      });
+      await times(3, () => hit(HOUR_MS));
+      const penaltyCosts: unknown[] = [];
+      const anHourLater: Client["check"] = async (policy, key, options) => {
+        if (policy.endsWith("-penalty")) penaltyCosts.push(options?.cost);
+        return { ...(await client.check(policy, key, options)), resetAfterMs: 1000 };
+      };
+      t.mock.method(lateClient, "check", anHourLater);
+      assert.equal(await hit(HOUR_MS), false);
+      assert.deepEqual(penaltyCosts, [0]);
+    });
+
+    test("admit a caller who has waited out a penalty", async (t) => {
+      const options = { continueExceeding: true, timeWindow: 1000 };
+      const get = await deploy(t, fastifyRateLimit, { client }, options);
+      await until(async () => admitted(await times(5, () => get())) < 5);
+      await sleep(1005);
+      assert.equal((await get()).status, 200);
+    });
+
     test("keep denying under continueExceeding, until the caller pauses", async (t) => {
       const get = await deploy(t, fastifyRateLimit, { client }, { continueExceeding: true }, "");
       assert.equal(admitted(await times(3, () => get())), 2);
       // This stands for the expiry of the admitted requests, which precedes that of the denial.
       await client.reset(`fastify-${HOUR_MS}`, "global 127.0.0.1", { limit: "2/hour" });
       assert.equal((await get()).status, 429);
-      await client.reset(`fastify-${HOUR_MS}-excess`, "global 127.0.0.1", { limit: "2/hour" });
+      await client.reset(`fastify-${HOUR_MS}-penalty`, "global 127.0.0.1", { limit: "2/hour" });
       assert.equal((await get()).status, 200);
     });
   });
