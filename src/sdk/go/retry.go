@@ -91,6 +91,13 @@ func (r *retries) delay(latest *Error, next *endpoint) (time.Duration, bool) {
 	return max(r.backoff, time.Until(r.notBefore)) + jitter, true
 }
 
+// hasUntriedBesides reports whether one of the candidates would be left to try if e failed.
+func (r *retries) hasUntriedBesides(e *endpoint, candidates []*endpoint) bool {
+	return slices.ContainsFunc(candidates, func(other *endpoint) bool {
+		return other != e && !slices.Contains(r.tried, other)
+	})
+}
+
 // result returns the error of the whole call.
 func (r *retries) result() *Error {
 	result := *r.failure // the calls of a batch share their failure

@@ -122,7 +122,12 @@ func (t *transport) retry(ctx context.Context, options callOptions, attempt func
 	e := t.balancer.first()
 	for {
 		started := time.Now()
-		failure := attempt(e, time.Now().Add(min(maxAttempt, time.Until(deadline))))
+		available := time.Until(deadline)
+		isRetry := len(history.tried) > 0
+		if isRetry && !options.atMostOnce && history.hasUntriedBesides(e, t.balancer.candidates()) {
+			available /= 2 // of 3 s, three silent nodes get 1.5, 0.75 and 0.75
+		}
+		failure := attempt(e, time.Now().Add(min(maxAttempt, available)))
 		if failure == nil {
 			return nil
 		}

@@ -83,14 +83,17 @@ class Channel:
 
         timeout = self.background_timeout if background else self._timeout
         deadline = monotonic() + timeout
-        # A silent endpoint must leave time to try another.
+        # A silent endpoint must leave time to try another: of 3 s, three get 1.5, 0.75 and 0.75.
         max_attempt = timeout / 2 if self._has_alternative and request.repeatable else timeout
         endpoint = balancer.first()
         retries = None
 
         while True:
             sent_at = monotonic()
-            attempt = Attempt(endpoint, request, min(deadline, sent_at + max_attempt))
+            time_left = deadline - sent_at
+            if retries and request.repeatable and retries.has_untried_besides(endpoint):
+                time_left /= 2
+            attempt = Attempt(endpoint, request, sent_at + min(time_left, max_attempt))
             if request.wait_until is not None:
                 attempt.should_hang_up = partial(_should_hang_up, balancer, endpoint, request)
             try:
@@ -183,6 +186,10 @@ class _Retries:
                 self._balancer.record_failure(endpoint, reply, sent_at)
         if _is_about_endpoint(reply, error) or error.code == "overloaded":
             self._balancer.leave(endpoint)
+
+    def has_untried_besides(self, endpoint: Endpoint) -> bool:
+        tried = self._tried | {endpoint}
+        return self._balancer.after(endpoint, avoid=tried) not in tried
 
     def _may_retry(self, error: RateLimiterError, following: Endpoint) -> bool:
         if error.code == "tls-failed":
