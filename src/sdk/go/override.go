@@ -139,48 +139,15 @@ func (c *Client) DeleteOverride(ctx context.Context, policy, key string, layer O
 // Overrides yields each layer of each key that matches filter, in no order. The
 // client's timeout applies to each page, and an error ends the sequence. It needs an admin token.
 func (c *Client) Overrides(ctx context.Context, filter OverrideFilter) iter.Seq2[Override, error] {
-	return func(yield func(Override, error) bool) {
-		query := url.Values{}
-		if filter.Policy != "" {
-			query.Set("policy", filter.Policy)
-		}
-		if filter.Layer != AnyLayer {
-			query.Set("layer", string(filter.Layer))
-		}
-		for {
-			page, err := c.overridePage(ctx, query)
-			if err != nil {
-				yield(Override{}, err)
-				return
-			}
-			for _, wire := range page.Overrides {
-				if !yield(wire.override(), nil) {
-					return
-				}
-			}
-			if page.NextCursor == "" {
-				return
-			}
-			query.Set("cursor", page.NextCursor)
-		}
+	query := url.Values{}
+	if filter.Policy != "" {
+		query.Set("policy", filter.Policy)
 	}
-}
-
-// An overridePage may be empty even if it is not the last.
-type overridePage struct {
-	Overrides  []wireOverride `json:"overrides"`
-	NextCursor string         `json:"next_cursor"`
-}
-
-func (c *Client) overridePage(ctx context.Context, query url.Values) (page overridePage, err error) {
-	response, err := c.transport.call(ctx, request{method: http.MethodGet, path: "/v1/overrides", query: query.Encode()})
-	if err != nil {
-		return page, err
+	if filter.Layer != AnyLayer {
+		query.Set("layer", string(filter.Layer))
 	}
-	if json.Unmarshal(response.body, &page) != nil || page.Overrides == nil {
-		return page, response.garbage()
-	}
-	return page, nil
+	overrides := listing{path: "/v1/overrides", query: query, field: "overrides"}
+	return list(ctx, c.transport, overrides, wireOverride.override)
 }
 
 func overrideRequest(method, policy, key string, layer OverrideLayer) request {

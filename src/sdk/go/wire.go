@@ -127,23 +127,29 @@ func decodeAtomicDecision(r *response, checks int) (result AtomicDecision, reser
 	return result, a.Reservation, failure
 }
 
+type wireUsage struct {
+	Type       LimitType    `json:"type"`
+	Limit      uint64       `json:"limit"`
+	Window     milliseconds `json:"window_ms"`
+	Used       uint64       `json:"used"`
+	Remaining  uint64       `json:"remaining"`
+	ResetAfter milliseconds `json:"reset_after_ms"`
+}
+
 func decodeUsage(r *response) ([]Usage, error) {
 	var body struct {
-		Limits []struct {
-			Type       LimitType    `json:"type"`
-			Limit      uint64       `json:"limit"`
-			Window     milliseconds `json:"window_ms"`
-			Used       uint64       `json:"used"`
-			Remaining  uint64       `json:"remaining"`
-			ResetAfter milliseconds `json:"reset_after_ms"`
-		} `json:"limits"`
+		Limits []wireUsage `json:"limits"`
 	}
 	if json.Unmarshal(r.body, &body) != nil || body.Limits == nil {
 		return nil, r.garbage()
 	}
-	usage := make([]Usage, len(body.Limits))
-	for i, l := range body.Limits {
+	return usageOf(body.Limits), nil
+}
+
+func usageOf(limits []wireUsage) []Usage {
+	usage := make([]Usage, len(limits))
+	for i, l := range limits {
 		usage[i] = Usage{l.Type, l.Limit, l.Window.duration(), l.Used, l.Remaining, l.ResetAfter.duration()}
 	}
-	return usage, nil
+	return usage
 }

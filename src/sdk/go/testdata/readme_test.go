@@ -42,6 +42,8 @@ func TestFunctions(t *testing.T) {
 	check(err)
 	defer admin.Close()
 	check(administer(t.Context(), admin))
+	check(admin.SetUsage(t.Context(), "llm", "heavy", 0, 1_500_000, ratelimit.KeepUsage))
+	check(printHeavyUsers(t.Context(), admin))
 
 	checks := []ratelimit.Check{ratelimit.NewCheck("llm", "forgetful")}
 	reservation, err := limiter.Reserve(t.Context(), checks, ratelimit.MaxHold(time.Millisecond))

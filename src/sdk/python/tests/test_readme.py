@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 from markdown_it import MarkdownIt
-from support import LONG_DEFAULT_TIMEOUT, ROOT, Cluster, start_cluster
+from support import LONG_DEFAULT_TIMEOUT, ROOT, TIMEOUT, Cluster, start_cluster
 
+from distributed_rate_limiter import Client
 from distributed_rate_limiter.testing import Node
 
 SDK = Path(__file__).parents[1]
@@ -154,6 +155,8 @@ def run_examples(text: str, driver: str, cluster: Cluster, directory: Path) -> N
 
 
 def test_the_examples_run(dev_cluster: Cluster, tmp_path: Path) -> None:
+    with Client(dev_cluster.endpoints, token=dev_cluster.admin_token, timeout=TIMEOUT) as admin:
+        admin.set_usage("llm", "heavy-user", [None, 1_500_000, None])
     run_examples(USAGE, DJANGO_VIEW + SEND_REQUESTS, dev_cluster, tmp_path)
 
 

@@ -222,6 +222,19 @@ def test_a_listing_continues_after_an_empty_page(connect: Connect) -> None:
     assert overrides == [drl.Override("p", "k", "temporary", ("5/min",), expires_in=1.5)]
 
 
+def test_a_listing_of_usage_keeps_its_filter_on_later_pages(connect: Connect) -> None:
+    entry: object = {"policy": "p", "key": "k", "tier": None, "share": 0.9, "limits": []}
+
+    def respond(request: bytes) -> object:
+        if b"cursor=second" not in request:
+            return {"keys": [], "next_cursor": "second"}
+        return {"keys": [entry] if b"min_share=0.8" in request else [], "next_cursor": None}
+
+    with listen(stub(respond)) as url:
+        entries = list(connect([url]).list_usage("p", min_share=0.8))
+    assert entries == [drl.KeyUsage("p", "k", None, 0.9, ())]
+
+
 def test_requests_from_before_a_recovery_do_not_open_the_breaker() -> None:
     core = Core("http://node", timeout=3600)
     *stragglers, latest = [core.check(drl.Check("p", "k")) for _ in range(4)]

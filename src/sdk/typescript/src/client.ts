@@ -8,8 +8,9 @@ import { pauseMs } from "./pause.js";
 import {
   decodeAtomicDecision,
   decodeBody,
+  decodeKeyUsage,
   decodeOverride,
-  decodeOverridePage,
+  decodePage,
   decodeUsage,
   encodeBody,
   encodeOverride,
@@ -30,6 +31,8 @@ import type {
   CallOptions,
   Check,
   Decision,
+  KeyUsage,
+  LimitType,
   Override,
   OverrideEntry,
   OverrideLayer,
@@ -46,6 +49,13 @@ export type BlockOptions = CallOptions & Pick<Override, "expiresInMs">;
 export interface LayerOptions extends CallOptions {
   /** By default, the topmost layer that the key has. */
   layer?: OverrideLayer;
+}
+
+export interface ListUsageOptions extends CallOptions {
+  /** With 0.8, lists only the keys that have used at least 80 % of a limit. */
+  minShare?: number;
+  /** Considers only limits of this type. */
+  type?: LimitType;
 }
 
 export interface ListOptions extends CallOptions {
@@ -274,12 +284,35 @@ export class Client implements AsyncDisposable {
     layer,
     signal,
   }: ListOptions = {}): AsyncGenerator<OverrideEntry, void> {
-    const decode = (response: HttpResponse) => decodeOverridePage(decodeBody(response, 200));
     const query = new URLSearchParams();
     if (policy !== undefined) query.set("policy", policy);
     if (layer !== undefined) query.set("layer", layer);
+    for await (const entry of this.#list("/v1/overrides", query, "overrides", signal)) {
+      yield decodeOverride(entry);
+    }
+  }
+
+  /**
+   * Yields the keys of a policy that has `store_keys`, in no order. The timeout applies to each
+   * page. Needs an admin token.
+   */
+  async *listUsage(
+    policy: string,
+    { minShare, type, signal }: ListUsageOptions = {},
+  ): AsyncGenerator<KeyUsage, void> {
+    const query = new URLSearchParams({ policy });
+    if (minShare !== undefined) query.set("min_share", `${minShare}`);
+    if (type !== undefined) query.set("type", type);
+    for await (const entry of this.#list("/v1/usage", query, "keys", signal)) {
+      yield decodeKeyUsage(entry);
+    }
+  }
+
+  /** Yields the entries in the field `name` of every page. */
+  async *#list(resource: string, query: URLSearchParams, name: string, signal?: AbortSignal) {
+    const decode = (response: HttpResponse) => decodePage(decodeBody(response, 200), name);
     for (;;) {
-      const path = query.toString() ? `/v1/overrides?${query}` : "/v1/overrides";
+      const path = query.toString() ? `${resource}?${query}` : resource;
       const { entries, next } = await this.#run({ method: "GET", path }, { decode, signal });
       yield* entries;
       if (next === null) return;

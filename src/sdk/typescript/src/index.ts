@@ -4,6 +4,7 @@ export type {
   KeyOptions,
   LayerOptions,
   ListOptions,
+  ListUsageOptions,
   PolicyFile,
   WaitOptions,
 } from "./client.js";

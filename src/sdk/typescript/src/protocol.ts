@@ -16,6 +16,7 @@ import type {
   AtomicDecision,
   Check,
   Decision,
+  KeyUsage,
   LimitType,
   Override,
   OverrideEntry,
@@ -255,9 +256,20 @@ function decodeOverrideLimits(body: Json) {
   return {};
 }
 
-export function decodeOverridePage(body: Json): { entries: OverrideEntry[]; next: string | null } {
+export function decodeKeyUsage(body: Json): KeyUsage {
   return {
-    entries: objects(body, "overrides").map(decodeOverride),
+    policy: field(body, "policy", "string"),
+    key: field(body, "key", "string"),
+    ...(body.tier !== null && { tier: field(body, "tier", "string") }),
+    share: field(body, "share", "number"),
+    limits: decodeUsage(body),
+  };
+}
+
+/** Decodes a page of a listing, whose entries are in the field `name`. */
+export function decodePage(body: Json, name: string): { entries: Json[]; next: string | null } {
+  return {
+    entries: objects(body, name),
     next: body.next_cursor === null ? null : field(body, "next_cursor", "string"),
   };
 }

@@ -67,6 +67,16 @@ export interface Usage {
   readonly resetAfterMs: number;
 }
 
+/** One key of `Client.listUsage`. */
+export interface KeyUsage {
+  readonly policy: string;
+  readonly key: string;
+  readonly tier?: string;
+  /** The highest used/limit among the key's limits of the requested type. It can exceed 1. */
+  readonly share: number;
+  readonly limits: readonly Usage[];
+}
+
 /** A key's layers from the top down. Each setting comes from the topmost layer that has it. */
 export type OverrideLayer = "block" | "temporary" | "permanent";
 

@@ -41,6 +41,26 @@ function connect(endpoint = node, options: Partial<ClientOptions> = {}): Client 
   });
 }
 
+test("usage is listed and filtered", async () => {
+  const client = connect();
+  const list = async (...args: Parameters<Client["listUsage"]>) => {
+    const entries = [];
+    for await (const { limits, ...entry } of client.listUsage(...args)) {
+      entries.push({ ...entry, used: limits.map(({ used }) => used) });
+    }
+    return entries;
+  };
+  await client.check("listed", "a", { cost: 9 });
+  const expected = { policy: "listed", key: "a", share: 0.9, used: [9, 9] };
+  assert.deepEqual(await list("listed", { minShare: 0.8 }), [expected]);
+  assert.deepEqual(await list("listed", { minShare: 0.8, type: "token_bucket" }), []);
+  await assert.rejects(list("api"), /store_keys/);
+
+  await client.setOverride("listed", "a", { tier: "pro" });
+  assert.equal((await list("listed"))[0]?.tier, "pro");
+  await client.deleteOverride("listed", "a", { layer: "permanent" });
+});
+
 const TLS_FAILED = { name: UnauthorizedError.name, code: "tls-failed", mayHaveCounted: false };
 
 const client = connect();

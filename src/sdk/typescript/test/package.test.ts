@@ -185,6 +185,7 @@ async function compileExamples(): Promise<string[]> {
 test("the README's examples run, with every function that they define", async (t) => {
   const paths = await compileExamples();
   await admin.reset("api", "user-42");
+  await admin.setUsage("llm", "heavy-user", [null, 1_500_000, null]);
   await admin.block("api", "blocked-user");
   t.mock.method(console, "log", () => {});
   const warn = t.mock.method(console, "warn");

@@ -8,6 +8,7 @@ from ._cache import DenialCache
 from ._codec import (
     encode_body,
     expect_no_content,
+    parse_key_usage,
     parse_override,
     parse_pause,
     parse_usage,
@@ -18,7 +19,16 @@ from ._http import JSON, Request
 from ._operation import Operation
 from ._pause import pause_ms
 from ._retry import Channel
-from ._types import Check, InlineLimit, Override, OverrideLayer, PolicyFile, Usage
+from ._types import (
+    Check,
+    InlineLimit,
+    KeyUsage,
+    LimitType,
+    Override,
+    OverrideLayer,
+    PolicyFile,
+    Usage,
+)
 
 
 class Admin:
@@ -93,6 +103,16 @@ class Admin:
         return self._channel.call(
             Request("GET", f"/v1/overrides?{query}" if query else "/v1/overrides"),
             lambda r: ([*map(parse_override, r.json["overrides"])], r.json["next_cursor"]),
+        )
+
+    def list_usage(
+        self, policy: str, min_share: float | None, type: LimitType | None, cursor: str | None
+    ) -> Operation[tuple[list[KeyUsage], str | None]]:
+        """Returns one page, as `list_overrides` does."""
+        query = urlencode(_present(policy=policy, min_share=min_share, type=type, cursor=cursor))
+        return self._channel.call(
+            Request("GET", f"/v1/usage?{query}"),
+            lambda r: ([*map(parse_key_usage, r.json["keys"])], r.json["next_cursor"]),
         )
 
     def get_policies(self) -> Operation[PolicyFile]:

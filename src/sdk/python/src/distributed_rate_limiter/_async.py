@@ -19,6 +19,8 @@ from ._types import (
     CheckLike,
     Decision,
     InlineLimit,
+    KeyUsage,
+    LimitType,
     Override,
     OverrideLayer,
     PolicyFile,
@@ -158,6 +160,18 @@ class AsyncClient:
             page, cursor = await self._run(self._admin.list_overrides(policy, layer, cursor))
             for override in page:
                 yield override
+            if cursor is None:
+                return
+
+    async def list_usage(
+        self, policy: str, *, min_share: float | None = None, type: LimitType | None = None
+    ) -> AsyncIterator[KeyUsage]:
+        """Like `Client.list_usage`."""
+        cursor = None
+        while True:
+            page, cursor = await self._run(self._admin.list_usage(policy, min_share, type, cursor))
+            for entry in page:
+                yield entry
             if cursor is None:
                 return
 

@@ -19,6 +19,7 @@ from ._types import (
     AtomicDecision,
     Check,
     Decision,
+    KeyUsage,
     NamedLimit,
     Override,
     Usage,
@@ -180,6 +181,15 @@ def _parse_decision(body: Any) -> Decision:
 
 
 def parse_usage(response: Response) -> list[Usage]:
+    return _parse_limits(response.json)
+
+
+def parse_key_usage(body: Any) -> KeyUsage:
+    limits = tuple(_parse_limits(body))
+    return KeyUsage(body["policy"], body["key"], body["tier"], body["share"], limits)
+
+
+def _parse_limits(body: Any) -> list[Usage]:
     return [
         Usage(
             item["type"],
@@ -189,7 +199,7 @@ def parse_usage(response: Response) -> list[Usage]:
             item["remaining"],
             item["reset_after_ms"] / 1000,
         )
-        for item in response.json["limits"]
+        for item in body["limits"]
     ]
 
 

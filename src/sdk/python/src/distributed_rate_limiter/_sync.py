@@ -18,6 +18,8 @@ from ._types import (
     CheckLike,
     Decision,
     InlineLimit,
+    KeyUsage,
+    LimitType,
     Override,
     OverrideLayer,
     PolicyFile,
@@ -187,6 +189,21 @@ class Client:
         cursor = None
         while True:
             page, cursor = self._run(self._admin.list_overrides(policy, layer, cursor))
+            yield from page
+            if cursor is None:
+                return
+
+    def list_usage(
+        self, policy: str, *, min_share: float | None = None, type: LimitType | None = None
+    ) -> Iterator[KeyUsage]:
+        """Yields the keys of a policy that has `store_keys`, in no order. Needs an admin token.
+
+        With `min_share=0.8`, it yields those that have used at least 80 % of a limit. With `type`,
+        it considers only limits of that type. The timeout applies to each page.
+        """
+        cursor = None
+        while True:
+            page, cursor = self._run(self._admin.list_usage(policy, min_share, type, cursor))
             yield from page
             if cursor is None:
                 return

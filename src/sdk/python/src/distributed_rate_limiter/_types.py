@@ -110,6 +110,18 @@ class Usage:
 
 
 @dataclass(frozen=True, slots=True)
+class KeyUsage:
+    """One key of `Client.list_usage`."""
+
+    policy: str
+    key: str
+    tier: str | None
+    share: float
+    """The highest used/limit among the key's limits of the requested type. It can exceed 1."""
+    limits: tuple[Usage, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class Override:
     """One layer of a key's overrides. A setting that is None is left to the layers below."""
 

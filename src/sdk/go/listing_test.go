@@ -1,0 +1,39 @@
+//go:build go1.25
+
+package ratelimit_test
+
+import (
+	"testing"
+
+	"distributed-rate-limiter/ratelimit"
+)
+
+func TestListUsage(t *testing.T) {
+	admin := newAdmin(t, cluster.Endpoints)
+	key := newKey()
+	find := func(filter ratelimit.UsageFilter) ratelimit.KeyUsage {
+		for entry, err := range admin.ListUsage(t.Context(), "listed", filter) {
+			check(t, err)
+			if entry.Key == key {
+				return entry
+			}
+		}
+		return ratelimit.KeyUsage{}
+	}
+	_, err := admin.Check(t.Context(), "listed", key, ratelimit.Cost(9))
+	check(t, err)
+
+	entry := find(ratelimit.UsageFilter{MinShare: 0.8})
+	equal(t, "policy", entry.Policy, "listed")
+	equal(t, "share", entry.Share, 0.9)
+	equal(t, "used", entry.Limits[0].Used, 9)
+	equal(t, "key with a nearly empty bucket", find(ratelimit.UsageFilter{MinShare: 0.8, Type: ratelimit.TokenBucket}).Key, "")
+
+	check(t, admin.SetOverride(t.Context(), ratelimit.Override{Policy: "listed", Key: key, Tier: "pro"}))
+	equal(t, "tier", find(ratelimit.UsageFilter{}).Tier, "pro")
+	check(t, admin.DeleteOverride(t.Context(), "listed", key, ratelimit.LayerPermanent))
+
+	for _, err = range admin.ListUsage(t.Context(), "api", ratelimit.UsageFilter{}) {
+	}
+	wantError(t, err, ratelimit.ErrInvalidRequest, "store_keys")
+}
