@@ -7,7 +7,7 @@ use std::time::Duration;
 use ratelimit_core::api::{
     self, AtomicDecision, BoxFuture, Check, CheckCall, CheckOptions, Cursor, DenialHints, Error,
     KeyBackend, KeyCall, Operation, Outcome, OverrideFilter, Page, RateLimiter, Reservation,
-    ReserveCall, Stopwatch, Usage, UsageEntry, UsageFilter, WaitCall,
+    ReserveCall, Stopwatch, Usage, UsageEntry, UsageFilter, WaitAllCall, WaitCall,
 };
 use ratelimit_core::policy::{KeyOverride, OverrideEntry, OverrideLayer};
 use ratelimit_core::protocol::batch::CheckKind;
@@ -141,26 +141,48 @@ impl Client {
 
     /// Like [`Client::check`], but waits for its turn in a queue at the key's owner.
     ///
-    /// The waiters of all clients are granted in order of arrival, whatever their costs. A failover
-    /// or a lost connection may change that order. Checks that do not wait may pass the queue.
-    ///
-    /// The result is a denial when [`WaitCall::max_wait`] has passed, or as soon as it is known not
-    /// to be enough. The client's timeout comes on top. Waiting starts no `block_for` block.
+    /// It succeeds only when the call may go ahead. The waiters of all clients are granted in the
+    /// order in which they began to wait, whatever their costs. Checks that do not wait may pass
+    /// the queue. Waiting starts no `block_for` block.
     ///
     /// ```no_run
     /// # use std::time::Duration;
-    /// # use ratelimit_client::Client;
-    /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
-    /// let max_wait = Duration::from_secs(30);
-    /// client.wait("crawler", "example.com").max_wait(max_wait).await?.into_result()?;
+    /// # use ratelimit_client::{Client, Error};
+    /// # async fn example(client: Client) -> Result<(), Error> {
+    /// client.wait("crawler", "example.com").max_wait(Duration::from_secs(30)).await?;
     /// # Ok(()) }
     /// ```
     ///
     /// # Errors
-    /// Those of [`Client::check`], and [`Error::QueueFull`]. While a node is reachable, it keeps
-    /// the waiter through an outage of the key's counts.
+    /// [`Error::Denied`] when [`WaitCall::max_wait`] has passed, or as soon as it is known not to
+    /// be enough. The client's timeout comes on top.
+    ///
+    /// Also [`Error::QueueFull`], and those of [`Client::check`]. A waiter outlasts an outage: only
+    /// when its time is up do [`OnUnavailable`] and the policy's `on_failure` apply.
     pub fn wait<'a>(&'a self, policy: &'a str, key: &'a str) -> WaitCall<'a> {
         RateLimiter::wait(self, policy, key)
+    }
+
+    /// Like [`Client::wait`], but for the moment at which all of the checks are allowed together.
+    ///
+    /// Use this rather than one `wait` after another, which can exceed the first limit: its grant
+    /// ages while the call waits for the second.
+    ///
+    /// ```no_run
+    /// # use ratelimit_client::{Client, Error};
+    /// # async fn example(client: Client) -> Result<(), Error> {
+    /// client.wait_all([("site", "example.com"), ("crawler", "all")]).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// Those of [`Client::wait`] and [`Client::check_all`]. It needs cluster version 2.
+    pub fn wait_all<'a>(
+        &self,
+        checks: impl IntoIterator<Item = impl Into<Check<'a>>>,
+    ) -> WaitAllCall<'a> {
+        let checks = checks.into_iter().map(Into::into).collect();
+        WaitAllCall::new(Arc::new(self.clone()), self.options.timeout, checks)
     }
 
     /// Blocks `key` for all callers, as when the API that it stands for has answered 429. Returns

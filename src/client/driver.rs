@@ -11,8 +11,10 @@ use ratelimit_core::api::{Check, DenialHints, Error, coop_yield};
 use ratelimit_core::protocol::batch::CheckKind;
 use ratelimit_core::protocol::call;
 use ratelimit_core::protocol::client::{
-    CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WaitRequest, WireDecision,
+    CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WaitContext, WaitRequest,
+    WireDecision,
 };
+use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::{Decision, Slot};
 use tokio::sync::oneshot;
 
@@ -295,7 +297,10 @@ impl CallDriver {
                 }
                 Ok(response)
             }
-            RequestBody::Wait(waiter) => self.wait(waiter, slot, options).await,
+            RequestBody::Wait(request) => self.wait(request, WaitContext::NEW, slot, options).await,
+            RequestBody::RankedWait { request, context } => {
+                self.wait(request, *context, slot, options).await
+            }
             RequestBody::Usage { .. }
             | RequestBody::Renew { .. }
             | RequestBody::GetOverride { .. } => {
@@ -332,24 +337,26 @@ impl CallDriver {
         }
     }
 
-    /// Sends a waiter until it is decided, each time with the time that it has left.
+    /// Sends a waiter until it is decided, each time with its rank and the time that it has left.
     ///
     /// It bypasses the leases, which would let it overtake. It also bypasses the denial cache: a
     /// waiter can be denied while a check is granted, and the other way round.
     async fn wait(
         &self,
         waiter: &WaitRequest<'_>,
+        initial_context: WaitContext,
         slot: Option<Slot>,
         options: CallOptions,
     ) -> Result<ResponseBody, Error> {
         let started_at = self.now();
         let waits_until = started_at + Duration::from_millis(waiter.wait_ms.into());
         let mut retry = RetryState::new(check_class(options), slot, started_at, options.timeout);
+        let mut context = initial_context;
         loop {
             let sent_at = self.now().min(waits_until);
             let time_left = waits_until.saturating_sub(sent_at);
             let attempt = WaitRequest::new(waiter.check.clone(), waiter.reservation, time_left);
-            let request = EncodedRequest::command(&RequestBody::Wait(attempt))?;
+            let request = EncodedRequest::command(&RequestBody::wait(attempt, context))?;
 
             // The connection adds the time left. Even a resend gets the whole timeout on top, or
             // the denial at the end of its wait could come too late, and look like an outage.
@@ -363,11 +370,22 @@ impl CallDriver {
                 Err(failure) => failure,
             };
 
-            retry.renew_budget_if_queued(&failure, sent_at..self.now().min(waits_until));
-            let delay = self.on_failure(&mut retry, failure, rand::random())?;
+            if let CallFailure::Refused(error) = &failure {
+                self.router.apply_redirect(error);
+                // A node of an older release cannot read a rank. A waiter of one key needs none.
+                let can_drop_rank = context.waited_ms > 0 && !context.is_atomic;
+                if can_drop_rank && matches!(error, WireError::Malformed { .. }) {
+                    context = WaitContext::NEW;
+                    continue;
+                }
+            }
+
+            let delay =
+                retry.on_waiter_failure(failure, self.now(), waits_until, rand::random())?;
             if !delay.is_zero() {
                 self.router.context().tasks.sleep(delay).await;
             }
+            context = initial_context.after(self.now().saturating_sub(started_at));
         }
     }
 

@@ -76,9 +76,9 @@ pub use options::{OnUnavailable, RetryPolicy, Routing};
 pub use ratelimit_core::api::{
     AtomicDecision, BoxFuture, CertError, Check, CheckCall, CheckFuture, CheckOptions,
     ConnectError, Cursor, DEFAULT_MAX_HOLD, DEFAULT_RESERVATION_TTL, DEFAULT_TIMEOUT, Error,
-    KeyCall, MAX_ATOMIC_CHECKS, Operation, Outcome, OutcomeResult, OverrideFilter, Page,
+    Granted, KeyCall, MAX_ATOMIC_CHECKS, Operation, Outcome, OutcomeResult, OverrideFilter, Page,
     ParseCursorError, RateLimiter, Reservation, ReserveCall, Reserved, SettleError, Usage,
-    UsageEntry, UsageFilter, WaitCall,
+    UsageEntry, UsageFilter, WaitAllCall, WaitCall,
 };
 pub use ratelimit_core::policy::address::{
     AddressRange, InvalidIpv6Prefix, Ipv6Prefix, RangeError,

@@ -62,8 +62,8 @@ impl OnUnavailable {
 ///
 /// Under either policy, a request that certainly had no effect is retried within its timeout: one
 /// that was never sent, was redirected to another owner, or was rejected by a node that was
-/// overloaded or unavailable. No call sends more than five requests, except that a waiter starts
-/// afresh after a request that has waited for a while.
+/// overloaded or unavailable. No call sends more than five requests, except that a waiter keeps
+/// trying until its time is up. A waiter of several keys resends under either policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 #[non_exhaustive]
 pub enum RetryPolicy {

@@ -13,10 +13,9 @@
 //! Nothing is retried after the deadline. Resending a check can charge its key twice, which is
 //! safe. Resending a refund could let the key exceed its limit, so refunds are not repeatable.
 //!
-//! A waiter may outlast many restarts, so it [starts afresh](RetryState::renew_budget_if_queued)
-//! whenever a request fails that has waited for a while.
+//! A waiter [outlasts an outage](RetryState::on_waiter_failure): while it has time left, it backs
+//! off where another call would give up.
 
-use std::ops::Range;
 use std::time::Duration;
 
 use ratelimit_core::api::Error;
@@ -27,19 +26,16 @@ use super::conn::{CallFailure, StaleFilter};
 use super::topology::SendParams;
 
 /// The maximum number of requests that one call sends.
-const MAX_REQUESTS: u8 = 5;
+const MAX_REQUESTS: u32 = 5;
 
 /// The maximum number of resends of a request that may have been counted. In a rolling restart, a
 /// slot can move twice during one check.
-const MAX_RESENDS: u8 = 2;
+const MAX_RESENDS: u32 = 2;
 
 /// The first backoff. By then, a slot whose replicas have just changed is being served again.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
-
-/// A waiter's request that fails after this long, or after half the timeout, has been in a queue.
-const MIN_QUEUED_TIME: Duration = Duration::from_secs(1);
 
 /// How a request may be retried and shed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,8 +61,8 @@ pub(crate) struct RetryState {
     /// The last retry followed a redirect.
     redirected: bool,
     /// The requests that have been sent and have failed.
-    requests: u8,
-    resends: u8,
+    requests: u32,
+    resends: u32,
     backoff: Backoff,
     /// The last response in which a node said that the policy fails closed.
     counting_failure: Option<Box<WireError>>,
@@ -107,25 +103,39 @@ impl RetryState {
         self
     }
 
-    /// Renews the attempts and the timeout of a waiter, if the request that has ended in `failure`
-    /// had `waited` for a while. One that fails at once, or reaches no node, ends as a check does.
-    pub(crate) fn renew_budget_if_queued(
+    /// Like [`on_failure`](Self::on_failure), for a waiter whose time is up at `waits_until`.
+    pub(crate) fn on_waiter_failure(
         &mut self,
-        failure: &CallFailure,
-        waited: Range<Duration>,
-    ) {
-        let was_connected = matches!(
-            failure,
-            CallFailure::NotSent | CallFailure::ConnectionLost { .. } | CallFailure::Refused(_)
-        );
-        let waiting_time = waited.end.saturating_sub(waited.start);
-        if was_connected && waiting_time > MIN_QUEUED_TIME.min(self.timeout / 2) {
-            *self = Self {
-                may_have_counted: self.may_have_counted,
-                counting_failure: self.counting_failure.take(),
-                ..Self::new(self.class, self.params.slot, waited.end, self.timeout)
-            };
+        failure: CallFailure,
+        now: Duration,
+        waits_until: Duration,
+        jitter: f64,
+    ) -> Result<Duration, Error> {
+        self.params.deadline = now.min(waits_until).saturating_add(self.timeout);
+        let time_left = waits_until.saturating_sub(now);
+        if time_left.is_zero() {
+            // It has waited long enough for a node to come back.
+            self.params.fail_fast = true;
+            return self.on_failure(failure, now, jitter);
         }
+
+        let delay = match self.on_failure(failure, now, jitter) {
+            Ok(delay) => delay,
+            Err(error) if self.may_outlast(&error) => {
+                self.may_have_counted |= error.may_have_counted();
+                self.params.queued_at = now;
+                self.back_off(jitter)
+            }
+            Err(error) => return Err(error),
+        };
+        Ok(delay.min(time_left))
+    }
+
+    /// Returns whether a waiter with time left goes on after `error`.
+    fn may_outlast(&self, error: &Error) -> bool {
+        let is_permanent = matches!(error, Error::Closed | Error::UnexpectedResponse);
+        let may_resend = self.class == RequestClass::Repeatable || !error.may_have_counted();
+        error.is_unavailable() && !is_permanent && may_resend
     }
 
     /// Returns the parameters of the next attempt.
@@ -339,23 +349,23 @@ mod tests {
     }
 
     #[test]
-    fn only_a_request_that_has_waited_renews_the_attempts_and_the_timeout() {
-        let hour = Duration::from_secs(3600);
-        let shutdown = CallFailure::Refused(WireError::Unavailable);
-        let unreachable = CallFailure::Unreachable(crate::ConnectError::Unresponsive.into());
-        for (failure, waited, expected) in [
-            (&shutdown, hour, 20),
-            (&shutdown, MS, 4),
-            (&unreachable, hour, 0),
+    fn a_waiter_outlasts_an_outage_until_its_time_is_up() {
+        let waits_until = START + Duration::from_secs(3600);
+        let unreachable = Error::Unreachable(crate::ConnectError::Unresponsive.into());
+        for (failure, ends_at) in [
+            (CallFailure::Refused(WireError::Unavailable), waits_until),
+            (CallFailure::Refused(WireError::ResponseLost), waits_until),
+            (CallFailure::NoConnection(unreachable), waits_until),
+            (CallFailure::Refused(WireError::KeyEmpty), START),
+            (CallFailure::NoConnection(Error::Closed), START),
         ] {
             let mut state = call(RequestClass::Repeatable);
-            let retries = (0..20).take_while(|&attempt| {
-                let sent_at = START + waited * attempt;
-                let now = sent_at + waited;
-                state.renew_budget_if_queued(failure, sent_at..now);
-                state.on_failure(failure.clone(), now, 0.0).is_ok()
-            });
-            assert_eq!(retries.count(), expected, "{failure:?} after {waited:?}");
+            let mut now = START;
+            while let Ok(delay) = state.on_waiter_failure(failure.clone(), now, waits_until, 0.0) {
+                assert!(!delay.is_zero());
+                now += delay;
+            }
+            assert_eq!(now, ends_at, "{failure:?}");
         }
     }
 

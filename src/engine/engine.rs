@@ -8,7 +8,7 @@ use ratelimit_algorithm::slot_to_real_ms;
 use ratelimit_core::policy::{Durability, LimitKind, Policy, PolicySet};
 use ratelimit_core::protocol::admin::{HotKeys, KeyInspection, NodeStatus, PolicySummary};
 use ratelimit_core::protocol::client::{
-    CheckRequest, PolicyKey, PolicyRef, ResponseBody, WaitRequest,
+    CheckRequest, PolicyKey, PolicyRef, ResponseBody, WaitContext, WaitRequest,
 };
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::listing::ListRequest;
@@ -236,13 +236,14 @@ impl Engine {
     /// Returns `None`, with nothing counted, as soon as its slot is not served here.
     ///
     /// The waiter arrives when the future is first polled, and leaves when it is dropped. In between,
-    /// a future that is not polled holds up those behind it. The caller must hold a permit from
-    /// [`WaitQueues::admit`].
+    /// a future that is not polled holds up those behind it. Unless `wait_ms` is 0, the caller must
+    /// hold a permit from [`WaitQueues::admit`].
     pub async fn wait(
         &self,
         request: &WaitRequest<'_>,
+        context: WaitContext,
     ) -> Option<(ResponseBody, Option<CommitBarrier>)> {
-        match Waiter::new(self.executor(), request).run().await {
+        match Waiter::new(self.executor(), request, context).run().await {
             Ok(response) => Some(response),
             Err(NotExecuted::Deferred) => None,
             Err(NotExecuted::Rejected(error)) => {

@@ -67,7 +67,7 @@ pub use self::policy::registry::INLINE_POLICIES_LABEL;
 pub use self::recovery::incomplete::StoredSlotState;
 pub use self::recovery::startup::{ClusterHooks, OpenedStore, open_store};
 pub use self::request::check::OnEvicted;
-pub use self::request::wait::{WaitMetrics, WaitPermit, WaitQueues, WaitRefusals};
+pub use self::request::wait::{NoRoom, WaitMetrics, WaitPermit, WaitQueues, WaitRefusals};
 pub use self::response::{
     CheckMode, CheckResult, CommitBarrier, CommitStatus, GrantTracker, OWNER_UNREACHABLE,
     PendingDecision, release_command_response,

@@ -10,11 +10,13 @@ use ratelimit_core::api;
 use ratelimit_core::api::{
     AtomicDecision, BoxFuture, Check, CheckCall, CheckOptions, Cursor, DenialHints, Error,
     KeyBackend, KeyCall, OverrideFilter, Page, RateLimiter, ReserveCall, Usage, UsageEntry,
-    UsageFilter, WaitCall,
+    UsageFilter, WaitAllCall, WaitCall,
 };
 use ratelimit_core::policy::{KeyOverride, OverrideEntry, OverrideLayer, PolicySet};
 use ratelimit_core::protocol::batch::CheckKind;
-use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision};
+use ratelimit_core::protocol::client::{
+    CheckRequest, RequestBody, ResponseBody, WaitContext, WaitRequest, WireDecision,
+};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::{ClusterVersion, Decision, Grant};
 use tokio::sync::OnceCell;
@@ -186,6 +188,15 @@ impl Limiter {
     /// behind it. It needs a Tokio runtime with timers.
     pub fn wait<'a>(&'a self, policy: &'a str, key: &'a str) -> WaitCall<'a> {
         RateLimiter::wait(self, policy, key)
+    }
+
+    /// Like [`Limiter::wait`], until all of `checks` are allowed together. See `Client::wait_all`.
+    pub fn wait_all<'a>(
+        &self,
+        checks: impl IntoIterator<Item = impl Into<Check<'a>>>,
+    ) -> WaitAllCall<'a> {
+        let checks = checks.into_iter().map(Into::into).collect();
+        WaitAllCall::new(Arc::new(self.clone()), NO_TIMEOUT, checks)
     }
 
     /// Blocks `key` for `duration`, and returns how long this pause lasts. Waiters keep their
@@ -458,6 +469,24 @@ impl Limiter {
         let (response, barrier) = executed.ok_or(WireError::Unavailable)?;
         Ok((response.into_result()?, barrier))
     }
+
+    async fn wait_within_bounds(
+        &self,
+        request: &WaitRequest<'_>,
+        context: WaitContext,
+    ) -> Option<(ResponseBody, Option<CommitBarrier>)> {
+        match self.engine.waiters().admit(request.caller) {
+            Err(no_room) if request.wait_ms > 0 => {
+                let attempt = WaitRequest {
+                    wait_ms: 0,
+                    ..request.clone()
+                };
+                let (response, barrier) = self.engine.wait(&attempt, context).await?;
+                Some((no_room.answer(response, request.wait_ms), barrier))
+            }
+            _permit => self.engine.wait(request, context).await,
+        }
+    }
 }
 
 impl RateLimiter for Limiter {
@@ -540,10 +569,9 @@ impl KeyBackend<Error> for Limiter {
         _timeout: Duration,
     ) -> BoxFuture<'a, Result<ResponseBody, Error>> {
         Box::pin(async move {
-            let (response, barrier) = if let RequestBody::Wait(request) = command {
-                let _permit = self.engine.waiters().admit(request.caller)?;
+            let (response, barrier) = if let Some((request, context)) = command.as_wait() {
                 // Boxed, so that the futures of other commands stay small.
-                let answer = Box::pin(self.engine.wait(request)).await;
+                let answer = Box::pin(self.wait_within_bounds(request, context)).await;
                 answer.ok_or(WireError::Unavailable)?
             } else {
                 self.apply(command)?

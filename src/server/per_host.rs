@@ -148,14 +148,14 @@ pub(crate) struct PerHostQuota(Arc<Mutex<Usage>>);
 #[derive(Debug)]
 struct Usage {
     free: usize,
-    by_host: BTreeMap<IpAddr, usize>,
+    by_caller: BTreeMap<CallerId, usize>,
 }
 
 /// Part of a [`PerHostQuota`], released on drop.
 #[derive(Debug)]
 pub(crate) struct QuotaPermit {
     usage: Arc<Mutex<Usage>>,
-    host: IpAddr,
+    caller: CallerId,
     amount: usize,
 }
 
@@ -163,15 +163,20 @@ impl PerHostQuota {
     pub(crate) fn new(capacity: usize) -> Self {
         Self(Arc::new(Mutex::new(Usage {
             free: capacity,
-            by_host: BTreeMap::new(),
+            by_caller: BTreeMap::new(),
         })))
     }
 
     /// Returns an empty permit for the host of `address`.
     pub(crate) fn permit(&self, address: IpAddr) -> QuotaPermit {
+        self.permit_for(caller_of(address))
+    }
+
+    /// Returns an empty permit for `caller`. A token gets the share of one host.
+    pub(crate) fn permit_for(&self, caller: CallerId) -> QuotaPermit {
         QuotaPermit {
             usage: Arc::clone(&self.0),
-            host: host_of(address),
+            caller,
             amount: 0,
         }
     }
@@ -185,12 +190,12 @@ impl QuotaPermit {
         let Some(free) = usage.free.checked_sub(amount) else {
             return false;
         };
-        let held = usage.by_host.get(&self.host).copied().unwrap_or(0) + amount;
+        let held = usage.by_caller.get(&self.caller).copied().unwrap_or(0) + amount;
         if held > free {
             return false;
         }
         usage.free = free;
-        usage.by_host.insert(self.host, held);
+        usage.by_caller.insert(self.caller, held);
         self.amount += amount;
         true
     }
@@ -200,9 +205,9 @@ impl Drop for QuotaPermit {
     fn drop(&mut self) {
         let mut usage = self.usage.lock();
         usage.free += self.amount;
-        let held = usage.by_host.remove(&self.host).unwrap_or(0) - self.amount;
+        let held = usage.by_caller.remove(&self.caller).unwrap_or(0) - self.amount;
         if held > 0 {
-            usage.by_host.insert(self.host, held);
+            usage.by_caller.insert(self.caller, held);
         }
     }
 }
@@ -273,6 +278,6 @@ mod tests {
         assert!(other.try_grow(20));
         drop((second, other));
         let usage = quota.0.lock();
-        assert!(usage.free == 100 && usage.by_host.is_empty());
+        assert!(usage.free == 100 && usage.by_caller.is_empty());
     }
 }

@@ -325,7 +325,9 @@ impl LimitCaller {
         let result = match self.max_wait {
             Some(max_wait) => {
                 let call = self.client.wait(policy.name, key).cost(cost);
-                call.max_wait(max_wait).await
+                call.max_wait(max_wait)
+                    .await
+                    .map(|granted| granted.decision)
             }
             None => self.client.check(policy.name, key).cost(cost).await,
         };
@@ -495,7 +497,7 @@ impl LimitCaller {
     ) -> Option<usize> {
         let outcome = match result {
             Ok(decision) if decision.allowed => "granted",
-            Ok(_) => "denied",
+            Ok(_) | Err(Error::Denied { .. }) => "denied",
             Err(error) => {
                 tracing::debug!("{}/{key}: {error}", policy.name);
                 "failed"
@@ -514,9 +516,7 @@ impl LimitCaller {
         let decision = result.ok().filter(|decision| !decision.is_degraded())?;
         let decided_since = match self.max_wait {
             None => requested,
-            Some(_) if decision.allowed => self.first_counted(policy, key, cost, requested),
-            // The denial may be due to the waiters ahead, and announces no block.
-            Some(_) => return None,
+            Some(_) => self.first_counted(policy, key, cost, requested),
         };
         let faults = self.environment.history.borrow();
         self.history(policy, key)

@@ -49,10 +49,9 @@ impl EncodedRequest {
     /// # Errors
     /// Fails if the request does not fit a frame.
     pub fn command(body: &RequestBody<'_>) -> Result<Self, Error> {
-        let wait = match body {
-            RequestBody::Wait(waiter) => Some(Duration::from_millis(waiter.wait_ms.into())),
-            _ => None,
-        };
+        let wait = body
+            .as_wait()
+            .map(|(waiter, _)| Duration::from_millis(waiter.wait_ms.into()));
         let is_tagged_refund = matches!(body, RequestBody::TaggedRefund { .. });
         let body = postcard::to_stdvec(body).map_err(|error| malformed(&error))?;
         // The node would close the stream, and with it the requests of other callers.

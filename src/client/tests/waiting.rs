@@ -9,7 +9,7 @@ use super::fake_node::{FakeNode, Frame, decided, granted};
 
 fn waiter(frame: &Frame) -> WaitRequest<'_> {
     match frame.request().body {
-        RequestBody::Wait(waiter) => waiter,
+        RequestBody::Wait(request) | RequestBody::RankedWait { request, .. } => request,
         other => panic!("{other:?}"),
     }
 }
@@ -32,7 +32,7 @@ async fn a_waiter_is_resent_with_the_time_that_it_has_left() {
             stream.respond(frame.request().id, response).await;
         }
     };
-    let call = async { client.wait("api", "user").await.unwrap() };
+    let call = async { client.wait("api", "user").await.unwrap().decision };
     let (decision, ()) = tokio::join!(call, script);
     assert_eq!(decision.remaining, 7);
 }
@@ -58,13 +58,22 @@ async fn a_dropped_waiting_reservation_is_rolled_back_without_waiting_for_its_tu
 }
 
 #[tokio::test]
-async fn several_keys_cannot_wait() {
+async fn a_resent_waiter_carries_its_rank_unless_the_node_cannot_read_that() {
     let node = FakeNode::start();
-    let (client, _stream) = node.connected(node.client()).await;
-    let call = client.reserve_all([("api", "a"), ("api", "b")]);
-    let error = call.max_wait(Duration::ZERO).await.unwrap_err();
-    assert!(matches!(
-        error.refusal(),
-        Some(WireError::InvalidArgument { .. })
-    ));
+    let (client, mut stream) = node.connected(node.client()).await;
+    let script = async {
+        let reason = "unknown variant".to_owned();
+        for (is_ranked, response) in [
+            (false, ResponseBody::Failed(WireError::Unavailable)),
+            (true, ResponseBody::Failed(WireError::Malformed { reason })),
+            (false, decided(granted(7))),
+        ] {
+            let frame = stream.frame().await;
+            let (_, context) = frame.request().body.as_wait().unwrap();
+            assert_eq!(context.waited_ms > 0, is_ranked);
+            stream.respond(frame.request().id, response).await;
+        }
+    };
+    let (result, ()) = tokio::join!(client.wait("api", "user"), script);
+    result.unwrap();
 }

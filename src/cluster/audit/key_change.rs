@@ -30,6 +30,7 @@ const fn action(request: &RequestBody<'_>) -> Option<&'static str> {
         | RequestBody::Renew { .. }
         | RequestBody::Lease { .. }
         | RequestBody::Wait(_)
+        | RequestBody::RankedWait { .. }
         | RequestBody::Abandon { .. }
         | RequestBody::Usage { .. }
         | RequestBody::GetOverride { .. }

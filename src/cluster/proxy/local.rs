@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use ratelimit_core::api::BoxFuture;
 use ratelimit_core::protocol::client::{
-    CallerId, CheckRequest, RequestBody, ResponseBody, WaitRequest,
+    CallerId, CheckRequest, RequestBody, ResponseBody, WaitContext, WaitRequest,
 };
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::listing::ListRequest;
 use ratelimit_core::runtime::spawn_blocking;
 use ratelimit_core::types::{ClusterVersion, Slot, max_queue_wait};
 use ratelimit_engine::{
-    CheckMode, CheckResult, CommitBarrier, Engine, GrantTracker, OnEvicted, PendingDecision,
-    WaitPermit,
+    CheckMode, CheckResult, CommitBarrier, Engine, GrantTracker, NoRoom, OnEvicted,
+    PendingDecision, WaitPermit,
 };
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -57,11 +57,12 @@ pub trait LocalLimiter: GrantTracker + Debug + 'static {
     /// Validates `check`, and returns `false` if its policy is in shadow mode.
     fn is_enforced(&self, check: &CheckRequest<'_>) -> Result<bool, WireError>;
 
-    fn admit_waiter(&self, caller: CallerId) -> Result<WaitPermit, WireError>;
+    fn admit_waiter(&self, caller: CallerId) -> Result<WaitPermit, NoRoom>;
 
     fn wait<'a>(
         &'a self,
         request: &'a WaitRequest<'a>,
+        context: WaitContext,
     ) -> BoxFuture<'a, Option<(ResponseBody, Option<CommitBarrier>)>>;
 
     /// Counts a request that has found no room in a queue.
@@ -114,15 +115,16 @@ impl LocalLimiter for Engine {
         self.resolver().is_enforced(&check.target.policy)
     }
 
-    fn admit_waiter(&self, caller: CallerId) -> Result<WaitPermit, WireError> {
+    fn admit_waiter(&self, caller: CallerId) -> Result<WaitPermit, NoRoom> {
         self.waiters().admit(caller)
     }
 
     fn wait<'a>(
         &'a self,
         request: &'a WaitRequest<'a>,
+        context: WaitContext,
     ) -> BoxFuture<'a, Option<(ResponseBody, Option<CommitBarrier>)>> {
-        Box::pin(Self::wait(self, request))
+        Box::pin(Self::wait(self, request, context))
     }
 
     fn record_overload(&self) {

@@ -98,12 +98,12 @@ impl RequestRouter {
                 }
             }));
         }
-        if let RequestBody::Wait(request) = body {
-            return match Waiter::admit(request, timeout, &*self.limiter) {
-                Ok(waiter) => {
-                    let slot = self.limiter.slot_of(request.check.target.key);
-                    CommandResponse::LongPoll(self.retry.start_waiter(waiter, slot, hop))
-                }
+        if let Some((request, context)) = body.as_wait() {
+            let slot = self.limiter.slot_of(request.check.target.key);
+            let start = |waiter| self.retry.start_waiter(waiter, slot, hop);
+            return match Waiter::admit(request, context, timeout, &*self.limiter) {
+                Ok(waiter) if waiter.may_queue() => CommandResponse::LongPoll(start(waiter)),
+                Ok(waiter) => CommandResponse::Deferred(start(waiter)),
                 Err(error) => CommandResponse::Ready(ResponseBody::Failed(error), None),
             };
         }

@@ -179,6 +179,7 @@ impl Request for Command {
             | RequestBody::Reserve { .. }
             | RequestBody::Lease { .. }
             | RequestBody::Wait(_)
+            | RequestBody::RankedWait { .. }
             | RequestBody::Pause { .. }
             | RequestBody::Renew { .. }
             | RequestBody::Settle { .. }
@@ -247,7 +248,10 @@ impl Request for Command {
             RequestBody::Lease { check, .. } => limiter
                 .owner_unreachable(&check)
                 .map(ResponseBody::unleased),
-            RequestBody::Wait(waiter) => {
+            RequestBody::Wait(waiter)
+            | RequestBody::RankedWait {
+                request: waiter, ..
+            } => {
                 limiter
                     .owner_unreachable(&waiter.check)
                     .map(|decision| match waiter.reservation {

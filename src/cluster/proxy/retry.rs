@@ -285,12 +285,15 @@ impl RetryLoop {
     /// Returns the task that answers `waiter`, whose key is in `slot`.
     pub(super) fn start_waiter(
         self: &Arc<Self>,
-        waiter: Waiter,
+        mut waiter: Waiter,
         slot: Slot,
         hop: Hop,
     ) -> BoxedTask<ResponseBody> {
         let this = Arc::clone(self);
-        Box::pin(async move { only_response(this.run_waiter(&waiter, slot, hop).await) })
+        Box::pin(async move {
+            let finished = this.run_waiter(&mut waiter, slot, hop).await;
+            waiter.answer(only_response(finished))
+        })
     }
 
     fn task<R: Request>(self: &Arc<Self>, job: Job<R>) -> BoxedTask<DeferredResults<R::Response>> {
@@ -352,14 +355,15 @@ impl RetryLoop {
     /// keep their order.
     async fn run_waiter(
         self: &Arc<Self>,
-        waiter: &Waiter,
+        waiter: &mut Waiter,
         slot: Slot,
         hop: Hop,
     ) -> DeferredResults<ResponseBody> {
         let parts = vec![Part::new(0, slot)];
         let load = 1;
         let deadline = waiter.attempt_deadline();
-        let mut job = Job::new(waiter.to_command(), parts, hop, deadline, load);
+        let limiter = self.local.limiter();
+        let mut job = Job::new(waiter.to_command(limiter), parts, hop, deadline, load);
         loop {
             let destination = self.destination(slot);
             let mut outcome = match destination {
@@ -398,7 +402,8 @@ impl RetryLoop {
                 .min(max_delay);
             drop(tokio::time::timeout(delay, self.moved(&job.parts, destination)).await);
 
-            job.request = waiter.to_command();
+            waiter.begin_retry();
+            job.request = waiter.to_command(limiter);
             job.deadline = waiter.attempt_deadline();
             if waiter.time_left() + job.remaining() < MIN_RETRY_TIME {
                 self.forwarder.record_timeout(destination.remote(), 1);

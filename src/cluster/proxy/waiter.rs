@@ -2,30 +2,50 @@
 
 use std::time::Duration;
 
-use ratelimit_core::protocol::client::{MAX_WAIT_MS, RequestBody, ResponseBody, WaitRequest};
+use ratelimit_core::protocol::client::{
+    MAX_WAIT_MS, RequestBody, ResponseBody, WaitContext, WaitRequest,
+};
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_core::types::MonoTime;
-use ratelimit_engine::{WaitPermit, clock, release_command_response};
+use ratelimit_core::runtime::simulation::{self, EncodingEvent};
+use ratelimit_core::types::{ClusterVersion, MonoTime};
+use ratelimit_engine::{NoRoom, WaitPermit, clock, release_command_response};
 use tokio::time::timeout;
 
 use super::deferred::with_margin;
 use super::local::LocalLimiter;
 use super::request::Command;
 
-/// Counts towards this node's bounds until it is dropped, whichever node owns its key.
+/// Whether a waiter counts towards this node's bounds, whichever node owns its key.
+enum Admission {
+    /// It does not wait, so it is bounded like any other request.
+    NotNeeded,
+    Admitted {
+        _permit: WaitPermit,
+    },
+    /// It is tried once, without waiting.
+    Refused(NoRoom),
+}
+
 pub(super) struct Waiter {
     /// The [`WaitRequest`], encoded because it borrows from the frame in which it arrived.
     original: Vec<u8>,
+    /// As it was on arrival.
+    context: WaitContext,
+    arrived_at: MonoTime,
+    /// The time from its arrival to its current attempt. It is exactly zero for the first, so that
+    /// waiters that arrive together keep their order.
+    waited_here: Duration,
     waits_until: MonoTime,
     /// The request's ordinary timeout, which comes on top of the wait.
     timeout: Duration,
-    _permit: WaitPermit,
+    admission: Admission,
 }
 
 impl Waiter {
     /// Validates `request`, so that a bad one does not wait for an owner that is down.
     pub(super) fn admit(
         request: &WaitRequest<'_>,
+        context: WaitContext,
         timeout: Duration,
         limiter: &dyn LocalLimiter,
     ) -> Result<Self, WireError> {
@@ -35,18 +55,48 @@ impl Waiter {
                 format!("wait_ms is {wait_ms}; send at most {MAX_WAIT_MS}, which is a day");
             return Err(WireError::InvalidArgument { reason });
         }
-        let wait = if limiter.is_enforced(&request.check)? {
-            Duration::from_millis(wait_ms.into())
+
+        let admission = if limiter.is_enforced(&request.check)? && wait_ms > 0 {
+            match limiter.admit_waiter(request.caller) {
+                Ok(permit) => Admission::Admitted { _permit: permit },
+                Err(no_room) => Admission::Refused(no_room),
+            }
         } else {
-            Duration::ZERO
+            Admission::NotNeeded
         };
-        let permit = limiter.admit_waiter(request.caller)?;
+        let wait = match admission {
+            Admission::Admitted { .. } => Duration::from_millis(wait_ms.into()),
+            Admission::NotNeeded | Admission::Refused(_) => Duration::ZERO,
+        };
+
+        let arrived_at = clock::mono_now();
         Ok(Self {
             original: postcard::to_allocvec(request).expect("a request can be encoded"),
-            waits_until: clock::mono_now().plus(wait),
+            context,
+            arrived_at,
+            waited_here: Duration::ZERO,
+            waits_until: arrived_at.plus(wait),
             timeout: with_margin(timeout),
-            _permit: permit,
+            admission,
         })
+    }
+
+    pub(super) const fn may_queue(&self) -> bool {
+        matches!(self.admission, Admission::Admitted { .. })
+    }
+
+    /// Updates the time that it has waited, before another attempt.
+    pub(super) fn begin_retry(&mut self) {
+        self.waited_here = clock::mono_now().since(self.arrived_at);
+    }
+
+    /// Returns the answer for its caller, given the `response` to its last attempt.
+    pub(super) fn answer(self, response: ResponseBody) -> ResponseBody {
+        let wait_ms = self.original().wait_ms;
+        match self.admission {
+            Admission::Refused(no_room) => no_room.answer(response, wait_ms),
+            Admission::NotNeeded | Admission::Admitted { .. } => response,
+        }
     }
 
     /// Returns how much longer it may wait for its turn.
@@ -62,16 +112,22 @@ impl Waiter {
         clock::mono_now().min(self.waits_until).plus(self.timeout)
     }
 
-    /// Returns the command to forward now.
-    pub(super) fn to_command(&self) -> Command {
-        Command::new(&RequestBody::Wait(self.request()))
+    /// Returns the command to forward now. Cluster version 1 cannot carry its rank.
+    pub(super) fn to_command(&self, limiter: &dyn LocalLimiter) -> Command {
+        if limiter.cluster_version() < ClusterVersion::V2 {
+            return Command::new(&RequestBody::Wait(self.request()));
+        }
+        simulation::observe(&EncodingEvent(ClusterVersion::V2));
+        let context = self.context.after(self.waited_here);
+        Command::new(&RequestBody::wait(self.request(), context))
     }
 
     /// Waits in this node's queue, and then until a grant is durable. Returns `None` if the slot is
     /// not served here, or no longer.
     pub(super) async fn wait_locally(&self, limiter: &dyn LocalLimiter) -> Option<ResponseBody> {
         let request = self.request();
-        let Ok(decided) = timeout(self.time_to_respond(), limiter.wait(&request)).await else {
+        let turn = limiter.wait(&request, self.context.after(self.waited_here));
+        let Ok(decided) = timeout(self.time_to_respond(), turn).await else {
             return Some(ResponseBody::Failed(WireError::ResponseLost));
         };
         let (response, mut barrier) = decided?;
@@ -97,10 +153,13 @@ impl Waiter {
         self.waits_until.plus(self.timeout).since(clock::mono_now())
     }
 
+    fn original(&self) -> WaitRequest<'_> {
+        postcard::from_bytes(&self.original).expect("this node has encoded the request")
+    }
+
     /// Returns the request with the time that is left.
     fn request(&self) -> WaitRequest<'_> {
-        let original: WaitRequest<'_> =
-            postcard::from_bytes(&self.original).expect("this node has encoded the request");
+        let original = self.original();
         WaitRequest {
             caller: original.caller,
             ..WaitRequest::new(original.check, original.reservation, self.time_left())

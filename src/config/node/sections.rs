@@ -195,7 +195,7 @@ pub struct WaitersConfig {
     /// Maximum number of waiters for one key under one policy. Default: 10,000.
     #[serde(deserialize_with = "values::integer::<_, _, 1, 1_000_000>")]
     pub max_per_key: usize,
-    /// Maximum number of waiters from one client host. Default: 2,000.
+    /// Maximum number of waiters of one token, or of one host that has none. Default: 2,000.
     #[serde(deserialize_with = "values::integer::<_, _, 1, 1_000_000>")]
     pub max_per_caller: usize,
     /// Maximum number of waiters, including those that the node forwards. Default: 50,000.

@@ -47,6 +47,14 @@ impl AtomicDecision {
         })
     }
 
+    /// Converts the denial of a call that has waited.
+    pub(super) fn into_error(self) -> Error {
+        Error::Denied {
+            retry_after: self.retry_after,
+            decisions: self.decisions,
+        }
+    }
+
     fn from_outcome(outcome: AtomicOutcome<Error>, checks: &[Check<'_>]) -> Result<Self, Error> {
         match outcome.into_result() {
             Ok(atomic) => Ok(Self {

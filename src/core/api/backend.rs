@@ -129,11 +129,6 @@ impl<E: BackendError, T: Send + 'static> FinishOnDrop<E, T> {
         }
     }
 
-    /// Drops the task without finishing it.
-    pub(super) fn discard(mut self) {
-        self.task = None;
-    }
-
     pub(super) fn on_abandoned(mut self, dispose: fn(T) -> BoxFuture<'static, ()>) -> Self {
         self.on_abandoned = Some(dispose);
         self

@@ -18,7 +18,8 @@ pub enum Operation {
     CheckAll,
     /// A `reserve` or a `reserve_all`.
     Reserve,
-    /// A `wait`, or a reservation with `max_wait`. Its duration is waiting time, not latency.
+    /// A `wait`, a `wait_all`, or a reservation with `max_wait`. Its duration is waiting time, not
+    /// latency.
     Wait,
 }
 

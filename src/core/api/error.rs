@@ -8,10 +8,10 @@ use std::time::Duration;
 use crate::api::{CERT_EXPIRED_HINT, CertError};
 use crate::protocol::call::CallError;
 use crate::protocol::error::{QueueScope, WireError};
-use crate::types::KeyError;
+use crate::types::{Decision, KeyError};
 
-/// The reason why a call failed. A denial is not an error; see
-/// [`Decision`](crate::types::Decision).
+/// The reason why a call failed. A denial is an error only for a call that waits, and otherwise a
+/// [`Decision`].
 ///
 /// | question | method |
 /// |---|---|
@@ -47,6 +47,17 @@ pub enum Error {
     /// It is no outage if the cause is a [misconfiguration](ConnectError::is_misconfiguration).
     #[error("no node is reachable; the client keeps reconnecting")]
     Unreachable(#[source] Arc<ConnectError>),
+    /// The turn of a call that waits has not come within its `max_wait`, or is known not to.
+    #[error(
+        "the call's turn did not come in time; retry in {} ms, or wait longer",
+        retry_after.as_millis()
+    )]
+    Denied {
+        /// The longest retry time of the denied checks.
+        retry_after: Duration,
+        /// One decision per check, in order. Those that are `allowed` were not counted either.
+        decisions: Vec<Decision>,
+    },
     /// There is no room for another waiter, and nothing was counted. This is no outage, so it never
     /// fails open.
     #[error("{}", WireError::QueueFull { scope: *scope })]
@@ -98,6 +109,7 @@ impl Error {
             Self::InvalidKey(_)
             | Self::Overloaded
             | Self::Unreachable(_)
+            | Self::Denied { .. }
             | Self::QueueFull { .. }
             | Self::MaxHoldReached(_) => false,
         }
@@ -116,7 +128,10 @@ impl Error {
             | Self::Closed => true,
             Self::RollbackIncomplete { source, .. } => source.is_unavailable(),
             Self::Unreachable(cause) => !cause.is_misconfiguration(),
-            Self::InvalidKey(_) | Self::QueueFull { .. } | Self::MaxHoldReached(_) => false,
+            Self::InvalidKey(_)
+            | Self::Denied { .. }
+            | Self::QueueFull { .. }
+            | Self::MaxHoldReached(_) => false,
             Self::Refused(error) => match error {
                 WireError::Overloaded { .. }
                 | WireError::DeadlineExceeded

@@ -55,13 +55,14 @@ pub use reservation::{
 use tokio::time::Instant;
 pub use usage::Usage;
 
-pub use self::atomic_check::{check_atomic_batch, reserve_atomic, reserve_waiting};
+pub use self::atomic_check::waiter::{WaitTimes, check_waiting, reserve_waiting};
+pub use self::atomic_check::{check_atomic_batch, reserve_atomic};
 pub use self::handle::ReservationHandle;
 pub use self::outcome::{AtomicError, AtomicOutcome, WireAtomicDecision};
 pub use self::target::OwnedTarget;
 pub use self::token::TokenKey;
 pub use self::usage::read_usage;
-pub use self::waiting::{pause, wait};
+pub use self::waiting::{Granted, WaitAllCall, pause, wait};
 pub use crate::protocol::listing::{Cursor, OverrideFilter, ParseCursorError, UsageFilter};
 
 /// The default timeout of a call, in all clients. It outlasts a failover, yet is short enough that

@@ -11,14 +11,15 @@ use super::atomic_decision::AtomicDecision;
 use super::check::Check;
 use super::error::Error;
 use super::usage::Usage;
+use super::waiting::Granted;
 use crate::policy::Limits;
 use crate::protocol::error::WireError;
 use crate::types::{Decision, Grant};
 
 /// A rate limiter: a `Client`, an embedded `Limiter`, or your own mock.
 ///
-/// The trait is dyn-compatible, and `Arc<dyn RateLimiter>` implements it too. Reservations and
-/// pauses are not part of it; test code that uses them against an in-memory `Limiter`.
+/// The trait is dyn-compatible, and `Arc<dyn RateLimiter>` implements it too. Reservations, pauses
+/// and `wait_all` are not part of it; test code that uses them against an in-memory `Limiter`.
 ///
 /// ```
 /// use std::time::Duration;
@@ -284,7 +285,7 @@ impl fmt::Debug for CheckCall<'_> {
     }
 }
 
-/// The future of a [`CheckCall`] or a [`WaitCall`].
+/// The future of a [`CheckCall`].
 #[must_use = "the check does nothing unless awaited"]
 pub struct CheckFuture<'a>(CheckState<'a>);
 
@@ -356,11 +357,17 @@ impl WaitCall<'_> {
 }
 
 impl<'a> IntoFuture for WaitCall<'a> {
-    type Output = Result<Decision, Error>;
-    type IntoFuture = CheckFuture<'a>;
+    type Output = Result<Granted, Error>;
+    type IntoFuture = BoxFuture<'a, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        self.call.into_future()
+        Box::pin(async move {
+            let decision = self.call.await?;
+            if !decision.allowed {
+                return Err(AtomicDecision::from(vec![decision]).into_error());
+            }
+            Ok(Granted { decision })
+        })
     }
 }
 
@@ -443,15 +450,15 @@ mod tests {
         let mock = Mock::new(vec![Ok(BRIEFLY_DENIED); 2]);
         assert_eq!(mock.check("api", "leased").await.unwrap(), ALLOWED);
         assert_eq!(mock.peek("api", "leased").await.unwrap(), BRIEFLY_DENIED);
-        assert_eq!(mock.wait("api", "leased").await.unwrap(), BRIEFLY_DENIED);
+        assert!(mock.wait("api", "leased").await.is_err());
     }
 
     #[tokio::test]
     async fn a_mock_decides_a_waiter_once() {
         let mock = Mock::new(vec![Ok(BRIEFLY_DENIED)]);
         let minute = Duration::from_secs(60);
-        let decision = mock.wait("api", "a").max_wait(minute).await.unwrap();
-        assert_eq!(decision, BRIEFLY_DENIED);
+        let error = mock.wait("api", "a").max_wait(minute).await.unwrap_err();
+        assert!(matches!(error, Error::Denied { decisions, .. } if decisions == [BRIEFLY_DENIED]));
         assert_eq!(mock.calls.lock()[0].1.max_wait, Some(minute));
     }
 }

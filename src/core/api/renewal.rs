@@ -199,7 +199,13 @@ mod tests {
                     decision: WireDecision::from(&Decision::allow(1, 0)),
                     reservation: Some(*id),
                 }),
-                (None, RequestBody::Wait(waiter)) => Ok(ResponseBody::Reserved {
+                (
+                    None,
+                    RequestBody::Wait(waiter)
+                    | RequestBody::RankedWait {
+                        request: waiter, ..
+                    },
+                ) => Ok(ResponseBody::Reserved {
                     decision: WireDecision::from(&Decision::allow(1, 0)),
                     reservation: waiter.reservation.map(|terms| terms.id),
                 }),

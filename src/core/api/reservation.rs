@@ -8,7 +8,8 @@ use std::time::Duration;
 use futures_util::future::FutureExt;
 use tokio::task::coop::unconstrained;
 
-use super::atomic_check::{reserve_atomic, reserve_waiting};
+use super::atomic_check::reserve_atomic;
+use super::atomic_check::waiter::{WaitTimes, reserve_waiting};
 use super::atomic_decision::{AtomicDecision, decide_and_report, to_requests};
 use super::backend::{KeyBackend, SharedBackend, cleanup_backend};
 use super::call_outcome::Operation;
@@ -96,11 +97,10 @@ impl<'a, D> ReserveCall<'a, D> {
         self
     }
 
-    /// Waits up to `max_wait`, and at most a day, for the reservation's turn in the key's wait
-    /// queue, as `Client::wait` does. The time to live and `max_hold` start at the grant.
+    /// Waits up to `max_wait`, and at most a day, for the reservation's turn, as `Client::wait` and
+    /// `Client::wait_all` do. The time to live and `max_hold` start at the grant.
     ///
-    /// Only a reservation of one key can wait. Any other fails with
-    /// [`WireError::InvalidArgument`].
+    /// If the turn does not come, the call fails with [`Error::Denied`].
     pub const fn max_wait(mut self, max_wait: Duration) -> Self {
         self.max_wait = Some(max_wait);
         self
@@ -168,15 +168,12 @@ impl<'a, D: Send + 'a> IntoFuture for ReserveCall<'a, D> {
                 let backend = Arc::clone(&self.backend);
                 let (outcome, reserved) = match self.max_wait {
                     Some(max_wait) => {
-                        reserve_waiting(
-                            backend,
-                            &requests,
-                            self.ttl,
-                            self.id,
+                        let times = WaitTimes {
                             max_wait,
-                            self.timeout,
-                        )
-                        .await
+                            waited: Duration::ZERO,
+                            timeout: self.timeout,
+                        };
+                        reserve_waiting(backend, &requests, self.ttl, self.id, times).await
                     }
                     None => {
                         reserve_atomic(backend, &requests, self.ttl, self.id, self.timeout).await
@@ -191,6 +188,9 @@ impl<'a, D: Send + 'a> IntoFuture for ReserveCall<'a, D> {
             };
             let decision =
                 decide_and_report(&self.backend, operation, &self.checks, reserve).await?;
+            if self.max_wait.is_some() && !decision.allowed {
+                return Err(decision.into_error());
+            }
 
             let reservation = match handle {
                 Some(handle) => Some(self.hold(handle, since_request).await),

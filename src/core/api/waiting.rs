@@ -1,14 +1,96 @@
 //! Requests that wait in a key's queue, or pause the key.
 
+use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
-use super::backend::{KeyBackend, send};
+use super::BoxFuture;
+use super::atomic_check::waiter::{WaitTimes, check_waiting};
+use super::atomic_decision::{AtomicDecision, decide_and_report, to_requests};
+use super::backend::{KeyBackend, SharedBackend, send};
+use super::call_outcome::Operation;
 use super::check::Check;
 use super::error::Error;
 use super::overrides::MIN_DISK_TIMEOUT;
 use crate::protocol::call;
-use crate::protocol::client::ceil_millis;
+use crate::protocol::client::{WaitContext, WaitRequest, ceil_millis};
 use crate::types::Decision;
+
+/// The result of a call whose turn has come. Unlike a [`Decision`], it need not be looked at.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Granted<D = Decision> {
+    /// Always allowed: a [`Decision`], or for several checks an [`AtomicDecision`].
+    pub decision: D,
+}
+
+/// An atomic check that, when awaited, waits for its turn. See `Client::wait_all`.
+///
+/// # Cancel safety
+/// Dropping the future takes the waiter out of its queue, and rolls back what it holds. A key that
+/// has just been granted stays counted.
+#[derive(Clone)]
+#[must_use = "the checks do nothing unless awaited"]
+pub struct WaitAllCall<'a> {
+    backend: SharedBackend<Error>,
+    checks: Vec<Check<'a>>,
+    times: WaitTimes,
+}
+
+impl<'a> WaitAllCall<'a> {
+    #[doc(hidden)]
+    pub const fn new(
+        backend: SharedBackend<Error>,
+        timeout: Duration,
+        checks: Vec<Check<'a>>,
+    ) -> Self {
+        let times = WaitTimes {
+            max_wait: Duration::MAX,
+            waited: Duration::ZERO,
+            timeout,
+        };
+        Self {
+            backend,
+            checks,
+            times,
+        }
+    }
+
+    /// Limits the wait. The default, and the most, is one day.
+    pub const fn max_wait(mut self, max_wait: Duration) -> Self {
+        self.times.max_wait = max_wait;
+        self
+    }
+}
+
+impl<'a> IntoFuture for WaitAllCall<'a> {
+    type Output = Result<Granted<AtomicDecision>, Error>;
+    type IntoFuture = BoxFuture<'a, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async move {
+            let wait = async {
+                let requests = to_requests(&self.checks)?;
+                Ok(check_waiting(Arc::clone(&self.backend), &requests, self.times).await)
+            };
+            let decision =
+                decide_and_report(&self.backend, Operation::Wait, &self.checks, wait).await?;
+            if !decision.allowed {
+                return Err(decision.into_error());
+            }
+            Ok(Granted { decision })
+        })
+    }
+}
+
+impl fmt::Debug for WaitAllCall<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("WaitAllCall")
+            .field("checks", &self.checks)
+            .field("max_wait", &self.times.max_wait)
+            .finish_non_exhaustive()
+    }
+}
 
 /// See `Client::wait`. The `timeout` comes on top of `max_wait`.
 #[doc(hidden)]
@@ -18,8 +100,9 @@ pub async fn wait(
     max_wait: Duration,
     timeout: Duration,
 ) -> Result<Decision, Error> {
-    let call = call::key::wait(check.to_request()?, max_wait);
-    let decision = send(backend, call, timeout).await?;
+    let request = WaitRequest::new(check.to_request()?, None, max_wait);
+    let call = call::key::wait(request, WaitContext::NEW);
+    let (decision, _) = send(backend, call, timeout).await?;
     Ok(decision.decision(check.permits()))
 }
 

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use siphasher::sip::SipHasher13;
 
 use super::bounded;
 use super::error::WireError;
@@ -182,9 +183,34 @@ pub enum RequestBody<'a> {
         cost: u64,
         tag: RefundTag,
     },
+    /// Like `Wait`, for a call that has waited before or has several keys.
+    RankedWait {
+        #[serde(borrow)]
+        request: WaitRequest<'a>,
+        context: WaitContext,
+    },
 }
 
 impl<'a> RequestBody<'a> {
+    /// The request of a waiter, in the oldest encoding that can carry it.
+    pub fn wait(request: WaitRequest<'a>, context: WaitContext) -> Self {
+        if context == WaitContext::NEW {
+            Self::Wait(request)
+        } else {
+            Self::RankedWait { request, context }
+        }
+    }
+
+    /// The waiter and its context, if the request is a waiter.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "picks two variants")]
+    pub const fn as_wait(&self) -> Option<(&WaitRequest<'a>, WaitContext)> {
+        match self {
+            Self::Wait(request) => Some((request, WaitContext::NEW)),
+            Self::RankedWait { request, context } => Some((request, *context)),
+            _ => None,
+        }
+    }
+
     /// The request that refunds `grant`.
     pub const fn refund(target: PolicyKey<'a>, grant: Grant) -> Self {
         let at_ms = grant.at.as_ms();
@@ -226,15 +252,24 @@ impl<'a> RequestBody<'a> {
     }
 
     /// The cluster version that the request needs. Until that is finalized, nodes refuse it.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "version 1 is frozen")]
     pub const fn cluster_version(&self) -> ClusterVersion {
-        ClusterVersion::V1
+        match self {
+            // Without its rank, it could starve. A waiter of one key only loses its place.
+            Self::RankedWait { context, .. } if context.is_atomic => ClusterVersion::V2,
+            _ => ClusterVersion::V1,
+        }
     }
 
     /// The check that is part of a reservation, a lease or a waiter.
     pub const fn claimed_check(&self) -> Option<&CheckRequest<'a>> {
         let (Self::Reserve { check, .. }
         | Self::Lease { check, .. }
-        | Self::Wait(WaitRequest { check, .. })) = self
+        | Self::Wait(WaitRequest { check, .. })
+        | Self::RankedWait {
+            request: WaitRequest { check, .. },
+            ..
+        }) = self
         else {
             return None;
         };
@@ -258,7 +293,7 @@ impl<'a> RequestBody<'a> {
             | Self::Pause { target, .. }
             | Self::SetUsage { target, .. } => Some(target),
             Self::Reserve { check, .. } | Self::Lease { check, .. } => Some(&check.target),
-            Self::Wait(wait) => Some(&wait.check.target),
+            Self::Wait(request) | Self::RankedWait { request, .. } => Some(&request.check.target),
             Self::Check(_)
             | Self::Peek(_)
             | Self::ReplicaRoutes { .. }
@@ -285,7 +320,7 @@ impl<'a> CheckRequest<'a> {
     }
 }
 
-/// A waiter: a check or reservation that is granted in order of arrival.
+/// A waiter: a check or reservation that waits for its turn.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WaitRequest<'a> {
     #[serde(borrow)]
@@ -314,6 +349,34 @@ impl<'a> WaitRequest<'a> {
     }
 }
 
+/// What a waiter's queue needs to know about the call that the waiter belongs to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WaitContext {
+    /// How long the call has waited so far. A queue is ordered by when its calls began to wait, so
+    /// a call keeps its rank in another key's queue, or at a new owner.
+    pub waited_ms: u32,
+    /// Whether the call has other keys too, so that its grant may be rolled back.
+    pub is_atomic: bool,
+}
+
+impl WaitContext {
+    /// A call of one key that begins to wait now.
+    pub const NEW: Self = Self {
+        waited_ms: 0,
+        is_atomic: false,
+    };
+
+    /// The context once the call has waited for `time` more.
+    #[must_use]
+    pub fn after(self, time: Duration) -> Self {
+        let time_ms = u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
+        Self {
+            waited_ms: self.waited_ms.saturating_add(time_ms),
+            ..self
+        }
+    }
+}
+
 /// The fields of a [`RequestBody::Reserve`] other than its check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReservationTerms {
@@ -323,13 +386,22 @@ pub struct ReservationTerms {
     pub idempotency_key: Option<u64>,
 }
 
-/// The client host whose bound a waiter counts towards.
+/// The token or client host whose bound a waiter counts towards.
 ///
 /// Clients send 0, and the node that they reach overwrites it. It is believed only from peers.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct CallerId(pub u64);
+
+impl CallerId {
+    /// The id of the token with this name, which is the same on all nodes.
+    pub fn of_token(name: &str) -> Self {
+        // A host's id is its address or its IPv6 network. Only multicast ones start with 0xff.
+        const PREFIX: u64 = 0xff << 56;
+        Self(PREFIX | SipHasher13::new().hash(name.as_bytes()))
+    }
+}
 
 /// A key under a policy, which together identify one set of counts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -635,6 +707,12 @@ impl Receipt {
 }
 
 impl WireDecision {
+    /// Whether a waiter with this decision has nothing to gain from `wait_ms` in a queue.
+    pub fn ends_wait(&self, wait_ms: u32) -> bool {
+        let is_hopeless = self.retry_after_ms > u64::from(wait_ms);
+        self.source != WireSource::Degraded && (self.allowed || is_hopeless)
+    }
+
     /// Whether the decision has counted its cost.
     pub const fn is_counted(&self) -> bool {
         !matches!(self.receipt, Receipt::None)

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use ratelimit_config::parse_duration;
-use ratelimit_core::api::{AtomicDecision, Check, CheckOptions, RateLimiter};
+use ratelimit_core::api::{AtomicDecision, Check, CheckOptions, Error, RateLimiter};
 use ratelimit_core::policy::{Limits, MAX_LIMITS};
 use ratelimit_core::types::{Decision, Source};
 use serde::Serialize;
 
-use crate::connect::{Connector, REQUEST_TIMEOUT};
+use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::format::{duration, escape, millis, number};
 use crate::output::{self, Column, GREEN, Output, Page, RED, Render};
@@ -57,8 +57,15 @@ impl CheckArgs {
             ));
         } else {
             let decision = connector
-                .with_client(REQUEST_TIMEOUT, async |client| {
-                    client.check_all(checks.clone()).await
+                .with_waiting_client(async |client| {
+                    let Some(max_wait) = self.checks.wait else {
+                        return client.check_all(checks.clone()).await;
+                    };
+                    match client.wait_all(checks.clone()).max_wait(max_wait).await {
+                        Ok(granted) => Ok(granted.decision),
+                        Err(Error::Denied { decisions, .. }) => Ok(decisions.into()),
+                        Err(error) => Err(error),
+                    }
                 })
                 .await?;
             output.print(&AtomicOutput::new(&checks, &decision))?;
@@ -81,7 +88,7 @@ pub(super) struct CheckList {
     /// Number of permits to request, for all keys or one per key; 0 consumes nothing
     #[arg(long, default_value = "1", value_name = "N,…", value_delimiter = ',')]
     cost: Vec<u64>,
-    /// Wait up to this long, in order of arrival, for the permits of one key; capped at a day
+    /// Wait up to this long, in order of arrival, for the permits of all keys; capped at a day
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(super) wait: Option<Duration>,
     #[command(flatten)]
@@ -102,9 +109,6 @@ impl CheckList {
             return invalid(format!(
                 "--cost needs one value, or one per key, but has {costs}"
             ));
-        }
-        if self.wait.is_some() && count > 1 {
-            return invalid("--wait takes only one policy and key".to_owned());
         }
         let inline = self.inline.parse()?;
         if inline.is_some() && count > 1 {

@@ -84,7 +84,10 @@ impl ReserveArgs {
                 if let Some(max_wait) = self.checks.wait {
                     call = call.max_wait(max_wait);
                 }
-                let reserved = call.await?;
+                let reserved = match call.await {
+                    Err(Error::Denied { decisions, .. }) => return Ok((decisions.into(), None)),
+                    result => result?,
+                };
                 let token = reserved
                     .reservation
                     .and_then(|open| client.reservation_token(open));

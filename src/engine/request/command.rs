@@ -164,6 +164,7 @@ impl Executor<'_> {
             | RequestBody::Peek(_)
             | RequestBody::ReplicaRoutes { .. }
             | RequestBody::Wait(_)
+            | RequestBody::RankedWait { .. }
             | RequestBody::Abandon { .. } => {
                 let reason = "the request is not a command".into();
                 Err(WireError::Malformed { reason }.into())

@@ -259,7 +259,7 @@ async fn wait_sleeps_until_the_request_is_allowed() {
         let call = limiter
             .wait("api", "user")
             .max_wait(Duration::from_secs(30));
-        assert!(call.await.unwrap().allowed);
+        call.await.unwrap();
     }
 }
 

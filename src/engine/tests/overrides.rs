@@ -233,5 +233,8 @@ async fn waiting_for_a_blocked_key_returns_its_denial() {
     let limiter = limiter(POLICIES);
     let wait = limiter.wait("api", "203.0.113.9").into_future();
     let result = tokio::time::timeout(Duration::from_secs(30), wait).await;
-    assert!(!result.unwrap().unwrap().allowed);
+    assert!(matches!(
+        result.unwrap(),
+        Err(ratelimit_core::api::Error::Denied { .. })
+    ));
 }

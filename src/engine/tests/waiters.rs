@@ -11,7 +11,7 @@ use ratelimit_config::PolicyFile;
 use ratelimit_core::api::Error;
 use ratelimit_core::policy::{KeyOverride, PolicySet};
 use ratelimit_core::protocol::client::{
-    CheckRequest, PolicyKey, RequestBody, ReservationTerms, ResponseBody, WaitRequest,
+    CheckRequest, PolicyKey, RequestBody, ReservationTerms, ResponseBody, WaitContext, WaitRequest,
     WireDecision, WireSource,
 };
 use ratelimit_core::protocol::error::WireError;
@@ -47,8 +47,16 @@ fn open() -> Arc<Engine> {
 }
 
 fn send<'a>(engine: &'a Engine, request: WaitRequest<'a>) -> Waiting<'a> {
+    send_after(engine, request, Duration::ZERO)
+}
+
+fn send_after<'a>(engine: &'a Engine, request: WaitRequest<'a>, waited: Duration) -> Waiting<'a> {
+    let context = WaitContext::NEW.after(waited);
     Box::pin(async move {
-        let (response, _) = engine.wait(&request).await.ok_or(WireError::Unavailable)?;
+        let (response, _) = engine
+            .wait(&request, context)
+            .await
+            .ok_or(WireError::Unavailable)?;
         match response.into_result()? {
             ResponseBody::Decisions(mut results) => results.remove(0),
             ResponseBody::Reserved { decision, .. } => Ok(decision),
@@ -105,6 +113,24 @@ async fn a_waiter_stays_behind_a_larger_one_until_that_leaves() {
     drop(large);
     assert!(decided(small).allowed);
     assert_eq!(engine.waiters().metrics().queued, 0);
+}
+
+#[tokio::test]
+async fn a_waiter_yields_only_to_calls_that_have_waited_longer() {
+    let engine = open();
+    let wait_again = |cost, max_wait, waited| {
+        let check = CheckRequest::named("api", KEY, cost);
+        send_after(&engine, WaitRequest::new(check, None, max_wait), waited)
+    };
+    engine.check_one("api", KEY, 3);
+    let newer = queued(wait_again(5, DAY, 2 * HOUR));
+    assert!(!decided(wait_again(1, Duration::ZERO, HOUR)).allowed);
+    assert!(decided(wait_again(1, Duration::ZERO, 3 * HOUR)).allowed);
+
+    let older = queued(wait_again(5, DAY, 3 * HOUR));
+    execute(&engine, &RequestBody::Reset { target: API });
+    let _newer = queued(newer);
+    assert!(decided(older).allowed);
 }
 
 #[tokio::test]
@@ -263,14 +289,17 @@ async fn the_embedded_limiter_waits_pauses_and_bounds_its_waiters() {
     let wait = |max_wait| limiter.wait("paced", KEY).max_wait(max_wait).into_future();
 
     limiter.pause("paced", KEY, HOUR).await.unwrap();
-    assert!(!wait(HOUR / 2).await.unwrap().allowed);
+    assert!(matches!(wait(HOUR / 2).await, Err(Error::Denied { .. })));
     let mut patient = wait(DAY);
     assert!((&mut patient).now_or_never().is_none());
     assert!(matches!(wait(DAY).await, Err(Error::QueueFull { .. })));
+    // These can be decided at once, so they need no room.
+    assert!(matches!(wait(HOUR / 2).await, Err(Error::Denied { .. })));
+    limiter.wait("paced", "unused").await.unwrap();
 
     limiter.unblock("paced", KEY).await.unwrap();
-    assert!(patient.await.unwrap().allowed);
+    patient.await.unwrap();
     for _ in 0..3 {
-        assert!(wait(DAY).await.unwrap().allowed);
+        wait(DAY).await.unwrap();
     }
 }

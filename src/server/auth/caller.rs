@@ -7,11 +7,13 @@ use http::Extensions;
 use quinn::Connection;
 use ratelimit_cluster::audit::{Actor, Protocol};
 use ratelimit_core::policy::descriptors::Wildcard;
+use ratelimit_core::protocol::client::CallerId;
 use ratelimit_core::types::Role;
 use ratelimit_transport::tls::{RemoteIdentity, certificate_name};
 
 use super::error::{AccessError, RefusalLog};
 use super::permission::Permission;
+use crate::per_host::caller_of;
 
 /// Policy names in errors come from the caller, and are cut to this many characters.
 const MAX_QUOTED_CHARS: usize = 128;
@@ -115,6 +117,19 @@ impl Caller {
     pub(crate) fn covers(&self, policy: &str) -> bool {
         self.policies()
             .is_none_or(|patterns| patterns.iter().any(|pattern| pattern.matches(policy)))
+    }
+
+    /// Returns whose bound the caller's waiters count towards: its token's if it has one, and
+    /// otherwise that of its `address`. Behind a proxy, all callers have the same address.
+    pub(crate) fn id(&self, address: IpAddr) -> CallerId {
+        let name = self
+            .principal()
+            .and_then(|principal| principal.name.as_ref());
+        match name {
+            // Over QUIC, the name is that of a certificate.
+            Some(name) if self.protocol != Protocol::Quic => CallerId::of_token(name),
+            _ => caller_of(address),
+        }
     }
 
     /// Describes the caller, which is connected from `address`, for the audit log.

@@ -77,7 +77,10 @@ impl<'a> Permission<'a> {
             RequestBody::Reserve { check, .. } | RequestBody::Lease { check, .. } => {
                 Self::for_check(&check.target.policy, protocol)
             }
-            RequestBody::Wait(waiter) => Self::for_check(&waiter.check.target.policy, protocol),
+            RequestBody::Wait(waiter)
+            | RequestBody::RankedWait {
+                request: waiter, ..
+            } => Self::for_check(&waiter.check.target.policy, protocol),
 
             // A listing can span all policies. Checks and peeks go through `for_check` instead; if
             // one gets here, require an admin.

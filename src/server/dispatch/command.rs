@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use ratelimit_cluster::audit::key_change;
 use ratelimit_cluster::proxy::{BoxedTask, CommandResponse, Hop};
-use ratelimit_core::protocol::client::{RequestBody, ResponseBody, WaitRequest};
+use ratelimit_core::protocol::client::{RequestBody, ResponseBody, WaitContext, WaitRequest};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::{MonoTime, Role};
 use ratelimit_engine::release_command_response;
@@ -15,7 +15,6 @@ use super::Dispatcher;
 use crate::activity::CheckOutcome;
 use crate::admission::Admission;
 use crate::auth::Permission;
-use crate::per_host::caller_of;
 
 /// Starts a command that has been authorized and admitted. The task yields its response once its
 /// effect is durable.
@@ -25,8 +24,8 @@ pub(crate) fn start_command(
     arrived: MonoTime,
     timeout: Duration,
 ) -> BoxedTask<ResponseBody> {
-    if let RequestBody::Wait(waiter) = command {
-        return start_waiter(dispatcher.clone(), waiter.clone(), timeout);
+    if let Some((waiter, context)) = command.as_wait() {
+        return start_waiter(dispatcher.clone(), waiter.clone(), context, timeout);
     }
     // A change that another node passes on is in that node's audit log.
     if dispatcher.hop() == Hop::Client && key_change::is_audited(command) {
@@ -69,16 +68,17 @@ fn execute(
 fn start_waiter(
     dispatcher: Dispatcher,
     mut waiter: WaitRequest<'_>,
+    context: WaitContext,
     timeout: Duration,
 ) -> BoxedTask<ResponseBody> {
     // Only the node that the client is connected to knows whose bound the waiter counts towards.
     if let Some(origin) = &dispatcher.origin
         && origin.hop == Hop::Client
     {
-        waiter.caller = caller_of(origin.address);
+        waiter.caller = origin.caller.id(origin.address);
     }
     let policies = dispatcher.policies_to_count([&waiter.check]);
-    let command = RequestBody::Wait(waiter);
+    let command = RequestBody::wait(waiter, context);
     let pending = dispatcher
         .backend()
         .command(&command, timeout, dispatcher.hop());

@@ -127,8 +127,8 @@ impl Dispatcher {
         }
     }
 
-    /// Returns a clone that acts for `caller`, which is connected from `address`. The address is
-    /// used to limit the waiters per host, and the audit log names the caller.
+    /// Returns a clone that acts for `caller`, which is connected from `address`. Waiters count
+    /// towards that caller's bound, and the audit log names it.
     pub(crate) fn for_caller(&self, caller: Caller, address: IpAddr, hop: Hop) -> Self {
         Self {
             origin: Some(Arc::new(Origin {
@@ -275,7 +275,7 @@ impl Dispatcher {
     pub(crate) async fn command(&self, body: &RequestBody<'_>, timeout: Duration) -> ResponseBody {
         let admitted = match body {
             // The wait queues have their own bounds.
-            RequestBody::Wait(_) => Ok(timeout),
+            RequestBody::Wait(_) | RequestBody::RankedWait { .. } => Ok(timeout),
             _ => self.admit(Admission::has_capacity, 1, timeout).await,
         };
         match admitted {

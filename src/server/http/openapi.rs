@@ -292,7 +292,7 @@ fn query_parameter(param: Param, description: &str) -> Value {
             "minimum": 1,
             "maximum": MAX_TIMEOUT.as_millis(),
         }),
-        Param::WaitMs => json!({
+        Param::WaitMs | Param::WaitedMs => json!({
             "type": "integer",
             "format": "int64",
             "minimum": 0,
@@ -328,9 +328,10 @@ const fn param_description(param: Param) -> &'static str {
              for counts that no configured policy shares."
         }
         Param::TimeoutMs => "How long to wait for the decision, in milliseconds.",
-        Param::WaitMs => {
-            "How long to wait for a turn in the key's wait queue, in milliseconds. It needs a \
-             single check. The timeout comes on top."
+        Param::WaitMs => "How long to wait for a turn, in milliseconds. The timeout comes on top.",
+        Param::WaitedMs => {
+            "How long the call has waited before, in milliseconds, so that a retry keeps its rank. \
+             It needs `wait_ms`."
         }
         Param::Layer => "Only this layer, even if another lies on top of it.",
         Param::InSync => "Also require all of the node's replicas to be in sync.",

@@ -108,6 +108,7 @@ pub(super) enum Param {
     Limit,
     TimeoutMs,
     WaitMs,
+    WaitedMs,
     InSync,
     Canonical,
     Layer,
@@ -127,6 +128,7 @@ impl Param {
             Self::Limit => "limit",
             Self::TimeoutMs => "timeout_ms",
             Self::WaitMs => "wait_ms",
+            Self::WaitedMs => "waited_ms",
             Self::InSync => "in_sync",
             Self::Canonical => "canonical",
             Self::Layer => "layer",
@@ -146,6 +148,7 @@ pub(super) struct QueryParams<'a> {
     pub(super) limit: Option<Vec<Cow<'a, str>>>,
     pub(super) timeout: Option<Duration>,
     pub(super) wait_ms: Option<u64>,
+    pub(super) waited_ms: Option<u64>,
     pub(super) in_sync: bool,
     pub(super) canonical: bool,
     pub(super) layer: Option<OverrideLayer>,
@@ -177,6 +180,10 @@ impl<'a> QueryParams<'a> {
                 }
                 Param::TimeoutMs => params.timeout.replace(parse_timeout(&value)?).is_some(),
                 Param::WaitMs => params.wait_ms.replace(parse_u64(&name, &value)?).is_some(),
+                Param::WaitedMs => params
+                    .waited_ms
+                    .replace(parse_u64(&name, &value)?)
+                    .is_some(),
                 Param::InSync if value == "1" => std::mem::replace(&mut params.in_sync, true),
                 Param::Canonical if value == "1" => std::mem::replace(&mut params.canonical, true),
                 Param::InSync | Param::Canonical => {
@@ -474,6 +481,20 @@ pub(super) fn bad_request(detail: impl Into<String>) -> ApiError {
 pub(super) fn truncate(text: &str, max_chars: usize) -> &str {
     let end = text.char_indices().nth(max_chars);
     end.map_or(text, |(index, _)| &text[..index])
+}
+
+/// Returns the value of a parameter that may be in the query or in the body, but not in both.
+pub(super) fn query_or_body<T>(
+    name: &str,
+    query: Option<T>,
+    body: Option<T>,
+) -> Result<Option<T>, ApiError> {
+    if query.is_some() && body.is_some() {
+        return Err(bad_request(format!(
+            "`{name}` is in both the query and the body"
+        )));
+    }
+    Ok(query.or(body))
 }
 
 #[cfg(test)]

@@ -183,7 +183,7 @@ impl RequestBatch<'_> {
             }
             _ if timeout.is_zero() => Err(WireError::DeadlineExceeded),
             // The wait queues have their own bounds.
-            RequestBody::Wait(_) => {
+            RequestBody::Wait(_) | RequestBody::RankedWait { .. } => {
                 if self.dispatcher.hop() == Hop::Client {
                     simulation::observe(&"waiter received");
                 }

@@ -476,7 +476,6 @@ fn check_counts_several_keys_together_or_not_at_all() {
         &["check", "address", "a", "--cost", "1,1"],
         &["check", "address", "a", "address", "b", "--peek"],
         &["check", "address", "a", "address", "b", "--limit", "1/s"],
-        &["check", "address", "a", "address", "b", "--wait", "1s"],
         &["check", "address", "a", "--peek", "--wait", "1s"],
     ] {
         assert_eq!(server.ctl(invalid).status.code(), Some(2), "{invalid:?}");
@@ -504,6 +503,12 @@ fn a_script_waits_out_a_pause_unless_that_is_hopeless() {
         let paused = server.json(&["pause", "api", key, "1h"]);
         assert_eq!(paused["paused_for_ms"], 3_600_000);
         assert_eq!(wait(), Some(1));
+
+        for (second_key, exit) in [("unused", 0), (key, 1)] {
+            let both = ["api", "other", "api", second_key, "--wait", "1min"];
+            let output = server.ctl(&[command, &both].concat());
+            assert_eq!(output.status.code(), Some(exit));
+        }
     }
 }
 

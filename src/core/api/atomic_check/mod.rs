@@ -16,6 +16,8 @@
 //!   which share an address that has one permit left. A takes that permit, so B is denied. Then A
 //!   is denied on another key and refunds the permit, which B can now have.
 
+pub(super) mod waiter;
+
 use std::collections::HashSet;
 use std::pin::pin;
 use std::sync::Arc;
@@ -122,51 +124,6 @@ pub async fn reserve_atomic<E: BackendError>(
     call.finish_reservation(atomic)
 }
 
-/// Like [`reserve_atomic`] for exactly one check, which waits up to `max_wait` for its turn. The
-/// `timeout` comes on top.
-///
-/// If the future is dropped, the waiter leaves the queue, and is rolled back in case it has just
-/// been granted.
-pub async fn reserve_waiting<E: BackendError>(
-    backend: SharedBackend<E>,
-    checks: &[CheckRequest<'_>],
-    ttl: Duration,
-    id: Option<&str>,
-    max_wait: Duration,
-    timeout: Duration,
-) -> (AtomicOutcome<E>, Option<ReservationHandle>) {
-    if checks.len() != 1 {
-        let reason = "only a reservation of one key can wait; reserve the keys one after another";
-        let error = WireError::InvalidArgument {
-            reason: reason.to_owned(),
-        };
-        let rejected = AtomicOutcome::rejected(checks.len().max(1), 0, error.into());
-        return (rejected, None);
-    }
-
-    let mut atomic = match AtomicCheck::new(checks) {
-        Ok(atomic) => atomic.into_reservation(ttl, id),
-        Err(rejected) => return (rejected, None),
-    };
-    let call = AtomicCall::new(&backend, timeout);
-    let part = &mut atomic.parts[0];
-
-    // The rollback is never polled here, so it runs only if this future is dropped.
-    part.counted = Counted::Maybe;
-    let rollback = call
-        .rollback_task(part)
-        .map(|task| FinishOnDrop::new(&backend, task));
-    call.reserve(part, Some(max_wait), timeout).await;
-    if let Some(rollback) = rollback {
-        rollback.discard();
-    }
-
-    if !atomic.is_allowed() {
-        call.roll_back(atomic.parts.iter_mut().collect()).await;
-    }
-    call.finish_reservation(atomic)
-}
-
 /// Fails if an atomic check has more than [`MAX_ATOMIC_CHECKS`] checks.
 pub(super) fn validate_size(checks: usize) -> Result<(), WireError> {
     if checks <= MAX_ATOMIC_CHECKS {
@@ -184,6 +141,8 @@ struct AtomicCall<E> {
     /// Started with the call.
     clock: Stopwatch,
     timeout: Duration,
+    /// How long the call may wait for its turn. The timeout comes on top.
+    max_wait: Duration,
 }
 
 impl<E: BackendError> AtomicCall<E> {
@@ -192,11 +151,14 @@ impl<E: BackendError> AtomicCall<E> {
             backend: Arc::clone(backend),
             clock: Stopwatch::start(),
             timeout,
+            max_wait: Duration::ZERO,
         }
     }
 
+    /// Returns what is left of the timeout.
     fn remaining(&self) -> Duration {
-        self.timeout.saturating_sub(self.clock.now())
+        let used = self.clock.now().saturating_sub(self.max_wait);
+        self.timeout.saturating_sub(used)
     }
 
     /// Once an atomic check has failed, further work only refines its response. That gets half of
@@ -295,7 +257,7 @@ impl<E: BackendError> AtomicCall<E> {
         }
         let mut requests = Vec::new();
         for part in parts {
-            requests.push(self.reserve(part, None, timeout));
+            requests.push(self.reserve(part, timeout));
         }
         join_all(requests).await;
     }
@@ -321,19 +283,13 @@ impl<E: BackendError> AtomicCall<E> {
         }
     }
 
-    async fn reserve(&self, part: &mut Part<E>, max_wait: Option<Duration>, timeout: Duration) {
-        let request = part
+    async fn reserve(&self, part: &mut Part<E>, timeout: Duration) {
+        let terms = part
             .reservation
             .expect("a call only checks or only reserves");
-        let call = call::key::reserve(part.request(), request, max_wait);
+        let call = call::key::reserve(part.request(), terms);
         let result = send(&*self.backend, call, timeout).await;
-
-        part.counted = match &result {
-            Ok((_, None)) => Counted::No,
-            Ok((_, Some(id))) if *id == request.id => Counted::Reserved,
-            Ok((_, Some(id))) => Counted::Earlier(*id),
-            Err(error) => Counted::after(error),
-        };
+        part.counted = part.counted_by(&result);
         self.record(part, result.map(|(decision, _)| decision));
     }
 
@@ -388,6 +344,7 @@ impl<E: BackendError> AtomicCall<E> {
                 continue;
             };
             let task = FinishOnDrop::new(&self.backend, task);
+            part.counted = Counted::RollbackSent;
             rollbacks.push(async move {
                 match task.await {
                     Ok(ResponseBody::RefundIgnored) => {
@@ -543,7 +500,10 @@ impl<E: BackendError> AtomicCheck<E> {
             return 0;
         }
         let held = self.parts.iter().filter(|part| part.counted.is_held());
-        held.fold(0, |sum, part| sum.saturating_add(part.cost))
+        let lost = self.parts.iter().map(|part| part.lost);
+        held.map(|part| part.cost)
+            .chain(lost)
+            .fold(0, u64::saturating_add)
     }
 
     fn outcome(&self) -> AtomicOutcome<E> {
@@ -563,7 +523,11 @@ impl<E: BackendError> AtomicCheck<E> {
             let id = match part.counted {
                 Counted::Reserved => part.reservation.map(|request| request.id),
                 Counted::Earlier(id) => Some(id),
-                Counted::No | Counted::Granted(_) | Counted::Maybe | Counted::RolledBack => None,
+                Counted::No
+                | Counted::Granted(_)
+                | Counted::Maybe
+                | Counted::RollbackSent
+                | Counted::RolledBack => None,
             };
             (part.target, id)
         });
@@ -584,9 +548,11 @@ struct Part<E> {
     /// The error of the last request, even if `result` has a degraded decision in its place.
     error: Option<E>,
     counted: Counted,
+    /// The permits that earlier attempts of a waiter may have left counted.
+    lost: u64,
 }
 
-impl<E> Part<E> {
+impl<E: BackendError> Part<E> {
     fn new(check: &CheckRequest<'_>) -> Self {
         Self {
             target: OwnedTarget::new(&check.target),
@@ -596,6 +562,7 @@ impl<E> Part<E> {
             result: None,
             error: None,
             counted: Counted::No,
+            lost: 0,
         }
     }
 
@@ -603,6 +570,20 @@ impl<E> Part<E> {
         CheckRequest {
             target: self.target.get(),
             cost: self.cost,
+        }
+    }
+
+    /// Returns what a request for the part has counted, given its decision and reservation id.
+    fn counted_by(&self, result: &Result<(WireDecision, Option<u64>), E>) -> Counted {
+        match (result, self.reservation) {
+            (Ok((decision, _)), None) => {
+                let grant = decision.receipt.grant(self.cost);
+                grant.map_or(Counted::No, Counted::Granted)
+            }
+            (Ok((_, None)), Some(_)) => Counted::No,
+            (Ok((_, Some(id))), Some(terms)) if *id == terms.id => Counted::Reserved,
+            (Ok((_, Some(id))), Some(_)) => Counted::Earlier(*id),
+            (Err(error), _) => Counted::after(error),
         }
     }
 
@@ -648,6 +629,8 @@ enum Counted {
     Earlier(u64),
     /// The response was lost.
     Maybe,
+    /// Its rollback is not confirmed, and must not be sent again.
+    RollbackSent,
     RolledBack,
 }
 
@@ -661,7 +644,10 @@ impl Counted {
     }
 
     const fn is_held(self) -> bool {
-        matches!(self, Self::Granted(_) | Self::Reserved | Self::Maybe)
+        matches!(
+            self,
+            Self::Granted(_) | Self::Reserved | Self::Maybe | Self::RollbackSent
+        )
     }
 }
 

@@ -2,12 +2,10 @@
 //!
 //! Checks and peeks are not here, because they are [encoded in batches](crate::protocol::batch).
 
-use std::time::Duration;
-
 use super::{CallError, ClientCall};
 use crate::policy::{KeyOverride, OverrideEntry, OverrideLayer};
 use crate::protocol::client::{
-    CheckRequest, PolicyKey, RequestBody, ReservationTerms, ResponseBody, WaitRequest,
+    CheckRequest, PolicyKey, RequestBody, ReservationTerms, ResponseBody, WaitContext, WaitRequest,
     WireDecision, WireUsage,
 };
 use crate::protocol::error::WireError;
@@ -22,21 +20,16 @@ pub struct Leased {
     pub valid_for_ms: u64,
 }
 
-/// With `max_wait`, the reservation waits for its turn. The result includes its id, if any permits
-/// are counted for it.
+/// The result includes the reservation's id, if any permits are counted for it.
 pub fn reserve(
     check: CheckRequest<'_>,
     terms: ReservationTerms,
-    max_wait: Option<Duration>,
 ) -> ClientCall<'_, (WireDecision, Option<u64>)> {
-    let request = match max_wait {
-        Some(max_wait) => RequestBody::Wait(WaitRequest::new(check, Some(terms), max_wait)),
-        None => RequestBody::Reserve {
-            check,
-            ttl_ms: terms.ttl_ms,
-            id: terms.id,
-            idempotency_key: terms.idempotency_key,
-        },
+    let request = RequestBody::Reserve {
+        check,
+        ttl_ms: terms.ttl_ms,
+        id: terms.id,
+        idempotency_key: terms.idempotency_key,
     };
     call! {
         request,
@@ -65,10 +58,20 @@ pub fn renew(target: PolicyKey<'_>, reservation: u64) -> ClientCall<'_, ()> {
     }
 }
 
-pub fn wait(check: CheckRequest<'_>, max_wait: Duration) -> ClientCall<'_, WireDecision> {
+/// The result is that of [`reserve`]. A check has no reservation.
+pub fn wait(
+    request: WaitRequest<'_>,
+    context: WaitContext,
+) -> ClientCall<'_, (WireDecision, Option<u64>)> {
+    if request.reservation.is_some() {
+        return call! {
+            RequestBody::wait(request, context),
+            ResponseBody::Reserved { decision, reservation } => (decision, reservation),
+        };
+    }
     call! {
-        RequestBody::Wait(WaitRequest::new(check, None, max_wait)),
-        ResponseBody::Decisions(results) => only_decision(&results)?,
+        RequestBody::wait(request, context),
+        ResponseBody::Decisions(results) => (only_decision(&results)?, None),
     }
 }
 

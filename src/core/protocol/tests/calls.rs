@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::protocol::admin::AdminResponse;
 use crate::protocol::call::{self, CallError};
-use crate::protocol::client::{CheckRequest, ResponseBody};
+use crate::protocol::client::{CheckRequest, ResponseBody, WaitContext, WaitRequest};
 use crate::protocol::error::WireError;
 
 #[test]
@@ -23,7 +23,10 @@ fn a_response_is_a_result_a_failure_or_unexpected() {
 
 #[test]
 fn a_waiter_expects_exactly_one_result() {
-    let call = call::key::wait(CheckRequest::named("api", "key", 1), Duration::ZERO);
+    let call = call::key::wait(
+        WaitRequest::new(CheckRequest::named("api", "key", 1), None, Duration::ZERO),
+        WaitContext::NEW,
+    );
     for (count, expected) in [
         (0, CallError::UnexpectedResponse),
         (1, CallError::Failed(WireError::Unavailable)),

@@ -1,4 +1,5 @@
-//! Waiters: checks and reservations that wait for their turn, in order of arrival.
+//! Waiters: checks and reservations that wait for their turn. The call that has waited longest goes
+//! first.
 //!
 //! No task runs a queue. Each waiter is a future that makes its own *attempts*: on arrival, while
 //! it is the head of its key's queue, and when its time is up. Only the head's attempt can count
@@ -8,5 +9,5 @@
 mod queues;
 mod waiter;
 
-pub use self::queues::{WaitMetrics, WaitPermit, WaitQueues, WaitRefusals};
+pub use self::queues::{NoRoom, WaitMetrics, WaitPermit, WaitQueues, WaitRefusals};
 pub(crate) use self::waiter::Waiter;

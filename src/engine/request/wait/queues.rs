@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use ratelimit_core::protocol::client::CallerId;
+use ratelimit_core::protocol::client::{CallerId, ResponseBody};
 use ratelimit_core::protocol::error::{QueueScope, WireError};
 use ratelimit_core::telemetry::{Histogram, HistogramSnapshot};
-use ratelimit_core::types::{Slot, StateId};
+use ratelimit_core::types::{MonoTime, Slot, StateId};
 use tokio::sync::Notify;
 
 use ratelimit_config::WaitersConfig;
@@ -24,14 +24,41 @@ pub struct WaitQueues {
     /// The number of waiters in all queues.
     queued: AtomicUsize,
     admitted: Arc<Mutex<Admitted>>,
-    refusals: Mutex<WaitRefusals>,
+    refusals: Arc<Mutex<WaitRefusals>>,
     waiting_times: Histogram,
+}
+
+/// When a call began to wait, in nanoseconds of this node's clock. Lower ranks go first.
+///
+/// It is negative for a call that has waited since before the clock started.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Rank(i128);
+
+impl Rank {
+    pub(super) fn new(arrived_at: MonoTime, waited_ms: u32) -> Self {
+        let arrived_ns = i128::from(arrived_at.as_ns());
+        let waited_ns = i128::from(waited_ms) * 1_000_000;
+        Self(arrived_ns - waited_ns)
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Position {
+    rank: Rank,
+    /// Orders the waiters of equal rank by their arrival.
+    ticket: u64,
+}
+
+#[derive(Debug)]
+struct Queued {
+    cost: u64,
+    wake_up: Arc<Notify>,
 }
 
 #[derive(Debug, Default)]
 struct Queue {
-    /// By ticket. The first is the head.
-    waiters: BTreeMap<u64, Arc<Notify>>,
+    /// The first is the head.
+    waiters: BTreeMap<Position, Queued>,
     next_ticket: u64,
     /// The sum of the waiters' costs.
     cost: u128,
@@ -39,15 +66,30 @@ struct Queue {
 
 impl Queue {
     fn head(&self) -> Option<Arc<Notify>> {
-        self.waiters.values().next().cloned()
+        let (_, head) = self.waiters.first_key_value()?;
+        Some(Arc::clone(&head.wake_up))
     }
 
-    fn is_head(&self, ticket: u64) -> bool {
-        self.waiters.keys().next() == Some(&ticket)
+    /// Where a waiter of this `rank` would stand if it joined now.
+    const fn next_position(&self, rank: Rank) -> Position {
+        let ticket = self.next_ticket;
+        Position { rank, ticket }
     }
 
-    fn cost(&self) -> u64 {
-        u64::try_from(self.cost).unwrap_or(u64::MAX)
+    /// Whether nobody is ahead of `position`.
+    fn is_head(&self, position: Position) -> bool {
+        self.waiters.range(..position).next().is_none()
+    }
+
+    /// The sum of the costs ahead of `position`, or `None` if it is the head.
+    fn cost_ahead(&self, position: Position) -> Option<u64> {
+        if self.is_head(position) {
+            return None;
+        }
+        // Most waiters join at the end, so there are few to add up behind them.
+        let rest = self.waiters.range(position..);
+        let cost_of_rest: u128 = rest.map(|(_, waiter)| u128::from(waiter.cost)).sum();
+        Some(u64::try_from(self.cost - cost_of_rest).unwrap_or(u64::MAX))
     }
 }
 
@@ -67,15 +109,15 @@ impl WaitQueues {
     }
 
     /// Counts a waiter towards the bounds of its caller and of the node, whether it waits here or
-    /// is forwarded. Fails with [`WireError::QueueFull`].
-    pub fn admit(&self, caller: CallerId) -> Result<WaitPermit, WireError> {
+    /// is forwarded.
+    pub fn admit(&self, caller: CallerId) -> Result<WaitPermit, NoRoom> {
         let mut admitted = self.admitted.lock();
         if admitted.total >= self.bounds.max_per_node {
-            return Err(self.refuse(QueueScope::Node));
+            return Err(self.no_room(QueueScope::Node));
         }
         let of_caller = admitted.by_caller.get(&caller).copied().unwrap_or(0);
         if of_caller >= self.bounds.max_per_caller {
-            return Err(self.refuse(QueueScope::Caller));
+            return Err(self.no_room(QueueScope::Caller));
         }
 
         admitted.total += 1;
@@ -86,31 +128,33 @@ impl WaitQueues {
         })
     }
 
-    /// The sum of the costs in the key's queue, or `None` if nobody waits.
-    pub(super) fn queued_cost(&self, key: StateId) -> Option<u64> {
-        self.queues.lock().get(&key).map(Queue::cost)
+    /// The sum of the costs that a waiter of this `rank` would have ahead of it in the key's queue,
+    /// or `None` if it would be the head.
+    pub(super) fn cost_ahead(&self, key: StateId, rank: Rank) -> Option<u64> {
+        let queues = self.queues.lock();
+        let queue = queues.get(&key)?;
+        queue.cost_ahead(queue.next_position(rank))
     }
 
-    /// Takes the last place in the key's queue. Fails with [`WireError::QueueFull`].
-    pub(super) fn join(&self, key: StateId, cost: u64) -> Result<Place<'_>, WireError> {
+    /// Takes a place in the key's queue. Fails with [`WireError::QueueFull`].
+    pub(super) fn join(&self, key: StateId, rank: Rank, cost: u64) -> Result<Place<'_>, WireError> {
         let mut queues = self.queues.lock();
         let length = queues.get(&key).map_or(0, |queue| queue.waiters.len());
         if length >= self.bounds.max_per_key {
-            return Err(self.refuse(QueueScope::Key));
+            return Err(self.no_room(QueueScope::Key).refuse());
         }
 
         let queue = queues.entry(key).or_default();
         let place = Place {
             owner: self,
             key,
-            ticket: queue.next_ticket,
-            cost,
-            cost_ahead: queue.cost(),
+            position: queue.next_position(rank),
             wake_up: Arc::default(),
         };
+        let wake_up = Arc::clone(&place.wake_up);
         queue
             .waiters
-            .insert(place.ticket, Arc::clone(&place.wake_up));
+            .insert(place.position, Queued { cost, wake_up });
         queue.next_ticket += 1;
         queue.cost += u128::from(cost);
         self.queued.fetch_add(1, Ordering::Relaxed);
@@ -155,7 +199,37 @@ impl WaitQueues {
         }
     }
 
-    fn refuse(&self, scope: QueueScope) -> WireError {
+    fn no_room(&self, scope: QueueScope) -> NoRoom {
+        let refusals = Arc::clone(&self.refusals);
+        NoRoom { scope, refusals }
+    }
+}
+
+/// A bound has no room for a waiter. The waiter is still tried once, without waiting, so that other
+/// keys' waiters cannot hold up a key that has permits.
+#[derive(Debug)]
+pub struct NoRoom {
+    scope: QueueScope,
+    refusals: Arc<Mutex<WaitRefusals>>,
+}
+
+impl NoRoom {
+    /// Passes on the `response` to that one attempt, unless a waiter with `wait_ms` would have
+    /// queued instead. Then the answer is [`WireError::QueueFull`].
+    pub fn answer(self, response: ResponseBody, wait_ms: u32) -> ResponseBody {
+        let decision = match &response {
+            ResponseBody::Decisions(results) => results.iter().flatten().next(),
+            ResponseBody::Reserved { decision, .. } => Some(decision),
+            _ => None,
+        };
+        if decision.is_none_or(|decision| decision.ends_wait(wait_ms)) {
+            return response;
+        }
+        ResponseBody::Failed(self.refuse())
+    }
+
+    fn refuse(self) -> WireError {
+        let scope = self.scope;
         let mut refusals = self.refusals.lock();
         match scope {
             QueueScope::Key => refusals.key += 1,
@@ -191,9 +265,7 @@ impl Drop for WaitPermit {
 pub(super) struct Place<'a> {
     owner: &'a WaitQueues,
     key: StateId,
-    ticket: u64,
-    cost: u64,
-    cost_ahead: u64,
+    position: Position,
     wake_up: Arc<Notify>,
 }
 
@@ -202,10 +274,9 @@ impl Place<'_> {
         self.key
     }
 
-    /// The sum of the costs that were ahead when it joined, or `None` once it is the head.
+    /// The sum of the costs ahead of it, or `None` if it is the head.
     pub(super) fn cost_ahead(&self) -> Option<u64> {
-        let is_head = self.owner.queues.lock()[&self.key].is_head(self.ticket);
-        (!is_head).then_some(self.cost_ahead)
+        self.owner.queues.lock()[&self.key].cost_ahead(self.position)
     }
 
     /// Resolves once it has become the head, or has been woken as the head, since the last call.
@@ -218,9 +289,9 @@ impl Drop for Place<'_> {
     fn drop(&mut self) {
         let mut queues = self.owner.queues.lock();
         let queue = queues.get_mut(&self.key).expect("a place keeps its queue");
-        let was_head = queue.is_head(self.ticket);
-        queue.waiters.remove(&self.ticket);
-        queue.cost -= u128::from(self.cost);
+        let was_head = queue.is_head(self.position);
+        let waiter = queue.waiters.remove(&self.position).expect("it has joined");
+        queue.cost -= u128::from(waiter.cost);
         self.owner.queued.fetch_sub(1, Ordering::Relaxed);
 
         let Some(successor) = queue.head() else {
@@ -271,7 +342,7 @@ mod tests {
 
     #[derive(Debug, Clone)]
     enum Step {
-        Join(StateId, CallerId, u64),
+        Join(StateId, CallerId, Rank, u64),
         Leave(Index),
         Wake(StateId),
     }
@@ -280,17 +351,18 @@ mod tests {
         let key = || (0..3_u128).prop_map(StateId);
         let caller = (0..3_u64).prop_map(CallerId);
         prop_oneof![
-            3 => (key(), caller, 0..9_u64).prop_map(|(key, caller, cost)| Step::Join(key, caller, cost)),
+            3 => (key(), caller, -2..3_i128, 0..9_u64)
+                .prop_map(|(key, caller, rank, cost)| Step::Join(key, caller, Rank(rank), cost)),
             2 => any::<Index>().prop_map(Step::Leave),
             1 => key().prop_map(Step::Wake),
         ]
     }
 
-    /// All waiters, in order of arrival.
-    type Model<'a> = Vec<(WaitPermit, Place<'a>)>;
+    /// All waiters with their costs, by rank and then by arrival.
+    type Model<'a> = Vec<(WaitPermit, Place<'a>, u64)>;
 
     fn head_of(model: &Model<'_>, key: StateId) -> Option<usize> {
-        model.iter().position(|(_, place)| place.key == key)
+        model.iter().position(|(_, place, _)| place.key == key)
     }
 
     fn join<'a>(
@@ -298,13 +370,15 @@ mod tests {
         model: &mut Model<'a>,
         key: StateId,
         caller: CallerId,
+        rank: Rank,
         cost: u64,
     ) {
-        let of_caller = model.iter().filter(|(permit, _)| permit.caller == caller);
-        let of_key = model.iter().filter(|(_, place)| place.key == key);
+        let of_caller = model.iter().filter(|(permit, ..)| permit.caller == caller);
+        let of_key = model.iter().filter(|(_, place, _)| place.key == key);
         let cost_ahead = of_key
             .clone()
-            .map(|(_, place)| place.cost)
+            .filter(|(_, place, _)| place.position.rank <= rank)
+            .map(|&(.., cost)| cost)
             .reduce(|a, b| a + b);
         let full = if model.len() == BOUNDS.max_per_node {
             Some(QueueScope::Node)
@@ -313,16 +387,17 @@ mod tests {
         } else {
             (of_key.count() == BOUNDS.max_per_key).then_some(QueueScope::Key)
         };
-        assert_eq!(queues.queued_cost(key), cost_ahead);
+        assert_eq!(queues.cost_ahead(key, rank), cost_ahead);
 
-        let admitted = queues.admit(caller);
-        let joined = admitted.and_then(|permit| Ok((permit, queues.join(key, cost)?)));
+        let admitted = queues.admit(caller).map_err(NoRoom::refuse);
+        let joined = admitted.and_then(|permit| Ok((permit, queues.join(key, rank, cost)?)));
         if let Some(scope) = full {
             assert_eq!(joined.unwrap_err(), WireError::QueueFull { scope });
         } else {
             let (permit, place) = joined.unwrap();
             assert_eq!(place.cost_ahead(), cost_ahead);
-            model.push((permit, place));
+            model.push((permit, place, cost));
+            model.sort_by_key(|(_, place, _)| place.position.rank);
         }
     }
 
@@ -333,8 +408,8 @@ mod tests {
             let mut model = Model::new();
             for step in steps {
                 let woken = match step {
-                    Step::Join(key, caller, cost) => {
-                        join(&queues, &mut model, key, caller, cost);
+                    Step::Join(key, caller, rank, cost) => {
+                        join(&queues, &mut model, key, caller, rank, cost);
                         None
                     }
                     Step::Leave(_) if model.is_empty() => None,
@@ -352,7 +427,7 @@ mod tests {
                 };
 
                 assert_eq!(queues.metrics().queued, model.len() as u64);
-                for (index, (_, place)) in model.iter().enumerate() {
+                for (index, (_, place, _)) in model.iter().enumerate() {
                     let is_head = head_of(&model, place.key) == Some(index);
                     assert_eq!(place.cost_ahead().is_none(), is_head);
                     assert_eq!(place.woken().now_or_never().is_some(), woken == Some(index));

@@ -4,12 +4,12 @@ use std::pin::pin;
 use std::time::Duration;
 
 use ratelimit_core::policy::Policy;
-use ratelimit_core::protocol::client::{MAX_WAIT_MS, ResponseBody, WaitRequest};
+use ratelimit_core::protocol::client::{MAX_WAIT_MS, ResponseBody, WaitContext, WaitRequest};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::{MonoTime, ReservationId, StateId};
 use tokio::time::sleep;
 
-use super::queues::Place;
+use super::queues::{Place, Rank};
 use crate::clock::mono_now;
 use crate::request::check::{Attempt, MAX_LOAD_ATTEMPTS, ResolvedCheck};
 use crate::request::command::{Executor, PendingResponse, validate_ttl};
@@ -32,6 +32,7 @@ enum Step {
 pub(crate) struct Waiter<'a> {
     executor: Executor<'a>,
     request: &'a WaitRequest<'a>,
+    context: WaitContext,
     arrived_at: MonoTime,
     /// `None` until it has to wait, so that waiters of a key with room never hold each other up.
     place: Option<Place<'a>>,
@@ -39,10 +40,15 @@ pub(crate) struct Waiter<'a> {
 }
 
 impl<'a> Waiter<'a> {
-    pub(crate) fn new(executor: Executor<'a>, request: &'a WaitRequest<'a>) -> Self {
+    pub(crate) fn new(
+        executor: Executor<'a>,
+        request: &'a WaitRequest<'a>,
+        context: WaitContext,
+    ) -> Self {
         Self {
             executor,
             request,
+            context,
             arrived_at: mono_now(),
             place: None,
             is_time_up: false,
@@ -135,12 +141,14 @@ impl<'a> Waiter<'a> {
     }
 
     fn join(&mut self, key: StateId) -> Result<(), WireError> {
-        // A reservation may be cancelled, so its cost is not known to delay those behind it.
-        let known_cost = match self.request.reservation {
-            Some(_) => 0,
-            None => self.request.check.cost,
+        // A cost that may be cancelled or rolled back is not known to delay those behind it.
+        let may_return = self.request.reservation.is_some() || self.context.is_atomic;
+        let known_cost = if may_return {
+            0
+        } else {
+            self.request.check.cost
         };
-        self.place = Some(self.executor.waiters.join(key, known_cost)?);
+        self.place = Some(self.executor.waiters.join(key, self.rank(), known_cost)?);
         Ok(())
     }
 
@@ -155,7 +163,7 @@ impl<'a> Waiter<'a> {
         };
         let cost_ahead = match &self.place {
             Some(place) => place.cost_ahead(),
-            None => self.executor.waiters.queued_cost(key),
+            None => self.executor.waiters.cost_ahead(key, self.rank()),
         };
         // A policy in shadow mode must not delay anybody.
         let left_ms = if self.is_time_up || policy.shadow {
@@ -190,6 +198,10 @@ impl<'a> Waiter<'a> {
             Err(error) => ResponseBody::Failed(error),
         };
         Step::Answer((response, pending.barrier))
+    }
+
+    fn rank(&self) -> Rank {
+        Rank::new(self.arrived_at, self.context.waited_ms)
     }
 
     fn waited(&self) -> Duration {

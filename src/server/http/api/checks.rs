@@ -13,7 +13,7 @@ use ratelimit_core::policy::{Limits, RawLimit};
 use ratelimit_core::protocol::client::{CheckRequest, MAX_BATCH_SIZE, PolicyKey};
 use ratelimit_engine::CheckMode;
 
-use super::waiter::Waiter;
+use super::waiter::{WaitParams, Waiter};
 use super::{ApiRequest, ApiResult, RestApi, policy_ref};
 use crate::auth::{Caller, Permission};
 use crate::http::bodies::{
@@ -26,13 +26,13 @@ use crate::http::openapi::{
 use crate::http::problem::{ApiError, BufferedResponse, Problem};
 use crate::http::request::{
     BufferedBody, HeaderLookup, Param, QueryParams, bad_request, decode_path, parse_inline_limits,
-    parse_json, require_json,
+    parse_json, query_or_body, require_json,
 };
 use crate::http::response::{AtomicView, DecisionView, decision_response};
 use crate::http::routes::Routes;
 
 /// The query parameters of an atomic check or a reservation.
-pub(super) const ATOMIC_PARAMS: &[Param] = &[Param::TimeoutMs, Param::WaitMs];
+pub(super) const ATOMIC_PARAMS: &[Param] = &[Param::TimeoutMs, Param::WaitMs, Param::WaitedMs];
 
 /// What checks need to know about their request, whether hyper or the fast path has read it.
 pub(in crate::http) struct CheckContext<'a, H: ?Sized> {
@@ -58,7 +58,7 @@ pub(in crate::http) struct SingleCheck {
     cost: u64,
     inline: Option<Vec<RawLimit>>,
     timeout: Duration,
-    wait_ms: Option<u64>,
+    wait: Option<WaitParams>,
 }
 
 impl SingleCheck {
@@ -71,6 +71,7 @@ impl SingleCheck {
         Param::Limit,
         Param::TimeoutMs,
         Param::WaitMs,
+        Param::WaitedMs,
     ];
 
     /// `policy` is percent-encoded.
@@ -93,15 +94,15 @@ impl SingleCheck {
             cost: params.cost.unwrap_or(DEFAULT_COST),
             inline,
             timeout,
-            wait_ms: params.wait_ms,
+            wait: WaitParams::new(params.wait_ms, params.waited_ms)?,
         })
     }
 
     pub(in crate::http) const fn is_waiter(&self) -> bool {
-        self.wait_ms.is_some()
+        self.wait.is_some()
     }
 
-    fn into_waiter(self, request: &ApiRequest, wait_ms: u64) -> Result<Waiter, ApiError> {
+    fn into_waiter(self, request: &ApiRequest, wait: WaitParams) -> Result<Waiter, ApiError> {
         let target = PolicyKey {
             policy: policy_ref(&self.policy, self.inline),
             key: &self.key,
@@ -110,7 +111,7 @@ impl SingleCheck {
         Waiter::new(
             request,
             &[CheckRequest { target, cost }],
-            wait_ms,
+            wait,
             self.timeout,
         )
     }
@@ -162,36 +163,24 @@ async fn check(request: ApiRequest, method: Method, body: Body) -> ApiResult {
             cost,
             limit,
             wait_ms,
+            waited_ms,
         } = parse_json(body.bytes())?;
         let limit = limit.map(|limit| limit.as_slice().iter().cloned().map(Cow::Owned).collect());
         params.key = query_or_body("key", params.key, key.map(|key| key.0))?;
         params.cost = query_or_body("cost", params.cost, cost)?;
         params.limit = query_or_body("limit", params.limit, limit)?;
         params.wait_ms = query_or_body("wait_ms", params.wait_ms, wait_ms)?;
+        params.waited_ms = query_or_body("waited_ms", params.waited_ms, waited_ms)?;
     }
 
     let policy = request.path_after(SingleCheck::PATH);
     let check = SingleCheck::new(&request.context(), policy, params)?;
-    if let Some(wait_ms) = check.wait_ms {
-        let waiter = check.into_waiter(&request, wait_ms)?;
+    if let Some(wait) = check.wait {
+        let waiter = check.into_waiter(&request, wait)?;
         drop((request, body));
         return Box::pin(waiter.check()).await;
     }
     Ok(check.decide(api).await.map(Body::from))
-}
-
-/// Returns the value of a parameter that may be in the query or in the body, but not in both.
-pub(super) fn query_or_body<T>(
-    name: &str,
-    query: Option<T>,
-    body: Option<T>,
-) -> Result<Option<T>, ApiError> {
-    if query.is_some() && body.is_some() {
-        return Err(bad_request(format!(
-            "`{name}` is in both the query and the body"
-        )));
-    }
-    Ok(query.or(body))
 }
 
 /// `POST /v1/check`.
@@ -203,10 +192,11 @@ async fn check_all(request: ApiRequest, body: Body) -> ApiResult {
     let ChecksBody {
         mut checks,
         wait_ms,
+        waited_ms,
     } = parse_json(body.bytes())?;
     let valid = ValidChecks::new(&request.context(), &mut checks)?;
-    if let Some(wait_ms) = query_or_body("wait_ms", query.wait_ms, wait_ms)? {
-        let waiter = Waiter::new(&request, &valid.checks, wait_ms, timeout)?;
+    if let Some(wait) = WaitParams::merge(&query, wait_ms, waited_ms)? {
+        let waiter = Waiter::new(&request, &valid.checks, wait, timeout)?;
         drop((request, body));
         return Box::pin(waiter.check_all()).await;
     }
@@ -226,8 +216,9 @@ pub(in crate::http) async fn check_all_on_fast_path(
     let ChecksBody {
         mut checks,
         wait_ms,
+        waited_ms,
     } = parse_json(body)?;
-    if query.wait_ms.is_some() || wait_ms.is_some() {
+    if WaitParams::merge(&query, wait_ms, waited_ms)?.is_some() {
         return Ok(None);
     }
     let valid = ValidChecks::new(context, &mut checks)?;
@@ -274,6 +265,7 @@ async fn decide_batch(
             Ok(ChecksBody {
                 checks,
                 wait_ms: None,
+                waited_ms: None,
             }) => valid.append(context, checks),
             Ok(_) => Err(bad_request(
                 "a batch cannot wait; send a request with `wait_ms` to /v1/check",
@@ -450,7 +442,13 @@ pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
         .client_token()
         .policy_in_path()
         .parameter(key)
-        .query(&[Param::Cost, Param::Limit, Param::TimeoutMs, Param::WaitMs])
+        .query(&[
+            Param::Cost,
+            Param::Limit,
+            Param::TimeoutMs,
+            Param::WaitMs,
+            Param::WaitedMs,
+        ])
         .json_body::<SingleCheckBody<'_>>()
         .body_is_optional()
         .json_response::<DecisionBody<'_>>(200, "The decision")

@@ -9,8 +9,8 @@ use ratelimit_core::api::{DEFAULT_RESERVATION_TTL, ReservationHandle};
 use ratelimit_core::protocol::error::WireError;
 use serde_json::json;
 
-use super::checks::{ATOMIC_PARAMS, ValidChecks, query_or_body};
-use super::waiter::Waiter;
+use super::checks::{ATOMIC_PARAMS, ValidChecks};
+use super::waiter::{WaitParams, Waiter};
 use super::{ApiRequest, ApiResult, RestApi};
 use crate::auth::Permission;
 use crate::http::bodies::{
@@ -33,6 +33,7 @@ async fn reserve(request: ApiRequest, body: Body) -> ApiResult {
         ttl_ms,
         id,
         wait_ms,
+        waited_ms,
     } = parse_json(body.bytes())?;
     let ttl = match ttl_ms {
         None => DEFAULT_RESERVATION_TTL,
@@ -51,8 +52,8 @@ async fn reserve(request: ApiRequest, body: Body) -> ApiResult {
     }
 
     let ValidChecks { checks, limits } = ValidChecks::new(&request.context(), &mut checks)?;
-    if let Some(wait_ms) = query_or_body("wait_ms", query.wait_ms, wait_ms)? {
-        let waiter = Waiter::new(&request, &checks, wait_ms, timeout)?;
+    if let Some(wait) = WaitParams::merge(&query, wait_ms, waited_ms)? {
+        let waiter = Waiter::new(&request, &checks, wait, timeout)?;
         drop((request, body));
         return Box::pin(waiter.reserve(ttl, id)).await;
     }

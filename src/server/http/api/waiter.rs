@@ -1,22 +1,65 @@
 //! Checks and reservations that have `wait_ms`.
 
-use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use ratelimit_core::api::{OwnedTarget, WireAtomicDecision, reserve_waiting};
+use ratelimit_core::api::{AtomicOutcome, OwnedTarget, WaitTimes, check_waiting, reserve_waiting};
 use ratelimit_core::policy::Limits;
-use ratelimit_core::protocol::call;
 use ratelimit_core::protocol::client::{CheckRequest, MAX_WAIT_MS, WireDecision};
 use ratelimit_core::protocol::error::{QueueScope, WireError};
 
 use super::{ApiRequest, ApiResult};
 use crate::dispatch::Dispatcher;
-use crate::http::problem::{ApiError, BufferedResponse};
-use crate::http::request::bad_request;
+use crate::http::problem::ApiError;
+use crate::http::request::{QueryParams, bad_request, query_or_body};
 use crate::http::response::{AtomicView, DecisionView, ResponseRenderer};
 use crate::per_host::QuotaPermit;
+
+/// The valid `wait_ms` and `waited_ms` of a request.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct WaitParams {
+    wait_ms: u32,
+    waited_ms: u32,
+}
+
+impl WaitParams {
+    /// Returns `None` if the request is no waiter.
+    pub(super) fn new(
+        wait_ms: Option<u64>,
+        waited_ms: Option<u64>,
+    ) -> Result<Option<Self>, ApiError> {
+        match (wait_ms, waited_ms) {
+            (None, None) => Ok(None),
+            (None, Some(_)) => Err(bad_request("`waited_ms` needs `wait_ms`")),
+            (Some(wait_ms), waited_ms) => Ok(Some(Self {
+                wait_ms: at_most_a_day("wait_ms", wait_ms)?,
+                waited_ms: at_most_a_day("waited_ms", waited_ms.unwrap_or(0))?,
+            })),
+        }
+    }
+
+    /// Like [`Self::new`], with each value from the `query` or else from the body.
+    pub(super) fn merge(
+        query: &QueryParams<'_>,
+        wait_ms: Option<u64>,
+        waited_ms: Option<u64>,
+    ) -> Result<Option<Self>, ApiError> {
+        Self::new(
+            query_or_body("wait_ms", query.wait_ms, wait_ms)?,
+            query_or_body("waited_ms", query.waited_ms, waited_ms)?,
+        )
+    }
+}
+
+fn at_most_a_day(name: &str, ms: u64) -> Result<u32, ApiError> {
+    match u32::try_from(ms) {
+        Ok(ms @ ..=MAX_WAIT_MS) => Ok(ms),
+        _ => Err(bad_request(format!(
+            "`{name}` must be from 0 to {MAX_WAIT_MS} (one day)"
+        ))),
+    }
+}
 
 /// An authorized request that may wait for up to a day.
 ///
@@ -25,13 +68,15 @@ use crate::per_host::QuotaPermit;
 pub(super) struct Waiter {
     dispatcher: Dispatcher,
     renderer: ResponseRenderer,
-    target: OwnedTarget,
-    cost: u64,
-    /// The key's limits, unless it has a stored override.
-    limits: Limits,
-    wait_ms: u32,
+    /// Each key with its cost.
+    checks: Vec<(OwnedTarget, u64)>,
+    /// The limits of each key, unless it has a stored override.
+    limits: Vec<Limits>,
+    wait: WaitParams,
     timeout: Duration,
-    _connection: QuotaPermit,
+    /// `None` if the caller may occupy no further connection. The request is then tried once,
+    /// without waiting.
+    connection: Option<QuotaPermit>,
 }
 
 impl Waiter {
@@ -39,93 +84,105 @@ impl Waiter {
     pub(super) fn new(
         request: &ApiRequest,
         checks: &[CheckRequest<'_>],
-        wait_ms: u64,
+        wait: WaitParams,
         timeout: Duration,
     ) -> Result<Self, ApiError> {
-        let [check] = checks else {
-            return Err(bad_request(
-                "`wait_ms` needs a single check; wait for one key after another",
-            ));
-        };
-        let Ok(wait_ms @ ..=MAX_WAIT_MS) = u32::try_from(wait_ms) else {
-            let detail = format!("`wait_ms` must be from 0 to {MAX_WAIT_MS} (one day)");
-            return Err(bad_request(detail));
-        };
         let api = &request.api;
-        let limits = api.dispatcher.policies().validate(check)?;
+        let validate = |check| api.dispatcher.policies().validate(check);
+        let limits = checks.iter().map(validate).collect::<Result<_, _>>()?;
 
-        let mut connection = api.waiting_connections.permit(request.remote);
+        let caller = request.caller.id(request.remote);
+        let mut connection = api.waiting_connections.permit_for(caller);
+        let occupies_connection = request.waiting.is_some() && wait.wait_ms > 0;
+        let has_room = !occupies_connection || connection.try_grow(1);
         if let Some(waiting) = &request.waiting {
-            if wait_ms > 0 && !connection.try_grow(1) {
-                let scope = QueueScope::Caller;
-                return Err(WireError::QueueFull { scope }.into());
-            }
             waiting.set();
         }
+
+        let to_owned = |check: &CheckRequest<'_>| (OwnedTarget::new(&check.target), check.cost);
         Ok(Self {
             dispatcher: request.dispatcher(),
             renderer: api.renderer,
-            target: OwnedTarget::new(&check.target),
-            cost: check.cost,
+            checks: checks.iter().map(to_owned).collect(),
             limits,
-            wait_ms,
+            wait,
             timeout,
-            _connection: connection,
+            connection: has_room.then_some(connection),
         })
     }
 
     /// Waits, and responds as `/v1/check/{policy}` does.
     pub(super) async fn check(self) -> ApiResult {
-        let decision = self.decide().await?;
+        let mut outcome = self.decide().await?;
+        let (target, _) = &self.checks[0];
         let response = self.renderer.check(DecisionView {
-            policy: self.target.get().policy.name(),
-            decision,
-            limits: self.limits.as_slice(),
+            policy: target.get().policy.name(),
+            decision: outcome.results.swap_remove(0)?,
+            limits: self.limits[0].as_slice(),
         });
         Ok(response.map(Body::from))
     }
 
     /// Waits, and responds as `/v1/check` does.
     pub(super) async fn check_all(self) -> ApiResult {
-        let decision = self.decide().await.map_err(|error| error.in_check(0))?;
-        let outcome = WireAtomicDecision {
-            allowed: decision.allowed,
-            retry_after_ms: decision.retry_after_ms,
-            decisions: vec![decision],
-            unrefunded: 0,
-        };
-        Ok(self.render_atomic(&outcome, None).map(Body::from))
+        let outcome = self.decide().await?;
+        self.render_atomic(outcome, None)
     }
 
     /// Waits, and responds as `/v1/reservations` does.
     pub(super) async fn reserve(self, ttl: Duration, id: Option<&str>) -> ApiResult {
         let backend = Arc::new(self.dispatcher.clone());
-        let checks = [self.check_request()];
-        let max_wait = Duration::from_millis(self.wait_ms.into());
         let (outcome, reservation) =
-            reserve_waiting(backend, &checks, ttl, id, max_wait, self.timeout).await;
+            reserve_waiting(backend, &self.requests(), ttl, id, self.times()).await;
+        self.refuse_if_cut_short(&outcome)?;
         let token = reservation.map(|reservation| self.dispatcher.token_key().seal(&reservation));
-        let response = self.render_atomic(&outcome.into_result()?, token.as_deref());
-        Ok(response.map(Body::from))
+        self.render_atomic(outcome, token.as_deref())
     }
 
-    async fn decide(&self) -> Result<WireDecision, ApiError> {
-        let max_wait = Duration::from_millis(self.wait_ms.into());
-        let call = call::key::wait(self.check_request(), max_wait);
-        let response = self.dispatcher.command(call.request(), self.timeout).await;
-        Ok(call.result(response)?)
+    async fn decide(&self) -> Result<AtomicOutcome<WireError>, WireError> {
+        let backend = Arc::new(self.dispatcher.clone());
+        let outcome = check_waiting(backend, &self.requests(), self.times()).await;
+        self.refuse_if_cut_short(&outcome)?;
+        Ok(outcome)
     }
 
-    fn check_request(&self) -> CheckRequest<'_> {
-        CheckRequest {
-            target: self.target.get(),
-            cost: self.cost,
+    fn times(&self) -> WaitTimes {
+        let wait_ms = if self.connection.is_some() {
+            self.wait.wait_ms
+        } else {
+            0
+        };
+        WaitTimes {
+            max_wait: Duration::from_millis(wait_ms.into()),
+            waited: Duration::from_millis(self.wait.waited_ms.into()),
+            timeout: self.timeout,
         }
     }
 
-    fn render_atomic(&self, outcome: &WireAtomicDecision, token: Option<&str>) -> BufferedResponse {
-        let checks = [self.check_request()];
-        let view = AtomicView::new(&checks, slice::from_ref(&self.limits));
-        self.renderer.atomic(view, outcome, token)
+    /// Fails if the request was tried only once, and would otherwise have queued.
+    fn refuse_if_cut_short(&self, outcome: &AtomicOutcome<WireError>) -> Result<(), WireError> {
+        let ends_wait = |decision: &WireDecision| decision.ends_wait(self.wait.wait_ms);
+        if self.connection.is_some() || outcome.results.iter().flatten().all(ends_wait) {
+            return Ok(());
+        }
+        let scope = QueueScope::Caller;
+        Err(WireError::QueueFull { scope })
+    }
+
+    fn requests(&self) -> Vec<CheckRequest<'_>> {
+        self.checks
+            .iter()
+            .map(|(target, cost)| CheckRequest {
+                target: target.get(),
+                cost: *cost,
+            })
+            .collect()
+    }
+
+    fn render_atomic(&self, outcome: AtomicOutcome<WireError>, token: Option<&str>) -> ApiResult {
+        let checks = self.requests();
+        let view = AtomicView::new(&checks, &self.limits);
+        let response = self.renderer.atomic(view, &outcome.into_result()?, token);
+        Ok(response.map(Body::from))
     }
 }

@@ -97,6 +97,9 @@ pub(crate) struct SingleCheckBody<'a> {
     /// How long to wait for a turn in the key's wait queue.
     #[schemars(range(max = MAX_WAIT_MS))]
     pub(crate) wait_ms: Option<u64>,
+    /// How long the call has waited before, so that a retry keeps its rank. It needs `wait_ms`.
+    #[schemars(range(max = MAX_WAIT_MS))]
+    pub(crate) waited_ms: Option<u64>,
 }
 
 /// One element of `checks`.
@@ -124,10 +127,12 @@ pub(crate) struct ChecksBody<'a> {
     #[serde(borrow, deserialize_with = "objects")]
     #[schemars(length(min = 1, max = MAX_ATOMIC_CHECKS))]
     pub(crate) checks: Vec<CheckBody<'a>>,
-    /// How long to wait for a turn in the key's wait queue. It needs a single check, and is
-    /// refused in a batch.
+    /// How long to wait for a turn at all keys. It is refused in a batch.
     #[schemars(range(max = MAX_WAIT_MS))]
     pub(crate) wait_ms: Option<u64>,
+    /// How long the call has waited before, so that a retry keeps its rank. It needs `wait_ms`.
+    #[schemars(range(max = MAX_WAIT_MS))]
+    pub(crate) waited_ms: Option<u64>,
 }
 
 fn example_checks() -> Value {
@@ -173,9 +178,12 @@ pub(crate) struct ReserveBody<'a> {
     /// checks returns it again and counts nothing more.
     #[schemars(length(min = 1, max = MAX_ID_BYTES))]
     pub(crate) id: Option<String>,
-    /// How long to wait for a turn in the key's wait queue. It needs a single check.
+    /// How long to wait for a turn at all keys.
     #[schemars(range(max = MAX_WAIT_MS))]
     pub(crate) wait_ms: Option<u64>,
+    /// How long the call has waited before, so that a retry keeps its rank. It needs `wait_ms`.
+    #[schemars(range(max = MAX_WAIT_MS))]
+    pub(crate) waited_ms: Option<u64>,
 }
 
 /// The body of `POST /v1/reservations/{token}/settle`.

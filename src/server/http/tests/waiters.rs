@@ -111,27 +111,64 @@ async fn waiters_leave_connections_for_other_requests() {
     }
     until_queued(&node, connections.len()).await;
 
-    let refused = node.send("GET /v1/check/api?key=k&wait_ms=1", &[]).await;
+    let refused = node.send(&format!("GET {WAITER}"), &[]).await;
     assert_eq!(refused.code(), "queue-full");
     let check = node.send("GET /v1/check/api?key=other", &[]).await;
     assert_eq!(check.status, 200);
+    assert_others_are_not_held_up(&node, connections.len()).await;
+}
+
+#[tokio::test]
+async fn a_callers_bound_holds_up_no_other_key_or_token() {
+    let node = TestNode::start_with(POLICIES, |options| options.waiters.max_per_caller = 3);
+    node.send("GET /v1/check/api?key=k&cost=3", &[]).await;
+    let _connections = queue_three(&node).await;
+    let refused = node.send(&format!("GET {WAITER}"), &[]).await;
+    assert_eq!(refused.code(), "queue-full");
+    assert_others_are_not_held_up(&node, 3).await;
+}
+
+/// The caller without a token has `queued` waiters for the key `k`, and may have no more.
+async fn assert_others_are_not_held_up(node: &TestNode, queued: usize) {
+    let unused = node.send("GET /v1/check/api?key=unused&wait_ms=60000", &[]);
+    assert_eq!(unused.await.status, 200);
+    let hopeless = node.send("GET /v1/check/api?key=k&wait_ms=60000", &[]);
+    assert_eq!(hopeless.await.code(), "denied");
+
+    let with_token = bodiless(&format!("GET {WAITER}"), &[ADMIN]);
+    let mut connection = RawConnection::connect(node.address).await;
+    connection.send(with_token.as_bytes()).await;
+    until_queued(node, queued + 1).await;
+}
+
+#[tokio::test]
+async fn a_retry_of_several_keys_keeps_its_rank() {
+    let node = exhausted_node().await;
+    let _newer = queue_three(&node).await;
+    let body = json!({
+        "checks": [{"policy": "api", "key": "other"}, {"policy": "api", "key": "k", "cost": 3}],
+        "wait_ms": DAY_MS,
+        "waited_ms": DAY_MS,
+    });
+    let make_room = async {
+        until_queued(&node, 4).await;
+        node.send("DELETE /v1/keys/api/k", &[ADMIN]).await;
+    };
+    let (reply, ()) = tokio::join!(node.post("/v1/check", &body), make_room);
+    assert_eq!(reply.status, 200);
+    assert_eq!(node.used("api/other").await, [1]);
 }
 
 #[tokio::test]
 async fn wait_that_cannot_be_honoured_is_refused() {
     let node = TestNode::start(POLICIES);
     let check = json!({"policy": "api", "key": "k"});
-    let other = json!({"policy": "api", "key": "other"});
     let waiter = json!({"checks": [check], "wait_ms": 0});
     for (path, body) in [
         ("/v1/check/api", json!({"key": "k", "wait_ms": DAY_MS + 1})),
         ("/v1/check/api?wait_ms=4294967296", json!({"key": "k"})),
         ("/v1/check?wait_ms=0", waiter.clone()),
-        ("/v1/check?wait_ms=0", json!({"checks": [check, other]})),
-        (
-            "/v1/reservations?wait_ms=0",
-            json!({"checks": [check, other]}),
-        ),
+        ("/v1/check?waited_ms=1", json!({"checks": [check]})),
         ("/v1/batch?wait_ms=0", json!({"requests": []})),
     ] {
         let reply = node.post(path, &body).await;

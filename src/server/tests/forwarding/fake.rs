@@ -16,15 +16,15 @@ use ratelimit_core::policy::descriptors::DescriptorRules;
 use ratelimit_core::policy::{Durability, Limits};
 use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse};
 use ratelimit_core::protocol::client::{
-    CallerId, CheckRequest, PolicyKey, PolicyRef, Receipt, RequestBody, ResponseBody, WaitRequest,
-    WireDecision, WireSource,
+    CallerId, CheckRequest, PolicyKey, PolicyRef, Receipt, RequestBody, ResponseBody, WaitContext,
+    WaitRequest, WireDecision, WireSource,
 };
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::hello::{VERSIONS, Welcome};
 use ratelimit_core::protocol::listing::ListRequest;
 use ratelimit_core::types::{ClusterVersion, Slot};
 use ratelimit_engine::{
-    CheckMode, CheckResult, CommitBarrier, CommitStatus, GrantTracker, OWNER_UNREACHABLE,
+    CheckMode, CheckResult, CommitBarrier, CommitStatus, GrantTracker, NoRoom, OWNER_UNREACHABLE,
     OnEvicted, PendingDecision, WaitPermit, WaitQueues,
 };
 use tokio::sync::watch;
@@ -59,6 +59,7 @@ pub(super) struct FakeLimiter {
 pub(super) struct Arrival {
     pub(super) cost: u64,
     pub(super) wait_ms: u32,
+    pub(super) waited_ms: u32,
     pub(super) caller: CallerId,
 }
 
@@ -256,21 +257,27 @@ impl LocalLimiter for FakeLimiter {
         Ok(check.target.policy != PolicyRef::Named("shadow"))
     }
 
-    fn admit_waiter(&self, caller: CallerId) -> Result<WaitPermit, WireError> {
+    fn admit_waiter(&self, caller: CallerId) -> Result<WaitPermit, NoRoom> {
         self.waiter_bounds.admit(caller)
     }
 
     fn wait<'a>(
         &'a self,
         request: &'a WaitRequest<'a>,
+        context: WaitContext,
     ) -> BoxFuture<'a, Option<(ResponseBody, Option<CommitBarrier>)>> {
         Box::pin(async move {
             self.arrivals.lock().push(Arrival {
                 cost: request.check.cost,
                 wait_ms: request.wait_ms,
+                waited_ms: context.waited_ms,
                 caller: request.caller,
             });
             let key = request.check.target.key;
+            if request.wait_ms == 0 && !*self.has_room.borrow() {
+                let denial = ResponseBody::Decisions(vec![Ok(decision(false, key))]);
+                return Some((denial, None));
+            }
             let mut has_room = self.has_room.subscribe();
             let is_over = |has_room: &bool| *has_room || !self.can_decide(key);
             has_room.wait_for(is_over).await.unwrap();

@@ -132,6 +132,7 @@ async fn a_waiter_follows_its_slot_with_the_time_that_is_left() {
     assert_eq!(client.response().await.body, grant(WireSource::Forwarded));
     let wait_ms = cluster.node(3).limiter.arrivals()[0].wait_ms;
     assert!((1..HOUR_MS).contains(&wait_ms), "{wait_ms}");
+    assert!(cluster.node(3).limiter.arrivals()[0].waited_ms > 0);
 }
 
 #[tokio::test]

@@ -121,6 +121,7 @@ pub(super) const fn problem_code(error: &Error) -> &'static str {
         Error::Refused(WireError::ResponseLost) => "response-lost",
         Error::Refused(WireError::StorageFailed) => "storage-failed",
         Error::QueueFull { .. } => "queue-full",
+        Error::Denied { .. } => "denied",
         Error::Closed => "closed",
         _ => "unexpected",
     }
@@ -147,7 +148,12 @@ pub(super) async fn run(
             let check = to_check(step);
             let max_wait = Duration::from_millis(step["max_wait_ms"].as_u64().unwrap());
             let call = client.wait(check.policy(), check.key()).max_wait(max_wait);
-            return Ok(decision_json(&call.cost(check.permits()).await?));
+            return Ok(decision_json(&call.cost(check.permits()).await?.decision));
+        }
+        "wait_all" => {
+            let max_wait = Duration::from_millis(step["max_wait_ms"].as_u64().unwrap());
+            let granted = client.wait_all(checks()).max_wait(max_wait).await?;
+            return Ok(atomic_json(&granted.decision));
         }
         "check_all" => return Ok(atomic_json(&client.check_all(checks()).await?)),
         "usage" => {

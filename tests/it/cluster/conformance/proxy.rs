@@ -195,7 +195,7 @@ impl Listener {
                     hanging.spawn(async move { faults.changed().await });
                     continue;
                 }
-                "none" if matches!(request.body, RequestBody::Wait(_)) => {
+                "none" if request.body.as_wait().is_some() => {
                     node.write(&body).await?;
                     continue;
                 }
@@ -222,8 +222,14 @@ impl Listener {
     /// Records a request, and returns the fault that `step` has for it.
     fn record<'a>(&self, body: &RequestBody<'_>, step: &'a Value) -> &'a str {
         let kind = match body {
-            RequestBody::Wait(waiter) if waiter.reservation.is_some() => "reserve",
-            RequestBody::Check(_) | RequestBody::Wait(_) => "check",
+            RequestBody::Wait(request) | RequestBody::RankedWait { request, .. }
+                if request.reservation.is_some() =>
+            {
+                "reserve"
+            }
+            RequestBody::Check(_) | RequestBody::Wait(_) | RequestBody::RankedWait { .. } => {
+                "check"
+            }
             RequestBody::Reserve { .. } => "reserve",
             RequestBody::Settle { .. } => "settle",
             RequestBody::Renew { .. } => "renew",

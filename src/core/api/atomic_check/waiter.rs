@@ -1,0 +1,308 @@
+//! Atomic checks and reservations that wait for their turn.
+//!
+//! Waiting for one key after another would not do. The first grant ages while the call waits for
+//! the second, and calls that were granted seconds apart then go ahead together. So a waiter takes
+//! all of its grants within a few round trips, or gives them back:
+//!
+//! 1. It tries every key that it does not hold, without waiting.
+//! 2. If a key refuses, it joins that key's queue, and rolls back the others.
+//! 3. When it is granted there, it goes on with step 1.
+//!
+//! Each request says how long the call has waited, and yields only to calls that have waited
+//! longer. So a call keeps its rank from queue to queue, and does not starve.
+
+use std::mem;
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::future::{Either, FutureExt, join, join_all, select};
+
+use super::{AtomicCall, AtomicCheck, Counted, Part};
+use crate::api::backend::{BackendError, SharedBackend, send};
+use crate::api::handle::ReservationHandle;
+use crate::api::outcome::AtomicOutcome;
+use crate::protocol::batch::CheckKind;
+use crate::protocol::call;
+use crate::protocol::client::{CheckRequest, MAX_WAIT_MS, WaitContext, WaitRequest, WireSource};
+use crate::types::Backoff;
+
+/// How much older than its last grant a call's first one may be. Beyond that, as after a failover,
+/// the call starts again. The bound doubles each time, so that a distant caller gets through.
+const MAX_GRANT_AGE: Duration = Duration::from_millis(100);
+
+/// How long a waiter that joins a queue puts off its rollback. It grows with each move.
+///
+/// Suppose that two keys have one permit each. A holds the first and needs the second, and B the
+/// other way round. If both rolled back at once, they would swap queues and collide again, for
+/// ever. With a random delay, one rolls back first, and the other gets both permits.
+const ROLLBACK_DELAY: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(32));
+
+/// The times of a call that waits.
+#[derive(Debug, Clone, Copy)]
+pub struct WaitTimes {
+    /// How long it may wait from now on. It is capped at a day.
+    pub max_wait: Duration,
+    /// How long it has waited before, which affects only its rank.
+    pub waited: Duration,
+    /// The ordinary timeout, which comes on top of `max_wait`.
+    pub timeout: Duration,
+}
+
+/// Counts all of `checks` when their turn comes, or none.
+///
+/// If the future is dropped, the waiter leaves its queue, and what it holds is rolled back.
+pub async fn check_waiting<E: BackendError>(
+    backend: SharedBackend<E>,
+    checks: &[CheckRequest<'_>],
+    times: WaitTimes,
+) -> AtomicOutcome<E> {
+    let mut atomic = match AtomicCheck::new(checks) {
+        Ok(atomic) => atomic,
+        Err(rejected) => return rejected,
+    };
+    WaitingCall::new(&backend, &atomic, times)
+        .decide(&mut atomic)
+        .await;
+    atomic.outcome()
+}
+
+/// Like [`check_waiting`], but reserves, as [`reserve_atomic`](super::reserve_atomic) does.
+pub async fn reserve_waiting<E: BackendError>(
+    backend: SharedBackend<E>,
+    checks: &[CheckRequest<'_>],
+    ttl: Duration,
+    id: Option<&str>,
+    times: WaitTimes,
+) -> (AtomicOutcome<E>, Option<ReservationHandle>) {
+    let mut atomic = match AtomicCheck::new(checks) {
+        Ok(atomic) => atomic.into_reservation(ttl, id),
+        Err(rejected) => return (rejected, None),
+    };
+    let waiting = WaitingCall::new(&backend, &atomic, times);
+    waiting.decide(&mut atomic).await;
+    waiting.call.finish_reservation(atomic)
+}
+
+struct WaitingCall<E> {
+    call: AtomicCall<E>,
+    /// As it was when `call` started.
+    context: WaitContext,
+}
+
+impl<E: BackendError> WaitingCall<E> {
+    fn new(backend: &SharedBackend<E>, atomic: &AtomicCheck<E>, times: WaitTimes) -> Self {
+        let call = AtomicCall {
+            max_wait: times
+                .max_wait
+                .min(Duration::from_millis(MAX_WAIT_MS.into())),
+            ..AtomicCall::new(backend, times.timeout)
+        };
+        let context = WaitContext {
+            is_atomic: atomic.parts.len() > 1,
+            ..WaitContext::NEW.after(times.waited)
+        };
+        Self { call, context }
+    }
+
+    fn time_left(&self) -> Duration {
+        self.call.max_wait.saturating_sub(self.call.clock.now())
+    }
+
+    /// Gives every part a result, and rolls them back unless all are allowed.
+    async fn decide(&self, atomic: &mut AtomicCheck<E>) {
+        let mut guard = RollBackOnDrop {
+            call: &self.call,
+            keys: atomic.parts.iter_mut().map(Key::new).collect(),
+        };
+        match guard.keys.as_mut_slice() {
+            [only] => {
+                self.request(only, self.time_left(), self.call.timeout)
+                    .await;
+            }
+            several => self.wait_for_all(several).await,
+        }
+        guard.disarm();
+
+        if !atomic.is_allowed() {
+            self.call.roll_back(atomic.parts.iter_mut().collect()).await;
+            // Keys that were released are peeked at, to complete the response.
+            let released = atomic.parts.iter_mut().filter(|part| part.result.is_none());
+            let timeout = self.call.time_after_denial();
+            self.call
+                .decide(released.collect(), CheckKind::Peek, timeout)
+                .await;
+        }
+    }
+
+    /// Returns when all keys are allowed, or one has been denied or has failed for good.
+    async fn wait_for_all(&self, keys: &mut [Key<'_, E>]) {
+        let mut max_age = MAX_GRANT_AGE;
+        let mut rollback_delay = ROLLBACK_DELAY;
+        let mut was_denied = false;
+        loop {
+            self.try_missing(keys).await;
+            if self.time_left().is_zero() || keys.iter().any(Key::is_invalid) {
+                return;
+            }
+
+            let Some(queue) = longest_refusal(keys) else {
+                let now = self.call.clock.now();
+                if keys.iter().all(|key| now <= key.answered_at + max_age) {
+                    return;
+                }
+                max_age *= 2;
+                self.release(keys).await;
+                continue;
+            };
+
+            keys.swap(0, queue);
+            let (queued, others) = keys.split_first_mut().expect("one key has refused");
+            let delay = rollback_delay.next_jittered_delay(rand::random());
+            self.wait_in_queue(queued, others, delay).await;
+            if queued.is_granted() {
+                continue;
+            }
+
+            // An owner denies at once if the key's permits will not return in time. But another
+            // waiter may be about to roll them back, so the first such denial is not believed.
+            let pause = MAX_GRANT_AGE.mul_f64(rand::random_range(0.5..1.0));
+            let may_retry = queued.retry_after_ms().is_some() && self.time_left() > pause;
+            if mem::replace(&mut was_denied, true) || !may_retry {
+                return;
+            }
+            join(self.release(keys), self.call.backend.sleep(pause)).await;
+        }
+    }
+
+    /// Tries the keys that are not granted, all at once and without waiting.
+    async fn try_missing(&self, keys: &mut [Key<'_, E>]) {
+        let timeout = self.call.remaining();
+        let mut requests = Vec::new();
+        for key in keys {
+            if !key.is_granted() {
+                requests.push(self.request(key, Duration::ZERO, timeout));
+            }
+        }
+        join_all(requests).await;
+    }
+
+    /// Waits for the turn of `key`. If that takes longer than `delay`, it releases the `others`.
+    async fn wait_in_queue(
+        &self,
+        key: &mut Key<'_, E>,
+        others: &mut [Key<'_, E>],
+        delay: Duration,
+    ) {
+        // The other keys need time too. Without any, they would fail open although they are fine.
+        let timeout = self.call.timeout / 2;
+        let turn = pin!(async {
+            self.request(key, self.time_left(), timeout).await;
+            key.fails_open |= key.is_degraded();
+        });
+        if let Either::Right(((), turn)) = select(turn, self.call.backend.sleep(delay)).await {
+            join(turn, self.release(others)).await;
+        }
+    }
+
+    /// Asks for the permits of `key`, and stores the result.
+    async fn request(&self, key: &mut Key<'_, E>, max_wait: Duration, timeout: Duration) {
+        let part = &mut *key.part;
+        if part.counted.is_held() {
+            part.lost = part.lost.saturating_add(part.cost);
+        }
+        // If this future is dropped, a reservation is rolled back in case it has just been granted.
+        part.counted = Counted::Maybe;
+        let request = WaitRequest::new(part.request(), part.reservation, max_wait);
+        let call = call::key::wait(request, self.context.after(self.call.clock.now()));
+        let result = send(&*self.call.backend, call, timeout).await;
+
+        part.counted = part.counted_by(&result);
+        self.call.record(part, result.map(|(decision, _)| decision));
+        key.answered_at = self.call.clock.now();
+    }
+
+    /// Rolls `keys` back, and forgets their results.
+    async fn release(&self, keys: &mut [Key<'_, E>]) {
+        let parts = keys.iter_mut().map(|key| &mut *key.part).collect();
+        self.call.roll_back(parts).await;
+        for key in keys {
+            key.part.result = None;
+            // A rollback that arrives late must not cancel the next attempt's reservation.
+            if let Some(terms) = &mut key.part.reservation {
+                terms.id = rand::random();
+            }
+        }
+    }
+}
+
+/// Returns the position of the key that will refuse for longest, or `None` if all are granted.
+fn longest_refusal<E: BackendError>(keys: &[Key<'_, E>]) -> Option<usize> {
+    let refusing = (0..keys.len()).filter(|&index| !keys[index].is_granted());
+    refusing.max_by_key(|&index| keys[index].retry_after_ms())
+}
+
+/// One part of a call that waits.
+struct Key<'a, E> {
+    part: &'a mut Part<E>,
+    /// When its last result arrived, by the call's clock.
+    answered_at: Duration,
+    /// Whether its queue has given up on an outage, because the time is up or the policy is in
+    /// shadow mode. Until then, a degraded grant is a reason to wait.
+    fails_open: bool,
+}
+
+impl<'a, E: BackendError> Key<'a, E> {
+    const fn new(part: &'a mut Part<E>) -> Self {
+        Self {
+            part,
+            answered_at: Duration::ZERO,
+            fails_open: false,
+        }
+    }
+
+    fn is_granted(&self) -> bool {
+        let is_allowed = matches!(&self.part.result, Some(Ok(decision)) if decision.allowed);
+        is_allowed && (self.fails_open || !self.is_degraded())
+    }
+
+    fn is_degraded(&self) -> bool {
+        matches!(&self.part.result, Some(Ok(decision)) if decision.source == WireSource::Degraded)
+    }
+
+    /// Whether it has failed in a way that waiting cannot mend.
+    fn is_invalid(&self) -> bool {
+        matches!(&self.part.result, Some(Err(error)) if !error.to_error().is_unavailable())
+    }
+
+    /// Returns the retry time, if the key has been denied.
+    const fn retry_after_ms(&self) -> Option<u64> {
+        match &self.part.result {
+            Some(Ok(decision)) if !decision.allowed => Some(decision.retry_after_ms),
+            _ => None,
+        }
+    }
+}
+
+/// Rolls back, in the background, the keys of a call whose caller has gone.
+struct RollBackOnDrop<'a, E: BackendError> {
+    call: &'a AtomicCall<E>,
+    keys: Vec<Key<'a, E>>,
+}
+
+impl<E: BackendError> RollBackOnDrop<'_, E> {
+    fn disarm(mut self) {
+        self.keys.clear();
+    }
+}
+
+impl<E: BackendError> Drop for RollBackOnDrop<'_, E> {
+    fn drop(&mut self) {
+        for key in &self.keys {
+            if let Some(rollback) = self.call.rollback_task(key.part) {
+                self.call
+                    .backend
+                    .spawn_cleanup(Box::pin(rollback.map(drop)));
+            }
+        }
+    }
+}
