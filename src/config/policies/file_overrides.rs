@@ -1,6 +1,6 @@
 //! The keys that a file override applies to.
 
-use ratelimit_core::policy::address::{AddressRange, Ipv6Prefix, looks_like_ipv6};
+use ratelimit_core::policy::address::{AddressRange, Ipv6Prefix, ends_with_range, looks_like_ipv6};
 
 use super::pattern::KeyPattern;
 use crate::source::{Reporter, Span};
@@ -83,15 +83,4 @@ impl FileOverrideTarget {
 /// Whether `text` is an IPv6 address that grouping can rewrite, such as `2001:db8::1`.
 fn is_groupable(text: &str) -> bool {
     Ipv6Prefix::MIN.group(text) != text
-}
-
-/// Whether `key` is some text followed by an address range, such as `ip:10.0.0.0/8`.
-///
-/// A range whose length is `ipv6_prefix`, such as `ip:2001:db8::/64`, does not count. It is a
-/// grouped address, and Envoy rules do compose keys that end with one.
-fn ends_with_range(key: &str, ipv6_prefix: Ipv6Prefix) -> bool {
-    let tails = key.match_indices([':', '=', '-', '_', '|']);
-    let mut tails = tails.map(|(at, _)| &key[at + 1..]);
-    let is_range = |tail: &str| tail.contains('/') && tail.parse::<AddressRange>().is_ok();
-    tails.any(is_range) && !key.ends_with(&format!("/{ipv6_prefix}"))
 }

@@ -248,6 +248,18 @@ pub fn looks_like_ipv6(text: &str) -> bool {
     text.matches(':').count() >= 2 && text.bytes().all(is_allowed)
 }
 
+/// Whether `key` is some text followed by an address range, such as `ip:10.0.0.0/8`.
+///
+/// A range whose length is `ipv6_prefix`, such as `ip:2001:db8::/64`, does not count. It is a
+/// grouped address, and Envoy rules do compose keys that end with one.
+#[doc(hidden)]
+pub fn ends_with_range(key: &str, ipv6_prefix: Ipv6Prefix) -> bool {
+    let tails = key.match_indices([':', '=', '-', '_', '|']);
+    let mut tails = tails.map(|(at, _)| &key[at + 1..]);
+    let is_range = |tail: &str| tail.contains('/') && tail.parse::<AddressRange>().is_ok();
+    tails.any(is_range) && !key.ends_with(&format!("/{ipv6_prefix}"))
+}
+
 /// Parses an address with an optional prefix length. Not `IpNet::from_str`, whose grammar of
 /// addresses differs from the standard library's.
 fn parse_network(text: &str) -> Option<IpNet> {
