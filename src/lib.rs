@@ -73,9 +73,10 @@ pub use ratelimit_client::{
     ClientBuilder, ConnectError, Credentials, Cursor, DEFAULT_MAX_HOLD, DEFAULT_RESERVATION_TTL,
     DEFAULT_TIMEOUT, Decision, Denied, Error, Grant, Granted, KeyCall, KeyError, KeyOverride,
     KeyRefusal, Limit, LimitKind, Limits, MAX_ATOMIC_CHECKS, MAX_KEY_BYTES, OnUnavailable, Outage,
-    OverrideEntry, OverrideFilter, OverrideLayer, OverrideLimits, Page, ParseCursorError,
-    ParseLayerError, QueueScope, RateLimiter, Reservation, ReserveCall, Reserved, RetryPolicy,
-    Role, SettleError, Source, Usage, UsageEntry, UsageFilter, WaitAllCall, WaitCall, WireError,
+    OverrideChange, OverrideEntry, OverrideField, OverrideFilter, OverrideLayer, OverrideLimits,
+    OverridePatch, Page, ParseCursorError, ParseLayerError, QueueScope, RateLimiter, Reservation,
+    ReserveCall, Reserved, RetryPolicy, Role, SettleError, Source, Usage, UsageEntry, UsageFilter,
+    WaitAllCall, WaitCall, WireError,
 };
 #[doc(inline)]
 pub use ratelimit_config as config;

@@ -9,7 +9,9 @@ use ratelimit_core::api::{
     KeyBackend, KeyCall, Operation, Outcome, OverrideFilter, Page, RateLimiter, Reservation,
     ReserveCall, Stopwatch, Usage, UsageEntry, UsageFilter, WaitAllCall, WaitCall,
 };
-use ratelimit_core::policy::{KeyOverride, OverrideEntry, OverrideLayer};
+use ratelimit_core::policy::{
+    KeyOverride, OverrideChange, OverrideEntry, OverrideLayer, OverridePatch,
+};
 use ratelimit_core::protocol::batch::CheckKind;
 use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision};
 use ratelimit_core::types::{Decision, Grant};
@@ -417,9 +419,11 @@ impl Client {
         KeyCall::reset(self, self.options.timeout, Check::new(policy, key))
     }
 
-    /// Sets the [layer of `value`](KeyOverride::layer) for `key` under a configured policy, and
-    /// returns what that layer held before. The key keeps its other [layers](OverrideLayer) and its
-    /// usage. This requires an admin certificate.
+    /// Changes the named fields of one [layer](OverrideLayer) of `key`, under a configured policy.
+    /// `patch` is a [`KeyOverride`], or an [`OverridePatch`], which can also clear fields. The key
+    /// keeps its other fields, its other layers and its usage. This requires an admin certificate.
+    ///
+    /// The result says whether a higher layer [hides](OverrideChange::hidden_by) the change.
     ///
     /// When the call returns, the override is synced to disk and no node decides by the old limits.
     /// Other clients may repeat a cached denial for up to a second more. Because of the sync, the
@@ -439,7 +443,9 @@ impl Client {
     ///
     /// # Errors
     /// Fails with [`InvalidArgument`](ratelimit_core::protocol::error::WireError::InvalidArgument),
-    /// and changes nothing, if the override does not suit the policy, as with an unknown tier.
+    /// and changes nothing, if the override does not suit the policy, as with an unknown tier, or
+    /// if the key is a range or a prefix and the patch is not [literal](OverridePatch::literal).
+    /// At cluster version 1, only blocks and [whole layers](OverridePatch::replace) can be set.
     ///
     /// The request is sent at most once, because a late copy could undo a newer change. If
     /// [`Error::may_have_counted`] is true, or the future is dropped, it may have been applied.
@@ -447,9 +453,23 @@ impl Client {
         &self,
         policy: &str,
         key: &str,
+        patch: impl Into<OverridePatch>,
+    ) -> Result<OverrideChange, Error> {
+        api::set_override(self, policy, key, patch.into(), self.options.timeout).await
+    }
+
+    /// Replaces a whole layer with one that [`Self::list_overrides`] has returned, and returns what
+    /// it held. Unlike [`Self::set_override`], this accepts an override that has no effect now.
+    ///
+    /// # Errors
+    /// If a field is invalid, as with an unknown tier. Otherwise as for [`Self::set_override`].
+    pub async fn import_override(
+        &self,
+        policy: &str,
+        key: &str,
         value: KeyOverride,
     ) -> Result<Option<KeyOverride>, Error> {
-        api::set_override(self, policy, key, value, self.options.timeout).await
+        api::import_override(self, policy, key, value, self.options.timeout).await
     }
 
     /// Returns the override in the key's top layer, with the time that is left until it expires.
@@ -478,10 +498,7 @@ impl Client {
         api::get_override(self, policy, key, Some(layer), self.options.timeout).await
     }
 
-    /// Lifts the key's top layer, if it has any, and returns what that held. A second call lifts
-    /// the next layer, so code that retries should use [`Self::delete_override_layer`].
-    ///
-    /// Otherwise like [`Client::set_override`].
+    /// Lifts one layer of the key, even if another lies on top of it, and returns what it held.
     ///
     /// # Errors
     /// The same as for [`Client::set_override`].
@@ -489,21 +506,9 @@ impl Client {
         &self,
         policy: &str,
         key: &str,
-    ) -> Result<Option<KeyOverride>, Error> {
-        api::delete_override(self, policy, key, None, self.options.timeout).await
-    }
-
-    /// Like [`Self::delete_override`], for one layer, even if another lies on top of it.
-    ///
-    /// # Errors
-    /// The same as for [`Client::set_override`].
-    pub async fn delete_override_layer(
-        &self,
-        policy: &str,
-        key: &str,
         layer: OverrideLayer,
     ) -> Result<Option<KeyOverride>, Error> {
-        api::delete_override(self, policy, key, Some(layer), self.options.timeout).await
+        api::delete_override(self, policy, key, layer, self.options.timeout).await
     }
 
     /// Lifts the key's block, be it an admin's, a pause or one by `block_for`, and returns it. The
@@ -514,7 +519,7 @@ impl Client {
     /// # Errors
     /// The same as for [`Client::set_override`].
     pub async fn unblock(&self, policy: &str, key: &str) -> Result<Option<KeyOverride>, Error> {
-        self.delete_override_layer(policy, key, OverrideLayer::Block)
+        self.delete_override(policy, key, OverrideLayer::Block)
             .await
     }
 

@@ -326,6 +326,7 @@ impl CallDriver {
                         Some(Revocation::Forfeit)
                     }
                     RequestBody::SetOverride { .. }
+                    | RequestBody::PatchOverride { .. }
                     | RequestBody::DeleteOverride { .. }
                     | RequestBody::Pause { .. } => Some(Revocation::Refund),
                     _ => None,

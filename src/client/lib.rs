@@ -84,8 +84,8 @@ pub use ratelimit_core::policy::address::{
     AddressRange, InvalidIpv6Prefix, Ipv6Prefix, RangeError,
 };
 pub use ratelimit_core::policy::{
-    CalendarPeriod, KeyOverride, Limit, LimitError, LimitKind, Limits, OverrideEntry,
-    OverrideLayer, OverrideLimits, ParseLayerError,
+    CalendarPeriod, KeyOverride, Limit, LimitError, LimitKind, Limits, OverrideChange,
+    OverrideEntry, OverrideField, OverrideLayer, OverrideLimits, OverridePatch, ParseLayerError,
 };
 pub use ratelimit_core::protocol::admin::{
     ActivePolicies, ActivitySample, CheckCounts, ClockHealth, DiskSpace, HandOff, HotKey, HotKeys,

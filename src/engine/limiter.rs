@@ -12,7 +12,9 @@ use ratelimit_core::api::{
     KeyBackend, KeyCall, OverrideFilter, Page, RateLimiter, ReserveCall, Usage, UsageEntry,
     UsageFilter, WaitAllCall, WaitCall,
 };
-use ratelimit_core::policy::{KeyOverride, OverrideEntry, OverrideLayer, PolicySet};
+use ratelimit_core::policy::{
+    KeyOverride, OverrideChange, OverrideEntry, OverrideLayer, OverridePatch, PolicySet,
+};
 use ratelimit_core::protocol::batch::CheckKind;
 use ratelimit_core::protocol::client::{
     CheckRequest, RequestBody, ResponseBody, WaitContext, WaitRequest, WireDecision,
@@ -300,7 +302,7 @@ impl Limiter {
         KeyCall::reset(self, NO_TIMEOUT, Check::new(policy, key))
     }
 
-    /// Sets one layer of `key`, and returns what it held once the change is synced to disk. See
+    /// Changes the named fields of one layer of `key`, and returns once that is synced to disk. See
     /// `Client::set_override`.
     ///
     /// # Errors
@@ -309,9 +311,23 @@ impl Limiter {
         &self,
         policy: &str,
         key: &str,
+        patch: impl Into<OverridePatch>,
+    ) -> Result<OverrideChange, Error> {
+        api::set_override(self, policy, key, patch.into(), NO_TIMEOUT).await
+    }
+
+    /// Replaces a whole layer with one that [`Self::list_overrides`] has returned, and returns what
+    /// it held. Unlike [`Self::set_override`], this accepts an override that has no effect now.
+    ///
+    /// # Errors
+    /// If a field is invalid, as with an unknown tier. Otherwise as for [`Self::set_override`].
+    pub async fn import_override(
+        &self,
+        policy: &str,
+        key: &str,
         value: KeyOverride,
     ) -> Result<Option<KeyOverride>, Error> {
-        api::set_override(self, policy, key, value, NO_TIMEOUT).await
+        api::import_override(self, policy, key, value, NO_TIMEOUT).await
     }
 
     /// Returns the override in the key's top layer, with the time that is left until it expires.
@@ -339,8 +355,7 @@ impl Limiter {
         api::get_override(self, policy, key, Some(layer), NO_TIMEOUT).await
     }
 
-    /// Lifts the key's top layer, if it has any, and returns what that held. A second call lifts
-    /// the next layer, so code that retries should use [`Self::delete_override_layer`].
+    /// Lifts one layer of the key, even if another lies on top of it, and returns what it held.
     ///
     /// # Errors
     /// If the key is invalid or the storage has failed.
@@ -348,21 +363,9 @@ impl Limiter {
         &self,
         policy: &str,
         key: &str,
-    ) -> Result<Option<KeyOverride>, Error> {
-        api::delete_override(self, policy, key, None, NO_TIMEOUT).await
-    }
-
-    /// Like [`Self::delete_override`], for one layer, even if another lies on top of it.
-    ///
-    /// # Errors
-    /// If the key is invalid or the storage has failed.
-    pub async fn delete_override_layer(
-        &self,
-        policy: &str,
-        key: &str,
         layer: OverrideLayer,
     ) -> Result<Option<KeyOverride>, Error> {
-        api::delete_override(self, policy, key, Some(layer), NO_TIMEOUT).await
+        api::delete_override(self, policy, key, layer, NO_TIMEOUT).await
     }
 
     /// Lifts the key's block, be it an admin's, a pause or one by `block_for`, and returns it. The
@@ -371,7 +374,7 @@ impl Limiter {
     /// # Errors
     /// If the key is invalid or the storage has failed.
     pub async fn unblock(&self, policy: &str, key: &str) -> Result<Option<KeyOverride>, Error> {
-        self.delete_override_layer(policy, key, OverrideLayer::Block)
+        self.delete_override(policy, key, OverrideLayer::Block)
             .await
     }
 

@@ -160,7 +160,7 @@ fn change_policies_and_overrides(world: &mut World, policies: &str) -> (Millis, 
             let set = client.set_override(PLAN, &key, first).await;
             set.expect("the cluster is healthy");
             if value.is_none() {
-                let deleted = client.delete_override(PLAN, &key).await;
+                let deleted = client.unblock(PLAN, &key).await;
                 deleted.expect("the cluster is healthy");
             }
         }

@@ -115,11 +115,9 @@ async fn change_override(caller: &LimitCaller) {
     let key = OVERRIDDEN.name;
     let with_limit = |limit: u64| override_with(&format!("{limit}/{}", choose(&WINDOWS)));
     let value = match random_range(0..14) {
-        0 => return caller.lift(OVERRIDDEN, key, None).await,
+        0 => return caller.lift(OVERRIDDEN, key, OverrideLayer::Permanent).await,
         1..5 => {
-            return caller
-                .lift(OVERRIDDEN, key, Some(OverrideLayer::Block))
-                .await;
+            return caller.lift(OVERRIDDEN, key, OverrideLayer::Block).await;
         }
         5 => KeyOverride::blocked(),
         6 | 7 => with_limit(random_range(100..1000)),

@@ -335,7 +335,7 @@ fn changed_override(world: &mut World) {
         admin.reset(PLAN, KEY).await;
         for layer in OverrideLayer::ALL {
             admin.check(PLAN, KEY, 1).await;
-            admin.lift(PLAN, KEY, Some(layer)).await;
+            admin.lift(PLAN, KEY, layer).await;
         }
         expect_grant(admin, PLAN, "script").await;
     });

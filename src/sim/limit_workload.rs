@@ -11,7 +11,7 @@ use rand::seq::IndexedRandom;
 use rand::{random_bool, random_range};
 use ratelimit_client::{Client, ClientBuilder, Routing};
 use ratelimit_core::api::{Error, Reservation};
-use ratelimit_core::policy::{KeyOverride, OverrideLayer, OverrideLimits};
+use ratelimit_core::policy::{KeyOverride, OverrideLayer, OverrideLimits, OverridePatch};
 use ratelimit_core::types::{Decision, Grant, Source};
 
 use super::invariants::{Guarantee, KeyHistory, LimitSpec};
@@ -235,7 +235,7 @@ impl LimitCaller {
             70..90 => {
                 self.check(choose(&[PLAN, PLAN, LOGIN]), key, 1).await;
             }
-            90..93 if random_bool(0.2) => self.lift(MORPHING, key, None).await,
+            90..93 if random_bool(0.2) => self.lift(MORPHING, key, OverrideLayer::Permanent).await,
             90..93 => {
                 self.set_override(MORPHING, key, override_with(choose(&MORPHS)))
                     .await;
@@ -249,11 +249,9 @@ impl LimitCaller {
     /// Blocks are lifted more often than set, so that the layers beneath them mostly decide.
     async fn change_plan(&self, key: &str) {
         match random_range(0..10) {
-            0 => self.lift(PLAN, key, None).await,
-            1 => self.lift(PLAN, key, Some(OverrideLayer::Block)).await,
+            0 | 1 => self.lift(PLAN, key, OverrideLayer::Block).await,
             2 | 3 => {
-                self.lift(PLAN, key, Some(choose(&OverrideLayer::ALL)))
-                    .await;
+                self.lift(PLAN, key, choose(&OverrideLayer::ALL)).await;
             }
             4 => self.pause(PLAN, key, choose(&[200, SECOND])).await,
             _ => self.set_override(PLAN, key, random_plan()).await,
@@ -300,7 +298,7 @@ impl LimitCaller {
                 return;
             }
             if attempt == 0 && policy.name == PLAN.name {
-                self.lift(PLAN, key, Some(OverrideLayer::Block)).await;
+                self.lift(PLAN, key, OverrideLayer::Block).await;
             }
             if needs_reset {
                 let limits = policy.guarantees.iter();
@@ -421,12 +419,14 @@ impl LimitCaller {
     }
 
     pub(crate) async fn set_override(&self, policy: LimitSpec, key: &str, value: KeyOverride) {
-        let layer = Some(value.layer());
+        let layer = value.layer();
         let limit = Some(limit_of(&value));
         let change = self
             .history(policy, key)
             .record_override(layer, limit, value.expires_in_ms);
-        let result = self.client.set_override(policy.name, key, value).await;
+        // Replacing a layer also works at cluster version 1.
+        let patch = OverridePatch::replace(value);
+        let result = self.client.set_override(policy.name, key, patch).await;
         count_result("override", &result);
         if result.is_ok() {
             self.history(policy, key)
@@ -445,17 +445,9 @@ impl LimitCaller {
         }
     }
 
-    /// Lifts `layer`, or with `None` the top layer.
-    pub(crate) async fn lift(&self, policy: LimitSpec, key: &str, layer: Option<OverrideLayer>) {
+    pub(crate) async fn lift(&self, policy: LimitSpec, key: &str, layer: OverrideLayer) {
         let change = self.history(policy, key).record_override(layer, None, None);
-        let result = match layer {
-            Some(layer) => {
-                self.client
-                    .delete_override_layer(policy.name, key, layer)
-                    .await
-            }
-            None => self.client.delete_override(policy.name, key).await,
-        };
+        let result = self.client.delete_override(policy.name, key, layer).await;
         count_result("override", &result);
         if result.is_ok() {
             self.history(policy, key)

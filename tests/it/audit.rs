@@ -110,7 +110,7 @@ async fn is_permitted_over_quic(client: &Client, http_request: &str) -> bool {
         "PUT /v1/keys/monthly/k" => client.set_usage("monthly", "k", &[Some(0)]).await,
         "PUT /v1/overrides/api/k" => client.set_override("api", "k", pro).await.map(drop),
         "GET /v1/overrides/api/k" => client.get_override("api", "k").await.map(drop),
-        "DELETE /v1/overrides/api/k" => client.delete_override("api", "k").await.map(drop),
+        "DELETE /v1/overrides/api/k?layer=block" => client.unblock("api", "k").await.map(drop),
         other => unreachable!("{other}"),
     };
     match result {
@@ -138,7 +138,7 @@ async fn a_role_has_the_same_permissions_over_every_protocol() {
         ("PUT /v1/keys/monthly/k", r#"{"used": [0]}"#, false),
         ("PUT /v1/overrides/api/k", r#"{"tier": "pro"}"#, false),
         ("GET /v1/overrides/api/k", "", false),
-        ("DELETE /v1/overrides/api/k", "", false),
+        ("DELETE /v1/overrides/api/k?layer=block", "", false),
     ] {
         for (token, may) in [(CLIENT_TOKEN, clients_may), (ADMIN_TOKEN, true)] {
             let status = test.http(token, request, body);
@@ -185,7 +185,7 @@ async fn every_change_writes_one_line_with_its_actor_and_both_values() {
     http("PUT /v1/keys/api/acme", r#"{"used": [null, 500]}"#);
     http("PUT /v1/overrides/api/acme", r#"{"limits": "blocked"}"#);
     http("GET /v1/overrides/api/acme", "");
-    quic.delete_override("api", "acme").await.unwrap();
+    quic.unblock("api", "acme").await.unwrap();
     quic.reset("api", "acme").await.unwrap();
     let own = KeyOverride::limits(Limit::per_minute(5).into());
     quic.set_override("api", "acme", own).await.unwrap();

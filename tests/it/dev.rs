@@ -133,7 +133,7 @@ fn a_test_suite_resets_and_stops_the_node_through_stdin() {
     let headers = [&authorization, "Content-Type: application/json"];
     assert_eq!(
         send(http, block, &headers, r#"{"limits":"blocked"}"#).status,
-        204
+        200
     );
     assert_eq!(checks.map(check), [429; 3]);
 

@@ -203,7 +203,7 @@ async fn a_command_that_may_free_permits_invalidates_the_denial() {
                     .set_override("api", "user", KeyOverride::tier("pro"))
                     .await
                     .map(drop),
-                3 => client.delete_override("api", "user").await.map(drop),
+                3 => client.unblock("api", "user").await.map(drop),
                 _ => client.set_usage("api", "user", &[Some(0)]).await,
             }
         };
@@ -211,7 +211,8 @@ async fn a_command_that_may_free_permits_invalidates_the_denial() {
             let frame = stream.frame().await;
             let response = match command {
                 0 | 1 => ResponseBody::Refunded { permits: 1 },
-                2 | 3 => ResponseBody::ReplacedOverride(None),
+                2 => ResponseBody::PatchedOverride(Box::default()),
+                3 => ResponseBody::ReplacedOverride(None),
                 _ => ResponseBody::ReplacedUsage(vec![0]),
             };
             stream.respond(frame.request().id, response).await;

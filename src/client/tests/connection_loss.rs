@@ -139,7 +139,7 @@ async fn at_most_once_requests_are_never_resent() {
                     .set_override("api", "user", KeyOverride::blocked())
                     .await
                     .map(drop),
-                3 => client.delete_override("api", "user").await.map(drop),
+                3 => client.unblock("api", "user").await.map(drop),
                 4 => client.set_usage("api", "user", &[Some(1)]).await,
                 _ => client.reset("api", "user").await,
             }

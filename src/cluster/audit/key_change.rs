@@ -1,5 +1,6 @@
 //! Describes changes of one key, whichever frontend has received them.
 
+use ratelimit_core::policy::KeyOverride;
 use ratelimit_core::protocol::client::{RequestBody, ResponseBody};
 
 use super::{Actor, AuditEntry};
@@ -16,7 +17,7 @@ const fn action(request: &RequestBody<'_>) -> Option<&'static str> {
     Some(match request {
         RequestBody::Reset { .. } => "usage.reset",
         RequestBody::SetUsage { .. } => "usage.set",
-        RequestBody::SetOverride { .. } => "override.set",
+        RequestBody::SetOverride { .. } | RequestBody::PatchOverride { .. } => "override.set",
         RequestBody::DeleteOverride { .. } => "override.delete",
         RequestBody::Pause { .. } => "key.pause",
         RequestBody::Check(_)
@@ -51,6 +52,9 @@ pub fn begin(actor: &Actor, request: &RequestBody<'_>) -> Option<AuditEntry> {
         RequestBody::SetOverride { value, .. } => {
             entry.with_layer(Some(value.layer())).with_new(value)
         }
+        RequestBody::PatchOverride { patch, .. } => entry
+            .with_layer(Some(patch.value().layer()))
+            .with_new(patch),
         RequestBody::DeleteOverride { layer, .. } => entry.with_layer(*layer).with_new(NO_OVERRIDE),
         RequestBody::Pause { duration_ms, .. } => entry.with_new(format!("{duration_ms}ms")),
         _ => entry,
@@ -71,8 +75,17 @@ pub fn finish(entry: AuditEntry, response: &ResponseBody) {
             entry.with_layer(Some(old.layer())).with_old(old).succeed();
         }
         ResponseBody::ReplacedOverride(None) => entry.with_old(NO_OVERRIDE).succeed(),
+        ResponseBody::PatchedOverride(change) => {
+            let old = describe_layer(change.old.as_ref());
+            let new = describe_layer(change.new.as_ref());
+            entry.with_old(old).with_new(new).succeed();
+        }
         _ => entry.succeed(),
     }
+}
+
+fn describe_layer(value: Option<&KeyOverride>) -> String {
+    value.map_or_else(|| NO_OVERRIDE.to_owned(), KeyOverride::to_string)
 }
 
 /// Formats one usage per limit, as in `-,500`. A dash stands for a limit that is left as it is.

@@ -189,6 +189,7 @@ impl Request for Command {
             | RequestBody::TaggedRefund { .. }
             | RequestBody::Reset { .. }
             | RequestBody::SetOverride { .. }
+            | RequestBody::PatchOverride { .. }
             | RequestBody::DeleteOverride { .. }
             | RequestBody::SetUsage { .. } => SideEffect::AtMostOnce,
         }

@@ -2,11 +2,15 @@
 
 use std::time::Duration;
 
-use super::backend::{KeyBackend, send};
+use super::backend::{BackendError, KeyBackend, send};
 use super::check::Check;
 use super::error::Error;
-use crate::policy::{KeyOverride, MAX_LIMITS, OverrideLayer};
+use crate::policy::address::Ipv6Prefix;
+use crate::policy::{
+    KeyOverride, MAX_LIMITS, OverrideChange, OverrideLayer, OverrideLimits, OverridePatch,
+};
 use crate::protocol::call;
+use crate::protocol::client::PolicyKey;
 use crate::protocol::error::WireError;
 
 /// A sync or a scan can take far longer than the timeouts that suit checks, and a change that times
@@ -14,9 +18,85 @@ use crate::protocol::error::WireError;
 #[doc(hidden)]
 pub const MIN_DISK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Sets one layer of a key, and returns what it held before.
+/// Changes one layer of a key, on behalf of an application.
 #[doc(hidden)]
 pub async fn set_override(
+    backend: &dyn KeyBackend<Error>,
+    policy: &str,
+    key: &str,
+    patch: OverridePatch,
+    timeout: Duration,
+) -> Result<OverrideChange, Error> {
+    let target = Check::new(policy, key).target()?;
+    patch_override(backend, target, patch, timeout.max(MIN_DISK_TIMEOUT)).await
+}
+
+/// Has the key's owner apply `patch`.
+///
+/// Cluster version 1 has no patches. One that replaces its whole layer, as a block does, is then
+/// sent in the old way, so that keys can be blocked during an upgrade.
+#[doc(hidden)]
+pub async fn patch_override<E: BackendError>(
+    backend: &dyn KeyBackend<E>,
+    target: PolicyKey<'_>,
+    patch: OverridePatch,
+    timeout: Duration,
+) -> Result<OverrideChange, E> {
+    let call = call::key::patch_override(target.clone(), patch.clone());
+    match send(backend, call, timeout).await {
+        Err(error) if patch.replaces_layer() && needs_upgrade(&error.to_error()) => {
+            replace_at_version_1(backend, target, &patch, timeout).await
+        }
+        result => result,
+    }
+}
+
+/// Whether a patch was refused because the cluster is at version 1, or the node too old to read it.
+fn needs_upgrade(error: &Error) -> bool {
+    matches!(
+        error.refusal(),
+        Some(WireError::CommandRefused { .. } | WireError::Malformed { .. })
+    )
+}
+
+/// Does as much of the owner's work as is possible without the policies, and replaces the layer.
+async fn replace_at_version_1<E: BackendError>(
+    backend: &dyn KeyBackend<E>,
+    target: PolicyKey<'_>,
+    patch: &OverridePatch,
+    timeout: Duration,
+) -> Result<OverrideChange, E> {
+    let invalid = |reason| WireError::InvalidArgument { reason };
+    let key = target.key;
+    let value = patch.value();
+    let limits = match &value.limits {
+        Some(OverrideLimits::Limits(limits)) => Some(&**limits),
+        Some(OverrideLimits::Tier(_)) | None => None,
+    };
+    patch
+        .validate_key(target.policy.name(), key, Ipv6Prefix::default(), limits)
+        .map_err(invalid)?;
+    if let Some(limits) = limits {
+        value.require_calendar_quota(limits).map_err(invalid)?;
+    }
+
+    let entries = send(backend, call::key::get_overrides(target.clone()), timeout).await?;
+    let layers: Vec<_> = entries.into_iter().map(|entry| entry.value).collect();
+    let old = send(
+        backend,
+        call::key::set_override(target, value.clone()),
+        timeout,
+    )
+    .await?;
+    Ok(OverrideChange {
+        old,
+        ..patch.merge(key, &layers)
+    })
+}
+
+/// Stores one layer of a key as it is, and returns what it held before.
+#[doc(hidden)]
+pub async fn import_override(
     backend: &dyn KeyBackend<Error>,
     policy: &str,
     key: &str,
@@ -28,13 +108,13 @@ pub async fn set_override(
     send(backend, call, timeout.max(MIN_DISK_TIMEOUT)).await
 }
 
-/// Lifts `layer`, or with `None` the top layer, and returns what it held.
+/// Lifts `layer`, and returns what it held.
 #[doc(hidden)]
 pub async fn delete_override(
     backend: &dyn KeyBackend<Error>,
     policy: &str,
     key: &str,
-    layer: Option<OverrideLayer>,
+    layer: OverrideLayer,
     timeout: Duration,
 ) -> Result<Option<KeyOverride>, Error> {
     let target = Check::new(policy, key).target()?;

@@ -89,6 +89,13 @@ impl Ipv6Prefix {
         is_grouped.then(|| self.widen(range).to_string())
     }
 
+    /// Returns the first address of `range`, if all of its addresses are counted under one key.
+    pub(super) fn address_of_only_key(self, range: AddressRange) -> Option<IpAddr> {
+        let first = range.0.addr();
+        let group = self.widen(AddressRange(first.into()));
+        group.0.contains(&range.0).then_some(first)
+    }
+
     /// Returns the smallest range that contains `range` and does not split a group of addresses.
     pub fn widen(self, range: AddressRange) -> AddressRange {
         if range.is_of_ipv6_clients() && range.prefix_len() > self.0 {
@@ -209,7 +216,7 @@ impl AddressRange {
     }
 
     /// The addresses that a key stands for, if it is an address or a network.
-    fn of_key(key: &str) -> Option<Self> {
+    pub(super) fn of_key(key: &str) -> Option<Self> {
         parse_network(key).map(Self::new)
     }
 

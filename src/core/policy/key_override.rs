@@ -10,6 +10,9 @@ use super::MAX_POLICY_NAME_BYTES;
 use super::calendar::{CalendarPeriod, TimeZone};
 use super::limit::{Limit, LimitKind, Limits};
 
+pub(super) const EMPTY_OVERRIDE: &str =
+    "the override is empty; give it limits, a tier, a reset_day or a timezone";
+
 /// One of the three places in which a key can have a [`KeyOverride`]. They are ordered from the
 /// top down, and the policy file lies beneath all of them.
 ///
@@ -164,14 +167,14 @@ impl KeyOverride {
         }
     }
 
-    /// Returns why the override cannot be set. `limits` are its own, or those of its tier.
-    pub(super) fn validate(&self, limits: Option<&Limits>) -> Result<(), String> {
-        if limits.is_none() && self.reset_day.is_none() && self.timezone.is_none() {
-            return Err(
-                "the override is empty; give it limits, a tier, a reset_day or a timezone"
-                    .to_owned(),
-            );
-        }
+    /// Whether it has no limits, no reset day and no time zone.
+    #[doc(hidden)]
+    pub const fn is_empty(&self) -> bool {
+        self.limits.is_none() && self.reset_day.is_none() && self.timezone.is_none()
+    }
+
+    /// Returns why a field is invalid under any policy.
+    pub(super) fn validate_fields(&self) -> Result<(), String> {
         if self.automatic {
             return Err("only `block_for` and pauses are automatic; remove `automatic`".to_owned());
         }
@@ -189,11 +192,18 @@ impl KeyOverride {
         if let Some(name) = &self.timezone {
             TimeZone::cached(name).map_err(|error| error.to_string())?;
         }
+        if self.is_block() {
+            self.require_calendar_quota(&Limits::BLOCKED)?;
+        }
+        Ok(())
+    }
 
-        // Without limits, the quotas may be those of a layer that is set later.
-        let Some(limits) = limits else {
-            return Ok(());
-        };
+    /// Fails if the reset day or the time zone has no effect on `limits`.
+    ///
+    /// A stored override may have such a field: a key keeps its time zone when it moves to a tier
+    /// without a calendar quota, for when it moves back.
+    #[doc(hidden)]
+    pub fn require_calendar_quota(&self, limits: &Limits) -> Result<(), String> {
         let is_monthly = |limit: &Limit| limit.calendar_period() == Some(CalendarPeriod::Month);
         if self.reset_day.is_some() && !limits.as_slice().iter().any(is_monthly) {
             return Err(format!(

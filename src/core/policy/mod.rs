@@ -11,6 +11,8 @@ mod key_override;
 mod limit;
 #[doc(hidden)]
 pub mod longest_prefix;
+mod override_patch;
+mod single_key;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,6 +28,7 @@ pub use limit::{
     MAX_LEASE_MS, MAX_LIMITS, MAX_RESERVATION_TTL, MAX_WINDOW_MS, RawLimit, RefillRate, UNITS,
 };
 use longest_prefix::longest_prefix;
+pub use override_patch::{OverrideChange, OverrideField, OverridePatch};
 
 use crate::types::{ClusterVersion, DurabilityLevel};
 
@@ -183,16 +186,28 @@ impl Policy {
         &'a self,
         value: &'a KeyOverride,
     ) -> Result<Option<&'a Limits>, String> {
-        let limits = match &value.limits {
-            Some(OverrideLimits::Limits(limits)) => Some(&**limits),
-            Some(OverrideLimits::Tier(name)) => {
-                let tier = self.tiers.get(name);
-                Some(tier.ok_or_else(|| self.unknown_tier_message(name))?)
-            }
-            None => None,
-        };
-        value.validate(limits)?;
+        if value.is_empty() {
+            return Err(key_override::EMPTY_OVERRIDE.to_owned());
+        }
+        let limits = self.override_limits(value)?;
+        value.validate_fields()?;
         Ok(limits)
+    }
+
+    /// Returns the limits of `value` or of its tier. Fails if there is no such tier.
+    #[doc(hidden)]
+    pub fn override_limits<'a>(
+        &'a self,
+        value: &'a KeyOverride,
+    ) -> Result<Option<&'a Limits>, String> {
+        match &value.limits {
+            Some(OverrideLimits::Limits(limits)) => Ok(Some(limits)),
+            Some(OverrideLimits::Tier(name)) => match self.tiers.get(name) {
+                Some(limits) => Ok(Some(limits)),
+                None => Err(self.unknown_tier_message(name)),
+            },
+            None => Ok(None),
+        }
     }
 
     fn unknown_tier_message(&self, name: &str) -> String {

@@ -13,7 +13,9 @@ use super::error::WireError;
 use super::listing::{Cursor, ListEntry, ListRequest};
 use super::routes::ReplicaRoutes;
 pub use super::usage::WireUsage;
-use crate::policy::{KeyOverride, OverrideEntry, OverrideLayer, RawLimit};
+use crate::policy::{
+    KeyOverride, OverrideChange, OverrideEntry, OverrideLayer, OverridePatch, RawLimit,
+};
 use crate::types::{ClusterVersion, Decision, Grant, RefundTag, SlotTime, Source};
 
 /// The maximum number of checks in one request.
@@ -154,7 +156,7 @@ pub enum RequestBody<'a> {
     DeleteOverride {
         #[serde(borrow)]
         target: PolicyKey<'a>,
-        /// `None` is the topmost layer that the key has.
+        /// `None`, which only older clients send, is the topmost layer that the key has.
         layer: Option<OverrideLayer>,
     },
     /// A check or reservation that waits for its turn in the key's wait queue. Returns
@@ -188,6 +190,14 @@ pub enum RequestBody<'a> {
         #[serde(borrow)]
         request: WaitRequest<'a>,
         context: WaitContext,
+    },
+    /// Changes the named fields of one layer, atomically. Unlike `SetOverride`, it refuses a change
+    /// that would have no effect. Returns [`ResponseBody::PatchedOverride`] once the change is
+    /// synced. It must not be resent. Needs cluster version 2.
+    PatchOverride {
+        #[serde(borrow)]
+        target: PolicyKey<'a>,
+        patch: OverridePatch,
     },
 }
 
@@ -257,6 +267,7 @@ impl<'a> RequestBody<'a> {
         match self {
             // Without its rank, it could starve. A waiter of one key only loses its place.
             Self::RankedWait { context, .. } if context.is_atomic => ClusterVersion::V2,
+            Self::PatchOverride { .. } => ClusterVersion::V2,
             _ => ClusterVersion::V1,
         }
     }
@@ -288,6 +299,7 @@ impl<'a> RequestBody<'a> {
             | Self::Reset { target }
             | Self::Usage { target }
             | Self::SetOverride { target, .. }
+            | Self::PatchOverride { target, .. }
             | Self::DeleteOverride { target, .. }
             | Self::GetOverride { target }
             | Self::Pause { target, .. }
@@ -568,6 +580,7 @@ pub enum ResponseBody {
     },
     /// A `TaggedRefund` has changed nothing, and its permits may stay counted.
     RefundIgnored,
+    PatchedOverride(Box<OverrideChange>),
 }
 
 /// The result of one check of a request that has not finished.
@@ -619,6 +632,7 @@ impl ResponseBody {
             | Self::Usage(_)
             | Self::Overrides { .. }
             | Self::ReplacedOverride(_)
+            | Self::PatchedOverride(_)
             | Self::ReplacedUsage(_)
             | Self::Page { .. }
             | Self::Paused { .. }

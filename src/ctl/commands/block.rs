@@ -2,15 +2,16 @@
 
 use std::time::Duration;
 
-use ratelimit_core::policy::KeyOverride;
+use ratelimit_core::policy::{KeyOverride, OverridePatch};
 use serde::Serialize;
 
 use super::inspect::inspect_key;
+use super::overrides::OverrideObject;
 use super::overrides::args::{Target, parse_expiry};
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::format::{duration, millis};
-use crate::output::{Output, Page, RED, Render};
+use crate::output::{Output, Page, RED, Render, eprint_line};
 
 const BLOCK_HELP: &str = "\
 Examples:
@@ -18,7 +19,7 @@ Examples:
   ratelimitctl block login 203.0.113.9 --for 1hour
 
 A block lies on top of the key's other overrides, and replaces only an earlier block. When it
-ends, the key has its plan and its usage again.
+ends, the key has its plan and its usage again. Ranges and prefixes are blocked in limits.toml.
 
 Requires an admin certificate.";
 
@@ -40,6 +41,9 @@ pub(crate) struct BlockArgs {
     /// Lift the block after this time, such as 10min [default: never]
     #[arg(long = "for", value_name = "DURATION", value_parser = parse_expiry)]
     expires_in: Option<Duration>,
+    /// Allow a key that looks like a range or a prefix; it is still one key
+    #[arg(long)]
+    literal: bool,
 }
 
 impl BlockArgs {
@@ -50,11 +54,22 @@ impl BlockArgs {
             expires_in_ms,
             ..KeyOverride::blocked()
         };
-        connector
-            .with_admin_client(async |client| client.set_override(policy, key, block).await)
+        let patch = OverridePatch::from(block).literal(self.literal);
+        let change = connector
+            .with_admin_client(async |client| client.set_override(policy, key, patch).await)
             .await?;
+        if let Some(old) = &change.old
+            && !old.automatic
+            && change.old != change.new
+        {
+            let old = OverrideObject::new(policy, key, old);
+            eprint_line(&format!("note: this replaced: {}", old.describe()));
+        }
         output.print(&BlockOutput {
-            target: self.target,
+            target: Target {
+                key: change.key,
+                ..self.target
+            },
             expires_in_ms,
         })?;
         Ok(Exit::Success)

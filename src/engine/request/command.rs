@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use ratelimit_core::policy::{
-    Limits, MAX_RESERVATION_TTL, MAX_WINDOW_MS, OverrideEntry, OverrideLimits, Policy,
+    KeyOverride, Limits, MAX_RESERVATION_TTL, MAX_WINDOW_MS, OverrideEntry, OverrideLayer,
+    OverridePatch, Policy,
 };
 use ratelimit_core::protocol::client::{
     CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireUsage,
@@ -146,10 +147,13 @@ impl Executor<'_> {
                 .map(|usage| (ResponseBody::Usage(usage), None)),
             RequestBody::SetUsage { target, used } => self.set_usage(target, used, on_evicted),
             RequestBody::SetOverride { target, value } => {
-                self.change_override(target, LayerChange::Set(value), on_evicted)
+                self.set_override(target, value, on_evicted)
+            }
+            RequestBody::PatchOverride { target, patch } => {
+                self.patch_override(target, patch, on_evicted)
             }
             RequestBody::DeleteOverride { target, layer } => {
-                self.change_override(target, LayerChange::Lift(*layer), on_evicted)
+                self.delete_override(target, *layer, on_evicted)
             }
             RequestBody::Pause {
                 target,
@@ -355,39 +359,80 @@ impl Executor<'_> {
         Ok((ResponseBody::ReplacedUsage(replaced), barrier))
     }
 
-    /// See [`RequestBody::SetOverride`] and [`RequestBody::DeleteOverride`].
-    fn change_override(
+    /// See [`RequestBody::SetOverride`].
+    fn set_override(
         &self,
         target: &PolicyKey<'_>,
-        change: LayerChange<'_>,
+        value: &KeyOverride,
         on_evicted: OnEvicted,
     ) -> Result<PendingResponse, NotExecuted> {
-        let is_set = matches!(change, LayerChange::Set(_));
+        let policy = self.policy_for_override(target, value)?;
+        let query = self.resolver.key_query(&policy, target.key, 0)?;
+        let change = LayerChange::Set(value);
+        let (replaced, barrier) = self.commands.change_override(query, change, on_evicted)?;
+        self.waiters.wake(query.id);
+        policy.counters.record_override_change(true);
+        Ok((ResponseBody::ReplacedOverride(replaced), barrier))
+    }
+
+    /// See [`RequestBody::PatchOverride`].
+    fn patch_override(
+        &self,
+        target: &PolicyKey<'_>,
+        patch: &OverridePatch,
+        on_evicted: OnEvicted,
+    ) -> Result<PendingResponse, NotExecuted> {
+        let policy = self.policy_for_override(target, patch.value())?;
+        let query = self.resolver.key_query(&policy, target.key, 0)?;
+        let (change, barrier) = self.commands.patch_override(query, patch, on_evicted)?;
+        self.waiters.wake(query.id);
+        policy.counters.record_override_change(change.new.is_some());
+        Ok((ResponseBody::PatchedOverride(Box::new(change)), barrier))
+    }
+
+    /// Finds the configured policy of `target`, which must have the tier that `value` names.
+    fn policy_for_override(
+        &self,
+        target: &PolicyKey<'_>,
+        value: &KeyOverride,
+    ) -> Result<Arc<ActivePolicy>, NotExecuted> {
         self.check_available(target)?;
-        let name = configured_name(&target.policy)?;
-        let policy = match self.resolver.find_policy(&target.policy) {
-            // Overrides outlive their policy. Any policy of the same name will do to delete one.
-            Err(_) if !is_set => {
-                self.resolver
-                    .policies()
-                    .new_inline(name, Limits::UNLIMITED, &self.table.layouts)
-            }
-            found => found?,
-        };
-        if let LayerChange::Set(value) = change
-            && let Some(OverrideLimits::Tier(_)) = value.limits
-            && let Err(reason) = policy.policy.validate_override(value)
-        {
+        configured_name(&target.policy)?;
+        let policy = self.resolver.find_policy(&target.policy)?;
+        if let Err(reason) = policy.policy.override_limits(value) {
             let policies = self.resolver.policies().current();
             let invalid = WireError::InvalidArgument { reason };
             return Err(policies.refusal(invalid).into());
         }
+        Ok(policy)
+    }
+
+    /// See [`RequestBody::DeleteOverride`].
+    fn delete_override(
+        &self,
+        target: &PolicyKey<'_>,
+        layer: Option<OverrideLayer>,
+        on_evicted: OnEvicted,
+    ) -> Result<PendingResponse, NotExecuted> {
+        self.check_available(target)?;
+        let name = configured_name(&target.policy)?;
+        let found = self.resolver.find_policy(&target.policy);
+        // Overrides outlive their policy. Any policy of the same name will do to delete one.
+        let policy = found.clone().unwrap_or_else(|_| {
+            let policies = self.resolver.policies();
+            policies.new_inline(name, Limits::UNLIMITED, &self.table.layouts)
+        });
 
         let query = self.resolver.key_query(&policy, target.key, 0)?;
-        let (replaced, barrier) = self.commands.change_override(query, change, on_evicted)?;
+        let change = LayerChange::Lift(layer);
+        let (lifted, barrier) = self.commands.change_override(query, change, on_evicted)?;
+        // With neither a policy nor an override, the policy's name is probably misspelt.
+        if let (Err(unknown_policy), None) = (found, &lifted) {
+            return Err(unknown_policy.into());
+        }
         self.waiters.wake(query.id);
-        policy.counters.record_override_change(is_set);
-        Ok((ResponseBody::ReplacedOverride(replaced), barrier))
+        policy.counters.record_override_change(false);
+        Ok((ResponseBody::ReplacedOverride(lifted), barrier))
     }
 
     /// See [`RequestBody::Pause`]. The node that knows the caller's role has applied `max_pause`.

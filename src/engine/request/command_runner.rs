@@ -4,7 +4,10 @@
 use std::sync::Arc;
 
 use ratelimit_algorithm::slot_to_real_ms;
-use ratelimit_core::policy::{Durability, KeyOverride, MAX_POLICY_NAME_BYTES, MAX_WINDOW_MS};
+use ratelimit_core::policy::{
+    Durability, KeyOverride, Limits, MAX_POLICY_NAME_BYTES, MAX_WINDOW_MS, OverrideChange,
+    OverridePatch,
+};
 use ratelimit_core::protocol::error::{Outage, WireError};
 use ratelimit_core::types::{Slot, SlotTime};
 
@@ -235,23 +238,64 @@ impl CommandRunner {
                 .policy
                 .validate_override(value)
                 .map_err(|reason| WireError::InvalidArgument { reason })?;
-            if !query.name.to_name().is_storable() {
-                let reason = format!(
-                    "an override needs a policy name of at most {MAX_POLICY_NAME_BYTES} bytes; \
-                     shorten it"
-                );
-                return Err(WireError::InvalidArgument { reason }.into());
-            }
-            // A quarantine must outlast the override's windows, so the longest is persisted first.
-            // Rounding it up spares most overrides that extra sync.
-            let window_ms = limits.unwrap_or(query.limits).longest_window_ms();
-            if window_ms > self.quarantine.longest_window_ms() {
-                self.quarantine
-                    .record_window(window_ms.next_power_of_two())
-                    .map_err(|_| WireError::StorageFailed)?;
-            }
+            self.prepare_override(&query, limits)?;
         }
         self.change_synced(query, on_evicted, |key| key.change_override(change))
+    }
+
+    /// Validates `patch`, and applies it under the key's lock.
+    pub(crate) fn patch_override(
+        &self,
+        query: KeyQuery<'_>,
+        patch: &OverridePatch,
+        on_evicted: OnEvicted,
+    ) -> Result<(OverrideChange, Option<CommitBarrier>), NotExecuted> {
+        let invalid = |reason| WireError::InvalidArgument { reason };
+        let name = query.name;
+        let limits = patch.validate(query.policy).map_err(invalid)?;
+        patch
+            .validate_key(name.policy, name.key, name.ipv6_prefix, limits)
+            .map_err(invalid)?;
+        self.prepare_override(&query, limits)?;
+
+        let grouped_key = name.ipv6_prefix.group(name.key);
+        let (outcome, barrier) = self.change_synced(query, on_evicted, |key| {
+            let change = match patch.apply(query.policy, &grouped_key, &key.overrides()?) {
+                Ok(change) => change,
+                Err(reason) => return Ok((Err(reason), None)),
+            };
+            let layer_change = match &change.new {
+                Some(value) => LayerChange::Set(value),
+                None => LayerChange::Lift(Some(patch.value().layer())),
+            };
+            let (_, commit_seq) = key.change_override(layer_change)?;
+            Ok((Ok(change), commit_seq))
+        })?;
+        Ok((outcome.map_err(invalid)?, barrier))
+    }
+
+    /// Ensures that an override with these `limits` can be stored.
+    fn prepare_override(
+        &self,
+        query: &KeyQuery<'_>,
+        limits: Option<&Limits>,
+    ) -> Result<(), NotExecuted> {
+        if !query.name.to_name().is_storable() {
+            let reason = format!(
+                "an override needs a policy name of at most {MAX_POLICY_NAME_BYTES} bytes; \
+                 shorten it"
+            );
+            return Err(WireError::InvalidArgument { reason }.into());
+        }
+        // A quarantine must outlast the override's windows, so the longest is persisted first.
+        // Rounding it up spares most overrides that extra sync.
+        let window_ms = limits.unwrap_or(query.limits).longest_window_ms();
+        if window_ms > self.quarantine.longest_window_ms() {
+            self.quarantine
+                .record_window(window_ms.next_power_of_two())
+                .map_err(|_| WireError::StorageFailed)?;
+        }
+        Ok(())
     }
 
     /// Blocks a key for at least `duration_ms`.

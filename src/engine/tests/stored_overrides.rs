@@ -143,7 +143,8 @@ async fn an_invalid_override_is_rejected_and_changes_nothing() {
         (own("1/s").expires_in(Duration::ZERO), "at least 1"),
     ] {
         let target = TARGET;
-        let result = execute(&engine, &RequestBody::SetOverride { target, value });
+        let patch = value.into();
+        let result = execute(&engine, &RequestBody::PatchOverride { target, patch });
         assert_invalid(result, expected);
     }
     let entries = read(&engine, &RequestBody::GetOverride { target: TARGET });

@@ -61,6 +61,7 @@ impl<'a> Permission<'a> {
                 Self::Administer(target.policy.name())
             }
             RequestBody::SetOverride { target, .. }
+            | RequestBody::PatchOverride { target, .. }
             | RequestBody::DeleteOverride { target, .. }
             | RequestBody::GetOverride { target }
             | RequestBody::SetUsage { target, .. } => Self::Administer(target.policy.name()),

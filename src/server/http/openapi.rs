@@ -298,7 +298,7 @@ fn query_parameter(param: Param, description: &str) -> Value {
             "minimum": 0,
             "maximum": MAX_WAIT_MS,
         }),
-        Param::Layer => json!({"type": "string", "enum": OverrideLayer::ALL}),
+        Param::Layer | Param::DeletedLayer => json!({"type": "string", "enum": OverrideLayer::ALL}),
         Param::InSync | Param::Canonical => {
             json!({"type": "integer", "format": "int32", "enum": [1]})
         }
@@ -309,7 +309,7 @@ fn query_parameter(param: Param, description: &str) -> Value {
     json!({
         "name": param.name(),
         "in": "query",
-        "required": param == Param::UsagePolicy,
+        "required": matches!(param, Param::UsagePolicy | Param::DeletedLayer),
         "schema": schema,
         "description": description,
     })
@@ -334,6 +334,7 @@ const fn param_description(param: Param) -> &'static str {
              It needs `wait_ms`."
         }
         Param::Layer => "Only this layer, even if another lies on top of it.",
+        Param::DeletedLayer => "The layer to lift.",
         Param::InSync => "Also require all of the node's replicas to be in sync.",
         Param::Canonical => "Drop comments and use one spelling and order, for comparing versions.",
         Param::UsagePolicy => "The policy whose keys to list. It must have store_keys.",

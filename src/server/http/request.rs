@@ -112,6 +112,8 @@ pub(super) enum Param {
     InSync,
     Canonical,
     Layer,
+    /// Like `Layer`, but required.
+    DeletedLayer,
     Cursor,
     Policy,
     /// Like `Policy`, but required.
@@ -131,7 +133,7 @@ impl Param {
             Self::WaitedMs => "waited_ms",
             Self::InSync => "in_sync",
             Self::Canonical => "canonical",
-            Self::Layer => "layer",
+            Self::Layer | Self::DeletedLayer => "layer",
             Self::Cursor => "cursor",
             Self::Policy | Self::UsagePolicy => "policy",
             Self::MinShare => "min_share",
@@ -189,7 +191,7 @@ impl<'a> QueryParams<'a> {
                 Param::InSync | Param::Canonical => {
                     return Err(bad_request(format!("`{name}` must be 1")));
                 }
-                Param::Layer => {
+                Param::Layer | Param::DeletedLayer => {
                     let layer = value
                         .parse()
                         .map_err(|error| bad_request(format!("`layer`: {error}")))?;
@@ -438,10 +440,8 @@ pub(super) fn require_json(headers: &(impl HeaderLookup + ?Sized)) -> Result<(),
         .first(&CONTENT_TYPE)
         .and_then(|value| value.split(|&byte| byte == b';').next())
         .unwrap_or_default();
-    if media_type
-        .trim_ascii()
-        .eq_ignore_ascii_case(b"application/json")
-    {
+    let is = |name: &[u8]| media_type.trim_ascii().eq_ignore_ascii_case(name);
+    if is(b"application/json") || is(b"application/merge-patch+json") {
         return Ok(());
     }
     Err(Problem::UnsupportedMediaType

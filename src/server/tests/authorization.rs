@@ -156,7 +156,9 @@ fn operations() -> Vec<(Level, Vec<Call>)> {
         ]),
         (PolicyAdmin, vec![
             Quic(Body::SetOverride { target: key("blocked"), value: KeyOverride::blocked() }),
+            Quic(Body::PatchOverride { target: key("blocked"), patch: KeyOverride::blocked().into() }),
             Http("PUT /v1/overrides/api/blocked", r#"{"limits": ["blocked"]}"#),
+            Http("PATCH /v1/overrides/api/blocked", r#"{"limits": ["blocked"]}"#),
         ]),
         (PolicyAdmin, vec![
             Quic(Body::GetOverride { target: key("blocked") }),

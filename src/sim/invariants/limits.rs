@@ -121,8 +121,7 @@ struct OverrideChange {
     /// `None` for a deletion, and 0 for a block.
     limit: Option<u64>,
     expires_in: Option<Millis>,
-    /// `None` for a deletion of the top layer, which can be any.
-    layer: Option<OverrideLayer>,
+    layer: OverrideLayer,
     is_pause: bool,
 }
 
@@ -257,7 +256,7 @@ impl KeyHistory {
 
     /// Like [`Self::record_override`], for a block that lasts for `duration` or until a reset.
     pub(crate) fn record_pause(&mut self, duration: Millis) -> usize {
-        let change = self.record_override(Some(OverrideLayer::Block), Some(0), Some(duration));
+        let change = self.record_override(OverrideLayer::Block, Some(0), Some(duration));
         self.overrides[change].is_pause = true;
         change
     }
@@ -265,7 +264,7 @@ impl KeyHistory {
     /// Call this before the change is sent. Returns its index.
     pub(crate) fn record_override(
         &mut self,
-        layer: Option<OverrideLayer>,
+        layer: OverrideLayer,
         limit: Option<u64>,
         expires_in: Option<Millis>,
     ) -> usize {
@@ -422,15 +421,12 @@ impl KeyHistory {
         since: Millis,
         faults: &History,
     ) -> Vec<Option<u64>> {
-        let changes = self
-            .overrides
-            .iter()
-            .filter(|change| change.layer.is_none_or(|changed| changed == layer));
+        let changes = self.overrides.iter().filter(|change| change.layer == layer);
 
         // A change is certainly replaced if another one began after it, and ended before `since`.
         let latest = changes
             .clone()
-            .filter(|change| change.layer.is_some() && change.is_done_by(since))
+            .filter(|change| change.is_done_by(since))
             .map(|change| change.requested)
             .max();
         let is_replaced = |change: &OverrideChange| latest.is_some_and(|at| change.is_done_by(at));

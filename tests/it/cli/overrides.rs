@@ -67,7 +67,8 @@ fn an_override_is_set_shown_exported_imported_and_deleted() {
     assert_eq!(run(&new, "check login ci")["source"], "unlimited");
     assert!(run(&new, "override get login ci")["expires_in_ms"].is_u64());
 
-    run(&new, "override delete api acme");
+    assert_eq!(exit(&new, "override delete api acme"), 2);
+    run(&new, "override delete api acme --layer permanent");
     assert_eq!(exit(&new, "override get api acme"), 1);
     assert_eq!(run(&new, "check api acme")["limit"], 2);
 }
@@ -150,4 +151,44 @@ fn unblock_lifts_a_block_after_a_denial_and_keeps_the_override() {
         assert_eq!(state["overrides"], expected);
         assert_eq!(state["limits"][0]["used"], 1);
     }
+}
+
+#[test]
+fn set_changes_only_what_it_names_and_says_what_hides_it() {
+    let server = InProcessNode::from_toml(POLICIES);
+    let plan = run(&server, "override set api acme --tier pro");
+    let moved = run(&server, "override set api acme --timezone Asia/Tokyo");
+    assert_eq!(moved["tier"], "pro");
+    assert_eq!(run(&server, "override set api acme --clear timezone"), plan);
+
+    run(&server, "override set api acme --limit 5/min --for 14day");
+    let hidden = server.ctl(&["override", "set", "api", "acme", "--limit", "9/min"]);
+    let warning = "the temporary layer hides this change: 5/min; expires in";
+    assert!(text(&hidden.stdout).contains(warning), "{hidden:?}");
+    run(&server, "override delete api acme --layer temporary");
+    assert_eq!(run(&server, "check api acme")["limit"], 9);
+}
+
+#[test]
+fn whatever_can_be_set_can_be_exported_imported_and_lifted() {
+    let server = InProcessNode::from_toml(POLICIES);
+    assert_eq!(exit(&server, "block api 198.51.100.0/24"), 4);
+    assert_eq!(exit(&server, "override set api trial-* --tier pro"), 4);
+    run(&server, "block api 198.51.100.0/24 --literal");
+    run(
+        &server,
+        "override set api trial-* --tier pro --reset-day 9 --literal",
+    );
+    run(&server, "override set api trial-* --limit 5/min --literal");
+
+    let dir = TempDir::new().unwrap();
+    let path = dir.path().join("overrides.jsonl");
+    let path = path.to_str().unwrap();
+    server.json(&["override", "export", path]);
+    let misspelt = server.ctl(&["override", "export", path, "--policy", "apy"]);
+    assert!(text(&misspelt.stderr).contains("no policy is named `apy`"));
+
+    assert_eq!(run(&server, "unblock api 198.51.100.0/24")["lifted"], true);
+    assert_eq!(server.json(&["override", "import", path])["imported"], 2);
+    assert_eq!(exit(&server, "check api 198.51.100.0/24"), 1);
 }

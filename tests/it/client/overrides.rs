@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use distributed_rate_limiter::testing::Server;
 use distributed_rate_limiter::{
-    Client, ClientBuilder, KeyOverride, LimitKind, Limits, OverrideFilter, Policy, Role, Source,
-    WireError,
+    Client, ClientBuilder, KeyOverride, LimitKind, Limits, OverrideFilter, OverrideLayer, Policy,
+    Role, Source, WireError,
 };
 
 /// Starts a node whose policies `api` and `other` have these limits. Returns it and an admin.
@@ -47,7 +47,10 @@ async fn an_override_applies_until_it_is_deleted_and_the_key_keeps_its_usage() {
     assert_eq!(check().await.remaining, 3);
 
     for _ in 0..2 {
-        admin.delete_override("api", "user").await.unwrap();
+        admin
+            .delete_override("api", "user", OverrideLayer::Permanent)
+            .await
+            .unwrap();
     }
     assert_eq!(admin.get_override("api", "user").await.unwrap(), None);
     assert!(!check().await.allowed);

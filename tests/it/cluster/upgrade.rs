@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use distributed_rate_limiter::{Client, KeyOverride};
+use distributed_rate_limiter::{Client, KeyOverride, OverridePatch};
 use ratelimit_core::types::ClusterVersion;
 
 use super::{
@@ -105,10 +105,15 @@ async fn start_load_on_plans(admin: &Client) -> Load {
     for number in 0..workload.keys {
         let key = format!("key-{number}");
         admin
-            .set_override("plan", &key, plan.clone())
+            .set_override("plan", &key, OverridePatch::replace(plan.clone()))
             .await
             .unwrap();
     }
+    // Version 1 has no patches, and must not replace the plan instead.
+    let zone = KeyOverride::default().timezone("Asia/Tokyo");
+    admin.set_override("plan", "key-0", zone).await.unwrap_err();
+    let range = admin.set_override("plan", "10.0.0.0/8", KeyOverride::blocked());
+    range.await.unwrap_err();
     Load::start(admin, &workload, 1)
 }
 

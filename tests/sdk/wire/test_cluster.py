@@ -100,7 +100,7 @@ async def test_each_example_request_gets_the_documented_response(client):
 
     for name in [
         *("Check", "Reset", "SetUsage"),
-        *("SetOverride", "GetOverride", "DeleteOverride", "List"),
+        *("SetOverride", "PatchOverride", "GetOverride", "DeleteOverride", "List"),
     ]:
         assert await send(name) == '(200,Failed(RoleRefused("admin")))', name
     assert await send("Settle") == "(200,Failed(UnknownReservation))"

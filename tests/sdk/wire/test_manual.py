@@ -56,6 +56,7 @@ SOURCE = rust(
     *(f"core/protocol/{name}.rs" for name in ("client", "error", "hello", "listing", "routes")),
     "core/protocol/usage.rs",
     "core/policy/key_override.rs",
+    "core/policy/override_patch.rs",
     "transport/close.rs",
 )
 # Only some types of these files are sent.

@@ -3,7 +3,7 @@
 //! Checks and peeks are not here, because they are [encoded in batches](crate::protocol::batch).
 
 use super::{CallError, ClientCall};
-use crate::policy::{KeyOverride, OverrideEntry, OverrideLayer};
+use crate::policy::{KeyOverride, OverrideChange, OverrideEntry, OverrideLayer, OverridePatch};
 use crate::protocol::client::{
     CheckRequest, PolicyKey, RequestBody, ReservationTerms, ResponseBody, WaitContext, WaitRequest,
     WireDecision, WireUsage,
@@ -142,13 +142,23 @@ pub fn set_override(
     }
 }
 
+pub fn patch_override(
+    target: PolicyKey<'_>,
+    patch: OverridePatch,
+) -> ClientCall<'_, OverrideChange> {
+    call! {
+        RequestBody::PatchOverride { target, patch },
+        ResponseBody::PatchedOverride(change) => *change,
+    }
+}
+
 /// The result is what the layer held before.
 pub fn delete_override(
     target: PolicyKey<'_>,
-    layer: Option<OverrideLayer>,
+    layer: OverrideLayer,
 ) -> ClientCall<'_, Option<KeyOverride>> {
     call! {
-        RequestBody::DeleteOverride { target, layer },
+        RequestBody::DeleteOverride { target, layer: Some(layer) },
         ResponseBody::ReplacedOverride(old) => old,
     }
 }

@@ -50,9 +50,11 @@ impl Selection {
         connector
             .with_admin_client(async |client| -> Result<(), CliError> {
                 let mut cursor = None;
+                let mut is_empty = true;
                 loop {
                     let page = retry(async || client.list_overrides(&filter, cursor.clone()).await)
                         .await?;
+                    is_empty &= page.entries.is_empty();
                     for entry in &page.entries {
                         let object = OverrideObject::new(&entry.policy, &entry.key, &entry.value);
                         if visit(object)?.is_break() {
@@ -61,9 +63,15 @@ impl Selection {
                     }
                     cursor = page.next;
                     if cursor.is_none() {
-                        return Ok(());
+                        break;
                     }
                 }
+                // A listing accepts any name, because overrides outlive their policy. Reading a key
+                // does not, so a misspelt name fails here, before it can empty an earlier export.
+                if is_empty && let Some(policy) = &self.policy {
+                    retry(async || client.get_override(policy, "any").await).await?;
+                }
+                Ok(())
             })
             .await
     }

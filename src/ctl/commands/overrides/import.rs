@@ -25,7 +25,8 @@ const HELP: &str = "\
 The whole file is checked against the active policies first, and nothing is set if a line is
 invalid or repeats a key's layer. This needs about 160 MB of memory per million lines.
 
-Layers that are not in the file stay as they are. An expiry starts again at the import.
+Each line replaces one whole layer, and other layers stay as they are. An expiry starts again at
+the import.
 
 Requests are retried during an outage. If the import fails all the same, it is safe to repeat it.
 Do not change the same keys meanwhile: the import may undo that.";
@@ -67,8 +68,8 @@ impl ImportArgs {
             let context = format!("cannot read {}", self.file.display());
             CliError::usage(anyhow::Error::new(error).context(context))
         })?;
-        for error in &file.errors {
-            output::eprint_line(error);
+        for message in file.notes.iter().chain(&file.errors) {
+            output::eprint_line(message);
         }
         if file.invalid > 0 && !self.skip_invalid {
             let lines = plural(file.invalid, "invalid line");
@@ -99,7 +100,7 @@ impl ValidLine {
         let object = parse(&self.json).expect("the line was validated");
         let value = object.value().expect("the line was validated");
         let OverrideObject { policy, key, .. } = &object;
-        retry(async || client.set_override(policy, key, value.clone()).await).await?;
+        retry(async || client.import_override(policy, key, value.clone()).await).await?;
         Ok(())
     }
 }
@@ -110,6 +111,8 @@ struct ImportFile {
     invalid: u64,
     /// The messages for the first invalid lines.
     errors: Vec<String>,
+    /// The messages for the first valid lines with a field that has no effect.
+    notes: Vec<String>,
 }
 
 impl ImportFile {
@@ -132,15 +135,20 @@ impl ImportFile {
                 continue;
             }
 
-            match validate(json, policies).map(|layer| line_of_layer.entry(layer)) {
-                Ok(Entry::Vacant(entry)) => {
+            match validate(json, policies).map(|(layer, note)| (line_of_layer.entry(layer), note)) {
+                Ok((Entry::Vacant(entry), note)) => {
+                    if let Some(note) = note
+                        && file.notes.len() < MAX_REPORTED_LINES
+                    {
+                        file.notes.push(format!("note: line {number}: {note}"));
+                    }
                     entry.insert(number);
                     file.valid.push(ValidLine {
                         number,
                         json: json.into(),
                     });
                 }
-                Ok(Entry::Occupied(first)) => {
+                Ok((Entry::Occupied(first), _)) => {
                     let first = first.get();
                     file.reject(
                         number,
@@ -172,7 +180,10 @@ fn parse(json: &[u8]) -> Result<OverrideObject, String> {
 struct LayerId(String);
 
 /// Checks a line as the key's owner would, and returns the layer that it sets.
-fn validate(json: &[u8], policies: &PolicySet) -> Result<LayerId, String> {
+///
+/// An export can hold a reset day or a time zone that its limits do not use, so that gets a note
+/// and no error.
+fn validate(json: &[u8], policies: &PolicySet) -> Result<(LayerId, Option<String>), String> {
     let object = parse(json)?;
     let OverrideObject { policy, key, .. } = &object;
     if !(1..=MAX_KEY_BYTES).contains(&key.len()) {
@@ -182,9 +193,10 @@ fn validate(json: &[u8], policies: &PolicySet) -> Result<LayerId, String> {
         return Err(format!("no policy is named `{policy}`"));
     };
     let value = object.value()?;
-    configured.validate_override(&value)?;
+    let limits = configured.validate_override(&value)?;
+    let note = limits.and_then(|limits| value.require_calendar_quota(limits).err());
     let key = policies.ipv6_prefix.group(key);
-    Ok(LayerId(format!("{} {policy} {key}", value.layer())))
+    Ok((LayerId(format!("{} {policy} {key}", value.layer())), note))
 }
 
 async fn set_all(client: &Client, lines: &[ValidLine]) -> Result<(), CliError> {
@@ -264,13 +276,20 @@ mod tests {
             (r#"{"policy":"api","key":"","tier":"pro"}"#, "`key` must have 1 to 256 bytes"),
             (r#"{"policy":"a\u001b","key":"k","tier":"pro"}"#, r"no policy is named `a\u{1b}`"),
             (r#"{"policy":"api","key":"k","tier":"gold"}"#, "the policy has no tier named `gold`"),
-            (r#"{"policy":"api","key":"k","tier":"pro","reset_day":3}"#, "reset_day applies only"),
+            (r#"{"policy":"api","key":"k","limits":"blocked","reset_day":3}"#, "reset_day applies only"),
             (r#"{"policy":"api","key":"2001:db8::2","tier":"pro"}"#, "line 1 is for the same key"),
         ] {
             let file = read(&format!("{valid}\n\n{line}\n"));
             assert_eq!((file.valid.len(), file.invalid), (1, 1), "{line}");
             assert!(file.errors[0].starts_with(&format!("line 3: {expected}")), "{:?}", file.errors);
         }
+    }
+
+    #[test]
+    fn an_unused_reset_day_is_imported_with_a_note() {
+        let file = read(r#"{"policy":"api","key":"k","tier":"pro","reset_day":3}"#);
+        assert_eq!(file.valid.len(), 1);
+        assert!(file.notes[0].starts_with("note: line 1: reset_day applies only"));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 pub(super) use object::OverrideObject;
-use ratelimit_core::policy::{KeyOverride, Limits, OverrideLayer};
+use ratelimit_core::policy::{KeyOverride, Limits, OverrideField, OverrideLayer, OverridePatch};
 use serde::Serialize;
 
 use self::args::{Target, parse_expiry};
@@ -17,13 +17,14 @@ use super::check::limits_from_flags;
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::format::millis;
-use crate::output::{Output, Page, Render, eprint_line};
+use crate::output::{Output, Page, Render, YELLOW, eprint_line};
 
 const HELP: &str = "\
 Examples:
   ratelimitctl override set api user-7 --tier pro --reset-day 15
   ratelimitctl override set api user-8 --limit 5000/min --limit '20 concurrent' --for 7day
   ratelimitctl override set api user-9 --timezone Asia/Tokyo
+  ratelimitctl override set api user-9 --clear timezone
   ratelimitctl override delete api user-8 --layer temporary
   ratelimitctl override list --policy api
   ratelimitctl override export overrides.jsonl
@@ -33,8 +34,8 @@ A key has three layers: a block lies on top of a temporary override (one set wit
 lies on top of the permanent one. Beneath them is limits.toml. Limits, reset day and time zone each
 come from the topmost layer that has them.
 
-`set` replaces one whole layer, and `delete` lifts one. The key keeps its other layers and its
-usage. `inspect` shows all layers of a key.
+`set` changes only the named fields of one layer, and `delete` lifts one. The key keeps its other
+layers and its usage. `inspect` shows all layers of a key.
 
 Requires an admin certificate.";
 
@@ -50,9 +51,9 @@ enum OverrideCommand {
     /// Give a key its own limits, tier, reset day or time zone
     Set(SetArgs),
     /// Show one layer of a key; exits with 1 if it has none
-    Get(LayerArgs),
+    Get(GetArgs),
     /// Lift one layer of a key
-    Delete(LayerArgs),
+    Delete(DeleteArgs),
     /// List stored overrides
     List(export::ListArgs),
     /// Write all overrides as JSON Lines
@@ -62,7 +63,7 @@ enum OverrideCommand {
 }
 
 #[derive(Debug, clap::Args)]
-struct LayerArgs {
+struct GetArgs {
     #[command(flatten)]
     target: Target,
     /// `block`, `temporary` or `permanent` [default: the key's top layer]
@@ -70,7 +71,7 @@ struct LayerArgs {
     layer: Option<OverrideLayer>,
 }
 
-impl LayerArgs {
+impl GetArgs {
     async fn get(&self, connector: &Connector) -> Result<OverrideObject, CliError> {
         let Target { policy, key } = &self.target;
         let value = connector
@@ -89,14 +90,22 @@ impl LayerArgs {
         };
         Ok(OverrideObject::new(policy, key, &value))
     }
+}
 
+#[derive(Debug, clap::Args)]
+struct DeleteArgs {
+    #[command(flatten)]
+    target: Target,
+    /// `block`, `temporary` or `permanent`
+    #[arg(long)]
+    layer: OverrideLayer,
+}
+
+impl DeleteArgs {
     async fn delete(self, connector: &Connector) -> Result<DeleteOutput, CliError> {
         let Target { policy, key } = &self.target;
         let lifted = connector
-            .with_admin_client(async |client| match self.layer {
-                Some(layer) => client.delete_override_layer(policy, key, layer).await,
-                None => client.delete_override(policy, key).await,
-            })
+            .with_admin_client(async |client| client.delete_override(policy, key, self.layer).await)
             .await?;
         Ok(DeleteOutput {
             lifted: lifted.map(|value| OverrideObject::new(policy, key, &value)),
@@ -111,12 +120,12 @@ struct SetArgs {
     target: Target,
     /// A limit such as 600/min, or `unlimited`; may be repeated
     #[arg(short, long, value_name = "LIMIT")]
-    #[arg(required_unless_present_any = ["tier", "reset_day", "timezone"])]
+    #[arg(required_unless_present_any = ["tier", "reset_day", "timezone", "clear", "expires_in"])]
     limit: Vec<Limits>,
     /// Use the limits of this tier of the policy
     #[arg(long, value_name = "NAME", conflicts_with = "limit")]
     tier: Option<String>,
-    /// Remove the override after this time, such as 30day [default: never]
+    /// Change the temporary layer, and remove it after this time, such as 30day
     #[arg(long = "for", value_name = "DURATION", value_parser = parse_expiry)]
     expires_in: Option<Duration>,
     /// Day on which calendar-month quotas reset
@@ -125,10 +134,27 @@ struct SetArgs {
     /// Time zone of calendar quotas, such as Europe/Berlin
     #[arg(long, value_name = "ZONE")]
     timezone: Option<String>,
+    /// Remove `limit`, `tier`, `reset-day` or `timezone`; may be repeated
+    #[arg(long, value_name = "FIELD", value_parser = parse_field)]
+    clear: Vec<OverrideField>,
+    /// Allow a key that looks like a range or a prefix; it is still one key
+    #[arg(long)]
+    literal: bool,
+}
+
+/// Accepts the name of a field's option, or its name in JSON.
+fn parse_field(name: &str) -> Result<OverrideField, &'static str> {
+    match name {
+        "limit" | "limits" => Ok(OverrideField::Limits),
+        "tier" => Ok(OverrideField::Tier),
+        "reset-day" | "reset_day" => Ok(OverrideField::ResetDay),
+        "timezone" => Ok(OverrideField::Timezone),
+        _ => Err("expected `limit`, `tier`, `reset-day` or `timezone`"),
+    }
 }
 
 impl SetArgs {
-    fn value(&self) -> Result<KeyOverride, CliError> {
+    fn patch(&self) -> Result<OverridePatch, CliError> {
         let mut value = match (&self.tier, self.limit.as_slice()) {
             (Some(tier), _) => KeyOverride::tier(tier),
             (None, []) => KeyOverride::default(),
@@ -139,27 +165,61 @@ impl SetArgs {
         value.expires_in_ms = self.expires_in.map(millis);
         value.reset_day = self.reset_day;
         value.timezone.clone_from(&self.timezone);
-        Ok(value)
+        let patch = OverridePatch::from(value).literal(self.literal);
+        Ok(self.clear.iter().copied().fold(patch, OverridePatch::clear))
+    }
+
+    async fn run(self, connector: &Connector, output: Output) -> Result<(), CliError> {
+        let Target { policy, key } = &self.target;
+        let patch = self.patch()?;
+        let change = connector
+            .with_admin_client(async |client| client.set_override(policy, key, patch).await)
+            .await?;
+
+        let to_object = |value| OverrideObject::new(policy, &change.key, value);
+        let old = change.old.as_ref().map(to_object);
+        let new = change.new.as_ref().map(to_object);
+        if let Some(old) = old.filter(|_| change.old != change.new) {
+            eprint_line(&format!("note: this replaced: {}", old.describe()));
+        }
+        let hidden_by = change.hidden_by.iter().map(to_object).collect();
+        Ok(output.print(&SetOutput { new, hidden_by })?)
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct SetOutput {
+    /// `None` if the layer's last field was cleared.
+    #[serde(flatten)]
+    new: Option<OverrideObject>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    hidden_by: Vec<OverrideObject>,
+}
+
+impl Render for SetOutput {
+    fn render(&self, page: &mut Page) {
+        match &self.new {
+            Some(new) => new.render(page),
+            None => page.line("the layer is empty now"),
+        }
+        for upper in &self.hidden_by {
+            let layer = upper.layer_name();
+            let settings = upper.describe();
+            page.styled_line(
+                YELLOW,
+                &format!("the {layer} layer hides this change: {settings}"),
+            );
+            page.line(&format!(
+                "to lift it, use `override delete` with `--layer {layer}`"
+            ));
+        }
     }
 }
 
 impl OverrideArgs {
     pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
         match self.command {
-            OverrideCommand::Set(args) => {
-                let Target { policy, key } = &args.target;
-                let value = args.value()?;
-                let replaced = connector
-                    .with_admin_client(async |client| {
-                        client.set_override(policy, key, value.clone()).await
-                    })
-                    .await?;
-                if let Some(old) = replaced.filter(|old| *old != value) {
-                    let old = OverrideObject::new(policy, key, &old);
-                    eprint_line(&format!("note: this replaced: {}", old.describe()));
-                }
-                output.print(&OverrideObject::new(policy, key, &value))?;
-            }
+            OverrideCommand::Set(args) => args.run(connector, output).await?,
             OverrideCommand::Get(args) => output.print(&args.get(connector).await?)?,
             OverrideCommand::Delete(args) => output.print(&args.delete(connector).await?)?,
             OverrideCommand::List(args) => args.run(connector, output).await?,

@@ -4,14 +4,16 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use http::{Method, StatusCode};
-use ratelimit_core::policy::{KeyOverride, MAX_POLICY_NAME_BYTES};
+use ratelimit_core::api::patch_override;
+use ratelimit_core::policy::{
+    KeyOverride, MAX_POLICY_NAME_BYTES, OverrideEntry, OverrideField, OverridePatch,
+};
 use ratelimit_core::protocol::call;
-use ratelimit_core::protocol::client::RequestBody;
 
 use super::keys::KeyRequest;
 use super::{ApiRequest, ApiResult, RestApi};
 use crate::auth::Permission;
-use crate::http::bodies::{OverrideBody, SetOverrideBody};
+use crate::http::bodies::{OverrideBody, OverrideChangeBody, SetOverrideBody};
 use crate::http::openapi::{KeyLocation, OUTAGE, RestOperation as _};
 use crate::http::problem::{ApiError, Problem};
 use crate::http::request::{Param, parse_limits};
@@ -21,27 +23,53 @@ use crate::http::routes::Routes;
 const PATH: &str = "/v1/overrides/";
 const PARAMS: &[Param] = &[Param::Layer, Param::TimeoutMs];
 /// The body decides which layer is set.
-const PUT_PARAMS: &[Param] = &[Param::TimeoutMs];
+const SET_PARAMS: &[Param] = &[Param::TimeoutMs];
+const DELETE_PARAMS: &[Param] = &[Param::DeletedLayer, Param::TimeoutMs];
 
 /// `PUT /v1/overrides/{policy}/{key}`.
-async fn put(request: ApiRequest, body: Body) -> Result<StatusCode, ApiError> {
-    let key = parse_key(&request, PUT_PARAMS)?;
-    let value = to_override(request.parse_body(body).await?)?;
-    let command = RequestBody::SetOverride {
-        target: key.target(),
-        value,
+async fn put(request: ApiRequest, body: Body) -> ApiResult {
+    set(request, body, to_replacement).await
+}
+
+/// `PATCH /v1/overrides/{policy}/{key}`.
+async fn patch(request: ApiRequest, body: Body) -> ApiResult {
+    set(request, body, to_patch).await
+}
+
+async fn set(
+    request: ApiRequest,
+    body: Body,
+    convert: fn(&SetOverrideBody) -> Result<OverridePatch, ApiError>,
+) -> ApiResult {
+    let key = parse_key(&request, SET_PARAMS)?;
+    let body: SetOverrideBody = request.parse_body(body).await?;
+    let patch = convert(&body)?.literal(body.literal.unwrap_or(false));
+    let change = patch_override(&request.dispatcher(), key.target(), patch, key.timeout).await?;
+
+    let to_body = |value| {
+        OverrideBody::from(OverrideEntry {
+            policy: key.target().policy.name().to_owned(),
+            key: change.key.clone(),
+            value,
+        })
     };
-    request.change(&command, key.timeout).await
+    let response = OverrideChangeBody {
+        new: change.new.map(to_body),
+        hidden_by: change.hidden_by.into_iter().map(to_body).collect(),
+    };
+    Ok(json(StatusCode::OK, &response).map(Body::from))
 }
 
 /// `DELETE /v1/overrides/{policy}/{key}`.
 async fn delete(request: ApiRequest) -> Result<StatusCode, ApiError> {
-    let key = parse_key(&request, PARAMS)?;
-    let command = RequestBody::DeleteOverride {
-        target: key.target(),
-        layer: key.layer,
-    };
-    request.change(&command, key.timeout).await
+    let key = parse_key(&request, DELETE_PARAMS)?;
+    // If the default were the top layer, a repeated request would lift the next one too.
+    let layer = key.layer.ok_or_else(|| {
+        Problem::BadRequest
+            .with_detail("`layer` is required; pass `block`, `temporary` or `permanent`")
+    })?;
+    let call = call::key::delete_override(key.target(), layer);
+    request.change(call.request(), key.timeout).await
 }
 
 /// `GET /v1/overrides/{policy}/{key}`.
@@ -71,11 +99,37 @@ fn parse_key<'a>(request: &'a ApiRequest, params: &[Param]) -> Result<KeyRequest
     })
 }
 
+fn to_replacement(body: &SetOverrideBody) -> Result<OverridePatch, ApiError> {
+    let value = to_override(body)?;
+    if value.is_empty() {
+        return Err(Problem::InvalidArgument.with_detail(
+            "send `limits`, such as [\"600/min\"] or [\"blocked\"], a `tier`, a `reset_day` or a \
+             `timezone`",
+        ));
+    }
+    Ok(OverridePatch::replace(value))
+}
+
+fn to_patch(body: &SetOverrideBody) -> Result<OverridePatch, ApiError> {
+    let mut patch = OverridePatch::from(to_override(body)?);
+    for (field, is_null) in [
+        (OverrideField::Limits, body.limits.is_null()),
+        (OverrideField::Tier, body.tier.is_null()),
+        (OverrideField::ResetDay, body.reset_day.is_null()),
+        (OverrideField::Timezone, body.timezone.is_null()),
+    ] {
+        if is_null {
+            patch = patch.clear(field);
+        }
+    }
+    Ok(patch)
+}
+
 /// Validates the form of an override. The key's owner validates what depends on the policy, such as
 /// whether the tier exists.
-fn to_override(body: SetOverrideBody) -> Result<KeyOverride, ApiError> {
+fn to_override(body: &SetOverrideBody) -> Result<KeyOverride, ApiError> {
     let invalid = |detail: &str| Err(Problem::InvalidArgument.with_detail(detail));
-    let value = match (body.limits, body.tier) {
+    let value = match (body.limits.value(), body.tier.value()) {
         (Some(limits), None) => KeyOverride::limits(parse_limits("limits", limits.as_slice())?),
         // A very long name might not fit in a request to the owner.
         (None, Some(tier)) if tier.len() > MAX_POLICY_NAME_BYTES => {
@@ -83,27 +137,19 @@ fn to_override(body: SetOverrideBody) -> Result<KeyOverride, ApiError> {
         }
         (None, Some(tier)) => KeyOverride::tier(tier),
         (Some(_), Some(_)) => return invalid("send either `limits` or `tier`, not both"),
-        (None, None) if body.reset_day.is_some() || body.timezone.is_some() => {
-            KeyOverride::default()
-        }
-        (None, None) => {
-            return invalid(
-                "send `limits`, such as [\"600/min\"] or [\"blocked\"], a `tier`, a `reset_day` \
-                 or a `timezone`",
-            );
-        }
+        (None, None) => KeyOverride::default(),
     };
     if body
         .timezone
-        .as_ref()
+        .value()
         .is_some_and(|name| name.len() > MAX_POLICY_NAME_BYTES)
     {
         return invalid("`timezone` is too long to be the name of a time zone");
     }
     Ok(KeyOverride {
         expires_in_ms: body.expires_in_ms,
-        reset_day: body.reset_day,
-        timezone: body.timezone,
+        reset_day: body.reset_day.value().copied(),
+        timezone: body.timezone.value().cloned(),
         ..value
     })
 }
@@ -143,20 +189,36 @@ pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
                  layers and its usage.",
             )
             .admin_token()
-            .query(PUT_PARAMS)
+            .query(SET_PARAMS)
             .json_body::<SetOverrideBody>()
-            .response(204, "The override was stored durably")
+            .json_response::<OverrideChangeBody>(200, "The override was stored durably")
+            .problems(&invalid)
+            .problems(OUTAGE);
+
+        routes
+            .add(Method::PATCH, &path, patch, api)
+            .id("patchOverride")
+            .summary("Change some fields of one layer of a key")
+            .key_in(location)
+            .description(
+                "The body selects the layer as for PUT. Only the named fields change, atomically. \
+                 Clearing a layer's last field lifts it.",
+            )
+            .admin_token()
+            .query(SET_PARAMS)
+            .json_body::<SetOverrideBody>()
+            .json_response::<OverrideChangeBody>(200, "The change was stored durably")
+            .problems(&[Problem::CommandRefused])
             .problems(&invalid)
             .problems(OUTAGE);
 
         routes
             .add(Method::DELETE, &path, delete, api)
             .id("deleteOverride")
-            .summary("Lift a key's top layer, or the one named")
+            .summary("Lift one layer of a key")
             .key_in(location)
-            .description("Without `layer`, a repeated request lifts the next layer too.")
             .admin_token()
-            .query(PARAMS)
+            .query(DELETE_PARAMS)
             .response(204, "The layer is empty")
             .problems(&invalid)
             .problems(OUTAGE);

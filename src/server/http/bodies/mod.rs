@@ -225,25 +225,77 @@ pub(crate) struct PausedBody {
     pub(crate) paused_for_ms: u64,
 }
 
-/// The body of `PUT /v1/overrides/{policy}/{key}`. It needs `limits` or `tier`, `reset_day` or
-/// `timezone`. What it leaves out comes from the layers beneath it.
+/// The body of `PATCH` and `PUT /v1/overrides/{policy}/{key}`. `null` clears a field, which then
+/// comes from the layers beneath. `PATCH` keeps the fields that are left out, and `PUT` clears them.
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "SetOverride")]
 #[schemars(example = json!({"limits": ["600/min", "100000/calendar-month"], "reset_day": 15}))]
 pub(crate) struct SetOverrideBody {
-    /// Limits of any type, or only `unlimited` or `blocked`.
-    pub(crate) limits: Option<LimitField>,
-    /// The name of one of the policy's tiers.
-    pub(crate) tier: Option<String>,
-    /// Time until the override is removed. By default it stays until it is deleted.
+    /// Limits of any type, or only `unlimited` or `blocked`. They take the place of a tier.
+    #[serde(default)]
+    #[schemars(with = "Option<LimitField>")]
+    pub(crate) limits: PatchField<LimitField>,
+    /// The name of one of the policy's tiers. It takes the place of `limits`.
+    #[serde(default)]
+    #[schemars(with = "Option<String>")]
+    pub(crate) tier: PatchField<String>,
+    /// Time until the whole layer is removed. Without it, the request is for the permanent layer,
+    /// or for a block that stays until it is deleted.
     #[schemars(range(min = 1))]
     pub(crate) expires_in_ms: Option<u64>,
     /// The day on which calendar-month quotas reset, or the last day of a shorter month.
-    #[schemars(range(min = 1, max = 31))]
-    pub(crate) reset_day: Option<u8>,
+    #[serde(default)]
+    #[schemars(with = "Option<u8>", range(min = 1, max = 31))]
+    pub(crate) reset_day: PatchField<u8>,
     /// The IANA name of the zone in which the periods of calendar quotas start.
-    pub(crate) timezone: Option<String>,
+    #[serde(default)]
+    #[schemars(with = "Option<String>")]
+    pub(crate) timezone: PatchField<String>,
+    /// Allows a key that looks like a range or a prefix. It is still one key.
+    pub(crate) literal: Option<bool>,
+}
+
+/// A field of a JSON merge patch (RFC 7396), in which `null` differs from a missing field.
+#[derive(Debug, Default, Deserialize)]
+#[serde(from = "Option<T>")]
+pub(crate) enum PatchField<T> {
+    #[default]
+    Missing,
+    Null,
+    Value(T),
+}
+
+impl<T> From<Option<T>> for PatchField<T> {
+    fn from(value: Option<T>) -> Self {
+        value.map_or(Self::Null, Self::Value)
+    }
+}
+
+impl<T> PatchField<T> {
+    pub(crate) const fn value(&self) -> Option<&T> {
+        match self {
+            Self::Value(value) => Some(value),
+            Self::Missing | Self::Null => None,
+        }
+    }
+
+    pub(crate) const fn is_null(&self) -> bool {
+        matches!(self, Self::Null)
+    }
+}
+
+/// The response to a change of an override.
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "OverrideChange")]
+pub(crate) struct OverrideChangeBody {
+    /// What the layer holds now. Absent if its last field was cleared.
+    #[serde(rename = "override", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "OverrideBody")]
+    pub(crate) new: Option<OverrideBody>,
+    /// The higher layers that hide all or part of the change, from the top down. That part applies
+    /// only once they have expired or been lifted.
+    pub(crate) hidden_by: Vec<OverrideBody>,
 }
 
 /// The decision of one check.

@@ -4,7 +4,7 @@
 import { keyPath, request } from "./api.js";
 import { openDialog } from "./dialog.js";
 import { html, sentence } from "./dom.js";
-import { LAYERS, describeSettings } from "./layers.js";
+import { LAYERS, describeExpiry, describeSettings } from "./layers.js";
 import { keyHeading } from "./widgets.js";
 
 const numberOrNull = (text) => (text ? Number(text) : null);
@@ -77,13 +77,18 @@ export function liftLayer(override) {
   };
 }
 
+function describeHiding(override) {
+  return `The ${LAYERS[override.layer].toLowerCase()} hides the change, and ${describeExpiry(override)}.`;
+}
+
 /** Asks before it acts on `target`. If the key may have changed, it awaits `onChange(message)`. */
 export function confirmAction(target, { effect, send, done, ...dialog }, onChange) {
   const submit = async (values) => {
     const { method, resource, layer, body } = send(values);
     const response = await request(keyPath(resource, target, layer), { method, body });
     if (response.ok) {
-      await onChange(done);
+      const hiddenBy = response.body?.hidden_by ?? [];
+      await onChange([done, ...hiddenBy.map(describeHiding)].join(" "));
       return null;
     }
     // A change whose response was lost may still have been made.

@@ -283,12 +283,21 @@ async fn statuses_and_problems_of_a_real_node_are_documented() {
         ("PUT", key, json!({"used": [1]}), 400),
         ("GET", stored, json!({}), 404),
         ("PUT", stored, json!({"tier": "none"}), 400),
-        ("PUT", stored, full, 204),
+        ("PUT", stored, full, 200),
+        (
+            "PATCH",
+            stored,
+            json!({"limits": "5/s", "timezone": null}),
+            200,
+        ),
+        ("PATCH", stored, json!({"limits": null}), 200),
         ("GET", stored, json!({}), 200),
         ("GET", "/v1/overrides", json!({}), 200),
-        ("DELETE", stored, json!({}), 204),
+        ("DELETE", stored, json!({}), 400),
     ] {
         let start = format!("{method} {}", path.replace("{policy}/{key}", "api/k"));
         send(path, &start, body, status).await;
     }
+    let lift = "DELETE /v1/overrides/api/k?layer=temporary";
+    send(stored, lift, json!({}), 204).await;
 }

@@ -25,6 +25,14 @@ impl TestNode {
             .await
     }
 
+    /// Sends an admin's `PATCH /v1/overrides/{path}`.
+    async fn patch(&self, path: &str, body: Value) -> Reply {
+        let start = format!("PATCH /v1/overrides/{path}");
+        let head = format!("Content-Type: application/merge-patch+json\r\n{ADMIN}");
+        self.request(&with_body(&start, &head, &body.to_string()))
+            .await
+    }
+
     /// Returns `POLICY/KEY` of each listed override, following the cursors.
     async fn list(&self, filter: &str) -> Vec<String> {
         let mut listed = Vec::new();
@@ -53,7 +61,7 @@ async fn override_is_set_read_and_deleted() {
     assert_eq!(check().await["remaining"], 4);
 
     let body = json!({"limits": "20 per hour", "expires_in_ms": 86_400_000});
-    assert_eq!(node.put("overrides/api/a%2Fb", &body).await.status, 204);
+    assert_eq!(node.put("overrides/api/a%2Fb", &body).await.status, 200);
     assert_eq!(check().await["remaining"], 18);
     let mut stored = get().await.json();
     let left_ms = stored["expires_in_ms"].take().as_u64().unwrap();
@@ -67,7 +75,7 @@ async fn override_is_set_read_and_deleted() {
     );
 
     let body = json!({"tier": "pro", "reset_day": 15});
-    assert_eq!(node.put("overrides/api?key=a/b", &body).await.status, 204);
+    assert_eq!(node.put("overrides/api?key=a/b", &body).await.status, 200);
     let covered = "GET /v1/overrides/api/a/b?layer=permanent";
     assert_eq!(
         node.send(covered, &[ADMIN]).await.json(),
@@ -75,19 +83,75 @@ async fn override_is_set_read_and_deleted() {
     );
 
     let body = json!({"limits": ["blocked"]});
-    assert_eq!(node.put("overrides/api/a/b", &body).await.status, 204);
+    assert_eq!(node.put("overrides/api/a/b", &body).await.status, 200);
     assert_eq!(get().await.json()["limits"], body["limits"]);
     assert_eq!(check().await["source"], "blocked");
 
     let misspelt = node.send("DELETE /v1/overrides/api/a/b?layer=blocked", &[ADMIN]);
     assert_eq!(misspelt.await.code(), "bad-request");
-    for top in [Some("block"), Some("temporary"), Some("permanent"), None] {
-        assert_eq!(get().await.json()["layer"].as_str(), top);
-        let deleted = node.send("DELETE /v1/overrides/api/a/b", &[ADMIN]).await;
-        assert_eq!(deleted.status, 204);
+    for top in ["block", "temporary", "permanent"] {
+        assert_eq!(get().await.json()["layer"], top);
+        let unnamed = node.send("DELETE /v1/overrides/api/a/b", &[ADMIN]).await;
+        assert_eq!(unnamed.code(), "bad-request");
+        let delete = format!("DELETE /v1/overrides/api/a/b?layer={top}");
+        for _ in 0..2 {
+            assert_eq!(node.send(&delete, &[ADMIN]).await.status, 204);
+        }
     }
     assert_eq!(get().await.code(), "no-override");
     assert_eq!(check().await["limit"], 5);
+}
+
+#[tokio::test]
+async fn concurrent_patches_of_different_fields_all_apply() {
+    let node = TestNode::start(POLICIES);
+    tokio::join!(
+        node.patch("plan/k", json!({"tier": "pro"})),
+        node.patch("plan/k", json!({"reset_day": 15})),
+        node.patch("plan/k", json!({"timezone": "Asia/Tokyo"})),
+    );
+    let stored = node.send("GET /v1/overrides/plan/k", &[ADMIN]).await.json();
+    assert_eq!(stored["tier"], "pro");
+    assert_eq!(stored["reset_day"], 15);
+    assert_eq!(stored["timezone"], "Asia/Tokyo");
+}
+
+#[tokio::test]
+async fn a_range_or_a_prefix_is_refused_with_a_rule_that_works() {
+    let policies = format!("{POLICIES}\npolicy.'v1.api'.limit = '5/s'");
+    let node = TestNode::start(&policies);
+    for (policy, pattern, body, key, limit) in [
+        (
+            "api",
+            "198.51.100.0/24",
+            json!({"limits": "blocked"}),
+            "198.51.100.7",
+            0,
+        ),
+        (
+            "v1.api",
+            "2001:DB8::1/48",
+            json!({"limits": ["70/min", "80/day"]}),
+            "2001:db8:0:9::1",
+            70,
+        ),
+        ("plan", "trial-*", json!({"tier": "pro"}), "trial-7", 900),
+    ] {
+        let path = format!("{policy}/{pattern}");
+        let put = node.put(&format!("overrides/{path}"), &body).await;
+        assert_eq!(put.code(), "invalid-argument");
+        let problem = node.patch(&path, body).await.json();
+        let parts: Vec<_> = problem["detail"].as_str().unwrap().split('`').collect();
+        let rule = parts[3];
+        let table = parts[5];
+
+        let advised = TestNode::start(&format!(
+            "[policy.'{policy}']\nlimit = '5/s'\n{table}\n{rule}"
+        ));
+        let check = format!("GET /v1/check/{policy}?key={key}");
+        assert_eq!(advised.send(&check, &[]).await.json()["limit"], limit);
+    }
+    assert!(node.list("").await.is_empty());
 }
 
 #[tokio::test]
@@ -101,7 +165,7 @@ async fn a_plan_returns_when_a_block_or_a_raise_expires() {
 
     for limits in ["blocked", "5000/calendar-month", "5000/s"] {
         let brief = json!({"limits": limits, "expires_in_ms": 20});
-        assert_eq!(node.put("overrides/plan/k", &brief).await.status, 204);
+        assert_eq!(node.put("overrides/plan/k", &brief).await.status, 200);
         let expiry = async {
             while top().await != plan {
                 tokio::time::sleep(Duration::from_millis(10)).await;
@@ -120,7 +184,7 @@ async fn a_reset_day_or_a_time_zone_needs_no_limits() {
     let node = TestNode::start(POLICIES);
     for (field, value) in [("reset_day", json!(15)), ("timezone", json!("Asia/Tokyo"))] {
         let reply = node.put("overrides/plan/k", &json!({field: value})).await;
-        assert_eq!(reply.status, 204);
+        assert_eq!(reply.status, 200);
         let stored = node.send("GET /v1/overrides/plan/k", &[ADMIN]).await.json();
         assert_eq!(
             stored,
@@ -136,7 +200,7 @@ async fn a_reset_day_or_a_time_zone_needs_no_limits() {
 async fn invalid_override_is_explained_and_changes_nothing() {
     let node = TestNode::start(POLICIES);
     let valid = json!({"limits": ["7/hour"]});
-    assert_eq!(node.put("overrides/api/k", &valid).await.status, 204);
+    assert_eq!(node.put("overrides/api/k", &valid).await.status, 200);
     for (body, code, detail) in [
         (json!({"limits": ["1/s", "9/month"]}), "invalid-limit", "`limits[1]`: `month` has no"),
         (json!({"limits": ["1/s", "blocked"]}), "invalid-limit", "must stand alone"),
@@ -179,7 +243,7 @@ async fn listing_filters_by_policy_and_layer() {
     for path in &paths {
         let path = format!("overrides/{path}");
         let body = json!({"limits": "blocked"});
-        assert_eq!(node.put(&path, &body).await.status, 204);
+        assert_eq!(node.put(&path, &body).await.status, 200);
     }
     for (filter, prefix) in [
         ("", ""),
@@ -253,6 +317,7 @@ async fn only_an_admin_of_the_policy_may_use_these_endpoints() {
         "GET /v1/overrides/free/k",
         "PUT /v1/overrides/free/k",
         "PUT /v1/overrides/free?key=k",
+        "PATCH /v1/overrides/free/k",
         "DELETE /v1/overrides/free/k",
         "PUT /v1/keys/free/k",
     ] {
@@ -269,7 +334,7 @@ async fn only_an_admin_of_the_policy_may_use_these_endpoints() {
 async fn override_decides_which_costs_are_possible_and_what_the_headers_say() {
     let node = TestNode::start(POLICIES);
     let body = json!({"limits": "1/hour burst 40"});
-    assert_eq!(node.put("overrides/api/k", &body).await.status, 204);
+    assert_eq!(node.put("overrides/api/k", &body).await.status, 200);
     let checks = |cost: u64| json!({"checks": [{"policy": "api", "key": "k", "cost": cost}]});
     let replies = [
         node.send("GET /v1/check/api?key=k&cost=10", &[]).await,
@@ -319,7 +384,8 @@ async fn metrics_count_blocks_and_changes() {
     for tier in ["pro", "pro", "unknown"] {
         node.put("overrides/api/k", &json!({"tier": tier})).await;
     }
-    node.send("DELETE /v1/overrides/api/k", &[ADMIN]).await;
+    node.send("DELETE /v1/overrides/api/k?layer=permanent", &[ADMIN])
+        .await;
     node.put("keys/login/k", &json!({"used": [0]})).await;
 
     let reply = node.send("GET /metrics", &[]).await;

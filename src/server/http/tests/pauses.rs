@@ -88,7 +88,8 @@ async fn pause_denies_requests_but_keeps_the_usage() {
     let listed = node.send("GET /v1/overrides", &[ADMIN]).await.json();
     assert_eq!(listed["overrides"][0]["automatic"], true);
 
-    node.send("DELETE /v1/overrides/api/a/b", &[ADMIN]).await;
+    node.send("DELETE /v1/overrides/api/a/b?layer=block", &[ADMIN])
+        .await;
     assert_eq!(check(&node, "api?key=a/b").await["remaining"], 3);
 
     pause(&node, "api/free", HOUR_MS).await;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use distributed_rate_limiter::policy::{Limits, OverrideLayer, OverrideLimits};
 use distributed_rate_limiter::{
     AtomicDecision, Check, Client, Decision, Error, KeyError, KeyOverride, OverrideFilter,
-    Reservation, WireError,
+    OverridePatch, Reservation, WireError,
 };
 use serde_json::{Value, json};
 
@@ -24,7 +24,7 @@ fn inline_limits(step: &Value) -> Option<Limits> {
     step.get("limit").map(to_limits)
 }
 
-fn to_override(step: &Value) -> KeyOverride {
+fn to_patch(step: &Value) -> OverridePatch {
     let mut value = match (step.get("limits"), step.get("tier")) {
         (Some(limits), _) => KeyOverride::limits(to_limits(limits)),
         (None, Some(tier)) => KeyOverride::tier(text(tier)),
@@ -34,7 +34,11 @@ fn to_override(step: &Value) -> KeyOverride {
     value.expires_in_ms = step["expires_in_ms"].as_u64();
     value.reset_day = serde_json::from_value(step["reset_day"].clone()).unwrap();
     value.timezone = step["timezone"].as_str().map(str::to_owned);
-    value
+    let mut patch = OverridePatch::from(value).literal(step["literal"] == true);
+    for field in step["clear"].as_array().into_iter().flatten() {
+        patch = patch.clear(serde_json::from_value(field.clone()).unwrap());
+    }
+    patch
 }
 
 fn to_layer(step: &Value) -> Option<OverrideLayer> {
@@ -218,7 +222,11 @@ async fn administer_key(client: &Client, step: &Value) -> Result<Value, Error> {
             client.set_usage(policy, key, &used).await?;
         }
         "set_override" | "block" => {
-            client.set_override(policy, key, to_override(step)).await?;
+            let change = client.set_override(policy, key, to_patch(step)).await?;
+            let to_json = |value| override_json(policy, &change.key, value);
+            let new = change.new.as_ref().map(to_json);
+            let hidden_by: Vec<_> = change.hidden_by.iter().map(to_json).collect();
+            return Ok(json!({"override": new, "hidden_by": hidden_by}));
         }
         "pause" => {
             let duration = Duration::from_millis(step["duration_ms"].as_u64().unwrap());
@@ -236,10 +244,8 @@ async fn administer_key(client: &Client, step: &Value) -> Result<Value, Error> {
             return Ok(json!({"override": value}));
         }
         "delete_override" => {
-            match to_layer(step) {
-                Some(layer) => client.delete_override_layer(policy, key, layer).await?,
-                None => client.delete_override(policy, key).await?,
-            };
+            let layer = to_layer(step).unwrap();
+            client.delete_override(policy, key, layer).await?;
         }
         op => unreachable!("unknown operation {op}"),
     }

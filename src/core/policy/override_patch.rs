@@ -1,0 +1,278 @@
+//! Changes to some fields of a [`KeyOverride`].
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::address::Ipv6Prefix;
+use super::key_override::{EMPTY_OVERRIDE, KeyOverride, OverrideLimits};
+use super::single_key::require_single_key;
+use super::{Limits, Policy};
+use crate::protocol::bounded;
+use crate::protocol::client::MAX_BATCH_SIZE;
+
+/// A field of a [`KeyOverride`] that a patch can [clear](OverridePatch::clear).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum OverrideField {
+    /// The key's own limits.
+    Limits,
+    /// Its tier.
+    Tier,
+    /// The day on which its monthly quotas reset.
+    ResetDay,
+    /// The time zone of its calendar quotas.
+    Timezone,
+}
+
+impl OverrideField {
+    const ALL: [Self; 4] = [Self::Limits, Self::Tier, Self::ResetDay, Self::Timezone];
+
+    /// The name used in JSON.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Limits => "limits",
+            Self::Tier => "tier",
+            Self::ResetDay => "reset_day",
+            Self::Timezone => "timezone",
+        }
+    }
+
+    const fn is_in(self, value: &KeyOverride) -> bool {
+        match self {
+            Self::Limits => matches!(value.limits, Some(OverrideLimits::Limits(_))),
+            Self::Tier => matches!(value.limits, Some(OverrideLimits::Tier(_))),
+            Self::ResetDay => value.reset_day.is_some(),
+            Self::Timezone => value.timezone.is_some(),
+        }
+    }
+
+    /// Whether `upper` hides this field of the layers beneath it. Limits hide a tier, and the other
+    /// way round.
+    fn is_hidden_by(self, upper: &KeyOverride) -> bool {
+        match self {
+            Self::Limits | Self::Tier => upper.limits.is_some(),
+            Self::ResetDay | Self::Timezone => self.is_in(upper) || upper.is_block(),
+        }
+    }
+
+    fn remove_from(self, value: &mut KeyOverride) {
+        match self {
+            Self::Limits | Self::Tier if self.is_in(value) => value.limits = None,
+            Self::Limits | Self::Tier => {}
+            Self::ResetDay => value.reset_day = None,
+            Self::Timezone => value.timezone = None,
+        }
+    }
+}
+
+/// A change to one layer of a key, which keeps the fields that it does not name.
+///
+/// A [`KeyOverride`] converts to the patch that sets its fields in [its layer](KeyOverride::layer).
+/// Limits take the place of a tier, and the other way round.
+///
+/// ```
+/// # use ratelimit_core::policy::{KeyOverride, OverrideField, OverridePatch};
+/// let upgrade = OverridePatch::from(KeyOverride::tier("pro"));
+/// let default_zone = OverridePatch::default().clear(OverrideField::Timezone);
+/// let nothing_but_the_tier = OverridePatch::replace(KeyOverride::tier("pro"));
+/// ```
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OverridePatch {
+    set: KeyOverride,
+    #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")]
+    clear: Vec<OverrideField>,
+    literal: bool,
+}
+
+/// What an [`OverridePatch`] has done.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OverrideChange {
+    /// The key. For an IPv6 address, this is its network.
+    pub key: String,
+    /// What the layer held before.
+    pub old: Option<KeyOverride>,
+    /// What it holds now. Clearing its last field lifts it.
+    pub new: Option<KeyOverride>,
+    /// The higher layers that hide all or part of the change, from the top down. That part applies
+    /// only once they have expired or been lifted.
+    #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")]
+    pub hidden_by: Vec<KeyOverride>,
+}
+
+impl From<KeyOverride> for OverridePatch {
+    fn from(set: KeyOverride) -> Self {
+        Self {
+            set,
+            ..Self::default()
+        }
+    }
+}
+
+impl OverridePatch {
+    /// Creates a patch that replaces a whole layer: it clears what `value` leaves out.
+    pub fn replace(value: KeyOverride) -> Self {
+        if value.is_block() {
+            return value.into();
+        }
+        let fields = OverrideField::ALL.into_iter();
+        let clear = fields.filter(|field| !field.is_in(&value)).collect();
+        Self {
+            clear,
+            ..value.into()
+        }
+    }
+
+    /// Removes `field` from the layer, so that it comes from the layers beneath again.
+    #[must_use]
+    pub fn clear(mut self, field: OverrideField) -> Self {
+        if !self.clear.contains(&field) {
+            self.clear.push(field);
+        }
+        self
+    }
+
+    /// Allows a key that looks like a range or a prefix, such as `10.0.0.0/8` or `trial-*`. It is
+    /// still one key, which only checks with that very text use.
+    #[must_use]
+    pub const fn literal(mut self, literal: bool) -> Self {
+        self.literal = literal;
+        self
+    }
+
+    /// The fields that the patch sets, and the layer's new expiry.
+    pub const fn value(&self) -> &KeyOverride {
+        &self.set
+    }
+
+    /// Whether the layer will hold exactly [`Self::value`], whatever it held before.
+    pub(crate) fn replaces_layer(&self) -> bool {
+        if self.set.is_block() {
+            return self.clear.is_empty();
+        }
+        let is_named_once =
+            |field: &OverrideField| field.is_in(&self.set) != self.clear.contains(field);
+        OverrideField::ALL.iter().all(is_named_once)
+    }
+
+    /// Makes the checks that do not depend on the key's layers. Returns the limits that the patch
+    /// sets, if any.
+    #[doc(hidden)]
+    pub fn validate<'a>(&'a self, policy: &'a Policy) -> Result<Option<&'a Limits>, String> {
+        if let Some(field) = self.clear.iter().find(|field| field.is_in(&self.set)) {
+            let name = field.as_str();
+            return Err(format!("`{name}` is both set and cleared; do one of them"));
+        }
+        if self.set.is_block() && !self.clear.is_empty() {
+            return Err("a block has no fields to clear; clear them separately".to_owned());
+        }
+        if self.set.is_block() && policy.shadow {
+            let reason = "the policy is in shadow mode, so a block would deny nothing; remove \
+                          `shadow` from it, or block the key under another policy";
+            return Err(reason.to_owned());
+        }
+        if self.set == KeyOverride::default() && self.clear.is_empty() {
+            return Err(EMPTY_OVERRIDE.to_owned());
+        }
+        let limits = policy.override_limits(&self.set)?;
+        self.set.validate_fields()?;
+        Ok(limits)
+    }
+
+    /// Refuses to set fields for a key that is evidently meant as several. The error suggests a
+    /// file override with `limits`.
+    #[doc(hidden)]
+    pub fn validate_key(
+        &self,
+        policy_name: &str,
+        key: &str,
+        ipv6_prefix: Ipv6Prefix,
+        limits: Option<&Limits>,
+    ) -> Result<(), String> {
+        if self.literal || self.set.is_empty() {
+            return Ok(());
+        }
+        require_single_key(policy_name, key, ipv6_prefix, limits)
+    }
+
+    /// Returns what the patch does to a grouped `key` with these `layers`, from the top down, or
+    /// why it would have no effect.
+    #[doc(hidden)]
+    pub fn apply(
+        &self,
+        policy: &Policy,
+        key: &str,
+        layers: &[KeyOverride],
+    ) -> Result<OverrideChange, String> {
+        let change = self.merge(key, layers);
+        let Some(new) = &change.new else {
+            if self.clear.is_empty() {
+                let reason = "the key has no temporary override whose expiry could change; give \
+                              it limits, a tier, a reset_day or a timezone too";
+                return Err(reason.to_owned());
+            }
+            return Ok(change);
+        };
+
+        let limits_of = |value| policy.override_limits(value).ok().flatten();
+        let beneath = layers.iter().filter(|value| value.layer() > new.layer());
+        let limits = std::iter::once(new).chain(beneath).find_map(limits_of);
+        let limits = limits.unwrap_or_else(|| policy.limits_for(key));
+
+        // A permanent time zone, say, also applies to the quota of a trial above it.
+        let above = layers.iter().filter(|value| value.layer() < new.layer());
+        let applies_above = above
+            .filter_map(limits_of)
+            .any(|limits| self.set.require_calendar_quota(limits).is_ok());
+        if !applies_above {
+            self.set.require_calendar_quota(limits)?;
+        }
+        Ok(change)
+    }
+
+    /// Like [`Self::apply`], without its checks.
+    pub(crate) fn merge(&self, key: &str, layers: &[KeyOverride]) -> OverrideChange {
+        let layer = self.set.layer();
+        let old = layers.iter().find(|value| value.layer() == layer);
+
+        let mut kept = old.cloned().unwrap_or_default();
+        for field in &self.clear {
+            field.remove_from(&mut kept);
+        }
+        let set = self.set.clone();
+        let new = KeyOverride {
+            limits: set.limits.or(kept.limits),
+            reset_day: set.reset_day.or(kept.reset_day),
+            timezone: set.timezone.or(kept.timezone),
+            ..set
+        };
+
+        let is_changed = |field: &OverrideField| {
+            let had_field = old.is_some_and(|old| field.is_in(old));
+            field.is_in(&self.set) || (had_field && self.clear.contains(field))
+        };
+        let hides_change = |upper: &&KeyOverride| {
+            let mut changed = OverrideField::ALL.into_iter().filter(is_changed);
+            upper.layer() < layer && changed.any(|field| field.is_hidden_by(upper))
+        };
+        OverrideChange {
+            key: key.to_owned(),
+            old: old.cloned(),
+            new: (!new.is_empty()).then_some(new),
+            hidden_by: layers.iter().filter(hides_change).cloned().collect(),
+        }
+    }
+}
+
+/// Describes the patch for a log: `tier pro; no timezone`.
+impl fmt::Display for OverridePatch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut parts = vec![self.set.to_string()];
+        if !self.replaces_layer() {
+            let cleared = self.clear.iter();
+            parts.extend(cleared.map(|field| format!("no {}", field.as_str())));
+        }
+        parts.retain(|part| !part.is_empty());
+        f.write_str(&parts.join("; "))
+    }
+}

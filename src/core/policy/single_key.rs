@@ -1,0 +1,140 @@
+//! Recognises keys for which a stored override would not do what was meant.
+//!
+//! A stored override belongs to one key, so a block of `198.51.100.0/24` would block nobody. Only
+//! the policy file matches ranges and prefixes.
+
+use core::net::IpAddr;
+
+use super::Limits;
+use super::address::{AddressRange, Ipv6Prefix, ends_with_range, parse_address};
+
+/// What a key was evidently meant as.
+#[derive(Debug, PartialEq, Eq)]
+enum Meaning {
+    /// The keys that this file override matches.
+    Pattern(String),
+    /// Several keys, written in a way that the policy file does not match either.
+    InvalidPattern,
+    AllKeys,
+    /// One address, which checks spell differently.
+    Address(IpAddr),
+}
+
+/// Fails, with advice, unless `key` is an ordinary key. `limits` are those that it was to get.
+pub(super) fn require_single_key(
+    policy: &str,
+    key: &str,
+    ipv6_prefix: Ipv6Prefix,
+    limits: Option<&Limits>,
+) -> Result<(), String> {
+    const SEVERAL: &str = "stands for several keys, but an override or a block applies to one";
+
+    let Some(meaning) = meaning(key, ipv6_prefix) else {
+        return Ok(());
+    };
+    let table = if policy.contains(['.', ':']) {
+        format!("[policy.{policy:?}.override]")
+    } else {
+        format!("[policy.{policy}.override]")
+    };
+    let advice = match (meaning, limits) {
+        (Meaning::Pattern(pattern), Some(limits)) => {
+            let limits = limits.to_string();
+            format!("{SEVERAL}; add `{pattern:?} = {limits:?}` to `{table}` in limits.toml")
+        }
+        (Meaning::InvalidPattern, Some(_)) => format!(
+            "{SEVERAL}; add a range such as \"192.0.2.0/24\" or a prefix such as \"trial-*\" to \
+             `{table}` in limits.toml"
+        ),
+        (Meaning::Pattern(_) | Meaning::InvalidPattern, None) => {
+            format!("{SEVERAL}; set it for each key")
+        }
+        (Meaning::AllKeys, _) => format!("{SEVERAL}; change the policy itself in limits.toml"),
+        (Meaning::Address(address), _) => {
+            format!("is not the key under which that address is counted; write `{address}`")
+        }
+    };
+    Err(format!(
+        "`{}` {advice}. If your checks send this very text as their key, use the option `literal`",
+        key.escape_debug()
+    ))
+}
+
+/// Returns `None` for an ordinary key.
+fn meaning(key: &str, ipv6_prefix: Ipv6Prefix) -> Option<Meaning> {
+    let text = key.trim();
+    if let Some(range) = AddressRange::of_key(text) {
+        let Some(address) = ipv6_prefix.address_of_only_key(range) else {
+            return Some(Meaning::Pattern(range.to_string()));
+        };
+        let is_bare = text == key && !key.contains('/');
+        let is_same_key = ipv6_prefix.group(key) == ipv6_prefix.group(&address.to_string());
+        return (!is_bare && !is_same_key).then_some(Meaning::Address(address));
+    }
+    // This one has a port.
+    if let Some(address) = parse_address(text) {
+        return Some(Meaning::Address(address));
+    }
+    if text == "*" {
+        return Some(Meaning::AllKeys);
+    }
+    // Only a final `*` is a wildcard in the policy file, and a backslash escapes it.
+    if let Some(prefix) = text.strip_suffix('*')
+        && !prefix.contains(['*', '\\'])
+    {
+        return Some(Meaning::Pattern(text.to_owned()));
+    }
+
+    let has_wildcard = text.starts_with('*') || text.ends_with('*');
+    let is_range = AddressRange::is_range_syntax(text) || ends_with_range(text, ipv6_prefix);
+    let is_address = |part: &str| AddressRange::of_key(part.trim()).is_some();
+    let is_span_or_list = text.split(['-', ',']).all(is_address);
+    (has_wildcard || is_range || is_span_or_list).then_some(Meaning::InvalidPattern)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_are_told_from_patterns_and_misspelt_addresses() {
+        let pattern = |text: &str| Some(Meaning::Pattern(text.to_owned()));
+        let address = |text: &str| Some(Meaning::Address(text.parse().unwrap()));
+        for (key, expected) in [
+            ("user-7", None),
+            ("a/b", None),
+            ("a*b", None),
+            ("42::7", None),
+            ("CAFE::1", None),
+            ("192.0.2.1", None),
+            ("::ffff:192.0.2.1", None),
+            ("[2001:DB8::1]", None),
+            ("2001:db8::/64", None),
+            ("2001:db8::1/128", None),
+            ("ip:2001:db8::/64", None),
+            ("192.0.2.9/24", pattern("192.0.2.0/24")),
+            ("::ffff:192.0.2.0/120", pattern("192.0.2.0/24")),
+            ("2001:DB8::/48", pattern("2001:db8::/48")),
+            ("::/0", pattern("::/0")),
+            ("trial-*", pattern("trial-*")),
+            ("*", Some(Meaning::AllKeys)),
+            ("10.*.*.*", Some(Meaning::InvalidPattern)),
+            ("*@example.com", Some(Meaning::InvalidPattern)),
+            ("10.0.0.0/255.0.0.0", Some(Meaning::InvalidPattern)),
+            ("ip:10.0.0.0/8", Some(Meaning::InvalidPattern)),
+            ("10.0.0.1-10.0.0.9", Some(Meaning::InvalidPattern)),
+            ("192.0.2.1/32", address("192.0.2.1")),
+            ("192.0.2.1\r", address("192.0.2.1")),
+            ("192.0.2.1:443", address("192.0.2.1")),
+            ("[2001:db8::1]:443", address("2001:db8::1")),
+        ] {
+            assert_eq!(meaning(key, Ipv6Prefix::default()), expected, "{key}");
+        }
+    }
+
+    #[test]
+    fn the_ipv6_prefix_decides_whether_a_network_is_one_key() {
+        assert_eq!(meaning("2001:db8::/32", Ipv6Prefix::MIN), None);
+        assert!(meaning("2001:db8::/64", Ipv6Prefix::MAX).is_some());
+    }
+}
