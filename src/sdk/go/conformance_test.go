@@ -53,6 +53,8 @@ type step struct {
 	Limits              []string
 	Tier, Timezone      string
 	Layer               ratelimit.OverrideLayer
+	Clear               []ratelimit.OverrideField
+	Literal             bool
 	Used                []*uint64
 	TTL                 millis  `json:"ttl_ms"`
 	MaxHold             millis  `json:"max_hold_ms"`
@@ -152,10 +154,12 @@ func (s step) call(ctx context.Context, client *ratelimit.Client, reservations m
 		}
 		return nil, client.SetUsage(ctx, s.Policy, s.Key, used...)
 	case "set_override":
-		return nil, client.SetOverride(ctx, ratelimit.Override{
+		change, err := client.SetOverride(ctx, ratelimit.Override{
 			Policy: s.Policy, Key: s.Key, Limits: s.Limits, Tier: s.Tier,
 			ExpiresIn: expiresIn, ResetDay: s.ResetDay, Timezone: s.Timezone,
+			Clear: s.Clear, Literal: s.Literal,
 		})
+		return changeObject(change), err
 	case "block":
 		return nil, client.Block(ctx, s.Policy, s.Key, expiresIn)
 	case "unblock":
@@ -184,6 +188,18 @@ func (s step) call(ctx context.Context, client *ratelimit.Client, reservations m
 		return nil, nil
 	}
 	return nil, fmt.Errorf("unknown op %q", s.Op)
+}
+
+func changeObject(change ratelimit.OverrideChange) object {
+	hiddenBy := []any{}
+	for _, upper := range change.HiddenBy {
+		hiddenBy = append(hiddenBy, overrideObject(upper))
+	}
+	result := object{"hidden_by": hiddenBy}
+	if change.Override != nil {
+		result["override"] = overrideObject(*change.Override)
+	}
+	return result
 }
 
 func overrideObject(o ratelimit.Override) object {

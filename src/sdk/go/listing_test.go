@@ -29,7 +29,8 @@ func TestListUsage(t *testing.T) {
 	equal(t, "used", entry.Limits[0].Used, 9)
 	equal(t, "key with a nearly empty bucket", find(ratelimit.UsageFilter{MinShare: 0.8, Type: ratelimit.TokenBucket}).Key, "")
 
-	check(t, admin.SetOverride(t.Context(), ratelimit.Override{Policy: "listed", Key: key, Tier: "pro"}))
+	_, err = admin.SetOverride(t.Context(), ratelimit.Override{Policy: "listed", Key: key, Tier: "pro"})
+	check(t, err)
 	equal(t, "tier", find(ratelimit.UsageFilter{}).Tier, "pro")
 	check(t, admin.DeleteOverride(t.Context(), "listed", key, ratelimit.LayerPermanent))
 

@@ -22,7 +22,7 @@ const (
 	LayerPermanent OverrideLayer = "permanent"
 )
 
-// AnyLayer selects the topmost layer that a key has, or all layers in an [OverrideFilter].
+// AnyLayer reads the topmost layer that a key has, or selects all layers in an [OverrideFilter].
 const AnyLayer OverrideLayer = ""
 
 // An Override gives one key settings that take precedence over the policy file. It needs at least one
@@ -36,7 +36,28 @@ type Override struct {
 	Timezone    string        // the IANA time zone of calendar quotas, such as "Asia/Tokyo"
 
 	Layer     OverrideLayer // follows from Limits and ExpiresIn, so it need not be set
-	Automatic bool          // whether block_for or a pause has set this block; ignored when setting
+	Automatic bool          // whether block_for or a pause has set this block; such a block cannot be set
+
+	// Only for [Client.SetOverride]:
+	Clear   []OverrideField // the fields to remove
+	Literal bool            // allows a Key that looks like a range or a prefix; it is still one key
+}
+
+// An OverrideField is a field of an [Override] that can be cleared.
+type OverrideField string
+
+// The fields that can be cleared.
+const (
+	FieldLimits   OverrideField = "limits"
+	FieldTier     OverrideField = "tier"
+	FieldResetDay OverrideField = "reset_day"
+	FieldTimezone OverrideField = "timezone"
+)
+
+// An OverrideChange is what [Client.SetOverride] has done.
+type OverrideChange struct {
+	Override *Override  // what the layer holds now, or nil if its last field was cleared
+	HiddenBy []Override // the higher layers that hide all or part of the change until they expire or are lifted
 }
 
 func (o Override) impliedLayer() OverrideLayer {
@@ -57,15 +78,15 @@ type OverrideFilter struct {
 }
 
 type wireOverride struct {
-	Policy    string        `json:"policy,omitempty"`
-	Key       string        `json:"key,omitempty"`
-	Limits    []string      `json:"limits,omitempty"`
-	Tier      string        `json:"tier,omitempty"`
-	ExpiresIn milliseconds  `json:"expires_in_ms,omitempty"`
-	ResetDay  int           `json:"reset_day,omitempty"`
-	Timezone  string        `json:"timezone,omitempty"`
-	Layer     OverrideLayer `json:"layer,omitempty"`
-	Automatic bool          `json:"automatic,omitempty"`
+	Policy    string        `json:"policy"`
+	Key       string        `json:"key"`
+	Limits    []string      `json:"limits"`
+	Tier      string        `json:"tier"`
+	ExpiresIn milliseconds  `json:"expires_in_ms"`
+	ResetDay  int           `json:"reset_day"`
+	Timezone  string        `json:"timezone"`
+	Layer     OverrideLayer `json:"layer"`
+	Automatic bool          `json:"automatic"`
 }
 
 func (o wireOverride) override() Override {
@@ -82,29 +103,87 @@ func (o wireOverride) override() Override {
 	}
 }
 
-// SetOverride replaces one [OverrideLayer] of a key, which keeps its other layers and its usage.
-// It needs an admin token.
-func (c *Client) SetOverride(ctx context.Context, o Override) error {
+// patch returns the body of the request that sets o.
+func (o Override) patch() ([]byte, error) {
 	if o.ExpiresIn < 0 {
-		return invalid("invalid-argument", "the override expires in %v, which is in the past", o.ExpiresIn)
+		return nil, invalid("invalid-argument", "the override expires in %v, which is in the past", o.ExpiresIn)
 	}
 	// LayerTemporary without ExpiresIn, for example, would replace the key's permanent plan.
 	if implied := o.impliedLayer(); o.Layer != AnyLayer && o.Layer != implied {
-		return invalid("invalid-argument", "Layer is %q, but Limits and ExpiresIn make the override %q; correct one of them", o.Layer, implied)
+		return nil, invalid("invalid-argument", "Layer is %q, but Limits and ExpiresIn make the override %q; correct one of them", o.Layer, implied)
 	}
-	wire := wireOverride{Limits: o.Limits, Tier: o.Tier, ResetDay: o.ResetDay, Timezone: o.Timezone}
+	if o.Automatic {
+		return nil, invalid("invalid-argument", "only block_for and pauses are automatic; unset Automatic")
+	}
+
+	fields := map[OverrideField]any{}
+	if len(o.Limits) > 0 {
+		fields[FieldLimits] = o.Limits
+	}
+	if o.Tier != "" {
+		fields[FieldTier] = o.Tier
+	}
+	if o.ResetDay != 0 {
+		fields[FieldResetDay] = o.ResetDay
+	}
+	if o.Timezone != "" {
+		fields[FieldTimezone] = o.Timezone
+	}
 	if o.ExpiresIn > 0 {
-		wire.ExpiresIn = milliseconds(max(o.ExpiresIn.Milliseconds(), 1))
+		fields["expires_in_ms"] = max(o.ExpiresIn.Milliseconds(), 1)
 	}
-	request := overrideRequest(http.MethodPut, o.Policy, o.Key, AnyLayer)
-	request.body, _ = json.Marshal(wire) // strings and integers always encode
-	return c.changeKey(ctx, request)
+	if o.Literal {
+		fields["literal"] = true
+	}
+	for _, field := range o.Clear {
+		if fields[field] != nil {
+			return nil, invalid("invalid-argument", "%s is both set and cleared; do one of them", field)
+		}
+		fields[field] = nil
+	}
+	return json.Marshal(fields)
+}
+
+// SetOverride changes one [OverrideLayer] of a key. Fields that are zero in o stay as they are, unless
+// they are in o.Clear. The key keeps its other layers and its usage. It needs an admin token.
+func (c *Client) SetOverride(ctx context.Context, o Override) (OverrideChange, error) {
+	body, err := o.patch()
+	if err != nil {
+		return OverrideChange{}, err
+	}
+	request := overrideRequest(http.MethodPatch, o.Policy, o.Key, AnyLayer)
+	request.body = body
+	request.atMostOnce = true
+	defer c.denials.clear()
+	response, err := c.transport.call(ctx, request)
+	if err != nil {
+		return OverrideChange{}, err
+	}
+
+	var wire struct {
+		Override *wireOverride  `json:"override"`
+		HiddenBy []wireOverride `json:"hidden_by"`
+	}
+	if json.Unmarshal(response.body, &wire) != nil || wire.HiddenBy == nil {
+		return OverrideChange{}, response.garbage()
+	}
+	var change OverrideChange
+	if wire.Override != nil {
+		override := wire.Override.override()
+		change.Override = &override
+	}
+	for _, upper := range wire.HiddenBy {
+		change.HiddenBy = append(change.HiddenBy, upper.override())
+	}
+	return change, nil
 }
 
 // Block denies everything, on top of the key's other layers, for duration or, if that is 0,
-// until [Client.Unblock]. It needs an admin token.
+// until [Client.Unblock]. It needs an admin token. A range or a prefix is refused. If that text
+// really is the key, call [Client.SetOverride] with the limit "blocked" and Literal.
 func (c *Client) Block(ctx context.Context, policy, key string, duration time.Duration) error {
-	return c.SetOverride(ctx, Override{Policy: policy, Key: key, Limits: []string{"blocked"}, ExpiresIn: duration})
+	_, err := c.SetOverride(ctx, Override{Policy: policy, Key: key, Limits: []string{"blocked"}, ExpiresIn: duration})
+	return err
 }
 
 // Unblock lifts only a key's block, including one set by block_for. It needs an admin token.
@@ -130,7 +209,7 @@ func (c *Client) Override(ctx context.Context, policy, key string, layer Overrid
 	return wire.override(), true, nil
 }
 
-// DeleteOverride lifts one layer of a key, or the top one for [AnyLayer], if the key has it.
+// DeleteOverride lifts one layer of a key, if the key has it. [AnyLayer] is refused.
 // It needs an admin token.
 func (c *Client) DeleteOverride(ctx context.Context, policy, key string, layer OverrideLayer) error {
 	return c.changeKey(ctx, overrideRequest(http.MethodDelete, policy, key, layer))

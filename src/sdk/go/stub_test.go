@@ -170,13 +170,13 @@ func TestListingContinuesAfterAnEmptyPage(t *testing.T) {
 }
 
 func TestTemporaryOverrideWithoutExpiryDoesNotReplaceThePlan(t *testing.T) {
-	client := stubClient(t, func(*http.Request) string { return "" })
+	client := stubClient(t, func(*http.Request) string { return `{"hidden_by": []}` })
 	override := Override{Policy: "p", Key: "k", Tier: "trial", Layer: LayerTemporary}
-	if err := client.SetOverride(t.Context(), override); !errors.Is(err, ErrInvalidRequest) {
+	if _, err := client.SetOverride(t.Context(), override); !errors.Is(err, ErrInvalidRequest) {
 		t.Errorf("without an expiry: got %v", err)
 	}
 	override.ExpiresIn = time.Hour
-	if err := client.SetOverride(t.Context(), override); err != nil {
+	if _, err := client.SetOverride(t.Context(), override); err != nil {
 		t.Errorf("with an expiry: got %v", err)
 	}
 }
@@ -185,12 +185,12 @@ func TestShortBlockDoesNotBecomePermanent(t *testing.T) {
 	var body []byte
 	client := stubClient(t, func(r *http.Request) string {
 		body, _ = io.ReadAll(r.Body)
-		return ""
+		return `{"hidden_by": []}`
 	})
 	if err := client.Block(t.Context(), "p", "k", -time.Microsecond); !errors.Is(err, ErrInvalidRequest) {
 		t.Errorf("a negative duration gave %v", err)
 	}
-	if err := client.Block(t.Context(), "p", "k", time.Microsecond); string(body) != `{"limits":["blocked"],"expires_in_ms":1}` {
+	if err := client.Block(t.Context(), "p", "k", time.Microsecond); string(body) != `{"expires_in_ms":1,"limits":["blocked"]}` {
 		t.Errorf("sent %s, and got %v", body, err)
 	}
 }

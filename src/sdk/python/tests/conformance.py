@@ -97,6 +97,9 @@ class Runner:
         match step["op"]:
             case "usage":
                 return {"limits": self._direct_client.usage(step["policy"], key, **options)}
+            case "set_override" | "block" as method:
+                options |= keyword_arguments(step, "clear", "literal")
+                return getattr(client, method)(step["policy"], key, **options)
             case "get_override":
                 override = client.get_override(step["policy"], key, **options)
                 return {"override": override and describe_override(override)}

@@ -302,7 +302,7 @@ def test_only_safe_requests_are_resent(connect: Connect, cluster: Cluster, key: 
 def test_a_quota_resets_on_the_keys_own_day_in_its_own_zone(client: Client, key: str) -> None:
     client.set_override("monthly", key, reset_day=15, timezone="Asia/Tokyo")
     decision = client.check("monthly", key)
-    client.delete_override("monthly", key)
+    client.delete_override("monthly", key, layer="permanent")
 
     now_in_tokyo = datetime.now(timezone(timedelta(hours=9)))
     shortly_after_reset = now_in_tokyo + timedelta(seconds=decision.reset_after, minutes=30)

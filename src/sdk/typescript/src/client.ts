@@ -10,6 +10,7 @@ import {
   decodeBody,
   decodeKeyUsage,
   decodeOverride,
+  decodeOverrideChange,
   decodePage,
   decodeUsage,
   encodeBody,
@@ -33,9 +34,10 @@ import type {
   Decision,
   KeyUsage,
   LimitType,
-  Override,
+  OverrideChange,
   OverrideEntry,
   OverrideLayer,
+  OverridePatch,
   Usage,
 } from "./types.js";
 import { MAX_WAIT_MS, WaitQueues } from "./wait-queues.js";
@@ -44,7 +46,7 @@ const DEGRADED_RETRY_AFTER_MS = 1000;
 
 export type CheckOptions = CallOptions & Pick<Check, "cost" | "limit">;
 export type KeyOptions = CallOptions & Pick<Check, "limit">;
-export type BlockOptions = CallOptions & Pick<Override, "expiresInMs">;
+export type BlockOptions = CallOptions & Pick<OverridePatch, "expiresInMs" | "literal">;
 
 export interface LayerOptions extends CallOptions {
   /** By default, the topmost layer that the key has. */
@@ -223,7 +225,7 @@ export class Client implements AsyncDisposable {
   }
 
   /**
-   * Replaces one layer of a key's overrides, and keeps its usage. Needs an admin token.
+   * Changes the named fields of one layer of a key, and nothing else. Needs an admin token.
    *
    * With `expiresInMs` that is the temporary layer, and otherwise the permanent one.
    * `limits: "blocked"` sets the block instead.
@@ -231,16 +233,22 @@ export class Client implements AsyncDisposable {
   async setOverride(
     policy: string,
     key: string,
-    override: Override,
+    patch: OverridePatch,
     { signal }: CallOptions = {},
-  ): Promise<void> {
-    const body = encodeOverride(policy, override);
-    await this.#changeKey({ method: "PUT", path: overridePath(policy, key), body }, signal);
+  ): Promise<OverrideChange> {
+    const body = encodeOverride(policy, patch);
+    const request: HttpRequest = { method: "PATCH", path: overridePath(policy, key), body };
+    const decode = (response: HttpResponse) => decodeOverrideChange(decodeBody(response, 200));
+    return await this.#change(request, { decode, atMostOnce: true, signal });
   }
 
   /** Denies everything, on top of the key's other layers. Needs an admin token. */
-  block(policy: string, key: string, { expiresInMs, signal }: BlockOptions = {}): Promise<void> {
-    return this.setOverride(policy, key, { limits: "blocked", expiresInMs }, { signal });
+  async block(
+    policy: string,
+    key: string,
+    { signal, ...options }: BlockOptions = {},
+  ): Promise<void> {
+    await this.setOverride(policy, key, { ...options, limits: "blocked" }, { signal });
   }
 
   /** Lifts only a key's block, even a pause or one set by `block_for`. Needs an admin token. */
@@ -266,11 +274,11 @@ export class Client implements AsyncDisposable {
     }
   }
 
-  /** Lifts a key's top layer, or `layer`, if it has one. Needs an admin token. */
+  /** Lifts one layer of a key, if it has that layer. Needs an admin token. */
   async deleteOverride(
     policy: string,
     key: string,
-    { layer, signal }: LayerOptions = {},
+    { layer, signal }: CallOptions & { layer: OverrideLayer },
   ): Promise<void> {
     await this.#changeKey({ method: "DELETE", path: overridePath(policy, key, layer) }, signal);
   }

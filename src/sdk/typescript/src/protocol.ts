@@ -18,9 +18,10 @@ import type {
   Decision,
   KeyUsage,
   LimitType,
-  Override,
+  OverrideChange,
   OverrideEntry,
   OverrideLayer,
+  OverridePatch,
   Source,
   Usage,
 } from "./types.js";
@@ -186,11 +187,32 @@ export function normalizeChecks(checks: readonly Check[]): (Check & { cost: numb
   });
 }
 
-export function encodeOverride(policy: string, override: Override): string {
-  const { limits, tier, expiresInMs, resetDay, timezone } = override;
+/** An `OverrideEntry` has these too, and may be set again. */
+const READ_ONLY_OVERRIDE_FIELDS = ["policy", "key", "layer", "automatic"];
+
+export function encodeOverride(policy: string, patch: OverridePatch): string {
+  const { limits, tier, expiresInMs, resetDay, timezone, literal, clear = [], ...rest } = patch;
+  const invalid = (message: string) =>
+    new InvalidRequestError(message, { code: "invalid-argument" });
+  // If a misspelt `expiresInMs` were ignored, a trial would overwrite the permanent plan.
+  const unknown = Object.keys(rest).find((name) => !READ_ONLY_OVERRIDE_FIELDS.includes(name));
+  if (unknown) throw invalid(`an override has no field "${unknown}"; correct or remove it`);
   if (expiresInMs !== undefined) requireWhole(expiresInMs, "expiresInMs", policy);
   if (resetDay !== undefined) requireWhole(resetDay, "resetDay", policy);
-  return encodeBody({ limits, tier, expires_in_ms: expiresInMs, reset_day: resetDay, timezone });
+
+  const body: Json = {
+    limits,
+    tier,
+    expires_in_ms: expiresInMs,
+    reset_day: resetDay,
+    timezone,
+    literal,
+  };
+  for (const name of clear) {
+    if (patch[name] !== undefined) throw invalid(`${name} is both set and cleared; do one of them`);
+    body[name === "resetDay" ? "reset_day" : name] = null;
+  }
+  return encodeBody(body);
 }
 
 export function encodeUsage(policy: string, used: readonly (number | null)[]): string {
@@ -254,6 +276,13 @@ function decodeOverrideLimits(body: Json) {
   if (Array.isArray(body.limits)) return { limits: body.limits.map(String) };
   if ("tier" in body) return { tier: field(body, "tier", "string") };
   return {};
+}
+
+export function decodeOverrideChange(body: Json): OverrideChange {
+  return {
+    override: isObject(body.override) ? decodeOverride(body.override) : undefined,
+    hiddenBy: objects(body, "hidden_by").map(decodeOverride),
+  };
 }
 
 export function decodeKeyUsage(body: Json): KeyUsage {

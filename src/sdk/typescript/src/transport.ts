@@ -24,7 +24,7 @@ export interface TlsOptions {
 }
 
 export interface HttpRequest {
-  method: "GET" | "POST" | "PUT" | "DELETE";
+  method: "GET" | "POST" | "PUT" | "PATCH" | "DELETE";
   /** Includes the query. */
   path: string;
   headers?: Record<string, string>;

@@ -106,6 +106,25 @@ export type OverrideEntry = Override & {
   automatic: boolean;
 };
 
+/** A field that `setOverride` can clear. */
+export type OverrideField = "limits" | "tier" | "resetDay" | "timezone";
+
+/** A change to one layer of a key, which keeps the fields that it does not name. */
+export type OverridePatch = Override & {
+  /** The fields to remove, which then come from the layers beneath. */
+  clear?: readonly OverrideField[];
+  /** Allows a key that looks like a range or a prefix, such as `trial-*`. It is still one key. */
+  literal?: boolean;
+};
+
+/** What `setOverride` has done. */
+export interface OverrideChange {
+  /** What the layer holds now, unless its last field was cleared. */
+  readonly override: OverrideEntry | undefined;
+  /** The higher layers that hide all or part of the change until they expire or are lifted. */
+  readonly hiddenBy: readonly OverrideEntry[];
+}
+
 export interface CallOptions {
   /**
    * Cancels the call, which then rejects with the signal's reason. A request that was already sent

@@ -9,9 +9,9 @@ import {
   Client,
   type ClientOptions,
   type Outcome,
-  type Override,
   type OverrideEntry,
   type OverrideLayer,
+  type OverridePatch,
   RateLimiterError,
   type Reservation,
 } from "distributed-rate-limiter";
@@ -30,7 +30,9 @@ interface Step extends Check {
   expires_in_ms?: number;
   reset_day?: number;
   timezone?: string;
-  layer?: OverrideLayer;
+  layer: OverrideLayer;
+  clear?: string[];
+  literal?: boolean;
   used: (number | null)[];
   ms: number;
   expect?: unknown;
@@ -104,8 +106,10 @@ function operations(
         expiresInMs,
         resetDay,
         timezone,
-      } as Override),
-    block: () => client.block(policy, key, { expiresInMs }),
+        clear: step.clear?.map((name) => (name === "reset_day" ? "resetDay" : name)),
+        literal: step.literal,
+      } as OverridePatch),
+    block: () => client.block(policy, key, { expiresInMs, literal: step.literal }),
     unblock: () => client.unblock(policy, key),
     get_override: async () => ({
       override: describeOverride(await client.getOverride(policy, key, { layer })),

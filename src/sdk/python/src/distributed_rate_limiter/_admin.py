@@ -10,6 +10,7 @@ from ._codec import (
     expect_no_content,
     parse_key_usage,
     parse_override,
+    parse_override_change,
     parse_pause,
     parse_usage,
     validate_key,
@@ -25,6 +26,8 @@ from ._types import (
     KeyUsage,
     LimitType,
     Override,
+    OverrideChange,
+    OverrideField,
     OverrideLayer,
     PolicyFile,
     Usage,
@@ -69,15 +72,28 @@ class Admin:
         expires_in: float | None,
         reset_day: int | None,
         timezone: str | None,
-    ) -> Operation[None]:
+        clear: OverrideField | Sequence[OverrideField],
+        literal: bool,
+    ) -> Operation[OverrideChange]:
         fields = _present(
             limits=limits,
             tier=tier,
             expires_in_ms=None if expires_in is None else ceil(expires_in * 1000),
             reset_day=reset_day,
             timezone=timezone,
+            literal=literal,
         )
-        return self._change("PUT", _override_target(policy, key, None), fields)
+        for name in {clear} if isinstance(clear, str) else set(clear):
+            if name in fields:
+                message = f"{name} is both set and cleared; do one of them"
+                raise InvalidRequestError(message, "invalid-argument")
+            fields[name] = None
+        target = _override_target(policy, key, None)
+        request = Request("PATCH", target, encode_body(fields), JSON, repeatable=False)
+        try:
+            return (yield from self._channel.call(request, parse_override_change))
+        finally:
+            self._denials.clear()
 
     def get_override(
         self, policy: str, key: str, layer: OverrideLayer | None
@@ -90,9 +106,7 @@ class Admin:
                 raise
             return None
 
-    def delete_override(
-        self, policy: str, key: str, layer: OverrideLayer | None
-    ) -> Operation[None]:
+    def delete_override(self, policy: str, key: str, layer: OverrideLayer) -> Operation[None]:
         return self._change("DELETE", _override_target(policy, key, layer))
 
     def list_overrides(

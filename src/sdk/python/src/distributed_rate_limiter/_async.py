@@ -22,6 +22,8 @@ from ._types import (
     KeyUsage,
     LimitType,
     Override,
+    OverrideChange,
+    OverrideField,
     OverrideLayer,
     PolicyFile,
     Usage,
@@ -122,15 +124,23 @@ class AsyncClient:
         expires_in: float | None = None,
         reset_day: int | None = None,
         timezone: str | None = None,
-    ) -> None:
+        clear: OverrideField | Sequence[OverrideField] = (),
+        literal: bool = False,
+    ) -> OverrideChange:
         """Like `Client.set_override`."""
-        await self._run(
-            self._admin.set_override(policy, key, limits, tier, expires_in, reset_day, timezone)
+        return await self._run(
+            self._admin.set_override(
+                policy, key, limits, tier, expires_in, reset_day, timezone, clear, literal
+            )
         )
 
-    async def block(self, policy: str, key: str, *, expires_in: float | None = None) -> None:
+    async def block(
+        self, policy: str, key: str, *, expires_in: float | None = None, literal: bool = False
+    ) -> None:
         """Denies everything, on top of the key's other layers. Needs an admin token."""
-        await self.set_override(policy, key, limits="blocked", expires_in=expires_in)
+        await self.set_override(
+            policy, key, limits="blocked", expires_in=expires_in, literal=literal
+        )
 
     async def unblock(self, policy: str, key: str) -> None:
         """Lifts only the key's block, including one set by `block_for`. Needs an admin token."""
@@ -142,10 +152,8 @@ class AsyncClient:
         """Returns the key's top layer, or `layer`, if it has one. Needs an admin token."""
         return await self._run(self._admin.get_override(policy, key, layer))
 
-    async def delete_override(
-        self, policy: str, key: str, *, layer: OverrideLayer | None = None
-    ) -> None:
-        """Lifts the key's top layer, or `layer`, if it has one. Needs an admin token."""
+    async def delete_override(self, policy: str, key: str, *, layer: OverrideLayer) -> None:
+        """Lifts one layer of the key, if it has that layer. Needs an admin token."""
         await self._run(self._admin.delete_override(policy, key, layer))
 
     async def list_overrides(

@@ -22,6 +22,7 @@ from ._types import (
     KeyUsage,
     NamedLimit,
     Override,
+    OverrideChange,
     Usage,
 )
 
@@ -214,6 +215,14 @@ def parse_override(body: Any) -> Override:
         reset_day=body.get("reset_day"),
         timezone=body.get("timezone"),
         automatic=body.get("automatic", False),
+    )
+
+
+def parse_override_change(response: Response) -> OverrideChange:
+    body = response.json
+    return OverrideChange(
+        override=parse_override(body["override"]) if "override" in body else None,
+        hidden_by=tuple(map(parse_override, body["hidden_by"])),
     )
 
 

@@ -21,6 +21,8 @@ from ._types import (
     KeyUsage,
     LimitType,
     Override,
+    OverrideChange,
+    OverrideField,
     OverrideLayer,
     PolicyFile,
     Usage,
@@ -147,23 +149,33 @@ class Client:
         expires_in: float | None = None,
         reset_day: int | None = None,
         timezone: str | None = None,
-    ) -> None:
-        """Replaces one layer of the key's overrides, and keeps its usage. Needs an admin token.
+        clear: OverrideField | Sequence[OverrideField] = (),
+        literal: bool = False,
+    ) -> OverrideChange:
+        """Changes the named fields of one layer of the key, and nothing else. Needs an admin token.
 
         With `expires_in`, in seconds, that is the temporary layer, and otherwise the permanent one.
         `limits="blocked"` sets the block instead. Give at least one of these:
 
         - `limits`, or a `tier` of the policy;
         - `reset_day`, the day from 1 to 31 on which the key's calendar-month quotas reset;
-        - `timezone`, the IANA time zone of its calendar quotas, such as "Asia/Tokyo".
+        - `timezone`, the IANA time zone of its calendar quotas, such as "Asia/Tokyo";
+        - `clear`, the fields to remove, such as `["timezone"]`.
+
+        A range or a prefix, such as "10.0.0.0/8" or "trial-*", is refused unless `literal` says
+        that it is one key. The result says whether a higher layer hides the change.
         """
-        self._run(
-            self._admin.set_override(policy, key, limits, tier, expires_in, reset_day, timezone)
+        return self._run(
+            self._admin.set_override(
+                policy, key, limits, tier, expires_in, reset_day, timezone, clear, literal
+            )
         )
 
-    def block(self, policy: str, key: str, *, expires_in: float | None = None) -> None:
+    def block(
+        self, policy: str, key: str, *, expires_in: float | None = None, literal: bool = False
+    ) -> None:
         """Denies everything, on top of the key's other layers. Needs an admin token."""
-        self.set_override(policy, key, limits="blocked", expires_in=expires_in)
+        self.set_override(policy, key, limits="blocked", expires_in=expires_in, literal=literal)
 
     def unblock(self, policy: str, key: str) -> None:
         """Lifts only the key's block, including one set by `block_for`. Needs an admin token."""
@@ -175,8 +187,8 @@ class Client:
         """Returns the key's top layer, or `layer`, if it has one. Needs an admin token."""
         return self._run(self._admin.get_override(policy, key, layer))
 
-    def delete_override(self, policy: str, key: str, *, layer: OverrideLayer | None = None) -> None:
-        """Lifts the key's top layer, or `layer`, if it has one. Needs an admin token."""
+    def delete_override(self, policy: str, key: str, *, layer: OverrideLayer) -> None:
+        """Lifts one layer of the key, if it has that layer. Needs an admin token."""
         self._run(self._admin.delete_override(policy, key, layer))
 
     def list_overrides(

@@ -11,6 +11,9 @@ InlineLimit: TypeAlias = str | Sequence[str] | None
 OverrideLayer: TypeAlias = Literal["block", "temporary", "permanent"]
 """A key's layers from the top down. Each setting comes from the topmost layer that has it."""
 
+OverrideField: TypeAlias = Literal["limits", "tier", "reset_day", "timezone"]
+"""A field that `set_override` can clear."""
+
 # The largest integer in a structured header field (RFC 9651).
 _MAX_INTEGER = 999_999_999_999_999
 
@@ -136,6 +139,16 @@ class Override:
     timezone: str | None = None
     automatic: bool = False
     """Whether this is a block that the policy's `block_for` or a pause has set."""
+
+
+@dataclass(frozen=True, slots=True)
+class OverrideChange:
+    """What `set_override` has done."""
+
+    override: Override | None
+    """What the layer holds now, or None if its last field was cleared."""
+    hidden_by: tuple[Override, ...]
+    """The higher layers that hide all or part of the change until they expire or are lifted."""
 
 
 @dataclass(frozen=True, slots=True)
