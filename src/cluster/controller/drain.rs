@@ -35,6 +35,10 @@ impl Drain {
         self.should_leave = true;
     }
 
+    pub(super) const fn is_leaving(&self) -> bool {
+        self.should_leave
+    }
+
     pub(super) const fn cancel_leave(&mut self) {
         self.should_leave = false;
     }

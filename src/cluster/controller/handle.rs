@@ -104,6 +104,20 @@ pub(super) enum CommandError {
     LastInZone,
     #[error("this node has left the cluster; restart it to rejoin")]
     AlreadyLeft,
+    #[error(
+        "this node is leaving the cluster; to keep it as a member, run `ratelimitctl node resume` \
+         first"
+    )]
+    Leaving,
+    #[error("this node is shutting down; try again once it has restarted")]
+    ShuttingDown,
+    #[error("this node was removed from the cluster; see `ratelimitctl status --node`")]
+    Removed,
+    #[error(
+        "this node is not drained, but has handed off its slots because it loses packets; repair \
+         its link, and it takes them back by itself"
+    )]
+    LosesPackets,
     #[error("weight must be between 1 and {MAX_WEIGHT}, got {0}")]
     InvalidWeight(u32),
     #[error(transparent)]

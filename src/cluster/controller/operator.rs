@@ -39,21 +39,28 @@ impl<'a> CommandTarget<'a> {
     pub(super) async fn execute(&mut self, command: OperatorCommand) -> Result<(), CommandError> {
         match command {
             OperatorCommand::Drain => {
+                self.ensure_not_departing()?;
+                if self.drain.is_leaving() {
+                    return Err(CommandError::Leaving);
+                }
                 self.ensure_enough_other_nodes()?;
                 tracing::info!("draining: moving this node's slots to other nodes");
                 self.coordinator.set_status(MemberStatus::Draining).await;
             }
-            OperatorCommand::Resume
-                if self.coordinator.members().status() == MemberStatus::Left =>
-            {
-                return Err(CommandError::AlreadyLeft);
-            }
             OperatorCommand::Resume => {
+                self.ensure_not_departing()?;
+                if self.coordinator.members().is_lossy() {
+                    return Err(CommandError::LosesPackets);
+                }
                 tracing::info!("resumed: this node takes slots again");
                 self.drain.cancel_leave();
                 self.coordinator.set_status(MemberStatus::Active).await;
             }
+            // A repeat must not make the node a member again.
+            OperatorCommand::Leave if self.coordinator.members().status() == MemberStatus::Left => {
+            }
             OperatorCommand::Leave => {
+                self.ensure_not_departing()?;
                 self.ensure_enough_other_nodes()?;
                 tracing::info!("leaving the cluster: draining this node first");
                 self.drain.leave_when_drained();
@@ -63,6 +70,7 @@ impl<'a> CommandTarget<'a> {
                 return Err(CommandError::InvalidWeight(weight));
             }
             OperatorCommand::Weight(weight) => {
+                self.ensure_not_departing()?;
                 tracing::info!(weight, "node weight changed until the next restart");
                 self.coordinator.set_weight(weight).await;
             }
@@ -93,6 +101,19 @@ impl<'a> CommandTarget<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Fails if this node is shutting down or is no longer a member. A new status would undo that
+    /// for its peers, which would, for example, move slots back to a node that is about to exit.
+    fn ensure_not_departing(&self) -> Result<(), CommandError> {
+        if self.coordinator.is_removed() {
+            return Err(CommandError::Removed);
+        }
+        match self.coordinator.members().status() {
+            MemberStatus::Left => Err(CommandError::AlreadyLeft),
+            MemberStatus::Stopping => Err(CommandError::ShuttingDown),
+            _ => Ok(()),
+        }
     }
 
     /// Fails if the other nodes are too few, or in too few zones, for the current replica count.

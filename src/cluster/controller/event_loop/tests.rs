@@ -21,7 +21,7 @@ use super::{Controller, Input};
 use crate::consensus::{
     Consensus, ConsensusConfig, ConsensusEffect, ConsensusEvent, ConsensusMessage, FetchedSlot,
 };
-use crate::controller::handle::ControllerCommand;
+use crate::controller::handle::{CommandError, ControllerCommand, OperatorCommand};
 use crate::controller::placement::Placement;
 use crate::controller::tests::{cluster_options, roster_entry};
 use crate::gossip::roster::MemberStatus;
@@ -131,6 +131,53 @@ async fn a_drain_fails_at_once_if_storage_has_failed() {
         Ok(false),
         "the node still owns its slots"
     );
+}
+
+async fn execute(
+    controller: &mut Controller,
+    command: OperatorCommand,
+) -> Result<(), CommandError> {
+    let (reply, result) = oneshot::channel();
+    controller
+        .on_command(ControllerCommand::Operator(command, reply))
+        .await;
+    result.await.unwrap()
+}
+
+#[tokio::test]
+async fn no_command_brings_back_a_node_that_is_stopping_or_has_left() {
+    use OperatorCommand::{Drain, Leave, Resume, Weight};
+
+    let authority = CertificateAuthority::create("test").unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let mut controller = new_controller(&authority, dir.path(), NodeRole::Bootstrap);
+    connect_other(&mut controller);
+    for status in [MemberStatus::Stopping, MemberStatus::Left] {
+        controller.coordinator.set_status(status).await;
+        for command in [Resume, Drain, Leave, Weight(2)] {
+            let result = execute(&mut controller, command).await;
+            let is_repeat = matches!((status, command), (MemberStatus::Left, Leave));
+            assert_eq!(result.is_ok(), is_repeat, "{status:?}: {command:?}");
+            assert_eq!(controller.coordinator.members().status(), status);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_leaving_node_must_be_resumed_before_it_is_drained() {
+    use OperatorCommand::{Drain, Leave, Resume};
+
+    let authority = CertificateAuthority::create("test").unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let mut controller = new_controller(&authority, dir.path(), NodeRole::Bootstrap);
+    connect_other(&mut controller);
+    execute(&mut controller, Leave).await.unwrap();
+    let refused = execute(&mut controller, Drain).await;
+    assert!(matches!(refused, Err(CommandError::Leaving)), "{refused:?}");
+
+    execute(&mut controller, Resume).await.unwrap();
+    execute(&mut controller, Drain).await.unwrap();
+    assert!(!controller.drain.is_leaving());
 }
 
 #[tokio::test]
