@@ -60,7 +60,9 @@ impl From<UpdateError> for NotExecuted {
     fn from(error: UpdateError) -> Self {
         match error {
             UpdateError::Unusable(cause) => cause.into(),
-            UpdateError::LimitCount { .. } | UpdateError::ConcurrencyUsage => {
+            UpdateError::LimitCount { .. }
+            | UpdateError::ConcurrencyUsage
+            | UpdateError::NoUsage => {
                 let reason = error.to_string();
                 WireError::InvalidArgument { reason }.into()
             }

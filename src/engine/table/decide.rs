@@ -707,6 +707,9 @@ impl<'a> LockedKey<'a> {
                 limits: limits.len(),
             });
         }
+        if used.iter().all(Option::is_none) {
+            return Err(UpdateError::NoUsage);
+        }
         if effective.lacks_wall_time() {
             return Err(Unusable::UntrustedClock.into());
         }

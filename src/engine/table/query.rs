@@ -201,6 +201,8 @@ pub(crate) enum UpdateError {
     LimitCount { limits: usize },
     #[error("the usage of a concurrency limit cannot be set; send null for it")]
     ConcurrencyUsage,
+    #[error("every value is null, so no usage would be set; send a number, such as 0")]
+    NoUsage,
     #[error(transparent)]
     UnknownReservation(#[from] UnknownReservation),
 }

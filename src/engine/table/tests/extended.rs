@@ -469,6 +469,7 @@ fn setting_the_usage_changes_only_the_given_limits() {
     for (used, error) in [
         (&[Some(1)][..], UpdateError::LimitCount { limits: 4 }),
         (&[Some(1); 4], UpdateError::ConcurrencyUsage),
+        (&[None; 4], UpdateError::NoUsage),
     ] {
         assert_eq!(set_usage(&mut node, used), Err(error));
     }
