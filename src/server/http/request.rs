@@ -272,6 +272,11 @@ fn invalid_limit(field: &str, error: &LimitError) -> ApiError {
 
 fn unknown_param(name: &str, allowed: &[Param]) -> ApiError {
     let name = truncate(name, MAX_QUOTED_CHARS);
+    if allowed.is_empty() {
+        return bad_request(format!(
+            "unknown parameter `{name}`; this operation has none"
+        ));
+    }
     let allowed: Vec<_> = allowed.iter().map(|param| param.name()).collect();
     let allowed = allowed.join(", ");
     bad_request(format!(

@@ -110,10 +110,21 @@ async fn set_usage(request: ApiRequest, body: Body) -> Result<StatusCode, ApiErr
 }
 
 /// `DELETE /v1/keys/{policy}/{key}`.
-async fn reset(request: ApiRequest) -> Result<StatusCode, ApiError> {
+async fn reset(request: ApiRequest, body: Body) -> Result<StatusCode, ApiError> {
     let key = KeyRequest::parse(&request, request.path_after(PATH), PARAMS, |policy| {
         Permission::Check(policy)
     })?;
+    let advice = "pass an inline policy's `limit` in the query string";
+    request.reject_body(body, advice).await?;
+
+    // `DELETE /v1/keys/api/k/pause` is meant to end a pause, not to reset the key `k/pause`.
+    if request.uri.path().ends_with(PAUSE_SUFFIX) && key.key.ends_with(PAUSE_SUFFIX) {
+        return Err(Problem::BadRequest.with_detail(
+            "to end a pause, send DELETE /v1/overrides/POLICY/KEY?layer=block; to reset a key \
+             that ends in /pause, pass it as the parameter `key`",
+        ));
+    }
+
     let reset = RequestBody::Reset {
         target: key.target(),
     };

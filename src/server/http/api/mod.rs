@@ -28,8 +28,8 @@ use super::hang_up::WaitingFlag;
 use super::key_source::KeySource;
 use super::problem::ApiError;
 use super::request::{
-    BodyReader, BufferedBody, HeaderLookup, HttpLimits, Param, QueryParams, parse_json,
-    require_json,
+    BodyReader, BufferedBody, HeaderLookup, HttpLimits, Param, QueryParams, bad_request,
+    parse_json, require_json,
 };
 use super::response::ResponseRenderer;
 use crate::auth::{Authenticator, Caller, Permission};
@@ -170,6 +170,19 @@ impl ApiRequest {
     async fn parse_body<T: DeserializeOwned>(&self, body: Body) -> Result<T, ApiError> {
         let body = self.read_json(body).await?;
         parse_json(body.bytes())
+    }
+
+    /// Rejects the body of an operation that has none, because its fields would be ignored. `{}`
+    /// is accepted, as some clients send it with every request.
+    async fn reject_body(&self, body: Body, advice: &str) -> Result<(), ApiError> {
+        const MAX_EMPTY_BODY_BYTES: usize = 16;
+
+        match self.read(body, MAX_EMPTY_BODY_BYTES).await {
+            Ok(body) if matches!(body.bytes().trim_ascii(), b"" | b"{}") => Ok(()),
+            _ => Err(bad_request(format!(
+                "this operation takes no body; {advice}"
+            ))),
+        }
     }
 
     /// Executes a command that changes a key, and responds with 204 once the change is durable.

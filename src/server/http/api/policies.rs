@@ -30,6 +30,7 @@ const TOML: &str = "application/toml";
 /// `GET /v1/policies`.
 async fn get(request: ApiRequest) -> ApiResult {
     request.caller.authorize(Permission::AdministerAll)?;
+    request.query(&[])?;
     let active = execute(&request, call::admin::active_policies()).await?;
     Ok(policy_file(active))
 }
@@ -37,6 +38,7 @@ async fn get(request: ApiRequest) -> ApiResult {
 /// `PUT /v1/policies`. The body may have any content type, because few clients know TOML's.
 async fn put(request: ApiRequest, body: Body) -> ApiResult {
     request.caller.authorize(Permission::AdministerAll)?;
+    request.query(&[])?;
     let max_bytes = request.api.limits.max_bulk_body_bytes;
     let body = request.read(body, max_bytes).await?;
     let expected = expected_versions(&request.headers)?;
@@ -75,6 +77,7 @@ async fn put(request: ApiRequest, body: Body) -> ApiResult {
 /// `GET /v1/policies/history`.
 async fn history(request: ApiRequest) -> ApiResult {
     request.caller.authorize(Permission::AdministerAll)?;
+    request.query(&[])?;
     let history = execute(&request, call::admin::policy_history()).await?;
     let versions = history.into_iter().map(|entry| PolicyVersionBody {
         version: entry.version,
@@ -197,14 +200,16 @@ pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
         .admin_token()
         .response(200, "The active policy file")
         .content::<String>(TOML)
-        .header::<String>("ETag", "Identifies this version, for If-Match.");
+        .header::<String>("ETag", "Identifies this version, for If-Match.")
+        .problems(&[Problem::BadRequest]);
 
     routes
         .add(Method::GET, "/v1/policies/history", history, api)
         .id("getPolicyHistory")
         .summary("List the last 20 versions of the policy file")
         .admin_token()
-        .json_response::<PolicyHistoryBody>(200, "The versions, newest first");
+        .json_response::<PolicyHistoryBody>(200, "The versions, newest first")
+        .problems(&[Problem::BadRequest]);
 
     routes
         .add(Method::GET, "/v1/policies/history/{version}", version, api)

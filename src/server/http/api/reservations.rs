@@ -84,17 +84,21 @@ async fn settle(request: ApiRequest, body: Body) -> Result<StatusCode, ApiError>
 }
 
 /// `POST /v1/reservations/{token}/renew`.
-async fn renew(request: ApiRequest) -> Result<StatusCode, ApiError> {
+async fn renew(request: ApiRequest, body: Body) -> Result<StatusCode, ApiError> {
     let dispatcher = &request.api.dispatcher;
     let timeout = request.timeout()?;
+    let advice = "a reservation keeps the `ttl_ms` with which it was made";
+    request.reject_body(body, advice).await?;
     open_token(&request)?.renew(dispatcher, timeout).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// `DELETE /v1/reservations/{token}`.
-async fn cancel(request: ApiRequest) -> Result<StatusCode, ApiError> {
+async fn cancel(request: ApiRequest, body: Body) -> Result<StatusCode, ApiError> {
     let dispatcher = &request.api.dispatcher;
     let timeout = request.timeout()?;
+    let advice = "to refund only a part of a reservation, settle it";
+    request.reject_body(body, advice).await?;
     open_token(&request)?.cancel(dispatcher, timeout).await?;
     Ok(StatusCode::NO_CONTENT)
 }

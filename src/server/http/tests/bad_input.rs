@@ -198,3 +198,21 @@ async fn keys_must_be_valid_utf8() {
         );
     }
 }
+
+#[tokio::test]
+async fn deleting_a_pause_is_not_taken_for_the_reset_of_another_key() {
+    let node = TestNode::start("policy.api = { limit = \"9/day\", max_pause = \"1h\" }");
+    let hour = serde_json::json!({"duration_ms": 3_600_000});
+    assert_eq!(node.post("/v1/keys/api/k/pause", &hour).await.status, 200);
+    for (start, status) in [
+        ("DELETE /v1/keys/api/k/pause", 400),
+        ("DELETE /v1/keys/api/a/b/pause", 400),
+        ("DELETE /v1/keys/api/pause", 204),
+        ("DELETE /v1/keys/api/k%2Fpause", 204),
+        ("DELETE /v1/keys/api?key=k/pause", 204),
+        ("DELETE /v1/overrides/api/k?layer=block", 204),
+        ("GET /v1/check/api?key=k", 200),
+    ] {
+        assert_eq!(node.send(start, &[ADMIN]).await.status, status, "{start}");
+    }
+}

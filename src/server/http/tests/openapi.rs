@@ -251,13 +251,18 @@ async fn statuses_and_problems_of_a_real_node_are_documented() {
     }
     let batch = json!({"requests": [checks(0), checks(4), checks(5)]});
     post("/v1/batch", batch, 200).await;
-    for (method, path, status) in [
-        ("POST", "/v1/reservations/{token}/renew", 204),
-        ("POST", "/v1/reservations/{token}/settle", 204),
-        ("DELETE", "/v1/reservations/{token}", 404),
+    for (method, path, body, status) in [
+        ("POST", "/v1/reservations/{token}/renew", json!({}), 204),
+        (
+            "POST",
+            "/v1/reservations/{token}/settle",
+            json!({"costs": [1]}),
+            204,
+        ),
+        ("DELETE", "/v1/reservations/{token}", json!({}), 404),
     ] {
         let start = format!("{method} {}", path.replace("{token}", token));
-        send(path, &start, json!({"costs": [1]}), status).await;
+        send(path, &start, body, status).await;
     }
     for (path, start, status) in [
         ("/v1/keys/{policy}/{key}", "GET /v1/keys/api/k", 200),

@@ -111,3 +111,20 @@ async fn invalid_file_is_rejected_with_all_errors() {
     }
     assert_eq!(get(&node).await, before);
 }
+
+#[tokio::test]
+async fn unknown_parameters_are_rejected() {
+    let node = TestNode::start(POLICIES);
+    let before = get(&node).await;
+    let head = format!("{ADMIN}\r\nIf-Match: *");
+    for start in [
+        "PUT /v1/policies?dry_run=1",
+        "PUT /v1/policies?policy=new",
+        "GET /v1/policies?version=1",
+        "GET /v1/policies/history?limit=1",
+    ] {
+        let request = with_body(start, &head, "policy.new.limit = \"1/s\"");
+        assert_eq!(node.request(&request).await.status, 400, "{start}");
+    }
+    assert_eq!(get(&node).await, before);
+}

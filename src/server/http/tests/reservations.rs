@@ -161,3 +161,21 @@ async fn invalid_ttl_or_id_counts_nothing() {
     }
     assert_eq!(used(&node).await, [0, 0]);
 }
+
+#[tokio::test]
+async fn a_body_that_would_be_ignored_is_rejected() {
+    let node = TestNode::start(POLICIES);
+    let path = reserve(&node, &request(40)).await;
+    for (start, body) in [
+        (format!("POST {path}/renew"), r#"{"ttl_ms": 3600000}"#),
+        (format!("DELETE {path}"), r#"{"costs":[1,5]}"#),
+        (
+            "DELETE /v1/keys/tokens/k".to_owned(),
+            r#"{"limit": "5/min"}"#,
+        ),
+    ] {
+        let reply = node.request(&with_body(&start, ADMIN, body)).await;
+        assert_eq!(reply.status, 400, "{start}");
+    }
+    assert_eq!(node.used("tokens/k").await, [40]);
+}
