@@ -14,6 +14,7 @@
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
+use std::net::IpAddr;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -26,6 +27,7 @@ use rcgen::{
 };
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use x509_parser::extensions::GeneralName;
 
 use super::files::{self, CA_CERT};
 use super::subject::is_valid_name;
@@ -255,6 +257,34 @@ impl IssuedCert {
             PemFile::public(files::cert_file(self.role), &self.cert_pem),
         ];
         save_all(dir.as_ref(), &files, if_exists)
+    }
+}
+
+/// Returns the DNS names and IP addresses, other than loopback, for which the `node.pem` in `dir`
+/// is valid, or `None` if there is no readable certificate.
+pub fn node_hosts(dir: &Path) -> Option<Vec<String>> {
+    let pem = fs::read(dir.join(files::cert_file(Role::Node))).ok()?;
+    let der = CertificateDer::from_pem_slice(&pem).ok()?;
+    let (_, cert) = x509_parser::parse_x509_certificate(&der).ok()?;
+    let names = cert.subject_alternative_name().ok()??;
+    let hosts = names
+        .value
+        .general_names
+        .iter()
+        .filter_map(host_of)
+        .filter(|host| !LOOPBACK_NAMES.contains(&host.as_str()));
+    Some(hosts.collect())
+}
+
+fn host_of(name: &GeneralName<'_>) -> Option<String> {
+    match *name {
+        GeneralName::DNSName(name) => Some(name.to_owned()),
+        GeneralName::IPAddress(bytes) => {
+            let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+            let v6 = <[u8; 16]>::try_from(bytes).map(IpAddr::from);
+            Some(v4.or(v6).ok()?.to_string())
+        }
+        _ => None,
     }
 }
 

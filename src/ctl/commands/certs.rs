@@ -1,14 +1,15 @@
 //! `certs`: creates the cluster's certificate authority and issues certificates.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use ratelimit_core::api::CertError;
 use ratelimit_core::types::Role;
-use ratelimit_transport::certs::{CertificateAuthority, IfExists};
+use ratelimit_transport::certs::{CertificateAuthority, IfExists, node_hosts};
 use serde::Serialize;
 
 use crate::error::{CliError, Exit};
+use crate::format::{escape, join};
 use crate::output::{Output, Page, Render};
 
 const HELP: &str = "\
@@ -86,41 +87,91 @@ struct IssueArgs {
 
 impl IssueArgs {
     /// Issues and saves a certificate, and returns the paths of the files written.
-    fn issue(&self, role: Role, hosts: &[String]) -> Result<Vec<PathBuf>, CertError> {
+    fn issue(&self, role: Role, hosts: &[String]) -> Result<Vec<PathBuf>, CliError> {
         let dir = &self.destination.dir;
         let if_exists = self.destination.if_exists();
-        let ca = CertificateAuthority::load(self.ca.as_ref().unwrap_or(dir))?;
-        let cert = ca.issue(role, &self.name, hosts)?;
+        let ca = CertificateAuthority::load(self.ca.as_ref().unwrap_or(dir)).map_err(explain)?;
+        let cert = ca.issue(role, &self.name, hosts).map_err(explain)?;
 
         let mut files = Vec::new();
         if self.ca.is_some() {
-            files.extend(ca.save_cert(dir, if_exists)?);
+            self.check_no_other_ca(&ca)?;
+            files.extend(ca.save_cert(dir, if_exists).map_err(explain)?);
         }
-        files.extend(cert.save(dir, if_exists)?);
+        files.extend(cert.save(dir, if_exists).map_err(explain)?);
         Ok(files)
+    }
+
+    /// Fails if copying the certificate of `ca` would leave another CA's key without its own.
+    fn check_no_other_ca(&self, ca: &CertificateAuthority) -> Result<(), CliError> {
+        let dir = &self.destination.dir;
+        match CertificateAuthority::load(dir) {
+            Ok(other) if !other.cert_pem().contains(ca.cert_pem()) => {
+                let message = format!(
+                    "{} holds another CA, whose ca.pem would be lost",
+                    dir.display()
+                );
+                let hint = "pass a separate --dir, or omit --ca to sign with that CA";
+                Err(CliError::message(Exit::Usage, message).hint(hint))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+impl CertsCommand {
+    /// Returns the paths of the files written.
+    fn write_files(self) -> Result<Vec<PathBuf>, CliError> {
+        match self {
+            Self::Init(destination) => CertificateAuthority::create("distributed-rate-limiter")
+                .and_then(|ca| ca.save(&destination.dir, destination.if_exists()))
+                .map_err(explain),
+            Self::Node { issue, host } => {
+                if host.is_empty() && issue.destination.force {
+                    check_no_hosts_are_lost(&issue.destination.dir)?;
+                }
+                issue.issue(Role::Node, &host)
+            }
+            Self::Client(issue) => issue.issue(Role::Client, &[]),
+            Self::Admin(issue) => issue.issue(Role::Admin, &[]),
+        }
+    }
+}
+
+/// Fails if a renewal without `--host` would make the node unreachable under its present names.
+fn check_no_hosts_are_lost(dir: &Path) -> Result<(), CliError> {
+    let hosts = node_hosts(dir).unwrap_or_default();
+    if hosts.is_empty() {
+        return Ok(());
+    }
+    let message = format!(
+        "the node certificate in {} has hosts that the new one would lack",
+        dir.display()
+    );
+    let options = join(
+        hosts
+            .iter()
+            .map(|host| format!("--host '{}'", escape(host))),
+        " ",
+    );
+    let hint = format!("keep them with {options}, or drop them with --host localhost");
+    Err(CliError::message(Exit::Usage, message).hint(hint))
+}
+
+fn explain(error: CertError) -> CliError {
+    match error {
+        CertError::Exists { .. } => CliError::usage(error).hint(
+            "--force overwrites it, but replacing ca.key invalidates every certificate it signed; \
+             for an additional node, pass --ca and a separate --dir",
+        ),
+        CertError::Generate(_) | CertError::Tls(_) => CliError::internal(error),
+        _ => CliError::usage(error),
     }
 }
 
 impl CertsArgs {
     pub(crate) fn run(self, output: Output) -> Result<Exit, CliError> {
-        let result = match self.command {
-            CertsCommand::Init(destination) => {
-                CertificateAuthority::create("distributed-rate-limiter")
-                    .and_then(|ca| ca.save(&destination.dir, destination.if_exists()))
-            }
-            CertsCommand::Node { issue, host } => issue.issue(Role::Node, &host),
-            CertsCommand::Client(issue) => issue.issue(Role::Client, &[]),
-            CertsCommand::Admin(issue) => issue.issue(Role::Admin, &[]),
-        };
-        let paths = result.map_err(|error| match error {
-            CertError::Exists { .. } => CliError::usage(error).hint(
-                "--force overwrites it, but replacing ca.key invalidates every certificate it \
-                 signed; for an additional node, pass --ca and a separate --dir",
-            ),
-            CertError::Generate(_) | CertError::Tls(_) => CliError::internal(error),
-            _ => CliError::usage(error),
-        })?;
-
+        let paths = self.command.write_files()?;
         let files = paths.iter().map(|path| path.display().to_string());
         output.print(&CertsOutput {
             files: files.collect(),

@@ -125,3 +125,41 @@ fn a_certificate_that_would_be_unusable_is_not_issued() {
     assert!(output.status.success(), "{}", text(&output.stderr));
     Credentials::load(at("mixed"), Role::Node).unwrap();
 }
+
+#[test]
+fn a_renewal_drops_hosts_only_if_it_names_others() {
+    let dir = TempDir::new().unwrap();
+    let dir = dir.path().to_str().unwrap();
+    assert!(ctl(&["certs", "init", "--dir", dir]).status.success());
+    let renew =
+        |hosts: &[&str]| ctl(&[&["certs", "node", "n", "--force", "--dir", dir], hosts].concat());
+    for host in ["*.example.org", "10.0.0.7", "2001:db8::7"] {
+        assert!(renew(&["--host", host]).status.success());
+        let refused = renew(&[]);
+        let stderr = text(&refused.stderr);
+        assert_eq!(refused.status.code(), Some(2), "{stderr}");
+        assert!(
+            stderr.contains(&format!("with --host '{host}',")),
+            "{stderr}"
+        );
+    }
+    assert!(renew(&["--host", "localhost"]).status.success());
+    assert!(renew(&[]).status.success());
+}
+
+#[test]
+fn issuing_a_certificate_never_overwrites_another_ca() {
+    let sandbox = TempDir::new().unwrap();
+    let at = |name: &str| sandbox.path().join(name).to_str().unwrap().to_owned();
+    let old = at("old");
+    let new = at("new");
+    for dir in [&old, &new] {
+        assert!(ctl(&["certs", "init", "--dir", dir]).status.success());
+    }
+    for role in ["node", "admin"] {
+        let issue = ["certs", role, "name", "--force", "--dir", &old];
+        let refused = ctl(&[&issue[..], &["--ca", &new]].concat());
+        assert_eq!(refused.status.code(), Some(2), "{role}");
+        assert!(ctl(&issue).status.success(), "{role}");
+    }
+}
