@@ -1,6 +1,7 @@
 //! The comment in which a policy file records the version that it was edited from.
 
 use std::io::{self, Write as _};
+use std::os::unix::fs::{MetadataExt as _, fchown};
 use std::path::Path;
 
 use ratelimit_client::ActivePolicies;
@@ -45,6 +46,8 @@ pub(super) fn update_file(path: &Path, active: &ActivePolicies) -> io::Result<()
     let text = insert(active, &std::fs::read_to_string(&path)?);
     let mut file = tempfile::NamedTempFile::new_in(directory)?;
     file.write_all(text.as_bytes())?;
+    // Under `sudo` the file would otherwise pass to root, and could be unreadable for its node.
+    fchown(file.as_file(), Some(metadata.uid()), Some(metadata.gid()))?;
     file.as_file().set_permissions(metadata.permissions())?;
     file.persist(&path)?;
     Ok(())
@@ -70,5 +73,16 @@ mod tests {
         );
         assert_eq!(remove(&text), "# Ours\r\nmax_policies = 9\r\n");
         assert_eq!(find(&remove(&text)), None);
+    }
+
+    #[test]
+    fn an_updated_file_keeps_its_owner() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        // Only root can give the file away. Any other user tests with a file of its own.
+        fchown(file.as_file(), Some(1234), Some(5678)).ok();
+        let before = file.path().metadata().unwrap();
+        update_file(file.path(), &ActivePolicies::default()).unwrap();
+        let after = file.path().metadata().unwrap();
+        assert_eq!((after.uid(), after.gid()), (before.uid(), before.gid()));
     }
 }
