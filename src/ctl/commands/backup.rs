@@ -1,8 +1,8 @@
 //! `backup`: copies every slot from its owner into one file.
 
 use std::fs::File;
-use std::io::BufWriter;
-use std::path::PathBuf;
+use std::io::{BufWriter, Read as _};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ratelimit_client::{Admin, Error};
@@ -10,7 +10,9 @@ use ratelimit_config::parse_duration;
 use ratelimit_core::protocol::backup::BackupHeader;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::{MonoTime, SLOT_COUNT};
-use ratelimit_engine::backup::{BackupCollector, BackupSummary, PageError};
+use ratelimit_engine::backup::{
+    BackupCollector, BackupDecoder, BackupFileError, BackupSummary, PageError,
+};
 use ratelimit_engine::clock::mono_now;
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
@@ -27,7 +29,7 @@ use crate::transfer::{TRANSFER_TIMEOUT, show_progress};
 
 const HELP: &str = "\
 Checks continue during the backup. Every node that owns slots must be reachable at its advertised
-address. An existing file is replaced only once the backup is complete.
+address. An earlier backup is replaced once the new one is complete; any other file is refused.
 
 The file contains the cluster's hash secret and the keys that have overrides, so only its owner can
 read it. Restore it with `cluster init --restore`, or for a single node with `restore`.
@@ -55,6 +57,7 @@ impl BackupArgs {
         let interrupted = || CliError::message(Exit::Negative, "interrupted; nothing was written");
 
         let file = AtomicFile::create(&self.file)?;
+        check_destination(&self.file)?;
         let write = async |cluster: &mut ClusterClient<'_>| {
             tokio::select! {
                 written = self.write(connector, cluster, &file) => written,
@@ -97,6 +100,31 @@ impl BackupArgs {
             sleep(POLL_INTERVAL).await;
         }
     }
+}
+
+/// Fails if `path` was probably not meant as the file to write, as in `backup limits.toml`.
+fn check_destination(path: &Path) -> Result<(), CliError> {
+    let message = if path == Path::new("-") {
+        "a backup cannot be written to stdout".to_owned()
+    } else if has_other_contents(path) {
+        format!(
+            "{} is not a backup, and would be overwritten",
+            path.display()
+        )
+    } else {
+        return Ok(());
+    };
+    Err(CliError::message(Exit::Usage, message).hint("name a new file, such as limits.backup"))
+}
+
+/// Whether `path` is a file that is neither empty nor starts like a backup.
+fn has_other_contents(path: &Path) -> bool {
+    let mut start = [0; 16];
+    let Ok(length) = File::open(path).and_then(|mut file| file.read(&mut start)) else {
+        return false;
+    };
+    let verified = BackupDecoder::default().verify(&start[..length]);
+    matches!(verified, Err(BackupFileError::NotABackup))
 }
 
 fn incomplete(missing_slots: usize, failures: &[String]) -> CliError {

@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use clap::Subcommand;
+use clap::builder::NonEmptyStringValueParser;
 use ratelimit_config::parse_duration;
 use ratelimit_core::api::{DEFAULT_RESERVATION_TTL, Error, Reservation};
+use ratelimit_core::policy::MAX_RESERVATION_TTL;
 use serde::Serialize;
 
 use super::check::{AtomicOutput, CheckList};
@@ -63,12 +65,21 @@ struct ReserveArgs {
     checks: CheckList,
     /// How long the reservation stays open unless it is renewed; at most a day, or the policy's
     /// `max_ttl` [default: 1min]
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_ttl)]
     ttl: Option<Duration>,
     /// Make the command idempotent: while the reservation is open, a repeat prints the same token
     /// and counts nothing more
-    #[arg(long)]
+    // An empty id is probably an unset variable, which would merge unrelated reservations.
+    #[arg(long, value_parser = NonEmptyStringValueParser::new())]
     id: Option<String>,
+}
+
+fn parse_ttl(text: &str) -> Result<Duration, String> {
+    let ttl = parse_duration(text).map_err(|error| error.to_string())?;
+    if ttl.is_zero() || ttl > MAX_RESERVATION_TTL {
+        return Err("must be from 1 ms to 1 day; renew a reservation to hold it longer".to_owned());
+    }
+    Ok(ttl)
 }
 
 impl ReserveArgs {

@@ -1,12 +1,15 @@
 //! `reset`: clears a key's usage.
 
 use ratelimit_client::Client;
+use ratelimit_core::api::{Check, Error, KeyBackend as _};
+use ratelimit_core::protocol::call;
+use ratelimit_core::types::Source;
 use serde::Serialize;
 
 use crate::connect::{Connector, REQUEST_TIMEOUT};
 use crate::error::{CliError, Exit};
-use crate::format::escape;
-use crate::output::{Output, Page, Render};
+use crate::format::{escape, plural};
+use crate::output::{self, Output, Page, Render};
 
 const HELP: &str = "\
 Examples:
@@ -35,16 +38,38 @@ pub(crate) struct ResetArgs {
 
 impl ResetArgs {
     pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
-        let Self { policy, key } = self;
-        let reset = async |client: &Client| client.reset(&policy, &key).await;
-        let needs_admin = !policy.starts_with("native/");
-        if needs_admin {
-            connector.with_admin_client(reset).await?;
+        let reset = async |client: &Client| self.reset(client).await;
+        let needs_admin = !self.policy.starts_with("native/");
+        let result = if needs_admin {
+            connector.with_admin_client(reset).await?
         } else {
-            connector.with_client(REQUEST_TIMEOUT, reset).await?;
-        }
-        output.print(&ResetOutput { policy, key })?;
+            connector.with_client(REQUEST_TIMEOUT, reset).await?
+        };
+        output.print(&result)?;
         Ok(Exit::Success)
+    }
+
+    async fn reset(&self, client: &Client) -> Result<ResetOutput, Error> {
+        let Self { policy, key } = self;
+        // `Client::reset` does not return what it has cleared.
+        let call = call::key::reset(Check::new(policy, key).operator_target()?);
+        let response = client.execute(call.request(), REQUEST_TIMEOUT).await?;
+        let cleared = call.result(response)?;
+
+        // The reset is done, so a failed peek does not fail the command.
+        let is_configured = !policy.contains('/');
+        if is_configured
+            && let Ok(decision) = client.peek(policy, key).await
+            && decision.source == Source::Blocked
+        {
+            output::eprint_line("note: the key is still blocked; see `ratelimitctl unblock`");
+        }
+
+        Ok(ResetOutput {
+            policy: policy.clone(),
+            key: key.clone(),
+            cleared,
+        })
     }
 }
 
@@ -52,11 +77,19 @@ impl ResetArgs {
 struct ResetOutput {
     policy: String,
     key: String,
+    /// The highest usage that any of the key's limits had.
+    cleared: u64,
 }
 
 impl Render for ResetOutput {
     fn render(&self, page: &mut Page) {
-        let key = escape(&self.key);
-        page.line(&format!("reset key {key} under policy {}", self.policy));
+        let target = format!("key {} under policy {}", escape(&self.key), self.policy);
+        if self.cleared == 0 {
+            page.line(&format!("{target} had no usage to reset"));
+            page.line("names must match exactly: a prefix or a range covers no other keys");
+        } else {
+            let permits = plural(self.cleared, "permit");
+            page.line(&format!("reset {target}, which had used {permits}"));
+        }
     }
 }

@@ -198,6 +198,62 @@ fn counts_can_be_inspected_and_reset() {
 }
 
 #[test]
+fn reset_says_what_it_has_not_done() {
+    let server = InProcessNode::start(&[("api", &["10/hour"])]);
+    let key = "198.51.100.7";
+    server.json(&["check", "api", key, "--cost", "3"]);
+    for (policy, key) in [
+        ("api", "198.51.100.0/24"),
+        ("api", "198.*"),
+        ("http/api", key),
+    ] {
+        let output = server.ctl(&["reset", policy, key]);
+        assert!(text(&output.stdout).contains("had no usage"), "{output:?}");
+        assert!(output.stderr.is_empty(), "{output:?}");
+    }
+
+    server.json(&["block", "api", key]);
+    let output = server.ctl(&["reset", "api", key, "-o", "json"]);
+    assert_eq!(json_of(&output)["cleared"], 3);
+    assert!(text(&output.stderr).contains("still blocked"), "{output:?}");
+}
+
+#[test]
+fn arguments_that_would_not_do_what_they_say_are_refused() {
+    for (arguments, expected) in [
+        ("reservation reserve api k --id=", "a value is required"),
+        ("reservation reserve api k --ttl 0s", "1 ms to 1 day"),
+        ("reservation reserve api k --ttl 7day", "1 ms to 1 day"),
+        ("inspect api k --limit 5/min", "native/api"),
+        (
+            "policy replay - -l 5/day --timezone Asia/Tokyo",
+            "calendar-day",
+        ),
+        ("backup -", "stdout"),
+    ] {
+        let output = ctl(&arguments.split(' ').collect::<Vec<_>>());
+        assert_eq!(output.status.code(), Some(2), "{arguments}");
+        assert!(text(&output.stderr).contains(expected), "{output:?}");
+    }
+}
+
+#[test]
+fn a_backup_overwrites_no_other_kind_of_file() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    for (contents, is_refused) in [
+        ("[policy.api]\nlimit = \"10/min\"\n", true),
+        ("{}", true),
+        ("", false),
+        ("ratelimit backup, damaged", false),
+    ] {
+        std::fs::write(&file, contents).unwrap();
+        let output = ctl(&["backup", file.path().to_str().unwrap()]);
+        let stderr = text(&output.stderr);
+        assert_eq!(stderr.contains("is not a backup"), is_refused, "{stderr}");
+    }
+}
+
+#[test]
 fn every_type_of_limit_is_shown_and_its_usage_can_be_set() {
     let limits = [
         "50/hour",

@@ -86,6 +86,11 @@ impl InspectArgs {
         };
 
         let inline_limits = if !self.limit.is_empty() {
+            if let Some(name) = policy.filter(|name| !name.contains('/')) {
+                let message = "--limit needs the full name of an inline policy";
+                let hint = format!("write native/{name} or http/{name}, or omit --limit");
+                return Err(CliError::message(Exit::Usage, message).hint(hint));
+            }
             Some(limits_from_flags(&self.limit)?)
         } else if policy.is_some_and(|name| name.contains('/')) {
             let error =

@@ -73,6 +73,11 @@ impl ReplayArgs {
                            request is read from the log, not its duration";
             return Err(CliError::message(Exit::Usage, message).hint("omit that limit"));
         }
+        if self.timezone != TimeZone::UTC && !limits.contains(LimitKind::CalendarQuota) {
+            let message = "--timezone affects only calendar quotas, and no --limit is one";
+            let hint = "write a limit that resets at midnight as 5000/calendar-day";
+            return Err(CliError::message(Exit::Usage, message).hint(hint));
+        }
 
         let traffic = Traffic::read(&self.log, &LineParser::new(self.log_options.clone()))?;
         traffic.report_skipped_lines();
