@@ -37,7 +37,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from proxy import ExpectationError, Listener, Message, Proxy
+from proxy import ExpectationError, Listener, Message, Proxy, send
 
 HERE = Path(__file__).resolve().parent
 BIN_DIR = Path(os.environ.get("RATELIMIT_BIN_DIR", HERE.parents[1] / "target/debug"))
@@ -65,7 +65,7 @@ def ratelimitctl(*arguments, check=True):
     return subprocess.run(command, capture_output=True, text=True, check=check)
 
 
-def write_config(https, needs_token):
+def write_config(https, needs_token, settings):
     """Writes certificates, tokens and node.toml to the current directory. Returns the tokens."""
     ratelimitctl("certs", "init", "--dir", "certs")
     for role in ("client", "admin"):
@@ -80,7 +80,7 @@ def write_config(https, needs_token):
     for role, token in tokens.items():
         Path(f"{role}.token").write_text(token)
         config += f'[[http.tokens]]\nfile = "{role}.token"\nrole = "{role}"\n'
-    Path("node.toml").write_text(config)
+    Path("node.toml").write_text(config + settings)
     return tokens
 
 
@@ -112,7 +112,7 @@ def is_ready(status, node_count):
 
 
 @contextlib.contextmanager
-def run_cluster(node_count, policies=POLICIES, https=False, needs_token=False):
+def run_cluster(node_count, policies=POLICIES, https=False, needs_token=False, settings=""):
     """Runs a cluster, and yields its description once it is ready."""
     with contextlib.ExitStack() as cleanup:
         directory = cleanup.enter_context(tempfile.TemporaryDirectory())
@@ -123,7 +123,7 @@ def run_cluster(node_count, policies=POLICIES, https=False, needs_token=False):
         nodes = []
 
         with contextlib.chdir(directory):
-            tokens = write_config(https, needs_token)
+            tokens = write_config(https, needs_token, settings)
             Path("limits.toml").write_text(policies)
             for index, port in enumerate(ports):
                 node = start_node(f"node-{index}", port, join if index else create)
@@ -212,8 +212,28 @@ class Control:
             case "wrong-credentials":
                 async with self._starting:
                     return await asyncio.to_thread(lambda: self._cluster_with_token)
+            case "crowded":
+                return await self._start_crowded_cluster()
             case _:
                 return self._cluster
+
+    async def _start_crowded_cluster(self):
+        """Starts a node that allows each caller one waiter, and uses up the client token's."""
+        nodes = run_cluster(1, needs_token=True, settings="[waiters]\nmax_per_caller = 1\n")
+        async with self._starting:
+            cluster = await asyncio.to_thread(self._cleanup.enter_context, nodes)
+
+        [endpoint] = cluster["endpoints"]
+        request = Message.get("/v1/check/five?key=k&cost=5&wait_ms=86400000&timeout_ms=60000")
+        request.headers["authorization"] = f"Bearer {cluster['client_token']}"
+        await send(endpoint, request)
+        # The refusal of one waiter shows that the other is queued.
+        waiters = [asyncio.create_task(send(endpoint, request)) for _ in range(2)]
+        [refused], queued = await asyncio.wait(waiters, return_when=asyncio.FIRST_COMPLETED)
+        assert refused.result().status == 409, refused.result()
+        [waiter] = queued
+        self._cleanup.callback(waiter.cancel)
+        return cluster
 
     @functools.cached_property
     def _cluster_with_token(self):

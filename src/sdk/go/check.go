@@ -51,7 +51,7 @@ type Source string
 const (
 	SourceOwner     Source = "owner"     // the node that owns the key
 	SourceForwarded Source = "forwarded" // the owner, reached through another node
-	SourceCached    Source = "cached"    // this client's cache of denials, or its own wait queue
+	SourceCached    Source = "cached"    // this client's cache of denials
 	SourceDegraded  Source = "degraded"  // a fallback, because the counts were unavailable
 	SourceUnlimited Source = "unlimited" // the policy or an override, which exempts the key
 	SourceBlocked   Source = "blocked"   // the policy, an override or a pause, which blocks the key

@@ -2,7 +2,7 @@
 // net/http.
 //
 // A call that fails is retried at the other endpoints, with at most five requests and within the
-// client's timeout. A denial is a result, not an error.
+// client's timeout. A denial is a result, not an error, unless the call waits: see [Client.Wait].
 //
 // If a call's context ends first, the call returns an error that matches the context's. That is
 // never treated as an outage, because end users can set deadlines and hang up.
@@ -48,7 +48,7 @@ func New(endpoints []string, options ...Option) (*Client, error) {
 	return &Client{
 		transport:    newTransport(cfg),
 		denials:      denialCache{capacity: cfg.cacheSize, entries: map[string]denial{}},
-		waitQueues:   waitQueues{queues: map[queueID]*waitQueue{}},
+		waitQueues:   waitQueues{queues: map[string]*waitQueue{}, polls: make(semaphore, maxPolls)},
 		reporter:     reporter{logger: cfg.logger, onOutcome: cfg.onOutcome},
 		fallback:     cfg.fallback,
 		background:   callOptions{ignoreBreakers: true, timeout: max(cfg.timeout, minBackgroundTimeout)},
@@ -103,7 +103,8 @@ func (c *Client) check(ctx context.Context, checks []Check) (AtomicDecision, err
 	return result, err
 }
 
-// decide calls ask, applies the fallback to its error, and reports the outcome.
+// decide calls ask, applies the fallback to its error, and reports the outcome. It turns the denial
+// of a waiter into an error.
 func (c *Client) decide(operation Operation, checks []Check, ask func() (AtomicDecision, error)) (AtomicDecision, error) {
 	start := time.Now()
 	result, cause := ask()
@@ -113,6 +114,9 @@ func (c *Client) decide(operation Operation, checks []Check, ask func() (AtomicD
 		err = nil
 	}
 	c.reporter.report(operation, checks, start, result, cause)
+	if operation == OperationWait && err == nil && !result.Allowed {
+		return result, deniedError(result)
+	}
 	return result, err
 }
 

@@ -103,14 +103,13 @@ func TestWait(t *testing.T) {
 	}
 	equal(t, "requests", relay.count("POST"), 2)
 
-	for _, want := range []bool{true, false} {
-		d, err := client.Wait(ctx, "three", key, ratelimit.Cost(3))
-		check(t, err)
-		equal(t, "allowed before the deadline", d.Allowed, want)
-	}
+	_, err := client.Wait(ctx, "three", key, ratelimit.Cost(3))
+	check(t, err)
+	_, err = client.Wait(ctx, "three", key, ratelimit.Cost(3))
+	wantError(t, err, ratelimit.ErrRateLimitExceeded, "three")
 
 	d, err := client.Wait(t.Context(), "three", "abuser")
-	check(t, err)
+	wantError(t, err, ratelimit.ErrRateLimitExceeded, "three")
 	equal(t, "source", d.Source, ratelimit.SourceBlocked)
 
 	ctx, cancel = context.WithCancel(t.Context())

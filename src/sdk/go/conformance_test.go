@@ -7,6 +7,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"strconv"
 	"strings"
@@ -85,6 +86,8 @@ func (s step) verify(got object, err error) error {
 		return err
 	case !errors.As(err, &failure), s.Error != true && s.Error != failure.Code:
 		return fmt.Errorf("got %v, %v; want the error %v", got, err, s.Error)
+	case !isSubset(s.Expect, waitObject(failure.Result)):
+		return fmt.Errorf("got the denial %+v, want %v", failure.Result, s.Expect)
 	case s.MayHaveCounted != nil && *s.MayHaveCounted != failure.MayHaveCounted:
 		return fmt.Errorf("got %v, want MayHaveCounted to be %v", err, *s.MayHaveCounted)
 	}
@@ -103,8 +106,11 @@ func (s step) call(ctx context.Context, client *ratelimit.Client, reservations m
 		return decisionObject(decision), err
 	case "wait":
 		check := ratelimit.NewCheck(s.Policy, s.key(), s.options()...)
-		decision, err := ratelimit.WaitAtMost(client, ctx, check, s.MaxWait.duration())
-		return decisionObject(decision), err
+		result, err := ratelimit.WaitAtMost(client, ctx, []ratelimit.Check{check}, s.MaxWait.duration())
+		return waitObject(result), err
+	case "wait_all":
+		result, err := ratelimit.WaitAtMost(client, ctx, checks, s.MaxWait.duration())
+		return resultObject(result), err
 	case "pause":
 		_, err := client.Pause(ctx, s.Policy, s.Key, s.Duration.duration())
 		return nil, err
@@ -225,6 +231,16 @@ func resultObject(result ratelimit.AtomicDecision) object {
 		decisions = append(decisions, decisionObject(d))
 	}
 	return object{"allowed": result.Allowed, "decisions": decisions}
+}
+
+// waitObject has the fields of the first decision too, which is what a wait step expects.
+func waitObject(result ratelimit.AtomicDecision) object {
+	if len(result.Decisions) == 0 {
+		return nil
+	}
+	fields := decisionObject(result.Decisions[0])
+	maps.Copy(fields, resultObject(result))
+	return fields
 }
 
 func decisionObject(d ratelimit.Decision) object {

@@ -75,7 +75,7 @@ func (e *endpoint) sendWaiter(caller context.Context, r request, deadline time.T
 		return nil, contextError(err, false)
 	}
 	wait := r.waitLeft()
-	r.body = withWait(r.body, wait)
+	r.body = withWait(r.body, wait, r.waited())
 	ctx, cancel := context.WithDeadline(e.lifetime, deadline.Add(wait))
 	defer cancel()
 	stopWatching := context.AfterFunc(caller, cancel)

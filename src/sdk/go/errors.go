@@ -4,11 +4,15 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"strings"
 	"time"
 )
 
 // The kinds of [Error], for use with [errors.Is].
 var (
+	// ErrRateLimitExceeded means that a waiter's turn did not come in time. The code is "denied",
+	// and the error's Result has the decisions.
+	ErrRateLimitExceeded = errors.New("rate limit exceeded")
 	// ErrUnavailable is an outage: no node was reachable, none could decide within the client's
 	// timeout, or the key's counts are unavailable.
 	ErrUnavailable = errors.New("rate limiter unavailable")
@@ -39,8 +43,10 @@ type Error struct {
 	Detail string
 	// MayHaveCounted is false if the call changed nothing, so that repeating it cannot count twice.
 	MayHaveCounted bool
-	// RetryAfter is how long the node asked to be left alone, or 0.
+	// RetryAfter is how long the node asked to be left alone, or a denial's retry time, or 0.
 	RetryAfter time.Duration
+	// Result is the denial of an [ErrRateLimitExceeded], and otherwise empty.
+	Result AtomicDecision
 
 	kind               error
 	cause              error
@@ -80,6 +86,17 @@ func (e *Error) suggestsOtherEndpoint() bool {
 
 func invalid(code, format string, args ...any) *Error {
 	return &Error{Code: code, Detail: fmt.Sprintf(format, args...), kind: ErrInvalidRequest}
+}
+
+func deniedError(result AtomicDecision) *Error {
+	var policies []string
+	for _, decision := range result.Decisions {
+		if !decision.Allowed {
+			policies = append(policies, decision.Policy)
+		}
+	}
+	detail := fmt.Sprintf("no turn under %s; retry in %v", strings.Join(policies, ", "), result.RetryAfter)
+	return &Error{Code: "denied", Detail: detail, RetryAfter: result.RetryAfter, Result: result, kind: ErrRateLimitExceeded}
 }
 
 // contextError describes a call whose context has ended.

@@ -2,7 +2,7 @@
 
 package ratelimit
 
-// WaitAtMost is Wait without the deadline of a context, which a slow machine may miss.
+// WaitAtMost is WaitAll without the deadline of a context, which a slow machine may miss.
 var WaitAtMost = (*Client).wait
 
 // PreferFirstEndpoint replaces the random choice of the first endpoint.

@@ -19,7 +19,7 @@ const (
 	OperationCheck    Operation = "check"     // Check
 	OperationCheckAll Operation = "check_all" // CheckAll, which the middleware uses
 	OperationReserve  Operation = "reserve"   // Reserve
-	OperationWait     Operation = "wait"      // Wait, and Reserve with MaxWait
+	OperationWait     Operation = "wait"      // Wait, WaitAll, and Reserve with MaxWait
 )
 
 // A Result says what a call returned.

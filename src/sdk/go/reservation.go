@@ -33,9 +33,9 @@ func MaxHold(maxHold time.Duration) ReserveOption {
 	return func(c *reserveConfig) { c.maxHold = maxHold }
 }
 
-// MaxWait makes a reservation of one key wait for its turn, as [Client.Wait] does, for at most
-// maxWait. With 0 or less it does not wait, but still does not overtake other waiters. The time to
-// live starts when the reservation is granted.
+// MaxWait makes a reservation wait for its turn for at most maxWait. As with [Client.Wait], a denial
+// is then the error [ErrRateLimitExceeded]. With 0 or less it does not wait, but still does not
+// overtake other waiters. The time to live starts when the reservation is granted.
 func MaxWait(maxWait time.Duration) ReserveOption {
 	return func(c *reserveConfig) { c.maxWait = &maxWait }
 }
@@ -69,7 +69,7 @@ type Reservation struct {
 }
 
 // Reserve counts the costs of all checks as estimates, or none of them. The caller must test
-// Allowed. ctx bounds this call only, not the reservation.
+// Allowed, unless it uses [MaxWait]. ctx bounds this call only, not the reservation.
 //
 // If ctx ends or the call times out while the request is in flight, the client finishes it in the
 // background and cancels the reservation.
@@ -131,7 +131,7 @@ func (c *Client) reserve(ctx context.Context, checks []Check, cfg reserveConfig)
 		if cfg.maxWait != nil {
 			req.waitUntil = endOfWait(ctx, *cfg.maxWait)
 			started := time.Now()
-			reply = c.sendWaiter(ctx, req, checks[0])
+			reply = c.sendWaiter(ctx, req, checks)
 			if reply.path != "" && time.Since(started) >= cfg.ttl/3 {
 				c.confirmLateGrant(ctx, &reply)
 			}
@@ -173,9 +173,6 @@ func (cfg reserveConfig) request(checks []Check) (request, error) {
 	}
 	if cfg.maxHold <= 0 {
 		return request{}, invalid("bad-request", "MaxHold must be positive, but is %v", cfg.maxHold)
-	}
-	if cfg.maxWait != nil && len(checks) > 1 {
-		return request{}, invalid("bad-request", "MaxWait needs a single check, but there are %d; reserve them one by one", len(checks))
 	}
 	id := cfg.id
 	if id == "" {

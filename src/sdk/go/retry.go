@@ -11,7 +11,7 @@ const (
 	maxResends     = 2 // of a request that may have been counted
 	initialBackoff = 50 * time.Millisecond
 	maxBackoff     = time.Second
-	minQueuedTime  = time.Second // a waiter that fails after this long gets a new budget of retries
+	minQueuedTime  = time.Second // a waiter that fails after this long has been in a queue
 )
 
 // retries is the history of one call's failures, and decides whether and when to try again:
@@ -24,6 +24,7 @@ const (
 //	anything else                     never
 //
 // A retry follows a backoff, unless the failure was about one endpoint and another is left to try.
+// A waiter outlasts an outage: these bounds and its timeout count only from the end of its wait.
 type retries struct {
 	atMostOnce bool
 
@@ -63,13 +64,18 @@ func (r *retries) record(e *endpoint, failure *Error) {
 	}
 }
 
-// renewBudget allows as many retries as a new call has.
-func (r *retries) renewBudget() {
+// renewBudget allows as many requests as a new call has. The backoff starts afresh only if the latest
+// one was queued at a node.
+func (r *retries) renewBudget(wasQueued bool) {
 	r.requests = 0
 	r.maybeCounted = 0
-	r.tried = nil
-	r.backoff = 0
+	if wasQueued {
+		r.backoff = 0
+	}
 }
+
+// isPersistent reports whether so many attempts in a row have failed that the backoff is at its most.
+func (r *retries) isPersistent() bool { return r.backoff == maxBackoff }
 
 // delay returns how long to wait after the latest failure before trying next, or false to give up.
 func (r *retries) delay(latest *Error, next *endpoint) (time.Duration, bool) {

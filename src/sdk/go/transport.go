@@ -22,12 +22,21 @@ type callOptions struct {
 	ignoreBreakers bool          // try even if all are open, to keep or release a reservation
 	timeout        time.Duration // 0 for the client's
 	waitUntil      time.Time     // the end of a waiter's wait, on top of which the timeout comes
+	waitingSince   time.Time     // when the call began to wait, which is its rank in a node's queue
+	onOutage       func(*Error)  // is told of an outage that a waiter is sitting out
 }
 
 func (o callOptions) isWaiter() bool { return !o.waitUntil.IsZero() }
 
 // waitLeft is 0 unless the call is a waiter with time left.
 func (o callOptions) waitLeft() time.Duration { return max(time.Until(o.waitUntil), 0) }
+
+func (o callOptions) waited() time.Duration {
+	if o.waitingSince.IsZero() {
+		return 0
+	}
+	return min(time.Since(o.waitingSince), longestWait)
+}
 
 func newTransport(cfg config) *transport {
 	t := &transport{timeout: cfg.timeout, balancer: balancer{rebalanceInterval: cfg.rebalanceInterval}}
@@ -103,7 +112,8 @@ func (t *transport) retry(ctx context.Context, options callOptions, attempt func
 	if t.lifetime.Err() != nil {
 		return closedError(false)
 	}
-	if !options.ignoreBreakers && t.balancer.allOpen() {
+	t.sleepWhileDown(ctx, options)
+	if !options.ignoreBreakers && options.waitLeft() == 0 && t.balancer.allOpen() {
 		detail := "every endpoint has failed repeatedly, and is skipped until it answers a probe"
 		return &Error{Code: "unavailable", Detail: detail, kind: ErrUnavailable}
 	}
@@ -131,28 +141,56 @@ func (t *transport) retry(ctx context.Context, options callOptions, attempt func
 		if failure == nil {
 			return nil
 		}
-		// A long wait may outlast many connections, for example behind a proxy that ends each
-		// request after a minute. Only failures in quick succession are an outage.
-		hasWaited := !failure.wasNotSent && time.Since(started) >= min(timeout/2, minQueuedTime)
-		if hasWaited && options.waitLeft() > 0 && !t.balancer.allDown() {
-			history.renewBudget()
-			deadline = time.Now().Add(timeout)
-		}
 		history.record(e, failure)
 		if failure.suggestsOtherEndpoint() {
 			t.balancer.leave(e)
 		}
 
 		e = t.balancer.next(e)
-		delay, shouldRetry := history.delay(failure, e)
-		if shouldRetry && delay <= time.Until(deadline)-minAttempt && sleep(ctx, delay) {
-			continue
+		if started.Before(options.waitUntil) && failure.kind == ErrUnavailable {
+			history.renewBudget(!failure.wasNotSent && time.Since(started) >= minQueuedTime)
+			shouldRetry := t.sitOut(ctx, options, &history, failure, e)
+			overtime := max(time.Since(options.waitUntil), 0)
+			deadline = time.Now().Add(timeout - overtime)
+			if shouldRetry && time.Until(deadline) >= minAttempt {
+				continue
+			}
+		} else {
+			delay, shouldRetry := history.delay(failure, e)
+			timeLeft := time.Until(deadline)
+			if end, hasEnd := ctx.Deadline(); hasEnd && options.isWaiter() {
+				timeLeft = min(timeLeft, time.Until(end)) // the fallback must decide before ctx ends
+			}
+			if shouldRetry && delay <= timeLeft-minAttempt && sleep(ctx, delay) {
+				continue
+			}
 		}
 		result := history.result()
 		if err := ctx.Err(); err != nil {
 			return contextError(err, result.MayHaveCounted)
 		}
 		return result
+	}
+}
+
+// sitOut backs off after the failure of a waiter that had time left, and reports whether to try next.
+func (t *transport) sitOut(ctx context.Context, waiter callOptions, history *retries, failure *Error, next *endpoint) bool {
+	// One lost connection is no outage: a proxy may end each request after a minute.
+	if history.isPersistent() || t.balancer.allOpen() {
+		waiter.onOutage(failure)
+	}
+	delay, shouldRetry := history.delay(failure, next)
+	if !shouldRetry || !sleep(ctx, min(delay, waiter.waitLeft())) {
+		return false
+	}
+	t.sleepWhileDown(ctx, waiter)
+	return waiter.waitLeft() > 0 || !t.balancer.allDown()
+}
+
+// sleepWhileDown holds a waiter until a probe is answered. A frozen node could count each resend later.
+func (t *transport) sleepWhileDown(ctx context.Context, options callOptions) {
+	for options.waitLeft() > 0 && t.balancer.allDown() && ctx.Err() == nil {
+		sleep(ctx, min(watchInterval, options.waitLeft()))
 	}
 }
 

@@ -3,7 +3,6 @@ package ratelimit
 import (
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"net/http"
 	"time"
@@ -16,31 +15,38 @@ const maxAnswerMargin = time.Second
 // share. Checks that do not wait may pass the queue. To wait for a permit of a concurrency limit, use
 // [Client.Reserve] with [MaxWait].
 //
-// It waits until shortly before the deadline of ctx, and for a day at most. It returns a denial when that
-// time is up, or as soon as the node knows that it is too short. If ctx ends before the node's answer
-// arrives, the waiter leaves the queue, and the call returns the context's error.
+// The error is nil only if the call may go ahead. It waits until shortly before the deadline of ctx,
+// and for a day at most. It returns [ErrRateLimitExceeded] when that time is up, or as soon as the node
+// knows that it is too short. If ctx ends before the node's answer arrives, the waiter leaves the
+// queue, and the call returns the context's error.
 //
+// It keeps trying during an outage, and the [Fallback] applies only when its time is up.
 // If the queue is full, the error has the code "queue-full", whatever the [Fallback].
 func (c *Client) Wait(ctx context.Context, policy, key string, options ...CheckOption) (Decision, error) {
-	return c.wait(ctx, NewCheck(policy, key, options...), longestWait)
+	result, err := c.WaitAll(ctx, NewCheck(policy, key, options...))
+	if len(result.Decisions) == 0 {
+		return Decision{}, err
+	}
+	return result.Decisions[0], err
 }
 
-func (c *Client) wait(ctx context.Context, check Check, maxWait time.Duration) (Decision, error) {
-	checks := []Check{check}
-	result, err := c.decide(OperationWait, checks, func() (AtomicDecision, error) {
+// WaitAll is like [Client.Wait], until all of 1 to 16 checks can be counted at the same moment. It
+// holds no permits while it waits.
+func (c *Client) WaitAll(ctx context.Context, checks ...Check) (AtomicDecision, error) {
+	return c.wait(ctx, checks, longestWait)
+}
+
+func (c *Client) wait(ctx context.Context, checks []Check, maxWait time.Duration) (AtomicDecision, error) {
+	return c.decide(OperationWait, checks, func() (AtomicDecision, error) {
 		body, err := encodeChecks(checks, 0, "")
 		if err != nil {
 			return AtomicDecision{}, err
 		}
 		req := request{method: http.MethodPost, path: "/v1/check", body: body}
 		req.waitUntil = endOfWait(ctx, maxWait)
-		reply := c.sendWaiter(ctx, req, check)
+		reply := c.sendWaiter(ctx, req, checks)
 		return reply.result, reply.err
 	})
-	if err != nil {
-		return Decision{}, err
-	}
-	return result.Decisions[0], nil
 }
 
 // endOfWait returns when a wait of at most maxWait ends. That is a little before the deadline of ctx,
@@ -55,9 +61,9 @@ func endOfWait(ctx context.Context, maxWait time.Duration) time.Time {
 	return time.Now().Add(wait)
 }
 
-// sendWaiter sends req when it is its turn among this client's waiters for the key of check.
+// sendWaiter sends req when it is its turn among this client's waiters for the keys of checks.
 // It returns as soon as ctx ends or the client is closed.
-func (c *Client) sendWaiter(ctx context.Context, req request, check Check) reply {
+func (c *Client) sendWaiter(ctx context.Context, req request, checks []Check) reply {
 	if err := ctx.Err(); err != nil {
 		return reply{err: contextError(err, false)}
 	}
@@ -66,20 +72,25 @@ func (c *Client) sendWaiter(ctx context.Context, req request, check Check) reply
 	stopWatching := context.AfterFunc(c.open, func() { cancel(ErrClosed) })
 	defer stopWatching()
 
-	queue := c.waitQueues.join(check)
+	req.waitingSince = time.Now()
+	req.onOutage = func(failure *Error) { c.reporter.checkFailed(time.Now(), failure, checks) }
+	queue := c.waitQueues.join(checks)
 	defer c.waitQueues.leave(queue)
 
-	var answer reply
-	switch {
-	case queue.acquire(ctx, req.waitUntil):
-		answer = c.sendChecks(ctx, req, []Check{check})
-		queue.release(answer.result)
-	case errors.Is(ctx.Err(), context.Canceled):
-		answer.err = contextError(ctx.Err(), false)
-	default:
-		answer.result = queue.denial()
+	// Only a node decides. So a waiter whose time is up before its turn polls: it asks with no time to
+	// wait, which overtakes no older waiter. It does so even if its turn to poll does not come.
+	if queue.inFlight.acquire(ctx, req.waitUntil) {
+		defer queue.inFlight.release()
+	} else if c.waitQueues.polls.acquire(ctx, time.Now().Add(c.transport.timeout)) {
+		defer c.waitQueues.polls.release()
 	}
 
+	var answer reply
+	if err := ctx.Err(); err != nil {
+		answer.err = contextError(err, false)
+	} else {
+		answer = c.sendChecks(ctx, req, checks)
+	}
 	if answer.err != nil && context.Cause(ctx) == ErrClosed {
 		answer.err = closedError(mayHaveCounted(answer.err))
 	}

@@ -21,6 +21,7 @@ const stubGrant = `{"allowed": true, "reservation": "token", "decisions": [{"all
 type waiterBody struct {
 	Checks []struct{ Cost int }
 	Wait   milliseconds `json:"wait_ms"`
+	Waited milliseconds `json:"waited_ms"`
 }
 
 func decodeWaiter(r *http.Request) (body waiterBody) {
@@ -57,12 +58,16 @@ func TestWaitersAreSentInOrderAndFewAtATime(t *testing.T) {
 	})
 }
 
-func TestTimeUpInTheLocalQueueIsADenial(t *testing.T) {
+func TestTimeUpInTheLocalQueueAsksANode(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		client := stubClient(t, func(r *http.Request) string {
-			if r.URL.Path != "/healthz" {
-				sleep(r.Context(), 40*time.Second)
+			if r.URL.Path == "/healthz" {
+				return "ok"
 			}
+			if body := decodeWaiter(r); body.Wait == 0 && body.Waited.duration() == 59*time.Second {
+				return stubDenial(time.Minute)(r)
+			}
+			sleep(r.Context(), 40*time.Second)
 			return stubGrant
 		}, OnUnavailable(Allow))
 		for range 2 * maxWaitersInFlight {
@@ -73,8 +78,8 @@ func TestTimeUpInTheLocalQueueIsADenial(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		d, err := client.Wait(ctx, "p", "k")
-		if err != nil || d.Allowed || d.Limit != 7 || d.RetryAfter == 0 {
-			t.Errorf("got %+v, %v; want a denial with the key's limit", d, err)
+		if !errors.Is(err, ErrRateLimitExceeded) || d.Source != SourceOwner {
+			t.Errorf("got %+v, %v; want the node's denial", d, err)
 		}
 	})
 }
@@ -181,7 +186,7 @@ func TestGrantThatExpiredOnItsWayIsLostAtOnce(t *testing.T) {
 	})
 }
 
-func TestWaiterStaysAtASlowNodeButNotAtAFrozenOne(t *testing.T) {
+func TestWaiterStaysAtASlowNodeAndSitsOutAFrozenOne(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var probes, waiters atomic.Int32
 		freezesAt := time.Now().Add(time.Minute)
@@ -195,10 +200,33 @@ func TestWaiterStaysAtASlowNodeButNotAtAFrozenOne(t *testing.T) {
 			return ""
 		}, WithTimeout(time.Second))
 
-		_, err := client.Wait(t.Context(), "p", "k")
+		ctx, cancel := context.WithDeadline(t.Context(), freezesAt.Add(time.Minute))
+		defer cancel()
+		_, err := client.Wait(ctx, "p", "k")
 		delay := time.Since(freezesAt)
-		if !errors.Is(err, ErrUnavailable) || waiters.Load() != 1 || delay < 0 || delay > 20*time.Second {
+		if !errors.Is(err, ErrUnavailable) || waiters.Load() != 1 || delay != 59*time.Second {
 			t.Errorf("got %v after %d requests, %v after the freeze", err, waiters.Load(), delay)
+		}
+	})
+}
+
+type refusingNode struct{}
+
+func (refusingNode) RoundTrip(*http.Request) (*http.Response, error) {
+	return nil, errors.New("connection refused")
+}
+
+func TestFallbackDecidesBetweenTheEndOfTheWaitAndThatOfTheContext(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		client := stubClient(t, nil, WithTimeout(3*time.Second), OnUnavailable(Allow))
+		client.transport.balancer.endpoints[0].http = refusingNode{}
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+
+		start := time.Now()
+		d, err := client.Wait(ctx, "p", "k")
+		if err != nil || d.Source != SourceDegraded || time.Since(start) < 59*time.Second {
+			t.Errorf("got %+v, %v after %v", d, err, time.Since(start))
 		}
 	})
 }

@@ -1,37 +1,47 @@
 package ratelimit
 
 import (
-	"cmp"
 	"context"
+	"fmt"
+	"slices"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"time"
 )
 
-// maxWaitersInFlight is how many of a key's waiters are at the nodes at once. Each needs a connection.
-const maxWaitersInFlight = 4
+const (
+	// maxWaitersInFlight is how many of a queue's waiters are at the nodes at once. Each needs a connection.
+	maxWaitersInFlight = 4
+	// maxPolls is how many polls are in flight at once. The time of thousands of waiters may be up together.
+	maxPolls = 64
+)
 
-// waitQueues has a [waitQueue] for each key that has waiters in this client.
+// waitQueues has a [waitQueue] for each set of keys that has waiters in this client.
 type waitQueues struct {
 	mu     sync.Mutex
-	queues map[queueID]*waitQueue
+	queues map[string]*waitQueue
+	polls  semaphore
 }
 
-type queueID struct {
-	policy string
-	key    string
-	limits string // of an inline policy
+// queueID makes waiters share a queue only if they share all keys. Otherwise a crawler's waiters for
+// one slow site would fill the queue of its overall limit, and hold up every other site.
+func queueID(checks []Check) string {
+	keys := make([]string, len(checks))
+	for i, check := range checks {
+		keys[i] = fmt.Sprintf("%q%q%q", check.policy, check.key, check.limits)
+	}
+	slices.Sort(keys)
+	return strings.Join(keys, "")
 }
 
-// join returns the queue for the key of check. The caller must leave it.
-func (w *waitQueues) join(check Check) *waitQueue {
-	id := queueID{policy: check.policy, key: check.key, limits: strings.Join(check.limits, ",")}
+// join returns the queue for the keys of checks. The caller must leave it.
+func (w *waitQueues) join(checks []Check) *waitQueue {
+	id := queueID(checks)
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	queue := w.queues[id]
 	if queue == nil {
-		queue = &waitQueue{id: id, inFlight: make(chan struct{}, maxWaitersInFlight)}
+		queue = &waitQueue{id: id, inFlight: make(semaphore, maxWaitersInFlight)}
 		w.queues[id] = queue
 	}
 	queue.waiters++
@@ -47,19 +57,21 @@ func (w *waitQueues) leave(queue *waitQueue) {
 	}
 }
 
-// A waitQueue lets a few of one key's waiters go to the nodes, and holds the others back in order.
+// A waitQueue lets a few waiters go to the nodes, and holds the others back in order.
 type waitQueue struct {
-	id       queueID
-	waiters  int           // including those in flight; guarded by the mutex of waitQueues
-	inFlight chan struct{} // a fair semaphore, since a channel serves blocked senders in order
-	latest   atomic.Pointer[Decision]
+	id       string
+	waiters  int // including those in flight; guarded by the mutex of waitQueues
+	inFlight semaphore
 }
 
+// A semaphore is fair, since a channel serves blocked senders in order.
+type semaphore chan struct{}
+
 // acquire waits for the caller's turn to send. It returns false if ctx ends or deadline passes first.
-func (q *waitQueue) acquire(ctx context.Context, deadline time.Time) bool {
-	// Even a waiter with no time to wait gets to ask, if there is room.
+func (s semaphore) acquire(ctx context.Context, deadline time.Time) bool {
+	// Even a waiter with no time to wait gets its turn, if there is room.
 	select {
-	case q.inFlight <- struct{}{}:
+	case s <- struct{}{}:
 		return true
 	default:
 	}
@@ -67,34 +79,11 @@ func (q *waitQueue) acquire(ctx context.Context, deadline time.Time) bool {
 	ctx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
 	select {
-	case q.inFlight <- struct{}{}:
+	case s <- struct{}{}:
 		return true
 	case <-ctx.Done():
 		return false
 	}
 }
 
-// release ends a turn. result is the node's answer, or empty if there was none.
-func (q *waitQueue) release(result AtomicDecision) {
-	if len(result.Decisions) > 0 {
-		decision := result.Decisions[0]
-		q.latest.Store(&decision)
-	}
-	<-q.inFlight
-}
-
-// denial answers a waiter whose time ran out before it was sent.
-func (q *waitQueue) denial() AtomicDecision {
-	latest := cmp.Or(q.latest.Load(), &Decision{})
-	decision := Decision{
-		Policy:         q.id.policy,
-		Limit:          latest.Limit,
-		Window:         latest.Window,
-		ResetAfter:     latest.ResetAfter,
-		ReplenishAfter: latest.ReplenishAfter,
-		RetryAfter:     cmp.Or(latest.RetryAfter, defaultRetryAfter),
-		Source:         SourceCached,
-		limits:         latest.limits,
-	}
-	return AtomicDecision{RetryAfter: decision.RetryAfter, Decisions: []Decision{decision}}
-}
+func (s semaphore) release() { <-s }

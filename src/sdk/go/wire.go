@@ -56,10 +56,14 @@ func encodeChecks(checks []Check, ttl time.Duration, id string) ([]byte, error) 
 	return body, nil
 }
 
-// withWait adds wait_ms to a copy of body, which is a JSON object from [encodeChecks].
-func withWait(body []byte, wait time.Duration) []byte {
+// withWait adds wait_ms and waited_ms to a copy of body, which is a JSON object from [encodeChecks].
+func withWait(body []byte, wait, waited time.Duration) []byte {
 	unclosed := body[:len(body)-len("}")]
-	return fmt.Appendf(nil, `%s,"wait_ms":%d}`, unclosed, wait.Milliseconds())
+	extended := fmt.Appendf(nil, `%s,"wait_ms":%d`, unclosed, wait.Milliseconds())
+	if waited >= time.Millisecond {
+		extended = fmt.Appendf(extended, `,"waited_ms":%d`, waited.Milliseconds())
+	}
+	return append(extended, '}')
 }
 
 type namedLimit struct {

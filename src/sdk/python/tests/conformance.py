@@ -49,6 +49,11 @@ def describe_outcome(outcome: Outcome) -> dict[str, Any]:
     return {**dataclasses.asdict(outcome), "error": outcome.error and outcome.error.code}
 
 
+def describe_denial(error: RateLimitExceededError) -> dict[str, Any]:
+    """Has the fields of the first decision too, which is what a `wait` step expects."""
+    return dataclasses.asdict(error.result.decisions[0]) | dataclasses.asdict(error.result)
+
+
 def assert_subset(expected: Any, actual: Any) -> None:
     if isinstance(expected, list):
         for pair in zip(expected, actual, strict=True):
@@ -82,6 +87,9 @@ class Runner:
                 actual = self.execute(step)
             except RateLimiterError as error:
                 assert step.get("error") in (True, error.code), step
+                if "expect" in step:
+                    assert isinstance(error, RateLimitExceededError), step
+                    assert_subset(step["expect"], describe_denial(error))
                 if "may_have_counted" in step:
                     assert error.may_have_counted == step["may_have_counted"], step
             else:
@@ -118,6 +126,9 @@ class Runner:
             case "wait":
                 max_wait = step["max_wait_ms"] / 1000
                 return client.wait(step["policy"], key, max_wait=max_wait, **options)
+            case "wait_all":
+                checks = [Check(**check) for check in step["checks"]]
+                return client.wait_all(checks, max_wait=step["max_wait_ms"] / 1000)
             case "reserve":
                 return self._reserve(step)
             case "settle" | "renew" | "cancel" as method:
@@ -129,12 +140,10 @@ class Runner:
         checks = [Check(**check) for check in step["checks"]]
         options = keyword_arguments(step, "id", "ttl", "max_hold", "max_wait")
         try:
-            if "max_wait" in options:
-                [check] = step["checks"]
-                reservation = self.client.reserve(**check, **options)
-            else:
-                reservation = self.client.reserve_all(checks, **options)
+            reservation = self.client.reserve_all(checks, **options)
         except RateLimitExceededError as error:
+            if "max_wait" in options:
+                raise
             return error.result
         if "max_hold" in options:
             self._scopes.enter_context(reservation)  # Only a scope renews.

@@ -241,9 +241,12 @@ def test_a_cached_denial_expires(
 def test_wait_waits_only_if_that_can_help(client: Client, key: str) -> None:
     assert client.check("inline", key, limit="1/300ms")
     assert client.wait("inline", key, limit="1/300ms", max_wait=TIMEOUT)
-    assert client.wait("three", "abuser", max_wait=3600).source == "blocked"
+    with pytest.raises(drl.RateLimitExceededError) as denial:
+        client.wait("three", "abuser", max_wait=3600)
+    assert denial.value.result.decisions[0].source == "blocked"
     assert client.check("three", key, cost=3)
-    assert not client.wait("three", key, max_wait=600)
+    with pytest.raises(drl.RateLimitExceededError):
+        client.wait("three", key, max_wait=600)
 
 
 def test_leaving_a_scope_keeps_the_estimate(client: Client, key: str) -> None:

@@ -103,7 +103,8 @@ def test_waiters_outlast_many_connections_and_open_no_breaker(clock: Clock) -> N
             for attempt in map(next, waiters):
                 assert isinstance(attempt, Attempt)
                 sent = attempt.endpoint.encode(attempt.request, attempt.deadline)
-                assert f"timeout_ms=2400&wait_ms={seconds_left * 1000} ".encode() in sent
+                waited = f"&waited_ms={(600 - seconds_left) * 1000}" if seconds_left < 600 else ""
+                assert f"timeout_ms=2400&wait_ms={seconds_left * 1000}{waited} ".encode() in sent
             clock.now += 60
             for waiter in waiters:
                 waiter.send(AttemptFailed(ConnectionResetError(), sent=True))
@@ -118,6 +119,11 @@ def test_waiters_that_are_held_back_keep_their_order(clock: Clock) -> None:
     assert [turn.ready.done() for turn in turns] == [False, False, False]
     waiters[2].close()
     assert [turn.ready.done() for turn in turns] == [False, True, False]
+
+    clock.now += 7
+    attempt = next(waiters[5])
+    assert isinstance(attempt, Attempt)
+    assert b"&waited_ms=7000 " in attempt.endpoint.encode(attempt.request, attempt.deadline)
 
 
 def test_the_time_to_live_counts_from_before_each_request(clock: Clock) -> None:

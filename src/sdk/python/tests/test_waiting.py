@@ -13,6 +13,10 @@ from support import TIMEOUT, Cluster, Connect, eventually, listen, relay
 import distributed_rate_limiter as drl
 
 
+def stays_at_the_node(request: bytes) -> bool:
+    return b"wait_ms" in request and b"wait_ms=0" not in request
+
+
 def test_a_fifth_waiter_is_held_back_but_other_calls_are_not(
     connect: Connect, cluster: Cluster, key: str
 ) -> None:
@@ -20,7 +24,7 @@ def test_a_fifth_waiter_is_held_back_but_other_calls_are_not(
     release = threading.Event()
 
     def hold(request: bytes) -> bool:
-        if b"wait_ms" in request and key.encode() in request:
+        if stays_at_the_node(request) and key.encode() in request:
             held.append(request)
             release.wait(TIMEOUT)
         return True
@@ -30,9 +34,7 @@ def test_a_fifth_waiter_is_held_back_but_other_calls_are_not(
         calls = [pool.submit(client.wait, "load", key, max_wait=inf) for _ in range(8)]
         eventually(lambda: len(held) >= 4)
 
-        with pytest.raises(drl.RateLimitExceededError) as denial:
-            client.reserve("load", key, max_wait=0.05)
-        assert denial.value.result.headers() == {"Retry-After": "1"}
+        assert client.reserve("load", key, max_wait=0.05).result.decisions[0].has_counts
         assert client.check("load", key).has_counts
         assert client.wait("load", "another key", max_wait=0).has_counts
         assert len(held) == 4
@@ -50,7 +52,7 @@ def test_waiters_for_many_keys_leave_files_for_other_calls(
     release = threading.Event()
 
     def hold(request: bytes) -> bool:
-        if b"wait_ms" in request:
+        if stays_at_the_node(request):
             held.append(request)
             release.wait(TIMEOUT)
         return True
@@ -60,7 +62,12 @@ def test_waiters_for_many_keys_leave_files_for_other_calls(
         calls = [pool.submit(client.wait, "load", f"{key}{n}", max_wait=inf) for n in range(8)]
         eventually(lambda: len(held) >= 3)
 
-        assert not client.wait("load", key, max_wait=0.05)
+        assert client.wait("five", key, cost=5, max_wait=inf).has_counts
+        with pytest.raises(drl.RateLimitExceededError) as denial:
+            client.wait("five", key, max_wait=0.05)
+        assert denial.value.result.decisions[0].source == "owner"
+        for _ in range(2):  # The second has room only after a while.
+            assert client.reserve("inline", key, limit="1/300ms", max_wait=inf).result
         assert client.check("load", key).has_counts
         assert len(held) == 3
 
@@ -137,14 +144,14 @@ def test_a_grant_that_expired_on_its_way_is_lost_at_once(
         assert isinstance(reservation.renewal_error, drl.UnknownReservationError)
 
 
-def test_a_waiter_ends_when_all_nodes_are_frozen(
+def test_a_waiter_ends_at_its_deadline_when_all_nodes_are_frozen(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("distributed_rate_limiter._balancer.PROBE_PAUSE", 0.05)
     monkeypatch.setattr("distributed_rate_limiter._balancer.PROBE_TIMEOUT", 0.05)
     with ThreadPoolExecutor() as pool, socket.create_server(("127.0.0.1", 0)) as frozen:
         client = connect([f"http://127.0.0.1:{frozen.getsockname()[1]}"], timeout=1)
-        call = pool.submit(client.wait, "load", "key", max_wait=inf)
+        call = pool.submit(client.wait, "load", "key", max_wait=2)
         assert isinstance(call.exception(TIMEOUT), drl.UnavailableError)
 
 
@@ -163,3 +170,14 @@ def test_closing_ends_the_waiters_that_are_held_back_too(cluster: Cluster, key: 
                 assert error.value.may_have_counted == (index < 4)
 
     asyncio.run(main())
+
+
+def test_closing_ends_a_waiter_during_an_outage(connect: Connect) -> None:
+    connections: list[socket.socket] = []
+    with listen(connections.append) as url, ThreadPoolExecutor() as pool:
+        client = connect([url], on_unavailable="allow")
+        call = pool.submit(client.wait, "load", "key", max_wait=inf)
+        eventually(lambda: len(connections) >= 4)
+        client.close()
+        with pytest.raises(drl.RateLimiterError, match="client is closed"):
+            call.result(TIMEOUT)

@@ -7,15 +7,28 @@
 // | 503 `unavailable`     | 4                  | once every endpoint has failed             |
 // | any other 503         | 4                  | always                                     |
 // | TLS handshake         | each endpoint once | none                                       |
+//
+// A waiter outlasts an outage: these bounds and its timeout count only from the end of its wait.
 
 import { outageError, TransportError, UnauthorizedError, UnavailableError } from "./errors.js";
 
+/** The largest `wait_ms` and `waited_ms` that a node accepts: a day. */
+export const MAX_WAIT_MS = 86_400_000;
 const MAX_REQUESTS = 5;
 const MAX_RESENDS = 2;
 const INITIAL_BACKOFF_MS = 50;
 const MAX_BACKOFF_MS = 1000;
 /** A request that a node has held for this long was waiting, rather than failing. */
 const MIN_QUEUED_TIME_MS = 1000;
+
+/** What makes a call a waiter. Times are those of `performance.now()`. */
+export interface Wait {
+  /** When the call began to wait, which is its rank in a node's queue. */
+  readonly startedAt: number;
+  readonly endsAt: number;
+  /** Is told of an outage that the waiter is sitting out. */
+  readonly onOutage?: (error: UnavailableError) => void;
+}
 
 /** An outage, or a failed TLS handshake: another node's certificate may be in order. */
 export type Failure = UnavailableError | UnauthorizedError;
@@ -28,32 +41,42 @@ export function isRetryable(error: unknown): error is Failure {
 /** The failed attempts of one call or batch. Endpoints are identified by their URLs. */
 export class Attempts {
   readonly #timeoutMs: number;
-  readonly #waitEndsAt: number | undefined;
-  #deadline: number;
+  readonly #wait: Wait | undefined;
+  readonly #deadline: number;
   #mayHaveCounted = false;
   #failures: { url: URL; error: Failure }[] = [];
-  /** The failure that `toError` reports. It outlasts a renewal of the budget. */
+  /** The failure that `toError` reports. */
   #reported: { url: URL; error: Failure } | undefined;
   #backoffMs = INITIAL_BACKOFF_MS;
   /** The index in `#failures` of the first attempt since the last delay. */
   #roundStart = 0;
+  /** How many of the first `#failures` count towards no bound. */
+  #exempt = 0;
 
-  /** Both are `performance.now()` times. Only a waiter has `waitEndsAt`. */
-  constructor(deadline: number, waitEndsAt?: number) {
+  /** `deadline` is a `performance.now()` time. */
+  constructor(deadline: number, wait?: Wait) {
     this.#deadline = deadline;
     this.#timeoutMs = deadline - performance.now();
-    this.#waitEndsAt = waitEndsAt;
+    this.#wait = wait;
   }
 
-  /** When to stop trying. The time that a waiter spends at a node comes on top. */
+  /** When to stop trying. For a waiter, this moves on until its time is up. */
   get deadline(): number {
-    return this.#deadline;
+    if (!this.#wait) return this.#deadline;
+    const waitedUntil = Math.min(performance.now(), this.#wait.endsAt);
+    return Math.max(this.#deadline, waitedUntil + this.#timeoutMs);
   }
 
   /** The time that a waiter has left, or `undefined` for any other call. */
   get waitMs(): number | undefined {
-    if (this.#waitEndsAt === undefined) return undefined;
-    return Math.max(0, Math.round(this.#waitEndsAt - performance.now()));
+    if (!this.#wait) return undefined;
+    return Math.max(0, Math.round(this.#wait.endsAt - performance.now()));
+  }
+
+  /** The time that a waiter has waited so far, or 0 for any other call. */
+  get waitedMs(): number {
+    if (!this.#wait) return 0;
+    return Math.min(Math.floor(performance.now() - this.#wait.startedAt), MAX_WAIT_MS);
   }
 
   /** Returns a copy, for those calls of a batch that are retried apart from the others. */
@@ -75,18 +98,20 @@ export class Attempts {
     }
   }
 
-  /**
-   * Renews the retries and the timeout if the request had waited a while before `error`. A long wait
-   * may outlast many connections, for example behind a proxy that ends each after a minute.
-   */
-  renewBudgetIfQueued(sentAt: number, error: Failure): void {
-    if (this.#waitEndsAt === undefined || !wasSent(error)) return;
-    const waitedUntil = Math.min(performance.now(), this.#waitEndsAt);
-    if (waitedUntil - sentAt < Math.min(MIN_QUEUED_TIME_MS, this.#timeoutMs / 2)) return;
-    this.#deadline = waitedUntil + this.#timeoutMs;
-    this.#failures = [];
-    this.#backoffMs = INITIAL_BACKOFF_MS;
-    this.#roundStart = 0;
+  /** Exempts the failures so far from the bounds on retries, since the waiter had time left. */
+  sitOut(sentAt: number, error: UnavailableError, isReachable: boolean): void {
+    // A long outage must not pile up failures, so only each endpoint's latest one is kept.
+    const round = this.#failures.slice(this.#roundStart);
+    this.#failures = this.#failures.filter(
+      (failure, _, all) => failure === all.findLast(({ url }) => url === failure.url),
+    );
+    this.#roundStart = this.#failures.findIndex((failure) => round.includes(failure));
+    this.#exempt = this.#failures.length;
+
+    const wasQueued = wasSent(error) && performance.now() - sentAt >= MIN_QUEUED_TIME_MS;
+    if (wasQueued) this.#backoffMs = INITIAL_BACKOFF_MS;
+    // One lost connection is no outage: a proxy may end each request after a minute.
+    if (this.#backoffMs === MAX_BACKOFF_MS || !isReachable) this.#wait?.onOutage?.(error);
   }
 
   get lastUrl(): URL | undefined {
@@ -106,7 +131,7 @@ export class Attempts {
     const last = this.#failures.at(-1)?.error;
     if (!last) return 0;
 
-    const errors = this.#failures.map(({ error }) => error);
+    const errors = this.#failures.slice(this.#exempt).map(({ error }) => error);
     const requests = errors.filter(wasSent).length;
     const maybeCounted = errors.filter((error) => error.mayHaveCounted).length;
     const maxResends = isRepeatable ? MAX_RESENDS : 0;
@@ -123,6 +148,8 @@ export class Attempts {
     const delayMs = Math.max(jitteredMs, last.retryAfterMs);
     this.#backoffMs = Math.min(2 * this.#backoffMs, MAX_BACKOFF_MS);
     this.#roundStart = this.#failures.length;
+    const { waitMs } = this;
+    if (waitMs) return Math.min(delayMs, waitMs);
     return performance.now() + delayMs < this.deadline ? delayMs : undefined;
   }
 

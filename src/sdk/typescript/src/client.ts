@@ -1,8 +1,14 @@
-import { Attempts } from "./attempts.js";
+import { Attempts, MAX_WAIT_MS } from "./attempts.js";
 import { Batcher } from "./batcher.js";
 import { DenialCache } from "./denial-cache.js";
 import { Endpoints, type Operation } from "./endpoints.js";
-import { closedError, InvalidRequestError, ProtocolError, UnavailableError } from "./errors.js";
+import {
+  closedError,
+  InvalidRequestError,
+  ProtocolError,
+  RateLimitExceededError,
+  UnavailableError,
+} from "./errors.js";
 import { type ClientOptions, resolveOptions } from "./options.js";
 import { pauseMs } from "./pause.js";
 import {
@@ -40,7 +46,7 @@ import type {
   OverridePatch,
   Usage,
 } from "./types.js";
-import { MAX_WAIT_MS, WaitQueues } from "./wait-queues.js";
+import { WaitQueues } from "./wait-queues.js";
 
 const DEGRADED_RETRY_AFTER_MS = 1000;
 
@@ -67,7 +73,9 @@ export interface ListOptions extends CallOptions {
   layer?: OverrideLayer;
 }
 
-export interface WaitOptions extends CheckOptions {
+export type WaitOptions = CheckOptions & WaitAllOptions;
+
+export interface WaitAllOptions extends CallOptions {
   /**
    * The longest time to wait: by default and at most a day. The client's `timeoutMs` comes on top.
    * With 0 the call does not wait, but still overtakes no other waiter.
@@ -89,7 +97,7 @@ export class Client implements AsyncDisposable {
   readonly #denials: DenialCache;
   readonly #reserver: Reserver;
   readonly #reporter: Reporter;
-  readonly #waitQueues = new WaitQueues();
+  readonly #waitQueues: WaitQueues;
   readonly #timeoutMs: number;
   readonly #onUnavailable: ClientOptions["onUnavailable"];
   #resetCount = resetCount();
@@ -112,6 +120,9 @@ export class Client implements AsyncDisposable {
       this.#reporter,
       settings.timeoutMs,
     );
+    this.#waitQueues = new WaitQueues(settings.timeoutMs, (error) =>
+      this.#reporter.waiterDelayed(error),
+    );
     this.#timeoutMs = settings.timeoutMs;
     this.#onUnavailable = settings.onUnavailable;
   }
@@ -133,16 +144,28 @@ export class Client implements AsyncDisposable {
    * Like `check`, but waits for its turn in the key's wait queue, which all clients share. Checks
    * that do not wait may pass the queue. If the signal aborts, the waiter leaves the queue.
    *
-   * Returns a denial when `maxWaitMs` is up, or as soon as the node knows that it is too short.
+   * It returns only if the call may go ahead. It keeps trying during an outage, and `onUnavailable`
+   * applies only when its time is up.
    *
+   * @throws {RateLimitExceededError} When `maxWaitMs` is up, or is known to be too short.
    * @throws {InvalidRequestError} With the code `queue-full`, whatever `onUnavailable` says.
    */
   async wait(policy: string, key: string, options: WaitOptions = {}): Promise<Decision> {
-    const { cost, limit, maxWaitMs = MAX_WAIT_MS, signal } = options;
-    const checks = [{ policy, key, cost, limit }];
+    const { cost, limit } = options;
+    const result = await this.waitAll([{ policy, key, cost, limit }], options);
+    return result.decisions[0] as Decision;
+  }
+
+  /**
+   * Like `wait`, until all of up to 16 checks can be counted at the same moment. It holds no permits
+   * while it waits.
+   */
+  async waitAll(checks: readonly Check[], options: WaitAllOptions = {}): Promise<AtomicDecision> {
+    const { maxWaitMs = MAX_WAIT_MS, signal } = options;
     const wait = () => this.#wait(checks, maxWaitMs, signal);
     const result = await this.#decide("wait", checks, signal, wait);
-    return result.decisions[0] as Decision;
+    if (!result.allowed) throw new RateLimitExceededError(result);
+    return result;
   }
 
   /**
@@ -178,7 +201,7 @@ export class Client implements AsyncDisposable {
 
   /**
    * Counts an estimated cost, to be replaced by the real one, and holds one permit of each
-   * concurrency limit. Test the result's `allowed`.
+   * concurrency limit. Test the result's `allowed`, unless it waits: then a denial is thrown.
    *
    * If the call is aborted or times out, the reservation is cancelled in the background, unless the
    * caller chose its `id`.
@@ -196,6 +219,7 @@ export class Client implements AsyncDisposable {
     const operation = options.maxWaitMs === undefined ? "reserve" : "wait";
     const reserve = () => this.#reserve(checks, options);
     const result = await this.#decide(operation, checks, options.signal, reserve);
+    if (operation === "wait" && !result.allowed) throw new RateLimitExceededError(result);
     return result instanceof Reservation ? result : new Reservation(result);
   }
 
@@ -408,10 +432,11 @@ export class Client implements AsyncDisposable {
   ): Promise<AtomicDecision> {
     const body = encodeBody({ checks: normalizeChecks(checks) });
     const request = (): HttpRequest => ({ method: "POST", path: "/v1/check", body });
-    const decode = (response: HttpResponse) => decodeAtomicDecision(decodeBody(response, 200), 1);
-    return this.#waitQueues.run(checks, maxWaitMs, signal, (waitEndsAt, signal) => {
-      this.#endpoints.requireReachable();
-      const attempts = new Attempts(performance.now() + this.#timeoutMs, waitEndsAt);
+    const decode = (response: HttpResponse) =>
+      decodeAtomicDecision(decodeBody(response, 200), checks.length);
+    return this.#waitQueues.run(checks, maxWaitMs, signal, (wait, signal) => {
+      this.#endpoints.requireReachable(wait);
+      const attempts = new Attempts(performance.now() + this.#timeoutMs, wait);
       return this.#endpoints.run({ request, decode, signal }, attempts);
     });
   }
@@ -419,8 +444,8 @@ export class Client implements AsyncDisposable {
   #reserve(checks: readonly Check[], options: ReserveOptions): Promise<AtomicDecision> {
     const normalized = normalizeChecks(checks);
     if (options.maxWaitMs === undefined) return this.#reserver.reserve(normalized, options);
-    return this.#waitQueues.run(checks, options.maxWaitMs, options.signal, (waitEndsAt, signal) =>
-      this.#reserver.reserve(normalized, { ...options, signal }, waitEndsAt),
+    return this.#waitQueues.run(checks, options.maxWaitMs, options.signal, (wait, signal) =>
+      this.#reserver.reserve(normalized, { ...options, signal }, wait),
     );
   }
 

@@ -1,6 +1,12 @@
-import { type Attempts, isRetryable } from "./attempts.js";
+import { type Attempts, isRetryable, type Wait } from "./attempts.js";
 import { CircuitBreaker, type Health } from "./circuit-breaker.js";
-import { closedError, outageError, ProtocolError, TransportError } from "./errors.js";
+import {
+  closedError,
+  outageError,
+  ProtocolError,
+  TransportError,
+  UnavailableError,
+} from "./errors.js";
 import type { Settings } from "./options.js";
 import { rejectProxyFailure } from "./protocol.js";
 import { sleep } from "./timers.js";
@@ -10,6 +16,8 @@ import type { HttpRequest, HttpResponse, Transport } from "./transport.js";
 const NODE_TIME_SHARE = 0.8;
 /** The largest `timeout_ms` that a node accepts. */
 const MAX_NODE_TIMEOUT_MS = 60_000;
+/** How often a waiter looks whether a probe has been answered. */
+const DOWN_CHECK_INTERVAL_MS = 1000;
 
 export interface Operation<T> {
   /** Builds the request for the next attempt. */
@@ -53,8 +61,9 @@ export class Endpoints {
     return this.#all.some(({ breaker }) => breaker.admits());
   }
 
-  /** Fails a new call at once if every circuit breaker is open. */
-  requireReachable(): void {
+  /** Fails a new call at once if every circuit breaker is open, unless it has time to wait. */
+  requireReachable(wait?: Wait): void {
+    if (wait && performance.now() < wait.endsAt) return;
     if (this.isReachable()) return;
     const cause = this.#lastFailure;
     const reason = `every endpoint has failed repeatedly, most recently with: ${cause?.message}`;
@@ -67,6 +76,12 @@ export class Endpoints {
     let isReadOnly = false;
 
     while (!this.#isClosed) {
+      if (attempts.waitMs && this.#areAllDown()) {
+        // Probes will notice the recovery. A frozen node could count each resend later.
+        await sleep(Math.min(attempts.waitMs, DOWN_CHECK_INTERVAL_MS), signal);
+        if (!attempts.waitMs && this.#areAllDown()) break;
+        continue;
+      }
       const candidates = this.#candidates();
       const { lastUrl } = attempts;
       const endpoint = lastUrl ? this.#after(lastUrl, candidates) : this.#first(candidates);
@@ -83,7 +98,7 @@ export class Endpoints {
       // Keeping half of the time for the untried nodes lets the call survive one that hangs.
       const hasSpare = candidates.some((each) => each !== endpoint && !attempts.hasTried(each.url));
       const timeoutMs = hasSpare && !atMostOnce ? remainingMs / 2 : remainingMs;
-      const request = withTimeout(operation.request(), timeoutMs, attempts.waitMs);
+      const request = withTimeout(operation.request(), timeoutMs, attempts);
       isReadOnly = request.method === "GET";
       try {
         const response = await (request.waitMs === undefined
@@ -97,9 +112,10 @@ export class Endpoints {
         signal?.throwIfAborted();
         this.#noteFailure(endpoint, sentAt, error, attempts);
         if (!isRetryable(error)) throw error;
-        const areAllDown = this.#all.every(({ breaker }) => breaker.isDown());
-        if (!areAllDown) attempts.renewBudgetIfQueued(sentAt, error);
         attempts.record(url, error);
+        if (request.waitMs && error instanceof UnavailableError) {
+          attempts.sitOut(sentAt, error, this.isReachable());
+        }
       }
     }
 
@@ -115,6 +131,10 @@ export class Endpoints {
     this.#isClosed = true;
     this.closeBreakers();
     this.#transport.close();
+  }
+
+  #areAllDown(): boolean {
+    return this.#all.every(({ breaker }) => breaker.isDown());
   }
 
   /** Returns the endpoints whose breakers admit calls, or all of them if there are none. */
@@ -207,11 +227,13 @@ export class Endpoints {
 }
 
 /** Tells the node to respond before an attempt of `timeoutMs` ends, after any wait. */
-function withTimeout(request: HttpRequest, timeoutMs: number, waitMs?: number): HttpRequest {
+function withTimeout(request: HttpRequest, timeoutMs: number, attempts: Attempts): HttpRequest {
+  const { waitMs, waitedMs } = attempts;
   const { method, headers, body } = request;
   const nodeTimeoutMs = Math.min(Math.ceil(timeoutMs * NODE_TIME_SHARE), MAX_NODE_TIMEOUT_MS);
   const separator = request.path.includes("?") ? "&" : "?";
   const wait = waitMs === undefined ? "" : `&wait_ms=${waitMs}`;
-  const path = `${request.path}${separator}timeout_ms=${nodeTimeoutMs}${wait}`;
+  const waited = waitedMs === 0 ? "" : `&waited_ms=${waitedMs}`;
+  const path = `${request.path}${separator}timeout_ms=${nodeTimeoutMs}${wait}${waited}`;
   return { method, path, headers, body, waitMs };
 }

@@ -1,3 +1,5 @@
+import type { AtomicDecision } from "./types.js";
+
 export interface ErrorDetails extends ErrorOptions {
   code: string;
   mayHaveCounted?: boolean;
@@ -40,6 +42,22 @@ export class RateLimiterError extends Error {
     super(message, details);
     this.code = details.code;
     this.mayHaveCounted = details.mayHaveCounted ?? false;
+  }
+}
+
+/** A waiter's turn did not come in time. Its code is `denied`. */
+export class RateLimitExceededError extends RateLimiterError {
+  override name = "RateLimitExceededError";
+  /** The denial, with a decision for each check. */
+  readonly result: AtomicDecision;
+  /** The time until the same call can succeed. */
+  readonly retryAfterMs: number;
+
+  constructor({ allowed, retryAfterMs, decisions }: AtomicDecision) {
+    const policies = decisions.filter((each) => !each.allowed).map(({ policy }) => policy);
+    super(`denied by ${policies.join(", ")}; retry in ${retryAfterMs} ms`, { code: "denied" });
+    this.result = { allowed, retryAfterMs, decisions };
+    this.retryAfterMs = retryAfterMs;
   }
 }
 
@@ -112,6 +130,7 @@ export class ProtocolError extends RateLimiterError {
 }
 
 brand(RateLimiterError, "RateLimiterError");
+brand(RateLimitExceededError, "RateLimitExceededError");
 brand(UnavailableError, "UnavailableError");
 brand(InvalidRequestError, "InvalidRequestError");
 brand(UnauthorizedError, "UnauthorizedError");

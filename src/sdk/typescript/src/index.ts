@@ -6,6 +6,7 @@ export type {
   ListOptions,
   ListUsageOptions,
   PolicyFile,
+  WaitAllOptions,
   WaitOptions,
 } from "./client.js";
 export { Client } from "./client.js";
@@ -13,6 +14,7 @@ export {
   InvalidRequestError,
   PoliciesChangedError,
   ProtocolError,
+  RateLimitExceededError,
   RateLimiterError,
   UnauthorizedError,
   UnavailableError,

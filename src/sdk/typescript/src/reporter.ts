@@ -13,7 +13,7 @@ export interface Logger {
 
 /** How a check, an atomic check, a wait or a reservation ended. */
 export interface Outcome {
-  /** `wait` includes reservations with `maxWaitMs`. Its duration is waiting time, not latency. */
+  /** `wait` stands for every call that waits. Its duration is waiting time, not latency. */
   readonly operation: "check" | "check_all" | "reserve" | "wait";
   /** The policy of each check, in order. */
   readonly policies: readonly string[];
@@ -71,6 +71,11 @@ export class Reporter {
         durationMs: performance.now() - call.startedAt,
       }),
     );
+  }
+
+  /** Logs an outage that a waiter is sitting out. */
+  waiterDelayed({ code, message }: UnavailableError): void {
+    this.#outages.warn(`rate limiter check failed, and keeps waiting: ${code}: ${message}`);
   }
 
   /** Logs the failure of clean-up that no caller waits for. */

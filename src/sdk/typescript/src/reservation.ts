@@ -23,8 +23,8 @@ export interface ReserveOptions extends CallOptions {
    */
   maxHoldMs?: number;
   /**
-   * Makes a reservation of one key wait for its turn, as `Client.wait` does, for at most this long.
-   * The time to live starts when it is granted.
+   * Makes the reservation wait for its turn for at most this long. Like `Client.wait`, the call then
+   * throws a `RateLimitExceededError` if it is denied. The time to live starts at the grant.
    */
   maxWaitMs?: number;
 }

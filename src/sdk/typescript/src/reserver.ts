@@ -1,5 +1,5 @@
 import { IS_REQUEST_SCOPED, waitUntil } from "#runtime";
-import { Attempts } from "./attempts.js";
+import { Attempts, type Wait } from "./attempts.js";
 import type { DenialCache } from "./denial-cache.js";
 import type { Endpoints } from "./endpoints.js";
 import { closedError, UnavailableError, UnknownReservationError } from "./errors.js";
@@ -26,8 +26,7 @@ interface ReserveRequest {
   checks: Check[];
   body: string;
   ttlMs: number;
-  /** For a waiter, the `performance.now()` at which its time is up. */
-  waitEndsAt: number | undefined;
+  wait: Wait | undefined;
 }
 
 interface Reserved {
@@ -54,17 +53,13 @@ export class Reserver {
     this.#timeoutMs = timeoutMs;
   }
 
-  async reserve(
-    checks: (Check & { cost: number })[],
-    options: ReserveOptions,
-    waitEndsAt?: number,
-  ) {
+  async reserve(checks: (Check & { cost: number })[], options: ReserveOptions, wait?: Wait) {
     const { ttlMs = DEFAULT_TTL_MS, maxHoldMs = DEFAULT_MAX_HOLD_MS } = options;
     const { id, autoRenew = true, signal } = options;
     requirePositive(maxHoldMs, "maxHoldMs");
     const body = encodeBody({ checks, ttl_ms: ttlMs, id: id ?? crypto.randomUUID() });
-    const request = { checks, body, ttlMs, waitEndsAt };
-    this.#endpoints.requireReachable();
+    const request = { checks, body, ttlMs, wait };
+    this.#endpoints.requireReachable(wait);
 
     // An application that chose the id may repeat the call, and expects the reservation to be open.
     const sentAt = performance.now();
@@ -78,7 +73,7 @@ export class Reserver {
       ttlMs,
       maxHoldMs,
       confirmedAt: renewedAt ?? sentAt,
-      openedAt: waitEndsAt === undefined ? sentAt : performance.now(),
+      openedAt: wait === undefined ? sentAt : performance.now(),
       autoRenew,
       settle: (costs) => {
         const body = JSON.stringify({ costs });
@@ -100,13 +95,13 @@ export class Reserver {
   }
 
   #open(
-    { checks, body, waitEndsAt }: ReserveRequest,
+    { checks, body, wait }: ReserveRequest,
     timeoutMs: number,
     signal?: AbortSignal,
   ): Promise<Reserved> {
     const request = (): HttpRequest => ({ method: "POST", path: "/v1/reservations", body });
     const decode = (response: HttpResponse) => decodeReserved(response, checks.length);
-    const attempts = new Attempts(performance.now() + timeoutMs, waitEndsAt);
+    const attempts = new Attempts(performance.now() + timeoutMs, wait);
     return this.#endpoints.run({ request, decode, signal }, attempts);
   }
 
@@ -118,7 +113,7 @@ export class Reserver {
     const sentAt = performance.now();
     const reserved = await this.#open(request, this.#timeoutMs, signal);
     const arrivedAt = performance.now();
-    const isLate = request.waitEndsAt !== undefined && arrivedAt - sentAt >= request.ttlMs / 3;
+    const isLate = request.wait !== undefined && arrivedAt - sentAt >= request.ttlMs / 3;
     if (!isLate || reserved.path === undefined) return reserved;
     try {
       await this.#renew(reserved.path, signal);
@@ -131,7 +126,7 @@ export class Reserver {
   async #openOrUndo(request: ReserveRequest, signal?: AbortSignal): Promise<Reserved> {
     // Cancelling a reservation needs the response, so the request outlives its caller. Only a waiter
     // hangs up, to leave the node's queue.
-    const hangUp = request.waitEndsAt === undefined ? undefined : signal;
+    const hangUp = request.wait === undefined ? undefined : signal;
     const opening = this.#openAndConfirm(request, hangUp);
     try {
       const reserved = await abortable(opening, signal);
@@ -155,8 +150,9 @@ export class Reserver {
       if (!isResponseLost && !hangUp?.aborted) return undefined;
       // The same id returns the reservation whose response was lost, if there is one. A waiter is
       // repeated as one with no time left, so that it overtakes nobody and starts no block.
-      const waitEndsAt = request.waitEndsAt === undefined ? undefined : performance.now();
-      return this.#open({ ...request, waitEndsAt }, CLEAN_UP_TIMEOUT_MS);
+      const now = performance.now();
+      const wait = request.wait && { startedAt: now, endsAt: now };
+      return this.#open({ ...request, wait }, CLEAN_UP_TIMEOUT_MS);
     });
     const path = reserved?.path;
     if (path) await this.#release(checks, { method: "DELETE", path }, CLEAN_UP_TIMEOUT_MS);

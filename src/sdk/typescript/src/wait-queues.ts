@@ -1,32 +1,42 @@
 import { IS_REQUEST_SCOPED } from "#runtime";
-import { closedError, InvalidRequestError } from "./errors.js";
+import { MAX_WAIT_MS, type Wait } from "./attempts.js";
+import { closedError } from "./errors.js";
 import { abortable, type Timer } from "./timers.js";
-import type { AtomicDecision, Check, Decision } from "./types.js";
+import type { AtomicDecision, Check } from "./types.js";
 
-/** The largest `wait_ms` that a node accepts: a day. */
-export const MAX_WAIT_MS = 86_400_000;
-/** How many of a key's waiters are at the nodes at once. Each needs a connection. */
+/** How many of a queue's waiters are at the nodes at once. Each needs a connection. */
 const MAX_IN_FLIGHT = 4;
-const DEFAULT_RETRY_AFTER_MS = 1000;
+/** How many polls are in flight at once. The time of thousands of waiters may be up together. */
+const MAX_POLLS = 64;
 
-/** Sends a request that may wait at a node until `waitEndsAt`, a `performance.now()` time. */
-type Send = (waitEndsAt: number, signal: AbortSignal) => Promise<AtomicDecision>;
+type Send = (wait: Wait, signal: AbortSignal) => Promise<AtomicDecision>;
 
 /** Holds a client's waiters back, so that a thousand of them need only a few connections. */
 export class WaitQueues {
   readonly #queues = new Map<string, WaitQueue>();
+  readonly #polls = new WaitQueue(MAX_POLLS);
+  readonly #timeoutMs: number;
+  readonly #onOutage: Wait["onOutage"];
 
-  /** Calls `send` when it is the caller's turn, or returns a denial if its time is up before. */
+  constructor(timeoutMs: number, onOutage: Wait["onOutage"]) {
+    this.#timeoutMs = timeoutMs;
+    this.#onOutage = onOutage;
+  }
+
+  /**
+   * Calls `send` when it is the caller's turn. Only a node decides, so a waiter whose time is up
+   * before that *polls*: it asks with no time to wait, which overtakes no older waiter.
+   */
   async run(
     checks: readonly Check[],
     maxWaitMs: number,
     signal: AbortSignal | undefined,
     send: Send,
   ): Promise<AtomicDecision> {
-    const { policy, key, limit } = onlyCheck(checks);
-    const waitEndsAt = performance.now() + clampWait(maxWaitMs);
-    const id = JSON.stringify([policy, key, limit]);
-    const queue = this.#queues.get(id) ?? new WaitQueue(policy);
+    const startedAt = performance.now();
+    const endsAt = startedAt + clampWait(maxWaitMs);
+    const id = queueId(checks);
+    const queue = this.#queues.get(id) ?? new WaitQueue(MAX_IN_FLIGHT);
     // In a Worker, a call must not wait for another request's, so each has a queue to itself.
     if (!IS_REQUEST_SCOPED) this.#queues.set(id, queue);
 
@@ -34,14 +44,14 @@ export class WaitQueues {
     const abort = () => waiter.abort(signal?.reason);
     signal?.addEventListener("abort", abort);
     try {
-      const hasTurn = await queue.join(waiter, waitEndsAt);
+      const hasTurn = await queue.join(waiter, endsAt);
+      // If even this turn does not come, the caller is still owed a node's answer.
+      if (!hasTurn) await this.#polls.join(waiter, endsAt + this.#timeoutMs);
       waiter.signal.throwIfAborted();
-      if (!hasTurn) return queue.denial();
-      const result = await send(waitEndsAt, waiter.signal);
-      queue.remember(result);
-      return result;
+      return await send({ startedAt, endsAt, onOutage: this.#onOutage }, waiter.signal);
     } finally {
       signal?.removeEventListener("abort", abort);
+      this.#polls.leave(waiter);
       queue.leave(waiter);
       if (queue.isEmpty) this.#queues.delete(id);
     }
@@ -49,20 +59,20 @@ export class WaitQueues {
 
   /** Fails all waiters. */
   close(): void {
+    this.#polls.close();
     for (const queue of this.#queues.values()) queue.close();
   }
 }
 
-/** The waiters of one key. Each is represented by the controller that cancels it. */
+/** Lets a few waiters be sent at a time. Each is represented by the controller that cancels it. */
 class WaitQueue {
-  readonly #policy: string;
+  readonly #maxInFlight: number;
   readonly #inFlight = new Set<AbortController>();
   /** In order of arrival, each with the function that gives it its turn. */
   readonly #held = new Map<AbortController, () => void>();
-  #latest: Decision | undefined;
 
-  constructor(policy: string) {
-    this.#policy = policy;
+  constructor(maxInFlight: number) {
+    this.#maxInFlight = maxInFlight;
   }
 
   get isEmpty(): boolean {
@@ -90,30 +100,6 @@ class WaitQueue {
     this.#advance();
   }
 
-  remember({ decisions }: AtomicDecision): void {
-    this.#latest = decisions[0];
-  }
-
-  /** The decision for a waiter that was never sent, with the limit from the key's latest answer. */
-  denial(): AtomicDecision {
-    const retryAfterMs = this.#latest?.retryAfterMs || DEFAULT_RETRY_AFTER_MS;
-    const decision: Decision = {
-      policy: this.#policy,
-      limit: 0,
-      windowMs: 0,
-      replenishAfterMs: 0,
-      resetAfterMs: 0,
-      limits: [],
-      ...this.#latest,
-      allowed: false,
-      remaining: 0,
-      retryAfterMs,
-      source: "cached",
-      shadowDenied: false,
-    };
-    return { allowed: false, retryAfterMs, decisions: [decision] };
-  }
-
   close(): void {
     for (const waiter of this.#held.keys()) waiter.abort(closedError(false));
     for (const waiter of this.#inFlight) waiter.abort(closedError(true));
@@ -121,7 +107,7 @@ class WaitQueue {
 
   #advance(): void {
     for (const [waiter, giveTurn] of this.#held) {
-      if (this.#inFlight.size >= MAX_IN_FLIGHT) return;
+      if (this.#inFlight.size >= this.#maxInFlight) return;
       this.#held.delete(waiter);
       this.#inFlight.add(waiter);
       giveTurn();
@@ -129,10 +115,13 @@ class WaitQueue {
   }
 }
 
-function onlyCheck(checks: readonly Check[]): Check {
-  if (checks.length === 1) return checks[0] as Check;
-  const message = `maxWaitMs needs a single check, but there are ${checks.length}; reserve them one by one`;
-  throw new InvalidRequestError(message, { code: "bad-request" });
+/**
+ * Waiters share a queue only if they share all keys. Otherwise a crawler's waiters for one slow site
+ * would fill the queue of its overall limit, and hold up every other site.
+ */
+function queueId(checks: readonly Check[]): string {
+  const keys = checks.map(({ policy, key, limit }) => JSON.stringify([policy, key, limit]));
+  return keys.sort().join();
 }
 
 function clampWait(maxWaitMs: number): number {

@@ -278,12 +278,13 @@ describe("a reservation", () => {
   });
 });
 
-test("wait returns once allowed, blocked, out of time or cancelled", async () => {
+test("wait returns once allowed, and throws if blocked, out of time or cancelled", async () => {
   await client.check("one-per-second", "waiter");
   assert.ok((await client.wait("one-per-second", "waiter")).allowed);
-  assert.equal((await client.wait("three", "abuser")).source, "blocked");
+  const blocked = await client.wait("three", "abuser").catch((error) => error);
+  assert.equal(blocked.result.decisions[0].source, "blocked");
   await client.check("three", "waiter", { cost: 3 });
-  assert.ok(!(await client.wait("three", "waiter", { maxWaitMs: 600_000 })).allowed);
+  await assert.rejects(client.wait("three", "waiter", { maxWaitMs: 600_000 }), { code: "denied" });
   const signal = AbortSignal.timeout(200);
   await assert.rejects(client.wait("three", "waiter", { signal }), { name: "TimeoutError" });
 });

@@ -12,6 +12,7 @@ import {
   type OverrideEntry,
   type OverrideLayer,
   type OverridePatch,
+  RateLimitExceededError,
   RateLimiterError,
   type Reservation,
 } from "distributed-rate-limiter";
@@ -87,6 +88,7 @@ function operations(
     check: () => client.check(policy, key, { cost, limit, signal }),
     wait: () => client.wait(policy, key, { cost, maxWaitMs, signal }),
     pause: () => client.pause(policy, key, step.duration_ms),
+    wait_all: () => client.waitAll(step.checks, { maxWaitMs, signal }),
     check_all: () => client.checkAll(step.checks, { signal }),
     reserve: async () => {
       const options = { id, ttlMs, maxHoldMs, maxWaitMs, signal };
@@ -146,6 +148,12 @@ async function assertResult(result: Promise<unknown>, step: Step): Promise<void>
   if (!step.error) return assertSubset(await result, step.expect ?? {}, label);
   await assert.rejects(result, RateLimiterError, label);
   if (step.error !== true) await assert.rejects(result, { code: step.error });
+  if (step.expect) {
+    const error = await result.catch((error) => error);
+    assert.ok(error instanceof RateLimitExceededError, label);
+    // A `wait` step expects the fields of its only decision.
+    assertSubset({ ...error.result.decisions[0], ...error.result }, step.expect, label);
+  }
   if ("may_have_counted" in step)
     await assert.rejects(result, { mayHaveCounted: step.may_have_counted });
 }
@@ -209,7 +217,7 @@ class Runner implements AsyncDisposable {
       abandon: async () => {
         const { op, result, controller } = call();
         controller.abort();
-        if (["check", "wait", "reserve"].includes(op)) await result.catch(() => {});
+        if (["check", "wait", "wait_all", "reserve"].includes(op)) await result.catch(() => {});
       },
       close: () => this.#client.close(),
       reopen: async () => {

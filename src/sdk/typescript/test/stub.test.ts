@@ -338,11 +338,14 @@ const waitMsOf = (url: URL) => Number(url.searchParams.get("wait_ms"));
 test("waiters are sent in order, four at a time, until their time is up", async (t) => {
   const costs: number[] = [];
   const waits: number[] = [];
+  const waited: number[] = [];
   const operations = new Set<string>();
   const respond = (url: URL, body: string, signal: AbortSignal) => {
     if (url.pathname === "/healthz") return json(200, {});
     costs.push(JSON.parse(body).checks[0].cost);
     waits.push(waitMsOf(url));
+    waited.push(Number(url.searchParams.get("waited_ms")));
+    if (waitMsOf(url) === 0) return json(429, { ...result(false), code: "denied" });
     return delayed(2000, json(200, result(true)), signal);
   };
   const { client, advanceTo } = stub(t, respond, {
@@ -351,14 +354,17 @@ test("waiters are sent in order, four at a time, until their time is up", async 
     onOutcome: ({ operation }) => operations.add(operation),
   });
   const granted = times(8, (cost) => client.wait("p", "k", { cost, maxWaitMs: 3000 }));
-  const late = client.wait("p", "k", { maxWaitMs: 3000 });
+  const late = assert.rejects(client.wait("p", "k", { cost: 8, maxWaitMs: 3000 }), {
+    code: "denied",
+    retryAfterMs: 30_000,
+  });
   await advanceTo(4000);
 
-  assert.deepEqual(costs, [0, 1, 2, 3, 4, 5, 6, 7]);
-  assert.deepEqual(waits, [3000, 3000, 3000, 3000, 1000, 1000, 1000, 1000]);
+  assert.deepEqual(costs, [0, 1, 2, 3, 4, 5, 6, 7, 8]);
+  assert.deepEqual(waits, [3000, 3000, 3000, 3000, 1000, 1000, 1000, 1000, 0]);
+  assert.deepEqual(waited, [0, 0, 0, 0, 2000, 2000, 2000, 2000, 3000]);
   assert.ok((await granted).every(({ source }) => source === "owner"));
-  const { allowed, limit, retryAfterMs } = await late;
-  assert.deepEqual([allowed, limit, retryAfterMs], [false, 2, 1000]);
+  await late;
   assert.deepEqual([...operations], ["wait"]);
 });
 
@@ -410,12 +416,10 @@ test("closing ends waiters, and cancels what those in flight may hold", async (t
 
 test("a wait that cannot be honoured is refused", async (t) => {
   const { client } = stub(t, reserved);
-  const checks = ["a", "b"].map((key) => ({ policy: "p", key }));
-  await assert.rejects(client.reserveAll(checks, { maxWaitMs: 0 }), /needs a single check/);
   await assert.rejects(client.wait("p", "k", { maxWaitMs: Number.NaN }), RangeError);
 });
 
-test("a waiter stays at a slow node, but not at a frozen one", async (t) => {
+test("a waiter stays at a slow node, and sits out a frozen one", async (t) => {
   let probes = 0;
   let waiters = 0;
   let isFrozen = false;
@@ -426,12 +430,14 @@ test("a waiter stays at a slow node, but not at a frozen one", async (t) => {
   };
   const { client, advanceTo } = stub(t, respond, { timeoutMs: 1000 });
   const codes: string[] = [];
-  client.wait("p", "k").catch((error) => codes.push(error.code));
+  client.wait("p", "k", { maxWaitMs: 100_000 }).catch((error) => codes.push(error.code));
   await advanceTo(60_000);
   assert.equal(codes.length, 0);
 
   isFrozen = true;
-  await advanceTo(80_000);
+  await advanceTo(99_000);
+  assert.equal(codes.length, 0);
+  await advanceTo(100_000);
   assert.deepEqual(codes, ["deadline-exceeded"]);
   assert.equal(waiters, 1);
 });

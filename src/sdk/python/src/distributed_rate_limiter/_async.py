@@ -65,6 +65,10 @@ class AsyncClient:
         """Like `Client.wait`. A cancelled waiter leaves the queue."""
         return await self._run(self._core.wait(Check(policy, key, cost, limit), max_wait))
 
+    async def wait_all(self, checks: Iterable[CheckLike], *, max_wait: float) -> AtomicDecision:
+        """Like `Client.wait_all`. A cancelled waiter leaves the queue."""
+        return await self._run(self._core.wait_all([Check(*check) for check in checks], max_wait))
+
     def reserve(
         self,
         policy: str,
@@ -87,13 +91,14 @@ class AsyncClient:
         self,
         checks: Iterable[CheckLike],
         *,
+        max_wait: float | None = None,
         ttl: float = DEFAULT_TTL,
         max_hold: float = DEFAULT_MAX_HOLD,
         id: str | None = None,
         on_renewal_error: RenewalErrorHandler | None = None,
     ) -> "_PendingReservation":
-        """Like `reserve`, for several checks that are counted all or not at all. It cannot wait."""
-        state = ReservationState(self._core, checks, ttl, max_hold, id, on_renewal_error)
+        """Like `reserve`, for several checks that are counted all or not at all."""
+        state = ReservationState(self._core, checks, ttl, max_hold, id, on_renewal_error, max_wait)
         return _PendingReservation(self, state)
 
     async def pause(

@@ -3,12 +3,14 @@
 import inspect
 import ssl
 from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
 from time import monotonic
 
 from ._cache import DenialCache
 from ._cleanup import Cleanup
 from ._codec import encode_body, encode_checks, parse_result
-from ._errors import RateLimiterError, UnavailableError, may_fail_open
+from ._errors import RateLimiterError, RateLimitExceededError, UnavailableError, may_fail_open
 from ._fork import PerProcess
 from ._http import JSON, Request
 from ._operation import Operation
@@ -16,7 +18,7 @@ from ._options import OnUnavailable, Urls, require_duration, resolve_endpoints
 from ._report import OperationName, Outcome, Reporter
 from ._retry import Channel
 from ._types import AtomicDecision, Check, Decision
-from ._wait_queue import WaitQueues, end_of_wait
+from ._wait_queue import Send, WaitQueues, end_of_wait
 
 DEGRADED_RETRY_AFTER = 1.0
 
@@ -46,7 +48,7 @@ class Core:
             resolve_endpoints(endpoints, token, tls), timeout, rebalance_interval
         )
         self.denials = DenialCache(denial_cache_size)
-        self.wait_queues = PerProcess(WaitQueues)
+        self.wait_queues = PerProcess(lambda: WaitQueues(timeout))
         reporter = PerProcess(lambda: Reporter(on_outcome))
         self.reporter = reporter
         self.cleanup = PerProcess(lambda: Cleanup(reporter.get()))
@@ -59,9 +61,26 @@ class Core:
         return self.decide("check_all", checks, self._ask(checks))
 
     def wait(self, check: Check, max_wait: float) -> Operation[Decision]:
-        ask = self._ask_in_turn(check, end_of_wait(max_wait))
-        result = yield from self.decide("wait", [check], ask)
+        result = yield from self.wait_all([check], max_wait)
         return result.decisions[0]
+
+    def wait_all(self, checks: Sequence[Check], max_wait: float) -> Operation[AtomicDecision]:
+        result = yield from self.decide("wait", checks, self._ask_in_turn(checks, max_wait))
+        if not result.allowed:
+            raise RateLimitExceededError(result)
+        return result
+
+    def send_waiter(
+        self, checks: Sequence[Check], request: Request, max_wait: float, send: Send
+    ) -> Operation[AtomicDecision]:
+        """Makes a waiter of `request`, and passes it to `send` in its turn."""
+        waiter = replace(
+            request,
+            waiting_since=monotonic(),
+            wait_until=end_of_wait(max_wait),
+            on_outage=partial(self.reporter.get().log_failure, checks),
+        )
+        return self.wait_queues.get().in_turn(checks, waiter, send)
 
     def end_waiters(self) -> WaitQueues:
         """Returns the queues that the waiters are about to leave."""
@@ -105,11 +124,13 @@ class Core:
         self.denials.put(body, result, sent_at)
         return result
 
-    def _ask_in_turn(self, check: Check, wait_until: float) -> Operation[AtomicDecision]:
-        body = encode_body({"checks": encode_checks([check])})
-        request = Request("POST", "/v1/check", body, JSON, wait_until=wait_until)
-        ask = self.channel.call(request, lambda r: parse_result(r, 1))
-        return (yield from self.wait_queues.get().in_turn(check, request, ask))
+    def _ask_in_turn(self, checks: Sequence[Check], max_wait: float) -> Operation[AtomicDecision]:
+        def send(waiter: Request) -> Operation[AtomicDecision]:
+            return self.channel.call(waiter, lambda r: parse_result(r, len(checks)))
+
+        body = encode_body({"checks": encode_checks(checks)})
+        request = Request("POST", "/v1/check", body, JSON)
+        return (yield from self.send_waiter(checks, request, max_wait, send))
 
     def _fallback(self, checks: Sequence[Check], error: RateLimiterError) -> AtomicDecision | None:
         allowed = self._on_unavailable == "allow" and may_fail_open(error)

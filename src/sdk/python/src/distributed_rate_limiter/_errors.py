@@ -69,7 +69,7 @@ class ClosedError(RateLimiterError):
 
 
 class RateLimitExceededError(RateLimiterError):
-    """A reservation was denied. `result` has the decisions and the retry time."""
+    """A waiter or a reservation was denied. `result` has the decisions and the retry time."""
 
     def __init__(self, result: AtomicDecision) -> None:
         policies = ", ".join(d.policy for d in result.decisions if not d.allowed)

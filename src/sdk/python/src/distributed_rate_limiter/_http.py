@@ -8,13 +8,14 @@ import errno
 import json
 import ssl
 import threading
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from time import monotonic
 from typing import Any
 from urllib.parse import urlsplit
 
-from ._errors import ProtocolError
+from ._errors import ProtocolError, RateLimiterError
 
 MAX_HEAD_SIZE = 64 * 1024
 MAX_RESPONSE_SIZE = 16 * 1024 * 1024
@@ -22,6 +23,7 @@ READ_SIZE = 64 * 1024
 MAX_IDLE_CONNECTIONS = 8
 MAX_IDLE_TIME = 60.0  # Nodes close idle connections after two minutes.
 MAX_NODE_TIMEOUT_MS = 60_000
+MAX_WAIT = 86_400.0
 JSON = "Content-Type: application/json\r\n"
 
 
@@ -57,6 +59,10 @@ class Request:
     """The number of checks, if the request may be coalesced into a batch."""
     wait_until: float | None = None
     """When its wait ends, if the request is a waiter."""
+    waiting_since: float | None = None
+    """When its call began to wait, which is its rank in a node's queue."""
+    on_outage: Callable[[RateLimiterError], None] | None = None
+    """Is told of an outage that a waiter is sitting out."""
     client_closed: threading.Event | None = None
     """Ends a waiter when it is set."""
 
@@ -65,6 +71,9 @@ class Request:
 
     def wait_left(self) -> float:
         return 0 if self.wait_until is None else max(0, self.wait_until - monotonic())
+
+    def waited(self) -> float:
+        return 0 if self.waiting_since is None else min(monotonic() - self.waiting_since, MAX_WAIT)
 
 
 @dataclass(slots=True)
@@ -113,6 +122,8 @@ class Endpoint:
         query = f"timeout_ms={timeout_ms}"
         if request.wait_until is not None:
             query += f"&wait_ms={int(request.wait_left() * 1000)}"
+        if waited_ms := int(request.waited() * 1000):
+            query += f"&waited_ms={waited_ms}"
         separator = "&" if "?" in request.target else "?"
         return (
             f"{request.method} {self._prefix}{request.target}{separator}{query}"

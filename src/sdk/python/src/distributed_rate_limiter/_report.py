@@ -31,7 +31,7 @@ class Outcome:
     """How a check, an atomic check or a reservation ended. `on_outcome` receives it."""
 
     operation: OperationName
-    """It is "wait" for a reservation with `max_wait` too."""
+    """It is "wait" for `wait_all` and a reservation with `max_wait` too."""
     policies: tuple[str, ...]
     result: Result
     degraded: bool
@@ -62,7 +62,7 @@ class Reporter:
     ) -> None:
         """Reports a decision, an error, or a degraded decision together with its cause."""
         if error:
-            self._log_failure(checks, error)
+            self.log_failure(checks, error)
         if not self._on_outcome:
             return
         result: Result = "error"
@@ -92,7 +92,7 @@ class Reporter:
         except Exception:
             self._callbacks.warn(f"the rate limiter's {name} callback failed", exc_info=True)
 
-    def _log_failure(self, checks: Sequence[Check], error: RateLimiterError) -> None:
+    def log_failure(self, checks: Sequence[Check], error: RateLimiterError) -> None:
         if isinstance(error, AbandonedError) or error.code in SENDER_ERRORS:
             return
         warning = self._outages if isinstance(error, UnavailableError) else self._rejections

@@ -23,7 +23,6 @@ from ._http import JSON, Request, Response
 from ._operation import Operation
 from ._report import OperationName
 from ._types import AtomicDecision, Check, CheckLike
-from ._wait_queue import end_of_wait
 
 RenewalErrorHandler: TypeAlias = Callable[[RateLimiterError], object]
 
@@ -178,20 +177,18 @@ class ReservationState:
         }
         request = Request("POST", "/v1/reservations", encode_body(fields), JSON)
         if self._max_wait is None:
-            return (yield from self._send(request))
-
-        [check] = self._checks
-        request.wait_until = end_of_wait(self._max_wait)
-        queues = self._core.wait_queues.get()
-        return (yield from queues.in_turn(check, request, self._send(request)))
-
-    def _send(self, request: Request) -> Operation[AtomicDecision]:
+            ask = self._send(request)
+        else:
+            ask = self._core.send_waiter(self._checks, request, self._max_wait, self._send)
         try:
-            result, self._path = yield from self._core.channel.call(request, self._parse)
+            return (yield from ask)
         except (AbandonedError, ClosedError, UnavailableError) as error:
             if error.may_have_counted and self._may_undo:
                 self._core.cleanup.get().submit(self._undo(request))
             raise
+
+    def _send(self, request: Request) -> Operation[AtomicDecision]:
+        result, self._path = yield from self._core.channel.call(request, self._parse)
         return result
 
     def _confirm_late_grant(self) -> Operation[None]:
@@ -221,7 +218,7 @@ class ReservationState:
         """Repeats a request whose response was lost, to learn the token that cancels it."""
         if self.is_waiter:
             # As a waiter with no time left, the repeat overtakes nobody and starts no block.
-            request = replace(request, wait_until=monotonic(), client_closed=None)
+            request = replace(request, wait_until=monotonic())
         _, path = yield from self._core.channel.call(request, self._parse, background=True)
         if path:
             yield from self._ensure_closed(Request("DELETE", path))

@@ -8,9 +8,7 @@
 | any other 503         | after the backoff and the retry time      | `MAX_REQUESTS`         |
 | TLS rejected          | at once: another certificate may be valid | once for each endpoint |
 
-A waiter may outlast many connections, for example behind a proxy that ends each request after a
-minute. So its bounds and its timeout start afresh whenever it has waited for a while, unless all
-endpoints are down.
+A waiter outlasts an outage: these bounds and its timeout count only from the end of its wait.
 """
 
 import random
@@ -19,7 +17,7 @@ from functools import partial
 from time import monotonic
 
 from ._balancer import Balancer, is_transport_failure
-from ._batch import Attempt
+from ._batch import WATCH_INTERVAL, Attempt
 from ._codec import interpret, validate_target
 from ._errors import (
     AbandonedError,
@@ -40,7 +38,7 @@ MAX_BACKOFF = 1.0
 MIN_ATTEMPT_SHARE = 0.05
 """An attempt is not worth starting with less than this part of the timeout left."""
 MIN_QUEUED_TIME = 1.0
-"""A waiter that fails after this long, or after half its timeout, has been in a queue."""
+"""A waiter that fails after this long has been in a queue, so its backoff starts afresh."""
 MIN_BACKGROUND_TIMEOUT = 10.0
 """A short timeout protects callers. It need not apply when nobody is waiting."""
 
@@ -77,7 +75,8 @@ class Channel:
             self.require_open()
         validate_target(request.target)
         balancer = self._balancer.get()
-        if balancer.all_open() and not background:
+        yield from _sleep_while_down(balancer, request, may_have_counted=False)
+        if balancer.all_open() and not background and not request.wait_left():
             message = "no endpoint is responding; calls fail at once until a probe reaches one"
             raise UnavailableError(message, "unavailable")
 
@@ -111,12 +110,16 @@ class Channel:
                 if request.is_closed():
                     raise closed_error(may_have_counted=True) from None
                 retries = retries or _Retries(balancer, request)
-                waited = _time_waited(request, reply, sent_at)
-                if waited >= min(MIN_QUEUED_TIME, timeout / 2) and not balancer.all_down():
-                    deadline = sent_at + waited + timeout
-                    retries.renew_budget()
+                retries.record(endpoint, sent_at, reply, error)
+                wait_until = request.wait_until
+                if wait_until and sent_at < wait_until and isinstance(error, UnavailableError):
+                    endpoint = yield from retries.sit_out(endpoint, sent_at, reply, error)
+                    deadline = min(monotonic(), wait_until) + timeout
+                    if deadline - monotonic() < timeout * MIN_ATTEMPT_SHARE:
+                        raise retries.final_error(error) from None
+                    continue
                 last_start = deadline - timeout * MIN_ATTEMPT_SHARE
-                endpoint, delay = retries.plan(endpoint, sent_at, reply, error, last_start)
+                endpoint, delay = retries.plan(endpoint, reply, error, last_start)
             if delay:
                 yield delay
 
@@ -130,39 +133,52 @@ class _Retries:
         self._may_have_counted = False
         self._unreachable: set[Endpoint] = set()
         self._fail_closed: RateLimiterError | None = None
-        self.renew_budget()
-
-    def renew_budget(self) -> None:
-        """Allows as many retries as a new call has."""
         self._backoff = INITIAL_BACKOFF
         self._requests = 0
         self._maybe_counted = 0
         self._tried: set[Endpoint] = set()
         self._round: set[Endpoint] = set()  # Tried since the last delay.
 
+    def sit_out(
+        self, endpoint: Endpoint, sent_at: float, reply: Reply, error: UnavailableError
+    ) -> Operation[Endpoint]:
+        """Backs off after the failure of a waiter that had time left. Returns the next endpoint."""
+        request = self._request
+        self._requests = 0
+        self._maybe_counted = 0
+        if _was_sent(reply) and monotonic() - sent_at >= MIN_QUEUED_TIME:
+            self._backoff = INITIAL_BACKOFF
+        # One lost connection is no outage: a proxy may end each request after a minute.
+        if request.on_outage and (self._backoff == MAX_BACKOFF or self._balancer.all_open()):
+            request.on_outage(error)
+
+        following = self._balancer.after(endpoint, avoid=self._round)
+        yield from _sleep(request, self._delay(reply, error, following), self._may_have_counted)
+        yield from _sleep_while_down(self._balancer, request, self._may_have_counted)
+        if not request.wait_left() and self._balancer.all_down():
+            raise self.final_error(error)
+        return self._balancer.first() if self._balancer.is_down(following) else following
+
     def plan(
-        self,
-        endpoint: Endpoint,
-        sent_at: float,
-        reply: Reply,
-        error: RateLimiterError,
-        last_start: float,
+        self, endpoint: Endpoint, reply: Reply, error: RateLimiterError, last_start: float
     ) -> tuple[Endpoint, float]:
         """Returns the next endpoint and the delay before it, or raises the call's error."""
-        self._record(endpoint, sent_at, reply, error)
         following = self._balancer.after(endpoint, avoid=self._round)
         if self._may_retry(error, following):
             delay = self._delay(reply, error, following)
             if monotonic() + delay < last_start:
                 return following, delay
+        raise self.final_error(error)
 
+    def final_error(self, error: RateLimiterError) -> RateLimiterError:
+        """Returns the error of a call that gives up after `error`."""
         # Suppose that a node says that the policy fails closed, and the retry then times out.
         # Reporting the timeout would let on_unavailable="allow" override the policy.
         final = self._fail_closed or error
         final.may_have_counted = self._may_have_counted and self._request.method != "GET"
-        raise final
+        return final
 
-    def _record(
+    def record(
         self, endpoint: Endpoint, sent_at: float, reply: Reply, error: RateLimiterError
     ) -> None:
         self._tried.add(endpoint)
@@ -214,12 +230,22 @@ def _should_hang_up(balancer: Balancer, endpoint: Endpoint, request: Request) ->
     return balancer.is_down(endpoint) or request.is_closed()
 
 
-def _time_waited(request: Request, reply: Reply, sent_at: float) -> float:
-    """How much of its time to wait a request has spent in the attempt that has just ended."""
-    if request.wait_until is None or not _was_sent(reply):
-        return 0
-    waited_until = min(monotonic(), request.wait_until)
-    return max(0, waited_until - sent_at)
+def _sleep_while_down(
+    balancer: Balancer, request: Request, may_have_counted: bool
+) -> Operation[None]:
+    """Holds a waiter until a probe is answered. A frozen node could count each resend later."""
+    while request.wait_left() and balancer.all_down():
+        yield from _sleep(request, WATCH_INTERVAL, may_have_counted)
+
+
+def _sleep(waiter: Request, duration: float, may_have_counted: bool) -> Operation[None]:
+    """Ends early if the waiter's time is up, and fails if its client is closed."""
+    left = min(duration, waiter.wait_left())
+    while left > 0:
+        yield min(left, WATCH_INTERVAL)
+        left -= WATCH_INTERVAL
+        if waiter.is_closed():
+            raise closed_error(may_have_counted=may_have_counted)
 
 
 def _was_sent(reply: Reply) -> bool:

@@ -56,11 +56,21 @@ class Client:
     ) -> Decision:
         """Like `check`, but waits for its turn in the key's wait queue, which all clients share.
 
-        Returns a denial after `max_wait` seconds (a day at most), or as soon as the node knows that
-        this is too short. The client's `timeout` comes on top. Checks that do not wait may pass
-        the queue. If it is full, this raises an `InvalidRequestError` with the code "queue-full".
+        It returns only if the call may go ahead. It raises `RateLimitExceededError` after
+        `max_wait` seconds (a day at most), or as soon as the node knows that this is too short.
+        It keeps trying during an outage, and `on_unavailable` applies only when its time is up.
+
+        The client's `timeout` comes on top. Checks that do not wait may pass the queue. If it is
+        full, this raises an `InvalidRequestError` with the code "queue-full".
         """
         return self._run(self._core.wait(Check(policy, key, cost, limit), max_wait))
+
+    def wait_all(self, checks: Iterable[CheckLike], *, max_wait: float) -> AtomicDecision:
+        """Like `wait`, until all of up to 16 checks can be counted at the same moment.
+
+        It holds no permits while it waits.
+        """
+        return self._run(self._core.wait_all([Check(*check) for check in checks], max_wait))
 
     def reserve(
         self,
@@ -99,13 +109,14 @@ class Client:
         self,
         checks: Iterable[CheckLike],
         *,
+        max_wait: float | None = None,
         ttl: float = DEFAULT_TTL,
         max_hold: float = DEFAULT_MAX_HOLD,
         id: str | None = None,
         on_renewal_error: RenewalErrorHandler | None = None,
     ) -> "Reservation":
-        """Like `reserve`, for several checks that are counted all or not at all. It cannot wait."""
-        state = ReservationState(self._core, checks, ttl, max_hold, id, on_renewal_error)
+        """Like `reserve`, for several checks that are counted all or not at all."""
+        state = ReservationState(self._core, checks, ttl, max_hold, id, on_renewal_error, max_wait)
         self._run(state.open())
         return Reservation(self, state)
 

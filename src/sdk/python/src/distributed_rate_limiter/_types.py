@@ -68,8 +68,6 @@ class Decision:
     @property
     def has_counts(self) -> bool:
         """Whether `limit`, `window`, `remaining` and `reset_after` describe a real limit."""
-        if self.source == "cached":
-            return self.limit > 0  # A waiter's time may be up before any node has answered.
         return self.source not in ("degraded", "unlimited", "blocked")
 
 
