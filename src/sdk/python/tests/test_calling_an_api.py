@@ -1,7 +1,9 @@
-"""The example of the guide "Calling a rate-limited API"."""
+"""The guide "Calling a rate-limited API". The other SDKs' tests run their own blocks of it."""
 
+import json
 import os
 import re
+import shlex
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -11,41 +13,71 @@ import pytest
 from support import ROOT, TIMEOUT
 
 from distributed_rate_limiter import Client
-from distributed_rate_limiter.testing import Node
 
+BINARIES = Path(os.environ.get("RATELIMIT_BIN_DIR", ROOT / "target/debug"))
 EXAMPLE = ROOT / "src/sdk/python/examples/calling_an_api"
 GUIDE = (ROOT / "src/docs/guides/calling-an-api.md").read_text()
 
 
+def blocks(language: str) -> list[str]:
+    return re.findall(f"```{language}\n(.*?)```", GUIDE, re.DOTALL)
+
+
+START, INSTALL, SCRIPT = blocks("sh")
+
+
 @pytest.fixture
-def node() -> Iterator[Node]:
-    binaries = Path(os.environ.get("RATELIMIT_BIN_DIR", ROOT / "target/debug"))
-    with Node(EXAMPLE / "limits.toml", binary=binaries / "ratelimitd") as node:
-        yield node
+def endpoint(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    """Starts the guide's node on free ports, and exports what `tools/dev` would print."""
+    program, *arguments = shlex.split(START)
+    assert program == "tools/dev"
+    command = [f"{BINARIES}/ratelimitd", "dev", *arguments, "--json", "--listen", "127.0.0.1:0"]
+    with subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as dev:
+        assert dev.stdout
+        node = json.loads(dev.stdout.readline())
+        monkeypatch.setenv("PATH", str(BINARIES), prepend=os.pathsep)
+        monkeypatch.setenv("RATELIMIT_ENDPOINTS", ",".join(node["quic"] + node["endpoints"]))
+        monkeypatch.setenv("RATELIMIT_CERTS", node["certs"])
+        yield node["endpoints"][0]
 
 
-def run_workers(node: Node, *arguments: str) -> str:
-    command = [sys.executable, str(EXAMPLE / "workers.py"), *arguments]
-    environment = {**os.environ, "RATELIMIT_ENDPOINTS": node.endpoints[0]}
-    return subprocess.check_output(command, env=environment, text=True, timeout=5 * TIMEOUT)
+def run(*command: str, cwd: Path = ROOT) -> str:
+    return subprocess.check_output(command, cwd=cwd, text=True, timeout=5 * TIMEOUT)
 
 
-def test_workers_stay_within_the_limits(node: Node) -> None:
+def test_the_commands_print_what_the_guide_shows(
+    endpoint: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "src").symlink_to(ROOT / "src")
+    monkeypatch.setenv("PIP_CONSTRAINT", str(ROOT / "src/sdk/python/requirements-dev.txt"))
+    run("sh", "-ec", INSTALL, cwd=tmp_path)
+    monkeypatch.setenv("PATH", str(tmp_path / "target/example/bin"), prepend=os.pathsep)
+
     # The example's margin holds for any delay, and so on a machine of any speed.
-    output = run_workers(node, "--busy")
-    assert output == "paused all workers for 2 s\nserved: 24, over a limit: 0\n"
-    assert output in GUIDE
+    for block in blocks("console"):
+        command, output = block.removeprefix("$ ").split("\n", 1)
+        assert run("sh", "-ec", command.replace("http://127.0.0.1:7480", endpoint)) == output
+    assert run("sh", "-ec", SCRIPT).count("fetching") == 20
 
 
-def test_a_pause_stops_all_workers(node: Node) -> None:
-    with Client(node.endpoints, timeout=TIMEOUT) as limiter:
-        limiter.pause("provider-requests", "our-account", 3600)
-    output = run_workers(node)
-    assert output.count("gave up") == 4
-    assert "served: 0, over a limit: 0" in output
+def test_streams_and_the_retries_of_openai_are_counted(endpoint: str) -> None:
+    output = run(sys.executable, str(EXAMPLE / "workers.py"), "--stream")
+    assert output == "served: 24, busy: 1, over a limit: 0\n"
+    with Client(endpoint, timeout=TIMEOUT) as limiter:
+        _, daily = limiter.usage("provider-requests", "our-account")
+    assert daily.used == 25
 
 
-@pytest.mark.parametrize(("language", "file"), [("toml", "limits.toml"), ("python", "workers.py")])
+def test_a_pause_stops_all_workers(endpoint: str) -> None:
+    output = run(sys.executable, str(EXAMPLE / "workers.py"), "--retry-after", "3600")
+    assert "gave up" in output
+
+    output = run(sys.executable, str(EXAMPLE / "workers.py"))
+    assert output.count("gave up: denied by provider-requests") == 4
+    assert "served: 0, busy: 0, over a limit: 0" in output
+
+
+@pytest.mark.parametrize(("language", "file"), [("toml", "limits.toml"), ("python", "throttle.py")])
 def test_the_guide_quotes_the_example(language: str, file: str) -> None:
-    [block] = re.findall(f"```{language}\n(.*?)```", GUIDE, re.DOTALL)
+    [block] = blocks(language)
     assert block in (EXAMPLE / file).read_text()

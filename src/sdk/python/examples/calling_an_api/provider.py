@@ -1,9 +1,9 @@
-"""A stand-in for somebody else's API, which enforces its limits by itself."""
+"""A stand-in for OpenAI's chat completions, which enforces its limits by itself."""
 
+import json
 import random
 import threading
 import time
-from collections import Counter
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 REQUESTS_PER_SECOND = 10
@@ -12,13 +12,14 @@ CONCURRENT_CALLS = 2
 
 
 class Provider(ThreadingHTTPServer):
-    """If `is_busy`, it refuses the first call although that is within the limits."""
+    """It refuses the first call although that is within the limits."""
 
-    def __init__(self, is_busy: bool) -> None:
+    def __init__(self, retry_after: str) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
         self.url = f"http://127.0.0.1:{self.server_port}"
-        self.results: Counter[str] = Counter()
-        self._is_busy = is_busy
+        self.retry_after = retry_after
+        self.results = {"served": 0, "busy": 0, "over a limit": 0}
+        self._is_busy = True
         self._lock = threading.Lock()
         self._calls: list[tuple[float, int]] = []  # the time and the tokens of each
         self._running = 0
@@ -56,18 +57,27 @@ class Provider(ThreadingHTTPServer):
 
 
 class Handler(BaseHTTPRequestHandler):
-    """The request's body is the most tokens to use, and the response's is the number used."""
-
     server: Provider
 
     def do_POST(self) -> None:
-        max_tokens = int(self.rfile.read(int(self.headers["Content-Length"])))
+        request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        max_tokens = request["max_completion_tokens"]
         tokens = random.randint(max_tokens * 3 // 4, max_tokens)
-        if self.server.generate(tokens):
-            self.send_response_only(200)
-            self.end_headers()
-            self.wfile.write(str(tokens).encode())
+        message = {"role": "assistant", "content": "Hello."}
+
+        if not self.server.generate(tokens):
+            self._respond(429, {"Retry-After": self.server.retry_after}, "too many requests")
+        elif request.get("stream"):
+            chunk = json.dumps({"choices": [{"delta": message}]})
+            events = f"data: {chunk}\n\ndata: [DONE]\n\n"
+            self._respond(200, {"Content-Type": "text/event-stream"}, events)
         else:
-            self.send_response_only(429)
-            self.send_header("Retry-After", "2")
-            self.end_headers()
+            completion = {"choices": [{"message": message}], "usage": {"total_tokens": tokens}}
+            self._respond(200, {"Content-Type": "application/json"}, json.dumps(completion))
+
+    def _respond(self, status: int, headers: dict[str, str], body: str) -> None:
+        self.send_response_only(status)
+        for name, value in headers.items():
+            self.send_header(name, value)
+        self.end_headers()
+        self.wfile.write(body.encode())
