@@ -43,20 +43,27 @@ pub async fn patch_override<E: BackendError>(
     timeout: Duration,
 ) -> Result<OverrideChange, E> {
     let call = call::key::patch_override(target.clone(), patch.clone());
-    match send(backend, call, timeout).await {
-        Err(error) if patch.replaces_layer() && needs_upgrade(&error.to_error()) => {
-            replace_at_version_1(backend, target, &patch, timeout).await
-        }
-        result => result,
-    }
-}
-
-/// Whether a patch was refused because the cluster is at version 1, or the node too old to read it.
-fn needs_upgrade(error: &Error) -> bool {
-    matches!(
-        error.refusal(),
+    let error = match send(backend, call, timeout).await {
+        Ok(change) => return Ok(change),
+        Err(error) => error,
+    };
+    // A cluster at version 1 refuses a patch, and an older node cannot even read it. A patch with
+    // an oversized name is malformed too, but no upgrade would help with that.
+    let needs_upgrade = matches!(
+        error.to_error().refusal(),
         Some(WireError::CommandRefused { .. } | WireError::Malformed { .. })
-    )
+    );
+    if !needs_upgrade || !patch.value().is_storable() {
+        return Err(error);
+    }
+    if !patch.replaces_layer() {
+        let reason = "changing single fields of an override needs cluster version 2; upgrade all \
+                      nodes and run `ratelimitctl cluster finalize`, or replace the whole layer \
+                      with HTTP's PUT or `ratelimitctl override import`";
+        let reason = reason.to_owned();
+        return Err(WireError::CommandRefused { reason }.into());
+    }
+    replace_at_version_1(backend, target, &patch, timeout).await
 }
 
 /// Does as much of the owner's work as is possible without the policies, and replaces the layer.
