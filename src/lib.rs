@@ -76,7 +76,7 @@ pub use ratelimit_client::{
     OverrideChange, OverrideEntry, OverrideField, OverrideFilter, OverrideLayer, OverrideLimits,
     OverridePatch, Page, ParseCursorError, ParseLayerError, QueueScope, RateLimiter, Reservation,
     ReserveCall, Reserved, RetryPolicy, Role, SettleError, Source, Usage, UsageEntry, UsageFilter,
-    WaitAllCall, WaitCall, WireError,
+    WaitAllCall, WaitCall, WireError, retry_after,
 };
 #[doc(inline)]
 pub use ratelimit_config as config;

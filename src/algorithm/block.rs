@@ -1,5 +1,8 @@
-//! A key's block: an admin's, or an automatic one. That is either a pause, or what a policy's
-//! `block_for` imposes on a key that has exceeded a limit.
+//! A key's blocks: an admin's, a pause, and what a policy's `block_for` imposes on a key that has
+//! exceeded a limit. The last two are *automatic*.
+//!
+//! A key can have one of each kind, and each has its own end. If an admin blocks a key for 2 s and
+//! a client pauses it for an hour, then only the pause is left after 2 s.
 //!
 //! # Voiding a `block_for` block
 //!
@@ -17,34 +20,56 @@ use serde::{Deserialize, Serialize};
 
 use super::verdict::LimitUsage;
 
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub struct Block {
+/// All blocks of one key. They may have expired.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(from = "Option<StoredBlock>", into = "Option<StoredBlock>")]
+pub(super) struct Blocks {
     /// [`SlotTime::MAX`] if it does not expire.
-    pub(super) until: SlotTime,
-    cause: Cause,
+    pub(super) admin_until: Option<SlotTime>,
+    pub(super) pause_until: Option<SlotTime>,
+    pub(super) denial: Option<Block>,
 }
 
-/// The variants are stored by position: append, never reorder.
+impl Blocks {
+    pub(super) const NONE: Self = Self {
+        admin_until: None,
+        pause_until: None,
+        denial: None,
+    };
+
+    pub(super) const fn count(&self) -> usize {
+        self.admin_until.is_some() as usize
+            + self.pause_until.is_some() as usize
+            + self.denial.is_some() as usize
+    }
+
+    /// When the last block ends.
+    pub(super) fn until(&self) -> Option<SlotTime> {
+        let denial_until = self.denial.map(|block| block.until);
+        self.admin_until.max(self.pause_until).max(denial_until)
+    }
+
+    /// Those that have not expired.
+    pub(super) fn live(self, now: SlotTime) -> Self {
+        Self {
+            admin_until: self.admin_until.filter(|&until| now < until),
+            pause_until: self.pause_until.filter(|&until| now < until),
+            denial: self.denial.filter(|block| now < block.until),
+        }
+    }
+}
+
+/// The block that `block_for` imposes after a denial.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-enum Cause {
-    Admin,
-    Denial {
-        /// The permits that must still be rolled back for the denied request to have fitted.
-        excess: u64,
-        /// Earlier grants had lapsed by the time of the denial, and had no part in it.
-        counted_since: SlotTime,
-    },
-    Pause,
+pub struct Block {
+    pub(super) until: SlotTime,
+    /// The permits that must still be rolled back for the denied request to have fitted.
+    excess: u64,
+    /// Earlier grants had lapsed by the time of the denial, and had no part in it.
+    counted_since: SlotTime,
 }
 
 impl Block {
-    pub(super) const fn by_admin(until: SlotTime) -> Self {
-        Self {
-            until,
-            cause: Cause::Admin,
-        }
-    }
-
     /// Returns the block for a request of this `cost` that was denied at `now`, or `None` if it has
     /// exceeded only a concurrency limit: overlapping calls are no abuse.
     pub fn after_denial(
@@ -73,53 +98,103 @@ impl Block {
         }
         (max_excess > 0).then(|| Self {
             until: now.plus_ms(duration_ms),
-            cause: Cause::Denial {
-                excess: max_excess,
-                counted_since: earliest,
-            },
+            excess: max_excess,
+            counted_since: earliest,
         })
     }
 
-    /// Combines a key's `current` block with a pause that ends at `until`.
-    ///
-    /// It lasts as long as the longer of the two, and is no easier to end than either: an admin's
-    /// block still survives a reset, and no rollback voids a pause.
-    pub(super) fn after_pause(current: Option<Self>, until: SlotTime) -> Self {
-        let cause = match current.map(|block| block.cause) {
-            Some(Cause::Admin) => Cause::Admin,
-            Some(Cause::Denial { .. } | Cause::Pause) | None => Cause::Pause,
-        };
-        Self {
-            until: current.map_or(until, |block| block.until.max(until)),
-            cause,
-        }
-    }
-
-    pub(super) const fn is_automatic(&self) -> bool {
-        !matches!(self.cause, Cause::Admin)
-    }
-
-    pub(super) const fn is_pause(&self) -> bool {
-        matches!(self.cause, Cause::Pause)
-    }
-
-    /// Takes a `grant` that was rolled back out of the cause of an automatic block, and ends the
-    /// block if no cause is left. Returns whether the block has changed.
+    /// Takes a `grant` that was rolled back out of the block's cause, and ends the block if no
+    /// cause is left. Returns whether the block has changed.
     pub(super) fn excuse(&mut self, grant: Grant, now: SlotTime) -> bool {
-        let Cause::Denial {
-            excess,
-            counted_since,
-        } = &mut self.cause
-        else {
-            return false;
-        };
-        if self.until <= now || !(*counted_since..=now).contains(&grant.at) {
+        if self.until <= now || !(self.counted_since..=now).contains(&grant.at) {
             return false;
         }
-        *excess = excess.saturating_sub(grant.cost);
-        if *excess == 0 {
+        self.excess = self.excess.saturating_sub(grant.cost);
+        if self.excess == 0 {
             self.until = SlotTime::ZERO;
         }
         true
+    }
+}
+
+/// The encoding of [`Blocks`].
+#[derive(Serialize, Deserialize)]
+struct StoredBlock {
+    until: SlotTime,
+    cause: Cause,
+}
+
+/// The variants are stored by position: append, never reorder.
+#[derive(Serialize, Deserialize)]
+enum Cause {
+    Admin,
+    Denial {
+        excess: u64,
+        counted_since: SlotTime,
+    },
+    Pause,
+    /// Needs cluster version 2.
+    Several {
+        admin_until: Option<SlotTime>,
+        pause_until: Option<SlotTime>,
+        denial: Option<Block>,
+    },
+}
+
+impl From<Blocks> for Option<StoredBlock> {
+    fn from(blocks: Blocks) -> Self {
+        let until = blocks.until()?;
+        let cause = match (blocks.admin_until, blocks.pause_until, blocks.denial) {
+            (Some(_), None, None) => Cause::Admin,
+            (None, Some(_), None) => Cause::Pause,
+            (None, None, Some(block)) => Cause::Denial {
+                excess: block.excess,
+                counted_since: block.counted_since,
+            },
+            (admin_until, pause_until, denial) => Cause::Several {
+                admin_until,
+                pause_until,
+                denial,
+            },
+        };
+        Some(StoredBlock { until, cause })
+    }
+}
+
+impl From<Option<StoredBlock>> for Blocks {
+    fn from(stored: Option<StoredBlock>) -> Self {
+        let Some(StoredBlock { until, cause }) = stored else {
+            return Self::NONE;
+        };
+        match cause {
+            Cause::Admin => Self {
+                admin_until: Some(until),
+                ..Self::NONE
+            },
+            Cause::Pause => Self {
+                pause_until: Some(until),
+                ..Self::NONE
+            },
+            Cause::Denial {
+                excess,
+                counted_since,
+            } => Self {
+                denial: Some(Block {
+                    until,
+                    excess,
+                    counted_since,
+                }),
+                ..Self::NONE
+            },
+            Cause::Several {
+                admin_until,
+                pause_until,
+                denial,
+            } => Self {
+                admin_until,
+                pause_until,
+                denial,
+            },
+        }
     }
 }

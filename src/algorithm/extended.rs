@@ -18,9 +18,7 @@
 
 use std::cmp::Reverse;
 
-use ratelimit_core::policy::{
-    Algorithm, CalendarPeriod, Limit, Limits, MAX_LIMITS, OverrideEntry, RefillRate,
-};
+use ratelimit_core::policy::{Algorithm, CalendarPeriod, Limit, Limits, MAX_LIMITS, RefillRate};
 use ratelimit_core::types::{ByteReader, Epoch, Grant, MalformedBytes, SlotTime};
 use serde::{Deserialize, Serialize};
 
@@ -325,12 +323,12 @@ impl ExtendedState {
             .unwrap_or(0)
     }
 
-    /// Clears the counts and an automatic block, but keeps what an admin has set.
+    /// Clears the counts and a `block_for` block, but keeps a pause and what an admin has set.
     pub(super) fn reset(&mut self) {
         self.counters = Vec::new();
         self.retired = Vec::new();
         if let Some(layers) = &mut self.layers {
-            layers.lift_automatic_block();
+            layers.lift_denial_block();
         }
     }
 
@@ -391,17 +389,6 @@ impl ExtendedState {
         change(&mut layers);
         layers.drop_expired(now);
         self.layers = (now < layers.expires_at()).then_some(layers);
-    }
-
-    /// The overrides as they are listed, from the top layer down.
-    pub fn override_entries(&self, now: SlotTime) -> Vec<OverrideEntry> {
-        let Some(name) = self.name() else {
-            return Vec::new();
-        };
-        self.layers()
-            .all(now)
-            .map(|value| name.entry(value))
-            .collect()
     }
 
     /// Whether the state has any layers. They may have expired.

@@ -179,7 +179,7 @@ impl KeyState {
         }
     }
 
-    /// Clears all counts, and any automatic block. Other layers are kept.
+    /// Clears all counts, and a `block_for` block. Other blocks and layers are kept.
     pub fn reset(&mut self) {
         match &mut self.0 {
             Repr::Windows(counts) => *counts = WindowCounts::new(),

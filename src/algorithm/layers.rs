@@ -9,11 +9,11 @@ use ratelimit_core::policy::{
 use ratelimit_core::types::{Grant, SlotTime};
 use serde::{Deserialize, Serialize};
 
-use super::block::Block;
+use super::block::{Block, Blocks};
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Layers {
-    block: Option<Block>,
+    block: Blocks,
     temporary: Option<Box<StoredOverride>>,
     permanent: Option<Box<StoredOverride>>,
 }
@@ -40,7 +40,7 @@ pub struct KeySettings<'layers, 'policy> {
 impl Layers {
     /// The layers of a key that has no overrides.
     pub const NONE: &'static Self = &Self {
-        block: None,
+        block: Blocks::NONE,
         temporary: None,
         permanent: None,
     };
@@ -73,32 +73,51 @@ impl Layers {
             .chain(self.temporary.as_deref())
     }
 
-    fn live_block(&self, now: SlotTime) -> Option<Block> {
-        self.block.filter(|block| now < block.until)
+    /// Whether the key is `unlimited` beneath its blocks. `file_limits` are those that `policy` has
+    /// for it.
+    pub fn is_unlimited(&self, policy: &Policy, file_limits: &Limits, now: SlotTime) -> bool {
+        let settings = self.settings(policy, now);
+        let tier_limits = settings.tier.map(|(_, limits)| limits);
+        *settings.limits.or(tier_limits).unwrap_or(file_limits) == Limits::UNLIMITED
+    }
+
+    /// A copy without the blocks that do not apply: the pause of a key that has since become
+    /// `unlimited`, and a block by a `block_for` that the policy no longer has.
+    #[must_use]
+    pub fn in_force(&self, policy: &Policy, file_limits: &Limits, now: SlotTime) -> Self {
+        let mut layers = self.clone();
+        if self.is_unlimited(policy, file_limits, now) {
+            layers.lift_pause();
+        }
+        if policy.block_for.is_none() {
+            layers.lift_denial_block();
+        }
+        layers
     }
 
     pub fn is_blocked_by_admin(&self, now: SlotTime) -> bool {
-        self.live_block(now)
-            .is_some_and(|block| !block.is_automatic())
+        self.block.admin_until.is_some_and(|until| now < until)
     }
 
-    /// The time left of an automatic block, or 0.
-    pub fn automatic_block_ms(&self, now: SlotTime) -> u64 {
-        let block = self.block.filter(Block::is_automatic);
-        block.map_or(0, |block| block.until.ms_since(now))
+    /// The time left of the block that `block_for` has imposed, or 0.
+    pub fn denial_block_ms(&self, now: SlotTime) -> u64 {
+        self.block
+            .denial
+            .map_or(0, |block| block.until.ms_since(now))
     }
 
     /// The time left of a pause, or 0.
     #[inline]
     pub fn pause_ms(&self, now: SlotTime) -> u64 {
-        let pause = self.block.filter(Block::is_pause);
-        pause.map_or(0, |pause| pause.until.ms_since(now))
+        self.block
+            .pause_until
+            .map_or(0, |until| until.ms_since(now))
     }
 
     /// The time until the layer that gives the key its limits expires, if it does.
     pub fn limits_expire_in_ms(&self, now: SlotTime) -> Option<u64> {
         if self.is_blocked_by_admin(now) {
-            return left_ms(self.block?.until, now);
+            return left_ms(self.block.admin_until?, now);
         }
         let temporary = self.temporary.as_ref()?;
         left_ms(temporary.expires_at, now).filter(|&ms| ms > 0 && temporary.value.limits.is_some())
@@ -109,14 +128,19 @@ impl Layers {
         left_ms(self.temporary.as_ref()?.expires_at, now).filter(|&ms| ms > 0)
     }
 
-    /// The override in `layer`, with the time that it has left.
+    /// The override in `layer`, with the time that it has left. Of several blocks, this is the
+    /// admin's, or else the one that ends last.
     pub fn get(&self, layer: OverrideLayer, now: SlotTime) -> Option<KeyOverride> {
         match layer {
-            OverrideLayer::Block => self.live_block(now).map(|block| KeyOverride {
-                expires_in_ms: left_ms(block.until, now),
-                automatic: block.is_automatic(),
-                ..KeyOverride::blocked()
-            }),
+            OverrideLayer::Block => {
+                let blocks = self.block.live(now);
+                let until = blocks.admin_until.or_else(|| blocks.until())?;
+                Some(KeyOverride {
+                    expires_in_ms: left_ms(until, now),
+                    automatic: blocks.admin_until.is_none(),
+                    ..KeyOverride::blocked()
+                })
+            }
             OverrideLayer::Temporary => self.temporary.as_ref()?.read(now),
             OverrideLayer::Permanent => self.permanent.as_ref()?.read(now),
         }
@@ -129,7 +153,7 @@ impl Layers {
             .filter_map(move |layer| self.get(layer, now))
     }
 
-    /// Replaces the layer of `value`, on behalf of an admin.
+    /// Replaces the layer of `value`, on behalf of an admin. Automatic blocks stay.
     pub fn set(&mut self, value: KeyOverride, now: SlotTime) {
         let layer = value.layer();
         let expires_at = value
@@ -137,7 +161,7 @@ impl Layers {
             .map_or(SlotTime::MAX, |ms| now.plus_ms(ms));
         let stored = StoredOverride { value, expires_at };
         match layer {
-            OverrideLayer::Block => self.block = Some(Block::by_admin(expires_at)),
+            OverrideLayer::Block => self.block.admin_until = Some(expires_at),
             OverrideLayer::Temporary => self.temporary = Some(Box::new(stored)),
             OverrideLayer::Permanent => self.permanent = Some(Box::new(stored)),
         }
@@ -145,63 +169,83 @@ impl Layers {
 
     pub fn lift(&mut self, layer: OverrideLayer) {
         match layer {
-            OverrideLayer::Block => self.block = None,
+            OverrideLayer::Block => self.block = Blocks::NONE,
             OverrideLayer::Temporary => self.temporary = None,
             OverrideLayer::Permanent => self.permanent = None,
         }
     }
 
-    /// Starts an automatic block, unless the key is blocked already.
+    /// Starts a block after a denial, unless the key is blocked already.
     pub fn impose(&mut self, block: Block, now: SlotTime) {
-        self.block = self.live_block(now).or(Some(block));
+        if self.block.live(now).count() == 0 {
+            self.block.denial = Some(block);
+        }
     }
 
-    /// See [`Block::after_pause`].
+    /// Pauses the key, unless it has a pause that ends later.
     pub fn pause(&mut self, duration_ms: u64, policy: &Policy, now: SlotTime) {
-        // A pause must not revive a block that was lifted by removing `block_for`.
-        if !self.keeps_automatic_block(policy) {
-            self.lift_automatic_block();
+        // `merge_blocks` must not revive a block that was lifted by removing `block_for`.
+        if policy.block_for.is_none() {
+            self.lift_denial_block();
         }
         let until = now.plus_ms(duration_ms);
-        self.block = Some(Block::after_pause(self.live_block(now), until));
+        self.block.pause_until = self.block.pause_until.max(Some(until));
     }
 
-    /// Whether an automatic block of this key applies under `policy`. Removing `block_for` lifts
-    /// the blocks that it has imposed, but no pause.
-    pub fn keeps_automatic_block(&self, policy: &Policy) -> bool {
-        policy.block_for.is_some() || self.block.is_some_and(|block| block.is_pause())
+    pub const fn lift_pause(&mut self) {
+        self.block.pause_until = None;
     }
 
-    pub(super) fn lift_automatic_block(&mut self) {
-        self.block.take_if(|block| block.is_automatic());
+    pub(super) const fn lift_denial_block(&mut self) {
+        self.block.denial = None;
     }
 
     /// See [`Block::excuse`].
     pub(super) fn excuse(&mut self, grant: Grant, now: SlotTime) -> bool {
         self.block
+            .denial
             .as_mut()
             .is_some_and(|block| block.excuse(grant, now))
     }
 
     // Storage
 
+    /// Whether the encoding needs cluster version 2.
+    pub const fn stores_several_blocks(&self) -> bool {
+        self.block.count() > 1
+    }
+
+    /// Leaves one block, which is all that cluster version 1 can store: the admin's, or else a
+    /// pause that lasts as long as both automatic blocks.
+    pub fn merge_blocks(&mut self, now: SlotTime) {
+        let live = self.block.live(now);
+        self.block = Blocks::NONE;
+        if live.admin_until.is_some() {
+            self.block.admin_until = live.admin_until;
+        } else if live.pause_until.is_some() {
+            self.block.pause_until = live.until();
+        } else {
+            self.block.denial = live.denial;
+        }
+    }
+
     /// Whether `layer` holds anything, even if that has expired.
     pub const fn stores(&self, layer: OverrideLayer) -> bool {
         match layer {
-            OverrideLayer::Block => self.block.is_some(),
+            OverrideLayer::Block => self.block.count() > 0,
             OverrideLayer::Temporary => self.temporary.is_some(),
             OverrideLayer::Permanent => self.permanent.is_some(),
         }
     }
 
     pub(super) fn drop_expired(&mut self, now: SlotTime) {
-        self.block = self.live_block(now);
+        self.block = self.block.live(now);
         self.temporary.take_if(|stored| stored.expires_at <= now);
     }
 
     /// When the last layer expires.
     pub(super) fn expires_at(&self) -> SlotTime {
-        let blocked_until = self.block.map_or(SlotTime::ZERO, |block| block.until);
+        let blocked_until = self.block.until().unwrap_or(SlotTime::ZERO);
         let expiries = self.bottom_up().map(|stored| stored.expires_at);
         expiries.fold(blocked_until, SlotTime::max)
     }

@@ -188,22 +188,32 @@ impl Client {
     }
 
     /// Blocks `key` for all callers, as when the API that it stands for has answered 429. Returns
-    /// how long this pause lasts: for a client certificate, at most the policy's `max_pause`.
+    /// how long this pause lasts: zero for an `unlimited` key, and for a client certificate at most
+    /// the policy's `max_pause`. For an inline policy, add its [`limits`](KeyCall::limits); the
+    /// maximum is then `max_inline_pause`.
     ///
-    /// Waiters keep their places. A pause never shortens a block or another pause, so it is safe to
-    /// repeat. `duration` is rounded up to a millisecond. The timeout is at least 5 s.
+    /// [`retry_after`](crate::retry_after) turns a `Retry-After` header into the `duration`, which
+    /// is rounded up to a millisecond. Zero does nothing.
+    ///
+    /// Waiters keep their places. A pause never changes a block or shortens another pause, so it is
+    /// safe to repeat. The timeout is at least 5 s.
     ///
     /// # Errors
     /// Fails with [`CommandRefused`](ratelimit_core::protocol::error::WireError::CommandRefused) if
-    /// the policy has no `max_pause`, unless the certificate is an admin's. It also fails if
-    /// `duration` is zero, or the key's owner is unavailable. [`OnUnavailable`] does not apply.
-    pub async fn pause(
-        &self,
-        policy: &str,
-        key: &str,
+    /// that maximum is not set, unless the certificate is an admin's. It also fails if the key's
+    /// owner is unavailable. [`OnUnavailable`] does not apply.
+    pub fn pause<'a>(
+        &'a self,
+        policy: &'a str,
+        key: &'a str,
         duration: Duration,
-    ) -> Result<Duration, Error> {
-        api::pause(self, policy, key, duration, self.options.timeout).await
+    ) -> KeyCall<'a, Duration> {
+        KeyCall::pause(
+            self,
+            self.options.timeout,
+            Check::new(policy, key),
+            duration,
+        )
     }
 
     /// Decides many independent checks, and returns their results in the same order.
@@ -402,8 +412,9 @@ impl Client {
         KeyCall::refund(self, self.options.timeout, Check::new(policy, key), grant)
     }
 
-    /// Clears the counts of `key` under `policy`, and lifts an automatic block. The key keeps its
-    /// other overrides. For a configured policy, this requires an admin certificate.
+    /// Clears the counts of `key` under `policy`, and lifts its automatic blocks. The key keeps its
+    /// other overrides, and an inline key its pause. For a configured policy, this requires an admin
+    /// certificate.
     ///
     /// For an inline policy, pass its full name: `native/NAME` for this client's own, for which a
     /// client certificate is enough. Those of other frontends, such as `redis/throttle`, require an
@@ -511,8 +522,8 @@ impl Client {
         api::delete_override(self, policy, key, layer, self.options.timeout).await
     }
 
-    /// Lifts the key's block, be it an admin's, a pause or one by `block_for`, and returns it. The
-    /// key keeps its other layers and its usage.
+    /// Lifts the key's blocks: an admin's, a pause and one by `block_for`. Returns the topmost. The
+    /// key keeps its other layers and its usage. An inline policy is named like `native/NAME`.
     ///
     /// Otherwise like [`Client::set_override`].
     ///

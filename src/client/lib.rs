@@ -78,7 +78,7 @@ pub use ratelimit_core::api::{
     ConnectError, Cursor, DEFAULT_MAX_HOLD, DEFAULT_RESERVATION_TTL, DEFAULT_TIMEOUT, Error,
     Granted, KeyCall, MAX_ATOMIC_CHECKS, Operation, Outcome, OutcomeResult, OverrideFilter, Page,
     ParseCursorError, RateLimiter, Reservation, ReserveCall, Reserved, SettleError, Usage,
-    UsageEntry, UsageFilter, WaitAllCall, WaitCall,
+    UsageEntry, UsageFilter, WaitAllCall, WaitCall, retry_after,
 };
 pub use ratelimit_core::policy::address::{
     AddressRange, InvalidIpv6Prefix, Ipv6Prefix, RangeError,

@@ -82,6 +82,7 @@ impl CommitBench {
             cost: 1,
             journaled: true,
             is_inline: false,
+            version: ClusterVersion::NEWEST,
             absent_at: None,
         };
         let outcome = self.table.check(now, &query);

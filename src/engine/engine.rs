@@ -115,7 +115,12 @@ impl Engine {
         let decider = Decider::new(&states, &quorum, &counters);
         let waiters = Arc::new(WaitQueues::new(options.waiters));
         let engine = Self {
-            resolver: Resolver::new(&recovered.info, &states.table().layouts, &quarantine),
+            resolver: Resolver::new(
+                &recovered.info,
+                &states.table().layouts,
+                &quarantine,
+                &recovered.versions,
+            ),
             info: recovered.info,
             versions: recovered.versions,
             commands: CommandRunner::new(&states, &quorum, &quarantine, &decider),

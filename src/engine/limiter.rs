@@ -205,14 +205,14 @@ impl Limiter {
     /// places, and no block is shortened. `max_pause` does not apply. See `Client::pause`.
     ///
     /// # Errors
-    /// If `duration` is zero, the policy is unknown, the key is invalid or the storage has failed.
-    pub async fn pause(
-        &self,
-        policy: &str,
-        key: &str,
+    /// If the policy is unknown, the key is invalid or the storage has failed.
+    pub fn pause<'a>(
+        &'a self,
+        policy: &'a str,
+        key: &'a str,
         duration: Duration,
-    ) -> Result<Duration, Error> {
-        api::pause(self, policy, key, duration, NO_TIMEOUT).await
+    ) -> KeyCall<'a, Duration> {
+        KeyCall::pause(self, NO_TIMEOUT, Check::new(policy, key), duration)
     }
 
     /// Decides several checks independently, and returns their results in order. This is several
@@ -368,8 +368,8 @@ impl Limiter {
         api::delete_override(self, policy, key, layer, NO_TIMEOUT).await
     }
 
-    /// Lifts the key's block, be it an admin's, a pause or one by `block_for`, and returns it. The
-    /// key keeps its other layers and its usage.
+    /// Lifts the key's blocks: an admin's, a pause and one by `block_for`. Returns the topmost. The
+    /// key keeps its other layers and its usage. An inline policy is named like `native/NAME`.
     ///
     /// # Errors
     /// If the key is invalid or the storage has failed.

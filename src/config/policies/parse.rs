@@ -37,6 +37,7 @@ const MAX_BLOCK_FOR: Duration = Duration::from_millis(MAX_WINDOW_MS);
 pub(crate) const TOP_LEVEL_KEYS: &[&str] = &[
     "max_policies",
     "allow_inline_limits",
+    "max_inline_pause",
     "ipv6_prefix",
     "policy",
     "envoy",
@@ -112,6 +113,9 @@ impl<'a> PolicyParser<'a> {
             set.max_policies = max;
         }
         set.allow_inline_limits = self.flag(root, "allow_inline_limits");
+        set.max_inline_pause = root
+            .get("max_inline_pause")
+            .and_then(|field| field.duration(&mut self.reporter, MAX_BLOCK_FOR));
         if let Some(field) = root.get("ipv6_prefix") {
             let bounds = Ipv6Prefix::MIN.bits().into()..=Ipv6Prefix::MAX.bits().into();
             let bits = field.integer(&mut self.reporter, bounds);

@@ -11,7 +11,7 @@ use crate::units::format_duration;
 
 /// Renders `set` as a `limits.toml` that parses to the same set. Defaults are written explicitly,
 /// except those of `timezone`, `block_for`, `max_pause`, `max_ttl`, `max_keys` and `store_keys`,
-/// which most policies lack.
+/// which most policies lack, and of `max_inline_pause`.
 pub fn render_policies(set: &PolicySet) -> String {
     LimitsToml(set).to_string()
 }
@@ -23,6 +23,9 @@ impl Display for LimitsToml<'_> {
         let Self(set) = self;
         writeln!(f, "max_policies = {}", set.max_policies)?;
         writeln!(f, "allow_inline_limits = {}", set.allow_inline_limits)?;
+        if let Some(duration) = set.max_inline_pause {
+            writeln!(f, "max_inline_pause = {}", quote(format_duration(duration)))?;
+        }
         writeln!(f, "ipv6_prefix = {}", set.ipv6_prefix)?;
         for (name, policy) in &set.policies {
             write_policy(f, &name.to_toml_key(), policy)?;

@@ -617,8 +617,11 @@ proptest! {
         policies in btree_map("[a-zA-Z0-9_.:-]{1,10}", any_policy(), 0..4),
         max_policies in 4_usize..1000,
         allow_inline_limits: bool,
+        max_inline_pause in prop::option::of(any_duration(MAX_WINDOW_MS)),
     ) {
-        let set = PolicySet { policies, max_policies, allow_inline_limits, ..PolicySet::default() };
+        let set = PolicySet {
+            policies, max_policies, allow_inline_limits, max_inline_pause, ..PolicySet::default()
+        };
         let text = render_policies(&set);
         prop_assert_eq!(parse_text(&text).expect(&text).value, set);
     }

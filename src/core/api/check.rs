@@ -94,7 +94,7 @@ impl<'a> Check<'a> {
     }
 
     /// Like [`Self::target`], but also accepts the full name of any frontend's inline policy, such
-    /// as `redis/throttle`. Without limits, the result is only good for a reset.
+    /// as `redis/throttle`. Without limits, the result is only good for a reset or an unblock.
     #[doc(hidden)]
     pub fn operator_target(&self) -> Result<PolicyKey<'a>, Error> {
         let Some((namespace, name)) = Namespace::split(self.policy) else {

@@ -1,4 +1,4 @@
-//! Requests that read or lower the counts of one key.
+//! Requests that read or lower the counts of one key, or pause it.
 
 use std::fmt;
 use std::time::Duration;
@@ -7,15 +7,17 @@ use super::BoxFuture;
 use super::backend::{KeyBackend, send};
 use super::check::Check;
 use super::error::Error;
+use super::overrides::MIN_DISK_TIMEOUT;
 use super::usage::{Usage, read_usage};
 use crate::policy::Limits;
 use crate::protocol::call;
+use crate::protocol::client::ceil_millis;
 use crate::types::Grant;
 
 type Operation<'a, T> =
     Box<dyn FnOnce(Check<'a>) -> BoxFuture<'a, Result<T, Error>> + Send + Sync + 'a>;
 
-/// A `usage`, `refund` or `reset` request that runs when awaited.
+/// A `usage`, `refund`, `reset` or `pause` request that runs when awaited.
 #[must_use = "the request does nothing unless awaited"]
 pub struct KeyCall<'a, T> {
     check: Check<'a>,
@@ -66,6 +68,31 @@ impl<'a> KeyCall<'a, ()> {
                     let target = check.operator_target()?;
                     send(backend, call::key::reset(target), timeout).await?;
                     Ok(())
+                })
+            }),
+        }
+    }
+}
+
+impl<'a> KeyCall<'a, Duration> {
+    #[doc(hidden)]
+    pub fn pause(
+        backend: &'a dyn KeyBackend<Error>,
+        timeout: Duration,
+        check: Check<'a>,
+        duration: Duration,
+    ) -> Self {
+        Self {
+            check,
+            operation: Box::new(move |check| {
+                Box::pin(async move {
+                    let target = check.target()?;
+                    if duration.is_zero() {
+                        return Ok(Duration::ZERO);
+                    }
+                    let call = call::key::pause(target, ceil_millis(duration));
+                    let duration_ms = send(backend, call, timeout.max(MIN_DISK_TIMEOUT)).await?;
+                    Ok(Duration::from_millis(duration_ms))
                 })
             }),
         }

@@ -23,6 +23,7 @@ mod overrides;
 mod rate_limiter;
 mod renewal;
 mod reservation;
+mod retry_after;
 #[expect(missing_docs, reason = "internal")]
 mod target;
 #[cfg(test)]
@@ -55,6 +56,7 @@ pub use rate_limiter::{CheckCall, CheckFuture, CheckOptions, RateLimiter, WaitCa
 pub use reservation::{
     DEFAULT_MAX_HOLD, DEFAULT_RESERVATION_TTL, Reservation, ReserveCall, Reserved, SettleError,
 };
+pub use retry_after::retry_after;
 use tokio::time::Instant;
 pub use usage::Usage;
 
@@ -65,7 +67,7 @@ pub use self::outcome::{AtomicError, AtomicOutcome, WireAtomicDecision};
 pub use self::target::OwnedTarget;
 pub use self::token::TokenKey;
 pub use self::usage::read_usage;
-pub use self::waiting::{Granted, WaitAllCall, pause, wait};
+pub use self::waiting::{Granted, WaitAllCall, wait};
 pub use crate::protocol::listing::{Cursor, OverrideFilter, ParseCursorError, UsageFilter};
 
 /// The default timeout of a call, in all clients. It outlasts a failover, yet is short enough that

@@ -124,7 +124,7 @@ pub async fn delete_override(
     layer: OverrideLayer,
     timeout: Duration,
 ) -> Result<Option<KeyOverride>, Error> {
-    let target = Check::new(policy, key).target()?;
+    let target = Check::new(policy, key).operator_target()?;
     let call = call::key::delete_override(target, layer);
     send(backend, call, timeout.max(MIN_DISK_TIMEOUT)).await
 }

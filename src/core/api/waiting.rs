@@ -1,4 +1,4 @@
-//! Requests that wait in a key's queue, or pause the key.
+//! Requests that wait in a key's queue.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,9 +11,8 @@ use super::backend::{KeyBackend, SharedBackend, send};
 use super::call_outcome::Operation;
 use super::check::Check;
 use super::error::Error;
-use super::overrides::MIN_DISK_TIMEOUT;
 use crate::protocol::call;
-use crate::protocol::client::{WaitContext, WaitRequest, ceil_millis};
+use crate::protocol::client::{WaitContext, WaitRequest};
 use crate::types::Decision;
 
 /// The result of a call whose turn has come. Unlike a [`Decision`], it need not be looked at.
@@ -104,19 +103,4 @@ pub async fn wait(
     let call = call::key::wait(request, WaitContext::NEW);
     let (decision, _) = send(backend, call, timeout).await?;
     Ok(decision.decision(check.permits()))
-}
-
-/// See `Client::pause`.
-#[doc(hidden)]
-pub async fn pause(
-    backend: &dyn KeyBackend<Error>,
-    policy: &str,
-    key: &str,
-    duration: Duration,
-    timeout: Duration,
-) -> Result<Duration, Error> {
-    let target = Check::new(policy, key).target()?;
-    let call = call::key::pause(target, ceil_millis(duration));
-    let duration_ms = send(backend, call, timeout.max(MIN_DISK_TIMEOUT)).await?;
-    Ok(Duration::from_millis(duration_ms))
 }

@@ -241,6 +241,8 @@ pub struct PolicySet {
     pub max_policies: usize,
     /// Whether a request may define an inline policy by specifying its own limits.
     pub allow_inline_limits: bool,
+    /// Like [`Policy::max_pause`], for all inline policies.
+    pub max_inline_pause: Option<Duration>,
     /// How keys that are IPv6 addresses are grouped, under all policies.
     pub ipv6_prefix: Ipv6Prefix,
     /// The rules that map Envoy's descriptors to policies.
@@ -257,10 +259,13 @@ impl PolicySet {
 
     /// The oldest cluster version whose policy syntax can express this set. A cluster refuses the
     /// set until it has been finalized at that version, because earlier releases could not load it.
-    #[expect(clippy::unused_self, reason = "all syntax so far is of version 1")]
     pub const fn required_version(&self) -> ClusterVersion {
         // A setting or value that is added to the syntax must raise this where it is used.
-        ClusterVersion::V1
+        if self.max_inline_pause.is_some() {
+            ClusterVersion::V2
+        } else {
+            ClusterVersion::V1
+        }
     }
 
     /// Returns the name of a policy with a file override that can never match.
@@ -287,6 +292,7 @@ impl Default for PolicySet {
             policies: BTreeMap::new(),
             max_policies: DEFAULT_MAX_POLICIES,
             allow_inline_limits: false,
+            max_inline_pause: None,
             ipv6_prefix: Ipv6Prefix::default(),
             descriptors: DescriptorRules::default(),
         }

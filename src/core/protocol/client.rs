@@ -173,7 +173,7 @@ pub enum RequestBody<'a> {
     Pause {
         #[serde(borrow)]
         target: PolicyKey<'a>,
-        /// At least 1. For a client, it is capped at the policy's `max_pause`.
+        /// Zero does nothing. For a client, it is capped at the policy's `max_pause`.
         duration_ms: u64,
     },
     /// Like `Refund`, but returns [`ResponseBody::RefundIgnored`] unless the key's counts are still
@@ -497,7 +497,7 @@ impl Namespace {
     ];
 
     /// Splits the full name of an inline policy, such as `redis/throttle`.
-    pub(crate) fn split(full_name: &str) -> Option<(Self, &str)> {
+    pub fn split(full_name: &str) -> Option<(Self, &str)> {
         let (prefix, name) = full_name.split_once('/')?;
         let namespace = Self::ALL.into_iter().find(|n| n.as_str() == prefix)?;
         Some((namespace, name))
@@ -575,7 +575,8 @@ pub enum ResponseBody {
         next: Option<Cursor>,
     },
     Paused {
-        /// How long this request's pause lasts. The key may be blocked for longer.
+        /// How long this request's pause lasts, which is 0 for an unlimited key. The key may be
+        /// blocked for longer.
         duration_ms: u64,
     },
     /// A `TaggedRefund` has changed nothing, and its permits may stay counted.

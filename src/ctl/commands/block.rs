@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use ratelimit_core::policy::{KeyOverride, OverridePatch};
+use ratelimit_core::protocol::client::Namespace;
 use serde::Serialize;
 
 use super::inspect::inspect_key;
@@ -18,7 +19,7 @@ Examples:
   ratelimitctl block api user-666
   ratelimitctl block login 203.0.113.9 --for 1hour
 
-A block lies on top of the key's other overrides, and replaces only an earlier block. When it
+A block lies on top of the key's other overrides, and replaces only an admin's block. When it
 ends, the key has its plan and its usage again. Ranges and prefixes are blocked in limits.toml.
 
 Requires an admin certificate.";
@@ -106,13 +107,14 @@ impl UnblockArgs {
         let block = connector
             .with_admin_client(async |client| client.unblock(policy, key).await)
             .await?;
-        let state = inspect_key(connector, policy, key).await?;
+        let is_inline = Namespace::split(policy).is_some();
+        let blocked_by_file = !is_inline && inspect_key(connector, policy, key).await?.blocked;
         output.print(&UnblockOutput {
             target: self.target,
             lifted: block.is_some(),
-            blocked_by_file: state.blocked,
+            blocked_by_file,
         })?;
-        Ok(Exit::success_if(!state.blocked))
+        Ok(Exit::success_if(!blocked_by_file))
     }
 }
 

@@ -16,7 +16,8 @@ Examples:
   ratelimitctl pause crawler example.com 30s
 
 Checks of the key are denied during the pause, and waiters keep their places. A pause never shortens
-a block or another pause. `unblock` ends it early.
+a block or another pause. `unblock` ends it early. An `unlimited` key is not paused, and the
+command then exits with 1.
 
 Without an admin certificate, the policy must set `max_pause`, which caps the duration.";
 
@@ -46,7 +47,8 @@ impl PauseArgs {
             key: self.key,
             paused_for_ms: millis(paused_for),
         })?;
-        Ok(Exit::Success)
+        let is_unlimited = paused_for.is_zero() && !self.duration.is_zero();
+        Ok(Exit::success_if(!is_unlimited))
     }
 }
 
@@ -61,6 +63,12 @@ impl Render for PauseOutput {
     fn render(&self, page: &mut Page) {
         let key = escape(&self.key);
         let policy = &self.policy;
+        if self.paused_for_ms == 0 {
+            page.line(&format!(
+                "did not pause key {key} under policy {policy}: it is unlimited, or the duration is 0"
+            ));
+            return;
+        }
         let length = duration(self.paused_for_ms);
         page.line(&format!(
             "paused key {key} under policy {policy} for {length}"

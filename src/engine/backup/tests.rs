@@ -139,6 +139,32 @@ async fn the_age_of_a_backup_counts_only_as_far_as_it_is_certain() {
 }
 
 #[tokio::test]
+async fn a_restored_key_keeps_a_pause_beneath_an_admins_block() {
+    let target = || PolicyKey::named("api", "key");
+    let old = source(0);
+    let value = KeyOverride::blocked().expires_in(Duration::from_millis(HOUR_MS));
+    for body in [
+        RequestBody::SetOverride {
+            target: target(),
+            value,
+        },
+        RequestBody::Pause {
+            target: target(),
+            duration_ms: 9 * HOUR_MS,
+        },
+    ] {
+        old.executor().execute(&body, OnEvicted::Load).unwrap();
+    }
+
+    let dir = tempfile::tempdir().unwrap();
+    let new = restore(&file_of(&old, parts_of(&old)), restore_options(dir.path())).unwrap();
+    let block = &new.inspect(&target()).unwrap().overrides[0];
+    assert!(!block.automatic && block.expires_in_ms.unwrap() <= HOUR_MS);
+    let decision = new.check_one("api", "key", 1).decision.unwrap();
+    assert!(decision.decision(1).retry_after > Duration::from_millis(8 * HOUR_MS));
+}
+
+#[tokio::test]
 async fn a_restored_unlimited_override_waits_until_the_loss_is_acknowledged() {
     let old = source(0);
     for (key, limits) in [("blocked", Limits::BLOCKED), ("free", Limits::UNLIMITED)] {

@@ -17,6 +17,7 @@ use crate::options::NodeInfo;
 use crate::policy::inline::InlinePolicies;
 use crate::policy::registry::{ActivePolicy, PolicyRegistry};
 use crate::state::quarantine::QuarantineManager;
+use crate::state::version_gate::VersionGate;
 use crate::table::KeyQuery;
 
 /// Finds policies, configured or inline, and hashes keys. It never reads a key's state.
@@ -27,6 +28,7 @@ pub struct Resolver {
     /// The [`Ipv6Prefix`] of the active policies.
     ipv6_prefix: AtomicU8,
     layouts: Arc<LayoutRegistry>,
+    versions: Arc<VersionGate>,
     /// Whether the node has a data directory.
     is_persistent: bool,
 }
@@ -37,12 +39,14 @@ impl Resolver {
         info: &NodeInfo,
         layouts: &Arc<LayoutRegistry>,
         quarantine: &Arc<QuarantineManager>,
+        versions: &Arc<VersionGate>,
     ) -> Self {
         Self {
             policies: PolicyRegistry::new(KeyHasher::new(&info.key_secret)),
             inline: InlinePolicies::new(Arc::clone(quarantine)),
             ipv6_prefix: AtomicU8::new(Ipv6Prefix::default().bits()),
             layouts: Arc::clone(layouts),
+            versions: Arc::clone(versions),
             is_persistent: info.persistent,
         }
     }
@@ -105,7 +109,11 @@ impl Resolver {
 
     /// Returns the longest pause that `policy` allows a client, if it allows any.
     pub fn max_pause(&self, policy: &PolicyRef<'_>) -> Result<Option<Duration>, WireError> {
-        Ok(self.find_policy(policy)?.policy.max_pause)
+        let active = self.find_policy(policy)?;
+        if active.is_inline {
+            return Ok(self.policies.current().max_inline_pause());
+        }
+        Ok(active.policy.max_pause)
     }
 
     pub(crate) fn find_policy(
@@ -174,6 +182,7 @@ impl Resolver {
             cost,
             journaled: self.is_persistent && policy.policy.durability != Durability::None,
             is_inline: policy.is_inline,
+            version: self.versions.active(),
             absent_at: None,
         })
     }

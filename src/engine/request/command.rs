@@ -152,6 +152,12 @@ impl Executor<'_> {
             RequestBody::PatchOverride { target, patch } => {
                 self.patch_override(target, patch, on_evicted)
             }
+            RequestBody::DeleteOverride {
+                target,
+                layer: Some(OverrideLayer::Block),
+            } if matches!(target.policy, PolicyRef::Inline { .. }) => {
+                self.lift_inline_pause(target, on_evicted)
+            }
             RequestBody::DeleteOverride { target, layer } => {
                 self.delete_override(target, *layer, on_evicted)
             }
@@ -443,12 +449,34 @@ impl Executor<'_> {
         on_evicted: OnEvicted,
     ) -> Result<PendingResponse, NotExecuted> {
         self.check_available(target)?;
-        let duration_ms = validate_pause(&target.policy, duration_ms)?;
+        let duration_ms = duration_ms.min(MAX_WINDOW_MS);
         let policy = self.resolver.find_policy(&target.policy)?;
         let query = self.resolver.key_query(&policy, target.key, 0)?;
-        let barrier = self.commands.pause(query, duration_ms, on_evicted)?;
+        let (duration_ms, barrier) = self
+            .commands
+            .change_synced(query, on_evicted, |key| key.pause(duration_ms))?;
         self.waiters.wake(query.id);
         Ok((ResponseBody::Paused { duration_ms }, barrier))
+    }
+
+    /// Lifts the only kind of block that an inline key can have.
+    fn lift_inline_pause(
+        &self,
+        target: &PolicyKey<'_>,
+        on_evicted: OnEvicted,
+    ) -> Result<PendingResponse, NotExecuted> {
+        self.check_available(target)?;
+        let policy = self.resolver.find_policy(&target.policy)?;
+        let query = self.resolver.key_query(&policy, target.key, 0)?;
+        #[expect(
+            clippy::redundant_closure_for_method_calls,
+            reason = "the method's path is not generic over the key's lifetime"
+        )]
+        let (pause, barrier) = self
+            .commands
+            .change_synced(query, on_evicted, |key| key.lift_inline_pause())?;
+        self.waiters.wake(query.id);
+        Ok((ResponseBody::ReplacedOverride(pause), barrier))
     }
 
     /// See [`RequestBody::GetOverride`].
@@ -506,18 +534,6 @@ fn configured_name<'a>(policy: &PolicyRef<'a>) -> Result<&'a str, WireError> {
         });
     };
     Ok(name)
-}
-
-/// Returns how long a pause lasts: at most [`MAX_WINDOW_MS`], so that it always ends.
-fn validate_pause(policy: &PolicyRef<'_>, duration_ms: u64) -> Result<u64, WireError> {
-    let reason = match (policy, duration_ms) {
-        (PolicyRef::Inline { .. }, _) => "an inline key cannot be paused; use a configured policy",
-        (PolicyRef::Named(_), 0) => "a pause must last at least 1 ms",
-        (PolicyRef::Named(_), _) => return Ok(duration_ms.min(MAX_WINDOW_MS)),
-    };
-    Err(WireError::InvalidArgument {
-        reason: reason.to_owned(),
-    })
 }
 
 /// Returns the time to live that a reservation gets. Clients know that it is capped at

@@ -66,6 +66,10 @@ impl From<UpdateError> for NotExecuted {
                 let reason = error.to_string();
                 WireError::InvalidArgument { reason }.into()
             }
+            UpdateError::PauseNeedsUpgrade(_) => {
+                let reason = error.to_string();
+                WireError::CommandRefused { reason }.into()
+            }
             UpdateError::UnknownReservation(_) => WireError::UnknownReservation.into(),
         }
     }
@@ -262,7 +266,7 @@ impl CommandRunner {
 
         let grouped_key = name.ipv6_prefix.group(name.key);
         let (outcome, barrier) = self.change_synced(query, on_evicted, |key| {
-            let change = match patch.apply(query.policy, &grouped_key, &key.overrides()?) {
+            let mut change = match patch.apply(query.policy, &grouped_key, &key.overrides()?) {
                 Ok(change) => change,
                 Err(reason) => return Ok((Err(reason), None)),
             };
@@ -270,7 +274,13 @@ impl CommandRunner {
                 Some(value) => LayerChange::Set(value),
                 None => LayerChange::Lift(Some(patch.value().layer())),
             };
-            let (_, commit_seq) = key.change_override(layer_change)?;
+            let (replaced, commit_seq) = key.change_override(layer_change)?;
+            change.old = replaced;
+            // A pause does not hide `unlimited`, because it no longer applies.
+            let is_blocked = key.overrides()?.iter().any(KeyOverride::is_block);
+            change
+                .hidden_by
+                .retain(|upper| is_blocked || !upper.is_block());
             Ok((Ok(change), commit_seq))
         })?;
         Ok((outcome.map_err(invalid)?, barrier))
@@ -300,23 +310,9 @@ impl CommandRunner {
         Ok(())
     }
 
-    /// Blocks a key for at least `duration_ms`.
-    pub(crate) fn pause(
-        &self,
-        query: KeyQuery<'_>,
-        duration_ms: u64,
-        on_evicted: OnEvicted,
-    ) -> Result<Option<CommitBarrier>, NotExecuted> {
-        let ((), barrier) = self.change_synced(query, on_evicted, |key| {
-            let commit_seq = key.pause(duration_ms)?;
-            Ok(((), commit_seq))
-        })?;
-        Ok(barrier)
-    }
-
     /// Applies a pause or an admin's change to a key. Unlike counts, these are not restored by
     /// later traffic, so they wait for a sync whatever the policy's durability.
-    fn change_synced<T>(
+    pub(crate) fn change_synced<T>(
         &self,
         mut query: KeyQuery<'_>,
         on_evicted: OnEvicted,

@@ -238,8 +238,8 @@ impl<'a> Listing<'a> {
     ) -> Result<(), NotExecuted> {
         match &self.request.filter {
             ListFilter::Overrides(filter) => {
-                for entry in key.state.override_entries(key.at) {
-                    if self.selects_override(filter, key, &entry) {
+                for entry in self.overrides_of(key) {
+                    if selects_override(filter, &entry) {
                         page.push(ListEntry::Override(entry));
                     }
                 }
@@ -261,23 +261,29 @@ impl<'a> Listing<'a> {
         Ok(())
     }
 
-    fn selects_override(
-        &self,
-        filter: &OverrideFilter,
-        key: &KeyCopy,
-        entry: &OverrideEntry,
-    ) -> bool {
-        let keeps_automatic = || {
-            let policy = self.policies.named(&entry.policy);
-            policy.is_ok_and(|active| key.state.layers().keeps_automatic_block(&active.policy))
+    /// The key's overrides that are in force, from the top layer down.
+    fn overrides_of(&self, key: &KeyCopy) -> Vec<OverrideEntry> {
+        let Some(name) = key.state.name() else {
+            return Vec::new();
         };
-        filter
-            .policy
-            .as_ref()
-            .is_none_or(|name| *name == entry.policy)
-            && filter
-                .layer
-                .is_none_or(|layer| layer == entry.value.layer())
-            && (!entry.value.automatic || keeps_automatic())
+        let layers = key.state.layers();
+        let Ok(active) = self.policies.named(&name.policy) else {
+            // Only what an admin has set outlives its policy.
+            let by_admin = layers.all(key.at).filter(|value| !value.automatic);
+            return by_admin.map(|value| name.entry(value)).collect();
+        };
+        let policy = &active.policy;
+        let layers = layers.in_force(policy, policy.limits_for(&name.key), key.at);
+        layers.all(key.at).map(|value| name.entry(value)).collect()
     }
+}
+
+fn selects_override(filter: &OverrideFilter, entry: &OverrideEntry) -> bool {
+    filter
+        .policy
+        .as_ref()
+        .is_none_or(|name| *name == entry.policy)
+        && filter
+            .layer
+            .is_none_or(|layer| layer == entry.value.layer())
 }

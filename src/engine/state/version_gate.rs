@@ -96,6 +96,7 @@ impl VersionGate {
         *self.promised.lock()
     }
 
+    #[inline]
     pub fn active(&self) -> ClusterVersion {
         ClusterVersion(self.active.load(Ordering::Acquire))
     }

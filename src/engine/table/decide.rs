@@ -11,7 +11,7 @@ use ratelimit_algorithm::{
     Quarantine, Verdict, WallClock, backlog,
 };
 use ratelimit_core::policy::{KeyOverride, Limit, Limits, MAX_WINDOW_MS};
-use ratelimit_core::types::{Grant, RefundTag, ReservationId, SlotTime, StateId};
+use ratelimit_core::types::{ClusterVersion, Grant, RefundTag, ReservationId, SlotTime, StateId};
 
 use super::commit::CommitSequencer;
 use super::evictor::Evictor;
@@ -461,10 +461,34 @@ impl<'a> LockedKey<'a> {
     fn blocked_ms(&self, index: Option<RecordIndex>) -> u64 {
         match self.extended(index) {
             Some(state) if self.query.policy.block_for.is_some() => {
-                state.layers().automatic_block_ms(self.now)
+                state.layers().denial_block_ms(self.now)
             }
             _ => 0,
         }
+    }
+
+    /// The time left of the key's pause, or 0. A pause does not apply while the key is `unlimited`.
+    #[inline]
+    fn pause_ms(&self, index: Option<RecordIndex>) -> u64 {
+        let pause_ms = self.layers(index).pause_ms(self.now);
+        if pause_ms > 0 && self.is_unlimited(index) {
+            return 0;
+        }
+        pause_ms
+    }
+
+    /// Whether the key is `unlimited` beneath its blocks.
+    fn is_unlimited(&self, index: Option<RecordIndex>) -> bool {
+        self.layers(index)
+            .is_unlimited(self.query.policy, self.query.limits, self.now)
+    }
+
+    /// Reports that the key's limits are `blocked`. An automatic block may last longer than they.
+    fn blocked_by_limits(&self, index: Option<RecordIndex>) -> NoVerdict {
+        let automatic_ms = self.pause_ms(index).max(self.blocked_ms(index));
+        let limits_ms = self.layers(index).limits_expire_in_ms(self.now);
+        let expires_in_ms = limits_ms.map(|ms| ms.max(automatic_ms));
+        NoVerdict::Blocked { expires_in_ms }
     }
 
     /// Reports a verdict that has changed nothing, with the commit on which its truth depends.
@@ -676,6 +700,11 @@ impl<'a> LockedKey<'a> {
             None => return AppliedUpdate::NO_CHANGE,
         };
 
+        // Any client may reset an inline key, and must not lift another's pause that way.
+        if !self.query.is_inline && self.layers(found).pause_ms(now) > 0 {
+            self.change_layers(index, Layers::lift_pause);
+        }
+
         // The reset marker must also outlast the grants that were lost, which the state does not
         // show.
         let lost_until = if was_quarantined {
@@ -781,19 +810,29 @@ impl<'a> LockedKey<'a> {
         // the old limits.
         self.adopt(index, &self.limits_beneath_block(self.layers(Some(index))));
         let replaced = before.into_iter().find(|old| Some(old.layer()) == layer);
+        // An admin's block does not replace an automatic one, but lies on top of it.
+        let keeps_automatic = self.layers(Some(index)).stores_several_blocks();
+        let replaced = replaced.filter(|old| !(old.automatic && keeps_automatic));
         Ok((replaced, self.record_rewrite(index)))
     }
 
-    /// Blocks the key for at least `duration_ms`. Returns the commit to wait for, if the change is
-    /// journaled.
-    pub(crate) fn pause(&mut self, duration_ms: u64) -> Result<Option<u64>, UpdateError> {
+    /// Pauses the key, unless it is `unlimited`. Returns how long this pause lasts, and the commit
+    /// to wait for.
+    pub(crate) fn pause(&mut self, duration_ms: u64) -> Result<(u64, Option<u64>), UpdateError> {
         let found = self.find()?;
+        if duration_ms == 0 || self.is_unlimited(found) {
+            return Ok((
+                0,
+                self.commits.confirm(&mut self.stripe, self.query.id.slot()),
+            ));
+        }
+        self.require_storable_pause(found, duration_ms)?;
         let effective = self.effective_limits(found);
         self.require_writable(found, &effective)?;
 
         let policy = self.query.policy;
         let index = if let Some(index) = found {
-            self.adopt(index, &effective);
+            self.follow_policy_change(found, &effective);
             index
         } else {
             // Clients can pause, so a new key is admitted like that of a check.
@@ -810,7 +849,47 @@ impl<'a> LockedKey<'a> {
 
         let now = self.now;
         self.change_layers(index, |layers| layers.pause(duration_ms, policy, now));
-        Ok(self.record_rewrite(index))
+        Ok((duration_ms, self.record_rewrite(index)))
+    }
+
+    /// Fails for the pauses that cluster version 1 cannot keep.
+    fn require_storable_pause(
+        &self,
+        found: Option<RecordIndex>,
+        duration_ms: u64,
+    ) -> Result<(), UpdateError> {
+        if self.query.version >= ClusterVersion::V2 {
+            return Ok(());
+        }
+        if self.query.is_inline {
+            return Err(UpdateError::PauseNeedsUpgrade("pausing an inline key"));
+        }
+        let layers = self.layers(found);
+        if layers.is_blocked_by_admin(self.now)
+            && let Some(blocked_ms) = layers.limits_expire_in_ms(self.now)
+            && blocked_ms < duration_ms
+        {
+            return Err(UpdateError::PauseNeedsUpgrade(
+                "a pause that outlasts an admin's block",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::change_override`], to lift the pause of an inline key. The query need not know
+    /// the key's limits, so this touches neither its counts nor its quarantine.
+    pub(crate) fn lift_inline_pause(
+        &mut self,
+    ) -> Result<(Option<KeyOverride>, Option<u64>), UpdateError> {
+        let pause = self.overrides()?.pop();
+        let commit_seq = match self.find()? {
+            Some(index) if pause.is_some() => {
+                self.change_layers(index, Layers::lift_pause);
+                self.record_rewrite(index)
+            }
+            _ => self.commits.confirm(&mut self.stripe, self.query.id.slot()),
+        };
+        Ok((pause, commit_seq))
     }
 
     /// Fails during the key's own quarantine. Writing its state would overwrite its quarantine row,
@@ -835,8 +914,17 @@ impl<'a> LockedKey<'a> {
 
     fn change_layers(&mut self, index: RecordIndex, change: impl FnOnce(&mut Layers)) {
         let now = self.now;
-        self.stripe
-            .modify_extended(index, |state| state.change_layers(now, change));
+        // If the key has several blocks already, its last owner knew of version 2 before this node.
+        let may_store_several = self.query.version >= ClusterVersion::V2
+            || self.layers(Some(index)).stores_several_blocks();
+        self.stripe.modify_extended(index, |state| {
+            state.change_layers(now, |layers| {
+                change(layers);
+                if !may_store_several {
+                    layers.merge_blocks(now);
+                }
+            });
+        });
         self.update_name(index);
     }
 
@@ -848,7 +936,8 @@ impl<'a> LockedKey<'a> {
         let has_name = state.is_some_and(|state| state.name().is_some());
         let needs_name =
             self.query.policy.store_keys || state.is_some_and(ExtendedState::stores_override);
-        if has_name == needs_name {
+        // Inline keys are not listed, even while they are paused.
+        if has_name == needs_name || (needs_name && self.query.is_inline) {
             return false;
         }
         let name = needs_name.then(|| self.query.name.to_name());
@@ -869,8 +958,7 @@ impl<'a> LockedKey<'a> {
     pub(crate) fn known_block(&mut self) -> Option<NoVerdict> {
         let found = Some(self.stripe.records().find(self.query.id)?);
         if *self.effective_limits(found).limits() == Limits::BLOCKED {
-            let expires_in_ms = self.layers(found).limits_expire_in_ms(self.now);
-            return Some(NoVerdict::Blocked { expires_in_ms });
+            return Some(self.blocked_by_limits(found));
         }
         self.require_no_automatic_block(found).err()
     }
@@ -878,11 +966,8 @@ impl<'a> LockedKey<'a> {
     /// The overrides that are in force, from the top layer down.
     pub(crate) fn overrides(&self) -> Result<Vec<KeyOverride>, UpdateError> {
         let layers = self.layers(self.find()?);
-        let keeps_automatic = layers.keeps_automatic_block(self.query.policy);
-        Ok(layers
-            .all(self.now)
-            .filter(|value| keeps_automatic || !value.automatic)
-            .collect())
+        let layers = layers.in_force(self.query.policy, self.query.limits, self.now);
+        Ok(layers.all(self.now).collect())
     }
 
     pub(crate) fn usage(&mut self) -> Result<KeyUsage, UpdateError> {
@@ -1069,7 +1154,7 @@ impl<'a> LockedKey<'a> {
             self.stripe.mark_recent(index);
         }
         if *effective.limits() == Limits::UNLIMITED {
-            // An automatic block lies on top of `unlimited` too.
+            // An earlier `block_for` block lies on top of `unlimited` too.
             self.require_no_automatic_block(found)?;
             // The override may have been revoked in a commit that was lost, or since a backup.
             let slot_id = StateId::first_in_slot(self.query.id.slot());
@@ -1086,19 +1171,18 @@ impl<'a> LockedKey<'a> {
             return Err(NoVerdict::Unlimited { commit_seq });
         }
 
-        let expires_in_ms = self.layers(found).limits_expire_in_ms(self.now);
-        Err(NoVerdict::Blocked { expires_in_ms })
+        Err(self.blocked_by_limits(found))
     }
 
     /// Fails if the key is paused.
     #[inline]
     fn require_not_paused(&mut self, found: Option<RecordIndex>) -> Result<(), NoVerdict> {
-        let pause_ms = self.layers(found).pause_ms(self.now);
+        let pause_ms = self.pause_ms(found);
         if let Some(index) = found
             && pause_ms > 0
         {
             self.stripe.mark_recent(index);
-            let expires_in_ms = Some(pause_ms);
+            let expires_in_ms = Some(pause_ms.max(self.blocked_ms(found)));
             return Err(NoVerdict::Blocked { expires_in_ms });
         }
         Ok(())

@@ -7,6 +7,7 @@ mod leases;
 mod limiter;
 mod listing;
 mod overrides;
+mod pauses;
 mod refunds;
 mod reservations;
 mod slots;

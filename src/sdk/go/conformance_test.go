@@ -60,7 +60,8 @@ type step struct {
 	TTL                 millis  `json:"ttl_ms"`
 	MaxHold             millis  `json:"max_hold_ms"`
 	MaxWait             *millis `json:"max_wait_ms"`
-	Duration            millis  `json:"duration_ms"`
+	Duration            *millis `json:"duration_ms"`
+	RetryAfter          string  `json:"retry_after"`
 	ExpiresIn           millis  `json:"expires_in_ms"`
 	ResetDay            int     `json:"reset_day"`
 
@@ -112,8 +113,12 @@ func (s step) call(ctx context.Context, client *ratelimit.Client, reservations m
 		result, err := ratelimit.WaitAtMost(client, ctx, checks, s.MaxWait.duration())
 		return resultObject(result), err
 	case "pause":
-		_, err := client.Pause(ctx, s.Policy, s.Key, s.Duration.duration())
-		return nil, err
+		duration := ratelimit.RetryAfter(s.RetryAfter)
+		if s.Duration != nil {
+			duration = s.Duration.duration()
+		}
+		pausedFor, err := client.Pause(ctx, s.Policy, s.Key, duration, s.Limit...)
+		return object{"paused_for_ms": pausedFor.Milliseconds()}, err
 	case "check_all":
 		result, err := client.CheckAll(ctx, checks...)
 		return resultObject(result), err

@@ -6,7 +6,9 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use ratelimit_cluster::audit::key_change;
 use ratelimit_cluster::proxy::{BoxedTask, CommandResponse, Hop};
-use ratelimit_core::protocol::client::{RequestBody, ResponseBody, WaitContext, WaitRequest};
+use ratelimit_core::protocol::client::{
+    PolicyRef, RequestBody, ResponseBody, WaitContext, WaitRequest,
+};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::{MonoTime, Role};
 use ratelimit_engine::release_command_response;
@@ -137,10 +139,15 @@ fn apply_max_pause<'a>(
         duration_ms,
     } = &mut change
         && role == Role::Client
+        && *duration_ms > 0
     {
         let Some(max_pause) = dispatcher.policies().max_pause(&target.policy)? else {
+            let setting = match target.policy {
+                PolicyRef::Named(_) => "its `max_pause`",
+                PolicyRef::Inline { .. } => "`max_inline_pause` at the top",
+            };
             let reason = format!(
-                "policy `{}` does not let clients pause its keys; set its `max_pause` in \
+                "policy `{}` does not let clients pause its keys; set {setting} in \
                  limits.toml, or pause as an admin",
                 target.policy.name()
             );

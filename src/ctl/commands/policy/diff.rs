@@ -79,11 +79,22 @@ fn diff_settings(old: &PolicySet, new: &PolicySet) -> Vec<String> {
         &old.allow_inline_limits,
         &new.allow_inline_limits,
     ));
+    details.extend(diff_duration(
+        "max_inline_pause",
+        old.max_inline_pause,
+        new.max_inline_pause,
+    ));
     if let Some(change) = diff_value("ipv6_prefix", &old.ipv6_prefix, &new.ipv6_prefix) {
         details.push(format!("{change}: IPv6 clients start with a fresh budget"));
     }
     details.extend(diff_domains(&old.descriptors, &new.descriptors));
     details
+}
+
+fn diff_duration(label: &str, old: Option<Duration>, new: Option<Duration>) -> Option<String> {
+    let describe =
+        |value: Option<Duration>| value.map_or_else(|| "none".to_owned(), format_duration);
+    diff_value(label, &describe(old), &describe(new))
 }
 
 fn diff_domains(old: &DescriptorRules, new: &DescriptorRules) -> Vec<String> {
@@ -229,11 +240,6 @@ fn diff_policy(old: &Policy, new: &Policy) -> Vec<String> {
 }
 
 fn diff_policy_settings(old: &Policy, new: &Policy) -> Vec<String> {
-    let diff_duration = |label: &str, old: Option<Duration>, new: Option<Duration>| {
-        let describe =
-            |value: Option<Duration>| value.map_or_else(|| "none".to_owned(), format_duration);
-        diff_value(label, &describe(old), &describe(new))
-    };
     let max_keys = |policy: &Policy| {
         policy
             .max_keys

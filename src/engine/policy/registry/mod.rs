@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
 use ratelimit_algorithm::layout::{LayoutId, LayoutPins, LayoutRegistry, WindowLayout};
@@ -137,6 +138,7 @@ pub struct PolicySnapshot {
     by_name: BTreeMap<String, Arc<ActivePolicy>>,
     max_policies: usize,
     allow_inline_limits: bool,
+    max_inline_pause: Option<Duration>,
     descriptors: Arc<DescriptorRules>,
     /// Whether the cluster may have newer policies.
     is_stale: AtomicBool,
@@ -166,6 +168,10 @@ impl PolicySnapshot {
 
     pub(crate) const fn allows_inline(&self) -> bool {
         self.allow_inline_limits
+    }
+
+    pub(crate) const fn max_inline_pause(&self) -> Option<Duration> {
+        self.max_inline_pause
     }
 
     /// All policies, sorted by name.
@@ -254,6 +260,7 @@ impl PolicyRegistry {
             by_name,
             max_policies: set.max_policies,
             allow_inline_limits: set.allow_inline_limits,
+            max_inline_pause: set.max_inline_pause,
             descriptors: Arc::new(set.descriptors.clone()),
             is_stale: AtomicBool::new(false),
         }));

@@ -124,6 +124,7 @@ impl Harness {
             cost: 1,
             journaled: true,
             is_inline: false,
+            version: ClusterVersion::NEWEST,
             absent_at: None,
         };
         let outcome = match self.table.check_fast_path(NOW, &query) {

@@ -294,3 +294,16 @@ proptest! {
         prop_assert_eq!(&read(&mut owner), &expected, "after a restart");
     }
 }
+
+#[test]
+fn a_pause_beneath_an_admins_block_survives_a_failover() {
+    let mut owner = node_with(&KeyOverride::blocked().expires_in(Duration::from_secs(2)));
+    let replica = replica_of(&owner, owner.table.slots().position(SLOT));
+    owner.command(KEY, |key| key.pause(3_600_000)).unwrap();
+    owner.commit();
+
+    let mut successor = fail_over(&owner, replica);
+    assert!(!read(&mut successor).0[0].automatic);
+    successor.now = successor.now.plus_ms(3000);
+    assert!(read(&mut successor).0[0].automatic);
+}

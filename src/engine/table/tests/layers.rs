@@ -133,11 +133,15 @@ fn a_tier_that_was_removed_uncovers_the_layer_beneath_it() {
 /// One key, in a time so short that no grant lapses.
 #[derive(Default)]
 struct Model {
-    /// With the time that they have left.
+    /// What an admin has set, with the time that it has left.
     layers: BTreeMap<OverrideLayer, KeyOverride>,
+    /// The time left of the pause.
+    pause_ms: u64,
+    /// The time left of the `block_for` block.
+    block_for_ms: u64,
     /// The times of the grants, each of one permit.
     grants: Vec<u64>,
-    /// The number of refunds that void the automatic block.
+    /// The number of refunds that void the `block_for` block.
     excess: u64,
 }
 
@@ -148,8 +152,7 @@ impl Model {
 
     /// Returns `None` if the key is unlimited, and 0 if an admin has blocked it.
     fn permits(&self) -> Option<u64> {
-        let mut by_admin = self.layers.values().filter(|value| !value.automatic);
-        match by_admin.find_map(|value| value.limits.as_ref()) {
+        match self.layers.values().find_map(|value| value.limits.as_ref()) {
             Some(OverrideLimits::Limits(own)) if **own == Limits::UNLIMITED => None,
             Some(OverrideLimits::Limits(own)) => Some(own.min_permits()),
             Some(OverrideLimits::Tier(_)) => Some(TIER_PERMITS),
@@ -157,8 +160,42 @@ impl Model {
         }
     }
 
+    fn is_unlimited(&self) -> bool {
+        let mut beneath_block = self.layers.values().filter(|value| !value.is_block());
+        let limits = beneath_block.find_map(|value| value.limits.clone());
+        limits == KeyOverride::limits(Limits::UNLIMITED).limits
+    }
+
+    /// The layers as an admin sees them.
+    fn overrides(&self) -> BTreeMap<OverrideLayer, KeyOverride> {
+        let pause_ms = if self.is_unlimited() {
+            0
+        } else {
+            self.pause_ms
+        };
+        let automatic_ms = pause_ms.max(self.block_for_ms);
+        let mut layers = self.layers.clone();
+        if automatic_ms > 0 {
+            let block = KeyOverride {
+                automatic: true,
+                expires_in_ms: Some(automatic_ms),
+                ..KeyOverride::blocked()
+            };
+            layers.entry(OverrideLayer::Block).or_insert(block);
+        }
+        layers
+    }
+
+    fn pause(&mut self, duration_ms: u64) -> u64 {
+        if self.is_unlimited() {
+            return 0;
+        }
+        self.pause_ms = self.pause_ms.max(duration_ms);
+        duration_ms
+    }
+
     fn check(&mut self, now_ms: u64) -> bool {
-        if self.layers.contains_key(&OverrideLayer::Block) {
+        if self.overrides().contains_key(&OverrideLayer::Block) {
             return false;
         }
         let Some(permits) = self.permits() else {
@@ -169,36 +206,39 @@ impl Model {
             return true;
         }
         self.excess = self.used() + 1 - permits;
-        let block = KeyOverride {
-            automatic: true,
-            expires_in_ms: Some(BLOCK_FOR_MS),
-            ..KeyOverride::blocked()
-        };
-        self.layers.insert(OverrideLayer::Block, block);
+        self.block_for_ms = BLOCK_FOR_MS;
         false
     }
 
     fn lift(&mut self, layer: Option<OverrideLayer>) -> Option<KeyOverride> {
-        match layer {
-            Some(layer) => self.layers.remove(&layer),
-            None => self.layers.pop_first().map(|(_, value)| value),
+        let mut before = self.overrides();
+        let layer = layer.or_else(|| before.keys().next().copied())?;
+        self.layers.remove(&layer);
+        if layer == OverrideLayer::Block {
+            self.pause_ms = 0;
+            self.block_for_ms = 0;
         }
+        before.remove(&layer)
     }
 
     fn refund(&mut self) -> Option<Grant> {
         let at = ms(self.grants.pop()?);
         self.excess = self.excess.saturating_sub(1);
-        self.layers
-            .retain(|_, value| !value.automatic || self.excess > 0);
+        if self.excess == 0 {
+            self.block_for_ms = 0;
+        }
         Some(Grant::untagged(at, 1))
     }
 
     fn reset(&mut self) {
         self.grants.clear();
-        self.layers.retain(|_, value| !value.automatic);
+        self.pause_ms = 0;
+        self.block_for_ms = 0;
     }
 
     fn tick(&mut self) {
+        self.pause_ms = self.pause_ms.saturating_sub(1);
+        self.block_for_ms = self.block_for_ms.saturating_sub(1);
         self.layers.retain(|_, value| {
             value.expires_in_ms = value.expires_in_ms.map(|left_ms| left_ms - 1);
             value.expires_in_ms != Some(0)
@@ -210,6 +250,7 @@ impl Model {
 enum Step {
     Set(KeyOverride),
     Lift(Option<OverrideLayer>),
+    Pause(u64),
     Check,
     Refund,
     Reset,
@@ -234,6 +275,7 @@ fn any_step(limits_of: fn(u64) -> Limits) -> impl Strategy<Value = Step> {
     prop_oneof![
         6 => set,
         3 => option::of(sample::select(&OverrideLayer::ALL[..])).prop_map(Step::Lift),
+        2 => (0..8u64).prop_map(Step::Pause),
         16 => Just(Step::Check),
         2 => Just(Step::Refund),
         1 => Just(Step::Reset),
@@ -267,6 +309,10 @@ fn compare_with_model(limits_of: fn(u64) -> Limits, steps: Vec<Step>) {
                     change(&mut node, LayerChange::Lift(layer)),
                     model.lift(layer)
                 );
+            }
+            Step::Pause(duration_ms) => {
+                let (paused_ms, _) = node.command(KEY, |key| key.pause(duration_ms)).unwrap();
+                assert_eq!(paused_ms, model.pause(duration_ms));
             }
             Step::Check => {
                 let outcome = node.check(KEY, 1);
@@ -303,7 +349,7 @@ fn compare_with_model(limits_of: fn(u64) -> Limits, steps: Vec<Step>) {
             reason = "the method's path is not generic over the key's lifetime"
         )]
         let key = node.command(KEY, |key| key.inspect()).unwrap();
-        let expected: Vec<_> = model.layers.values().cloned().collect();
+        let expected: Vec<_> = model.overrides().into_values().collect();
         assert_eq!(key.overrides, expected);
         let usage = key
             .usage

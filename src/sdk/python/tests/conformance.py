@@ -108,6 +108,9 @@ class Runner:
             case "set_override" | "block" as method:
                 options |= keyword_arguments(step, "clear", "literal")
                 return getattr(client, method)(step["policy"], key, **options)
+            case "pause":
+                options.setdefault("duration", step.get("retry_after"))
+                return {"paused_for": client.pause(step["policy"], key, **options)}
             case "get_override":
                 override = client.get_override(step["policy"], key, **options)
                 return {"override": override and describe_override(override)}

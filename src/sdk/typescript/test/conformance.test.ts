@@ -41,7 +41,8 @@ interface Step extends Check {
   may_have_counted?: boolean;
   max_hold_ms?: number;
   max_wait_ms?: number;
-  duration_ms: number;
+  duration_ms?: number;
+  retry_after?: string | null;
   start?: string;
   call: string;
   times: number;
@@ -87,7 +88,9 @@ function operations(
   return {
     check: () => client.check(policy, key, { cost, limit, signal }),
     wait: () => client.wait(policy, key, { cost, maxWaitMs, signal }),
-    pause: () => client.pause(policy, key, step.duration_ms),
+    pause: async () => ({
+      pausedForMs: await client.pause(policy, key, step.duration_ms ?? step.retry_after, { limit }),
+    }),
     wait_all: () => client.waitAll(step.checks, { maxWaitMs, signal }),
     check_all: () => client.checkAll(step.checks, { signal }),
     reserve: async () => {

@@ -140,11 +140,9 @@ async fn pause(request: ApiRequest, body: Body) -> ApiResult {
             .with_detail("POST is not allowed here; to pause the key, append /pause")
             .with_header(ALLOW, "GET, PUT, DELETE"));
     };
-    let key = KeyRequest::parse(&request, path, &[Param::TimeoutMs], |policy| {
-        Permission::Check(policy)
-    })?;
+    let key = KeyRequest::parse(&request, path, PARAMS, |policy| Permission::Check(policy))?;
     let PauseBody { duration_ms } = request.parse_body(body).await?;
-    // A negative duration gets the same error as zero.
+    // A duration that was computed from a date in the past is negative, and does nothing.
     let call = call::key::pause(key.target(), u64::try_from(duration_ms).unwrap_or(0));
 
     let response = request
@@ -152,7 +150,7 @@ async fn pause(request: ApiRequest, body: Body) -> ApiResult {
         .command(call.request(), key.timeout)
         .await;
     let paused_for_ms = match call.result(response) {
-        // The policy has no `max_pause`.
+        // The policy has no `max_pause`, or the cluster version does not allow this pause.
         Err(CallError::Failed(WireError::CommandRefused { reason })) => {
             return Err(Problem::Forbidden.with_detail(reason));
         }
@@ -207,13 +205,14 @@ pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
             .summary("Deny all checks of a key for a while")
             .key_in(location)
             .description(
-                "A client may do this if the policy has max_pause. Waiters keep their places, and \
-                 a longer block is not shortened.",
+                "A client may do this if the policy has max_pause or, with `limit`, if \
+                 max_inline_pause is set. Waiters keep their places, other blocks keep their ends, \
+                 and an unlimited key is not paused.",
             )
             .client_token()
-            .query(&[Param::TimeoutMs])
+            .query(PARAMS)
             .json_body::<PauseBody>()
-            .json_response::<PausedBody>(200, "The key is paused")
+            .json_response::<PausedBody>(200, "How long the key was paused")
             .problems(INVALID_CHECK)
             .problems(OUTAGE)
             .problems(&[Problem::NewKeyRefused]);

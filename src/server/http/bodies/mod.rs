@@ -212,8 +212,8 @@ pub(crate) struct SetUsageBody {
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "Pause", example = json!({"duration_ms": 2000}))]
 pub(crate) struct PauseBody {
-    /// It is cut to the policy's `max_pause` for a client, and to 366 days for an admin.
-    #[schemars(range(min = 1))]
+    /// It is cut to the policy's `max_pause` or to `max_inline_pause` for a client, and to 366 days
+    /// for an admin. Zero or less does nothing.
     pub(crate) duration_ms: i64,
 }
 
@@ -221,7 +221,8 @@ pub(crate) struct PauseBody {
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "Paused")]
 pub(crate) struct PausedBody {
-    /// How long this pause lasts. An earlier pause or block may last longer.
+    /// How long this pause lasts: 0 if the key is unlimited, and so was not paused. An earlier
+    /// pause or block may last longer.
     pub(crate) paused_for_ms: u64,
 }
 

@@ -5,9 +5,11 @@ use serde_json::json;
 use super::*;
 
 const POLICIES: &str = r#"
+allow_inline_limits = true
 policy.api = { limit = "5/day", max_pause = "1hour", override.free = "unlimited" }
 policy.login = { limit = "1/day", block_for = "2day", max_pause = "1hour" }
 policy.few = { limit = "5/day", max_pause = "1hour", max_keys = 1 }
+policy.tiers = { limit = "5/day", max_pause = "1hour", tier.staff = "unlimited" }
 policy.closed.limit = "5/day"
 "#;
 
@@ -55,7 +57,6 @@ async fn only_clients_are_held_to_max_pause() {
 #[tokio::test]
 async fn invalid_pauses_are_refused() {
     let node = TestNode::start(POLICIES);
-    assert_eq!(pause(&node, "api/k", 0).await.code(), "invalid-argument");
     assert_eq!(pause(&node, "none/k", 1).await.code(), "unknown-policy");
     assert_eq!(pause(&node, "api", 1).await.code(), "key-empty");
     assert_eq!(node.send("POST /v1/keys/api/k", &[]).await.status, 405);
@@ -91,9 +92,6 @@ async fn pause_denies_requests_but_keeps_the_usage() {
     node.send("DELETE /v1/overrides/api/a/b?layer=block", &[ADMIN])
         .await;
     assert_eq!(check(&node, "api?key=a/b").await["remaining"], 3);
-
-    pause(&node, "api/free", HOUR_MS).await;
-    assert_eq!(check(&node, "api?key=free").await["source"], "blocked");
 }
 
 #[tokio::test]
@@ -110,4 +108,65 @@ async fn pause_never_shortens_or_weakens_a_block() {
     pause(&node, "api/k", HOUR_MS).await;
     node.send("DELETE /v1/keys/api/k", &[ADMIN]).await;
     assert_eq!(check(&node, "api?key=k").await["source"], "blocked");
+}
+
+#[tokio::test]
+async fn a_pause_of_zero_or_less_does_nothing() {
+    let node = TestNode::start(POLICIES);
+    for (policy, duration_ms) in [("api", 0), ("api", -5), ("closed", 0)] {
+        let body = json!({"duration_ms": duration_ms});
+        let reply = node
+            .post(&format!("/v1/keys/{policy}/k/pause"), &body)
+            .await;
+        assert_eq!(reply.json(), json!({"paused_for_ms": 0}));
+        let decision = check(&node, &format!("{policy}?key=k")).await;
+        assert_eq!(decision["allowed"], true);
+    }
+}
+
+#[tokio::test]
+async fn an_unlimited_key_is_not_paused() {
+    let node = TestNode::start(POLICIES);
+    as_admin(
+        &node,
+        "PUT /v1/overrides/api/k",
+        &json!({"limits": "unlimited"}),
+    )
+    .await;
+    as_admin(
+        &node,
+        "PUT /v1/overrides/tiers/k",
+        &json!({"tier": "staff"}),
+    )
+    .await;
+    for (policy, key) in [("api", "free"), ("api", "k"), ("tiers", "k")] {
+        let reply = pause(&node, &format!("{policy}/{key}"), HOUR_MS).await;
+        assert_eq!(reply.json(), json!({"paused_for_ms": 0}));
+        let decision = check(&node, &format!("{policy}?key={key}")).await;
+        assert_eq!(decision["source"], "unlimited");
+    }
+}
+
+#[tokio::test]
+async fn a_client_needs_max_inline_pause_for_an_inline_key() {
+    let path = "/v1/keys/api/k/pause?limit=5/day";
+    let body = json!({"duration_ms": 9 * HOUR_MS});
+    let refused = TestNode::start(POLICIES).post(path, &body).await;
+    assert_eq!(refused.code(), "forbidden");
+    assert!(
+        refused.json()["detail"]
+            .to_string()
+            .contains("max_inline_pause")
+    );
+
+    let node = TestNode::start(&format!("max_inline_pause = '2hour'{POLICIES}"));
+    let paused = node.post(path, &body).await;
+    assert_eq!(paused.json()["paused_for_ms"], 2 * HOUR_MS);
+    assert_eq!(check(&node, "api?key=k").await["allowed"], true);
+    assert_eq!(pause(&node, "closed/k", 1).await.code(), "forbidden");
+
+    let reset = node.send("DELETE /v1/keys/api/k?limit=5/day", &[]).await;
+    assert_eq!(reset.status, 204);
+    let decision = check(&node, "api?key=k&limit=5/day").await;
+    assert_eq!(decision["source"], "blocked");
 }

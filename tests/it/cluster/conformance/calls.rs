@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use distributed_rate_limiter::policy::{Limits, OverrideLayer, OverrideLimits};
 use distributed_rate_limiter::{
-    AtomicDecision, Check, Client, Decision, Error, KeyError, KeyOverride, OverrideFilter,
-    OverridePatch, Reservation, WireError,
+    AtomicDecision, Check, Client, Decision, Error, KeyCall, KeyError, KeyOverride, OverrideFilter,
+    OverridePatch, Reservation, WireError, retry_after,
 };
 use serde_json::{Value, json};
 
@@ -22,6 +22,13 @@ fn to_limits(list: &Value) -> Limits {
 
 fn inline_limits(step: &Value) -> Option<Limits> {
     step.get("limit").map(to_limits)
+}
+
+fn with_inline_limits<'a, T>(call: KeyCall<'a, T>, step: &Value) -> KeyCall<'a, T> {
+    match inline_limits(step) {
+        Some(limits) => call.limits(limits),
+        None => call,
+    }
 }
 
 fn to_patch(step: &Value) -> OverridePatch {
@@ -215,7 +222,7 @@ async fn administer_key(client: &Client, step: &Value) -> Result<Value, Error> {
     let key = text(&step["key"]);
     match text(&step["op"]) {
         "reset" => {
-            client.reset(policy, key).await?;
+            with_inline_limits(client.reset(policy, key), step).await?;
         }
         "set_usage" => {
             let used: Vec<_> = items(&step["used"]).map(Value::as_u64).collect();
@@ -229,8 +236,12 @@ async fn administer_key(client: &Client, step: &Value) -> Result<Value, Error> {
             return Ok(json!({"override": new, "hidden_by": hidden_by}));
         }
         "pause" => {
-            let duration = Duration::from_millis(step["duration_ms"].as_u64().unwrap());
-            client.pause(policy, key, duration).await?;
+            let duration = match step["duration_ms"].as_u64() {
+                Some(ms) => Duration::from_millis(ms),
+                None => retry_after(step["retry_after"].as_str()),
+            };
+            let paused_for = with_inline_limits(client.pause(policy, key, duration), step).await?;
+            return Ok(json!({"paused_for_ms": paused_for.as_millis()}));
         }
         "unblock" => {
             client.unblock(policy, key).await?;

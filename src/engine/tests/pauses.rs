@@ -1,0 +1,113 @@
+//! Pauses of inline keys, and pauses before cluster version 2.
+
+use std::time::Duration;
+
+use ratelimit_core::api::Check;
+use ratelimit_core::policy::{Durability, KeyOverride, Limits, PolicySet};
+use ratelimit_core::protocol::client::{RequestBody, ResponseBody};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::types::{ClusterVersion, Source};
+
+use crate::test_util::{open_engine, options, policies};
+use crate::{Limiter, LimiterOptions, NodeRole, OnEvicted};
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+fn with_inline_limits() -> PolicySet {
+    PolicySet {
+        allow_inline_limits: true,
+        ..policies(Durability::Process)
+    }
+}
+
+fn daily() -> Limits {
+    "5/day".parse().unwrap()
+}
+
+#[tokio::test]
+async fn an_inline_key_keeps_its_counts_through_a_pause_a_restart_and_an_unblock() {
+    let dir = tempfile::tempdir().unwrap();
+    let open = || Limiter::open(LimiterOptions::at(dir.path(), with_inline_limits())).unwrap();
+    let limiter = open();
+    let first = limiter.check("site", "k").limits(daily()).await.unwrap();
+    assert!(first.allowed);
+    let other_limits: Limits = "1/s".parse().unwrap();
+    limiter
+        .pause("site", "k", HOUR)
+        .limits(other_limits)
+        .await
+        .unwrap();
+    limiter.close().await.unwrap();
+
+    let limiter = open();
+    let check = || limiter.check("site", "k").limits(daily());
+    assert_eq!(check().await.unwrap().source, Source::Blocked);
+    assert!(limiter.unblock("http/site", "k").await.unwrap().is_none());
+    assert!(limiter.unblock("native/site", "k").await.unwrap().is_some());
+    assert_eq!(check().await.unwrap().remaining, 3);
+}
+
+#[tokio::test]
+async fn a_paused_inline_key_counts_against_the_key_budget() {
+    let engine = open_engine(&options(None, NodeRole::Standalone), &with_inline_limits()).unwrap();
+    engine
+        .policies()
+        .inline_counters()
+        .key_budget
+        .set_disk_room(Some(1));
+    let pause = |key| {
+        let request = RequestBody::Pause {
+            target: Check::new("site", key).limits(daily()).target().unwrap(),
+            duration_ms: 3_600_000,
+        };
+        engine
+            .executor()
+            .execute(&request, OnEvicted::Load)
+            .unwrap()
+            .0
+    };
+    assert!(matches!(pause("a"), ResponseBody::Paused { .. }));
+    assert!(matches!(
+        pause("b"),
+        ResponseBody::Failed(WireError::NewKeyRefused { .. })
+    ));
+}
+
+#[tokio::test]
+async fn a_key_has_one_block_until_version_2_is_finalized() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut previous = options(Some(dir.path()), NodeRole::Standalone);
+    previous.supported_version = ClusterVersion::V1;
+    let engine = open_engine(&previous, &with_inline_limits()).unwrap();
+    engine.close().await.unwrap();
+    drop(engine);
+
+    let limiter = Limiter::open(LimiterOptions::at(dir.path(), with_inline_limits())).unwrap();
+    let blocked_for = async || limiter.peek("api", "k").await.unwrap().retry_after;
+    let long_pause = || limiter.pause("api", "k", 9 * HOUR);
+    let inline_pause = || limiter.pause("site", "k", HOUR).limits(daily());
+
+    long_pause().await.unwrap();
+    let block = KeyOverride::blocked().expires_in(2 * HOUR);
+    let change = limiter.set_override("api", "k", block).await.unwrap();
+    assert!(change.old.unwrap().automatic);
+    limiter.pause("api", "k", HOUR).await.unwrap();
+    for pause in [long_pause(), inline_pause()] {
+        let error = pause.await.unwrap_err().to_string();
+        assert!(error.contains("cluster finalize"), "{error}");
+    }
+    assert!(blocked_for().await < 3 * HOUR);
+
+    limiter.finalize_upgrade().unwrap();
+    long_pause().await.unwrap();
+    inline_pause().await.unwrap();
+    assert!(blocked_for().await > 8 * HOUR);
+}
+
+#[test]
+fn max_inline_pause_needs_version_2() {
+    let mut set = with_inline_limits();
+    assert_eq!(set.required_version(), ClusterVersion::V1);
+    set.max_inline_pause = Some(HOUR);
+    assert_eq!(set.required_version(), ClusterVersion::V2);
+}
