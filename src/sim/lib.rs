@@ -26,6 +26,7 @@
 //! | [`catch_up`] | the bytes transferred to a replica that was briefly away |
 //! | [`control_plane`] | how nodes that are not neighbours learn of failures and changes |
 //! | [`waiters`] | long wait queues: their order, their use of the limit, and failovers |
+//! | [`atomic_waiters`] | calls that wait for several keys, judged by when they are released |
 //! | [`upgrade`] | an upgrade, with rollbacks before, during and after its finalization |
 //! | [`scaling`] | dozens of real nodes: their costs, and the loss of a zone |
 //! | [`large_cluster`] | one client of 256 stub nodes |
@@ -38,6 +39,7 @@
 //! The approach follows Zhou et al., "FoundationDB: A Distributed Unbundled Transactional Key Value
 //! Store", SIGMOD 2021, section 4.
 
+mod atomic_waiters;
 mod availability;
 mod backup;
 mod burst;

@@ -17,8 +17,8 @@ use super::recorder::{self, Coverage, Outcome};
 use super::scripts::Script;
 use super::time::now;
 use super::{
-    backup, catch_up, control_plane, large_cluster, machine, new_policy, policy_files, scaling,
-    upgrade, waiters, world,
+    atomic_waiters, backup, catch_up, control_plane, large_cluster, machine, new_policy,
+    policy_files, scaling, upgrade, waiters, world,
 };
 
 /// What happens in a run.
@@ -74,6 +74,10 @@ enum Scenario {
     Waiters,
     /// The same, while their keys' owners fail
     WaitersWithFailovers,
+    /// Workers that wait for two keys with different owners
+    AtomicWaiters,
+    /// The same, while those owners are killed
+    AtomicWaitersWithFailovers,
     /// An upgrade, with rollbacks before, during and after its finalization
     Upgrade,
     /// Late policy files, rollbacks, restarts, and removals down to one node
@@ -197,6 +201,8 @@ impl Plan {
             Scenario::LargeCluster => large_cluster::run(),
             Scenario::Waiters => waiters::in_order(),
             Scenario::WaitersWithFailovers => waiters::with_failovers(),
+            Scenario::AtomicWaiters => atomic_waiters::in_order(),
+            Scenario::AtomicWaitersWithFailovers => atomic_waiters::with_failovers(),
             Scenario::Upgrade => upgrade::run(),
             Scenario::PolicyFiles => policy_files::run(),
             Scenario::NewPolicy => new_policy::run(self.replicas.unwrap_or(3)),

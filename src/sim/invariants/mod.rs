@@ -29,6 +29,8 @@
 //!   counts at the time when it is spent; for L4, it may be one second behind.
 //! - **W1** A waiter is answered within its waiting time plus the client's timeout.
 //! - **W2** Without faults, waiters are granted in order of arrival; see [`crate::waiters`].
+//! - **W3** Calls that wait for several keys keep every limit, judged by when they are released.
+//! - **W4** Without faults, none of them starves; see [`crate::atomic_waiters`].
 //! - **C1** Each version of the policies has one text, on all nodes and in all responses.
 //! - **C2** A change of the policies succeeds only on the latest version, and creates the next. A
 //!   conflict names a version that is at least as new as any seen before the request.

@@ -125,6 +125,8 @@ mod waiters {
     runs! {
         in_order: "--scenario waiters --slots 16",
         with_failovers: "--scenario waiters-with-failovers --slots 16",
+        atomic: "--scenario atomic-waiters --slots 16",
+        atomic_with_failovers: "--scenario atomic-waiters-with-failovers --slots 16",
     }
 }
 
