@@ -22,6 +22,13 @@ use crate::table::{ReservationRequest, WaiterQuery};
 /// such as a lost quorum, a step of the wall clock, or a quarantine that an admin has ended.
 const MAX_RETRY_MS: u64 = 1000;
 
+/// About how late a timer fires. A head sets its timer this much early, because a full token bucket
+/// gains nothing while the head oversleeps: at `250/s burst 1`, that would cost a fifth of the rate.
+const TIMER_LATENESS: Duration = Duration::from_millis(1);
+
+/// The shortest sleep. Tokio rounds it up to the next tick of its timer.
+const NEXT_TICK: Duration = Duration::from_micros(1);
+
 /// What a waiter does next.
 enum Step {
     Answer(PendingResponse),
@@ -115,7 +122,8 @@ impl<'a> Waiter<'a> {
                 // It tries again after joining: room that appeared just before would not wake it.
                 Attempt::NotYet { .. } if self.place.is_none() => self.join(key)?,
                 Attempt::NotYet { retry_ms } => {
-                    let retry = Duration::from_millis(retry_ms.clamp(1, MAX_RETRY_MS));
+                    let due_in = Duration::from_millis(retry_ms.min(MAX_RETRY_MS));
+                    let retry = due_in.saturating_sub(TIMER_LATENESS).max(NEXT_TICK);
                     return Ok(Step::Sleep(waiter.is_head().then_some(retry)));
                 }
                 Attempt::NeedsDisk(_) if loads == MAX_LOAD_ATTEMPTS => {
