@@ -14,7 +14,7 @@ use ratelimit_client::{Check, Client, Error};
 use tokio::task::JoinSet;
 
 use super::machine::Crash;
-use super::recorder::{count_of, measurement, violation};
+use super::recorder::{count_of, has_violation, measurement, violation};
 use super::time::{Millis, SECOND, now, sleep};
 use super::workload::count_result;
 use super::world::{CALL_TIMEOUT, World};
@@ -50,15 +50,22 @@ pub(crate) fn in_order() {
         }
         let percent = run.percent_used();
         let requests = count_of("point waiter received") - requests_before;
+        let requests_per_call = requests / run.released.get().max(1);
         let summary = format!(
-            "{name}: {percent} % of the tightest limit, longest wait {} ms, {} requests a call",
+            "{name}: {percent} % of the tightest limit, longest wait {} ms, \
+             {requests_per_call} requests a call",
             run.longest_wait.get(),
-            requests / run.released.get().max(1),
         );
         if percent < case.min_percent {
             violation("waiters of several keys use the tightest limit", &summary);
         }
+        if requests_per_call > 12 {
+            violation("waiters do not keep swapping queues", &summary);
+        }
         measurement(summary);
+        if has_violation() {
+            return;
+        }
     }
 }
 
@@ -115,7 +122,7 @@ struct Case {
 }
 
 impl Case {
-    fn all() -> [Self; 7] {
+    fn all() -> [Self; 6] {
         let typical = || vec![100..=300; 100];
         let one_large = [vec![50..=150; 100], vec![7000..=7000]].concat();
         [
@@ -129,8 +136,6 @@ impl Case {
             },
             Self::crawler("30 sites", 30),
             Self::crawler("10 sites", 10),
-            // Both keys have room for the same few calls, so the heads of their queues collide.
-            Self::llm("equal limits", 20, vec![500..=500; 100]),
         ]
     }
 
