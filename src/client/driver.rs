@@ -147,7 +147,7 @@ impl CallDriver {
             self.router.enqueue(Payload::Check(encoded), params)
         });
         match reply.await? {
-            Reply::Decision(decision) => Ok(self.record_decision(id, cost, now, decision)),
+            Reply::Decision(decision) => Ok(self.record_decision(id, cost, now, &decision)),
             Reply::Body(_) => Err(Error::UnexpectedResponse),
         }
     }
@@ -223,7 +223,7 @@ impl CallDriver {
             };
 
             let id = cacheable_id(route, false);
-            let decision = driver.record_decision(id, cost, started_at, leased.decision);
+            let decision = driver.record_decision(id, cost, started_at, &leased.decision);
             let expires_at = holder.activate(decision, leased.extra, leased.valid_for_ms);
             _ = sender.send(Ok(decision));
 
@@ -495,7 +495,7 @@ impl CallDriver {
         let decided = join_all(shares.map(|share| self.run_batch_share(share, peek))).await;
         for (index, result) in decided.into_iter().flatten() {
             let (id, cost) = sent[index];
-            results[index] = Some(result.map(|wire| self.record_decision(id, cost, now, wire)));
+            results[index] = Some(result.map(|wire| self.record_decision(id, cost, now, &wire)));
         }
 
         results
@@ -620,7 +620,7 @@ impl CallDriver {
         id: Option<DenialId>,
         cost: u64,
         started_at: Duration,
-        decision: WireDecision,
+        decision: &WireDecision,
     ) -> Decision {
         let decision = decision.decision(cost);
         if let Some(id) = id {

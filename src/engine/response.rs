@@ -183,7 +183,7 @@ impl PendingDecision {
         status: CommitStatus,
         tracker: &dyn GrantTracker,
     ) {
-        let Ok(grant) = self.decision else {
+        let Ok(grant) = &self.decision else {
             return;
         };
         let Some(error) = status.error() else {
@@ -200,7 +200,8 @@ impl PendingDecision {
                 remaining: 0,
                 source: WireSource::Degraded,
                 receipt: Receipt::None,
-                ..grant
+                limits: None,
+                ..*grant
             })
         } else {
             // An unconfirmed denial gets this error too. It must not get `Unavailable`, on which a
@@ -288,6 +289,7 @@ mod tests {
             retry_after_ms: 1000,
             source: WireSource::Owner,
             receipt: Receipt::None,
+            limits: None,
         };
         let barrier = CommitBarrier {
             fails_open: true,
@@ -297,8 +299,8 @@ mod tests {
 
         let lost = WireError::ResponseLost;
         for body in [
-            ResponseBody::unreserved(denial),
-            ResponseBody::unleased(denial),
+            ResponseBody::unreserved(denial.clone()),
+            ResponseBody::unleased(denial.clone()),
         ] {
             assert_eq!(release(body), ResponseBody::Failed(lost.clone()));
         }

@@ -7,7 +7,6 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use ratelimit_cluster::audit::Actor;
 use ratelimit_cluster::proxy::{BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop};
-use ratelimit_core::policy::Limits;
 use ratelimit_core::policy::address::Ipv6Prefix;
 use ratelimit_core::policy::descriptors::DescriptorRules;
 use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse};
@@ -61,9 +60,9 @@ pub(crate) trait Backend: PolicyLookup + Debug + Send + Sync + 'static {
 
 /// What a frontend may look up in the active policies.
 pub(crate) trait PolicyLookup {
-    /// Returns the limits that apply to `check`, or the error that deciding it would give whatever
-    /// the counts are. Works for the keys of any node, and counts nothing.
-    fn validate(&self, check: &CheckRequest<'_>) -> Result<Limits, WireError>;
+    /// Fails with the error that deciding `check` would give whatever the counts are. Works for the
+    /// keys of any node, and counts nothing.
+    fn validate(&self, check: &CheckRequest<'_>) -> Result<(), WireError>;
 
     /// Returns the longest pause that `policy` allows a client, if it allows any.
     fn max_pause(&self, policy: &PolicyRef<'_>) -> Result<Option<Duration>, WireError>;

@@ -59,6 +59,7 @@ const GRANTED: WireDecision = WireDecision {
     retry_after_ms: 0,
     source: WireSource::Owner,
     receipt: Receipt::Untagged { at_ms: 0 },
+    limits: None,
 };
 
 /// Once it is connected, the client sends every check once, to its owner. It needs a fixed number

@@ -6,8 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use quinn::{ReadError, RecvStream, SendStream, WriteError};
 use ratelimit_core::protocol::client::Response;
-use ratelimit_core::protocol::frame;
 use ratelimit_core::protocol::frame::{FrameBuffer, MAX_FRAME_BYTES};
+use ratelimit_core::protocol::trailer::decode_response;
 use tokio::time::timeout;
 
 use super::in_flight::FlushPolicy;
@@ -135,7 +135,7 @@ fn decode_responses(
     responses: &mut Vec<Response>,
 ) -> Result<(), StreamError> {
     while let Some(body) = frames.take().map_err(|_| StreamError::InvalidFrame)? {
-        responses.push(frame::decode(body).map_err(|_| StreamError::InvalidFrame)?);
+        responses.push(decode_response(body).map_err(|_| StreamError::InvalidFrame)?);
     }
     Ok(())
 }

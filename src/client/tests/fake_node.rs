@@ -359,6 +359,7 @@ pub(super) fn granted(remaining: u64) -> WireDecision {
         retry_after_ms: 0,
         source: WireSource::Owner,
         receipt: Receipt::Untagged { at_ms: 5 },
+        limits: None,
     }
 }
 

@@ -411,7 +411,7 @@ async fn a_denial_beats_an_outage_and_an_outage_says_what_may_be_counted() {
             .await
             .unwrap();
         assert_eq!((denied.allowed, denied.unrefunded), (false, in_doubt));
-        let unknown = denied.decisions[0];
+        let unknown = &denied.decisions[0];
         assert!(unknown.allowed && unknown.source == WireSource::Degraded);
     }
 }

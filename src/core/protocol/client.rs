@@ -3,6 +3,7 @@
 //! After the [hello](super::hello), each stream carries [`Request`]s one way and [`Response`]s the
 //! other. Responses are matched to requests by id and may arrive in any order.
 
+use std::iter;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -10,11 +11,12 @@ use siphasher::sip::SipHasher13;
 
 use super::bounded;
 use super::error::WireError;
+use super::hello::has_refund_tags;
 use super::listing::{Cursor, ListEntry, ListRequest};
 use super::routes::ReplicaRoutes;
 pub use super::usage::WireUsage;
 use crate::policy::{
-    KeyOverride, OverrideChange, OverrideEntry, OverrideLayer, OverridePatch, RawLimit,
+    KeyOverride, Limits, OverrideChange, OverrideEntry, OverrideLayer, OverridePatch, RawLimit,
 };
 use crate::types::{ClusterVersion, Decision, Grant, RefundTag, SlotTime, Source};
 
@@ -610,21 +612,23 @@ impl ResponseBody {
         }
     }
 
-    /// Removes what a connection of protocol version 1 cannot carry.
-    pub fn remove_refund_tags(&mut self) {
+    /// Removes what a connection of protocol `version` cannot carry.
+    pub fn downgrade(&mut self, version: u16) {
+        if !has_refund_tags(version) {
+            self.decisions_mut()
+                .for_each(WireDecision::remove_refund_tag);
+        }
+    }
+
+    /// All decisions of the response, in order.
+    pub fn decisions_mut(&mut self) -> Box<dyn Iterator<Item = &mut WireDecision> + '_> {
         match self {
-            Self::Decisions(results) => {
-                results
-                    .iter_mut()
-                    .flatten()
-                    .for_each(WireDecision::remove_refund_tag);
-            }
+            Self::Decisions(results) => Box::new(results.iter_mut().flatten()),
             Self::EarlyDecisions(early) => {
-                let decisions = early.iter_mut().flat_map(|early| &mut early.result);
-                decisions.for_each(WireDecision::remove_refund_tag);
+                Box::new(early.iter_mut().flat_map(|early| &mut early.result))
             }
             Self::Reserved { decision, .. } | Self::Leased { decision, .. } => {
-                decision.remove_refund_tag();
+                Box::new(iter::once(decision))
             }
             Self::Refunded { .. }
             | Self::Done
@@ -637,7 +641,7 @@ impl ResponseBody {
             | Self::ReplacedUsage(_)
             | Self::Page { .. }
             | Self::Paused { .. }
-            | Self::RefundIgnored => {}
+            | Self::RefundIgnored => Box::new(iter::empty()),
         }
     }
 
@@ -661,7 +665,7 @@ impl ResponseBody {
 }
 
 /// The wire form of a [`Decision`]. It omits the cost of a grant, which the client already knows.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WireDecision {
     pub allowed: bool,
     /// The policy is in shadow mode and would otherwise have denied the request.
@@ -679,6 +683,10 @@ pub struct WireDecision {
     pub retry_after_ms: u64,
     pub source: WireSource,
     pub receipt: Receipt,
+    /// The limits that the owner applied, if an HTTP response needs more than `limit` and
+    /// `window_ms` to describe them. Between nodes, they travel in a [trailer](super::trailer).
+    #[serde(skip)]
+    pub limits: Option<Box<Limits>>,
 }
 
 /// Whether a decision has counted its cost, and what a refund of it must name. `at_ms` is the slot
@@ -748,7 +756,7 @@ impl WireDecision {
 
     /// Converts to a [`Decision`], given the cost that was requested.
     #[inline]
-    pub fn decision(self, cost: u64) -> Decision {
+    pub fn decision(&self, cost: u64) -> Decision {
         Decision {
             window: Duration::from_millis(self.window_ms),
             reset_after: Duration::from_millis(self.reset_after_ms),
@@ -776,6 +784,7 @@ impl From<&Decision> for WireDecision {
             receipt: decision
                 .grant
                 .map_or(Receipt::None, |grant| Receipt::new(grant.at, grant.tag)),
+            limits: None,
         }
     }
 }

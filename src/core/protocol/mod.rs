@@ -33,6 +33,7 @@ pub mod replicas;
 pub mod replication;
 pub mod routes;
 pub mod snapshot;
+pub mod trailer;
 mod usage;
 pub mod vitals;
 

@@ -25,7 +25,7 @@ pub struct Quota<N> {
     pub window_ms: u64,
     /// Whether the permits are requests in progress, and not requests in a window.
     pub is_concurrency: bool,
-    /// `None` if another limit of the policy decided, or if the key's counts were unavailable.
+    /// `None` if another limit of the policy decided.
     pub usage: Option<QuotaUsage>,
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use ratelimit_algorithm::KeyNameRef;
 use ratelimit_algorithm::layout::LayoutRegistry;
 use ratelimit_core::policy::address::Ipv6Prefix;
-use ratelimit_core::policy::{Durability, Limits, PolicySet};
+use ratelimit_core::policy::{Durability, PolicySet};
 use ratelimit_core::protocol::client::{CheckRequest, PolicyRef};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::routing::KeyHasher;
@@ -77,9 +77,8 @@ impl Resolver {
         self.policies.hasher().key(&key).slot()
     }
 
-    /// Returns the limits that apply to `check` unless its key has a stored override, or the error
-    /// that deciding it would give whatever the key's state is.
-    pub fn validate(&self, check: &CheckRequest<'_>) -> Result<Limits, WireError> {
+    /// Fails with the error that deciding `check` would give whatever its key's state is.
+    pub fn validate(&self, check: &CheckRequest<'_>) -> Result<(), WireError> {
         let snapshot;
         let inline;
         // Unlike `find_policy`, this touches no shared reference count for a configured policy.
@@ -99,7 +98,7 @@ impl Resolver {
         if cost > limit && policy.is_inline {
             return Err(WireError::CostAboveLimit { cost, limit });
         }
-        Ok(limits.clone())
+        Ok(())
     }
 
     /// Returns `false` if `policy` is in shadow mode.

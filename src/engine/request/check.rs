@@ -367,6 +367,7 @@ impl Decider {
                 retry_after_ms: if allowed { 0 } else { reset_after_ms },
                 source,
                 receipt: Receipt::None,
+                limits: None,
             }),
             barrier: None,
         }
@@ -419,7 +420,7 @@ impl Decider {
         context: &DecisionContext,
     ) -> Option<PendingDecision> {
         let mut outcome = self.query_table(&check.query, context);
-        if needs_disk(outcome) {
+        if needs_disk(&outcome) {
             outcome = match self.retry_with_store(outcome, check.query, context) {
                 Ok(outcome) => outcome?,
                 Err(StateUnavailable::Damaged) => return None,
@@ -558,7 +559,7 @@ impl Decider {
         }
         query.absent_at = Some(generation);
         let outcome = self.query_table(&query, context);
-        (!needs_disk(outcome)).then_some(outcome)
+        (!needs_disk(&outcome)).then_some(outcome)
     }
 
     /// In shadow mode, a check that can never be granted is reported like any other would-be
@@ -570,6 +571,7 @@ impl Decider {
             cost: 0,
             ..check.query
         };
+        let limits = self.known_limits(&query);
         let peeked = self.states.table().peek(now, &query);
         let verdict = if let Ok(Decided { verdict, .. }) = peeked {
             Verdict {
@@ -578,7 +580,7 @@ impl Decider {
             }
         } else {
             // The store has been consulted already, so the key has no counts.
-            let limit = self.known_limits(&query).smallest();
+            let limit = limits.smallest();
             Verdict {
                 granted: false,
                 limit: limit.permits(),
@@ -591,13 +593,7 @@ impl Decider {
                 starts_block: false,
             }
         };
-        let denial = Decided {
-            verdict,
-            at: now,
-            tag: None,
-            commit_seq: None,
-        };
-        from_verdict(check, mode, denial)
+        from_verdict(check, mode, Decided::new(verdict, &limits, now))
     }
 
     /// [`Self::degraded`] for a key of this node, whose override may be known.
@@ -678,6 +674,7 @@ impl Decider {
                 retry_after_ms: 0,
                 source: WireSource::Degraded,
                 receipt: Receipt::None,
+                limits: None,
             }),
             barrier: None,
         }
@@ -733,7 +730,7 @@ impl Decider {
     }
 }
 
-const fn needs_disk(outcome: CheckOutcome) -> bool {
+const fn needs_disk(outcome: &CheckOutcome) -> bool {
     matches!(outcome, Err(NoVerdict::Unusable(cause)) if cause.needs_disk())
 }
 
@@ -745,6 +742,7 @@ fn from_verdict(check: &ResolvedCheck<'_>, mode: CheckMode, decided: Decided) ->
         at,
         tag,
         commit_seq,
+        limits,
     } = decided;
     if verdict.starts_block {
         check.policy.counters.record_block_started();
@@ -788,6 +786,7 @@ fn from_verdict(check: &ResolvedCheck<'_>, mode: CheckMode, decided: Decided) ->
             } else {
                 Receipt::None
             },
+            limits,
         }),
         barrier,
     }

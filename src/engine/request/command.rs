@@ -563,7 +563,7 @@ fn observe_leases(request: &RequestBody<'_>, response: &ResponseBody) {
         (
             _,
             &ResponseBody::Leased {
-                decision,
+                ref decision,
                 extra: extra @ 1..,
                 valid_for_ms,
             },

@@ -159,7 +159,7 @@ impl<'a> LockedKey<'a> {
         let found = self.find()?;
         let effective = self.effective_limits(found);
         let verdict = self.preview(found, &effective)?;
-        Ok(self.decided_without_change(verdict))
+        Ok(self.decided_without_change(verdict, effective.limits()))
     }
 
     /// The verdict that a check would get.
@@ -186,8 +186,9 @@ impl<'a> LockedKey<'a> {
     /// Decides a check and, if it is granted, counts up to `wanted` further permits.
     pub(super) fn lease(&mut self, wanted: u64) -> Result<(Decided, LeaseTerms), NoVerdict> {
         let decided = self.check()?;
+        let checked = decided.verdict;
         let without_lease = (decided, LeaseTerms::default());
-        if !decided.verdict.granted || self.query.cost == 0 {
+        if !checked.granted || self.query.cost == 0 {
             // Nothing was counted, so there is no grant to extend.
             return Ok(without_lease);
         }
@@ -212,7 +213,7 @@ impl<'a> LockedKey<'a> {
         let effective = self.effective_limits(Some(index));
         let limits = effective.limits();
         let context = effective.context;
-        let terms = LeaseTerms::new(limits, wanted, decided.verdict.remaining, self.now);
+        let terms = LeaseTerms::new(limits, wanted, checked.remaining, self.now);
         if terms.extra == 0 {
             return Ok(without_lease);
         }
@@ -346,7 +347,7 @@ impl<'a> LockedKey<'a> {
             ..verdict
         };
         // The denial must not depend on a commit: if that failed, `on_failure` could allow it.
-        Turn::TooLate(self.decided(denial, None))
+        Turn::TooLate(self.decided(denial, effective.limits(), None))
     }
 
     /// Allows a repeated reservation without counting it again.
@@ -363,15 +364,15 @@ impl<'a> LockedKey<'a> {
         self.stripe.mark_recent(index);
         let state = &self.stripe.records()[index].state;
         let peeked = state.peek(effective.limits(), 0, effective.context);
+        let verdict = Verdict {
+            granted: true,
+            retry_after_ms: 0,
+            ..peeked.expect("a cost of zero exceeds no limit")
+        };
         Decided {
-            verdict: Verdict {
-                granted: true,
-                retry_after_ms: 0,
-                ..peeked.expect("a cost of zero exceeds no limit")
-            },
-            at: grant.at,
             tag: self.refund_tag(WindowSpec::all_of(effective.limits())),
             commit_seq: self.record_change(index, StateFlags::NEEDS_FULL_COMMIT),
+            ..Decided::new(verdict, effective.limits(), grant.at)
         }
     }
 
@@ -383,7 +384,7 @@ impl<'a> LockedKey<'a> {
         context: LimitContext<'_>,
     ) -> Result<Decided, NoVerdict> {
         match self.count_if_allowed(index, limits, context) {
-            Ok(verdict) if self.query.cost == 0 => Ok(self.decided_without_change(verdict)),
+            Ok(verdict) if self.query.cost == 0 => Ok(self.decided_without_change(verdict, limits)),
             Ok(verdict) if verdict.granted => {
                 let commit_seq = self.record_change(index, StateFlags::NONE);
                 Ok(self.granted(verdict, limits, commit_seq))
@@ -426,7 +427,7 @@ impl<'a> LockedKey<'a> {
             Some(duration) if self.blocked_ms(Some(index)) == 0 => {
                 self.start_block(index, verdict, limits, context, duration)
             }
-            _ => self.decided_without_change(verdict),
+            _ => self.decided_without_change(verdict, limits),
         }
     }
 
@@ -442,7 +443,7 @@ impl<'a> LockedKey<'a> {
         let blocked_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let usage = self.stripe.records()[index].state.usage(limits, context);
         let Some(block) = Block::after_denial(&usage, self.query.cost, self.now, blocked_ms) else {
-            return self.decided_without_change(verdict);
+            return self.decided_without_change(verdict, limits);
         };
 
         let now = self.now;
@@ -452,7 +453,7 @@ impl<'a> LockedKey<'a> {
             starts_block: true,
             ..verdict.blocked_for(blocked_ms)
         };
-        self.decided(verdict, commit_seq)
+        self.decided(verdict, limits, commit_seq)
     }
 
     /// The time left of the block that `block_for` has imposed. Removing `block_for` from the
@@ -500,10 +501,10 @@ impl<'a> LockedKey<'a> {
     /// But the new owner may have counted more since, or settled the key's reservations. So a
     /// grant, or any verdict on a key with open reservations, needs a quorum's confirmation.
     #[inline]
-    fn decided_without_change(&mut self, verdict: Verdict) -> Decided {
+    fn decided_without_change(&mut self, verdict: Verdict, limits: &Limits) -> Decided {
         let id = self.query.id;
         if !self.commits.is_replicated(id.slot()) {
-            return self.decided(verdict, None);
+            return self.decided(verdict, limits, None);
         }
         // A block must not depend on a commit whose failure would let `on_failure` allow the key.
         let policy = self.query.policy;
@@ -511,7 +512,7 @@ impl<'a> LockedKey<'a> {
             && policy.fails_open()
             && self.blocked_ms(self.stripe.records().find(id)) > 0
         {
-            return self.decided(verdict, None);
+            return self.decided(verdict, limits, None);
         }
         let reservations = self.stripe.reservations(id);
         let has_reservations = reservations.open_at(self.now).next().is_some();
@@ -520,16 +521,14 @@ impl<'a> LockedKey<'a> {
         } else {
             self.stripe.slots().last_change(id.slot())
         };
-        self.decided(verdict, commit_seq)
+        self.decided(verdict, limits, commit_seq)
     }
 
     #[inline]
-    const fn decided(&self, verdict: Verdict, commit_seq: Option<u64>) -> Decided {
+    fn decided(&self, verdict: Verdict, limits: &Limits, commit_seq: Option<u64>) -> Decided {
         Decided {
-            verdict,
-            at: self.now,
-            tag: None,
             commit_seq,
+            ..Decided::new(verdict, limits, self.now)
         }
     }
 
@@ -537,10 +536,8 @@ impl<'a> LockedKey<'a> {
     #[inline]
     fn granted(&self, verdict: Verdict, limits: &Limits, commit_seq: Option<u64>) -> Decided {
         Decided {
-            verdict,
-            at: self.now,
             tag: self.refund_tag(WindowSpec::all_of(limits)),
-            commit_seq,
+            ..self.decided(verdict, limits, commit_seq)
         }
     }
 

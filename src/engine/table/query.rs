@@ -41,7 +41,7 @@ pub struct KeyQuery<'a> {
 pub(crate) type CheckOutcome = Result<Decided, NoVerdict>;
 
 /// A request that the key's counts have granted or denied.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Decided {
     pub verdict: Verdict,
     /// The slot time of the decision.
@@ -51,6 +51,26 @@ pub struct Decided {
     /// The commit that must be durable before the decision is sent. It has the decision's change,
     /// or else confirms the state on which the decision rests.
     pub commit_seq: Option<u64>,
+    /// The limits that were applied, unless the verdict says enough about them.
+    pub limits: Option<Box<Limits>>,
+}
+
+impl Decided {
+    /// A verdict under `limits` that has counted nothing, and waits for no commit.
+    #[inline]
+    pub(crate) fn new(verdict: Verdict, limits: &Limits, at: SlotTime) -> Self {
+        // An HTTP response lists several limits by name, and spells out the one that has denied.
+        // `100/min` follows from the verdict's numbers, but `10/s burst 50` does not.
+        let has_several = limits.as_slice().len() > 1;
+        let needs_spelling = !verdict.granted && !limits.is_windows_only();
+        Self {
+            verdict,
+            at,
+            tag: None,
+            commit_seq: None,
+            limits: (has_several || needs_spelling).then(|| Box::new(limits.clone())),
+        }
+    }
 }
 
 /// Why a key's counts cannot be used now. Checks, updates and reads all fail in these ways.
@@ -135,7 +155,7 @@ impl WaiterQuery {
 }
 
 /// Whether a waiter can be granted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Turn {
     /// It has had its ordinary check, which may have opened or repeated a reservation.
     Taken(Decided, Option<ReservationId>),

@@ -52,7 +52,7 @@ impl ResponseRenderer {
         self.deny_status
     }
 
-    pub(super) fn check(self, view: DecisionView<'_>) -> BufferedResponse {
+    pub(super) fn check(self, view: DecisionView<'_, '_>) -> BufferedResponse {
         let views = std::iter::once(view);
         let response = if view.decision.allowed {
             decision_response(&view.body())
@@ -66,13 +66,13 @@ impl ResponseRenderer {
     /// Renders an atomic decision, with the token of its `reservation` if one was made.
     pub(super) fn atomic(
         self,
-        view: AtomicView<'_>,
+        checks: &[CheckRequest<'_>],
         outcome: &WireAtomicDecision,
         reservation: Option<&str>,
     ) -> BufferedResponse {
-        let body = view.body(outcome);
+        let body = decisions_body(checks, outcome);
         let response = if !outcome.allowed {
-            let (error, body) = denial(view.decisions(outcome), outcome.retry_after_ms, body);
+            let (error, body) = denial(views(checks, outcome), outcome.retry_after_ms, body);
             error
                 .with_unrefunded(outcome.unrefunded)
                 .into_http_with(body)
@@ -85,12 +85,12 @@ impl ResponseRenderer {
         } else {
             decision_response(&body)
         };
-        self.add_headers(view.decisions(outcome), response)
+        self.add_headers(views(checks, outcome), response)
     }
 
     fn add_headers<'a>(
         self,
-        views: impl Iterator<Item = DecisionView<'a>>,
+        views: impl Iterator<Item = DecisionView<'a, 'a>>,
         mut response: BufferedResponse,
     ) -> BufferedResponse {
         let mut quotas = SmallVec::<[_; 4]>::new();
@@ -109,7 +109,7 @@ impl ResponseRenderer {
 
 /// Builds the problem of a denial, and the members that extend it.
 fn denial<'a, T>(
-    views: impl Iterator<Item = DecisionView<'a>>,
+    views: impl Iterator<Item = DecisionView<'a, 'a>>,
     retry_after_ms: u64,
     decided: T,
 ) -> (ApiError, DenialBody<T>) {
@@ -123,7 +123,8 @@ fn denial<'a, T>(
             continue;
         }
         violated_policies.push(name);
-        match (limit, view.decision.limit) {
+        let as_window = Limit::from_millis(view.decision.limit, view.decision.window_ms);
+        match (limit.or(as_window), view.decision.limit) {
             (Some(limit), _) => write!(detail, "policy `{policy}` allows {limit}; "),
             (None, 0) => write!(detail, "policy `{policy}` blocks this key; "),
             (None, permits) => write!(detail, "policy `{policy}` limits this key to {permits}; "),
@@ -143,50 +144,40 @@ fn denial<'a, T>(
     (error, body)
 }
 
-/// The checks of one request, as far as rendering their decisions needs them.
+/// Builds the body for the `outcome` of an atomic check.
+pub(super) fn decisions_body<'a>(
+    checks: &[CheckRequest<'a>],
+    outcome: &WireAtomicDecision,
+) -> DecisionsBody<'a> {
+    DecisionsBody {
+        allowed: outcome.allowed,
+        retry_after_ms: outcome.retry_after_ms,
+        decisions: views(checks, outcome).map(DecisionView::body).collect(),
+    }
+}
+
+fn views<'policy, 'decision>(
+    checks: &[CheckRequest<'policy>],
+    outcome: &'decision WireAtomicDecision,
+) -> impl Iterator<Item = DecisionView<'policy, 'decision>> {
+    let policies = checks.iter().map(|check| check.target.policy.name());
+    policies
+        .zip(&outcome.decisions)
+        .map(|(policy, decision)| DecisionView { policy, decision })
+}
+
+/// A decision and the name of its policy.
+///
+/// The limits come from the decision alone. This node's policy file does not show the key's
+/// override or tier, and may be older or newer than the owner's.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct AtomicView<'a> {
-    checks: &'a [CheckRequest<'a>],
-    limits: &'a [Limits],
+pub(super) struct DecisionView<'policy, 'decision> {
+    pub(super) policy: &'policy str,
+    pub(super) decision: &'decision WireDecision,
 }
 
-impl<'a> AtomicView<'a> {
-    /// `limits` are those of each check's key, unless it has a stored override.
-    pub(super) const fn new(checks: &'a [CheckRequest<'a>], limits: &'a [Limits]) -> Self {
-        Self { checks, limits }
-    }
-
-    pub(super) fn body(self, outcome: &WireAtomicDecision) -> DecisionsBody<'a> {
-        DecisionsBody {
-            allowed: outcome.allowed,
-            retry_after_ms: outcome.retry_after_ms,
-            decisions: self.decisions(outcome).map(DecisionView::body).collect(),
-        }
-    }
-
-    fn decisions(self, outcome: &WireAtomicDecision) -> impl Iterator<Item = DecisionView<'a>> {
-        let checks = self.checks.iter().zip(self.limits);
-        checks
-            .zip(&outcome.decisions)
-            .map(|((check, limits), &decision)| DecisionView {
-                policy: check.target.policy.name(),
-                decision,
-                limits: limits.as_slice(),
-            })
-    }
-}
-
-/// A decision with the context needed to render it.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct DecisionView<'a> {
-    pub(super) policy: &'a str,
-    pub(super) decision: WireDecision,
-    /// The limits of the key, unless it has a stored override, which only its owner knows.
-    pub(super) limits: &'a [Limit],
-}
-
-impl<'a> DecisionView<'a> {
-    fn body(self) -> DecisionBody<'a> {
+impl<'policy, 'decision> DecisionView<'policy, 'decision> {
+    fn body(self) -> DecisionBody<'policy> {
         let named = |&limit: &Limit| NamedLimit {
             name: self.quota_name(Some(limit)).to_string(),
             limit: limit.permits(),
@@ -196,53 +187,51 @@ impl<'a> DecisionView<'a> {
             [] | [_] => Vec::new(),
             limits => limits.iter().map(named).collect(),
         };
-        DecisionBody::new(self.policy, &self.decision, limits)
+        DecisionBody::new(self.policy, self.decision, limits)
     }
 
-    /// `None` if no limit decided, as for a key that is unlimited or blocked, or if it is not among
-    /// [`Self::limits`]. That happens if the key has a stored override, the policy has just
-    /// changed, or the owner has rounded an inline window.
+    /// The key's limits, if the owner has listed them.
+    fn listed_limits(self) -> &'decision [Limit] {
+        self.decision
+            .limits
+            .as_deref()
+            .map_or(&[], Limits::as_slice)
+    }
+
+    /// The listed limit that has decided, if any.
     fn deciding_limit(self) -> Option<Limit> {
-        self.limits.iter().copied().find(|limit| {
+        self.listed_limits().iter().copied().find(|limit| {
             limit.permits() == self.decision.limit && limit.window_ms() == self.decision.window_ms
         })
     }
 
-    /// [`Self::limits`], unless the decision shows that they do not apply.
-    fn listed_limits(self) -> &'a [Limit] {
-        match self.deciding_limit() {
-            Some(_) => self.limits,
-            None => &[],
-        }
-    }
-
-    fn quota_name(self, limit: Option<Limit>) -> QuotaName<'a> {
+    fn quota_name(self, limit: Option<Limit>) -> QuotaName<'policy> {
         QuotaName {
             policy: self.policy,
-            limit: limit.filter(|_| self.limits.len() > 1),
+            limit: limit.filter(|_| self.listed_limits().len() > 1),
         }
     }
 
     /// Returns the items of the rate limit headers. Only the deciding limit has a known usage.
-    fn quotas(self) -> impl Iterator<Item = Quota<QuotaName<'a>>> {
+    fn quotas(self) -> impl Iterator<Item = Quota<QuotaName<'policy>>> {
         let decision = self.decision;
         let deciding = self.deciding_limit();
-        let usage = (decision.source != WireSource::Degraded).then_some(QuotaUsage {
+        let usage = QuotaUsage {
             remaining: decision.remaining,
             reset_after_ms: decision.reset_after_ms,
             replenish_after_ms: decision.replenish_after_ms,
             retry_after_ms: (!decision.allowed).then_some(decision.retry_after_ms),
-        });
+        };
 
         let listed = self.listed_limits().iter().map(move |&limit| Quota {
             name: self.quota_name(Some(limit)),
             permits: limit.permits(),
             window_ms: limit.window_ms(),
             is_concurrency: limit.kind() == LimitKind::Concurrency,
-            usage: usage.filter(|_| Some(limit) == deciding),
+            usage: (Some(limit) == deciding).then_some(usage),
         });
 
-        // If the deciding limit is not among the known ones, describe it from the decision alone.
+        // If the deciding limit is not listed, describe it by the decision's numbers.
         let is_counted = !matches!(
             decision.source,
             WireSource::Degraded | WireSource::Unlimited | WireSource::Blocked
@@ -253,7 +242,7 @@ impl<'a> DecisionView<'a> {
             permits: decision.limit,
             window_ms: decision.window_ms,
             is_concurrency: decision.window_ms == 0,
-            usage,
+            usage: Some(usage),
         });
         listed.chain(unlisted)
     }

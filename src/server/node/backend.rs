@@ -9,7 +9,6 @@ use ratelimit_cluster::audit::Actor;
 use ratelimit_cluster::proxy::{
     BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop, RequestRouter,
 };
-use ratelimit_core::policy::Limits;
 use ratelimit_core::policy::address::Ipv6Prefix;
 use ratelimit_core::policy::descriptors::DescriptorRules;
 use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse};
@@ -52,7 +51,7 @@ impl NodeBackend {
 }
 
 impl PolicyLookup for NodeBackend {
-    fn validate(&self, check: &CheckRequest<'_>) -> Result<Limits, WireError> {
+    fn validate(&self, check: &CheckRequest<'_>) -> Result<(), WireError> {
         self.engine.resolver().validate(check)
     }
 

@@ -13,7 +13,7 @@ use ratelimit_core::runtime::simulation;
 use ratelimit_core::types::MonoTime;
 use ratelimit_engine::CheckMode;
 
-use super::framing::{encode_decisions, encode_error, encode_response};
+use super::framing::{ResponseEncoder, encode_error};
 use super::pending::{PendingRequest, PendingResponses};
 use crate::activity::CheckPolicies;
 use crate::auth::{Caller, Permission};
@@ -30,8 +30,7 @@ pub(super) struct BadFrame;
 pub(super) struct RequestBatch<'s> {
     pub(super) dispatcher: &'s Dispatcher,
     pub(super) caller: &'s Caller,
-    /// The stream's protocol version.
-    pub(super) version: u16,
+    pub(super) encoder: ResponseEncoder,
     /// The earliest time at which the requests can have arrived.
     pub(super) arrived: MonoTime,
     /// How long they may have been queued before they were read. It is deducted from their timeouts.
@@ -178,7 +177,7 @@ impl RequestBatch<'_> {
             // Never refused, since it only frees resources.
             RequestBody::Abandon { request } => {
                 self.pending.waiters().abandon(*request);
-                encode_response(self.version, id, ResponseBody::Done, self.output);
+                self.encoder.encode(id, ResponseBody::Done, self.output);
                 Ok(())
             }
             _ if timeout.is_zero() => Err(WireError::DeadlineExceeded),
@@ -255,7 +254,8 @@ impl RequestBatch<'_> {
         }
 
         for request in &group.requests {
-            encode_decisions(self.version, request.id, results_of(request), self.output);
+            self.encoder
+                .encode_decisions(request.id, results_of(request), self.output);
         }
         let answered = group.requests.iter();
         let answered = answered.map(|request| (&request.policies, results_of(request)));

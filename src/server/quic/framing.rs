@@ -1,11 +1,15 @@
 //! Reads single frames, and encodes response frames without building intermediate messages.
 
+use std::borrow::Cow;
+
 use quinn::RecvStream;
+use ratelimit_cluster::proxy::Hop;
 use ratelimit_core::protocol::batch::Decisions;
-use ratelimit_core::protocol::client::{Response, ResponseBody};
+use ratelimit_core::protocol::client::{Response, ResponseBody, WireDecision};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame::{FrameBuffer, FrameError, encode};
-use ratelimit_core::protocol::hello::has_refund_tags;
+use ratelimit_core::protocol::hello::{has_refund_tags, has_trailers};
+use ratelimit_core::protocol::trailer::Trailer;
 use ratelimit_engine::CheckResult;
 use serde::ser::{Serialize, Serializer};
 
@@ -39,46 +43,71 @@ pub(super) async fn read_frame<'a>(
     buffer.take().ok().flatten().ok_or(FrameReadError::TooLarge)
 }
 
-/// Appends the response to a check or peek request, in protocol `version`.
-pub(super) fn encode_decisions(
+/// Encodes responses in the form that one stream can carry.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ResponseEncoder {
     version: u16,
-    id: u64,
-    decisions: &[CheckResult],
-    out: &mut Vec<u8>,
-) {
-    let frame = |strip_error_text| Decisions {
-        id,
-        items: DecisionList {
-            decisions,
+    sends_trailers: bool,
+}
+
+impl ResponseEncoder {
+    /// For a stream of protocol `version`, whose requests arrive by `hop`.
+    pub(super) fn new(version: u16, hop: Hop) -> Self {
+        Self {
             version,
-            strip_error_text,
-        },
-    };
-    if let Err(FrameError::TooLarge { .. }) = encode(&frame(false), out) {
-        // Only long error texts can overflow a frame. Without them, any batch fits.
-        append(&frame(true), out);
+            sends_trailers: hop != Hop::Client && has_trailers(version),
+        }
     }
-}
 
-/// Builds the response that a connection of protocol `version` can carry.
-pub(super) fn response(version: u16, id: u64, mut body: ResponseBody) -> Response {
-    if !has_refund_tags(version) {
-        body.remove_refund_tags();
+    /// Appends the response to a check or peek request.
+    pub(super) fn encode_decisions(self, id: u64, decisions: &[CheckResult], out: &mut Vec<u8>) {
+        let frame = |strip_error_text| Decisions {
+            id,
+            items: DecisionList {
+                decisions,
+                version: self.version,
+                strip_error_text,
+            },
+        };
+        let trailer = self.trailer(decisions.iter().flatten());
+        if let Err(FrameError::TooLarge { .. }) = trailer.encode_after(&frame(false), out) {
+            // Only long error texts can overflow a frame. Without them, any batch fits.
+            log_failure(trailer.encode_after(&frame(true), out));
+        }
     }
-    Response { id, body }
-}
 
-pub(super) fn encode_response(version: u16, id: u64, body: ResponseBody, out: &mut Vec<u8>) {
-    append(&response(version, id, body), out);
+    pub(super) fn encode(self, id: u64, body: ResponseBody, out: &mut Vec<u8>) {
+        log_failure(self.try_encode(id, body, out));
+    }
+
+    /// Fails, and leaves `out` unchanged, if the response does not fit in a frame.
+    pub(super) fn try_encode(
+        self,
+        id: u64,
+        mut body: ResponseBody,
+        out: &mut Vec<u8>,
+    ) -> Result<(), FrameError> {
+        body.downgrade(self.version);
+        let trailer = self.trailer(body.decisions_mut().map(|decision| &*decision));
+        trailer.encode_after(&Response { id, body }, out)
+    }
+
+    fn trailer<'a>(self, decisions: impl Iterator<Item = &'a WireDecision>) -> Trailer {
+        if self.sends_trailers {
+            Trailer::new(decisions)
+        } else {
+            Trailer::default()
+        }
+    }
 }
 
 pub(super) fn encode_error(id: u64, error: WireError, out: &mut Vec<u8>) {
     let body = ResponseBody::Failed(error);
-    append(&Response { id, body }, out);
+    log_failure(encode(&Response { id, body }, out));
 }
 
-fn append(frame: &impl Serialize, out: &mut Vec<u8>) {
-    if let Err(error) = encode(frame, out) {
+fn log_failure(encoded: Result<(), FrameError>) {
+    if let Err(error) = encoded {
         tracing::error!(%error, "cannot encode a response");
     }
 }
@@ -93,11 +122,11 @@ struct DecisionList<'a> {
 impl Serialize for DecisionList<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let results = self.decisions.iter().map(|result| {
-            let mut result = result.as_ref().copied();
+            let mut result = result.as_ref().map(Cow::Borrowed);
             if let Ok(decision) = &mut result
                 && !has_refund_tags(self.version)
             {
-                decision.remove_refund_tag();
+                decision.to_mut().remove_refund_tag();
             }
             result
         });

@@ -14,12 +14,11 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use ratelimit_cluster::proxy::{BoxedTask, DeferredResults};
 use ratelimit_core::protocol::client::{EarlyDecision, Response, ResponseBody};
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_core::protocol::frame::encode;
 use ratelimit_core::types::MonoTime;
 use ratelimit_engine::CheckResult;
 use tokio::time::sleep;
 
-use super::framing::{encode_decisions, encode_error, encode_response, response};
+use super::framing::{ResponseEncoder, encode_error};
 use super::long_requests::LongRequests;
 use crate::activity::{CheckOutcome, CheckPolicies};
 use crate::admission::Permit;
@@ -31,8 +30,7 @@ const MAX_LONG_POLLS: usize = 2;
 /// All pending responses of one stream. Requests never wait for each other.
 pub(super) struct PendingResponses {
     dispatcher: Dispatcher,
-    /// The stream's protocol version.
-    version: u16,
+    encoder: ResponseEncoder,
     /// By their first check. Request ids are unsuitable, because a client may repeat one.
     requests: BTreeMap<CheckKey, PendingRequest>,
     next_batch: BatchKey,
@@ -109,10 +107,10 @@ pub(super) enum Completion {
 }
 
 impl PendingResponses {
-    pub(super) fn new(dispatcher: &Dispatcher, version: u16) -> Self {
+    pub(super) fn new(dispatcher: &Dispatcher, encoder: ResponseEncoder) -> Self {
         Self {
             dispatcher: dispatcher.clone(),
-            version,
+            encoder,
             requests: BTreeMap::new(),
             next_batch: 0,
             in_flight: 0,
@@ -208,10 +206,10 @@ impl PendingResponses {
             }
             Completion::Command(Response { id, body }) => {
                 self.in_flight -= 1;
-                encode_response(self.version, id, body, output);
+                self.encoder.encode(id, body, output);
             }
             Completion::LongRequest(Response { id, body }) => {
-                encode_response(self.version, id, body, output);
+                self.encoder.encode(id, body, output);
             }
             Completion::SendEarly => self.encode_early(output),
         }
@@ -252,7 +250,7 @@ impl PendingResponses {
             let id = request.id;
             let body = ResponseBody::EarlyDecisions(early.collect());
             // If long error texts do not fit, the final response still has these results.
-            if encode(&response(self.version, id, body), output).is_ok() {
+            if self.encoder.try_encode(id, body, output).is_ok() {
                 self.in_flight -= mem::take(&mut request.unsent).len();
             }
         }
@@ -313,7 +311,8 @@ impl PendingResponses {
         self.in_flight -= request.weight();
         let answered = std::iter::once((&request.policies, request.results.as_slice()));
         self.dispatcher.record_results(answered, request.arrived);
-        encode_decisions(self.version, request.id, &request.results, output);
+        self.encoder
+            .encode_decisions(request.id, &request.results, output);
     }
 }
 

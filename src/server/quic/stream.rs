@@ -17,7 +17,7 @@ use ratelimit_transport::endpoint::wait_for_silence;
 use tokio::time::{Sleep, sleep, timeout};
 
 use super::batch::RequestBatch;
-use super::framing::{FrameReadError, MAX_READ_BYTES, read_frame};
+use super::framing::{FrameReadError, MAX_READ_BYTES, ResponseEncoder, read_frame};
 use super::pending::{Completion, PendingResponses};
 use crate::admission::ServerLimits;
 use crate::auth::Caller;
@@ -50,8 +50,7 @@ pub(super) enum StreamEnd {
 pub(super) struct RequestStream {
     dispatcher: Dispatcher,
     caller: Caller,
-    /// The negotiated protocol version.
-    version: u16,
+    encoder: ResponseEncoder,
     connection: Connection,
     send: SendStream,
     recv: RecvStream,
@@ -89,10 +88,11 @@ impl RequestStream {
         connection: Connection,
         (send, recv, input): (SendStream, RecvStream, FrameBuffer),
     ) -> Self {
+        let encoder = ResponseEncoder::new(version, dispatcher.hop());
         Self {
             caller,
-            version,
-            pending: PendingResponses::new(&dispatcher, version),
+            encoder,
+            pending: PendingResponses::new(&dispatcher, encoder),
             last_polled: dispatcher.now(),
             dispatcher,
             connection,
@@ -214,7 +214,7 @@ impl RequestStream {
         let batch = RequestBatch {
             dispatcher: &self.dispatcher,
             caller: &self.caller,
-            version: self.version,
+            encoder: self.encoder,
             arrived,
             queued_ms: u64::try_from(queued.as_millis()).unwrap_or(u64::MAX),
             pending: &mut self.pending,

@@ -367,6 +367,7 @@ mod tests {
             retry_after_ms: slot_to_real_ms(verdict.retry_after_ms),
             source: WireSource::Owner,
             receipt: ratelimit_core::protocol::client::Receipt::None,
+            limits: None,
         };
 
         let mut reply = Vec::new();

@@ -8,9 +8,9 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use ratelimit_cluster::audit::Actor;
 use ratelimit_cluster::proxy::{BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop};
+use ratelimit_core::policy::Durability;
 use ratelimit_core::policy::address::Ipv6Prefix;
 use ratelimit_core::policy::descriptors::DescriptorRules;
-use ratelimit_core::policy::{Durability, Limit, Limits};
 use ratelimit_core::protocol::admin::{
     AdminRequest, AdminResponse, NodeStatus, PolicySummary, StorageHealth,
 };
@@ -112,6 +112,7 @@ pub(super) fn decision(allowed: bool, limit: u64) -> WireDecision {
         } else {
             Receipt::None
         },
+        limits: None,
     }
 }
 
@@ -212,10 +213,10 @@ impl FakeBackend {
 }
 
 impl PolicyLookup for FakeBackend {
-    fn validate(&self, check: &CheckRequest<'_>) -> Result<Limits, WireError> {
+    fn validate(&self, check: &CheckRequest<'_>) -> Result<(), WireError> {
         match Self::decide_check(check).decision {
             Err(error) if !error.is_counting_failure() => Err(error),
-            _ => Ok(Limit::per_minute(1).into()),
+            _ => Ok(()),
         }
     }
 

@@ -142,8 +142,8 @@ async def test_a_stream_survives_malformed_and_expired_requests(client):
 
 
 async def test_the_newest_common_version_is_chosen(client):
-    assert (await client.dial(client.endpoint, versions=(1, 300))).version == 2
+    assert (await client.dial(client.endpoint, versions=(1, 300))).version == 3
     with pytest.raises(NodeError) as raised:
-        await client.dial(client.endpoint, versions=(3, 300))
+        await client.dial(client.endpoint, versions=(4, 300))
     number, fields = raised.value.args
-    assert decode_all("Error", varint(number) + fields) == "VersionMismatch(1,2)"
+    assert decode_all("Error", varint(number) + fields) == "VersionMismatch(1,3)"

@@ -17,6 +17,7 @@ def golden(pattern):
 def rust(*paths):
     """Rust source without comments, attributes, lifetimes, visibility and the prefix `Wire`."""
     text = "".join((SRC / path).read_text() for path in paths)
+    text = re.sub(r"#\[serde\(skip\)\]\n.*", "", text)  # a field that is not encoded
     return re.sub(r"//.*|#\[\w+(?s:\(.*?\))?\]|<'a>|&'a |pub(\(crate\))? |\bWire", "", text)
 
 

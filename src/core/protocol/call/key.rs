@@ -13,7 +13,7 @@ use crate::protocol::listing::{Cursor, ListEntry, ListRequest};
 use crate::types::Grant;
 
 /// The fields of [`ResponseBody::Leased`].
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub struct Leased {
     pub decision: WireDecision,
     pub extra: u64,

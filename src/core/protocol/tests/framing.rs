@@ -110,13 +110,14 @@ fn the_largest_batch_of_the_largest_decisions_fits_in_a_frame() {
             at_ms: u64::MAX,
             tag: RefundTag(u32::MAX),
         },
+        limits: None,
     };
     let denial = WireDecision {
         allowed: false,
         replenish_after_ms: u64::MAX,
         retry_after_ms: u64::MAX,
         receipt: Receipt::None,
-        ..grant
+        ..grant.clone()
     };
     for decision in [grant, denial] {
         let response = Response {

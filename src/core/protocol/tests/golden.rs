@@ -11,6 +11,7 @@ use crate::protocol::hello::{ALPN_ADMIN, ALPN_CLIENT, ALPN_PEER, Hello, HelloRes
 use crate::protocol::peer::{ConnectionKind, PeerConfirm, PeerHello, PeerHelloResponse};
 use crate::protocol::replication::{OwnerFrame, ReplicaFrame};
 use crate::protocol::snapshot::{SnapshotChunk, SnapshotRequest};
+use crate::protocol::trailer::Trailer;
 
 #[test]
 fn messages_match_their_golden_vectors() {
@@ -37,6 +38,7 @@ fn messages_match_their_golden_vectors() {
         .check::<SnapshotChunk<'_>>("peer/snapshot-chunk")
         .check::<OwnerFrame<'_>>("peer/owner-frame")
         .check::<ReplicaFrame>("peer/replica-frame")
+        .check::<Trailer>("peer/trailer")
         .assert_complete();
 }
 

@@ -28,7 +28,7 @@ fn grant_and_save(node: &mut TestNode, ids: impl Iterator<Item = StateId>) {
             query.absent_at = Some(generation);
             outcome = node.table.check(SlotTime::ZERO, &query);
         }
-        assert!(is_granted(outcome), "{outcome:?}");
+        assert!(is_granted(outcome.clone()), "{outcome:?}");
     }
     node.commit();
     node.checkpoint();

@@ -456,7 +456,7 @@ fn a_quarantine_lasts_until_anything_granted_before_it_has_lapsed() {
                 }))
             });
             assert_eq!(outcomes[..2], left, "{text}");
-            assert!(is_granted(outcomes[2]), "{text}");
+            assert!(is_granted(outcomes[2].clone()), "{text}");
         }
     }
 }

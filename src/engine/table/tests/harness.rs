@@ -63,8 +63,8 @@ pub(super) const fn capacity(max_keys: u64) -> TableCapacity {
     }
 }
 
-pub(super) const fn is_granted(outcome: CheckOutcome) -> bool {
-    matches!(outcome, Ok(Decided { verdict, .. }) if verdict.granted)
+pub(super) fn is_granted(outcome: CheckOutcome) -> bool {
+    outcome.is_ok_and(|Decided { verdict, .. }| verdict.granted)
 }
 
 /// A journaled query for one permit.

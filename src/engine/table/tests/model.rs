@@ -103,9 +103,7 @@ fn slot_time(node: &TestNode, key: u8) -> SlotTime {
 
 #[track_caller]
 fn assert_decided(outcome: CheckOutcome, expected: Verdict, now: SlotTime) {
-    let Ok(Decided { verdict, at, .. }) = outcome else {
-        panic!("{outcome:?}")
-    };
+    let Decided { verdict, at, .. } = outcome.unwrap();
     assert_eq!((verdict, at), (expected, now));
 }
 

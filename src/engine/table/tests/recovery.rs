@@ -144,7 +144,7 @@ fn a_reset_ends_the_keys_quarantine_across_restarts() {
         node.restart();
         node.now = ms(800);
         let [reset, other] = [2, 4].map(|key| node.check(key, 100));
-        assert!(is_granted(reset), "{reset:?}");
+        assert!(is_granted(reset.clone()), "{reset:?}");
         assert!(
             matches!(
                 other,

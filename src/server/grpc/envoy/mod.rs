@@ -398,7 +398,7 @@ fn timeout_after_denial(remaining: Duration) -> Duration {
     remaining / 2
 }
 
-const fn as_denial(peeked: WireDecision) -> WireDecision {
+fn as_denial(peeked: WireDecision) -> WireDecision {
     WireDecision {
         allowed: false,
         ..peeked

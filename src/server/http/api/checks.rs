@@ -9,7 +9,7 @@ use std::time::Duration;
 use axum::body::Body;
 use http::Method;
 use ratelimit_core::api::MAX_ATOMIC_CHECKS;
-use ratelimit_core::policy::{Limits, RawLimit};
+use ratelimit_core::policy::RawLimit;
 use ratelimit_core::protocol::client::{CheckRequest, MAX_BATCH_SIZE, PolicyKey};
 use ratelimit_engine::CheckMode;
 
@@ -28,7 +28,7 @@ use crate::http::request::{
     BufferedBody, HeaderLookup, Param, QueryParams, bad_request, decode_path, parse_inline_limits,
     parse_json, query_or_body, require_json,
 };
-use crate::http::response::{AtomicView, DecisionView, decision_response};
+use crate::http::response::{DecisionView, decision_response, decisions_body};
 use crate::http::routes::Routes;
 
 /// The query parameters of an atomic check or a reservation.
@@ -129,7 +129,6 @@ impl SingleCheck {
         };
 
         // An invalid check goes to the engine too, which rejects it and records it in the metrics.
-        let limits = api.dispatcher.policies().validate(&check).ok();
         let result = api
             .dispatcher
             .decide_one(check, CheckMode::Consume, self.timeout)
@@ -137,8 +136,7 @@ impl SingleCheck {
         match result {
             Ok(decision) => api.renderer.check(DecisionView {
                 policy: &self.policy,
-                decision,
-                limits: limits.as_ref().map_or(&[], Limits::as_slice),
+                decision: &decision,
             }),
             Err(error) => ApiError::from(error).into_http(),
         }
@@ -289,13 +287,13 @@ async fn decide_batch(
         .into_iter();
 
     let results = ranges.into_iter().map(|range| {
-        let view = match range {
-            Ok(range) => AtomicView::new(&valid.checks[range.clone()], &valid.limits[range]),
+        let checks = match range {
+            Ok(range) => &valid.checks[range],
             Err(error) => return BatchResult::Failed(error.into_body(())),
         };
         let outcome = outcomes.next().expect("one outcome per valid request");
         match outcome.into_result() {
-            Ok(outcome) => BatchResult::Decided(view.body(&outcome)),
+            Ok(outcome) => BatchResult::Decided(decisions_body(checks, &outcome)),
             Err(error) => BatchResult::Failed(ApiError::from(error).into_body(())),
         }
     });
@@ -324,8 +322,6 @@ fn parse_batch(body: &[u8]) -> Result<Vec<Result<ChecksBody<'_>, ApiError>>, Api
 /// the key's owner. The request's other checks are then rolled back.
 pub(super) struct ValidChecks<'a> {
     pub(super) checks: Vec<CheckRequest<'a>>,
-    /// The limits that each check has without a stored override.
-    pub(super) limits: Vec<Limits>,
 }
 
 impl<'a> ValidChecks<'a> {
@@ -342,7 +338,6 @@ impl<'a> ValidChecks<'a> {
     fn with_capacity(checks: usize) -> Self {
         Self {
             checks: Vec::with_capacity(checks),
-            limits: Vec::with_capacity(checks),
         }
     }
 
@@ -356,13 +351,9 @@ impl<'a> ValidChecks<'a> {
         let start = self.checks.len();
         for (index, check) in checks.iter_mut().enumerate() {
             match validate(context, check) {
-                Ok((check, limits)) => {
-                    self.checks.push(check);
-                    self.limits.push(limits);
-                }
+                Ok(check) => self.checks.push(check),
                 Err(error) => {
                     self.checks.truncate(start);
-                    self.limits.truncate(start);
                     return Err(error.in_check(index));
                 }
             }
@@ -376,15 +367,16 @@ impl<'a> ValidChecks<'a> {
         timeout: Duration,
     ) -> Result<BufferedResponse, ApiError> {
         let outcome = api.dispatcher.check_all(&self.checks, timeout).await;
-        let view = AtomicView::new(&self.checks, &self.limits);
-        Ok(api.renderer.atomic(view, &outcome.into_result()?, None))
+        Ok(api
+            .renderer
+            .atomic(&self.checks, &outcome.into_result()?, None))
     }
 }
 
 fn validate<'a, 'body>(
     context: &CheckContext<'body, impl HeaderLookup + ?Sized>,
     check: &'a mut CheckBody<'body>,
-) -> Result<(CheckRequest<'a>, Limits), ApiError> {
+) -> Result<CheckRequest<'a>, ApiError> {
     context.caller.authorize(Permission::Check(&check.policy))?;
 
     // A derived key is stored in `check`, so that the result can borrow it like any other.
@@ -401,8 +393,8 @@ fn validate<'a, 'body>(
         target: PolicyKey { policy, key },
         cost: check.cost.unwrap_or(DEFAULT_COST),
     };
-    let limits = context.api.dispatcher.policies().validate(&check)?;
-    Ok((check, limits))
+    context.api.dispatcher.policies().validate(&check)?;
+    Ok(check)
 }
 
 fn check_count(name: &str, count: usize, max: usize) -> Result<(), ApiError> {

@@ -19,7 +19,6 @@ use crate::http::bodies::{
 use crate::http::openapi::{ATOMIC_DENIAL, INVALID_CHECK, OUTAGE, RestOperation as _};
 use crate::http::problem::{ApiError, Problem};
 use crate::http::request::{Param, bad_request, parse_json};
-use crate::http::response::AtomicView;
 use crate::http::routes::Routes;
 
 /// `POST /v1/reservations`.
@@ -51,7 +50,7 @@ async fn reserve(request: ApiRequest, body: Body) -> ApiResult {
         return Err(bad_request(detail));
     }
 
-    let ValidChecks { checks, limits } = ValidChecks::new(&request.context(), &mut checks)?;
+    let ValidChecks { checks } = ValidChecks::new(&request.context(), &mut checks)?;
     if let Some(wait) = WaitParams::merge(&query, wait_ms, waited_ms)? {
         let waiter = Waiter::new(&request, &checks, wait, timeout)?;
         drop((request, body));
@@ -60,9 +59,8 @@ async fn reserve(request: ApiRequest, body: Body) -> ApiResult {
 
     let (outcome, reservation) = api.dispatcher.reserve_all(&checks, ttl, id, timeout).await;
     let token = reservation.map(|reservation| api.dispatcher.token_key().seal(&reservation));
-    let view = AtomicView::new(&checks, &limits);
     let outcome = outcome.into_result()?;
-    let response = api.renderer.atomic(view, &outcome, token.as_deref());
+    let response = api.renderer.atomic(&checks, &outcome, token.as_deref());
     Ok(response.map(Body::from))
 }
 

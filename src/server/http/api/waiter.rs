@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use axum::body::Body;
 use ratelimit_core::api::{AtomicOutcome, OwnedTarget, WaitTimes, check_waiting, reserve_waiting};
-use ratelimit_core::policy::Limits;
 use ratelimit_core::protocol::client::{CheckRequest, MAX_WAIT_MS, WireDecision};
 use ratelimit_core::protocol::error::{QueueScope, WireError};
 
@@ -13,7 +12,7 @@ use super::{ApiRequest, ApiResult};
 use crate::dispatch::Dispatcher;
 use crate::http::problem::ApiError;
 use crate::http::request::{QueryParams, bad_request, query_or_body};
-use crate::http::response::{AtomicView, DecisionView, ResponseRenderer};
+use crate::http::response::{DecisionView, ResponseRenderer};
 use crate::per_host::QuotaPermit;
 
 /// The valid `wait_ms` and `waited_ms` of a request.
@@ -70,8 +69,6 @@ pub(super) struct Waiter {
     renderer: ResponseRenderer,
     /// Each key with its cost.
     checks: Vec<(OwnedTarget, u64)>,
-    /// The limits of each key, unless it has a stored override.
-    limits: Vec<Limits>,
     wait: WaitParams,
     timeout: Duration,
     /// `None` if the caller may occupy no further connection. The request is then tried once,
@@ -88,8 +85,9 @@ impl Waiter {
         timeout: Duration,
     ) -> Result<Self, ApiError> {
         let api = &request.api;
-        let validate = |check| api.dispatcher.policies().validate(check);
-        let limits = checks.iter().map(validate).collect::<Result<_, _>>()?;
+        for check in checks {
+            api.dispatcher.policies().validate(check)?;
+        }
 
         let caller = request.caller.id(request.remote);
         let mut connection = api.waiting_connections.permit_for(caller);
@@ -104,7 +102,6 @@ impl Waiter {
             dispatcher: request.dispatcher(),
             renderer: api.renderer,
             checks: checks.iter().map(to_owned).collect(),
-            limits,
             wait,
             timeout,
             connection: has_room.then_some(connection),
@@ -117,8 +114,7 @@ impl Waiter {
         let (target, _) = &self.checks[0];
         let response = self.renderer.check(DecisionView {
             policy: target.get().policy.name(),
-            decision: outcome.results.swap_remove(0)?,
-            limits: self.limits[0].as_slice(),
+            decision: &outcome.results.swap_remove(0)?,
         });
         Ok(response.map(Body::from))
     }
@@ -181,8 +177,9 @@ impl Waiter {
 
     fn render_atomic(&self, outcome: AtomicOutcome<WireError>, token: Option<&str>) -> ApiResult {
         let checks = self.requests();
-        let view = AtomicView::new(&checks, &self.limits);
-        let response = self.renderer.atomic(view, &outcome.into_result()?, token);
+        let response = self
+            .renderer
+            .atomic(&checks, &outcome.into_result()?, token);
         Ok(response.map(Body::from))
     }
 }

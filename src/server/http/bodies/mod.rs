@@ -328,8 +328,8 @@ pub(crate) struct DecisionBody<'a> {
     source: Source,
     /// The policy is in shadow mode and would have denied.
     shadow_denied: bool,
-    /// The items of `RateLimit-Policy`, if the policy file gives the key several limits and the
-    /// deciding one is among them. Otherwise the only item is the deciding limit, named after its
+    /// The items of `RateLimit-Policy`, if the key has several limits: those of its override, its
+    /// tier or the policy file. Otherwise the only item is the deciding limit, named after its
     /// policy.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     limits: Vec<NamedLimit>,

@@ -1,7 +1,7 @@
 //! Responses to single checks and resets.
 
 use ratelimit_core::api::AtomicError;
-use ratelimit_core::policy::Limit;
+use ratelimit_core::policy::Limits;
 use ratelimit_core::protocol::client::{Receipt, WireDecision, WireSource};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::TokenRole;
@@ -44,7 +44,7 @@ async fn check_response_has_the_decision_and_headers() {
 
 #[test]
 fn headers_and_body_name_the_limit_that_decided() {
-    let limits = ["100/min", "100/hour"].map(|limit| limit.parse::<Limit>().unwrap());
+    let limits = "100/min, 100/hour".parse::<Limits>().unwrap();
     let renderer = ResponseRenderer::new(HeaderStyle::Ietf, http::StatusCode::TOO_MANY_REQUESTS);
     for (window_ms, retry_after_ms, usage, retry, violated) in [
         (60_000, 0, "\"two:100/min\";r=0;t=5", None, None),
@@ -68,11 +68,11 @@ fn headers_and_body_name_the_limit_that_decided() {
             retry_after_ms,
             source: WireSource::Owner,
             receipt: Receipt::None,
+            limits: Some(Box::new(limits.clone())),
         };
         let response = renderer.check(DecisionView {
             policy: "two",
-            decision,
-            limits: &limits,
+            decision: &decision,
         });
         let header = |name: &str| {
             response

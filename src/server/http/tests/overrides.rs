@@ -351,9 +351,63 @@ async fn override_decides_which_costs_are_possible_and_what_the_headers_say() {
     let denial = replies[3].json();
     assert_eq!(denial["violated-policies"], json!(["api"]));
     let detail = denial["detail"].to_string();
-    assert!(detail.contains("limits this key to 40;"), "{detail}");
+    assert!(detail.contains("allows 1/hour burst 40;"), "{detail}");
     let above = node.post("/v1/check", &checks(41)).await;
     assert_eq!(above.code(), "cost-above-limit");
+}
+
+#[tokio::test]
+async fn headers_list_the_limits_of_the_keys_override_or_tier() {
+    let node = TestNode::start(
+        r#"
+        policy.api.limits = ["10/hour", "100/calendar-month"]
+        policy.api.tier.pro = ["50/hour", "900/calendar-month"]
+        "#,
+    );
+    for (key, body, expected) in [
+        (
+            "same-hour",
+            json!({"limits": ["10/hour", "5000/calendar-month"]}),
+            r#""api:10/hour";q=10;w=3600, "api:5000/calendar-month";q=5000;w=2678400"#,
+        ),
+        (
+            "pro",
+            json!({"tier": "pro"}),
+            r#""api:50/hour";q=50;w=3600, "api:900/calendar-month";q=900;w=2678400"#,
+        ),
+        (
+            "no-month",
+            json!({"limits": "10/hour"}),
+            r#""api";q=10;w=3600"#,
+        ),
+    ] {
+        let path = format!("overrides/api/{key}");
+        assert_eq!(node.put(&path, &body).await.status, 204);
+        let checks = json!({"checks": [{"policy": "api", "key": key}]});
+        for query in ["timeout_ms=5000", "wait_ms=1000"] {
+            for reply in [
+                node.send(&format!("GET /v1/check/api?key={key}&{query}"), &[])
+                    .await,
+                node.post(&format!("/v1/check/api?{query}"), &json!({"key": key}))
+                    .await,
+                node.post(&format!("/v1/check?{query}"), &checks).await,
+                node.post(&format!("/v1/reservations?{query}"), &checks)
+                    .await,
+            ] {
+                assert_eq!(reply.header("ratelimit-policy"), Some(expected), "{query}");
+            }
+        }
+    }
+
+    let too_costly = json!({"checks": [{"policy": "api", "key": "pro", "cost": 50}]});
+    let denial = node.post("/v1/check", &too_costly).await.json();
+    assert_eq!(denial["violated-policies"], json!(["api:50/hour"]));
+    let batch = node
+        .post("/v1/batch", &json!({"requests": [too_costly]}))
+        .await
+        .json();
+    let limits = &batch["results"][0]["decisions"][0]["limits"];
+    assert_eq!(limits[1]["name"], "api:900/calendar-month");
 }
 
 #[tokio::test]

@@ -11,9 +11,9 @@ use ratelimit_cluster::audit::Actor;
 use ratelimit_cluster::proxy::{
     BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop, LocalLimiter, RequestRouter,
 };
+use ratelimit_core::policy::Durability;
 use ratelimit_core::policy::address::Ipv6Prefix;
 use ratelimit_core::policy::descriptors::DescriptorRules;
-use ratelimit_core::policy::{Durability, Limits};
 use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse};
 use ratelimit_core::protocol::client::{
     CallerId, CheckRequest, PolicyKey, PolicyRef, Receipt, RequestBody, ResponseBody, WaitContext,
@@ -98,6 +98,7 @@ pub(super) fn decision(allowed: bool, key: &str) -> WireDecision {
         retry_after_ms: 0,
         source: WireSource::Owner,
         receipt: Receipt::None,
+        limits: None,
     }
 }
 
@@ -313,7 +314,7 @@ pub(super) struct RouterBackend {
 }
 
 impl PolicyLookup for RouterBackend {
-    fn validate(&self, check: &CheckRequest<'_>) -> Result<Limits, WireError> {
+    fn validate(&self, check: &CheckRequest<'_>) -> Result<(), WireError> {
         let name = check.target.policy.name().to_owned();
         Err(WireError::UnknownPolicy { name })
     }
