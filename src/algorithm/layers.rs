@@ -6,6 +6,7 @@
 use ratelimit_core::policy::{
     KeyOverride, Limits, OverrideLayer, OverrideLimits, Policy, TimeZone,
 };
+use ratelimit_core::protocol::client::WireBlock;
 use ratelimit_core::types::{Grant, SlotTime};
 use serde::{Deserialize, Serialize};
 
@@ -76,9 +77,7 @@ impl Layers {
     /// Whether the key is `unlimited` beneath its blocks. `file_limits` are those that `policy` has
     /// for it.
     pub fn is_unlimited(&self, policy: &Policy, file_limits: &Limits, now: SlotTime) -> bool {
-        let settings = self.settings(policy, now);
-        let tier_limits = settings.tier.map(|(_, limits)| limits);
-        *settings.limits.or(tier_limits).unwrap_or(file_limits) == Limits::UNLIMITED
+        *self.limits(policy, file_limits, now) == Limits::UNLIMITED
     }
 
     /// A copy without the blocks that do not apply: the pause of a key that has since become
@@ -121,6 +120,40 @@ impl Layers {
         }
         let temporary = self.temporary.as_ref()?;
         left_ms(temporary.expires_at, now).filter(|&ms| ms > 0 && temporary.value.limits.is_some())
+    }
+
+    /// Sums up all that blocks the key. `file_limits` are those that `policy` has for it.
+    pub fn describe_block(
+        &self,
+        policy: &Policy,
+        file_limits: &Limits,
+        now: SlotTime,
+    ) -> Option<WireBlock> {
+        let in_force = self.in_force(policy, file_limits, now);
+        let by_layer = in_force.block.live(now).until();
+
+        // The limits themselves can be `blocked`, by the policy file or by a tier.
+        let has_blocked_limits = |at| *self.limits(policy, file_limits, at) == Limits::BLOCKED;
+        let by_limits = has_blocked_limits(now).then(|| match &self.temporary {
+            Some(temporary) if !has_blocked_limits(temporary.expires_at) => temporary.expires_at,
+            _ => SlotTime::MAX,
+        });
+        Some(WireBlock {
+            expires_in_ms: left_ms(by_layer.max(by_limits)?, now),
+            automatic: by_limits.is_none() && !self.is_blocked_by_admin(now),
+        })
+    }
+
+    /// The key's limits beneath its blocks.
+    fn limits<'a>(
+        &'a self,
+        policy: &'a Policy,
+        file_limits: &'a Limits,
+        now: SlotTime,
+    ) -> &'a Limits {
+        let settings = self.settings(policy, now);
+        let tier_limits = settings.tier.map(|(_, limits)| limits);
+        settings.limits.or(tier_limits).unwrap_or(file_limits)
     }
 
     /// The time until the temporary override expires, if the key has one.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use ratelimit_core::api::{
     self, AtomicDecision, BoxFuture, Check, CheckCall, CheckOptions, Cursor, DenialHints, Error,
     KeyBackend, KeyCall, Operation, Outcome, OverrideFilter, Page, RateLimiter, Reservation,
-    ReserveCall, Stopwatch, Usage, UsageEntry, UsageFilter, WaitAllCall, WaitCall,
+    ReserveCall, Stopwatch, UsageEntry, UsageFilter, UsageReport, WaitAllCall, WaitCall,
 };
 use ratelimit_core::policy::{
     KeyOverride, OverrideChange, OverrideEntry, OverrideLayer, OverridePatch,
@@ -371,13 +371,12 @@ impl Client {
         ))
     }
 
-    /// Returns the key's usage of each of the policy's limits, in the policy's order. Counts
-    /// nothing.
+    /// Returns the key's usage of each of its limits, in order, and its block. Counts nothing.
     ///
     /// ```no_run
     /// # use ratelimit_client::{Client, Error};
     /// # async fn example(client: Client) -> Result<(), Error> {
-    /// for usage in client.usage("api", "user-7").await? {
+    /// for usage in client.usage("api", "user-7").await?.limits {
     ///     println!("{} of {} per {:?}", usage.used, usage.limit, usage.window);
     /// }
     /// # Ok(()) }
@@ -386,7 +385,7 @@ impl Client {
     /// # Errors
     /// The call fails if the request is invalid or the key's counts are unavailable. Neither
     /// [`OnUnavailable`] nor the policy's `on_failure` applies.
-    pub fn usage<'a>(&'a self, policy: &'a str, key: &'a str) -> KeyCall<'a, Vec<Usage>> {
+    pub fn usage<'a>(&'a self, policy: &'a str, key: &'a str) -> KeyCall<'a, UsageReport> {
         KeyCall::usage(self, self.options.timeout, Check::new(policy, key))
     }
 
@@ -713,7 +712,7 @@ impl RateLimiter for Client {
         &'a self,
         policy: &'a str,
         key: &'a str,
-    ) -> BoxFuture<'a, Result<Vec<Usage>, Error>> {
+    ) -> BoxFuture<'a, Result<UsageReport, Error>> {
         Self::usage(self, policy, key).into_future()
     }
 

@@ -74,11 +74,11 @@ pub use layer::{
 };
 pub use options::{OnUnavailable, RetryPolicy, Routing};
 pub use ratelimit_core::api::{
-    AtomicDecision, BoxFuture, CertError, Check, CheckCall, CheckFuture, CheckOptions,
+    AtomicDecision, Block, BoxFuture, CertError, Check, CheckCall, CheckFuture, CheckOptions,
     ConnectError, Cursor, DEFAULT_MAX_HOLD, DEFAULT_RESERVATION_TTL, DEFAULT_TIMEOUT, Error,
     Granted, KeyCall, MAX_ATOMIC_CHECKS, Operation, Outcome, OutcomeResult, OverrideFilter, Page,
     ParseCursorError, RateLimiter, Reservation, ReserveCall, Reserved, SettleError, Usage,
-    UsageEntry, UsageFilter, WaitAllCall, WaitCall, retry_after,
+    UsageEntry, UsageFilter, UsageReport, WaitAllCall, WaitCall, retry_after,
 };
 pub use ratelimit_core::policy::address::{
     AddressRange, InvalidIpv6Prefix, Ipv6Prefix, RangeError,

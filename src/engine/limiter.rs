@@ -9,8 +9,8 @@ use ratelimit_config::{AfterPowerLoss, StorageConfig, WaitersConfig};
 use ratelimit_core::api;
 use ratelimit_core::api::{
     AtomicDecision, BoxFuture, Check, CheckCall, CheckOptions, Cursor, DenialHints, Error,
-    KeyBackend, KeyCall, OverrideFilter, Page, RateLimiter, ReserveCall, Usage, UsageEntry,
-    UsageFilter, WaitAllCall, WaitCall,
+    KeyBackend, KeyCall, OverrideFilter, Page, RateLimiter, ReserveCall, UsageEntry, UsageFilter,
+    UsageReport, WaitAllCall, WaitCall,
 };
 use ratelimit_core::policy::{
     KeyOverride, OverrideChange, OverrideEntry, OverrideLayer, OverridePatch, PolicySet,
@@ -279,7 +279,7 @@ impl Limiter {
 
     /// Returns the key's usage of each of the policy's limits, and counts nothing. See
     /// `Client::usage`.
-    pub fn usage<'a>(&'a self, policy: &'a str, key: &'a str) -> KeyCall<'a, Vec<Usage>> {
+    pub fn usage<'a>(&'a self, policy: &'a str, key: &'a str) -> KeyCall<'a, UsageReport> {
         KeyCall::usage(self, NO_TIMEOUT, Check::new(policy, key))
     }
 
@@ -538,7 +538,7 @@ impl RateLimiter for Limiter {
         &'a self,
         policy: &'a str,
         key: &'a str,
-    ) -> BoxFuture<'a, Result<Vec<Usage>, Error>> {
+    ) -> BoxFuture<'a, Result<UsageReport, Error>> {
         Self::usage(self, policy, key).into_future()
     }
 

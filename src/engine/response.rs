@@ -249,6 +249,7 @@ pub fn release_command_response(
         ResponseBody::Failed(WireError::TooManyReservations { .. }) => ResponseBody::Failed(error),
         ResponseBody::Failed(_)
         | ResponseBody::Usage(_)
+        | ResponseBody::BlockedUsage { .. }
         | ResponseBody::Overrides { .. }
         | ResponseBody::Page { .. } => ResponseBody::Failed(unconfirmed(error)),
         _ => ResponseBody::Failed(error),

@@ -328,7 +328,7 @@ impl Run {
             let usage = client.usage(&key.policy, &key.name).await;
             if !usage
                 .as_ref()
-                .is_ok_and(|limits| limits.iter().all(|limit| limit.used == 0))
+                .is_ok_and(|usage| usage.limits.iter().all(|limit| limit.used == 0))
             {
                 violation(
                     "no reservation outlives its time to live",

@@ -164,7 +164,7 @@ async fn a_role_has_the_same_permissions_over_every_protocol() {
     // Neither the Redis protocol nor the refund of a future grant reaches a configured policy.
     assert!(client.check("api", "paid").cost(7).await.unwrap().allowed);
     test.reset_over_redis("paid");
-    assert_eq!(client.usage("api", "paid").await.unwrap()[0].used, 7);
+    assert_eq!(client.usage("api", "paid").await.unwrap().limits[0].used, 7);
 
     let paid = client.check("monthly", "paid").cost(7).await.unwrap();
     let mut forged = paid.grant.unwrap();

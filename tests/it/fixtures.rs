@@ -60,14 +60,14 @@ async fn assert_counts(client: &Client, place: &str) {
     ] {
         let key = format!("{place}-{name}");
         let usage = client.usage(policy, &key).await.unwrap();
-        assert_eq!(usage[0].used, used, "{policy} {key}");
-        assert_eq!(usage[0].limit, limit, "{policy} {key}");
+        assert_eq!(usage.limits[0].used, used, "{policy} {key}");
+        assert_eq!(usage.limits[0].limit, limit, "{policy} {key}");
     }
 
     let key = format!("{place}-plain");
     let inline = Limit::per_day(9);
     let usage = client.usage("signup", &key).limits(inline).await.unwrap();
-    assert_eq!(usage[0].used, 2, "signup {key}");
+    assert_eq!(usage.limits[0].used, 2, "signup {key}");
 }
 
 #[tokio::test]

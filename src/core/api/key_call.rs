@@ -8,7 +8,7 @@ use super::backend::{KeyBackend, send};
 use super::check::Check;
 use super::error::Error;
 use super::overrides::MIN_DISK_TIMEOUT;
-use super::usage::{Usage, read_usage};
+use super::usage::{Block, Usage, UsageReport, read_usage};
 use crate::policy::Limits;
 use crate::protocol::call;
 use crate::protocol::client::ceil_millis;
@@ -24,15 +24,18 @@ pub struct KeyCall<'a, T> {
     operation: Operation<'a, T>,
 }
 
-impl<'a> KeyCall<'a, Vec<Usage>> {
+impl<'a> KeyCall<'a, UsageReport> {
     #[doc(hidden)]
     pub fn usage(backend: &'a dyn KeyBackend<Error>, timeout: Duration, check: Check<'a>) -> Self {
         Self {
             check,
             operation: Box::new(move |check| {
                 Box::pin(async move {
-                    let limits = read_usage(backend, check.target()?, timeout).await?;
-                    Ok(limits.iter().map(Usage::from_wire).collect())
+                    let (limits, block) = read_usage(backend, check.target()?, timeout).await?;
+                    Ok(UsageReport {
+                        limits: limits.iter().map(Usage::from_wire).collect(),
+                        block: block.map(Block::from_wire),
+                    })
                 })
             }),
         }

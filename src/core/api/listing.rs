@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::backend::{BackendError, KeyBackend, send};
 use super::error::Error;
 use super::overrides::MIN_DISK_TIMEOUT;
-use super::usage::Usage;
+use super::usage::{Block, Usage};
 use crate::policy::OverrideEntry;
 use crate::protocol::call::{self, CallError};
 use crate::protocol::listing::{
@@ -34,6 +34,8 @@ pub struct UsageEntry {
     pub share: f64,
     /// The usage of all of the key's limits, even while a block lies on top of them.
     pub limits: Vec<Usage>,
+    /// If set, the key's checks are denied, however many permits remain.
+    pub block: Option<Block>,
 }
 
 #[doc(hidden)]
@@ -45,7 +47,7 @@ pub async fn list_overrides(
 ) -> Result<Page<OverrideEntry>, Error> {
     let convert = |entry| match entry {
         ListEntry::Override(entry) => Some(entry),
-        ListEntry::Usage(_) => None,
+        ListEntry::Usage(_) | ListEntry::BlockedUsage { .. } => None,
     };
     let filter = ListFilter::Overrides(filter.clone());
     let request = ListRequest { filter, cursor };
@@ -59,14 +61,15 @@ pub async fn list_usage(
     cursor: Option<Cursor>,
     timeout: Duration,
 ) -> Result<Page<UsageEntry>, Error> {
-    let convert = |entry| match entry {
-        ListEntry::Usage(entry) => Some(UsageEntry {
+    let convert = |entry: ListEntry| {
+        let (entry, block) = entry.into_usage()?;
+        Some(UsageEntry {
             key: entry.key,
             tier: entry.tier,
             share: filter.share(&entry.limits),
             limits: entry.limits.iter().map(Usage::from_wire).collect(),
-        }),
-        ListEntry::Override(_) => None,
+            block: block.map(Block::from_wire),
+        })
     };
     let filter = ListFilter::Usage(filter.clone());
     let request = ListRequest { filter, cursor };

@@ -58,7 +58,7 @@ pub use reservation::{
 };
 pub use retry_after::retry_after;
 use tokio::time::Instant;
-pub use usage::Usage;
+pub use usage::{Block, Usage, UsageReport};
 
 pub use self::atomic_check::waiter::{WaitTimes, check_waiting, reserve_waiting};
 pub use self::atomic_check::{check_atomic_batch, reserve_atomic};

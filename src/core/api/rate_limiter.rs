@@ -10,7 +10,7 @@ use super::BoxFuture;
 use super::atomic_decision::AtomicDecision;
 use super::check::Check;
 use super::error::Error;
-use super::usage::Usage;
+use super::usage::UsageReport;
 use super::waiting::Granted;
 use crate::policy::Limits;
 use crate::protocol::error::WireError;
@@ -43,8 +43,8 @@ use crate::types::{Decision, Grant};
 ///         let decisions = vec![Decision::deny(10, Duration::from_secs(1)); checks.len()];
 ///         Box::pin(async { Ok(decisions.into()) })
 ///     }
-///     fn usage(&self, _: &str, _: &str) -> BoxFuture<'_, Result<Vec<Usage>, Error>> {
-///         Box::pin(async { Ok(Vec::new()) })
+///     fn usage(&self, _: &str, _: &str) -> BoxFuture<'_, Result<UsageReport, Error>> {
+///         Box::pin(async { Ok(UsageReport::default()) })
 ///     }
 ///     fn refund(&self, _: &str, _: &str, _: Grant) -> BoxFuture<'_, Result<u64, Error>> {
 ///         Box::pin(async { Ok(0) })
@@ -88,7 +88,7 @@ pub trait RateLimiter: Send + Sync {
         &'a self,
         policy: &'a str,
         key: &'a str,
-    ) -> BoxFuture<'a, Result<Vec<Usage>, Error>>;
+    ) -> BoxFuture<'a, Result<UsageReport, Error>>;
 
     /// Refunds a grant. See `Client::refund`.
     fn refund<'a>(
@@ -176,7 +176,7 @@ impl<L: RateLimiter + ?Sized> RateLimiter for Arc<L> {
         &'a self,
         policy: &'a str,
         key: &'a str,
-    ) -> BoxFuture<'a, Result<Vec<Usage>, Error>> {
+    ) -> BoxFuture<'a, Result<UsageReport, Error>> {
         L::usage(self, policy, key)
     }
 
@@ -410,7 +410,7 @@ mod tests {
             unreachable!()
         }
 
-        fn usage(&self, _: &str, _: &str) -> BoxFuture<'_, Result<Vec<Usage>, Error>> {
+        fn usage(&self, _: &str, _: &str) -> BoxFuture<'_, Result<UsageReport, Error>> {
             unreachable!()
         }
 

@@ -5,9 +5,39 @@ use std::time::Duration;
 use super::backend::{BackendError, KeyBackend, send};
 use crate::policy::LimitKind;
 use crate::protocol::call;
-use crate::protocol::client::{PolicyKey, WireUsage};
+use crate::protocol::client::{PolicyKey, WireBlock, WireUsage};
 
-/// A key's usage of one limit. See `Client::usage`.
+/// A key's usage of its limits, and its block. See `Client::usage`.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct UsageReport {
+    /// One for each limit, even while a block lies on top of them. Empty if the key's limits are
+    /// `unlimited` or `blocked`.
+    pub limits: Vec<Usage>,
+    /// If set, the key's checks are denied, however many permits remain.
+    pub block: Option<Block>,
+}
+
+/// What denies all checks of a key: an admin, the policy file, `block_for` or a pause.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Block {
+    /// The time until the key is no longer blocked, or `None` if the block does not expire.
+    pub expires_in: Option<Duration>,
+    /// Whether only `block_for` or a pause blocks the key.
+    pub automatic: bool,
+}
+
+impl Block {
+    pub(super) fn from_wire(block: WireBlock) -> Self {
+        Self {
+            expires_in: block.expires_in_ms.map(Duration::from_millis),
+            automatic: block.automatic,
+        }
+    }
+}
+
+/// A key's usage of one limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Usage {
@@ -39,12 +69,12 @@ impl Usage {
     }
 }
 
-/// Reads the usage of each limit of `target`.
+/// Reads the usage of each limit of `target`, and its block.
 #[doc(hidden)]
 pub async fn read_usage<E: BackendError>(
     backend: &dyn KeyBackend<E>,
     target: PolicyKey<'_>,
     timeout: Duration,
-) -> Result<Vec<WireUsage>, E> {
+) -> Result<(Vec<WireUsage>, Option<WireBlock>), E> {
     send(backend, call::key::usage(target), timeout).await
 }

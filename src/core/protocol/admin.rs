@@ -553,7 +553,7 @@ pub struct KeyInspection {
     pub slot: u16,
     /// The current slot time, on the same clock as the bucket starts.
     pub now_ms: u64,
-    /// One entry per limit, in the policy's order. Empty if the key is unlimited or blocked.
+    /// One entry per limit, even beneath a block. Empty if the limits are `unlimited` or `blocked`.
     pub limits: Vec<LimitInspection>,
     /// The open reservations: `(id, permits, milliseconds until expiry)`.
     pub reservations: Vec<(u64, u64, u64)>,

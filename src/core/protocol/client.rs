@@ -11,10 +11,10 @@ use siphasher::sip::SipHasher13;
 
 use super::bounded;
 use super::error::WireError;
-use super::hello::has_refund_tags;
+use super::hello::{has_blocked_usage, has_refund_tags};
 use super::listing::{Cursor, ListEntry, ListRequest};
 use super::routes::ReplicaRoutes;
-pub use super::usage::WireUsage;
+pub use super::usage::{WireBlock, WireUsage};
 use crate::policy::{
     KeyOverride, Limits, OverrideChange, OverrideEntry, OverrideLayer, OverridePatch, RawLimit,
 };
@@ -114,8 +114,8 @@ pub enum RequestBody<'a> {
         target: PolicyKey<'a>,
         reservation: u64,
     },
-    /// Reads a key's counts. Returns [`ResponseBody::Usage`]. Fails if they are unavailable,
-    /// whatever the policy's `on_failure` says.
+    /// Reads a key's counts. Returns [`ResponseBody::Usage`] or [`ResponseBody::BlockedUsage`].
+    /// Fails if they are unavailable, whatever the policy's `on_failure` says.
     Usage {
         #[serde(borrow)]
         target: PolicyKey<'a>,
@@ -584,6 +584,12 @@ pub enum ResponseBody {
     /// A `TaggedRefund` has changed nothing, and its permits may stay counted.
     RefundIgnored,
     PatchedOverride(Box<OverrideChange>),
+    /// Like `Usage`, for a key that is blocked. Needs protocol version 3.
+    BlockedUsage {
+        #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")]
+        limits: Vec<WireUsage>,
+        block: WireBlock,
+    },
 }
 
 /// The result of one check of a request that has not finished.
@@ -618,6 +624,27 @@ impl ResponseBody {
             self.decisions_mut()
                 .for_each(WireDecision::remove_refund_tag);
         }
+        if !has_blocked_usage(version) {
+            self.remove_blocks();
+        }
+    }
+
+    fn remove_blocks(&mut self) {
+        if let Self::BlockedUsage { limits, block } = self {
+            let limits = if block.automatic {
+                limits.clone()
+            } else {
+                WireUsage::of_blocked_key()
+            };
+            *self = Self::Usage(limits);
+        }
+        if let Self::Page { entries, .. } = self {
+            for listed in entries {
+                if let ListEntry::BlockedUsage { entry, .. } = listed {
+                    *listed = ListEntry::Usage(entry.clone());
+                }
+            }
+        }
     }
 
     /// All decisions of the response, in order.
@@ -635,6 +662,7 @@ impl ResponseBody {
             | Self::Failed(_)
             | Self::ReplicaRoutes(_)
             | Self::Usage(_)
+            | Self::BlockedUsage { .. }
             | Self::Overrides { .. }
             | Self::ReplacedOverride(_)
             | Self::PatchedOverride(_)

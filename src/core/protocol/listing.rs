@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::bounded;
 use super::error::WireError;
-use super::usage::WireUsage;
+use super::usage::{WireBlock, WireUsage};
 use crate::policy::{LimitKind, MAX_LIMITS, MAX_POLICY_NAME_BYTES, OverrideEntry, OverrideLayer};
 use crate::types::{Slot, SlotSet, StateId};
 
@@ -144,6 +144,22 @@ impl Eq for UsageFilter {}
 pub enum ListEntry {
     Override(OverrideEntry),
     Usage(WireUsageEntry),
+    /// Like `Usage`, for a key that is blocked. Needs protocol version 3.
+    BlockedUsage {
+        entry: WireUsageEntry,
+        block: WireBlock,
+    },
+}
+
+impl ListEntry {
+    /// A key's usage and its block, unless this is an override.
+    pub fn into_usage(self) -> Option<(WireUsageEntry, Option<WireBlock>)> {
+        match self {
+            Self::Override(_) => None,
+            Self::Usage(entry) => Some((entry, None)),
+            Self::BlockedUsage { entry, block } => Some((entry, Some(block))),
+        }
+    }
 }
 
 /// The wire form of a [`UsageEntry`](crate::api::UsageEntry).

@@ -21,7 +21,7 @@ use crate::request::check::{
 use crate::request::command_runner::{CommandRunner, NotExecuted};
 use crate::request::wait::WaitQueues;
 use crate::response::{CheckMode, CommitBarrier, PendingDecision};
-use crate::table::{AppliedUpdate, KeyUpdate, LayerChange, ReservationRequest, Table};
+use crate::table::{AppliedUpdate, KeyUpdate, KeyUsage, LayerChange, ReservationRequest, Table};
 use crate::telemetry::hot_keys::HotKeyTracker;
 use crate::telemetry::metrics::{CounterBatch, EngineCounters};
 
@@ -68,6 +68,7 @@ impl Executor<'_> {
             ResponseBody::Refunded { .. }
                 | ResponseBody::RefundIgnored
                 | ResponseBody::Usage(_)
+                | ResponseBody::BlockedUsage { .. }
                 | ResponseBody::Overrides { .. }
                 | ResponseBody::Failed(
                     WireError::UnknownReservation | WireError::TooManyReservations { .. }
@@ -144,7 +145,7 @@ impl Executor<'_> {
             }
             RequestBody::Usage { target } => self
                 .usage(target, on_evicted)
-                .map(|usage| (ResponseBody::Usage(usage), None)),
+                .map(|usage| (usage_response(usage), None)),
             RequestBody::SetUsage { target, used } => self.set_usage(target, used, on_evicted),
             RequestBody::SetOverride { target, value } => {
                 self.set_override(target, value, on_evicted)
@@ -496,13 +497,13 @@ impl Executor<'_> {
         Ok(values.into_iter().map(|value| name.entry(value)).collect())
     }
 
-    /// Returns how much of each limit a key has used: no entry if it is unlimited, and one of
-    /// zeros if it is blocked. Fails if its counts are unavailable.
+    /// Returns how much of each limit a key has used, and its block. Fails if its counts are
+    /// unavailable.
     pub(crate) fn usage(
         &self,
         target: &PolicyKey<'_>,
         on_evicted: OnEvicted,
-    ) -> Result<Vec<WireUsage>, NotExecuted> {
+    ) -> Result<KeyUsage, NotExecuted> {
         self.check_available(target)?;
         let policy = self.resolver.find_policy(&target.policy)?;
         let query = self.resolver.key_query(&policy, target.key, 0)?;
@@ -513,15 +514,20 @@ impl Executor<'_> {
         let usage = self
             .commands
             .with_loaded_key(query, on_evicted, |key| key.usage())?;
-        if usage.is_blocked {
-            return Ok(vec![WireUsage::default()]);
-        }
-        Ok(usage.limits.into_iter().map(WireUsage::from).collect())
+        Ok(usage)
     }
 
     fn check_available(&self, target: &PolicyKey<'_>) -> Result<(), NotExecuted> {
         self.commands
             .check_slot_available(self.resolver.slot_of(target.key))
+    }
+}
+
+fn usage_response(usage: KeyUsage) -> ResponseBody {
+    let limits = usage.limits.into_iter().map(WireUsage::from).collect();
+    match usage.block {
+        Some(block) => ResponseBody::BlockedUsage { limits, block },
+        None => ResponseBody::Usage(limits),
     }
 }
 

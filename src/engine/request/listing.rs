@@ -253,8 +253,14 @@ impl<'a> Listing<'a> {
                 let (tier, usage) = reader.usage(key, &name.key, policy)?;
                 let limits: Vec<_> = usage.into_iter().map(WireUsage::from).collect();
                 if filter.selects(&limits) {
+                    let layers = key.state.layers();
+                    let block = layers.describe_block(policy, policy.limits_for(&name.key), key.at);
                     let key = name.key.clone();
-                    page.push(ListEntry::Usage(WireUsageEntry { key, tier, limits }));
+                    let entry = WireUsageEntry { key, tier, limits };
+                    page.push(match block {
+                        Some(block) => ListEntry::BlockedUsage { entry, block },
+                        None => ListEntry::Usage(entry),
+                    });
                 }
             }
         }

@@ -54,7 +54,7 @@ pub(crate) fn key_inspection(
             .collect(),
         quarantine_ms: state.quarantine_ms,
         key: key.to_owned(),
-        blocked: state.usage.is_blocked,
+        blocked: state.usage.block.is_some_and(|block| !block.automatic),
         overrides: state.overrides,
     }
 }

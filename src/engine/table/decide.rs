@@ -726,7 +726,7 @@ impl<'a> LockedKey<'a> {
     /// Returns the commit to wait for, if the change is journaled.
     pub(crate) fn set_usage(&mut self, used: &[Option<u64>]) -> Result<Option<u64>, UpdateError> {
         let found = self.find()?;
-        let effective = self.effective_limits(found);
+        let effective = self.limits_beneath_block(self.layers(found));
         let limits = effective.limits().as_slice();
         if used.len() != limits.len() || limits.is_empty() {
             return Err(UpdateError::LimitCount {
@@ -969,15 +969,29 @@ impl<'a> LockedKey<'a> {
 
     pub(crate) fn usage(&mut self) -> Result<KeyUsage, UpdateError> {
         let found = self.find()?;
-        let effective = self.effective_limits(found);
+        let effective = self.limits_beneath_block(self.layers(found));
         self.require_usable(found, &effective)?;
         self.follow_policy_change(found, &effective);
-        Ok(key_usage(&self.state(found, &effective), &effective))
+        Ok(self.key_usage(found, &effective))
+    }
+
+    fn key_usage(&self, found: Option<RecordIndex>, effective: &EffectiveLimits<'_>) -> KeyUsage {
+        let limits = effective.limits();
+        let layers = self.layers(found);
+        KeyUsage {
+            limits: match limits.as_slice() {
+                [] => Vec::new(),
+                _ => self
+                    .state(found, effective)
+                    .usage(limits, &effective.context),
+            },
+            block: layers.describe_block(self.query.policy, self.query.limits, self.now),
+        }
     }
 
     pub(crate) fn inspect(&mut self) -> Result<KeyDetails, UpdateError> {
         let found = self.find()?;
-        let effective = self.effective_limits(found);
+        let effective = self.limits_beneath_block(self.layers(found));
         self.follow_policy_change(found, &effective);
         let state = self.state(found, &effective);
         let limits = effective.limits();
@@ -985,7 +999,7 @@ impl<'a> LockedKey<'a> {
         let reservations = self.stripe.reservations(self.query.id);
         Ok(KeyDetails {
             at: self.now,
-            usage: key_usage(&state, &effective),
+            usage: self.key_usage(found, &effective),
             buckets: state.live_buckets(limits, &effective.context),
             reservations: reservations.open_at(self.now).copied().collect(),
             overrides: self.overrides()?,
@@ -1439,16 +1453,5 @@ fn adopt_limits(
         state.adopt_extended(from, effective.limits(), &effective.context);
     } else {
         state.adopt(from, effective.limits(), &effective.context);
-    }
-}
-
-fn key_usage(state: &KeyState, effective: &EffectiveLimits<'_>) -> KeyUsage {
-    let limits = effective.limits();
-    KeyUsage {
-        limits: match limits.as_slice() {
-            [] => Vec::new(),
-            _ => state.usage(limits, &effective.context),
-        },
-        is_blocked: *limits == Limits::BLOCKED,
     }
 }

@@ -84,8 +84,8 @@ pub use key_table::Table;
 pub(crate) use load::{PreparedSlot, ReloadOutcome, TableLoadError};
 pub(crate) use prefetch::prefetch_str;
 pub(crate) use query::{
-    AppliedUpdate, CheckOutcome, Decided, KeyDetails, KeyQuery, KeyUpdate, LayerChange, NoVerdict,
-    Turn, Unusable, UpdateError, WaiterQuery,
+    AppliedUpdate, CheckOutcome, Decided, KeyDetails, KeyQuery, KeyUpdate, KeyUsage, LayerChange,
+    NoVerdict, Turn, Unusable, UpdateError, WaiterQuery,
 };
 pub(crate) use row_store::RowStore;
 pub(crate) use slot_reader::{KeyCopy, SlotReader};

@@ -5,6 +5,7 @@ use ratelimit_algorithm::reservation::{ReservationEntry, ReservationRequest, Unk
 use ratelimit_algorithm::window::Bucket;
 use ratelimit_algorithm::{CostAboveLimit, KeyNameRef, LimitUsage, Verdict};
 use ratelimit_core::policy::{KeyOverride, Limits, OverrideLayer, Policy};
+use ratelimit_core::protocol::client::WireBlock;
 use ratelimit_core::protocol::error::KeyRefusal;
 use ratelimit_core::types::{ClusterVersion, Grant, RefundTag, ReservationId, SlotTime, StateId};
 
@@ -237,9 +238,9 @@ pub(crate) enum UpdateError {
 /// How much of its limits a key has used.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct KeyUsage {
-    /// Empty if the key is unlimited or blocked.
+    /// Those beneath any block. Empty if they are `unlimited` or `blocked`.
     pub(crate) limits: Vec<LimitUsage>,
-    pub(crate) is_blocked: bool,
+    pub(crate) block: Option<WireBlock>,
 }
 
 /// A key's state, as shown to operators.

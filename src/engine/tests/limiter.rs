@@ -173,7 +173,10 @@ async fn a_shadow_policy_counts_what_enforcement_would_count() {
         );
     }
     for ((policy, key), used) in checks.into_iter().zip([3, 1, 3]) {
-        assert_eq!(limiter.usage(policy, key).await.unwrap()[0].used, used);
+        assert_eq!(
+            limiter.usage(policy, key).await.unwrap().limits[0].used,
+            used
+        );
     }
 }
 
@@ -229,7 +232,12 @@ async fn an_inline_policy_can_be_reserved_read_and_reset() {
         let usage = limiter.usage("jobs", "user").limits(limits.clone()).await;
         let summary =
             |one: &ratelimit_core::api::Usage| (one.window.as_secs(), one.used, one.remaining);
-        usage.unwrap().iter().map(summary).collect::<Vec<_>>()
+        usage
+            .unwrap()
+            .limits
+            .iter()
+            .map(summary)
+            .collect::<Vec<_>>()
     };
     assert_eq!(usage().await, [(3600, 6, 0), (86_400, 6, 2)]);
     limiter

@@ -91,7 +91,9 @@ fn page(
     };
     let describe = |entry| match entry {
         ListEntry::Override(entry) => entry.key,
-        ListEntry::Usage(entry) => format!("{}={}", entry.key, entry.limits[0].used),
+        ListEntry::Usage(entry) | ListEntry::BlockedUsage { entry, .. } => {
+            format!("{}={}", entry.key, entry.limits[0].used)
+        }
     };
     Ok((entries.into_iter().map(describe).collect(), next))
 }

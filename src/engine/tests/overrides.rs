@@ -6,7 +6,7 @@ use std::time::Duration;
 use ratelimit_config::PolicyFile;
 use ratelimit_core::policy::{Limits, PolicySet};
 use ratelimit_core::protocol::client::{
-    CheckRequest, PolicyKey, RequestBody, ResponseBody, WireDecision, WireSource,
+    CheckRequest, PolicyKey, RequestBody, ResponseBody, WireBlock, WireDecision, WireSource,
 };
 use ratelimit_core::types::Source;
 
@@ -204,11 +204,17 @@ fn unlimited_and_blocked_keys_store_nothing() {
         let response = engine
             .executor()
             .execute(&RequestBody::Usage { target }, OnEvicted::Defer);
-        let Some((ResponseBody::Usage(usage), None)) = response else {
-            panic!("{response:?}");
+        let limits = Vec::new();
+        let block = WireBlock {
+            expires_in_ms: None,
+            automatic: false,
         };
-        let limits: Vec<_> = usage.iter().map(|entry| entry.limit).collect();
-        assert_eq!(limits, if expected { vec![] } else { vec![0] });
+        let usage = if expected {
+            ResponseBody::Usage(limits)
+        } else {
+            ResponseBody::BlockedUsage { limits, block }
+        };
+        assert_eq!(response, Some((usage, None)));
     }
 }
 

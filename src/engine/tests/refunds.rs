@@ -30,7 +30,7 @@ async fn take(limiter: &Limiter, key: &str, cost: u64) -> Grant {
 }
 
 async fn used(limiter: &Limiter, key: &str) -> u64 {
-    limiter.usage("api", key).await.unwrap()[0].used
+    limiter.usage("api", key).await.unwrap().limits[0].used
 }
 
 /// Lets at least this many milliseconds pass on the slot clock.

@@ -276,7 +276,12 @@ async fn a_concurrency_limit_needs_a_reservation_within_max_ttl() {
     assert_invalid(execute(&engine, &reserve(60_001)), "max_ttl of 60000 ms");
     execute(&engine, &reserve(60_000)).unwrap();
     assert_eq!(
-        engine.executor().usage(&TARGET, OnEvicted::Load).unwrap()[0].used,
+        engine
+            .executor()
+            .usage(&TARGET, OnEvicted::Load)
+            .unwrap()
+            .limits[0]
+            .used,
         1
     );
 }

@@ -76,5 +76,5 @@ func TestHookCountsEveryAttemptAndSendsNoneDuringAPause(t *testing.T) {
 	check(t, admin.Unblock(t.Context(), "provider-requests", "our-account"))
 	usage, err := admin.Usage(t.Context(), "provider-requests", "our-account")
 	check(t, err)
-	equal(t, "requests counted today", usage[1].Used, 3)
+	equal(t, "requests counted today", usage.Limits[1].Used, 3)
 }

@@ -101,6 +101,18 @@ const (
 	Concurrency   LimitType = "concurrency"    // such as "8 concurrent"
 )
 
+// A UsageReport is a key's usage of its limits, and its block.
+type UsageReport struct {
+	Limits []Usage // one for each limit, even beneath a block; none if the limits are unlimited or blocked
+	Block  *Block  // if not nil, the key's checks are denied, however many permits remain
+}
+
+// A Block denies all checks of a key. It comes from an admin, the policy file, block_for or a pause.
+type Block struct {
+	ExpiresIn time.Duration // until the key is no longer blocked, or 0 if the block does not expire
+	Automatic bool          // whether only block_for or a pause blocks the key
+}
+
 // Usage is how much of one limit a key has used. Limit and Window are as in a [Decision].
 type Usage struct {
 	Type       LimitType

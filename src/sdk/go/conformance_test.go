@@ -125,10 +125,18 @@ func (s step) call(ctx context.Context, client *ratelimit.Client, reservations m
 	case "usage":
 		usage, err := client.Usage(ctx, s.Policy, s.Key, s.Limit...)
 		var limits []any
-		for _, u := range usage {
+		for _, u := range usage.Limits {
 			limits = append(limits, object{"type": u.Type, "limit": u.Limit, "window_ms": u.Window.Milliseconds(), "used": u.Used, "remaining": u.Remaining})
 		}
-		return object{"limits": limits}, err
+		report := object{"limits": limits}
+		if usage.Block != nil {
+			block := object{"automatic": usage.Block.Automatic}
+			if usage.Block.ExpiresIn > 0 {
+				block["expires_in_ms"] = usage.Block.ExpiresIn.Milliseconds()
+			}
+			report["block"] = block
+		}
+		return report, err
 	case "reserve":
 		options := []ratelimit.ReserveOption{ratelimit.ID(s.ID)}
 		if s.TTL > 0 {

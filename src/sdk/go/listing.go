@@ -23,6 +23,7 @@ type KeyUsage struct {
 	Tier   string  // empty if it has none
 	Share  float64 // the highest used/limit among its limits of the requested type; can exceed 1
 	Limits []Usage
+	Block  *Block // nil unless the key is blocked
 }
 
 type wireKeyUsage struct {
@@ -31,10 +32,11 @@ type wireKeyUsage struct {
 	Tier   string      `json:"tier"`
 	Share  float64     `json:"share"`
 	Limits []wireUsage `json:"limits"`
+	Block  *wireBlock  `json:"block"`
 }
 
 func (k wireKeyUsage) keyUsage() KeyUsage {
-	return KeyUsage{Policy: k.Policy, Key: k.Key, Tier: k.Tier, Share: k.Share, Limits: usageOf(k.Limits)}
+	return KeyUsage{Policy: k.Policy, Key: k.Key, Tier: k.Tier, Share: k.Share, Limits: usageOf(k.Limits), Block: blockOf(k.Block)}
 }
 
 // ListUsage yields the keys of a policy that has store_keys, in no order. The client's timeout

@@ -95,7 +95,7 @@ func used(t *testing.T, policy, key string) uint64 {
 	t.Helper()
 	usage, err := newClient(t, cluster.Endpoints).Usage(t.Context(), policy, key)
 	check(t, err)
-	return usage[0].Used
+	return usage.Limits[0].Used
 }
 
 // newRefusedClient returns a client of endpoints on which nothing listens.

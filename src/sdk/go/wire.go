@@ -140,14 +140,27 @@ type wireUsage struct {
 	ResetAfter milliseconds `json:"reset_after_ms"`
 }
 
-func decodeUsage(r *response) ([]Usage, error) {
+type wireBlock struct {
+	ExpiresIn milliseconds `json:"expires_in_ms"`
+	Automatic bool         `json:"automatic"`
+}
+
+func blockOf(b *wireBlock) *Block {
+	if b == nil {
+		return nil
+	}
+	return &Block{ExpiresIn: b.ExpiresIn.duration(), Automatic: b.Automatic}
+}
+
+func decodeUsage(r *response) (UsageReport, error) {
 	var body struct {
 		Limits []wireUsage `json:"limits"`
+		Block  *wireBlock  `json:"block"`
 	}
 	if json.Unmarshal(r.body, &body) != nil || body.Limits == nil {
-		return nil, r.garbage()
+		return UsageReport{}, r.garbage()
 	}
-	return usageOf(body.Limits), nil
+	return UsageReport{Limits: usageOf(body.Limits), Block: blockOf(body.Block)}, nil
 }
 
 func usageOf(limits []wireUsage) []Usage {

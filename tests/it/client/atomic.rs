@@ -55,5 +55,5 @@ async fn assert_address_is_not_drained(user_limit: u64, callers: u32, requests: 
     assert_eq!(join_all(flood).await.iter().sum::<u64>(), user_limit);
     assert!(is_allowed("neighbour").await);
     let usage = client.usage("address", "192.0.2.1").await.unwrap();
-    assert_eq!(usage[0].used, user_limit + 1);
+    assert_eq!(usage.limits[0].used, user_limit + 1);
 }

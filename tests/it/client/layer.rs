@@ -262,7 +262,7 @@ async fn several_policies_are_counted_all_or_not_at_all() {
         assert_eq!(headers["ratelimit-policy"], policies);
         assert_eq!(headers.contains_key("retry-after"), status == 429);
     }
-    assert_eq!(client.usage("other", "c").await.unwrap()[0].used, 0);
+    assert_eq!(client.usage("other", "c").await.unwrap().limits[0].used, 0);
 }
 
 #[tokio::test]

@@ -33,7 +33,7 @@ async fn check_until_leased(client: &Client) -> u64 {
 }
 
 async fn used(client: &Client) -> u64 {
-    client.usage("api", "hot").await.unwrap()[0].used
+    client.usage("api", "hot").await.unwrap().limits[0].used
 }
 
 #[tokio::test]

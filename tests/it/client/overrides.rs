@@ -81,7 +81,7 @@ async fn an_invalid_override_or_usage_is_rejected_and_changes_nothing() {
         "{error:?}"
     );
     assert_eq!(admin.get_override("api", "user").await.unwrap(), None);
-    assert_eq!(admin.usage("api", "user").await.unwrap()[0].used, 0);
+    assert_eq!(admin.usage("api", "user").await.unwrap().limits[0].used, 0);
 }
 
 #[tokio::test]
@@ -93,7 +93,11 @@ async fn set_usage_changes_only_the_limits_that_it_gives() {
         .await
         .unwrap();
     let usage = admin.usage("api", "user").await.unwrap();
-    let usage: Vec<_> = usage.iter().map(|limit| (limit.kind, limit.used)).collect();
+    let usage: Vec<_> = usage
+        .limits
+        .iter()
+        .map(|limit| (limit.kind, limit.used))
+        .collect();
     let expected = [
         (LimitKind::SlidingWindow, 1),
         (LimitKind::CalendarQuota, 70),

@@ -52,7 +52,7 @@ async fn a_repeated_id_gets_its_reservation_even_after_a_cached_denial() {
         error.error().refusal(),
         Some(&WireError::UnknownReservation)
     );
-    assert_eq!(other.usage("api", "user").await.unwrap()[0].used, 3);
+    assert_eq!(other.usage("api", "user").await.unwrap().limits[0].used, 3);
 }
 
 /// Reserves, works and settles, or cancels if `cost` is 0. It reports each stage that it reaches,
@@ -111,6 +111,6 @@ async fn tasks_aborted_at_random_moments_hold_no_permit_and_lose_no_cost() {
 
     let observer = builder.connect().await.unwrap();
     let usage = observer.usage("api", "user").await.unwrap();
-    assert_eq!(usage[0].used, expected.load(Ordering::Relaxed));
-    assert_eq!(usage[1].used, 0, "permits are still held");
+    assert_eq!(usage.limits[0].used, expected.load(Ordering::Relaxed));
+    assert_eq!(usage.limits[1].used, 0, "permits are still held");
 }

@@ -67,7 +67,7 @@ async fn assert_overrides_apply(client: &Client, count: u64) {
     let verify = async |user: u64| {
         let key = format!("user-{user}");
         let usage = until_available(async || client.usage("api", &key).await).await;
-        assert_eq!(usage[0].limit, 100 + user, "{key}");
+        assert_eq!(usage.limits[0].limit, 100 + user, "{key}");
     };
     stream::iter(0..count)
         .for_each_concurrent(REQUESTS_IN_FLIGHT, verify)
@@ -91,7 +91,10 @@ async fn set_quotas(admin: &Client) {
 }
 
 async fn used(client: &Client, policy: &str, key: &str) -> u64 {
-    until_available(async || client.usage(policy, key).await).await[0].used
+    until_available(async || client.usage(policy, key).await)
+        .await
+        .limits[0]
+        .used
 }
 
 async fn quota_usage(client: &Client) -> Vec<u64> {

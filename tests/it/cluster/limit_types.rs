@@ -244,7 +244,12 @@ async fn five_thousand_holders_of_one_key_survive_a_crash() {
             .ttl(Duration::from_secs(3600));
         call.await.unwrap().reservation
     };
-    let held = async || until_available(async || client.usage("held", "key").await).await[0].used;
+    let held = async || {
+        until_available(async || client.usage("held", "key").await)
+            .await
+            .limits[0]
+            .used
+    };
 
     let mut waves = Vec::new();
     for _ in 0..10 {

@@ -121,8 +121,11 @@ async fn assert_plans_are_intact(client: &Client, history: &History) {
     for ((policy, key), grants) in &history.granted {
         let granted: u64 = grants.iter().map(|grant| grant.cost).sum();
         let usage = until_available(async || client.usage(policy, key).await).await;
-        assert_eq!(usage[0].limit, PLAN_PERMITS, "{key}");
-        assert!(usage[0].used >= granted, "{key}: {granted}, {usage:?}");
+        assert_eq!(usage.limits[0].limit, PLAN_PERMITS, "{key}");
+        assert!(
+            usage.limits[0].used >= granted,
+            "{key}: {granted}, {usage:?}"
+        );
     }
 }
 

@@ -383,7 +383,7 @@ mod tests {
     /// Waits for both keys, and gives up after `patience`. Returns the requests that were sent.
     async fn requests(script: &[(u64, WireDecision)], patience: Duration) -> String {
         let owners = Arc::new(Owners::default());
-        owners.script.lock().extend(script);
+        owners.script.lock().extend(script.iter().cloned());
         let checks = ["a", "b"].map(|key| CheckRequest::named("api", key, 1));
         let times = WaitTimes {
             max_wait: MINUTE,
@@ -406,13 +406,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_aged_grant_is_given_back_but_a_distant_owner_is_no_obstacle() {
-        let sent = requests(&[(150, grant()); 9], MINUTE).await;
+        let sent = requests(&vec![(150, grant()); 9], MINUTE).await;
         assert_eq!(sent, "try a, try b, refund a, refund b, try a, try b");
     }
 
     #[tokio::test(start_paused = true)]
     async fn an_early_denial_is_believed_the_second_time() {
-        let sent = requests(&[(0, denial()); 9], MINUTE).await;
+        let sent = requests(&vec![(0, denial()); 9], MINUTE).await;
         assert_eq!(sent, ["try a, try b, wait b, refund a"; 2].join(", "));
     }
 

@@ -6,7 +6,7 @@ use super::{CallError, ClientCall};
 use crate::policy::{KeyOverride, OverrideChange, OverrideEntry, OverrideLayer, OverridePatch};
 use crate::protocol::client::{
     CheckRequest, PolicyKey, RequestBody, ReservationTerms, ResponseBody, WaitContext, WaitRequest,
-    WireDecision, WireUsage,
+    WireBlock, WireDecision, WireUsage,
 };
 use crate::protocol::error::WireError;
 use crate::protocol::listing::{Cursor, ListEntry, ListRequest};
@@ -109,10 +109,18 @@ pub fn pause(target: PolicyKey<'_>, duration_ms: u64) -> ClientCall<'_, u64> {
     }
 }
 
-pub fn usage(target: PolicyKey<'_>) -> ClientCall<'_, Vec<WireUsage>> {
+/// The result is the usage of each limit, and the key's block.
+pub fn usage(target: PolicyKey<'_>) -> ClientCall<'_, (Vec<WireUsage>, Option<WireBlock>)> {
     call! {
         RequestBody::Usage { target },
-        ResponseBody::Usage(limits) => limits,
+        ResponseBody::Usage(limits) => {
+            if limits == WireUsage::of_blocked_key() {
+                (Vec::new(), Some(WireBlock::default()))
+            } else {
+                (limits, None)
+            }
+        },
+        ResponseBody::BlockedUsage { limits, block } => (limits, Some(block)),
     }
 }
 

@@ -1,6 +1,7 @@
 //! Tests that span several protocol modules.
 
 mod calls;
+mod downgrade;
 mod framing;
 mod golden;
 mod peer_limits;

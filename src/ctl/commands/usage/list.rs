@@ -5,6 +5,7 @@ use ratelimit_core::api::{UsageEntry, UsageFilter};
 use ratelimit_core::policy::LimitKind;
 use serde::Serialize;
 
+use super::block::KeyBlock;
 use super::limit::LimitUsage;
 use crate::connect::Connector;
 use crate::error::CliError;
@@ -95,6 +96,8 @@ struct KeyUsage {
     tier: Option<String>,
     share: f64,
     limits: Vec<LimitUsage>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    block: Option<KeyBlock>,
 }
 
 impl KeyUsage {
@@ -109,6 +112,7 @@ impl KeyUsage {
             tier: entry.tier,
             share: entry.share,
             limits: limits.map(LimitUsage::from).collect(),
+            block: entry.block.map(KeyBlock::from),
         }
     }
 
@@ -136,7 +140,7 @@ impl Render for ListOutput {
         if self.keys.is_empty() {
             return page.line("no matching keys");
         }
-        let columns = [
+        let mut columns = vec![
             Column::left("KEY"),
             Column::left("TIER"),
             Column::left("TYPE").optional(1),
@@ -146,8 +150,20 @@ impl Render for ListOutput {
             Column::right("SHARE"),
             Column::right("RESET AFTER").optional(2),
         ];
+        let has_blocks = self.keys.iter().any(|key| key.block.is_some());
+        if has_blocks {
+            columns.insert(2, Column::left("BLOCK"));
+        }
         let rows = self.keys.iter().flat_map(|key| {
-            let head = [escape(&key.key), key.tier.clone().unwrap_or_default()];
+            let mut head = vec![escape(&key.key), key.tier.clone().unwrap_or_default()];
+            if has_blocks {
+                head.push(
+                    key.block
+                        .as_ref()
+                        .map(KeyBlock::describe)
+                        .unwrap_or_default(),
+                );
+            }
             key.rows(&head, |usage| {
                 [
                     usage.kind.as_str().replace('_', " "),

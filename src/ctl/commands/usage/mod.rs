@@ -1,5 +1,6 @@
 //! `usage`: shows or sets how much of each limit a key has used, or lists a policy's keys.
 
+mod block;
 mod limit;
 mod list;
 
@@ -8,6 +9,7 @@ use std::str::FromStr;
 use ratelimit_core::policy::Limit;
 use serde::Serialize;
 
+use self::block::KeyBlock;
 use self::limit::LimitUsage;
 use super::check::InlineLimits;
 use super::inspect::{KeyExceptions, inspect_key};
@@ -26,7 +28,7 @@ Examples:
   ratelimitctl usage llm -o csv > usage.csv
 
 Counts nothing. Unlike `inspect`, it needs only a client certificate. With an admin certificate it
-also shows the key's override, and a block by the policy's `block_for`.
+also shows the key's overrides. A blocked key is shown with the usage beneath its block.
 
 Without KEY, lists the policy's keys, the fullest first. That requires an admin certificate, and
 `store_keys = true` in the policy.
@@ -126,7 +128,8 @@ impl UsageArgs {
                 }
             })
             .await?;
-        let limits = usage.into_iter().map(LimitUsage::from).collect();
+        let limits = usage.limits.into_iter().map(LimitUsage::from).collect();
+        let block = usage.block.map(KeyBlock::from);
 
         // An inline policy has no overrides, and only an admin may read those of other policies.
         let mut exceptions = None;
@@ -139,7 +142,11 @@ impl UsageArgs {
             }
         }
 
-        output.print(&UsageOutput { limits, exceptions })?;
+        output.print(&UsageOutput {
+            limits,
+            block,
+            exceptions,
+        })?;
         Ok(Exit::Success)
     }
 
@@ -157,6 +164,8 @@ impl UsageArgs {
 #[derive(Debug, Serialize)]
 struct UsageOutput {
     limits: Vec<LimitUsage>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    block: Option<KeyBlock>,
     /// Only an admin can read these.
     #[serde(flatten)]
     exceptions: Option<KeyExceptions>,
@@ -167,12 +176,13 @@ impl Render for UsageOutput {
         if let Some(exceptions) = &self.exceptions {
             exceptions.render(page);
         }
-        match self.limits.first() {
-            None => return page.line("unlimited: nothing is counted"),
-            Some(usage) if usage.limit == 0 => {
-                return page.line("blocked: every request is denied");
-            }
-            Some(_) => {}
+        if let Some(block) = &self.block {
+            page.line(&format!("{}: every request is denied", block.describe()));
+        } else if self.limits.is_empty() {
+            page.line("unlimited: nothing is counted");
+        }
+        if self.limits.is_empty() {
+            return;
         }
 
         let mut columns = vec![Column::left("TYPE")];

@@ -64,7 +64,8 @@ def assert_subset(expected: Any, actual: Any) -> None:
         fields = actual if isinstance(actual, dict) else dataclasses.asdict(actual)
         for name, value in expected.items():
             field = fields[name.removesuffix("_ms")]
-            assert_subset(value, round(field * 1000) if name.endswith("_ms") else field)
+            is_duration = name.endswith("_ms") and field is not None
+            assert_subset(value, round(field * 1000) if is_duration else field)
     else:
         assert actual == expected, (expected, actual)
 
@@ -104,7 +105,7 @@ class Runner:
         options = keyword_arguments(step, "cost", "limit", "used", "duration", *override_fields)
         match step["op"]:
             case "usage":
-                return {"limits": self._direct_client.usage(step["policy"], key, **options)}
+                return self._direct_client.usage(step["policy"], key, **options)
             case "set_override" | "block" as method:
                 options |= keyword_arguments(step, "clear", "literal")
                 return getattr(client, method)(step["policy"], key, **options)

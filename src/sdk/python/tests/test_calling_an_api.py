@@ -64,7 +64,7 @@ def test_streams_and_the_retries_of_openai_are_counted(endpoint: str) -> None:
     output = run(sys.executable, str(EXAMPLE / "workers.py"), "--stream")
     assert output == "served: 24, busy: 1, over a limit: 0\n"
     with Client(endpoint, timeout=TIMEOUT) as limiter:
-        _, daily = limiter.usage("provider-requests", "our-account")
+        _, daily = limiter.usage("provider-requests", "our-account").limits
     assert daily.used == 25
 
 

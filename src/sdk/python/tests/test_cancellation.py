@@ -19,7 +19,7 @@ from distributed_rate_limiter import AsyncClient, Client
 
 def cost_and_permits(cluster: Cluster, key: str) -> list[int]:
     with Client(cluster.endpoints, timeout=TIMEOUT) as client:
-        return [limit.used for limit in client.usage("streams", key)]
+        return [limit.used for limit in client.usage("streams", key).limits]
 
 
 @pytest.mark.parametrize(("ending", "cost"), [("settle", 7), ("cancel", 0), ("leave", 100)])

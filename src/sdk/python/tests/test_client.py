@@ -135,7 +135,7 @@ def test_batches_stay_within_the_nodes_limits(cluster: Cluster, key: str) -> Non
     async def main() -> None:
         async with AsyncClient(cluster.endpoints, timeout=TIMEOUT) as client:
             await asyncio.gather(*(client.check("load", key) for _ in range(2500)))
-            assert (await client.usage("load", key))[0].used == 2500
+            assert (await client.usage("load", key)).limits[0].used == 2500
 
     asyncio.run(main())
 
@@ -193,9 +193,7 @@ def test_cancelling_a_call_spares_the_rest_of_its_batch(cluster: Cluster, key: s
     asyncio.run(main())
 
 
-def test_every_node_reports_the_keys_own_limits(
-    client: Client, connect: Connect, cluster: Cluster, key: str
-) -> None:
+def test_every_node_reports_the_keys_own_limits(connect: Connect, key: str) -> None:
     def assert_policy_header(expected: str) -> None:
         sources = set()
         for endpoint in cluster.endpoints:
@@ -204,16 +202,15 @@ def test_every_node_reports_the_keys_own_limits(
             sources.add(checked.decisions[0].source)
             assert checked.headers()["RateLimit-Policy"] == expected
             with node.reserve("plans", key, cost=1) as reserved:
-                assert reserved.decisions[0].limits == checked.decisions[0].limits
+                assert reserved.result.headers()["RateLimit-Policy"] == expected
         assert "forwarded" in sources
 
-    try:
+    with start_cluster("--nodes", "3") as cluster:
+        client = connect(cluster.endpoints, token=cluster.admin_token)
         client.set_override("plans", key, tier="pro")
         assert_policy_header('"plans:10/hour";q=10;w=3600, "plans:100/day";q=100;w=86400')
         client.set_override("plans", key, limits=["20/hour", "70/day"])
         assert_policy_header('"plans:20/hour";q=20;w=3600, "plans:70/day";q=70;w=86400')
-    finally:
-        client.delete_override("plans", key, layer="permanent")
 
 
 def test_headers_equal_those_of_a_node(client: Client, cluster: Cluster, key: str) -> None:
@@ -275,7 +272,7 @@ def test_wait_waits_only_if_that_can_help(client: Client, key: str) -> None:
 def test_leaving_a_scope_keeps_the_estimate(client: Client, key: str) -> None:
     with pytest.raises(KeyError), client.reserve("tokens", key, cost=600) as scope:
         raise KeyError
-    assert client.usage("tokens", key)[0].used == 600
+    assert client.usage("tokens", key).limits[0].used == 600
     with pytest.raises(drl.UnknownReservationError):
         scope.cancel()
     with pytest.raises(drl.RateLimitExceededError, match="denied by tokens"):
@@ -284,7 +281,7 @@ def test_leaving_a_scope_keeps_the_estimate(client: Client, key: str) -> None:
 
 def test_a_scope_outlives_its_time_to_live(client: Client, key: str) -> None:
     def held(key: str) -> int:
-        return client.usage("streams", key)[1].used
+        return client.usage("streams", key).limits[1].used
 
     def outlives(ttl: float) -> bool:
         renewed = f"{key}-renewed-{ttl}"
@@ -319,7 +316,7 @@ def test_only_safe_requests_are_resent(connect: Connect, cluster: Cluster, key: 
     with listen(relay(cluster.endpoints[0], lose_every_other_answer)) as url:
         client = connect([url], token=cluster.admin_token)
         client.reserve("tokens", key, cost=600).settle(50)
-        assert client.usage("tokens", key)[0].used == 50
+        assert client.usage("tokens", key).limits[0].used == 50
         with pytest.raises(drl.UnavailableError, match="may have been counted"):
             client.reset("tokens", key)
     assert len(requests) == 7
@@ -461,7 +458,7 @@ def test_a_degraded_reservation_can_be_settled(connect: Connect) -> None:
 def test_an_invalid_real_cost_still_releases_the_permit(client: Client, key: str) -> None:
     with pytest.raises(drl.InvalidRequestError), client.reserve("streams", key, cost=9) as scope:
         scope.settle(-1)
-    assert [limit.used for limit in client.usage("streams", key)] == [9, 0]
+    assert [limit.used for limit in client.usage("streams", key).limits] == [9, 0]
 
 
 def test_a_silent_endpoint_is_abandoned(

@@ -256,7 +256,7 @@ def test_four_workers_check_five_wrong_passwords(store: Store, strategy: str) ->
     # The 429s have failed too, but counting them would keep an impatient user out forever.
     storage: Any = workers[0].limiter.storage
     key = f"{store.prefix}:LIMITER/alice/a/5/1/hour"
-    assert storage.storage.usage("limits", key, limit="5/hour")[0].used == 5
+    assert storage.storage.usage("limits", key, limit="5/hour").limits[0].used == 5
 
 
 @pytest.mark.parametrize("strategy", STRATEGIES)

@@ -54,7 +54,7 @@ def test_calls_survive_the_death_of_their_node(
             assert all(await asyncio.gather(*calls))
 
             await reservation.settle(10)
-            [usage] = await through_failover(client.usage, "tokens", key)
+            [usage] = (await through_failover(client.usage, "tokens", key)).limits
             assert usage.used == 10
 
     with Client(cluster.endpoints, timeout=TIMEOUT) as blocking:

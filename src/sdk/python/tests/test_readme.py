@@ -75,7 +75,7 @@ async def hang_up_after_one_word():
     scope |= {"asgi": {"spec_version": "2.4"}, "headers": []}
     with contextlib.suppress(ClientDisconnect):
         await app(scope, asyncio.Queue().get, send)
-    _, tokens, permits = await limiter.usage("llm", "gone")
+    _, tokens, permits = (await limiter.usage("llm", "gone")).limits
     assert (tokens.used, permits.used) == (1, 0)
 
 asyncio.run(hang_up_after_one_word())

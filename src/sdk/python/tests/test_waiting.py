@@ -113,7 +113,7 @@ def test_cancelled_waiters_undo_only_what_was_sent(cluster: Cluster, key: str) -
 
         assert len(granted) == len(repeated) == 4
         async with drl.AsyncClient(url, timeout=TIMEOUT) as client:
-            assert [usage.used for usage in await client.usage("streams", key)] == [0, 0]
+            assert [usage.used for usage in (await client.usage("streams", key)).limits] == [0, 0]
             assert await client.reserve("streams", key, max_wait=0)
 
     with listen(relay(cluster.endpoints[0], hold)) as url:
@@ -136,7 +136,7 @@ def test_a_grant_that_expired_on_its_way_is_lost_at_once(
 ) -> None:
     def hold_until_expired(request: bytes) -> bool:
         if b"wait_ms" in request:
-            eventually(lambda: client.usage("streams", key)[1].used == 0)
+            eventually(lambda: client.usage("streams", key).limits[1].used == 0)
         return True
 
     with listen(relay(cluster.endpoints[0], hold_until_expired)) as url:

@@ -18,6 +18,6 @@ try {
   await reservation.close();
 }
 
-for (const { used, limit } of await limiter.usage("api", "example")) {
+for (const { used, limit } of (await limiter.usage("api", "example")).limits) {
   console.log(`used ${used} of ${limit}`);
 }

@@ -44,7 +44,7 @@ import type {
   OverrideEntry,
   OverrideLayer,
   OverridePatch,
-  Usage,
+  UsageReport,
 } from "./types.js";
 import { WaitQueues } from "./wait-queues.js";
 
@@ -223,8 +223,12 @@ export class Client implements AsyncDisposable {
     return result instanceof Reservation ? result : new Reservation(result);
   }
 
-  /** Returns the usage of each of a key's limits, without counting anything. */
-  async usage(policy: string, key: string, { limit, signal }: KeyOptions = {}): Promise<Usage[]> {
+  /** Returns the usage of each of a key's limits, and its block. Counts nothing. */
+  async usage(
+    policy: string,
+    key: string,
+    { limit, signal }: KeyOptions = {},
+  ): Promise<UsageReport> {
     const decode = (response: HttpResponse) => decodeUsage(decodeBody(response, 200));
     return this.#run({ method: "GET", path: keyPath(policy, key, limit) }, { decode, signal });
   }

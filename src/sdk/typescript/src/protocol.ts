@@ -14,6 +14,7 @@ import {
 import type { HttpResponse } from "./transport.js";
 import type {
   AtomicDecision,
+  Block,
   Check,
   Decision,
   KeyUsage,
@@ -24,6 +25,7 @@ import type {
   OverridePatch,
   Source,
   Usage,
+  UsageReport,
 } from "./types.js";
 
 export const MAX_KEY_BYTES = 256;
@@ -248,7 +250,21 @@ function decodeDecision(body: Json): Decision {
   };
 }
 
-export function decodeUsage(body: Json): Usage[] {
+export function decodeUsage(body: Json): UsageReport {
+  return {
+    limits: decodeLimitUsages(body),
+    ...(isObject(body.block) && { block: decodeBlock(body.block) }),
+  };
+}
+
+function decodeBlock(body: Json): Block {
+  return {
+    ...("expires_in_ms" in body && { expiresInMs: field(body, "expires_in_ms", "number") }),
+    automatic: field(body, "automatic", "boolean"),
+  };
+}
+
+function decodeLimitUsages(body: Json): Usage[] {
   return objects(body, "limits").map((usage) => ({
     type: field(usage, "type", "string") as LimitType,
     limit: field(usage, "limit", "number"),
@@ -291,7 +307,7 @@ export function decodeKeyUsage(body: Json): KeyUsage {
     key: field(body, "key", "string"),
     ...(body.tier !== null && { tier: field(body, "tier", "string") }),
     share: field(body, "share", "number"),
-    limits: decodeUsage(body),
+    ...decodeUsage(body),
   };
 }
 

@@ -135,8 +135,11 @@ export class PolicyCounter implements Counter {
 
   async read(): Promise<Count> {
     const { policy, key, limit } = this.#options;
-    const usages = await this.#client.usage(policy, key);
-    const [tightest] = usages.toSorted((a, b) => a.remaining - b.remaining);
+    const { limits, block } = await this.#client.usage(policy, key);
+    if (block)
+      return { hits: limit + 1, resetAfterMs: block.expiresInMs ?? this.#options.windowMs };
+
+    const [tightest] = limits.toSorted((a, b) => a.remaining - b.remaining);
     if (!tightest) return { hits: 0, resetAfterMs: 0 };
     return {
       hits: Math.max(0, limit - tightest.remaining),

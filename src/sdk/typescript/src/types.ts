@@ -67,14 +67,29 @@ export interface Usage {
   readonly resetAfterMs: number;
 }
 
+/** What denies all checks of a key: an admin, the policy file, `block_for` or a pause. */
+export interface Block {
+  /** The time until the key is no longer blocked. Absent if the block does not expire. */
+  readonly expiresInMs?: number;
+  /** Whether only `block_for` or a pause blocks the key. */
+  readonly automatic: boolean;
+}
+
+/** A key's usage of its limits, and its block. */
+export interface UsageReport {
+  /** One for each limit, even beneath a block. Empty if the limits are unlimited or blocked. */
+  readonly limits: readonly Usage[];
+  /** If present, the key's checks are denied, however many permits remain. */
+  readonly block?: Block;
+}
+
 /** One key of `Client.listUsage`. */
-export interface KeyUsage {
+export interface KeyUsage extends UsageReport {
   readonly policy: string;
   readonly key: string;
   readonly tier?: string;
   /** The highest used/limit among the key's limits of the requested type. It can exceed 1. */
   readonly share: number;
-  readonly limits: readonly Usage[];
 }
 
 /** A key's layers from the top down. Each setting comes from the topmost layer that has it. */

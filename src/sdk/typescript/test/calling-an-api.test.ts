@@ -36,6 +36,6 @@ test("the hook counts every attempt, and sends none during a pause", async (t) =
 
   await using admin = new Client({ endpoints: [node.url], token: node.adminToken, ...PATIENT });
   await admin.unblock("provider-requests", "our-account");
-  const [, daily] = await limiter.usage("provider-requests", "our-account");
+  const [, daily] = (await limiter.usage("provider-requests", "our-account")).limits;
   assert.equal(daily?.used, 3);
 });

@@ -64,7 +64,8 @@ test("usage is listed and filtered", async () => {
 const TLS_FAILED = { name: UnauthorizedError.name, code: "tls-failed", mayHaveCounted: false };
 
 const client = connect();
-const used = async (policy: string, key: string) => (await client.usage(policy, key))[0]?.used;
+const used = async (policy: string, key: string) =>
+  (await client.usage(policy, key)).limits[0]?.used;
 
 describe("batching", () => {
   test("the first call goes alone, and the others in batches within the node's limits", async (t) => {
@@ -248,11 +249,11 @@ describe("a reservation", () => {
     const reservation = await client.reserve("streams", "invalid");
     await assert.rejects(reservation.settle(Number.NaN), InvalidRequestError);
     await reservation.close();
-    assert.equal((await client.usage("streams", "invalid"))[1]?.used, 0);
+    assert.equal((await client.usage("streams", "invalid")).limits[1]?.used, 0);
   });
 
   test("outlives its time to live while it is open", async () => {
-    const held = async (key: string) => (await client.usage("streams", key))[1]?.used;
+    const held = async (key: string) => (await client.usage("streams", key)).limits[1]?.used;
     // A busy machine can miss a renewal, so each attempt has twice the time of the one before.
     for (let ttlMs = 500; ttlMs < PATIENT.timeoutMs; ttlMs *= 2) {
       const renewed = `renewed-${ttlMs}`;

@@ -211,7 +211,7 @@ class Runner implements AsyncDisposable {
     const call = () => this.#calls.get(step.call) ?? assert.fail("no such call");
     const all: Operations = {
       ...operations(this.#client, this.#reservations, step, signal),
-      usage: async () => ({ limits: await this.#observer.usage(step.policy, step.key, step) }),
+      usage: () => this.#observer.usage(step.policy, step.key, step),
       fault: () => post(this.#proxy, step),
       requests: () => post(this.#proxy, step),
       repeat: () => this.run(Array(step.times).fill(step.steps).flat()),

@@ -100,7 +100,7 @@ for (const [name, application] of Object.entries({ Express: withExpress, Hono: w
       assert.equal(denied.body, '{"rejected":429}');
       const retryAfter = denied.headers.get("retry-after");
       assert.ok(denied.headers.get("ratelimit")?.startsWith(`"five";r=0;t=${retryAfter},`));
-      assert.equal((await observer.usage("tokens", name))[0]?.used, 50);
+      assert.equal((await observer.usage("tokens", name)).limits[0]?.used, 50);
     });
 
     test("skips rules, and rejects invalid keys", async (t) => {
@@ -324,5 +324,15 @@ test("an outage is a 503 unless it is allowed", async (t) => {
       const response = await get("outage");
       assert.deepEqual([response.status, response.headers.get("ratelimit")], [status, null]);
     }
+  }
+});
+
+test("a store reads a blocked or paused key as over its limit", async () => {
+  const store = new RateLimitStore(observer, { policy: "upstream" });
+  rateLimit({ limit: 1000, windowMs: 3_600_000, store });
+  await observer.block("upstream", "store-blocked");
+  await observer.pause("upstream", "store-paused", 3_600_000);
+  for (const key of ["store-blocked", "store-paused"]) {
+    assert.equal((await store.get(key)).totalHits, 1001);
   }
 });

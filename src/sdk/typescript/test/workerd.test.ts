@@ -71,7 +71,7 @@ test("the circuit breaker opens and closes on workerd", async (t) => {
 test("clean-up outlives its request on workerd", async (t) => {
   const { get, proxy } = await startWorker(t);
   const observer = new Client({ endpoints: cluster.endpoints, ...PATIENT });
-  const held = async () => (await observer.usage("streams", "abandoned"))[1]?.used;
+  const held = async () => (await observer.usage("streams", "abandoned")).limits[1]?.used;
   await post(proxy, { op: "fault", fault: "hold" });
   assert.equal(await get("/abandon"), "200 AbortError");
   await until(async () => (await held()) === 1);

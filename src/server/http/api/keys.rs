@@ -16,7 +16,7 @@ use ratelimit_core::protocol::error::WireError;
 
 use super::{ApiRequest, ApiResult, RestApi, policy_ref};
 use crate::auth::Permission;
-use crate::http::bodies::{LimitUsage, PauseBody, PausedBody, SetUsageBody, UsageBody};
+use crate::http::bodies::{BlockBody, LimitUsage, PauseBody, PausedBody, SetUsageBody, UsageBody};
 use crate::http::openapi::{INVALID_CHECK, KeyLocation, OUTAGE, RestOperation as _};
 use crate::http::problem::{ApiError, Problem};
 use crate::http::request::{Param, decode_path};
@@ -86,9 +86,10 @@ async fn usage(request: ApiRequest) -> ApiResult {
         Permission::Check(policy)
     })?;
     let dispatcher = &request.api.dispatcher;
-    let usage = read_usage(dispatcher, key.target(), key.timeout).await?;
+    let (usage, block) = read_usage(dispatcher, key.target(), key.timeout).await?;
     let limits = usage.into_iter().map(LimitUsage::from).collect();
-    Ok(json(StatusCode::OK, &UsageBody { limits }).map(Body::from))
+    let block = block.map(BlockBody::from);
+    Ok(json(StatusCode::OK, &UsageBody { limits, block }).map(Body::from))
 }
 
 /// `PUT /v1/keys/{policy}/{key}`.
@@ -166,7 +167,7 @@ pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
         routes
             .add(Method::GET, &path, usage, api)
             .id("usage")
-            .summary("Read a key's usage of each of its limits, without counting")
+            .summary("Read a key's usage of each of its limits and its block, without counting")
             .key_in(location)
             .client_token()
             .query(PARAMS)

@@ -9,7 +9,9 @@ use ratelimit_core::protocol::listing::{ListEntry, ListFilter, ListRequest};
 
 use super::{ApiRequest, ApiResult, RestApi};
 use crate::auth::Permission;
-use crate::http::bodies::{KeyUsageBody, LimitUsage, OverrideBody, OverridesBody, UsagePageBody};
+use crate::http::bodies::{
+    BlockBody, KeyUsageBody, LimitUsage, OverrideBody, OverridesBody, UsagePageBody,
+};
 use crate::http::openapi::{OUTAGE, RestOperation as _};
 use crate::http::problem::{ApiError, Problem};
 use crate::http::request::{Param, QueryParams, bad_request};
@@ -43,7 +45,7 @@ async fn overrides(request: ApiRequest) -> ApiResult {
     };
     let convert = |entry| match entry {
         ListEntry::Override(entry) => Some(OverrideBody::from(entry)),
-        ListEntry::Usage(_) => None,
+        ListEntry::Usage(_) | ListEntry::BlockedUsage { .. } => None,
     };
     let page = join_pages(&request, &query, ListFilter::Overrides(filter), convert).await?;
     let body = OverridesBody {
@@ -68,15 +70,16 @@ async fn usage(request: ApiRequest) -> ApiResult {
         min_share: query.min_share.unwrap_or(0.0),
         kind: query.kind,
     };
-    let convert = |entry| match entry {
-        ListEntry::Usage(entry) => Some(KeyUsageBody {
+    let convert = |entry: ListEntry| {
+        let (entry, block) = entry.into_usage()?;
+        Some(KeyUsageBody {
             policy: policy.to_owned(),
             key: entry.key,
             tier: entry.tier,
             share: filter.share(&entry.limits),
             limits: entry.limits.into_iter().map(LimitUsage::from).collect(),
-        }),
-        ListEntry::Override(_) => None,
+            block: block.map(BlockBody::from),
+        })
     };
     let page = join_pages(&request, &query, ListFilter::Usage(filter.clone()), convert).await?;
     let body = UsagePageBody {

@@ -7,7 +7,9 @@ use std::borrow::Cow;
 
 use ratelimit_core::api::{DEFAULT_RESERVATION_TTL, MAX_ATOMIC_CHECKS};
 use ratelimit_core::policy::{LimitKind, MAX_LIMITS, OverrideEntry, OverrideLayer, OverrideLimits};
-use ratelimit_core::protocol::client::{MAX_BATCH_SIZE, MAX_WAIT_MS, WireDecision, WireUsage};
+use ratelimit_core::protocol::client::{
+    MAX_BATCH_SIZE, MAX_WAIT_MS, WireBlock, WireDecision, WireUsage,
+};
 use ratelimit_core::protocol::object::objects;
 use ratelimit_core::types::{MAX_KEY_BYTES, Source};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
@@ -403,8 +405,33 @@ pub(crate) enum BatchResult<'a> {
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "Usage")]
 pub(crate) struct UsageBody {
-    /// One for each limit; none for an unlimited key, and one of zeros for a blocked key.
+    /// One for each limit, even while a block lies on top of them. Empty if the key's limits are
+    /// `unlimited` or `blocked`.
     pub(crate) limits: Vec<LimitUsage>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "BlockBody")]
+    pub(crate) block: Option<BlockBody>,
+}
+
+/// Present while all checks of a key are denied, however many permits remain.
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Block")]
+pub(crate) struct BlockBody {
+    /// The time until the key is no longer blocked. Absent if the block does not expire.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u64")]
+    expires_in_ms: Option<u64>,
+    /// Whether only `block_for` or a pause blocks the key, and neither an admin nor the policy file.
+    automatic: bool,
+}
+
+impl From<WireBlock> for BlockBody {
+    fn from(block: WireBlock) -> Self {
+        Self {
+            expires_in_ms: block.expires_in_ms,
+            automatic: block.automatic,
+        }
+    }
 }
 
 /// How much of one limit a key has used.
@@ -521,6 +548,9 @@ pub(crate) struct KeyUsageBody {
     pub(crate) share: f64,
     /// One for each limit, even while a block lies on top of them.
     pub(crate) limits: Vec<LimitUsage>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "BlockBody")]
+    pub(crate) block: Option<BlockBody>,
 }
 
 /// RFC 9457 problem details.

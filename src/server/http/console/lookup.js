@@ -61,8 +61,8 @@ async function load() {
   if (isAdmin && !failure) target.layers = layers.filter(({ ok }) => ok).map(({ body }) => body);
   update(
     result,
-    keyHeading(target, usage.ok && verdict(usage.body.limits, findLayer(target, "block"))),
-    usage.ok ? meters(usage.body.limits) : errorMessage(usage.message),
+    keyHeading(target, usage.ok && verdict(usage.body)),
+    usage.ok ? meters(usage.body) : errorMessage(usage.message),
     usage.ok && failure && errorMessage(failure.message),
     usage.ok && !isAdmin && html("p", { class: "muted" }, "Overrides and actions need an admin token."),
     // The buttons stay through an outage, because one of them may have the focus.
@@ -74,21 +74,19 @@ const say = (message) => update(byId("key-message"), message);
 
 const findLayer = ({ layers }, layer) => layers?.find((override) => override.layer === layer);
 
-/** The API reports a blocked key as having one limit of zero. */
-const isBlocked = (limits) => limits.length === 1 && limits[0].limit === 0;
-
-function verdict(limits, block) {
+function verdict({ limits, block }) {
   const tag = (tone, text) => html("span", { id: "verdict", class: `tag ${tone}` }, text);
-  if (block || isBlocked(limits)) return tag("bad", "blocked");
+  if (block) return tag("bad", "blocked");
   if (limits.length === 0) return tag("good", "unlimited");
-  // A key with permits left gets no tag, because a client token cannot see a block by `block_for`.
   return limits.some((limit) => limit.remaining === 0) && tag("warn", "limit reached");
 }
 
-function meters(limits) {
-  if (limits.length === 0) return html("p", {}, "Every check of this key is allowed.");
-  if (isBlocked(limits)) return html("p", {}, "Every check of this key is denied.");
-  return html("div", { class: "meters" }, limits.map(meter));
+function meters({ limits, block }) {
+  if (!block && limits.length === 0) return html("p", {}, "Every check of this key is allowed.");
+  return [
+    block && html("p", {}, `Every check of this key is denied. The block ${describeExpiry(block)}.`),
+    limits.length > 0 && html("div", { class: "meters" }, limits.map(meter)),
+  ];
 }
 
 /** All layers from the top down, including those that are not set, and the policy file below them. */

@@ -42,11 +42,12 @@ export const usagePage = {
 };
 
 function row(usage) {
-  const { key, tier, share, limits } = usage;
+  const { key, tier, share, limits, block } = usage;
+  const caption = [tier && `tier ${tier}`, block && "blocked"].filter(Boolean).join(", ");
   return html(
     "tr",
     { "data-id": key },
-    html("th", { scope: "row" }, keyLink(usage), tier && html("div", { class: "caption" }, `tier ${tier}`)),
+    html("th", { scope: "row" }, keyLink(usage), caption !== "" && html("div", { class: "caption" }, caption)),
     html("td", { class: "number" }, tag(format.percent(share), toneOf(share))),
     html("td", {}, html("div", { class: "compact-meters" }, limits.map(compactMeter))),
   );

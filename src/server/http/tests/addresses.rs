@@ -77,9 +77,9 @@ async fn addresses_in_the_query_the_body_and_the_path_are_grouped_alike() {
 #[tokio::test]
 async fn unlimited_and_blocked_keys_have_no_quota() {
     let node = start(POLICIES);
-    for (key, status, source, retry_after, used) in [
-        ("partner", 200, "unlimited", None, &[][..]),
-        ("2001:db8:bad:1::1", 429, "blocked", Some("60"), &[0]),
+    for (key, status, source, retry_after, is_blocked) in [
+        ("partner", 200, "unlimited", None, false),
+        ("2001:db8:bad:1::1", 429, "blocked", Some("60"), true),
     ] {
         for _ in 0..3 {
             let reply = check(&node, key).await;
@@ -89,7 +89,12 @@ async fn unlimited_and_blocked_keys_have_no_quota() {
             let mut names = reply.headers.keys();
             assert!(!names.any(|name| name.contains("ratelimit")), "{reply:?}");
         }
-        assert_eq!(node.used(&format!("api/{key}")).await, used);
+        let usage = node
+            .send(&format!("GET /v1/keys/api/{key}"), &[])
+            .await
+            .json();
+        assert_eq!(usage["limits"], json!([]));
+        assert_eq!(usage["block"].is_object(), is_blocked);
     }
 }
 

@@ -411,6 +411,37 @@ async fn headers_list_the_limits_of_the_keys_override_or_tier() {
 }
 
 #[tokio::test]
+async fn usage_shows_a_block_and_the_counts_beneath_it() {
+    let node = TestNode::start(POLICIES);
+    let usage = async |path| node.send(&format!("GET /v1/keys/{path}"), &[]).await.json();
+    node.send("GET /v1/check/api?key=k&cost=3", &[]).await;
+    assert_eq!(usage("api/k").await.get("block"), None);
+
+    let block = json!({"limits": "blocked"});
+    assert_eq!(node.put("overrides/api/k", &block).await.status, 204);
+    let listing = node.send("GET /v1/usage?policy=api", &[ADMIN]).await.json();
+    for body in [&usage("api/k").await, &listing["keys"][0]] {
+        assert_eq!(body["block"], json!({"automatic": false}));
+        assert_eq!(body["limits"][1]["limit"], 8);
+        assert_eq!(body["limits"][1]["used"], 3);
+    }
+
+    // The usage that is shown can also be set, and the block stays.
+    let used = json!({"used": [1, null]});
+    assert_eq!(node.put("keys/api/k", &used).await.status, 204);
+    assert_eq!(node.used("api/k").await, [1, 3]);
+    assert_eq!(node.send("GET /v1/check/api?key=k", &[]).await.status, 429);
+
+    for _ in 0..2 {
+        node.send("GET /v1/check/login?key=k", &[]).await;
+    }
+    let login = usage("login/k").await;
+    assert_eq!(login["limits"][0]["used"], 1);
+    assert_eq!(login["block"]["automatic"], true);
+    assert!(login["block"]["expires_in_ms"].as_u64() > Some(86_400_000));
+}
+
+#[tokio::test]
 async fn usage_is_set_for_each_limit() {
     let node = TestNode::start(POLICIES);
     node.send("GET /v1/check/api?key=k", &[]).await;

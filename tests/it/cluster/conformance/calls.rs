@@ -172,7 +172,12 @@ pub(super) async fn run(
             if let Some(limits) = inline_limits(step) {
                 call = call.limits(limits);
             }
-            let limits = call.await?.into_iter().map(|usage| {
+            let report = call.await?;
+            let block = report.block.map(|block| {
+                let expires_in_ms = block.expires_in.map(|left| left.as_millis());
+                json!({"expires_in_ms": expires_in_ms, "automatic": block.automatic})
+            });
+            let limits = report.limits.into_iter().map(|usage| {
                 json!({
                     "type": usage.kind,
                     "limit": usage.limit,
@@ -181,7 +186,7 @@ pub(super) async fn run(
                     "remaining": usage.remaining,
                 })
             });
-            return Ok(json!({"limits": limits.collect::<Value>()}));
+            return Ok(json!({"limits": limits.collect::<Value>(), "block": block}));
         }
         "reserve" => {
             let mut call = client.reserve_all(checks());

@@ -62,8 +62,12 @@ async fn probe(client: &Client, args: &LoadArgs) -> Result<(), CliError> {
     let _decision = client.peek(&args.policy, KEY).cost(args.cost).await?;
 
     // Errors are ignored: `usage` fails during an outage, but a policy that fails open still works.
-    let limits = client.usage(&args.policy, KEY).await.unwrap_or_default();
-    if limits.iter().any(|it| it.kind == LimitKind::Concurrency) {
+    let usage = client.usage(&args.policy, KEY).await.unwrap_or_default();
+    if usage
+        .limits
+        .iter()
+        .any(|it| it.kind == LimitKind::Concurrency)
+    {
         let message = format!("policy {} has a concurrency limit", args.policy);
         let hint = "`debug load` sends checks, not reservations; choose a policy without one";
         return Err(CliError::message(Exit::Usage, message).hint(hint));

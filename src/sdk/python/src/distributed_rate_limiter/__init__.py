@@ -17,6 +17,7 @@ from ._report import Outcome
 from ._sync import Client, Reservation
 from ._types import (
     AtomicDecision,
+    Block,
     Check,
     Decision,
     KeyUsage,
@@ -27,6 +28,7 @@ from ._types import (
     OverrideLayer,
     PolicyFile,
     Usage,
+    UsageReport,
 )
 
 __all__ = [
@@ -34,6 +36,7 @@ __all__ = [
     "AsyncLimiter",
     "AsyncReservation",
     "AtomicDecision",
+    "Block",
     "Check",
     "Client",
     "Decision",
@@ -58,5 +61,6 @@ __all__ = [
     "UnavailableError",
     "UnknownReservationError",
     "Usage",
+    "UsageReport",
     "Verdict",
 ]

@@ -30,7 +30,7 @@ from ._types import (
     OverrideField,
     OverrideLayer,
     PolicyFile,
-    Usage,
+    UsageReport,
 )
 
 
@@ -39,7 +39,7 @@ class Admin:
         self._channel = channel
         self._denials = denials
 
-    def usage(self, policy: str, key: str, limit: InlineLimit) -> Operation[list[Usage]]:
+    def usage(self, policy: str, key: str, limit: InlineLimit) -> Operation[UsageReport]:
         return self._channel.call(Request("GET", _key_target(policy, key, limit)), parse_usage)
 
     def reset(self, policy: str, key: str, limit: InlineLimit) -> Operation[None]:

@@ -26,7 +26,7 @@ from ._types import (
     OverrideField,
     OverrideLayer,
     PolicyFile,
-    Usage,
+    UsageReport,
 )
 
 
@@ -107,8 +107,8 @@ class AsyncClient:
         """Like `Client.pause`."""
         return await self._run(self._admin.pause(policy, key, duration, limit))
 
-    async def usage(self, policy: str, key: str, *, limit: InlineLimit = None) -> list[Usage]:
-        """Returns the usage of each of the key's limits, and counts nothing."""
+    async def usage(self, policy: str, key: str, *, limit: InlineLimit = None) -> UsageReport:
+        """Returns the usage of each of the key's limits, and its block. Counts nothing."""
         return await self._run(self._admin.usage(policy, key, limit))
 
     async def reset(self, policy: str, key: str, *, limit: InlineLimit = None) -> None:

@@ -17,6 +17,7 @@ from ._http import AttemptFailed, Endpoint, Response
 from ._operation import Reply, T
 from ._types import (
     AtomicDecision,
+    Block,
     Check,
     Decision,
     KeyUsage,
@@ -24,6 +25,7 @@ from ._types import (
     Override,
     OverrideChange,
     Usage,
+    UsageReport,
 )
 
 MAX_KEY_SIZE = 256
@@ -181,13 +183,23 @@ def _parse_decision(body: Any) -> Decision:
     return decision
 
 
-def parse_usage(response: Response) -> list[Usage]:
-    return _parse_limits(response.json)
+def parse_usage(response: Response) -> UsageReport:
+    body = response.json
+    return UsageReport(tuple(_parse_limits(body)), _parse_block(body))
 
 
 def parse_key_usage(body: Any) -> KeyUsage:
     limits = tuple(_parse_limits(body))
-    return KeyUsage(body["policy"], body["key"], body["tier"], body["share"], limits)
+    block = _parse_block(body)
+    return KeyUsage(body["policy"], body["key"], body["tier"], body["share"], limits, block)
+
+
+def _parse_block(body: Any) -> Block | None:
+    if "block" not in body:
+        return None
+    block = body["block"]
+    expires_in = block["expires_in_ms"] / 1000 if "expires_in_ms" in block else None
+    return Block(expires_in, block["automatic"])
 
 
 def _parse_limits(body: Any) -> list[Usage]:

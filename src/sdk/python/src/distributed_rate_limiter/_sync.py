@@ -25,7 +25,7 @@ from ._types import (
     OverrideField,
     OverrideLayer,
     PolicyFile,
-    Usage,
+    UsageReport,
 )
 
 
@@ -135,8 +135,8 @@ class Client:
         """
         return self._run(self._admin.pause(policy, key, duration, limit))
 
-    def usage(self, policy: str, key: str, *, limit: InlineLimit = None) -> list[Usage]:
-        """Returns the usage of each of the key's limits, and counts nothing."""
+    def usage(self, policy: str, key: str, *, limit: InlineLimit = None) -> UsageReport:
+        """Returns the usage of each of the key's limits, and its block. Counts nothing."""
         return self._run(self._admin.usage(policy, key, limit))
 
     def reset(self, policy: str, key: str, *, limit: InlineLimit = None) -> None:

@@ -111,6 +111,26 @@ class Usage:
 
 
 @dataclass(frozen=True, slots=True)
+class Block:
+    """What denies all checks of a key: an admin, the policy file, `block_for` or a pause."""
+
+    expires_in: float | None
+    """The seconds until the key is no longer blocked, or None if the block does not expire."""
+    automatic: bool
+    """Whether only `block_for` or a pause blocks the key."""
+
+
+@dataclass(frozen=True, slots=True)
+class UsageReport:
+    """A key's usage of its limits, and its block."""
+
+    limits: tuple[Usage, ...]
+    """One for each limit, even beneath a block. Empty if the limits are unlimited or blocked."""
+    block: Block | None = None
+    """If set, the key's checks are denied, however many permits remain."""
+
+
+@dataclass(frozen=True, slots=True)
 class KeyUsage:
     """One key of `Client.list_usage`."""
 
@@ -120,6 +140,7 @@ class KeyUsage:
     share: float
     """The highest used/limit among the key's limits of the requested type. It can exceed 1."""
     limits: tuple[Usage, ...]
+    block: Block | None = None
 
 
 @dataclass(frozen=True, slots=True)
