@@ -150,9 +150,10 @@ impl Model {
         self.grants.len() as u64
     }
 
-    /// Returns `None` if the key is unlimited, and 0 if an admin has blocked it.
+    /// The permits beneath any block, or `None` if the key is unlimited.
     fn permits(&self) -> Option<u64> {
-        match self.layers.values().find_map(|value| value.limits.as_ref()) {
+        let mut beneath_block = self.layers.values().filter(|value| !value.is_block());
+        match beneath_block.find_map(|value| value.limits.as_ref()) {
             Some(OverrideLimits::Limits(own)) if **own == Limits::UNLIMITED => None,
             Some(OverrideLimits::Limits(own)) => Some(own.min_permits()),
             Some(OverrideLimits::Tier(_)) => Some(TIER_PERMITS),
@@ -161,9 +162,7 @@ impl Model {
     }
 
     fn is_unlimited(&self) -> bool {
-        let mut beneath_block = self.layers.values().filter(|value| !value.is_block());
-        let limits = beneath_block.find_map(|value| value.limits.clone());
-        limits == KeyOverride::limits(Limits::UNLIMITED).limits
+        self.permits().is_none()
     }
 
     /// The layers as an admin sees them.
@@ -356,8 +355,11 @@ fn compare_with_model(limits_of: fn(u64) -> Limits, steps: Vec<Step>) {
             .limits
             .first()
             .map(|usage| (usage.limit.permits(), usage.used));
-        let permits = model.permits().filter(|&permits| permits > 0);
+        let permits = model.permits();
         assert_eq!(usage, permits.map(|permits| (permits, model.used())));
+        let block = model.overrides().remove(&OverrideLayer::Block);
+        let is_automatic = block.map(|block| block.automatic);
+        assert_eq!(key.usage.block.map(|block| block.automatic), is_automatic);
     }
 }
 

@@ -382,7 +382,7 @@ async fn headers_list_the_limits_of_the_keys_override_or_tier() {
         ),
     ] {
         let path = format!("overrides/api/{key}");
-        assert_eq!(node.put(&path, &body).await.status, 204);
+        assert_eq!(node.put(&path, &body).await.status, 200);
         let checks = json!({"checks": [{"policy": "api", "key": key}]});
         for query in ["timeout_ms=5000", "wait_ms=1000"] {
             for reply in [
@@ -418,7 +418,7 @@ async fn usage_shows_a_block_and_the_counts_beneath_it() {
     assert_eq!(usage("api/k").await.get("block"), None);
 
     let block = json!({"limits": "blocked"});
-    assert_eq!(node.put("overrides/api/k", &block).await.status, 204);
+    assert_eq!(node.put("overrides/api/k", &block).await.status, 200);
     let listing = node.send("GET /v1/usage?policy=api", &[ADMIN]).await.json();
     for body in [&usage("api/k").await, &listing["keys"][0]] {
         assert_eq!(body["block"], json!({"automatic": false}));
