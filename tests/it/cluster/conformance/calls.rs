@@ -288,6 +288,14 @@ fn is_subset(expected: &Value, actual: &Value) -> bool {
 pub(super) fn verify(step: &Value, result: &Result<Value, Error>) -> Result<(), String> {
     let passed = match (result, step.get("error")) {
         (Ok(actual), None) => step.get("expect").is_none_or(|e| is_subset(e, actual)),
+        (Err(Error::Denied { decisions, .. }), Some(code)) => {
+            let denial = if step["op"] == "wait" {
+                decision_json(&decisions[0])
+            } else {
+                atomic_json(&decisions.clone().into())
+            };
+            code == "denied" && step.get("expect").is_none_or(|e| is_subset(e, &denial))
+        }
         (Err(error), Some(code)) => {
             let has_code = code == true || code == problem_code(error);
             let may_have_counted = step["may_have_counted"].as_bool();

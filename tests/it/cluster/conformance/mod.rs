@@ -52,6 +52,7 @@ async fn the_client_passes_the_conformance_table() {
     let table: Value = serde_json::from_str(CASES).unwrap();
     let mut ordinary = Vec::new();
     let mut with_faults = Vec::new();
+    let mut crowded = Vec::new();
     let mut without_quorum = Vec::new();
     for case in items(&table) {
         if items(&case["needs"]).any(|need| need == "http") {
@@ -60,6 +61,7 @@ async fn the_client_passes_the_conformance_table() {
         match case.get("client") {
             None => ordinary.push(case),
             Some(_) if case["setup"] == "no-quorum" => without_quorum.push(case),
+            Some(_) if case["setup"] == "crowded" => crowded.push(case),
             Some(_) => with_faults.push(case),
         }
     }
@@ -69,6 +71,12 @@ async fn the_client_passes_the_conformance_table() {
     let client = cluster.client_as_admin().await.with_timeout(HANG_TIMEOUT);
     assert_pass(&cluster, &client, ordinary, 1).await;
     assert_pass(&cluster, &client, with_faults, CONCURRENT_FAULT_CASES).await;
+    drop(cluster);
+
+    // QUIC has no tokens, so there is no other token's waiter.
+    let cluster = Cluster::start_with(1, 1, POLICIES, "[waiters]\nmax_per_caller = 1\n").await;
+    let client = cluster.client_as_admin().await;
+    assert_pass(&cluster, &client, crowded, 1).await;
     drop(cluster);
 
     let mut cluster = Cluster::start_replicated(3, 3, POLICIES).await;
