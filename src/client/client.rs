@@ -156,7 +156,7 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`Error::Denied`] when [`WaitCall::max_wait`] has passed, or as soon as it is known not to
+    /// [`Error::RateLimitExceeded`] when [`WaitCall::max_wait`] has passed, or as soon as it is known not to
     /// be enough. The client's timeout comes on top.
     ///
     /// Also [`Error::QueueFull`], and those of [`Client::check`]. A waiter outlasts an outage: only

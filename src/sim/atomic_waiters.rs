@@ -281,7 +281,7 @@ impl Run {
                     count_result("settle", &reservation.settle_all(costs).await);
                 }
             }
-            Err(Error::Denied { .. }) => self.denied.update(|count| count + 1),
+            Err(Error::RateLimitExceeded { .. }) => self.denied.update(|count| count + 1),
             Err(error) if Duration::from_millis(waited) < MAX_WAIT => {
                 violation("waiters outlast a failover", error);
                 sleep(SECOND).await;

@@ -489,7 +489,7 @@ impl LimitCaller {
     ) -> Option<usize> {
         let outcome = match result {
             Ok(decision) if decision.allowed => "granted",
-            Ok(_) | Err(Error::Denied { .. }) => "denied",
+            Ok(_) | Err(Error::RateLimitExceeded { .. }) => "denied",
             Err(error) => {
                 tracing::debug!("{}/{key}: {error}", policy.name);
                 "failed"

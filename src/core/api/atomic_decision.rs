@@ -49,7 +49,7 @@ impl AtomicDecision {
 
     /// Converts the denial of a call that has waited.
     pub(super) fn into_error(self) -> Error {
-        Error::Denied {
+        Error::RateLimitExceeded {
             retry_after: self.retry_after,
             decisions: self.decisions,
         }

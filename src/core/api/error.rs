@@ -52,7 +52,7 @@ pub enum Error {
         "the call's turn did not come in time; retry in {} ms, or wait longer",
         retry_after.as_millis()
     )]
-    Denied {
+    RateLimitExceeded {
         /// The longest retry time of the denied checks.
         retry_after: Duration,
         /// One decision per check, in order. Those that are `allowed` were not counted either.
@@ -109,7 +109,7 @@ impl Error {
             Self::InvalidKey(_)
             | Self::Overloaded
             | Self::Unreachable(_)
-            | Self::Denied { .. }
+            | Self::RateLimitExceeded { .. }
             | Self::QueueFull { .. }
             | Self::MaxHoldReached(_) => false,
         }
@@ -129,7 +129,7 @@ impl Error {
             Self::RollbackIncomplete { source, .. } => source.is_unavailable(),
             Self::Unreachable(cause) => !cause.is_misconfiguration(),
             Self::InvalidKey(_)
-            | Self::Denied { .. }
+            | Self::RateLimitExceeded { .. }
             | Self::QueueFull { .. }
             | Self::MaxHoldReached(_) => false,
             Self::Refused(error) => match error {

@@ -458,7 +458,9 @@ mod tests {
         let mock = Mock::new(vec![Ok(BRIEFLY_DENIED)]);
         let minute = Duration::from_secs(60);
         let error = mock.wait("api", "a").max_wait(minute).await.unwrap_err();
-        assert!(matches!(error, Error::Denied { decisions, .. } if decisions == [BRIEFLY_DENIED]));
+        assert!(
+            matches!(error, Error::RateLimitExceeded { decisions, .. } if decisions == [BRIEFLY_DENIED])
+        );
         assert_eq!(mock.calls.lock()[0].1.max_wait, Some(minute));
     }
 }

@@ -100,7 +100,7 @@ impl<'a, D> ReserveCall<'a, D> {
     /// Waits up to `max_wait`, and at most a day, for the reservation's turn, as `Client::wait` and
     /// `Client::wait_all` do. The time to live and `max_hold` start at the grant.
     ///
-    /// If the turn does not come, the call fails with [`Error::Denied`].
+    /// If the turn does not come, the call fails with [`Error::RateLimitExceeded`].
     pub const fn max_wait(mut self, max_wait: Duration) -> Self {
         self.max_wait = Some(max_wait);
         self
@@ -215,7 +215,7 @@ impl<D> fmt::Debug for ReserveCall<'_, D> {
 
 /// The result of a reservation request.
 #[derive(Debug)]
-#[must_use = "a denial is not an error: test `decision.allowed`"]
+#[must_use = "test `decision.allowed`, and settle or cancel the `reservation`"]
 #[non_exhaustive]
 pub struct Reserved<D = Decision> {
     /// Whether the work may proceed: a [`Decision`], or for several checks an [`AtomicDecision`].

@@ -248,8 +248,9 @@ impl OverridePatch {
         };
 
         let is_changed = |field: &OverrideField| {
-            let had_field = old.is_some_and(|old| field.is_in(old));
-            field.is_in(&self.set) || (had_field && self.clear.contains(field))
+            // A replacement clears fields that its caller has not named.
+            let is_meant = !self.replaces_layer() || old.is_some_and(|old| field.is_in(old));
+            field.is_in(&self.set) || (is_meant && self.clear.contains(field))
         };
         let hides_change = |upper: &&KeyOverride| {
             let mut changed = OverrideField::ALL.into_iter().filter(is_changed);
@@ -274,5 +275,19 @@ impl fmt::Display for OverridePatch {
         }
         parts.retain(|part| !part.is_empty());
         f.write_str(&parts.join("; "))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn clearing_a_field_that_only_a_trial_has_names_the_trial() {
+        let layers = [KeyOverride::tier("pro").expires_in(Duration::from_secs(60))];
+        let patch = OverridePatch::default().clear(OverrideField::Tier);
+        assert_eq!(patch.merge("key", &layers).hidden_by, layers);
     }
 }

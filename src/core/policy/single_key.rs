@@ -55,7 +55,8 @@ pub(super) fn require_single_key(
         }
     };
     Err(format!(
-        "`{}` {advice}. If your checks send this very text as their key, use the option `literal`",
+        "`{}` {advice}. If your checks send this very text as their key, set `literal` on the \
+         override (`--literal` on the command line)",
         key.escape_debug()
     ))
 }

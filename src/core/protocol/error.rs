@@ -175,7 +175,7 @@ pub enum QueueScope {
     /// The waiters for one key under one policy.
     #[error("the key")]
     Key,
-    /// The waiters from one client host.
+    /// The waiters of one token, or of one host without a token.
     #[error("this caller")]
     Caller,
     /// All waiters at one node.

@@ -63,7 +63,7 @@ impl CheckArgs {
                     };
                     match client.wait_all(checks.clone()).max_wait(max_wait).await {
                         Ok(granted) => Ok(granted.decision),
-                        Err(Error::Denied { decisions, .. }) => Ok(decisions.into()),
+                        Err(Error::RateLimitExceeded { decisions, .. }) => Ok(decisions.into()),
                         Err(error) => Err(error),
                     }
                 })

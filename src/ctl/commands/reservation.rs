@@ -96,7 +96,9 @@ impl ReserveArgs {
                     call = call.max_wait(max_wait);
                 }
                 let reserved = match call.await {
-                    Err(Error::Denied { decisions, .. }) => return Ok((decisions.into(), None)),
+                    Err(Error::RateLimitExceeded { decisions, .. }) => {
+                        return Ok((decisions.into(), None));
+                    }
                     result => result?,
                 };
                 let token = reserved

@@ -241,6 +241,6 @@ async fn waiting_for_a_blocked_key_returns_its_denial() {
     let result = tokio::time::timeout(Duration::from_secs(30), wait).await;
     assert!(matches!(
         result.unwrap(),
-        Err(ratelimit_core::api::Error::Denied { .. })
+        Err(ratelimit_core::api::Error::RateLimitExceeded { .. })
     ));
 }

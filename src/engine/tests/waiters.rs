@@ -289,12 +289,18 @@ async fn the_embedded_limiter_waits_pauses_and_bounds_its_waiters() {
     let wait = |max_wait| limiter.wait("paced", KEY).max_wait(max_wait).into_future();
 
     limiter.pause("paced", KEY, HOUR).await.unwrap();
-    assert!(matches!(wait(HOUR / 2).await, Err(Error::Denied { .. })));
+    assert!(matches!(
+        wait(HOUR / 2).await,
+        Err(Error::RateLimitExceeded { .. })
+    ));
     let mut patient = wait(DAY);
     assert!((&mut patient).now_or_never().is_none());
     assert!(matches!(wait(DAY).await, Err(Error::QueueFull { .. })));
     // These can be decided at once, so they need no room.
-    assert!(matches!(wait(HOUR / 2).await, Err(Error::Denied { .. })));
+    assert!(matches!(
+        wait(HOUR / 2).await,
+        Err(Error::RateLimitExceeded { .. })
+    ));
     limiter.wait("paced", "unused").await.unwrap();
 
     limiter.unblock("paced", KEY).await.unwrap();

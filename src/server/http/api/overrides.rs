@@ -180,7 +180,7 @@ pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
 
         routes
             .add(Method::PUT, &path, put, api)
-            .id("setOverride")
+            .id("replaceOverride")
             .summary("Replace one layer of a key")
             .key_in(location)
             .description(
@@ -197,7 +197,7 @@ pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
 
         routes
             .add(Method::PATCH, &path, patch, api)
-            .id("patchOverride")
+            .id("setOverride")
             .summary("Change some fields of one layer of a key")
             .key_in(location)
             .description(

@@ -132,7 +132,7 @@ pub(super) const fn problem_code(error: &Error) -> &'static str {
         Error::Refused(WireError::ResponseLost) => "response-lost",
         Error::Refused(WireError::StorageFailed) => "storage-failed",
         Error::QueueFull { .. } => "queue-full",
-        Error::Denied { .. } => "denied",
+        Error::RateLimitExceeded { .. } => "denied",
         Error::Closed => "closed",
         _ => "unexpected",
     }
@@ -288,7 +288,7 @@ fn is_subset(expected: &Value, actual: &Value) -> bool {
 pub(super) fn verify(step: &Value, result: &Result<Value, Error>) -> Result<(), String> {
     let passed = match (result, step.get("error")) {
         (Ok(actual), None) => step.get("expect").is_none_or(|e| is_subset(e, actual)),
-        (Err(Error::Denied { decisions, .. }), Some(code)) => {
+        (Err(Error::RateLimitExceeded { decisions, .. }), Some(code)) => {
             let denial = if step["op"] == "wait" {
                 decision_json(&decisions[0])
             } else {

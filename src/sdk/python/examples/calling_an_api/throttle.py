@@ -9,6 +9,11 @@ import openai
 from distributed_rate_limiter import Client, UnavailableError
 
 ACCOUNT = "our-account"
+DEFAULT_TOKENS = 250
+
+
+def is_json(message: httpx2.Request | httpx2.Response) -> bool:
+    return "application/json" in message.headers.get("Content-Type", "")
 
 
 class Throttle(httpx2.HTTPTransport):
@@ -17,8 +22,9 @@ class Throttle(httpx2.HTTPTransport):
         self.limiter = limiter
 
     def handle_request(self, request: httpx2.Request) -> httpx2.Response:
-        body = json.loads(request.content)
-        estimate = len(request.content) // 4 + body["max_completion_tokens"]
+        content = request.read() if is_json(request) else b""
+        body = json.loads(content or b"{}")
+        estimate = len(content) // 4 + (body.get("max_completion_tokens") or DEFAULT_TOKENS)
         checks = [("provider-requests", ACCOUNT, 1), ("provider-tokens", ACCOUNT, estimate)]
 
         with self.limiter.reserve_all(checks, max_wait=600) as reservation:
@@ -27,10 +33,10 @@ class Throttle(httpx2.HTTPTransport):
                 if response.status_code == 429:
                     retry_after = response.headers.get("Retry-After")
                     self.limiter.pause("provider-requests", ACCOUNT, retry_after)
-                    reservation.settle(1, 0)
-                elif response.is_success and not body.get("stream"):
-                    response.read()
-                    reservation.settle(1, response.json()["usage"]["total_tokens"])
+                    reservation.settle(1, 0)  # One cost per check: 1 request, 0 tokens.
+                elif response.is_success and is_json(response):
+                    usage = json.loads(response.read()).get("usage") or {}
+                    reservation.settle(1, usage.get("total_tokens", estimate))
             return response
 
 
