@@ -98,7 +98,7 @@ pub(crate) fn with_failovers() {
 fn start_world(fields: fn(u64) -> String) -> World {
     let policies = LIMITS.map(|limit| format!("[policy.limit-{limit}]\n{}\n", fields(limit)));
     let world = World::start(3, &policies.concat(), |options| {
-        options.cluster.replicas = 3
+        options.cluster.replicas = 3;
     });
     world.history().record_replicas(3, false);
     world

@@ -204,6 +204,14 @@ impl OverridePatch {
         key: &str,
         layers: &[KeyOverride],
     ) -> Result<OverrideChange, String> {
+        let changes_only_expiry = self.set.is_empty() && self.clear.is_empty();
+        let is_blocked = layers.iter().any(|it| it.is_block() && !it.automatic);
+        if changes_only_expiry && is_blocked {
+            let reason = "the key is blocked, so it is unclear what is to expire; block it again \
+                          with the new expiry, or name the temporary override's limits or tier too";
+            return Err(reason.to_owned());
+        }
+
         let change = self.merge(key, layers);
         let Some(new) = &change.new else {
             if self.clear.is_empty() {

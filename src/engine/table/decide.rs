@@ -327,11 +327,12 @@ impl<'a> LockedKey<'a> {
         let expected_ms = drain_ms.max(verdict.retry_after_ms);
 
         // Room can appear sooner than expected: when the key's limits change, or at any moment if a
-        // reservation is open.
+        // reservation is open or a grant is tentative.
         let limits_change_ms = self.layers(found).temporary_expires_in_ms(self.now);
         let retry_ms = expected_ms.min(limits_change_ms.unwrap_or(u64::MAX));
         let open = self.stripe.reservations(self.query.id).summary(self.now);
-        let earliest_ms = if open.count > 0 { 0 } else { retry_ms };
+        let may_get_refund = open.count > 0 || waiter.has_tentative_grant;
+        let earliest_ms = if may_get_refund { 0 } else { retry_ms };
         if waiter.can_wait(earliest_ms.max(self.blocked_ms(found))) {
             return Turn::NotYet { retry_ms };
         }

@@ -142,6 +142,8 @@ pub(crate) struct WaiterQuery {
     pub(crate) cost_ahead: Option<u64>,
     /// How much longer it may wait. With 0, the attempt is its last.
     pub(crate) left_ms: u64,
+    /// Whether a recent grant of the key may be about to be rolled back.
+    pub(crate) has_tentative_grant: bool,
 }
 
 impl WaiterQuery {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ratelimit_config::PolicyFile;
-use ratelimit_core::policy::{Limits, PolicySet};
+use ratelimit_core::policy::{KeyOverride, Limits, PolicySet};
 use ratelimit_core::protocol::client::{
     CheckRequest, PolicyKey, RequestBody, ResponseBody, WireBlock, WireDecision, WireSource,
 };
@@ -243,4 +243,17 @@ async fn waiting_for_a_blocked_key_returns_its_denial() {
         result.unwrap(),
         Err(ratelimit_core::api::Error::RateLimitExceeded { .. })
     ));
+}
+
+#[tokio::test]
+async fn an_expiry_alone_is_refused_while_it_could_mean_the_block() {
+    let limiter = limiter(POLICIES);
+    let hour = Duration::from_secs(3600);
+    let trial = KeyOverride::limits("9/hour".parse().unwrap()).expires_in(hour);
+    let expiry = KeyOverride::default().expires_in(hour);
+    for value in [trial.clone(), expiry.clone(), KeyOverride::blocked(), trial] {
+        limiter.set_override("api", "k", value).await.unwrap();
+    }
+    let error = limiter.set_override("api", "k", expiry).await.unwrap_err();
+    assert!(error.to_string().contains("block it again"), "{error}");
 }

@@ -309,3 +309,74 @@ async fn the_embedded_limiter_waits_pauses_and_bounds_its_waiters() {
         wait(DAY).await.unwrap();
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_grant_that_may_be_rolled_back_leaves_hope() {
+    let engine = open();
+    let request = WaitRequest::new(CheckRequest::named("api", KEY, 5), None, HOUR);
+    let context = WaitContext {
+        is_atomic: true,
+        ..WaitContext::NEW
+    };
+    // The hope lasts a moment of real time, which a busy machine can miss.
+    for _ in 0..100 {
+        execute(&engine, &RequestBody::Reset { target: API });
+        engine.wait(&request, context).await.unwrap();
+        if poll(&mut wait(&engine, "api", 1, HOUR / 2)).is_none() {
+            return;
+        }
+    }
+    panic!("the waiter is denied at once");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_whose_keys_share_their_counts_backs_off() {
+    let limiter = Limiter::open(LimiterOptions::in_memory(policies(POLICIES))).unwrap();
+    let call = limiter.reserve_all([("single", "2001:db8::1"), ("single", "2001:db8::2")]);
+    let mut call = call.max_wait(HOUR).into_future();
+
+    let mut times_held = 0;
+    for _ in 0..100 {
+        let pending = tokio::time::timeout(Duration::from_millis(997), &mut call).await;
+        assert!(pending.is_err());
+        times_held += limiter.usage("single", "2001:db8::1").await.unwrap().limits[0].used;
+    }
+    assert!(times_held < 20, "{times_held}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_resent_reservation_does_not_go_ahead_on_the_grant_of_its_first_attempt() {
+    let limiter = Limiter::open(LimiterOptions::in_memory(policies(POLICIES))).unwrap();
+    let obstacle = limiter.reserve("single", KEY, 1).await.unwrap();
+    let send = || {
+        let call = limiter.reserve_all([("api", KEY), ("single", KEY)]);
+        call.id("job").max_wait(HOUR).into_future()
+    };
+
+    // Both attempts receive the same grant of `api`, so neither can roll it back.
+    let mut resent = send();
+    let both = futures_util::future::join(send(), &mut resent);
+    assert!(
+        tokio::time::timeout(Duration::from_secs(5), both)
+            .await
+            .is_err()
+    );
+    let used = async || limiter.usage("api", KEY).await.unwrap().limits[0].used;
+    assert_eq!(used().await, 1);
+
+    obstacle.reservation.unwrap().cancel().await.unwrap();
+    let _reserved = resent.await.unwrap();
+    assert_eq!(used().await, 2);
+}
+
+#[tokio::test]
+async fn a_resent_reservation_that_had_all_of_its_keys_counts_nothing_more() {
+    let limiter = Limiter::open(LimiterOptions::in_memory(policies(POLICIES))).unwrap();
+    let call = limiter
+        .reserve_all([("api", KEY), ("single", KEY)])
+        .id("job")
+        .max_wait(Duration::ZERO);
+    let _first = call.clone().await.unwrap();
+    let _resent = call.await.unwrap();
+    assert_eq!(limiter.usage("api", KEY).await.unwrap().limits[0].used, 1);
+}

@@ -11,11 +11,12 @@
 //! Each request says how long the call has waited, and yields only to calls that have waited
 //! longer. So a call keeps its rank from queue to queue, and does not starve.
 
-use std::mem;
 use std::pin::pin;
+use std::slice;
 use std::time::Duration;
 
 use futures_util::future::{Either, FutureExt, join, join_all, select};
+use tokio::sync::watch;
 
 use super::{AtomicCall, AtomicCheck, Counted, Part};
 use crate::api::backend::{BackendError, SharedBackend, send};
@@ -26,8 +27,9 @@ use crate::protocol::call;
 use crate::protocol::client::{CheckRequest, MAX_WAIT_MS, WaitContext, WaitRequest, WireSource};
 use crate::types::Backoff;
 
-/// How much older than its last grant a call's first one may be. Beyond that, as after a failover,
-/// the call starts again. The bound doubles each time, so that a distant caller gets through.
+/// How long a grant is kept while other keys have not answered, as in a failover. Then it is rolled
+/// back, and later asked for again. The bound doubles each time, so that a distant caller gets
+/// through.
 const MAX_GRANT_AGE: Duration = Duration::from_millis(100);
 
 /// How long a waiter that joins a queue puts off its rollback. It grows with each move.
@@ -37,6 +39,13 @@ const MAX_GRANT_AGE: Duration = Duration::from_millis(100);
 /// random delay, one rolls back first, and the other gets both permits. In the simulator, with two
 /// scarce keys, a call then takes 6 requests instead of 23.
 const ROLLBACK_DELAY: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(32));
+
+/// A call that changes queues this often in a row, without a real wait in any, backs off.
+///
+/// It may be in its own way: two addresses of one IPv6 network share their counts.
+const MAX_QUICK_MOVES: u32 = 8;
+
+const MOVE_BACKOFF: Backoff = Backoff::up_to(Duration::from_secs(10));
 
 /// The times of a call that waits.
 #[derive(Debug, Clone, Copy)]
@@ -139,52 +148,71 @@ impl<E: BackendError> WaitingCall<E> {
     async fn wait_for_all(&self, keys: &mut [Key<'_, E>]) {
         let mut max_age = MAX_GRANT_AGE;
         let mut rollback_delay = ROLLBACK_DELAY;
-        let mut was_denied = false;
+        let mut quick_moves = 0;
         loop {
-            self.try_missing(keys).await;
-            if self.time_left().is_zero() || keys.iter().any(Key::is_invalid) {
+            self.try_missing(keys, max_age).await;
+            forget_leftovers(keys);
+            if keys.iter().all(Key::is_granted) || keys.iter().any(Key::is_invalid) {
+                return;
+            }
+            let Some(queue) = longest_refusal(keys) else {
+                // Some grants were too old.
+                max_age = max_age.saturating_mul(2);
+                continue;
+            };
+            if self.time_left().is_zero() {
                 return;
             }
 
-            let Some(queue) = longest_refusal(keys) else {
-                let now = self.call.clock.now();
-                if keys.iter().all(|key| now <= key.answered_at + max_age) {
-                    return;
-                }
-                max_age *= 2;
-                self.release(keys).await;
-                continue;
-            };
+            if quick_moves >= MAX_QUICK_MOVES {
+                let pause = MOVE_BACKOFF.delay_after(quick_moves - MAX_QUICK_MOVES);
+                let pause = self.call.backend.sleep(pause.min(self.time_left()));
+                join(self.release(keys), pause).await;
+            }
 
             keys.swap(0, queue);
             let (queued, others) = keys.split_first_mut().expect("one key has refused");
+            let joined_at = self.call.clock.now();
             let delay = rollback_delay.next_jittered_delay(rand::random());
             self.wait_in_queue(queued, others, delay).await;
-            if queued.is_granted() {
-                continue;
-            }
-
-            // An owner denies at once if the key's permits will not return in time. But another
-            // waiter may be about to roll them back, so the first such denial is not believed.
-            let pause = MAX_GRANT_AGE.mul_f64(rand::random_range(0.5..1.0));
-            let may_retry = queued.retry_after_ms().is_some() && self.time_left() > pause;
-            if mem::replace(&mut was_denied, true) || !may_retry {
+            if !queued.is_granted() {
                 return;
             }
-            join(self.release(keys), self.call.backend.sleep(pause)).await;
+            let was_quick = queued.answered_at < joined_at + MAX_GRANT_AGE;
+            quick_moves = if was_quick { quick_moves + 1 } else { 0 };
         }
     }
 
-    /// Tries the keys that are not granted, all at once and without waiting.
-    async fn try_missing(&self, keys: &mut [Key<'_, E>]) {
-        let timeout = self.call.remaining();
-        let mut requests = Vec::new();
+    /// Tries the keys that are not granted, all at once and without waiting. Releases each grant
+    /// that reaches `max_age` before all have answered.
+    async fn try_missing(&self, keys: &mut [Key<'_, E>], max_age: Duration) {
+        // The other half is for asking again for the grants that are released.
+        let timeout = self.call.remaining() / 2;
+        // Each key keeps this channel open until it has its answer.
+        let unanswered = &watch::Sender::new(());
+
+        let mut attempts = Vec::new();
         for key in keys {
-            if !key.is_granted() {
-                requests.push(self.request(key, Duration::ZERO, timeout));
-            }
+            let is_unanswered = unanswered.subscribe();
+            attempts.push(async move {
+                if !key.is_granted() {
+                    self.request(key, Duration::ZERO, timeout).await;
+                }
+                drop(is_unanswered);
+
+                let expires_at = key.answered_at.saturating_add(max_age);
+                let fresh_for = expires_at.saturating_sub(self.call.clock.now());
+                select(
+                    pin!(unanswered.closed()),
+                    self.call.backend.sleep(fresh_for),
+                )
+                .await;
+                if key.is_granted() && self.call.clock.now() >= expires_at {
+                    self.release(slice::from_mut(key)).await;
+                }
+            });
         }
-        join_all(requests).await;
+        join_all(attempts).await;
     }
 
     /// Waits for the turn of `key`. If that takes longer than `delay`, it releases the `others`.
@@ -220,6 +248,7 @@ impl<E: BackendError> WaitingCall<E> {
         part.counted = part.counted_by(&result);
         self.call.record(part, result.map(|(decision, _)| decision));
         key.answered_at = self.call.clock.now();
+        key.fails_open |= self.time_left().is_zero();
     }
 
     /// Rolls `keys` back, and forgets their results.
@@ -236,10 +265,26 @@ impl<E: BackendError> WaitingCall<E> {
     }
 }
 
-/// Returns the position of the key that will refuse for longest, or `None` if all are granted.
+/// Returns the position of the key that will refuse for longest, or `None` if none has refused.
 fn longest_refusal<E: BackendError>(keys: &[Key<'_, E>]) -> Option<usize> {
-    let refusing = (0..keys.len()).filter(|&index| !keys[index].is_granted());
+    let refusing = (0..keys.len()).filter(|&index| keys[index].is_refused());
     refusing.max_by_key(|&index| keys[index].retry_after_ms())
+}
+
+/// Makes a call reserve anew what an earlier attempt with the same `id` has left open, unless that
+/// attempt got all of its keys. Such a leftover may be of any age, and cannot be rolled back here.
+fn forget_leftovers<E: BackendError>(keys: &mut [Key<'_, E>]) {
+    let was_missing = |key: &Key<'_, E>| key.is_refused() || key.part.counted == Counted::Reserved;
+    if !keys.iter().any(was_missing) {
+        return;
+    }
+    for Key { part, .. } in keys {
+        if let (Counted::Earlier(_), Some(terms)) = (part.counted, &mut part.reservation) {
+            terms.idempotency_key = None;
+            part.counted = Counted::No;
+            part.result = None;
+        }
+    }
 }
 
 /// One part of a call that waits.
@@ -247,8 +292,8 @@ struct Key<'a, E> {
     part: &'a mut Part<E>,
     /// When its last result arrived, by the call's clock.
     answered_at: Duration,
-    /// Whether its queue has given up on an outage, because the time is up or the policy is in
-    /// shadow mode. Until then, a degraded grant is a reason to wait.
+    /// Whether a degraded grant will do: the time is up, or even the key's queue has given one, as
+    /// it does in shadow mode. Until then, such a grant is a reason to wait.
     fails_open: bool,
 }
 
@@ -264,6 +309,10 @@ impl<'a, E: BackendError> Key<'a, E> {
     fn is_granted(&self) -> bool {
         let is_allowed = matches!(&self.part.result, Some(Ok(decision)) if decision.allowed);
         is_allowed && (self.fails_open || !self.is_degraded())
+    }
+
+    fn is_refused(&self) -> bool {
+        self.part.result.is_some() && !self.is_granted()
     }
 
     fn is_degraded(&self) -> bool {
@@ -405,15 +454,12 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_aged_grant_is_given_back_but_a_distant_owner_is_no_obstacle() {
-        let sent = requests(&vec![(150, grant()); 9], MINUTE).await;
-        assert_eq!(sent, "try a, try b, refund a, refund b, try a, try b");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn an_early_denial_is_believed_the_second_time() {
-        let sent = requests(&vec![(0, denial()); 9], MINUTE).await;
-        assert_eq!(sent, ["try a, try b, wait b, refund a"; 2].join(", "));
+    async fn a_grant_that_ages_while_another_key_is_slow_is_taken_again() {
+        // The second answer comes after the time is up.
+        for delay_ms in [150, 61_000] {
+            let sent = requests(&[(delay_ms, grant())], 2 * MINUTE).await;
+            assert_eq!(sent, "try a, try b, refund a, try a");
+        }
     }
 
     #[tokio::test(start_paused = true)]

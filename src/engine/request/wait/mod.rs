@@ -7,6 +7,7 @@
 //! much, and it need not be stored.
 
 mod queues;
+mod tentative;
 mod waiter;
 
 pub use self::queues::{NoRoom, WaitMetrics, WaitPermit, WaitQueues, WaitRefusals};

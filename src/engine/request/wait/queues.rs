@@ -6,14 +6,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use ratelimit_core::protocol::client::{CallerId, ResponseBody};
+use parking_lot::{Mutex, MutexGuard};
+use ratelimit_core::protocol::client::{CallerId, MAX_WAIT_MS, ResponseBody};
 use ratelimit_core::protocol::error::{QueueScope, WireError};
 use ratelimit_core::telemetry::{Histogram, HistogramSnapshot};
 use ratelimit_core::types::{MonoTime, Slot, StateId};
 use tokio::sync::Notify;
 
 use ratelimit_config::WaitersConfig;
+
+use super::tentative::TentativeGrants;
 
 /// The wait queues of one node. A key has a queue only while it has waiters.
 #[derive(Debug, Default)]
@@ -25,6 +27,7 @@ pub struct WaitQueues {
     queued: AtomicUsize,
     admitted: Arc<Mutex<Admitted>>,
     refusals: Arc<Mutex<WaitRefusals>>,
+    tentative_grants: Mutex<TentativeGrants>,
     waiting_times: Histogram,
 }
 
@@ -37,7 +40,7 @@ pub(super) struct Rank(i128);
 impl Rank {
     pub(super) fn new(arrived_at: MonoTime, waited_ms: u32) -> Self {
         let arrived_ns = i128::from(arrived_at.as_ns());
-        let waited_ns = i128::from(waited_ms) * 1_000_000;
+        let waited_ns = i128::from(waited_ms.min(MAX_WAIT_MS)) * 1_000_000;
         Self(arrived_ns - waited_ns)
     }
 }
@@ -183,6 +186,10 @@ impl WaitQueues {
         for head in heads {
             head.notify_one();
         }
+    }
+
+    pub(super) fn tentative_grants(&self) -> MutexGuard<'_, TentativeGrants> {
+        self.tentative_grants.lock()
     }
 
     pub(super) fn record_waiting_time(&self, time: Duration) {

@@ -184,6 +184,11 @@ impl<'a> Waiter<'a> {
             reservation,
             cost_ahead,
             left_ms,
+            has_tentative_grant: self
+                .executor
+                .waiters
+                .tentative_grants()
+                .contains(key, mono_now()),
         })
     }
 
@@ -194,6 +199,13 @@ impl<'a> Waiter<'a> {
         pending: PendingDecision,
         reservation: Option<ReservationId>,
     ) -> Step {
+        let is_granted = matches!(&pending.decision, Ok(decision) if decision.allowed);
+        if is_granted && self.context.is_atomic {
+            self.executor
+                .waiters
+                .tentative_grants()
+                .insert(check.query.id, mono_now());
+        }
         self.executor
             .record_decision(check, &pending, self.executor.decider.now());
         self.executor.waiters.record_waiting_time(self.waited());
