@@ -39,7 +39,7 @@ pub(crate) fn in_order() {
         let run = Run::start(&world, &case, |worker| worker % 2 == 0);
         run.finish(&mut world);
         // A few round trips, and the longest time by which a rollback is put off.
-        run.check_limits(50);
+        run.check_limits(1, 50);
 
         let name = case.name;
         if run.denied.get() > 0 {
@@ -82,8 +82,9 @@ pub(crate) fn with_failovers() {
             world.start_node(machine);
         }
         run.finish(&mut world);
-        // Twice the age at which a grant is first given back, and a few round trips.
-        run.check_limits(250);
+        // A grant that was sent through a dead node arrives only when the client has noticed that,
+        // and has resent its request.
+        run.check_limits(8, 1500);
 
         world.settle();
         world.run_for(TTL);
@@ -296,15 +297,15 @@ impl Run {
         }
     }
 
-    /// A call is released up to `delay` after its grants, so a limit per second must hold in every
-    /// interval that is shorter than a second by that much.
-    fn check_limits(&self, delay: Millis) {
+    /// A call is released up to `delay` after its grants, so the permits of some `seconds` must
+    /// suffice for every interval that is shorter by that much.
+    fn check_limits(&self, seconds: u64, delay: Millis) {
         for key in &self.keys {
+            let limit = seconds * key.limit;
             for &start in key.releases.borrow().keys() {
-                let permits = key.released_in(start, SECOND - delay);
-                if permits > key.limit {
-                    let details =
-                        format!("{}: {permits} of {} from {start} ms", key.name, key.limit);
+                let permits = key.released_in(start, seconds * SECOND - delay);
+                if permits > limit {
+                    let details = format!("{}: {permits} of {limit} from {start} ms", key.name);
                     return violation("W3: released calls keep every limit", details);
                 }
             }
