@@ -22,9 +22,9 @@ use crate::table::{ReservationRequest, WaiterQuery};
 /// such as a lost quorum, a step of the wall clock, or a quarantine that an admin has ended.
 const MAX_RETRY_MS: u64 = 1000;
 
-/// About how late a timer fires. A head sets its timer this much early, because a full token bucket
+/// How late a timer may fire. A head sets its timer this much early, because a full token bucket
 /// gains nothing while the head oversleeps: at `250/s burst 1`, that would cost a fifth of the rate.
-const TIMER_LATENESS: Duration = Duration::from_millis(1);
+const TIMER_LATENESS: Duration = Duration::from_millis(2);
 
 /// The shortest sleep. Tokio rounds it up to the next tick of its timer.
 const NEXT_TICK: Duration = Duration::from_micros(1);
