@@ -27,10 +27,14 @@ use crate::http::routes::Routes;
 
 const TOML: &str = "application/toml";
 
+/// The SDKs send a timeout with every request, so it is accepted. It does not apply: a change of
+/// the policies has its own, and must not be cut off from its audit entry.
+const PARAMS: &[Param] = &[Param::TimeoutMs];
+
 /// `GET /v1/policies`.
 async fn get(request: ApiRequest) -> ApiResult {
     request.caller.authorize(Permission::AdministerAll)?;
-    request.query(&[])?;
+    request.query(PARAMS)?;
     let active = execute(&request, call::admin::active_policies()).await?;
     Ok(policy_file(active))
 }
@@ -38,7 +42,7 @@ async fn get(request: ApiRequest) -> ApiResult {
 /// `PUT /v1/policies`. The body may have any content type, because few clients know TOML's.
 async fn put(request: ApiRequest, body: Body) -> ApiResult {
     request.caller.authorize(Permission::AdministerAll)?;
-    request.query(&[])?;
+    request.query(PARAMS)?;
     let max_bytes = request.api.limits.max_bulk_body_bytes;
     let body = request.read(body, max_bytes).await?;
     let expected = expected_versions(&request.headers)?;
@@ -77,7 +81,7 @@ async fn put(request: ApiRequest, body: Body) -> ApiResult {
 /// `GET /v1/policies/history`.
 async fn history(request: ApiRequest) -> ApiResult {
     request.caller.authorize(Permission::AdministerAll)?;
-    request.query(&[])?;
+    request.query(PARAMS)?;
     let history = execute(&request, call::admin::policy_history()).await?;
     let versions = history.into_iter().map(|entry| PolicyVersionBody {
         version: entry.version,
