@@ -81,6 +81,8 @@ async fn slow_writes_are_blamed_on_the_disk() {
     let machine = Machine::new();
     cluster.kill(1);
     cluster.restart_on(1, &machine);
+    // A node that catches up on a slow disk can stall for so long that it is reported as down.
+    cluster.wait_in_sync().await;
     cluster.wait_balanced().await;
     let client = cluster.client().connect().await.unwrap();
     let _load = load(&client, &mut random("slow_writes_are_blamed"));
