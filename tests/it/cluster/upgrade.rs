@@ -26,7 +26,7 @@ const PLAN_PERMITS: u64 = 1_000_000;
 
 /// What a client and an operator do. Each command can be repeated, and must succeed.
 const COMMANDS: [&str; 9] = [
-    "override set plan visitor --limit 1000/day",
+    "check plan visitor --wait 1min",
     "check plan visitor long visitor",
     "reservation reserve plan visitor",
     "usage plan visitor",
@@ -35,6 +35,12 @@ const COMMANDS: [&str; 9] = [
     "reset plan visitor",
     "policy history",
     "ring",
+];
+
+/// What the new release refuses until version 2 is finalized.
+const NEW_COMMANDS: [&str; 2] = [
+    "override set plan visitor --limit 1000/day",
+    "check plan visitor long visitor --wait 1min",
 ];
 
 fn previous_binaries() -> PathBuf {
@@ -63,6 +69,13 @@ fn assert_commands_work(cluster: &Cluster) {
         _ if has_old_names => command.trim_start_matches("reservation "),
         _ => command,
     };
+
+    // This is what the refusal of `override set` advises.
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let line = r#"{"policy": "plan", "key": "visitor", "limits": ["1000/day"]}"#;
+    fs::write(&file, line).unwrap();
+    let import = format!("override import {}", file.path().display());
+    ctl(cluster, &import).unwrap();
 
     for command in COMMANDS.map(spell) {
         ctl(cluster, command).expect(command);
@@ -178,8 +191,15 @@ async fn three_nodes_under_load_go_up_back_and_up_again_and_are_finalized() {
     // Up for good. Another round of restarts makes the nodes read what the new version writes.
     cluster.use_current_binaries();
     roll(&mut cluster, &[0, 1, 2], &load).await;
+    for command in NEW_COMMANDS {
+        let refusal = ctl(&cluster, command).unwrap_err();
+        assert!(refusal.contains("cluster finalize"), "{refusal}");
+    }
     ctl(&cluster, "cluster finalize --yes").unwrap();
     wait_for_decisions(&load, 1_000).await;
+    for command in NEW_COMMANDS {
+        eventually(command, || ctl(&cluster, command).is_ok());
+    }
     roll(&mut cluster, &[0, 1, 2], &load).await;
     assert_versions(&cluster, ClusterVersion::NEWEST, ClusterVersion::NEWEST).await;
 
@@ -193,6 +213,7 @@ async fn three_nodes_under_load_go_up_back_and_up_again_and_are_finalized() {
     // The old client still works, but the old server does not.
     cluster.use_binaries(&previous);
     assert_commands_work(&cluster);
+    ctl(&cluster, "override set plan visitor --limit 1000/day").unwrap();
     cluster.kill(2);
     assert_refuses_to_start(&mut cluster, 2);
 
