@@ -29,6 +29,12 @@ metadata:
   {{- end }}
 spec:
   type: {{ .Values.service.type }}
+  {{- /* PreferClose is on by default since 1.31. Its new name is stable since 1.35. */}}
+  {{- if semverCompare ">=1.35.0-0" .Capabilities.KubeVersion.Version }}
+  trafficDistribution: PreferSameZone
+  {{- else if semverCompare ">=1.31.0-0" .Capabilities.KubeVersion.Version }}
+  trafficDistribution: PreferClose
+  {{- end }}
   selector: {{- include "ratelimit.nodeLabels" . | nindent 4 }}
   ports:
     - {name: http, port: 7480, targetPort: http, protocol: TCP}
