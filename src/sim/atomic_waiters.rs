@@ -85,6 +85,9 @@ pub(crate) fn with_failovers() {
         // A grant that was sent through a dead node arrives only when the client has noticed that,
         // and has resent its request.
         run.check_limits(8, 1500);
+        if run.keys.iter().any(|key| key.releases.borrow().is_empty()) {
+            violation("W4: nobody starves", format!("{}: a key is unused", case.name));
+        }
 
         world.settle();
         world.run_for(TTL);

@@ -74,6 +74,8 @@ enum Scenario {
     Waiters,
     /// The same, while their keys' owners fail
     WaitersWithFailovers,
+    /// 200 waiters for token buckets with a burst of 1 or 2
+    EvenlySpacedWaiters,
     /// Workers that wait for two keys with different owners
     AtomicWaiters,
     /// The same, while those owners are killed
@@ -201,6 +203,7 @@ impl Plan {
             Scenario::LargeCluster => large_cluster::run(),
             Scenario::Waiters => waiters::in_order(),
             Scenario::WaitersWithFailovers => waiters::with_failovers(),
+            Scenario::EvenlySpacedWaiters => waiters::evenly_spaced(),
             Scenario::AtomicWaiters => atomic_waiters::in_order(),
             Scenario::AtomicWaitersWithFailovers => atomic_waiters::with_failovers(),
             Scenario::Upgrade => upgrade::run(),

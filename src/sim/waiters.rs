@@ -64,6 +64,44 @@ const CONCURRENT: LimitSpec = LimitSpec {
 
 const POLICIES: [LimitSpec; 4] = [WINDOW, BUCKET, QUOTA, CONCURRENT];
 
+/// Buckets that are full as soon as a call or two are due, so that a late wake-up is lost. Each has
+/// the share of its rate that the manual promises, in thousandths.
+const EVENLY_SPACED: [(LimitSpec, u64); 3] = [
+    (
+        LimitSpec {
+            name: "slow",
+            fields: r#"limit = "100/s burst 1""#,
+            guarantees: &[Guarantee::Bucket {
+                burst: 1,
+                per_second: 100,
+            }],
+        },
+        980,
+    ),
+    (
+        LimitSpec {
+            name: "fast",
+            fields: r#"limit = "250/s burst 1""#,
+            guarantees: &[Guarantee::Bucket {
+                burst: 1,
+                per_second: 250,
+            }],
+        },
+        960,
+    ),
+    (
+        LimitSpec {
+            name: "uneven",
+            fields: r#"limit = "300/s burst 2""#,
+            guarantees: &[Guarantee::Bucket {
+                burst: 2,
+                per_second: 300,
+            }],
+        },
+        980,
+    ),
+];
+
 /// Without faults, all waiters are granted in order, with little waste and few requests.
 pub(crate) fn in_order() {
     let mut run = Run::start(600 * SECOND, |world| {
@@ -99,6 +137,36 @@ pub(crate) fn in_order() {
         violation("a grant takes at most 1.1 requests", &summary);
     }
     measurement(summary);
+}
+
+/// Two hundred waiters get nearly the whole rate of a bucket that spaces them evenly.
+pub(crate) fn evenly_spaced() {
+    let policies = EVENLY_SPACED.map(|(policy, _)| policy);
+    let mut world = World::start(3, &policy_file(&policies), |options| {
+        options.cluster.replicas = 3;
+    });
+    world.history().record_replicas(3, false);
+
+    for (policy, min_per_mille) in EVENLY_SPACED {
+        let builder = world.client();
+        let environment = Rc::clone(world.environment());
+        world.run_task(async move {
+            let caller = LimitCaller::new(builder, environment);
+            let mut waiters = JoinSet::new();
+            for _ in 0..200 {
+                waiters.spawn_local(take_turn(caller.waiting(10 * SECOND), policy, 1));
+            }
+            waiters.join_all().await;
+        });
+
+        let verdicts = world.environment().denials.borrow();
+        let per_mille = used_per_mille(policy.guarantees[0], verdicts.counted(policy.name, KEY));
+        let summary = format!("{}: {per_mille} ‰ of the rate used", policy.fields);
+        if per_mille < min_per_mille {
+            violation("waiters get a bucket's rate", &summary);
+        }
+        measurement(summary);
+    }
 }
 
 /// While the queues drain, successive owners are killed, stopped for a while, and shut down.

@@ -125,6 +125,7 @@ mod waiters {
     runs! {
         in_order: "--scenario waiters --slots 16",
         with_failovers: "--scenario waiters-with-failovers --slots 16",
+        evenly_spaced: "--scenario evenly-spaced-waiters --slots 16",
         atomic: "--scenario atomic-waiters --slots 16",
         atomic_with_failovers: "--scenario atomic-waiters-with-failovers --slots 16",
     }
