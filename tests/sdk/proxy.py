@@ -233,12 +233,17 @@ class Proxy:
                 while len(self.requests(**fields)) < minimum:
                     await asyncio.sleep(0.01)
 
-        endpoints = [request["endpoint"] for request in self.requests(**fields)]
+        requests = self.requests(**fields)
+        endpoints = [request["endpoint"] for request in requests]
         is_spread = len(set(endpoints)) >= step.get("min_endpoints", 0)
         if not (minimum <= len(endpoints) <= maximum and is_spread):
             raise ExpectationError(
                 f"expected {step}, got {len(endpoints)} at endpoints {endpoints}"
             )
+
+        is_batched = any(request["batch"] > 1 for request in requests)
+        if is_batched != step.get("batched", is_batched):
+            raise ExpectationError(f"expected {step}, but `batched` is {is_batched}")
 
     def _is_faulty(self, endpoint):
         return endpoint in self._fault.get("endpoints", [endpoint])
@@ -261,7 +266,9 @@ class Proxy:
         kind = kind_of(request)
         keys = keys_of(request)
         fault_replaced = self._fault_replaced
-        self._requests += [{"endpoint": endpoint, "kind": kind, "key": key} for key in keys]
+        self._requests += [
+            {"endpoint": endpoint, "kind": kind, "key": key, "batch": len(keys)} for key in keys
+        ]
 
         match self._choose_fault(endpoint, kind, keys[0]):
             case "none":

@@ -9,20 +9,30 @@ import (
 	"time"
 )
 
-// stallAfter is how long a request in flight may hold back the calls behind it.
-const stallAfter = 20 * time.Millisecond
+const (
+	// maxCallsInFlight is twice what 2,000 checks a second need at a round trip of 8 ms. It counts
+	// calls rather than requests, or a saturated client would keep nearly this many lone requests in
+	// flight beside one batch, at several times the CPU.
+	maxCallsInFlight = 32
+	// queueTimePerRequest bounds a call's time in the queue, for each request in flight. With the six
+	// batches of a busy client that is 1.5 ms, while a node that hangs for 3 s gets only about 150
+	// connections.
+	queueTimePerRequest = 250 * time.Microsecond
+)
 
-// batcher sends a lone call at once, and the calls that arrive meanwhile together in the next
-// request. It makes single attempts at one endpoint; each caller retries by itself.
+// batcher sends each call at once, until maxCallsInFlight are in flight. Further calls are queued, and
+// sent together when there is room or their time in the queue is up, so no backlog can form.
 //
-// The queue is emptied at least every stallAfter, so no backlog can form.
+// It makes single attempts at one endpoint; each caller retries by itself.
 type batcher struct {
 	send  func(r request, deadline time.Time) (*response, *Error)
 	slack time.Duration // how much of its time a call may lose by waiting, or by sharing a deadline
 
-	mu    sync.Mutex
-	busy  bool // a request is in flight and has not stalled; if false, queue is empty
-	queue []*call
+	mu               sync.Mutex
+	callsInFlight    int
+	requestsInFlight int
+	queue            []*call
+	queueTimer       *time.Timer // runs while queue is not empty
 }
 
 type call struct {
@@ -30,6 +40,9 @@ type call struct {
 	body     []byte
 	checks   int
 	deadline time.Time
+
+	isInFlight bool
+	isLeader   bool // the first call of its request
 
 	done    chan struct{} // closed once result and failure are set
 	result  AtomicDecision
@@ -39,41 +52,67 @@ type call struct {
 // submit sends an encoded request of so many checks, unless ctx ends while it is queued.
 func (b *batcher) submit(ctx context.Context, body []byte, checks int, deadline time.Time) (AtomicDecision, *Error) {
 	c := &call{ctx: ctx, body: body, checks: checks, deadline: deadline, done: make(chan struct{})}
-	b.mu.Lock()
-	isAlone := !b.busy
-	if isAlone {
-		b.busy = true
-	} else {
-		b.queue = append(b.queue, c)
-	}
-	b.mu.Unlock()
-
-	if isAlone {
-		b.completeAndProceed([]*call{c})
+	if b.startOrQueue(c) {
+		b.complete([]*call{c})
 	}
 	<-c.done
+	b.finish(c)
 	return c.result, c.failure
 }
 
-// sendQueued starts requests for all queued calls.
-func (b *batcher) sendQueued() {
-	calls := b.takeQueued()
-	slices.SortFunc(calls, func(a, b *call) int { return a.deadline.Compare(b.deadline) })
-	for len(calls) > 0 {
-		batch := b.firstBatch(calls)
-		calls = calls[len(batch):]
-		if len(calls) > 0 {
-			go b.complete(batch)
-		} else {
-			go b.completeAndProceed(batch)
-		}
+// startOrQueue reports whether c now counts as in flight, so that its caller must send it.
+func (b *batcher) startOrQueue(c *call) bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.callsInFlight < maxCallsInFlight {
+		b.startLocked([]*call{c})
+		return true
+	}
+	if len(b.queue) == 0 {
+		queueTime := min(time.Duration(b.requestsInFlight)*queueTimePerRequest, b.slack)
+		b.queueTimer = time.AfterFunc(queueTime, b.flush)
+	}
+	b.queue = append(b.queue, c)
+	return false
+}
+
+func (b *batcher) startLocked(batch []*call) {
+	for _, c := range batch {
+		c.isInFlight = true
+	}
+	batch[0].isLeader = true
+	b.callsInFlight += len(batch)
+	b.requestsInFlight++
+}
+
+// finish makes room for another call. Each caller does so for itself. If a whole batch made room at
+// once, the next calls of a saturated client would go alone.
+func (b *batcher) finish(c *call) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if c.isInFlight {
+		b.callsInFlight--
+	}
+	if c.isLeader {
+		b.requestsInFlight--
+	}
+	if b.callsInFlight < maxCallsInFlight {
+		b.flushLocked()
 	}
 }
 
-// takeQueued empties the queue, and returns the calls whose callers are still waiting.
-func (b *batcher) takeQueued() []*call {
+// flush starts requests for all queued calls whose callers are still waiting.
+func (b *batcher) flush() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
+	b.flushLocked()
+}
+
+func (b *batcher) flushLocked() {
+	if len(b.queue) == 0 {
+		return
+	}
+	b.queueTimer.Stop()
 	calls := b.queue[:0]
 	for _, c := range b.queue {
 		if err := c.ctx.Err(); err != nil {
@@ -84,8 +123,14 @@ func (b *batcher) takeQueued() []*call {
 		}
 	}
 	b.queue = nil
-	b.busy = len(calls) > 0
-	return calls
+
+	slices.SortFunc(calls, func(a, b *call) int { return a.deadline.Compare(b.deadline) })
+	for len(calls) > 0 {
+		batch := b.firstBatch(calls)
+		calls = calls[len(batch):]
+		b.startLocked(batch)
+		go b.complete(batch)
+	}
 }
 
 // firstBatch returns as many of calls, which are sorted by deadline, as can share a request. That
@@ -102,15 +147,6 @@ func (b *batcher) firstBatch(calls []*call) []*call {
 		}
 	}
 	return calls
-}
-
-// completeAndProceed completes calls, and sends the queue when that finishes or stalls.
-func (b *batcher) completeAndProceed(calls []*call) {
-	stall := time.AfterFunc(min(stallAfter, b.slack), b.sendQueued)
-	b.complete(calls)
-	if stall.Stop() {
-		b.sendQueued()
-	}
 }
 
 func (b *batcher) complete(calls []*call) {

@@ -11,6 +11,9 @@ const (
 	probePause     = time.Second
 	probeTimeout   = 3 * time.Second
 	watchInterval  = time.Second
+	// Requests that were in flight together and fail within this time count as one failure. Otherwise
+	// a load balancer that loses one of its nodes would be skipped as a whole.
+	sameFailureWindow = 100 * time.Millisecond
 	// An endpoint that holds waiters is suspect if it has not responded to anything for this long.
 	maxSilence = 2 * time.Second
 	// If a probe is overdue by more than this, as in a frozen process, calls try the endpoint again.
@@ -79,11 +82,12 @@ func (b *breaker) recordResponse() {
 }
 
 // recordFailure counts the transport failure of a request, unless the endpoint has responded to
-// another since that request started.
+// another since that request started, or another has just failed with it.
 func (b *breaker) recordFailure(started time.Time) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if started.Before(b.lastResponse) {
+	isSameFailure := started.Before(b.lastFailure) && time.Since(b.lastFailure) < sameFailureWindow
+	if started.Before(b.lastResponse) || isSameFailure {
 		return
 	}
 	b.failures++

@@ -23,7 +23,7 @@ import (
 const defaultRetryAfter = time.Second
 
 // A Client talks to one cluster. It is safe for concurrent use, and should be shared so that
-// concurrent checks are sent together.
+// calls reuse connections, and a heavy load is batched.
 type Client struct {
 	transport  *transport
 	denials    denialCache

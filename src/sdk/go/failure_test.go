@@ -114,7 +114,7 @@ func TestCancelledCallsLeakNothing(t *testing.T) {
 			errs <- err
 		}()
 	}
-	eventually(t, "a lone call and a batch are in flight", func() bool { return open.Load() >= 2 })
+	eventually(t, "32 lone calls and a batch are in flight", func() bool { return open.Load() > 32 })
 	cancel()
 	for range calls {
 		wantError(t, <-errs, context.Canceled, "cancelled")

@@ -84,13 +84,13 @@ func TestHungNodeIsNoticedDespiteShortContextsAndRecoversWithoutCalls(t *testing
 	})
 }
 
-func TestBatchCountsOnceTowardsTheBreaker(t *testing.T) {
+func TestRequestsThatFailTogetherCountOnceTowardsTheBreaker(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var node slowNode
 		node.hangs.Store(true)
 		client := node.client(t)
 		var wg sync.WaitGroup
-		for range 50 { // a lone check, and a batch of the others
+		for range 50 { // 32 lone checks, and a batch of the others
 			wg.Go(func() { client.Check(t.Context(), "p", "k") })
 		}
 		wg.Wait()
@@ -98,6 +98,24 @@ func TestBatchCountsOnceTowardsTheBreaker(t *testing.T) {
 		node.hangs.Store(false)
 		if d, err := client.Check(t.Context(), "p", "k"); d.Source != SourceOwner {
 			t.Errorf("got %+v, %v", d, err)
+		}
+	})
+}
+
+func TestHungNodeGetsFewConnectionsAndIsSoonSkipped(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var requests atomic.Int64
+		client := stubClient(t, func(r *http.Request) string {
+			requests.Add(1)
+			<-r.Context().Done()
+			return ""
+		}, WithTimeout(3*time.Second), WithLogger(slog.New(slog.DiscardHandler)))
+		for range 3500 {
+			go client.Check(t.Context(), "p", "k")
+			time.Sleep(time.Millisecond)
+		}
+		if isOpen := client.transport.balancer.allOpen(); !isOpen || requests.Load() > 200 {
+			t.Errorf("after %d requests, the breaker is open: %v", requests.Load(), isOpen)
 		}
 	})
 }

@@ -48,7 +48,7 @@ func newTransport(cfg config) *transport {
 		DialContext:         (&net.Dialer{Timeout: connectTimeout}).DialContext,
 		TLSClientConfig:     cfg.tls.Clone(),
 		TLSHandshakeTimeout: connectTimeout,
-		MaxIdleConnsPerHost: 64,
+		MaxIdleConnsPerHost: 2 * maxCallsInFlight,
 		IdleConnTimeout:     90 * time.Second, // nodes close idle connections after 2 minutes
 		DisableCompression:  true,
 	}

@@ -177,7 +177,7 @@ class FaultRunner(Runner):
         self._connect = connect
         self._log = log
         self._outcomes: list[Outcome] = []
-        self._pool = self._scopes.enter_context(ThreadPoolExecutor(16))
+        self._pool = self._scopes.enter_context(ThreadPoolExecutor(128))
         self._calls: dict[str, Future[Any]] = {}
         self._cancellations: dict[str, Cancellation] = {}
         self._open()

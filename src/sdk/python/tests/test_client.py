@@ -6,7 +6,6 @@ import ssl
 import subprocess
 import sys
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from datetime import datetime, timedelta, timezone
@@ -29,6 +28,7 @@ from support import (
 
 import distributed_rate_limiter as drl
 from distributed_rate_limiter import AsyncClient, Check, Client
+from distributed_rate_limiter._batch import MAX_CALLS_IN_FLIGHT
 
 REFUSING = "http://127.0.0.1:1"
 GROWING_TIMEOUTS = [0.5, 2, 8, 32]
@@ -101,7 +101,7 @@ def test_concurrent_checks_share_requests_and_fail_alone(
 
     def record(request: bytes) -> bool:
         requests.append(request)
-        time.sleep(0.02)
+        eventually(lambda: any(each.startswith(b"POST /v1/batch") for each in requests))
         return True
 
     def check(index: int) -> object:
@@ -110,12 +110,11 @@ def test_concurrent_checks_share_requests_and_fail_alone(
         except drl.InvalidRequestError as error:
             return error.code
 
-    with listen(relay(cluster.endpoints[0], record)) as url, ThreadPoolExecutor(50) as pool:
+    with listen(relay(cluster.endpoints[0], record)) as url, ThreadPoolExecutor(200) as pool:
         client = connect([url], denial_cache_size=0)
         outcomes = list(pool.map(check, range(200)))
     assert outcomes[::10] == ["unknown-policy"] * 20
     assert (outcomes.count(True), outcomes.count(False)) == (100, 80)
-    assert requests[0].startswith(b"POST /v1/check?")
     assert len(requests) < len(outcomes)
 
 
@@ -123,9 +122,9 @@ def test_concurrent_checks_share_requests_and_fail_alone(
 def test_an_invalid_cost_fails_alone(cluster: Cluster, key: str, cost: Any) -> None:
     async def main() -> None:
         async with AsyncClient(cluster.endpoints, timeout=TIMEOUT) as client:
-            calls = (client.check("load", key, cost=each) for each in (1, 1, 1, cost))
+            calls = (client.check("load", key, cost=each) for each in [*[1] * 40, cost])
             *valid, invalid = await asyncio.gather(*calls, return_exceptions=True)
-            assert [type(outcome) for outcome in valid] == [drl.Decision] * 3
+            assert [type(outcome) for outcome in valid] == [drl.Decision] * 40
             assert isinstance(invalid, drl.InvalidRequestError)
 
     asyncio.run(main())
@@ -168,8 +167,8 @@ def test_cancelled_calls_leak_no_task_or_connection() -> None:
 
     async def main(url: str) -> None:
         client = AsyncClient(url, timeout=600)
-        calls = [asyncio.create_task(client.check("load", "k")) for _ in range(20)]
-        await asyncio.to_thread(eventually, lambda: len(connections) == 2)
+        calls = [asyncio.create_task(client.check("load", "k")) for _ in range(50)]
+        await asyncio.to_thread(eventually, lambda: len(connections) == MAX_CALLS_IN_FLIGHT + 1)
         for call in calls:
             call.cancel()
         await asyncio.to_thread(eventually, lambda: all(c.fileno() < 0 for c in connections))
@@ -184,9 +183,10 @@ def test_cancelled_calls_leak_no_task_or_connection() -> None:
 def test_cancelling_a_call_spares_the_rest_of_its_batch(cluster: Cluster, key: str) -> None:
     async def main() -> None:
         async with AsyncClient(cluster.endpoints, timeout=TIMEOUT) as client:
-            lone, leader = (asyncio.create_task(client.check("load", "other")) for _ in range(2))
+            calls = (client.check("load", "other") for _ in range(MAX_CALLS_IN_FLIGHT + 1))
+            *lone, leader = map(asyncio.create_task, calls)
             rest = asyncio.gather(*(client.check("five", key) for _ in range(5)))
-            await lone
+            await asyncio.wait(lone, return_when=asyncio.FIRST_COMPLETED)
             leader.cancel()
             assert all(await rest)
 

@@ -253,6 +253,20 @@ def test_requests_from_before_a_recovery_do_not_open_the_breaker() -> None:
     assert not core.channel.is_down()
 
 
+@pytest.mark.parametrize(("interval", "opens"), [(0, False), (0.125, True)])
+def test_requests_that_fail_together_count_once(clock: Clock, interval: float, opens: bool) -> None:
+    core = Core("http://node", timeout=3600)
+    calls = [core.check(drl.Check("p", "k")) for _ in range(3)]
+    for call in calls:
+        next(call)
+    clock.now += 1
+    with closing(core.channel):
+        for call in calls:
+            clock.now += interval
+            call.send(AttemptFailed(ConnectionResetError(), sent=True))
+        assert core.channel.is_down() == opens
+
+
 def test_an_oversized_url_is_not_sent(connect: Connect) -> None:
     requests: list[bytes] = []
     with (

@@ -9,8 +9,17 @@ import type { AtomicDecision } from "./types.js";
 const MAX_BATCH_CHECKS = 1024;
 /** In UTF-16 code units. Each takes at most three bytes, so the body stays below 1 MiB. */
 const MAX_BATCH_LENGTH = 340_000;
-/** How long calls wait behind a slow request before they are sent on another connection. */
-const MAX_QUEUE_MS = 20;
+/**
+ * Twice what 2,000 checks a second need at a round trip of 8 ms. This counts calls rather than
+ * requests, or a saturated client would keep nearly this many lone requests in flight beside one
+ * batch, at several times the CPU.
+ */
+const MAX_CALLS_IN_FLIGHT = 32;
+/**
+ * Bounds a call's time in the queue, for each request in flight. With the six batches of a busy
+ * client that is 1.5 ms, while a node that hangs for 3 s gets only about 150 connections.
+ */
+const QUEUE_TIME_PER_REQUEST_MS = 0.25;
 /** Failed calls are retried together if their retry times differ by less than about this. */
 const RETRY_TIME_STEP_MS = 100;
 
@@ -35,20 +44,24 @@ interface FailedCalls {
 }
 
 /**
- * Sends a lone call at once, and the calls that arrive in the meantime as one batch. Where calls must
- * not wait for each other, each is sent alone.
+ * Sends each call at once, until `MAX_CALLS_IN_FLIGHT` are in flight. Further calls are queued, and
+ * sent together when there is room or their time in the queue is up, so no backlog can form. Where
+ * calls must not wait for each other, each is sent alone.
  */
 export class Batcher {
   readonly #endpoints: Endpoints;
   readonly #timeoutMs: number;
+  /** How much of its time a call may lose by waiting, or by sharing a deadline. */
+  readonly #slackMs: number;
   readonly #queue = new Set<Call>();
   #queueTimer: ReturnType<typeof setTimeout> | undefined;
-  /** The latest batch, while it is in flight. */
-  #latest: Set<Call> | undefined;
+  #callsInFlight = 0;
+  #requestsInFlight = 0;
 
   constructor(endpoints: Endpoints, timeoutMs: number) {
     this.#endpoints = endpoints;
     this.#timeoutMs = timeoutMs;
+    this.#slackMs = timeoutMs / 20;
   }
 
   submit(body: string, checkCount: number, signal?: AbortSignal): Promise<AtomicDecision> {
@@ -79,11 +92,11 @@ export class Batcher {
 
       signal?.addEventListener("abort", abort);
       this.#queue.add(call);
-      if (this.#latest && !IS_REQUEST_SCOPED) {
-        const delayMs = Math.min(MAX_QUEUE_MS, this.#timeoutMs / 4);
-        this.#queueTimer ??= setTimeout(() => this.#flush(), delayMs);
-      } else {
+      if (this.#callsInFlight < MAX_CALLS_IN_FLIGHT || IS_REQUEST_SCOPED) {
         this.#flush();
+      } else {
+        const queueMs = Math.min(this.#requestsInFlight * QUEUE_TIME_PER_REQUEST_MS, this.#slackMs);
+        this.#queueTimer ??= setTimeout(() => this.#flush(), queueMs);
       }
     });
   }
@@ -106,7 +119,7 @@ export class Batcher {
       deadline ??= call.deadline;
       const isFull = checks > MAX_BATCH_CHECKS || length > MAX_BATCH_LENGTH;
       // A batch has the deadline of its oldest call, which must not cut a later call short.
-      if (batch.size > 0 && (isFull || call.deadline > deadline + MAX_QUEUE_MS)) break;
+      if (batch.size > 0 && (isFull || call.deadline > deadline + this.#slackMs)) break;
       this.#queue.delete(call);
       batch.add(call);
       call.batch = batch;
@@ -116,15 +129,21 @@ export class Batcher {
 
   async #start(batch: Set<Call>): Promise<void> {
     const [oldest] = batch;
-    this.#latest = batch;
-    await this.#send(batch, new Attempts((oldest as Call).deadline));
-    if (this.#latest === batch) {
-      this.#latest = undefined;
-      this.#flush();
-    }
+    const calls = batch.size;
+    this.#callsInFlight += calls;
+    this.#requestsInFlight++;
+
+    // The first response makes room, so that calls which back off after it hold up no others.
+    await new Promise<void>((resolve) => {
+      void this.#send(batch, new Attempts((oldest as Call).deadline), resolve).then(resolve);
+    });
+
+    this.#callsInFlight -= calls;
+    this.#requestsInFlight--;
+    if (this.#callsInFlight < MAX_CALLS_IN_FLIGHT) this.#flush();
   }
 
-  async #send(batch: Set<Call>, attempts: Attempts): Promise<void> {
+  async #send(batch: Set<Call>, attempts: Attempts, onResponse?: () => void): Promise<void> {
     let sent = [...batch];
 
     // The request is aborted once all of its calls are, so each of them must have a signal.
@@ -137,6 +156,7 @@ export class Batcher {
         return encodeCalls(sent);
       },
       decode: (response: HttpResponse, url: URL) => {
+        onResponse?.();
         // One key's failure must not decide whether, or when, another key is retried.
         for (const failed of settleCalls(sent, response)) {
           for (const call of failed.batch) call.batch = failed.batch;

@@ -2,6 +2,11 @@ import { IS_REQUEST_SCOPED, waitUntil } from "#runtime";
 import { backgroundTimer, type Timer } from "./timers.js";
 
 const FAILURES_TO_OPEN = 3;
+/**
+ * Requests that were in flight together and fail within this time count as one failure. Otherwise a
+ * load balancer that loses one of its nodes would be skipped as a whole.
+ */
+const SAME_FAILURE_WINDOW_MS = 100;
 /** The time between a failure and the next probe. */
 const PROBE_PAUSE_MS = 1000;
 const PROBE_TIMEOUT_MS = 3000;
@@ -29,6 +34,7 @@ export class CircuitBreaker {
   #failures = 0;
   #failedProbes = 0;
   #closedAt = 0;
+  #failedAt = 0;
   #openUntil = 0;
   /** Is set while the endpoint is being probed. */
   #probeDueAt: number | undefined;
@@ -65,9 +71,15 @@ export class CircuitBreaker {
     return () => clearTimeout(timer);
   }
 
-  /** Counts a failed attempt, unless the endpoint has responded to another one since. */
+  /**
+   * Counts a failed attempt, unless the endpoint has responded to another one since, or another one
+   * has just failed with it.
+   */
   recordFailure(sentAt: number, failedAt = performance.now()): void {
-    if (sentAt < this.#closedAt) return;
+    const isSameFailure =
+      sentAt < this.#failedAt && failedAt - this.#failedAt < SAME_FAILURE_WINDOW_MS;
+    if (sentAt < this.#closedAt || isSameFailure) return;
+    this.#failedAt = failedAt;
     this.#failures++;
     if (this.#failures < FAILURES_TO_OPEN) return;
     this.#openUntil = failedAt + MAX_FAILURE_AGE_MS;

@@ -90,7 +90,7 @@ export interface PolicyFile {
   etag: string;
 }
 
-/** A client of a rate limiter cluster. Create one and share it: concurrent checks are batched. */
+/** A client of a rate limiter cluster. Create one and share it, so that a heavy load is batched. */
 export class Client implements AsyncDisposable {
   readonly #endpoints: Endpoints;
   readonly #batcher: Batcher;

@@ -7,7 +7,8 @@ import { timeoutWithGrace } from "./timers.js";
 import { connectionError, type TlsOptions, type Transport, timeoutError } from "./transport.js";
 
 // Nodes close connections that have been idle for two minutes. Closing them first avoids a race.
-const POOL = { keepAlive: true, maxFreeSockets: 16, timeout: 60_000 };
+// There is room for twice the batcher's calls in flight, so that a steady load needs no handshakes.
+const POOL = { keepAlive: true, maxFreeSockets: 64, timeout: 60_000 };
 
 function ignore(): void {}
 

@@ -68,7 +68,10 @@ const used = async (policy: string, key: string) =>
   (await client.usage(policy, key)).limits[0]?.used;
 
 describe("batching", () => {
-  test("the first call goes alone, and the others in batches within the node's limits", async (t) => {
+  /** Starts as many calls as go alone, so that the next ones share a batch. */
+  const fillUp = () => Array.from({ length: 32 }, () => client.check("load", "filler"));
+
+  test("the first calls go alone, and the others in batches within the node's limits", async (t) => {
     const tap = await relay(t, node);
     const batching = connect(tap.url);
     const decisions = await times(3000, () => batching.check("tokens", "batched"));
@@ -79,7 +82,9 @@ describe("batching", () => {
 
   test("an invalid call fails alone", async () => {
     const keys = ["first", "k".repeat(257), "\ud800", "second", "k".repeat(2 ** 16), "third"];
+    const fillers = fillUp();
     const results = await Promise.allSettled(keys.map((key) => client.check("api", key)));
+    await Promise.all(fillers);
     const outcomes = results.map((r) =>
       r.status === "fulfilled" ? r.value.allowed : r.reason.name,
     );
@@ -101,14 +106,14 @@ describe("batching", () => {
 
   test("cancelling a call leaves the others of its batch alone", async () => {
     const [cancelled, kept] = [new AbortController(), new AbortController()];
-    const first = client.check("api", "siblings");
+    const fillers = fillUp();
     const doomed = assert.rejects(client.check("api", "siblings", cancelled), {
       name: "AbortError",
     });
     const sibling = client.check("api", "siblings", kept);
-    await first;
+    await Promise.race(fillers);
     cancelled.abort();
-    await doomed;
+    await Promise.all([doomed, ...fillers]);
     assert.ok((await sibling).allowed);
     assert.equal(getEventListeners(kept.signal, "abort").length, 0);
   });

@@ -171,6 +171,8 @@ test("each check of a batch is retried by its own failure", async (t) => {
   };
   const { client, advanceTo } = stub(t, respond, { onUnavailable: "allow" });
 
+  // These go alone, so that the others share a batch.
+  void times(32, () => client.check("p", "good"));
   const calls = ["good", "quarantined", "lost", "shed", "good"].map((key) =>
     client.check("p", key).then(
       ({ source }) => source,
@@ -180,7 +182,7 @@ test("each check of a batch is retried by its own failure", async (t) => {
   await advanceTo(10_000);
   const expected = ["owner", "counts-unavailable", "response-lost", "degraded", "owner"];
   assert.deepEqual(await Promise.all(calls), expected);
-  assert.deepEqual(sent, { good: 2, quarantined: 1, lost: 3, shed: 5 });
+  assert.deepEqual(sent, { good: 34, quarantined: 1, lost: 3, shed: 5 });
 });
 
 for (const [state, passTime] of [
@@ -261,6 +263,34 @@ test("requests from before a recovery do not open the breaker", async (t) => {
   await advanceTo(1000);
   await stragglers;
   assert.equal((await client.check("p", "k")).source, "owner");
+});
+
+for (const [intervalMs, source] of [
+  [0, "owner"],
+  [250, "degraded"],
+] as const) {
+  test(`after failures ${intervalMs} ms apart, the next decision is ${source}`, async (t) => {
+    let failAt = 1000;
+    const respond = ({ pathname }: URL) => {
+      if (pathname === "/v1/check") return json(200, result(true));
+      failAt += intervalMs;
+      return new Promise<Response>((resolve) => setTimeout(resolve, failAt, json(504, "")));
+    };
+    const { client, advanceTo } = stub(t, respond, { onUnavailable: "allow" });
+    const failures = Promise.allSettled(["a", "b", "c"].map((key) => client.reset("p", key)));
+    await advanceTo(2000);
+    await failures;
+    assert.equal((await client.check("p", "k")).source, source);
+  });
+}
+
+test("checks that back off do not count as in flight", async (t) => {
+  const respond = () => json(503, problem("counts-unavailable", 1000));
+  const { client, sentAt, advanceTo } = stub(t, respond, { onUnavailable: "deny" });
+  void times(32, () => client.check("p", "no-quorum"));
+  await advanceTo(250);
+  void client.check("p", "other");
+  assert.equal(sentAt.length, 33);
 });
 
 test("an oversized URL is not sent, so it cannot open the breaker", async (t) => {

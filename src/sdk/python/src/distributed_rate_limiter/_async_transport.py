@@ -7,10 +7,9 @@ from contextlib import asynccontextmanager
 from time import monotonic
 from typing import TypeAlias
 
-from ._batch import WATCH_INTERVAL, Attempt, Batcher, merge, split
+from ._batch import MAX_IDLE_CONNECTIONS, WATCH_INTERVAL, Attempt, Batcher, merge, split
 from ._errors import ProtocolError
 from ._http import (
-    MAX_IDLE_CONNECTIONS,
     MAX_IDLE_TIME,
     READ_SIZE,
     AttemptFailed,
@@ -32,7 +31,7 @@ class AsyncTransport:
         self.loop = loop
         self._idle = defaultdict[Endpoint, list[tuple[_Connection, float]]](list)
         self._batcher = Batcher[asyncio.Future[Reply]]()
-        self._overtake: asyncio.TimerHandle | None = None
+        self._queue_timer: asyncio.TimerHandle | None = None
         self._batches: dict[asyncio.Task[None], list[asyncio.Future[Reply]]] = {}
         self._shielded: set[asyncio.Task[None]] = set()
 
@@ -85,22 +84,15 @@ class AsyncTransport:
     async def send(self, attempt: Attempt) -> Reply:
         if not attempt.request.batch_size:
             return (await self._send_batch([attempt]))[0]
-        queue_time = self._batcher.queue_time(attempt)
-        if not queue_time and not self._batcher.queue:
-            self._batcher.start(attempt)
-            try:
-                return (await self._send_batch([attempt]))[0]
-            finally:
-                self._finish(attempt)
-        mailbox: asyncio.Future[Reply] = self.loop.create_future()
-        self._batcher.queue[attempt] = mailbox
-        self._overtake = self._overtake or self.loop.call_later(queue_time, self._flush)
         try:
-            return await mailbox
-        except asyncio.CancelledError:
-            if self._batcher.queue.pop(attempt, None) is None:
-                self._cancel_abandoned_batches()
-            raise
+            if not self._batcher.has_room():
+                return await self._send_queued(attempt)
+            self._batcher.start(attempt)
+            return (await self._send_batch([attempt]))[0]
+        finally:
+            self._batcher.finish(attempt)
+            if self._batcher.has_room():
+                self._flush()
 
     async def close(self) -> None:
         if in_flight := [*self._batches, *self._shielded]:
@@ -109,15 +101,23 @@ class AsyncTransport:
             self._close_idle(endpoint)
         await asyncio.sleep(0)  # Transports release their sockets in the loop's next iteration.
 
-    def _finish(self, leader: Attempt) -> None:
-        if self._batcher.finish(leader):
-            self._flush()
+    async def _send_queued(self, attempt: Attempt) -> Reply:
+        if not self._queue_timer:
+            self._queue_timer = self.loop.call_later(self._batcher.queue_time(attempt), self._flush)
+        mailbox: asyncio.Future[Reply] = self.loop.create_future()
+        self._batcher.queue[attempt] = mailbox
+        try:
+            return await mailbox
+        except asyncio.CancelledError:
+            if attempt not in self._batcher.queue:
+                self._cancel_abandoned_batches()
+            raise
 
     def _flush(self) -> None:
         """Sends the queue. A batch has its own task, so that it outlives a cancelled caller."""
-        if self._overtake:
-            self._overtake.cancel()
-            self._overtake = None
+        if self._queue_timer:
+            self._queue_timer.cancel()
+            self._queue_timer = None
         while self._batcher.queue:
             leader, mailbox = next(iter(self._batcher.queue.items()))
             batch = {leader: mailbox, **self._batcher.start(leader)}
@@ -134,7 +134,6 @@ class AsyncTransport:
             for mailbox, reply in zip(batch.values(), replies, strict=True):
                 if not mailbox.done():
                     mailbox.set_result(reply)
-            self._finish(attempts[0])
 
     def _cancel_abandoned_batches(self) -> None:
         for task, mailboxes in self._batches.items():

@@ -13,6 +13,11 @@ from ._operation import Reply
 from ._sync_transport import SyncTransport
 
 FAILURES_TO_OPEN = 3
+SAME_FAILURE_WINDOW = 0.1
+"""Requests that were in flight together and fail within this time count as one failure.
+
+Otherwise a load balancer that loses one of its nodes would be skipped as a whole.
+"""
 PROBE_PAUSE = 1.0
 PROBE_TIMEOUT = 3.0
 MAX_FAILURE_AGE = PROBE_PAUSE + PROBE_TIMEOUT + 5.0
@@ -45,6 +50,7 @@ class Balancer:
         self._failures: dict[Endpoint, int] = {}
         self._failed_probes: dict[Endpoint, int] = {}
         self._responded_at = dict.fromkeys(endpoints, -inf)
+        self._failed_at = dict.fromkeys(endpoints, -inf)
         self._open_until: dict[Endpoint, float] = {}
         self._probes: dict[Endpoint, threading.Event] = {}  # The event stops the probes.
 
@@ -97,13 +103,18 @@ class Balancer:
             if failure.recorded or sent_at < self._responded_at[endpoint]:
                 return
             failure.recorded = True
+            now = monotonic()
+            failed_at = self._failed_at[endpoint]
+            if sent_at < failed_at and now - failed_at < SAME_FAILURE_WINDOW and not is_probe:
+                return
+            self._failed_at[endpoint] = now
             self._failures[endpoint] = self._failures.get(endpoint, 0) + 1
             if is_probe:
                 self._failed_probes[endpoint] = self._failed_probes.get(endpoint, 0) + 1
             if self._failures[endpoint] >= FAILURES_TO_OPEN:
                 # A probe that was frozen in flight fails long after its deadline, which is no news.
                 deadline = sent_at + PROBE_TIMEOUT if is_probe else inf
-                self._open_until[endpoint] = min(monotonic(), deadline) + MAX_FAILURE_AGE
+                self._open_until[endpoint] = min(now, deadline) + MAX_FAILURE_AGE
                 self._start_probing(endpoint)
 
     def suspect(self, endpoint: Endpoint) -> None:

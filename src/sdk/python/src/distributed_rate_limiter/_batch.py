@@ -9,8 +9,19 @@ from ._http import JSON, Endpoint, Request, Response
 
 MAX_BATCH_CHECKS = 1024
 MAX_BATCH_BYTES = 1_000_000
-MAX_QUEUE_TIME = 0.025
-"""How long a request in flight holds back later checks. After that, they overtake it."""
+MAX_CALLS_IN_FLIGHT = 32
+"""Twice what 2,000 checks a second need at a round trip of 8 ms.
+
+This counts calls rather than requests, or a saturated client would keep nearly this many lone
+requests in flight beside one batch, at several times the CPU.
+"""
+QUEUE_TIME_PER_REQUEST = 0.00025
+"""Bounds a call's time in the queue, for each request in flight.
+
+With the six batches of a busy client that is 1.5 ms, while a node that hangs for 3 s gets only
+about 150 connections.
+"""
+MAX_IDLE_CONNECTIONS = 2 * MAX_CALLS_IN_FLIGHT
 WATCH_INTERVAL = 1.0
 
 M = TypeVar("M")
@@ -29,29 +40,34 @@ class Attempt:
 
 
 class Batcher(Generic[M]):
-    """Queues attempts, each with a mailbox `M`, while a request is in flight. Not thread-safe."""
+    """Queues attempts, each with a mailbox `M`, while `MAX_CALLS_IN_FLIGHT` are in flight.
+
+    They are sent together when there is room or their time in the queue is up, so no backlog can
+    form. Not thread-safe.
+    """
 
     def __init__(self) -> None:
         self.queue: dict[Attempt, M] = {}
-        self._latest: Attempt | None = None
-        self._busy_until = 0.0
+        self._in_flight: set[Attempt] = set()
+        self._leaders: set[Attempt] = set()  # One for each request in flight.
+
+    def has_room(self) -> bool:
+        return len(self._in_flight) < MAX_CALLS_IN_FLIGHT
 
     def queue_time(self, attempt: Attempt) -> float:
-        """Returns how long `attempt` may wait for the request in flight, or 0 to send it now."""
-        now = monotonic()
-        return max(0, min(self._busy_until - now, (attempt.deadline - now) / 2))
+        """Returns how long `attempt` may wait, if it is the next to be queued."""
+        if self.queue:
+            return _slack(attempt)  # The first in the queue normally takes it along much sooner.
+        return min(len(self._leaders) * QUEUE_TIME_PER_REQUEST, _slack(attempt))
 
     def start(self, leader: Attempt) -> dict[Attempt, M]:
         """Marks `leader` as in flight, and dequeues the attempts that can travel with it."""
-        now = monotonic()
-        self._latest = leader
-        self._busy_until = now + MAX_QUEUE_TIME
         self.queue.pop(leader, None)
 
         # The batch has the leader's deadline. A follower may have to wait slightly beyond its own
         # deadline, or give up as much as half of its time.
-        earliest = leader.deadline - MAX_QUEUE_TIME
-        latest = leader.deadline + (leader.deadline - now)
+        earliest = leader.deadline - _slack(leader)
+        latest = leader.deadline + (leader.deadline - monotonic())
 
         checks = leader.request.batch_size
         size = len(leader.request.body)
@@ -63,15 +79,25 @@ class Batcher(Generic[M]):
                 if checks > MAX_BATCH_CHECKS or size > MAX_BATCH_BYTES:
                     break
                 followers.append(attempt)
+
+        self._leaders.add(leader)
+        self._in_flight.update([leader], followers)
         return {attempt: self.queue.pop(attempt) for attempt in followers}
 
-    def finish(self, leader: Attempt) -> bool:
-        """Returns whether the queued attempts were waiting for `leader`."""
-        if self._latest is not leader:
-            return False
-        self._latest = None
-        self._busy_until = 0
-        return True
+    def finish(self, attempt: Attempt) -> None:
+        """Forgets `attempt`, whether it is queued or in flight.
+
+        Each caller does so for itself. If a whole batch made room at once, the next calls of a
+        saturated client would go alone.
+        """
+        self.queue.pop(attempt, None)
+        self._in_flight.discard(attempt)
+        self._leaders.discard(attempt)
+
+
+def _slack(attempt: Attempt) -> float:
+    """Returns how much of its time `attempt` may lose by waiting."""
+    return max(0, attempt.deadline - monotonic()) / 20
 
 
 def merge(attempts: list[Attempt]) -> Attempt:

@@ -20,7 +20,6 @@ from ._errors import ProtocolError, RateLimiterError
 MAX_HEAD_SIZE = 64 * 1024
 MAX_RESPONSE_SIZE = 16 * 1024 * 1024
 READ_SIZE = 64 * 1024
-MAX_IDLE_CONNECTIONS = 8
 MAX_IDLE_TIME = 60.0  # Nodes close idle connections after two minutes.
 MAX_NODE_TIMEOUT_MS = 60_000
 MAX_WAIT = 86_400.0

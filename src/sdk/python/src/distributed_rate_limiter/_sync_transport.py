@@ -8,10 +8,9 @@ from collections import defaultdict, deque
 from concurrent import futures
 from contextlib import suppress
 
-from ._batch import WATCH_INTERVAL, Attempt, Batcher, merge, split
+from ._batch import MAX_IDLE_CONNECTIONS, WATCH_INTERVAL, Attempt, Batcher, merge, split
 from ._errors import ProtocolError
 from ._http import (
-    MAX_IDLE_CONNECTIONS,
     MAX_IDLE_TIME,
     READ_SIZE,
     AttemptFailed,
@@ -72,32 +71,39 @@ class SyncTransport:
             return self._send_batch([attempt])[0]
         mailbox = _Mailbox()
         try:
-            with self._lock:
-                self._batcher.queue[attempt] = mailbox
-                queue_time = self._batcher.queue_time(attempt)
-                followers = None if queue_time else self._batcher.start(attempt)
+            followers = self._wait_to_lead(attempt, mailbox)
             if followers is None:
-                mailbox.sleep(queue_time)
-                with self._lock:
-                    if attempt in self._batcher.queue:
-                        followers = self._batcher.start(attempt)
-        except BaseException:
-            with self._lock:
-                self._batcher.queue.pop(attempt, None)
-            raise
-        if followers is not None:
+                return _follow(attempt, mailbox)
             return self._lead(attempt, followers)
-        while mailbox.reply is None and mailbox.sleep(attempt.deadline - time.monotonic()):
-            pass
-        if mailbox.reply is not None:
-            return mailbox.reply
-        timeout = AttemptFailed(TimeoutError(), sent=True)
-        timeout.recorded = True  # The leader records the fate of the batch.
-        return timeout
+        finally:
+            with self._lock:
+                self._batcher.finish(attempt)
+                if self._batcher.has_room():
+                    self._wake_next_leader()
 
     def close(self) -> None:
         for endpoint in list(self._idle):
             self._close_idle(endpoint)
+
+    def _wait_to_lead(self, attempt: Attempt, mailbox: _Mailbox) -> dict[Attempt, _Mailbox] | None:
+        """Returns the followers of `attempt`, or None if another thread has taken it along."""
+        with self._lock:
+            if self._batcher.has_room():
+                return self._start(attempt)
+            queue_time = self._batcher.queue_time(attempt)
+            self._batcher.queue[attempt] = mailbox
+        mailbox.sleep(queue_time)
+        with self._lock:
+            return self._start(attempt) if attempt in self._batcher.queue else None
+
+    def _start(self, leader: Attempt) -> dict[Attempt, _Mailbox]:
+        followers = self._batcher.start(leader)
+        self._wake_next_leader()  # For those that could not travel with this one.
+        return followers
+
+    def _wake_next_leader(self) -> None:
+        if self._batcher.queue:
+            next(iter(self._batcher.queue.values())).wake()
 
     def _lead(self, leader: Attempt, followers: dict[Attempt, _Mailbox]) -> Reply:
         replies: list[Reply] = []
@@ -110,9 +116,6 @@ class SyncTransport:
                     replies[index] if replies else AttemptFailed(InterruptedError(), sent=True)
                 )
                 mailbox.wake()
-            with self._lock:
-                if self._batcher.finish(leader) and self._batcher.queue:
-                    next(iter(self._batcher.queue.values())).wake()
 
     def _send_batch(self, attempts: list[Attempt]) -> list[Reply]:
         try:
@@ -166,6 +169,17 @@ class SyncTransport:
             while True:
                 connection, _ = self._idle[endpoint].pop()
                 connection.close()
+
+
+def _follow(attempt: Attempt, mailbox: _Mailbox) -> Reply:
+    """Waits for the reply to an attempt that another thread is sending."""
+    while mailbox.reply is None and mailbox.sleep(attempt.deadline - time.monotonic()):
+        pass
+    if mailbox.reply is not None:
+        return mailbox.reply
+    timeout = AttemptFailed(TimeoutError(), sent=True)
+    timeout.recorded = True  # The leader records the fate of the batch.
+    return timeout
 
 
 def _connect(endpoint: Endpoint, deadline: float) -> socket.socket:
