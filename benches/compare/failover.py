@@ -13,9 +13,9 @@ SECONDS_BEFORE_FAULT = 2
 SECONDS_AFTER_FAULT = 3
 
 
-def probe(port, key, deadline):
+def probe(address, key, deadline):
     """Checks `key` until `deadline`. Returns the longest wait and the number of failed checks."""
-    connection = RespConnection(port)
+    connection = RespConnection(address)
     longest_wait = 0
     errors = 0
     while (sent := time.monotonic()) < deadline:
@@ -32,7 +32,7 @@ def measure(cluster, signal):
     """Sends `signal` to the second node, while all keys are checked through the first."""
     deadline = time.monotonic() + SECONDS_BEFORE_FAULT + SECONDS_AFTER_FAULT
     with ThreadPoolExecutor(len(KEYS)) as pool:
-        probes = [pool.submit(probe, cluster.resp_ports[0], key, deadline) for key in KEYS]
+        probes = [pool.submit(probe, cluster.address, key, deadline) for key in KEYS]
         time.sleep(SECONDS_BEFORE_FAULT)
         cluster.processes[1].send_signal(signal)
 

@@ -14,6 +14,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 RAW_RESULTS = ROOT / "target/bench"
+PROGRAMS = ROOT / "target/bench-programs"
 HOST = "127.0.0.1"
 
 
@@ -60,6 +61,12 @@ def free_ports(count):
                 udp.bind(tcp.getsockname())
                 ports.append(tcp.getsockname()[1])
     return ports
+
+
+def connect_tcp(address, timeout):
+    """Opens a TCP connection to "host:port"."""
+    host, _, port = address.rpartition(":")
+    return socket.create_connection((host, int(port)), timeout)
 
 
 def cpu_seconds(pids):
@@ -177,15 +184,20 @@ class Cluster(Server):
     `options` go to `ratelimitd serve`, and `settings` is the text of node.toml.
     """
 
+    # The nodes are spread over these.
+    hosts = [HOST]
+
     def __init__(self, binaries, nodes=1, replicas=1, limit="100/min", options=(), settings=""):
         self.binaries = Path(binaries)
         self.replicas = replicas
         self.limit = limit
         self.options = options
         self.settings = settings
-        ports = free_ports(2 * nodes)
-        self.addresses = [f"{HOST}:{port}" for port in ports[:nodes]]
-        self.resp_ports = ports[nodes:]
+        hosts = [self.hosts[index % len(self.hosts)] for index in range(nodes)]
+        ports = free_ports(3 * nodes)
+        self.addresses = [f"{host}:{ports.pop()}" for host in hosts]
+        self.resp_addresses = [f"{host}:{ports.pop()}" for host in hosts]
+        self.http_addresses = [f"{host}:{ports.pop()}" for host in hosts]
 
     def start(self):
         is_new = not (self.directory / "certs").exists()
@@ -193,29 +205,34 @@ class Cluster(Server):
             (self.directory / "limits.toml").write_text(f'[policy.load]\nlimit = "{self.limit}"\n')
             (self.directory / "node.toml").write_text(self.settings)
             self.run_ctl("certs", "init", "--dir", "certs")
-            self.run_ctl("certs", "node", "bench", "--dir", "certs", "--host", HOST)
+            host_options = [f"--host={host}" for host in self.hosts]
+            self.run_ctl("certs", "node", "bench", "--dir", "certs", *host_options)
             self.run_ctl("certs", "admin", "bench", "--dir", "certs")
         is_single = len(self.addresses) == 1
         if is_single:
             membership = ["--create"] if is_new else []
         else:
             membership = ["--join", ",".join(self.addresses)]
-        for index, (address, resp_port) in enumerate(zip(self.addresses, self.resp_ports)):
-            self.spawn(
-                *(self.binaries / "ratelimitd", "serve", "--config", "node.toml"),
-                *("--data-dir", f"data-{index}", "--certs", "certs", "--policies", "limits.toml"),
-                *("--listen", address, "--resp", f"{HOST}:{resp_port}"),
-                *("--replicas", self.replicas, "--log-level", "warn", *membership, *self.options),
-            )
+        for index in range(len(self.addresses)):
+            self.spawn_node(index, *membership, *self.options)
         if is_new and not is_single:
             self.ctl("cluster", "init", timeout=300)
         # A node opens its Redis port last.
-        for port in self.resp_ports:
-            self.wait_until(lambda: socket.create_connection((HOST, port)).close() is None)
+        for address in self.resp_addresses:
+            self.wait_until(lambda: connect_tcp(address, timeout=5).close() is None)
         if not is_single:
             self.wait_until(self.is_balanced)
         if self.replicas > 1:
             self.wait_until(lambda: self.ctl("status")["may_lose_one"])
+
+    def spawn_node(self, index, *options):
+        self.spawn(
+            *(self.binaries / "ratelimitd", "serve", "--config", "node.toml"),
+            *("--data-dir", f"data-{index}", "--certs", "certs", "--policies", "limits.toml"),
+            *("--listen", self.addresses[index], "--resp", self.resp_addresses[index]),
+            *("--http", self.http_addresses[index]),
+            *("--replicas", self.replicas, "--log-level", "warn", *options),
+        )
 
     def run_ctl(self, *arguments, timeout=120):
         return run(self.binaries / "ratelimitctl", *arguments, cwd=self.directory, timeout=timeout)

@@ -1,12 +1,13 @@
 //! The load generator of `tools/bench` for RESP and Gubernator. It is compiled with plain `rustc`.
 //!
 //! Unlike `redis-benchmark`, it counts grants and has an open loop. It prints the same JSON as
-//! `ratelimitctl debug load`. Arguments are `name=value`; see [`Options`]. Linux only.
+//! `ratelimitctl debug load`, plus the mean latency. Arguments are `name=value`; see [`Options`].
+//! Linux only.
 
 use std::collections::{HashMap, VecDeque};
 use std::ffi::{c_int, c_short, c_ulong};
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::os::fd::AsRawFd;
 use std::str::FromStr;
 use std::time::{Duration, Instant};
@@ -62,8 +63,8 @@ impl FromStr for Protocol {
 }
 
 struct Options {
-    /// Separated by commas. Connections go to these ports in turn.
-    ports: Vec<u16>,
+    /// Separated by commas. Connections go to these addresses in turn.
+    addresses: Vec<SocketAddr>,
     /// One check: a RESP command, or an element of Gubernator's JSON batch.
     request: String,
     protocol: Protocol,
@@ -89,9 +90,9 @@ impl Options {
         let split = |arg: String| arg.split_once('=').map(|(k, v)| (k.into(), v.into()));
         let values = &env::args().filter_map(split).collect();
         Self {
-            ports: get::<String>(values, "ports")
+            addresses: get::<String>(values, "addresses")
                 .split(',')
-                .map(|port| port.parse().expect("argument ports= is invalid"))
+                .map(|address| address.parse().expect("argument addresses= is invalid"))
                 .collect(),
             request: get(values, "request"),
             protocol: get(values, "protocol"),
@@ -282,8 +283,8 @@ struct Connection {
 }
 
 impl Connection {
-    fn open(port: u16) -> io::Result<Self> {
-        let socket = TcpStream::connect(("127.0.0.1", port))?;
+    fn open(address: SocketAddr) -> io::Result<Self> {
+        let socket = TcpStream::connect(address)?;
         socket.set_nodelay(true)?;
         socket.set_nonblocking(true)?;
         Ok(Self {
@@ -432,13 +433,15 @@ fn print_report(threads: &[Stats], seconds: f64) {
         .flat_map(|t| &t.latencies_ns)
         .copied()
         .collect();
+    let mean = latencies.iter().sum::<u64>() as f64 / latencies.len() as f64 / 1000.0;
     let [p50, p99, p99_9] = [500, 990, 999].map(|permille| {
         let rank = latencies.len() * permille / 1000;
         *latencies.select_nth_unstable(rank).1 as f64 / 1000.0
     });
     println!(
         r#"{{"checks":{checks},"checks_per_second":{:.0},"seconds":{seconds},"allowed":{allowed},
-"denied":{denied},"errors":{errors},"not_sent":0,"latency_us":{{"p50":{p50},"p99":{p99},"p99_9":{p99_9}}}}}"#,
+"denied":{denied},"errors":{errors},"not_sent":0,
+"latency_us":{{"mean":{mean:.1},"p50":{p50},"p99":{p99},"p99_9":{p99_9}}}}}"#,
         checks as f64 / seconds
     );
 }
@@ -447,8 +450,8 @@ fn main() -> io::Result<()> {
     let options = &Options::parse();
     let mut groups: Vec<_> = (0..options.threads).map(|_| Vec::new()).collect();
     for index in 0..options.connections {
-        let port = options.ports[index % options.ports.len()];
-        groups[index % options.threads].push(Connection::open(port)?);
+        let address = options.addresses[index % options.addresses.len()];
+        groups[index % options.threads].push(Connection::open(address)?);
     }
 
     let start = Instant::now();

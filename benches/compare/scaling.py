@@ -7,7 +7,6 @@ counter.
 
 import argparse
 import signal
-import socket
 import statistics
 import sys
 import time
@@ -17,7 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import harness
-from harness import HOST, BenchError, Cluster, format_summary
+from harness import BenchError, Cluster, connect_tcp, format_summary
 
 # No check is denied, and no key expires during a run.
 LIMIT = "1000000/h"
@@ -49,16 +48,15 @@ class Node(Cluster):
 
     def __init__(self, binaries, keys):
         self.keys = keys
-        self.http = f"{HOST}:{harness.free_ports(1)[0]}"
-        options = ("--workers", 1, "--http", self.http)
+        options = ("--workers", 1)
         settings = f'[table]\nmax_keys = {max(2 * keys, KEYS)}\nmax_memory = "4GiB"\n'
         super().__init__(binaries, limit=LIMIT, options=options, settings=settings)
 
     def start(self):
         super().start()
         # `debug load` draws keys at random, and would take much longer to reach them all.
-        address = (HOST, self.resp_ports[0])
-        with ThreadPoolExecutor() as pool, socket.create_connection(address, 60) as connection:
+        address = self.resp_addresses[0]
+        with ThreadPoolExecutor() as pool, connect_tcp(address, timeout=60) as connection:
             pool.submit(self.check_every_key, connection)
             tail = b""
             while not tail.endswith(b"+PONG\r\n") and (received := connection.recv(1 << 20)):
@@ -75,7 +73,7 @@ class Node(Cluster):
     def resident_metrics(self):
         """Returns the metrics without labels. Fails unless exactly the node's keys are in memory."""
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with opener.open(f"http://{self.http}/metrics", timeout=60) as response:
+        with opener.open(f"http://{self.http_addresses[0]}/metrics", timeout=60) as response:
             lines = response.read().decode().splitlines()
         samples = (line.split() for line in lines if line.startswith("rate") and "{" not in line)
         metrics = {name.removeprefix("ratelimit_"): float(value) for name, value in samples}

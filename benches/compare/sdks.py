@@ -1,14 +1,35 @@
 """Each SDK with one of our nodes, and its language's usual Redis client with Redis.
 
 Each SDK's directory has a load generator for both clients. Its only argument is a JSON object; see
-`ClientLibrary.generate`. After each run it prints a line of JSON with `checks`, `allowed`,
-`seconds` and its own `cpu_seconds`. It exits with an error if a check fails.
+`run_generator`. After each run it prints a line of JSON with `checks`, `allowed`, `seconds`,
+`total_latency_seconds` and its own `cpu_seconds`. It exits with an error if a check fails.
 """
 
 import json
 
-from harness import HOST, BenchError, free_ports, run
+from harness import BenchError, run
 from systems import Increx, Quic
+
+
+def run_generator(program, client, urls, load, warm_up_seconds, seconds):
+    """Returns the reports of the warm-up and of the measured run."""
+    options = {
+        "client": client,
+        # A Redis client uses only the first.
+        "urls": urls,
+        # The number of threads, tasks or goroutines, which share one client.
+        "in_flight": load.in_flight,
+        # Unless this is 0, checks start on a schedule, each in a thread, task or goroutine.
+        "rate": load.rate,
+        "keys": load.keys,
+        "run_seconds": [warm_up_seconds, seconds],
+        "increx_arguments": Increx.arguments(load.limit),
+    }
+    output = run(*program, json.dumps(options), timeout=warm_up_seconds + seconds + 60)
+    warm_up, measured = map(json.loads, output.splitlines())
+    if not measured["checks"]:
+        raise BenchError("no check was decided")
+    return warm_up, measured
 
 
 class ClientLibrary:
@@ -18,23 +39,10 @@ class ClientLibrary:
         """Leaves it to `generate`, since a new process would start with a cold JIT compiler."""
 
     def generate(self, load, seconds):
-        options = {
-            "client": self.client,
-            "url": self.url,
-            # The number of threads, tasks or goroutines, which share one client.
-            "in_flight": load.in_flight,
-            "keys": load.keys,
-            # The first run warms up.
-            "run_seconds": [seconds, seconds],
-            "increx_arguments": Increx.arguments(load.limit),
-        }
-        command = [*self.programs[self.generator], json.dumps(options)]
+        program = self.programs[self.generator]
 
-        def run_generator():
-            output = run(*command, timeout=2 * seconds + 60)
-            warm_up, measured = map(json.loads, output.splitlines())
-            if not measured["checks"]:
-                raise BenchError("no check was decided")
+        def run_twice():
+            warm_up, measured = run_generator(program, self.client, [self.url], load, seconds, seconds)
             return {
                 # The server's CPU time covers both runs, so these must too.
                 "checks": warm_up["checks"] + measured["checks"],
@@ -43,18 +51,16 @@ class ClientLibrary:
                 "client_cpu_ns": measured["cpu_seconds"] * 1e9 / measured["checks"],
             }
 
-        return self.measure(run_generator)
+        return self.measure(run_twice)
 
 
 class Sdk(ClientLibrary, Quic):
     client = "sdk"
     transport = "JSON, plain HTTP"
 
-    def start(self):
-        address = f"{HOST}:{free_ports(1)[0]}"
-        self.url = f"http://{address}"
-        self.options = ("--http", address)
-        super().start()
+    @property
+    def url(self):
+        return f"http://{self.http_addresses[0]}"
 
 
 class RedisClient(ClientLibrary, Increx):
@@ -62,7 +68,7 @@ class RedisClient(ClientLibrary, Increx):
 
     @property
     def url(self):
-        return f"redis://{HOST}:{self.port}"
+        return f"redis://{self.address}"
 
 
 class PythonSdk(Sdk):

@@ -3,10 +3,9 @@
 import http.client
 import json
 import os
-import socket
 from dataclasses import dataclass
 
-from harness import HOST, BenchError, Cluster, Server, free_ports, run
+from harness import HOST, BenchError, Cluster, Server, connect_tcp, free_ports, run
 
 HALF_OF_THE_CORES = max(1, len(os.sched_getaffinity(0)) // 2)
 
@@ -39,8 +38,8 @@ def encode_command(*words):
 
 
 class RespConnection:
-    def __init__(self, port):
-        with socket.create_connection((HOST, port), timeout=5) as connection:
+    def __init__(self, address):
+        with connect_tcp(address, timeout=5) as connection:
             self.stream = connection.makefile("rwb")
 
     def call(self, request):
@@ -71,9 +70,10 @@ class System(Server):
 
 
 class TcpSystem(System):
-    """A system that loadgen.rs drives. A subclass has a `port`, and a `request` for one check."""
+    """A system that loadgen.rs drives. A subclass has an `address`, and a `request` for one check."""
 
     generator = "loadgen"
+    host = HOST
     protocol = "resp"
     transport = "RESP, plain TCP"
     # A reply is a grant if the element at this index has this value.
@@ -84,22 +84,23 @@ class TcpSystem(System):
         self.programs = programs
         self.limit = limit
         self.port, self.second_port = free_ports(2)
+        self.address = f"{self.host}:{self.port}"
 
-    def load_ports(self):
-        """Returns the ports over which the load's connections are spread."""
-        return [self.port]
+    def load_addresses(self):
+        """Returns the addresses over which the load's connections are spread."""
+        return [self.address]
 
     def ping(self):
-        return RespConnection(self.port).call(encode_command("PING")) == "PONG"
+        return RespConnection(self.address).call(encode_command("PING")) == "PONG"
 
     def connect(self):
         """Returns a function that sends one check, and returns whether it was granted."""
-        connection = RespConnection(self.port)
+        connection = RespConnection(self.address)
         return lambda: connection.call(self.request())[self.grant_index] == str(self.grant_value)
 
-    def generate(self, load, seconds):
+    def generate(self, load, seconds, addresses=None):
         options = {
-            "ports": ",".join(map(str, self.load_ports())),
+            "addresses": ",".join(addresses or self.load_addresses()),
             "protocol": self.protocol,
             "request": self.request(),
             "grant_index": self.grant_index,
@@ -129,7 +130,7 @@ class Quic(Cluster, System):
     def __init__(self, programs, limit):
         super().__init__(programs["ratelimitd"].parent, self.nodes, self.replicas, str(limit))
         self.programs = programs
-        self.port = self.resp_ports[0]
+        self.address = self.resp_addresses[0]
 
     def generate(self, load, seconds):
         return self.load(
@@ -165,8 +166,8 @@ class RedisPort(Quic, TcpSystem):
     generator = TcpSystem.generator
     generate = TcpSystem.generate
 
-    def load_ports(self):
-        return self.resp_ports
+    def load_addresses(self):
+        return self.resp_addresses
 
     def request(self):
         return encode_command("RATELIMIT", "load", KEY)
@@ -182,14 +183,14 @@ class Redis(TcpSystem):
     durability = "yes: `appendonly yes`, `appendfsync everysec`"
 
     def start(self):
-        self.spawn_redis(self.port)
+        self.spawn_redis(self.host, self.port)
         self.wait_until(self.ping)
 
-    def spawn_redis(self, port, *options):
+    def spawn_redis(self, host, port, *options):
         data_directory = self.directory / f"data-{port}"
         data_directory.mkdir(exist_ok=True)
         self.spawn(
-            *(self.programs["redis"], "--bind", HOST, "--port", port, "--dir", data_directory),
+            *(self.programs["redis"], "--bind", host, "--port", port, "--dir", data_directory),
             *("--appendonly", "yes", "--appendfsync", "everysec"),
             # Spare it snapshots and log rewrites, which a production server would pay for.
             *("--save", "", "--auto-aof-rewrite-percentage", 0),
@@ -220,16 +221,17 @@ class IncrexWithWait(Increx):
     durability = "yes: on the primary and one of two replicas, but a failover may promote the other"
     protocol = "resp-wait"
     transport = "RESP, plain TCP; one `WAIT` for each pipeline of checks"
+    replica_hosts = [HOST, HOST]
 
     def start(self):
-        self.spawn_redis(self.port, "--repl-diskless-sync-delay", 0)
+        self.spawn_redis(self.host, self.port, "--repl-diskless-sync-delay", 0)
         self.wait_until(self.ping)
-        for port in free_ports(2):
-            self.spawn_redis(port, "--replicaof", HOST, self.port)
+        for host, port in zip(self.replica_hosts, free_ports(2)):
+            self.spawn_redis(host, port, "--replicaof", self.host, self.port)
         self.wait_until(self.both_replicas_acknowledge)
 
     def both_replicas_acknowledge(self):
-        connection = RespConnection(self.port)
+        connection = RespConnection(self.address)
         connection.call(encode_command("INCR", "probe"))
         return connection.call(encode_command("WAIT", 2, 1000)) == "2"
 
@@ -237,7 +239,8 @@ class IncrexWithWait(Increx):
 class RedisScript(Redis):
     def start(self):
         super().start()
-        self.digest = RespConnection(self.port).call(encode_command("SCRIPT", "LOAD", self.script))
+        connection = RespConnection(self.address)
+        self.digest = connection.call(encode_command("SCRIPT", "LOAD", self.script))
 
     def request(self):
         return encode_command("EVALSHA", self.digest, 1, KEY, self.limit.permits, self.limit.seconds)

@@ -1,4 +1,4 @@
-"""Generates load for `tools/bench sdks`, through this SDK or through redis-py.
+"""Generates load for `tools/bench`, through this SDK or through redis-py.
 
 benches/compare/sdks.py describes the argument and the output.
 """
@@ -22,55 +22,99 @@ from distributed_rate_limiter import AsyncClient, Client
 @dataclass(frozen=True)
 class Options:
     client: str
-    url: str
+    urls: list[str]
     in_flight: int
+    rate: int
     keys: int
     run_seconds: list[float]
     increx_arguments: list[str]
 
 
 class Run:
-    def __init__(self, key_count: int, seconds: float) -> None:
-        self.key_count = key_count
+    def __init__(self, options: Options, seconds: float) -> None:
+        self.options = options
+        self.seconds = seconds
         self.started = time.monotonic()
-        self.deadline = self.started + seconds
         self.cpu_before = time.process_time()
+        # Unlike adding to a counter, appending is safe without a lock.
+        self.outcomes: list[bool] = []
+        self.latencies: list[float] = []
 
-    def random_keys(self) -> Iterator[str]:
-        while time.monotonic() < self.deadline:
-            yield f"key-{random.randrange(self.key_count)}"
+    def is_over(self) -> bool:
+        return time.monotonic() - self.started >= self.seconds
 
-    def report(self, outcomes_by_caller: list[list[bool]]) -> None:
+    def pauses(self) -> Iterator[float]:
+        """Yields the time until each check of an open loop is due."""
+        for index in range(round(self.seconds * self.options.rate)):
+            due = self.started + index / self.options.rate
+            yield max(0, due - time.monotonic())
+
+    def random_key(self) -> str:
+        return f"key-{random.randrange(self.options.keys)}"
+
+    def record(self, sent: float, allowed: bool) -> None:
+        self.outcomes.append(allowed)
+        self.latencies.append(time.monotonic() - sent)
+
+    def report(self) -> None:
         report = {
-            "checks": sum(len(outcomes) for outcomes in outcomes_by_caller),
-            "allowed": sum(sum(outcomes) for outcomes in outcomes_by_caller),
             "seconds": time.monotonic() - self.started,
             "cpu_seconds": time.process_time() - self.cpu_before,
+            "checks": len(self.outcomes),
+            "allowed": sum(self.outcomes),
+            "total_latency_seconds": sum(self.latencies),
         }
         print(json.dumps(report))
 
 
 def run_threads(options: Options, check: Callable[[str], bool]) -> None:
-    def caller(run: Run) -> list[bool]:
-        return [check(key) for key in run.random_keys()]
+    def check_once(run: Run, sent: float) -> None:
+        run.record(sent, check(run.random_key()))
+
+    def check_repeatedly(run: Run) -> None:
+        while not run.is_over():
+            check_once(run, time.monotonic())
 
     with ThreadPoolExecutor(options.in_flight) as pool:
         for seconds in options.run_seconds:
-            run = Run(options.keys, seconds)
-            run.report(list(pool.map(caller, [run] * options.in_flight)))
+            run = Run(options, seconds)
+            if options.rate:
+                calls = []
+                for pause in run.pauses():
+                    time.sleep(pause)
+                    # Waiting for a free thread counts as latency.
+                    calls.append(pool.submit(check_once, run, time.monotonic()))
+            else:
+                calls = [pool.submit(check_repeatedly, run) for _ in range(options.in_flight)]
+            for call in calls:
+                call.result()
+            run.report()
 
 
 async def run_tasks(options: Options, check: Callable[[str], Awaitable[bool]]) -> None:
-    async def caller(run: Run) -> list[bool]:
-        return [await check(key) for key in run.random_keys()]
+    async def check_once(run: Run) -> None:
+        sent = time.monotonic()
+        run.record(sent, await check(run.random_key()))
+
+    async def check_repeatedly(run: Run) -> None:
+        while not run.is_over():
+            await check_once(run)
 
     for seconds in options.run_seconds:
-        run = Run(options.keys, seconds)
-        run.report(await asyncio.gather(*(caller(run) for _ in range(options.in_flight))))
+        run = Run(options, seconds)
+        async with asyncio.TaskGroup() as tasks:
+            if options.rate:
+                for pause in run.pauses():
+                    await asyncio.sleep(pause)
+                    tasks.create_task(check_once(run))
+            else:
+                for _ in range(options.in_flight):
+                    tasks.create_task(check_repeatedly(run))
+        run.report()
 
 
 def measure_sdk(options: Options) -> None:
-    with Client(options.url) as client:
+    with Client(options.urls) as client:
         run_threads(options, lambda key: client.check("load", key).allowed)
 
 
@@ -79,12 +123,12 @@ async def measure_async_sdk(options: Options) -> None:
         decision = await client.check("load", key)
         return decision.allowed
 
-    async with AsyncClient(options.url) as client:
+    async with AsyncClient(options.urls) as client:
         await run_tasks(options, check)
 
 
 def measure_redis(options: Options) -> None:
-    client: Any = redis.Redis.from_url(options.url)
+    client: Any = redis.Redis.from_url(options.urls[0])
 
     def check(key: str) -> bool:
         _, increment = client.execute_command("INCREX", key, *options.increx_arguments)
@@ -95,7 +139,7 @@ def measure_redis(options: Options) -> None:
 
 
 async def measure_async_redis(options: Options) -> None:
-    client: Any = redis.asyncio.Redis.from_url(options.url)
+    client: Any = redis.asyncio.Redis.from_url(options.urls[0])
 
     async def check(key: str) -> bool:
         _, increment = await client.execute_command("INCREX", key, *options.increx_arguments)

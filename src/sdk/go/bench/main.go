@@ -1,4 +1,4 @@
-// Command bench generates load for `tools/bench sdks`, through this SDK or through go-redis.
+// Command bench generates load for `tools/bench`, through this SDK or through go-redis.
 // benches/compare/sdks.py describes the argument and the output.
 package main
 
@@ -21,18 +21,20 @@ import (
 
 type options struct {
 	Client          string    `json:"client"`
-	URL             string    `json:"url"`
+	URLs            []string  `json:"urls"`
 	InFlight        int       `json:"in_flight"`
+	Rate            int       `json:"rate"`
 	Keys            int       `json:"keys"`
 	RunSeconds      []float64 `json:"run_seconds"`
 	IncrexArguments []any     `json:"increx_arguments"`
 }
 
 type report struct {
-	Checks     int64   `json:"checks"`
-	Allowed    int64   `json:"allowed"`
-	Seconds    float64 `json:"seconds"`
-	CPUSeconds float64 `json:"cpu_seconds"`
+	Checks              int64   `json:"checks"`
+	Allowed             int64   `json:"allowed"`
+	Seconds             float64 `json:"seconds"`
+	TotalLatencySeconds float64 `json:"total_latency_seconds"`
+	CPUSeconds          float64 `json:"cpu_seconds"`
 }
 
 // A checkFunc sends one check, and reports whether it was granted.
@@ -58,7 +60,7 @@ func main() {
 }
 
 func connectSDK(opts options) checkFunc {
-	client, err := ratelimit.New([]string{opts.URL})
+	client, err := ratelimit.New(opts.URLs)
 	exitOnError(err)
 
 	return func(key string) bool {
@@ -69,7 +71,7 @@ func connectSDK(opts options) checkFunc {
 }
 
 func connectRedis(opts options) checkFunc {
-	config, err := redis.ParseURL(opts.URL)
+	config, err := redis.ParseURL(opts.URLs[0])
 	exitOnError(err)
 	client := redis.NewClient(config)
 
@@ -85,27 +87,43 @@ func connectRedis(opts options) checkFunc {
 func measure(opts options, check checkFunc, seconds float64) report {
 	var checks atomic.Int64
 	var allowed atomic.Int64
+	var totalLatency atomic.Int64
 	var callers sync.WaitGroup
 	started := time.Now()
 	cpuBefore := cpuTime()
 
-	for range opts.InFlight {
-		callers.Go(func() {
-			for time.Since(started).Seconds() < seconds {
-				if check("key-" + strconv.Itoa(rand.IntN(opts.Keys))) {
-					allowed.Add(1)
+	checkRandomKey := func() {
+		sent := time.Now()
+		if check("key-" + strconv.Itoa(rand.IntN(opts.Keys))) {
+			allowed.Add(1)
+		}
+		totalLatency.Add(int64(time.Since(sent)))
+		checks.Add(1)
+	}
+
+	if opts.Rate > 0 {
+		interval := time.Second / time.Duration(opts.Rate)
+		for due := time.Duration(0); due.Seconds() < seconds; due += interval {
+			time.Sleep(due - time.Since(started))
+			callers.Go(checkRandomKey)
+		}
+	} else {
+		for range opts.InFlight {
+			callers.Go(func() {
+				for time.Since(started).Seconds() < seconds {
+					checkRandomKey()
 				}
-				checks.Add(1)
-			}
-		})
+			})
+		}
 	}
 	callers.Wait()
 
 	return report{
-		Checks:     checks.Load(),
-		Allowed:    allowed.Load(),
-		Seconds:    time.Since(started).Seconds(),
-		CPUSeconds: (cpuTime() - cpuBefore).Seconds(),
+		Checks:              checks.Load(),
+		Allowed:             allowed.Load(),
+		Seconds:             time.Since(started).Seconds(),
+		TotalLatencySeconds: time.Duration(totalLatency.Load()).Seconds(),
+		CPUSeconds:          (cpuTime() - cpuBefore).Seconds(),
 	}
 }
 
