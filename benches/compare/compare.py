@@ -19,7 +19,8 @@ import chart
 import install
 import tables
 from harness import (
-    RAW_RESULTS, ROOT, BenchError, describe_machine, release_binaries, run, write_raw_results,
+    PROGRAMS, RAW_RESULTS, ROOT, BenchError, describe_machine, release_binaries, run,
+    write_raw_results,
 )  # fmt: skip
 from workloads import SUITES
 
@@ -43,11 +44,12 @@ def parse_arguments():
     add = parser.add_argument
     path = {"type": lambda text: Path(text).resolve()}
     add("suite", nargs="?", choices=SUITES, default="single",
-        help="one node (the default), three replicas, or the SDKs; see also `tools/bench scaling`")
+        help="one node (the default), three replicas, or the SDKs; "
+        "see also `tools/bench zones` and `tools/bench scaling`")
     add("--quick", action="store_true", help="one short round, to see that everything works")
     add("--out", **path, metavar="DIR", help="default: benches/results; for a partial run, target/bench")
     add("--binaries", metavar="DIR", help="use ratelimitd and ratelimitctl from DIR; do not build")
-    add("--programs", **path, metavar="DIR", default=ROOT / "target/bench-programs",
+    add("--programs", **path, metavar="DIR", default=PROGRAMS,
         help="where the alternatives are installed; default: target/bench-programs")
     for name in ALTERNATIVES:
         add(f"--{name}", **path, metavar="PATH", help=f"use this {name} server")

@@ -13,6 +13,7 @@ from harness import ROOT, BenchError, run
 REDIS_VERSION = "8.8"
 THROTTLECRAB_VERSION = "0.4.40"
 SDKS = ROOT / "src/sdk"
+SDK_GENERATORS = ["python/benchmark.py", "typescript/bench/cpu.js", "go/bench/main.go"]
 
 
 def redis(directory):
@@ -58,8 +59,18 @@ def load_generator(directory):
     return [program]
 
 
-def python_generator(directory):
-    sdk = SDKS / "python"
+def copy_sdks(sources, directory):
+    """Returns a copy of another commit's SDKs with our generators, since its own may lack options."""
+    copy = directory / "sdks"
+    shutil.rmtree(copy, ignore_errors=True)
+    shutil.copytree(sources, copy, ignore=shutil.ignore_patterns("node_modules", "dist"))
+    for generator in SDK_GENERATORS:
+        shutil.copy(SDKS / generator, copy / generator)
+    return copy
+
+
+def python_generator(directory, sdks=SDKS):
+    sdk = sdks / "python"
     python = directory / "python/bin/python"
     if not python.exists():
         run(sys.executable, "-m", "venv", directory / "python")
@@ -69,16 +80,16 @@ def python_generator(directory):
     return [python, sdk / "benchmark.py"]
 
 
-def typescript_generator(_directory):
-    sdk = SDKS / "typescript"
+def typescript_generator(_directory, sdks=SDKS):
+    sdk = sdks / "typescript"
     if not (sdk / "node_modules").exists():
-        run("npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund", cwd=sdk)
+        run("npm", "ci", "--ignore-scripts", "--prefer-offline", "--no-audit", "--no-fund", cwd=sdk)
     run("npm", "run", "build", "--", "--noCheck", cwd=sdk)
     return ["node", sdk / "bench/cpu.js"]
 
 
-def go_generator(directory):
+def go_generator(directory, sdks=SDKS):
     program = directory / "go-loadgen"
     environment = os.environ | {"CGO_ENABLED": "0"}
-    run("go", "build", "-buildvcs=false", "-o", program, cwd=SDKS / "go/bench", env=environment)
+    run("go", "build", "-buildvcs=false", "-o", program, cwd=sdks / "go/bench", env=environment)
     return [program]
