@@ -1,4 +1,4 @@
-//! The load generator of `tools/bench` for RESP and Gubernator. It is compiled with plain `rustc`.
+//! The load generator of `tools/bench` for RESP and HTTP. It is compiled with plain `rustc`.
 //!
 //! Unlike `redis-benchmark`, it counts grants and has an open loop. It prints the same JSON as
 //! `ratelimitctl debug load`, plus the mean latency. Arguments are `name=value`; see [`Options`].
@@ -19,7 +19,7 @@ const KEY_PLACEHOLDER: &str = "######";
 /// How long to wait for outstanding responses after the run.
 const DRAIN_TIME: Duration = Duration::from_secs(1);
 
-/// The most checks that Gubernator accepts in one request.
+/// The most checks that both we and Gubernator accept in one request.
 const MAX_HTTP_BATCH: usize = 1000;
 
 /// `WAIT 1 0`: blocks until one replica has all of the connection's earlier writes.
@@ -45,8 +45,10 @@ enum Protocol {
     Resp,
     /// RESP, with a `WAIT` after each pipeline. Its checks are answered once the `WAIT` is.
     RespWait,
-    /// Gubernator's JSON batches.
+    /// Our HTTP API, as the SDKs use it: `/v1/check` for a lone check, and otherwise `/v1/batch`.
     Http,
+    /// Gubernator's JSON batches.
+    Gubernator,
 }
 
 impl FromStr for Protocol {
@@ -57,6 +59,7 @@ impl FromStr for Protocol {
             "resp" => Ok(Self::Resp),
             "resp-wait" => Ok(Self::RespWait),
             "http" => Ok(Self::Http),
+            "gubernator" => Ok(Self::Gubernator),
             _ => Err(()),
         }
     }
@@ -65,7 +68,7 @@ impl FromStr for Protocol {
 struct Options {
     /// Separated by commas. Connections go to these addresses in turn.
     addresses: Vec<SocketAddr>,
-    /// One check: a RESP command, or an element of Gubernator's JSON batch.
+    /// One check: a RESP command, or an element of a JSON batch.
     request: String,
     protocol: Protocol,
     /// A RESP reply is an array of integers. It is a grant if this element has `grant_value`.
@@ -123,7 +126,13 @@ impl Requests<'_> {
                 self.write_pipeline(count, output);
                 output.extend_from_slice(WAIT_COMMAND);
             }
-            Protocol::Http => self.write_http_batches(count, output),
+            Protocol::Http if count == 1 => {
+                let mut body = Vec::new();
+                self.write_check(&mut body);
+                write_post("/v1/check", &body, output);
+            }
+            Protocol::Http => self.write_http_batches("/v1/batch", count, output),
+            Protocol::Gubernator => self.write_http_batches("/v1/GetRateLimits", count, output),
         }
     }
 
@@ -133,7 +142,7 @@ impl Requests<'_> {
         }
     }
 
-    fn write_http_batches(&mut self, count: usize, output: &mut Vec<u8>) {
+    fn write_http_batches(&mut self, path: &str, count: usize, output: &mut Vec<u8>) {
         for first in (0..count).step_by(MAX_HTTP_BATCH) {
             let mut body = br#"{"requests":["#.to_vec();
             for _ in first..count.min(first + MAX_HTTP_BATCH) {
@@ -142,9 +151,7 @@ impl Requests<'_> {
             }
             body.pop();
             body.extend(b"]}");
-            let head = "POST /v1/GetRateLimits HTTP/1.1\r\nHost: localhost\r\nContent-Length";
-            output.extend(format!("{head}: {}\r\n\r\n", body.len()).bytes());
-            output.extend(body);
+            write_post(path, &body, output);
         }
     }
 
@@ -162,6 +169,14 @@ impl Requests<'_> {
             key /= 10;
         }
     }
+}
+
+fn write_post(path: &str, body: &[u8], output: &mut Vec<u8>) {
+    let headers = "Host: localhost\r\nContent-Type: application/json";
+    let length = body.len();
+    let head = format!("POST {path} HTTP/1.1\r\n{headers}\r\nContent-Length: {length}\r\n\r\n");
+    output.extend_from_slice(head.as_bytes());
+    output.extend_from_slice(body);
 }
 
 #[derive(Clone, Copy)]
@@ -219,11 +234,11 @@ fn parse_resp_wait<'a>(
     Some(input)
 }
 
-/// Like [`parse_resp`], for Gubernator's response to a batch.
-fn parse_http<'a>(mut input: &'a [u8], outcomes: &mut Vec<Outcome>) -> Option<&'a [u8]> {
+/// Removes one HTTP response from `input`, and returns its body.
+fn take_http_body(input: &mut &[u8]) -> Option<Vec<u8>> {
     let mut content_length = None;
     loop {
-        let line = str::from_utf8(take_line(&mut input)?).ok()?.to_lowercase();
+        let line = str::from_utf8(take_line(input)?).ok()?.to_lowercase();
         if line.is_empty() {
             break;
         } else if let Some(length) = line.strip_prefix("content-length: ") {
@@ -237,16 +252,37 @@ fn parse_http<'a>(mut input: &'a [u8], outcomes: &mut Vec<Outcome>) -> Option<&'
     } else {
         // The body is chunked.
         loop {
-            let length = str::from_utf8(take_line(&mut input)?).ok()?;
+            let length = str::from_utf8(take_line(input)?).ok()?;
             let length = usize::from_str_radix(length, 16).ok()?;
             body.extend(input.split_off(..length)?);
-            take_line(&mut input)?;
+            take_line(input)?;
             if length == 0 {
                 break;
             }
         }
     }
+    Some(body)
+}
 
+/// Like [`parse_resp`], for our response to a check or a batch.
+fn parse_http<'a>(mut input: &'a [u8], outcomes: &mut Vec<Outcome>) -> Option<&'a [u8]> {
+    let body = take_http_body(&mut input)?;
+    // A result is known by its first field. The objects around and inside it start with others.
+    for object in str::from_utf8(&body).ok()?.split('{') {
+        if object.starts_with(r#""allowed":true"#) {
+            outcomes.push(Outcome::Allowed);
+        } else if object.starts_with(r#""allowed":false"#) {
+            outcomes.push(Outcome::Denied);
+        } else if object.starts_with(r#""type":"#) {
+            outcomes.push(Outcome::Failed);
+        }
+    }
+    Some(input)
+}
+
+/// Like [`parse_resp`], for Gubernator's response to a batch.
+fn parse_gubernator<'a>(mut input: &'a [u8], outcomes: &mut Vec<Outcome>) -> Option<&'a [u8]> {
+    let mut body = take_http_body(&mut input)?;
     body.retain(|byte: &u8| !byte.is_ascii_whitespace());
     for response in str::from_utf8(&body).ok()?.split(r#""status":"#).skip(1) {
         outcomes.push(if !response.contains(r#""error":"""#) {
@@ -331,6 +367,7 @@ impl Connection {
                 Protocol::Resp => parse_resp(input, options, &mut outcomes),
                 Protocol::RespWait => parse_resp_wait(input, options, &mut outcomes),
                 Protocol::Http => parse_http(input, &mut outcomes),
+                Protocol::Gubernator => parse_gubernator(input, &mut outcomes),
             };
             let Some(rest) = parsed else {
                 break;

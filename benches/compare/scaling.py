@@ -16,12 +16,16 @@ from pathlib import Path
 from typing import NamedTuple
 
 import harness
+import install
 from harness import BenchError, Cluster, connect_tcp, format_summary
+from systems import Http, Load
 
 # No check is denied, and no key expires during a run.
 LIMIT = "1000000/h"
 KEYS = 100_000
 LOAD = ("--connections", 4, "--concurrency", 1024)
+# One check per request, and batches of 32. The connections are spread evenly over the nodes.
+HTTP_LOADS = [Load(48, 48, KEYS), Load(30, 30 * 32, KEYS)]
 # To load each node equally in clusters of any size, a batch has this many checks for each node. The
 # rate is low so that many nodes fit on a small machine.
 BATCH_PER_NODE = 16
@@ -97,10 +101,15 @@ def loopback_traffic():
 
 
 def load(cluster, seconds, *arguments):
+    duration = f"{seconds * 1000:.0f}ms"
+    options = ("--threads", 1, "--deadline", "10s", "--duration", duration, *arguments)
+    return measure_grants(cluster.load, *options)
+
+
+def measure_grants(generate, *arguments):
     """Returns the report of a run in which every check was granted, with its network traffic."""
     before = loopback_traffic()
-    duration = f"{seconds * 1000:.0f}ms"
-    report = cluster.load("--threads", 1, "--deadline", "10s", "--duration", duration, *arguments)
+    report = generate(*arguments)
     if report["allowed"] != report["checks"] or report["errors"]:
         raise BenchError(f"not every check was granted: {report}")
     after = loopback_traffic()
@@ -168,6 +177,34 @@ def measure_replicas(binaries, args):
         *measure_routes(binaries, nodes=1, replicas=1, args=args),
         *measure_routes(binaries, nodes=3, replicas=1, args=args),
         *measure_routes(binaries, nodes=3, replicas=3, args=args),
+    ]
+
+
+def measure_http_cluster(programs, nodes, replicas, args):
+    print(f"HTTP, nodes: {nodes}, replicas: {replicas}", file=sys.stderr)
+    runs = {http_load: [] for http_load in HTTP_LOADS}
+    with Http(programs, LIMIT, nodes, replicas, options=("--workers", 1)) as cluster:
+        # Creates most keys, and the connections between the nodes.
+        cluster.generate(HTTP_LOADS[-1], args.seconds)
+        for _ in range(args.rounds):
+            for http_load, reports in runs.items():
+                reports.append(measure_grants(cluster.generate, http_load, args.seconds))
+    return [
+        {"nodes": nodes, "replicas": replicas, "runs": reports}
+        | {"connections": http_load.connections, "in_flight": http_load.in_flight}
+        for http_load, reports in runs.items()
+    ]
+
+
+def measure_http(binaries, args):
+    programs = {
+        "ratelimitd": binaries / "ratelimitd",
+        "loadgen": install.load_generator(harness.PROGRAMS),
+    }
+    return [
+        *measure_http_cluster(programs, nodes=1, replicas=1, args=args),
+        *measure_http_cluster(programs, nodes=3, replicas=1, args=args),
+        *measure_http_cluster(programs, nodes=3, replicas=3, args=args),
     ]
 
 
@@ -290,6 +327,27 @@ forwarded one to another node.
 """
 
 
+def render_http(results):
+    clusters = table(
+        ["nodes", "replicas", "connections", "checks per request", "checks/s"]
+        + ["server CPU, ns", "network bytes"],
+        (
+            [row["nodes"], row["replicas"], row["connections"], row["in_flight"] / row["connections"]]
+            + [median(row, "checks_per_second"), format_summary(values(row, "server_cpu_ns"))]
+            + [median(row, "network_bytes")]
+            for row in results["http"]
+        ),
+    )
+    return f"""## HTTP
+
+The requests that the SDKs send, `POST /v1/check` and `POST /v1/batch`, without TLS and over {KEYS:,}
+keys. Each connection has one request in flight. Three nodes forward two of three checks, and the
+figures include that.
+
+{clusters}
+"""
+
+
 def render_keys(results):
     keys = table(
         ["keys", "server CPU, ns", "table, bytes per key", "process, MB", "process, bytes per key"],
@@ -350,6 +408,7 @@ written once per commit.
 SECTIONS = {
     "nodes": (measure_nodes, render_nodes),
     "replicas": (measure_replicas, render_replicas),
+    "http": (measure_http, render_http),
     "keys": (measure_keys, render_keys),
     "commits": (measure_commits, render_commits),
 }

@@ -178,6 +178,22 @@ class ReplicatedRedisPort(RedisPort, ThreeReplicas):
     transport = "RESP, plain TCP; two of three checks are forwarded to their owner"
 
 
+class Http(Cluster, TcpSystem):
+    """Our HTTP API, without an SDK. A connection's checks in flight are sent as one request."""
+
+    protocol = "http"
+
+    def __init__(self, programs, limit, nodes, replicas, options=()):
+        super().__init__(programs["ratelimitd"].parent, nodes, replicas, str(limit), options)
+        self.programs = programs
+
+    def load_addresses(self):
+        return self.http_addresses
+
+    def request(self):
+        return json.dumps({"checks": [{"policy": "load", "key": KEY}]}, separators=(",", ":"))
+
+
 class Redis(TcpSystem):
     program = "redis"
     durability = "yes: `appendonly yes`, `appendfsync everysec`"
@@ -304,7 +320,7 @@ class Gubernator(TcpSystem):
     program = "gubernator"
     definition = "its token bucket, which is a fixed window from the key's first check"
     durability = "no: memory only by default"
-    protocol = "http"
+    protocol = "gubernator"
     transport = "JSON batches, plain HTTP/1.1; its gRPC port is probably faster"
 
     def start(self):
