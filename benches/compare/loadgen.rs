@@ -269,9 +269,11 @@ fn parse_http<'a>(mut input: &'a [u8], outcomes: &mut Vec<Outcome>) -> Option<&'
     let body = take_http_body(&mut input)?;
     // A result is known by its first field. The objects around and inside it start with others.
     for object in str::from_utf8(&body).ok()?.split('{') {
+        // A lone denial comes as a problem, and a denial in a batch as a result like any other.
+        let is_lone_denial = object.contains(r#""code":"denied""#);
         if object.starts_with(r#""allowed":true"#) {
             outcomes.push(Outcome::Allowed);
-        } else if object.starts_with(r#""allowed":false"#) {
+        } else if object.starts_with(r#""allowed":false"#) || is_lone_denial {
             outcomes.push(Outcome::Denied);
         } else if object.starts_with(r#""type":"#) {
             outcomes.push(Outcome::Failed);
