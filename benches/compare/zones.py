@@ -27,8 +27,10 @@ LOADS = {
     "Idle: one check at a time": Load(connections=1, in_flight=1),
     "Busy: open loop, 250 checks/s from one client": Load(connections=1, in_flight=64, rate=250),
 }
-# Long enough for a client to connect to every node, and to find the nearest.
-WARM_UP_SECONDS = 0.5
+# An SDK looks for its nearest node only after its first second.
+SDK_WARM_UP_SECONDS = 1.5
+# Long enough to connect to every node.
+RUST_WARM_UP_SECONDS = 0.5
 # `WAIT` blocks its connection, so concurrent checks need a pool. With this many connections, a
 # check does not wait for another.
 REDIS_POOL_SIZE = 32
@@ -62,7 +64,7 @@ class Nodes(ReplicatedRedisPort):
     def measure_sdk(self, generator, client, _zone, load, seconds):
         urls = [f"http://{address}" for address in self.http_addresses]
         program = self.programs[generator]
-        _, report = sdks.run_generator(program, client, urls, load, WARM_UP_SECONDS, seconds)
+        _, report = sdks.run_generator(program, client, urls, load, SDK_WARM_UP_SECONDS, seconds)
         require_all_granted(report)
         return 1000 * report["total_latency_seconds"] / report["checks"]
 
@@ -74,13 +76,13 @@ class Nodes(ReplicatedRedisPort):
             *("debug", "load", "--policy", "load", "--certs", "certs", "-o", "json"),
             *("--endpoints", ",".join(endpoints), "--route", route, "--history", history),
             *("--connections", 1, "--concurrency", load.in_flight, "--keys", load.keys),
-            *("--duration", f"{round((WARM_UP_SECONDS + seconds) * 1000)}ms"),
+            *("--duration", f"{round((RUST_WARM_UP_SECONDS + seconds) * 1000)}ms"),
             *(("--rate", load.rate) if load.rate else ()),
         )
         require_all_granted(json.loads(report))
 
         checks = [json.loads(line) for line in history.read_text().splitlines()]
-        warm_from_ns = min(check["sent_ns"] for check in checks) + WARM_UP_SECONDS * 1e9
+        warm_from_ns = min(check["sent_ns"] for check in checks) + RUST_WARM_UP_SECONDS * 1e9
         measured = [check for check in checks if check["sent_ns"] >= warm_from_ns]
         if not measured:
             raise BenchError("no check was decided after the warm-up")
@@ -183,18 +185,17 @@ def parse_arguments():
     parser = argparse.ArgumentParser(prog="tools/bench zones", description=__doc__)
     add = parser.add_argument
     path = {"type": lambda text: Path(text).resolve()}
-    add("--quick", action="store_true", help="one short round, to see that everything works")
+    add("--quick", action="store_true", help="short measurements, to see that everything works")
     add("--out", **path, metavar="DIR", help="default: benches/results; with --quick, target/bench")
     add("--binaries", metavar="DIR", help="use ratelimitd and ratelimitctl from DIR; do not build")
     add("--sdks", **path, metavar="DIR", help="use the SDKs in DIR, the src/sdk of another commit")
     add("--redis", **path, metavar="PATH", help="use this Redis server")
     add("--round-trip", type=positive(float), default=8, metavar="MS", help="default: 8")
-    add("--rounds", type=positive(int), metavar="N", help="default: 2")
-    add("--seconds", type=positive(float), metavar="S", help="time in each zone; default: 1")
+    add("--rounds", type=positive(int), default=1, metavar="N", help="default: 1")
+    add("--seconds", type=positive(float), metavar="S", help="time in each zone; default: 2")
     args = parser.parse_args()
     args.out = args.out or (harness.RAW_RESULTS if args.quick else harness.ROOT / "benches/results")
-    args.rounds = args.rounds or (1 if args.quick else 2)
-    args.seconds = args.seconds or (0.2 if args.quick else 1)
+    args.seconds = args.seconds or (0.2 if args.quick else 2)
     return args
 
 
