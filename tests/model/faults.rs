@@ -55,6 +55,7 @@ impl World {
     fn kill_processes(&mut self, nodes: Range<usize>) {
         for replica in &mut self.replicas[nodes.clone()] {
             replica.is_owner = false;
+            replica.provisional = None;
         }
 
         let mut installable = [NEVER; EPOCHS];

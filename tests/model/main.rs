@@ -6,6 +6,7 @@
 //! - Messages may be delayed, lost or reordered: each disk, including the owner's, applies a commit
 //!   at any later time, or never.
 //! - A grant counts as acknowledged once a quorum has it on disk, even if no live node knows that.
+//! - A forwarder may release a grant that the owner has decided provisionally (O3).
 //! - A killed process loses nothing on disk and simply takes no more steps, so it needs no event.
 //! - The power fails on one node, or on all at once.
 //! - A grant is one bit. A quarantined slot has all bits set.
@@ -15,6 +16,7 @@
 #![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
 
 mod faults;
+mod forwarding;
 mod rules;
 mod search;
 mod world;
@@ -28,30 +30,39 @@ const THREE_POWER_LOSSES: Budget = Budget {
     grants: 1,
     power_losses: 3,
     damages: 0,
+    provisional: false,
 };
 const TWO_GRANTS: Budget = Budget {
     failovers: 1,
     grants: 2,
     power_losses: 1,
     damages: 0,
+    provisional: false,
 };
 const TWO_FAILOVERS: Budget = Budget {
     failovers: 2,
     grants: 1,
     power_losses: 0,
     damages: 0,
+    provisional: false,
 };
 const TWO_DAMAGED_DISKS: Budget = Budget {
     failovers: 1,
     grants: 1,
     power_losses: 0,
     damages: 2,
+    provisional: false,
 };
 const ONE_OF_EACH_EVENT: Budget = Budget {
     failovers: 1,
     grants: 1,
     power_losses: 1,
     damages: 1,
+    provisional: false,
+};
+const FORWARDED_GRANT: Budget = Budget {
+    provisional: true,
+    ..ONE_OF_EACH_EVENT
 };
 
 fn assert_invariants_hold(budget: Budget) {
@@ -91,6 +102,11 @@ fn the_invariants_hold_with_one_of_each_event() {
 }
 
 #[test]
+fn the_invariants_hold_with_a_provisional_decision() {
+    assert_invariants_hold(FORWARDED_GRANT);
+}
+
+#[test]
 #[ignore = "takes minutes and 1.6 GB"]
 fn the_invariants_hold_with_large_bounds() {
     let text = std::env::var("RATELIMIT_MODEL_BOUNDS").unwrap_or_else(|_| "2,1,1,1".to_owned());
@@ -104,6 +120,7 @@ fn the_invariants_hold_with_large_bounds() {
         grants,
         power_losses,
         damages,
+        provisional: true,
     });
 }
 
@@ -177,4 +194,17 @@ fn an_unchecked_fetch_loses_a_grant() {
             ..ONE_OF_EACH_EVENT
         },
     );
+}
+
+#[test]
+fn every_condition_of_a_release_is_needed() {
+    for mutation in [
+        Mutation::ProvisionalBeforeStored,
+        Mutation::ReleaseBeforeStored,
+        Mutation::ReleaseBeforeSynced,
+        Mutation::ReleaseRefused,
+        Mutation::LearnerReleases,
+    ] {
+        assert_breaks(mutation, Invariant::ReleasedGrantsSurvive, FORWARDED_GRANT);
+    }
 }

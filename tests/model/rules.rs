@@ -3,8 +3,8 @@
 //! Each transition returns the next state, or `None` if it is not enabled.
 
 use super::world::{
-    Completeness, Epoch, GRANTS, Grants, Mutation, NEVER, Position, Preparing, Promises, Proposal,
-    QUORUM, REPLICAS, Replica, Round, SlotState, Tenure, World, grants,
+    Completeness, Epoch, GRANTS, Grants, Level, Mutation, NEVER, Position, Preparing, Promises,
+    Proposal, QUORUM, REPLICAS, Replica, Round, SlotState, Tenure, World, grants,
 };
 
 /// A transition's name, replica and epoch.
@@ -27,6 +27,12 @@ impl World {
             add("is damaged", node, 0, self.damage(node));
             add("syncs a commit", node, 0, self.sync(node));
             add("learns the chosen configuration", node, 0, self.learn(node));
+            add(
+                "releases a provisional decision",
+                node,
+                0,
+                self.release(node),
+            );
             for epoch in 0..=self.budget.failovers {
                 let mut add = |name, next| add(name, node, epoch, next);
                 add("promises", self.promise(node, epoch));
@@ -37,6 +43,10 @@ impl World {
                 add("applies a commit", self.replicate(node, epoch));
                 add("installs", self.install(node, epoch));
                 add("installs partially", self.torn_install(node, epoch));
+                for level in [Level::Appended, Level::Synced] {
+                    let next = self.send_provisional(node, epoch, level);
+                    add("is sent a provisional decision", next);
+                }
             }
         }
         all

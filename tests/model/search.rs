@@ -5,7 +5,9 @@ use std::collections::{HashMap, VecDeque};
 use std::iter;
 
 use super::rules::Event;
-use super::world::{Completeness, EPOCHS, Grants, Replica, Tenure, World, grants};
+use super::world::{
+    Completeness, EPOCHS, Grants, Level, Provisional, Replica, Tenure, World, grants,
+};
 
 /// The safety properties. The numbers match `src/sim/invariants`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -15,6 +17,8 @@ pub(super) enum Invariant {
     /// I2 with `process` durability: it also starts with every grant that a quorum has written,
     /// unless no disk has it any more.
     WrittenGrantsSurvive,
+    /// I2 for a grant that a forwarder has released, whatever the disks had at the time.
+    ReleasedGrantsSurvive,
     /// I4: one configuration is chosen per version.
     OneConfigPerVersion,
     /// I5: the contents of a position are unique.
@@ -22,9 +26,10 @@ pub(super) enum Invariant {
 }
 
 impl Invariant {
-    pub(super) const ALL: [Self; 4] = [
+    pub(super) const ALL: [Self; 5] = [
         Self::SyncedGrantsSurvive,
         Self::WrittenGrantsSurvive,
+        Self::ReleasedGrantsSurvive,
         Self::OneConfigPerVersion,
         Self::OneContentPerPosition,
     ];
@@ -35,6 +40,15 @@ impl Invariant {
             Self::WrittenGrantsSurvive => {
                 is_any_missing(world, |replica| replica.ever_written, world.lost)
             }
+            Self::ReleasedGrantsSurvive => world.released.is_some_and(|released| {
+                let Provisional { commit, level } = released;
+                let excused = match level {
+                    Level::Appended => world.lost,
+                    Level::Synced => 0,
+                };
+                let released = grants(commit.epoch, 0..commit.index) & !excused;
+                is_missing_later(world, commit.epoch, released)
+            }),
             Self::OneConfigPerVersion => world.chose_twice,
             Self::OneContentPerPosition => world.replicas.iter().any(|replica| {
                 let at = replica.state.at;
@@ -57,12 +71,16 @@ fn is_any_missing(
         commits.sort_unstable();
         // Two of three replicas have at least the median number of commits.
         let on_quorum = grants(epoch, 0..commits[1]) & !excused;
-
-        world.epochs[index + 1..]
-            .iter()
-            .filter(|later| later.tenure == Tenure::Started)
-            .any(|later| on_quorum & !later.installed != 0)
+        is_missing_later(world, epoch, on_quorum)
     })
+}
+
+/// Whether an epoch after `epoch` started without one of `grants`.
+fn is_missing_later(world: &World, epoch: u8, grants: Grants) -> bool {
+    world.epochs[usize::from(epoch) + 1..]
+        .iter()
+        .filter(|later| later.tenure == Tenure::Started)
+        .any(|later| grants & !later.installed != 0)
 }
 
 /// Visits every reachable state. Fails with the shortest trace that breaks an invariant.

@@ -36,6 +36,20 @@ pub(super) struct SlotState {
     pub(super) grants: Grants,
 }
 
+/// How durably a grant's policy wants it stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) enum Level {
+    Appended,
+    Synced,
+}
+
+/// A decision that its forwarder may release once it has stored `commit`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) struct Provisional {
+    pub(super) commit: Position,
+    pub(super) level: Level,
+}
+
 /// How much of its data a replica has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub(super) enum Completeness {
@@ -77,6 +91,8 @@ pub(super) struct Replica {
     pub(super) is_owner: bool,
     /// Whether it has sent its promise for that epoch.
     pub(super) has_replied: bool,
+    /// The decision that this incarnation was sent as a forwarder, and has not released.
+    pub(super) provisional: Option<Provisional>,
 }
 
 impl Replica {
@@ -97,6 +113,14 @@ impl Replica {
         self.owns(epoch)
             && self.state.at.epoch == epoch
             && self.completeness == Completeness::Complete
+    }
+
+    /// The most commits of `epoch` that it has ever stored at `level`.
+    pub(super) fn stored(&self, epoch: u8, level: Level) -> u8 {
+        match level {
+            Level::Appended => self.ever_written[usize::from(epoch)],
+            Level::Synced => self.ever_synced[usize::from(epoch)],
+        }
     }
 
     /// Sets the number of written and synced commits in the current epoch.
@@ -194,6 +218,16 @@ pub(super) enum Mutation {
     DamagedTrusted,
     /// T5: fetched data is not checked against the promised position after a power loss.
     FetchUnchecked,
+    /// O3: the owner sends a provisional decision before its own copy is stored.
+    ProvisionalBeforeStored,
+    /// O3: the forwarder releases it before its copy is stored.
+    ReleaseBeforeStored,
+    /// O3: the forwarder releases an `fsync` grant that it has only appended.
+    ReleaseBeforeSynced,
+    /// O3: the forwarder releases it although a higher promise made it refuse the commit.
+    ReleaseRefused,
+    /// O3: the forwarder is a learner.
+    LearnerReleases,
 }
 
 /// How many more times each event may happen.
@@ -204,6 +238,8 @@ pub(super) struct Budget {
     pub(super) grants: u8,
     pub(super) power_losses: u8,
     pub(super) damages: u8,
+    /// Whether an owner may send a provisional decision.
+    pub(super) provisional: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
@@ -216,6 +252,8 @@ pub(super) struct World {
     pub(super) chose_twice: bool,
     /// Grants that were on some disk but are now on none.
     pub(super) lost: Grants,
+    /// The provisional decision that a forwarder has passed to its caller.
+    pub(super) released: Option<Provisional>,
     pub(super) budget: Budget,
     pub(super) mutation: Option<Mutation>,
 }
