@@ -13,7 +13,7 @@ from urllib.parse import parse_qs, urlsplit
 HANG_TIMEOUT_S = 60
 MAY_HAVE_COUNTED = ("response-lost", "storage-failed", "deadline-exceeded")
 STATUSES = {"deadline-exceeded": 504, "queue-full": 409}
-TRANSPORT_FAULTS = ("hang", "drop", "gateway")
+TRANSPORT_FAULTS = ("hang", "drop", "gateway", "delay")
 
 
 class ExpectationError(Exception):
@@ -198,6 +198,7 @@ class Proxy:
             Listener(partial(self._respond, endpoint), tls) for endpoint in range(len(nodes))
         ]
         self._requests = []
+        self._requests_before_fault = 0
         self._fault = {"fault": "none"}
         self._faulted_keys = []
         self._fault_replaced = asyncio.Event()
@@ -210,6 +211,7 @@ class Proxy:
     async def set_fault(self, fault):
         """Runs a `fault` step."""
         self._fault = fault
+        self._requests_before_fault = len(self._requests)
         self._faulted_keys = []
         self._fault_replaced.set()
         self._fault_replaced = asyncio.Event()
@@ -219,13 +221,15 @@ class Proxy:
             else:
                 await listener.accept()
 
-    def requests(self, **fields):
+    def requests(self, since_fault=False, **fields):
         """Returns the requests so far that have the given `kind`, `key` and `endpoint`."""
-        return [request for request in self._requests if fields.items() <= request.items()]
+        start = self._requests_before_fault if since_fault else 0
+        return [request for request in self._requests[start:] if fields.items() <= request.items()]
 
     async def expect_requests(self, step):
         """Runs a `requests` step."""
-        fields = {name: step[name] for name in ("kind", "key", "endpoint") if name in step}
+        selectors = ("kind", "key", "endpoint", "since_fault")
+        fields = {name: step[name] for name in selectors if name in step}
         minimum = step.get("min", 0)
         maximum = step.get("max", math.inf)
         with contextlib.suppress(TimeoutError):
@@ -253,8 +257,8 @@ class Proxy:
         if not self._is_faulty(endpoint):
             return "none"
         if kind == "probe":
-            is_outage = fault["fault"] in TRANSPORT_FAULTS and "count" not in fault
-            return fault["fault"] if is_outage else "none"
+            is_total = fault["fault"] in TRANSPORT_FAULTS and "count" not in fault
+            return fault["fault"] if is_total else "none"
         if self._faulted_keys.count(key) >= fault.get("count", math.inf):
             return fault.get("then", "none")
         self._faulted_keys.append(key)
@@ -285,6 +289,9 @@ class Proxy:
                 response = await send(node, request)
                 await fault_replaced.wait()
                 return response
+            case "delay":
+                await asyncio.sleep(self._fault["ms"] / 1000)
+                return await send(node, request)
             case "answer":
                 return problem_response(request, self._fault)
             case "gateway":

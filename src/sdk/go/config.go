@@ -54,8 +54,9 @@ func WithTLS(tls *tls.Config) Option { return func(c *config) { c.tls = tls } }
 // Missing this timeout is an outage, whereas missing the deadline of a context is not.
 func WithTimeout(timeout time.Duration) Option { return func(c *config) { c.timeout = timeout } }
 
-// WithRebalanceInterval sets about how often the client chooses its endpoint anew, so that clients
-// spread out after nodes have restarted. It must be positive, and is a minute by default.
+// WithRebalanceInterval sets about how often the client measures its endpoints and chooses one of the
+// nearest anew, so that clients spread out after nodes have restarted. It must be positive, and is a
+// minute by default.
 func WithRebalanceInterval(interval time.Duration) Option {
 	return func(c *config) { c.rebalanceInterval = interval }
 }

@@ -155,6 +155,30 @@ func TestSilentEndpointIsLeftWithinOneCall(t *testing.T) {
 	})
 }
 
+func TestMeasuringHoldsUpNoCallAndEndsWithTheCalls(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var samples atomic.Int64
+		client := stubClientOf(t, []string{"http://silent", "http://node"}, func(r *http.Request) string {
+			if r.URL.Path == "/healthz" {
+				samples.Add(1)
+				if r.Host == "silent" {
+					<-r.Context().Done()
+				}
+			}
+			return stubDenial(0)(r)
+		})
+		time.Sleep(2 * firstMeasurementDelay)
+		started := time.Now()
+		client.Check(t.Context(), "p", "k")
+		client.Check(t.Context(), "p", "k")
+		took := time.Since(started)
+		time.Sleep(time.Hour)
+		if took > 0 || samples.Load() != 1+distanceSamples {
+			t.Errorf("the checks took %v, and %d health requests were sent", took, samples.Load())
+		}
+	})
+}
+
 func TestBreakerStaysOpenOnlyWhileProbesRun(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var isFrozen atomic.Bool

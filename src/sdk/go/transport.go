@@ -40,6 +40,7 @@ func (o callOptions) waited() time.Duration {
 
 func newTransport(cfg config) *transport {
 	t := &transport{timeout: cfg.timeout, balancer: balancer{rebalanceInterval: cfg.rebalanceInterval}}
+	t.balancer.measureAt = time.Now().Add(firstMeasurementDelay)
 	t.lifetime, t.stop = context.WithCancel(context.Background())
 	// This speaks HTTP/1.1, where a request that times out also discards its possibly dead connection.
 	// Connecting may outlast the attempt that needed the connection, and then serves a later one.

@@ -471,10 +471,13 @@ def test_a_silent_endpoint_is_abandoned(
         requests.append(read_message(connection))
         stay_silent(connection)
 
+    def checks() -> list[bytes]:
+        return [request for request in requests if request.startswith(b"POST")]
+
     def fails_over_once(url: str, timeout: float) -> bool:
         requests.clear()
         client = connect([url, *cluster.endpoints], timeout=timeout, on_unavailable="deny")
-        return all(client.check("load", "k") for _ in range(2)) and len(requests) == 1
+        return all(client.check("load", "k") for _ in range(2)) and len(checks()) == 1
 
     with listen(handle) as url:
         assert any(fails_over_once(url, timeout) for timeout in GROWING_TIMEOUTS)

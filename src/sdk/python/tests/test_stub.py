@@ -289,6 +289,35 @@ def test_a_breaker_is_not_trusted_after_a_freeze(clock: Clock) -> None:
         assert not core.channel.is_down()
 
 
+def test_measuring_holds_up_no_call_and_ends_with_the_client(connect: Connect) -> None:
+    samples: list[bytes] = []
+    release = threading.Event()
+
+    def respond(request: bytes) -> object:
+        if b"/healthz" in request:
+            samples.append(request)
+            release.wait(2 * TIMEOUT)
+        return result(True)
+
+    with (
+        patch("distributed_rate_limiter._balancer.FIRST_MEASUREMENT_DELAY", 0),
+        patch("distributed_rate_limiter._distance.SAMPLE_TIMEOUT", 3600),
+        listen(stub(respond)) as first,
+        listen(stub(respond)) as second,
+    ):
+        others = set(threading.enumerate())
+        client = connect([first, second])
+        assert client.check("p", "k")
+        eventually(lambda: samples)
+        assert client.check("p", "k")
+        [thread] = [each for each in set(threading.enumerate()) - others if "distance" in each.name]
+        client.close()
+        release.set()
+        thread.join()
+    assert thread.daemon
+    assert len(samples) == 1
+
+
 def test_a_hung_node_is_noticed_although_callers_give_up_first() -> None:
     async def main(url: str) -> drl.Decision:
         async with drl.AsyncClient(url, timeout=3600, on_unavailable="allow") as client:

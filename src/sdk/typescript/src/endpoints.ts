@@ -1,5 +1,7 @@
+import { IS_REQUEST_SCOPED } from "#runtime";
 import { type Attempts, isRetryable, type Wait } from "./attempts.js";
 import { CircuitBreaker, type Health } from "./circuit-breaker.js";
+import { FIRST_MEASUREMENT_DELAY_MS, measureDistances, nearest } from "./distance.js";
 import {
   closedError,
   outageError,
@@ -18,6 +20,7 @@ const NODE_TIME_SHARE = 0.8;
 const MAX_NODE_TIMEOUT_MS = 60_000;
 /** How often a waiter looks whether a probe has been answered. */
 const DOWN_CHECK_INTERVAL_MS = 1000;
+const HEALTH_REQUEST: HttpRequest = { method: "GET", path: "/healthz", isProbe: true };
 
 export interface Operation<T> {
   /** Builds the request for the next attempt. */
@@ -34,7 +37,11 @@ interface Endpoint {
   readonly breaker: CircuitBreaker;
 }
 
-/** Sends requests to one node, and moves on to the next when it fails. */
+/**
+ * Sends requests to one node, and moves on to the next when it fails. That node is a random one of
+ * the nearest, so that clients spread out. Calls start the measurements, so an idle client sends
+ * nothing.
+ */
 export class Endpoints {
   readonly #all: Endpoint[];
   readonly #transport: Transport;
@@ -42,6 +49,8 @@ export class Endpoints {
   readonly #rebalanceIntervalMs: number;
   #preferred: Endpoint | undefined;
   #rebalanceAt = 0;
+  #distances = new Map<Endpoint, number>();
+  #measureAt: number;
   #lastFailure: TransportError | undefined;
   #isClosed = false;
 
@@ -54,6 +63,9 @@ export class Endpoints {
     this.#headers = { "content-type": "application/json" };
     if (token) this.#headers.authorization = `Bearer ${token}`;
     this.#rebalanceIntervalMs = rebalanceIntervalMs;
+    // A Worker is in none of the zones, and measuring would use up its request's subrequests.
+    const shouldMeasure = urls.length > 1 && !IS_REQUEST_SCOPED;
+    this.#measureAt = shouldMeasure ? performance.now() + FIRST_MEASUREMENT_DELAY_MS : Infinity;
   }
 
   /** Whether any circuit breaker admits calls. */
@@ -84,7 +96,9 @@ export class Endpoints {
       }
       const candidates = this.#candidates();
       const { lastUrl } = attempts;
-      const endpoint = lastUrl ? this.#after(lastUrl, candidates) : this.#first(candidates);
+      const endpoint = lastUrl
+        ? (this.#after(lastUrl, candidates)[0] as Endpoint)
+        : this.#first(candidates);
       const { url } = endpoint;
 
       const delayMs = attempts.delayBefore(url, !atMostOnce);
@@ -147,17 +161,49 @@ export class Endpoints {
   #first(candidates: Endpoint[]): Endpoint {
     const now = performance.now();
     if (!this.#preferred || !candidates.includes(this.#preferred) || now >= this.#rebalanceAt) {
-      this.#preferred = candidates[Math.floor(Math.random() * candidates.length)] as Endpoint;
+      this.#preferred = this.#choose(candidates);
       this.#rebalanceAt = now + this.#rebalanceIntervalMs;
     }
+    if (now >= this.#measureAt) void this.#measure(candidates);
     return this.#preferred;
   }
 
-  /** Returns the candidate that follows `url` in the list of endpoints, wrapping around. */
-  #after(url: URL, candidates: Endpoint[]): Endpoint {
-    const index = this.#all.findIndex((endpoint) => endpoint.url === url);
-    const next = this.#all.slice(index + 1).find((endpoint) => candidates.includes(endpoint));
-    return next ?? (candidates[0] as Endpoint);
+  #choose(candidates: Endpoint[]): Endpoint {
+    const near = nearest(candidates, this.#distances);
+    return near[Math.floor(Math.random() * near.length)] as Endpoint;
+  }
+
+  /** Renews the distances, and leaves the preferred endpoint if it turns out to be far. */
+  async #measure(endpoints: Endpoint[]): Promise<void> {
+    this.#measureAt = Infinity;
+    this.#distances = await measureDistances(endpoints, async ({ url }, timeoutMs) => {
+      if (this.#isClosed) return false;
+      const response = await this.#send(url, HEALTH_REQUEST, timeoutMs).catch(() => undefined);
+      return response?.status === 200;
+    });
+    this.#measureAt = performance.now() + this.#rebalanceIntervalMs;
+
+    const candidates = this.#candidates();
+    const isNear = nearest(candidates, this.#distances).some((each) => each === this.#preferred);
+    if (!isNear) this.#preferred = this.#choose(candidates);
+  }
+
+  /** Returns the candidates in turn, starting after `url`. */
+  #after(url: URL, candidates: Endpoint[]): Endpoint[] {
+    const start = this.#all.findIndex((endpoint) => endpoint.url === url) + 1;
+    const inTurn = [...this.#all.slice(start), ...this.#all.slice(0, start)];
+    return inTurn.filter((endpoint) => candidates.includes(endpoint));
+  }
+
+  /**
+   * Moves on to the nearest other endpoint, unless another call has already moved on. Forgetting the
+   * distance keeps the client from alternating between the nodes of a failed zone.
+   */
+  #leave(endpoint: Endpoint): void {
+    this.#distances.delete(endpoint);
+    if (this.#preferred !== endpoint) return;
+    const following = this.#after(endpoint.url, this.#candidates());
+    this.#preferred = nearest(following, this.#distances)[0];
   }
 
   #noteFailure(endpoint: Endpoint, sentAt: number, error: unknown, attempts: Attempts): void {
@@ -173,15 +219,16 @@ export class Endpoints {
       endpoint.breaker.recordFailure(sentAt);
     }
 
-    const isEndpointAtFault = isRetryable(error) || error instanceof ProtocolError;
-    if (isEndpointAtFault && this.#preferred === endpoint) {
-      this.#preferred = this.#after(endpoint.url, this.#candidates());
-    }
+    // One key's unavailable counts are no reason to go to another zone.
+    const isAboutKey =
+      error instanceof UnavailableError && error.failsClosed && !(error instanceof TransportError);
+    const isEndpointAtFault = (isRetryable(error) && !isAboutKey) || error instanceof ProtocolError;
+    if (isEndpointAtFault) this.#leave(endpoint);
   }
 
   async #probe(url: URL, timeoutMs: number): Promise<Health> {
     try {
-      await this.#send(url, { method: "GET", path: "/healthz", isProbe: true }, timeoutMs);
+      await this.#send(url, HEALTH_REQUEST, timeoutMs);
       return "up";
     } catch (error) {
       if (!(error instanceof TransportError)) return "up";

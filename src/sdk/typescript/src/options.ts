@@ -23,7 +23,10 @@ export interface ClientOptions {
   onUnavailable?: "throw" | "allow" | "deny";
   /** The number of denials to remember, each for up to a second. Defaults to 10,000; 0 disables. */
   denialCacheSize?: number;
-  /** How often to choose an endpoint at random, so that clients spread out. Defaults to a minute. */
+  /**
+   * How often to measure the endpoints and choose one of the nearest at random, so that clients
+   * spread out. Defaults to a minute.
+   */
   rebalanceIntervalMs?: number;
   /** Is told when checks begin to fail and when they recover. Defaults to `console`. */
   logger?: Logger;

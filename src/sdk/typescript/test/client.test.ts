@@ -358,13 +358,17 @@ test("a call survives a hung endpoint, which is not tried first again", async (t
   await until(async () => {
     timeoutMs *= 2;
     const silent = await silentServer(t);
-    const onConnection = t.mock.fn();
-    silent.server.on("connection", onConnection);
+    let checks = 0;
+    silent.server.on("connection", (socket) => {
+      socket.once("data", (data) => {
+        if (`${data}`.startsWith("POST")) checks++;
+      });
+    });
     const endpoints = [silent.url, node];
     await using failingOver = connect(node, { endpoints, timeoutMs, onUnavailable: "deny" });
     const first = await failingOver.check("api", "hung");
     const second = await failingOver.check("api", "hung");
-    return first.allowed && second.allowed && onConnection.mock.callCount() === 1;
+    return first.allowed && second.allowed && checks === 1;
   });
 });
 

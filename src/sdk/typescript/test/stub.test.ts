@@ -320,6 +320,25 @@ test("a hung node is noticed although callers give up first", async (t) => {
   assert.equal((await checkImpatiently(20_000))?.source, "degraded");
 });
 
+test("measuring holds up no call, and ends with the calls", async (t) => {
+  let samples = 0;
+  const respond = (url: URL, _body: string, signal: AbortSignal) => {
+    if (url.pathname !== "/healthz") return json(200, result(true));
+    samples++;
+    return url.host === "silent" ? hang(signal) : json(200, {});
+  };
+  const { client, advanceTo } = stub(t, respond, { endpoints: ["http://silent", "http://node"] });
+  await advanceTo(1000);
+  await times(2, () => client.check("p", "k"));
+  await advanceTo(180_000);
+  assert.equal(samples, 1 + 5);
+
+  await client.check("p", "k");
+  await client.close();
+  await advanceTo(190_000);
+  assert.equal(samples, 1 + 5 + 1);
+});
+
 test("a breaker is not trusted after a freeze, even if its timer runs first", async (t) => {
   const responses = [json(502, ""), json(502, ""), json(502, ""), json(200, result(true))];
   const { client, freezeUntil } = stub(

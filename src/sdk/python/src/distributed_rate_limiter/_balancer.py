@@ -3,11 +3,13 @@
 import random
 import threading
 import weakref
-from collections.abc import Container, Sequence
+from collections.abc import Callable, Container, Sequence
+from functools import partial
 from math import inf
 from time import monotonic
 
 from ._batch import Attempt
+from ._distance import FIRST_MEASUREMENT_DELAY, measure_distances, nearest
 from ._http import AttemptFailed, Endpoint, Request
 from ._operation import Reply
 from ._sync_transport import SyncTransport
@@ -35,7 +37,10 @@ def is_transport_failure(reply: Reply) -> bool:
 
 
 class Balancer:
-    """Sends all calls to one preferred endpoint, so that they can share batches. Thread-safe.
+    """Sends all calls to one preferred endpoint, so that they can share connections and batches.
+
+    That is a random one of the nearest, so that clients spread out. Calls start the measurements,
+    so an idle client sends nothing. Thread-safe.
 
     A thread probes each endpoint that is suspect, or whose breaker is open. The asyncio client uses
     threads too, since an event loop may stop running between two calls.
@@ -47,6 +52,9 @@ class Balancer:
         self._lock = threading.Lock()
         self._preferred = endpoints[0]
         self._rebalance_at = monotonic()
+        self._distances: dict[Endpoint, float] = {}
+        self._measure_at = monotonic() + FIRST_MEASUREMENT_DELAY if len(endpoints) > 1 else inf
+        self._closed = threading.Event()
         self._failures: dict[Endpoint, int] = {}
         self._failed_probes: dict[Endpoint, int] = {}
         self._responded_at = dict.fromkeys(endpoints, -inf)
@@ -68,21 +76,25 @@ class Balancer:
         """Returns the endpoint for the first attempt of a call."""
         now = monotonic()
         if now >= self._rebalance_at or self._is_open(self._preferred):
-            candidates = self._usable(self._endpoints)
-            self._preferred = candidates[random.randrange(len(candidates))]
+            self._choose()
             self._rebalance_at = now + self._rebalance_interval * random.uniform(0.75, 1.25)
+        if now >= self._measure_at:
+            self._start_measuring()
         return self._preferred
 
     def after(self, endpoint: Endpoint, avoid: Container[Endpoint] = ()) -> Endpoint:
         """Returns the next endpoint in turn. It is one to `avoid` only if there is no other."""
-        start = self._endpoints.index(endpoint) + 1
-        candidates = self._usable([*self._endpoints[start:], *self._endpoints[:start]])
+        candidates = self._usable_after(endpoint)
         return next((each for each in candidates if each not in avoid), candidates[0])
 
     def leave(self, endpoint: Endpoint) -> None:
-        """Makes later calls start elsewhere, unless another call has already moved on."""
+        """Moves on to the nearest other endpoint, unless another call has already moved on.
+
+        Forgetting the distance keeps the client from alternating between a failed zone's nodes.
+        """
+        self._distances.pop(endpoint, None)
         if self._preferred is endpoint:
-            self._preferred = self.after(endpoint)
+            self._preferred = nearest(self._usable_after(endpoint), self._distances)[0]
 
     def record_response(self, endpoint: Endpoint) -> None:
         self._responded_at[endpoint] = monotonic()
@@ -129,8 +141,9 @@ class Balancer:
         if monotonic() - self._responded_at[endpoint] >= MAX_SILENCE:
             self.suspect(endpoint)
 
-    def reset(self) -> None:
-        """Closes all breakers, which stops their probes."""
+    def close(self) -> None:
+        """Stops measuring, and closes all breakers, which stops their probes."""
+        self._closed.set()
         for endpoint in self._endpoints:
             self.record_response(endpoint)
 
@@ -141,19 +154,48 @@ class Balancer:
         """If all breakers are open, the calls that go ahead regardless may use any endpoint."""
         return [endpoint for endpoint in endpoints if not self._is_open(endpoint)] or endpoints
 
+    def _usable_after(self, endpoint: Endpoint) -> Sequence[Endpoint]:
+        start = self._endpoints.index(endpoint) + 1
+        return self._usable([*self._endpoints[start:], *self._endpoints[:start]])
+
+    def _nearest(self) -> list[Endpoint]:
+        return nearest(self._usable(self._endpoints), self._distances)
+
+    def _choose(self) -> None:
+        candidates = self._nearest()
+        self._preferred = candidates[random.randrange(len(candidates))]
+
+    def _start_measuring(self) -> None:
+        with self._lock:
+            if monotonic() < self._measure_at:
+                return  # Another thread was faster.
+            self._measure_at = inf
+        if not _start_thread("ratelimit-distance", self._measure):
+            self._measure_at = monotonic() + self._rebalance_interval
+
+    def _measure(self) -> None:
+        """Renews the distances, and leaves the preferred endpoint if it turns out to be far."""
+        self._distances = measure_distances(self._usable(self._endpoints), self._closed)
+        self._measure_at = monotonic() + self._rebalance_interval
+        if self._preferred not in self._nearest():
+            self._choose()
+
     def _start_probing(self, endpoint: Endpoint) -> None:
         if endpoint in self._probes:
             return
         stop = threading.Event()
-        arguments = (weakref.ref(self), endpoint, stop)
-        thread = threading.Thread(
-            target=_probe, args=arguments, name="ratelimit-probe", daemon=True
-        )
-        try:
-            thread.start()
-        except RuntimeError:
-            return  # Without a thread, nothing would ever close the breaker.
-        self._probes[endpoint] = stop
+        # Without a thread, nothing would ever close the breaker.
+        if _start_thread("ratelimit-probe", partial(_probe, weakref.ref(self), endpoint, stop)):
+            self._probes[endpoint] = stop
+
+
+def _start_thread(name: str, run: Callable[[], None]) -> bool:
+    """Starts a thread that does not keep the process alive, and returns whether it could."""
+    try:
+        threading.Thread(target=run, name=name, daemon=True).start()
+    except RuntimeError:
+        return False
+    return True
 
 
 def _probe(owner: weakref.ref[Balancer], endpoint: Endpoint, stop: threading.Event) -> None:

@@ -61,7 +61,7 @@ class Channel:
 
     def close(self) -> None:
         self._is_closed = True
-        self._balancer.get().reset()
+        self._balancer.get().close()
 
     def require_open(self) -> None:
         if self._is_closed:
