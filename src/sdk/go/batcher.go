@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"net/http"
+	"runtime"
 	"slices"
 	"sync"
 	"time"
@@ -20,8 +21,9 @@ const (
 	queueTimePerRequest = 250 * time.Microsecond
 )
 
-// batcher sends each call at once, until maxCallsInFlight are in flight. Further calls are queued, and
-// sent together when there is room or their time in the queue is up, so no backlog can form.
+// batcher sends calls without waiting for a response, until maxCallsInFlight are in flight. Those that
+// are made at the same moment share a request. Further calls are queued, and sent together when there
+// is room or their time in the queue is up, so no backlog can form.
 //
 // It makes single attempts at one endpoint; each caller retries by itself.
 type batcher struct {
@@ -32,7 +34,7 @@ type batcher struct {
 	callsInFlight    int
 	requestsInFlight int
 	queue            []*call
-	queueTimer       *time.Timer // runs while queue is not empty
+	queueTimer       *time.Timer // runs while the queue waits for room
 }
 
 type call struct {
@@ -52,28 +54,51 @@ type call struct {
 // submit sends an encoded request of so many checks, unless ctx ends while it is queued.
 func (b *batcher) submit(ctx context.Context, body []byte, checks int, deadline time.Time) (AtomicDecision, *Error) {
 	c := &call{ctx: ctx, body: body, checks: checks, deadline: deadline, done: make(chan struct{})}
-	if b.startOrQueue(c) {
+	switch b.admit(c) {
+	case sendAlone:
 		b.complete([]*call{c})
+	case yieldAndFlush:
+		// The goroutines that are ready to run, such as the other callers of a batch that has just
+		// been answered, add their calls meanwhile. grpc-go's writer yields for the same reason.
+		runtime.Gosched()
+		b.flush()
+	case awaitFlush:
 	}
 	<-c.done
 	b.finish(c)
 	return c.result, c.failure
 }
 
-// startOrQueue reports whether c now counts as in flight, so that its caller must send it.
-func (b *batcher) startOrQueue(c *call) bool {
+// A duty is what a caller must do to get its call sent.
+type duty int
+
+const (
+	sendAlone duty = iota
+	yieldAndFlush
+	awaitFlush
+)
+
+// admit starts or queues c.
+func (b *batcher) admit(c *call) duty {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.callsInFlight < maxCallsInFlight {
+	if len(b.queue) > 0 {
+		b.queue = append(b.queue, c)
+		return awaitFlush
+	}
+	// Nothing suggests that there are other callers, so yielding would only cost time.
+	if b.callsInFlight == 0 {
 		b.startLocked([]*call{c})
-		return true
+		return sendAlone
 	}
-	if len(b.queue) == 0 {
-		queueTime := min(time.Duration(b.requestsInFlight)*queueTimePerRequest, b.slack)
-		b.queueTimer = time.AfterFunc(queueTime, b.flush)
-	}
+
 	b.queue = append(b.queue, c)
-	return false
+	if b.callsInFlight < maxCallsInFlight {
+		return yieldAndFlush
+	}
+	queueTime := min(time.Duration(b.requestsInFlight)*queueTimePerRequest, b.slack)
+	b.queueTimer = time.AfterFunc(queueTime, b.flush)
+	return awaitFlush
 }
 
 func (b *batcher) startLocked(batch []*call) {
@@ -85,8 +110,8 @@ func (b *batcher) startLocked(batch []*call) {
 	b.requestsInFlight++
 }
 
-// finish makes room for another call. Each caller does so for itself. If a whole batch made room at
-// once, the next calls of a saturated client would go alone.
+// finish makes room for another call. Each caller does so for itself, so that the first caller of a
+// batch to call again sees that others are about to.
 func (b *batcher) finish(c *call) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -96,7 +121,7 @@ func (b *batcher) finish(c *call) {
 	if c.isLeader {
 		b.requestsInFlight--
 	}
-	if b.callsInFlight < maxCallsInFlight {
+	if b.queueTimer != nil && b.callsInFlight < maxCallsInFlight {
 		b.flushLocked()
 	}
 }
@@ -109,10 +134,10 @@ func (b *batcher) flush() {
 }
 
 func (b *batcher) flushLocked() {
-	if len(b.queue) == 0 {
-		return
+	if b.queueTimer != nil {
+		b.queueTimer.Stop()
+		b.queueTimer = nil
 	}
-	b.queueTimer.Stop()
 	calls := b.queue[:0]
 	for _, c := range b.queue {
 		if err := c.ctx.Err(); err != nil {

@@ -23,7 +23,7 @@ import (
 const defaultRetryAfter = time.Second
 
 // A Client talks to one cluster. It is safe for concurrent use, and should be shared so that
-// calls reuse connections, and a heavy load is batched.
+// calls reuse connections, and concurrent checks are batched.
 type Client struct {
 	transport  *transport
 	denials    denialCache

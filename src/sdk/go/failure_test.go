@@ -108,13 +108,16 @@ func TestCancelledCallsLeakNothing(t *testing.T) {
 	const calls = 100
 	ctx, cancel := context.WithCancel(t.Context())
 	errs := make(chan error)
-	for range calls {
-		go func() {
-			_, err := client.Check(ctx, "api", "k")
-			errs <- err
-		}()
+	check := func() {
+		_, err := client.Check(ctx, "api", "k")
+		errs <- err
 	}
-	eventually(t, "32 lone calls and a batch are in flight", func() bool { return open.Load() > 32 })
+	go check()
+	eventually(t, "a lone call is in flight", func() bool { return open.Load() == 1 })
+	for range calls - 1 {
+		go check()
+	}
+	eventually(t, "several requests are in flight", func() bool { return open.Load() >= 2 })
 	cancel()
 	for range calls {
 		wantError(t, <-errs, context.Canceled, "cancelled")

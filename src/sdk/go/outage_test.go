@@ -90,7 +90,7 @@ func TestRequestsThatFailTogetherCountOnceTowardsTheBreaker(t *testing.T) {
 		node.hangs.Store(true)
 		client := node.client(t)
 		var wg sync.WaitGroup
-		for range 50 { // 32 lone checks, and a batch of the others
+		for range 50 { // a lone check, and batches of the others
 			wg.Go(func() { client.Check(t.Context(), "p", "k") })
 		}
 		wg.Wait()
@@ -98,6 +98,24 @@ func TestRequestsThatFailTogetherCountOnceTowardsTheBreaker(t *testing.T) {
 		node.hangs.Store(false)
 		if d, err := client.Check(t.Context(), "p", "k"); d.Source != SourceOwner {
 			t.Errorf("got %+v, %v", d, err)
+		}
+	})
+}
+
+func TestChecksBelowTheBoundWaitForNeitherAResponseNorATimer(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var requests atomic.Int64
+		client := stubClient(t, func(r *http.Request) string {
+			requests.Add(1)
+			<-r.Context().Done()
+			return ""
+		}, WithLogger(slog.New(slog.DiscardHandler)))
+		for sent := range int64(maxCallsInFlight) {
+			go client.Check(t.Context(), "p", "k")
+			synctest.Wait() // The clock stands still meanwhile.
+			if got := requests.Load(); got != sent+1 {
+				t.Fatalf("%d checks made %d requests", sent+1, got)
+			}
 		}
 	})
 }
