@@ -1,4 +1,4 @@
-import { IS_REQUEST_SCOPED } from "#runtime";
+import { atEndOfTurn, IS_REQUEST_SCOPED } from "#runtime";
 import { Attempts } from "./attempts.js";
 import type { Endpoints } from "./endpoints.js";
 import { UnavailableError } from "./errors.js";
@@ -27,7 +27,6 @@ interface Call {
   /** The JSON body of `POST /v1/check`. */
   readonly body: string;
   readonly checkCount: number;
-  readonly deadline: number;
   readonly signal: AbortSignal | undefined;
   /** The queue or batch that holds the call until it is settled. */
   batch: Set<Call>;
@@ -44,24 +43,26 @@ interface FailedCalls {
 }
 
 /**
- * Sends each call at once, until `MAX_CALLS_IN_FLIGHT` are in flight. Further calls are queued, and
- * sent together when there is room or their time in the queue is up, so no backlog can form. Where
- * calls must not wait for each other, each is sent alone.
+ * Sends the calls of one turn of the event loop together at its end, like ioredis's auto-pipelining.
+ * Once `MAX_CALLS_IN_FLIGHT` are in flight, further calls stay queued until there is room or their
+ * time in the queue is up, so no backlog can form. Where calls must not wait for each other, each is
+ * sent alone.
  */
 export class Batcher {
   readonly #endpoints: Endpoints;
   readonly #timeoutMs: number;
-  /** How much of its time a call may lose by waiting, or by sharing a deadline. */
-  readonly #slackMs: number;
+  /** The longest that a call waits for room. */
+  readonly #maxQueueMs: number;
   readonly #queue = new Set<Call>();
   #queueTimer: ReturnType<typeof setTimeout> | undefined;
+  #isFlushDue = false;
   #callsInFlight = 0;
   #requestsInFlight = 0;
 
   constructor(endpoints: Endpoints, timeoutMs: number) {
     this.#endpoints = endpoints;
     this.#timeoutMs = timeoutMs;
-    this.#slackMs = timeoutMs / 20;
+    this.#maxQueueMs = timeoutMs / 20;
   }
 
   submit(body: string, checkCount: number, signal?: AbortSignal): Promise<AtomicDecision> {
@@ -77,7 +78,6 @@ export class Batcher {
       const call: Call = {
         body,
         checkCount,
-        deadline: performance.now() + this.#timeoutMs,
         signal,
         batch: this.#queue,
         resolve(decision) {
@@ -92,12 +92,26 @@ export class Batcher {
 
       signal?.addEventListener("abort", abort);
       this.#queue.add(call);
-      if (this.#callsInFlight < MAX_CALLS_IN_FLIGHT || IS_REQUEST_SCOPED) {
+      if (IS_REQUEST_SCOPED) {
         this.#flush();
+      } else if (this.#callsInFlight < MAX_CALLS_IN_FLIGHT) {
+        this.#flushAtEndOfTurn();
       } else {
-        const queueMs = Math.min(this.#requestsInFlight * QUEUE_TIME_PER_REQUEST_MS, this.#slackMs);
+        const queueMs = Math.min(
+          this.#requestsInFlight * QUEUE_TIME_PER_REQUEST_MS,
+          this.#maxQueueMs,
+        );
         this.#queueTimer ??= setTimeout(() => this.#flush(), queueMs);
       }
+    });
+  }
+
+  #flushAtEndOfTurn(): void {
+    if (this.#isFlushDue) return;
+    this.#isFlushDue = true;
+    atEndOfTurn(() => {
+      this.#isFlushDue = false;
+      this.#flush();
     });
   }
 
@@ -112,14 +126,11 @@ export class Batcher {
     const batch = new Set<Call>();
     let checks = 0;
     let length = 0;
-    let deadline: number | undefined;
     for (const call of this.#queue) {
       checks += Math.max(call.checkCount, 1);
       length += call.body.length + 1;
-      deadline ??= call.deadline;
       const isFull = checks > MAX_BATCH_CHECKS || length > MAX_BATCH_LENGTH;
-      // A batch has the deadline of its oldest call, which must not cut a later call short.
-      if (batch.size > 0 && (isFull || call.deadline > deadline + this.#slackMs)) break;
+      if (batch.size > 0 && isFull) break;
       this.#queue.delete(call);
       batch.add(call);
       call.batch = batch;
@@ -128,19 +139,21 @@ export class Batcher {
   }
 
   async #start(batch: Set<Call>): Promise<void> {
-    const [oldest] = batch;
+    // The timeout starts only now. Otherwise an event loop that was blocked before the end of the turn
+    // would look like an outage, and could grant calls that no node has seen.
+    const attempts = new Attempts(performance.now() + this.#timeoutMs);
     const calls = batch.size;
     this.#callsInFlight += calls;
     this.#requestsInFlight++;
 
     // The first response makes room, so that calls which back off after it hold up no others.
     await new Promise<void>((resolve) => {
-      void this.#send(batch, new Attempts((oldest as Call).deadline), resolve).then(resolve);
+      void this.#send(batch, attempts, resolve).then(resolve);
     });
 
     this.#callsInFlight -= calls;
     this.#requestsInFlight--;
-    if (this.#callsInFlight < MAX_CALLS_IN_FLIGHT) this.#flush();
+    if (this.#queue.size > 0 && this.#callsInFlight < MAX_CALLS_IN_FLIGHT) this.#flushAtEndOfTurn();
   }
 
   async #send(batch: Set<Call>, attempts: Attempts, onResponse?: () => void): Promise<void> {

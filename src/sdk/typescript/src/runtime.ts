@@ -18,5 +18,10 @@ export function environmentVariable(name: string): string | undefined {
  */
 export const IS_REQUEST_SCOPED: boolean = globalThis.navigator?.userAgent === "Cloudflare-Workers";
 
+/** Calls `callback` after the code that is ready to run, without a timer's delay. */
+export function atEndOfTurn(callback: () => void): void {
+  void Promise.resolve().then(callback);
+}
+
 /** Lets `task` continue after the response to the incoming request has been sent. */
 export function waitUntil(_task: Promise<unknown>): void {}

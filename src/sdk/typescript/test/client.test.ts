@@ -3,6 +3,7 @@ import { getEventListeners } from "node:events";
 import { readFileSync } from "node:fs";
 import net from "node:net";
 import { after, describe, test } from "node:test";
+import { setImmediate } from "node:timers/promises";
 import {
   type Check,
   Client,
@@ -68,23 +69,18 @@ const used = async (policy: string, key: string) =>
   (await client.usage(policy, key)).limits[0]?.used;
 
 describe("batching", () => {
-  /** Starts as many calls as go alone, so that the next ones share a batch. */
-  const fillUp = () => Array.from({ length: 32 }, () => client.check("load", "filler"));
-
-  test("the first calls go alone, and the others in batches within the node's limits", async (t) => {
+  test("calls of one turn share requests, within the node's limits", async (t) => {
     const tap = await relay(t, node);
     const batching = connect(tap.url);
     const decisions = await times(3000, () => batching.check("tokens", "batched"));
     assert.equal(decisions.filter((decision) => decision.allowed).length, 1000);
-    assert.equal(tap.requests[0], "POST /v1/check");
+    assert.equal(tap.requests[0], "POST /v1/batch");
     assert.ok(tap.requests.length < 100, `${tap.requests.length} requests`);
   });
 
   test("an invalid call fails alone", async () => {
     const keys = ["first", "k".repeat(257), "\ud800", "second", "k".repeat(2 ** 16), "third"];
-    const fillers = fillUp();
     const results = await Promise.allSettled(keys.map((key) => client.check("api", key)));
-    await Promise.all(fillers);
     const outcomes = results.map((r) =>
       r.status === "fulfilled" ? r.value.allowed : r.reason.name,
     );
@@ -106,14 +102,13 @@ describe("batching", () => {
 
   test("cancelling a call leaves the others of its batch alone", async () => {
     const [cancelled, kept] = [new AbortController(), new AbortController()];
-    const fillers = fillUp();
     const doomed = assert.rejects(client.check("api", "siblings", cancelled), {
       name: "AbortError",
     });
     const sibling = client.check("api", "siblings", kept);
-    await Promise.race(fillers);
+    await setImmediate(); // The batch is now in flight.
     cancelled.abort();
-    await Promise.all([doomed, ...fillers]);
+    await doomed;
     assert.ok((await sibling).allowed);
     assert.equal(getEventListeners(kept.signal, "abort").length, 0);
   });
@@ -142,7 +137,7 @@ for (const [transport, options] of [
         hanging.reserve("api", "d", { signal, id: "not-cleaned-up" }),
         hanging.usage("api", "e", { signal }),
       ]);
-      await until(() => busy.size >= 4);
+      await until(() => busy.size >= 3);
       const reason = new Error("the caller left");
       controller.abort(reason);
       for (const result of await calls) assert.deepEqual(result, { status: "rejected", reason });

@@ -171,8 +171,6 @@ test("each check of a batch is retried by its own failure", async (t) => {
   };
   const { client, advanceTo } = stub(t, respond, { onUnavailable: "allow" });
 
-  // These go alone, so that the others share a batch.
-  void times(32, () => client.check("p", "good"));
   const calls = ["good", "quarantined", "lost", "shed", "good"].map((key) =>
     client.check("p", key).then(
       ({ source }) => source,
@@ -182,7 +180,7 @@ test("each check of a batch is retried by its own failure", async (t) => {
   await advanceTo(10_000);
   const expected = ["owner", "counts-unavailable", "response-lost", "degraded", "owner"];
   assert.deepEqual(await Promise.all(calls), expected);
-  assert.deepEqual(sent, { good: 34, quarantined: 1, lost: 3, shed: 5 });
+  assert.deepEqual(sent, { good: 2, quarantined: 1, lost: 3, shed: 5 });
 });
 
 for (const [state, passTime] of [
@@ -290,7 +288,17 @@ test("checks that back off do not count as in flight", async (t) => {
   void times(32, () => client.check("p", "no-quorum"));
   await advanceTo(250);
   void client.check("p", "other");
-  assert.equal(sentAt.length, 33);
+  await setImmediate();
+  assert.deepEqual(sentAt, [0, 250]);
+});
+
+test("below the bound, a check waits for neither a response nor a timer", async (t) => {
+  const { client, sentAt } = stub(t, () => new Promise(() => {}));
+  for (let turn = 1; turn <= 16; turn++) {
+    void times(2, () => client.check("p", "k"));
+    await setImmediate();
+    assert.equal(sentAt.length, turn);
+  }
 });
 
 test("an oversized URL is not sent, so it cannot open the breaker", async (t) => {
@@ -329,7 +337,8 @@ test("measuring holds up no call, and ends with the calls", async (t) => {
   };
   const { client, advanceTo } = stub(t, respond, { endpoints: ["http://silent", "http://node"] });
   await advanceTo(1000);
-  await times(2, () => client.check("p", "k"));
+  await client.check("p", "k");
+  await client.check("p", "k");
   await advanceTo(180_000);
   assert.equal(samples, 1 + 5);
 
@@ -369,8 +378,19 @@ test("a response that arrived while the event loop was blocked is read", async (
     { onUnavailable: "allow", timeoutMs: 1000 },
   );
   const decision = client.check("p", "k");
+  await setImmediate(); // The check is now in flight.
   freezeUntil(5000);
   t.mock.timers.tick(1000);
+  assert.equal((await decision).source, "owner");
+});
+
+test("a check is sent although the event loop was blocked before the end of its turn", async (t) => {
+  const { client, freezeUntil } = stub(t, () => json(200, result(true)), {
+    onUnavailable: "allow",
+    timeoutMs: 1000,
+  });
+  const decision = client.check("p", "k");
+  freezeUntil(5000);
   assert.equal((await decision).source, "owner");
 });
 
