@@ -6,7 +6,7 @@ import ssl
 import subprocess
 import sys
 import threading
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, suppress
 from datetime import datetime, timedelta, timezone
 from http.client import HTTPConnection
@@ -28,7 +28,7 @@ from support import (
 
 import distributed_rate_limiter as drl
 from distributed_rate_limiter import AsyncClient, Check, Client
-from distributed_rate_limiter._batch import MAX_CALLS_IN_FLIGHT
+from distributed_rate_limiter._batch import MAX_CALLS_IN_FLIGHT, Batcher
 
 REFUSING = "http://127.0.0.1:1"
 GROWING_TIMEOUTS = [0.5, 2, 8, 32]
@@ -122,9 +122,9 @@ def test_concurrent_checks_share_requests_and_fail_alone(
 def test_an_invalid_cost_fails_alone(cluster: Cluster, key: str, cost: Any) -> None:
     async def main() -> None:
         async with AsyncClient(cluster.endpoints, timeout=TIMEOUT) as client:
-            calls = (client.check("load", key, cost=each) for each in [*[1] * 40, cost])
+            calls = (client.check("load", key, cost=each) for each in (1, 1, 1, cost))
             *valid, invalid = await asyncio.gather(*calls, return_exceptions=True)
-            assert [type(outcome) for outcome in valid] == [drl.Decision] * 40
+            assert [type(outcome) for outcome in valid] == [drl.Decision] * 3
             assert isinstance(invalid, drl.InvalidRequestError)
 
     asyncio.run(main())
@@ -158,6 +158,33 @@ def test_a_slow_request_does_not_block_later_checks(connect: Connect, cluster: C
         assert slow.result()
 
 
+def test_checks_below_the_bound_wait_for_neither_a_response_nor_a_timer(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch, cluster: Cluster
+) -> None:
+    requests: list[bytes] = []
+    release = threading.Event()
+
+    def hold(request: bytes) -> bool:
+        requests.append(request)
+        release.wait()
+        return True
+
+    monkeypatch.setattr(Batcher, "queue_time", lambda *_: 3600)
+    with (
+        listen(relay(cluster.endpoints[0], hold)) as url,
+        ThreadPoolExecutor(MAX_CALLS_IN_FLIGHT) as pool,
+    ):
+        client = connect([url])
+        calls: list[Future[drl.Decision]] = []
+        try:
+            for _ in range(MAX_CALLS_IN_FLIGHT):
+                calls.append(pool.submit(client.check, "load", "k"))
+                eventually(lambda: len(requests) == len(calls))
+        finally:
+            release.set()
+        assert all(call.result() for call in calls)
+
+
 def test_cancelled_calls_leak_no_task_or_connection() -> None:
     connections: list[socket.socket] = []
 
@@ -168,7 +195,7 @@ def test_cancelled_calls_leak_no_task_or_connection() -> None:
     async def main(url: str) -> None:
         client = AsyncClient(url, timeout=600)
         calls = [asyncio.create_task(client.check("load", "k")) for _ in range(50)]
-        await asyncio.to_thread(eventually, lambda: len(connections) == MAX_CALLS_IN_FLIGHT + 1)
+        await asyncio.to_thread(eventually, lambda: len(connections) == 2)
         for call in calls:
             call.cancel()
         await asyncio.to_thread(eventually, lambda: all(c.fileno() < 0 for c in connections))
@@ -183,10 +210,9 @@ def test_cancelled_calls_leak_no_task_or_connection() -> None:
 def test_cancelling_a_call_spares_the_rest_of_its_batch(cluster: Cluster, key: str) -> None:
     async def main() -> None:
         async with AsyncClient(cluster.endpoints, timeout=TIMEOUT) as client:
-            calls = (client.check("load", "other") for _ in range(MAX_CALLS_IN_FLIGHT + 1))
-            *lone, leader = map(asyncio.create_task, calls)
+            lone, leader = (asyncio.create_task(client.check("load", "other")) for _ in range(2))
             rest = asyncio.gather(*(client.check("five", key) for _ in range(5)))
-            await asyncio.wait(lone, return_when=asyncio.FIRST_COMPLETED)
+            await lone
             leader.cancel()
             assert all(await rest)
 

@@ -32,6 +32,7 @@ class AsyncTransport:
         self._idle = defaultdict[Endpoint, list[tuple[_Connection, float]]](list)
         self._batcher = Batcher[asyncio.Future[Reply]]()
         self._queue_timer: asyncio.TimerHandle | None = None
+        self._is_flush_due = False
         self._batches: dict[asyncio.Task[None], list[asyncio.Future[Reply]]] = {}
         self._shielded: set[asyncio.Task[None]] = set()
 
@@ -85,16 +86,17 @@ class AsyncTransport:
         if not attempt.request.batch_size:
             return (await self._send_batch([attempt]))[0]
         try:
-            if not self._batcher.has_room():
+            if not self._batcher.is_idle():
                 return await self._send_queued(attempt)
             self._batcher.start(attempt)
             return (await self._send_batch([attempt]))[0]
         finally:
             self._batcher.finish(attempt)
-            if self._batcher.has_room():
-                self._flush()
+            if self._batcher.queue and self._batcher.has_room():
+                self._flush_soon()
 
     async def close(self) -> None:
+        self._flush()  # Otherwise a queued call would open a connection afterwards.
         if in_flight := [*self._batches, *self._shielded]:
             await asyncio.wait(in_flight)
         for endpoint in self._idle:
@@ -102,7 +104,9 @@ class AsyncTransport:
         await asyncio.sleep(0)  # Transports release their sockets in the loop's next iteration.
 
     async def _send_queued(self, attempt: Attempt) -> Reply:
-        if not self._queue_timer:
+        if self._batcher.has_room():
+            self._flush_soon()
+        elif not self._queue_timer:
             self._queue_timer = self.loop.call_later(self._batcher.queue_time(attempt), self._flush)
         mailbox: asyncio.Future[Reply] = self.loop.create_future()
         self._batcher.queue[attempt] = mailbox
@@ -113,8 +117,15 @@ class AsyncTransport:
                 self._cancel_abandoned_batches()
             raise
 
+    def _flush_soon(self) -> None:
+        """Sends the queue once the tasks that are ready to run have added their calls."""
+        if not self._is_flush_due:
+            self._is_flush_due = True
+            self.loop.call_soon(self._flush)
+
     def _flush(self) -> None:
         """Sends the queue. A batch has its own task, so that it outlives a cancelled caller."""
+        self._is_flush_due = False
         if self._queue_timer:
             self._queue_timer.cancel()
             self._queue_timer = None

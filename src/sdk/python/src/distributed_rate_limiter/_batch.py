@@ -40,16 +40,21 @@ class Attempt:
 
 
 class Batcher(Generic[M]):
-    """Queues attempts, each with a mailbox `M`, while `MAX_CALLS_IN_FLIGHT` are in flight.
+    """Queues attempts, each with a mailbox `M`, so that they can share a request.
 
-    They are sent together when there is room or their time in the queue is up, so no backlog can
-    form. Not thread-safe.
+    While there is room, a transport only lets the callers that are ready to run join the queue.
+    Once `MAX_CALLS_IN_FLIGHT` are in flight, the queue is sent when there is room or its time is
+    up, so no backlog can form. Not thread-safe.
     """
 
     def __init__(self) -> None:
         self.queue: dict[Attempt, M] = {}
         self._in_flight: set[Attempt] = set()
         self._leaders: set[Attempt] = set()  # One for each request in flight.
+
+    def is_idle(self) -> bool:
+        """If so, nothing suggests that there are other callers, and yielding only costs time."""
+        return not self._in_flight and not self.queue
 
     def has_room(self) -> bool:
         return len(self._in_flight) < MAX_CALLS_IN_FLIGHT
@@ -87,8 +92,8 @@ class Batcher(Generic[M]):
     def finish(self, attempt: Attempt) -> None:
         """Forgets `attempt`, whether it is queued or in flight.
 
-        Each caller does so for itself. If a whole batch made room at once, the next calls of a
-        saturated client would go alone.
+        Each caller does so for itself, so that the first caller of a batch to call again sees that
+        others are about to.
         """
         self.queue.pop(attempt, None)
         self._in_flight.discard(attempt)

@@ -88,11 +88,15 @@ class SyncTransport:
     def _wait_to_lead(self, attempt: Attempt, mailbox: _Mailbox) -> dict[Attempt, _Mailbox] | None:
         """Returns the followers of `attempt`, or None if another thread has taken it along."""
         with self._lock:
-            if self._batcher.has_room():
+            if self._batcher.is_idle():
                 return self._start(attempt)
+            leads_next = self._batcher.has_room() and not self._batcher.queue
             queue_time = self._batcher.queue_time(attempt)
             self._batcher.queue[attempt] = mailbox
-        mailbox.sleep(queue_time)
+        if leads_next:
+            time.sleep(0)  # Releases the GIL, so that threads that are ready can add their calls.
+        else:
+            mailbox.sleep(queue_time)
         with self._lock:
             return self._start(attempt) if attempt in self._batcher.queue else None
 
