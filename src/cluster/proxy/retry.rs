@@ -36,7 +36,8 @@ use super::request::{Checks, Command, Request, SideEffect, command_result};
 use super::waiter::Waiter;
 
 /// Evicted keys that one blocking thread reads in sequence. Large enough to amortize the hand-over
-/// to the thread, and small enough to keep several reads in flight on a slow disk.
+/// to the thread, and small enough to keep several reads in flight on a slow disk. A read exceeds
+/// this to keep one slot's checks together.
 const CHECKS_PER_READ: usize = 16;
 
 /// The longest pause between two attempts while no slot moves.
@@ -183,18 +184,23 @@ impl<R: Request> Job<R> {
 /// Checks that are being gathered into one job.
 struct Batch {
     destination: Destination,
+    /// See [`Forwarder::replica_group`].
+    replicas: Option<u128>,
     /// The timeout of the first check.
     timeout: Duration,
     job: Job<Checks>,
 }
 
 impl Batch {
-    /// Adds a check, unless its timeout is too different or the batch is full.
+    fn is_full_read(&self) -> bool {
+        self.destination == Destination::Local && self.job.parts.len() >= CHECKS_PER_READ
+    }
+
+    /// Adds a check, unless its mode or timeout is too different, or the frame is full.
     fn try_add(&mut self, check: &DeferredCheck<'_>, part: Part, deadline: MonoTime) -> bool {
-        if self.timeout.abs_diff(check.timeout) > deadline_slack(self.timeout) {
-            return false;
-        }
-        if self.destination == Destination::Local && self.job.parts.len() >= CHECKS_PER_READ {
+        if self.job.request.mode() != check.mode
+            || self.timeout.abs_diff(check.timeout) > deadline_slack(self.timeout)
+        {
             return false;
         }
         if !self.job.request.push(check.request) {
@@ -221,36 +227,50 @@ impl RetryLoop {
     /// Returns one task per batch of checks with the same destination and mode, and similar
     /// deadlines. A batch is answered as a whole, so its slots also have the same replicas: a slot
     /// without a quorum must not delay others.
+    ///
+    /// The tasks run concurrently. So a check joins the earlier ones of its slot, even if the slot
+    /// has moved since, and the checks of one key keep their order.
     pub(super) fn start_checks(
         self: &Arc<Self>,
         checks: &[DeferredCheck<'_>],
         hop: Hop,
     ) -> Vec<BoxedTask<DeferredResults>> {
         let now = clock::mono_now();
-        let mut by_replicas = BTreeMap::<_, Vec<Batch>>::new();
+        let mut batches: Vec<Batch> = Vec::new();
+        let mut batch_of_slot = BTreeMap::<Slot, usize>::new();
         let mut tasks: Vec<BoxedTask<DeferredResults>> = Vec::new();
         for (index, check) in checks.iter().enumerate() {
             let slot = self.local.limiter().slot_of(check.request.target.key);
             let part = Part::new(index, slot);
-            let destination = self.destination(part.slot);
             let deadline = now.plus(with_margin(check.timeout));
-            let replicas = self.forwarder.replica_group(slot);
-            let batches = by_replicas.entry(replicas).or_default();
+            if let Some(&earlier) = batch_of_slot.get(&slot)
+                && batches[earlier].try_add(check, part, deadline)
+            {
+                continue;
+            }
 
             // Join the newest batch of the same kind if possible, or else start another.
-            let newest = batches.iter_mut().rfind(|batch| {
-                batch.destination == destination && batch.job.request.mode() == check.mode
+            let destination = self.destination(slot);
+            let replicas = self.forwarder.replica_group(slot);
+            let newest = batches.iter().rposition(|batch| {
+                batch.destination == destination
+                    && batch.replicas == replicas
+                    && batch.job.request.mode() == check.mode
             });
-            if let Some(batch) = newest
-                && batch.try_add(check, part, deadline)
+            if let Some(newest) = newest
+                && !batches[newest].is_full_read()
+                && batches[newest].try_add(check, part, deadline)
             {
+                batch_of_slot.insert(slot, newest);
                 continue;
             }
             let mut request = Checks::new(check.mode);
             if request.push(check.request) {
                 let job = Job::new(request, vec![part], hop, deadline, check.load);
+                batch_of_slot.insert(slot, batches.len());
                 batches.push(Batch {
                     destination,
+                    replicas,
                     timeout: check.timeout,
                     job,
                 });
@@ -261,8 +281,7 @@ impl RetryLoop {
             }
         }
 
-        let batches = by_replicas.into_values().flatten();
-        tasks.extend(batches.map(|batch| self.task(batch.job)));
+        tasks.extend(batches.into_iter().map(|batch| self.task(batch.job)));
         tasks
     }
 

@@ -11,7 +11,7 @@ use ratelimit_core::protocol::client::{Receipt, WireDecision, WireSource};
 use ratelimit_core::protocol::error::{Outage, WireError};
 use ratelimit_core::runtime::simulation::VerdictEvent;
 use ratelimit_core::runtime::{simulation, spawn_blocking};
-use ratelimit_core::types::{ReservationId, SlotTime, StateId};
+use ratelimit_core::types::{ReservationId, SlotSet, SlotTime, StateId};
 use tokio::sync::Semaphore;
 
 use crate::policy::registry::ActivePolicy;
@@ -133,6 +133,27 @@ impl DecisionContext {
     }
 }
 
+/// The checks of a batch that have been deferred so far.
+#[derive(Default)]
+struct Deferred {
+    indices: Vec<usize>,
+    keys: Vec<StateId>,
+    /// The slots of `keys`, which spare nearly all searches.
+    slots: SlotSet,
+}
+
+impl Deferred {
+    fn push(&mut self, index: usize, key: StateId) {
+        self.indices.push(index);
+        self.keys.push(key);
+        self.slots.insert(key.slot());
+    }
+
+    fn has_key(&self, key: StateId) -> bool {
+        self.slots.contains(key.slot()) && self.keys.iter().rev().any(|&other| other == key)
+    }
+}
+
 /// Decides resolved checks.
 #[derive(Debug, Clone)]
 pub(crate) struct Decider {
@@ -176,6 +197,9 @@ impl Decider {
     ///
     /// The first pass decides the keys whose state fits in their table record and prefetches the
     /// others, which the second pass decides.
+    ///
+    /// The checks of one key take effect in order. Another thread may insert or load a key at any
+    /// time, so once a check is set aside or deferred, the later ones of its key are too.
     #[inline]
     pub(crate) fn decide_batch(
         &self,
@@ -194,9 +218,11 @@ impl Decider {
         let start = decisions.len();
         decisions.reserve(checks.len());
         let mut undecided = Vec::new();
+        let mut undecided_slots = SlotSet::EMPTY;
         for (index, check) in checks.iter().enumerate() {
             if let Ok(check) = check
                 && use_fast_path
+                && !undecided_slots.contains(check.query.id.slot())
                 && let Some(decided) = table.check_fast_path(context.now, &check.query)
             {
                 decisions.push(from_verdict(check, CheckMode::Consume, decided));
@@ -204,22 +230,31 @@ impl Decider {
                 undecided.reserve(checks.len() - index);
                 undecided.push(index);
                 decisions.push(PendingDecision::PLACEHOLDER);
+                if let Ok(check) = check {
+                    undecided_slots.insert(check.query.id.slot());
+                }
             }
         }
 
-        // The second pass. Whatever it does not decide stays in the list, and is deferred.
-        undecided.retain(|&index| {
-            let decision = match &checks[index] {
-                Ok(check) => self.decide(check, context),
-                Err(error) => Some(self.reject(error.clone())),
+        let mut deferred = Deferred::default();
+        for index in undecided {
+            let check = match &checks[index] {
+                Ok(check) => check,
+                Err(error) => {
+                    decisions[start + index] = self.reject(error.clone());
+                    continue;
+                }
             };
-            let Some(decision) = decision else {
-                return true;
-            };
-            decisions[start + index] = decision;
-            false
-        });
-        undecided
+            let id = check.query.id;
+            if !deferred.has_key(id)
+                && let Some(decision) = self.decide(check, context)
+            {
+                decisions[start + index] = decision;
+            } else {
+                deferred.push(index, id);
+            }
+        }
+        deferred.indices
     }
 
     /// Decides one check. Returns `None` if it is deferred.

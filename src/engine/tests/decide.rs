@@ -1,4 +1,6 @@
-//! Degraded decisions, shadow mode, and what the counters record.
+//! Degraded decisions, shadow mode, what the counters record, and the order within a batch.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use ratelimit_core::policy::{Durability, Limit, OnFailure, Policy, PolicySet};
 use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireSource};
@@ -146,4 +148,36 @@ async fn an_oversized_reservation_and_an_unknown_cancel_do_not_count_as_errors()
     assert_eq!(unknown, ResponseBody::Failed(WireError::UnknownReservation));
     let status = engine.status();
     assert_eq!((status.denials, status.errors), (1, 0));
+}
+
+/// The threads race to insert each key, so a batch can find its key missing at first, and then not.
+#[test]
+fn the_checks_of_one_key_in_a_batch_take_effect_in_order() {
+    const THREADS: usize = 4;
+    let mut set = PolicySet::default();
+    let limit: Limit = "1000/hour".parse().unwrap();
+    set.policies.insert("api".to_owned(), Policy::new(limit));
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open_with(dir.path(), &set);
+
+    // Each key gets four batches, usually from different threads at about the same time.
+    let next_key = AtomicUsize::new(0);
+    let check_keys = || {
+        for _ in 0..5000 {
+            let key = (next_key.fetch_add(1, Ordering::Relaxed) / THREADS).to_string();
+            let checks = vec![CheckRequest::named("api", &key, 1); 16];
+            let mut decisions = Vec::new();
+            engine.check_batch(&checks, CheckMode::Consume, OnEvicted::Load, &mut decisions);
+            let remaining = decisions
+                .into_iter()
+                .map(|it| it.decision.unwrap().remaining);
+            let remaining: Vec<_> = remaining.collect();
+            assert!(remaining.is_sorted_by(|a, b| a > b), "{remaining:?}");
+        }
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..THREADS {
+            scope.spawn(check_keys);
+        }
+    });
 }

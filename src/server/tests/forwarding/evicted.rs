@@ -62,6 +62,23 @@ async fn evicted_keys_of_many_slots_are_read_in_groups() {
     assert_eq!(read_sizes, [4, 16]);
 }
 
+/// Reads run concurrently, so a key's checks keep their order only within one of them.
+#[tokio::test]
+async fn all_checks_of_an_evicted_key_are_in_one_read() {
+    let cluster = cluster_with_evicted_key();
+    let one = cluster.node(1);
+    one.set_owner(11, 1, 1);
+    one.serve(11);
+    one.limiter.evict("11:evicted");
+    one.limiter.allow_read();
+    one.limiter.allow_read();
+
+    let keys = [&[EVICTED; 20][..], &["11:evicted", EVICTED]].concat();
+    one.decide(&keys, LONG, Hop::Client).await;
+    let read_sizes = one.limiter.read_sizes.lock().clone();
+    assert!(read_sizes.contains(&21), "{read_sizes:?}");
+}
+
 #[tokio::test]
 async fn a_slow_read_times_out() {
     let cluster = cluster_with_evicted_key();
