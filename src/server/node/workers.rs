@@ -1,6 +1,9 @@
 //! The worker threads. Each runs a single-threaded runtime with its own sockets, their connections,
-//! and a share of the replication streams, so a commit and its acknowledgement cross no other
-//! thread.
+//! and a share of the replication streams.
+//!
+//! With one worker, a commit and its acknowledgement cross no other thread. With several, the stream
+//! to a replica usually runs on another worker than the check, and each must wake the other. With
+//! four workers, a replicated check made 53 % more system calls than with one.
 //!
 //! No worker exits until all have finished serving. A response may depend on a stream that another
 //! worker drives, and the kernel routes a connection's packets to the right socket only while all
