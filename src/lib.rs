@@ -49,7 +49,8 @@
 //!    same record to the replicas and waits for a quorum.
 //! 6. The frontend writes the response. If the commit failed or missed its slot's quorum,
 //!    `PendingDecision::release` first replaces the grant with an error, or with a degraded
-//!    decision if its policy fails open.
+//!    decision if its policy fails open. A replica that has forwarded the check responds as soon as
+//!    it has stored the commit too (`src/core/protocol/provisional.rs`).
 //!
 //! An atomic check sends all of its keys down this path as one batch, and refunds the grants if any
 //! key is denied. HTTP, Envoy, [`Client`] and [`Limiter`] all use `src/core/api/atomic_check/mod.rs`.

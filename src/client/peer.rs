@@ -4,6 +4,7 @@
 //! retries. While the peer is unreachable, requests are rejected at once.
 
 use std::net::IpAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -12,8 +13,10 @@ use parking_lot::Mutex;
 use quinn::ClientConfig;
 use ratelimit_core::api::{ConnectError, Stopwatch};
 use ratelimit_core::protocol::client::ResponseBody;
+use ratelimit_core::protocol::provisional::{NeededCommit, ProvisionalDecisions};
+use ratelimit_core::runtime::simulation::{self, EncodingEvent};
 use ratelimit_core::telemetry::Lateness;
-use ratelimit_core::types::has_room;
+use ratelimit_core::types::{ClusterVersion, has_room};
 use tokio::task::JoinSet;
 
 use super::conn::{
@@ -40,6 +43,12 @@ pub enum ForwardError {
     },
     /// The request was sent and may have been executed.
     InDoubt,
+}
+
+/// What the forwarding node has stored as a replica.
+pub trait StoredCommits: Sync {
+    /// Resolves once this node has stored all of `commits`, which may be never. Cancel safe.
+    fn wait_until_stored(&self, commits: &[NeededCommit]) -> impl Future<Output = ()> + Send;
 }
 
 /// How a node connects to its peers.
@@ -157,6 +166,8 @@ impl PeerClient {
     /// a short grace period, unless the peer is unresponsive. Cancel safe: dropping the future
     /// withdraws an unsent request. `load` is the caller's, as for [`ForwardBudget::try_acquire`].
     ///
+    /// Provisional decisions are returned as ordinary ones, once their commits are in `stored`.
+    ///
     /// A waiter needs no room in the budget, and its wait comes on top of `timeout`.
     pub async fn request(
         &self,
@@ -164,6 +175,7 @@ impl PeerClient {
         load: usize,
         timeout: Duration,
         moved: impl Future<Output = ()>,
+        stored: &impl StoredCommits,
     ) -> Result<ResponseBody, ForwardError> {
         let permit = self.budget.try_acquire(request.checks(), load);
         if permit.is_none() && request.wait().is_none() {
@@ -185,14 +197,17 @@ impl PeerClient {
             }
         };
 
+        let mut released = pin!(release(pending.provisional(), stored));
         let outcome = tokio::select! {
             biased;
+            body = &mut released => return Ok(body),
             outcome = &mut pending => outcome,
             () = moved => {
                 let sent = pending.withdraw().ok_or_else(|| self.not_sent())?;
                 let not_up = self.connection.wait_until_not_up();
                 tokio::select! {
                     biased;
+                    body = released => return Ok(body),
                     outcome = sent => outcome,
                     _ = tokio::time::timeout(OLD_OWNER_WAIT, not_up) => {
                         return Err(ForwardError::InDoubt);
@@ -240,6 +255,18 @@ impl PeerClient {
         let down_for = down_since.map(|since| self.clock.now().saturating_sub(since));
         ForwardError::NotSent { down_for }
     }
+}
+
+/// Turns a provisional response into an ordinary one, once this node has stored its commits (O3).
+async fn release(
+    provisional: impl Future<Output = Box<ProvisionalDecisions>>,
+    stored: &impl StoredCommits,
+) -> ResponseBody {
+    let provisional = provisional.await;
+    simulation::observe(&EncodingEvent(ClusterVersion::V2));
+    simulation::observe(&"provisional decision");
+    stored.wait_until_stored(&provisional.commits).await;
+    ResponseBody::Decisions(provisional.results)
 }
 
 struct PeerConnector {

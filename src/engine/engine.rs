@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use ratelimit_algorithm::slot_to_real_ms;
 use ratelimit_core::policy::{Durability, LimitKind, Policy, PolicySet};
@@ -12,7 +13,8 @@ use ratelimit_core::protocol::client::{
 };
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::listing::ListRequest;
-use ratelimit_core::types::{DurabilityLevel, Slot, SlotTime};
+use ratelimit_core::protocol::provisional::NeededCommit;
+use ratelimit_core::types::{ClusterVersion, DurabilityLevel, NodeId, Slot, SlotTime};
 
 use crate::clock::wall::WallClockMonitor;
 use crate::error::EngineError;
@@ -305,9 +307,20 @@ impl Engine {
 
         let replicated = self.quorum.wait_replicated(barriers);
         match quorum_timeout {
+            // Even a timer of zero waits for the next millisecond.
+            Some(Duration::ZERO) => replicated.now_or_never() == Some(true),
             Some(timeout) => tokio::time::timeout(timeout, replicated).await == Ok(true),
             None => replicated.await,
         }
+    }
+
+    /// Whether this node's own copy of the commit is as durable as `barrier` demands.
+    fn is_stored(&self, barrier: CommitBarrier) -> bool {
+        let stored = match barrier.level() {
+            DurabilityLevel::Appended => self.committer().committed(),
+            DurabilityLevel::Synced => self.committer().synced(),
+        };
+        stored >= barrier.commit
     }
 
     /// Executes the requests that are not checks or peeks.
@@ -570,20 +583,28 @@ impl GrantTracker for Engine {
     }
 
     fn commit_status(&self, barrier: CommitBarrier) -> CommitStatus {
-        let committer = self.committer();
-        let written = match barrier.level() {
-            DurabilityLevel::Appended => committer.committed(),
-            DurabilityLevel::Synced => committer.synced(),
-        };
-        let status = if written >= barrier.commit {
+        let status = if self.is_stored(barrier) {
             self.quorum.status(barrier)
         } else {
             CommitStatus::Pending
         };
-        if status == CommitStatus::Pending && committer.has_stopped() {
+        if status == CommitStatus::Pending && self.committer().has_stopped() {
             return CommitStatus::StorageFailed;
         }
         status
+    }
+
+    fn commits_needed_from(
+        &self,
+        replica: NodeId,
+        barriers: &[CommitBarrier],
+    ) -> Option<Vec<NeededCommit>> {
+        let is_understood = self.versions.active() >= ClusterVersion::V2;
+        let has_own_copy = barriers.iter().all(|&barrier| self.is_stored(barrier));
+        if !(is_understood && has_own_copy) {
+            return None;
+        }
+        self.quorum.commits_needed_from(replica, barriers)
     }
 
     fn record_replaced_grant(&self, failed_open: bool) {

@@ -14,7 +14,8 @@ use ratelimit_core::policy::Durability;
 use ratelimit_core::protocol::batch::CheckKind;
 use ratelimit_core::protocol::client::{Receipt, ResponseBody, WireDecision, WireSource};
 use ratelimit_core::protocol::error::{Outage, WireError};
-use ratelimit_core::types::{DurabilityLevel, Slot};
+use ratelimit_core::protocol::provisional::NeededCommit;
+use ratelimit_core::types::{DurabilityLevel, NodeId, Slot};
 
 /// The final result of a check.
 pub type CheckResult = Result<WireDecision, WireError>;
@@ -117,7 +118,8 @@ fn unconfirmed(error: WireError) -> WireError {
 /// Reports when the changes behind a limiter's decisions are durable.
 pub trait GrantTracker: Send + Sync {
     /// Waits until none of `barriers` is pending, and returns whether all are durable. Once their
-    /// commits are durable on this node, it waits for replicas only up to `quorum_timeout`.
+    /// commits are durable on this node, it waits for replicas only up to `quorum_timeout`, which
+    /// may be zero.
     ///
     /// Cancel safe. Commits are written by the tasks that wait for them.
     fn wait_durable<'a>(
@@ -127,6 +129,17 @@ pub trait GrantTracker: Send + Sync {
     ) -> BoxFuture<'a, bool>;
 
     fn commit_status(&self, barrier: CommitBarrier) -> CommitStatus;
+
+    /// Returns the commits that `replica` has to store for all of `barriers` to be durable, which are
+    /// none if they are durable already. `None` if its copies would not suffice, or if it must not
+    /// be sent a provisional decision.
+    fn commits_needed_from(
+        &self,
+        _replica: NodeId,
+        _barriers: &[CommitBarrier],
+    ) -> Option<Vec<NeededCommit>> {
+        None
+    }
 
     /// Counts a grant that was replaced with a degraded decision, or else with an error.
     fn record_replaced_grant(&self, failed_open: bool);

@@ -76,11 +76,13 @@ impl Server {
         connection: &quinn::Connection,
         first: crate::quic::HelloStream,
     ) -> Option<ratelimit_transport::CloseCode> {
-        let version = ratelimit_core::protocol::hello::VERSIONS.1;
+        let peer = ratelimit_cluster::peer::ForwardingPeer {
+            node: ratelimit_core::types::NodeId::default(),
+            version: ratelimit_core::protocol::hello::VERSIONS.1,
+            stream: first,
+        };
         let caller = crate::auth::Caller::of_connection(connection)?;
-        self.quic
-            .serve_forwarded(connection, caller, version, first)
-            .await
+        self.quic.serve_forwarded(connection, caller, peer).await
     }
 
     /// Stops accepting connections and requests. Requests that were already read have `drain` to

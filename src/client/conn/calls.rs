@@ -10,6 +10,7 @@ use std::time::Duration;
 use ratelimit_core::api::{ConnectError, Error};
 use ratelimit_core::protocol::client::{ResponseBody, WireDecision};
 use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::provisional::ProvisionalDecisions;
 use ratelimit_core::types::NodeId;
 use slotmap::SlotMap;
 
@@ -102,10 +103,19 @@ struct Call {
     /// Set for a waiter. It extends the deadline once the request is sent.
     wait: Option<Duration>,
     stage: CallStage,
+    /// A provisional response that the caller has not taken yet.
+    provisional: Option<Box<ProvisionalDecisions>>,
     waker: Option<Waker>,
 }
 
 impl Call {
+    fn register(&mut self, waker: &Waker) {
+        match &mut self.waker {
+            Some(registered) => registered.clone_from(waker),
+            None => self.waker = Some(waker.clone()),
+        }
+    }
+
     const fn is_pending(&self) -> bool {
         matches!(self.stage, CallStage::Queued | CallStage::Sent)
     }
@@ -157,6 +167,7 @@ impl CallSlab {
                 deadline,
                 wait: None,
                 stage: CallStage::Queued,
+                provisional: None,
                 waker: None,
             })
         })
@@ -170,6 +181,7 @@ impl CallSlab {
             deadline,
             wait: Some(wait),
             stage: CallStage::Queued,
+            provisional: None,
             waker: None,
         })
     }
@@ -207,6 +219,30 @@ impl CallSlab {
         call.waker.take()
     }
 
+    /// Stores a provisional response. The call stays pending.
+    pub(super) fn set_provisional(
+        &mut self,
+        id: CallId,
+        provisional: Box<ProvisionalDecisions>,
+    ) -> Option<Waker> {
+        let call = self.slab.get_mut(id).filter(|call| call.is_pending())?;
+        call.provisional = Some(provisional);
+        call.waker.take()
+    }
+
+    /// Takes the provisional response of a pending call, or else registers `waker`.
+    pub(super) fn poll_provisional(
+        &mut self,
+        id: CallId,
+        waker: &Waker,
+    ) -> Poll<Box<ProvisionalDecisions>> {
+        let Some(call) = self.slab.get_mut(id).filter(|call| call.is_pending()) else {
+            return Poll::Pending;
+        };
+        call.register(waker);
+        call.provisional.take().map_or(Poll::Pending, Poll::Ready)
+    }
+
     /// Takes the outcome and frees the slot, or registers `waker` if there is no outcome yet.
     ///
     /// # Panics
@@ -214,10 +250,7 @@ impl CallSlab {
     pub(super) fn poll(&mut self, id: CallId, waker: &Waker) -> Poll<AttemptResult> {
         let call = &mut self.slab[id];
         if call.is_pending() {
-            match &mut call.waker {
-                Some(registered) => registered.clone_from(waker),
-                None => call.waker = Some(waker.clone()),
-            }
+            call.register(waker);
             return Poll::Pending;
         }
         match self.take(id).map(|call| call.stage) {

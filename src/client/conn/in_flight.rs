@@ -73,9 +73,8 @@ pub(super) enum FlushPolicy {
     AfterYield,
     /// Wait for a full frame or for all outstanding responses, as in Nagle's algorithm (RFC 896).
     ///
-    /// A busy node reads a stream's next requests only after responding to the previous ones.
-    /// Without this wait, the callers split into groups that take turns, each in its own packets.
-    /// With three replicas and 47 callers per client, it saves a sixth of the time of a check.
+    /// It is used only while [packets are queueing](is_queueing), when sending fewer of them lowers
+    /// latency.
     FullFrame,
 }
 
@@ -92,7 +91,6 @@ pub(super) struct InFlight {
     /// The request id of each of the `waiters`.
     waiter_ids: BTreeMap<CallId, u64>,
     last_id: u64,
-    latency: LatencyEstimator,
 }
 
 impl InFlight {
@@ -142,12 +140,11 @@ impl InFlight {
         Some(waiter)
     }
 
-    /// Removes the request whose response arrived at `now`.
-    pub(super) fn remove(&mut self, id: u64, now: Duration) -> Option<SentRequest> {
+    /// Removes a request whose response has arrived.
+    pub(super) fn remove(&mut self, id: u64) -> Option<SentRequest> {
         let Some(request) = self.requests.remove(&id) else {
             return self.remove_waiter(id);
         };
-        self.latency.record(now.saturating_sub(request.sent_at));
         self.checks -= request.checks;
         Some(request)
     }
@@ -180,10 +177,18 @@ impl InFlight {
         }
     }
 
-    pub(super) fn flush_policy(&self) -> FlushPolicy {
+    /// The call that has sent the whole of the outstanding request `id`.
+    pub(super) fn single_caller(&self, id: u64) -> Option<CallId> {
+        match self.requests.get(&id)?.recipients {
+            Recipients::Single(call) => Some(call),
+            Recipients::PerCheck(_) | Recipients::Waiter(_) => None,
+        }
+    }
+
+    pub(super) const fn flush_policy(&self, is_queueing: bool) -> FlushPolicy {
         match self.checks {
             0 | 1 => FlushPolicy::Immediate,
-            _ if self.latency.indicates_queueing() => FlushPolicy::FullFrame,
+            _ if is_queueing => FlushPolicy::FullFrame,
             _ => FlushPolicy::AfterYield,
         }
     }
@@ -204,36 +209,15 @@ impl InFlight {
     }
 }
 
-/// Infers from response latencies whether requests are queueing at the node or in this process.
-#[derive(Debug, Default)]
-struct LatencyEstimator {
-    /// A streaming estimate of the median: each sample moves it by an eighth (Ma, Muthukrishnan and
-    /// Sandler, "Frugal Streaming for Estimating Quantiles", 2013). It ignores a few slow
-    /// responses, such as those that wait for an fsync.
-    median: Duration,
-    /// Approximates the network round-trip time.
-    min: Option<Duration>,
-}
-
-impl LatencyEstimator {
-    /// A median below this never counts as queueing.
-    const MIN_BUSY_LATENCY: Duration = Duration::from_millis(1);
-
-    fn record(&mut self, latency: Duration) {
-        self.min = Some(self.min.map_or(latency, |min| min.min(latency)));
-        let step = (self.median / 8).max(Duration::from_micros(1));
-        self.median = if latency > self.median {
-            self.median + step
-        } else {
-            self.median.saturating_sub(step)
-        };
-    }
-
-    /// Returns whether the median is at least 2.5 times the minimum. A factor of 2 is normal
-    /// without any load, because a replicated grant takes two round trips and a denial one.
-    fn indicates_queueing(&self) -> bool {
-        self.median >= Self::MIN_BUSY_LATENCY && self.median * 2 >= self.min.unwrap_or_default() * 5
-    }
+/// Infers from QUIC's smoothed and minimum round-trip times whether packets are queueing, at the
+/// node or in this process.
+///
+/// The latency of responses cannot tell that. A node in the client's zone may deny in 0.2 ms and
+/// grant in 8 ms, merely because its replicas are far away.
+pub(super) fn is_queueing(rtt: Duration, min_rtt: Duration) -> bool {
+    const MIN_QUEUEING_DELAY: Duration = Duration::from_millis(1);
+    let queueing_delay = rtt.saturating_sub(min_rtt);
+    queueing_delay >= MIN_QUEUEING_DELAY.max(min_rtt)
 }
 
 #[cfg(test)]
@@ -261,10 +245,10 @@ mod tests {
         });
         assert_eq!(in_flight.checks(), 15);
         for (index, checks) in [(2, 7), (0, 3), (1, 5)] {
-            assert_eq!(in_flight.remove(ids[index], MS).unwrap().checks, checks);
-            assert_eq!(in_flight.remove(ids[index], MS), None, "duplicate");
+            assert_eq!(in_flight.remove(ids[index]).unwrap().checks, checks);
+            assert_eq!(in_flight.remove(ids[index]), None, "duplicate");
         }
-        assert_eq!(in_flight.remove(99, MS), None, "unknown id");
+        assert_eq!(in_flight.remove(99), None, "unknown id");
         assert_eq!((in_flight.checks(), in_flight.is_empty()), (0, true));
     }
 
@@ -296,23 +280,17 @@ mod tests {
         assert_ne!(in_flight.next_id(), id);
     }
 
-    fn is_busy_after(estimator: &mut LatencyEstimator, latencies_us: &[u64]) -> bool {
-        for latency in latencies_us.iter().cycle().take(200) {
-            estimator.record(Duration::from_micros(*latency));
-        }
-        estimator.indicates_queueing()
-    }
-
     #[test]
-    fn neither_distance_nor_a_few_slow_responses_count_as_queueing() {
-        let mut near = LatencyEstimator::default();
-        assert!(!near.indicates_queueing());
-        assert!(!is_busy_after(&mut near, &[300, 350, 700]));
-        assert!(!is_busy_after(&mut near, &[300, 350, 300, 9000]), "fsyncs");
-        assert!(is_busy_after(&mut near, &[2000, 3000, 300, 4000]));
-        assert!(!is_busy_after(&mut near, &[300, 350, 700]), "recovered");
-        let mut far = LatencyEstimator::default();
-        assert!(!is_busy_after(&mut far, &[20_000, 25_000, 40_000]));
-        assert!(is_busy_after(&mut far, &[90_000]));
+    fn neither_distance_nor_jitter_counts_as_queueing() {
+        for (rtt_us, min_rtt_us, expected) in [
+            (700, 50, false),
+            (2000, 50, true),
+            (8000, 8000, false),
+            (12_000, 8000, false),
+            (20_000, 8000, true),
+        ] {
+            let [rtt, min_rtt] = [rtt_us, min_rtt_us].map(Duration::from_micros);
+            assert_eq!(is_queueing(rtt, min_rtt), expected, "{rtt:?}, {min_rtt:?}");
+        }
     }
 }

@@ -254,10 +254,13 @@ impl ManagedConnection {
         let mut tasks = JoinSet::new();
         let multiplexer = Arc::clone(&self.multiplexer);
         let hooks = Arc::clone(connector);
+        let quic = connection.quic.clone();
         let EstablishedSession {
             send, recv, frames, ..
         } = session;
-        tasks.spawn(async move { write_requests(&multiplexer, send, || hooks.fan_out()).await });
+        tasks.spawn(
+            async move { write_requests(&multiplexer, &quic, send, || hooks.fan_out()).await },
+        );
         let multiplexer = Arc::clone(&self.multiplexer);
         tasks.spawn(async move {
             let error = read_responses(&multiplexer, recv, frames).await;

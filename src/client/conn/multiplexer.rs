@@ -5,6 +5,7 @@
 //! or wakes a task while holding the lock.
 
 use std::fmt;
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
@@ -16,6 +17,7 @@ use ratelimit_core::api::{ConnectError, Error, Stopwatch};
 use ratelimit_core::protocol::client::{Request, RequestBody, Response, ResponseBody};
 use ratelimit_core::protocol::frame;
 use ratelimit_core::protocol::hello::{VERSIONS, has_refund_tags};
+use ratelimit_core::protocol::provisional::ProvisionalDecisions;
 use ratelimit_core::types::NodeId;
 use tokio::sync::Notify;
 use tokio::time::sleep;
@@ -282,8 +284,13 @@ impl Multiplexer {
     }
 
     /// Appends the frames that can be sent to `out` and marks them as sent. Returns the policy for
-    /// the next write.
-    pub(super) fn take_frames(&self, now: Duration, out: &mut Vec<u8>) -> FlushPolicy {
+    /// the next write, on a path that [`is_queueing`](super::in_flight::is_queueing) or not.
+    pub(super) fn take_frames(
+        &self,
+        now: Duration,
+        is_queueing: bool,
+        out: &mut Vec<u8>,
+    ) -> FlushPolicy {
         let mut guard = self.state.lock();
         let state = &mut *guard;
         // These go first, so that a waiter is not granted after the rollback that follows it.
@@ -317,7 +324,7 @@ impl Multiplexer {
             }
         }
 
-        let policy = state.in_flight.flush_policy();
+        let policy = state.in_flight.flush_policy(is_queueing);
         drop(guard);
         wake_all(wakers);
         policy
@@ -338,10 +345,19 @@ impl Multiplexer {
             let MultiplexerState {
                 in_flight, calls, ..
             } = &mut *state;
-            if let ResponseBody::EarlyDecisions(decisions) = response.body {
-                in_flight.deliver_early(response.id, decisions, calls, wakers);
-            } else if let Some(sent) = in_flight.remove(response.id, now) {
-                sent.deliver(response.body, calls, wakers);
+            match response.body {
+                ResponseBody::EarlyDecisions(decisions) => {
+                    in_flight.deliver_early(response.id, decisions, calls, wakers);
+                }
+                ResponseBody::Provisional(provisional) => {
+                    let call = in_flight.single_caller(response.id);
+                    wakers.extend(call.and_then(|call| calls.set_provisional(call, provisional)));
+                }
+                body => {
+                    if let Some(sent) = in_flight.remove(response.id) {
+                        sent.deliver(body, calls, wakers);
+                    }
+                }
             }
         }
 
@@ -553,6 +569,21 @@ pub(crate) struct PendingResponse {
 }
 
 impl PendingResponse {
+    /// Resolves to the request's provisional response, and never if it gets none. It must be polled
+    /// by the same task as `self`, since a call has one waker.
+    pub(crate) fn provisional(&self) -> impl Future<Output = Box<ProvisionalDecisions>> + use<> {
+        let multiplexer = Arc::clone(&self.multiplexer);
+        let call = self.call;
+        poll_fn(move |cx| match call {
+            Some(call) => multiplexer
+                .state
+                .lock()
+                .calls
+                .poll_provisional(call, cx.waker()),
+            None => Poll::Pending,
+        })
+    }
+
     /// Cancels the request if it is still queued. Otherwise it has been sent, and is returned.
     pub(crate) fn withdraw(self) -> Option<Self> {
         let call = self.call?;
@@ -648,7 +679,7 @@ mod tests {
             let pending = enqueue(&mux, Payload::Request(&request));
             mux.set_connected(NodeId(1), version, 100);
             let mut out = Vec::new();
-            mux.take_frames(NOW, &mut out);
+            mux.take_frames(NOW, false, &mut out);
             assert_eq!(!out.is_empty(), is_sent);
 
             let reply = pending.now_or_never();
@@ -666,7 +697,10 @@ mod tests {
         mux.set_connected(NodeId(1), VERSIONS.1, 100);
         assert!(is_writable(&mux, FlushPolicy::Immediate));
         let mut out = Vec::new();
-        assert_eq!(mux.take_frames(NOW, &mut out), FlushPolicy::Immediate);
+        assert_eq!(
+            mux.take_frames(NOW, false, &mut out),
+            FlushPolicy::Immediate
+        );
         assert!(!out.is_empty());
 
         mux.set_disconnected();
@@ -730,7 +764,7 @@ mod tests {
         let mux = multiplexer(1);
         mux.set_connected(NodeId(1), VERSIONS.1, 1);
         let waiters = [(); 3].map(|()| enqueue_waiter(&mux));
-        mux.take_frames(NOW, &mut Vec::new());
+        mux.take_frames(NOW, false, &mut Vec::new());
         (mux, waiters)
     }
 
@@ -766,7 +800,7 @@ mod tests {
         drop(second);
         assert!(is_writable(&mux, FlushPolicy::FullFrame));
         let mut out = Vec::new();
-        mux.take_frames(NOW, &mut out);
+        mux.take_frames(NOW, false, &mut out);
         let sent: Request<'_> = frame::decode(&out[size_of::<u32>()..]).unwrap();
         assert_eq!(sent.body, RequestBody::Abandon { request: 2 });
 
@@ -796,29 +830,22 @@ mod tests {
                 .lock()
                 .extend((0..count).map(|_| enqueue(&mux, CHECK)));
         };
-        let mut id = 0;
-        let mut round_trip = |latency_us| {
-            add_checks(2);
-            let policy = mux.take_frames(NOW, &mut Vec::new());
-            id += 1;
-            let body = ResponseBody::Decisions(vec![Err(WireError::Unavailable); 2]);
-            let now = NOW + Duration::from_micros(latency_us);
-            mux.deliver(now, &mut vec![Response { id, body }], &mut Vec::new());
-            policy
-        };
-        assert!((0..50).all(|_| round_trip(300) == FlushPolicy::AfterYield));
-        assert!((0..50).any(|_| round_trip(3000) == FlushPolicy::FullFrame));
+        add_checks(2);
+        let policy = mux.take_frames(NOW, false, &mut Vec::new());
+        assert_eq!(policy, FlushPolicy::AfterYield);
+        let body = ResponseBody::Decisions(vec![Err(WireError::Unavailable); 2]);
+        mux.deliver(NOW, &mut vec![Response { id: 1, body }], &mut Vec::new());
 
         let nagle = FlushPolicy::FullFrame;
         add_checks(2);
         assert!(is_writable(&mux, nagle), "nothing is in flight");
-        assert_eq!(mux.take_frames(NOW, &mut Vec::new()), nagle);
+        assert_eq!(mux.take_frames(NOW, true, &mut Vec::new()), nagle);
         add_checks(MAX_COALESCED_CHECKS - 1);
         assert!(!is_writable(&mux, nagle));
         assert!(is_writable(&mux, FlushPolicy::Immediate));
         add_checks(1);
         assert!(is_writable(&mux, nagle), "the frame is full");
-        mux.take_frames(NOW, &mut Vec::new());
+        mux.take_frames(NOW, false, &mut Vec::new());
         let request = EncodedRequest::from_parts(Bytes::new(), 2);
         let _pending = enqueue(&mux, Payload::Request(&request));
         assert!(is_writable(&mux, nagle), "a single request cannot grow");

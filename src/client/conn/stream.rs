@@ -4,13 +4,13 @@ use std::future::poll_fn;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quinn::{ReadError, RecvStream, SendStream, WriteError};
+use quinn::{Connection, ReadError, RecvStream, SendStream, WriteError};
 use ratelimit_core::protocol::client::Response;
 use ratelimit_core::protocol::frame::{FrameBuffer, MAX_FRAME_BYTES};
 use ratelimit_core::protocol::trailer::decode_response;
 use tokio::time::timeout;
 
-use super::in_flight::FlushPolicy;
+use super::in_flight::{FlushPolicy, is_queueing};
 use super::multiplexer::Multiplexer;
 
 /// The maximum number of chunks taken from the stream in one read.
@@ -62,6 +62,7 @@ impl FanOut {
 /// Writes queued requests until the stream fails.
 pub(super) async fn write_requests(
     multiplexer: &Multiplexer,
+    connection: &Connection,
     mut send: SendStream,
     fan_out: impl Fn() -> FanOut,
 ) -> StreamError {
@@ -78,7 +79,9 @@ pub(super) async fn write_requests(
             yield_to_callers(|| multiplexer.now(), fan_out().yields()).await;
         }
         out.clear();
-        policy = multiplexer.take_frames(multiplexer.now(), &mut out);
+        let path = connection.stats().path;
+        let is_queueing = is_queueing(path.rtt, path.min_rtt);
+        policy = multiplexer.take_frames(multiplexer.now(), is_queueing, &mut out);
         match send.write_all(&out).await {
             Ok(()) => {}
             Err(WriteError::Stopped(_)) => {

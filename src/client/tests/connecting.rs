@@ -333,7 +333,7 @@ async fn reconnect_now_restarts_a_slow_attempt_only_once() {
     // Wait for longer than it took to abandon the first attempt.
     let soon = Duration::from_millis(500);
     let request = EncodedChecks::default().to_request(true);
-    let late = stream.request(&request, 1, soon, std::future::pending());
+    let late = stream.request(&request, 1, soon, std::future::pending(), &NoReplica);
     late.await.unwrap_err();
     assert!(slow.await.is_ok(), "the second attempt was abandoned too");
 }
@@ -383,5 +383,13 @@ async fn options_out_of_range_are_rejected() {
             matches!(error, ConnectError::InvalidOption { option, .. } if option == expected),
             "{error:?}"
         );
+    }
+}
+
+struct NoReplica;
+
+impl crate::peer::StoredCommits for NoReplica {
+    async fn wait_until_stored(&self, _: &[ratelimit_core::protocol::provisional::NeededCommit]) {
+        std::future::pending::<()>().await;
     }
 }

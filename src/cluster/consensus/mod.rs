@@ -48,7 +48,7 @@
 //! A *position* `(epoch, index)` counts a slot's commits within an epoch. An *incarnation* is one
 //! run of a node's process. Timeouts affect liveness only.
 //!
-//! Only some of the rules are model-checked. `tests/model` checks T5 and the rules that it relies
+//! Only some of the rules are model-checked. `tests/model` checks O3, T5 and the rules that they rely
 //! on, in every order of a few failovers, power losses and damaged disks, for one slot on three
 //! fixed replicas. It is a model of the rules, and does not run this code. It omits changes of the
 //! replica set, refunds, clocks and forced recovery, which only the simulator samples.
@@ -64,8 +64,12 @@
 //! - **O2** It sends each commit to the replicas, possibly before its own write has finished. O5
 //!   makes this safe.
 //!   Enforced by `LogShipper::ship`.
-//! - **O3** It acknowledges a grant once a quorum, including itself, has the commit.
-//!   Enforced by `QuorumTracker::status`.
+//! - **O3** A grant is released once a quorum, including the owner, has its commit. After storing
+//!   the commit, the owner may send a *provisional decision* to an in-sync replica that forwarded
+//!   the check. That replica releases it once it has stored the commit too, before any higher
+//!   promise.
+//!   Enforced by `QuorumTracker::status`, `QuorumTracker::position_needed_from` and
+//!   `StoredCommitIndex::sync_target`.
 //! - **O4** It stops granting as soon as it promises a higher ballot. Denials need no quorum.
 //!   Enforced by `OwnerRole::step_down_if_superseded` and `ConsensusDriver::freeze`.
 //! - **O5** After a restart it never resumes an old epoch: it reconfigures all of its slots.

@@ -21,6 +21,7 @@ use tokio::sync::watch;
 
 use super::deferred::with_margin;
 use super::peers::PeerPool;
+use crate::replication::StoredCommitIndex;
 
 /// A slot that has not failed over this long after its owner became unreachable is not about to. A
 /// failover normally takes about half a second.
@@ -99,6 +100,8 @@ pub struct Forwarder {
     peers: PeerPool,
     /// Connections to replicas that forward requests to the owner on this node's behalf.
     relays: PeerPool,
+    /// Tells when an owner's provisional decisions may be released.
+    stored: Arc<StoredCommitIndex>,
     /// The cluster has removed this node, so it can neither grant nor forward.
     removed: AtomicBool,
     /// This node reaches no other node, so its routes may be stale.
@@ -130,6 +133,7 @@ impl Forwarder {
             retrying: Mutex::default(),
             peers: PeerPool::new(peer_config, options.max_checks_per_owner),
             relays: PeerPool::new(relay_config, options.max_checks_per_owner),
+            stored: Arc::default(),
             removed: AtomicBool::new(false),
             partitioned: AtomicBool::new(false),
             unavailable: Mutex::new(SlotSet::EMPTY),
@@ -144,6 +148,10 @@ impl Forwarder {
 
     pub(crate) const fn map(&self) -> &SlotMap {
         &self.map
+    }
+
+    pub(crate) const fn stored(&self) -> &Arc<StoredCommitIndex> {
+        &self.stored
     }
 
     pub fn counts(&self) -> ProxyCounts {
@@ -369,7 +377,10 @@ impl Forwarder {
 
         let encoded = &request.encoded;
         let timeout = request.remaining();
-        let result = client.request(encoded, request.load, timeout, moved).await;
+        let stored = &*self.stored;
+        let result = client
+            .request(encoded, request.load, timeout, moved, stored)
+            .await;
         if let Ok(_) | Err(ForwardError::InDoubt) = result {
             self.forwarded
                 .fetch_add(encoded.checks().max(1) as u64, Ordering::Relaxed);

@@ -9,6 +9,7 @@
 //! 3. At the replica, the [`sequencer`] keeps the groups in order. They are applied to the table,
 //!    appended to the replica's own WAL, and then acknowledged (R1).
 //! 4. A grant is released once enough replicas of its own slot have acknowledged its commit (O3).
+//!    A replica that has forwarded the check releases the grant itself ([`stored`]).
 //!
 //! # Terms
 //!
@@ -27,6 +28,7 @@ mod backlog;
 mod replicator;
 mod send_queue;
 mod sequencer;
+mod stored;
 pub(crate) mod streams;
 #[cfg(test)]
 mod tests;
@@ -35,6 +37,7 @@ mod watermarks;
 
 pub(crate) use backlog::MAX_BACKLOG_BYTES;
 pub(crate) use replicator::Replicator;
+pub(crate) use stored::StoredCommitIndex;
 pub(crate) use tracker::{AckRejection, AckRejectionCounts, ReplicaLag};
 
 // The model tests drive the state machines directly.

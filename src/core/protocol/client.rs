@@ -13,6 +13,7 @@ use super::bounded;
 use super::error::WireError;
 use super::hello::{has_blocked_usage, has_refund_tags};
 use super::listing::{Cursor, ListEntry, ListRequest};
+use super::provisional::ProvisionalDecisions;
 use super::routes::ReplicaRoutes;
 pub use super::usage::{WireBlock, WireUsage};
 use crate::policy::{
@@ -590,6 +591,9 @@ pub enum ResponseBody {
         limits: Vec<WireUsage>,
         block: WireBlock,
     },
+    /// Precedes the [`Self::Decisions`] of a forwarded request. It is never sent to a client, and
+    /// needs cluster version 2.
+    Provisional(Box<ProvisionalDecisions>),
 }
 
 /// The result of one check of a request that has not finished.
@@ -651,6 +655,7 @@ impl ResponseBody {
     pub fn decisions_mut(&mut self) -> Box<dyn Iterator<Item = &mut WireDecision> + '_> {
         match self {
             Self::Decisions(results) => Box::new(results.iter_mut().flatten()),
+            Self::Provisional(provisional) => Box::new(provisional.results.iter_mut().flatten()),
             Self::EarlyDecisions(early) => {
                 Box::new(early.iter_mut().flat_map(|early| &mut early.result))
             }

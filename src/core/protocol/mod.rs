@@ -28,6 +28,7 @@ pub mod listing;
 mod none_as_default;
 pub mod object;
 pub mod peer;
+pub mod provisional;
 #[warn(missing_docs, reason = "part of the public API")]
 pub mod replicas;
 pub mod replication;

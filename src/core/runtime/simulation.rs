@@ -55,6 +55,10 @@ pub enum CommitEvent {
     Appended(Slot, Position),
 }
 
+/// A forwarder releases a provisional decision that depends on this commit, for [`observe`].
+#[derive(Debug)]
+pub struct ReleaseEvent(pub crate::protocol::provisional::NeededCommit);
+
 /// The node writes or reads an encoding that this version has introduced, for [`observe`].
 #[derive(Debug)]
 pub struct EncodingEvent(pub ClusterVersion);

@@ -6,7 +6,8 @@ use std::fmt::Debug;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures_util::future::BoxFuture;
-use ratelimit_core::types::Slot;
+use ratelimit_core::protocol::provisional::NeededCommit;
+use ratelimit_core::types::{NodeId, Slot};
 
 use crate::response::{CommitBarrier, CommitStatus};
 use crate::table::codec::CodecError;
@@ -42,6 +43,16 @@ pub trait CommitQuorum: Any + Debug + Send + Sync {
 
     /// The status of `barrier`, assuming that its commit is durable on this node.
     fn status(&self, barrier: CommitBarrier) -> CommitStatus;
+
+    /// See [`GrantTracker::commits_needed_from`](crate::GrantTracker::commits_needed_from). It assumes that the
+    /// commits are durable on this node.
+    fn commits_needed_from(
+        &self,
+        _replica: NodeId,
+        _barriers: &[CommitBarrier],
+    ) -> Option<Vec<NeededCommit>> {
+        None
+    }
 }
 
 /// Counts the tasks that are waiting for an fsync.

@@ -2,6 +2,7 @@
 
 use std::future::ready;
 use std::mem;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,8 +21,11 @@ use crate::admission::{Admission, Permit};
 
 /// How long a check on a stream waits for others of its batch or request once it is ready. They may
 /// come from different callers, and a slot without a quorum must not delay other slots. Nearly all
-/// batches finish sooner, and answering them as a whole is cheaper.
+/// checks of a request finish closer together, and answering them as a whole is cheaper.
 pub(crate) const MAX_COUPLING: Duration = Duration::from_millis(5);
+
+/// The quorum timeout with which a wait ends as soon as this node has stored the commits.
+pub(super) const OWN_COPY_ONLY: Option<Duration> = Some(Duration::ZERO);
 
 /// The intervals at which late grants are examined one by one.
 const GRANT_INTERVALS: Backoff = Backoff::new(MAX_COUPLING, Duration::from_millis(100));
@@ -40,7 +44,9 @@ pub(crate) struct CheckTerms {
 /// Checks that have been decided here, or deferred to another node or a disk read.
 ///
 /// Results leave only through [`finish`](Self::finish) and [`finish_early`](Self::finish_early), so
-/// no frontend can send a grant that is not durable.
+/// no frontend can send a grant that is not durable. The exception is
+/// [`pending_decisions`](Self::pending_decisions), whose copies go only to a forwarder, as
+/// provisional decisions (O3).
 pub(crate) struct CheckBatch {
     /// One per check. Those in `late` are `Unavailable`, so that a lost task grants nothing.
     decisions: Vec<PendingDecision>,
@@ -100,6 +106,21 @@ impl CheckBatch {
         }
     }
 
+    /// The ascending indices of the checks that were deferred.
+    pub(super) fn deferred(&self) -> &[usize] {
+        &self.late
+    }
+
+    /// Copies the decisions at `range` for a [provisional response](super::start_provisional).
+    /// Returns `None` if one of them was deferred, or if none has to wait.
+    pub(crate) fn pending_decisions(&self, range: Range<usize>) -> Option<Vec<PendingDecision>> {
+        let deferred_before = |end| self.late.partition_point(|&index| index < end);
+        let is_decided = deferred_before(range.start) == deferred_before(range.end);
+        let decisions = &self.decisions[range];
+        let has_barrier = decisions.iter().any(|decision| decision.barrier.is_some());
+        (is_decided && has_barrier).then(|| decisions.to_vec())
+    }
+
     /// Waits for all results. A grant that is not durable within `timeout` is replaced.
     pub(super) async fn finish(
         mut self,
@@ -123,9 +144,9 @@ impl CheckBatch {
         decisions.map(|decision| decision.release(grants)).collect()
     }
 
-    /// Waits for the local commit, and at most [`MAX_COUPLING`] for replicas, so that a QUIC stream
-    /// can go on reading. The other results are *late*, and come from tasks: deferred checks, and
-    /// grants that wait for an fsync or for slow replicas.
+    /// Waits only for the local commit, so that a QUIC stream can go on reading. The other results
+    /// are *late*, and come from tasks: deferred checks, and grants that wait for an fsync or for
+    /// replicas.
     ///
     /// `deadline` tells when the grant at an index is replaced if it is still not durable.
     pub(crate) async fn finish_early(
@@ -140,7 +161,7 @@ impl CheckBatch {
         if !barriers.is_empty() {
             self.start_tasks().await;
             let grants = dispatcher.backend().grants();
-            let all_durable = grants.wait_durable(&barriers, Some(MAX_COUPLING)).await;
+            let all_durable = grants.wait_durable(&barriers, OWN_COPY_ONLY).await;
             if !all_durable {
                 for decision in &mut self.decisions {
                     decision.try_release(grants, false);
@@ -276,7 +297,7 @@ impl Deferral {
     }
 }
 
-/// A local decision that waits for an fsync or for slow replicas.
+/// A local decision that waits for an fsync or for replicas.
 struct LateGrant {
     index: usize,
     pending: PendingDecision,

@@ -5,13 +5,16 @@
 //! 1. Its frontend [authorizes](crate::auth) it, and it is [admitted](crate::admission). The
 //!    dispatcher repeats the authorization only for what belongs in the audit log.
 //! 2. It is started: checks as a [`CheckBatch`], and anything else by [`start_command`].
-//! 3. Its result is held back until it is durable, and its outcome and latency are recorded.
+//! 3. Its result is held back until it is durable, and its outcome and latency are recorded. Only a
+//!    node that has forwarded it may get a [provisional] one before that.
 //!
-//! HTTP, gRPC and Redis call [`Dispatcher::decide`] and [`Dispatcher::command`], which wait for the
-//! result. A QUIC stream must go on reading, so it starts requests and collects their results later.
+//! HTTP and gRPC call [`Dispatcher::decide`] and [`Dispatcher::command`], which wait for the result.
+//! QUIC streams and Redis connections go on reading, so they start checks and collect the results
+//! later.
 
 mod checks;
 mod command;
+mod provisional;
 
 use std::future::poll_fn;
 use std::iter;
@@ -42,7 +45,8 @@ use tokio::task::yield_now;
 
 pub(crate) use self::checks::{CheckBatch, CheckTerms, LateTask, MAX_COUPLING, PartialResults};
 pub(crate) use self::command::start_command;
-use super::activity::{ActivityRecorder, CheckOutcome, CheckPolicies};
+pub(crate) use self::provisional::start_provisional;
+use super::activity::{ActivityRecorder, CheckOutcome, CheckPolicies, InFlightCall};
 use super::admission::{Admission, OVERLOADED, ServerLimits};
 use super::auth::{AccessError, Caller, Permission};
 use super::backend::{Backend, PolicyLookup};
@@ -200,23 +204,38 @@ impl Dispatcher {
         if checks.is_empty() {
             return Vec::new();
         }
+        let load = checks.len();
+        match self
+            .start_checks(checks, mode, CheckTerms { timeout, load })
+            .await
+        {
+            Ok(started) => started.finish().await,
+            Err(error) => vec![Err(error); checks.len()],
+        }
+    }
+
+    /// The first half of [`decide`](Self::decide), for a caller that goes on before it has the
+    /// results. It waits only if the node is full.
+    pub(crate) async fn start_checks(
+        &self,
+        checks: &[CheckRequest<'_>],
+        mode: CheckMode,
+        CheckTerms { timeout, load }: CheckTerms,
+    ) -> Result<StartedChecks<'_>, WireError> {
         let policies = match mode {
             CheckMode::Consume => CheckPolicies::of(checks),
             CheckMode::Peek => CheckPolicies::default(),
         };
         let call = self.activity().start_call(policies);
 
-        let load = checks.len();
-        let timeout = match self.admit(Admission::has_capacity, load, timeout).await {
-            Ok(timeout) => timeout,
-            Err(error) => return vec![Err(error); checks.len()],
-        };
-        let started = self.now();
-        let batch = CheckBatch::start(self, checks, mode, |_| CheckTerms { timeout, load });
-        let results = batch.finish(self, timeout).await;
-        let latency = self.record_latency(1, started);
-        call.finish(results.iter().map(CheckOutcome::of), latency);
-        results
+        let timeout = self.admit(Admission::has_capacity, load, timeout).await?;
+        Ok(StartedChecks {
+            dispatcher: self,
+            call,
+            timeout,
+            started: self.now(),
+            batch: CheckBatch::start(self, checks, mode, |_| CheckTerms { timeout, load }),
+        })
     }
 
     /// Admits `checks` once `admits` accepts them, and returns what is left of `timeout`.
@@ -521,6 +540,31 @@ impl KeyBackend<WireError> for Dispatcher {
 
     fn denial_hints(&self) -> &DenialHints {
         &self.inner.denial_hints
+    }
+}
+
+/// Checks that [`Dispatcher::start_checks`] has decided or deferred.
+pub(crate) struct StartedChecks<'a> {
+    dispatcher: &'a Dispatcher,
+    call: InFlightCall<'a>,
+    timeout: Duration,
+    started: MonoTime,
+    batch: CheckBatch,
+}
+
+impl StartedChecks<'_> {
+    /// The indices of the checks that have not taken effect yet, such as those to be forwarded.
+    pub(crate) fn deferred(&self) -> &[usize] {
+        self.batch.deferred()
+    }
+
+    /// The second half of [`Dispatcher::decide`].
+    pub(crate) async fn finish(self) -> Vec<CheckResult> {
+        let results = self.batch.finish(self.dispatcher, self.timeout).await;
+        let latency = self.dispatcher.record_latency(1, self.started);
+        self.call
+            .finish(results.iter().map(CheckOutcome::of), latency);
+        results
     }
 }
 

@@ -10,8 +10,8 @@ use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame::FrameBuffer;
 use ratelimit_core::runtime::simulation;
-use ratelimit_core::types::MonoTime;
-use ratelimit_engine::CheckMode;
+use ratelimit_core::types::{MonoTime, NodeId};
+use ratelimit_engine::{CheckMode, PendingDecision};
 
 use super::framing::{ResponseEncoder, encode_error};
 use super::pending::{PendingRequest, PendingResponses};
@@ -19,6 +19,7 @@ use crate::activity::CheckPolicies;
 use crate::auth::{Caller, Permission};
 use crate::dispatch::{
     CheckBatch, CheckTerms, Dispatcher, MAX_COUPLING, PartialResults, start_command,
+    start_provisional,
 };
 
 /// The input contains an oversized frame or one without a request id, so the stream cannot
@@ -30,6 +31,8 @@ pub(super) struct BadFrame;
 pub(super) struct RequestBatch<'s> {
     pub(super) dispatcher: &'s Dispatcher,
     pub(super) caller: &'s Caller,
+    /// The node that has forwarded the requests, if any.
+    pub(super) forwarded_by: Option<NodeId>,
     pub(super) encoder: ResponseEncoder,
     /// The earliest time at which the requests can have arrived.
     pub(super) arrived: MonoTime,
@@ -53,6 +56,8 @@ struct AdmittedRequest {
     range: Range<usize>,
     terms: CheckTerms,
     policies: CheckPolicies,
+    /// A copy of its decisions, if it may get a provisional response.
+    provisional: Option<Vec<PendingDecision>>,
 }
 
 impl RequestBatch<'_> {
@@ -73,6 +78,10 @@ impl RequestBatch<'_> {
 
         let started_checks = checks.start(self.dispatcher, CheckMode::Consume);
         let started_peeks = peeks.start(self.dispatcher, CheckMode::Peek);
+        if self.forwarded_by.is_some() {
+            checks.keep_provisional_decisions(started_checks.as_ref());
+            peeks.keep_provisional_decisions(started_peeks.as_ref());
+        }
         // Start forwarding commands before waiting for the commit, so that the two overlap.
         self.pending.encode_ready(self.output).await;
 
@@ -134,6 +143,7 @@ impl RequestBatch<'_> {
                 range,
                 terms,
                 policies,
+                provisional: None,
             }),
             Err(error) => {
                 // Decoding has already added the request's checks to the group.
@@ -247,6 +257,12 @@ impl RequestBatch<'_> {
                     late_in(&request).iter().map(|index| index - first),
                 );
                 self.pending.push_checks(batch_key, first, pending);
+
+                if let Some((forwarder, decisions)) = self.forwarded_by.zip(request.provisional) {
+                    let timeout = request.terms.timeout;
+                    let task = start_provisional(dispatcher.clone(), forwarder, decisions, timeout);
+                    self.pending.push_provisional(request.id, task);
+                }
             }
             if dispatcher.now().since(self.read_at()) >= MAX_COUPLING {
                 self.pending.encode_early(self.output);
@@ -273,6 +289,14 @@ impl Group<'_> {
     fn start(&self, dispatcher: &Dispatcher, mode: CheckMode) -> Option<CheckBatch> {
         let start = || CheckBatch::start(dispatcher, &self.checks, mode, |index| self.terms(index));
         (!self.requests.is_empty()).then(start)
+    }
+
+    /// Keeps what the requests need for provisional responses.
+    fn keep_provisional_decisions(&mut self, batch: Option<&CheckBatch>) {
+        for request in &mut self.requests {
+            let range = request.range.clone();
+            request.provisional = batch.and_then(|batch| batch.pending_decisions(range));
+        }
     }
 
     /// Waits for the commit of what [`start`](Self::start) has returned.

@@ -7,7 +7,7 @@
 //! 2. [`batch`] decodes the complete frames, rejects expired or excess requests, and passes all
 //!    checks to the [dispatcher](crate::dispatch) as one batch.
 //! 3. Responses that are ready after one commit are sent in a single write.
-//! 4. Responses that wait for an fsync, slow replicas, another node or a disk read move to
+//! 4. Responses that wait for an fsync, replicas, another node or a disk read move to
 //!    [`pending`], and the stream keeps reading. So do commands and [waiters](long_requests).
 //!
 //! Requests on one stream may be executed and answered in any order. Within a batch, commands run
@@ -26,12 +26,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use quinn::{Connection, ConnectionError, Endpoint, Incoming, RecvStream, SendStream};
-use ratelimit_cluster::peer::{PeerAcceptor, PeerSessionOutcome, RejectReason};
+use ratelimit_cluster::peer::{ForwardingPeer, PeerAcceptor, PeerSessionOutcome, RejectReason};
 use ratelimit_cluster::proxy::Hop;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame::{FrameBuffer, decode, encode};
 use ratelimit_core::protocol::hello::{Hello, VERSIONS, Welcome, negotiate_version};
-use ratelimit_core::types::Role;
+use ratelimit_core::types::{NodeId, Role};
 use ratelimit_transport::tls::Alpn;
 use ratelimit_transport::{ALERT_CERT_EXPIRED, CloseCode, tls_alert, with_ping_replies};
 use tokio::task::{JoinError, JoinSet};
@@ -62,7 +62,12 @@ type Close = Option<CloseCode>;
 /// What the streams of a connection carry.
 #[derive(Debug, Clone, Copy)]
 enum StreamKind {
-    Requests { hop: Hop, version: u16 },
+    Requests {
+        hop: Hop,
+        /// The node that sends them, with [`Hop::Forwarded`].
+        forwarded_by: Option<NodeId>,
+        version: u16,
+    },
     Admin,
 }
 
@@ -224,7 +229,11 @@ impl QuicFrontend {
         let mut serving = pin!(async {
             match self.exchange_hello(connection, &draining).await {
                 Ok((version, first)) => {
-                    let kind = StreamKind::Requests { hop, version };
+                    let kind = StreamKind::Requests {
+                        hop,
+                        forwarded_by: None,
+                        version,
+                    };
                     let streams =
                         self.serve_streams(connection, caller, kind, Some(first), &draining);
                     with_ping_replies(connection, || true, streams).await
@@ -272,8 +281,7 @@ impl QuicFrontend {
         match outcome {
             PeerSessionOutcome::Requests(peer) => {
                 tracing::debug!(peer = %peer.node, "serving forwarded requests");
-                self.serve_forwarded(connection, caller, peer.version, peer.stream)
-                    .await
+                self.serve_forwarded(connection, caller, peer).await
             }
             PeerSessionOutcome::Closed(close) => close,
         }
@@ -283,12 +291,15 @@ impl QuicFrontend {
         &self,
         connection: &Connection,
         caller: Caller,
-        version: u16,
-        first: HelloStream,
+        peer: ForwardingPeer,
     ) -> Close {
-        let hop = Hop::Forwarded;
-        let kind = StreamKind::Requests { hop, version };
-        let streams = self.serve_streams(connection, caller, kind, Some(first), &self.shutdown);
+        let kind = StreamKind::Requests {
+            hop: Hop::Forwarded,
+            forwarded_by: Some(peer.node),
+            version: peer.version,
+        };
+        let first = Some(peer.stream);
+        let streams = self.serve_streams(connection, caller, kind, first, &self.shutdown);
         with_ping_replies(connection, || true, streams).await
     }
 
@@ -320,11 +331,21 @@ impl QuicFrontend {
         let address = connection.remote_address().ip();
         let dispatcher = |hop| self.dispatcher.for_caller(caller.clone(), address, hop);
         let spawn = |streams: &mut JoinSet<StreamEnd>, stream: HelloStream| match kind {
-            StreamKind::Requests { hop, version } => {
+            StreamKind::Requests {
+                hop,
+                forwarded_by,
+                version,
+            } => {
                 let caller = caller.clone();
                 let connection = connection.clone();
-                let stream =
-                    RequestStream::new(dispatcher(hop), caller, version, connection, stream);
+                let stream = RequestStream::new(
+                    dispatcher(hop),
+                    caller,
+                    forwarded_by,
+                    version,
+                    connection,
+                    stream,
+                );
                 streams.spawn(stream.serve(shutdown.clone()))
             }
             StreamKind::Admin => {

@@ -1,4 +1,4 @@
-//! Responses that a stream holds back while it keeps reading: those that wait for an fsync, slow
+//! Responses that a stream holds back while it keeps reading: those that wait for an fsync,
 //! replicas, another node, a moving slot or a disk read.
 //!
 //! Their number is bounded by `ServerLimits::max_in_flight`, which is enforced before requests are
@@ -14,6 +14,7 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use ratelimit_cluster::proxy::{BoxedTask, DeferredResults};
 use ratelimit_core::protocol::client::{EarlyDecision, Response, ResponseBody};
 use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::provisional::ProvisionalDecisions;
 use ratelimit_core::types::MonoTime;
 use ratelimit_engine::CheckResult;
 use tokio::time::sleep;
@@ -102,6 +103,8 @@ pub(super) enum Completion {
     LateResults(BatchKey, DeferredResults),
     Command(Response),
     LongRequest(Response),
+    /// The provisional response to the request with this id, if it gets one.
+    Provisional(u64, Option<ProvisionalDecisions>),
     /// The results that are ready have waited for [`MAX_COUPLING`].
     SendEarly,
 }
@@ -167,6 +170,11 @@ impl PendingResponses {
         self.tasks.push(Box::pin(completion));
     }
 
+    pub(super) fn push_provisional(&self, id: u64, task: BoxedTask<Option<ProvisionalDecisions>>) {
+        let completion = task.map(move |provisional| Completion::Provisional(id, provisional));
+        self.tasks.push(Box::pin(completion));
+    }
+
     /// Adds a long poll, or returns `Overloaded` without starting it.
     pub(super) fn push_long_poll(
         &mut self,
@@ -211,6 +219,12 @@ impl PendingResponses {
             Completion::LongRequest(Response { id, body }) => {
                 self.encoder.encode(id, body, output);
             }
+            Completion::Provisional(id, Some(provisional)) => {
+                // If it does not fit a frame, the forwarder waits for the ordinary response.
+                let body = ResponseBody::Provisional(Box::new(provisional));
+                drop(self.encoder.try_encode(id, body, output));
+            }
+            Completion::Provisional(_, None) => {}
             Completion::SendEarly => self.encode_early(output),
         }
         if self.tasks.is_empty() {

@@ -11,7 +11,7 @@ use ratelimit_core::protocol::frame::{
     FrameBuffer, FrameError, MAX_ADMIN_REQUEST_BYTES, MAX_ADMIN_RESPONSE_BYTES, decode,
     encode_within,
 };
-use ratelimit_core::types::MonoTime;
+use ratelimit_core::types::{MonoTime, NodeId};
 use ratelimit_transport::CloseCode;
 use ratelimit_transport::endpoint::wait_for_silence;
 use tokio::time::{Sleep, sleep, timeout};
@@ -50,6 +50,8 @@ pub(super) enum StreamEnd {
 pub(super) struct RequestStream {
     dispatcher: Dispatcher,
     caller: Caller,
+    /// The node that forwards the requests, if any.
+    forwarded_by: Option<NodeId>,
     encoder: ResponseEncoder,
     connection: Connection,
     send: SendStream,
@@ -84,6 +86,7 @@ impl RequestStream {
     pub(super) fn new(
         dispatcher: Dispatcher,
         caller: Caller,
+        forwarded_by: Option<NodeId>,
         version: u16,
         connection: Connection,
         (send, recv, input): (SendStream, RecvStream, FrameBuffer),
@@ -91,6 +94,7 @@ impl RequestStream {
         let encoder = ResponseEncoder::new(version, dispatcher.hop());
         Self {
             caller,
+            forwarded_by,
             encoder,
             pending: PendingResponses::new(&dispatcher, encoder),
             last_polled: dispatcher.now(),
@@ -214,6 +218,7 @@ impl RequestStream {
         let batch = RequestBatch {
             dispatcher: &self.dispatcher,
             caller: &self.caller,
+            forwarded_by: self.forwarded_by,
             encoder: self.encoder,
             arrived,
             queued_ms: u64::try_from(queued.as_millis()).unwrap_or(u64::MAX),

@@ -141,6 +141,7 @@ impl Controller {
             runtimes,
             rejections,
             Arc::clone(&vitals),
+            Arc::clone(forwarder.stored()),
         );
         network
             .listener()

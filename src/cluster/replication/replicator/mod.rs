@@ -18,6 +18,7 @@ use std::task::Poll;
 
 use futures_util::future::{BoxFuture, FutureExt};
 use parking_lot::{Mutex, MutexGuard};
+use ratelimit_core::protocol::provisional::NeededCommit;
 use ratelimit_core::types::{
     AtomicSlotSet, DurabilityLevel, Epoch, MonoTime, NodeId, Position, Slot, SlotConfig, SlotSet,
 };
@@ -452,6 +453,30 @@ impl CommitQuorum for Replicator {
         state
             .tracker
             .status(barrier.slot, barrier.commit, barrier.level())
+    }
+
+    fn commits_needed_from(
+        &self,
+        replica: NodeId,
+        barriers: &[CommitBarrier],
+    ) -> Option<Vec<NeededCommit>> {
+        let tracker = &self.state.lock().tracker;
+        let mut needed = Vec::with_capacity(barriers.len());
+        for barrier in barriers {
+            let slot = barrier.slot;
+            let level = barrier.level();
+            match tracker.status(slot, barrier.commit, level) {
+                CommitStatus::Durable => {}
+                CommitStatus::Pending => needed.push(NeededCommit {
+                    slot: slot.number(),
+                    position: tracker.position_needed_from(replica, slot, barrier.commit)?,
+                    level,
+                }),
+                CommitStatus::InDoubt | CommitStatus::StorageFailed => return None,
+            }
+        }
+        needed.dedup();
+        Some(needed)
     }
 }
 

@@ -141,10 +141,12 @@ impl InboundStream {
     }
 
     /// Applies the groups of one commit frame. Returns `None` if none of them went to the table.
+    /// The slots whose groups were applied are added to `applied`, with the new positions.
     pub(super) fn apply<'e>(
         &self,
         engine: &'e Engine,
         bytes: &[u8],
+        applied: &mut Vec<(Slot, Position)>,
     ) -> Result<Option<impl PendingAppend + use<'e>>, ReceiverExit> {
         let mut groups = collect_groups(split_groups(self.owner, bytes))
             .map_err(|_| ReceiverExit::ProtocolViolation("malformed commit groups"))?;
@@ -165,7 +167,12 @@ impl InboundStream {
                 action == GroupAction::Apply
             });
         }
-        Ok(apply_groups(engine, sequencer, &groups))
+        let append = apply_groups(engine, sequencer, &groups);
+
+        // A slot whose group the table has rejected is no longer following.
+        let positions = groups.iter().map(|group| (group.slot, group.position));
+        applied.extend(positions.filter(|&(slot, at)| sequencer.is_following(slot, at.epoch)));
+        Ok(append)
     }
 
     /// Starts following `slots` from their current positions, and replays their buffered groups. A

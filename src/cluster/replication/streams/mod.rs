@@ -36,6 +36,7 @@ use self::inbound::InboundStreams;
 use self::receiver::StreamAcceptor;
 use self::sender::Senders;
 use super::replicator::Replicator;
+use super::stored::StoredCommitIndex;
 use crate::consensus::ConsensusEvent;
 use crate::gossip::identity::MemberId;
 use crate::peer::{LinkHandler, PeerDialer, RejectionCounters};
@@ -74,6 +75,7 @@ impl ReplicationStreams {
         runtimes: Vec<StreamRuntime>,
         rejections: Arc<RejectionCounters>,
         vitals: Arc<VitalsMonitor>,
+        stored: Arc<StoredCommitIndex>,
     ) -> Arc<Self> {
         let inbound = Arc::default();
         let events = Arc::default();
@@ -83,6 +85,7 @@ impl ReplicationStreams {
             Arc::clone(&rejections),
             Arc::clone(&events),
             Arc::clone(replicator),
+            stored,
         );
         let senders = Arc::new(Senders::new(
             Arc::clone(engine),

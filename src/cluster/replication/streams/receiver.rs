@@ -18,7 +18,7 @@ use ratelimit_core::protocol::replication::{
     MAX_REPLICATION_FRAME_BYTES, OwnerFrame, ReplicaFrame,
 };
 use ratelimit_core::runtime::{simulation, spawn_blocking};
-use ratelimit_core::types::{Epoch, NodeId, Slot, SlotTime};
+use ratelimit_core::types::{Epoch, NodeId, Position, Slot, SlotTime};
 use ratelimit_engine::storage::fail_stop::StorageFailed;
 use ratelimit_engine::{CommitQuorum, Engine};
 use ratelimit_transport::{CloseCode, with_ping_replies};
@@ -28,7 +28,7 @@ use tokio::time::timeout;
 use super::events::StreamEvents;
 use super::inbound::{InboundStream, InboundStreams, PendingAppend, ReceiverExit};
 use crate::peer::{Link, LinkHandler, RejectionCounters};
-use crate::replication::Replicator;
+use crate::replication::{Replicator, StoredCommitIndex};
 
 /// Limit on one read from the stream.
 const MAX_READ_BYTES: usize = 256 << 10;
@@ -47,6 +47,7 @@ pub(super) struct StreamAcceptor {
     rejections: Arc<RejectionCounters>,
     events: Arc<StreamEvents>,
     replicator: Arc<Replicator>,
+    stored: Arc<StoredCommitIndex>,
 }
 
 impl StreamAcceptor {
@@ -56,6 +57,7 @@ impl StreamAcceptor {
         rejections: Arc<RejectionCounters>,
         events: Arc<StreamEvents>,
         replicator: Arc<Replicator>,
+        stored: Arc<StoredCommitIndex>,
     ) -> Self {
         Self {
             engine,
@@ -63,6 +65,7 @@ impl StreamAcceptor {
             rejections,
             events,
             replicator,
+            stored,
         }
     }
 
@@ -160,7 +163,7 @@ impl ReplicationReceiver<'_> {
                     self.input.buffer.push(&chunk.bytes);
                     self.read_arrived();
                 }
-                through = self.syncs.finished() => self.on_synced(through?),
+                sync = self.syncs.finished() => self.on_synced(sync?),
                 () = self.inbound.changed() => {}
             }
         }
@@ -226,10 +229,12 @@ impl ReplicationReceiver<'_> {
     async fn apply_inline(&mut self) -> Result<bool, ReceiverExit> {
         let StreamAcceptor { engine, events, .. } = self.acceptor;
         let (appends, has_more) = self.input.apply_frames(self.inbound, engine, events)?;
+        let mut wal_seq = 0;
         for append in appends {
             // Not inside a `select!`: this task may be the group-commit leader.
-            append.await?;
+            wal_seq = wal_seq.max(append.await?);
         }
+        self.on_appended(wal_seq);
         Ok(has_more)
     }
 
@@ -252,13 +257,22 @@ impl ReplicationReceiver<'_> {
         self.input = input;
         let (has_appends, has_more) = result?;
         if has_appends {
-            self.acceptor.engine.committer().commit_all().await?;
+            let wal_seq = self.acceptor.engine.committer().commit_all().await?;
+            self.on_appended(wal_seq);
         }
         Ok(has_more)
     }
 
-    fn on_synced(&mut self, through: Option<u64>) {
-        if let Some(through) = through {
+    /// Call this once the applied groups are in the WAL, at `wal_seq` or before.
+    fn on_appended(&mut self, wal_seq: u64) {
+        let applied = &mut self.input.applied;
+        self.acceptor.stored.on_appended(applied, wal_seq);
+        applied.clear();
+    }
+
+    fn on_synced(&mut self, sync: FinishedSync) {
+        self.acceptor.stored.on_synced(sync.wal_seq);
+        if let Some(through) = sync.through {
             self.queue_frame(&ReplicaFrame::Synced { through });
         }
         let in_sync = self.inbound.finish_sync();
@@ -305,6 +319,8 @@ struct FrameInput {
     commits: CommitOrder,
     /// The commit up to which the owner has requested a sync.
     sync_request: Option<u64>,
+    /// The groups that were applied since the last WAL append.
+    applied: Vec<(Slot, Position)>,
 }
 
 impl FrameInput {
@@ -335,7 +351,7 @@ impl FrameInput {
                     stamp_ms: _,
                 } => {
                     self.commits.check_next(number, last)?;
-                    appends.extend(inbound.apply(engine, groups)?);
+                    appends.extend(inbound.apply(engine, groups, &mut self.applied)?);
                 }
                 OwnerFrame::Sync { through } => {
                     let through = through.min(self.commits.last_complete);
@@ -412,8 +428,15 @@ impl CommitOrder {
 struct SyncQueue {
     /// The commit that the next sync has to confirm, if the owner has requested one.
     requested: Option<u64>,
-    /// Returns the commit that was requested when it began.
-    running: Option<JoinHandle<Result<Option<u64>, StorageFailed>>>,
+    running: Option<JoinHandle<Result<FinishedSync, StorageFailed>>>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct FinishedSync {
+    /// The owner's commit to confirm, if it had requested one when the sync began.
+    through: Option<u64>,
+    /// This node's WAL is synced up to this sequence number.
+    wal_seq: u64,
 }
 
 impl SyncQueue {
@@ -435,15 +458,14 @@ impl SyncQueue {
         // A separate task, so that the sync makes progress while the receiver does other work.
         self.running = Some(tokio::spawn(async move {
             let committer = engine.committer();
-            let seq = committer.commit_all().await?;
-            committer.wait_durable(seq, Durability::Fsync).await?;
-            Ok(through)
+            let wal_seq = committer.commit_all().await?;
+            committer.wait_durable(wal_seq, Durability::Fsync).await?;
+            Ok(FinishedSync { through, wal_seq })
         }));
     }
 
-    /// Resolves when the running sync has finished; never, if none is running. Returns the commit
-    /// to confirm to the owner. Cancel safe.
-    async fn finished(&mut self) -> Result<Option<u64>, ReceiverExit> {
+    /// Resolves when the running sync has finished; never, if none is running. Cancel safe.
+    async fn finished(&mut self) -> Result<FinishedSync, ReceiverExit> {
         let Some(task) = &mut self.running else {
             return std::future::pending().await;
         };

@@ -566,6 +566,24 @@ impl QuorumTracker {
         }
     }
 
+    /// The position that `node` has to store to put the slot's pending commit `seq` on a quorum
+    /// (O3). `None` unless its acknowledgement alone would do that.
+    pub(crate) fn position_needed_from(
+        &self,
+        node: NodeId,
+        slot: Slot,
+        seq: u64,
+    ) -> Option<Position> {
+        let served = self.slots[slot].as_ref()?;
+        let is_voter = served.voters().any(|peer| self.peers[peer].node() == node);
+        // Until the commit is reported, the slot's position does not include it.
+        let is_reported = seq <= self.last_seq;
+        if !(is_voter && is_reported && served.acks_needed == 1) {
+            return None;
+        }
+        self.position(slot)
+    }
+
     /// The acknowledgements that a pending commit waits for: each peer, with the commit that it has
     /// to acknowledge. The status changes only when one of them arrives, or when the slot changes
     /// (see [`Self::take_changed`]).

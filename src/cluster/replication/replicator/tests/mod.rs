@@ -28,6 +28,7 @@ use crate::replication::send_queue::{MAX_SEND_QUEUE_BYTES, SendQueue};
 mod confirmation;
 mod corrupt_record;
 mod engine;
+mod provisional;
 
 const ME: NodeId = NodeId(7);
 const A: NodeId = NodeId(1);

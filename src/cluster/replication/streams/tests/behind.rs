@@ -64,7 +64,14 @@ async fn a_slot_that_catches_up_again_during_a_sync_is_in_sync_only_after_the_ne
     // The commit is buffered, and replayed after the sync has begun.
     assert!(inbound.begin_sync());
     inbound.begin_catch_up(&SlotSet::from_iter([slot]));
-    assert!(inbound.apply(engine, &GROUP).unwrap().is_none());
+    let mut applied = Vec::new();
+    assert!(
+        inbound
+            .apply(engine, &GROUP, &mut applied)
+            .unwrap()
+            .is_none()
+    );
+    assert_eq!(applied, []);
     inbound.follow(engine, &[slot]);
     assert_eq!(inbound.finish_sync(), []);
 

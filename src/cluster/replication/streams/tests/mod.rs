@@ -125,6 +125,7 @@ impl TestNode {
             vec![runtime],
             rejections,
             Arc::default(),
+            Arc::default(),
         );
         let listener = network.listener();
         listener.set_replication_handler(handler.unwrap_or_else(|| streams.acceptor()));
