@@ -86,7 +86,10 @@ pub(crate) fn with_failovers() {
         // and has resent its request.
         run.check_limits(8, 1500);
         if run.keys.iter().any(|key| key.releases.borrow().is_empty()) {
-            violation("W4: nobody starves", format!("{}: a key is unused", case.name));
+            violation(
+                "W4: nobody starves",
+                format!("{}: a key is unused", case.name),
+            );
         }
 
         world.settle();

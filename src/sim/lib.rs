@@ -28,6 +28,7 @@
 //! | [`waiters`] | long wait queues: their order, their use of the limit, and failovers |
 //! | [`atomic_waiters`] | calls that wait for several keys, judged by when they are released |
 //! | [`upgrade`] | an upgrade, with rollbacks before, during and after its finalization |
+//! | [`zones`] | how many round trips between zones a grant takes |
 //! | [`scaling`] | dozens of real nodes: their costs, and the loss of a zone |
 //! | [`large_cluster`] | one client of 256 stub nodes |
 //! | [`scripts`] | sequences of faults in a fixed order, some with an expected outcome |
@@ -70,6 +71,7 @@ mod upgrade;
 mod waiters;
 mod workload;
 mod world;
+mod zones;
 
 pub use self::recorder::{Coverage, Outcome, Violation};
 pub use self::run::Plan;

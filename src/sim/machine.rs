@@ -15,7 +15,8 @@ use rand::{random_bool, random_range};
 use ratelimit_cluster::consensus::{ConsensusEffect, ConsensusMessage};
 use ratelimit_core::runtime::simulation;
 use ratelimit_core::runtime::simulation::{
-    EncodingEvent, FanoutEvent, Host, LeaseEvent, SettlementEvent, TransferEvent, VerdictEvent,
+    EncodingEvent, FanoutEvent, Host, LeaseEvent, ReleaseEvent, SettlementEvent, TransferEvent,
+    VerdictEvent,
 };
 use ratelimit_core::types::{ClusterVersion, MonoTime};
 use ratelimit_engine::Engine;
@@ -350,6 +351,13 @@ impl Host for Machine {
                 .borrow()
                 .check_replay(node, slot, epoch);
             self.reach("point replay".to_owned());
+        } else if let Some(ReleaseEvent(commit)) = event.downcast_ref() {
+            let node = self.disk.borrow().node().expect("the node has started");
+            self.environment
+                .consensus
+                .borrow()
+                .check_release(node, commit);
+            recorder::count("provisional decision: released");
         } else if let Some(access) = event.downcast_ref::<DiskAccess>() {
             versions::check_write(self.id, &self.disk.borrow(), self.supported_version.get());
             self.disk.borrow_mut().on_access(*access);

@@ -29,12 +29,14 @@ const MAX_NODES: usize = 7;
 
 /// What a set of runs must have exercised, besides every [`Fault`]. A fault that never happened
 /// proves nothing.
-const REQUIRED_COVERAGE: [&str; 36] = [
+const REQUIRED_COVERAGE: [&str; 38] = [
     "packet: lost",
     "packet: duplicated",
     "node: stepped down",
     "check: allowed by owner",
     "check: allowed by forwarded",
+    "point provisional decision",
+    "provisional decision: released",
     "check: denied by cached",
     "check: Timeout",
     "refund: done",

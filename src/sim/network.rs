@@ -59,6 +59,10 @@ pub(crate) struct Network(Arc<Mutex<NetworkState>>);
 #[derive(Debug, Default)]
 struct NetworkState {
     quality: LinkQuality,
+    /// The further one-way delay between machines in different zones.
+    zone_latency: Millis,
+    /// The machines that are in a zone.
+    zones: BTreeMap<MachineId, u8>,
     /// The directed links that drop all packets.
     cut: BTreeSet<(MachineId, MachineId)>,
     /// The further loss of the packets that a machine sends or receives.
@@ -89,6 +93,13 @@ struct Inbox {
 impl Network {
     pub(crate) fn set_quality(&self, quality: LinkQuality) {
         self.0.lock().quality = quality;
+    }
+
+    /// Puts machines into zones, between which packets take `latency` longer.
+    pub(crate) fn set_zones(&self, zones: BTreeMap<MachineId, u8>, latency: Millis) {
+        let mut state = self.0.lock();
+        state.zones = zones;
+        state.zone_latency = latency;
     }
 
     pub(crate) fn set_machine_loss(&self, machine: MachineId, loss: MachineLoss) {
@@ -184,8 +195,12 @@ impl NetworkState {
             copies = 2;
         }
 
+        let mut latency = quality.latency;
+        if self.zones.get(&link.0) != self.zones.get(&link.1) {
+            latency += self.zone_latency;
+        }
         for _ in 0..copies {
-            let arrival = now() + quality.latency + random_range(0..=quality.jitter);
+            let arrival = now() + latency + random_range(0..=quality.jitter);
             let payload = payload.to_vec();
             self.packets_sent += 1;
             let key = (machine_at(to), arrival, self.packets_sent);

@@ -18,7 +18,7 @@ use super::scripts::Script;
 use super::time::now;
 use super::{
     atomic_waiters, backup, catch_up, control_plane, large_cluster, machine, new_policy,
-    policy_files, scaling, upgrade, waiters, world,
+    policy_files, scaling, upgrade, waiters, world, zones,
 };
 
 /// What happens in a run.
@@ -64,6 +64,10 @@ enum Scenario {
     LossyCluster,
     /// Most keys must be read from disks that take up to 40 ms
     SlowDisks,
+    /// A grant through any of three nodes takes one round trip between zones
+    Zones,
+    /// The same before version 2 is finalized, when a forwarded grant takes two
+    ZonesWithMixedVersions,
     /// The messages and packets of 30 nodes, against those of 12
     FlatCost,
     /// Sixty nodes with a lost zone, joins and random faults
@@ -198,6 +202,8 @@ impl Plan {
             }),
             Scenario::LossyCluster => availability::lossy_cluster(),
             Scenario::SlowDisks => availability::slow_disks(),
+            Scenario::Zones => zones::one_round_trip(),
+            Scenario::ZonesWithMixedVersions => zones::mixed_versions(),
             Scenario::FlatCost => scaling::flat_cost(),
             Scenario::SixtyNodes => scaling::sixty_nodes(),
             Scenario::LargeCluster => large_cluster::run(),

@@ -30,6 +30,8 @@ pub(crate) enum Script {
     TwoWipedDisks,
     /// An isolated owner reaches a replica again in the middle of the failover
     ReturningOwner,
+    /// Failovers, hand-offs and power losses, each while a forwarder holds a provisional decision
+    ProvisionalDecisions,
     /// Two replicas lose their connection, but neither loses its slots
     BrokenLink,
     /// A snapshot is delayed until its sender has been replaced
@@ -118,6 +120,7 @@ impl Script {
             Self::StaleReplica => stale_replica(&mut world),
             Self::TruncatedReplica => truncated_replica(&mut world),
             Self::ReturningOwner => returning_owner(&mut world),
+            Self::ProvisionalDecisions => provisional_decisions(&mut world),
             Self::BrokenLink => broken_link(&mut world),
             Self::DelayedSnapshot => delayed_snapshot(&mut world),
             Self::DelayedCommits => delayed_commits(&mut world),
@@ -232,6 +235,53 @@ fn returning_owner(world: &mut World) {
     reconnect(world, 1, &[2, 3]);
     world.run_for(500);
     world.unpause(proposer);
+}
+
+/// Strikes while a forwarder holds a provisional decision: its owner dies, is cut off or hands off
+/// its slots, or machines lose power.
+fn provisional_decisions(world: &mut World) {
+    // Jitter lets a decision overtake its commit, and slow syncs keep it unreleased for longer.
+    world.network().set_quality(LinkQuality {
+        latency: 5,
+        jitter: 10,
+        ..LinkQuality::default()
+    });
+    world.environment().max_disk_latency.set(10);
+
+    for round in 0..10 {
+        world.environment().start_burst();
+        let Some(forwarder) = run_to(world, "point provisional decision", None) else {
+            return;
+        };
+        let mut others = world.machines();
+        others.retain(|&id| id != forwarder);
+        let victim = others[rand::random_range(0..others.len())];
+        let mut peers = world.machines();
+        peers.retain(|&id| id != victim);
+
+        match round % 5 {
+            0 => world.crash(victim, Crash::PowerLoss),
+            1 => disconnect(world, victim, &peers),
+            2 => world.command(forwarder, NodeCommand::Weight(rand::random_range(1..=8))),
+            3 => world.terminate(victim),
+            _ => {
+                // Long enough for the decision to be released.
+                world.run_for(rand::random_range(0..10));
+                world.crash(forwarder, Crash::PowerLoss);
+                world.crash(victim, Crash::PowerLoss);
+            }
+        }
+        for _ in 0..15 {
+            world.environment().start_burst();
+            world.run_for(100);
+        }
+
+        reconnect(world, victim, &peers);
+        for id in world.machines() {
+            world.start_node(id);
+        }
+        world.run_for(SECOND);
+    }
 }
 
 fn broken_link(world: &mut World) {

@@ -9,6 +9,7 @@ use std::sync::{Arc, Weak};
 use ratelimit_cluster::consensus::{
     AcceptorState, ConsensusEffect, ConsensusMessage, InstallRequest, SlotPromise,
 };
+use ratelimit_core::protocol::provisional::NeededCommit;
 use ratelimit_core::types::{Epoch, NodeId, Position, Slot, SlotConfig, SlotTime};
 use ratelimit_engine::Engine;
 use ratelimit_engine::slots::SlotSource;
@@ -159,6 +160,18 @@ impl ConsensusChecker {
                 }
             }
             _ => {}
+        }
+    }
+
+    /// Checks that `node`, which releases a provisional decision, counts towards its quorum.
+    pub(crate) fn check_release(&self, node: NodeId, commit: &NeededCommit) {
+        let slot = Slot::new(commit.slot).expect("the slot exists");
+        let epoch = commit.position.epoch;
+        let mut versions = self.chosen.range((slot, 0)..=(slot, u64::MAX));
+        let config = versions.find(|(_, config)| config.epoch == epoch);
+        if !config.is_some_and(|(_, config)| config.replicas.contains(node)) {
+            let details = format!("{node} releases {commit:?} under {config:?}");
+            violation("O3: only a replica releases a decision", details);
         }
     }
 

@@ -5,11 +5,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use ratelimit_cluster::consensus::{ConsensusEffect, ConsensusMessage};
+use ratelimit_core::protocol::provisional::NeededCommit;
 use ratelimit_core::protocol::replication::ReplicaFrame;
 use ratelimit_core::routing::KeyHasher;
-use ratelimit_core::runtime::simulation::{CommitEvent, TransferEvent};
-use ratelimit_core::types::{Epoch, Position, Slot, SlotSet};
+use ratelimit_core::runtime::simulation::{CommitEvent, ReleaseEvent, TransferEvent};
+use ratelimit_core::types::{DurabilityLevel, Epoch, Position, Slot, SlotSet};
 use ratelimit_engine::Engine;
+use ratelimit_engine::storage::memory::DiskAccess;
 use ratelimit_engine::table::FuzzySnapshot;
 use ratelimit_engine::table::codec::decode_row;
 
@@ -31,6 +33,8 @@ struct NodeRecord {
     engine: Weak<Engine>,
     installed: BTreeMap<Slot, Position>,
     appended: BTreeMap<Slot, Position>,
+    /// What was appended when the disk was last synced.
+    synced: BTreeMap<Slot, Position>,
     /// The last ballot promised to another node, and the position reported with it.
     promised: BTreeMap<Slot, (Epoch, Position)>,
     /// The last commit that has arrived on each stream.
@@ -64,6 +68,10 @@ impl ReplicationChecker {
             node.engine = Arc::downgrade(engine);
         } else if let Some((stream, frame)) = event.downcast_ref::<(u64, ReplicaFrame)>() {
             node.check_reply(id, *stream, frame);
+        } else if let Some(ReleaseEvent(commit)) = event.downcast_ref() {
+            node.check_release(id, commit);
+        } else if let Some(DiskAccess::Synced(_)) = event.downcast_ref() {
+            node.synced.clone_from(&node.appended);
         } else if let Some(ConsensusEffect::Serve { slots }) = event.downcast_ref() {
             for &(slot, _) in slots {
                 check_grants(node, slot, "I2: a new owner has every grant");
@@ -172,13 +180,32 @@ impl NodeRecord {
             if self.appended[&slot] < received {
                 violation("O3: a replica has what it acknowledges", details());
             }
-            if let Some(&(ballot, position)) = self.promised.get(&slot)
-                && ballot > received.epoch
-                && position < received
-            {
+            if self.has_promised_without(slot, received) {
                 violation("R1: a promise stops acknowledgements", details());
             }
         }
+    }
+
+    /// Checks a commit on the strength of which the node releases a provisional decision.
+    fn check_release(&self, id: MachineId, commit: &NeededCommit) {
+        let slot = Slot::new(commit.slot).expect("the slot exists");
+        let stored = match commit.level {
+            DurabilityLevel::Appended => self.appended.get(&slot),
+            DurabilityLevel::Synced => self.synced.get(&slot),
+        };
+        let details = || format!("node {id} releases {commit:?}, and has stored {stored:?}");
+        if stored < Some(&commit.position) {
+            violation("O3: a forwarder has what it releases", details());
+        }
+        if self.has_promised_without(slot, commit.position) {
+            violation("R1: a promise stops releases", details());
+        }
+    }
+
+    /// Whether the node has promised a ballot above the epoch of `commit`, and not reported it.
+    fn has_promised_without(&self, slot: Slot, commit: Position) -> bool {
+        let promised = self.promised.get(&slot);
+        promised.is_some_and(|&(ballot, reported)| ballot > commit.epoch && reported < commit)
     }
 
     fn engine(&self) -> Arc<Engine> {

@@ -121,6 +121,13 @@ mod scaling {
     }
 }
 
+mod zones {
+    runs! {
+        one_round_trip: "--scenario zones --slots 64",
+        mixed_versions: "--scenario zones-with-mixed-versions --slots 64",
+    }
+}
+
 mod waiters {
     runs! {
         in_order: "--scenario waiters --slots 16",
@@ -147,6 +154,8 @@ mod scripts {
         two_restored_backups: "--script two-restored-backups",
         two_wiped_disks: "--script two-wiped-disks",
         returning_owner: "--script returning-owner",
+        provisional_decisions: "--script provisional-decisions",
+        provisional_decisions_with_learners: "--script provisional-decisions --nodes 5",
         broken_link: "--script broken-link",
         delayed_snapshot: "--script delayed-snapshot",
         delayed_commits: "--script delayed-commits",
