@@ -1,9 +1,10 @@
 //! The Redis protocol, RESP2 and RESP3, with the commands `RATELIMIT` and redis-cell's
 //! `CL.THROTTLE`, whose keys `DEL` resets. No command lowers a configured policy's counts.
 //!
-//! A connection reads whatever has arrived, parses it ([`codec`]), decides all checks in it as one
-//! batch ([`pipeline`]) and writes the replies in command order with a single write. Commands that
-//! do not need the limiter are handled by the [`session`].
+//! A connection reads whatever has arrived, parses it ([`codec`]), and starts all checks in it as one
+//! batch ([`pipeline`]). It goes on reading while that batch waits for its commit, and writes the
+//! replies in command order ([`pending`]). Any other command waits for the checks before it. Those
+//! that do not need the limiter are handled by the [`session`].
 //!
 //! A connection does not read while a write is blocked, so TCP pushes back on a client that reads
 //! slowly.
@@ -11,30 +12,31 @@
 mod codec;
 #[cfg(feature = "test-util")]
 pub(crate) mod fuzz;
+mod pending;
 mod pipeline;
 mod session;
 #[cfg(test)]
 mod tests;
 
-use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use std::{io, mem};
 
 use ratelimit_cluster::proxy::Hop;
 use ratelimit_core::protocol::call::{self, CallError};
-use ratelimit_core::protocol::client::{MAX_BATCH_SIZE, PolicyKey};
+use ratelimit_core::protocol::client::PolicyKey;
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_engine::CheckMode;
 use ratelimit_transport::tls::web::WebTls;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use self::codec::{Parser, write_error, write_integer};
-use self::pipeline::{NextStep, Pipeline, write_limiter_error};
+use self::pending::PendingReplies;
+use self::pipeline::{BarrierCommand, NextStep, Pipeline, write_limiter_error};
 use self::session::RespSession;
 use super::auth::Authenticator;
 use super::dispatch::{Dispatcher, Frontend, poll_once};
@@ -47,6 +49,10 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The read size starts here and doubles whenever a read fills it.
 const MIN_READ_BYTES: usize = 4 * 1024;
 const MAX_READ_BYTES: usize = 64 * 1024;
+
+/// Replies beyond this size are written before more commands are parsed, because a short command can
+/// have a long reply.
+const MAX_BUFFERED_OUTPUT_BYTES: usize = 64 * 1024;
 
 /// Capacity of the output buffer that an idle connection retains.
 const IDLE_OUTPUT_CAPACITY: usize = 4 * 1024;
@@ -80,15 +86,16 @@ impl RespFrontend {
         shutdown: ShutdownSignal,
     ) {
         let client_id = self.next_client_id.fetch_add(1, Ordering::Relaxed);
+        let dispatcher = dispatcher.for_frontend(Frontend::Resp);
         let connection = RespConnection {
             stream,
             remote: peer.ip(),
-            dispatcher: dispatcher.for_frontend(Frontend::Resp),
+            dispatcher: &dispatcher,
             session: RespSession::new(client_id, self.auth.clone()),
             parser: Parser::default(),
             input: Vec::new(),
             read_size: MIN_READ_BYTES,
-            output: Vec::new(),
+            pending: PendingReplies::new(&dispatcher),
         };
         if let Err(error) = connection.serve(shutdown).await {
             tracing::debug!(address = %peer, %error, "connection lost");
@@ -120,16 +127,16 @@ impl TcpFrontend for RespFrontend {
     }
 }
 
-struct RespConnection<S> {
+struct RespConnection<'a, S> {
     stream: S,
     remote: IpAddr,
-    dispatcher: Dispatcher,
+    dispatcher: &'a Dispatcher,
     session: RespSession,
     parser: Parser,
     /// Bytes that were read but not yet parsed as a complete command.
     input: Vec<u8>,
     read_size: usize,
-    output: Vec<u8>,
+    pending: PendingReplies<'a>,
 }
 
 /// What the client must send before a timeout. An authenticated client may stay idle indefinitely.
@@ -146,7 +153,7 @@ enum Flow {
     Close,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
+impl<'a, S: AsyncRead + AsyncWrite + Unpin> RespConnection<'a, S> {
     async fn serve(mut self, shutdown: ShutdownSignal) -> io::Result<()> {
         let mut shutting_down = pin!(shutdown.triggered());
         let mut timer = pin!(sleep(Duration::ZERO));
@@ -168,15 +175,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
             // All branches are cancel safe.
             let bytes_read = tokio::select! {
                 biased;
-                result = self.read() => result?,
+                () = self.pending.next() => {
+                    self.flush().await?;
+                    continue;
+                }
+                result = read(&mut self.stream, &mut self.input, &mut self.read_size) => result?,
                 () = &mut timer, if timer_purpose.is_some() => {
                     return Err(io::ErrorKind::TimedOut.into());
                 }
                 () = &mut shutting_down => break,
             };
             let buffered = self.input.len();
+            // A client that has closed only its sending side still gets its replies.
             if bytes_read == 0 || self.process_input().await? == Flow::Close {
-                return Ok(());
+                return self.finish_replies().await;
             }
             // The timer runs from the first byte of a command, so only a completed command restarts
             // it.
@@ -186,10 +198,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
         }
 
         // The node is shutting down. Still answer the commands that have already arrived.
-        let has_read = matches!(poll_once(self.read()).await, Some(Ok(_)));
+        let last_read = read(&mut self.stream, &mut self.input, &mut self.read_size);
+        let has_read = matches!(poll_once(last_read).await, Some(Ok(_)));
         if has_read && self.process_input().await? == Flow::Close {
             return Ok(());
         }
+        self.finish_replies().await?;
         self.stream.shutdown().await
     }
 
@@ -203,75 +217,118 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
         }
     }
 
-    /// Appends the available bytes to `input`. Cancel safe.
-    async fn read(&mut self) -> io::Result<usize> {
-        self.input.reserve(self.read_size);
-        let bytes_read = self.stream.read_buf(&mut self.input).await?;
-        if bytes_read >= self.read_size {
-            self.read_size = (self.read_size * 2).min(MAX_READ_BYTES);
-        }
-        Ok(bytes_read)
-    }
-
-    /// Executes all complete commands in `input` and writes their replies.
+    /// Starts all complete commands in `input`, and writes the replies that are ready.
     async fn process_input(&mut self) -> io::Result<Flow> {
-        let max_checks = self.dispatcher.limits().max_in_flight.min(MAX_BATCH_SIZE);
-        loop {
+        // Taken out, because the commands borrow from it.
+        let mut input = mem::take(&mut self.input);
+        let mut parsed = 0;
+        let next = loop {
             let mut pipeline = Pipeline::default();
             let (consumed, next) = pipeline.fill(
-                &mut self.input,
+                &mut input[parsed..],
                 &mut self.parser,
                 &mut self.session,
-                max_checks,
+                self.pending.max_replies(),
             );
-            let results = self
-                .dispatcher
-                .decide(&pipeline.checks(), CheckMode::Consume, CHECK_TIMEOUT)
-                .await;
-            pipeline.write_replies(&results, &mut self.output);
-            if let Some((caller, targets)) = pipeline.deletion() {
-                let dispatcher =
-                    self.dispatcher
-                        .for_caller(caller.clone(), self.remote, Hop::Client);
-                match delete(&dispatcher, targets).await {
-                    Ok(deleted) => write_integer(&mut self.output, deleted),
-                    Err(error) => write_limiter_error(&mut self.output, &error),
-                }
+            parsed += consumed;
+            self.run_pipeline(pipeline).await?;
+            if next != NextStep::ParseMore {
+                break next;
             }
-            self.input.drain(..consumed);
-            if let NextStep::Invalid(error) = next {
-                write_error(
-                    &mut self.output,
-                    format_args!("ERR Protocol error: {error}"),
-                );
+            if self.pending.output.len() > MAX_BUFFERED_OUTPUT_BYTES {
+                self.flush().await?;
             }
-            self.flush().await?;
-            match next {
-                NextStep::ParseMore => {}
-                NextStep::ReadMore => break,
-                NextStep::Quit => return self.stream.shutdown().await.map(|()| Flow::Close),
-                NextStep::Invalid(error) => {
-                    tracing::debug!(%error, "connection closed: protocol error");
-                    drop(timeout(LINGER_TIMEOUT, self.linger()).await);
-                    return Ok(Flow::Close);
-                }
+        };
+        self.flush().await?;
+
+        input.drain(..parsed);
+        if input.is_empty() && input.capacity() > self.read_size {
+            input.shrink_to(MIN_READ_BYTES);
+        }
+        self.input = input;
+
+        match next {
+            NextStep::ReadMore | NextStep::ParseMore => return Ok(Flow::Continue),
+            NextStep::Quit => {
+                self.finish_replies().await?;
+                self.stream.shutdown().await?;
+            }
+            NextStep::Invalid(error) => {
+                self.finish_replies().await?;
+                let reply = format!("ERR Protocol error: {error}");
+                write_error(&mut self.pending.output, reply);
+                self.flush().await?;
+                tracing::debug!(%error, "connection closed: protocol error");
+                drop(timeout(LINGER_TIMEOUT, self.linger()).await);
             }
         }
-        if self.input.is_empty() && self.input.capacity() > self.read_size {
-            self.input.shrink_to(MIN_READ_BYTES);
-        }
-        Ok(Flow::Continue)
+        Ok(Flow::Close)
     }
 
-    async fn flush(&mut self) -> io::Result<()> {
-        if self.output.is_empty() {
-            return Ok(());
+    /// Starts the pipeline's checks. If it has a barrier, finishes all checks and then the barrier.
+    async fn run_pipeline(&mut self, mut pipeline: Pipeline<'_>) -> io::Result<()> {
+        let replies = pipeline.take_replies();
+        let checks = pipeline.checks();
+        if !replies.is_empty() {
+            self.reply_until(|pending| pending.may_start(&checks, &replies))
+                .await?;
+            self.pending.start(&checks, replies).await;
         }
-        let admission = self.dispatcher.admission();
-        write_responses(&mut self.stream, self.remote, &self.output, admission).await?;
-        self.output.clear();
-        if self.output.capacity() > IDLE_OUTPUT_CAPACITY.max(self.read_size) {
-            self.output.shrink_to(IDLE_OUTPUT_CAPACITY);
+        drop(checks);
+
+        let Some(barrier) = pipeline.into_barrier() else {
+            return Ok(());
+        };
+        self.reply_until(PendingReplies::is_empty).await?;
+        let output = &mut self.pending.output;
+        match barrier {
+            BarrierCommand::Reply(reply) => output.extend(reply),
+            BarrierCommand::Delete(caller, targets) => {
+                let dispatcher = self.dispatcher.for_caller(caller, self.remote, Hop::Client);
+                match delete(&dispatcher, targets).await {
+                    Ok(deleted) => write_integer(output, deleted),
+                    Err(error) => write_limiter_error(output, &error),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes replies as they become ready, until `is_done`. The last ones may still be buffered.
+    async fn reply_until(
+        &mut self,
+        is_done: impl Fn(&PendingReplies<'a>) -> bool,
+    ) -> io::Result<()> {
+        while !is_done(&self.pending) {
+            if self.pending.output.is_empty() {
+                self.pending.next().await;
+            } else {
+                self.flush().await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn finish_replies(&mut self) -> io::Result<()> {
+        self.reply_until(PendingReplies::is_empty).await?;
+        self.flush().await
+    }
+
+    /// Writes the replies that are ready, including those that become ready meanwhile.
+    async fn flush(&mut self) -> io::Result<()> {
+        while !self.pending.output.is_empty() {
+            let mut bytes = mem::take(&mut self.pending.output);
+            let admission = self.dispatcher.admission();
+            let write = write_responses(&mut self.stream, self.remote, &bytes, admission);
+            self.pending.poll_during(write).await?;
+
+            // Reuse the buffer.
+            bytes.clear();
+            if bytes.capacity() > IDLE_OUTPUT_CAPACITY.max(self.read_size) {
+                bytes.shrink_to(IDLE_OUTPUT_CAPACITY);
+            }
+            bytes.append(&mut self.pending.output);
+            self.pending.output = bytes;
         }
         Ok(())
     }
@@ -283,13 +340,27 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespConnection<S> {
         let mut discarded = 0;
         while discarded < MAX_LINGER_BYTES {
             self.input.clear();
-            match self.read().await? {
+            match read(&mut self.stream, &mut self.input, &mut self.read_size).await? {
                 0 => break,
                 bytes_read => discarded += bytes_read,
             }
         }
         Ok(())
     }
+}
+
+/// Appends the available bytes to `input`, and adapts `read_size`. Cancel safe.
+async fn read(
+    stream: &mut (impl AsyncRead + Unpin),
+    input: &mut Vec<u8>,
+    read_size: &mut usize,
+) -> io::Result<usize> {
+    input.reserve(*read_size);
+    let bytes_read = stream.read_buf(input).await?;
+    if bytes_read >= *read_size {
+        *read_size = (*read_size * 2).min(MAX_READ_BYTES);
+    }
+    Ok(bytes_read)
 }
 
 /// Resets `targets` in order, and returns how many of them had counts. Stops at the first error.

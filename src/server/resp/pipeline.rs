@@ -1,4 +1,4 @@
-//! Collects pipelined commands into one batch of checks, and writes their replies in command order.
+//! Collects consecutive checks into one batch, and encodes their replies.
 
 use ratelimit_algorithm::real_to_slot_ms;
 use ratelimit_core::policy::RawLimit;
@@ -6,6 +6,7 @@ use ratelimit_core::protocol::client::{
     CheckRequest, Namespace, PolicyKey, PolicyRef, WireDecision,
 };
 use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::frame::MAX_FRAME_BYTES;
 use ratelimit_core::types::{ceil_seconds, validate_key};
 use ratelimit_engine::CheckResult;
 
@@ -13,9 +14,9 @@ use super::codec::{Arguments, ParseError, Parser, write_array, write_error, writ
 use super::session::{RespCommand, RespError, RespSession, SessionCommand};
 use crate::auth::Caller;
 
-/// A pipeline ends once its immediate replies exceed this size, because a short command can have a
-/// long reply.
-const MAX_IMMEDIATE_REPLY_BYTES: usize = 64 * 1024;
+/// A pipeline ends after this much input, so that its checks can be forwarded in one frame. If they
+/// were split over two frames, the checks of one key could overtake each other.
+const MAX_PIPELINE_BYTES: usize = MAX_FRAME_BYTES * 3 / 4;
 
 /// The largest `CL.THROTTLE` parameter. It keeps the limit within a RESP integer.
 const MAX_THROTTLE_PARAM: u64 = 1_000_000_000_000_000;
@@ -23,25 +24,33 @@ const MAX_THROTTLE_PARAM: u64 = 1_000_000_000_000_000;
 /// The inline policy of every `CL.THROTTLE`. As in redis-cell, the key alone identifies the counts.
 const THROTTLE_POLICY: &str = "throttle";
 
-/// What the connection does after writing a pipeline's replies.
+/// What the connection does after a pipeline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum NextStep {
     /// The input holds no further complete command.
     ReadMore,
-    /// The pipeline was full, or ended with a `DEL`.
+    /// The pipeline was full, or ended with a barrier.
     ParseMore,
     Quit,
     Invalid(ParseError),
 }
 
-/// Consecutive commands whose checks are decided as one batch.
+/// Consecutive checks, which are decided as one batch, and the command that has ended them.
 #[derive(Debug, Default)]
 pub(super) struct Pipeline<'a> {
     checks: Vec<PipelinedCheck<'a>>,
-    /// The sender and keys of a `DEL`. It ends the pipeline, since later checks must see its effect.
-    deletion: Option<(Caller, Vec<&'a str>)>,
-    /// The concatenated replies of all commands that need no decision.
-    immediate_replies: Vec<u8>,
+    /// One for each check and each refused command, in order.
+    replies: Vec<Reply>,
+    barrier: Option<BarrierCommand<'a>>,
+}
+
+/// A command other than a check. All earlier checks finish before it, and later ones start after it.
+#[derive(Debug)]
+pub(super) enum BarrierCommand<'a> {
+    /// It needs nothing from the limiter, and has this reply.
+    Reply(Vec<u8>),
+    /// A `DEL` of these keys.
+    Delete(Caller, Vec<PolicyKey<'a>>),
 }
 
 #[derive(Debug)]
@@ -49,9 +58,25 @@ struct PipelinedCheck<'a> {
     policy: CheckPolicy<'a>,
     key: &'a str,
     cost: u64,
-    /// The length of `immediate_replies` when this check was added, which is where its reply
-    /// belongs.
-    reply_offset: usize,
+}
+
+/// A reply that has its place among those of the checks.
+#[derive(Debug)]
+pub(super) enum Reply {
+    /// The result of the next check.
+    Result(DecisionFormat),
+    /// The command was refused, and so holds up nothing.
+    Refusal(Box<RespError>),
+}
+
+/// Which command a decision is for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum DecisionFormat {
+    RateLimit,
+    /// See [`Throttle::never_allowed`].
+    Throttle {
+        never_allowed: bool,
+    },
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -61,8 +86,7 @@ enum CheckPolicy<'a> {
 }
 
 impl<'a> Pipeline<'a> {
-    /// Parses commands from `input` until the pipeline has `max_checks` checks or a `DEL`, and
-    /// executes all other commands.
+    /// Parses commands from `input` until the pipeline has `max_replies` replies or a barrier.
     ///
     /// Returns the number of bytes consumed, and what to do next.
     pub(super) fn fill(
@@ -70,15 +94,13 @@ impl<'a> Pipeline<'a> {
         mut input: &'a mut [u8],
         parser: &mut Parser,
         session: &mut RespSession,
-        max_checks: usize,
+        max_replies: usize,
     ) -> (usize, NextStep) {
         session.refresh_caller();
         let mut consumed = 0;
         let next = loop {
-            if self.checks.len() >= max_checks
-                || self.deletion.is_some()
-                || self.immediate_replies.len() > MAX_IMMEDIATE_REPLY_BYTES
-            {
+            let is_full = self.replies.len() >= max_replies || consumed >= MAX_PIPELINE_BYTES;
+            if is_full || self.barrier.is_some() {
                 break NextStep::ParseMore;
             }
             let length = match parser.next(input) {
@@ -98,12 +120,12 @@ impl<'a> Pipeline<'a> {
             if arguments.is(0, "post") || arguments.is(0, "host:") {
                 break NextStep::Invalid(ParseError::Http);
             }
-            let command = self.push(&arguments, session);
-            if let Err(error) = &command {
-                write_error(&mut self.immediate_replies, error);
+            match self.push(&arguments, session) {
+                Ok(RespCommand::Session(SessionCommand::Quit)) => break NextStep::Quit,
+                Ok(_) => {}
+                Err(error) => self.replies.push(Reply::Refusal(Box::new(error))),
             }
-            if command == Ok(RespCommand::Session(SessionCommand::Quit)) || session.is_locked_out()
-            {
+            if session.is_locked_out() {
                 break NextStep::Quit;
             }
         };
@@ -130,10 +152,16 @@ impl<'a> Pipeline<'a> {
                 let keys = (1..arguments.len())
                     .filter_map(|index| parse_str(arguments.get(index)).ok())
                     .filter(|key| validate_key(key).is_ok());
-                self.deletion = Some((caller, keys.collect()));
+                let targets = keys.map(|key| PolicyKey {
+                    policy: PolicyRef::for_reset(Namespace::Redis, THROTTLE_POLICY),
+                    key,
+                });
+                self.barrier = Some(BarrierCommand::Delete(caller, targets.collect()));
             }
             RespCommand::Session(command) => {
-                session.execute(command, arguments, &mut self.immediate_replies)?;
+                let mut reply = Vec::new();
+                session.execute(command, arguments, &mut reply)?;
+                self.barrier = Some(BarrierCommand::Reply(reply));
             }
         }
         Ok(command)
@@ -156,8 +184,8 @@ impl<'a> Pipeline<'a> {
             policy: CheckPolicy::Named(policy),
             key: parse_str(arguments.get(2))?,
             cost,
-            reply_offset: self.immediate_replies.len(),
         });
+        self.replies.push(Reply::Result(DecisionFormat::RateLimit));
         Ok(())
     }
 
@@ -176,8 +204,10 @@ impl<'a> Pipeline<'a> {
             policy: CheckPolicy::Throttle(throttle),
             key: parse_str(arguments.get(1))?,
             cost: if throttle.never_allowed { 0 } else { quantity },
-            reply_offset: self.immediate_replies.len(),
         });
+        let never_allowed = throttle.never_allowed;
+        let format = DecisionFormat::Throttle { never_allowed };
+        self.replies.push(Reply::Result(format));
         Ok(())
     }
 
@@ -197,29 +227,26 @@ impl<'a> Pipeline<'a> {
             .collect()
     }
 
-    /// Who resets which keys after the checks, if the pipeline ends with a `DEL`.
-    pub(super) fn deletion(&self) -> Option<(&Caller, Vec<PolicyKey<'a>>)> {
-        let (caller, keys) = self.deletion.as_ref()?;
-        let targets = keys.iter().map(|&key| PolicyKey {
-            policy: PolicyRef::for_reset(Namespace::Redis, THROTTLE_POLICY),
-            key,
-        });
-        Some((caller, targets.collect()))
+    pub(super) fn take_replies(&mut self) -> Vec<Reply> {
+        std::mem::take(&mut self.replies)
     }
 
-    /// Appends all replies but that of a `DEL`, given the `results` of [`Pipeline::checks`].
-    pub(super) fn write_replies(&self, results: &[CheckResult], out: &mut Vec<u8>) {
-        assert_eq!(results.len(), self.checks.len(), "one result per check");
-        let mut written = 0;
-        for (check, result) in self.checks.iter().zip(results) {
-            out.extend_from_slice(&self.immediate_replies[written..check.reply_offset]);
-            written = check.reply_offset;
-            match result {
-                Ok(decision) => write_decision(out, decision, check.policy),
+    pub(super) fn into_barrier(self) -> Option<BarrierCommand<'a>> {
+        self.barrier
+    }
+}
+
+/// Appends `replies`, given the `results` of their pipeline's checks.
+pub(super) fn write_replies(out: &mut Vec<u8>, replies: &[Reply], results: &[CheckResult]) {
+    let mut results = results.iter();
+    for reply in replies {
+        match reply {
+            Reply::Refusal(error) => write_error(out, error),
+            &Reply::Result(format) => match results.next().expect("one result per check") {
+                Ok(decision) => write_decision(out, decision, format),
                 Err(error) => write_limiter_error(out, error),
-            }
+            },
         }
-        out.extend_from_slice(&self.immediate_replies[written..]);
     }
 }
 
@@ -238,13 +265,14 @@ fn parse_u64(argument: &[u8]) -> Result<u64, RespError> {
 /// succeed (-1 if allowed or never), and seconds until the limit is fully reset.
 ///
 /// RESP3 gets the same array, because many clients negotiate it by default.
-fn write_decision(out: &mut Vec<u8>, decision: &WireDecision, policy: CheckPolicy<'_>) {
-    let never_allowed = matches!(policy, CheckPolicy::Throttle(throttle) if throttle.never_allowed);
-    let seconds = |ms| match policy {
-        CheckPolicy::Named(_) => ceil_seconds(ms),
+fn write_decision(out: &mut Vec<u8>, decision: &WireDecision, format: DecisionFormat) {
+    let never_allowed =
+        matches!(format, DecisionFormat::Throttle { never_allowed } if never_allowed);
+    let seconds = |ms| match format {
+        DecisionFormat::RateLimit => ceil_seconds(ms),
         // A decision's times include a margin for the slow slot clock, which would round each of
         // redis-cell's whole seconds up to the next.
-        CheckPolicy::Throttle(_) => ceil_seconds(real_to_slot_ms(ms)),
+        DecisionFormat::Throttle { .. } => ceil_seconds(real_to_slot_ms(ms)),
     };
     write_array(out, 5);
     write_integer(out, u8::from(never_allowed || !decision.allowed));
@@ -371,7 +399,7 @@ mod tests {
         };
 
         let mut reply = Vec::new();
-        pipeline.write_replies(&[Ok(decision)], &mut reply);
+        write_replies(&mut reply, &pipeline.take_replies(), &[Ok(decision)]);
         let reply = String::from_utf8(reply).unwrap();
         let integers: Vec<_> = reply.lines().skip(1).map(|line| &line[1..]).collect();
         integers.join(" ")

@@ -139,7 +139,7 @@ async fn resp3_uses_maps_but_the_same_decision_array() {
 }
 
 #[tokio::test]
-async fn pipeline_is_one_batch_with_replies_in_order() {
+async fn consecutive_checks_are_one_batch_with_replies_in_order() {
     let server = TestServer::start(ServerLimits::default(), None).await;
     let mut input = Vec::new();
     let mut expected = String::new();
@@ -157,7 +157,7 @@ async fn pipeline_is_one_batch_with_replies_in_order() {
             format!("*5\r\n:0\r\n:{n}\r\n:0\r\n:-1\r\n:0\r\n")
         };
         expected.push_str(&reply);
-        if n % 10 == 0 {
+        if n % 25 == 0 {
             input.extend(command(&["PING", &key]));
             expected.extend([format!("${n}\r\n"), key, "\r\n".to_owned()]);
         }

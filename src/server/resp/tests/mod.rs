@@ -4,6 +4,7 @@ mod bad_input;
 mod commands;
 mod node;
 mod parser;
+mod pipelining;
 
 use std::sync::Arc;
 use std::time::Duration;
