@@ -88,7 +88,7 @@ def serving(writer):
 
 def kind_of(request):
     match request.url.path.split("/")[1:]:
-        case ["healthz"]:
+        case ["healthz" | "readyz"]:
             return "probe"
         case ["v1", "check" | "batch", *_]:
             return "check"
@@ -257,8 +257,8 @@ class Proxy:
         if not self._is_faulty(endpoint):
             return "none"
         if kind == "probe":
-            is_total = fault["fault"] in TRANSPORT_FAULTS and "count" not in fault
-            return fault["fault"] if is_total else "none"
+            affects_probes = fault["fault"] in TRANSPORT_FAULTS and "count" not in fault
+            return fault["fault"] if affects_probes else "none"
         if self._faulted_keys.count(key) >= fault.get("count", math.inf):
             return fault.get("then", "none")
         self._faulted_keys.append(key)
@@ -273,6 +273,9 @@ class Proxy:
         self._requests += [
             {"endpoint": endpoint, "kind": kind, "key": key, "batch": len(keys)} for key in keys
         ]
+
+        if request.url.path == "/readyz" and endpoint in self._fault.get("not_ready", []):
+            return problem_response(request, {"code": "not-ready"})
 
         match self._choose_fault(endpoint, kind, keys[0]):
             case "none":

@@ -11,7 +11,7 @@ import (
 const (
 	// A process is busiest as it starts, and a short-lived client would gain nothing from measuring.
 	firstMeasurementDelay = time.Second
-	// The fastest of these counts, which leaves out the handshake and most queueing.
+	// The fastest of these counts, which leaves out most queueing.
 	distanceSamples = 5
 	sampleTimeout   = time.Second
 	// An endpoint is near if its distance is at most the shortest times this factor, plus the margin.
@@ -19,6 +19,8 @@ const (
 	nearFactor = 1.5
 	nearMargin = 250 * time.Microsecond
 )
+
+const readinessPath = "/readyz"
 
 // distances holds the round-trip times of the endpoints that have one.
 type distances map[*endpoint]time.Duration
@@ -36,11 +38,16 @@ func measureDistances(endpoints []*endpoint) distances {
 	return measured
 }
 
+// measureDistance gives no distance to a node that is not ready, since /healthz succeeds even on one
+// that cannot serve. Asking also opens the connection.
 func measureDistance(e *endpoint) (time.Duration, bool) {
+	if !respondsOK(e, readinessPath) {
+		return 0, false
+	}
 	shortest := time.Duration(math.MaxInt64)
 	for range distanceSamples {
 		started := time.Now()
-		if !respondsToHealthRequest(e, started.Add(sampleTimeout)) {
+		if !respondsOK(e, "/healthz") {
 			return 0, false
 		}
 		shortest = min(shortest, time.Since(started))
@@ -48,11 +55,12 @@ func measureDistance(e *endpoint) (time.Duration, bool) {
 	return shortest, true
 }
 
-// respondsToHealthRequest leaves the breaker alone, which only calls and its own probes may change.
-func respondsToHealthRequest(e *endpoint, deadline time.Time) bool {
+// respondsOK leaves the breaker alone, which only calls and its own probes may change.
+func respondsOK(e *endpoint, path string) bool {
+	deadline := time.Now().Add(sampleTimeout)
 	ctx, cancel := context.WithDeadline(e.lifetime, deadline)
 	defer cancel()
-	resp, failure := e.roundTrip(ctx, request{method: http.MethodGet, path: "/healthz"}, deadline)
+	resp, failure := e.roundTrip(ctx, request{method: http.MethodGet, path: path}, deadline)
 	return failure == nil && resp.status == http.StatusOK
 }
 

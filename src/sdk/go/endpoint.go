@@ -127,7 +127,10 @@ func (e *endpoint) roundTrip(ctx context.Context, r request, deadline time.Time)
 
 	// The node gets less time than we have, so that its answer arrives even if the policy fails closed.
 	timeout := min(max(time.Until(deadline)/5*4, time.Millisecond), maxNodeTimeout)
-	target := e.url + r.path + "?timeout_ms=" + strconv.FormatInt(timeout.Milliseconds(), 10)
+	target := e.url + r.path
+	if r.path != readinessPath { // It rejects timeout_ms, and we send it no query.
+		target += "?timeout_ms=" + strconv.FormatInt(timeout.Milliseconds(), 10)
+	}
 	if r.query != "" {
 		target += "&" + r.query
 	}

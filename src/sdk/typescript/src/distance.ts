@@ -1,6 +1,6 @@
 /** A process is busiest as it starts, and a short-lived client would gain nothing from measuring. */
 export const FIRST_MEASUREMENT_DELAY_MS = 1000;
-/** The fastest of these counts, which leaves out the handshake and most queueing. */
+/** The fastest of these counts, which leaves out most queueing. */
 const DISTANCE_SAMPLES = 5;
 const SAMPLE_TIMEOUT_MS = 1000;
 /**
@@ -10,8 +10,8 @@ const SAMPLE_TIMEOUT_MS = 1000;
 const NEAR_FACTOR = 1.5;
 const NEAR_MARGIN_MS = 0.25;
 
-/** Sends a health request, and returns whether it succeeded. Never rejects. */
-type Sample<E> = (endpoint: E, timeoutMs: number) => Promise<boolean>;
+/** Sends a GET for `path`, and returns whether the status was 200. Never rejects. */
+type Sample<E> = (endpoint: E, path: string, timeoutMs: number) => Promise<boolean>;
 
 /**
  * Returns the round-trip times of the endpoints that respond to health requests. The latency of
@@ -30,11 +30,16 @@ export async function measureDistances<E>(
   return distances;
 }
 
+/**
+ * A node that is not ready gets no distance, since /healthz succeeds even if it cannot serve. Asking
+ * also opens the connection.
+ */
 async function measureDistance<E>(endpoint: E, sample: Sample<E>): Promise<number | undefined> {
+  if (!(await sample(endpoint, "/readyz", SAMPLE_TIMEOUT_MS))) return undefined;
   let shortestMs = Infinity;
   for (let i = 0; i < DISTANCE_SAMPLES; i++) {
     const sentAt = performance.now();
-    if (!(await sample(endpoint, SAMPLE_TIMEOUT_MS))) return undefined;
+    if (!(await sample(endpoint, "/healthz", SAMPLE_TIMEOUT_MS))) return undefined;
     shortestMs = Math.min(shortestMs, performance.now() - sentAt);
   }
   return shortestMs;

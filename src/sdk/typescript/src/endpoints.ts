@@ -176,9 +176,10 @@ export class Endpoints {
   /** Renews the distances, and leaves the preferred endpoint if it turns out to be far. */
   async #measure(endpoints: Endpoint[]): Promise<void> {
     this.#measureAt = Infinity;
-    this.#distances = await measureDistances(endpoints, async ({ url }, timeoutMs) => {
+    this.#distances = await measureDistances(endpoints, async ({ url }, path, timeoutMs) => {
       if (this.#isClosed) return false;
-      const response = await this.#send(url, HEALTH_REQUEST, timeoutMs).catch(() => undefined);
+      const request = { ...HEALTH_REQUEST, path };
+      const response = await this.#send(url, request, timeoutMs).catch(() => undefined);
       return response?.status === 200;
     });
     this.#measureAt = performance.now() + this.#rebalanceIntervalMs;
@@ -219,7 +220,7 @@ export class Endpoints {
       endpoint.breaker.recordFailure(sentAt);
     }
 
-    // One key's unavailable counts are no reason to go to another zone.
+    // If only this key's slot is unavailable, the endpoint is healthy, so stay with it.
     const isAboutKey =
       error instanceof UnavailableError && error.failsClosed && !(error instanceof TransportError);
     const isEndpointAtFault = (isRetryable(error) && !isAboutKey) || error instanceof ProtocolError;

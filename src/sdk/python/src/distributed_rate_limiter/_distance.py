@@ -7,13 +7,13 @@ from math import inf
 from time import monotonic, perf_counter
 
 from ._batch import Attempt
-from ._http import Endpoint, Request, Response
+from ._http import READINESS_PATH, Endpoint, Request, Response
 from ._sync_transport import SyncTransport
 
 FIRST_MEASUREMENT_DELAY = 1.0
 """A process is busiest as it starts, and a short-lived client would gain nothing from measuring."""
 DISTANCE_SAMPLES = 5
-"""The fastest of these counts, which leaves out the handshake and most queueing."""
+"""The fastest of these counts, which leaves out most queueing."""
 SAMPLE_TIMEOUT = 1.0
 NEAR_FACTOR = 1.5
 """An endpoint is near if its distance is at most the shortest times this factor, plus the margin.
@@ -35,18 +35,25 @@ def measure_distances(
 
 
 def _measure_distance(endpoint: Endpoint, stop: threading.Event) -> float:
+    """A node that is not ready gets no distance, since /healthz succeeds even if it cannot serve.
+
+    Asking also opens the connection.
+    """
     shortest = inf
     with closing(SyncTransport()) as transport:
+        if stop.is_set() or not _responds_ok(transport, endpoint, READINESS_PATH):
+            return inf
         for _ in range(DISTANCE_SAMPLES):
-            if stop.is_set():
-                return inf
-            attempt = Attempt(endpoint, Request("GET", "/healthz"), monotonic() + SAMPLE_TIMEOUT)
             sent_at = perf_counter()  # On Windows, `monotonic` may tick only every 16 ms.
-            reply = transport.send(attempt)
-            if not (isinstance(reply, Response) and reply.status == 200):
+            if stop.is_set() or not _responds_ok(transport, endpoint, "/healthz"):
                 return inf
             shortest = min(shortest, perf_counter() - sent_at)
     return shortest
+
+
+def _responds_ok(transport: SyncTransport, endpoint: Endpoint, path: str) -> bool:
+    reply = transport.send(Attempt(endpoint, Request("GET", path), monotonic() + SAMPLE_TIMEOUT))
+    return isinstance(reply, Response) and reply.status == 200
 
 
 def nearest(endpoints: Sequence[Endpoint], distances: Mapping[Endpoint, float]) -> list[Endpoint]:

@@ -21,6 +21,7 @@ MAX_HEAD_SIZE = 64 * 1024
 MAX_RESPONSE_SIZE = 16 * 1024 * 1024
 READ_SIZE = 64 * 1024
 MAX_IDLE_TIME = 60.0  # Nodes close idle connections after two minutes.
+READINESS_PATH = "/readyz"
 MAX_NODE_TIMEOUT_MS = 60_000
 MAX_WAIT = 86_400.0
 JSON = "Content-Type: application/json\r\n"
@@ -115,7 +116,9 @@ class Endpoint:
         if token:
             self._headers += f"Authorization: Bearer {token}\r\n"
 
-    def encode(self, request: Request, deadline: float) -> bytes:
+    def _target(self, request: Request, deadline: float) -> str:
+        if request.target == READINESS_PATH:
+            return request.target  # It rejects `timeout_ms`.
         # The node gives up earlier than we do, so that its answer arrives.
         timeout_ms = min(max(int((deadline - monotonic()) * 800), 1), MAX_NODE_TIMEOUT_MS)
         query = f"timeout_ms={timeout_ms}"
@@ -124,8 +127,11 @@ class Endpoint:
         if waited_ms := int(request.waited() * 1000):
             query += f"&waited_ms={waited_ms}"
         separator = "&" if "?" in request.target else "?"
+        return f"{request.target}{separator}{query}"
+
+    def encode(self, request: Request, deadline: float) -> bytes:
         return (
-            f"{request.method} {self._prefix}{request.target}{separator}{query}"
+            f"{request.method} {self._prefix}{self._target(request, deadline)}"
             f" HTTP/1.1\r\n{self._headers}{request.headers}"
             f"Content-Length: {len(request.body)}\r\n\r\n"
         ).encode() + request.body
