@@ -430,6 +430,14 @@ impl Process {
         tasks.spawn_local(task);
     }
 
+    /// Makes timers fire a millisecond late from now on, as real ones do. The clock then stands just
+    /// past a tick, and tokio rounds each deadline up to the next one.
+    pub(crate) fn make_timers_late(&self) {
+        let (_, runtime) = self.executor.as_ref().expect("the process is alive");
+        let advance = tokio::time::advance(Duration::from_micros(1));
+        enter(&self.machine, || runtime.block_on(advance));
+    }
+
     /// Runs all tasks until they wait for the next millisecond. Timers that expired during turns
     /// which the process has missed fire at once, as they do after `SIGCONT`.
     pub(crate) fn take_turn(&mut self) {
@@ -454,7 +462,9 @@ impl Process {
             if missed > 0 {
                 tokio::time::advance(Duration::from_millis(missed)).await;
             }
-            tasks.run_until(super::time::sleep(1)).await;
+            // Tokio rounds this up to its next tick, also if timers are late.
+            let rest_of_turn = tokio::time::sleep(Duration::from_micros(500));
+            tasks.run_until(rest_of_turn).await;
         };
         let packets = self.machine.environment.network.deliver(self.machine.id);
         let cost = packets * cpu::PACKET_COST;

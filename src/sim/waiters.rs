@@ -147,6 +147,7 @@ pub(crate) fn evenly_spaced() {
     });
     world.history().record_replicas(3, false);
 
+    world.make_timers_late();
     for (policy, min_per_mille) in EVENLY_SPACED {
         let builder = world.client();
         let environment = Rc::clone(world.environment());

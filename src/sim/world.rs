@@ -425,6 +425,12 @@ impl World {
         }
     }
 
+    /// See [`Process::make_timers_late`]. It applies to the nodes that are running.
+    pub(crate) fn make_timers_late(&self) {
+        let nodes = self.servers.values().flat_map(|server| &server.process);
+        nodes.for_each(|node| node.process.make_timers_late());
+    }
+
     fn process(&mut self, id: MachineId) -> Option<&mut NodeProcess> {
         self.servers.get_mut(&id)?.process.as_mut()
     }
