@@ -120,7 +120,17 @@ fn the_invariants_hold_with_large_bounds() {
         grants,
         power_losses,
         damages,
+        provisional: false,
+    });
+}
+
+#[test]
+#[ignore = "takes minutes and 1.6 GB"]
+fn the_invariants_hold_with_a_provisional_decision_and_two_failovers() {
+    assert_invariants_hold(Budget {
+        power_losses: 1,
         provisional: true,
+        ..TWO_FAILOVERS
     });
 }
 
