@@ -277,6 +277,7 @@ fn provisional_decisions(world: &mut World) {
         }
 
         reconnect(world, victim, &peers);
+        world.run_until(10 * SECOND, |world| !world.is_stopping(victim));
         for id in world.machines() {
             world.start_node(id);
         }
