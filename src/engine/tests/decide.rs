@@ -7,8 +7,8 @@ use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody, 
 use ratelimit_core::protocol::error::WireError;
 
 use crate::storage::store::{StoreError, StoreOp};
-use crate::test_util::{open_with, policies};
-use crate::{CheckMode, DegradedReason, OnEvicted};
+use crate::test_util::{open_engine, open_with, options, policies};
+use crate::{CheckMode, DegradedReason, NodeRole, OnEvicted};
 
 #[tokio::test]
 async fn after_a_storage_failure_shadow_policies_allow_and_others_fail() {
@@ -157,8 +157,9 @@ fn the_checks_of_one_key_in_a_batch_take_effect_in_order() {
     let mut set = PolicySet::default();
     let limit: Limit = "1000/hour".parse().unwrap();
     set.policies.insert("api".to_owned(), Policy::new(limit));
-    let dir = tempfile::tempdir().unwrap();
-    let engine = open_with(dir.path(), &set);
+    let mut options = options(None, NodeRole::Standalone);
+    options.max_keys = 100_000;
+    let engine = open_engine(&options, &set).unwrap();
 
     // Each key gets four batches, usually from different threads at about the same time.
     let next_key = AtomicUsize::new(0);
