@@ -36,6 +36,7 @@ def manual_type(rust_type):
         r"\b(String|str|Limits)\b": "string",
         "Ipv6Prefix": "u8",
         "CallerId": "u64",
+        "NodeId": "u128",
         "RefundTag": "u32",
         "SlotSet": "list(u64)",
     }.items():
@@ -55,15 +56,20 @@ def rust_types(source):
 
 SOURCE = rust(
     *(f"core/protocol/{name}.rs" for name in ("client", "error", "hello", "listing", "routes")),
+    "core/protocol/provisional.rs",
     "core/protocol/usage.rs",
+    "core/types/durability.rs",
     "core/policy/key_override.rs",
     "core/policy/override_patch.rs",
     "transport/close.rs",
 )
 # Only some types of these files are sent.
-LIMIT_TYPES = rust_types(rust("core/policy/limit.rs", "core/policy/calendar.rs"))
+OTHER_TYPES = rust_types(
+    rust("core/policy/limit.rs", "core/policy/calendar.rs", "core/types/slot.rs")
+)
 RUST_TYPES = rust_types(SOURCE) | {
-    name: LIMIT_TYPES[name] for name in ("RawLimit", "LimitKind", "CalendarPeriod")
+    name: OTHER_TYPES[name]
+    for name in ("RawLimit", "LimitKind", "CalendarPeriod", "Position", "Epoch")
 }
 
 
