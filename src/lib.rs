@@ -64,8 +64,8 @@
 //! 3. **A slot is served only once its configuration is chosen.** This is enforced by
 //!    `SlotProposal::conclude_if_chosen` in `src/cluster/consensus/proposal.rs`.
 
-#[cfg(any(doc, doctest))]
-pub mod docs;
+#[cfg(doctest)]
+mod docs;
 
 #[doc(inline)]
 pub use ratelimit_client as client;
