@@ -23,7 +23,7 @@ func TestReadmes(t *testing.T) {
 	commands := ""
 	examples := readFile(t, "testdata/readme.go")
 	tests := readFile(t, "testdata/readme_test.go")
-	for _, block := range codeBlocks(t, "README.md") {
+	for _, block := range codeBlocks(t, testcluster.RepoPath("src/docs/sdks/go.md")) {
 		switch {
 		case block.language == "sh":
 			commands += block.code

@@ -14,17 +14,16 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import redis
 from django.core.exceptions import ImproperlyConfigured
 from limits.errors import ConfigurationError
-from support import TIMEOUT, eventually
+from support import ROOT, TIMEOUT, eventually
 
 import distributed_rate_limiter.limits  # noqa: F401 (registers drl://)
 
-README = Path(__file__).parents[1] / "README.md"
+README = ROOT / "src/docs/sdks/python.md"
 HOUR = 3600
 
 # What an end user might send to a key function or a cost function.

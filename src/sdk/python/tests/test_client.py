@@ -305,6 +305,15 @@ def test_leaving_a_scope_keeps_the_estimate(client: Client, key: str) -> None:
         client.reserve("tokens", key, cost=600)
 
 
+@pytest.mark.parametrize(
+    ("seconds", "expected"),
+    [(0.25, "250 ms"), (12.5, "12.5 s"), (3600, "1 h"), (321_344.09, "3 d 17 h")],
+)
+def test_a_denial_has_a_readable_retry_time(seconds: float, expected: str) -> None:
+    error = drl.RateLimitExceededError(drl.AtomicDecision(False, seconds, ()))
+    assert str(error).endswith(f"retry in {expected}")
+
+
 def test_a_scope_outlives_its_time_to_live(client: Client, key: str) -> None:
     def held(key: str) -> int:
         return client.usage("streams", key).limits[1].used

@@ -16,7 +16,7 @@ from distributed_rate_limiter.testing import Node
 
 SDK = Path(__file__).parents[1]
 POLICIES = ROOT / "config/limits.toml"
-README = (SDK / "README.md").read_text()
+README = (ROOT / "src/docs/sdks/python.md").read_text()
 # The three parts cover the whole page, and each has its test below.
 USAGE, TESTING, REPLACING_REDIS = re.split(
     r"\n## (?:Testing your application|Replacing Redis)\n", README

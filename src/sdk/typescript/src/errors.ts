@@ -1,3 +1,4 @@
+import { humanDuration } from "./duration.js";
 import type { AtomicDecision } from "./types.js";
 
 export interface ErrorDetails extends ErrorOptions {
@@ -55,7 +56,9 @@ export class RateLimitExceededError extends RateLimiterError {
 
   constructor({ allowed, retryAfterMs, decisions }: AtomicDecision) {
     const policies = decisions.filter((each) => !each.allowed).map(({ policy }) => policy);
-    super(`denied by ${policies.join(", ")}; retry in ${retryAfterMs} ms`, { code: "denied" });
+    super(`denied by ${policies.join(", ")}; retry in ${humanDuration(retryAfterMs)}`, {
+      code: "denied",
+    });
     this.result = { allowed, retryAfterMs, decisions };
     this.retryAfterMs = retryAfterMs;
   }

@@ -1,5 +1,6 @@
 /// <reference lib="esnext.disposable" preserve="true" />
 
+import { humanDuration } from "./duration.js";
 import { InvalidRequestError, UnavailableError, UnknownReservationError } from "./errors.js";
 import { backgroundTimer, type Timer } from "./timers.js";
 import type { AtomicDecision, CallOptions, Decision } from "./types.js";
@@ -179,7 +180,7 @@ export class Reservation implements AtomicDecision, AsyncDisposable {
     } else {
       const message =
         deadline < expiry
-          ? `the reservation is still open after ${maxHoldMs} ms; close it, or raise maxHoldMs`
+          ? `the reservation is still open after ${humanDuration(maxHoldMs)}; close it, or raise maxHoldMs`
           : "the reservation was not renewed within its time to live; stop its work";
       const details = { code: "reservation-expired", cause: this.#lastFailure };
       this.#lose(new UnknownReservationError(message, details));

@@ -1,3 +1,4 @@
+import { humanDuration } from "./duration.js";
 import {
   ProtocolError,
   type RateLimiterError,
@@ -77,7 +78,7 @@ export function connectionError(
 }
 
 export function timeoutError(timeoutMs: number, wasSent: boolean): TransportError {
-  return new TransportError(`no response within ${Math.round(timeoutMs)} ms`, {
+  return new TransportError(`no response within ${humanDuration(timeoutMs)}`, {
     code: "deadline-exceeded",
     wasSent,
   });

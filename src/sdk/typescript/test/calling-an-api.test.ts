@@ -14,6 +14,18 @@ test("the guide quotes the hook", () => {
   assert.ok(guide.includes(readFileSync(`${PACKAGE}/test/throttled-fetch.ts`, "utf8")));
 });
 
+test("a denial's message has a readable retry time", () => {
+  for (const [retryAfterMs, expected] of [
+    [250, "250 ms"],
+    [12_500, "12.5 s"],
+    [3_600_000, "1 h"],
+    [321_344_090, "3 d 17 h"],
+  ] as const) {
+    const { message } = new RateLimitExceededError({ allowed: false, retryAfterMs, decisions: [] });
+    assert.ok(message.endsWith(`retry in ${expected}`), message);
+  }
+});
+
 test("the hook counts every attempt, and sends none during a pause", async (t) => {
   const binaries = process.env.RATELIMIT_BIN_DIR ?? `${REPOSITORY}target/debug`;
   const policies = `${REPOSITORY}src/sdk/python/examples/calling_an_api/limits.toml`;

@@ -48,7 +48,7 @@ async function codeBlocks(page: string, language: string): Promise<string[]> {
   return blocks.filter((block) => block[1] === language).map((block) => block[2] ?? "");
 }
 
-const README = `${PACKAGE}/README.md`;
+const README = `${REPOSITORY}src/docs/sdks/typescript.md`;
 const examples = await codeBlocks(README, "ts");
 
 test("each of the README's blocks is in a language that is run below", async () => {

@@ -5,6 +5,18 @@ SENDER_ERRORS = ("key-empty", "key-too-long", "key-not-utf8", "cost-negative", "
 
 _FAIL_OPEN_CODES = ("unreachable", "unavailable", "deadline-exceeded", "body-timeout", "overloaded")
 
+_UNITS = ((86_400, "d", 3600, "h"), (3600, "h", 60, "min"), (60, "min", 1, "s"))
+
+
+def _human_duration(seconds: float) -> str:
+    """Formats a duration as the nodes' messages do: "250 ms", "12.5 s", "3 d 17 h"."""
+    for major, major_unit, minor, minor_unit in _UNITS:
+        if seconds >= major:
+            first = f"{seconds // major:.0f} {major_unit}"
+            rest = seconds % major // minor
+            return f"{first} {rest:.0f} {minor_unit}" if rest > 0 else first
+    return f"{seconds * 1000:.0f} ms" if seconds < 1 else f"{seconds:g} s"
+
 
 class RateLimiterError(Exception):
     """The base class of this package's errors.
@@ -73,7 +85,8 @@ class RateLimitExceededError(RateLimiterError):
 
     def __init__(self, result: AtomicDecision) -> None:
         policies = ", ".join(d.policy for d in result.decisions if not d.allowed)
-        super().__init__(f"denied by {policies}; retry in {result.retry_after:g} s", "denied")
+        retry_after = _human_duration(result.retry_after)
+        super().__init__(f"denied by {policies}; retry in {retry_after}", "denied")
         self.result = result
         self.retry_after = result.retry_after
 

@@ -6,7 +6,7 @@ import { describe, type TestContext, test } from "node:test";
 import type { Client } from "distributed-rate-limiter";
 import type { Redis } from "ioredis";
 import ts from "typescript";
-import { listen, PACKAGE, times } from "../support.js";
+import { listen, PACKAGE, REPOSITORY, times } from "../support.js";
 import { OUTAGE, type Servers } from "./servers.js";
 
 /** The window of most cases. No test lasts for a sixth of it. */
@@ -83,7 +83,7 @@ export function describeHost<Options extends object>(host: Host<Options>, server
     });
 
     test("the README's table is up to date", () => {
-      const path = `${PACKAGE}/README.md`;
+      const path = `${REPOSITORY}src/docs/sdks/typescript.md`;
       const readme = readFileSync(path, "utf8");
       const table = new RegExp(`(?<=<!-- generated: ${host.name} -->\n).*?(?=<!-- end -->)`, "s");
       if (process.env.UPDATE_README) writeFileSync(path, readme.replace(table, tableOf(host)));
