@@ -1,16 +1,7 @@
 //! Compiles the manual's Rust examples as doctests. mdBook builds the site from the same files.
 
-#[doc = include_str!("guides/embedded.md")]
-struct Embedded;
-
-#[doc = include_str!("getting-started.md")]
-struct GettingStarted;
-
 #[doc = include_str!("guides/leases.md")]
 struct Leases;
 
 #[doc = include_str!("guides/rust-client.md")]
 struct RustClient;
-
-#[doc = include_str!("guides/tower.md")]
-struct Tower;

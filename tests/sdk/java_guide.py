@@ -1,7 +1,6 @@
 #!/usr/bin/env python3
 """Follows the guide that generates a Java client, against a real node, and compares the output."""
 
-import os
 import re
 import subprocess
 import sys
@@ -17,13 +16,10 @@ def code_blocks(page, language):
     return re.findall(rf"^```{language}\n(.*?)^```", page, re.DOTALL | re.MULTILINE)
 
 
-def run(script, directory, token):
+def run(script, directory):
     """Returns the output of a script, which must succeed."""
     print(script, end="", flush=True)
-    environment = {**os.environ, "RATELIMIT_TOKEN": token}
-    result = subprocess.run(
-        ["sh", "-ec", script], cwd=directory, env=environment, stdout=subprocess.PIPE, text=True
-    )
+    result = subprocess.run(["sh", "-ec", script], cwd=directory, stdout=subprocess.PIPE, text=True)
     if result.returncode != 0:
         sys.exit(f"{result.stdout}the command failed with status {result.returncode}")
     return result.stdout
@@ -38,8 +34,15 @@ def main():
         page = page.replace("http://127.0.0.1:7480", cluster["endpoints"][0])
         [example] = code_blocks(page, "java")
         Path(directory, "Example.java").write_text(example)
-        for script in code_blocks(page, "sh"):
-            output = run(script, directory, cluster["admin_token"])
+
+        # The cluster, which has free ports, stands in for the guide's node.
+        start, *scripts = code_blocks(page, "sh")
+        assert start == "ratelimitd start --policies limits.toml\n"
+        Path(directory, "data").mkdir()
+        Path(directory, "data/admin.token").write_text(cluster["admin_token"])
+
+        for script in scripts:
+            output = run(script, directory)
 
     if output != expected:
         sys.exit(f"the example printed:\n{output}\nbut the guide says:\n{expected}")
