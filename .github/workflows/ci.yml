@@ -20,10 +20,12 @@ jobs:
   all:
     runs-on: ubuntu-latest
     timeout-minutes: 90
-    # The scripts install Debian packages, and some tests mount disks and create namespaces.
-    container:
-      image: rust:1-bookworm
-      options: --privileged --init
+    container: &container
+      # An exact version, because warnings are errors and a new Rust release adds lints.
+      image: rust:1.95.0-bookworm
+      # The scripts install Debian packages, and some tests mount disks and create namespaces.
+      # One sets a CPU quota, which needs the controllers of the host's root cgroup.
+      options: --privileged --init --cgroupns=host
     steps:
       - uses: actions/checkout@v4
       - uses: mamba-org/setup-micromamba@v2
@@ -34,12 +36,10 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [mutations, model, chaos, backup, seeds, scale, fuzz, otlp, client, java, kubernetes, upgrade]
+        stage: [mutations, model, chaos, backup, throttled-join, seeds, scale, fuzz, otlp, client, java, kubernetes, upgrade]
     runs-on: ubuntu-latest
     timeout-minutes: 60
-    container:
-      image: rust:1-bookworm
-      options: --privileged --init
+    container: *container
     steps:
       - uses: actions/checkout@v4
         with:

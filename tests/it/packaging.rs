@@ -1,7 +1,11 @@
-//! The service files in `config/`, shell completions and man pages.
+//! The service files in `config/`, the workflows, shell completions and man pages.
 
+use std::collections::BTreeSet;
 use std::fs;
+use std::path::Path;
 use std::process::Command;
+
+use regex::Regex;
 
 const CTL: &str = env!("CARGO_BIN_EXE_ratelimitctl");
 const DAEMON: &str = env!("CARGO_BIN_EXE_ratelimitd");
@@ -82,6 +86,40 @@ fn all_packages_have_the_same_version() {
         let is_listed = manifest.lines().any(|line| line.trim() == expected);
         assert!(is_listed, "{path} lacks `{expected}`");
     }
+}
+
+/// Warnings are errors in CI, so a lint of a newer toolchain would fail a release.
+#[test]
+fn the_workflows_and_the_image_pin_the_same_rust_version() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let mut texts = vec![config("container/Dockerfile")];
+    for workflow in fs::read_dir(root.join(".github/workflows")).unwrap() {
+        texts.push(fs::read_to_string(workflow.unwrap().path()).unwrap());
+    }
+    let text = texts.concat();
+
+    let image = Regex::new(r"(?:FROM|image:|container:) (rust\b\S*)").unwrap();
+    let images: BTreeSet<_> = image
+        .captures_iter(&text)
+        .map(|found| found[1].to_owned())
+        .collect();
+    assert_eq!(images.len(), 1, "{images:?}");
+    let exact = Regex::new(r"^rust:\d+\.\d+\.\d+-").unwrap();
+    assert!(exact.is_match(images.first().unwrap()), "{images:?}");
+    for installer in ["rustup", "rust-toolchain"] {
+        assert!(!text.contains(installer), "{installer} bypasses the image");
+    }
+}
+
+#[test]
+fn the_nightly_workflow_runs_every_slow_stage() {
+    let script = include_str!("../../tools/test");
+    let (_, rest) = script.split_once("tier=slow stages=(").unwrap();
+    let (stages, _) = rest.split_once(')').unwrap();
+    let stages: Vec<_> = stages.split_whitespace().collect();
+    let matrix = format!("stage: [{}]", stages.join(", "));
+    let workflow = include_str!("../../.github/workflows/ci.yml");
+    assert!(workflow.contains(&matrix), "ci.yml lacks `{matrix}`");
 }
 
 #[test]
