@@ -11,12 +11,31 @@
 # Arguments after the image name go to `ratelimitd`. The nodes of a cluster run `serve`, as in
 # config/compose.yaml.
 
-FROM rust:1.95.0-bookworm AS build
+FROM rust:1.95.0-bookworm AS toolchain
 WORKDIR /src
+ENV RATELIMIT_COMPILE_ROCKSDB=1
 RUN apt-get update && apt-get install -y --no-install-recommends jq patchelf
+
+# The workspace with a stub in place of each crate. A change to the sources leaves it the same, so
+# the layer that compiles RocksDB and the other dependencies comes from the cache.
+FROM toolchain AS skeleton
 COPY . .
+RUN mkdir skeleton \
+ && stubs=$(find src tests -name lib.rs; ls src/bin/*.rs benches/*.rs) \
+ && cp --parents Cargo.toml Cargo.lock src/*/Cargo.toml tests/*/Cargo.toml .cargo/config.toml \
+        tools/setup tools/cc tools/cxx $stubs skeleton \
+ && for stub in $stubs; do echo 'pub fn main() {}' >"skeleton/$stub"; done
+
+FROM toolchain AS build
+COPY --from=skeleton /src/skeleton .
+# Cargo reuses the dependencies only if tools/release builds with the same options.
+RUN tools/setup \
+ && cargo build --locked --profile dist --bin ratelimitd --bin ratelimitctl
+COPY . .
+# COPY keeps modification times, so without `touch` Cargo would take the stubs to be up to date.
 # The tarball has the stripped programs, and the licences of everything that is compiled into them.
-RUN RATELIMIT_COMPILE_ROCKSDB=1 tools/release tarball \
+RUN find src -name '*.rs' -exec touch {} + \
+ && tools/release tarball \
  && mkdir /release \
  && tar -xzf target/packages/ratelimit-*.tar.gz -C /release --strip-components=1
 
