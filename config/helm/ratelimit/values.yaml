@@ -12,7 +12,9 @@ alwaysRunShrinkJob: false
 #   zone     The machines' label topology.kubernetes.io/zone. Needs Kubernetes 1.35. With three
 #            zones or more, the cluster survives the loss of one.
 #   machine  For fewer zones, machines without that label, or an older Kubernetes.
-failureDomain: zone
+#   auto     `machine`, with a warning, if no machine has that label, and otherwise `zone`. An upgrade
+#            keeps the choice. Tools that only render the chart see no machines, and get `zone`.
+failureDomain: auto
 
 image:
   # An image built from config/container/Dockerfile. There is no public one.
@@ -125,8 +127,8 @@ spread:
   # With more pods than worker machines, DoNotSchedule can leave pods Pending, because a tainted
   # machine counts as empty. With ScheduleAnyway, losing one machine can cost slots their quorum.
   machines: DoNotSchedule
-  # Applies if failureDomain is `zone`. A volume ties its pod to the zone in which it first ran, so
-  # with ScheduleAnyway a brief shortage of machines can leave a zone unused for good.
+  # Applies if the failure domain is `zone`. A volume ties its pod to the zone in which it first ran,
+  # so with ScheduleAnyway a brief shortage of machines can leave a zone unused for good.
   zones: DoNotSchedule
 
 podDisruptionBudget:

@@ -63,6 +63,39 @@ role = "client"
 {{- end }}
 {{- end }}
 
+{{/*
+`zone` or `machine`. An upgrade keeps what `auto` has chosen, because volumes may tie the pods to
+machines that the other choice would rule out.
+*/}}
+{{- define "ratelimit.failureDomain" -}}
+{{- $current := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "ratelimit.name" .) -}}
+{{- $chosen := $current | dig "metadata" "annotations" "ratelimit/failure-domain" "" -}}
+{{- if ne .Values.failureDomain "auto" -}}
+{{ .Values.failureDomain }}
+{{- else if $chosen -}}
+{{ $chosen }}
+{{- else if include "if you may not list nodes, add --set failureDomain=zone or --set failureDomain=machine" . -}}
+machine
+{{- else if semverCompare ">=1.35.0-0" .Capabilities.KubeVersion.Version -}}
+zone
+{{- else -}}
+{{ fail (printf "Kubernetes %s does not tell pods their zone, which needs 1.35. Add --set failureDomain=machine to survive the loss of a machine, but not of a zone. With the feature gate PodTopologyLabelsAdmission, add --set failureDomain=zone" .Capabilities.KubeVersion.Version) }}
+{{- end -}}
+{{- end }}
+
+{{/*
+Not empty if Helm sees machines, and none of them has a zone. A template cannot catch the error of a
+forbidden lookup, but Helm prints the template's name with it, so the name is the advice.
+*/}}
+{{- define "if you may not list nodes, add --set failureDomain=zone or --set failureDomain=machine" -}}
+{{- $machines := (lookup "v1" "Node" "" "").items -}}
+{{- $hasZones := false -}}
+{{- range $machines -}}
+{{- $hasZones = or $hasZones (dig "metadata" "labels" "topology.kubernetes.io/zone" "" .) -}}
+{{- end -}}
+{{- if and $machines (not $hasZones) }}true{{ end -}}
+{{- end }}
+
 {{/* Kubernetes copies this label from the machine when it schedules a pod. */}}
 {{- define "ratelimit.zoneVariable" -}}
 - {name: ZONE, valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}

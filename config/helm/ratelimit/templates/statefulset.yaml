@@ -1,6 +1,7 @@
 {{- $name := include "ratelimit.name" . }}
 {{- $roles := list . "node" "admin" }}
-{{- $usesZones := eq .Values.failureDomain "zone" }}
+{{- $failureDomain := include "ratelimit.failureDomain" . }}
+{{- $usesZones := eq $failureDomain "zone" }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -8,6 +9,8 @@ metadata:
   namespace: {{ $.Release.Namespace | quote }}
   labels:
     {{- include "ratelimit.labels" $ | nindent 4 }}
+  annotations:
+    ratelimit/failure-domain: {{ $failureDomain }}
 spec:
   serviceName: {{ $name }}-headless
   replicas: {{ .Values.replicaCount }}

@@ -45,10 +45,10 @@ spec:
             - |
               ratelimitctl config validate /etc/ratelimit/new/limits.toml
               ratelimitctl config validate /etc/ratelimit/new/node.toml --no-files
-              {{- if eq .Values.failureDomain "zone" }}
+              {{- if eq (include "ratelimit.failureDomain" .) "zone" }}
               if [ -z "$ZONE" ]; then
                 echo "error: pods do not know their zone, which needs Kubernetes 1.35 and machines with the label topology.kubernetes.io/zone"
-                echo "hint: set failureDomain=machine to survive the loss of a machine, but not of a zone"
+                echo "hint: add --set failureDomain=machine to survive the loss of a machine, but not of a zone"
                 exit 1
               fi
               {{- end }}
