@@ -7,7 +7,6 @@ mod bad_input;
 mod checks;
 mod cluster;
 mod connections;
-mod guides;
 mod limit_types;
 mod metrics;
 mod node;
