@@ -4,6 +4,7 @@ mod advertise;
 mod arguments;
 mod certificates;
 mod dev;
+mod dev_cluster;
 mod files;
 mod first_steps;
 mod memory;
@@ -42,7 +43,7 @@ pub fn main() -> ExitCode {
     let result = match &arguments.command {
         Command::Start(arguments) => start::run(arguments),
         Command::Serve(serve) if arguments.supervised => {
-            dev::exit_with_supervisor().and_then(|()| serve::run(serve))
+            dev_cluster::exit_with_supervisor().and_then(|()| serve::run(serve))
         }
         Command::Serve(arguments) => serve::run(arguments),
         Command::Dev(arguments) => dev::run(arguments),

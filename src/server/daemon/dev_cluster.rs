@@ -1,0 +1,427 @@
+//! Throwaway `ratelimitd serve` processes in a temporary directory, for `dev` and `demo`.
+
+use std::fs::{self, Permissions};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::time::{Duration, Instant};
+use std::{env, io, thread};
+
+use anyhow::Context as _;
+use ratelimit_client::{Admin, Client, RingStatus};
+use ratelimit_core::types::Role;
+use ratelimit_transport::tls::Credentials;
+use rustix::process::{Pid, Signal, getpid, kill_process};
+use tempfile::TempDir;
+use tokio::net::TcpStream;
+use tokio::time::sleep;
+use toml_writer::ToTomlValue as _;
+
+use crate::daemon::arguments::Dev;
+use crate::daemon::certificates;
+use crate::daemon::first_steps::{connect_address, new_token};
+
+/// The default HTTP port is the QUIC port plus this.
+const HTTP_PORT_OFFSET: u16 = 80;
+
+/// Polling starts fast, for a single node, and slows down while a cluster moves its slots.
+const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(5);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How long to wait for a node to start, or for the cluster to settle.
+const POLL_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Makes a supervised node end with its supervisor, which holds the other end of stdin. The kernel
+/// closes that even if the supervisor is killed.
+pub(crate) fn exit_with_supervisor() -> anyhow::Result<()> {
+    let watch = || {
+        io::copy(&mut io::stdin(), &mut io::sink()).ok();
+        kill_process(getpid(), Signal::KILL).ok();
+    };
+    let thread = thread::Builder::new().name("supervisor".to_owned());
+    thread.spawn(watch).context("cannot start a thread")?;
+    Ok(())
+}
+
+/// The nodes and their files. Dropping it kills the nodes and deletes the files.
+pub(crate) struct DevCluster<'a> {
+    arguments: &'a Dev,
+    dir: TempDir,
+    policies: PathBuf,
+    token: String,
+    nodes: Vec<DevNode>,
+}
+
+/// A node, whose process may have ended. It keeps its addresses across restarts.
+pub(crate) struct DevNode {
+    /// Counted from 1.
+    pub(crate) number: u16,
+    pub(crate) quic: SocketAddr,
+    pub(crate) http: SocketAddr,
+    pub(crate) resp: Option<SocketAddr>,
+    config: PathBuf,
+    program: PathBuf,
+    process: Option<Child>,
+}
+
+impl<'a> DevCluster<'a> {
+    /// Writes the files that the nodes share. `default_policies` is the text of the policy file,
+    /// unless `arguments` name one.
+    pub(crate) fn new(arguments: &'a Dev, default_policies: &str) -> anyhow::Result<Self> {
+        let dir = tempfile::Builder::new()
+            .prefix("ratelimit-dev-")
+            .permissions(Permissions::from_mode(0o700))
+            .tempdir()
+            .context("cannot create a temporary directory")?;
+        let host = arguments.listen.ip().to_string();
+        certificates::generate(&dir.path().join("certs"), &[host])?;
+        let token = new_token();
+        write(&dir.path().join("token"), &token)?;
+        let policies = if let Some(file) = &arguments.policies {
+            std::path::absolute(file)?
+        } else {
+            let file = dir.path().join("limits.toml");
+            write(&file, default_policies)?;
+            file
+        };
+        Ok(Self {
+            arguments,
+            dir,
+            policies,
+            token,
+            nodes: Vec::new(),
+        })
+    }
+
+    pub(crate) fn certs(&self) -> PathBuf {
+        self.dir.path().join("certs")
+    }
+
+    pub(crate) fn policies(&self) -> &Path {
+        &self.policies
+    }
+
+    pub(crate) fn admin_token(&self) -> &str {
+        &self.token
+    }
+
+    pub(crate) fn nodes(&self) -> &[DevNode] {
+        &self.nodes
+    }
+
+    pub(crate) fn nodes_mut(&mut self) -> &mut [DevNode] {
+        &mut self.nodes
+    }
+
+    /// Starts the nodes one by one, and waits until the cluster has settled.
+    pub(crate) async fn start(&mut self) -> anyhow::Result<()> {
+        for index in 0..self.arguments.nodes {
+            // After a reset, the node keeps its addresses.
+            if self.nodes.len() == usize::from(index) {
+                self.nodes.push(self.configure(index)?);
+            }
+            let node = &mut self.nodes[usize::from(index)];
+            node.spawn()?;
+            // A node opens its HTTP port when it is a member of the cluster.
+            let http = connect_address(node.http);
+            self.poll(async |_| TcpStream::connect(http).await.ok())
+                .await?;
+        }
+        self.settle().await
+    }
+
+    /// Waits until every slot is at its final owner, with all replicas in sync.
+    pub(crate) async fn settle(&mut self) -> anyhow::Result<()> {
+        let nodes = self.nodes.len();
+        for index in 0..nodes {
+            let admin = self.admin(index).await?;
+            let settled = async |_: &Self| {
+                let ring = admin.ring().await.ok()?;
+                is_settled(&ring, nodes).then_some(())
+            };
+            self.poll(settled).await?;
+            admin.close().await;
+        }
+        Ok(())
+    }
+
+    /// Returns the index of the node that owns `key`, in the first node's view.
+    pub(crate) async fn owner(&mut self, key: &str) -> anyhow::Result<usize> {
+        let admin = self.admin(0).await?;
+        let find_owner = async |cluster: &Self| {
+            let address = admin.owner(key).await.ok()?.owner_address?;
+            let mut endpoints = cluster.nodes.iter().map(DevNode::endpoint);
+            endpoints.position(|endpoint| endpoint == address)
+        };
+        let index = self.poll(find_owner).await?;
+        admin.close().await;
+        Ok(index)
+    }
+
+    /// Kills the nodes and deletes their data. [`Self::start`] then creates a new cluster.
+    pub(crate) fn reset(&mut self) -> anyhow::Result<()> {
+        self.kill_nodes();
+        for node in &self.nodes {
+            let data_dir = self.dir.path().join(format!("node-{}", node.number));
+            fs::remove_dir_all(&data_dir)
+                .with_context(|| format!("cannot delete {}", data_dir.display()))?;
+        }
+        Ok(())
+    }
+
+    /// Connects to a node as soon as it is up.
+    async fn admin(&mut self, index: usize) -> anyhow::Result<Admin> {
+        let client = Client::builder()
+            .endpoints([self.nodes[index].endpoint()])
+            .tls(Credentials::load(self.certs(), Role::Admin)?);
+        self.poll(async |_| client.clone().connect_admin().await.ok())
+            .await
+    }
+
+    /// Repeats `attempt` until it returns a value. Fails if a node exits, or after [`POLL_TIMEOUT`].
+    async fn poll<T>(&mut self, attempt: impl AsyncFn(&Self) -> Option<T>) -> anyhow::Result<T> {
+        let started = Instant::now();
+        let mut interval = FIRST_POLL_INTERVAL;
+        loop {
+            let result = attempt(self).await;
+            for node in &mut self.nodes {
+                if let Some(status) = node.take_exit() {
+                    let number = node.number;
+                    anyhow::bail!("cannot start node {number} ({status}); see its log above");
+                }
+            }
+            if let Some(value) = result {
+                return Ok(value);
+            }
+            anyhow::ensure!(
+                started.elapsed() < POLL_TIMEOUT,
+                "the cluster did not become ready; try again with RUST_LOG=info"
+            );
+            sleep(interval).await;
+            interval = interval.mul_f64(1.25).min(MAX_POLL_INTERVAL);
+        }
+    }
+
+    /// Chooses a node's addresses and writes its settings. The first node creates the cluster.
+    fn configure(&self, index: u16) -> anyhow::Result<DevNode> {
+        let arguments = self.arguments;
+        let udp = |address: SocketAddr| UdpSocket::bind(address)?.local_addr();
+        let tcp = |address: SocketAddr| TcpListener::bind(address)?.local_addr();
+        let quic = nth_address(arguments.listen, index, udp)?;
+        let http = nth_address(first_http_address(arguments), index, tcp)?;
+        let resp = arguments
+            .resp
+            .map(|first| nth_address(first, index, tcp))
+            .transpose()?;
+        let seed = self.nodes.first().map(|first| connect_address(first.quic));
+        let number = index + 1;
+
+        // Several nodes, or parallel test suites, share the cores. 0 selects the usual number.
+        let default_workers = usize::from(arguments.nodes > 1 || arguments.json);
+        let settings = format!(
+            "data_dir = \"node-{number}\"\n\
+             listen = \"{quic}\"\n\
+             certs = \"certs\"\n\
+             policies = {policies}\n\
+             follow_policies = true\n\
+             create = {create}\n\
+             workers = {workers}\n\
+             cluster.join = [{join}]\n\
+             cluster.advertise = \"{advertise}\"\n\
+             cluster.replicas = {replicas}\n\
+             server.max_connections = 2000\n\
+             log.format = \"{format}\"\n\
+             log.level = {level}\n\
+             http.listen = \"{http}\"\n\
+             http.token_name = \"dev\"\n\
+             http.token_file = \"token\"\n\
+             {resp}",
+            policies = self.policies.display().to_string().to_toml_value(),
+            create = seed.is_none(),
+            workers = arguments.workers.unwrap_or(default_workers),
+            join = seed.map_or_else(String::new, |seed| format!("\"{seed}\"")),
+            advertise = connect_address(quic),
+            replicas = arguments.replicas,
+            format = arguments.log_format.unwrap_or_default(),
+            level = arguments.log_level.to_toml_value(),
+            resp = resp.map_or_else(String::new, |resp| format!("resp.listen = \"{resp}\"\n")),
+        );
+
+        let config = self.dir.path().join(format!("node-{number}.toml"));
+        write(&config, &settings)?;
+        Ok(DevNode {
+            number,
+            quic,
+            http,
+            resp,
+            config,
+            program: env::current_exe().context("cannot find the path of ratelimitd")?,
+            process: None,
+        })
+    }
+
+    fn kill_nodes(&mut self) {
+        // The data is discarded, so a graceful shutdown would only take longer. All nodes are
+        // signalled before the first is awaited, so that none reports the others as failed.
+        for node in &self.nodes {
+            node.signal(Signal::KILL);
+        }
+        self.nodes.iter_mut().for_each(DevNode::kill);
+    }
+}
+
+impl Drop for DevCluster<'_> {
+    fn drop(&mut self) {
+        self.kill_nodes();
+    }
+}
+
+impl DevNode {
+    /// The address at which clients reach the node over QUIC.
+    pub(crate) fn endpoint(&self) -> String {
+        connect_address(self.quic).to_string()
+    }
+
+    pub(crate) fn url(&self) -> String {
+        format!("http://{}", connect_address(self.http))
+    }
+
+    /// The id of the process, unless it is known to have ended.
+    pub(crate) fn pid(&self) -> Option<u32> {
+        self.process.as_ref().map(Child::id)
+    }
+
+    pub(crate) fn spawn(&mut self) -> anyhow::Result<()> {
+        let mut command = Command::new(&self.program);
+        command.args(["serve", "--supervised", "--config"]);
+        command.arg(&self.config).stdin(Stdio::piped());
+        // In a process group of its own, the node does not receive the terminal's Ctrl-C.
+        command.process_group(0);
+        for (name, _) in env::vars_os() {
+            if name.as_encoded_bytes().starts_with(b"RATELIMITD_") {
+                command.env_remove(name);
+            }
+        }
+        let context = || format!("cannot run {}", self.program.display());
+        self.process = Some(command.spawn().with_context(context)?);
+        Ok(())
+    }
+
+    /// Returns the exit status once, if the process has ended.
+    pub(crate) fn take_exit(&mut self) -> Option<ExitStatus> {
+        let status = self.process.as_mut()?.try_wait().ok()??;
+        self.process = None;
+        Some(status)
+    }
+
+    pub(crate) fn signal(&self, signal: Signal) {
+        if let Some(process) = &self.process {
+            kill_process(Pid::from_child(process), signal).ok();
+        }
+    }
+
+    /// Sends SIGKILL, and waits until the process has ended.
+    pub(crate) fn kill(&mut self) {
+        if let Some(mut process) = self.process.take() {
+            process.kill().ok();
+            process.wait().ok();
+        }
+    }
+}
+
+/// Whether the reporting node knows all `nodes`, sees every slot at its final owner, and serves its
+/// own slots with all replicas in sync.
+fn is_settled(ring: &RingStatus, nodes: usize) -> bool {
+    let replicas = &ring.replicas;
+    let is_placed =
+        |&(_, owner, target): &(u16, u16, u16)| owner == target && usize::from(owner) < nodes;
+    let mut in_sync = replicas.sets.iter().map(|set| set.in_sync.count_ones());
+    usize::try_from(replicas.members) == Ok(nodes)
+        && ring.runs.iter().all(is_placed)
+        && ring.hand_offs.is_empty()
+        && ring.load.slots == ring.owned()
+        && in_sync.all(|count| count >= u32::from(replicas.possible))
+}
+
+/// The first node's HTTP address. By default, its port is the QUIC port plus 80, such as 7480.
+///
+/// If the nodes' HTTP ports would then overlap their Redis ports, they follow those instead: with
+/// Redis on 7479 to 7481, HTTP starts at 7482. If the QUIC port is 0, which picks a free port, so
+/// is the HTTP port.
+fn first_http_address(arguments: &Dev) -> SocketAddr {
+    let quic = arguments.listen.port();
+    let nodes = arguments.nodes;
+    let port = quic.checked_add(HTTP_PORT_OFFSET).filter(|_| quic > 0);
+    let port = match (port, arguments.resp.map(|resp| resp.port())) {
+        (Some(port), Some(resp)) if port.abs_diff(resp) < nodes => resp.checked_add(nodes),
+        _ => port,
+    };
+    let default = SocketAddr::from((Ipv4Addr::LOCALHOST, port.unwrap_or(0)));
+    arguments.http.unwrap_or(default)
+}
+
+/// Nodes use consecutive ports starting at `first`. If that is 0, `bind` finds a free port now, so
+/// that the node keeps it across restarts.
+fn nth_address(
+    first: SocketAddr,
+    index: u16,
+    bind: impl Fn(SocketAddr) -> io::Result<SocketAddr>,
+) -> anyhow::Result<SocketAddr> {
+    if first.port() == 0 {
+        return bind(first).with_context(|| format!("cannot listen on {first}"));
+    }
+    let port = first
+        .port()
+        .checked_add(index)
+        .with_context(|| format!("not enough ports above {first} for all nodes"))?;
+    Ok(SocketAddr::new(first.ip(), port))
+}
+
+fn write(path: &Path, text: &str) -> anyhow::Result<()> {
+    fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+    use crate::daemon::arguments::{self, Arguments};
+
+    #[test]
+    fn nodes_use_consecutive_ports() {
+        let address = |text: &str| text.parse::<SocketAddr>().unwrap();
+        for (first, index, expected) in [
+            ("127.0.0.1:7400", 0, Some("127.0.0.1:7400")),
+            ("[::1]:7400", 2, Some("[::1]:7402")),
+            ("127.0.0.1:0", 2, Some("127.0.0.1:40000")),
+            ("127.0.0.1:65535", 1, None),
+        ] {
+            let actual = nth_address(address(first), index, |_| Ok(address("127.0.0.1:40000")));
+            assert_eq!(actual.ok(), expected.map(address), "{first} {index}");
+        }
+    }
+
+    #[test]
+    fn the_http_ports_skip_the_redis_ports() {
+        for (options, expected) in [
+            ("", 7480),
+            ("--resp 127.0.0.1:7477", 7480),
+            ("--resp 127.0.0.1:7479", 7482),
+            ("--resp 127.0.0.1:7482", 7485),
+            ("--resp 127.0.0.1:7483", 7480),
+            ("--listen 127.0.0.1:0", 0),
+            ("--listen 127.0.0.1:65500", 0),
+            ("--http 127.0.0.1:8000", 8000),
+        ] {
+            let line = format!("ratelimitd dev --nodes 3 {options}");
+            let parsed = Arguments::parse_from(line.split_whitespace());
+            let arguments::Command::Dev(dev) = parsed.command else {
+                panic!("{line}");
+            };
+            assert_eq!(first_http_address(&dev).port(), expected, "{options}");
+        }
+    }
+}
