@@ -27,7 +27,6 @@ import json
 import os
 import random
 import secrets
-import shlex
 import signal
 import socket
 import ssl
@@ -142,12 +141,13 @@ def run_cluster(node_count, policies=POLICIES, https=False, needs_token=False, s
         }
 
 
-def exec_dev_cluster():
+def exec_dev_cluster(policies):
     """Replaces this process with the command that tools/dev runs after building."""
-    last_line = (HERE.parents[1] / "tools/dev").read_text().splitlines()[-1]
-    _exec, _program, *arguments, _own_arguments = shlex.split(last_line)
+    arguments = ["dev", "--nodes", "3"]
     program = BIN_DIR / "ratelimitd"
     arguments += ["--listen", "127.0.0.1:0", "--json", "--log-level", "error,ratelimit_audit=off"]
+    if policies:
+        arguments += ["--policies", policies]
     os.execv(program, [program, *arguments])
 
 
@@ -258,9 +258,10 @@ async def main():
     parser.add_argument("--nodes", type=int, choices=(1, 3), default=1)
     parser.add_argument("--secure", action="store_true", help="use HTTPS and require a token")
     parser.add_argument("--dev", action="store_true", help="run the cluster of tools/dev")
+    parser.add_argument("--policies", metavar="FILE", help="with --dev, serve these policies")
     options = parser.parse_args()
     if options.dev:
-        exec_dev_cluster()
+        exec_dev_cluster(options.policies)
 
     with contextlib.ExitStack() as cleanup:
         nodes = run_cluster(options.nodes, https=options.secure, needs_token=options.secure)

@@ -1,5 +1,5 @@
 // Command example serves HTTP with a limit per user and a limit per address. It uses the
-// policies that tools/dev serves.
+// policies that `tools/dev --policies config/limits.toml` serves.
 //
 //	go run ./example -endpoints http://127.0.0.1:7480
 //	curl -i 'http://127.0.0.1:8080/?user=alice'

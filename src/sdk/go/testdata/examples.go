@@ -1,11 +1,10 @@
-// TestReadmes appends the examples of README.md to this file, and runs it in a module of its own.
+// TestExamples appends the documentation's functions to this file, and runs it in its own module.
 package main
 
 import (
 	"context"
 	"errors"
 	"fmt"
-	"log"
 	"net/http"
 	"time"
 

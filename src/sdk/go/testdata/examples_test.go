@@ -1,8 +1,7 @@
-// This calls the examples of README.md. TestReadmes appends those that are tests themselves.
+// This calls the documentation's functions. TestExamples appends those that are tests themselves.
 package main
 
 import (
-	"context"
 	"net"
 	"net/http"
 	"net/http/httptest"
@@ -18,12 +17,6 @@ import (
 	"distributed-rate-limiter/ratelimit"
 	"distributed-rate-limiter/ratelimit/ratelimittest"
 )
-
-func Example() {
-	main()
-	frontPage(context.Background())
-	// Output: true 98
-}
 
 func TestFunctions(t *testing.T) {
 	check := func(err error) {
@@ -44,6 +37,17 @@ func TestFunctions(t *testing.T) {
 	check(administer(t.Context(), admin))
 	check(admin.SetUsage(t.Context(), "llm", "heavy", 0, 1_500_000, ratelimit.KeepUsage))
 	check(printHeavyUsers(t.Context(), admin))
+
+	check(admin.Block(t.Context(), "api", "blocked", time.Hour))
+	for user, want := range map[string]int{"alice": 404, "blocked": 429} {
+		request := httptest.NewRequest("GET", "/", nil)
+		request.Header.Set("X-User", user)
+		response := httptest.NewRecorder()
+		perUser(limiter, http.NotFoundHandler()).ServeHTTP(response, request)
+		if response.Code != want {
+			t.Errorf("%s got status %d, want %d", user, response.Code, want)
+		}
+	}
 
 	checks := []ratelimit.Check{ratelimit.NewCheck("llm", "forgetful")}
 	reservation, err := limiter.Reserve(t.Context(), checks, ratelimit.MaxHold(time.Millisecond))

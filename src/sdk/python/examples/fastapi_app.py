@@ -1,5 +1,6 @@
-"""Limits each user and each address, with policies that `tools/dev` serves.
+"""Limits each user and each address, with the policies of `config/limits.toml`.
 
+Start `tools/dev --policies config/limits.toml`.
 Run `RATELIMIT_ENDPOINTS=http://127.0.0.1:7480 uvicorn fastapi_app:app` here, and then
 `curl -i -H 'x-user: alice' http://127.0.0.1:8000/`.
 """

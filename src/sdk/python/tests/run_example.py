@@ -29,7 +29,7 @@ def main() -> None:
     namespace = {"__name__": "__main__"}
     exec(example, namespace)
     exec(driver, namespace)
-    assert not uncalled, f"make test_readme.py call {list(uncalled.values())}"
+    assert not uncalled, f"make test_manual.py call {list(uncalled.values())}"
 
 
 if __name__ == "__main__":

@@ -14,8 +14,6 @@ from typing import Any
 
 import pytest
 from support import (
-    LONG_DEFAULT_TIMEOUT,
-    ROOT,
     TIMEOUT,
     Cluster,
     Connect,
@@ -38,14 +36,6 @@ GROWING_TIMEOUTS = [0.5, 2, 8, 32]
 def stay_silent(connection: socket.socket) -> None:
     while connection.recv(65536):
         pass
-
-
-def test_the_example_in_the_front_page_runs(cluster: Cluster) -> None:
-    example = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.S)[0]
-    with Client(cluster.endpoints, timeout=TIMEOUT) as client:
-        assert client.check("api", "user-42", cost=100)
-    code = LONG_DEFAULT_TIMEOUT + example.replace("http://127.0.0.1:7480", cluster.endpoints[0])
-    assert subprocess.check_output([sys.executable, "-c", code]).startswith(b"retry after")
 
 
 def test_checks_start_no_thread(cluster: Cluster) -> None:

@@ -1,7 +1,8 @@
-"""Runs every code block of the README, against the cluster of `tools/dev`."""
+"""Runs the Python examples of the manual and the READMEs, against the cluster of `tools/dev`."""
 
 import os
 import re
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -9,17 +10,19 @@ from pathlib import Path
 
 import pytest
 from markdown_it import MarkdownIt
-from support import LONG_DEFAULT_TIMEOUT, ROOT, TIMEOUT, Cluster, start_cluster
+from support import LONG_DEFAULT_TIMEOUT, ROOT, TIMEOUT, Cluster, eventually, start_cluster
 
 from distributed_rate_limiter import Client
 from distributed_rate_limiter.testing import Node
 
 SDK = Path(__file__).parents[1]
 POLICIES = ROOT / "config/limits.toml"
-README = (ROOT / "src/docs/sdks/python.md").read_text()
-# The three parts cover the whole page, and each has its test below.
-USAGE, TESTING, REPLACING_REDIS = re.split(
-    r"\n## (?:Testing your application|Replacing Redis)\n", README
+PAGES = ROOT / "src/docs/sdks"
+FIRST_PAGE = (PAGES / "python.md").read_text()
+# The parts cover the whole of their pages, and each has its test below.
+CLIENT, TESTING = (PAGES / "python-client.md").read_text().split("\n## Testing your application\n")
+FRAMEWORKS, REPLACING_REDIS = (
+    (PAGES / "python-frameworks.md").read_text().split("\n## Replacing Redis\n")
 )
 
 DJANGO_SETTINGS = """
@@ -45,8 +48,13 @@ def get_view(**options):
     return View.as_view(**options)(request)
 """
 
+LOSE_A_PERMIT = """
+with Client().reserve("llm", "forgetful", max_hold=0.001, on_renewal_error=on_error):
+    assert lost.wait(60)
+"""
+
 SEND_REQUESTS = """
-import asyncio, contextlib
+import asyncio, contextlib, os, werkzeug.test
 from fastapi.testclient import TestClient
 from starlette.requests import ClientDisconnect
 from examples.fastapi_app import app as example
@@ -59,12 +67,12 @@ blocked = {"X-Forwarded-For": "10.0.0.1, 203.0.113.9"}
 assert flask_app.test_client().get("/").status_code == 404
 assert flask_app.test_client().get("/", headers=blocked).status_code == 429
 
+site = werkzeug.test.Client(application)
+assert site.get("/", environ_base={"REMOTE_ADDR": "203.0.113.9"}).status_code == 429
+
 assert '"api"' in get_view(throttle_classes=[ApiThrottle]).headers["RateLimit-Policy"]
 assert TestClient(app).post("/login").json() == "welcome"
 assert TestClient(app).get("/words?customer=bob").text == "hello world"
-
-with Client().reserve("llm", "forgetful", max_hold=0.001, on_renewal_error=on_error):
-    assert lost.wait(60)
 
 async def hang_up_after_one_word():
     async def send(message):
@@ -79,7 +87,7 @@ async def hang_up_after_one_word():
     assert (tokens.used, permits.used) == (1, 0)
 
 asyncio.run(hang_up_after_one_word())
-admin.block("llm", "gone")
+Client(token=os.environ["ADMIN_TOKEN"]).block("llm", "gone")
 assert TestClient(app).get("/chat?customer=gone").status_code == 429
 """
 
@@ -117,6 +125,16 @@ def dev_cluster() -> Iterator[Cluster]:
         yield cluster
 
 
+@pytest.fixture(scope="module")
+def cluster_with_all_policies() -> Iterator[Cluster]:
+    with start_cluster("--dev", "--policies", str(POLICIES)) as cluster:
+        yield cluster
+
+
+def all_blocks(text: str) -> list[str]:
+    return [token.content for token in MarkdownIt().parse(text) if token.tag == "code"]
+
+
 def code_blocks(text: str, language: str = "python") -> list[str]:
     tokens = MarkdownIt().parse(text)
     return [token.content for token in tokens if token.tag == "code" and token.info == language]
@@ -126,26 +144,88 @@ def languages(text: str) -> set[str]:
     return {token.info for token in MarkdownIt().parse(text) if token.tag == "code"}
 
 
+def with_endpoints(text: str, cluster: Cluster) -> str:
+    for port, endpoint in enumerate(cluster.endpoints, start=7480):
+        text = text.replace(f"127.0.0.1:{port}", endpoint.removeprefix("http://"))
+    return text
+
+
+def without_our_variables() -> dict[str, str]:
+    return {name: value for name, value in os.environ.items() if "RATELIMIT" not in name}
+
+
+class Reader:
+    """Follows a page's steps, in a shell that has neither this package nor our variables."""
+
+    def __init__(self, cluster: Cluster, directory: Path) -> None:
+        self.cluster = cluster
+        self.directory = directory
+        self.environment = without_our_variables() | {
+            "PIP_COMPILE": "0",  # Saves time.
+            "PIP_CONSTRAINT": str(SDK / "requirements-dev.txt"),
+        }
+
+    def run(self, *command: str) -> str:
+        return subprocess.check_output(command, cwd=self.directory, env=self.environment, text=True)
+
+    def install(self, commands: str) -> None:
+        """Runs `commands`, and keeps the directory and the `PATH` that they leave behind."""
+        script = commands.replace("/path/to/clone", str(ROOT)) + 'echo "$PWD"; echo "$PATH"'
+        *_, directory, path = self.run("sh", "-ec", script).splitlines()
+        self.directory = Path(directory)
+        self.environment["PATH"] = path
+
+    def save(self, name: str, code: str) -> None:
+        code = LONG_DEFAULT_TIMEOUT + with_endpoints(code, self.cluster)
+        (self.directory / name).write_text(code)
+
+    def run_python(self, code: str) -> str:
+        self.save("example.py", code)
+        return self.run("python", "example.py")
+
+    def serve_and_call(self, application: str, start: str, call: str) -> str:
+        """Returns the output of `call`, which must get ten grants and then a denial."""
+        self.save("app.py", application)
+        with socket.create_server(("127.0.0.1", 0)) as unused:
+            port = unused.getsockname()[1]
+
+        def is_listening() -> bool:
+            assert server.poll() is None
+            with socket.socket() as probe:
+                return probe.connect_ex(("127.0.0.1", port)) == 0
+
+        command = [*start.split(), "--port", str(port)]
+        with subprocess.Popen(command, cwd=self.directory, env=self.environment) as server:
+            try:
+                eventually(is_listening)
+                output = self.run("sh", "-ec", call.replace(":8000", f":{port}"))
+            finally:
+                server.kill()
+        assert [line[-3:] for line in output.splitlines()] == ["200"] * 10 + ["429"]
+        return output
+
+
+def assert_shown(output: str, shown: str) -> None:
+    """In `shown`, a line of dots stands for any lines, and a retry time for any time."""
+    pattern = re.escape(shown).replace(re.escape("...\n"), r"(.*\n)*").replace("3600", r"\d+")
+    assert re.fullmatch(pattern, output), output
+
+
 def run_examples(text: str, driver: str, cluster: Cluster, directory: Path) -> None:
     """Runs the commands in `text`, and then in the same shell its Python blocks and `driver`."""
     assert languages(text) <= {"sh", "python"}
-    for port, endpoint in enumerate(cluster.endpoints, start=7480):
-        text = text.replace(f"127.0.0.1:{port}", endpoint.removeprefix("http://"))
+    text = with_endpoints(text, cluster)
     (directory / "example.py").write_text("\n".join([LONG_DEFAULT_TIMEOUT, *code_blocks(text)]))
     (directory / "driver.py").write_text(driver)
     (directory / "settings.py").write_text(DJANGO_SETTINGS)
 
-    inherited = {name: value for name, value in os.environ.items() if "RATELIMIT" not in name}
-    environment = inherited | {
+    environment = without_our_variables() | {
         "ADMIN_TOKEN": cluster.admin_token,
         "DJANGO_SETTINGS_MODULE": "settings",
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
-        "PACKAGES": str(directory),
         "PYTHONPATH": f"{directory}:{SDK}:{os.environ.get('PYTHONPATH', '')}",
     }
-    # pip must not replace the package that the other tests use.
-    redirect_pip = 'pip() { command pip "$@" --target "$PACKAGES"; }\n'
-    script = redirect_pip + "".join(code_blocks(text, "sh")) + 'python "$@"'
+    script = "".join(code_blocks(text, "sh")) + 'python "$@"'
     files = [SDK / "tests/run_example.py", directory / "example.py", directory / "driver.py"]
     command = ["sh", "-euc", script, "sh", *map(str, files)]
     result = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True)
@@ -154,10 +234,46 @@ def run_examples(text: str, driver: str, cluster: Cluster, directory: Path) -> N
     assert "rate limiter check failed" not in result.stderr
 
 
-def test_the_examples_run(dev_cluster: Cluster, tmp_path: Path) -> None:
-    with Client(dev_cluster.endpoints, token=dev_cluster.admin_token, timeout=TIMEOUT) as admin:
+def test_the_front_page_can_be_followed(dev_cluster: Cluster, tmp_path: Path) -> None:
+    page = (ROOT / "README.md").read_text()
+    blocks = all_blocks(page)
+    application, crawler = code_blocks(page)
+    index = blocks.index(application)
+    install, _, start, call = blocks[index - 1 : index + 3]
+
+    (tmp_path / "src").symlink_to(ROOT / "src")
+    reader = Reader(dev_cluster, tmp_path)
+    reader.install(install)
+    reader.serve_and_call(application, start, call)
+    assert reader.run_python(crawler).count("fetching") == 6
+    assert sorted(os.listdir(tmp_path)) == ["src", "target"]
+
+
+def test_the_first_page_can_be_followed(dev_cluster: Cluster, tmp_path: Path) -> None:
+    install, check, checked, *protect, wait, waited = all_blocks(FIRST_PAGE)
+    install_fastapi, application, start, call, responses = protect
+
+    reader = Reader(dev_cluster, tmp_path)
+    reader.install(install)
+    assert_shown(reader.run_python(check), checked)
+    reader.install(install_fastapi)
+    assert_shown(reader.serve_and_call(application, start, call), responses)
+    assert_shown(reader.run_python(wait), waited)
+
+
+def test_the_readme_quotes_the_first_page() -> None:
+    assert all_blocks((SDK / "README.md").read_text()) == all_blocks(FIRST_PAGE)[:2]
+
+
+def test_the_examples_of_the_client_run(cluster_with_all_policies: Cluster, tmp_path: Path) -> None:
+    cluster = cluster_with_all_policies
+    with Client(cluster.endpoints, token=cluster.admin_token, timeout=TIMEOUT) as admin:
         admin.set_usage("llm", "heavy-user", [None, 1_500_000, None])
-    run_examples(USAGE, DJANGO_VIEW + SEND_REQUESTS, dev_cluster, tmp_path)
+    run_examples(CLIENT, LOSE_A_PERMIT, cluster, tmp_path)
+
+
+def test_the_examples_of_frameworks_run(cluster_with_all_policies: Cluster, tmp_path: Path) -> None:
+    run_examples(FRAMEWORKS, DJANGO_VIEW + SEND_REQUESTS, cluster_with_all_policies, tmp_path)
 
 
 def test_the_examples_of_replacing_redis_run(dev_cluster: Cluster, tmp_path: Path) -> None:
@@ -168,7 +284,7 @@ def test_the_examples_of_replacing_redis_run(dev_cluster: Cluster, tmp_path: Pat
 
 
 def test_the_fixture_resets_the_node_and_the_denial_cache(tmp_path: Path) -> None:
-    [application] = [block for block in code_blocks(USAGE) if "app = FastAPI(" in block]
+    [application] = [block for block in code_blocks(FRAMEWORKS) if "app = FastAPI(" in block]
     assert languages(TESTING) == {"toml", "python"}
     [settings] = code_blocks(TESTING, "toml")
     [test] = code_blocks(TESTING)

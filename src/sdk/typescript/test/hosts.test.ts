@@ -1,5 +1,5 @@
 // Runs every option of each host library on its Redis store and on ours, and compares the responses.
-// `UPDATE_README=1` rewrites the README's tables from the cases.
+// `UPDATE_MANUAL=1` rewrites the manual's tables from the cases.
 
 import { after } from "node:test";
 import { describeHost } from "./hosts/compare.js";

@@ -1,9 +1,12 @@
-// The package as its users get it: installed, loaded in both formats, and used as the README says.
+// The package as its users get it: installed, loaded in both formats, and used as the manual says.
 
 import assert from "node:assert/strict";
-import { cp, mkdir, mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
+import { spawn } from "node:child_process";
+import { once } from "node:events";
+import { cp, mkdir, mkdtemp, readdir, readFile, rm, writeFile } from "node:fs/promises";
 import { Session } from "node:inspector/promises";
 import { createRequire } from "node:module";
+import { type AddressInfo, createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { basename, join } from "node:path";
 import { after, test } from "node:test";
@@ -23,83 +26,160 @@ after(() => rm(directory, { recursive: true }));
 const policies = `${REPOSITORY}config/limits.toml`;
 
 process.env.RATELIMIT_BIN_DIR ??= `${REPOSITORY}target/debug`;
-const dev = await startCluster("--dev");
-after(() => dev.stop());
-const [url] = dev.endpoints;
+const [dev, withAllPolicies] = await Promise.all([
+  startCluster("--dev"),
+  startCluster("--dev", "--policies", policies),
+]);
+after(() => Promise.all([dev.stop(), withAllPolicies.stop()]));
+const [devUrl] = dev.endpoints;
+const [url] = withAllPolicies.endpoints;
 process.env.RATELIMIT_ENDPOINTS = `127.0.0.1:7400, ${REFUSING}, ${url}`;
-process.env.ADMIN_TOKEN = dev.admin_token;
+process.env.ADMIN_TOKEN = withAllPolicies.admin_token;
 delete process.env.RATELIMIT_TOKEN;
-const admin = new Client({ ...PATIENT, token: dev.admin_token });
+const admin = new Client({ ...PATIENT, token: withAllPolicies.admin_token });
 
-/** Reads a file, and adapts its code to the test's node and to a busy machine. */
-async function readAdapted(path: string): Promise<string> {
-  return (await readFile(path, "utf8"))
-    .replaceAll("http://127.0.0.1:7480", url)
+/** Adapts code to the test's node and to a busy machine. */
+function adapt(code: string, endpoint: string): string {
+  return code
+    .replaceAll("http://127.0.0.1:7480", endpoint)
     .replaceAll("new Client()", "new Client({})")
     .replaceAll("new Client({", `new Client({ timeoutMs: ${PATIENT.timeoutMs},`);
 }
 
-const FENCED_BLOCK = /(?:```|~~~)(.*?)\n(.*?)(?:```|~~~)/gs;
-
-/** Returns a page's blocks in one language. */
-async function codeBlocks(page: string, language: string): Promise<string[]> {
-  const text = await readAdapted(page);
-  const blocks = [...text.matchAll(FENCED_BLOCK)];
-  return blocks.filter((block) => block[1] === language).map((block) => block[2] ?? "");
+/** Returns the fenced blocks of some Markdown: all of them, or those in one language. */
+function codeBlocks(text: string, language?: string): string[] {
+  return [...text.matchAll(/(?:```|~~~)(.*?)\n(.*?)(?:```|~~~)/gs)]
+    .filter((block) => language === undefined || block[1] === language)
+    .map((block) => block[2] ?? "");
 }
 
-const README = `${REPOSITORY}src/docs/sdks/typescript.md`;
-const examples = await codeBlocks(README, "ts");
+const read = (path: string) => readFile(`${REPOSITORY}${path}`, "utf8");
+const FIRST_PAGE = await read("src/docs/sdks/typescript.md");
+const CLIENT = await read("src/docs/sdks/typescript-client.md");
+const [MIDDLEWARE = "", REPLACING_REDIS = ""] = (
+  await read("src/docs/sdks/typescript-frameworks.md")
+).split("\n## Replacing Redis\n");
 
-test("each of the README's blocks is in a language that is run below", async () => {
-  const blocks = [...(await readAdapted(README)).matchAll(FENCED_BLOCK)];
-  assert.deepEqual(new Set(blocks.map((block) => block[1])), new Set(["sh", "js", "ts"]));
+test("the README quotes the first page", async () => {
+  const readme = await read("src/sdk/typescript/README.md");
+  assert.deepEqual(codeBlocks(readme), codeBlocks(FIRST_PAGE).slice(1, 3));
 });
 
-test("installed as the README says", async (t) => {
-  const clone = join(directory, "clone");
-  const cwd = join(directory, "app");
+const env = {
+  ...process.env,
+  // `npm test` puts this package's compiler on the path, but users do not have it.
+  PATH: process.env.PATH?.replace(/[^:]*node_modules[^:]*:/g, ""),
+  npm_config_audit: "false",
+};
+
+/** Returns a clone that has only this package, as yet unbuilt. */
+async function freshClone(): Promise<string> {
+  const clone = await mkdtemp(join(directory, "clone-"));
   const filter = (path: string) => !["build", "dist", "node_modules"].includes(basename(path));
   await cp(PACKAGE, join(clone, "src/sdk/typescript"), { recursive: true, filter });
+  return clone;
+}
+
+/** Runs a page's commands with pinned versions, and returns the directory in which they end. */
+async function install(commands: string, cwd: string): Promise<string> {
+  const versions = { ...require("../package.json").devDependencies, tsx: "4.23.16" };
+  const script = commands.replace(/(?<= )\S+/g, (word) =>
+    word in versions ? `${word}@${versions[word]}` : word,
+  );
+  const { stdout } = await run("sh", ["-ec", `${script}pwd`], { cwd, env });
+  return stdout.trim().split("\n").at(-1) ?? "";
+}
+
+async function runScript(code: string, cwd: string): Promise<string> {
+  await writeFile(join(cwd, "check.mts"), adapt(code, devUrl));
+  return (await run("npx", ["tsx", "check.mts"], { cwd, env })).stdout;
+}
+
+/** Returns the output of `call`, which must get ten grants and then a denial. */
+async function serveAndCall([application = "", start = "", call = ""]: string[], cwd: string) {
+  const unused = createServer().listen(0);
+  await once(unused, "listening");
+  const port = `${(unused.address() as AddressInfo).port}`;
+  await once(unused.close(), "close");
+  await writeFile(join(cwd, "app.ts"), adapt(application.replace("3000", port), devUrl));
+
+  // The server is a grandchild, so it gets a process group that can be killed.
+  const server = spawn("sh", ["-ec", start], {
+    cwd,
+    env,
+    detached: true,
+    stdio: ["ignore", "pipe", "inherit"],
+  });
+  await once(server.stdout, "readable");
+  assert.equal(`${server.stdout.read()}`, "listening\n");
+  try {
+    const { stdout } = await run("sh", ["-ec", call.replace("3000", port)]);
+    assert.match(stdout, /^(.* 200\n){10}.* 429\n$/);
+    return stdout;
+  } finally {
+    if (server.pid) process.kill(-server.pid, "SIGKILL");
+  }
+}
+
+/** In `shown`, a line of dots stands for any lines, and a retry time for any time. */
+function assertShown(output: string, shown = "") {
+  const pattern = shown.replace("...\n", "(.*\n)*").replace("3600000", "\\d+");
+  assert.match(output, new RegExp(`^${pattern}$`));
+}
+
+test("the front page can be followed", async () => {
+  const page = await read("README.md");
+  const [application = "", ...others] = codeBlocks(page, "ts");
+  assert.deepEqual(others, []);
+  const blocks = codeBlocks(page);
+  const index = blocks.indexOf(application);
+
+  const clone = await freshClone();
+  const cwd = await install(blocks[index - 1] ?? "", clone);
+  await serveAndCall(blocks.slice(index), cwd);
+  assert.deepEqual(await readdir(clone), ["src", "target"]);
+});
+
+test("installed as the first page says", async (t) => {
+  const [init, installSdk, check = "", checked, installExpress = "", ...rest] =
+    codeBlocks(FIRST_PAGE);
+  const [application = "", start = "", call = "", responses, wait = "", waited, ...others] = rest;
+  assert.deepEqual(others, []);
+
+  const clone = await freshClone();
+  const cwd = join(directory, "app");
   await mkdir(cwd);
-  await writeFile(join(cwd, "package.json"), "{}");
-  // `npm test` puts this package's compiler on the path, but users do not have it.
-  const PATH = process.env.PATH?.replace(/[^:]*node_modules[^:]*:/g, "");
-  const env = {
-    ...process.env,
-    PATH,
-    npm_config_prefer_offline: "true",
-    npm_config_audit: "false",
-  };
-  const commands = (await codeBlocks(README, "sh")).join("");
-  await run("sh", ["-ec", commands.replace("/path/to/clone", clone)], { cwd, env });
+  await install(`${init}${installSdk}`.replace("/path/to/clone", clone), cwd);
   await rm(clone, { recursive: true });
   await run("npm", ["ci"], { cwd, env });
+  await install(installExpress, cwd);
 
-  await t.test("it runs the front page's example", async () => {
-    const [example = ""] = await codeBlocks(`${REPOSITORY}README.md`, "ts");
-    await writeFile(join(cwd, "main.mjs"), example);
-    assert.equal((await run("node", ["main.mjs"], { cwd })).stdout, "");
-    await new Client(PATIENT).check("api", "user-42", { cost: 99 });
-    assert.match((await run("node", ["main.mjs"], { cwd })).stdout, /^retry after \d+ ms/);
+  await t.test("it prints what that page shows", async () => {
+    assertShown(await runScript(check, cwd), checked);
+    assertShown(await serveAndCall([application, start, call], cwd), responses);
+    assertShown(await runScript(wait, cwd), waited);
   });
 
-  await t.test("it runs the README's test under Jest, without any configuration", async () => {
-    for (const [index, example] of (await codeBlocks(README, "js")).entries()) {
-      await writeFile(join(cwd, `example-${index}.test.js`), example);
+  await t.test("it runs the manual's test under Jest, without any configuration", async () => {
+    for (const [index, example] of codeBlocks(CLIENT, "js").entries()) {
+      await writeFile(join(cwd, `example-${index}.test.js`), adapt(example, url));
     }
     await cp(policies, join(cwd, "limits.toml"));
     const jest = [require.resolve("jest/bin/jest"), "--testTimeout=60000"];
     assert.match((await run("node", jest, { cwd })).stderr, /Tests: +\d+ passed/);
   });
 
-  await t.test("it has types for both formats", async () => {
+  await t.test("it has types for both formats, and for that page's examples", async () => {
     const source = `
       import { Client } from "distributed-rate-limiter";
       import { startTestNode } from "distributed-rate-limiter/testing";
       startTestNode().then(({ url }) => new Client({ endpoints: [url] }));`;
     const files = ["types.cts", "types.mts"];
     for (const file of files) await writeFile(join(cwd, file), source);
+    for (const [index, example] of codeBlocks(FIRST_PAGE, "ts").entries()) {
+      await writeFile(join(cwd, `example-${index}.mts`), example);
+      files.push(`example-${index}.mts`);
+    }
     const options = ["--noEmit", "--strict", "--skipDefaultLibCheck", "--module", "node16"];
     await run("node", [require.resolve("typescript/bin/tsc"), ...options, ...files], { cwd });
   });
@@ -147,10 +227,10 @@ const FRAMEWORKS = {
 };
 
 /** Adds what an example takes from earlier ones. If it sets up an application, exports `get`. */
-function complete(example: string): string {
+function complete(example: string, endpoint: string): string {
   const lines = [example];
   if (!example.includes("const limiter")) {
-    lines.unshift(`const limiter = new Client(${JSON.stringify(PATIENT)});`);
+    lines.unshift(`const limiter = new Client({ endpoints: ["${endpoint}"] });`);
   }
   if (!example.includes("import { Client")) {
     lines.unshift('import { Client } from "distributed-rate-limiter";');
@@ -165,15 +245,26 @@ function complete(example: string): string {
         return status;
       }`);
   }
-  return lines.join("\n");
+  return adapt(lines.join("\n"), endpoint);
 }
+
+/** The examples whose types are checked, and which run in this process. */
+const examples = [
+  ...codeBlocks(CLIENT + MIDDLEWARE, "ts").map((code) => complete(code, url)),
+  ...codeBlocks(REPLACING_REDIS, "ts").map((code) => complete(code, devUrl)),
+];
+
+test("each block of the later pages is in a language that is run below", () => {
+  const blocks = codeBlocks(CLIENT + MIDDLEWARE + REPLACING_REDIS);
+  assert.equal(blocks.length, examples.length + codeBlocks(CLIENT, "js").length);
+});
 
 /** Checks the examples' types, and returns the paths of their JavaScript. */
 async function compileExamples(): Promise<string[]> {
   const sources = [];
   for (const [index, example] of examples.entries()) {
-    const path = `${PACKAGE}/build/readme-example-${index}.ts`;
-    await writeFile(path, complete(example));
+    const path = `${PACKAGE}/build/manual-example-${index}.ts`;
+    await writeFile(path, example);
     sources.push(path);
   }
   const options = ["--strict", "--skipLibCheck", "--module", "nodenext", "--target", "es2022"];
@@ -182,9 +273,8 @@ async function compileExamples(): Promise<string[]> {
   return sources.map((path) => path.replace(/ts$/, "js"));
 }
 
-test("the README's examples run, with every function that they define", async (t) => {
+test("the later pages' examples run, with every function that they define", async (t) => {
   const paths = await compileExamples();
-  await admin.reset("api", "user-42");
   await admin.setUsage("llm", "heavy-user", [null, 1_500_000, null]);
   await admin.block("api", "blocked-user");
   t.mock.method(console, "log", () => {});
@@ -214,8 +304,8 @@ test("the README's examples run, with every function that they define", async (t
 
 test("the runnable example runs", async () => {
   const path = `${PACKAGE}/build/basic-example.js`;
-  await writeFile(path, await readAdapted(`${PACKAGE}/examples/basic.js`));
-  const { stdout } = await run("node", [path, url]);
+  await writeFile(path, adapt(await read("src/sdk/typescript/examples/basic.js"), devUrl));
+  const { stdout } = await run("node", [path, devUrl]);
   assert.match(stdout, /used 4 of 100/);
 });
 

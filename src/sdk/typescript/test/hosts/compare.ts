@@ -30,7 +30,7 @@ export interface Case<Options> {
   options: Options;
   /** The store methods and other names that the case covers, besides those of `options`. */
   covers?: string[];
-  /** The case's name in the README, if its names alone are not specific enough. */
+  /** The case's name in the manual, if its names alone are not specific enough. */
   label?: string;
   /** Are sent one at a time. By default, four requests for `/`. */
   requests?: Step[];
@@ -41,7 +41,7 @@ export interface Case<Options> {
   stricter?: number[];
   /** The error with which our application fails to start. */
   refused?: RegExp;
-  /** What the README says about a difference. */
+  /** What the manual says about a difference. */
   note?: string;
 }
 
@@ -82,12 +82,12 @@ export function describeHost<Options extends object>(host: Host<Options>, server
       );
     });
 
-    test("the README's table is up to date", () => {
-      const path = `${REPOSITORY}src/docs/sdks/typescript.md`;
-      const readme = readFileSync(path, "utf8");
+    test("the manual's table is up to date", () => {
+      const path = `${REPOSITORY}src/docs/sdks/typescript-frameworks.md`;
+      const page = readFileSync(path, "utf8");
       const table = new RegExp(`(?<=<!-- generated: ${host.name} -->\n).*?(?=<!-- end -->)`, "s");
-      if (process.env.UPDATE_README) writeFileSync(path, readme.replace(table, tableOf(host)));
-      else assert.equal(readme.match(table)?.[0], tableOf(host), "run UPDATE_README=1 npm test");
+      if (process.env.UPDATE_MANUAL) writeFileSync(path, page.replace(table, tableOf(host)));
+      else assert.equal(page.match(table)?.[0], tableOf(host), "run UPDATE_MANUAL=1 npm test");
     });
   });
 }

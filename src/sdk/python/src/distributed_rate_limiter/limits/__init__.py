@@ -4,7 +4,7 @@ Importing this module registers the URI `drl://[:token@]host:port[,host:port...]
 HTTPS, and `async+drl://` and `async+drls://` for `limits.aio`. A bare `drl://` takes the endpoints
 from `RATELIMIT_ENDPOINTS`. The cluster needs `allow_inline_limits`.
 
-The README lists the storage options, and what differs from Redis.
+The manual's page "Python frameworks" lists the storage options, and what differs from Redis.
 """
 
 from ._async import AsyncRateLimiterStorage
