@@ -2,7 +2,7 @@
 //! durable, replicated counts.
 //!
 //! Use [`Client`] to check limits in a cluster, or [`Limiter`] to embed the limiter in one process.
-//! Both implement [`RateLimiter`]. The manual is in [`docs`]. An application that needs only the
+//! Both implement [`RateLimiter`]. The manual is in `src/docs`. An application that needs only the
 //! client can depend on `ratelimit-client`, which builds without RocksDB.
 //!
 //! # Architecture
@@ -84,8 +84,3 @@ pub use ratelimit_config as config;
 pub use ratelimit_core::policy::{self, Policy, PolicySet};
 pub use ratelimit_engine::{EngineError, Limiter, LimiterOptions};
 pub use ratelimit_server::{node, testing};
-
-/// Compiles the README's examples as doctests.
-#[cfg(doctest)]
-#[doc = include_str!("../README.md")]
-struct Readme;

@@ -133,30 +133,51 @@ fn sans_io_modules_use_no_io_clock_or_randomness() {
     assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
+/// The manual's pages, by their paths within it, and their texts.
+fn manual() -> impl Iterator<Item = (String, String)> {
+    files("src/docs", "md").into_iter().map(|file| {
+        let page = file.strip_prefix("src/docs").unwrap().display().to_string();
+        (page, fs::read_to_string(root().join(file)).unwrap())
+    })
+}
+
+/// mdBook leaves out other pages without a warning.
 #[test]
-fn links_in_the_readme_and_the_manual_resolve() {
-    let mut broken = Vec::new();
-    for page in ["README.md", ".github", "src/docs"]
-        .map(|path| files(path, "md"))
-        .concat()
-    {
-        let text = fs::read_to_string(root().join(&page)).unwrap();
-        let inline = text
-            .split("](")
-            .skip(1)
-            .filter_map(|rest| rest.split(')').next());
-        let definitions = text.lines().filter(|line| line.starts_with('['));
-        let referenced = definitions.filter_map(|line| Some(line.split_once("]: ")?.1));
-        for target in inline
-            .chain(referenced)
-            .filter(|target| !target.contains("://"))
-        {
-            if !root().join(&page).with_file_name(target).exists() {
-                broken.push(format!("{}: {target}", page.display()));
+fn every_page_of_the_manual_is_in_the_sidebar() {
+    let sidebar = include_str!("../../src/docs/SUMMARY.md");
+    for (page, _) in manual().filter(|(page, _)| page != "SUMMARY.md") {
+        assert!(sidebar.contains(&format!("]({page})")), "{page}");
+    }
+}
+
+#[test]
+fn every_page_with_rust_examples_is_a_doctest() {
+    let doctests = include_str!("../../src/docs/mod.rs");
+    for (page, _) in manual().filter(|(_, text)| text.contains("```rust")) {
+        assert!(doctests.contains(&format!("\"{page}\"")), "{page}");
+    }
+}
+
+/// Without its definition, `[text][label]` is not a link, so `tools/build-manual` cannot check it.
+#[test]
+fn every_link_label_in_the_manual_is_defined() {
+    let mut undefined = Vec::new();
+    for (page, text) in manual() {
+        // Every second part is code, whether its fence has one backtick or three.
+        let prose: String = text.split('`').step_by(2).collect();
+        for rest in prose.split("][").skip(1) {
+            let label = rest.split(']').next().unwrap();
+            if !text.contains(&format!("\n[{label}]: ")) {
+                undefined.push(format!("{page}: [{label}]"));
             }
         }
     }
-    assert!(broken.is_empty(), "{}", broken.join("\n"));
+    assert!(undefined.is_empty(), "{undefined:#?}");
+}
+
+#[test]
+fn the_readme_is_a_front_page() {
+    assert!(include_str!("../../README.md").len() < 10_000);
 }
 
 #[test]
