@@ -382,6 +382,7 @@ impl<'a> PolicyParser<'a> {
         // `part` is the piece of the text to underline, or empty for all of it.
         let (part, hint) = match &error {
             LimitError::Permits { text }
+            | LimitError::ThousandsSeparator { text, .. }
             | LimitError::Window { text }
             | LimitError::CalendarUnit { text, .. }
             | LimitError::Burst { text }

@@ -266,6 +266,7 @@ fn reports_invalid_zones_durations_and_tiers() {
         ("tiers.pro = '2/s'", "3:1: error: unknown key `tiers` in [policy.a] | did you mean `tier`?"),
         ("tier.'a b' = '2/s'", "3:6: error: invalid tier name `a b` | use 1 to 64..."),
         ("tier.pro = '2/x'", "3:15: error: invalid limit `2/x`..."),
+        ("tier.pro = '1,000/day'", "3:13: error: `1,000/day` has a comma in a number; write `1000/day`"),
         ("tier.pro = { limit = '2/s' }", "3:12: error: `pro` must be a limit or an array of limits, not a table | write..."),
     ] {
         assert_diagnostics(&policy(line), &[expected]);

@@ -9,6 +9,7 @@ use std::time::Duration;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use super::calendar::CalendarPeriod;
+use crate::types::HumanDuration;
 
 /// Maximum number of limits in one policy.
 pub const MAX_LIMITS: usize = 4;
@@ -209,6 +210,14 @@ pub enum LimitError {
         /// The invalid number.
         text: String,
     },
+    /// A number has thousands separators. They are not accepted, because commas separate limits.
+    #[error("`{text}` has a comma in a number; write `{suggestion}`")]
+    ThousandsSeparator {
+        /// The invalid limit.
+        text: String,
+        /// The same limit without commas.
+        suggestion: String,
+    },
     /// The window's unit is unknown.
     #[error("`{text}` is not a unit of time; expected ms, s, min, hour, day or week")]
     Unit {
@@ -275,6 +284,9 @@ pub enum LimitError {
     },
 }
 
+/// The characters between the limits of a list.
+const SEPARATORS: [char; 3] = [',', ';', '|'];
+
 /// Time units and their lengths in milliseconds. The first name of each unit is used for display.
 #[doc(hidden)]
 pub const UNITS: &[(&str, u64)] = &[
@@ -318,7 +330,7 @@ impl Limit {
             .ok()
             .and_then(|window_ms| Self::from_millis(permits, window_ms))
             .ok_or_else(|| LimitError::Window {
-                text: format!("{window:?}"),
+                text: HumanDuration(window).to_string(),
             })
     }
 
@@ -500,26 +512,44 @@ impl FromStr for Limit {
     type Err = LimitError;
 
     fn from_str(text: &str) -> Result<Self, LimitError> {
-        if let Some(limits) = Limits::from_word(text) {
-            let text = limits.to_string();
-            return Err(LimitError::NotAlone { text });
-        }
-        let syntax_error = || LimitError::Syntax {
-            text: text.to_owned(),
-        };
-        let Some((rate_text, burst)) = split_at_word(text, "burst") else {
-            return parse_without_burst(text)?.ok_or_else(syntax_error);
-        };
-        let rate = parse_without_burst(rate_text)?.ok_or_else(syntax_error)?;
-        if burst.is_empty() {
-            return Err(syntax_error());
-        }
-        if rate.algorithm != Algorithm::SlidingWindow {
-            let text = rate_text.to_owned();
-            return Err(LimitError::Burst { text });
-        }
-        Self::token_bucket(rate.permits(), rate.window(), parse_permits(burst)?)
+        parse_limit(text).map_err(|error| match without_thousands_separators(text) {
+            Some(suggestion) if parse_limit(&suggestion).is_ok() => {
+                let text = text.to_owned();
+                LimitError::ThousandsSeparator { text, suggestion }
+            }
+            _ => error,
+        })
     }
+}
+
+/// Removes the commas, provided that each has three digits after it. `1,5` is not 15.
+fn without_thousands_separators(text: &str) -> Option<String> {
+    let leading_digits = |group: &str| group.bytes().take_while(u8::is_ascii_digit).count();
+    let (_, groups) = text.split_once(',')?;
+    let is_grouped = groups.split(',').all(|group| leading_digits(group) == 3);
+    is_grouped.then(|| text.replace(',', ""))
+}
+
+fn parse_limit(text: &str) -> Result<Limit, LimitError> {
+    if let Some(limits) = Limits::from_word(text) {
+        let text = limits.to_string();
+        return Err(LimitError::NotAlone { text });
+    }
+    let syntax_error = || LimitError::Syntax {
+        text: text.to_owned(),
+    };
+    let Some((rate_text, burst)) = split_at_word(text, "burst") else {
+        return parse_without_burst(text)?.ok_or_else(syntax_error);
+    };
+    let rate = parse_without_burst(rate_text)?.ok_or_else(syntax_error)?;
+    if burst.is_empty() {
+        return Err(syntax_error());
+    }
+    if rate.algorithm != Algorithm::SlidingWindow {
+        let text = rate_text.to_owned();
+        return Err(LimitError::Burst { text });
+    }
+    Limit::token_bucket(rate.permits(), rate.window(), parse_permits(burst)?)
 }
 
 /// Returns `Ok(None)` if `text` does not have the form of a limit.
@@ -796,11 +826,33 @@ impl FromStr for Limits {
         if let Some(limits) = Self::from_word(text) {
             return Ok(limits);
         }
-        let parts = text.split([',', ';', '|']).map(str::trim);
-        let limits = parts.map(str::parse).collect::<Result<Vec<Limit>, _>>()?;
+
+        let mut limits: Vec<Limit> = Vec::new();
+        let mut start = 0;
+        for (at, separator) in text.match_indices(SEPARATORS) {
+            if separator != "," || !is_inside_number(&text[..at], &text[at + 1..]) {
+                limits.push(text[start..at].trim().parse()?);
+                start = at + 1;
+            }
+        }
+        limits.push(text[start..].trim().parse()?);
+
         let count = limits.len();
         Self::new(limits).ok_or(LimitError::Count { count })
     }
+}
+
+/// Returns whether the comma between `before` and `after` belongs to a number, as in `1,000/day`.
+///
+/// A limit with a burst ends in a digit too, so `10/s burst 50,100/min` is two limits.
+fn is_inside_number(before: &str, after: &str) -> bool {
+    let is_digit = |c: char| c.is_ascii_digit();
+    if !before.ends_with(is_digit) || !after.starts_with(is_digit) {
+        return false;
+    }
+    let left = before.rsplit(SEPARATORS).next().unwrap_or_default();
+    let right = after.split(SEPARATORS).next().unwrap_or_default();
+    right.trim().chars().all(is_digit) || parse_limit(left).is_err()
 }
 
 impl fmt::Display for Limits {

@@ -98,6 +98,31 @@ fn invalid_limits_report_the_reason() {
     }
 }
 
+#[test]
+fn a_comma_in_a_number_is_rejected_with_the_right_spelling() {
+    #[rustfmt::skip]
+    let cases = [
+        ("1,000/day", "`1,000/day` has a comma in a number; write `1000/day`"),
+        ("10/s, 1,500,000 per day", "write `1500000 per day`"),
+        ("10/s,1,500/day;5/min", "write `1500/day`"),
+        ("10/s burst 1,500", "write `10/s burst 1500`"),
+        ("10/s burst 1,500, 100/min", "write `10/s burst 1500`"),
+        ("10/s burst 50,100/min,1,500/day", "write `1500/day`"),
+        ("1,000 concurrent", "write `1000 concurrent`"),
+        ("5/1,500ms", "write `5/1500ms`"),
+        // Without the comma, these would be a different limit, or none.
+        ("1,5/s", "`1,5` is not a number of permits"),
+        ("1,000/fortnight", "`1,000` is not a number of permits"),
+    ];
+    for (text, expected) in cases {
+        let message = text.parse::<Limits>().unwrap_err().to_string();
+        assert!(message.contains(expected), "{text}: {message}");
+    }
+
+    let two: Limits = "10/s burst 50,100/min".parse().unwrap();
+    assert_eq!(two.to_strings(), ["10/s burst 50", "100/min"]);
+}
+
 fn any_raw_limit() -> impl Strategy<Value = RawLimit> {
     let number = || (any::<u64>(), 0..64u32).prop_map(|(number, shift)| number >> shift);
     let period = prop::sample::select(CalendarPeriod::ALL.to_vec());

@@ -1,5 +1,11 @@
 //! Parsing of node addresses.
 
+/// The UDP port for the Rust client, `ratelimitctl` and other nodes, unless one is configured.
+pub const DEFAULT_QUIC_PORT: u16 = 7400;
+
+/// The TCP port of the HTTP API and the console, unless one is configured.
+pub const DEFAULT_HTTP_PORT: u16 = 7480;
+
 /// Splits `host:port`, where the host is a DNS name or an IP address. An IPv6 address must be in
 /// brackets, which are stripped.
 pub fn parse_host_port(text: &str) -> Option<(&str, u16)> {

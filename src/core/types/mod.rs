@@ -13,6 +13,7 @@ mod hash;
 mod header_style;
 #[warn(missing_docs, reason = "part of the public API")]
 mod http;
+mod human_duration;
 mod key;
 mod node;
 mod overload;
@@ -27,7 +28,7 @@ mod time;
 mod version;
 mod wire;
 
-pub use address::parse_host_port;
+pub use address::{DEFAULT_HTTP_PORT, DEFAULT_QUIC_PORT, parse_host_port};
 pub use atomic_slot_set::AtomicSlotSet;
 pub use backoff::Backoff;
 pub use byte_reader::{ByteReader, MalformedBytes, put_varint};
@@ -36,6 +37,7 @@ pub use durability::DurabilityLevel;
 pub use hash::{KeyHash, StateId, policy_tag};
 pub use header_style::HeaderStyle;
 pub use http::{BearerToken, InvalidToken, KeyFrom, TokenRole};
+pub use human_duration::HumanDuration;
 pub use key::{KeyError, MAX_KEY_BYTES, validate_key};
 pub use node::{BootCounter, MAX_KNOWN_NODES, MAX_WEIGHT, NodeId};
 pub use overload::{has_room, max_queue_wait};

@@ -229,6 +229,7 @@ fn arguments_that_would_not_do_what_they_say_are_refused() {
             "policy replay - -l 5/day --timezone Asia/Tokyo",
             "calendar-day",
         ),
+        ("check api k --limit 1,000/day", "write `1000/day`"),
         ("backup -", "stdout"),
     ] {
         let output = ctl(&arguments.split(' ').collect::<Vec<_>>());

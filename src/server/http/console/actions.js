@@ -52,7 +52,8 @@ export function setLayer(layer, existing) {
       method: "PUT",
       resource: "overrides",
       body: {
-        limits: limits.trim() ? limits.split(",").map((limit) => limit.trim()) : null,
+        // The node splits the list. It can tell a separator from the comma in `1,000/day`.
+        limits: limits.trim() ? [limits.trim()] : null,
         tier: tier.trim() || null,
         expires_in_ms: numberOrNull(duration),
         reset_day: numberOrNull(resetDay),

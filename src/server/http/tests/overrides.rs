@@ -204,6 +204,7 @@ async fn invalid_override_is_explained_and_changes_nothing() {
     for (body, code, detail) in [
         (json!({"limits": ["1/s", "9/month"]}), "invalid-limit", "`limits[1]`: `month` has no"),
         (json!({"limits": ["1/s", "blocked"]}), "invalid-limit", "must stand alone"),
+        (json!({"limits": "1/s, 1,000/day"}), "invalid-limit", "write `1000/day`"),
         (json!({"limits": []}), "invalid-limit", "1 to 4 limits"),
         (json!({}), "invalid-argument", "send `limits`"),
         (json!({"limits": "1/s", "tier": "pro"}), "invalid-argument", "not both"),
