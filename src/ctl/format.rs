@@ -7,6 +7,7 @@ pub(crate) use ratelimit_cluster::overview::format::{
     NodeId, PolicyHash, escape, escape_truncated, join, number, per_second, plural,
 };
 use ratelimit_core::policy::descriptors::{EntryMatch, ValueMatch};
+use ratelimit_core::types::HumanDuration;
 use time::OffsetDateTime;
 
 /// Formats a Unix time as `2015-05-17 10:05:03 UTC`.
@@ -42,27 +43,17 @@ pub(crate) fn forwarded_share(decided: u64, forwarded: u64) -> String {
     }
 }
 
-/// Formats milliseconds in at most two units: `250 ms`, `12.5 s`, `1 min 30 s`, `2 d 3 h`.
+/// Formats milliseconds as a [`HumanDuration`].
 pub(crate) fn duration(ms: u64) -> String {
-    const UNITS: [(u64, &str); 4] = [(86_400, "d"), (3600, "h"), (60, "min"), (1, "s")];
-    let seconds = ms / 1000;
-    for (&(major, major_unit), &(minor, minor_unit)) in UNITS.iter().zip(&UNITS[1..]) {
-        if seconds >= major {
-            return match seconds % major / minor {
-                0 => format!("{} {major_unit}", seconds / major),
-                rest => format!("{} {major_unit} {rest} {minor_unit}", seconds / major),
-            };
-        }
-    }
+    HumanDuration::from_ms(ms).to_string()
+}
 
-    // Less than a minute.
-    match (seconds, ms % 1000) {
-        (0, ms) => format!("{ms} ms"),
-        (seconds, 0) => format!("{seconds} s"),
-        (seconds, ms) => {
-            let fraction = format!("{ms:03}");
-            format!("{seconds}.{} s", fraction.trim_end_matches('0'))
-        }
+/// Like [`duration`], for microseconds: `250 µs`, `1.9 ms`, `26 ms`, `1.2 s`.
+pub(crate) fn latency(us: u64) -> String {
+    match (us / 1000, us % 1000 / 100) {
+        (0, _) => format!("{us} µs"),
+        (ms @ 1..1000, tenths @ 1..) => format!("{ms}.{tenths} ms"),
+        (ms, _) => duration(ms),
     }
 }
 
@@ -124,20 +115,14 @@ mod tests {
     }
 
     #[test]
-    fn durations_use_their_two_largest_units() {
-        for (ms, expected) in [
-            (0, "0 ms"),
-            (999, "999 ms"),
-            (1000, "1 s"),
-            (12_500, "12.5 s"),
-            (1001, "1.001 s"),
-            (60_000, "1 min"),
-            (90_999, "1 min 30 s"),
-            (3_600_000, "1 h"),
-            (3_725_000, "1 h 2 min"),
-            (2 * 86_400_000 + 3 * 3_600_000, "2 d 3 h"),
+    fn latencies_keep_a_tenth_of_a_millisecond() {
+        for (us, expected) in [
+            (950, "950 µs"),
+            (1900, "1.9 ms"),
+            (26_000, "26 ms"),
+            (1_200_000, "1.2 s"),
         ] {
-            assert_eq!(duration(ms), expected, "{ms}");
+            assert_eq!(latency(us), expected, "{us}");
         }
     }
 

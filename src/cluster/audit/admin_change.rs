@@ -5,7 +5,7 @@ use ratelimit_core::protocol::admin::{
 };
 use ratelimit_core::protocol::backup::RestoreStep;
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_core::types::{NodeId, Role};
+use ratelimit_core::types::{HumanDuration, NodeId, Role};
 
 use super::entry::Outcome;
 use super::{Actor, AuditEntry};
@@ -100,7 +100,8 @@ fn begin_node_command(actor: &Actor, command: NodeCommand) -> AuditEntry {
         NodeCommand::Weight(weight) => entry("node.set-weight").with_new(weight),
         NodeCommand::Replicas(replicas) => entry("cluster.set-replicas").with_new(replicas),
         NodeCommand::EndQuarantines(age_ms) => {
-            entry("node.end-quarantines").with_new(format_args!("none older than {age_ms} ms"))
+            let age = HumanDuration::from_ms(age_ms);
+            entry("node.end-quarantines").with_new(format_args!("none older than {age}"))
         }
         NodeCommand::AcknowledgeLoss => entry("node.acknowledge-loss"),
         NodeCommand::ResumeAfterLoss => entry("node.resume-after-loss"),

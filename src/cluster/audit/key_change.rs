@@ -2,6 +2,7 @@
 
 use ratelimit_core::policy::KeyOverride;
 use ratelimit_core::protocol::client::{RequestBody, ResponseBody};
+use ratelimit_core::types::HumanDuration;
 
 use super::{Actor, AuditEntry};
 
@@ -56,7 +57,9 @@ pub fn begin(actor: &Actor, request: &RequestBody<'_>) -> Option<AuditEntry> {
             .with_layer(Some(patch.value().layer()))
             .with_new(patch),
         RequestBody::DeleteOverride { layer, .. } => entry.with_layer(*layer).with_new(NO_OVERRIDE),
-        RequestBody::Pause { duration_ms, .. } => entry.with_new(format!("{duration_ms}ms")),
+        RequestBody::Pause { duration_ms, .. } => {
+            entry.with_new(HumanDuration::from_ms(*duration_ms))
+        }
         _ => entry,
     })
 }

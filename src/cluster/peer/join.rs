@@ -6,7 +6,7 @@ use ratelimit_core::api::{CERT_EXPIRED_HINT, CertError};
 use ratelimit_core::protocol::peer::{PeerHello, PeerRejection};
 use ratelimit_core::telemetry::error_chain;
 use ratelimit_core::types::{
-    Backoff, BootCounter, ClusterVersion, NodeId, SLOT_COUNT, VersionRange,
+    Backoff, BootCounter, ClusterVersion, HumanDuration, NodeId, SLOT_COUNT, VersionRange,
 };
 use ratelimit_engine::clock;
 use ratelimit_transport::ALERT_CERT_EXPIRED;
@@ -60,7 +60,11 @@ pub(crate) enum JoinError {
         #[source]
         cause: PeerDialError,
     },
-    #[error("no seed has admitted this node for {} s; check that the seeds are running and reachable, or run `ratelimitctl cluster init` if the cluster is new", timeout.as_secs())]
+    #[error(
+        "no seed has admitted this node for {}; check that the seeds are running and reachable, or \
+         run `ratelimitctl cluster init` if the cluster is new",
+        HumanDuration(*timeout)
+    )]
     Unreachable {
         timeout: Duration,
         #[source]

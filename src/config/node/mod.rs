@@ -20,6 +20,7 @@ use std::path::{Path, PathBuf};
 use checks::{Origins, SettingProblem};
 use environment::Environment;
 pub use flags::NodeFlags;
+use ratelimit_core::types::{DEFAULT_HTTP_PORT, DEFAULT_QUIC_PORT};
 pub use sections::{
     ClockConfig, ClusterConfig, HttpConfig, LogConfig, RespConfig, ServerConfig, StorageConfig,
     TableConfig, TokenConfig, UdpConfig, WaitersConfig,
@@ -129,7 +130,7 @@ impl Default for NodeConfig {
     fn default() -> Self {
         Self {
             data_dir: PathBuf::from("./data"),
-            listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 7400)),
+            listen: SocketAddr::from((Ipv4Addr::LOCALHOST, DEFAULT_QUIC_PORT)),
             policies: PathBuf::from("limits.toml"),
             follow_policies: false,
             certs: None,
@@ -203,7 +204,7 @@ impl NodeConfig {
             config.policies = config.data_dir.join(POLICY_FILE);
         }
 
-        let default_address = SocketAddr::from((Ipv4Addr::LOCALHOST, 7480));
+        let default_address = SocketAddr::from((Ipv4Addr::LOCALHOST, DEFAULT_HTTP_PORT));
         config.http.listen.get_or_insert(default_address);
         config.add_start_tokens(require_token);
 

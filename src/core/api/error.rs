@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::api::{CERT_EXPIRED_HINT, CertError};
 use crate::protocol::call::CallError;
 use crate::protocol::error::{QueueScope, WireError};
-use crate::types::{Decision, KeyError};
+use crate::types::{DEFAULT_HTTP_PORT, DEFAULT_QUIC_PORT, Decision, HumanDuration, KeyError};
 
 /// The reason why a call failed. A denial is an error only for a call that waits, and otherwise a
 /// [`Decision`].
@@ -31,7 +31,7 @@ pub enum Error {
     #[error("too many pending calls; try again later")]
     Overloaded,
     /// No response arrived in time.
-    #[error("no response within {} ms", after.as_millis())]
+    #[error("no response within {}", HumanDuration(*after))]
     Timeout {
         /// The timeout of the call.
         after: Duration,
@@ -49,8 +49,8 @@ pub enum Error {
     Unreachable(#[source] Arc<ConnectError>),
     /// The turn of a call that waits has not come within its `max_wait`, or is known not to.
     #[error(
-        "the call's turn did not come in time; retry in {} ms, or wait longer",
-        retry_after.as_millis()
+        "the call's turn did not come in time; retry in {}, or wait longer",
+        HumanDuration(*retry_after)
     )]
     RateLimitExceeded {
         /// The longest retry time of the denied checks.
@@ -84,7 +84,10 @@ pub enum Error {
     },
     /// A reservation is no longer renewed, because it has been open for its
     /// [`max_hold`](crate::api::ReserveCall::max_hold).
-    #[error("the reservation is no longer renewed after {0:?}; close it sooner, or raise max_hold")]
+    #[error(
+        "the reservation is no longer renewed after {}; close it sooner, or raise max_hold",
+        HumanDuration(*.0)
+    )]
     MaxHoldReached(Duration),
     /// The client was closed, its tokio runtime has shut down, or one of its tasks panicked. A
     /// request that was already sent may have been counted.
@@ -261,8 +264,9 @@ pub enum ConnectError {
     Tls(#[from] CertError),
     /// The handshake timed out.
     #[error(
-        "no response from {address} within {} ms; check that ratelimitd listens there and that \
-         the firewall allows UDP", after.as_millis()
+        "no response from {address} within {}; {}",
+        HumanDuration(*after),
+        timeout_advice(*address)
     )]
     Timeout {
         /// The node's address.
@@ -387,5 +391,72 @@ impl ConnectError {
                 | Self::WrongProtocol { .. }
                 | Self::VersionMismatch { .. }
         )
+    }
+}
+
+/// Nothing responds to QUIC at a node's HTTP port, so that mistake looks like a firewall.
+fn timeout_advice(mut address: SocketAddr) -> String {
+    if address.port() == DEFAULT_HTTP_PORT {
+        address.set_port(DEFAULT_QUIC_PORT);
+        format!("that is the default port for HTTP, but this connection uses QUIC; try {address}")
+    } else {
+        format!(
+            "check that ratelimitd is running, that this is its QUIC port ({DEFAULT_QUIC_PORT} by \
+             default) and not its HTTP port, and that the firewall allows UDP"
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::protocol::error::Outage;
+    use crate::types::Denied;
+
+    #[test]
+    fn long_durations_are_readable() {
+        let ms = 321_344_090;
+        let duration = Duration::from_millis(ms);
+        let denied = Denied {
+            retry_after: duration,
+            degraded: false,
+        };
+        let errors = [
+            Error::Timeout {
+                after: duration,
+                may_have_counted: false,
+            },
+            Error::RateLimitExceeded {
+                retry_after: duration,
+                decisions: Vec::new(),
+            },
+            Error::MaxHoldReached(duration),
+            Error::Refused(WireError::CountsUnavailable {
+                cause: Outage::Quarantine,
+                retry_ms: ms,
+            }),
+        ];
+        let messages = errors.iter().map(ToString::to_string);
+        for message in messages.chain([denied.to_string()]) {
+            assert!(message.contains(" 3 d 17 h"), "{message}");
+        }
+    }
+
+    #[test]
+    fn a_timeout_at_the_http_port_suggests_the_quic_port() {
+        let message = |address: &str| {
+            let address = address.parse().unwrap();
+            let after = Duration::from_secs(3);
+            ConnectError::Timeout { address, after }.to_string()
+        };
+        assert_eq!(
+            message("[::1]:7480"),
+            "no response from [::1]:7480 within 3 s; that is the default port for HTTP, but this \
+             connection uses QUIC; try [::1]:7400"
+        );
+
+        let other = message("10.0.0.1:8080");
+        assert!(other.contains("QUIC port (7400 by default)"), "{other}");
+        assert!(other.contains("firewall"), "{other}");
     }
 }

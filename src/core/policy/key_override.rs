@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::MAX_POLICY_NAME_BYTES;
 use super::calendar::{CalendarPeriod, TimeZone};
 use super::limit::{Limit, LimitKind, Limits};
+use crate::types::HumanDuration;
 
 pub(super) const EMPTY_OVERRIDE: &str =
     "the override is empty; give it limits, a tier, a reset_day or a timezone";
@@ -232,7 +233,7 @@ impl KeyOverride {
     }
 }
 
-/// Describes the override for a log: `tier pro; reset day 15; expires in 60000 ms`.
+/// Describes the override for a log: `tier pro; reset day 15; expires in 1 min`.
 impl fmt::Display for KeyOverride {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let parts = [
@@ -245,7 +246,8 @@ impl fmt::Display for KeyOverride {
             self.timezone
                 .as_ref()
                 .map(|name| format!("time zone {name}")),
-            self.expires_in_ms.map(|ms| format!("expires in {ms} ms")),
+            self.expires_in_ms
+                .map(|ms| format!("expires in {}", HumanDuration::from_ms(ms))),
         ];
         let parts: Vec<_> = parts.into_iter().flatten().collect();
         f.write_str(&parts.join("; "))

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::{KeyError, MAX_KEY_BYTES};
+use crate::types::{HumanDuration, KeyError, MAX_KEY_BYTES};
 
 /// An error response from a node. Unless the variant says otherwise, nothing was counted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -32,7 +32,10 @@ pub enum WireError {
         limit: u64,
     },
     /// The node is shedding load.
-    #[error("the node is overloaded; try again in {retry_ms} ms")]
+    #[error(
+        "the node is overloaded; try again in {}",
+        HumanDuration::from_ms(u64::from(*retry_ms))
+    )]
     Overloaded {
         /// How long to wait before retrying.
         retry_ms: u32,
@@ -119,7 +122,10 @@ pub enum WireError {
     },
     /// The key's counts are unavailable, so the request was not carried out. A check gets this
     /// error only if its policy has `on_failure = "deny"`. It says nothing about the key's usage.
-    #[error("the key's counts are unavailable: {cause}; try again in {retry_ms} ms")]
+    #[error(
+        "the key's counts are unavailable: {cause}; try again in {}",
+        HumanDuration::from_ms(*retry_ms)
+    )]
     CountsUnavailable {
         /// Why the counts are unavailable.
         cause: Outage,

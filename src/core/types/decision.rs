@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::SlotTime;
+use super::{HumanDuration, SlotTime};
 
 /// The result of a check: whether the request is allowed, and the state of the deciding limit.
 ///
@@ -132,7 +132,7 @@ impl fmt::Display for Denied {
         } else {
             "rate limit exceeded"
         };
-        write!(f, "{reason}; retry in {} ms", self.retry_after.as_millis())
+        write!(f, "{reason}; retry in {}", HumanDuration(self.retry_after))
     }
 }
 
@@ -242,7 +242,7 @@ mod tests {
         assert_eq!(Decision::allow(10, 9).into_result().unwrap().remaining, 9);
         let mut denial = Decision::deny(10, Duration::from_secs(2));
         let error = denial.into_result().unwrap_err();
-        assert_eq!(error.to_string(), "rate limit exceeded; retry in 2000 ms");
+        assert_eq!(error.to_string(), "rate limit exceeded; retry in 2 s");
         denial.source = Source::Degraded;
         assert!(denial.into_result().unwrap_err().degraded);
     }

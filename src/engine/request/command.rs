@@ -11,7 +11,7 @@ use ratelimit_core::protocol::client::{
 };
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::runtime::simulation::{self, LeaseChange, LeaseEvent};
-use ratelimit_core::types::{Grant, ReservationId, SlotTime};
+use ratelimit_core::types::{Grant, HumanDuration, ReservationId, SlotTime};
 
 use crate::policy::registry::ActivePolicy;
 use crate::policy::resolver::Resolver;
@@ -546,11 +546,12 @@ fn configured_name<'a>(policy: &PolicyRef<'a>) -> Result<&'a str, WireError> {
 /// [`MAX_RESERVATION_TTL`], but not the policy's `max_ttl`, so exceeding that is an error.
 pub(crate) fn validate_ttl(policy: &Policy, ttl_ms: u64) -> Result<u64, WireError> {
     let ttl_ms = ttl_ms.clamp(1, MAX_RESERVATION_TTL.as_secs() * 1000);
-    match policy.max_ttl.map(|max| max.as_millis()) {
-        Some(max_ms) if u128::from(ttl_ms) > max_ms => Err(WireError::InvalidArgument {
+    match policy.max_ttl {
+        Some(max) if u128::from(ttl_ms) > max.as_millis() => Err(WireError::InvalidArgument {
             reason: format!(
-                "a time to live of {ttl_ms} ms exceeds the policy's max_ttl of {max_ms} ms; ask \
-                 for a shorter one and renew it"
+                "the time to live exceeds the policy's max_ttl of {}; ask for a shorter one and \
+                 renew it",
+                HumanDuration(max)
             ),
         }),
         _ => Ok(ttl_ms),

@@ -2,6 +2,7 @@
 //! errors into responses, and makes pauses and an admin's changes durable.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use ratelimit_algorithm::slot_to_real_ms;
 use ratelimit_core::policy::{
@@ -9,7 +10,7 @@ use ratelimit_core::policy::{
     OverridePatch,
 };
 use ratelimit_core::protocol::error::{Outage, WireError};
-use ratelimit_core::types::{Slot, SlotTime};
+use ratelimit_core::types::{HumanDuration, Slot, SlotTime};
 
 use crate::request::check::{Decider, OnEvicted};
 use crate::response::{CommitBarrier, NO_QUORUM, OUTAGE_RETRY_MS};
@@ -194,9 +195,10 @@ impl CommandRunner {
             return Ok(());
         }
         let remaining_s = slot_to_real_ms(key.slot_quarantine_ms).div_ceil(1000);
+        let remaining = HumanDuration(Duration::from_secs(remaining_s));
         let reason = format!(
             "the key's slot may have lost counts and is quarantined; the key stays denied for \
-             {remaining_s} s more, unless an admin sets its usage"
+             {remaining} more, unless an admin sets its usage"
         );
         Err(WireError::CommandRefused { reason }.into())
     }

@@ -25,6 +25,7 @@ use bytes::Bytes;
 use futures_util::stream::{Stream, StreamExt as _};
 use http::header::{AUTHORIZATION, CONTENT_TYPE, ORIGIN, WWW_AUTHENTICATE};
 use http::{HeaderValue, Method, StatusCode};
+use ratelimit_core::types::HumanDuration;
 use tokio::sync::watch;
 use tokio::time::{Sleep, sleep};
 use tonic::Status;
@@ -196,7 +197,8 @@ impl Stream for LimitedBody {
                 let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(timeout)));
                 ready!(timer.as_mut().poll(cx));
                 Status::deadline_exceeded(format!(
-                    "the message was not received within {timeout:?}"
+                    "the message was not received within {}",
+                    HumanDuration(timeout)
                 ))
             }
         };

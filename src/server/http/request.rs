@@ -10,6 +10,7 @@ use http::header::{ACCEPT, CONTENT_TYPE};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use ratelimit_core::policy::{LimitError, LimitKind, Limits, OverrideLayer, RawLimit};
 use ratelimit_core::protocol::object::Object;
+use ratelimit_core::types::HumanDuration;
 use tokio::time::timeout;
 
 use super::problem::{ApiError, Problem};
@@ -400,7 +401,8 @@ impl BodyReader {
         timeout(self.timeout, self.collect(body, max_bytes, from))
             .await
             .map_err(|_| {
-                let detail = format!("the body was not received within {:?}", self.timeout);
+                let timeout = HumanDuration(self.timeout);
+                let detail = format!("the body was not received within {timeout}");
                 Problem::BodyTimeout.with_detail(detail)
             })?
     }

@@ -1,6 +1,7 @@
 //! Renders decisions as HTTP responses. A denial is a problem that also has the decision's members.
 
 use std::fmt::{self, Write as _};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::StatusCode;
@@ -8,7 +9,9 @@ use http::header::{HeaderName, HeaderValue};
 use ratelimit_core::api::WireAtomicDecision;
 use ratelimit_core::policy::{Limit, LimitKind, Limits};
 use ratelimit_core::protocol::client::{CheckRequest, WireDecision, WireSource};
-use ratelimit_core::types::{HeaderStyle, Quota, QuotaUsage, ceil_seconds, render_quotas};
+use ratelimit_core::types::{
+    HeaderStyle, HumanDuration, Quota, QuotaUsage, ceil_seconds, render_quotas,
+};
 use serde::Serialize;
 use smallvec::SmallVec;
 
@@ -132,7 +135,8 @@ fn denial<'a, T>(
         .expect("writing to a string cannot fail");
     }
 
-    write!(detail, "retry in {} s", ceil_seconds(retry_after_ms))
+    let retry_after = Duration::from_secs(ceil_seconds(retry_after_ms));
+    write!(detail, "retry in {}", HumanDuration(retry_after))
         .expect("writing to a string cannot fail");
     let error = Problem::Denied
         .with_detail(detail)

@@ -7,7 +7,7 @@ use ratelimit_core::protocol::client::{
 };
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame::MAX_FRAME_BYTES;
-use ratelimit_core::types::{ceil_seconds, validate_key};
+use ratelimit_core::types::{HumanDuration, ceil_seconds, validate_key};
 use ratelimit_engine::CheckResult;
 
 use super::codec::{Arguments, ParseError, Parser, write_array, write_error, write_integer};
@@ -288,7 +288,8 @@ fn write_decision(out: &mut Vec<u8>, decision: &WireDecision, format: DecisionFo
 
 pub(super) fn write_limiter_error(out: &mut Vec<u8>, error: &WireError) {
     if let WireError::Overloaded { retry_ms } = error {
-        write_error(out, format_args!("OVERLOADED retry in {retry_ms} ms"));
+        let retry_after = HumanDuration::from_ms(u64::from(*retry_ms));
+        write_error(out, format_args!("OVERLOADED retry in {retry_after}"));
     } else {
         write_error(out, format_args!("{} {error}", error_prefix(error)));
     }

@@ -13,7 +13,8 @@ use crate::cluster::{
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::format::{
-    NodeId, PolicyHash, bar, bytes, escape, escape_truncated, forwarded_share, number, percent,
+    NodeId, PolicyHash, bar, bytes, escape, escape_truncated, forwarded_share, latency, number,
+    percent,
 };
 use crate::output::{Column, Output, Page, RED, Render};
 use crate::target::OneNodeArgs;
@@ -284,7 +285,7 @@ impl RingOutput {
                 node.checks_per_second.map(number),
                 node.forwarded_share(),
                 node.unsynced_commits.map(number),
-                node.round_trip_us.map(format_round_trip),
+                node.round_trip_us.map(latency),
             ];
             row.extend(load.map(or_unknown));
             row
@@ -344,14 +345,6 @@ impl Render for RingOutput {
         for warning in &self.warnings {
             page.styled_line(RED, warning);
         }
-    }
-}
-
-fn format_round_trip(us: u64) -> String {
-    if us < 1000 {
-        format!("{us} µs")
-    } else {
-        format!("{}.{} ms", us / 1000, us % 1000 / 100)
     }
 }
 

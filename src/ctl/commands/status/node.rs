@@ -240,8 +240,8 @@ impl ClusterSection {
             0 => "none".to_owned(),
             slots => {
                 let slots = plural(slots, "slot");
-                let longest = number(status.longest_freeze_ms);
-                format!("{slots}, longest {longest} ms")
+                let longest = duration(status.longest_freeze_ms);
+                format!("{slots}, longest {longest}")
             }
         };
         let policies = if self.other_policies.is_empty() {

@@ -10,7 +10,7 @@ use ratatui::text::Line;
 use ratatui::widgets::{Row, Table};
 use ratelimit_client::{CheckCounts, HotKey, HotKeys, NodeActivity};
 
-use crate::format::{duration, ellipsize, number};
+use crate::format::{ellipsize, latency, number};
 
 /// The lines that are not a policy or a key: the latency, two blank lines, two headers and the
 /// total.
@@ -146,11 +146,7 @@ impl Traffic {
             seen += u128::from(requests);
             seen * 100 >= total * percent
         })?;
-        Some(if us < 1000 {
-            format!("{us} µs")
-        } else {
-            duration(us / 1000)
-        })
+        Some(latency(us))
     }
 
     fn draw_policies(&self, frame: &mut Frame<'_>, area: Rect) {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use ratelimit_core::policy::Policy;
 use ratelimit_core::protocol::client::{MAX_WAIT_MS, ResponseBody, WaitContext, WaitRequest};
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_core::types::{MonoTime, ReservationId, StateId};
+use ratelimit_core::types::{HumanDuration, MonoTime, ReservationId, StateId};
 use tokio::time::sleep;
 
 use super::queues::{Place, Rank};
@@ -66,8 +66,8 @@ impl<'a> Waiter<'a> {
     pub(crate) async fn run(mut self) -> Result<PendingResponse, NotExecuted> {
         let wait_ms = self.request.wait_ms;
         if wait_ms > MAX_WAIT_MS {
-            let reason =
-                format!("a wait of {wait_ms} ms is too long; ask for at most {MAX_WAIT_MS} ms");
+            let max = HumanDuration::from_ms(MAX_WAIT_MS.into());
+            let reason = format!("the wait is too long; ask for at most {max}");
             return Err(WireError::InvalidArgument { reason }.into());
         }
 

@@ -273,8 +273,7 @@ async fn a_reset_ends_the_keys_quarantine_or_reports_how_long_it_stays_denied() 
         let ResponseBody::Failed(WireError::CommandRefused { reason }) = response else {
             return false;
         };
-        // About 3,600 s.
-        reason.contains("denied for 3")
+        reason.contains("denied for 1 h more") || reason.contains("denied for 59 min")
     };
     engine
         .table()
