@@ -17,13 +17,38 @@ use ratelimit_core::protocol::client::{
     CheckRequest, PolicyRef, ResponseBody, WireDecision, WireSource,
 };
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_core::telemetry::{BUCKET_BOUNDS_US, Histogram, STRIPES, thread_stripe};
+use ratelimit_core::telemetry::{STRIPES, thread_stripe};
 use ratelimit_engine::{CheckResult, INLINE_POLICIES_LABEL};
 use smallvec::SmallVec;
 
 /// Once a stripe has this many policies, the checks of others count only in the total. That rarely
 /// affects a busy policy, because its first check comes early in each sample.
 const MAX_POLICIES_PER_STRIPE: usize = 16_384;
+
+/// The inclusive upper bounds of the latency buckets, from 10 µs to 100 s: 10, 11, …, 20, 22, …,
+/// 50, 55, …, 100, 110 and so on.
+///
+/// A percentile is shown as the bound of its bucket, so each is at most 10 % above the one before.
+/// The histograms of the metrics are much coarser, because there each bucket is a time series.
+static LATENCY_BOUNDS_US: [u32; LATENCY_BUCKETS] = {
+    let mut bounds = [10_u32; LATENCY_BUCKETS];
+    let mut bucket = 1;
+    while bucket < LATENCY_BUCKETS {
+        let previous = bounds[bucket - 1];
+        let scale = 10_u32.pow(previous.ilog10() - 1);
+        let step = match previous / scale {
+            ..20 => 1,
+            20..50 => 2,
+            50.. => 5,
+        };
+        bounds[bucket] = previous + step * scale;
+        bucket += 1;
+    }
+    bounds
+};
+
+/// The first bucket, and 35 for each power of ten.
+const LATENCY_BUCKETS: usize = 1 + 7 * 35;
 
 type PolicyName = SmallVec<[u8; 32]>;
 
@@ -144,11 +169,9 @@ impl ActivityRecorder {
             for (name, counts) in stripe.by_policy {
                 *by_policy.entry(name).or_default() += counts;
             }
-            for (bucket, count) in stripe.latencies.snapshot().counts.into_iter().enumerate() {
+            for (&bound, count) in LATENCY_BOUNDS_US.iter().zip(stripe.latencies) {
                 if count > 0 {
-                    // The unbounded bucket joins the one before it.
-                    let bound = BUCKET_BOUNDS_US[bucket.min(BUCKET_BOUNDS_US.len() - 1)];
-                    *latencies.entry(bound).or_default() += count;
+                    *latencies.entry(bound.into()).or_default() += count;
                 }
             }
         }
@@ -166,11 +189,22 @@ impl ActivityRecorder {
     }
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct ActivityStripe {
     total: CheckCounts,
     by_policy: BTreeMap<PolicyName, CheckCounts>,
-    latencies: Histogram,
+    /// The number of requests for each of [`LATENCY_BOUNDS_US`].
+    latencies: [u64; LATENCY_BUCKETS],
+}
+
+impl Default for ActivityStripe {
+    fn default() -> Self {
+        Self {
+            total: CheckCounts::default(),
+            by_policy: BTreeMap::new(),
+            latencies: [0; LATENCY_BUCKETS],
+        }
+    }
 }
 
 impl ActivityStripe {
@@ -202,8 +236,12 @@ impl ActivityStripe {
     }
 
     /// Records that `requests` with checks were answered after `latency`.
-    pub(crate) fn record_latency(&self, requests: usize, latency: Duration) {
-        self.latencies.record_many(requests as u64, latency);
+    pub(crate) fn record_latency(&mut self, requests: usize, latency: Duration) {
+        let ns = u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX);
+        let us = ns.div_ceil(1000);
+        let bucket = LATENCY_BOUNDS_US.partition_point(|&bound| u64::from(bound) < us);
+        // The last bucket also takes anything longer.
+        self.latencies[bucket.min(LATENCY_BUCKETS - 1)] += requests as u64;
     }
 }
 

@@ -8,9 +8,9 @@ use std::time::Duration;
 use crossbeam::utils::CachePadded;
 
 /// The inclusive upper bounds of the buckets, from a write to the page cache to a stalled disk.
-pub const BUCKET_BOUNDS_US: [u64; 18] = [
-    10, 20, 50, 100, 200, 300, 500, 750, 1000, 2000, 5000, 10_000, 25_000, 100_000, 500_000,
-    1_000_000, 3_000_000, 10_000_000,
+pub const BUCKET_BOUNDS_US: [u64; 20] = [
+    10, 20, 50, 100, 200, 300, 500, 750, 1000, 2000, 5000, 10_000, 25_000, 50_000, 100_000,
+    250_000, 500_000, 1_000_000, 3_000_000, 10_000_000,
 ];
 
 /// One bucket per bound, and one for longer durations.
@@ -103,10 +103,10 @@ mod tests {
             (0, 0),
             (10_000, 0),
             (10_001, 1),
-            (1_000_000_000, 15),
-            (1_000_000_001, 16),
-            (3_000_000_000, 16),
-            (10_000_000_001, 18),
+            (1_000_000_000, 17),
+            (1_000_000_001, 18),
+            (3_000_000_000, 18),
+            (10_000_000_001, 20),
         ] {
             histogram.record(Duration::from_nanos(ns));
             expected.counts[bucket] += 1;

@@ -7,6 +7,7 @@ use ratelimit_engine::CheckMode;
 
 use super::*;
 use crate::Dispatcher;
+use crate::activity::ActivityRecorder;
 use crate::dispatch::poll_once;
 
 const LONG: Duration = Duration::from_secs(3600);
@@ -27,6 +28,27 @@ fn take(dispatcher: &Dispatcher) -> (Vec<String>, u64) {
     }
     assert_eq!(sample.checks, total);
     (lines, sample.latencies.iter().map(|(_, count)| count).sum())
+}
+
+#[test]
+fn a_latency_is_reported_at_most_a_tenth_too_high() {
+    let recorder = ActivityRecorder::default();
+    let reported = |us| {
+        let latency = Duration::from_micros(us);
+        recorder.stripe().record_latency(3, latency);
+        recorder.take().latencies
+    };
+    assert_eq!(reported(26_000), [(26_000, 3)]);
+    assert_eq!(reported(0), [(10, 3)]);
+    assert_eq!(reported(u64::MAX), [(100_000_000, 3)]);
+
+    // Just above a bound is the worst case.
+    let mut us = 11;
+    while us <= 100_000_000 {
+        let (bound, _) = reported(us)[0];
+        assert!((us..=us + us / 10).contains(&bound), "{bound} for {us}");
+        us = bound + 1;
+    }
 }
 
 fn reserve(policy: &'static str) -> RequestBody<'static> {

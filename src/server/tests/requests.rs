@@ -474,8 +474,8 @@ async fn latency_runs_from_arrival_until_the_response_is_ready() {
         assert_eq!(client.response().await.id, id);
     }
     let mut expected = HistogramSnapshot::default().counts;
-    // The buckets up to 100 ms, 500 ms and 1 s.
-    (expected[13], expected[14], expected[15]) = (2, 1, 1);
+    // The buckets up to 50 ms, 250 ms and 1 s.
+    (expected[13], expected[15], expected[17]) = (2, 1, 1);
     assert_eq!(
         node.server.dispatcher().latencies(Frontend::Quic).counts,
         expected
