@@ -2,10 +2,11 @@
 //!
 //! Close a connection before its runtime shuts down, or the node keeps it until its idle timeout.
 
-use std::path::{Path, PathBuf};
+use std::path::{self, PathBuf};
 use std::time::Duration;
 
 use ratelimit_client::{Admin, CertError, Client, ClientBuilder, Credentials, Role};
+use ratelimit_config::NodeConfig;
 use ratelimit_core::protocol::{MAX_MTU, MIN_MTU};
 use tokio::runtime::Runtime;
 
@@ -34,7 +35,8 @@ pub(crate) struct Connector {
         value_delimiter = ','
     )]
     endpoints: Vec<String>,
-    /// Directory containing ca.pem and an admin or client certificate with its key
+    /// Directory containing ca.pem and an admin or client certificate with its key (default:
+    /// ./data/certs, which `ratelimitd start` creates)
     #[arg(
         long,
         global = true,
@@ -197,9 +199,9 @@ impl Connector {
     /// Loads the client certificate, or else the admin certificate, which also permits checks.
     fn client_credentials(&self) -> Result<Credentials, CliError> {
         let dir = self.certs_dir()?;
-        let credentials = match Credentials::load(dir, Role::Client) {
+        let credentials = match Credentials::load(&dir, Role::Client) {
             Err(client_missing @ CertError::Missing { .. }) => {
-                match Credentials::load(dir, Role::Admin) {
+                match Credentials::load(&dir, Role::Admin) {
                     // If both are missing, suggest the less privileged one.
                     Err(CertError::Missing { .. }) => Err(client_missing),
                     admin => admin,
@@ -210,13 +212,44 @@ impl Connector {
         credentials.map_err(CliError::usage)
     }
 
-    fn certs_dir(&self) -> Result<&Path, CliError> {
-        self.certs.as_deref().ok_or_else(|| {
-            CliError::message(Exit::Usage, "no certificate directory specified").hint(
-                "pass --certs DIR or set RATELIMIT_CERTS; `ratelimitd start` and `dev` print the value",
-            )
-        })
+    /// Never falls back from a directory that was specified, whatever is wrong with it.
+    fn certs_dir(&self) -> Result<PathBuf, CliError> {
+        if let Some(dir) = &self.certs {
+            return Ok(dir.clone());
+        }
+        let dir = default_certs_dir();
+        // Any other problem, such as a missing permission, is reported when a file is read.
+        if matches!(dir.try_exists(), Ok(false)) {
+            let dir = dir.display();
+            let message = format!("no certificate directory specified, and {dir} does not exist");
+            return Err(CliError::message(Exit::Usage, message).hint(
+                "run this where you ran `ratelimitd start`, or pass --certs DIR or set \
+                 RATELIMIT_CERTS; `ratelimitd start` and `dev` print the value",
+            ));
+        }
+        Ok(dir)
     }
+
+    /// Says which certificates did not match the node's, if the user has not chosen them.
+    pub(crate) fn explain_default_certs(&self, error: CliError) -> CliError {
+        if self.certs.is_some() || !error.is_certificate_mismatch() {
+            return error;
+        }
+        error.hint(format!(
+            "the certificates in {} were used by default; for another cluster, pass --certs DIR \
+             or set RATELIMIT_CERTS",
+            default_certs_dir().display()
+        ))
+    }
+}
+
+/// Where `ratelimitd start` keeps its certificates if it is run in the current directory.
+///
+/// They cannot lead a command to the wrong cluster: client and node verify each other against the
+/// same CA, and `start` creates a new one for each data directory.
+fn default_certs_dir() -> PathBuf {
+    let dir = NodeConfig::default().certs_dir();
+    path::absolute(&dir).unwrap_or(dir)
 }
 
 async fn connect_and_close<T, E: Into<CliError>>(

@@ -76,6 +76,14 @@ impl CliError {
         self.exit == Exit::Unreachable
     }
 
+    /// Whether the node and this program did not accept each other's certificates.
+    pub(crate) fn is_certificate_mismatch(&self) -> bool {
+        matches!(
+            self.error.downcast_ref(),
+            Some(ConnectError::NodeNotTrusted { .. } | ConnectError::CertificateRefused { .. })
+        )
+    }
+
     /// Prints the error to stderr and returns the exit code.
     pub(crate) fn report(&self) -> Exit {
         // A closed pipe is the normal way to end `--watch | head`.

@@ -120,7 +120,10 @@ enum Command {
 /// Runs `ratelimitctl` with the process's arguments.
 pub fn main() -> ExitCode {
     let exit = parse()
-        .and_then(|cli| run(cli.command, &cli.connector, Output::new(cli.output)))
+        .and_then(|cli| {
+            run(cli.command, &cli.connector, Output::new(cli.output))
+                .map_err(|error| cli.connector.explain_default_certs(error))
+        })
         .unwrap_or_else(|error| error.report());
     ExitCode::from(exit as u8)
 }
