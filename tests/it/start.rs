@@ -10,6 +10,7 @@ use distributed_rate_limiter::Credentials;
 use distributed_rate_limiter::Role;
 use tempfile::TempDir;
 
+use crate::cli::ctl;
 use crate::resp::{RedisConnection, reload};
 use crate::support::http::{self, Reply};
 use crate::support::{Log, Node, eventually};
@@ -87,6 +88,14 @@ fn counts_policies_and_the_token_survive_a_kill() {
     assert!(!first.banner.contains(token.trim()));
 
     let policy_file = dir.join("data/limits.toml");
+    let sample = fs::read_to_string(&policy_file).unwrap();
+    assert!(sample.lines().count() <= 15, "{sample}");
+    let with_comment_enabled = sample.replace("# [", "[").replace("# limits", "limits");
+    fs::write(&policy_file, with_comment_enabled).unwrap();
+    eventually("the sample's commented policy is valid", || {
+        first.check("llm").status != 404
+    });
+
     let policies = "policy.demo.limit = '10/hour'\npolicy.own.limit = '100/week'\n";
     fs::write(&policy_file, policies).unwrap();
     eventually("the policy is added", || first.check("own").status == 200);
@@ -212,5 +221,48 @@ fn a_foreign_directory_and_a_join_list_are_refused_without_writing_anything() {
         assert_eq!(node.wait(), Some(1));
         assert!(node.log().wait_for_end().contains(advice));
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+    }
+}
+
+#[test]
+fn ratelimitctl_uses_the_certificates_of_start_unless_told_otherwise() {
+    let home = TempDir::new().unwrap();
+    let home = home.path().canonicalize().unwrap();
+    let mut started = Started::new(&home, &["--log-format", "json"]);
+    started.node.wait_serving();
+    let endpoint = started.node.address().to_string();
+    let command = |dir: &Path, arguments: &str| {
+        let mut command = ctl::command(&["--endpoints", &endpoint]);
+        command.args(arguments.split(' ')).current_dir(dir);
+        command
+    };
+    let assert_fails = |command: &mut Command, expected: &str| {
+        let output = command.output().unwrap();
+        assert!(!output.status.success(), "{output:?}");
+        assert!(ctl::text(&output.stderr).contains(expected), "{output:?}");
+    };
+
+    // One needs the client's role, and one the admin's.
+    for arguments in ["check demo alice", "policy list"] {
+        let output = command(&home, arguments).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
+    assert_fails(&mut command(&home, "status --certs mine"), "mine/ca.pem");
+    assert_fails(
+        command(&home, "status").env("RATELIMIT_CERTS", "mine"),
+        "mine/ca.pem",
+    );
+
+    let elsewhere = home.join("elsewhere");
+    fs::create_dir(&elsewhere).unwrap();
+    let certs = elsewhere.join("data/certs");
+    let missing = format!("{} does not exist", certs.display());
+    assert_fails(&mut command(&elsewhere, "status"), &missing);
+
+    // Another node's certificates are of no use here, and the error says which were tried.
+    drop(Started::new(&elsewhere, &[]));
+    let used = format!("{} were used by default", certs.display());
+    for arguments in ["check demo alice", "policy list", "status", "ring"] {
+        assert_fails(&mut command(&elsewhere, arguments), &used);
     }
 }

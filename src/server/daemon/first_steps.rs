@@ -4,23 +4,41 @@ use std::io::{self, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 
-const SAMPLE: &str = include_str!("../../../config/limits.toml");
-
 /// The hourly limit of the sample policy `demo`. An hour leaves time to try the banner's commands.
 pub(crate) const DEMO_PERMITS: u64 = 10;
 
-/// The sample policies, and `demo`.
+const SAMPLE_HEADER: &str = "\
+# Rate limit policies. Changes apply as soon as you save this file.
+# The full example, with every setting, is config/limits.toml in the project's repository.
+";
+
+const INLINE_LIMITS: &str = "
+# A check may also bring its own limit.
+allow_inline_limits = true
+";
+
+const SAMPLE_POLICIES: &str = r#"
+# Each key, such as a user, gets at most 100 requests in any minute.
+[policy.api]
+limit = "100/min"
+
+[policy.demo]
+limit = "10/hour"
+
+# A policy can have several limits, of different types:
+# [policy.llm]
+# limits = ["1000/s burst 20_000", "2_000_000/calendar-month", "4 concurrent"]
+"#;
+
+/// The policy file that a new node starts with.
 pub(crate) fn sample_policies() -> String {
-    format!("{SAMPLE}\n[policy.demo]\nlimit = \"{DEMO_PERMITS}/hour\"\n")
+    [SAMPLE_HEADER, SAMPLE_POLICIES].concat()
 }
 
 /// The same with inline limits allowed, so that every feature can be tried. These are not for a
 /// durable node, whose disk any caller could then fill with keys that last a year.
 pub(crate) fn development_policies() -> String {
-    sample_policies().replace(
-        "\nallow_inline_limits = false\n",
-        "\nallow_inline_limits = true\n",
-    )
+    [SAMPLE_HEADER, INLINE_LIMITS, SAMPLE_POLICIES].concat()
 }
 
 /// A new bearer token with 128 random bits.
@@ -65,7 +83,7 @@ mod tests {
 
     #[test]
     fn only_the_development_policies_allow_inline_limits() {
-        assert!(!sample_policies().contains("\nallow_inline_limits = true\n"));
+        assert!(!sample_policies().contains("allow_inline_limits"));
         assert!(development_policies().contains("\nallow_inline_limits = true\n"));
     }
 }
