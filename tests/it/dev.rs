@@ -98,7 +98,7 @@ fn a_node_that_cannot_start_reports_its_error() {
     assert_eq!(supervisor.wait(), Some(1));
     let log = supervisor.log().wait_for_end();
     assert!(log.contains(&address.to_string()), "{log}");
-    assert!(log.contains("cannot start node 1"), "{log}");
+    assert!(log.contains("node 1 has exited"), "{log}");
 }
 
 #[test]

@@ -13,6 +13,7 @@ mod cluster;
 mod concurrency;
 mod corruption;
 mod crash;
+mod demo;
 mod dev;
 mod disk_failures;
 mod durability;

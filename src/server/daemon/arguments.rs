@@ -1,7 +1,7 @@
 //! Command-line arguments.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{Arg, Args, Parser, Subcommand};
 use ratelimit_config::{LogFormat, NodeFlags, parse_listen_address};
@@ -30,6 +30,9 @@ pub(crate) enum Command {
     /// Run a throwaway node or cluster for development
     #[command(after_help = DEV_HELP)]
     Dev(Dev),
+    /// Check in half a minute that a limit holds while nodes are killed and frozen
+    #[command(after_help = DEMO_HELP)]
+    Demo(Demo),
     /// Print a shell completion script
     Completions(Completions),
     /// Write a man page for each command
@@ -94,6 +97,21 @@ Examples:
   ratelimitd dev --nodes 3
   ratelimitd dev --policies my-limits.toml --listen 127.0.0.1:0 --json";
 
+const DEMO_HELP: &str = "\
+This starts three nodes on free ports, and asks for one key 500 times a second. Its limit is 100 in
+5 s. Meanwhile the key's owner is killed three times and frozen three times, for 1.5 s each.
+
+The verdict comes from the callers' own record. A grant counts in a window if both its request and
+its response lie in it. The longest pause is the longest that any call has taken.
+
+The exit status is 0 if no window was over the limit, 1 if one was, and 2 if the run failed or was
+interrupted. The nodes and their files are gone afterwards.
+
+Examples:
+  ratelimitd demo
+  ratelimitd demo --unsafe
+  ratelimitd demo --svg timeline.svg";
+
 /// Options of `start`: those of `serve`, without the ones that concern only a cluster.
 #[derive(Debug, Args)]
 #[command(mut_args = describe_for_start)]
@@ -118,6 +136,26 @@ fn describe_for_start(option: Arg) -> Arg {
         _ => return option,
     };
     option.help(help)
+}
+
+/// Options of `demo`.
+#[derive(Debug, Args)]
+pub(crate) struct Demo {
+    /// Use one replica, no durability and a window of an hour; this run must fail
+    #[arg(long = "unsafe")]
+    pub(crate) is_unsafe: bool,
+    /// Write the timeline to this file as a picture
+    #[arg(long, value_name = "FILE", value_parser = parse_output_file)]
+    pub(crate) svg: Option<PathBuf>,
+}
+
+/// Rejects a mistyped path before the run instead of after it.
+fn parse_output_file(text: &str) -> Result<PathBuf, String> {
+    let file = std::path::absolute(text).map_err(|error| error.to_string())?;
+    if file.is_dir() || !file.parent().is_some_and(Path::is_dir) {
+        return Err("name a file in a directory that exists".to_owned());
+    }
+    Ok(file)
 }
 
 /// Options of `dev`.

@@ -51,6 +51,7 @@ pub(crate) struct DevCluster<'a> {
     dir: TempDir,
     policies: PathBuf,
     token: String,
+    extra_settings: &'a str,
     nodes: Vec<DevNode>,
 }
 
@@ -91,8 +92,14 @@ impl<'a> DevCluster<'a> {
             dir,
             policies,
             token,
+            extra_settings: "",
             nodes: Vec::new(),
         })
+    }
+
+    /// Adds lines to the `node.toml` of every node. Call it before [`Self::start`].
+    pub(crate) const fn set_extra_settings(&mut self, settings: &'a str) {
+        self.extra_settings = settings;
     }
 
     pub(crate) fn certs(&self) -> PathBuf {
@@ -189,7 +196,7 @@ impl<'a> DevCluster<'a> {
             for node in &mut self.nodes {
                 if let Some(status) = node.take_exit() {
                     let number = node.number;
-                    anyhow::bail!("cannot start node {number} ({status}); see its log above");
+                    anyhow::bail!("node {number} has exited ({status}); see its log above");
                 }
             }
             if let Some(value) = result {
@@ -237,7 +244,9 @@ impl<'a> DevCluster<'a> {
              http.listen = \"{http}\"\n\
              http.token_name = \"dev\"\n\
              http.token_file = \"token\"\n\
-             {resp}",
+             {resp}\
+             {extra}",
+            extra = self.extra_settings,
             policies = self.policies.display().to_string().to_toml_value(),
             create = seed.is_none(),
             workers = arguments.workers.unwrap_or(default_workers),

@@ -3,6 +3,7 @@
 mod advertise;
 mod arguments;
 mod certificates;
+mod demo;
 mod dev;
 mod dev_cluster;
 mod files;
@@ -40,30 +41,36 @@ pub fn main() -> ExitCode {
     panic_hook::install();
     memory::configure_allocator();
     let arguments = Arguments::parse();
-    let result = match &arguments.command {
-        Command::Start(arguments) => start::run(arguments),
-        Command::Serve(serve) if arguments.supervised => {
-            dev_cluster::exit_with_supervisor().and_then(|()| serve::run(serve))
+    let code = run(&arguments).unwrap_or_else(|error| {
+        report_error(&error, &arguments.command);
+        match arguments.command {
+            Command::Demo(_) => ExitCode::from(demo::NO_VERDICT),
+            _ => ExitCode::FAILURE,
         }
-        Command::Serve(arguments) => serve::run(arguments),
-        Command::Dev(arguments) => dev::run(arguments),
-        Command::Completions(arguments) => arguments
-            .write(Arguments::command())
-            .context("cannot write to stdout"),
-        Command::Man(arguments) => arguments
-            .write(Arguments::command())
-            .with_context(|| format!("cannot write to {}", arguments.dir().display())),
-    };
-
-    let code = match result {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            report_error(&error, &arguments.command);
-            ExitCode::FAILURE
-        }
-    };
+    });
     telemetry::flush();
     code
+}
+
+fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
+    match &arguments.command {
+        Command::Start(start) => start::run(start)?,
+        Command::Serve(serve) => {
+            if arguments.supervised {
+                dev_cluster::exit_with_supervisor()?;
+            }
+            serve::run(serve)?;
+        }
+        Command::Dev(dev) => dev::run(dev)?,
+        Command::Demo(demo) => return demo::run(demo),
+        Command::Completions(completions) => completions
+            .write(Arguments::command())
+            .context("cannot write to stdout")?,
+        Command::Man(man) => man
+            .write(Arguments::command())
+            .with_context(|| format!("cannot write to {}", man.dir().display()))?,
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
 /// The configured log format, for when logging could not be initialized.
@@ -76,7 +83,7 @@ fn log_format(command: &Command) -> LogFormat {
             node.log_format.or_else(from_env).or_else(from_file)
         }
         Command::Dev(dev) => dev.log_format,
-        Command::Completions(_) | Command::Man(_) => None,
+        Command::Demo(_) | Command::Completions(_) | Command::Man(_) => None,
     };
     format.unwrap_or_default()
 }
