@@ -74,6 +74,7 @@ machines that the other choice would rule out.
 {{ .Values.failureDomain }}
 {{- else if $chosen -}}
 {{ $chosen }}
+{{- /* The next condition is "no machine has a zone". Its odd name is explained below. */ -}}
 {{- else if include "if you may not list nodes, add --set failureDomain=zone or --set failureDomain=machine" . -}}
 machine
 {{- else if semverCompare ">=1.35.0-0" .Capabilities.KubeVersion.Version -}}
