@@ -105,7 +105,7 @@ The verdict comes from the callers' own record. A grant counts in a window if bo
 its response lie in it. The longest pause is the longest that any call has taken.
 
 The exit status is 0 if no window was over the limit, 1 if one was, and 2 if the run failed or was
-interrupted. The nodes and their files are gone afterwards.
+interrupted. The nodes and their files are gone afterwards. Only SIGKILL and SIGQUIT leave files.
 
 Examples:
   ratelimitd demo

@@ -13,7 +13,7 @@ use anyhow::Context as _;
 use ratelimit_client::{Admin, Client, RingStatus};
 use ratelimit_core::types::Role;
 use ratelimit_transport::tls::Credentials;
-use rustix::process::{Pid, Signal, getpid, kill_process};
+use rustix::process::{Pid, Signal, getpid, kill_process, set_parent_process_death_signal};
 use tempfile::TempDir;
 use tokio::net::TcpStream;
 use tokio::time::sleep;
@@ -36,6 +36,8 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(300);
 /// Makes a supervised node end with its supervisor, which holds the other end of stdin. The kernel
 /// closes that even if the supervisor is killed.
 pub(crate) fn exit_with_supervisor() -> anyhow::Result<()> {
+    // A frozen node could not read its stdin.
+    set_parent_process_death_signal(Some(Signal::KILL)).ok();
     let watch = || {
         io::copy(&mut io::stdin(), &mut io::sink()).ok();
         kill_process(getpid(), Signal::KILL).ok();

@@ -89,6 +89,14 @@ impl History {
         self.fullest_window() > self.limit
     }
 
+    /// Whether the run shows anything. A limiter that grants nothing is never over its limit, so a
+    /// run passes only if grants went on after half of the faults.
+    pub(super) fn is_conclusive(&self) -> bool {
+        let middle = self.faults.get(self.faults.len() / 2);
+        let halfway = middle.map_or(Duration::ZERO, |fault| fault.period.start);
+        self.is_over_limit() || self.responses(Outcome::Granted, halfway..Duration::MAX) > 0
+    }
+
     /// Sums up the run in a line. The longest pause is the longest that any call has taken.
     pub(super) fn verdict(&self) -> String {
         let pauses = self.calls.iter();
@@ -143,6 +151,18 @@ mod tests {
             with_third(6, 9, Outcome::Failed).verdict(),
             "fullest window: 2 of 2; 0 faults; longest pause 3.0 s; 1 error"
         );
+    }
+
+    #[test]
+    fn a_run_whose_grants_stop_at_a_fault_proves_nothing() {
+        for (outcome, expected) in [(Outcome::Granted, true), (Outcome::Failed, false)] {
+            let mut history = history(&[(0, 0, Outcome::Granted), (20, 20, outcome)]);
+            history.faults.push(Fault {
+                kind: FaultKind::Kill,
+                period: Duration::from_secs(5)..Duration::from_secs(6),
+            });
+            assert_eq!(history.is_conclusive(), expected);
+        }
     }
 
     proptest! {

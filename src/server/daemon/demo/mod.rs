@@ -35,7 +35,7 @@ const CALL_INTERVAL: Duration = Duration::from_millis(20);
 
 const FAULTS: usize = 6;
 const FAULT_DURATION: Duration = Duration::from_millis(1500);
-const TIME_BETWEEN_FAULTS: Duration = Duration::from_secs(3);
+const TIME_BETWEEN_FAULTS: Duration = Duration::from_secs(2);
 
 /// What differs between the normal run and the one that must fail.
 struct Setup {
@@ -89,10 +89,9 @@ pub(crate) fn run(arguments: &Demo) -> anyhow::Result<ExitCode> {
     })?;
 
     print(&format!("\n{}", history.verdict()));
-    let grants = history.responses(Outcome::Granted, Duration::ZERO..Duration::MAX);
     anyhow::ensure!(
-        grants >= LIMIT,
-        "the limit was never reached, so this run proves nothing; try again with RUST_LOG=info"
+        history.is_conclusive(),
+        "the grants stopped, so this run proves nothing; try again with RUST_LOG=info"
     );
     let code = if history.is_over_limit() {
         print("FAILED: a window holds more grants than the limit.");
