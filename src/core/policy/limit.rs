@@ -852,7 +852,11 @@ fn is_inside_number(before: &str, after: &str) -> bool {
     }
     let left = before.rsplit(SEPARATORS).next().unwrap_or_default();
     let right = after.split(SEPARATORS).next().unwrap_or_default();
-    right.trim().chars().all(is_digit) || parse_limit(left).is_err()
+    // As in `10/s burst 1,500`.
+    let right_is_a_bare_number = right.trim().chars().all(is_digit);
+    // As in `1,000/day`.
+    let left_is_not_a_limit = parse_limit(left).is_err();
+    right_is_a_bare_number || left_is_not_a_limit
 }
 
 impl fmt::Display for Limits {
