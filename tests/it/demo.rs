@@ -50,7 +50,7 @@ impl Demo {
 
 fn verdict(output: &str) -> &str {
     let verdict = output.lines().find(|line| line.starts_with("fullest"));
-    verdict.unwrap_or_else(|| panic!("no verdict in {output}"))
+    verdict.expect(output)
 }
 
 fn fullest_window(output: &str) -> u64 {

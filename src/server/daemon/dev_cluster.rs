@@ -6,11 +6,12 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{env, io, thread};
 
 use anyhow::Context as _;
 use ratelimit_client::{Admin, Client, RingStatus};
+use ratelimit_core::api::Stopwatch;
 use ratelimit_core::types::Role;
 use ratelimit_transport::tls::Credentials;
 use rustix::process::{Pid, Signal, getpid, kill_process, set_parent_process_death_signal};
@@ -191,7 +192,7 @@ impl<'a> DevCluster<'a> {
 
     /// Repeats `attempt` until it returns a value. Fails if a node exits, or after [`POLL_TIMEOUT`].
     async fn poll<T>(&mut self, attempt: impl AsyncFn(&Self) -> Option<T>) -> anyhow::Result<T> {
-        let started = Instant::now();
+        let stopwatch = Stopwatch::start();
         let mut interval = FIRST_POLL_INTERVAL;
         loop {
             let result = attempt(self).await;
@@ -205,7 +206,7 @@ impl<'a> DevCluster<'a> {
                 return Ok(value);
             }
             anyhow::ensure!(
-                started.elapsed() < POLL_TIMEOUT,
+                stopwatch.now() < POLL_TIMEOUT,
                 "the cluster did not become ready; try again with RUST_LOG=info"
             );
             sleep(interval).await;

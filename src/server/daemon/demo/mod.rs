@@ -8,11 +8,12 @@ use std::cell::{Cell, RefCell};
 use std::fs;
 use std::net::Ipv4Addr;
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Context as _;
 use futures_util::future::join_all;
 use ratelimit_client::{Client, Credentials, Role};
+use ratelimit_core::api::Stopwatch;
 use rustix::process::Signal;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
@@ -156,7 +157,7 @@ async fn record(setup: &Setup) -> anyhow::Result<History> {
     ));
 
     let run = Run {
-        started: Instant::now(),
+        stopwatch: Stopwatch::start(),
         history: RefCell::new(History::new(LIMIT, setup.window)),
         is_finished: Cell::new(false),
     };
@@ -173,7 +174,7 @@ async fn record(setup: &Setup) -> anyhow::Result<History> {
 
 /// What the callers, the faults and the progress table share. They all run in one task.
 struct Run {
-    started: Instant,
+    stopwatch: Stopwatch,
     history: RefCell<History>,
     is_finished: Cell<bool>,
 }
@@ -184,7 +185,7 @@ impl Run {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         while !self.is_finished.get() {
             ticks.tick().await;
-            let sent = self.started.elapsed();
+            let sent = self.stopwatch.now();
             let outcome = match client.check(POLICY, KEY).await {
                 Ok(decision) if decision.allowed => Outcome::Granted,
                 Ok(_) => Outcome::Denied,
@@ -192,7 +193,7 @@ impl Run {
             };
             self.history.borrow_mut().calls.push(Call {
                 sent,
-                received: self.started.elapsed(),
+                received: self.stopwatch.now(),
                 outcome,
             });
         }
@@ -207,7 +208,7 @@ impl Run {
             let owner = cluster.owner(KEY).await?;
             let node = &mut cluster.nodes_mut()[owner];
 
-            let start = self.started.elapsed();
+            let start = self.stopwatch.now();
             print(&format!("       {kind} node {}, the owner", node.number));
             match kind {
                 FaultKind::Kill => {
@@ -225,7 +226,7 @@ impl Run {
             }
             self.history.borrow_mut().faults.push(Fault {
                 kind,
-                period: start..self.started.elapsed(),
+                period: start..self.stopwatch.now(),
             });
         }
         sleep(TIME_BETWEEN_FAULTS).await;
@@ -238,7 +239,7 @@ impl Run {
         for second in 1.. {
             let start = Duration::from_secs(second - 1);
             let end = Duration::from_secs(second);
-            sleep(end.saturating_sub(self.started.elapsed())).await;
+            sleep(end.saturating_sub(self.stopwatch.now())).await;
             if self.is_finished.get() {
                 return;
             }
