@@ -111,7 +111,7 @@ impl<E: BackendError> AtomicOutcome<E> {
 
 /// Stands for a check whose counts are unknown, and which must not appear to have denied its atomic
 /// check.
-fn undecided() -> WireDecision {
+pub(super) fn undecided() -> WireDecision {
     WireDecision::from(&Decision::new(true, 0, 0, Source::Degraded))
 }
 

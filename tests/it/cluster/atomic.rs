@@ -131,6 +131,12 @@ async fn start_cluster() -> (Cluster, [Vec<String>; 3]) {
     let policies = LIMITS.map(|(name, limit)| format!("[policy.{name}]\nlimit = \"{limit}\"\n"));
     let cluster = Cluster::start_replicated(3, 3, &policies.concat()).await;
     cluster.wait_in_sync().await;
+    let keys = keys_by_owner(&cluster).await;
+    (cluster, keys)
+}
+
+/// Returns some keys for each of three nodes, which that node owns.
+async fn keys_by_owner(cluster: &Cluster) -> [Vec<String>; 3] {
     let mut keys: [Vec<String>; 3] = Default::default();
     for (node, keys) in keys.iter_mut().enumerate() {
         let mut connection = Connection::open(cluster.http(node)).await;
@@ -143,7 +149,7 @@ async fn start_cluster() -> (Cluster, [Vec<String>; 3]) {
             }
         }
     }
-    (cluster, keys)
+    keys
 }
 
 /// Returns the usage and the grants of each key whose window outlasts the test.
@@ -199,5 +205,28 @@ async fn no_window_exceeds_its_limit_while_an_owner_is_killed() {
     );
     for (used, granted) in usage_and_grants(&cluster, &keys, &history).await {
         assert!(used >= granted, "{granted} granted, {used} counted");
+    }
+}
+
+/// The first key is granted, and rolled back because the others are slow to fail open.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_waiter_that_fails_open_still_counts_the_key_whose_owner_is_up() {
+    let policies = r#"policy.tenant = { limit = "100000/hour", on_failure = "allow" }"#;
+    let mut cluster = Cluster::start(3, policies).await;
+    let keys = keys_by_owner(&cluster).await;
+    let mut connection = Connection::open(cluster.http(0)).await;
+    cluster.kill(1);
+    cluster.node(2).signal("STOP");
+
+    for (round, path) in ["/v1/check", "/v1/reservations"].into_iter().enumerate() {
+        let check = |keys: &Vec<String>| json!({ "policy": "tenant", "key": keys[round] });
+        let body = json!({ "checks": keys.each_ref().map(check), "wait_ms": 200 });
+        let path = format!("{path}?timeout_ms=3000");
+        let reply = connection.post(&path, &body).await.unwrap();
+        assert!(matches!(reply.status, 200 | 201), "{reply:?}");
+
+        let usage = format!("/v1/keys/tenant/{}?timeout_ms=10000", keys[0][round]);
+        let usage = connection.get(&usage).await.unwrap().json();
+        assert_eq!(usage["limits"][0]["used"], 1, "{reply:?}");
     }
 }

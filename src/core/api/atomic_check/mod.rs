@@ -17,6 +17,8 @@
 //!   is denied on another key and refunds the permit, which B can now have.
 
 mod part;
+#[cfg(test)]
+mod properties;
 pub(super) mod waiter;
 
 use std::collections::HashSet;
@@ -27,12 +29,12 @@ use std::time::Duration;
 use futures_util::future::{FutureExt, join, join_all, select};
 use siphasher::sip::SipHasher13;
 
-use self::part::{Counted, Part};
+use self::part::{Answer, Counted, Part};
 use super::Stopwatch;
 use super::backend::{BackendError, FinishOnDrop, SharedBackend, cleanup_backend, send};
 use super::handle::ReservationHandle;
 use super::hints::DenialHints;
-use super::outcome::AtomicOutcome;
+use super::outcome::{AtomicOutcome, undecided};
 use super::target::OwnedTarget;
 use crate::protocol::batch::CheckKind;
 use crate::protocol::call;
@@ -179,7 +181,7 @@ impl<E: BackendError> AtomicCall<E> {
             let refunded: HashSet<_> = pending
                 .iter()
                 .flat_map(|atomic| &atomic.parts)
-                .filter(|part| part.counted == Counted::RolledBack)
+                .filter(|part| part.counted() == Counted::RolledBack)
                 .map(|part| part.target.clone())
                 .collect();
             pending.retain(|atomic| atomic.was_displaced(&refunded));
@@ -197,8 +199,7 @@ impl<E: BackendError> AtomicCall<E> {
         }
     }
 
-    /// Decides every part of `atomic checks`, and rolls back the atomic checks that are not
-    /// allowed.
+    /// Decides every part of `atomics`, and rolls back those that are not allowed.
     ///
     /// Atomic checks with a hint take two steps. Each runs by itself, so that another atomic
     /// check's slow owner cannot use up the time for its second step.
@@ -232,17 +233,12 @@ impl<E: BackendError> AtomicCall<E> {
     /// only peeked at, to complete the response.
     async fn attempt_in_two_steps(&self, atomic: &mut AtomicCheck<E>, first: usize) {
         self.count(vec![&mut atomic.parts[first]]).await;
-        let is_allowed = atomic.is_allowed();
-        let rest = atomic
-            .parts
-            .iter_mut()
-            .filter(|part| part.result.is_none())
-            .collect();
-        if is_allowed {
+        let is_granted = atomic.parts[first].is_granted();
+        let rest = atomic.undecided_parts();
+        if is_granted {
             self.count(rest).await;
         } else {
-            let timeout = self.time_after_denial();
-            self.decide(rest, CheckKind::Peek, timeout).await;
+            self.peek(rest).await;
         }
         if !atomic.is_allowed() {
             self.roll_back(atomic.parts.iter_mut().collect()).await;
@@ -251,14 +247,23 @@ impl<E: BackendError> AtomicCall<E> {
 
     async fn count(&self, parts: Vec<&mut Part<E>>) {
         let timeout = self.remaining();
-        if parts.iter().all(|part| part.reservation.is_none()) {
-            return self.decide(parts, CheckKind::Check, timeout).await;
-        }
-        let mut requests = Vec::new();
+        let mut reservations = Vec::new();
+        let mut checks = Vec::new();
         for part in parts {
-            requests.push(self.reserve(part, timeout));
+            part.begin_request();
+            match part.reservation {
+                Some(terms) => reservations.push(self.reserve(part, terms, timeout)),
+                None => checks.push(part),
+            }
         }
-        join_all(requests).await;
+        join_all(reservations).await;
+        self.decide(checks, CheckKind::Check, timeout).await;
+    }
+
+    /// Completes the response of an atomic check that is not allowed.
+    async fn peek(&self, parts: Vec<&mut Part<E>>) {
+        let timeout = self.time_after_denial();
+        self.decide(parts, CheckKind::Peek, timeout).await;
     }
 
     async fn decide(&self, parts: Vec<&mut Part<E>>, kind: CheckKind, timeout: Duration) {
@@ -269,27 +274,18 @@ impl<E: BackendError> AtomicCall<E> {
         let results = self.backend.decide_batch(&checks, kind, timeout).await;
         assert_eq!(results.len(), parts.len(), "one result per check");
         for (part, result) in parts.into_iter().zip(results) {
-            if kind == CheckKind::Check && part.cost > 0 {
-                part.counted = match &result {
-                    Ok(decision) => decision
-                        .receipt
-                        .grant(part.cost)
-                        .map_or(Counted::No, Counted::Granted),
-                    Err(error) => Counted::after(error),
-                };
+            let answer = self.receive(part, result.map(|decision| (decision, None)));
+            match kind {
+                CheckKind::Check => part.finish_request(answer),
+                CheckKind::Peek => part.finish_peek(answer),
             }
-            self.record(part, result);
         }
     }
 
-    async fn reserve(&self, part: &mut Part<E>, timeout: Duration) {
-        let terms = part
-            .reservation
-            .expect("a call only checks or only reserves");
+    async fn reserve(&self, part: &mut Part<E>, terms: ReservationTerms, timeout: Duration) {
         let call = call::key::reserve(part.request(), terms);
-        let result = send(&*self.backend, call, timeout).await;
-        part.counted = part.counted_by(&result);
-        self.record(part, result.map(|(decision, _)| decision));
+        let response = send(&*self.backend, call, timeout).await;
+        part.finish_request(self.receive(part, response));
     }
 
     /// Returns the outcome of a decided reservation, and its handle if it was allowed.
@@ -302,7 +298,7 @@ impl<E: BackendError> AtomicCall<E> {
             let in_doubt = atomic
                 .parts
                 .iter()
-                .filter(|part| part.counted == Counted::Maybe);
+                .filter(|part| part.counted() == Counted::Maybe);
             for rollback in in_doubt.filter_map(|part| self.rollback_task(part)) {
                 self.backend.spawn_cleanup(Box::pin(rollback.map(drop)));
             }
@@ -311,12 +307,27 @@ impl<E: BackendError> AtomicCall<E> {
         (outcome, atomic.is_allowed().then(|| atomic.into_handle()))
     }
 
-    /// Stores the result of a part, and updates its key's denial hint.
-    fn record(&self, part: &mut Part<E>, result: Result<WireDecision, E>) {
-        part.error = result.as_ref().err().cloned();
-        let result = result.or_else(|error| self.backend.fallback(error));
+    /// Applies the backend's fallback to the response for a part, and updates its key's denial hint.
+    fn receive(
+        &self,
+        part: &Part<E>,
+        response: Result<(WireDecision, Option<u64>), E>,
+    ) -> Answer<E> {
+        let answer = match response {
+            Ok((decision, reservation)) => Answer {
+                result: Ok(decision),
+                reservation,
+                error: None,
+            },
+            Err(error) => Answer {
+                result: self.backend.fallback(error.clone()),
+                reservation: None,
+                error: Some(error),
+            },
+        };
+
         // Also hint at keys that are used up and checks that are invalid: both will fail next time.
-        let retry_after_ms = match &result {
+        let retry_after_ms = match &answer.result {
             Ok(decision) if !decision.allowed => Some(decision.retry_after_ms),
             Ok(grant) if grant.is_counted() && grant.remaining < grant.permits_for(part.cost) => {
                 Some(0)
@@ -331,7 +342,7 @@ impl<E: BackendError> AtomicCall<E> {
             None if part.is_hinted => hints.remove(&part.target),
             None => {}
         }
-        part.result = Some(result);
+        answer
     }
 
     /// Rolls back what `parts` have counted. Slow rollbacks continue in the background, and their
@@ -343,7 +354,7 @@ impl<E: BackendError> AtomicCall<E> {
                 continue;
             };
             let task = FinishOnDrop::new(&self.backend, task);
-            part.counted = Counted::RollbackSent;
+            part.begin_rollback();
             rollbacks.push(async move {
                 match task.await {
                     Ok(ResponseBody::RefundIgnored) => {
@@ -352,7 +363,7 @@ impl<E: BackendError> AtomicCall<E> {
                     Ok(_) => {
                         // Any denial of this key may have been caused by the refunded grant.
                         self.backend.denial_hints().remove(&part.target);
-                        part.mark_rolled_back();
+                        part.finish_rollback();
                     }
                     Err(error) => {
                         let error = error.to_error();
@@ -374,7 +385,7 @@ impl<E: BackendError> AtomicCall<E> {
         part: &Part<E>,
     ) -> Option<impl Future<Output = Result<ResponseBody, E>> + Send + use<E>> {
         let rollback = part.rollback()?;
-        let is_in_doubt = part.counted == Counted::Maybe;
+        let is_in_doubt = part.counted() == Counted::Maybe;
         let target = part.target.clone();
         let backend = cleanup_backend(&self.backend);
         let timeout = self.remaining().max(MIN_ROLLBACK_TIMEOUT);
@@ -468,8 +479,7 @@ impl<E: BackendError> AtomicCheck<E> {
         let mut likeliest = None;
         for (index, part) in self.parts.iter_mut().enumerate() {
             let retry_at = hints.retry_at(&part.target);
-            part.result = None;
-            part.counted = Counted::No;
+            part.forget_answer();
             part.is_hinted = retry_at.is_some();
             likeliest = likeliest.max(retry_at.map(|retry_at| (retry_at, index)));
         }
@@ -477,19 +487,20 @@ impl<E: BackendError> AtomicCheck<E> {
         (self.parts.len() > 1).then_some(index)
     }
 
-    /// Returns whether every part that has been decided so far is allowed.
     fn is_allowed(&self) -> bool {
-        let mut results = self.parts.iter().filter_map(|part| part.result.as_ref());
-        results.all(|result| result.as_ref().is_ok_and(|decision| decision.allowed))
+        self.parts.iter().all(Part::is_granted)
+    }
+
+    fn undecided_parts(&mut self) -> Vec<&mut Part<E>> {
+        let parts = self.parts.iter_mut();
+        parts.filter(|part| part.is_undecided()).collect()
     }
 
     /// Returns whether the atomic check was denied on one of the `refunded` keys, and holds no
     /// permits.
     fn was_displaced(&self, refunded: &HashSet<OwnedTarget>) -> bool {
-        let is_displaced = |part: &Part<E>| {
-            matches!(&part.result, Some(Ok(decision)) if !decision.allowed)
-                && refunded.contains(&part.target)
-        };
+        let is_displaced =
+            |part: &Part<E>| part.denial().is_some() && refunded.contains(&part.target);
         self.parts.iter().any(is_displaced) && self.unrefunded() == 0
     }
 
@@ -498,36 +509,48 @@ impl<E: BackendError> AtomicCheck<E> {
         if self.is_allowed() {
             return 0;
         }
-        let held = self.parts.iter().filter(|part| part.counted.is_held());
-        let lost = self.parts.iter().map(|part| part.lost);
-        held.map(|part| part.cost)
-            .chain(lost)
-            .fold(0, u64::saturating_add)
+        let held = self.parts.iter().map(Part::held_permits);
+        held.fold(0, u64::saturating_add)
     }
 
     fn outcome(&self) -> AtomicOutcome<E> {
-        let results = self.part_of_check.iter().map(|&index| {
-            let part = &self.parts[index];
-            part.result.clone().expect("an attempt decides every part")
-        });
+        let results = match self.grants() {
+            Some(grants) => grants.into_iter().map(Ok).collect(),
+            None => self.refusal(),
+        };
         AtomicOutcome {
-            results: results.collect(),
+            results,
             unrefunded: self.unrefunded(),
-            first_error: self.parts.iter().find_map(|part| part.error.clone()),
+            first_error: self.parts.iter().find_map(Part::error).cloned(),
         }
+    }
+
+    /// Returns the grant of each of the caller's checks, if every one has a grant.
+    fn grants(&self) -> Option<Vec<WireDecision>> {
+        self.checks().map(|part| part.grant().cloned()).collect()
+    }
+
+    /// Returns the results of an atomic check that is not allowed. At least one of them is a denial
+    /// or an error, so that no caller can take them for a grant.
+    fn refusal(&self) -> Vec<Result<WireDecision, E>> {
+        let has_cause = self.parts.iter().any(Part::is_refused);
+        let result = |part: &Part<E>| {
+            if !has_cause {
+                return Err(WireError::DeadlineExceeded.into());
+            }
+            part.last_answer().unwrap_or_else(|| Ok(undecided()))
+        };
+        self.checks().map(result).collect()
+    }
+
+    /// Returns the part of each of the caller's checks.
+    fn checks(&self) -> impl Iterator<Item = &Part<E>> {
+        self.part_of_check.iter().map(|&index| &self.parts[index])
     }
 
     fn into_handle(self) -> ReservationHandle {
         let parts = self.parts.into_iter().map(|part| {
-            let id = match part.counted {
-                Counted::Reserved => part.reservation.map(|request| request.id),
-                Counted::Earlier(id) => Some(id),
-                Counted::No
-                | Counted::Granted(_)
-                | Counted::Maybe
-                | Counted::RollbackSent
-                | Counted::RolledBack => None,
-            };
+            let id = part.reservation_id();
             (part.target, id)
         });
         ReservationHandle::new(parts.collect(), self.part_of_check)

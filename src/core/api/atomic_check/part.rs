@@ -1,9 +1,11 @@
 //! One key of an atomic check: what its owner has answered, and what it has counted.
 
+use std::mem;
+
 use crate::api::backend::BackendError;
 use crate::api::target::OwnedTarget;
 use crate::protocol::client::{
-    CheckRequest, PolicyKey, Receipt, RequestBody, ReservationTerms, WireDecision,
+    CheckRequest, PolicyKey, Receipt, RequestBody, ReservationTerms, WireDecision, WireSource,
 };
 use crate::types::Grant;
 
@@ -15,13 +17,34 @@ pub(super) struct Part<E> {
     pub(super) reservation: Option<ReservationTerms>,
     /// Whether the key had a denial hint when the attempt began.
     pub(super) is_hinted: bool,
-    /// `None` until the current attempt has decided the part.
-    pub(super) result: Option<Result<WireDecision, E>>,
-    /// The error of the last request, even if `result` has a degraded decision in its place.
+    /// The error of the last request, even if a degraded decision has taken its place.
+    error: Option<E>,
+    state: State<E>,
+    counted: Counted,
+    /// The permits that earlier requests of a waiter may have left counted.
+    lost: u64,
+}
+
+/// Where a part stands. A call is allowed if, and only if, all of its parts are `Granted`.
+enum State<E> {
+    /// It has not been asked for yet, or must be asked for again.
+    Undecided,
+    /// It has been counted, needs no count, or has failed open.
+    Granted(WireDecision),
+    /// It has room, but holds nothing: it was only peeked at, or its grant was rolled back.
+    Available(WireDecision),
+    Denied(WireDecision),
+    Failed(E),
+}
+
+/// The response to one request for a part.
+pub(super) struct Answer<E> {
+    /// The owner's decision, or the backend's fallback for an error.
+    pub(super) result: Result<WireDecision, E>,
+    /// The id of the reservation for which permits are counted.
+    pub(super) reservation: Option<u64>,
+    /// The error, even if `result` has a degraded decision in its place.
     pub(super) error: Option<E>,
-    pub(super) counted: Counted,
-    /// The permits that earlier attempts of a waiter may have left counted.
-    pub(super) lost: u64,
 }
 
 impl<E: BackendError> Part<E> {
@@ -31,8 +54,8 @@ impl<E: BackendError> Part<E> {
             cost: check.cost,
             reservation: None,
             is_hinted: false,
-            result: None,
             error: None,
+            state: State::Undecided,
             counted: Counted::No,
             lost: 0,
         }
@@ -45,18 +68,126 @@ impl<E: BackendError> Part<E> {
         }
     }
 
-    /// Returns what a request for the part has counted, given its decision and reservation id.
-    pub(super) fn counted_by(&self, result: &Result<(WireDecision, Option<u64>), E>) -> Counted {
-        match (result, self.reservation) {
-            (Ok((decision, _)), None) => {
+    /// Returns the decision that lets the call go ahead, as far as this part is concerned.
+    pub(super) const fn grant(&self) -> Option<&WireDecision> {
+        match &self.state {
+            State::Granted(decision) => Some(decision),
+            _ => None,
+        }
+    }
+
+    pub(super) const fn is_granted(&self) -> bool {
+        self.grant().is_some()
+    }
+
+    pub(super) const fn is_undecided(&self) -> bool {
+        matches!(self.state, State::Undecided)
+    }
+
+    /// Whether it has been denied, or has failed.
+    pub(super) const fn is_refused(&self) -> bool {
+        matches!(self.state, State::Denied(_) | State::Failed(_))
+    }
+
+    pub(super) fn has_failed_open(&self) -> bool {
+        self.grant()
+            .is_some_and(|grant| grant.source == WireSource::Degraded)
+    }
+
+    /// Whether it has failed in a way that waiting cannot mend.
+    pub(super) fn is_invalid(&self) -> bool {
+        matches!(&self.state, State::Failed(error) if !error.to_error().is_unavailable())
+    }
+
+    pub(super) const fn denial(&self) -> Option<&WireDecision> {
+        match &self.state {
+            State::Denied(decision) => Some(decision),
+            _ => None,
+        }
+    }
+
+    /// Returns what the owner has last said of the key, for a call that is not allowed.
+    pub(super) fn last_answer(&self) -> Option<Result<WireDecision, E>> {
+        match &self.state {
+            State::Undecided => None,
+            State::Granted(decision) | State::Available(decision) | State::Denied(decision) => {
+                Some(Ok(decision.clone()))
+            }
+            State::Failed(error) => Some(Err(error.clone())),
+        }
+    }
+
+    /// Returns the id of the reservation that holds its permits.
+    pub(super) fn reservation_id(&self) -> Option<u64> {
+        match self.counted {
+            Counted::Reserved => self.reservation.map(|terms| terms.id),
+            Counted::Earlier(id) => Some(id),
+            Counted::No
+            | Counted::Granted(_)
+            | Counted::Maybe
+            | Counted::RollbackSent
+            | Counted::RolledBack => None,
+        }
+    }
+
+    pub(super) const fn error(&self) -> Option<&E> {
+        self.error.as_ref()
+    }
+
+    pub(super) const fn counted(&self) -> Counted {
+        self.counted
+    }
+
+    /// Returns the permits that may still be counted.
+    pub(super) const fn held_permits(&self) -> u64 {
+        if self.counted.is_held() {
+            self.lost.saturating_add(self.cost)
+        } else {
+            self.lost
+        }
+    }
+
+    /// Notes that a request which counts is about to be sent. Until it is answered, the part may
+    /// have been counted, so a reservation whose caller hangs up is rolled back in any case.
+    pub(super) fn begin_request(&mut self) {
+        self.forget_answer();
+        self.counted = Counted::Maybe;
+    }
+
+    /// Stores the answer to a request which counts.
+    pub(super) fn finish_request(&mut self, answer: Answer<E>) {
+        self.counted = self.counted_by(&answer);
+        self.state = State::new(answer.result, State::Granted);
+        self.error = answer.error;
+    }
+
+    pub(super) fn finish_peek(&mut self, answer: Answer<E>) {
+        self.state = State::new(answer.result, State::Available);
+        self.error = answer.error;
+    }
+
+    fn counted_by(&self, answer: &Answer<E>) -> Counted {
+        let error = answer.error.as_ref();
+        if error.is_some_and(|error| error.to_error().may_have_counted()) {
+            return Counted::Maybe;
+        }
+        match (self.reservation, answer.reservation, &answer.result) {
+            (Some(terms), Some(id), _) if id == terms.id => Counted::Reserved,
+            (Some(_), Some(id), _) => Counted::Earlier(id),
+            (None, _, Ok(decision)) if self.cost > 0 => {
                 let grant = decision.receipt.grant(self.cost);
                 grant.map_or(Counted::No, Counted::Granted)
             }
-            (Ok((_, None)), Some(_)) => Counted::No,
-            (Ok((_, Some(id))), Some(terms)) if *id == terms.id => Counted::Reserved,
-            (Ok((_, Some(id))), Some(_)) => Counted::Earlier(*id),
-            (Err(error), _) => Counted::after(error),
+            _ => Counted::No,
         }
+    }
+
+    /// Forgets the answer, so that the part is asked for again. What has not been rolled back by now
+    /// stays counted.
+    pub(super) fn forget_answer(&mut self) {
+        self.lost = self.held_permits();
+        self.counted = Counted::No;
+        self.state = State::Undecided;
     }
 
     /// Returns how to undo the part. A check whose response was lost cannot be undone, because a
@@ -71,10 +202,19 @@ impl<E: BackendError> Part<E> {
         }
     }
 
+    /// Notes that the rollback is on its way. From now on, the part has no grant.
+    pub(super) fn begin_rollback(&mut self) {
+        self.counted = Counted::RollbackSent;
+        self.state = match mem::replace(&mut self.state, State::Undecided) {
+            State::Granted(decision) => State::Available(decision),
+            other => other,
+        };
+    }
+
     /// Corrects the part's decision, which the owner made before the refund.
-    pub(super) fn mark_rolled_back(&mut self) {
+    pub(super) fn finish_rollback(&mut self) {
         self.counted = Counted::RolledBack;
-        if let Some(Ok(decision)) = &mut self.result {
+        if let State::Available(decision) = &mut self.state {
             decision.receipt = Receipt::None;
             let refunded = decision.permits_for(self.cost);
             decision.remaining = decision
@@ -89,7 +229,18 @@ impl<E: BackendError> Part<E> {
     }
 }
 
-/// Whether the current attempt has counted a part's cost.
+impl<E> State<E> {
+    /// `if_allowed` makes the state of a decision that allows.
+    fn new(result: Result<WireDecision, E>, if_allowed: fn(WireDecision) -> Self) -> Self {
+        match result {
+            Ok(decision) if decision.allowed => if_allowed(decision),
+            Ok(decision) => Self::Denied(decision),
+            Err(error) => Self::Failed(error),
+        }
+    }
+}
+
+/// Whether the last request has counted a part's cost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Counted {
     No,
@@ -99,7 +250,7 @@ pub(super) enum Counted {
     Reserved,
     /// An earlier call with the same idempotency key has counted it, under this reservation id.
     Earlier(u64),
-    /// The response was lost.
+    /// The response has not arrived, or was lost.
     Maybe,
     /// Its rollback is not confirmed, and must not be sent again.
     RollbackSent,
@@ -107,15 +258,7 @@ pub(super) enum Counted {
 }
 
 impl Counted {
-    pub(super) fn after(error: &impl BackendError) -> Self {
-        if error.to_error().may_have_counted() {
-            Self::Maybe
-        } else {
-            Self::No
-        }
-    }
-
-    pub(super) const fn is_held(self) -> bool {
+    const fn is_held(self) -> bool {
         matches!(
             self,
             Self::Granted(_) | Self::Reserved | Self::Maybe | Self::RollbackSent

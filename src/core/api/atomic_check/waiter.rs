@@ -18,13 +18,13 @@ use std::time::Duration;
 use futures_util::future::{Either, FutureExt, join, join_all, select};
 use tokio::sync::watch;
 
-use super::{AtomicCall, AtomicCheck, Counted, Part};
+use super::part::{Counted, Part};
+use super::{AtomicCall, AtomicCheck};
 use crate::api::backend::{BackendError, SharedBackend, send};
 use crate::api::handle::ReservationHandle;
 use crate::api::outcome::AtomicOutcome;
-use crate::protocol::batch::CheckKind;
 use crate::protocol::call;
-use crate::protocol::client::{CheckRequest, MAX_WAIT_MS, WaitContext, WaitRequest, WireSource};
+use crate::protocol::client::{CheckRequest, MAX_WAIT_MS, WaitContext, WaitRequest};
 use crate::types::Backoff;
 
 /// How long a grant is kept while other keys have not answered, as in a failover. Then it is rolled
@@ -118,7 +118,7 @@ impl<E: BackendError> WaitingCall<E> {
         self.call.max_wait.saturating_sub(self.call.clock.now())
     }
 
-    /// Gives every part a result, and rolls them back unless all are allowed.
+    /// Waits until every part is granted, or one is refused for good. Then it rolls back the others.
     async fn decide(&self, atomic: &mut AtomicCheck<E>) {
         let mut guard = RollBackOnDrop {
             call: &self.call,
@@ -135,16 +135,11 @@ impl<E: BackendError> WaitingCall<E> {
 
         if !atomic.is_allowed() {
             self.call.roll_back(atomic.parts.iter_mut().collect()).await;
-            // Keys that were released are peeked at, to complete the response.
-            let released = atomic.parts.iter_mut().filter(|part| part.result.is_none());
-            let timeout = self.call.time_after_denial();
-            self.call
-                .decide(released.collect(), CheckKind::Peek, timeout)
-                .await;
+            self.call.peek(atomic.undecided_parts()).await;
         }
     }
 
-    /// Returns when all keys are allowed, or one has been denied or has failed for good.
+    /// Returns when all keys are granted, or one has been denied or has failed for good.
     async fn wait_for_all(&self, keys: &mut [Key<'_, E>]) {
         let mut max_age = MAX_GRANT_AGE;
         let mut rollback_delay = ROLLBACK_DELAY;
@@ -152,17 +147,14 @@ impl<E: BackendError> WaitingCall<E> {
         loop {
             self.try_missing(keys, max_age).await;
             forget_leftovers(keys);
-            if keys.iter().all(Key::is_granted) || keys.iter().any(Key::is_invalid) {
-                return;
-            }
-            let Some(queue) = longest_refusal(keys) else {
-                // Some grants were too old.
-                max_age = max_age.saturating_mul(2);
-                continue;
+            let queue = match next_step(keys, self.time_left()) {
+                Step::Finish => return,
+                Step::Join(queue) => queue,
+                Step::TryAgain => {
+                    max_age = max_age.saturating_mul(2);
+                    continue;
+                }
             };
-            if self.time_left().is_zero() {
-                return;
-            }
 
             if quick_moves >= MAX_QUICK_MOVES {
                 let pause = MOVE_BACKOFF.delay_after(quick_moves - MAX_QUICK_MOVES);
@@ -175,7 +167,7 @@ impl<E: BackendError> WaitingCall<E> {
             let joined_at = self.call.clock.now();
             let delay = rollback_delay.next_jittered_delay(rand::random());
             self.wait_in_queue(queued, others, delay).await;
-            if !queued.is_granted() {
+            if !queued.part.is_granted() {
                 return;
             }
             let was_quick = queued.answered_at < joined_at + MAX_GRANT_AGE;
@@ -195,7 +187,7 @@ impl<E: BackendError> WaitingCall<E> {
         for key in keys {
             let is_unanswered = unanswered.subscribe();
             attempts.push(async move {
-                if !key.is_granted() {
+                if !key.part.is_granted() {
                     self.request(key, Duration::ZERO, timeout).await;
                 }
                 drop(is_unanswered);
@@ -207,7 +199,7 @@ impl<E: BackendError> WaitingCall<E> {
                     self.call.backend.sleep(fresh_for),
                 )
                 .await;
-                if key.is_granted() && self.call.clock.now() >= expires_at {
+                if key.part.is_granted() && self.call.clock.now() >= expires_at {
                     self.release(slice::from_mut(key)).await;
                 }
             });
@@ -223,10 +215,10 @@ impl<E: BackendError> WaitingCall<E> {
         delay: Duration,
     ) {
         // The other keys need time too. Without any, they would fail open although they are fine.
-        let timeout = self.call.timeout / 2;
+        let timeout = self.call.remaining() / 2;
         let turn = pin!(async {
             self.request(key, self.time_left(), timeout).await;
-            key.fails_open |= key.is_degraded();
+            key.fails_open_in_queue |= key.part.has_failed_open();
         });
         if let Either::Right(((), turn)) = select(turn, self.call.backend.sleep(delay)).await {
             join(turn, self.release(others)).await;
@@ -236,19 +228,13 @@ impl<E: BackendError> WaitingCall<E> {
     /// Asks for the permits of `key`, and stores the result.
     async fn request(&self, key: &mut Key<'_, E>, max_wait: Duration, timeout: Duration) {
         let part = &mut *key.part;
-        if part.counted.is_held() {
-            part.lost = part.lost.saturating_add(part.cost);
-        }
-        // If this future is dropped, a reservation is rolled back in case it has just been granted.
-        part.counted = Counted::Maybe;
+        part.begin_request();
         let request = WaitRequest::new(part.request(), part.reservation, max_wait);
         let call = call::key::wait(request, self.context.after(self.call.clock.now()));
-        let result = send(&*self.call.backend, call, timeout).await;
+        let response = send(&*self.call.backend, call, timeout).await;
 
-        part.counted = part.counted_by(&result);
-        self.call.record(part, result.map(|(decision, _)| decision));
+        part.finish_request(self.call.receive(part, response));
         key.answered_at = self.call.clock.now();
-        key.fails_open |= self.time_left().is_zero();
     }
 
     /// Rolls `keys` back, and forgets their results.
@@ -256,7 +242,7 @@ impl<E: BackendError> WaitingCall<E> {
         let parts = keys.iter_mut().map(|key| &mut *key.part).collect();
         self.call.roll_back(parts).await;
         for key in keys {
-            key.part.result = None;
+            key.part.forget_answer();
             // A rollback that arrives late must not cancel the next attempt's reservation.
             if let Some(terms) = &mut key.part.reservation {
                 terms.id = rand::random();
@@ -265,24 +251,49 @@ impl<E: BackendError> WaitingCall<E> {
     }
 }
 
-/// Returns the position of the key that will refuse for longest, or `None` if none has refused.
-fn longest_refusal<E: BackendError>(keys: &[Key<'_, E>]) -> Option<usize> {
-    let refusing = (0..keys.len()).filter(|&index| keys[index].is_refused());
-    refusing.max_by_key(|&index| keys[index].retry_after_ms())
+/// What a call does once all of its keys have answered.
+enum Step {
+    /// All keys are granted, or one is refused for good.
+    Finish,
+    /// Waits in the queue of the key at this position.
+    Join(usize),
+    /// Asks again for the grants that were released because they were too old.
+    TryAgain,
+}
+
+fn next_step<E: BackendError>(keys: &[Key<'_, E>], time_left: Duration) -> Step {
+    let parts = || keys.iter().map(|key| &*key.part);
+    if parts().any(Part::is_invalid) {
+        return Step::Finish;
+    }
+
+    if !time_left.is_zero() {
+        let worth_waiting = (0..keys.len()).filter(|&index| keys[index].is_worth_waiting_for());
+        if let Some(slowest) = worth_waiting.max_by_key(|&index| keys[index].retry_after()) {
+            return Step::Join(slowest);
+        }
+    }
+
+    // Even when the time is up, a call that nothing has refused needs a grant for every key.
+    if parts().any(Part::is_refused) || parts().all(Part::is_granted) {
+        Step::Finish
+    } else {
+        Step::TryAgain
+    }
 }
 
 /// Makes a call reserve anew what an earlier attempt with the same `id` has left open, unless that
 /// attempt got all of its keys. Such a leftover may be of any age, and cannot be rolled back here.
 fn forget_leftovers<E: BackendError>(keys: &mut [Key<'_, E>]) {
-    let was_missing = |key: &Key<'_, E>| key.is_refused() || key.part.counted == Counted::Reserved;
+    let was_missing =
+        |key: &Key<'_, E>| key.is_worth_waiting_for() || key.part.counted() == Counted::Reserved;
     if !keys.iter().any(was_missing) {
         return;
     }
     for Key { part, .. } in keys {
-        if let (Counted::Earlier(_), Some(terms)) = (part.counted, &mut part.reservation) {
+        if let (Counted::Earlier(_), Some(terms)) = (part.counted(), &mut part.reservation) {
             terms.idempotency_key = None;
-            part.counted = Counted::No;
-            part.result = None;
+            part.forget_answer();
         }
     }
 }
@@ -292,9 +303,9 @@ struct Key<'a, E> {
     part: &'a mut Part<E>,
     /// When its last result arrived, by the call's clock.
     answered_at: Duration,
-    /// Whether a degraded grant will do: the time is up, or even the key's queue has given one, as
-    /// it does in shadow mode. Until then, such a grant is a reason to wait.
-    fails_open: bool,
+    /// Whether even the key's queue has given a degraded grant, as it does in shadow mode. There is
+    /// then no point in waiting for its outage to end.
+    fails_open_in_queue: bool,
 }
 
 impl<'a, E: BackendError> Key<'a, E> {
@@ -302,34 +313,21 @@ impl<'a, E: BackendError> Key<'a, E> {
         Self {
             part,
             answered_at: Duration::ZERO,
-            fails_open: false,
+            fails_open_in_queue: false,
         }
     }
 
-    fn is_granted(&self) -> bool {
-        let is_allowed = matches!(&self.part.result, Some(Ok(decision)) if decision.allowed);
-        is_allowed && (self.fails_open || !self.is_degraded())
-    }
-
-    fn is_refused(&self) -> bool {
-        self.part.result.is_some() && !self.is_granted()
-    }
-
-    fn is_degraded(&self) -> bool {
-        matches!(&self.part.result, Some(Ok(decision)) if decision.source == WireSource::Degraded)
-    }
-
-    /// Whether it has failed in a way that waiting cannot mend.
-    fn is_invalid(&self) -> bool {
-        matches!(&self.part.result, Some(Err(error)) if !error.to_error().is_unavailable())
+    /// Whether the key's queue may give a better answer. A call does not fail open while it has time
+    /// to wait for the end of the outage.
+    fn is_worth_waiting_for(&self) -> bool {
+        let is_in_outage = self.part.has_failed_open() && !self.fails_open_in_queue;
+        self.part.is_refused() || is_in_outage
     }
 
     /// Returns the retry time, if the key has been denied.
-    const fn retry_after_ms(&self) -> Option<u64> {
-        match &self.part.result {
-            Some(Ok(decision)) if !decision.allowed => Some(decision.retry_after_ms),
-            _ => None,
-        }
+    fn retry_after(&self) -> Option<Duration> {
+        let denial = self.part.denial()?;
+        Some(Duration::from_millis(denial.retry_after_ms))
     }
 }
 
@@ -367,6 +365,7 @@ mod tests {
 
     use super::*;
     use crate::api::{BoxFuture, DenialHints, KeyBackend};
+    use crate::protocol::batch::CheckKind;
     use crate::protocol::client::{Receipt, RequestBody, ResponseBody, WireDecision};
     use crate::protocol::error::WireError;
     use crate::types::{Decision, Source};
