@@ -1,4 +1,4 @@
-//! Workers that wait for two keys at once, which have different owners.
+//! Workers that wait for several keys at once, which have different owners.
 //!
 //! A run is judged as a provider would judge it: by when the calls were released to their workers,
 //! and not by when the owners counted them.
@@ -29,7 +29,7 @@ const MAX_WAIT: Duration = Duration::from_secs(9);
 const TTL: Millis = 3 * SECOND;
 
 /// The permits per second of the policies.
-const LIMITS: [u64; 5] = [1, 20, 50, 100, 10_000];
+const LIMITS: [u64; 6] = [1, 5, 20, 50, 100, 10_000];
 
 /// Without faults, the limits hold and are well used, and nobody starves.
 pub(crate) fn in_order() {
@@ -121,15 +121,17 @@ struct Demand {
 
 struct Case {
     name: &'static str,
-    /// The limit of each key. Every worker needs the first key, and one other.
+    /// The limit of each key.
     limits: Vec<u64>,
-    workers: Vec<[Demand; 2]>,
+    workers: Vec<Vec<Demand>>,
+    /// Each worker starts at a random time up to this, so that the keys' windows do not line up.
+    latest_start: Millis,
     /// How much of the tightest limit must be used.
     min_percent: u64,
 }
 
 impl Case {
-    fn all() -> [Self; 6] {
+    fn all() -> [Self; 8] {
         let typical = || vec![100..=300; 100];
         let one_large = [vec![50..=150; 100], vec![7000..=7000]].concat();
         [
@@ -143,13 +145,15 @@ impl Case {
             },
             Self::crawler("30 sites", 30),
             Self::crawler("10 sites", 10),
+            Self::crossing("two busy keys", 2),
+            Self::crossing("three busy keys", 3),
         ]
     }
 
     /// A provider allows 10,000 tokens and some `requests` per second.
     fn llm(name: &'static str, requests: u64, tokens: Vec<RangeInclusive<u64>>) -> Self {
         let worker = |cost| {
-            [
+            vec![
                 Demand { key: 0, cost },
                 Demand {
                     key: 1,
@@ -161,20 +165,40 @@ impl Case {
             name,
             limits: vec![10_000, requests],
             workers: tokens.into_iter().map(worker).collect(),
+            latest_start: 0,
             min_percent: 95,
         }
     }
 
     /// Each site allows one call per second and has four workers. All together may make 20.
     fn crawler(name: &'static str, sites: usize) -> Self {
-        let worker = |number| [1 + number % sites, 0].map(|key| Demand { key, cost: 1..=1 });
+        let worker = |number| one_of_each([1 + number % sites, 0]);
         Self {
             name,
             limits: [vec![20], vec![1; sites]].concat(),
             workers: (0..4 * sites).map(worker).collect(),
+            latest_start: 0,
             min_percent: 95,
         }
     }
+
+    /// One worker needs all of the `busy` keys. Each of those has eight more workers, which need
+    /// none of the others, but a key of their own. Every key allows five calls per second.
+    fn crossing(name: &'static str, busy: usize) -> Self {
+        let others = (0..8 * busy).map(|number| one_of_each([number % busy, busy + number]));
+        Self {
+            name,
+            limits: vec![5; 9 * busy],
+            workers: others.chain([one_of_each(0..busy)]).collect(),
+            latest_start: SECOND,
+            min_percent: 80,
+        }
+    }
+}
+
+fn one_of_each(keys: impl IntoIterator<Item = usize>) -> Vec<Demand> {
+    let demand = |key| Demand { key, cost: 1..=1 };
+    keys.into_iter().map(demand).collect()
 }
 
 struct Key {
@@ -228,6 +252,7 @@ impl Run {
 
         let client = world.client();
         let workers = case.workers.clone();
+        let latest_start = case.latest_start;
         let shared = Rc::clone(&run);
         world.spawn(async move {
             let client = client.connect_lazy().expect("the options are valid");
@@ -236,6 +261,7 @@ impl Run {
                 let run = Rc::clone(&shared);
                 let client = client.clone();
                 tasks.spawn_local(async move {
+                    sleep(random_range(0..=latest_start)).await;
                     while now() < run.started + DURATION {
                         run.call(&client, &demands, reserves(number)).await;
                     }
@@ -248,12 +274,13 @@ impl Run {
     }
 
     /// Makes one call, and records when it is released.
-    async fn call(&self, client: &Client, demands: &[Demand; 2], reserves: bool) {
-        let checks = demands.clone().map(|demand| {
+    async fn call(&self, client: &Client, demands: &[Demand], reserves: bool) {
+        let check = |demand: &Demand| {
             let key = &self.keys[demand.key];
-            Check::new(&key.policy, &key.name).cost(random_range(demand.cost))
-        });
-        let costs = checks.each_ref().map(Check::permits);
+            Check::new(&key.policy, &key.name).cost(random_range(demand.cost.clone()))
+        };
+        let checks: Vec<_> = demands.iter().map(check).collect();
+        let costs: Vec<_> = checks.iter().map(Check::permits).collect();
 
         let requested = now();
         let result = if reserves {
@@ -280,7 +307,7 @@ impl Run {
         match result {
             Ok(reservation) => {
                 self.released.update(|count| count + 1);
-                for (demand, cost) in demands.iter().zip(costs) {
+                for (demand, cost) in demands.iter().zip(&costs) {
                     let mut releases = self.keys[demand.key].releases.borrow_mut();
                     *releases.entry(now()).or_default() += cost;
                 }

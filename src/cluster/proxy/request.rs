@@ -2,7 +2,7 @@
 
 use ratelimit_client::{EncodedChecks, EncodedRequest};
 use ratelimit_core::protocol::client::{
-    CheckRequest, RequestBody, ResponseBody, WireDecision, WireSource,
+    CheckRequest, RequestBody, ResponseBody, WaiterKind, WireDecision, WireSource,
 };
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame;
@@ -249,6 +249,9 @@ impl Request for Command {
             RequestBody::Lease { check, .. } => limiter
                 .owner_unreachable(&check)
                 .map(ResponseBody::unleased),
+            RequestBody::RankedWait { context, .. } if context.kind == WaiterKind::Placeholder => {
+                Ok(ResponseBody::Done)
+            }
             RequestBody::Wait(waiter)
             | RequestBody::RankedWait {
                 request: waiter, ..

@@ -269,7 +269,9 @@ impl<'a> RequestBody<'a> {
     pub const fn cluster_version(&self) -> ClusterVersion {
         match self {
             // Without its rank, it could starve. A waiter of one key only loses its place.
-            Self::RankedWait { context, .. } if context.is_atomic => ClusterVersion::V2,
+            Self::RankedWait { context, .. } if !matches!(context.kind, WaiterKind::Single) => {
+                ClusterVersion::V2
+            }
             Self::PatchOverride { .. } => ClusterVersion::V2,
             _ => ClusterVersion::V1,
         }
@@ -370,15 +372,26 @@ pub struct WaitContext {
     /// How long the call has waited so far. A queue is ordered by when its calls began to wait, so
     /// a call keeps its rank in another key's queue, or at a new owner.
     pub waited_ms: u32,
-    /// Whether the call has other keys too, so that its grant may be rolled back.
-    pub is_atomic: bool,
+    pub kind: WaiterKind,
+}
+
+/// What a waiter does when its turn comes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum WaiterKind {
+    /// It takes its permits, for a call that has no other key.
+    Single,
+    /// It takes its permits, but they are rolled back if another key of its call refuses.
+    Atomic,
+    /// It takes nothing, and only keeps younger waiters from passing while its call waits for
+    /// another key. It gets [`ResponseBody::Done`] when its time is up.
+    Placeholder,
 }
 
 impl WaitContext {
     /// A call of one key that begins to wait now.
     pub const NEW: Self = Self {
         waited_ms: 0,
-        is_atomic: false,
+        kind: WaiterKind::Single,
     };
 
     /// The context once the call has waited for `time` more.

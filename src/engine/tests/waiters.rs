@@ -12,7 +12,7 @@ use ratelimit_core::api::Error;
 use ratelimit_core::policy::{KeyOverride, PolicySet};
 use ratelimit_core::protocol::client::{
     CheckRequest, PolicyKey, RequestBody, ReservationTerms, ResponseBody, WaitContext, WaitRequest,
-    WireDecision, WireSource,
+    WaiterKind, WireDecision, WireSource,
 };
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::SlotSet;
@@ -113,6 +113,28 @@ async fn a_waiter_stays_behind_a_larger_one_until_that_leaves() {
     drop(large);
     assert!(decided(small).allowed);
     assert_eq!(engine.waiters().metrics().queued, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_placeholder_holds_up_only_younger_waiters_and_counts_nothing() {
+    let engine = open();
+    let request = WaitRequest::new(CheckRequest::named("api", KEY, 1), None, HOUR);
+    let context = WaitContext {
+        kind: WaiterKind::Placeholder,
+        ..WaitContext::NEW.after(HOUR)
+    };
+    let mut placeholder = Box::pin(engine.wait(&request, context));
+    assert!((&mut placeholder).now_or_never().is_none());
+
+    let younger = queued(wait(&engine, "api", 1, DAY));
+    assert!(decided(send_after(&engine, request.clone(), 2 * HOUR)).allowed);
+    assert!(engine.check_one("api", KEY, 1).decision.unwrap().allowed);
+
+    assert!(matches!(
+        placeholder.await,
+        Some((ResponseBody::Done, None))
+    ));
+    assert_eq!(decided(younger).remaining, 2);
 }
 
 #[tokio::test]
@@ -315,7 +337,7 @@ async fn a_grant_that_may_be_rolled_back_leaves_hope() {
     let engine = open();
     let request = WaitRequest::new(CheckRequest::named("api", KEY, 5), None, HOUR);
     let context = WaitContext {
-        is_atomic: true,
+        kind: WaiterKind::Atomic,
         ..WaitContext::NEW
     };
     // The hope lasts a moment of real time, which a busy machine can miss.

@@ -2,6 +2,7 @@
 //! answers, the timeouts and the caller's hanging up come in every order.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use crate::api::target::OwnedTarget;
 use crate::api::{AtomicOutcome, BoxFuture, DenialHints, KeyBackend, ReservationHandle, Stopwatch};
 use crate::protocol::batch::CheckKind;
 use crate::protocol::client::{
-    CheckRequest, Receipt, RequestBody, ResponseBody, WireDecision, WireSource,
+    CheckRequest, Receipt, RequestBody, ResponseBody, WaiterKind, WireDecision, WireSource,
 };
 use crate::protocol::error::WireError;
 use crate::types::{Decision, Source};
@@ -217,7 +218,11 @@ impl Owners {
         time: Duration,
     ) -> Result<ResponseBody, WireError> {
         let key = command.command_target().unwrap().key;
-        if let Some((request, _)) = command.as_wait() {
+        if let Some((request, context)) = command.as_wait() {
+            if context.kind == WaiterKind::Placeholder {
+                // It stays until the call takes it away.
+                return pending().await;
+            }
             let time = time + Duration::from_millis(request.wait_ms.into());
             if let Some(terms) = request.reservation {
                 return self.reserve(key, terms.id, time).await;

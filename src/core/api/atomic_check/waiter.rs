@@ -9,14 +9,20 @@
 //! 3. When it is granted there, it goes on with step 1.
 //!
 //! Each request says how long the call has waited, and yields only to calls that have waited
-//! longer. So a call keeps its rank from queue to queue, and does not starve.
+//! longer. So a call keeps its rank from queue to queue.
+//!
+//! That alone does not prevent starvation. If two keys are each kept busy by callers that do not
+//! need the other, whichever key the call has just left is full again when it returns. So a call
+//! that has moved often leaves a *placeholder* in the queues in which it has stood. That takes no
+//! permits, but younger waiters do not pass it, so there is room when the call comes back.
 
 use std::pin::pin;
 use std::slice;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{Either, FutureExt, join, join_all, select};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
 use super::part::{Counted, Part};
 use super::{AtomicCall, AtomicCheck};
@@ -24,7 +30,7 @@ use crate::api::backend::{BackendError, SharedBackend, send};
 use crate::api::handle::ReservationHandle;
 use crate::api::outcome::AtomicOutcome;
 use crate::protocol::call;
-use crate::protocol::client::{CheckRequest, MAX_WAIT_MS, WaitContext, WaitRequest};
+use crate::protocol::client::{CheckRequest, MAX_WAIT_MS, WaitContext, WaitRequest, WaiterKind};
 use crate::types::Backoff;
 
 /// How long a grant is kept while other keys have not answered, as in a failover. Then it is rolled
@@ -46,6 +52,18 @@ const ROLLBACK_DELAY: Backoff = Backoff::new(Duration::from_millis(1), Duration:
 const MAX_QUICK_MOVES: u32 = 8;
 
 const MOVE_BACKOFF: Backoff = Backoff::up_to(Duration::from_secs(10));
+
+/// How often a call changes queues before it leaves placeholders. A placeholder can leave permits
+/// unused, and most calls get through without one.
+const MOVES_WITHOUT_PLACEHOLDERS: u32 = 4;
+
+/// A placeholder lasts for the time that its call has waited, divided by this. That bounds the
+/// permits that go unused, and ends any deadlock between placeholders.
+const PLACEHOLDER_TIME_DIVISOR: u32 = 4;
+
+/// A placeholder ranks this much behind its call. An owner infers ranks from when requests arrive,
+/// so a slow request of the call would otherwise queue behind the call's own placeholder.
+const PLACEHOLDER_LAG: Duration = Duration::from_millis(100);
 
 /// The times of a call that waits.
 #[derive(Debug, Clone, Copy)]
@@ -107,8 +125,12 @@ impl<E: BackendError> WaitingCall<E> {
                 .min(Duration::from_millis(MAX_WAIT_MS.into())),
             ..AtomicCall::new(backend, times.timeout)
         };
+        let kind = match atomic.parts.len() {
+            1 => WaiterKind::Single,
+            _ => WaiterKind::Atomic,
+        };
         let context = WaitContext {
-            is_atomic: atomic.parts.len() > 1,
+            kind,
             ..WaitContext::NEW.after(times.waited)
         };
         Self { call, context }
@@ -116,6 +138,11 @@ impl<E: BackendError> WaitingCall<E> {
 
     fn time_left(&self) -> Duration {
         self.call.max_wait.saturating_sub(self.call.clock.now())
+    }
+
+    /// Returns how long the call has waited, including the time before it came here.
+    fn waited(&self) -> Duration {
+        Duration::from_millis(self.context.waited_ms.into()) + self.call.clock.now()
     }
 
     /// Waits until every part is granted, or one is refused for good. Then it rolls back the others.
@@ -143,6 +170,7 @@ impl<E: BackendError> WaitingCall<E> {
     async fn wait_for_all(&self, keys: &mut [Key<'_, E>]) {
         let mut max_age = MAX_GRANT_AGE;
         let mut rollback_delay = ROLLBACK_DELAY;
+        let mut moves = 0_u32;
         let mut quick_moves = 0;
         loop {
             self.try_missing(keys, max_age).await;
@@ -164,6 +192,13 @@ impl<E: BackendError> WaitingCall<E> {
 
             keys.swap(0, queue);
             let (queued, others) = keys.split_first_mut().expect("one key has refused");
+            queued.placeholder = None;
+            queued.has_queued = true;
+            if moves > MOVES_WITHOUT_PLACEHOLDERS {
+                self.leave_placeholders(others, queued.retry_after());
+            }
+            moves = moves.saturating_add(1);
+
             let joined_at = self.call.clock.now();
             let delay = rollback_delay.next_jittered_delay(rand::random());
             self.wait_in_queue(queued, others, delay).await;
@@ -205,6 +240,40 @@ impl<E: BackendError> WaitingCall<E> {
             });
         }
         join_all(attempts).await;
+    }
+
+    /// Keeps the call's place at those of `keys` in whose queues it has stood, if it expects to be
+    /// back in time. `away_for` is the retry time of the key that it is about to wait for, and
+    /// `None` in an outage.
+    ///
+    /// Suppose that a call needs `20/s` and `1/min`, and has waited for two minutes. It keeps its
+    /// place at the second key while it waits a moment for the first. But it does not hold up the
+    /// first key while it waits a minute for the second.
+    fn leave_placeholders(&self, keys: &mut [Key<'_, E>], away_for: Option<Duration>) {
+        let duration = self.waited() / PLACEHOLDER_TIME_DIVISOR;
+        let is_back_in_time = away_for.is_some_and(|away_for| away_for <= duration);
+        for key in keys.iter_mut().filter(|key| key.has_queued) {
+            key.placeholder = is_back_in_time.then(|| self.send_placeholder(key.part, duration));
+        }
+    }
+
+    fn send_placeholder(&self, part: &Part<E>, duration: Duration) -> Placeholder {
+        let backend = Arc::clone(&self.call.backend);
+        let target = part.target.clone();
+        let cost = part.cost;
+        let waited = self.waited().saturating_sub(PLACEHOLDER_LAG);
+        let timeout = self.call.timeout;
+        let (sender, dropped) = oneshot::channel();
+        self.call.backend.spawn(Box::pin(async move {
+            let check = CheckRequest {
+                target: target.get(),
+                cost,
+            };
+            let call = call::key::keep_place(check, waited, duration);
+            // If the request fails, the call only loses its place.
+            select(dropped, pin!(send(&*backend, call, timeout))).await;
+        }));
+        Placeholder { _sender: sender }
     }
 
     /// Waits for the turn of `key`. If that takes longer than `delay`, it releases the `others`.
@@ -306,6 +375,14 @@ struct Key<'a, E> {
     /// Whether even the key's queue has given a degraded grant, as it does in shadow mode. There is
     /// then no point in waiting for its outage to end.
     fails_open_in_queue: bool,
+    /// Whether the call has stood in the key's queue.
+    has_queued: bool,
+    placeholder: Option<Placeholder>,
+}
+
+/// Keeps the call's place in a key's queue, until its time is up or it is dropped.
+struct Placeholder {
+    _sender: oneshot::Sender<()>,
 }
 
 impl<'a, E: BackendError> Key<'a, E> {
@@ -314,6 +391,8 @@ impl<'a, E: BackendError> Key<'a, E> {
             part,
             answered_at: Duration::ZERO,
             fails_open_in_queue: false,
+            has_queued: false,
+            placeholder: None,
         }
     }
 
@@ -358,7 +437,6 @@ impl<E: BackendError> Drop for RollBackOnDrop<'_, E> {
 #[cfg(test)]
 mod tests {
     use std::collections::VecDeque;
-    use std::sync::Arc;
 
     use parking_lot::Mutex;
     use tokio::time::{sleep, timeout};

@@ -2,11 +2,13 @@
 //!
 //! Checks and peeks are not here, because they are [encoded in batches](crate::protocol::batch).
 
+use std::time::Duration;
+
 use super::{CallError, ClientCall};
 use crate::policy::{KeyOverride, OverrideChange, OverrideEntry, OverrideLayer, OverridePatch};
 use crate::protocol::client::{
     CheckRequest, PolicyKey, RequestBody, ReservationTerms, ResponseBody, WaitContext, WaitRequest,
-    WireBlock, WireDecision, WireUsage,
+    WaiterKind, WireBlock, WireDecision, WireUsage,
 };
 use crate::protocol::error::WireError;
 use crate::protocol::listing::{Cursor, ListEntry, ListRequest};
@@ -72,6 +74,22 @@ pub fn wait(
     call! {
         RequestBody::wait(request, context),
         ResponseBody::Decisions(results) => (only_decision(&results)?, None),
+    }
+}
+
+/// Keeps a place in a key's queue for `duration`, at the rank of a call that has `waited`.
+pub fn keep_place(
+    check: CheckRequest<'_>,
+    waited: Duration,
+    duration: Duration,
+) -> ClientCall<'_, ()> {
+    let context = WaitContext {
+        kind: WaiterKind::Placeholder,
+        ..WaitContext::NEW.after(waited)
+    };
+    call! {
+        RequestBody::wait(WaitRequest::new(check, None, duration), context),
+        ResponseBody::Done => (),
     }
 }
 

@@ -4,7 +4,9 @@ use std::pin::pin;
 use std::time::Duration;
 
 use ratelimit_core::policy::Policy;
-use ratelimit_core::protocol::client::{MAX_WAIT_MS, ResponseBody, WaitContext, WaitRequest};
+use ratelimit_core::protocol::client::{
+    MAX_WAIT_MS, ResponseBody, WaitContext, WaitRequest, WaiterKind,
+};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::{HumanDuration, MonoTime, ReservationId, StateId};
 use tokio::time::sleep;
@@ -103,6 +105,9 @@ impl<'a> Waiter<'a> {
             let mut query = resolver.key_query(&policy, request.target.key, request.cost)?;
             let key = query.id;
             self.place.take_if(|place| place.key() != key);
+            if self.context.kind == WaiterKind::Placeholder {
+                return Ok(self.keep_place(&policy.policy, key)?);
+            }
             if let Some((loaded_key, generation)) = last_load
                 && loaded_key == key
             {
@@ -148,9 +153,21 @@ impl<'a> Waiter<'a> {
         }
     }
 
+    /// Stands in the queue until the time is up, without ever looking at the key.
+    fn keep_place(&mut self, policy: &Policy, key: StateId) -> Result<Step, WireError> {
+        if self.left_ms(policy) == 0 {
+            return Ok(Step::Answer((ResponseBody::Done, None)));
+        }
+        if self.place.is_none() {
+            self.join(key)?;
+        }
+        Ok(Step::Sleep(None))
+    }
+
     fn join(&mut self, key: StateId) -> Result<(), WireError> {
         // A cost that may be cancelled or rolled back is not known to delay those behind it.
-        let may_return = self.request.reservation.is_some() || self.context.is_atomic;
+        let may_return =
+            self.request.reservation.is_some() || self.context.kind != WaiterKind::Single;
         let known_cost = if may_return {
             0
         } else {
@@ -173,23 +190,26 @@ impl<'a> Waiter<'a> {
             Some(place) => place.cost_ahead(),
             None => self.executor.waiters.cost_ahead(key, self.rank()),
         };
-        // A policy in shadow mode must not delay anybody.
-        let left_ms = if self.is_time_up || policy.shadow {
-            0
-        } else {
-            let waited_ms = u64::try_from(self.waited().as_millis()).unwrap_or(u64::MAX);
-            u64::from(self.request.wait_ms).saturating_sub(waited_ms)
-        };
         Ok(WaiterQuery {
             reservation,
             cost_ahead,
-            left_ms,
+            left_ms: self.left_ms(policy),
             has_tentative_grant: self
                 .executor
                 .waiters
                 .tentative_grants()
                 .contains(key, mono_now()),
         })
+    }
+
+    /// Returns how much longer it may wait.
+    fn left_ms(&self, policy: &Policy) -> u64 {
+        // A policy in shadow mode must not delay anybody.
+        if self.is_time_up || policy.shadow {
+            return 0;
+        }
+        let waited_ms = u64::try_from(self.waited().as_millis()).unwrap_or(u64::MAX);
+        u64::from(self.request.wait_ms).saturating_sub(waited_ms)
     }
 
     /// Counts the waiter's one outcome, and builds its response.
@@ -200,7 +220,7 @@ impl<'a> Waiter<'a> {
         reservation: Option<ReservationId>,
     ) -> Step {
         let is_granted = matches!(&pending.decision, Ok(decision) if decision.allowed);
-        if is_granted && self.context.is_atomic {
+        if is_granted && self.context.kind == WaiterKind::Atomic {
             self.executor
                 .waiters
                 .tentative_grants()
