@@ -94,6 +94,9 @@ pub use ratelimit_core::protocol::admin::{
     StorageHealth,
 };
 pub use ratelimit_core::protocol::error::{KeyRefusal, Outage, QueueScope, WireError};
+pub use ratelimit_core::protocol::member_status::{
+    MemberStatus, OwnerEligibility, ReplicaEligibility,
+};
 pub use ratelimit_core::protocol::replicas::{
     ReplicaGroup, ReplicaLink, RingReplicas, SlotConfiguration, SlotEpoch, SlotView,
 };

@@ -46,6 +46,9 @@ pub(crate) enum ConsensusEvent {
     DiskHealthChanged { is_slow: bool },
     /// The full set of nodes that an operator has removed. Proposers do not wait for them.
     NodesRemoved { nodes: BTreeSet<NodeId> },
+    /// The full set of nodes that may hold no replicas. No replica begins to move to one of them,
+    /// whatever the targets say, since those can be out of date.
+    NodesExcluded { nodes: BTreeSet<NodeId> },
     /// [`ConsensusEffect::Persist`] is synced.
     Persisted { task: TaskId },
     /// [`ConsensusEffect::Freeze`] is done: granting has stopped and all grants are synced.

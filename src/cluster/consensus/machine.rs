@@ -279,6 +279,7 @@ impl Consensus {
                     self.proposer.on_nodes_removed(cx);
                 }
             }
+            ConsensusEvent::NodesExcluded { nodes } => cx.slots_mut().set_excluded(nodes),
             ConsensusEvent::Persisted { task } => {
                 self.acceptor.on_persisted(task);
                 self.follower.on_persisted(cx, task);

@@ -77,7 +77,7 @@ impl Rebalancer {
             follower.follows_owner(cx, slot).then_some(hand_off)
         };
 
-        let wanted = table.owned_by(owner) & &self.assigned;
+        let wanted = &(table.owned_by(owner) & &self.assigned) & table.should_follow();
         (&wanted & follower.following())
             .iter()
             .filter_map(ready_hand_off)

@@ -162,6 +162,10 @@ impl ReplicaSetPlanner {
         let has_data = |&node: &NodeId| {
             node == cx.me() || (cx.is_connected(node) && self.is_in_sync(node, slot))
         };
-        next.as_slice().iter().all(has_data) && self.backoff[slot].until <= cx.now()
+        let may_hold = |&node: &NodeId| cx.slots().may_hold(node, slot);
+        let nodes = next.as_slice();
+        nodes.iter().all(has_data)
+            && nodes.iter().all(may_hold)
+            && self.backoff[slot].until <= cx.now()
     }
 }

@@ -1,7 +1,7 @@
 //! The in-memory acceptor state and placement target of every slot.
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ratelimit_core::types::{Epoch, NodeId, Replicas, Slot, SlotArray, SlotConfig, SlotSet};
 use xxhash_rust::xxh3::xxh3_64;
@@ -19,6 +19,8 @@ pub(super) struct SlotTable {
     states: SlotArray<AcceptorState>,
     /// The desired replicas by slot index, owner first. Empty until the first targets arrive.
     targets: Vec<Replicas>,
+    /// The nodes that may hold no replicas.
+    excluded: BTreeSet<NodeId>,
     // With these indexes, the cost of an event does not grow with the slots that it leaves alone.
     by_owner: BTreeMap<NodeId, SlotSet>,
     should_follow: SlotSet,
@@ -44,6 +46,7 @@ impl SlotTable {
             me,
             states,
             targets: Vec::new(),
+            excluded: BTreeSet::new(),
             by_owner: BTreeMap::new(),
             should_follow: SlotSet::EMPTY,
             voting: SlotSet::EMPTY,
@@ -132,8 +135,22 @@ impl SlotTable {
 
     /// Whether this node should hold the slot's data, as a replica or as a learner.
     pub(super) fn should_hold(&self, slot: Slot) -> bool {
-        self.is_replica(slot)
-            || (self.chosen(slot).is_some() && self.targets(slot).contains(self.me))
+        let is_wanted = self.is_replica(slot) || self.targets(slot).contains(self.me);
+        is_wanted && self.may_hold(self.me, slot)
+    }
+
+    /// Whether `node` is a replica of the slot, or may become one.
+    pub(super) fn may_hold(&self, node: NodeId, slot: Slot) -> bool {
+        self.chosen(slot)
+            .is_some_and(|chosen| chosen.replicas.contains(node) || !self.excluded.contains(&node))
+    }
+
+    pub(super) fn set_excluded(&mut self, nodes: BTreeSet<NodeId>) {
+        let affects_me = nodes.contains(&self.me) != self.excluded.contains(&self.me);
+        self.excluded = nodes;
+        if affects_me {
+            Slot::all().for_each(|slot| self.reindex(slot));
+        }
     }
 
     /// The desired replicas, owner first. Empty until the first targets arrive.

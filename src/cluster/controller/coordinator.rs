@@ -9,6 +9,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ratelimit_core::protocol::member_status::{OwnerEligibility, ReplicaEligibility};
 use ratelimit_core::protocol::peer::PeerRejection;
 use ratelimit_core::types::{ClusterVersion, MonoTime, NodeId, Slot};
 use ratelimit_engine::{Engine, clock};
@@ -23,7 +24,7 @@ use super::{disk_health, neighbours, quorums, status};
 use crate::consensus::{Consensus, ConsensusEvent, ConsensusMessage};
 use crate::gossip::history::RosterHistory;
 use crate::gossip::identity::{Address, MemberId};
-use crate::gossip::roster::{MemberStatus, RosterEntry, RosterError};
+use crate::gossip::roster::{RosterEntry, RosterError};
 use crate::gossip::swim::{Liveness, SwimEvent};
 use crate::peer::frame::PeerFrame;
 use crate::peer::{DataDirAdvice, PeerNetwork};
@@ -232,7 +233,7 @@ impl Coordinator {
             transfers: self.driver.transfer_stats(),
             rejected_messages: self.network.rejected_count(),
             freezes: self.driver.downtime().freeze_stats(),
-            is_lossy: self.members.is_lossy(),
+            is_lossy: self.members.status().owner == OwnerEligibility::LosingPackets,
             removal_reason: self.removal_reason.clone(),
             replacement_obstacle: replacement_obstacle.map(str::to_owned),
             targets: Arc::clone(self.placement.targets()),
@@ -421,29 +422,42 @@ impl Coordinator {
 
     // Membership and placement. A failed write trips the fail-stop latch, which logs the cause.
 
-    pub(super) async fn set_status(&mut self, status: MemberStatus) {
-        self.members.set_status(status);
+    pub(super) async fn set_replica_eligibility(&mut self, eligibility: ReplicaEligibility) {
+        self.members.set_replica_eligibility(eligibility);
+        self.publish_local_entry().await;
+    }
+
+    /// Announces that this node is shutting down, which is final for this incarnation.
+    pub(super) async fn set_stopping(&mut self) {
+        self.members
+            .set_owner_eligibility(OwnerEligibility::Stopping);
         self.publish_local_entry().await;
     }
 
     /// Hands off this node's slots because it loses packets, or takes them back. Unreplicated
     /// slots stay, because their data would have to cross the lossy links.
     pub(super) async fn set_lossy(&mut self, is_lossy: bool) {
-        let is_active = self.members.status() == MemberStatus::Active;
-        let is_lossy = is_lossy && is_active && self.placement.replica_count() > 1;
-        if is_lossy == self.members.is_lossy() {
-            return;
-        }
-        if is_lossy {
-            tracing::warn!(
-                "this node loses packets to peers that hear each other well; it hands off its \
-                 slots and remains a replica. Check its network interface and its link"
-            );
-        } else {
-            tracing::info!("this node takes its slots back after a period of packet loss");
-        }
-        self.members.set_lossy(is_lossy);
-        self.view_changed = true;
+        let status = self.members.status();
+        // A node that has drained has no neighbours, and so cannot tell when the loss ends.
+        let has_drained = !status.may_hold_replicas()
+            && !holds_slots(self.consensus(), self.members.local_node());
+        let is_lossy = is_lossy && !has_drained && self.placement.replica_count() > 1;
+
+        let eligibility = match (status.owner, is_lossy) {
+            (OwnerEligibility::Eligible, true) => {
+                tracing::warn!(
+                    "this node loses packets to peers that hear each other well; it hands off its \
+                     slots and remains a replica. Check its network interface and its link"
+                );
+                OwnerEligibility::LosingPackets
+            }
+            (OwnerEligibility::LosingPackets, false) => {
+                tracing::info!("packet loss no longer keeps this node from owning slots");
+                OwnerEligibility::Eligible
+            }
+            _ => return,
+        };
+        self.members.set_owner_eligibility(eligibility);
         self.publish_local_entry().await;
     }
 

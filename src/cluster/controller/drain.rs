@@ -4,21 +4,19 @@
 
 use std::sync::Arc;
 
+use ratelimit_core::protocol::member_status::ReplicaEligibility;
 use ratelimit_engine::Engine;
 use tokio::sync::oneshot;
 
 use super::coordinator::Coordinator;
 use super::placement::holds_slots;
 use crate::consensus::{Consensus, MoveStage};
-use crate::gossip::roster::MemberStatus;
 
 /// What is waiting for the end of a drain. A shutdown can begin while the node is leaving.
 #[derive(Debug)]
 pub(super) struct Drain {
     engine: Arc<Engine>,
-    /// Whether the node leaves the cluster once it holds no slots.
-    should_leave: bool,
-    /// A shutdown that is waiting until this node owns no slots.
+    /// A shutdown that is waiting for this node's slots to move away.
     shutdown_reply: Option<oneshot::Sender<bool>>,
 }
 
@@ -26,21 +24,8 @@ impl Drain {
     pub(super) const fn new(engine: Arc<Engine>) -> Self {
         Self {
             engine,
-            should_leave: false,
             shutdown_reply: None,
         }
-    }
-
-    pub(super) const fn leave_when_drained(&mut self) {
-        self.should_leave = true;
-    }
-
-    pub(super) const fn is_leaving(&self) -> bool {
-        self.should_leave
-    }
-
-    pub(super) const fn cancel_leave(&mut self) {
-        self.should_leave = false;
     }
 
     /// Starts the drain before a shutdown. `reply` later gets whether all slots were handed over.
@@ -50,33 +35,44 @@ impl Drain {
         coordinator: &mut Coordinator,
     ) {
         self.shutdown_reply = Some(reply);
-        // The node hands over ownership only, and remains one of several replicas. Unlike a drain,
-        // that is not paced.
-        coordinator.set_status(MemberStatus::Stopping).await;
+        // This hands over ownership only, and unlike a drain it is not paced. Whether the node
+        // remains a replica is still up to the operator's last command.
+        coordinator.set_stopping().await;
         self.advance(coordinator).await;
     }
 
     /// Completes what is waiting for this node's slots to move away: a `leave` command once it
-    /// holds none, and a shutdown once it owns none or cannot hand over the rest.
+    /// holds none, and a shutdown once it has handed over all that it should, or cannot go on.
     pub(super) async fn advance(&mut self, coordinator: &mut Coordinator) {
         let status = coordinator.members().status();
-        if !matches!(status, MemberStatus::Draining | MemberStatus::Stopping) {
+        let is_leaving = status.replica == ReplicaEligibility::Leaving && !coordinator.is_removed();
+        if !is_leaving && self.shutdown_reply.is_none() {
             return;
         }
 
+        let local = coordinator.members().local_node();
         let consensus = coordinator.consensus();
-        let is_drained = consensus.owned_count() == 0 && !has_incoming_moves(consensus);
-        let is_leaving = self.should_leave && !coordinator.is_removed();
-        if is_drained && is_leaving && !holds_slots(consensus, coordinator.members().local_node()) {
+        let owns_nothing = consensus.owned_count() == 0 && !has_incoming_moves(consensus);
+        let has_replicas = holds_slots(consensus, local);
+        if is_leaving && owns_nothing && !has_replicas {
             tracing::info!("left the cluster: this node holds no slots and can be stopped");
-            coordinator.set_status(MemberStatus::Left).await;
+            coordinator
+                .set_replica_eligibility(ReplicaEligibility::Left)
+                .await;
         }
+
+        // An operator expects that drained nodes can be stopped together. Their slots would lose
+        // their quorum if two of them exited with replicas that were still to move.
+        let is_giving_up_replicas = status.is_draining()
+            && has_replicas
+            && !coordinator.placement().keeps_replicas_on(local);
+        let is_done = owns_nothing && !is_giving_up_replicas;
 
         // A hand-off needs a working disk here, and a peer that takes slots.
         let is_stuck =
             self.engine.fail_stop().is_tripped() || !coordinator.members().has_active_peer();
-        if let Some(reply) = self.shutdown_reply.take_if(|_| is_drained || is_stuck) {
-            reply.send(is_drained).ok();
+        if let Some(reply) = self.shutdown_reply.take_if(|_| is_done || is_stuck) {
+            reply.send(owns_nothing).ok();
         }
     }
 }

@@ -8,13 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ratelimit_core::protocol::admin::{NodeState, RingNode};
+use ratelimit_core::protocol::member_status::{MemberStatus, OwnerEligibility, ReplicaEligibility};
 use ratelimit_core::types::{MonoTime, NodeId, Replicas};
 use ratelimit_engine::clock;
 
 use crate::consensus::Consensus;
 use crate::gossip::history::RosterHistory;
 use crate::gossip::identity::Address;
-use crate::gossip::roster::{MemberStatus, Roster, RosterEntry, RosterError};
+use crate::gossip::roster::{Roster, RosterEntry, RosterError};
 use crate::gossip::swim::{Liveness, Swim, SwimEffect, SwimEvent};
 use crate::peer::PeerNetwork;
 use crate::peer::frame::{PeerFrame, roster_frames};
@@ -41,8 +42,6 @@ impl DownTimer {
 pub(super) struct Members {
     /// This node's roster entry as it should be. [`Members::publish_local`] puts it in the roster.
     local: RosterEntry,
-    /// See [`super::packet_loss`].
-    is_lossy: bool,
     roster: Roster,
     swim: Swim,
     /// The earliest tick that SWIM has requested since the last one.
@@ -63,7 +62,6 @@ impl Members {
     pub(super) fn new(local: RosterEntry, roster: Roster, swim: Swim) -> Self {
         Self {
             local,
-            is_lossy: false,
             roster,
             swim,
             wake_at: None,
@@ -85,17 +83,12 @@ impl Members {
         self.local.status
     }
 
-    pub(super) const fn set_status(&mut self, status: MemberStatus) {
-        self.local.status = status;
+    pub(super) const fn set_replica_eligibility(&mut self, eligibility: ReplicaEligibility) {
+        self.local.status.replica = eligibility;
     }
 
-    /// Whether packet loss is the only reason why this node should own no slots.
-    pub(super) fn is_lossy(&self) -> bool {
-        self.is_lossy && self.local.status == MemberStatus::Active
-    }
-
-    pub(super) const fn set_lossy(&mut self, is_lossy: bool) {
-        self.is_lossy = is_lossy;
+    pub(super) const fn set_owner_eligibility(&mut self, eligibility: OwnerEligibility) {
+        self.local.status.owner = eligibility;
     }
 
     pub(super) const fn set_weight(&mut self, weight: u32) {
@@ -104,11 +97,7 @@ impl Members {
 
     /// Updates this node's roster entry. Returns whether the roster changed.
     pub(super) fn publish_local(&mut self) -> Result<bool, RosterError> {
-        let mut entry = self.local.clone();
-        if self.is_lossy() {
-            entry.status = MemberStatus::Stopping;
-        }
-        self.roster.publish(entry)
+        self.roster.publish(self.local.clone())
     }
 
     // The roster.
@@ -124,7 +113,7 @@ impl Members {
 
     /// Marks a node that holds no slots as having left.
     pub(super) fn retire(&mut self, node: NodeId) {
-        self.roster.set_status(node, MemberStatus::Left);
+        self.roster.retire(node);
     }
 
     /// A member that is down, and whose address this node has taken over.
@@ -199,7 +188,7 @@ impl Members {
 
     /// Whether the peer is expected to close its connections, because it or this node has left.
     pub(super) fn expects_disconnect(&self, peer: NodeId) -> bool {
-        self.status() == MemberStatus::Left
+        self.status().replica == ReplicaEligibility::Left
             || self.entry(peer).is_some_and(|entry| !entry.is_member())
     }
 
@@ -208,7 +197,7 @@ impl Members {
     pub(super) fn has_active_peer(&self) -> bool {
         self.roster
             .entries()
-            .any(|entry| entry.status == MemberStatus::Active && self.is_connected(entry.node))
+            .any(|entry| entry.status.may_own_slots() && self.is_connected(entry.node))
     }
 
     fn entry(&self, node: NodeId) -> Option<&RosterEntry> {
@@ -376,7 +365,7 @@ impl Members {
     /// Whether a node has announced that it is going away, and owns no slots any more.
     fn has_drained(&self, node: NodeId, consensus: &Consensus) -> bool {
         self.entry(node)
-            .is_some_and(|entry| entry.status != MemberStatus::Active)
+            .is_some_and(|entry| !entry.status.may_own_slots())
             && consensus
                 .chosen_configs()
                 .all(|config| config.owner != node)
@@ -462,6 +451,7 @@ impl Members {
                 node: entry.node.0,
                 address: address.to_owned(),
                 state: self.node_state(entry),
+                status: entry.status,
                 boot_counter: entry.boot.0,
                 weight: entry.weight,
                 policies: self.policy_hashes.get(&entry.node).copied().unwrap_or(0),
@@ -472,17 +462,17 @@ impl Members {
     }
 
     fn node_state(&self, entry: &RosterEntry) -> NodeState {
-        match entry.status {
-            MemberStatus::Left => NodeState::Left,
-            MemberStatus::Removed => NodeState::Removed,
-            // A node that dies while it drains keeps that status in the roster. Report it as down.
-            MemberStatus::Draining | MemberStatus::Stopping if self.is_down(entry.node) => {
-                NodeState::Down
-            }
-            MemberStatus::Draining => NodeState::Draining,
-            MemberStatus::Stopping => NodeState::Stopping,
-            MemberStatus::Active if entry.node == self.local.node => NodeState::Alive,
-            MemberStatus::Active => match self.liveness(entry.node) {
+        let status = entry.status;
+        let is_stopping = status.owner == OwnerEligibility::Stopping;
+        match status.replica {
+            ReplicaEligibility::Left => NodeState::Left,
+            ReplicaEligibility::Removed => NodeState::Removed,
+            // A node keeps its last status in the roster after it has exited.
+            _ if self.is_down(entry.node) => NodeState::Down,
+            ReplicaEligibility::Drained | ReplicaEligibility::Leaving => NodeState::Draining,
+            ReplicaEligibility::Eligible if is_stopping => NodeState::Stopping,
+            ReplicaEligibility::Eligible if entry.node == self.local.node => NodeState::Alive,
+            ReplicaEligibility::Eligible => match self.liveness(entry.node) {
                 Some(Liveness::Up) => NodeState::Alive,
                 Some(Liveness::Suspect) => NodeState::Suspect,
                 Some(Liveness::Down) | None => NodeState::Down,

@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
+use ratelimit_core::protocol::member_status::{OwnerEligibility, ReplicaEligibility};
 use ratelimit_core::types::{ClusterVersion, MAX_WEIGHT, NodeId, SlotSet};
 use ratelimit_engine::{Engine, clock};
 
 use super::coordinator::Coordinator;
-use super::drain::Drain;
 use super::handle::{CommandError, OperatorCommand, RecoveryObstacle};
 use super::recovery::{self, Trigger};
-use crate::gossip::roster::MemberStatus;
 use crate::gossip::swim::Liveness;
 
 /// How long a connected node must have been silent before it can be removed. A live node echoes
@@ -20,51 +19,49 @@ const MIN_SILENCE: Duration = Duration::from_secs(2);
 pub(super) struct CommandTarget<'a> {
     engine: &'a Engine,
     coordinator: &'a mut Coordinator,
-    drain: &'a mut Drain,
 }
 
 impl<'a> CommandTarget<'a> {
-    pub(super) const fn new(
-        engine: &'a Engine,
-        coordinator: &'a mut Coordinator,
-        drain: &'a mut Drain,
-    ) -> Self {
+    pub(super) const fn new(engine: &'a Engine, coordinator: &'a mut Coordinator) -> Self {
         Self {
             engine,
             coordinator,
-            drain,
         }
     }
 
     pub(super) async fn execute(&mut self, command: OperatorCommand) -> Result<(), CommandError> {
+        let status = self.coordinator.members().status();
         match command {
             OperatorCommand::Drain => {
                 self.ensure_not_departing()?;
-                if self.drain.is_leaving() {
+                if status.replica == ReplicaEligibility::Leaving {
                     return Err(CommandError::Leaving);
                 }
                 self.ensure_enough_other_nodes()?;
                 tracing::info!("draining: moving this node's slots to other nodes");
-                self.coordinator.set_status(MemberStatus::Draining).await;
+                self.coordinator
+                    .set_replica_eligibility(ReplicaEligibility::Drained)
+                    .await;
             }
             OperatorCommand::Resume => {
                 self.ensure_not_departing()?;
-                if self.coordinator.members().is_lossy() {
+                if status.may_hold_replicas() && status.owner == OwnerEligibility::LosingPackets {
                     return Err(CommandError::LosesPackets);
                 }
                 tracing::info!("resumed: this node takes slots again");
-                self.drain.cancel_leave();
-                self.coordinator.set_status(MemberStatus::Active).await;
+                self.coordinator
+                    .set_replica_eligibility(ReplicaEligibility::Eligible)
+                    .await;
             }
             // A repeat must not make the node a member again.
-            OperatorCommand::Leave if self.coordinator.members().status() == MemberStatus::Left => {
-            }
+            OperatorCommand::Leave if status.replica == ReplicaEligibility::Left => {}
             OperatorCommand::Leave => {
                 self.ensure_not_departing()?;
                 self.ensure_enough_other_nodes()?;
                 tracing::info!("leaving the cluster: draining this node first");
-                self.drain.leave_when_drained();
-                self.coordinator.set_status(MemberStatus::Draining).await;
+                self.coordinator
+                    .set_replica_eligibility(ReplicaEligibility::Leaving)
+                    .await;
             }
             OperatorCommand::Weight(weight) if !(1..=MAX_WEIGHT).contains(&weight) => {
                 return Err(CommandError::InvalidWeight(weight));
@@ -109,11 +106,14 @@ impl<'a> CommandTarget<'a> {
         if self.coordinator.is_removed() {
             return Err(CommandError::Removed);
         }
-        match self.coordinator.members().status() {
-            MemberStatus::Left => Err(CommandError::AlreadyLeft),
-            MemberStatus::Stopping => Err(CommandError::ShuttingDown),
-            _ => Ok(()),
+        let status = self.coordinator.members().status();
+        if status.replica == ReplicaEligibility::Left {
+            return Err(CommandError::AlreadyLeft);
         }
+        if status.owner == OwnerEligibility::Stopping {
+            return Err(CommandError::ShuttingDown);
+        }
+        Ok(())
     }
 
     /// Fails if the other nodes are too few, or in too few zones, for the current replica count.

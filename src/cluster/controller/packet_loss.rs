@@ -1,7 +1,7 @@
 //! Decides when a node that loses packets hands off its slots, and when it takes them back.
 //!
 //! Such a node still echoes most pings, so its slots never fail over, yet many of their checks time
-//! out. It therefore announces the status of a node that shuts down, [`MemberStatus::Stopping`]:
+//! out. It therefore announces that it may own no slots, as a node does that shuts down:
 //! its peers take the slots that it owns, and it remains a replica and a voter.
 //!
 //! A node cannot tell by itself which end of a link is at fault. So every node reports whether it
@@ -14,8 +14,6 @@
 //! | AB and AC | B and C | A |
 //! | AB | all | nobody: A and B have only one witness each |
 //! | all | nobody | nobody |
-//!
-//! [`MemberStatus::Stopping`]: crate::gossip::roster::MemberStatus::Stopping
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

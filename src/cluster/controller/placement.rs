@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use ratelimit_core::protocol::member_status::OwnerEligibility;
 use ratelimit_core::routing::placement;
 use ratelimit_core::routing::placement::{
     MIN_NODES_FOR_REPLICATION, PlacementNode, effective_replicas,
@@ -15,7 +16,7 @@ use ratelimit_engine::clock;
 use super::members::Members;
 use crate::consensus::{Consensus, ConsensusEvent};
 use crate::gossip::history::RosterHistory;
-use crate::gossip::roster::{MemberStatus, RosterEntry};
+use crate::gossip::roster::RosterEntry;
 
 /// Everything that the targets, and the events for consensus, depend on.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -23,6 +24,8 @@ struct PlacementInputs {
     nodes: Vec<PlacementNode>,
     /// Those of `nodes` that are draining, but keep their replicas because too few others remain.
     draining: BTreeSet<NodeId>,
+    /// By slot, the [`ranked_replicas`]. Only determined while any of `nodes` are `draining`.
+    current_replicas: Vec<Replicas>,
     /// The ring positions that any of `nodes` have inherited, by node.
     positions: BTreeMap<NodeId, NodeId>,
     desired_replicas: usize,
@@ -33,6 +36,10 @@ struct PlacementInputs {
     /// Unreplicated slots whose owners are down, with those owners. No other node can take them.
     unavailable_slots: Vec<(Slot, NodeId)>,
     removed: BTreeSet<NodeId>,
+    /// The nodes that may hold no replicas.
+    excluded: BTreeSet<NodeId>,
+    /// The nodes that should give up their slots without delay.
+    unavailable: BTreeSet<NodeId>,
 }
 
 impl PlacementInputs {
@@ -67,6 +74,9 @@ impl PlacementInputs {
             targets = targets.iter().map(translate).collect();
         }
 
+        for (target, &current) in targets.iter_mut().zip(&self.current_replicas) {
+            *target = self.target_while_short(*target, current);
+        }
         for &(slot, owner) in &self.unavailable_slots {
             targets[slot.index()] = Replicas::single(owner);
         }
@@ -75,6 +85,23 @@ impl PlacementInputs {
             targets[slot.index()] = Replicas::from_nodes(&[pair.as_slice(), &[removed]].concat());
         }
         Some(targets)
+    }
+
+    /// A slot's target while too few nodes take slots. Each available node gets a replica, and
+    /// some of the `current` replicas stay to fill the other places. So a draining node keeps
+    /// replicas, but is never given one.
+    ///
+    /// For example, if only A and B are available, a slot on {C, D, A} gets {A, B, C}, even if the
+    /// ring proposes {A, B, E}.
+    fn target_while_short(&self, proposed: Replicas, current: Replicas) -> Replicas {
+        let available = self.nodes.iter().filter(|node| !node.unavailable);
+        let mut candidates: Vec<NodeId> = available.map(|node| node.node).collect();
+        candidates.sort_by_key(|node| proposed.as_slice().first() != Some(node));
+        candidates.extend(current.as_slice());
+
+        let distinct = Replicas::from_nodes(&candidates);
+        let count = self.replica_count().min(distinct.as_slice().len());
+        Replicas::from_nodes(&distinct.as_slice()[..count])
     }
 
     /// Whether replicas of one slot have to share a zone.
@@ -148,6 +175,11 @@ impl Placement {
         )
     }
 
+    /// Whether `node` is draining, but has to keep replicas because too few other nodes remain.
+    pub(super) fn keeps_replicas_on(&self, node: NodeId) -> bool {
+        self.inputs.draining.contains(&node)
+    }
+
     /// Whether each replica has a zone to itself now, but would not if `node` took no slots.
     pub(super) fn needs_zone_of(&self, node: NodeId) -> bool {
         let nodes = self.inputs.nodes.iter();
@@ -161,7 +193,7 @@ impl Placement {
         &mut self,
         members: &Members,
         consensus: &Consensus,
-    ) -> Option<[ConsensusEvent; 2]> {
+    ) -> Option<Vec<ConsensusEvent>> {
         let inputs = self.gather_inputs(members, consensus);
         if inputs == self.inputs {
             return None;
@@ -174,6 +206,7 @@ impl Placement {
             self.log_replica_count(&inputs);
         }
         let targets_changed = nodes_changed
+            || inputs.current_replicas != self.inputs.current_replicas
             || inputs.positions != self.inputs.positions
             || inputs.unavailable_slots != self.inputs.unavailable_slots
             || inputs.removed_replicas != self.inputs.removed_replicas;
@@ -183,14 +216,17 @@ impl Placement {
         }
 
         self.inputs = inputs;
-        let unavailable = self.inputs.nodes.iter().filter(|node| node.unavailable);
-        Some([
+        Some(vec![
+            // This comes first, because any event may start moves towards the previous targets.
+            ConsensusEvent::NodesExcluded {
+                nodes: self.inputs.excluded.clone(),
+            },
             ConsensusEvent::NodesRemoved {
                 nodes: self.inputs.removed.clone(),
             },
             ConsensusEvent::TargetsChanged {
                 targets: self.targets.to_vec(),
-                unavailable: unavailable.map(|node| node.node).collect(),
+                unavailable: self.inputs.unavailable.clone(),
             },
         ])
     }
@@ -210,7 +246,7 @@ impl Placement {
         let mut draining = BTreeSet::new();
         if was_replicated {
             for entry in current_members(members) {
-                if entry.status == MemberStatus::Draining && holds_slots(consensus, entry.node) {
+                if entry.status.is_draining() && holds_slots(consensus, entry.node) {
                     draining.insert(entry.node);
                     nodes.push(placement_node(entry, members));
                 }
@@ -222,10 +258,22 @@ impl Placement {
         }
         nodes.sort_by_key(|node| node.node);
 
+        let current_replicas = if draining.is_empty() {
+            Vec::new()
+        } else {
+            let ranked = |slot| ranked_replicas(slot, members, consensus);
+            Slot::all().map(ranked).collect()
+        };
+        let entries = members.roster().entries();
+        let excluded = entries.filter(|entry| !entry.status.may_hold_replicas());
+
         let mut inputs = PlacementInputs {
+            unavailable: unavailable_nodes(&nodes, members, consensus),
+            excluded: excluded.map(|entry| entry.node).collect(),
             positions: inherited_positions(&nodes, history),
             nodes,
             draining,
+            current_replicas,
             desired_replicas,
             was_replicated,
             removed_replicas: Vec::new(),
@@ -261,7 +309,7 @@ impl Placement {
                     || members.down_for(node, now).is_some_and(is_overdue))
         };
         current_members(members)
-            .filter(|entry| entry.status != MemberStatus::Draining)
+            .filter(|entry| entry.status.may_hold_replicas())
             .map(|entry| placement_node(entry, members))
             .partition(|node| !is_replaced(node.node))
     }
@@ -324,8 +372,40 @@ fn placement_node(entry: &RosterEntry, members: &Members) -> PlacementNode {
         node: entry.node,
         weight: entry.weight,
         zone: entry.zone.clone(),
-        unavailable: entry.status != MemberStatus::Active || members.is_down(entry.node),
+        unavailable: !entry.status.may_own_slots() || members.is_down(entry.node),
     }
+}
+
+/// The unavailable ones of `nodes`, and the draining nodes that cannot wait for paced moves,
+/// because they are stopping or lose packets.
+fn unavailable_nodes(
+    nodes: &[PlacementNode],
+    members: &Members,
+    consensus: &Consensus,
+) -> BTreeSet<NodeId> {
+    let is_in_a_hurry = |entry: &&RosterEntry| {
+        entry.status.is_draining()
+            && entry.status.owner != OwnerEligibility::Eligible
+            && !members.is_down(entry.node)
+            && holds_slots(consensus, entry.node)
+    };
+    let in_a_hurry = members.roster().entries().filter(is_in_a_hurry);
+    let on_ring = nodes.iter().filter(|node| node.unavailable);
+    on_ring
+        .map(|node| node.node)
+        .chain(in_a_hurry.map(|entry| entry.node))
+        .collect()
+}
+
+/// The slot's chosen replicas, with those first that are best kept: the owner, and then the others
+/// that are up.
+fn ranked_replicas(slot: Slot, members: &Members, consensus: &Consensus) -> Replicas {
+    let Some(chosen) = consensus.chosen(slot) else {
+        return Replicas::default();
+    };
+    let mut nodes = chosen.replicas.as_slice().to_vec();
+    nodes.sort_by_key(|&node| (members.is_down(node), node != chosen.owner, node));
+    Replicas::from_nodes(&nodes)
 }
 
 /// The inherited positions that `nodes` can use. If a replaced node has returned at another
@@ -434,6 +514,31 @@ mod tests {
             }
             let is_needed = placement.needs_zone_of(NodeId(1));
             assert_eq!(is_needed, is_first_needed, "{zones:?}, {replicas} replicas");
+        }
+    }
+
+    #[test]
+    fn a_draining_node_keeps_replicas_while_nodes_are_short_but_gets_no_new_one() {
+        let set = |ids: [u128; 3]| Replicas::from_nodes(&ids.map(NodeId));
+        let node = |id| PlacementNode {
+            node: NodeId(id),
+            weight: 1,
+            zone: String::new(),
+            unavailable: id > 2,
+        };
+        let inputs = PlacementInputs {
+            nodes: (1..=5).map(node).collect(),
+            draining: (3..=5).map(NodeId).collect(),
+            current_replicas: vec![set([4, 3, 1]); Slot::count()],
+            desired_replicas: 3,
+            was_replicated: true,
+            ..PlacementInputs::default()
+        };
+        for target in inputs.targets().unwrap() {
+            assert!(
+                [set([1, 2, 4]), set([2, 1, 4])].contains(&target),
+                "{target:?}"
+            );
         }
     }
 

@@ -11,7 +11,7 @@ use ratelimit_transport::certs;
 
 use crate::consensus::{AcceptorState, Consensus};
 use crate::gossip::generations::Generations;
-use crate::gossip::roster::{MAX_NAME_BYTES, MemberStatus, Roster};
+use crate::gossip::roster::{MAX_NAME_BYTES, Roster};
 use crate::options::{ClusterOptions, ClusterStartError};
 use crate::peer::{DataDirAdvice, JoinError, Joined, JoiningNode, join};
 
@@ -175,7 +175,7 @@ pub(super) fn ensure_not_removed(
     let local = engine.info().node;
     if roster
         .entries()
-        .any(|entry| entry.node == local && entry.status == MemberStatus::Removed)
+        .any(|entry| entry.node == local && entry.is_removed())
     {
         let reason = PeerRejection::Removed { node: local.0 }.to_string();
         return Err(ClusterStartError::Removed { reason });

@@ -112,8 +112,11 @@ impl ControllerThread {
         Ok(())
     }
 
-    /// Hands all slots to other nodes, waiting for at most `timeout`. Returns whether this node
-    /// now owns none. It keeps those that have not moved.
+    /// Hands all slots to other nodes, waiting for at most `timeout`. A node that is drained or
+    /// leaving waits for its replicas to move too.
+    ///
+    /// Returns whether this node has handed over all slots in time. It keeps those that have not
+    /// moved.
     pub async fn drain(&self, timeout: Duration) -> bool {
         let (reply, drained) = oneshot::channel();
         let sent = self.cluster.send_command(ControllerCommand::Drain(reply));
@@ -121,7 +124,7 @@ impl ControllerThread {
             return false;
         }
         let Ok(result) = tokio::time::timeout(timeout, drained).await else {
-            tracing::warn!("drain timed out; this node still owns some slots");
+            tracing::warn!("drain timed out; this node still holds some slots");
             return false;
         };
         result.unwrap_or(false)

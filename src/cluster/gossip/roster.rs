@@ -17,13 +17,16 @@
 //! entry  = node (16) boot (8) revision (8) status (1) weight (4)
 //!          address count (1) addresses (text each) certificate (text) zone (text)
 //! text   = length (2) UTF-8
-//! status = 0 active | 1 draining | 2 left | 3 removed | 4 stopping
+//! status = 16 * owner + replica
+//! owner   = 0 eligible | 1 stopping | 2 losing packets
+//! replica = 0 eligible | 1 drained | 2 left | 3 removed | 4 leaving
 //! ```
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use ratelimit_core::protocol::bounded;
+use ratelimit_core::protocol::member_status::{MemberStatus, OwnerEligibility, ReplicaEligibility};
 use ratelimit_core::types::{BootCounter, ByteReader, MAX_KNOWN_NODES, MAX_WEIGHT, NodeId};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -54,22 +57,6 @@ const REJOIN_HINT: &str = "start it with --join and a data directory that contai
 
 const FORMAT: u8 = 1;
 const FORMAT_WITH_HISTORY: u8 = 2;
-
-/// A node's membership status. The variant order is part of the wire format.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub(crate) enum MemberStatus {
-    /// It is assigned slots.
-    Active,
-    /// It is handing its slots to other nodes.
-    Draining,
-    /// It has drained and stopped, or was replaced. It may rejoin with a higher boot counter.
-    Left,
-    /// An operator has removed it. Its id can never rejoin.
-    Removed,
-    /// It is about to restart, or loses packets. It hands off the slots that it owns, but remains a
-    /// replica.
-    Stopping,
-}
 
 /// One node in the roster. The field order is part of the wire format.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -104,19 +91,19 @@ impl RosterEntry {
 
     /// Whether the node has neither left nor been removed.
     pub(crate) const fn is_member(&self) -> bool {
-        match self.status {
-            MemberStatus::Active | MemberStatus::Draining | MemberStatus::Stopping => true,
-            MemberStatus::Left | MemberStatus::Removed => false,
-        }
+        self.status.is_member()
+    }
+
+    pub(crate) fn is_removed(&self) -> bool {
+        self.status.replica == ReplicaEligibility::Removed
     }
 
     /// The greater entry wins a merge. A removal beats everything, and a later incarnation beats an
     /// earlier one. Within an incarnation, having left beats any revision. The remaining fields
     /// break ties deterministically.
     fn merge_order(&self) -> (bool, BootCounter, bool, u64, &Self) {
-        let removed = self.status == MemberStatus::Removed;
-        let left = self.status == MemberStatus::Left;
-        (removed, self.boot, left, self.revision, self)
+        let left = self.status.replica == ReplicaEligibility::Left;
+        (self.is_removed(), self.boot, left, self.revision, self)
     }
 }
 
@@ -248,7 +235,7 @@ impl Roster {
     pub(crate) fn publish(&mut self, mut own: RosterEntry) -> Result<bool, RosterError> {
         let node = own.node;
         if let Some(known) = self.entries.get(&node) {
-            if known.status == MemberStatus::Removed {
+            if known.is_removed() {
                 return Err(RosterError::Removed { node });
             }
             own.revision = known.revision;
@@ -264,18 +251,23 @@ impl Roster {
 
     /// Marks a node as permanently removed. Returns `false` if it is unknown or already removed.
     pub(crate) fn remove(&mut self, node: NodeId) -> bool {
-        self.set_status(node, MemberStatus::Removed)
+        self.end_membership(node, ReplicaEligibility::Removed)
     }
 
-    /// Sets a node's status in a new revision, and returns whether it changed. `Removed` is final.
-    pub(crate) fn set_status(&mut self, node: NodeId, status: MemberStatus) -> bool {
+    /// Marks a node as having left. Returns `false` if it is unknown or no longer a member.
+    pub(crate) fn retire(&mut self, node: NodeId) -> bool {
+        self.end_membership(node, ReplicaEligibility::Left)
+    }
+
+    /// Records `reason` in a new revision, and returns whether that is a change. A removal is final.
+    fn end_membership(&mut self, node: NodeId, reason: ReplicaEligibility) -> bool {
         let Some(entry) = self.entries.get_mut(&node) else {
             return false;
         };
-        if entry.status == MemberStatus::Removed || entry.status == status {
+        if entry.is_removed() || entry.status.replica == reason {
             return false;
         }
-        entry.status = status;
+        entry.status.replica = reason;
         entry.revision = entry.revision.saturating_add(1);
         true
     }
@@ -293,7 +285,7 @@ impl Roster {
                 Ok(())
             };
         };
-        if known.status == MemberStatus::Removed {
+        if known.is_removed() {
             return Err(RosterError::Removed { node });
         }
         // Checked before the certificate, because a stale copy must stop whichever certificate it
@@ -344,19 +336,15 @@ impl Roster {
 
     /// The nodes that an operator has removed.
     pub(crate) fn removed(&self) -> impl Iterator<Item = NodeId> {
-        let removed = self
-            .entries
-            .values()
-            .filter(|entry| entry.status == MemberStatus::Removed);
+        let removed = self.entries.values().filter(|entry| entry.is_removed());
         removed.map(|entry| entry.node)
     }
 
     /// The nodes that slots are placed on, ordered by id. Includes unreachable and restarting ones.
     pub(crate) fn ring_members(&self) -> impl Iterator<Item = &RosterEntry> {
-        let on_ring = [MemberStatus::Active, MemberStatus::Stopping];
         self.entries
             .values()
-            .filter(move |entry| on_ring.contains(&entry.status))
+            .filter(|entry| entry.status.may_hold_replicas())
     }
 
     /// A hash of the whole roster, for anti-entropy.
@@ -417,13 +405,7 @@ fn write_entry(out: &mut Vec<u8>, entry: &RosterEntry) {
     out.extend(entry.node.0.to_le_bytes());
     out.extend(entry.boot.0.to_le_bytes());
     out.extend(entry.revision.to_le_bytes());
-    out.push(match entry.status {
-        MemberStatus::Active => 0,
-        MemberStatus::Draining => 1,
-        MemberStatus::Left => 2,
-        MemberStatus::Removed => 3,
-        MemberStatus::Stopping => 4,
-    });
+    out.push(encode_status(entry.status));
     out.extend(entry.weight.to_le_bytes());
     out.push(u8::try_from(entry.addresses.len()).expect("at most MAX_ADDRESSES addresses"));
     for address in &entry.addresses {
@@ -431,6 +413,40 @@ fn write_entry(out: &mut Vec<u8>, entry: &RosterEntry) {
     }
     write_text(out, &entry.certificate);
     write_text(out, &entry.zone);
+}
+
+const fn encode_status(status: MemberStatus) -> u8 {
+    let owner = match status.owner {
+        OwnerEligibility::Eligible => 0,
+        OwnerEligibility::Stopping => 1,
+        OwnerEligibility::LosingPackets => 2,
+    };
+    let replica = match status.replica {
+        ReplicaEligibility::Eligible => 0,
+        ReplicaEligibility::Drained => 1,
+        ReplicaEligibility::Left => 2,
+        ReplicaEligibility::Removed => 3,
+        ReplicaEligibility::Leaving => 4,
+    };
+    16 * owner + replica
+}
+
+const fn decode_status(byte: u8) -> Option<MemberStatus> {
+    let owner = match byte / 16 {
+        0 => OwnerEligibility::Eligible,
+        1 => OwnerEligibility::Stopping,
+        2 => OwnerEligibility::LosingPackets,
+        _ => return None,
+    };
+    let replica = match byte % 16 {
+        0 => ReplicaEligibility::Eligible,
+        1 => ReplicaEligibility::Drained,
+        2 => ReplicaEligibility::Left,
+        3 => ReplicaEligibility::Removed,
+        4 => ReplicaEligibility::Leaving,
+        _ => return None,
+    };
+    Some(MemberStatus { replica, owner })
 }
 
 fn write_text(out: &mut Vec<u8>, text: &str) {
@@ -444,14 +460,7 @@ fn read_entry(reader: &mut ByteReader<'_>) -> Option<RosterEntry> {
         node: reader.node_id().ok()?,
         boot: BootCounter(reader.u64().ok()?),
         revision: reader.u64().ok()?,
-        status: match reader.u8().ok()? {
-            0 => MemberStatus::Active,
-            1 => MemberStatus::Draining,
-            2 => MemberStatus::Left,
-            3 => MemberStatus::Removed,
-            4 => MemberStatus::Stopping,
-            _ => return None,
-        },
+        status: decode_status(reader.u8().ok()?)?,
         weight: reader.u32().ok()?,
         addresses: (0..reader.u8().ok()?)
             .map(|_| Address::new(read_text(reader)?))

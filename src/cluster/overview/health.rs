@@ -555,12 +555,14 @@ fn too_few_nodes(cluster: &ClusterSnapshot<'_>) -> Option<Fault> {
     let has_lost_nodes = entries.any(|entry| entry.state == NodeState::Removed);
     let is_cluster = cluster.nodes.len() > 1 || has_lost_nodes;
     let wanted = redundancy.wanted?;
-    if !is_cluster || !cluster.unreachable.is_empty() || redundancy.possible >= wanted {
+    let is_drained = |node: &&NodeSummary<'_>| node.status.is_draining();
+    let drained: Vec<_> = cluster.nodes.iter().filter(is_drained).collect();
+    let relies_on_drained = !drained.is_empty() && redundancy.members < u32::from(wanted);
+    let is_short = redundancy.possible < wanted || relies_on_drained;
+    if !is_cluster || !cluster.unreachable.is_empty() || !is_short {
         return None;
     }
 
-    let is_drained = |node: &&NodeSummary<'_>| node.state == Some(NodeState::Draining);
-    let drained: Vec<_> = cluster.nodes.iter().filter(is_drained).collect();
     let next_step = if drained.is_empty() {
         let missing = u32::from(wanted).saturating_sub(redundancy.members);
         let count = missing.max(1);
@@ -570,7 +572,9 @@ fn too_few_nodes(cluster: &ClusterSnapshot<'_>) -> Option<Fault> {
         NextStep::ResumeNodes { nodes }
     };
     let nodes = plural(redundancy.members, "active node");
-    let cause = if redundancy.possible == 2 {
+    let cause = if redundancy.possible >= wanted {
+        format!("the cluster has only {nodes}, so drained nodes cannot give up their replicas")
+    } else if redundancy.possible == 2 {
         format!("the cluster has only {nodes}: {TWO_COPIES}")
     } else {
         format!("each key has only one replica, because the cluster has only {nodes}")
@@ -595,7 +599,7 @@ fn share(part: u64, total: u64) -> f64 {
 #[cfg(test)]
 mod tests {
     use HealthState::{Healthy, Unavailable, UnderReplicated, Warning};
-    use ratelimit_client::ClockHealth;
+    use ratelimit_client::{ClockHealth, ReplicaEligibility};
 
     use super::*;
     use crate::overview::fixtures::{
@@ -803,10 +807,19 @@ mod tests {
     #[test]
     fn a_cluster_that_lacks_nodes_resumes_drained_ones_or_adds_new_ones() {
         let drained = health(unreplicated(3, 3), |n| {
-            ring_mut(&mut n[2]).nodes[2].state = NodeState::Draining;
+            ring_mut(&mut n[2]).nodes[2].status = ReplicaEligibility::Drained.into();
         });
         let nodes = numbered(&[3]);
         assert_eq!(steps(&drained), [NextStep::ResumeNodes { nodes }]);
+
+        let still_needed = health(replicated(3), |n| {
+            ring_mut(&mut n[2]).nodes[2].status = ReplicaEligibility::Leaving.into();
+            for reply in n {
+                ring_mut(reply).replicas.members = 2;
+            }
+        });
+        let nodes = numbered(&[3]);
+        assert_eq!(steps(&still_needed), [NextStep::ResumeNodes { nodes }]);
 
         let last_survivor = health(unreplicated(1, 3), |n| {
             let members = &mut ring_mut(&mut n[0]).nodes;

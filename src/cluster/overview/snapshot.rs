@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ratelimit_client::{Bottleneck, HandOff, NodeState, NodeVitals};
+use ratelimit_client::{Bottleneck, HandOff, MemberStatus, NodeState, NodeVitals};
 
 use super::format::{NodeId, PolicyHash, escape};
 use super::redundancy::Redundancy;
@@ -76,6 +76,7 @@ pub struct NodeSummary<'a> {
     pub address: String,
     /// `None` if no ring lists the node.
     pub state: Option<NodeState>,
+    pub status: MemberStatus,
     pub boots: u64,
     pub weight: u32,
     pub policies: PolicyHash,
@@ -108,6 +109,7 @@ impl<'a> NodeSummary<'a> {
             id,
             address: address.cloned().unwrap_or_default(),
             state: entry.map(|entry| entry.state),
+            status: entry.map(|entry| entry.status).unwrap_or_default(),
             boots: entry.map_or(0, |entry| entry.boot_counter),
             weight: entry.map_or(0, |entry| entry.weight),
             policies: PolicyHash(entry.map_or(0, |entry| entry.policies)),

@@ -27,9 +27,7 @@ use super::newcomers::Newcomers;
 use super::rejections::{RejectionCounters, RejectionKind};
 use crate::gossip::generations::Generations;
 use crate::gossip::identity::{Address, MemberId};
-use crate::gossip::roster::{
-    IdentityClaim, MAX_NODES, MemberStatus, Roster, RosterEntry, RosterError,
-};
+use crate::gossip::roster::{IdentityClaim, MAX_NODES, Roster, RosterEntry, RosterError};
 
 /// Once one peer has checked this node, how long it waits for the others, which may be down.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -127,8 +125,7 @@ impl PeerAdmission {
             let entries = roster.entries();
             entries.filter(|entry| entry.addresses.contains(address))
         };
-        at_address().any(|entry| entry.status == MemberStatus::Removed)
-            && !at_address().any(RosterEntry::is_member)
+        at_address().any(RosterEntry::is_removed) && !at_address().any(RosterEntry::is_member)
     }
 
     pub(super) fn require_checks_by(&self, peers: BTreeSet<NodeId>) {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use ratelimit_core::types::{MonoTime, NodeId};
 
 use crate::gossip::identity::MemberId;
-use crate::gossip::roster::{MAX_NODES, MemberStatus, Roster};
+use crate::gossip::roster::{MAX_NODES, Roster};
 
 /// A peer sends its roster entry as soon as it has connected. One that has not done so after this
 /// long is gone, and needs another handshake to come back.
@@ -37,5 +37,5 @@ impl Newcomers {
 
 fn is_known(peer: &MemberId, roster: &Roster) -> bool {
     let entry = roster.get(peer.node);
-    entry.is_some_and(|entry| entry.boot >= peer.boot || entry.status == MemberStatus::Removed)
+    entry.is_some_and(|entry| entry.boot >= peer.boot || entry.is_removed())
 }

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::backup::{BackupHeader, BackupPage, BackupPageRequest, RestoreStep};
 use super::client::PolicyKey;
 use super::error::WireError;
+use super::member_status::MemberStatus;
 use super::none_as_default;
 use super::replicas::{ReplicaLink, RingReplicas, SlotView};
 use super::vitals::NodeVitals;
@@ -236,8 +237,10 @@ pub struct RingNode {
     pub node: u128,
     /// Its advertised address.
     pub address: String,
-    /// Its membership state and liveness.
+    /// Its liveness and its status, summed up in one word.
     pub state: NodeState,
+    /// Whether it may hold replicas and own slots.
+    pub status: MemberStatus,
     /// Its last known boot counter.
     pub boot_counter: u64,
     /// Its relative share of the slots.
@@ -252,16 +255,16 @@ pub struct RingNode {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NodeState {
-    /// Active and reachable.
+    /// Reachable, and neither draining nor stopping.
     #[default]
     Alive,
-    /// Active, but it has missed a probe.
+    /// It was alive, but has missed a probe.
     Suspect,
-    /// Active, but unreachable.
+    /// An unreachable member, whatever its status.
     Down,
-    /// It is handing off its slots and accepts no new ones.
+    /// It is drained or leaving, and may also be shutting down.
     Draining,
-    /// It is shutting down and is expected to return, or it [loses packets](NodeVitals::is_lossy).
+    /// It is shutting down, and keeps its replicas because it is expected to return.
     Stopping,
     /// It has left the cluster and may rejoin.
     Left,

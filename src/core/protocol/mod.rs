@@ -25,6 +25,8 @@ pub mod error;
 pub mod frame;
 pub mod hello;
 pub mod listing;
+#[warn(missing_docs, reason = "part of the public API")]
+pub mod member_status;
 mod none_as_default;
 pub mod object;
 pub mod peer;

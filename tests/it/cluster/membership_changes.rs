@@ -51,6 +51,41 @@ async fn a_node_drains_although_another_one_is_down() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_drained_nodes_of_five_can_be_stopped_together() {
+    // With an HTTP listener, a node lingers after SIGTERM, and replicas have time to move back.
+    let settings = "[http]\nlisten = \"127.0.0.1:0\"\n";
+    let mut cluster = Cluster::start_with(5, 3, &policies(), settings).await;
+    cluster.wait_in_sync().await;
+    let stopped = [3, 4];
+    for command in [
+        &["node", "drain"][..],
+        &["node", "ok-to-stop", "--wait", "1min"],
+    ] {
+        for index in stopped {
+            let (code, printed) = cluster.ctl(index, command);
+            assert_eq!(code, Some(0), "{printed}");
+        }
+    }
+
+    for index in stopped {
+        cluster.node(index).signal("TERM");
+    }
+    for index in stopped {
+        assert_eq!(cluster.node_mut(index).wait(), Some(0));
+        cluster.kill(index);
+    }
+
+    cluster.wait_in_sync().await;
+    let (code, printed) = cluster.ctl(0, &["status"]);
+    assert_eq!(code, Some(0), "{printed}");
+    for index in stopped {
+        let address = cluster.address(index);
+        let line = format!("{address} may hold no replicas (drained) and own no slots (stopping)");
+        assert!(printed.contains(&line), "{printed}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rolling_restart_by_sigterm_costs_no_error_and_no_count() {
     let mut random = random("a_rolling_restart_by_sigterm");
     let mut cluster = Cluster::start(3, &policies()).await;

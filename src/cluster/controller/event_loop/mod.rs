@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use ratelimit_core::api::CertError;
+use ratelimit_core::protocol::member_status::MemberStatus;
 use ratelimit_core::protocol::peer::Generation;
 use ratelimit_core::protocol::snapshot::SnapshotRequest;
 use ratelimit_core::runtime::simulation::{self, EncodingEvent};
@@ -34,7 +35,7 @@ use super::{disk_health, generation, quorums, startup, status};
 use crate::catalog::CatalogService;
 use crate::consensus::{Consensus, ConsensusConfig, ConsensusEvent};
 use crate::gossip::identity::{Address, MemberId};
-use crate::gossip::roster::{MemberStatus, RosterEntry};
+use crate::gossip::roster::RosterEntry;
 use crate::gossip::swim::{Swim, SwimConfig, SwimEvent};
 use crate::options::{ClusterOptions, ClusterStartError, LoadedPolicyFile};
 use crate::peer::frame::PeerFrame;
@@ -455,10 +456,9 @@ impl Controller {
     async fn on_command(&mut self, command: ControllerCommand) {
         match command {
             ControllerCommand::Operator(command, reply) => {
-                let result =
-                    CommandTarget::new(&self.engine, &mut self.coordinator, &mut self.drain)
-                        .execute(command)
-                        .await;
+                let result = CommandTarget::new(&self.engine, &mut self.coordinator)
+                    .execute(command)
+                    .await;
                 reply.send(result).ok();
             }
             ControllerCommand::Slot(slot, reply) => {
@@ -554,7 +554,7 @@ fn local_roster_entry(identity: &MemberId, options: &ClusterOptions<'_>) -> Rost
         boot: identity.boot,
         // The revision is filled in when the entry is published.
         revision: 0,
-        status: MemberStatus::Active,
+        status: MemberStatus::default(),
         weight: options.config.weight.clamp(1, MAX_WEIGHT),
         addresses: vec![identity.address.clone()],
         certificate: options.credentials.name().unwrap_or_default(),

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use ratelimit_core::policy::PolicySet;
+use ratelimit_core::protocol::member_status::{MemberStatus, OwnerEligibility, ReplicaEligibility};
 use ratelimit_core::types::{
     NodeId, Position, Replicas, Role, SLOT_COUNT, Slot, SlotConfig, SlotRecord, SlotTime,
 };
@@ -24,7 +25,6 @@ use crate::consensus::{
 use crate::controller::handle::{CommandError, ControllerCommand, OperatorCommand};
 use crate::controller::placement::Placement;
 use crate::controller::tests::{cluster_options, roster_entry};
-use crate::gossip::roster::MemberStatus;
 use crate::peer::frame::PeerFrame;
 use crate::peer::tests::{credentials, node_name};
 use crate::replication::streams::tests::{epoch_of, join_as};
@@ -54,7 +54,7 @@ fn new_controller(authority: &CertificateAuthority, dir: &Path, role: NodeRole) 
 fn connect_other(controller: &mut Controller) {
     controller
         .coordinator
-        .add_connected_peer(roster_entry(OTHER, MemberStatus::Active));
+        .add_connected_peer(roster_entry(OTHER, ReplicaEligibility::Eligible));
 }
 
 /// Starts moving a slot from [`OTHER`] to the controller's node.
@@ -145,21 +145,53 @@ async fn execute(
 }
 
 #[tokio::test]
-async fn no_command_brings_back_a_node_that_is_stopping_or_has_left() {
+async fn neither_a_shutdown_nor_what_follows_it_undoes_a_drain() {
     use OperatorCommand::{Drain, Leave, Resume, Weight};
+    use ReplicaEligibility::{Drained, Eligible, Leaving, Left};
 
     let authority = CertificateAuthority::create("test").unwrap();
     let dir = tempfile::tempdir().unwrap();
     let mut controller = new_controller(&authority, dir.path(), NodeRole::Bootstrap);
     connect_other(&mut controller);
-    for status in [MemberStatus::Stopping, MemberStatus::Left] {
-        controller.coordinator.set_status(status).await;
+    for replica in [Eligible, Drained, Leaving, Left] {
+        controller
+            .coordinator
+            .set_replica_eligibility(replica)
+            .await;
+        let (reply, _result) = oneshot::channel();
+        controller.on_command(ControllerCommand::Drain(reply)).await;
+        for is_lossy in [true, false] {
+            controller.coordinator.set_lossy(is_lossy).await;
+        }
+
+        let owner = OwnerEligibility::Stopping;
         for command in [Resume, Drain, Leave, Weight(2)] {
             let result = execute(&mut controller, command).await;
-            let is_repeat = matches!((status, command), (MemberStatus::Left, Leave));
-            assert_eq!(result.is_ok(), is_repeat, "{status:?}: {command:?}");
-            assert_eq!(controller.coordinator.members().status(), status);
+            let is_repeat = matches!((replica, command), (Left, Leave));
+            assert_eq!(result.is_ok(), is_repeat, "{replica:?}: {command:?}");
+            let status = controller.coordinator.members().status();
+            assert_eq!(status, MemberStatus { replica, owner });
         }
+    }
+}
+
+#[tokio::test]
+async fn no_command_brings_back_a_node_that_has_left() {
+    use OperatorCommand::{Drain, Resume, Weight};
+
+    let authority = CertificateAuthority::create("test").unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let mut controller = new_controller(&authority, dir.path(), NodeRole::Bootstrap);
+    controller
+        .coordinator
+        .set_replica_eligibility(ReplicaEligibility::Left)
+        .await;
+    for command in [Resume, Drain, Weight(2)] {
+        let refused = execute(&mut controller, command).await;
+        assert!(
+            matches!(refused, Err(CommandError::AlreadyLeft)),
+            "{refused:?}"
+        );
     }
 }
 
@@ -177,7 +209,8 @@ async fn a_leaving_node_must_be_resumed_before_it_is_drained() {
 
     execute(&mut controller, Resume).await.unwrap();
     execute(&mut controller, Drain).await.unwrap();
-    assert!(!controller.drain.is_leaving());
+    let status = controller.coordinator.members().status();
+    assert_eq!(status.replica, ReplicaEligibility::Drained);
 }
 
 #[tokio::test]
@@ -189,13 +222,16 @@ async fn a_node_is_not_drained_while_slots_are_moving_to_it() {
         connect_other(&mut controller);
         Box::pin(begin_move(&mut controller)).await;
         let (reply, mut result) = oneshot::channel();
-        controller.drain.leave_when_drained();
+        controller
+            .coordinator
+            .set_replica_eligibility(ReplicaEligibility::Leaving)
+            .await;
         controller.on_command(ControllerCommand::Drain(reply)).await;
         controller.drain.advance(&mut controller.coordinator).await;
         assert_eq!(result.try_recv(), Err(TryRecvError::Empty));
         assert_eq!(
-            controller.coordinator.members().status(),
-            MemberStatus::Stopping
+            controller.coordinator.members().status().replica,
+            ReplicaEligibility::Leaving
         );
         controller
             .coordinator
@@ -204,8 +240,8 @@ async fn a_node_is_not_drained_while_slots_are_moving_to_it() {
         controller.drain.advance(&mut controller.coordinator).await;
         assert_eq!(result.try_recv(), Ok(true));
         assert_eq!(
-            controller.coordinator.members().status(),
-            MemberStatus::Left
+            controller.coordinator.members().status().replica,
+            ReplicaEligibility::Left
         );
     };
     LocalSet::new().run_until(Box::pin(test)).await;
@@ -222,7 +258,7 @@ async fn a_node_that_starts_after_a_failure_replaces_the_failed_node_when_its_pe
         let mut controller = new_controller(&authority, dir.path(), join_as(2));
         let coordinator = &mut controller.coordinator;
         for node in [OTHER, NodeId(4), NodeId(5), FAILED] {
-            coordinator.add_connected_peer(roster_entry(node, MemberStatus::Active));
+            coordinator.add_connected_peer(roster_entry(node, ReplicaEligibility::Eligible));
         }
 
         // A node without slots would be replaced at once.

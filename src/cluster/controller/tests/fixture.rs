@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use ratelimit_client::{Admin, Client};
 use ratelimit_core::policy::{Limit, Policy, PolicySet};
+use ratelimit_core::protocol::member_status::ReplicaEligibility;
 use ratelimit_core::types::{
     BootCounter, ClusterVersion, Epoch, NodeId, Replicas, Role, Slot, SlotConfig,
 };
@@ -16,7 +17,7 @@ use tokio::sync::mpsc;
 
 use crate::consensus::ConsensusMessage;
 use crate::gossip::identity::{Address, MemberId};
-use crate::gossip::roster::{MemberStatus, Roster, RosterEntry};
+use crate::gossip::roster::{Roster, RosterEntry};
 use crate::gossip::swim::{Swim, SwimConfig, SwimEffect, SwimEvent};
 use crate::peer::frame::PeerFrame;
 use crate::peer::tests::{TestNode, credentials, free_address, node_name};
@@ -183,7 +184,7 @@ impl Fixture {
         RosterEntry {
             addresses: vec![self.peer_address.clone()],
             certificate: node_name(PEER.0),
-            ..super::roster_entry(PEER, MemberStatus::Active)
+            ..super::roster_entry(PEER, ReplicaEligibility::Eligible)
         }
     }
 

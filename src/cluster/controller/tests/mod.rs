@@ -11,12 +11,13 @@ mod upgrade;
 mod wall_clock;
 
 use ratelimit_config::ClusterConfig;
+use ratelimit_core::protocol::member_status::ReplicaEligibility;
 use ratelimit_core::types::{BootCounter, ClusterVersion, NodeId};
 use ratelimit_transport::endpoint::UdpOptions;
 use ratelimit_transport::tls::Credentials;
 
 use super::ClusterOptions;
-use crate::gossip::roster::{MemberStatus, RosterEntry};
+use crate::gossip::roster::RosterEntry;
 use crate::peer::tests::free_address;
 
 pub(super) fn cluster_options(credentials: &Credentials) -> ClusterOptions<'_> {
@@ -33,12 +34,12 @@ pub(super) fn cluster_options(credentials: &Credentials) -> ClusterOptions<'_> {
 }
 
 /// A valid entry, with an address on which nothing listens.
-pub(super) fn roster_entry(node: NodeId, status: MemberStatus) -> RosterEntry {
+pub(super) fn roster_entry(node: NodeId, status: ReplicaEligibility) -> RosterEntry {
     RosterEntry {
         node,
         boot: BootCounter(1),
         revision: 1,
-        status,
+        status: status.into(),
         weight: 1,
         addresses: vec![free_address()],
         certificate: String::new(),

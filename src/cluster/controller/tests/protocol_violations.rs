@@ -1,6 +1,7 @@
 //! A peer with a valid certificate violates the protocol. Its messages are rejected and counted,
 //! and no slot changes owner.
 
+use ratelimit_core::protocol::member_status::ReplicaEligibility;
 use ratelimit_core::protocol::snapshot::{
     SlotRequest, SnapshotChunk, SnapshotRejection, SnapshotRequest,
 };
@@ -10,7 +11,7 @@ use ratelimit_core::types::{
 
 use super::fixture::{Fixture, PEER, gossip_packet};
 use crate::consensus::{ConsensusMessage, Proposal, SlotPromise};
-use crate::gossip::roster::{MemberStatus, RosterEntry};
+use crate::gossip::roster::RosterEntry;
 use crate::peer::frame::{PeerFrame, consensus_frames};
 
 const fn ballot(counter: u64, node: NodeId) -> Epoch {
@@ -123,7 +124,7 @@ async fn invalid_messages_are_rejected_and_no_slot_changes_owner() {
     let no_address = RosterEntry {
         weight: 0,
         addresses: Vec::new(),
-        ..super::roster_entry(NodeId(67), MemberStatus::Active)
+        ..super::roster_entry(NodeId(67), ReplicaEligibility::Eligible)
     };
     fixture
         .send(vec![PeerFrame::Roster(vec![no_address])])

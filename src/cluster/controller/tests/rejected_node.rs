@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use ratelimit_client::Client;
 use ratelimit_core::policy::PolicySet;
+use ratelimit_core::protocol::member_status::ReplicaEligibility;
 use ratelimit_core::types::{BootCounter, NodeId, Role};
 use ratelimit_server::node::{Node, NodeOptions, StartError};
 use ratelimit_transport::certs::CertificateAuthority;
 
 use crate::gossip::identity::Address;
-use crate::gossip::roster::{MemberStatus, Roster, RosterEntry};
+use crate::gossip::roster::{Roster, RosterEntry};
 use crate::peer::DataDirAdvice;
 use crate::peer::PeerEvent;
 use crate::peer::frame::roster_frames;
@@ -73,8 +74,8 @@ async fn a_node_that_a_seed_rejects_is_removed_and_does_not_start_again() {
     // In the second case, the seed has seen the boot counter that the node reaches on its third
     // start.
     for (status, boot, expected) in [
-        (MemberStatus::Removed, 1, "was removed"),
-        (MemberStatus::Active, 3, "was already seen with 3"),
+        (ReplicaEligibility::Removed, 1, "was removed"),
+        (ReplicaEligibility::Eligible, 3, "was already seen with 3"),
     ] {
         let address = free_address();
         let mut seed = TestNode::start_in(CLUSTER, &authority, (1, 1), &address, Roster::default());
@@ -135,7 +136,9 @@ async fn a_removed_node_disconnects_from_peers_that_still_accept_it() {
     let dir = tempfile::tempdir().unwrap();
     let id = join_once(&authority, dir.path(), &mut one).await;
     let mut roster = Roster::default();
-    roster.merge(entry(id, 9, MemberStatus::Active)).unwrap();
+    roster
+        .merge(entry(id, 9, ReplicaEligibility::Eligible))
+        .unwrap();
     three.with_network(|net| net.set_roster(roster)).await;
 
     let node = start(&authority, dir.path(), &one.address).await.unwrap();
@@ -146,7 +149,7 @@ async fn a_removed_node_disconnects_from_peers_that_still_accept_it() {
     let other = RosterEntry {
         addresses: vec![three.address.clone()],
         certificate: node_name(3),
-        ..entry(three.id, 1, MemberStatus::Active)
+        ..entry(three.id, 1, ReplicaEligibility::Eligible)
     };
     let frames = roster_frames([&other]);
     let sent = one.with_network(move |net| frames.iter().all(|frame| net.send(id, frame)));
@@ -161,7 +164,7 @@ async fn a_removed_node_disconnects_from_peers_that_still_accept_it() {
 }
 
 /// An entry with the certificate of node 2.
-fn entry(node: NodeId, boot: u64, status: MemberStatus) -> RosterEntry {
+fn entry(node: NodeId, boot: u64, status: ReplicaEligibility) -> RosterEntry {
     RosterEntry {
         boot: BootCounter(boot),
         certificate: node_name(2),

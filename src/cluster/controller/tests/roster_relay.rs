@@ -2,18 +2,19 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use ratelimit_core::protocol::member_status::ReplicaEligibility;
 use ratelimit_core::types::NodeId;
 
 use super::fixture::Fixture;
 use crate::controller::members::gossip_targets;
-use crate::gossip::roster::{MemberStatus, RosterEntry};
+use crate::gossip::roster::RosterEntry;
 use crate::peer::PeerEvent;
 use crate::peer::frame::{PeerFrame, roster_frames};
 use crate::peer::tests::TestNode;
 
 /// The entry of a node that has left, and so is never dialed.
 fn left(node: u128) -> RosterEntry {
-    super::roster_entry(NodeId(node), MemberStatus::Left)
+    super::roster_entry(NodeId(node), ReplicaEligibility::Left)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

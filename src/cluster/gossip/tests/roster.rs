@@ -1,21 +1,20 @@
 //! Roster merging, encoding and admission.
 
 use proptest::prelude::*;
+use ratelimit_core::protocol::member_status::{MemberStatus, OwnerEligibility, ReplicaEligibility};
 use ratelimit_core::types::{BootCounter, MAX_KNOWN_NODES, MAX_WEIGHT, NodeId};
 use ratelimit_golden::assert_golden;
 
 use crate::gossip::history::RosterHistory;
 use crate::gossip::identity::Address;
-use crate::gossip::roster::{
-    IdentityClaim, MAX_NODES, MemberStatus, Roster, RosterEntry, RosterError,
-};
+use crate::gossip::roster::{IdentityClaim, MAX_NODES, Roster, RosterEntry, RosterError};
 
-fn entry(node: u128, boot: u64, revision: u64, status: MemberStatus) -> RosterEntry {
+fn entry(node: u128, boot: u64, revision: u64, status: ReplicaEligibility) -> RosterEntry {
     RosterEntry {
         node: NodeId(node),
         boot: BootCounter(boot),
         revision,
-        status,
+        status: status.into(),
         weight: 1,
         addresses: vec![Address::new("a.example:7400").unwrap()],
         certificate: "a".to_owned(),
@@ -33,16 +32,16 @@ fn roster_of(entries: impl IntoIterator<Item = RosterEntry>) -> Roster {
 
 #[test]
 fn newer_entries_win_and_tombstones_win_over_them() {
-    use MemberStatus::{Active, Draining, Left, Removed};
+    use ReplicaEligibility::{Drained, Eligible, Left, Removed};
     // The second entry of each pair wins.
     let cases = [
-        ((1, 1, Active), (1, 2, Active)),
-        ((1, 9, Active), (2, 1, Active)),
-        ((1, 1, Active), (1, 2, Draining)),
-        ((1, 9, Active), (1, 1, Left)),
-        ((1, 9, Draining), (1, 1, Left)),
-        ((1, 9, Left), (2, 1, Active)),
-        ((9, 9, Active), (1, 1, Removed)),
+        ((1, 1, Eligible), (1, 2, Eligible)),
+        ((1, 9, Eligible), (2, 1, Eligible)),
+        ((1, 1, Eligible), (1, 2, Drained)),
+        ((1, 9, Eligible), (1, 1, Left)),
+        ((1, 9, Drained), (1, 1, Left)),
+        ((1, 9, Left), (2, 1, Eligible)),
+        ((9, 9, Eligible), (1, 1, Removed)),
         ((9, 9, Left), (1, 1, Removed)),
     ];
     for ((boot, revision, status), winner) in cases {
@@ -56,23 +55,31 @@ fn newer_entries_win_and_tombstones_win_over_them() {
 }
 
 fn any_entry() -> impl Strategy<Value = RosterEntry> {
-    let status = prop_oneof![
-        Just(MemberStatus::Active),
-        Just(MemberStatus::Draining),
-        Just(MemberStatus::Left),
-        Just(MemberStatus::Removed)
+    let replica = prop_oneof![
+        Just(ReplicaEligibility::Eligible),
+        Just(ReplicaEligibility::Drained),
+        Just(ReplicaEligibility::Leaving),
+        Just(ReplicaEligibility::Left),
+        Just(ReplicaEligibility::Removed)
     ];
+    let owner = prop_oneof![
+        Just(OwnerEligibility::Eligible),
+        Just(OwnerEligibility::Stopping),
+        Just(OwnerEligibility::LosingPackets)
+    ];
+    let status = (replica, owner).prop_map(|(replica, owner)| MemberStatus { replica, owner });
     let hosts = prop::collection::vec(0..3_u8, 1..4);
     let numbers = (1..4_u128, 0..3_u64, 0..3_u64, 1..=MAX_WEIGHT);
     (numbers, status, hosts, "[a-c]{0,2}", "[a-c\u{e4}]{0,2}").prop_map(
         |((node, boot, revision, weight), status, hosts, certificate, zone)| {
             let address = |n| Address::new(&format!("h{n}:1")).unwrap();
             RosterEntry {
+                status,
                 weight,
                 addresses: hosts.into_iter().map(address).collect(),
                 certificate,
                 zone,
-                ..entry(node, boot, revision, status)
+                ..entry(node, boot, revision, status.replica)
             }
         },
     )
@@ -114,7 +121,7 @@ proptest! {
 
 #[test]
 fn encoding_matches_the_golden_vector() {
-    let mut first = entry(1, 2, 3, MemberStatus::Draining);
+    let mut first = entry(1, 2, 3, ReplicaEligibility::Drained);
     first.weight = 4;
     first.zone = "z".to_owned();
     let roster = roster_of([first]);
@@ -140,52 +147,58 @@ fn a_history_matches_its_golden_vector() {
 }
 
 #[test]
-fn the_ring_consists_of_active_and_stopping_nodes() {
-    use MemberStatus::{Active, Draining, Left, Removed, Stopping};
+fn the_ring_consists_of_the_nodes_that_may_hold_replicas() {
+    use ReplicaEligibility::{Drained, Eligible, Leaving, Left, Removed};
     let members = |roster: &Roster| -> Vec<(NodeId, u32)> {
         roster
             .ring_members()
             .map(|entry| (entry.node, entry.weight))
             .collect()
     };
-    let mut heavy = entry(1, 1, 1, Active);
+    let mut heavy = entry(1, 1, 1, Eligible);
     heavy.weight = 3;
+    let mut stopping = entry(5, 1, 1, Eligible);
+    stopping.status.owner = OwnerEligibility::Stopping;
+    let mut drained_and_stopping = entry(7, 1, 1, Drained);
+    drained_and_stopping.status.owner = OwnerEligibility::Stopping;
     let mut roster = roster_of([
-        entry(5, 1, 1, Stopping),
+        stopping,
+        drained_and_stopping,
+        entry(8, 1, 1, Leaving),
         heavy,
-        entry(2, 1, 1, Draining),
+        entry(2, 1, 1, Drained),
         entry(3, 1, 1, Left),
         entry(4, 1, 1, Removed),
     ]);
     assert_eq!(members(&roster), [(NodeId(1), 3), (NodeId(5), 1)]);
-    assert!(roster.set_status(NodeId(1), Draining));
-    assert!(!roster.set_status(NodeId(1), Draining));
+    assert!(roster.retire(NodeId(1)));
+    assert!(!roster.retire(NodeId(1)));
     assert_eq!(members(&roster), [(NodeId(5), 1)]);
     assert!(roster.remove(NodeId(5)));
-    assert!(!roster.set_status(NodeId(5), Active));
+    assert!(!roster.retire(NodeId(5)));
     assert!(!roster.remove(NodeId(6)));
     assert_eq!(members(&roster), []);
 }
 
 #[test]
 fn publishing_supersedes_the_previous_revision() {
-    let mut roster = roster_of([entry(1, 2, 4, MemberStatus::Draining)]);
-    let own = entry(1, 2, 0, MemberStatus::Draining);
+    let mut roster = roster_of([entry(1, 2, 4, ReplicaEligibility::Drained)]);
+    let own = entry(1, 2, 0, ReplicaEligibility::Drained);
     assert_eq!(roster.publish(own.clone()), Ok(false));
     let mut heavier = own;
     heavier.weight = 2;
     assert_eq!(roster.publish(heavier), Ok(true));
     assert_eq!(roster.get(NodeId(1)).map(|entry| entry.revision), Some(5));
     assert_eq!(
-        roster.publish(entry(1, 3, 0, MemberStatus::Active)),
+        roster.publish(entry(1, 3, 0, ReplicaEligibility::Eligible)),
         Ok(true)
     );
     assert_eq!(
-        roster.publish(entry(1, 2, 0, MemberStatus::Active)),
+        roster.publish(entry(1, 2, 0, ReplicaEligibility::Eligible)),
         Ok(false)
     );
     assert!(roster.remove(NodeId(1)));
-    let repeats = roster.publish(entry(1, 9, 0, MemberStatus::Active));
+    let repeats = roster.publish(entry(1, 9, 0, ReplicaEligibility::Eligible));
     assert_eq!(repeats, Err(RosterError::Removed { node: NodeId(1) }));
 }
 
@@ -195,25 +208,28 @@ fn limits_are_enforced() {
     let max_nodes = u128::try_from(MAX_NODES).unwrap();
     // Removed nodes do not count as members.
     for node in 1000..=1000 + max_nodes {
-        let removed = entry(node, 1, 1, MemberStatus::Removed);
+        let removed = entry(node, 1, 1, ReplicaEligibility::Removed);
         assert_eq!(roster.merge(removed), Ok(true));
     }
     for node in 1..=max_nodes {
         assert_eq!(
-            roster.merge(entry(node, 1, 1, MemberStatus::Active)),
+            roster.merge(entry(node, 1, 1, ReplicaEligibility::Eligible)),
             Ok(true)
         );
     }
-    let one_more = entry(max_nodes + 1, 1, 1, MemberStatus::Active);
+    let one_more = entry(max_nodes + 1, 1, 1, ReplicaEligibility::Eligible);
     assert_eq!(roster.merge(one_more), Err(RosterError::Full));
     assert_eq!(
-        roster.merge(entry(1, 1, 1, MemberStatus::Active)),
+        roster.merge(entry(1, 1, 1, ReplicaEligibility::Eligible)),
         Ok(false)
     );
-    assert_eq!(roster.merge(entry(1, 1, 2, MemberStatus::Active)), Ok(true));
+    assert_eq!(
+        roster.merge(entry(1, 1, 2, ReplicaEligibility::Eligible)),
+        Ok(true)
+    );
     assert_eq!(Roster::from_bytes(&roster.to_bytes()), Some(roster));
 
-    let valid = entry(1, 1, 1, MemberStatus::Active);
+    let valid = entry(1, 1, 1, ReplicaEligibility::Eligible);
     let mut invalid = [(); 5].map(|()| valid.clone());
     invalid[0].addresses.clear();
     invalid[1].weight = 0;
@@ -232,7 +248,7 @@ fn the_capacity_warning_starts_early_and_repeats_in_steps() {
     let mut roster = Roster::default();
     let mut warnings = Vec::new();
     for known in 0..MAX_KNOWN_NODES {
-        let removed = entry(known as u128, 1, 1, MemberStatus::Removed);
+        let removed = entry(known as u128, 1, 1, ReplicaEligibility::Removed);
         assert_eq!(roster.merge(removed), Ok(true));
         warnings.extend(roster.capacity_warning(known));
         assert_eq!(
@@ -242,7 +258,7 @@ fn the_capacity_warning_starts_early_and_repeats_in_steps() {
         );
     }
     assert_eq!(warnings, [1023, 895, 767, 639, 511, 383, 255, 127]);
-    let one_more = entry(u128::MAX, 1, 1, MemberStatus::Active);
+    let one_more = entry(u128::MAX, 1, 1, ReplicaEligibility::Eligible);
     assert_eq!(roster.merge(one_more), Err(RosterError::Full));
 }
 
@@ -250,9 +266,9 @@ fn the_capacity_warning_starts_early_and_repeats_in_steps() {
 fn a_false_identity_is_rejected_with_the_reason() {
     const CLONED: &str = "was already started at a.example:7400 from a copy of the same data \
             directory, so the one at b.example:7400 is out of date";
-    let mut removed = entry(2, 1, 1, MemberStatus::Removed);
+    let mut removed = entry(2, 1, 1, ReplicaEligibility::Removed);
     removed.certificate = String::new();
-    let roster = roster_of([entry(1, 5, 1, MemberStatus::Active), removed]);
+    let roster = roster_of([entry(1, 5, 1, ReplicaEligibility::Eligible), removed]);
     let known = Address::new("a.example:7400").unwrap();
     let other = Address::new("b.example:7400").unwrap();
     let cases = [

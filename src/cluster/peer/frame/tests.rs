@@ -3,6 +3,7 @@
 use proptest::collection::vec;
 use proptest::prelude::*;
 use ratelimit_core::protocol::frame::{MAX_FRAME_BYTES, decode, encode};
+use ratelimit_core::protocol::member_status::ReplicaEligibility;
 use ratelimit_core::types::{
     BootCounter, Epoch, MAX_REPLICAS, MAX_WEIGHT, NodeId, Position, Replicas, Slot, SlotConfig,
     SlotPosition, SlotRecord, SlotSet, SlotTime,
@@ -12,7 +13,7 @@ use ratelimit_golden::SerdeFormats;
 use super::{PeerFrame, consensus_frames, roster_frames};
 use crate::consensus::{ConsensusMessage, Proposal, SlotPromise, SlotRejection};
 use crate::gossip::identity::Address;
-use crate::gossip::roster::{MAX_NODES, MemberStatus, Roster, RosterEntry};
+use crate::gossip::roster::{MAX_NODES, Roster, RosterEntry};
 
 const EPOCH: Epoch = Epoch {
     counter: 300,
@@ -29,12 +30,12 @@ const MAX_POSITION: Position = Position {
     index: u64::MAX,
 };
 
-const STATUSES: [MemberStatus; 5] = [
-    MemberStatus::Active,
-    MemberStatus::Draining,
-    MemberStatus::Left,
-    MemberStatus::Removed,
-    MemberStatus::Stopping,
+const STATUSES: [ReplicaEligibility; 5] = [
+    ReplicaEligibility::Eligible,
+    ReplicaEligibility::Drained,
+    ReplicaEligibility::Left,
+    ReplicaEligibility::Removed,
+    ReplicaEligibility::Leaving,
 ];
 
 fn slot(number: u16) -> Slot {
@@ -62,12 +63,12 @@ fn max_config() -> SlotConfig {
     }
 }
 
-fn entry(status: MemberStatus) -> RosterEntry {
+fn entry(status: ReplicaEligibility) -> RosterEntry {
     RosterEntry {
         node: NodeId(300),
         boot: BootCounter(1),
         revision: 2,
-        status,
+        status: status.into(),
         weight: 3,
         addresses: vec![Address::new("a:1").unwrap()],
         certificate: "c".to_owned(),
@@ -183,7 +184,7 @@ fn the_largest_roster_is_split_into_frames_that_fit() {
             node: NodeId(u128::MAX - n),
             boot: BootCounter(u64::MAX),
             revision: u64::MAX,
-            status,
+            status: status.into(),
             weight: MAX_WEIGHT,
             addresses: (0..4).map(address).collect(),
             certificate: "c".repeat(64),
@@ -235,7 +236,7 @@ fn lists_above_their_limit_are_rejected() {
         let prepare = postcard::to_stdvec(&(0_u8, 0_u8, EPOCH, vec![1_u64; words])).unwrap();
         assert_eq!(decode::<PeerFrame>(&prepare).is_ok(), fits);
     }
-    let mut entry = entry(MemberStatus::Active);
+    let mut entry = entry(ReplicaEligibility::Eligible);
     entry.addresses = vec![entry.addresses[0].clone(); 5];
     assert_eq!(round_trip(&PeerFrame::Roster(vec![entry])), None);
     // A huge length prefix must not cause an allocation.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use ratelimit_client::Client;
 use ratelimit_core::policy::PolicySet;
 use ratelimit_core::protocol::hello::VERSIONS;
+use ratelimit_core::protocol::member_status::ReplicaEligibility;
 use ratelimit_core::protocol::peer::{
     ConnectionKind, Generation, PeerConfirm, PeerHello, PeerRejection,
 };
@@ -19,7 +20,7 @@ use ratelimit_transport::tls::Credentials;
 
 use super::{CLUSTER, PeerNetwork, TestNode, connected_pair, credentials, free_address, node_name};
 use crate::gossip::identity::{Address, MemberId};
-use crate::gossip::roster::{MemberStatus, Roster, RosterEntry};
+use crate::gossip::roster::{Roster, RosterEntry};
 use crate::peer::dial::{Handshaker, PeerDialError, PeerHandshake};
 use crate::peer::frame::PeerFrame;
 use crate::peer::link::{ReadFrameError, read_frame, write_frame};
@@ -43,12 +44,12 @@ fn hello(node: u128, boot: u64, address: &Address) -> PeerHello {
     }
 }
 
-fn entry(node: u128, boot: u64, status: MemberStatus) -> RosterEntry {
+fn entry(node: u128, boot: u64, status: ReplicaEligibility) -> RosterEntry {
     RosterEntry {
         node: NodeId(node),
         boot: BootCounter(boot),
         revision: 1,
-        status,
+        status: status.into(),
         weight: 1,
         addresses: vec![Address::new("somewhere:7400").unwrap()],
         certificate: node_name(node),
@@ -84,8 +85,8 @@ async fn invalid_hellos_are_rejected_with_a_reason_and_counted() {
     let authority = CertificateAuthority::create("test").unwrap();
     let mut roster = Roster::default();
     for known in [
-        entry(2, 5, MemberStatus::Active),
-        entry(3, 1, MemberStatus::Removed),
+        entry(2, 5, ReplicaEligibility::Eligible),
+        entry(3, 1, ReplicaEligibility::Removed),
     ] {
         roster.merge(known).unwrap();
     }
@@ -182,7 +183,9 @@ async fn a_clone_is_rejected_while_the_original_is_connected() {
 async fn a_copy_that_lacks_writes_is_removed_whatever_its_boot_counter_and_certificate() {
     let authority = CertificateAuthority::create("test").unwrap();
     let mut roster = Roster::default();
-    roster.merge(entry(2, 1, MemberStatus::Active)).unwrap();
+    roster
+        .merge(entry(2, 1, ReplicaEligibility::Eligible))
+        .unwrap();
     let mut one = TestNode::start_at(&authority, (1, 1), &free_address(), roster);
     let at = |incarnation, counter| Generation {
         incarnation,
@@ -304,7 +307,9 @@ async fn the_dialler_verifies_the_responding_node() {
     // First node 3 responds at node 2's address, then a stale incarnation of node 2.
     let three = TestNode::start(&authority, 3);
     let mut roster = Roster::default();
-    roster.merge(entry(2, 5, MemberStatus::Active)).unwrap();
+    roster
+        .merge(entry(2, 5, ReplicaEligibility::Eligible))
+        .unwrap();
     let mut one = TestNode::start_at(&authority, (1, 1), &free_address(), roster);
     let old = TestNode::start(&authority, 2);
     let targets = vec![(NodeId(2), three.address.clone())];
@@ -429,14 +434,16 @@ fn a_newcomer_is_listed_until_the_roster_has_its_incarnation_or_it_is_long_gone(
     let rejoining = MemberId::new(NodeId(2), free_address(), BootCounter(2));
     let stranger = MemberId::new(NodeId(3), free_address(), BootCounter(1));
     let mut roster = Roster::default();
-    roster.merge(entry(2, 1, MemberStatus::Left)).unwrap();
+    roster.merge(entry(2, 1, ReplicaEligibility::Left)).unwrap();
 
     let mut newcomers = Newcomers::default();
     newcomers.record(&rejoining, &roster, now);
     newcomers.record(&stranger, &roster, now);
     assert_eq!(newcomers.list(&roster, now).len(), 2);
 
-    roster.merge(entry(2, 2, MemberStatus::Active)).unwrap();
+    roster
+        .merge(entry(2, 2, ReplicaEligibility::Eligible))
+        .unwrap();
     assert_eq!(newcomers.list(&roster, now), [stranger]);
     assert_eq!(
         newcomers.list(&roster, now.plus(Duration::from_secs(60))),

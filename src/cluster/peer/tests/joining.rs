@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use ratelimit_core::policy::PolicySet;
+use ratelimit_core::protocol::member_status::ReplicaEligibility;
 use ratelimit_core::telemetry::error_chain;
 use ratelimit_core::types::{BootCounter, ClusterVersion, NodeId, Role};
 use ratelimit_server::node::{Node, NodeOptions};
@@ -11,7 +12,7 @@ use ratelimit_transport::endpoint::UdpOptions;
 
 use super::{CLUSTER, TestNode, credentials, free_address, node_name};
 use crate::gossip::identity::Address;
-use crate::gossip::roster::{MemberStatus, Roster, RosterEntry};
+use crate::gossip::roster::{Roster, RosterEntry};
 use crate::peer::join::JoinError;
 use crate::peer::rejections::RejectionKind;
 use crate::peer::{JoiningNode, join};
@@ -53,7 +54,7 @@ async fn a_rejected_join_fails_immediately_with_the_reason() {
         node: NodeId(2),
         boot: BootCounter(1),
         revision: 1,
-        status: MemberStatus::Removed,
+        status: ReplicaEligibility::Removed.into(),
         weight: 1,
         addresses: vec![free_address()],
         certificate: String::new(),

@@ -8,6 +8,7 @@ use crate::protocol::client::{Namespace, Request, Response};
 use crate::protocol::error::WireError;
 use crate::protocol::frame;
 use crate::protocol::hello::{ALPN_ADMIN, ALPN_CLIENT, ALPN_PEER, Hello, HelloResponse};
+use crate::protocol::member_status::MemberStatus;
 use crate::protocol::peer::{ConnectionKind, PeerConfirm, PeerHello, PeerHelloResponse};
 use crate::protocol::replication::{OwnerFrame, ReplicaFrame};
 use crate::protocol::snapshot::{SnapshotChunk, SnapshotRequest};
@@ -30,6 +31,7 @@ fn messages_match_their_golden_vectors() {
         .check::<AdminResponse>("admin/response")
         .check::<ClockHealth>("admin/clock-health")
         .check::<NodeState>("admin/node-state")
+        .check::<MemberStatus>("admin/member-status")
         .check::<PeerHello>("peer/hello")
         .check::<PeerHelloResponse>("peer/hello-response")
         .check::<PeerConfirm>("peer/confirm")

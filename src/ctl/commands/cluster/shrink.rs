@@ -80,7 +80,7 @@ fn surplus_nodes<'a>(
     let needed = u64::from(cluster.redundancy.possible).max(1);
     let remaining = kept
         .iter()
-        .filter(|node| node.state == Some(NodeState::Alive))
+        .filter(|node| node.state == Some(NodeState::Alive) && node.status.may_own_slots())
         .count() as u64;
     if remaining < needed {
         let message = format!(

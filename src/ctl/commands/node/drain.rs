@@ -1,6 +1,6 @@
 //! Waits until a node has handed off its slots.
 
-use ratelimit_client::{Error, NodeCommand, NodeState, RingStatus};
+use ratelimit_client::{Error, NodeCommand, NodeState, RingNode, RingStatus};
 use ratelimit_engine::clock::mono_now;
 use tokio::time::sleep;
 
@@ -58,7 +58,8 @@ pub(super) enum DrainOutcome {
 /// Fails unless another node can take the slots of the node that reported `ring`.
 pub(super) fn check_other_node_exists(ring: &RingStatus) -> Result<(), CliError> {
     let mut others = ring.nodes.iter().filter(|other| other.node != ring.node);
-    if others.any(|other| matches!(other.state, NodeState::Alive | NodeState::Suspect)) {
+    let is_up = |other: &RingNode| matches!(other.state, NodeState::Alive | NodeState::Suspect);
+    if others.any(|other| is_up(other) && other.status.may_own_slots()) {
         return Ok(());
     }
     let message = format!("no other node can take the slots of {}", NodeId(ring.node));

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use ratelimit_client::NodeState;
+use ratelimit_client::OwnerEligibility;
 use ratelimit_engine::clock::mono_now;
 use tokio::time::sleep;
 
-use crate::cluster::{ClusterClient, ClusterSnapshot};
+use crate::cluster::{ClusterClient, ClusterSnapshot, NodeSummary};
 use crate::error::CliError;
 use crate::format::{NodeId, plural};
 use crate::output;
@@ -64,17 +64,9 @@ fn obstacle(cluster: &ClusterSnapshot<'_>, node: NodeId) -> Option<String> {
         return None;
     }
 
-    // A node's replicas stay in sync while it hands off its slots, but they are about to go.
-    let stopping = cluster.nodes.iter().find(|other| {
-        other.id != node && other.report.is_some() && other.state == Some(NodeState::Stopping)
-    });
-    if let Some(other) = stopping {
-        let problem = if other.is_lossy() {
-            "loses packets, and quorums would depend on it; repair its link first"
-        } else {
-            "is shutting down"
-        };
-        return Some(format!("{} {problem}", other.name()));
+    let mut others = cluster.nodes.iter().filter(|other| other.id != node);
+    if let Some(reason) = others.find_map(unreliable_replica) {
+        return Some(reason);
     }
 
     if let Some(&slots) = redundancy.critical_slots.get(&node) {
@@ -85,6 +77,22 @@ fn obstacle(cluster: &ClusterSnapshot<'_>, node: NodeId) -> Option<String> {
     // Only the node that serves a slot knows which of its replicas are in sync.
     let is_unknown = redundancy.wanted.is_none() || redundancy.unserved > 0;
     is_unknown.then(|| "some slots are not being served, and may need it to recover".to_owned())
+}
+
+/// Why no quorum should depend on `node`, although its replicas are in sync.
+fn unreliable_replica(node: &NodeSummary<'_>) -> Option<String> {
+    let held = node.report?.ring.replicas.held;
+    if held == 0 && node.slots == 0 && node.status.is_draining() {
+        return None;
+    }
+    let problem = match node.status.owner {
+        OwnerEligibility::Eligible => return None,
+        OwnerEligibility::Stopping => "is shutting down",
+        OwnerEligibility::LosingPackets => {
+            "loses packets, and quorums would depend on it; repair its link first"
+        }
+    };
+    Some(format!("{} {problem}", node.name()))
 }
 
 #[cfg(test)]
@@ -105,7 +113,7 @@ mod tests {
         let mut replies = replicated(3);
         assert_eq!(obstacle_for(0, &replies), None);
 
-        ring_mut(&mut replies[2]).nodes[2].state = NodeState::Stopping;
+        ring_mut(&mut replies[2]).nodes[2].status.owner = OwnerEligibility::Stopping;
         let reason = obstacle_for(0, &replies).unwrap();
         assert_eq!(reason, "10.0.0.3:7400 is shutting down");
         assert_eq!(obstacle_for(2, &replies), None);

@@ -109,9 +109,7 @@ impl<'a> Removal<'a> {
     /// Warns if too few nodes will remain for the configured number of replicas.
     pub(super) fn replica_warning(&self) -> Option<String> {
         let remains = |node: &&RingNode| {
-            node.node != self.member.node
-                && node.state != NodeState::Draining
-                && !has_departed(node.state)
+            node.node != self.member.node && !node.status.is_draining() && !has_departed(node.state)
         };
         let remaining = self.ring.nodes.iter().filter(remains).count();
         let wanted = self.ring.replicas.wanted?;

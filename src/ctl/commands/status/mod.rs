@@ -95,10 +95,25 @@ struct NodeHealth {
     unreachable: Option<String>,
     /// Whether the node is running, but cannot use its data directory.
     is_damaged: bool,
+    /// Why the node may hold no replicas, unless it may.
+    no_replicas_reason: Option<&'static str>,
+    /// Why the node may own no slots, unless it may.
+    no_slots_reason: Option<&'static str>,
     /// The number of slots that the loss of this node would stop.
     stops: u64,
     disk_is_slow: bool,
     clock: ClockHealth,
+}
+
+impl NodeHealth {
+    /// What the node may not do, and why.
+    fn restrictions(&self) -> Option<String> {
+        let no_slots = format!("own no slots ({})", self.no_slots_reason?);
+        Some(match self.no_replicas_reason {
+            Some(reason) => format!("may hold no replicas ({reason}) and {no_slots}"),
+            None => format!("may {no_slots}"),
+        })
+    }
 }
 
 impl FaultTolerance {
@@ -115,6 +130,8 @@ impl FaultTolerance {
                 address: escape(&node.address),
                 unreachable: error.map(|reason| escape(&reason.to_string())),
                 is_damaged: node.is_damaged,
+                no_replicas_reason: node.status.no_replicas_reason(),
+                no_slots_reason: node.status.no_slots_reason(),
                 stops: redundancy
                     .critical_slots
                     .get(&node.id)
@@ -170,6 +187,9 @@ impl Render for FaultTolerance {
             page.line(&self.summary);
         }
         for node in &self.nodes {
+            if let Some(restrictions) = node.restrictions() {
+                page.line(&format!("{} {restrictions}", node.address));
+            }
             if let Some(reason) = &node.unreachable {
                 let prefix = if node.is_damaged { "" } else { "unreachable: " };
                 page.line(&format!("{} is {prefix}{reason}", node.address));
@@ -188,7 +208,7 @@ impl Render for FaultTolerance {
 
 #[cfg(test)]
 mod tests {
-    use ratelimit_client::{NodeState, RingNode};
+    use ratelimit_client::{NodeState, OwnerEligibility, ReplicaEligibility, RingNode};
 
     use super::*;
     use crate::cluster::fixtures::{disconnect, replicated, ring_mut, status_mut};
@@ -222,6 +242,26 @@ mod tests {
         assert_eq!(json["under_replicated"], 1024);
         assert_eq!(json["nodes"][1]["stops"], 1024);
         assert_eq!(json["nodes"][3]["unreachable"], "timeout");
+    }
+
+    #[test]
+    fn status_says_why_a_node_may_hold_no_replicas_or_own_no_slots() {
+        let mut replies = replicated(5);
+        let drained = &mut ring_mut(&mut replies[0]).nodes[0].status;
+        drained.replica = ReplicaEligibility::Drained;
+        drained.owner = OwnerEligibility::Stopping;
+        ring_mut(&mut replies[1]).nodes[1].status.owner = OwnerEligibility::LosingPackets;
+        ring_mut(&mut replies[2]).nodes[2].status.replica = ReplicaEligibility::Leaving;
+
+        let status = FaultTolerance::new(&replies);
+        let text = status.to_plain_text(None);
+        let expected = "10.0.0.1:7400 may hold no replicas (drained) and own no slots (stopping)\n\
+             10.0.0.2:7400 may own no slots (losing packets)\n\
+             10.0.0.3:7400 may hold no replicas (leaving) and own no slots (leaving)\n";
+        assert!(text.ends_with(expected), "{text}");
+        let json = serde_json::to_value(&status).unwrap();
+        assert_eq!(json["nodes"][0]["no_replicas_reason"], "drained");
+        assert_eq!(json["nodes"][0]["no_slots_reason"], "stopping");
     }
 
     #[test]

@@ -197,6 +197,10 @@ struct ClusterSection {
     nodes: usize,
     /// The number of members in each state.
     states: BTreeMap<&'static str, usize>,
+    /// Why this node may hold no replicas, unless it may.
+    no_replicas_reason: Option<&'static str>,
+    /// Why this node may own no slots, unless it may.
+    no_slots_reason: Option<&'static str>,
     slots: u64,
     slot_count: u64,
     forwarded: u64,
@@ -216,11 +220,14 @@ impl ClusterSection {
         }
 
         let own = find_member(ring, NodeId(ring.node));
+        let own_status = own.map(|own| own.status).unwrap_or_default();
         let policies = PolicyHash(own.map_or(0, |own| own.policies));
         let differs = |hash: PolicyHash| policies.is_known() && hash.is_known() && hash != policies;
         Self {
             nodes: members().count(),
             states,
+            no_replicas_reason: own_status.no_replicas_reason(),
+            no_slots_reason: own_status.no_slots_reason(),
             slots: ring.load.slots.into(),
             slot_count: SlotAssignment::from_ring(ring).slot_count(),
             forwarded: ring.load.forwarded,
@@ -251,9 +258,15 @@ impl ClusterSection {
             page.paint(RED, &format!("{}, different on {others}", self.policies))
         };
 
+        let yes_unless = |reason: Option<&str>| {
+            reason.map_or_else(|| "yes".to_owned(), |reason| format!("no ({reason})"))
+        };
+
         page.heading("cluster");
         page.fields(&[
             ("nodes", join(states, ", ")),
+            ("may hold replicas", yes_unless(self.no_replicas_reason)),
+            ("may own slots", yes_unless(self.no_slots_reason)),
             ("slots", usage(self.slots, self.slot_count, number)),
             ("forwarded", number(self.forwarded)),
             ("hand-offs", self.hand_offs.to_string()),
@@ -342,7 +355,7 @@ impl ReplicaSection {
 
 #[cfg(test)]
 mod tests {
-    use ratelimit_client::{ClockHealth, NodeState, ReplicaGroup, ReplicaLink};
+    use ratelimit_client::{ClockHealth, NodeState, OwnerEligibility, ReplicaGroup, ReplicaLink};
 
     use super::*;
     use crate::cluster::fixtures::{node_id, ring};
@@ -413,18 +426,21 @@ mod tests {
     #[test]
     fn the_cluster_section_ignores_departed_nodes() {
         let mut ring = ring(1, &[1, 2, 3, 4], &[(1024, 0, 0), (3072, 1, 1)]);
+        ring.nodes[0].status.owner = OwnerEligibility::LosingPackets;
         ring.nodes[1].policies = 5;
         ring.nodes[2].state = NodeState::Down;
         ring.nodes[3].state = NodeState::Removed;
         ring.nodes[3].policies = 6;
         assert_eq!(
             section(&output(NodeStatus::default(), Some(&ring)), "cluster"),
-            "nodes            2 alive, 1 down\n\
-             slots            1,024 of 4,096  (25.0 %)\n\
-             forwarded        0\n\
-             hand-offs        0\n\
-             hand-off pauses  none\n\
-             policies         abcd0000, different on 00000002"
+            "nodes              2 alive, 1 down\n\
+             may hold replicas  yes\n\
+             may own slots      no (losing packets)\n\
+             slots              1,024 of 4,096  (25.0 %)\n\
+             forwarded          0\n\
+             hand-offs          0\n\
+             hand-off pauses    none\n\
+             policies           abcd0000, different on 00000002"
         );
     }
 

@@ -83,7 +83,11 @@ struct NodeView<'a> {
     address: &'a str,
     #[schemars(extend("enum" = node_state_names()))]
     state: &'static str,
-    /// If false, the members that can be `null` are `null`.
+    /// Why it may hold no replicas: `drained`, `leaving`, `left` or `removed`. `null` if it may.
+    no_replicas_reason: Option<&'static str>,
+    /// Why it may own no slots: `stopping`, `losing packets`, or the reason above. `null` if it may.
+    no_slots_reason: Option<&'static str>,
+    /// If false, the members below that can be `null` are `null`.
     reachable: bool,
     slots: u64,
     /// How many of its slots cannot decide checks.
@@ -177,6 +181,8 @@ impl<'a> NodeView<'a> {
             id: hex_id(node.id.0),
             address: &node.address,
             state: node.state_name(),
+            no_replicas_reason: node.status.no_replicas_reason(),
+            no_slots_reason: node.status.no_slots_reason(),
             reachable: node.report.is_some(),
             slots: node.slots,
             unavailable_slots: unavailable_slots(cluster, node),

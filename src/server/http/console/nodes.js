@@ -99,10 +99,20 @@ function arc({ number, address, share, colour, problem }, start, end, isLabelled
   );
 }
 
+/** What the node may not do, and why. */
+function restrictions(node) {
+  const caption = (text) => html("div", { class: "caption" }, text);
+  return [
+    node.no_replicas_reason && caption(`No replicas: ${node.no_replicas_reason}`),
+    node.no_slots_reason && caption(`No slots: ${node.no_slots_reason}`),
+  ].filter(Boolean);
+}
+
 function row(node, servingNode) {
   // Gossip takes a few seconds to declare a node down.
   const state = node.isDown && node.state === "alive" ? "unreachable" : node.state;
-  const tone = node.isDown ? "bad" : state === "alive" && node.unavailable_slots === 0 ? "good" : "warn";
+  const isWell = state === "alive" && node.unavailable_slots === 0 && !node.no_slots_reason;
+  const tone = node.isDown ? "bad" : isWell ? "good" : "warn";
   const cell = (label, ...content) => html("td", { class: "number", "data-label": label }, ...content);
   const slots = `${format.plural(node.slots, "slot")}; the target is ${format.count(node.target_slots)}`;
   return html(
@@ -116,7 +126,7 @@ function row(node, servingNode) {
       " ",
       node.id === servingNode && html("span", { class: "caption" }, "this node"),
     ),
-    html("td", { "data-label": "State" }, html("span", { class: `tag ${tone}` }, state)),
+    html("td", { "data-label": "State" }, html("span", { class: `tag ${tone}` }, state), ...restrictions(node)),
     cell("Share", html("span", { title: slots }, format.percent(node.share))),
     cell("Checks/s", format.rate(node.checks_per_second)),
     cell("Keys", format.count(node.keys)),
