@@ -15,8 +15,8 @@ use rand::{random_bool, random_range};
 use ratelimit_cluster::consensus::{ConsensusEffect, ConsensusMessage};
 use ratelimit_core::runtime::simulation;
 use ratelimit_core::runtime::simulation::{
-    EncodingEvent, FanoutEvent, Host, LeaseEvent, ReleaseEvent, SettlementEvent, TransferEvent,
-    VerdictEvent,
+    EncodingEvent, FanoutEvent, Host, LeaseEvent, ReleaseEvent, ReplicaMoveEvent, ResumeEvent,
+    RosterEvent, SettlementEvent, TransferEvent, VerdictEvent,
 };
 use ratelimit_core::types::{ClusterVersion, MonoTime};
 use ratelimit_engine::Engine;
@@ -28,7 +28,8 @@ use tokio::task::LocalSet;
 use super::cpu::{self, Cpu};
 use super::disk::Disk;
 use super::invariants::{
-    ConsensusChecker, DenialChecker, History, LimitHistory, ReplicationChecker, versions,
+    ConsensusChecker, DenialChecker, DrainChecker, History, LimitHistory, ReplicationChecker,
+    versions,
 };
 use super::network::{MachineId, Network};
 use super::recorder;
@@ -52,6 +53,7 @@ pub(crate) struct Environment {
     pub(crate) replication: RefCell<ReplicationChecker>,
     pub(crate) history: RefCell<History>,
     pub(crate) denials: RefCell<DenialChecker>,
+    pub(crate) drains: RefCell<DrainChecker>,
     pub(crate) limit_history: RefCell<LimitHistory>,
     pub(crate) breakpoint: RefCell<Breakpoint>,
     /// The points that any node has reached so far.
@@ -258,6 +260,21 @@ impl Machine {
         }
     }
 
+    /// Passes `event` to the [`DrainChecker`], if it is of interest there.
+    fn observe_drains(&self, event: &dyn Any) {
+        let node = || self.disk.borrow().node().expect("the node has started");
+        let mut drains = self.environment.drains.borrow_mut();
+        if let Some(engine) = event.downcast_ref::<Arc<Engine>>() {
+            drains.on_start(engine.info().node);
+        } else if let Some(entry) = event.downcast_ref::<RosterEvent>() {
+            drains.on_entry_stored(node(), entry);
+        } else if event.is::<ResumeEvent>() {
+            drains.on_resumed(node());
+        } else if let Some(event) = event.downcast_ref::<ReplicaMoveEvent>() {
+            drains.check_move(node(), event);
+        }
+    }
+
     /// Records that the node has reached `point`, and triggers the breakpoint if it is set there.
     fn reach(&self, point: String) {
         recorder::count(&point);
@@ -332,6 +349,7 @@ impl Host for Machine {
             return;
         }
 
+        self.observe_drains(event);
         if let Some(effect) = event.downcast_ref::<ConsensusEffect>() {
             self.observe_effect(effect);
         } else if let Some(reply) = event.downcast_ref::<ConsensusMessage>() {

@@ -25,11 +25,14 @@ use super::{burst, lease_workload, limit_workload, upgrade, workload};
 /// How long faults are injected.
 const FAULT_PERIOD: Millis = 15 * SECOND;
 
+/// How long an operator's command may still be on its way once the faults have stopped.
+const COMMAND_DELAY: Millis = 3 * SECOND;
+
 const MAX_NODES: usize = 7;
 
 /// What a set of runs must have exercised, besides every [`Fault`]. A fault that never happened
 /// proves nothing.
-const REQUIRED_COVERAGE: [&str; 38] = [
+const REQUIRED_COVERAGE: [&str; 45] = [
     "packet: lost",
     "packet: duplicated",
     "node: stepped down",
@@ -43,6 +46,13 @@ const REQUIRED_COVERAGE: [&str; 38] = [
     "settle: done",
     "cancel: done",
     "atomic check: rolled back",
+    "atomic check: allowed with 4 keys",
+    "atomic check: failed open",
+    "atomic check: denied in shadow mode",
+    "atomic check: allowed after waiting",
+    "status: Drained and Stopping",
+    "status: Leaving and Stopping",
+    "status: Left and Stopping",
     "quota: granted",
     "mixed: granted",
     "login: denied",
@@ -107,6 +117,8 @@ pub(crate) enum Fault {
     Restart,
     Join,
     Drain,
+    /// The operator sends `drain`, `resume`, `leave` and SIGTERM in any order.
+    Maintenance,
     WeightChange,
     ReplicaCountChange,
     PolicyChange,
@@ -145,6 +157,8 @@ enum Repair {
     EndPacketLoss(MachineId),
     CorrectClock(MachineId),
     Resume(MachineId),
+    /// Restarts the node if it is still drained or leaving, or has left.
+    Rejoin(MachineId),
     /// The fault is permanent, so it takes the [`Operator`].
     PageOperator,
     /// Puts the new release back, if the old one is no longer accepted.
@@ -487,6 +501,7 @@ impl<'a> Nemesis<'a> {
                 self.world.command(victim, NodeCommand::Drain);
                 self.schedule(Repair::Resume(victim));
             }
+            Fault::Maintenance => self.maintain(victim),
             Fault::WeightChange => {
                 let weight = NodeCommand::Weight(random_range(1..=4));
                 self.world.command(victim, weight);
@@ -515,6 +530,27 @@ impl<'a> Nemesis<'a> {
             Fault::Finalize => self.keep_finalizing(victim),
         }
         true
+    }
+
+    /// Most steps go to `victim`. Some overtake each other, and some find the previous one done.
+    fn maintain(&mut self, victim: MachineId) {
+        for _ in 0..random_range(2..=5) {
+            let id = if random_bool(0.7) {
+                victim
+            } else {
+                choose(&self.world.machines())
+            };
+            if random_bool(0.25) {
+                self.inject(Fault::Restart, id);
+            } else {
+                let command =
+                    choose(&[NodeCommand::Drain, NodeCommand::Resume, NodeCommand::Leave]);
+                tracing::info!("maintenance: {command:?} of node {id}");
+                self.world.command(id, command);
+                self.schedule(Repair::Rejoin(id));
+            }
+            self.run_until_breakpoint(random_range(0..=choose(&[5, 300, 1500])));
+        }
     }
 
     fn lose_packets(&mut self, victim: MachineId) {
@@ -773,6 +809,7 @@ impl<'a> Nemesis<'a> {
             Repair::Start(id)
             | Repair::Reboot(id)
             | Repair::Resume(id)
+            | Repair::Rejoin(id)
             | Repair::CorrectClock(id)
                 if !machines.contains(&id) => {}
             // The node may still be shutting down.
@@ -800,6 +837,11 @@ impl<'a> Nemesis<'a> {
                 .network()
                 .set_machine_loss(id, MachineLoss::default()),
             Repair::Resume(id) => self.world.command(id, NodeCommand::Resume),
+            Repair::Rejoin(id) => {
+                if self.world.is_drained(id) {
+                    self.inject(Fault::Restart, id);
+                }
+            }
             Repair::PageOperator => self.operator.page(),
             Repair::UndoLateRollback => {
                 if upgrade::has_any_promise(self.world) {
@@ -809,10 +851,22 @@ impl<'a> Nemesis<'a> {
         }
     }
 
-    /// Ends all temporary faults, and leaves the permanent ones to the operator.
-    fn repair_all(mut self) {
+    fn finish_repairs(&mut self) {
         while !self.repairs.is_empty() && !recorder::has_violation() {
             self.run_until_breakpoint(500);
+        }
+    }
+
+    /// Ends all temporary faults, and leaves the permanent ones to the operator.
+    fn repair_all(mut self) {
+        self.finish_repairs();
+        if self.faults.contains(&Fault::Maintenance) {
+            // Faults may have held a command up until after its repair.
+            self.world.run_for(COMMAND_DELAY);
+            for id in self.world.machines() {
+                self.repair(Repair::Rejoin(id));
+            }
+            self.finish_repairs();
         }
 
         // Otherwise the cluster must recover with whatever mix of releases it has.

@@ -72,6 +72,8 @@ pub(crate) enum Script {
     Regrowth,
     /// Two nodes drain at once; use four nodes
     ConcurrentDrains,
+    /// Two nodes that are drained or leaving get SIGTERM at once; use five nodes
+    StoppedAfterDrain,
     /// Two nodes that share slots are wiped, and each is removed once; use seven nodes
     WipedPair,
     /// Two nodes are removed while a third is down; use five nodes
@@ -145,6 +147,7 @@ impl Script {
             }
             Self::Regrowth => lost_nodes::regrowth(&mut world),
             Self::ConcurrentDrains => lost_nodes::concurrent_drains(&mut world),
+            Self::StoppedAfterDrain => stopped_after_drain(&mut world),
             Self::WipedPair => lost_nodes::wiped_pair(&mut world),
             Self::RemovalWithAbsentNode => lost_nodes::removal_with_absent_node(&mut world),
             Self::ReplacedTwice => lost_nodes::replaced_twice(&mut world),
@@ -516,6 +519,38 @@ fn changed_replica_count(world: &mut World) {
         for chosen in Slot::all().filter_map(|slot| world.chosen(slot)) {
             assert_eq!(chosen.replicas.as_slice().len(), usize::from(replicas));
         }
+    }
+}
+
+/// The signal comes either after all replicas have moved, or before any has.
+fn stopped_after_drain(world: &mut World) {
+    const STOPPED: [MachineId; 2] = [4, 5];
+    for (command, pause) in [
+        (NodeCommand::Drain, 5 * SECOND),
+        (NodeCommand::Drain, 100),
+        (NodeCommand::Leave, 100),
+    ] {
+        for id in STOPPED {
+            world.command(id, command);
+        }
+        world.run_for(pause);
+        for id in STOPPED {
+            world.terminate(id);
+        }
+        let have_exited = |world: &World| STOPPED.iter().all(|&id| !world.is_stopping(id));
+        assert!(world.run_until(10 * SECOND, have_exited), "{command:?}");
+
+        for node in STOPPED.into_iter().filter_map(|id| world.node_id(id)) {
+            let mut configs = Slot::all().filter_map(|slot| world.chosen(slot));
+            let kept = configs.find(|config| config.replicas.contains(node));
+            assert_eq!(kept, None, "{node} has exited with a replica");
+        }
+
+        for id in STOPPED {
+            world.start_node(id);
+        }
+        world.run_for(SECOND);
+        world.settle();
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use rand::seq::IndexedRandom;
 use rand::{random_bool, random_range};
 use ratelimit_client::{Client, Routing};
-use ratelimit_core::api::{Check, Error};
+use ratelimit_core::api::{AtomicDecision, Check, Error, Reservation};
 use ratelimit_core::policy::{Durability, Limit};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::{Decision, Source};
@@ -27,6 +27,11 @@ const VOLATILE: PolicySpec = policy("volatile", 60, 5 * SECOND, Durability::None
 const TIGHT: PolicySpec = policy("tight", 4, 2 * SECOND, Durability::Process);
 /// Its limit and window change during a run.
 const CHANGING: PolicySpec = policy("changing", 6, 2 * SECOND, Durability::Process);
+
+/// Fails open, and rarely denies. Only calls with several keys use it.
+const OPEN: PolicySpec = policy("open", 5000, 12 * SECOND, Durability::Process);
+/// Like [`TIGHT`], for calls that wait. A queue denies newcomers, which H1 does not allow for.
+const QUEUED: PolicySpec = policy("queued", 4, 2 * SECOND, Durability::Process);
 
 const POLICIES: [PolicySpec; 5] = [COUNTER, SYNCED, VOLATILE, TIGHT, CHANGING];
 
@@ -78,7 +83,7 @@ pub(crate) fn policy_file() -> String {
         ..CHANGING
     };
     let mut text = SCRATCH_POLICIES.to_owned();
-    for policy in [COUNTER, SYNCED, VOLATILE, TIGHT, changing] {
+    for policy in [COUNTER, SYNCED, VOLATILE, TIGHT, OPEN, QUEUED, changing] {
         let PolicySpec {
             name,
             limit,
@@ -87,7 +92,10 @@ pub(crate) fn policy_file() -> String {
         } = policy;
         let seconds = window / SECOND;
         let durability = variant_name(&durability).to_lowercase();
-        let fields = format!("limit = \"{limit}/{seconds}s\"\ndurability = \"{durability}\"");
+        let mut fields = format!("limit = \"{limit}/{seconds}s\"\ndurability = \"{durability}\"");
+        if name == OPEN.name {
+            fields.push_str("\non_failure = \"allow\"");
+        }
         writeln!(text, "[policy.{name}]\n{fields}").expect("writing to a string cannot fail");
     }
     text
@@ -177,6 +185,76 @@ fn random_key() -> String {
     key(random_range(0..candidates))
 }
 
+/// One key of a call with several.
+#[derive(Debug)]
+struct Part {
+    policy: PartPolicy,
+    key: String,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum PartPolicy {
+    /// Its grants go into the history.
+    Recorded(PolicySpec),
+    /// Fails open, and has blocked and unlimited keys.
+    Lenient,
+    Shadow,
+}
+
+impl PartPolicy {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Recorded(policy) => policy.name,
+            Self::Lenient => "lenient",
+            Self::Shadow => "shadow",
+        }
+    }
+
+    fn may_fail_open(self) -> bool {
+        match self {
+            Self::Recorded(policy) => policy.name == OPEN.name,
+            Self::Lenient | Self::Shadow => true,
+        }
+    }
+}
+
+/// One to four different keys.
+fn random_parts(will_wait: bool) -> Vec<Part> {
+    use PartPolicy::{Lenient, Recorded, Shadow};
+    let recorded = if will_wait {
+        [OPEN, OPEN, OPEN, OPEN, QUEUED]
+    } else {
+        [COUNTER, COUNTER, TIGHT, TIGHT, OPEN]
+    };
+    let policies = [&recorded.map(Recorded)[..], &[Lenient, Shadow]].concat();
+
+    let count = random_range(1..=4);
+    let mut parts: Vec<Part> = Vec::new();
+    while parts.len() < count {
+        let policy = *policies.choose(&mut rand::rng()).expect("not empty");
+        let key = random_key();
+        let is_same = |other: &Part| other.policy.name() == policy.name() && other.key == key;
+        if !parts.iter().any(is_same) {
+            parts.push(Part { policy, key });
+        }
+    }
+    parts
+}
+
+/// M1. Whether a recorded grant was really counted shows in the key's later grants (I2).
+fn check_allowed_part(part: &Part, decision: &Decision) {
+    if decision.is_degraded() {
+        recorder::count("atomic check: failed open");
+    }
+    if decision.shadow_denied {
+        recorder::count("atomic check: denied in shadow mode");
+    }
+    if !decision.allowed || (decision.is_degraded() && !part.policy.may_fail_open()) {
+        let details = format!("{part:?} got {decision:?}");
+        recorder::violation("M1: an allowed call has every key", details);
+    }
+}
+
 struct Caller {
     client: Client,
     environment: Rc<Environment>,
@@ -190,10 +268,14 @@ impl Caller {
         let policy = *policies.choose(&mut rand::rng()).expect("not empty");
         let key = random_key();
         let cost = random_range(1..=2);
-        match random_range(0..100) {
+        match random_range(0..110) {
             0..70 => self.check(policy, &key, cost).await,
             70..80 => self.reserve(policy, &key, cost).await,
-            80..90 => self.check_all(&key, cost).await,
+            80..90 => self.atomic_call(cost, None).await,
+            90..100 => {
+                let max_wait = Duration::from_millis(random_range(1..=1000));
+                self.atomic_call(cost, Some(max_wait)).await;
+            }
             _ => self.scratch_request(&key).await,
         }
     }
@@ -257,23 +339,81 @@ impl Caller {
         }
     }
 
-    /// An atomic check of two keys. If the tight one is denied, the other is rolled back.
-    async fn check_all(&self, key: &str, cost: u64) {
-        let tight_key = random_key();
+    /// Checks or reserves one to four keys at once, and may hang up before the answer. If one key
+    /// is denied, the others are rolled back.
+    async fn atomic_call(&self, cost: u64, max_wait: Option<Duration>) {
+        let parts = random_parts(max_wait.is_some());
+        let checks = parts
+            .iter()
+            .map(|part| Check::new(part.policy.name(), &part.key).cost(cost));
+        let patience = if random_bool(0.1) {
+            Duration::from_millis(random_range(0..100))
+        } else {
+            Duration::MAX
+        };
+
         let requested = now();
-        let parts = [(COUNTER, key), (TIGHT, &tight_key)];
-        let checks = parts.map(|(policy, key)| Check::new(policy.name, key).cost(cost));
-        let result = self.client.check_all(checks).await;
+        let call = self.decide_all(checks.collect(), max_wait);
+        let Ok(result) = tokio::time::timeout(patience, call).await else {
+            return recorder::count("atomic check: hung up");
+        };
         count_result("atomic check", &result);
-        match result {
-            Ok(result) if result.allowed => {
-                for ((policy, key), decision) in parts.into_iter().zip(&result.decisions) {
-                    self.record(policy, key, cost, requested, Ok(decision));
-                }
-            }
-            Ok(_) => recorder::count("atomic check: rolled back"),
-            Err(_) => {}
+        let (atomic, reservation) = match result {
+            Ok((atomic, reservation)) if atomic.allowed => (atomic, reservation),
+            Ok(_) => return recorder::count("atomic check: rolled back"),
+            Err(_) => return,
+        };
+
+        recorder::count(&format!("atomic check: allowed with {} keys", parts.len()));
+        if max_wait.is_some() {
+            recorder::count("atomic check: allowed after waiting");
         }
+        assert_eq!(atomic.decisions.len(), parts.len(), "{atomic:?}");
+        let mut grants = Vec::new();
+        for (part, decision) in parts.iter().zip(&atomic.decisions) {
+            check_allowed_part(part, decision);
+            if let PartPolicy::Recorded(policy) = part.policy {
+                grants.extend(self.record(policy, &part.key, cost, requested, Ok(decision)));
+            }
+        }
+
+        if let Some(reservation) = reservation {
+            sleep(random_range(0..500)).await;
+            let actual = random_range(0..=cost);
+            for id in grants {
+                let mut history = self.environment.history.borrow_mut();
+                history.record_refund(id, cost - actual);
+            }
+            let result = reservation.settle_all(vec![actual; parts.len()]).await;
+            count_result("settle", &result);
+        }
+    }
+
+    async fn decide_all(
+        &self,
+        checks: Vec<Check<'_>>,
+        max_wait: Option<Duration>,
+    ) -> Result<(AtomicDecision, Option<Reservation>), Error> {
+        if random_bool(0.25) {
+            let mut call = self.client.reserve_all(checks);
+            if let Some(max_wait) = max_wait {
+                call = call.max_wait(max_wait);
+            }
+            let reserved = call.ttl(Duration::from_millis(RESERVATION_TTL)).await?;
+            return Ok((reserved.decision, reserved.reservation));
+        }
+
+        let decision = match max_wait {
+            Some(max_wait) => {
+                self.client
+                    .wait_all(checks)
+                    .max_wait(max_wait)
+                    .await?
+                    .decision
+            }
+            None => self.client.check_all(checks).await?,
+        };
+        Ok((decision, None))
     }
 
     /// Requests whose results are not checked, but which must not disturb other keys.

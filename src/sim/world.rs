@@ -555,6 +555,12 @@ impl World {
         self.machine(id).disk().borrow().node()
     }
 
+    /// Whether the machine's node is drained, is leaving or has left.
+    pub(crate) fn is_drained(&self, id: MachineId) -> bool {
+        let drains = self.environment.drains.borrow();
+        self.node_id(id).is_some_and(|node| drains.is_drained(node))
+    }
+
     /// The machine's node, if it has finished starting.
     pub(crate) fn node(&self, id: MachineId) -> Option<RunningNode> {
         match &*self.servers.get(&id)?.process.as_ref()?.state.borrow() {

@@ -15,6 +15,7 @@
 
 use std::collections::BTreeMap;
 
+use ratelimit_core::runtime::simulation::{self, ReplicaMoveEvent};
 use ratelimit_core::types::{Epoch, MonoTime, NodeId, Slot, SlotArray, SlotPosition, SlotSet};
 
 use super::acceptor::MAX_PENDING_REPLIES;
@@ -287,6 +288,9 @@ impl FollowerRole {
         }
         if !is_replica {
             self.last_learner_fetch = cx.now();
+            for &(slot, _) in &slots {
+                simulation::observe(&ReplicaMoveEvent { slot, to: cx.me() });
+            }
         }
         self.start_fetch(cx, owner, slots);
     }

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use ratelimit_core::runtime::simulation::{self, ReplicaMoveEvent};
 use ratelimit_core::types::{Epoch, MonoTime, NodeId, Slot, SlotSet};
 
 use super::acceptor::Acceptor;
@@ -109,6 +110,12 @@ impl Proposer {
         let now = cx.now();
         let mut proposals = BTreeMap::new();
         for (slot, base, new_replicas) in ready {
+            if let NewReplicas::Exactly(replicas) = &new_replicas {
+                let nodes = replicas.as_slice().iter();
+                for &to in nodes.filter(|&&node| !base.replicas.contains(node)) {
+                    simulation::observe(&ReplicaMoveEvent { slot, to });
+                }
+            }
             let proposal = SlotProposal::new(slot, plan.reason, base, new_replicas, ballot, now);
             proposals.insert(slot, proposal);
             self.busy.insert(slot);

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use ratelimit_core::protocol::member_status::{OwnerEligibility, ReplicaEligibility};
 use ratelimit_core::protocol::peer::PeerRejection;
+use ratelimit_core::runtime::simulation::{self, RosterEvent};
 use ratelimit_core::types::{ClusterVersion, MonoTime, NodeId, Slot};
 use ratelimit_engine::{Engine, clock};
 use tokio::sync::oneshot;
@@ -507,6 +508,15 @@ impl Coordinator {
         let stored = self.engine.put_meta(ROSTER_KEY, &roster.to_bytes());
         if stored.is_err() {
             return;
+        }
+
+        for entry in roster.entries() {
+            simulation::observe(&RosterEvent {
+                node: entry.node,
+                boot: entry.boot,
+                revision: entry.revision,
+                status: entry.status,
+            });
         }
 
         let addresses = self.members.addresses();

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use ratelimit_core::protocol::member_status::{OwnerEligibility, ReplicaEligibility};
+use ratelimit_core::runtime::simulation::{self, ResumeEvent};
 use ratelimit_core::types::{ClusterVersion, MAX_WEIGHT, NodeId, SlotSet};
 use ratelimit_engine::{Engine, clock};
 
@@ -49,6 +50,7 @@ impl<'a> CommandTarget<'a> {
                     return Err(CommandError::LosesPackets);
                 }
                 tracing::info!("resumed: this node takes slots again");
+                simulation::observe(&ResumeEvent);
                 self.coordinator
                     .set_replica_eligibility(ReplicaEligibility::Eligible)
                     .await;

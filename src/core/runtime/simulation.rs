@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use quinn::AsyncUdpSocket;
 
-use crate::types::{ClusterVersion, Epoch, MonoTime, Position, Slot};
+use crate::protocol::member_status::MemberStatus;
+use crate::types::{BootCounter, ClusterVersion, Epoch, MonoTime, NodeId, Position, Slot};
 
 thread_local! {
     static HOST: RefCell<Option<Rc<dyn Host>>> = const { RefCell::new(None) };
@@ -76,6 +77,27 @@ pub enum TransferEvent {
     Sent(Slot, u64),
     /// The receiver is about to apply the commits that it has missed in this epoch.
     Replaying(Slot, Epoch),
+}
+
+/// An entry of the roster that the node has just stored, for [`observe`].
+#[derive(Debug)]
+pub struct RosterEvent {
+    pub node: NodeId,
+    pub boot: BootCounter,
+    pub revision: u64,
+    pub status: MemberStatus,
+}
+
+/// The node has accepted an operator's `resume`, for [`observe`].
+#[derive(Debug)]
+pub struct ResumeEvent;
+
+/// The node begins to fetch a slot as a learner, or to propose a new replica, for [`observe`].
+#[derive(Debug)]
+pub struct ReplicaMoveEvent {
+    pub slot: Slot,
+    /// The node that is not a replica yet.
+    pub to: NodeId,
 }
 
 /// A lease or a refund that an owner has executed, for [`observe`].

@@ -37,6 +37,9 @@
 //! - **C3** A change that is refused never becomes active.
 //! - **K1** No command but `cluster set replicas` discards a copy on a running node while that
 //!   lowers the slot's number of copies.
+//! - **D1** No replica begins to move to a node that is known to be drained or leaving; see
+//!   [`drains`].
+//! - **M1** A call with several keys is allowed only if each key was granted, or may fail open.
 //! - **C4** No acknowledged change of the policies is undone unless somebody has asked for that;
 //!   see [`crate::policy_files`].
 //! - **C5** A change of the policies can be used at any node once it has returned; see
@@ -67,6 +70,7 @@
 
 mod consensus;
 mod denials;
+mod drains;
 mod history;
 mod limits;
 mod policies;
@@ -75,6 +79,7 @@ pub(crate) mod versions;
 
 pub(crate) use self::consensus::ConsensusChecker;
 pub(crate) use self::denials::{Counted, DenialChecker};
+pub(crate) use self::drains::DrainChecker;
 pub(crate) use self::history::{GrantId, GrantRecord, History, PolicySpec};
 pub(crate) use self::limits::{Guarantee, KeyHistory, LimitHistory, LimitSpec};
 pub(crate) use self::policies::PolicyHistory;

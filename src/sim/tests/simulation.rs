@@ -65,6 +65,15 @@ mod random_faults {
     }
 }
 
+/// The operator sends `drain`, `resume`, `leave` and SIGTERM in any order.
+mod maintenance {
+    seeds! {
+        "--nodes 5 --faults maintenance,isolation --limit-types false --leases false";
+        three_replicas: 0,
+        one_replica: 2,
+    }
+}
+
 /// A reboot with a wrong clock expires nothing and freezes nothing.
 mod wrong_clock_reboot {
     seeds! {
@@ -183,6 +192,7 @@ mod lost_nodes {
         successive_losses_in_version_1: "--script successive-losses-in-version1",
         regrowth: "--script regrowth",
         concurrent_drains: "--script concurrent-drains --nodes 4",
+        stopped_after_drain: "--script stopped-after-drain --nodes 5",
         wiped_pair: "--script wiped-pair --nodes 7",
         removal_with_absent_node: "--script removal-with-absent-node --nodes 5",
         removal_with_absent_node_and_one_replica:
