@@ -167,6 +167,7 @@ mod tests {
             unavailable,
             WireError::ResponseLost,
             WireError::StorageFailed,
+            WireError::Internal,
         ] {
             let error = Error::Refused(error);
             assert!(error.is_unavailable());

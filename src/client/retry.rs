@@ -7,7 +7,7 @@
 //! | `NotOwner` | no | at once, at the new owner; not twice in a row |
 //! | `Overloaded`, `Unavailable`, `CountsUnavailable`, `DeadlineExceeded` | no | after a backoff |
 //! | connection lost | maybe | at once, if repeatable |
-//! | `ResponseLost`, `StorageFailed` | maybe | after a backoff, if repeatable |
+//! | `ResponseLost`, `StorageFailed`, `Internal` | maybe | after a backoff, if repeatable |
 //!
 //! A call sends at most five requests, of which at most two follow one that may have been counted.
 //! Nothing is retried after the deadline. Resending a check can charge its key twice, which is
@@ -212,7 +212,7 @@ impl RetryState {
                 let retry_after = Duration::from_millis(error.retry_after_ms().unwrap_or(0));
                 Some(self.back_off(jitter).max(retry_after))
             }
-            WireError::ResponseLost | WireError::StorageFailed => {
+            WireError::ResponseLost | WireError::StorageFailed | WireError::Internal => {
                 self.try_resend().then(|| self.back_off(jitter))
             }
             _ => None,

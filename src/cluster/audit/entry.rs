@@ -98,7 +98,10 @@ impl AuditEntry {
         if let WireError::Malformed { .. } = error {
             // The reason quotes the input, which may be a file of secrets that was sent by mistake.
             self.end(Outcome::Failed, "the request is invalid");
-        } else if matches!(error, WireError::ResponseLost | WireError::StorageFailed) {
+        } else if matches!(
+            error,
+            WireError::ResponseLost | WireError::StorageFailed | WireError::Internal
+        ) {
             self.end(Outcome::Unknown, error);
         } else {
             self.end(Outcome::Failed, error);

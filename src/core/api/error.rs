@@ -107,7 +107,10 @@ impl Error {
             | Self::RollbackIncomplete { .. }
             | Self::Closed => true,
             Self::Refused(error) => {
-                matches!(error, WireError::StorageFailed | WireError::ResponseLost)
+                matches!(
+                    error,
+                    WireError::StorageFailed | WireError::ResponseLost | WireError::Internal
+                )
             }
             Self::InvalidKey(_)
             | Self::Overloaded
@@ -142,7 +145,8 @@ impl Error {
                 | WireError::StorageFailed
                 | WireError::NotOwner { .. }
                 | WireError::CountsUnavailable { .. }
-                | WireError::ResponseLost => true,
+                | WireError::ResponseLost
+                | WireError::Internal => true,
                 WireError::UnknownPolicy { .. }
                 | WireError::KeyEmpty
                 | WireError::KeyTooLong { .. }
@@ -167,7 +171,7 @@ impl Error {
     }
 
     /// Returns whether the limiter responded that the key's counts could not be read or stored. For
-    /// a check this means that its policy has `on_failure = "deny"`. See
+    /// a check this means that its policy has `on_failure = "deny"`, or that the node has a bug. See
     /// [`WireError::is_counting_failure`].
     pub fn is_counting_failure(&self) -> bool {
         match self {

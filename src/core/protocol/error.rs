@@ -173,6 +173,13 @@ pub enum WireError {
         /// Whose bound has been reached.
         scope: QueueScope,
     },
+    /// A bug in the node has made this request fail, and the node keeps serving others. The request
+    /// may have been counted. It never fails open, because an end user may be able to provoke it.
+    #[error(
+        "the node met an internal error, and the request may have been counted; see the node's \
+         log, and please report this bug"
+    )]
+    Internal,
 }
 
 /// The bound behind [`WireError::QueueFull`].
@@ -222,12 +229,15 @@ pub enum Outage {
 impl WireError {
     /// Returns whether the key's counts could not be read or stored.
     ///
-    /// A policy that fails open turns these errors into degraded decisions. So if a check fails
-    /// with one, its policy asks for the request to be rejected.
+    /// If a check fails with such an error, reject the request. A policy that fails open turns all
+    /// of them into degraded decisions, except for [`Self::Internal`], which never fails open.
     pub const fn is_counting_failure(&self) -> bool {
         matches!(
             self,
-            Self::CountsUnavailable { .. } | Self::ResponseLost | Self::StorageFailed
+            Self::CountsUnavailable { .. }
+                | Self::ResponseLost
+                | Self::StorageFailed
+                | Self::Internal
         )
     }
 

@@ -59,6 +59,16 @@ async fn a_batch_that_spans_owners_keeps_its_order_and_reports_each_source() {
 }
 
 #[tokio::test]
+async fn an_owners_internal_error_is_neither_retried_nor_failed_open() {
+    let cluster = Cluster::with_owners(2, ProxyOptions::default());
+    let requests = [request("open", "20:bug")];
+    let forwarder = cluster.node(1);
+    let results = forwarder.decide_all(&requests, CheckMode::Consume, LONG, Hop::Client);
+    assert_eq!(results.await, [Err(WireError::Internal)]);
+    assert_eq!(cluster.node(2).limiter.counted("20:bug"), 1);
+}
+
+#[tokio::test]
 async fn a_slow_owner_delays_only_its_own_keys() {
     let cluster = Cluster::with_owners(3, ProxyOptions::default());
     let client = client(&cluster, 1).await;

@@ -166,6 +166,9 @@ impl FakeLimiter {
         if mode == CheckMode::Consume {
             self.count(request.target.key);
         }
+        if request.target.key.ends_with(":bug") {
+            return PendingDecision::failed(WireError::Internal);
+        }
         PendingDecision {
             decision: Ok(decision(true, request.target.key)),
             barrier: self.barrier(&request.target),

@@ -131,6 +131,7 @@ pub(super) const fn problem_code(error: &Error) -> &'static str {
         Error::Refused(WireError::CountsUnavailable { .. }) => "counts-unavailable",
         Error::Refused(WireError::ResponseLost) => "response-lost",
         Error::Refused(WireError::StorageFailed) => "storage-failed",
+        Error::Refused(WireError::Internal) => "internal",
         Error::QueueFull { .. } => "queue-full",
         Error::RateLimitExceeded { .. } => "denied",
         Error::Closed => "closed",

@@ -289,6 +289,7 @@ fn to_error(step: &Value) -> WireError {
         "deadline-exceeded" => WireError::DeadlineExceeded,
         "response-lost" => WireError::ResponseLost,
         "storage-failed" => WireError::StorageFailed,
+        "internal" => WireError::Internal,
         code => unreachable!("unknown code {code}"),
     }
 }

@@ -80,6 +80,7 @@ const fn error_label(error: &Error) -> &'static str {
             WireError::NotOwner { .. } => "not_owner",
             WireError::CountsUnavailable { .. } => "counts_unavailable",
             WireError::ResponseLost => "response_lost",
+            WireError::Internal => "internal",
             WireError::CommandRefused { .. } => "command_refused",
             WireError::ReservationRequired => "reservation_required",
             _ => "refused",
