@@ -50,6 +50,15 @@ groups:
           summary: '{{ $value | humanizePercentage }} of the checks of {{ $labels.job }} fail or pass uncounted.'
           runbook: src/docs/runbooks/outage.md
 
+      # A single panic is a bug. The long range keeps the alert up until somebody has seen it.
+      - alert: RatelimitRequestPanics
+        expr: increase(ratelimit_request_panics_total[1h]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: Requests at {{ $labels.instance }} have failed because of a bug.
+          runbook: src/docs/runbooks/panics.md
+
   - name: ratelimit-membership
     rules:
       # `min`, because during a rolling restart some node's last scrape may always show one down.

@@ -582,6 +582,24 @@ tests:
               summary: a1 cannot use its policy file, and keeps the previous policies.
               runbook: src/docs/runbooks/policies.md
 
+  - name: One request panics, and another node restarts after earlier panics
+    interval: 1m
+    input_series:
+      - series: 'ratelimit_request_panics_total{job="a", instance="a1"}'
+        values: 0x4 1x70
+      - series: 'ratelimit_request_panics_total{job="a", instance="a2"}'
+        values: 3x2 0x72
+    alert_rule_test:
+      - { alertname: RatelimitRequestPanics, eval_time: 4m, exp_alerts: [] }
+      - alertname: RatelimitRequestPanics
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: a, instance: a1 }
+            exp_annotations:
+              summary: Requests at a1 have failed because of a bug.
+              runbook: src/docs/runbooks/panics.md
+      - { alertname: RatelimitRequestPanics, eval_time: 70m, exp_alerts: [] }
+
   - name: One change of the policies spreads, and the next does not
     interval: 1m
     input_series:

@@ -8,7 +8,7 @@
 //! | [`policy`] | limits, rules and address ranges |
 //! | [`routing`] | key hash, placement and slot map |
 //! | [`telemetry`] | histograms and log throttling |
-//! | [`runtime`] | threads, and the simulator's hooks |
+//! | [`runtime`] | threads, the containment of panics, and the simulator's hooks |
 //! | [`types`] | shared value types |
 
 pub mod api;

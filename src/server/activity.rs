@@ -10,13 +10,13 @@ use std::time::Duration;
 use std::{iter, mem};
 
 use crossbeam::utils::CachePadded;
-use parking_lot::{Mutex, MutexGuard};
 use ratelimit_core::policy::MAX_POLICY_NAME_BYTES;
 use ratelimit_core::protocol::admin::{ActivitySample, CheckCounts, PolicyActivity};
 use ratelimit_core::protocol::client::{
     CheckRequest, PolicyRef, ResponseBody, WireDecision, WireSource,
 };
 use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::runtime::containment::{Mutex, MutexGuard};
 use ratelimit_core::telemetry::{STRIPES, thread_stripe};
 use ratelimit_engine::{CheckResult, INLINE_POLICIES_LABEL};
 use smallvec::SmallVec;

@@ -181,6 +181,15 @@ impl Admission {
             + self.tcp_connections.count()
     }
 
+    /// Returns the sum of the permits that requests hold.
+    #[cfg(test)]
+    pub(crate) fn request_permits(&self) -> usize {
+        self.in_flight.get()
+            + self.deferred.get()
+            + self.buffered_decisions.get()
+            + self.waiting.get()
+    }
+
     /// Whether the node can accept a request of a caller that has `load` checks outstanding.
     pub(crate) fn has_capacity(&self, load: usize) -> bool {
         let used = self.in_flight.get() + self.deferred.get();

@@ -20,6 +20,9 @@
 //!
 //! Every queue and buffer is bounded by [`ServerLimits`], and [`per_host`] keeps a single host from
 //! using up a limit. Invalid input ends the offending stream or connection and affects no other.
+//!
+//! Each frontend [contains](ratelimit_core::runtime::containment) the panics of a request, and
+//! answers it with `WireError::Internal`. A panic in the backend or under a lock stops the node.
 
 mod activity;
 mod admission;

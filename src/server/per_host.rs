@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
-use parking_lot::Mutex;
 use ratelimit_core::protocol::client::CallerId;
+use ratelimit_core::runtime::containment::Mutex;
 use tokio::sync::oneshot;
 
 /// Identifies a host by its IPv4 address or its IPv6 /64, since one host may use any address in its

@@ -59,7 +59,7 @@ impl ShutdownSignal {
     }
 }
 
-/// Logs the panic of a connection or request task. `ratelimitd` aborts before it gets here.
+/// Logs a task's panic that was not contained. `ratelimitd` aborts before it gets here.
 pub(crate) fn log_panic(result: Result<(), JoinError>) {
     if let Err(error) = result
         && error.is_panic()

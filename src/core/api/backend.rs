@@ -2,7 +2,7 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::future::FutureExt;
@@ -111,7 +111,7 @@ impl BackendError for WireError {}
 /// unfinished.
 pub(super) struct FinishOnDrop<E: BackendError, T: Send + 'static> {
     backend: SharedBackend<E>,
-    /// `None` once finished.
+    /// `None` once it has finished or panicked.
     task: Option<BoxFuture<'static, T>>,
     /// Disposes of a result that nobody is waiting for.
     on_abandoned: Option<fn(T) -> BoxFuture<'static, ()>>,
@@ -139,10 +139,11 @@ impl<E: BackendError, T: Send + 'static> Future for FinishOnDrop<E, T> {
     type Output = T;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
-        let task = self.task.as_mut().expect("polled after completion");
-        let output = ready!(task.poll_unpin(cx));
-        self.task = None;
-        Poll::Ready(output)
+        // Taken out, so that a task that panics is not polled again in the background.
+        let mut task = self.task.take().expect("polled after completion");
+        let poll = task.poll_unpin(cx);
+        self.task = poll.is_pending().then_some(task);
+        poll
     }
 }
 
@@ -158,5 +159,58 @@ impl<E: BackendError, T: Send + 'static> Drop for FinishOnDrop<E, T> {
                 dispose(output).await;
             }
         }));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::runtime::containment::{Contained, Panicked};
+
+    /// Counts the tasks that are moved to the background.
+    #[derive(Default)]
+    struct Spawner {
+        spawned: parking_lot::Mutex<usize>,
+    }
+
+    impl KeyBackend<WireError> for Spawner {
+        fn decide_batch<'a>(
+            &'a self,
+            _: &'a [CheckRequest<'a>],
+            _: CheckKind,
+            _: Duration,
+        ) -> BoxFuture<'a, Vec<Result<WireDecision, WireError>>> {
+            unreachable!()
+        }
+
+        fn execute<'a>(
+            &'a self,
+            _: &'a RequestBody<'a>,
+            _: Duration,
+        ) -> BoxFuture<'a, Result<ResponseBody, WireError>> {
+            unreachable!()
+        }
+
+        fn denial_hints(&self) -> &DenialHints {
+            unreachable!()
+        }
+
+        fn spawn(&self, _: BoxFuture<'static, ()>) {
+            *self.spawned.lock() += 1;
+        }
+    }
+
+    #[test]
+    fn a_task_is_finished_in_the_background_unless_it_has_panicked() {
+        let spawner = Arc::new(Spawner::default());
+        let backend: SharedBackend<WireError> = spawner.clone();
+
+        let broken = FinishOnDrop::<_, ()>::new(&backend, async { panic!("a bug") });
+        assert_eq!(Contained::new(broken).now_or_never(), Some(Err(Panicked)));
+        assert_eq!(*spawner.spawned.lock(), 0);
+
+        let slow = FinishOnDrop::new(&backend, std::future::pending::<()>());
+        assert_eq!(slow.now_or_never(), None);
+        assert_eq!(*spawner.spawned.lock(), 1);
     }
 }

@@ -7,6 +7,7 @@ use quick_cache::sync::Cache;
 
 use super::Stopwatch;
 use super::target::OwnedTarget;
+use crate::runtime::containment::critical;
 
 /// The number of keys remembered, in about 1 MB. The cache favours keys that are asked for again,
 /// which are the ones that matter.
@@ -16,7 +17,7 @@ const CAPACITY: usize = 16_384;
 /// a round trip, and a missing one costs a rollback.
 #[derive(Debug)]
 pub struct DenialHints {
-    /// By hash of the target, so that no keys are stored.
+    /// By hash of the target, so that no keys are stored. It has locks that all calls share.
     retry_at: Cache<u64, Duration>,
     hasher: RandomState,
     clock: Stopwatch,
@@ -36,15 +37,18 @@ impl DenialHints {
     /// Returns when the key was expected to be allowed again. This only serves to compare keys, and
     /// may be in the past.
     pub(super) fn retry_at(&self, target: &OwnedTarget) -> Option<Duration> {
-        self.retry_at.get(&self.hasher.hash_one(target))
+        let hash = self.hasher.hash_one(target);
+        critical(|| self.retry_at.get(&hash))
     }
 
     pub(super) fn insert(&self, target: &OwnedTarget, retry_after: Duration) {
         let retry_at = self.clock.now().saturating_add(retry_after);
-        self.retry_at.insert(self.hasher.hash_one(target), retry_at);
+        let hash = self.hasher.hash_one(target);
+        critical(|| self.retry_at.insert(hash, retry_at));
     }
 
     pub(super) fn remove(&self, target: &OwnedTarget) {
-        self.retry_at.remove(&self.hasher.hash_one(target));
+        let hash = self.hasher.hash_one(target);
+        critical(|| self.retry_at.remove(&hash));
     }
 }

@@ -109,6 +109,11 @@ pub fn read_request<'a>(
     })
 }
 
+/// Returns the id of the request in a frame, without decoding the rest.
+pub fn read_request_id(body: &[u8]) -> Option<u64> {
+    postcard::from_bytes(body).ok()
+}
+
 fn read_checks<'a>(
     id: u64,
     items: &'a [u8],

@@ -1,13 +1,17 @@
-//! Threads, and the hooks through which the simulator runs a node without any.
+//! Threads, the [`containment`] of their panics, and the hooks through which the simulator runs a
+//! node without any threads.
 //!
 //! A node starts all of its threads and blocking tasks here. In the simulator they become tasks of
 //! one single-threaded runtime, so the order in which they run depends on the seed alone.
 
 mod clock;
+pub mod containment;
+mod fail_point;
 pub mod simulation;
 mod thread;
 
 pub use self::clock::lease_clock;
+pub use self::fail_point::{FailPoint, fail_point};
 pub use self::thread::{Thread, block_on, join_thread, parallelism, spawn_blocking};
 
 /// Runs the calling test, whose name contains `name`, in a process of its own. Returns `true` in

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use crossbeam::utils::CachePadded;
 use ratelimit_algorithm::layout::LayoutRegistry;
+use ratelimit_core::runtime::{FailPoint, fail_point};
 use ratelimit_core::types::{SLOT_COUNT, Slot, SlotSet, StateId};
 
 use super::memory::TableMemory;
@@ -59,7 +60,9 @@ impl Stripes {
 
     #[inline]
     pub(super) fn lock_index(&self, index: usize) -> StripeGuard<'_> {
-        self.locks[index].lock()
+        let stripe = self.locks[index].lock();
+        fail_point(FailPoint::StripeLocked);
+        stripe
     }
 
     /// Locks each stripe in turn. Drop each guard before taking the next.

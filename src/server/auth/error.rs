@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::runtime::containment::Mutex;
 use ratelimit_core::telemetry::LogThrottle;
 use ratelimit_core::types::Role;
 use ratelimit_engine::clock::mono_now;

@@ -9,7 +9,7 @@ mod dev_cluster;
 mod files;
 mod first_steps;
 mod memory;
-mod panic_hook;
+pub(crate) mod panic_hook;
 mod serve;
 mod signals;
 mod start;

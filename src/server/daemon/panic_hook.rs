@@ -1,19 +1,38 @@
-//! Stops the process when any thread or task panics.
+//! Stops the process when any thread or task panics, unless the panic is [contained](containment).
 //!
 //! A panic means that an invariant is broken, so no count in memory can be trusted. By default it
 //! would end only its own task or thread, and the node would go on without, say, its controller.
 //! A node that stops is replaced by its replicas, and recovers from its log when it is restarted.
+//!
+//! Request code is the exception. All nodes get the same traffic, so a request that stopped one
+//! would soon stop the others.
 
 use std::backtrace::Backtrace;
 use std::panic::PanicHookInfo;
+use std::time::Duration;
+
+use ratelimit_core::runtime::containment::{self, Mutex};
+use ratelimit_core::telemetry::LogThrottle;
+use ratelimit_engine::clock::mono_now;
 
 use crate::telemetry;
 
 pub(crate) fn install() {
     let print_to_stderr = std::panic::take_hook();
+    let throttle = Mutex::new(LogThrottle::default());
     std::panic::set_hook(Box::new(move |panic| {
+        if containment::claim_panic() {
+            // An end user may be able to repeat the request as often as they like.
+            let now = Duration::from_nanos(mono_now().as_ns());
+            let due = throttle.lock().check(now);
+            if let Some(suppressed) = due {
+                log_contained(panic, suppressed);
+            }
+            return;
+        }
+
         if tracing::event_enabled!(tracing::Level::ERROR) {
-            log(panic);
+            log_fatal(panic);
         } else {
             print_to_stderr(panic);
         }
@@ -24,7 +43,24 @@ pub(crate) fn install() {
     }));
 }
 
-fn log(panic: &PanicHookInfo<'_>) {
+fn log_contained(panic: &PanicHookInfo<'_>, suppressed: u64) {
+    let panic = panic.to_string();
+    let backtrace = Backtrace::force_capture();
+    // Resolving the backtrace's symbols can take a second, in which the worker's other requests
+    // would time out. If no thread can be started, the panic is still counted.
+    let logger = std::thread::Builder::new().spawn(move || {
+        tracing::error!(
+            %panic,
+            %backtrace,
+            suppressed,
+            "internal error; a request has failed, and the node keeps serving. Please report this \
+             bug"
+        );
+    });
+    drop(logger);
+}
+
+fn log_fatal(panic: &PanicHookInfo<'_>) {
     tracing::error!(
         thread = std::thread::current().name(),
         %panic,

@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use parking_lot::Mutex;
 use ratelimit_cluster::proxy::{BoxedTask, DeferredCheck, DeferredResults};
 use ratelimit_core::policy::Durability;
 use ratelimit_core::protocol::client::CheckRequest;
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::runtime::containment::Mutex;
 use ratelimit_core::types::{Backoff, MonoTime};
 use ratelimit_engine::{CheckMode, CheckResult, CommitBarrier, PendingDecision};
 use smallvec::SmallVec;
@@ -103,6 +104,15 @@ impl CheckBatch {
             decisions,
             late,
             tasks,
+        }
+    }
+
+    /// A batch of `checks` that have all failed with `error`.
+    pub(crate) fn failed(checks: usize, error: WireError) -> Self {
+        Self {
+            decisions: vec![PendingDecision::failed(error); checks],
+            late: Vec::new(),
+            tasks: Vec::new(),
         }
     }
 

@@ -3,6 +3,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::{Either, select};
 use ratelimit_cluster::audit::key_change;
 use ratelimit_cluster::proxy::{BoxedTask, CommandResponse, Hop};
@@ -10,6 +11,7 @@ use ratelimit_core::protocol::client::{
     PolicyRef, RequestBody, ResponseBody, WaitContext, WaitRequest,
 };
 use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::runtime::containment::Contained;
 use ratelimit_core::types::{MonoTime, Role};
 use ratelimit_engine::release_command_response;
 
@@ -34,6 +36,14 @@ pub(crate) fn start_command(
         return start_change(dispatcher, command, arrived, timeout);
     }
     execute(dispatcher.clone(), command, arrived, timeout)
+}
+
+/// Answers a command with an error if its `task` panics.
+pub(crate) fn contain_command(
+    task: BoxedTask<ResponseBody>,
+) -> impl Future<Output = ResponseBody> + Send {
+    let failed = |panicked| ResponseBody::Failed(WireError::from(panicked));
+    Contained::new(task).map(move |result| result.unwrap_or_else(failed))
 }
 
 /// Passes `command` to the backend, and records its outcome and latency.
@@ -113,13 +123,14 @@ fn start_change(
         Err(error) => failed(error),
     };
 
-    let task = tokio::spawn(async move {
+    let audited = Box::pin(async move {
         let response = response.await;
         if let Some(entry) = entry {
             key_change::finish(entry, &response);
         }
         response
     });
+    let task = tokio::spawn(contain_command(audited));
     Box::pin(async {
         let lost = ResponseBody::Failed(WireError::ResponseLost);
         task.await.unwrap_or(lost)

@@ -14,6 +14,7 @@
 
 mod checks;
 mod command;
+mod critical;
 mod provisional;
 
 use std::future::poll_fn;
@@ -24,7 +25,6 @@ use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use ratelimit_cluster::audit::{Actor, Protocol};
 use ratelimit_cluster::proxy::{CommandResponse, Hop, with_margin};
 use ratelimit_core::api;
@@ -37,14 +37,17 @@ use ratelimit_core::protocol::call::AdminCall;
 use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::hello::{VERSIONS, Welcome};
+use ratelimit_core::runtime::containment::{Contained, Mutex};
 use ratelimit_core::telemetry::{HistogramSnapshot, StripedHistogram};
 use ratelimit_core::types::{MonoTime, max_queue_wait};
 use ratelimit_engine::{CheckMode, CheckResult, CommitBarrier};
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::yield_now;
 
 pub(crate) use self::checks::{CheckBatch, CheckTerms, LateTask, MAX_COUPLING, PartialResults};
-pub(crate) use self::command::start_command;
+pub(crate) use self::command::{contain_command, start_command};
+use self::critical::CriticalBackend;
 pub(crate) use self::provisional::start_provisional;
 use super::activity::{ActivityRecorder, CheckOutcome, CheckPolicies, InFlightCall};
 use super::admission::{Admission, OVERLOADED, ServerLimits};
@@ -85,7 +88,7 @@ struct Origin {
 
 #[derive(Debug)]
 struct DispatcherInner {
-    backend: Arc<dyn Backend>,
+    backend: CriticalBackend,
     admission: Admission,
     clock: fn() -> MonoTime,
     latencies: [StripedHistogram; FRONTEND_COUNT],
@@ -106,7 +109,7 @@ impl Dispatcher {
         clock: fn() -> MonoTime,
     ) -> Self {
         let inner = Arc::new(DispatcherInner {
-            backend,
+            backend: CriticalBackend::new(backend),
             admission: Admission::new(limits),
             clock,
             latencies: Default::default(),
@@ -163,7 +166,7 @@ impl Dispatcher {
     }
 
     fn backend(&self) -> &dyn Backend {
-        &*self.inner.backend
+        &self.inner.backend
     }
 
     pub(crate) fn policies(&self) -> &dyn PolicyLookup {
@@ -540,6 +543,18 @@ impl KeyBackend<WireError> for Dispatcher {
 
     fn denial_hints(&self) -> &DenialHints {
         &self.inner.denial_hints
+    }
+
+    /// The task continues a request, so its panics are contained too.
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        // A call that has panicked may be wrong about which grants it still holds. Rolling one back
+        // twice would let its key exceed the limit, so they all stay counted.
+        if std::thread::panicking() {
+            return;
+        }
+        if let Ok(runtime) = Handle::try_current() {
+            runtime.spawn(Contained::new(task));
+        }
     }
 }
 

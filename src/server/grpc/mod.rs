@@ -19,12 +19,13 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::{Body, BodyDataStream, HttpBody as _};
 use axum::extract::Request;
-use axum::middleware::map_request;
+use axum::middleware::{from_fn_with_state, map_request};
 use axum::response::Response;
 use bytes::Bytes;
 use futures_util::stream::{Stream, StreamExt as _};
 use http::header::{AUTHORIZATION, CONTENT_TYPE, ORIGIN, WWW_AUTHENTICATE};
 use http::{HeaderValue, Method, StatusCode};
+use ratelimit_core::runtime::{FailPoint, fail_point};
 use ratelimit_core::types::HumanDuration;
 use tokio::sync::watch;
 use tokio::time::{Sleep, sleep};
@@ -72,7 +73,7 @@ pub(crate) fn routes(dispatcher: &Dispatcher, setup: GrpcSetup) -> Router {
     let envoy = EnvoyService::new(dispatcher.for_frontend(Frontend::Envoy), setup.envoy);
     let envoy = Arc::new(envoy);
     let envoy_json = envoy::json_routes(Arc::clone(&envoy), setup.ready.clone());
-    let envoy_grpc = envoy::grpc_routes(envoy);
+    let envoy_grpc = envoy::grpc_routes(Arc::clone(&envoy));
     let health = HealthService { ready: setup.ready };
     let health = HealthServer::new(health).max_decoding_message_size(MAX_HEALTH_MESSAGE_BYTES);
 
@@ -106,12 +107,14 @@ pub(crate) fn routes(dispatcher: &Dispatcher, setup: GrpcSetup) -> Router {
         .add_service(health)
         .into_axum_router()
         .route_layer(guard)
+        .route_layer(from_fn_with_state(envoy, envoy::refuse_after_panic))
 }
 
 /// Stores the request's [`Caller`](super::auth::Caller) in its extensions, unless it is a health
 /// check.
 fn authenticate(auth: &Authenticator, request: &mut Request) -> Result<(), AccessError> {
     if !HEALTH_PATHS.contains(&request.uri().path()) {
+        fail_point(FailPoint::Parse);
         let authorization = request.headers().get(AUTHORIZATION);
         let caller = auth.authenticate(authorization.map(HeaderValue::as_bytes))?;
         request.extensions_mut().insert(caller);

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::body::{Body, Bytes, HttpBody};
-use axum::response::Response;
+use axum::response::{IntoResponse as _, Response};
 use futures_util::FutureExt as _;
 use http::header::{CONNECTION, HeaderValue};
 use http::{Request, Version};
@@ -28,7 +28,7 @@ use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use hyper_util::service::TowerToHyperService;
-use parking_lot::Mutex;
+use ratelimit_core::runtime::containment::{Contained, Mutex};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf, join};
 use tokio::sync::Notify;
 use tokio::task::{JoinSet, yield_now};
@@ -36,7 +36,7 @@ use tokio::time::sleep;
 
 use super::expiry::ConnectionExpiry;
 use super::hang_up::{ReadAhead, WaitingFlag};
-use super::problem::HttpCounters;
+use super::problem::{ApiError, HttpCounters};
 use super::request::{HttpLimits, MAX_HEAD_BYTES};
 use crate::admission::Admission;
 use crate::dispatch::Dispatcher;
@@ -256,7 +256,10 @@ impl RequestHandler {
                 .extensions_mut()
                 .insert(self.activity.waiting.clone());
         }
-        let mut response = self.route(request).await?;
+        let mut response = match Contained::new(Box::pin(self.route(request))).await {
+            Ok(response) => response?,
+            Err(panicked) => ApiError::from(panicked).into_response(),
+        };
         self.activity.waiting.clear();
         if self.expiry.has_passed() {
             if version == Version::HTTP_2 {

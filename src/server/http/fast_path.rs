@@ -18,8 +18,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use httparse::{Header, Status};
+use ratelimit_core::runtime::containment::{Contained, Panicked, contain, contain_append};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::{sleep, timeout};
 
@@ -152,12 +154,8 @@ impl FastPath {
                     }
                     let date = date.format((self.wall_ms)());
                     while let Some((response, endpoint)) = pipeline.pop() {
-                        self.counters.record_response(&response);
                         let close = next == Next::Close && pipeline.is_empty();
-                        encode_head(&response, date, close, &mut output);
-                        if endpoint != Endpoint::HeadCheck {
-                            output.extend_from_slice(response.body());
-                        }
+                        self.encode(&response, endpoint, date, close, &mut output);
                     }
                     let admission = self.api.dispatcher().admission();
                     let write = write_responses(stream, peer.ip(), &output, admission);
@@ -199,6 +197,27 @@ impl FastPath {
         None
     }
 
+    /// Appends `response`, or an error if encoding it panics.
+    fn encode(
+        &self,
+        response: &BufferedResponse,
+        endpoint: Endpoint,
+        date: &str,
+        close: bool,
+        output: &mut Vec<u8>,
+    ) {
+        let append = |response: &BufferedResponse, output: &mut Vec<u8>| {
+            encode_head(response, date, close, output);
+            if endpoint != Endpoint::HeadCheck {
+                output.extend_from_slice(response.body());
+            }
+            self.counters.record_response(response);
+        };
+        if let Err(panicked) = contain_append(output, |output| append(response, output)) {
+            append(&internal_error(panicked), output);
+        }
+    }
+
     /// Reads until `input` has `request_bytes`. Returns `false` if they do not arrive promptly.
     async fn read_body(
         &self,
@@ -233,7 +252,10 @@ impl FastPath {
                 break Next::Read;
             }
             let mut headers = [const { MaybeUninit::uninit() }; MAX_HEADERS];
-            let request = match SimpleRequest::parse(rest, &mut headers) {
+            let headers = headers.as_mut_slice();
+            // If this parser panics, hyper's can still read the request.
+            let parsed = contain(move || SimpleRequest::parse(rest, headers));
+            let request = match parsed.unwrap_or(None) {
                 Some(Status::Complete(request)) => request,
                 Some(Status::Partial) => break Next::Read,
                 None => break Next::HandOver,
@@ -249,10 +271,12 @@ impl FastPath {
                 break Next::ReadBody { request_bytes };
             };
 
-            let response = match self.start(&request, body, remote).await {
-                Ok(Some(response)) => response,
-                Ok(None) => break Next::HandOver,
-                Err(error) => Pipelined::Ready(error.into_http()),
+            let start = pin!(self.start(&request, body, remote));
+            let response = match Contained::new(start).await {
+                Ok(Ok(Some(response))) => response,
+                Ok(Ok(None)) => break Next::HandOver,
+                Ok(Err(error)) => Pipelined::Ready(error.into_http()),
+                Err(panicked) => Pipelined::Ready(internal_error(panicked)),
             };
             pipeline.push(response, request.endpoint);
             consumed += request_bytes;
@@ -287,7 +311,8 @@ impl FastPath {
                 if check.is_waiter() {
                     return Ok(None);
                 }
-                Ok(Some(Pipelined::Pending(Box::pin(check.decide(&self.api)))))
+                let decide: BoxFuture<'_, _> = Box::pin(check.decide(&self.api));
+                Ok(Some(Pipelined::Pending(Contained::new(decide))))
             }
             Endpoint::PostCheck => {
                 let response =
@@ -302,12 +327,16 @@ impl FastPath {
     }
 }
 
+fn internal_error(panicked: Panicked) -> BufferedResponse {
+    ApiError::from(panicked).into_http()
+}
+
 /// The requests of a connection whose responses have not been sent, oldest first.
 #[derive(Default)]
 struct RequestQueue<'a>(VecDeque<(Pipelined<'a>, Endpoint)>);
 
 enum Pipelined<'a> {
-    Pending(BoxFuture<'a, BufferedResponse>),
+    Pending(Contained<BoxFuture<'a, BufferedResponse>>),
     Ready(BufferedResponse),
 }
 
@@ -329,9 +358,9 @@ impl<'a> RequestQueue<'a> {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         for (request, _) in &mut self.0 {
             if let Pipelined::Pending(check) = request
-                && let Poll::Ready(response) = check.as_mut().poll(cx)
+                && let Poll::Ready(response) = check.poll_unpin(cx)
             {
-                *request = Pipelined::Ready(response);
+                *request = Pipelined::Ready(response.unwrap_or_else(internal_error));
             }
         }
         match self.0.front() {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 
-use parking_lot::Mutex;
+use ratelimit_core::runtime::containment::Mutex;
 use tokio::io::{AsyncRead, ReadBuf};
 
 /// A hang-up goes unnoticed behind more bytes of pipelined requests than this.

@@ -14,6 +14,7 @@ use prometheus_client::registry::Registry;
 use ratelimit_cluster::TransferStats;
 use ratelimit_core::protocol::admin::{NodeState, NodeStatus, RingStatus};
 use ratelimit_core::protocol::vitals::{Bottleneck, NodeVitals};
+use ratelimit_core::runtime::containment::contained_panics;
 use ratelimit_core::telemetry::{BUCKET_BOUNDS_US, HistogramSnapshot};
 use ratelimit_engine::{DegradedReason, PolicyMetrics, WaitMetrics};
 use tokio::sync::Mutex;
@@ -124,6 +125,8 @@ fn write_process(out: &mut MetricWriter<'_>, status: &NodeStatus, node: &NodeMet
         "Time since the node started serving.")?;
     out.seconds("ratelimit_time_seconds", node.wall_ms,
         "The node's wall clock, as a Unix timestamp.")?;
+    out.counter("ratelimit_request_panics", contained_panics(),
+        "Panics in the handling of a request, after which the node kept serving. Each is a bug.")?;
     out.gauge("ratelimit_clock_untrusted", status.clock.problem().is_some().into(),
         "1 if calendar quotas are unavailable, because the wall clock has stepped, disagrees with most peers or is off.")?;
     out.gauges("ratelimit_certificate_expiry_timestamp_seconds", expiries,

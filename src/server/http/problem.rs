@@ -12,6 +12,8 @@ use http::header::{
 use ratelimit_core::api::AtomicError;
 use ratelimit_core::protocol::call::CallError;
 use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::runtime::containment::Panicked;
+use ratelimit_core::runtime::{FailPoint, fail_point};
 use ratelimit_core::types::ceil_seconds;
 use serde::Serialize;
 
@@ -50,6 +52,7 @@ pub(super) fn uncached_response(
     content_type: &'static str,
     body: Vec<u8>,
 ) -> BufferedResponse {
+    fail_point(FailPoint::Render);
     let mut response = Response::new(body);
     *response.status_mut() = status;
     let headers = response.headers_mut();
@@ -173,6 +176,7 @@ impl From<&WireError> for Problem {
             WireError::DeadlineExceeded => Self::DeadlineExceeded,
             WireError::StorageFailed => Self::StorageFailed,
             WireError::ResponseLost => Self::ResponseLost,
+            WireError::Internal => Self::Internal,
             WireError::CommandRefused { .. } => Self::CommandRefused,
             WireError::CountsUnavailable { .. } => Self::CountsUnavailable,
             WireError::PoliciesChanged { .. } => Self::PoliciesChanged,
@@ -304,6 +308,12 @@ impl From<WireError> for ApiError {
             Some(ms) => api_error.with_retry_after(ms),
             None => api_error,
         }
+    }
+}
+
+impl From<Panicked> for ApiError {
+    fn from(panicked: Panicked) -> Self {
+        WireError::from(panicked).into()
     }
 }
 

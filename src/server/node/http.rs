@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use ratelimit_cluster::controller::ClusterHandle;
 use ratelimit_config::NodeConfig;
+use ratelimit_core::runtime::containment::critical;
 use ratelimit_engine::{Engine, clock};
 
 use super::certificates::{Certificates, load_https};
@@ -134,11 +135,11 @@ impl MetricsSource for NodeMetricsSource {
     }
 
     fn has_policies(&self) -> bool {
-        self.policies_version() > 0
+        critical(|| self.policies_version() > 0)
     }
 
     fn knows_owners(&self) -> bool {
         let cluster = self.cluster.get();
-        cluster.is_some_and(|cluster| cluster.view().knows_owners)
+        critical(|| cluster.is_some_and(|cluster| cluster.view().knows_owners))
     }
 }

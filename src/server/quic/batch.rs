@@ -2,14 +2,16 @@
 
 use std::mem;
 use std::ops::Range;
+use std::pin::pin;
 use std::time::Duration;
 
 use ratelimit_cluster::proxy::Hop;
-use ratelimit_core::protocol::batch::{BatchedBody, read_request};
+use ratelimit_core::protocol::batch::{BatchedBody, read_request, read_request_id};
 use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame::FrameBuffer;
-use ratelimit_core::runtime::simulation;
+use ratelimit_core::runtime::containment::{Contained, contain};
+use ratelimit_core::runtime::{FailPoint, fail_point, simulation};
 use ratelimit_core::types::{MonoTime, NodeId};
 use ratelimit_engine::{CheckMode, PendingDecision};
 
@@ -72,7 +74,7 @@ impl RequestBatch<'_> {
         let mut frames = input.frames();
         let framing = frames.try_for_each(|frame| {
             let frame = frame.map_err(|_| BadFrame)?;
-            self.read_request(frame, &mut checks, &mut peeks)
+            self.read_contained(frame, &mut checks, &mut peeks)
         });
         let bytes_read = frames.bytes_read();
 
@@ -101,6 +103,24 @@ impl RequestBatch<'_> {
         framing
     }
 
+    /// Reads one request. If that panics, the request fails, and the others of the batch go on.
+    fn read_contained<'a>(
+        &mut self,
+        frame: &'a [u8],
+        checks: &mut Group<'a>,
+        peeks: &mut Group<'a>,
+    ) -> Result<(), BadFrame> {
+        let written = self.output.len();
+        contain(|| self.read_request(frame, checks, peeks)).unwrap_or_else(|panicked| {
+            checks.discard_unadmitted();
+            peeks.discard_unadmitted();
+            self.output.truncate(written);
+            let id = read_request_id(frame).ok_or(BadFrame)?;
+            encode_error(id, panicked.into(), self.output);
+            Ok(())
+        })
+    }
+
     /// Decodes one request, and admits or rejects it. A command is started at once.
     fn read_request<'a>(
         &mut self,
@@ -116,6 +136,7 @@ impl RequestBatch<'_> {
                 return Ok(());
             }
         };
+        fail_point(FailPoint::Parse);
         let id = request.id;
         let timeout_ms = u64::from(request.deadline_ms).saturating_sub(self.queued_ms);
         let timeout = Duration::from_millis(timeout_ms);
@@ -146,8 +167,7 @@ impl RequestBatch<'_> {
                 provisional: None,
             }),
             Err(error) => {
-                // Decoding has already added the request's checks to the group.
-                group.checks.truncate(range.start);
+                group.discard_unadmitted();
                 self.reject(id, &policies, error);
             }
         }
@@ -285,10 +305,20 @@ impl Group<'_> {
         self.checks.len().max(self.requests.len())
     }
 
+    /// Removes the checks that decoding has added for a request that was then not admitted.
+    fn discard_unadmitted(&mut self) {
+        let admitted = self.requests.last().map_or(0, |last| last.range.end);
+        self.checks.truncate(admitted);
+    }
+
     /// Returns `None` if the group has no requests.
     fn start(&self, dispatcher: &Dispatcher, mode: CheckMode) -> Option<CheckBatch> {
+        if self.requests.is_empty() {
+            return None;
+        }
         let start = || CheckBatch::start(dispatcher, &self.checks, mode, |index| self.terms(index));
-        (!self.requests.is_empty()).then(start)
+        let failed = |_| CheckBatch::failed(self.checks.len(), WireError::Internal);
+        Some(contain(start).unwrap_or_else(failed))
     }
 
     /// Keeps what the requests need for provisional responses.
@@ -307,7 +337,13 @@ impl Group<'_> {
         read_at: MonoTime,
     ) -> Option<PartialResults> {
         let deadline = |index| read_at.plus(dispatcher.commit_timeout(self.terms(index).timeout));
-        Some(batch?.finish_early(dispatcher, deadline).await)
+        let finish = pin!(batch?.finish_early(dispatcher, deadline));
+        let failed = |_| PartialResults {
+            results: vec![Err(WireError::Internal); self.checks.len()],
+            late: Vec::new(),
+            tasks: Vec::new(),
+        };
+        Some(Contained::new(finish).await.unwrap_or_else(failed))
     }
 
     /// The terms of the request that has the check at `index`.

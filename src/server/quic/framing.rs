@@ -10,6 +10,8 @@ use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame::{FrameBuffer, FrameError, encode};
 use ratelimit_core::protocol::hello::{has_refund_tags, has_trailers};
 use ratelimit_core::protocol::trailer::Trailer;
+use ratelimit_core::runtime::containment::contain_append;
+use ratelimit_core::runtime::{FailPoint, fail_point};
 use ratelimit_engine::CheckResult;
 use serde::ser::{Serialize, Serializer};
 
@@ -69,19 +71,28 @@ impl ResponseEncoder {
                 strip_error_text,
             },
         };
-        let trailer = self.trailer(decisions.iter().flatten());
-        if let Err(FrameError::TooLarge { .. }) = trailer.encode_after(&frame(false), out) {
-            // Only long error texts can overflow a frame. Without them, any batch fits.
-            log_failure(trailer.encode_after(&frame(true), out));
-        }
+        encode_contained(id, out, |out| {
+            let trailer = self.trailer(decisions.iter().flatten());
+            if let Err(FrameError::TooLarge { .. }) = trailer.encode_after(&frame(false), out) {
+                // Only long error texts can overflow a frame. Without them, any batch fits.
+                log_failure(trailer.encode_after(&frame(true), out));
+            }
+        });
     }
 
     pub(super) fn encode(self, id: u64, body: ResponseBody, out: &mut Vec<u8>) {
-        log_failure(self.try_encode(id, body, out));
+        encode_contained(id, out, |out| log_failure(self.try_encode(id, body, out)));
+    }
+
+    /// Appends a response that a final one will follow. Returns `false`, and leaves `out`
+    /// unchanged, if it cannot be encoded.
+    pub(super) fn encode_interim(self, id: u64, body: ResponseBody, out: &mut Vec<u8>) -> bool {
+        let encoded = contain_append(out, |out| self.try_encode(id, body, out));
+        matches!(encoded, Ok(Ok(())))
     }
 
     /// Fails, and leaves `out` unchanged, if the response does not fit in a frame.
-    pub(super) fn try_encode(
+    fn try_encode(
         self,
         id: u64,
         mut body: ResponseBody,
@@ -98,6 +109,17 @@ impl ResponseEncoder {
         } else {
             Trailer::default()
         }
+    }
+}
+
+/// Appends the response to request `id` with `encode`, or an error if that panics.
+fn encode_contained(id: u64, out: &mut Vec<u8>, encode: impl FnOnce(&mut Vec<u8>)) {
+    let encoded = contain_append(out, |out| {
+        encode(out);
+        fail_point(FailPoint::Render);
+    });
+    if let Err(panicked) = encoded {
+        encode_error(id, panicked.into(), out);
     }
 }
 

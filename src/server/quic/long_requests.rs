@@ -15,6 +15,8 @@ use ratelimit_cluster::proxy::BoxedTask;
 use ratelimit_core::protocol::client::{Response, ResponseBody};
 use ratelimit_core::protocol::error::WireError;
 
+use crate::dispatch::contain_command;
+
 /// Dropping this takes the waiters out of their queues.
 #[derive(Default)]
 pub(super) struct LongRequests {
@@ -35,7 +37,7 @@ impl LongRequests {
             let reason = format!("another pending request on this stream has the id {id}");
             return Err(WireError::Malformed { reason });
         };
-        let (task, handle) = abortable(task);
+        let (task, handle) = abortable(contain_command(task));
         entry.insert(handle);
         self.tasks.push(Box::pin(async move {
             // An abandoned waiter may have been granted a moment before.

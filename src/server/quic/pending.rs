@@ -15,6 +15,7 @@ use ratelimit_cluster::proxy::{BoxedTask, DeferredResults};
 use ratelimit_core::protocol::client::{EarlyDecision, Response, ResponseBody};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::provisional::ProvisionalDecisions;
+use ratelimit_core::runtime::containment::{Contained, Panicked};
 use ratelimit_core::types::MonoTime;
 use ratelimit_engine::CheckResult;
 use tokio::time::sleep;
@@ -23,7 +24,7 @@ use super::framing::{ResponseEncoder, encode_error};
 use super::long_requests::LongRequests;
 use crate::activity::{CheckOutcome, CheckPolicies};
 use crate::admission::Permit;
-use crate::dispatch::{Dispatcher, LateTask, MAX_COUPLING, poll_once};
+use crate::dispatch::{Dispatcher, LateTask, MAX_COUPLING, contain_command, poll_once};
 
 /// Long polls per stream. Clients use one, and each can produce a large response at any time.
 const MAX_LONG_POLLS: usize = 2;
@@ -101,6 +102,8 @@ impl PendingRequest {
 /// [`PendingResponses::complete`].
 pub(super) enum Completion {
     LateResults(BatchKey, DeferredResults),
+    /// A task of this batch has panicked, so some of its late results will never come.
+    BatchFailed(BatchKey),
     Command(Response),
     LongRequest(Response),
     /// The provisional response to the request with this id, if it gets one.
@@ -166,12 +169,15 @@ impl PendingResponses {
 
     pub(super) fn push_command(&mut self, id: u64, task: BoxedTask<ResponseBody>) {
         self.in_flight += 1;
-        let completion = task.map(move |body| Completion::Command(Response { id, body }));
+        let completion =
+            contain_command(task).map(move |body| Completion::Command(Response { id, body }));
         self.tasks.push(Box::pin(completion));
     }
 
     pub(super) fn push_provisional(&self, id: u64, task: BoxedTask<Option<ProvisionalDecisions>>) {
-        let completion = task.map(move |provisional| Completion::Provisional(id, provisional));
+        // After a panic, the request still gets its ordinary response.
+        let provisional = Contained::new(task).map(Result::unwrap_or_default);
+        let completion = provisional.map(move |it| Completion::Provisional(id, it));
         self.tasks.push(Box::pin(completion));
     }
 
@@ -212,6 +218,7 @@ impl PendingResponses {
                     self.finish_check((batch, index), result, output);
                 }
             }
+            Completion::BatchFailed(batch) => self.fail_batch(batch, output),
             Completion::Command(Response { id, body }) => {
                 self.in_flight -= 1;
                 self.encoder.encode(id, body, output);
@@ -222,7 +229,7 @@ impl PendingResponses {
             Completion::Provisional(id, Some(provisional)) => {
                 // If it does not fit a frame, the forwarder waits for the ordinary response.
                 let body = ResponseBody::Provisional(Box::new(provisional));
-                drop(self.encoder.try_encode(id, body, output));
+                self.encoder.encode_interim(id, body, output);
             }
             Completion::Provisional(_, None) => {}
             Completion::SendEarly => self.encode_early(output),
@@ -264,7 +271,7 @@ impl PendingResponses {
             let id = request.id;
             let body = ResponseBody::EarlyDecisions(early.collect());
             // If long error texts do not fit, the final response still has these results.
-            if self.encoder.try_encode(id, body, output).is_ok() {
+            if self.encoder.encode_interim(id, body, output) {
                 self.in_flight -= mem::take(&mut request.unsent).len();
             }
         }
@@ -283,7 +290,10 @@ impl PendingResponses {
 
     fn push_tasks(&self, batch: BatchKey, tasks: Vec<LateTask>) {
         for task in tasks {
-            let completion = task.map(move |done| Completion::LateResults(batch, done));
+            let completion = Contained::new(task).map(move |done| match done {
+                Ok(done) => Completion::LateResults(batch, done),
+                Err(Panicked) => Completion::BatchFailed(batch),
+            });
             self.tasks.push(Box::pin(completion));
         }
     }
@@ -292,11 +302,10 @@ impl PendingResponses {
     fn finish_check(&mut self, check: CheckKey, result: CheckResult, output: &mut Vec<u8>) {
         // The check belongs to the last request that starts at or before it.
         let (batch, index_in_batch) = check;
-        let (&key, request) = self
-            .requests
-            .range_mut((batch, 0)..=check)
-            .next_back()
-            .expect("a request waits for all its results");
+        let Some((&key, request)) = self.requests.range_mut((batch, 0)..=check).next_back() else {
+            // The batch has failed, and its requests have been answered.
+            return;
+        };
         let (_, first) = key;
         let index = index_in_batch - first;
         request.results[index] = result;
@@ -308,6 +317,17 @@ impl PendingResponses {
             self.respond(&request, output);
         } else if request.unsent.len() == 1 {
             self.mark_partly_ready(key);
+        }
+    }
+
+    /// Fails the requests of `batch` that are still waiting for a late result.
+    fn fail_batch(&mut self, batch: BatchKey, output: &mut Vec<u8>) {
+        let keys = (batch, 0)..(batch + 1, 0);
+        let waiting: Vec<_> = self.requests.range(keys).map(|(&key, _)| key).collect();
+        for key in waiting {
+            let mut request = self.requests.remove(&key).expect("it was found above");
+            request.results.fill(Err(WireError::Internal));
+            self.respond(&request, output);
         }
     }
 

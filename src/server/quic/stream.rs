@@ -11,6 +11,7 @@ use ratelimit_core::protocol::frame::{
     FrameBuffer, FrameError, MAX_ADMIN_REQUEST_BYTES, MAX_ADMIN_RESPONSE_BYTES, decode,
     encode_within,
 };
+use ratelimit_core::runtime::containment::{Contained, contain};
 use ratelimit_core::types::{MonoTime, NodeId};
 use ratelimit_transport::CloseCode;
 use ratelimit_transport::endpoint::wait_for_silence;
@@ -355,10 +356,14 @@ pub(super) async fn serve_admin_stream(
         Ok(frame) => frame,
         Err(end) => return end,
     };
-    let response = match decode::<AdminRequest<'_>>(frame) {
-        Ok(request) => dispatcher.admin(&request).await,
-        Err(error) => admin_error(error.to_string()),
-    };
+    let execute = Box::pin(async {
+        match decode::<AdminRequest<'_>>(frame) {
+            Ok(request) => dispatcher.admin(&request).await,
+            Err(error) => admin_error(error.to_string()),
+        }
+    });
+    let response = Contained::new(execute).await;
+    let response = response.unwrap_or(AdminResponse::Failed(WireError::Internal));
     write_admin_response(limits, &mut send, response).await
 }
 
@@ -383,7 +388,8 @@ pub(super) async fn write_admin_response(
     send: &mut SendStream,
     response: AdminResponse,
 ) -> StreamEnd {
-    let encoded = encode_admin_response(&response);
+    let encoded = contain(|| encode_admin_response(&response))
+        .unwrap_or_else(|_| encode_admin_response(&AdminResponse::Failed(WireError::Internal)));
     // The response can be large, so do not keep both copies while the client reads.
     drop(response);
     let frame = match encoded {

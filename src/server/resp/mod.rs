@@ -29,6 +29,7 @@ use ratelimit_cluster::proxy::Hop;
 use ratelimit_core::protocol::call::{self, CallError};
 use ratelimit_core::protocol::client::PolicyKey;
 use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::runtime::containment::Contained;
 use ratelimit_transport::tls::web::WebTls;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -285,7 +286,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> RespConnection<'a, S> {
             BarrierCommand::Reply(reply) => output.extend(reply),
             BarrierCommand::Delete(caller, targets) => {
                 let dispatcher = self.dispatcher.for_caller(caller, self.remote, Hop::Client);
-                match delete(&dispatcher, targets).await {
+                let deleted = Contained::new(Box::pin(delete(&dispatcher, targets))).await;
+                match deleted.unwrap_or(Err(WireError::Internal)) {
                     Ok(deleted) => write_integer(output, deleted),
                     Err(error) => write_limiter_error(output, &error),
                 }

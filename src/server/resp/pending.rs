@@ -10,6 +10,8 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesOrdered;
 use ratelimit_core::policy::address::Ipv6Prefix;
 use ratelimit_core::protocol::client::{CheckRequest, MAX_BATCH_SIZE};
+use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::runtime::containment::Contained;
 use ratelimit_engine::{CheckMode, CheckResult};
 
 use super::CHECK_TIMEOUT;
@@ -89,8 +91,9 @@ impl<'a> PendingReplies<'a> {
             timeout: CHECK_TIMEOUT,
             load: self.replies,
         };
-        let start = dispatcher.start_checks(checks, CheckMode::Consume, terms);
-        let started = match self.poll_during(start).await {
+        let start = pin!(dispatcher.start_checks(checks, CheckMode::Consume, terms));
+        let started = self.poll_during(Contained::new(start)).await;
+        let started = match started.unwrap_or(Err(WireError::Internal)) {
             Ok(started) => started,
             Err(error) => {
                 batch.results = vec![Err(error); checks.len()];
@@ -104,8 +107,10 @@ impl<'a> PendingReplies<'a> {
             batch.deferred_keys = started.deferred().iter().map(key_hash).collect();
             self.deferred_keys.extend(&batch.deferred_keys);
         }
+        let count = checks.len();
         self.batches.push_back(Box::pin(async move {
-            batch.results = started.finish().await;
+            let results = Contained::new(pin!(started.finish())).await;
+            batch.results = results.unwrap_or_else(|_| vec![Err(WireError::Internal); count]);
             batch
         }));
     }

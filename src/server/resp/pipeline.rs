@@ -7,6 +7,8 @@ use ratelimit_core::protocol::client::{
 };
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame::MAX_FRAME_BYTES;
+use ratelimit_core::runtime::containment::{Panicked, contain, contain_append};
+use ratelimit_core::runtime::{FailPoint, fail_point};
 use ratelimit_core::types::{HumanDuration, ceil_seconds, validate_key};
 use ratelimit_engine::CheckResult;
 
@@ -103,10 +105,16 @@ impl<'a> Pipeline<'a> {
             if is_full || self.barrier.is_some() {
                 break NextStep::ParseMore;
             }
-            let length = match parser.next(input) {
-                Ok(Some(length)) => length,
-                Ok(None) => break NextStep::ReadMore,
-                Err(error) => break NextStep::Invalid(error),
+            let length = match contain(|| parser.next(input)) {
+                Ok(Ok(Some(length))) => length,
+                Ok(Ok(None)) => break NextStep::ReadMore,
+                Ok(Err(error)) => break NextStep::Invalid(error),
+                // Nothing tells where the next command begins, so this reply is the last.
+                Err(Panicked) => {
+                    self.replies
+                        .push(Reply::Refusal(Box::new(RespError::Internal)));
+                    break NextStep::Quit;
+                }
             };
             let (command, rest) = std::mem::take(&mut input).split_at_mut(length);
             input = rest;
@@ -120,7 +128,7 @@ impl<'a> Pipeline<'a> {
             if arguments.is(0, "post") || arguments.is(0, "host:") {
                 break NextStep::Invalid(ParseError::Http);
             }
-            match self.push(&arguments, session) {
+            match self.push_contained(&arguments, session) {
                 Ok(RespCommand::Session(SessionCommand::Quit)) => break NextStep::Quit,
                 Ok(_) => {}
                 Err(error) => self.replies.push(Reply::Refusal(Box::new(error))),
@@ -130,6 +138,22 @@ impl<'a> Pipeline<'a> {
             }
         };
         (consumed, next)
+    }
+
+    /// Pushes one command. If that panics, the command is refused, and the others go on.
+    fn push_contained(
+        &mut self,
+        arguments: &Arguments<'a, '_>,
+        session: &mut RespSession,
+    ) -> Result<RespCommand, RespError> {
+        let checks = self.checks.len();
+        let replies = self.replies.len();
+        contain(|| self.push(arguments, session)).unwrap_or_else(|Panicked| {
+            self.checks.truncate(checks);
+            self.replies.truncate(replies);
+            self.barrier = None;
+            Err(RespError::Internal)
+        })
     }
 
     /// Queues a check or a `DEL`, or executes any other command.
@@ -164,6 +188,7 @@ impl<'a> Pipeline<'a> {
                 self.barrier = Some(BarrierCommand::Reply(reply));
             }
         }
+        fail_point(FailPoint::Parse);
         Ok(command)
     }
 
@@ -240,12 +265,15 @@ impl<'a> Pipeline<'a> {
 pub(super) fn write_replies(out: &mut Vec<u8>, replies: &[Reply], results: &[CheckResult]) {
     let mut results = results.iter();
     for reply in replies {
-        match reply {
+        let written = contain_append(out, |out| match reply {
             Reply::Refusal(error) => write_error(out, error),
             &Reply::Result(format) => match results.next().expect("one result per check") {
                 Ok(decision) => write_decision(out, decision, format),
                 Err(error) => write_limiter_error(out, error),
             },
+        });
+        if let Err(panicked) = written {
+            write_limiter_error(out, &panicked.into());
         }
     }
 }
@@ -275,6 +303,7 @@ fn write_decision(out: &mut Vec<u8>, decision: &WireDecision, format: DecisionFo
         DecisionFormat::Throttle { .. } => ceil_seconds(real_to_slot_ms(ms)),
     };
     write_array(out, 5);
+    fail_point(FailPoint::Render);
     write_integer(out, u8::from(never_allowed || !decision.allowed));
     write_integer(out, decision.limit);
     write_integer(out, decision.remaining);
@@ -315,6 +344,7 @@ const fn error_prefix(error: &WireError) -> &'static str {
         WireError::InvalidInlineLimit { .. } => "BADLIMIT",
         WireError::RoleRefused { .. } => "NOPERM",
         WireError::ResponseLost => "RESPONSELOST",
+        WireError::Internal => "INTERNAL",
         _ => "ERR",
     }
 }

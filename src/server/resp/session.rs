@@ -1,6 +1,8 @@
 //! The command table, and the per-connection state behind the commands that do not need the
 //! limiter.
 
+use ratelimit_core::protocol::error::WireError;
+
 use super::codec::{
     Arguments, RespVersion, write_array, write_bulk, write_empty_set, write_integer, write_map,
     write_null, write_simple,
@@ -184,6 +186,8 @@ pub(super) enum RespError {
     TransactionAborted,
     #[error("ERR DB index is out of range; only 0 exists")]
     UnknownDatabase,
+    #[error("INTERNAL {}", WireError::Internal)]
+    Internal,
 }
 
 /// The state of one connection.

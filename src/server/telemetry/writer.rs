@@ -7,7 +7,7 @@ use std::io::{self, Write};
 use std::sync::{Arc, OnceLock, mpsc};
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use ratelimit_core::runtime::containment::Mutex;
 use tracing::{Dispatch, dispatcher};
 use tracing_appender::non_blocking::{ErrorCounter, NonBlocking, NonBlockingBuilder, WorkerGuard};
 

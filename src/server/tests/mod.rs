@@ -11,6 +11,7 @@ mod dispatcher;
 pub(crate) mod fake_backend;
 mod forwarding;
 mod limits;
+mod panics;
 mod requests;
 mod shutdown;
 

@@ -31,7 +31,7 @@ use crate::grpc::gateway::{GatewayError, NumberOrString, RawString, body_error, 
 use crate::grpc::health::{ReadyState, is_ready};
 use crate::openapi::{Document, JSON};
 
-const JSON_PATH: &str = "/json";
+pub(super) const JSON_PATH: &str = "/json";
 const HEALTH_PATH: &str = "/healthcheck";
 
 pub(in crate::grpc) fn json_routes(
@@ -84,7 +84,7 @@ async fn should_rate_limit(
     }
 }
 
-fn json_response(response: &RateLimitResponse) -> Response {
+pub(super) fn json_response(response: &RateLimitResponse) -> Response {
     let http_status = if response.overall_code() == messages::Code::OverLimit {
         StatusCode::TOO_MANY_REQUESTS
     } else {

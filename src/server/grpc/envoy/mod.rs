@@ -13,6 +13,7 @@
 
 mod json;
 pub(crate) mod messages;
+mod panics;
 mod proto;
 mod response;
 #[cfg(test)]
@@ -25,12 +26,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use parking_lot::Mutex;
 use ratelimit_core::policy::RawLimit;
 use ratelimit_core::policy::address::Ipv6Prefix;
 use ratelimit_core::policy::descriptors::{DescriptorRule, DomainRules, RuleAction, join_values};
 use ratelimit_core::protocol::client::{MAX_BATCH_SIZE, Namespace, PolicyRef, WireDecision};
 use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::runtime::containment::Mutex;
 use ratelimit_core::telemetry::LogThrottle;
 use ratelimit_core::types::{HeaderStyle, MonoTime};
 use ratelimit_engine::{CheckMode, CheckResult};
@@ -41,6 +42,7 @@ pub(super) use self::json::json_routes;
 use self::messages::{
     RateLimitDescriptor, RateLimitOverride, RateLimitRequest, RateLimitResponse, Unit,
 };
+pub(super) use self::panics::refuse_after_panic;
 pub(super) use self::proto::grpc_routes;
 use self::response::{
     DAY_MS, DescriptorOutcome, build_refusal, build_response, is_degraded, is_over_limit,

@@ -20,7 +20,7 @@ use super::messages::{
 use crate::grpc::call::{codec, read_message};
 use crate::long_key::escape_invalid_utf8;
 
-const PATH: &str = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
+pub(super) const PATH: &str = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
 
 pub(in crate::grpc) fn grpc_routes(service: Arc<EnvoyService>) -> Router {
     Router::new().route(PATH, post(should_rate_limit).with_state(service))

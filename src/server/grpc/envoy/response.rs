@@ -2,6 +2,7 @@
 
 use ratelimit_core::protocol::client::{WireDecision, WireSource};
 use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::runtime::{FailPoint, fail_point};
 use ratelimit_core::types::{HeaderStyle, Quota, QuotaUsage, ceil_seconds, render_quotas};
 use ratelimit_engine::CheckResult;
 
@@ -194,6 +195,7 @@ pub(super) fn build_response(
     outcomes: Vec<DescriptorOutcome>,
     style: HeaderStyle,
 ) -> RateLimitResponse {
+    fail_point(FailPoint::Render);
     RateLimitResponse {
         overall_code: status_code(outcomes.iter().any(|outcome| outcome.over_limit)),
         response_headers_to_add: response_headers(&outcomes, style),

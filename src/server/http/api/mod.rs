@@ -21,6 +21,7 @@ use http::{HeaderMap, StatusCode, Uri};
 use ratelimit_cluster::proxy::Hop;
 use ratelimit_core::policy::RawLimit;
 use ratelimit_core::protocol::client::{Namespace, PolicyRef, RequestBody};
+use ratelimit_core::runtime::{FailPoint, fail_point};
 use serde::de::DeserializeOwned;
 
 use self::checks::CheckContext;
@@ -85,6 +86,7 @@ impl RestApi {
         &self,
         headers: &(impl HeaderLookup + ?Sized),
     ) -> Result<Caller, ApiError> {
+        fail_point(FailPoint::Parse);
         Ok(self.auth.authenticate(headers.first(&AUTHORIZATION))?)
     }
 

@@ -11,6 +11,7 @@ use ratelimit_config::{ConfigError, PolicyFile, Severity, render_policies};
 use ratelimit_core::protocol::admin::ActivePolicies;
 use ratelimit_core::protocol::call::{self, AdminCall};
 use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::runtime::containment::contain;
 use serde_json::json;
 use tokio::task::spawn_blocking;
 
@@ -53,9 +54,9 @@ async fn put(request: ApiRequest, body: Body) -> ApiResult {
 
     // The admin request would report errors as text for a terminal, so look for them first.
     let owned = text.to_owned();
-    let parsed = spawn_blocking(move || PolicyFile::parse("the body", &owned))
+    let parsed = spawn_blocking(move || contain(|| PolicyFile::parse("the body", &owned)))
         .await
-        .map_err(|_| WireError::Unavailable)?;
+        .map_err(|_| WireError::Unavailable)??;
     match parsed {
         Err(error) => return Ok(syntax_errors(&error)),
         Ok(parsed) if parsed.value.is_empty() => {
@@ -121,7 +122,8 @@ async fn to_canonical(text: String) -> Result<String, ApiError> {
         let parsed = PolicyFile::parse("the version", &text).ok()?;
         Some(render_policies(&parsed.value))
     };
-    let rendered = spawn_blocking(render).await.ok().flatten();
+    let rendered = spawn_blocking(move || contain(render)).await;
+    let rendered = rendered.unwrap_or(Ok(None))?;
     rendered.ok_or_else(|| {
         let detail = "this node's release cannot read that version; ask an upgraded node";
         Problem::Unavailable.with_detail(detail)

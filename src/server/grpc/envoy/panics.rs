@@ -1,0 +1,64 @@
+//! Answers a call that has panicked with a marked `OVER_LIMIT`. After an error, Envoy would let the
+//! request pass.
+
+use std::future::{Ready, ready};
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::middleware::Next;
+use axum::response::Response;
+use ratelimit_core::runtime::containment::Contained;
+use tonic::server::ClientStreamingService;
+use tonic::{Status, Streaming};
+
+use super::messages::RateLimitResponse;
+use super::{EnvoyService, json, proto};
+use crate::grpc::call::{codec, to_status};
+
+/// How a call is encoded.
+#[derive(Debug, Clone, Copy)]
+enum Encoding {
+    Grpc,
+    Json,
+}
+
+/// A middleware. It must be the outermost one, so that it covers authentication too.
+pub(in crate::grpc) async fn refuse_after_panic(
+    State(service): State<Arc<EnvoyService>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let encoding = match request.uri().path() {
+        proto::PATH => Encoding::Grpc,
+        json::JSON_PATH => Encoding::Json,
+        _ => return next.run(request).await,
+    };
+    let refusal = match Contained::new(Box::pin(next.run(request))).await {
+        Ok(response) => return response,
+        Err(panicked) => service.refuse(0, &to_status(&panicked.into())),
+    };
+    match encoding {
+        Encoding::Grpc => grpc_response(refusal).await,
+        Encoding::Json => json::json_response(&refusal),
+    }
+}
+
+/// tonic encodes a message only as the response to a call, so this makes an empty one.
+async fn grpc_response(message: RateLimitResponse) -> Response {
+    let mut grpc = codec::<RateLimitResponse, ()>();
+    let call = Request::new(Body::empty());
+    let response = grpc.client_streaming(RespondWith(message), call).await;
+    response.map(Body::new)
+}
+
+struct RespondWith(RateLimitResponse);
+
+impl ClientStreamingService<()> for RespondWith {
+    type Response = RateLimitResponse;
+    type Future = Ready<Result<tonic::Response<RateLimitResponse>, Status>>;
+
+    fn call(&mut self, _: tonic::Request<Streaming<()>>) -> Self::Future {
+        ready(Ok(self.0.clone().into()))
+    }
+}
