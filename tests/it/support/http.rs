@@ -99,8 +99,13 @@ pub(crate) struct Connection(BufReader<tokio::net::TcpStream>);
 
 impl Connection {
     pub(crate) async fn open(address: SocketAddr) -> Self {
-        let stream = tokio::net::TcpStream::connect(address).await.unwrap();
-        Self(BufReader::new(stream))
+        Self::try_open(address).await.unwrap()
+    }
+
+    /// Like [`Self::open`], for a node that may be down.
+    pub(crate) async fn try_open(address: SocketAddr) -> std::io::Result<Self> {
+        let stream = tokio::net::TcpStream::connect(address).await?;
+        Ok(Self(BufReader::new(stream)))
     }
 
     /// Connects as the host with the IPv4 address `local`.

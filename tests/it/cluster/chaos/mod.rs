@@ -7,6 +7,7 @@
 mod budget;
 mod driver;
 mod faults;
+mod whole_api;
 
 use std::time::Duration;
 
