@@ -11,8 +11,8 @@ use super::verdict::Verdict;
 /// A counter knows how usage accrues and lapses, but not how much of it is allowed. The permits of
 /// a limit can therefore change without touching its counters.
 pub(super) trait Counter {
-    /// The permits in use. They exceed the limit if that was lowered, or if a reservation was
-    /// settled above its estimate.
+    /// The permits in use. They exceed the limit if that was lowered, or after an
+    /// [overrun](Self::count_overrun).
     fn used(&self, context: &LimitContext<'_>) -> u64;
 
     /// The time until at most `max_used` permits are in use, if nothing more is counted.
@@ -40,7 +40,8 @@ pub(super) trait Counter {
     /// Counts a request, even beyond the limit.
     fn count(&mut self, cost: u64, context: &LimitContext<'_>);
 
-    /// Counts what a reservation has cost beyond its estimate.
+    /// Counts work that has already been done: a charge, or what a reservation has cost beyond its
+    /// estimate.
     fn count_overrun(&mut self, cost: u64, context: &LimitContext<'_>) {
         self.count(cost, context);
     }

@@ -246,7 +246,7 @@ impl ExtendedState {
 
     // Changes to the counts, under whichever limits the state was last used with.
 
-    /// Counts what a reservation has cost beyond its estimate.
+    /// See [`Counter::count_overrun`].
     pub(super) fn count_overrun(&mut self, limits: &Limits, cost: u64, context: &LimitContext<'_>) {
         if self.matches(limits) {
             self.record_bursts(limits);

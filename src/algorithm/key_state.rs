@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use ratelimit_core::policy::{Limit, Limits, MAX_LIMITS};
 use ratelimit_core::types::{Epoch, Grant, SlotTime};
 
-use super::context::LimitContext;
+use super::context::{LimitContext, OpenReservations};
 use super::extended::ExtendedState;
 use super::layout::{WindowLayout, WindowSpec};
 use super::verdict::{CostAboveLimit, LimitUsage, Verdict};
@@ -141,6 +141,41 @@ impl KeyState {
             Repr::Windows(counts) => counts.count(limits, cost, context.now),
             Repr::Extended(state) => state.count_overrun(limits, cost, &context),
         }
+    }
+
+    /// [Counts](Self::count) work that has already been done, and says whether it has fitted.
+    ///
+    /// The verdict is `granted` if every limit had room for `cost`, and describes the key with
+    /// `cost` counted. Concurrency limits take no part, because the work is over. The requirements
+    /// are those of [`Self::check`].
+    pub fn charge<'a>(
+        &mut self,
+        limits: &Limits,
+        cost: u64,
+        context: impl Into<LimitContext<'a>>,
+    ) -> Verdict {
+        let context = LimitContext {
+            open: OpenReservations::NONE,
+            ..context.into()
+        };
+        let before = self.peek(limits, cost, context);
+        let fits = before.is_ok_and(|verdict| verdict.granted);
+
+        // A new state has no counters yet for limits other than sliding windows.
+        if !limits.is_windows_only() {
+            self.adopt_extended(&WindowLayout::default(), limits, &context);
+        }
+        self.count(limits, cost, context);
+
+        // If the cost did not fit, the verdict says when as much, or as much as can ever be
+        // granted, will fit again.
+        let next_cost = if fits {
+            0
+        } else {
+            cost.min(limits.min_permits())
+        };
+        self.peek(limits, next_cost, context)
+            .expect("the cost exceeds no limit")
     }
 
     /// Refunds what is still counted of `grant`. Returns the most permits refunded under any limit.

@@ -24,8 +24,8 @@ use super::context::LimitContext;
 use super::counter::Counter;
 use super::low_water::LowWaterMarks;
 
-/// Caps the debt from settling a reservation above its estimate, in multiples of the burst. With a
-/// burst of 100, such a settlement raises the usage to at most 400.
+/// Caps the debt from a charge, or from settling a reservation above its estimate, in multiples of
+/// the burst. With a burst of 100, either raises the usage to at most 400.
 const MAX_DEBT_REFILLS: u64 = 4;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -73,9 +73,9 @@ impl CheckOutcome {
 
     pub(crate) const fn of_reservation(response: &ResponseBody) -> Self {
         match response {
-            ResponseBody::Reserved { decision, .. } | ResponseBody::Leased { decision, .. } => {
-                Self::of_decision(decision)
-            }
+            ResponseBody::Reserved { decision, .. }
+            | ResponseBody::Leased { decision, .. }
+            | ResponseBody::Charged { decision } => Self::of_decision(decision),
             ResponseBody::Failed(error) => Self::of_error(error),
             _ => Self::Invalid,
         }

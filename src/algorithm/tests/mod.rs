@@ -2,6 +2,7 @@
 
 mod backlog;
 mod calendar;
+mod charge;
 mod concurrency;
 mod extended;
 mod replenish;
@@ -134,6 +135,11 @@ impl Key {
             .open
             .settle(&mut self.state, limits, id, actual, context);
         settled.is_ok()
+    }
+
+    fn charge(&mut self, cost: u64) -> Verdict {
+        let context = self.clocks.context(&self.limits, &self.open);
+        self.state.charge(&self.limits, cost, context)
     }
 
     fn used(&self) -> Vec<u64> {

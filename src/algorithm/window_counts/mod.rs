@@ -150,8 +150,7 @@ impl WindowCounts {
     /// The rule of the sliding window: grant if `cost`, plus the permits in all buckets that overlap
     /// the window ending at `now`, is at most the limit.
     fn peek_limit(&self, list: usize, limit: Limit, cost: u64, now: SlotTime) -> Verdict {
-        // `used` exceeds the limit if the limit was lowered or a reservation was settled above its
-        // estimate.
+        // `used` exceeds the limit if the limit was lowered, or work was counted after it was done.
         let used = self.used(list, limit, now);
         let remaining = limit.permits().saturating_sub(used);
         let granted = cost <= remaining;

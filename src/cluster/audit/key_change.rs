@@ -31,6 +31,7 @@ const fn action(request: &RequestBody<'_>) -> Option<&'static str> {
         | RequestBody::Rollback { .. }
         | RequestBody::Renew { .. }
         | RequestBody::Lease { .. }
+        | RequestBody::Charge(_)
         | RequestBody::Wait(_)
         | RequestBody::RankedWait { .. }
         | RequestBody::Abandon { .. }

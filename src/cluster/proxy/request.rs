@@ -19,7 +19,7 @@ pub(super) enum SideEffect {
     None,
     /// Executing it again has no further effect, or only over-counts.
     Repeatable,
-    /// Executing it again could let the key exceed its limit.
+    /// Executing it again could let the key exceed its limit, or count far beyond it.
     AtMostOnce,
 }
 
@@ -187,6 +187,7 @@ impl Request for Command {
             | RequestBody::Rollback { .. } => SideEffect::Repeatable,
             RequestBody::Refund { .. }
             | RequestBody::TaggedRefund { .. }
+            | RequestBody::Charge(_)
             | RequestBody::Reset { .. }
             | RequestBody::SetOverride { .. }
             | RequestBody::PatchOverride { .. }
@@ -205,7 +206,9 @@ impl Request for Command {
 
     fn decode_response(mut body: ResponseBody) -> Vec<Result<ResponseBody, WireError>> {
         match &mut body {
-            ResponseBody::Reserved { decision, .. } | ResponseBody::Leased { decision, .. } => {
+            ResponseBody::Reserved { decision, .. }
+            | ResponseBody::Leased { decision, .. }
+            | ResponseBody::Charged { decision } => {
                 mark_forwarded(decision);
             }
             ResponseBody::Decisions(results) => {

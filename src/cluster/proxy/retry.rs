@@ -3,7 +3,7 @@
 //! | outcome of an attempt | executed? | next |
 //! |---|---|---|
 //! | slot not served, `NotOwner`, `Unavailable`, not sent | no | retry |
-//! | connection lost, no response, `ResponseLost` | maybe | retry, except a refund or reset |
+//! | connection lost, no response, `ResponseLost` | maybe | retry, unless it is [at most once] |
 //! | no quorum, unless it is the first attempt | no | retry |
 //! | a full queue here or at the owner | no | retry briefly, then `Overloaded` |
 //! | any other response | | pass it on |
@@ -14,6 +14,7 @@
 //!
 //! A waiter is retried through any outage while it has time left. Then the rules above apply.
 //!
+//! [at most once]: SideEffect::AtMostOnce
 //! [unavailable]: Forwarder::set_unavailable_slots
 //! [will not be replaced]: Forwarder::can_fail_over
 

@@ -46,7 +46,7 @@ pub struct Usage {
     /// The limit's [window](crate::policy::Limit::window); zero for a concurrency limit.
     pub window: Duration,
     /// The permits in use, including those of open reservations. It exceeds the limit if that was
-    /// lowered, or if a reservation was settled above its estimate.
+    /// lowered, or after a charge or a settlement above the estimate.
     pub used: u64,
     /// The permits that are left.
     pub remaining: u64,

@@ -202,6 +202,13 @@ pub enum RequestBody<'a> {
         target: PolicyKey<'a>,
         patch: OverridePatch,
     },
+    /// Counts the cost of work that has already been done, in every limit and even beyond it, as a
+    /// `Settle` counts what exceeds the estimate. Returns [`ResponseBody::Charged`].
+    ///
+    /// It counts beneath a block too, takes no concurrency permit, and starts no `block_for` block.
+    /// It fails if the counts are unavailable, whatever the policy's `on_failure` says. It must not
+    /// be resent, because a second copy would count in full as well.
+    Charge(#[serde(borrow)] CheckRequest<'a>),
 }
 
 impl<'a> RequestBody<'a> {
@@ -277,10 +284,11 @@ impl<'a> RequestBody<'a> {
         }
     }
 
-    /// The check that is part of a reservation, a lease or a waiter.
+    /// The check that is part of a reservation, a lease, a charge or a waiter.
     pub const fn claimed_check(&self) -> Option<&CheckRequest<'a>> {
         let (Self::Reserve { check, .. }
         | Self::Lease { check, .. }
+        | Self::Charge(check)
         | Self::Wait(WaitRequest { check, .. })
         | Self::RankedWait {
             request: WaitRequest { check, .. },
@@ -309,7 +317,9 @@ impl<'a> RequestBody<'a> {
             | Self::GetOverride { target }
             | Self::Pause { target, .. }
             | Self::SetUsage { target, .. } => Some(target),
-            Self::Reserve { check, .. } | Self::Lease { check, .. } => Some(&check.target),
+            Self::Reserve { check, .. } | Self::Lease { check, .. } | Self::Charge(check) => {
+                Some(&check.target)
+            }
             Self::Wait(request) | Self::RankedWait { request, .. } => Some(&request.check.target),
             Self::Check(_)
             | Self::Peek(_)
@@ -607,6 +617,12 @@ pub enum ResponseBody {
     /// Precedes the [`Self::Decisions`] of a forwarded request. It is never sent to a client, and
     /// needs cluster version 2.
     Provisional(Box<ProvisionalDecisions>),
+    /// A charge was counted, unless the key's limits are `unlimited` or `blocked`.
+    Charged {
+        /// It is `allowed` if the cost has fitted and the key is not blocked. Its numbers include
+        /// the charge. It has no receipt, because work that was done cannot be refunded.
+        decision: WireDecision,
+    },
 }
 
 /// The result of one check of a request that has not finished.
@@ -672,9 +688,9 @@ impl ResponseBody {
             Self::EarlyDecisions(early) => {
                 Box::new(early.iter_mut().flat_map(|early| &mut early.result))
             }
-            Self::Reserved { decision, .. } | Self::Leased { decision, .. } => {
-                Box::new(iter::once(decision))
-            }
+            Self::Reserved { decision, .. }
+            | Self::Leased { decision, .. }
+            | Self::Charged { decision } => Box::new(iter::once(decision)),
             Self::Refunded { .. }
             | Self::Done
             | Self::Failed(_)

@@ -9,7 +9,7 @@ use crate::policy::LimitKind;
 pub struct WireUsage {
     pub limit: u64,
     pub window_ms: u64,
-    /// Exceeds `limit` if that was lowered, or a reservation was settled above its estimate.
+    /// Exceeds `limit` if that was lowered, or after a charge or a settlement above the estimate.
     pub used: u64,
     pub remaining: u64,
     /// The time until the whole limit is available again.

@@ -467,7 +467,7 @@ impl Decider {
 
     /// Returns `None` if the key's slot is not served.
     #[inline]
-    fn decide_from_outcome(
+    pub(crate) fn decide_from_outcome(
         &self,
         check: &ResolvedCheck<'_>,
         context: &DecisionContext,

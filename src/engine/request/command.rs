@@ -7,7 +7,7 @@ use ratelimit_core::policy::{
     OverridePatch, Policy,
 };
 use ratelimit_core::protocol::client::{
-    CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireUsage,
+    CheckRequest, PolicyKey, PolicyRef, Receipt, RequestBody, ResponseBody, WireDecision, WireUsage,
 };
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::runtime::simulation::{self, LeaseChange, LeaseEvent};
@@ -67,6 +67,7 @@ impl Executor<'_> {
             response,
             ResponseBody::Refunded { .. }
                 | ResponseBody::RefundIgnored
+                | ResponseBody::Charged { .. }
                 | ResponseBody::Usage(_)
                 | ResponseBody::BlockedUsage { .. }
                 | ResponseBody::Overrides { .. }
@@ -112,6 +113,7 @@ impl Executor<'_> {
                 self.reserve(check, request, on_evicted)
             }
             RequestBody::Lease { check, want } => self.lease(check, *want, on_evicted),
+            RequestBody::Charge(check) => self.charge(check, on_evicted),
             RequestBody::Settle {
                 target,
                 reservation,
@@ -296,6 +298,49 @@ impl Executor<'_> {
         let denials = is_denial(pending).then_some(0).into_iter();
         let describe = |_| key_sample(check.query.name.key, check, pending);
         self.hot_keys.record(1, denials, now, describe);
+    }
+
+    /// See [`RequestBody::Charge`]. The metrics count it like a check that gets the same decision.
+    fn charge(
+        &self,
+        request: &CheckRequest<'_>,
+        on_evicted: OnEvicted,
+    ) -> Result<PendingResponse, NotExecuted> {
+        let target = &request.target;
+        self.check_available(target)?;
+        let policy = &*self.resolver.find_policy(&target.policy)?;
+        let query = self.resolver.key_query(policy, target.key, request.cost)?;
+        #[expect(
+            clippy::redundant_closure_for_method_calls,
+            reason = "the method's path is not generic over the key's lifetime"
+        )]
+        let applied = self
+            .commands
+            .with_loaded_key(query, on_evicted, |key| key.charge())?;
+        // Some waiters may no longer be able to get their turn in time.
+        self.waiters.wake(query.id);
+
+        let check = ResolvedCheck { query, policy };
+        let context = self.decider.context(CheckMode::Consume, on_evicted);
+        let pending = self
+            .decider
+            .decide_from_outcome(&check, &context, applied.outcome)
+            .ok_or(NotExecuted::Deferred)?;
+        self.record_decision(&check, &pending, context.now());
+
+        let response = match pending.decision {
+            Ok(decision) => ResponseBody::Charged {
+                decision: WireDecision {
+                    receipt: Receipt::None,
+                    ..decision
+                },
+            },
+            Err(error) => ResponseBody::Failed(error),
+        };
+        let barrier = applied
+            .commit_seq
+            .map(|seq| policy.barrier(seq, query.id.slot()));
+        Ok((response, barrier))
     }
 
     /// See [`RequestBody::Refund`] and [`RequestBody::TaggedRefund`].

@@ -1,4 +1,5 @@
-//! Operations on one key: checks, peeks, reservations, refunds, resets, overrides and inspection.
+//! Operations on one key: checks, peeks, reservations, charges, refunds, resets, overrides and
+//! inspection.
 
 use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
@@ -17,8 +18,8 @@ use super::commit::CommitSequencer;
 use super::evictor::Evictor;
 use super::prefetch::prefetch;
 use super::query::{
-    AppliedUpdate, Decided, KeyDetails, KeyQuery, KeyUpdate, KeyUsage, LayerChange, NoVerdict,
-    Turn, Unusable, UpdateError, WaiterQuery,
+    AppliedCharge, AppliedUpdate, Decided, KeyDetails, KeyQuery, KeyUpdate, KeyUsage, LayerChange,
+    NoVerdict, Turn, Unusable, UpdateError, WaiterQuery,
 };
 use super::record_map::{RecordIndex, StateFlags, StateRecord};
 use super::stripes::{StripeGuard, Stripes};
@@ -583,6 +584,55 @@ impl<'a> LockedKey<'a> {
         }
     }
 
+    /// Counts the query's cost, even beyond the key's limits and beneath a block, because the work
+    /// has already been done.
+    pub(crate) fn charge(&mut self) -> Result<AppliedCharge, UpdateError> {
+        let found = self.find()?;
+        let effective = self.limits_beneath_block(self.layers(found));
+        let limits = effective.limits();
+        let cost = self.query.cost;
+        self.require_usable(found, &effective)?;
+        if cost == 0 || !limits.is_counted() {
+            return match self.peek() {
+                Err(NoVerdict::Unusable(cause)) => Err(cause.into()),
+                outcome => Ok(AppliedCharge::uncounted(outcome)),
+            };
+        }
+
+        let index = match self.adopt_or_admit(found, &effective) {
+            Ok(index) => index,
+            // This is no outage, so it is answered as for a check, also in shadow mode.
+            Err(refusal @ Unusable::NewKeyRefused(_)) => {
+                return Ok(AppliedCharge::uncounted(Err(refusal.into())));
+            }
+            Err(cause) => return Err(cause.into()),
+        };
+        let verdict = self
+            .stripe
+            .modify(index, |state| state.charge(limits, cost, effective.context));
+        self.stripe.mark_recent(index);
+
+        // Beyond its limit, a window can run out of buckets and merge the newest two. A delta
+        // cannot express that, and a replica would count the merged permits twice.
+        let flags = if verdict.granted {
+            StateFlags::NONE
+        } else {
+            StateFlags::NEEDS_FULL_COMMIT
+        };
+        let commit_seq = self.record_change(index, flags);
+
+        let outcome = if let Some(block) = self.known_block() {
+            Err(block)
+        } else {
+            self.stripe.count_decision(verdict.granted);
+            Ok(self.decided(verdict, limits, None))
+        };
+        Ok(AppliedCharge {
+            outcome,
+            commit_seq,
+        })
+    }
+
     fn refund(
         &mut self,
         found: Option<RecordIndex>,
@@ -834,15 +884,7 @@ impl<'a> LockedKey<'a> {
             index
         } else {
             // Clients can pause, so a new key is admitted like that of a check.
-            if !self
-                .evictor
-                .ensure_capacity(&mut self.stripe, self.query.id)
-            {
-                return Err(Unusable::Full.into());
-            }
-            let admitted = self.query.budget.admit(policy.max_keys);
-            admitted.map_err(Unusable::NewKeyRefused)?;
-            self.insert(&effective)
+            self.adopt_or_admit(None, &effective)?
         };
 
         let now = self.now;
@@ -1134,6 +1176,17 @@ impl<'a> LockedKey<'a> {
             return Err(NoVerdict::CostAboveLimit(error));
         }
 
+        Ok(self.adopt_or_admit(found, effective)?)
+    }
+
+    /// Like [`Self::adopt_or_insert`], for a client's request: a new key must fit in its policy's
+    /// budget.
+    #[inline]
+    fn adopt_or_admit(
+        &mut self,
+        found: Option<RecordIndex>,
+        effective: &EffectiveLimits<'_>,
+    ) -> Result<RecordIndex, Unusable> {
         if let Some(index) = found {
             self.adopt(index, effective);
             return Ok(index);
@@ -1144,7 +1197,7 @@ impl<'a> LockedKey<'a> {
             .evictor
             .ensure_capacity(&mut self.stripe, self.query.id)
         {
-            return Err(Unusable::Full.into());
+            return Err(Unusable::Full);
         }
         let admitted = self.query.budget.admit(self.query.policy.max_keys);
         admitted.map_err(Unusable::NewKeyRefused)?;

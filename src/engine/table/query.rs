@@ -183,6 +183,24 @@ pub(crate) enum KeyUpdate {
     Reset,
 }
 
+/// The result of a charge.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct AppliedCharge {
+    /// Whether the cost has fitted, in the terms of a check. This is never an outage.
+    pub(crate) outcome: CheckOutcome,
+    /// The commit to wait for, unless nothing was counted or the change is not journaled.
+    pub(crate) commit_seq: Option<u64>,
+}
+
+impl AppliedCharge {
+    pub(super) const fn uncounted(outcome: CheckOutcome) -> Self {
+        Self {
+            outcome,
+            commit_seq: None,
+        }
+    }
+}
+
 /// An admin's change to one layer of a key.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum LayerChange<'a> {

@@ -1,4 +1,5 @@
 mod blocks;
+mod charges;
 mod damage;
 mod decide;
 mod eviction;

@@ -10,7 +10,8 @@ use ratelimit_core::types::SlotTime;
 pub(crate) enum Permission<'a> {
     /// Connect, and learn which node owns which slot.
     Connect,
-    /// Check, reserve and pause the keys of a policy, read their usage, and reset inline keys.
+    /// Check, reserve, charge and pause the keys of a policy, read their usage, and reset inline
+    /// keys.
     Check(&'a str),
     /// Read `/v1/cluster` on the main listener when `probe_listen` is set. Any valid token will do.
     Monitor,
@@ -75,9 +76,9 @@ impl<'a> Permission<'a> {
             | RequestBody::Renew { target, .. }
             | RequestBody::Usage { target }
             | RequestBody::Pause { target, .. } => Self::for_check(&target.policy, protocol),
-            RequestBody::Reserve { check, .. } | RequestBody::Lease { check, .. } => {
-                Self::for_check(&check.target.policy, protocol)
-            }
+            RequestBody::Reserve { check, .. }
+            | RequestBody::Lease { check, .. }
+            | RequestBody::Charge(check) => Self::for_check(&check.target.policy, protocol),
             RequestBody::Wait(waiter)
             | RequestBody::RankedWait {
                 request: waiter, ..

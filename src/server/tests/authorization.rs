@@ -107,6 +107,7 @@ fn operations() -> Vec<(Level, Vec<Call>)> {
             Quic(Body::Check(vec![check()])),
             Quic(Body::Peek(vec![check()])),
             Quic(Body::Lease { check: check(), want: 2 }),
+            Quic(Body::Charge(check())),
             Http("GET /v1/check/api?key=k", ""),
             Http("POST /v1/check", CHECKS),
             Envoy,

@@ -108,6 +108,7 @@ async def test_each_example_request_gets_the_documented_response(client):
     for name in [
         *("Peek", "Usage", "ReplicaRoutes", "Refund", "Wait", "Abandon"),
         *("Reserve", "Renew", "Settle", "Reserve", "Cancel", "Reserve", "Rollback"),
+        "Charge",
     ]:
         assert re.match(rf"\(200,{responses[name]}\b", await send(name)), name
 

@@ -102,6 +102,14 @@ pub fn lease(check: CheckRequest<'_>, want: u64) -> ClientCall<'_, Leased> {
     }
 }
 
+/// The result says whether the cost has fitted.
+pub fn charge(check: CheckRequest<'_>) -> ClientCall<'_, WireDecision> {
+    call! {
+        RequestBody::Charge(check),
+        ResponseBody::Charged { decision } => decision,
+    }
+}
+
 /// The result is the number of permits refunded.
 pub fn refund(target: PolicyKey<'_>, grant: Grant) -> ClientCall<'_, u64> {
     call! {

@@ -136,6 +136,25 @@ fn version_2_commits_a_grant_in_about_as_many_bytes_as_without_an_override() {
 }
 
 #[test]
+fn charges_in_more_buckets_than_a_window_holds_are_counted_once_by_a_replica() {
+    // So small a limit has a bucket for each millisecond.
+    let mut compact = new_node();
+    compact.limits = limits("9/min");
+    for mut owner in [compact, node_with(&plan("9/min"))] {
+        let replica = replica_of(&owner, owner.table.slots().position(SLOT));
+        for _ in 0..300 {
+            owner.now = owner.now.plus_ms(1);
+            owner.charge(KEY, 2).unwrap().unwrap();
+            owner.commit();
+        }
+        let mut successor = fail_over(&owner, replica);
+        successor.limits = owner.limits.clone();
+        assert_eq!(read(&mut owner).1, [600]);
+        assert_eq!(read(&mut successor).1, [600]);
+    }
+}
+
+#[test]
 fn a_new_epoch_overwrites_an_override_that_was_never_committed() {
     let mut owner = node_with(&plan("90/s"));
     assert_eq!(commit_grant(&mut owner), EntryKind::ExtendedDelta);
@@ -204,6 +223,7 @@ fn a_delta_does_not_end_the_quarantine_of_a_key_whose_row_was_lost() {
 enum Step {
     Wait(u64),
     Check(u64),
+    Charge(u64),
     Refund,
     Reset,
     Set(KeyOverride),
@@ -228,6 +248,7 @@ impl Step {
                 let grant = Grant::untagged(node.now, 1);
                 node.update(KEY, KeyUpdate::Refund(grant)).unwrap();
             }
+            Self::Charge(cost) => drop(node.charge(KEY, cost).unwrap()),
             Self::Reset => {
                 node.update(KEY, KeyUpdate::Reset).unwrap();
             }
@@ -253,6 +274,7 @@ fn any_steps() -> impl Strategy<Value = Vec<Step>> {
         10 => (0..400u64).prop_map(Step::Wait),
         1 => Just(Step::Wait(59_000)),
         30 => (1..5u64).prop_map(Step::Check),
+        5 => (1..70u64).prop_map(Step::Charge),
         1 => Just(Step::Refund),
         1 => Just(Step::Reset),
         1 => any_plan().prop_map(Step::Set),

@@ -340,6 +340,22 @@ fn debt_is_capped_by_the_burst_that_applies_to_the_key() {
 }
 
 #[test]
+fn a_charge_takes_no_concurrency_permit_and_needs_none() {
+    let mut node = new_node("1 concurrent, 100/hour");
+    assert!(is_granted(node.charge(KEY, 10).unwrap()));
+    assert!(is_granted(reserve(&mut node, 1, 1)));
+    assert!(is_granted(node.charge(KEY, 20).unwrap()));
+    assert_eq!(usage(&mut node), [(1, 1), (31, 100)]);
+}
+
+#[test]
+fn a_charge_to_a_quota_fails_without_the_wall_time() {
+    let mut node = new_node("100/calendar-day");
+    node.set_wall_time(None);
+    assert_eq!(node.charge(KEY, 1), Err(Unusable::UntrustedClock.into()));
+}
+
+#[test]
 fn only_a_reservation_passes_a_concurrency_limit() {
     let mut node = new_node("2 concurrent");
     assert_eq!(node.check(KEY, 1), Err(NoVerdict::ReservationRequired));

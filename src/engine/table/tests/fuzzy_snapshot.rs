@@ -56,6 +56,9 @@ fn apply(node: &mut TestNode, step: Step) {
             let grant = Grant::untagged(node.now, cost);
             node.update(key, KeyUpdate::Refund(grant)).unwrap();
         }
+        Step::Charge { key, cost } => {
+            node.charge(key, cost).unwrap().unwrap();
+        }
         Step::Settle { key, .. } | Step::Reset { key } => {
             node.update(key, KeyUpdate::Reset).unwrap();
         }

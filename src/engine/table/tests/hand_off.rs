@@ -119,6 +119,7 @@ impl TwoNodes {
                 | Step::Refund { key, .. }
                 | Step::Reserve { key, .. }
                 | Step::Settle { key, .. }
+                | Step::Charge { key, .. }
                 | Step::Reset { key }),
             ) => {
                 let owner = self.owner_of(key);

@@ -97,6 +97,7 @@ pub(super) enum Step {
     Refund { key: u8, cost: u64 },
     Reserve { key: u8, cost: u64 },
     Settle { key: u8, actual: u64 },
+    Charge { key: u8, cost: u64 },
     Reset { key: u8 },
     Commit,
     Checkpoint,
@@ -117,6 +118,8 @@ pub(super) fn any_step() -> impl Strategy<Value = Step> {
         // Two keys get enough reservations for their commits to be patches.
         5 => (0..2u8, 0..3u64).prop_map(|(key, cost)| Step::Reserve { key, cost }),
         2 => (0..2u8, 0..4u64).prop_map(|(key, actual)| Step::Settle { key, actual }),
+        // Some charges fit, and some exceed every limit.
+        2 => (key(), 0..100u64).prop_map(|(key, cost)| Step::Charge { key, cost }),
         1 => key().prop_map(|key| Step::Reset { key }),
         2 => Just(Step::Commit),
         1 => Just(Step::Checkpoint),
@@ -381,14 +384,33 @@ impl TestNode {
         result.map(|applied| applied.permits)
     }
 
+    /// Returns whether the cost has fitted, as the outcome of a check.
+    #[expect(
+        clippy::redundant_closure_for_method_calls,
+        reason = "the method's path is not generic over the key's lifetime"
+    )]
+    pub(super) fn charge(&mut self, key: u8, cost: u64) -> Result<CheckOutcome, UpdateError> {
+        let result = self.command_with_cost(key, cost, |key| key.charge());
+        result.map(|applied| applied.outcome)
+    }
+
     /// Runs an operation other than a check, loading the key if necessary.
     pub(super) fn command<T>(
         &mut self,
         key: u8,
         operation: impl Fn(&mut LockedKey<'_>) -> Result<T, UpdateError>,
     ) -> Result<T, UpdateError> {
+        self.command_with_cost(key, 0, operation)
+    }
+
+    fn command_with_cost<T>(
+        &mut self,
+        key: u8,
+        cost: u64,
+        operation: impl Fn(&mut LockedKey<'_>) -> Result<T, UpdateError>,
+    ) -> Result<T, UpdateError> {
         let mut result = None;
-        self.with_retries(key, 0, |table, now, query| {
+        self.with_retries(key, cost, |table, now, query| {
             let attempt = table.with_key(now, query, |mut key| operation(&mut key));
             match *result.insert(attempt) {
                 Err(UpdateError::Unusable(cause)) => Err(cause.into()),

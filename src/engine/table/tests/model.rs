@@ -82,6 +82,10 @@ impl Model {
                 let result = node.update(key, KeyUpdate::Settle(id, actual));
                 assert_eq!(result.is_ok(), expected.is_ok());
             }
+            Step::Charge { cost, .. } => {
+                let expected = state.charge(&limits, cost, now);
+                assert_decided(node.charge(key, cost).unwrap(), expected, now);
+            }
             Step::Reset { .. } => {
                 reservations.reset(state, &WindowLayout::from_limits(&limits), now, now);
                 node.update(key, KeyUpdate::Reset).unwrap();
@@ -148,6 +152,7 @@ proptest! {
                 | Step::Refund { key, .. }
                 | Step::Reserve { key, .. }
                 | Step::Settle { key, .. }
+                | Step::Charge { key, .. }
                 | Step::Reset { key } => model.apply(&mut node, key, step),
             }
         }

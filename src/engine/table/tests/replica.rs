@@ -82,6 +82,9 @@ impl TestOwner {
                 let id = ReservationId(last.saturating_sub(actual % 3));
                 node.update(key, KeyUpdate::Settle(id, actual)).ok();
             }
+            Step::Charge { key, cost } => {
+                node.charge(key, cost).unwrap().unwrap();
+            }
             Step::Reset { key } => {
                 node.update(key, KeyUpdate::Reset).unwrap();
             }

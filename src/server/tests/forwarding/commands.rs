@@ -87,12 +87,13 @@ async fn commands_follow_a_slot_to_its_new_owner_and_wait_while_it_is_frozen() {
 }
 
 #[tokio::test]
-async fn with_an_unreachable_owner_a_reservation_uses_on_failure_and_a_refund_fails() {
+async fn with_an_unreachable_owner_a_reservation_uses_on_failure_and_a_refund_or_charge_fails() {
     let cluster = Cluster::with_owners(1, ProxyOptions::default());
     let one = cluster.node(1);
     // An owner with no known address.
     one.set_owner(50, 1, 77);
-    for command in [reserve("50:a"), refund("50:a")] {
+    let charge = RequestBody::Charge(request("open", "50:a"));
+    for command in [reserve("50:a"), refund("50:a"), charge] {
         let failed = one.execute(command, LONG, Hop::Client).await;
         assert_eq!(failed, ResponseBody::Failed(OWNER_UNREACHABLE));
     }

@@ -201,13 +201,15 @@ async fn only_a_request_that_has_failed_over_waits_for_a_quorum() {
 
 #[tokio::test]
 async fn a_lost_command_is_reported_and_never_resent() {
-    let (cluster, flaky) = with_flaky_owner(answer);
-    let one = cluster.node(1);
-    let lost = one.execute(refund("50:a"), LONG, Hop::Client).await;
-    assert_eq!(lost, ResponseBody::Failed(WireError::ResponseLost));
-    assert_eq!(*flaky.seen.lock(), ["command"]);
-    let done = one.execute(refund("50:a"), LONG, Hop::Client).await;
-    assert_eq!(done, ResponseBody::Done, "the proxy reconnects");
+    for command in [refund("50:a"), RequestBody::Charge(request("open", "50:a"))] {
+        let (cluster, flaky) = with_flaky_owner(answer);
+        let one = cluster.node(1);
+        let lost = one.execute(command.clone(), LONG, Hop::Client).await;
+        assert_eq!(lost, ResponseBody::Failed(WireError::ResponseLost));
+        assert_eq!(*flaky.seen.lock(), ["command"]);
+        let done = one.execute(command, LONG, Hop::Client).await;
+        assert_eq!(done, ResponseBody::Done, "the proxy reconnects");
+    }
 }
 
 #[tokio::test]
