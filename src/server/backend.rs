@@ -64,6 +64,9 @@ pub(crate) trait PolicyLookup {
     /// keys of any node, and counts nothing.
     fn validate(&self, check: &CheckRequest<'_>) -> Result<(), WireError>;
 
+    /// Returns whether `policy` allows a request whose key's counts are unavailable.
+    fn fails_open(&self, policy: &PolicyRef<'_>) -> Result<bool, WireError>;
+
     /// Returns the longest pause that `policy` allows a client, if it allows any.
     fn max_pause(&self, policy: &PolicyRef<'_>) -> Result<Option<Duration>, WireError>;
 

@@ -106,6 +106,11 @@ impl Resolver {
         Ok(!self.find_policy(policy)?.policy.shadow)
     }
 
+    /// Returns whether `policy` allows a request whose key's counts are unavailable.
+    pub fn fails_open(&self, policy: &PolicyRef<'_>) -> Result<bool, WireError> {
+        Ok(self.find_policy(policy)?.policy.fails_open())
+    }
+
     /// Returns the longest pause that `policy` allows a client, if it allows any.
     pub fn max_pause(&self, policy: &PolicyRef<'_>) -> Result<Option<Duration>, WireError> {
         let active = self.find_policy(policy)?;

@@ -83,7 +83,7 @@ pub(super) async fn read_message<T>(
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct GrpcCheck {
     target: OwnedTarget,
-    /// Permits to consume or to refund.
+    /// Permits to consume, to charge or to refund.
     cost: u64,
 }
 
@@ -114,18 +114,12 @@ impl GrpcCheck {
         }
     }
 
-    /// Tries to consume `cost` permits of this check's key.
-    pub(super) async fn consume(
-        &self,
-        cost: u64,
-        dispatcher: &Dispatcher,
-        deadline: MonoTime,
-    ) -> CheckResult {
-        let request = self.request_with_cost(cost);
+    /// Counts the check's cost, even beyond the limit. The decision says whether it has fitted.
+    pub(super) async fn charge(&self, dispatcher: &Dispatcher, deadline: MonoTime) -> CheckResult {
+        let charge = call::key::charge(self.request());
         let timeout = dispatcher.time_until(deadline);
-        dispatcher
-            .decide_one(request, CheckMode::Consume, timeout)
-            .await
+        let response = dispatcher.command(charge.request(), timeout).await;
+        Ok(charge.result(response)?)
     }
 
     /// Reports whether `cost` permits are available, without consuming any.

@@ -55,6 +55,10 @@ impl PolicyLookup for NodeBackend {
         self.engine.resolver().validate(check)
     }
 
+    fn fails_open(&self, policy: &PolicyRef<'_>) -> Result<bool, WireError> {
+        self.engine.resolver().fails_open(policy)
+    }
+
     fn max_pause(&self, policy: &PolicyRef<'_>) -> Result<Option<Duration>, WireError> {
         self.engine.resolver().max_pause(policy)
     }

@@ -220,6 +220,10 @@ impl PolicyLookup for FakeBackend {
         }
     }
 
+    fn fails_open(&self, policy: &PolicyRef<'_>) -> Result<bool, WireError> {
+        Ok(matches!(policy.name(), "open" | "failed-open"))
+    }
+
     fn max_pause(&self, _: &PolicyRef<'_>) -> Result<Option<Duration>, WireError> {
         Ok(None)
     }
@@ -332,6 +336,22 @@ impl Backend for FakeBackend {
                     reservation: Some(*id),
                 };
                 CommandResponse::Ready(reserved, Some(barrier(1)))
+            }
+            RequestBody::Charge(check) => {
+                let pending = Self::decide_check(check);
+                let response = match pending.decision {
+                    Ok(decision) if decision.source == WireSource::Degraded => {
+                        ResponseBody::Failed(OWNER_UNREACHABLE)
+                    }
+                    Ok(decision) => ResponseBody::Charged { decision },
+                    Err(error) => ResponseBody::Failed(error),
+                };
+                if !Self::is_deferred(check) {
+                    return CommandResponse::Ready(response, pending.barrier);
+                }
+                let charge = timeout(time_allowed * 2 / 3, task("charge", response));
+                let timed_out = ResponseBody::Failed(WireError::Unavailable);
+                CommandResponse::Deferred(Box::pin(async { charge.await.unwrap_or(timed_out) }))
             }
             RequestBody::Reset { .. } => {
                 CommandResponse::Ready(ResponseBody::Refunded { permits: 0 }, Some(barrier(1)))

@@ -3,9 +3,9 @@
 //! Each descriptor of a request is mapped to a [`DescriptorAction`] by the rules of its domain. The
 //! actions run in this order:
 //!
-//! 1. Descriptors with their own `hits_addend` are counted independently and never rolled back.
-//!    Envoy uses them to report usage after a response, when nobody reads the result and only later
-//!    requests can be denied.
+//! 1. Descriptors with their own `hits_addend` are charged: counted in full, even beyond the limit,
+//!    and never rolled back. Envoy uses them to report usage after a response, when nobody reads
+//!    the result and only later requests can be denied.
 //! 2. All other descriptors are counted together or not at all ([`Dispatcher::check_all`]).
 //! 3. If nothing was over its limit and nothing failed, negative hits are refunded from the oldest
 //!    grants. Callers should not refund hits that are older than the window, because newer grants
@@ -29,7 +29,9 @@ use futures_util::future::join_all;
 use ratelimit_core::policy::RawLimit;
 use ratelimit_core::policy::address::Ipv6Prefix;
 use ratelimit_core::policy::descriptors::{DescriptorRule, DomainRules, RuleAction, join_values};
-use ratelimit_core::protocol::client::{MAX_BATCH_SIZE, Namespace, PolicyRef, WireDecision};
+use ratelimit_core::protocol::client::{
+    MAX_BATCH_SIZE, Namespace, PolicyRef, WireDecision, WireSource,
+};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::runtime::containment::Mutex;
 use ratelimit_core::telemetry::LogThrottle;
@@ -88,7 +90,7 @@ enum DescriptorAction {
     Blocked,
     /// Counted atomically with the request's other descriptors.
     Consume(GrpcCheck),
-    /// Has its own `hits_addend`, and is counted independently.
+    /// Reports usage in its own `hits_addend`, or asks with zero hits whether any permit is left.
     Report(GrpcCheck),
     Refund(GrpcCheck),
 }
@@ -264,43 +266,42 @@ impl EnvoyService {
         Ok(outcomes.collect())
     }
 
-    /// Counts a descriptor that has its own `hits_addend`. Zero hits ask whether any permit is
-    /// left.
-    ///
-    /// If the hits exceed what is left, the rest is consumed, so that the next request is denied.
+    /// Charges the hits that a descriptor reports. Zero hits ask whether any permit is left.
     async fn report(&self, check: &GrpcCheck, deadline: MonoTime) -> CheckResult {
-        let dispatcher = &self.dispatcher;
         if check.cost() == 0 {
-            return check.peek(1, dispatcher, deadline).await;
+            return check.peek(1, &self.dispatcher, deadline).await;
         }
-
-        let result = check.consume(check.cost(), dispatcher, deadline).await;
-        let leaves_permits = match &result {
-            // Shadow mode must count what enforcement would count.
-            Ok(decision) => (!decision.allowed || decision.shadow_denied) && decision.remaining > 0,
-            Err(error) => matches!(error, WireError::CostAboveLimit { .. }),
-        };
-        if !leaves_permits {
-            return result;
+        match check.charge(&self.dispatcher, deadline).await {
+            Err(outage) if outage.is_counting_failure() => {
+                self.decide_uncharged(check, outage, deadline).await
+            }
+            result => result,
         }
+    }
 
-        // Peek again, because another limit of the policy may have less left than the one that
-        // denied.
-        let Ok(mut current) = check.peek(0, dispatcher, deadline).await else {
-            return result;
-        };
-        if current.remaining > 0 {
-            let drained = check.consume(current.remaining, dispatcher, deadline).await;
-            current = drained.unwrap_or(current);
+    /// Answers for hits whose charge has failed with `outage`.
+    ///
+    /// A charge ignores `on_failure`, but Envoy may be holding a request until it has this answer.
+    /// So it gets what a check would: a key that is known to be blocked, exhausted or unlimited is
+    /// answered as usual, and any other passes only if its policy fails open.
+    async fn decide_uncharged(
+        &self,
+        check: &GrpcCheck,
+        outage: WireError,
+        deadline: MonoTime,
+    ) -> CheckResult {
+        let policy = check.request().target.policy;
+        let fails_open = self.dispatcher.policies().fails_open(&policy)?;
+        let deadline = self.deadline_after_denial(deadline);
+        match check.peek(1, &self.dispatcher, deadline).await {
+            Ok(peeked) if !peeked.allowed || peeked.source == WireSource::Unlimited => Ok(peeked),
+            Ok(peeked) if fails_open => Ok(WireDecision {
+                source: WireSource::Degraded,
+                remaining: 0,
+                ..peeked
+            }),
+            _ => Err(outage),
         }
-
-        Ok(match result {
-            Ok(decision) => WireDecision {
-                remaining: current.remaining,
-                ..decision
-            },
-            Err(_) => as_denial(current),
-        })
     }
 
     async fn consume_all(&self, checks: &[&GrpcCheck], deadline: MonoTime) -> Vec<CheckResult> {

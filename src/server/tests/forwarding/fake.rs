@@ -322,6 +322,10 @@ impl PolicyLookup for RouterBackend {
         Err(WireError::UnknownPolicy { name })
     }
 
+    fn fails_open(&self, policy: &PolicyRef<'_>) -> Result<bool, WireError> {
+        Ok(policy.name() == "open")
+    }
+
     fn max_pause(&self, _: &PolicyRef<'_>) -> Result<Option<Duration>, WireError> {
         Ok(None)
     }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use ratelimit_core::policy::KeyOverride;
+use ratelimit_core::protocol::call::key;
 use ratelimit_core::protocol::client::{PolicyKey, RequestBody};
 
 use super::{assert_steps, call};
@@ -13,12 +14,14 @@ const LIMITS: &str = r#"
     policy.api.tier.pro = "50/day"
     policy.bucket.limit = "1/hour burst 24"
     policy.monthly.limit = "10/calendar-month"
+    policy.tokens.limits = ["1000/hour", "20000/30day"]
     [[envoy]]
     domain = "edge"
     rule = [
         { match = [{ key = "user" }], policy = "api" },
         { match = [{ key = "bucket" }], policy = "bucket" },
         { match = [{ key = "monthly" }], policy = "monthly" },
+        { match = [{ key = "tokens" }], policy = "tokens" },
     ]
 "#;
 
@@ -30,6 +33,16 @@ async fn set_override(node: &TestNode, key: &str, value: KeyOverride) {
     let dispatcher = crate::tests::as_admin(node.dispatcher());
     let response = dispatcher.command(&command, Duration::from_secs(60));
     response.await.into_result().unwrap();
+}
+
+/// The usage of each limit of a key.
+async fn used(node: &TestNode, policy: &str, key: &str) -> Vec<u64> {
+    let call = key::usage(PolicyKey::named(policy, key));
+    let response = node
+        .dispatcher()
+        .command(call.request(), Duration::from_secs(60));
+    let (limits, _) = call.result(response.await).unwrap();
+    limits.iter().map(|limit| limit.used).collect()
 }
 
 fn limits(text: &str) -> KeyOverride {
@@ -53,6 +66,33 @@ async fn token_buckets_and_calendar_quotas_report_their_unit() {
         ],
     )
     .await;
+}
+
+#[tokio::test]
+async fn reported_hits_count_in_full_in_every_limit_but_a_token_bucket_caps_its_debt() {
+    let node = TestNode::start(LIMITS).await;
+    assert_steps(
+        &node,
+        &[
+            (&["tokens=a hits:50000"], 0, "OVER: over 0/20000 MONTH"),
+            (&["tokens=b hits:800"], 0, "OK: ok 200/1000 HOUR"),
+            (&["tokens=b hits:800"], 0, "OVER: over 0/1000 HOUR"),
+            (&["tokens=b hits:800"], 0, "OVER: over 0/1000 HOUR"),
+            (&["bucket=a hits:1000"], 0, "OVER: over 0/24 DAY"),
+        ],
+    )
+    .await;
+    assert_eq!(used(&node, "tokens", "a").await, [50_000, 50_000]);
+    assert_eq!(used(&node, "tokens", "b").await, [2400, 2400]);
+    assert_eq!(used(&node, "bucket", "a").await, [4 * 24]);
+}
+
+#[tokio::test]
+async fn hits_that_are_reported_after_a_key_was_blocked_still_count() {
+    let node = TestNode::start(LIMITS).await;
+    set_override(&node, "foe", KeyOverride::blocked()).await;
+    assert_steps(&node, &[(&["user=foe hits:2"], 0, "OVER: over 0/0 DAY")]).await;
+    assert_eq!(used(&node, "api", "foe").await, [2]);
 }
 
 #[tokio::test]
@@ -90,10 +130,8 @@ async fn stored_overrides_apply() {
 async fn concurrency_limit_refuses_the_request_and_counts_nothing() {
     let node = TestNode::start(LIMITS).await;
     set_override(&node, "a", limits("2 concurrent")).await;
-    for descriptor in ["user=a", "user=a hits:1"] {
-        let refused = call(&node, &["user=b", descriptor], 1).await.unwrap();
-        assert!(super::summarize(&refused).starts_with("OVER"));
-        assert!(refused.dynamic_metadata.is_some());
-    }
+    let refused = call(&node, &["user=b", "user=a"], 1).await.unwrap();
+    assert!(super::summarize(&refused).starts_with("OVER"));
+    assert!(refused.dynamic_metadata.is_some());
     assert_steps(&node, &[(&["user=b"], 3, "OK: ok 0/3 HOUR")]).await;
 }

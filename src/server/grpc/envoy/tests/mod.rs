@@ -262,7 +262,7 @@ async fn hits_come_from_the_descriptor_or_the_request_and_can_be_refunded() {
 }
 
 #[tokio::test]
-async fn descriptor_hits_drain_the_limit_and_zero_hits_peek() {
+async fn descriptor_hits_are_charged_and_zero_hits_peek() {
     let node = TestNode::start(LIMITS).await;
     assert_steps(
         &node,

@@ -27,6 +27,8 @@ const LIMITS: &str = r#"
     limit = "1/s"
     [policy.lost]
     limit = "1/s"
+    [policy.open]
+    limit = "1/s"
     [policy.failed-open]
     limit = "1/s"
 
@@ -52,6 +54,9 @@ const LIMITS: &str = r#"
     [[envoy.rule]]
     match = [{ key = "failed-open" }]
     policy = "failed-open"
+    [[envoy.rule]]
+    match = [{ key = "open" }]
+    policy = "open"
     [[envoy.rule]]
     match = [{ key = "bot" }]
     blocked = true
@@ -174,6 +179,8 @@ async fn an_outage_follows_on_failure_and_is_marked_in_the_metadata() {
         (&["lost=a hits:1"], Code::OverLimit, true),
         (&["failed-open=a", "lost=a"], Code::OverLimit, true),
         (&["failed-open=a"], Code::Ok, true),
+        (&["failed-open=a hits:1"], Code::Ok, true),
+        (&["degraded=a hits:1"], Code::OverLimit, true),
         (&["deny=a"], Code::OverLimit, false),
     ] {
         let response = response(&service, descriptors, Duration::from_secs(3));
@@ -185,5 +192,21 @@ async fn an_outage_follows_on_failure_and_is_marked_in_the_metadata() {
             is_marked,
             "{descriptors:?}"
         );
+    }
+}
+
+#[tokio::test]
+async fn hits_whose_charge_is_not_durable_pass_only_if_their_policy_fails_open() {
+    for (descriptor, code) in [
+        ("open=a hits:1", Code::Ok),
+        ("fsync=a hits:1", Code::OverLimit),
+    ] {
+        let (backend, service) = service();
+        backend.update_progress(|progress| progress.failed = true);
+        let response = response(&service, &[descriptor], Duration::from_secs(3)).await;
+        let response = response.unwrap();
+        assert_eq!(response.overall_code(), code, "{descriptor}");
+        assert!(response.dynamic_metadata.is_some(), "{descriptor}");
+        assert_eq!(backend.commands().len(), 1, "one charge: {descriptor}");
     }
 }
