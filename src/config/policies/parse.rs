@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use ratelimit_core::policy::address::Ipv6Prefix;
 use ratelimit_core::policy::descriptors::{
-    DescriptorRule, DescriptorRules, DomainRules, EntryMatch, KeyTemplate, MAX_ENTRIES, RuleAction,
-    ValueMatch,
+    DescriptorRule, DescriptorRules, DomainRules, EntryMatch, Hits, KeyTemplate, MAX_ENTRIES,
+    RuleAction, ValueMatch,
 };
 use ratelimit_core::policy::{
     CalendarPeriod, Durability, Limit, LimitError, LimitKind, Limits, MAX_LIMITS,
@@ -66,6 +66,7 @@ const RULE_KEYS: &[&str] = &[
     "blocked",
     "name",
     "replaces",
+    "hits",
     "allow_refunds",
 ];
 const ENTRY_KEYS: &[&str] = &["key", "value", "exact"];
@@ -489,6 +490,9 @@ impl<'a> PolicyParser<'a> {
         let replaces = table
             .get("replaces")
             .map_or_else(Vec::new, |field| self.replaces(&field, name, names));
+        let hits = table
+            .get("hits")
+            .and_then(|field| field.one_of(&mut self.reporter, &Hits::ALL, Hits::as_str));
         let allow_refunds = self.flag(table, "allow_refunds");
 
         let entries = entries?;
@@ -508,6 +512,7 @@ impl<'a> PolicyParser<'a> {
             action,
             name: name.map(str::to_owned),
             replaces,
+            hits: hits.unwrap_or_default(),
             allow_refunds,
         })
     }

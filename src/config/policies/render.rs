@@ -2,7 +2,9 @@
 
 use std::fmt::{self, Display, Formatter};
 
-use ratelimit_core::policy::descriptors::{DescriptorRule, EntryMatch, RuleAction, ValueMatch};
+use ratelimit_core::policy::descriptors::{
+    DescriptorRule, EntryMatch, Hits, RuleAction, ValueMatch,
+};
 use ratelimit_core::policy::{Limits, Policy, PolicySet, TimeZone};
 use toml_writer::{ToTomlKey, ToTomlValue, TomlStringBuilder};
 
@@ -113,6 +115,9 @@ fn write_rule(f: &mut Formatter<'_>, rule: &DescriptorRule) -> fmt::Result {
     if !rule.replaces.is_empty() {
         let names: Vec<_> = rule.replaces.iter().map(quote).collect();
         writeln!(f, "replaces = [{}]", names.join(", "))?;
+    }
+    if rule.hits != Hits::default() {
+        writeln!(f, "hits = {}", quote(rule.hits.as_str()))?;
     }
     if rule.allow_refunds {
         writeln!(f, "allow_refunds = true")?;

@@ -5,7 +5,7 @@ use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
 use proptest::sample::select;
 use ratelimit_core::policy::descriptors::{
-    DescriptorRule, DomainRules, EntryMatch, KeyTemplate, RuleAction, ValueMatch,
+    DescriptorRule, DomainRules, EntryMatch, Hits, KeyTemplate, RuleAction, ValueMatch,
 };
 use ratelimit_core::policy::{
     CalendarPeriod, Durability, Limit, Limits, MAX_CONCURRENT, MAX_LIMITS, MAX_WINDOW_MS,
@@ -479,6 +479,9 @@ fn reports_invalid_envoy_rules() {
     assert_diagnostics(&rule("match = [{ key = \"k\" }]\npolicy = \"logn\""), &[
         "9:10: error: unknown policy `logn` | did you mean `login`?",
     ]);
+    assert_diagnostics(&rule("match = [{ key = \"k\" }]\npolicy = \"login\"\nhits = \"costs\""), &[
+        "10:8: error: `hits` must be ..., not \"costs\" | did you mean `cost`?",
+    ]);
     assert_diagnostics(&rule("match = [{ key = \"k\" }]"), &[
         "7:1: error: missing `policy` in [envoy.rule] | add `policy = \"…\"`",
     ]);
@@ -590,12 +593,14 @@ fn any_rule() -> impl Strategy<Value = DescriptorRule> {
             key: key.map(|key| KeyTemplate::parse(&key).unwrap()),
         }),
     ];
-    (vec(entry, 1..4), action, any::<bool>()).prop_map(|(entries, action, allow_refunds)| {
-        DescriptorRule {
+    let hits = select(Hits::ALL.to_vec());
+    (vec(entry, 1..4), action, hits, any::<bool>()).prop_map(
+        |(entries, action, hits, allow_refunds)| DescriptorRule {
+            hits,
             allow_refunds,
             ..DescriptorRule::new(entries, action)
-        }
-    })
+        },
+    )
 }
 
 /// Generates arbitrary text, or TOML fragments in random order.

@@ -10,7 +10,7 @@ mod template;
 mod tests;
 mod tree;
 
-pub use rule::{DescriptorRule, EntryMatch, RuleAction, ValueMatch, Wildcard};
+pub use rule::{DescriptorRule, EntryMatch, Hits, RuleAction, ValueMatch, Wildcard};
 pub use template::{KeyTemplate, TemplateError, join_values};
 pub use tree::{DescriptorRules, DomainRules, MAX_ENTRIES};
 

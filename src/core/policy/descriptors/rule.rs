@@ -88,6 +88,31 @@ pub enum RuleAction {
     Blocked,
 }
 
+/// What a descriptor's own `hits_addend` means. Envoy uses that field for two purposes, and a
+/// request does not say which.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Hits {
+    /// What a request has already used. It is charged in full, even beyond the limit.
+    #[default]
+    Usage,
+    /// The cost of a request that has not run yet. It joins the atomic check of the request's
+    /// descriptors, so a denial counts nothing.
+    Cost,
+}
+
+impl Hits {
+    /// All variants.
+    pub const ALL: [Self; 2] = [Self::Usage, Self::Cost];
+
+    /// The name used in `limits.toml`.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Usage => "usage",
+            Self::Cost => "cost",
+        }
+    }
+}
+
 /// A rule for the descriptors that have exactly these entries, in this order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DescriptorRule {
@@ -100,18 +125,22 @@ pub struct DescriptorRule {
     /// If a descriptor matches this rule, the descriptors of the same request that match a rule
     /// with one of these names are allowed without being counted.
     pub replaces: Vec<String>,
+    /// What a matching descriptor's own `hits_addend` means.
+    pub hits: Hits,
     /// Whether a matching descriptor may lower its count with `is_negative_hits`.
     pub allow_refunds: bool,
 }
 
 impl DescriptorRule {
-    /// Creates a rule that has no name, replaces no other rule and allows no refunds.
+    /// Creates a rule that has no name, replaces no other rule, takes hits as usage and allows no
+    /// refunds.
     pub const fn new(entries: Vec<EntryMatch>, action: RuleAction) -> Self {
         Self {
             entries,
             action,
             name: None,
             replaces: Vec::new(),
+            hits: Hits::Usage,
             allow_refunds: false,
         }
     }

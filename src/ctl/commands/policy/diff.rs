@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ratelimit_config::format_duration;
 use ratelimit_core::policy::descriptors::{
-    DescriptorRule, DescriptorRules, DomainRules, EntryMatch, RuleAction, ValueMatch,
+    DescriptorRule, DescriptorRules, DomainRules, EntryMatch, Hits, RuleAction, ValueMatch,
 };
 use ratelimit_core::policy::{
     Durability, LimitKind, Limits, OnFailure, Policy, PolicySet, TimeZone,
@@ -174,6 +174,9 @@ fn describe_rule(rule: &DescriptorRule) -> String {
     }
     for name in &rule.replaces {
         parts.push(format!("replaces {}", escape(name)));
+    }
+    if rule.hits != Hits::default() {
+        parts.push(format!("hits {}", rule.hits.as_str()));
     }
     if rule.allow_refunds {
         parts.push("allows refunds".to_owned());
@@ -442,6 +445,10 @@ mod tests {
         assert_eq!(
             changes(&old, &[domain, path_rule, ip_rule].concat()),
             ["Changed -: envoy \"edge\" rules reordered, which has no effect"]
+        );
+        assert_eq!(
+            changes(&old, &[domain, ip_rule, "hits = \"cost\"\n", path_rule].concat()),
+            ["Changed -: envoy \"edge\" (ip) policy a → policy a, hits cost"]
         );
         let other_path = path_rule.replace("/x*", "*y");
         assert_eq!(

@@ -5,7 +5,8 @@
 //!
 //! 1. Descriptors with their own `hits_addend` are charged: counted in full, even beyond the limit,
 //!    and never rolled back. Envoy uses them to report usage after a response, when nobody reads
-//!    the result and only later requests can be denied.
+//!    the result and only later requests can be denied. A rule can instead say that its hits are
+//!    a [cost](Hits::Cost), which moves them to the next step.
 //! 2. All other descriptors are counted together or not at all ([`Dispatcher::check_all`]).
 //! 3. If nothing was over its limit and nothing failed, negative hits are refunded from the oldest
 //!    grants. Callers should not refund hits that are older than the window, because newer grants
@@ -28,7 +29,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use ratelimit_core::policy::RawLimit;
 use ratelimit_core::policy::address::Ipv6Prefix;
-use ratelimit_core::policy::descriptors::{DescriptorRule, DomainRules, RuleAction, join_values};
+use ratelimit_core::policy::descriptors::{
+    DescriptorRule, DomainRules, Hits, RuleAction, join_values,
+};
 use ratelimit_core::protocol::client::{
     MAX_BATCH_SIZE, Namespace, PolicyRef, WireDecision, WireSource,
 };
@@ -522,6 +525,13 @@ fn plan(
     };
 
     let check = GrpcCheck::new(policy, &key, cost);
+    let hits = rule.map_or_else(Hits::default, |rule| rule.hits);
+    let is_report = match descriptor.hits_addend {
+        None => false,
+        // Under any rule, this asks whether a permit is left. A cost of zero would always pass.
+        Some(0) => true,
+        Some(_) => hits == Hits::Usage,
+    };
     let action = if descriptor.is_negative_hits {
         if !rule.is_some_and(|rule| rule.allow_refunds) {
             return Err(Status::permission_denied(
@@ -529,7 +539,7 @@ fn plan(
             ));
         }
         DescriptorAction::Refund(check)
-    } else if descriptor.hits_addend.is_some() {
+    } else if is_report {
         DescriptorAction::Report(check)
     } else {
         DescriptorAction::Consume(check)

@@ -22,6 +22,7 @@ const LIMITS: &str = r#"
         { match = [{ key = "bucket" }], policy = "bucket" },
         { match = [{ key = "monthly" }], policy = "monthly" },
         { match = [{ key = "tokens" }], policy = "tokens" },
+        { match = [{ key = "weighted" }], policy = "api", hits = "cost" },
     ]
 "#;
 
@@ -130,8 +131,10 @@ async fn stored_overrides_apply() {
 async fn concurrency_limit_refuses_the_request_and_counts_nothing() {
     let node = TestNode::start(LIMITS).await;
     set_override(&node, "a", limits("2 concurrent")).await;
-    let refused = call(&node, &["user=b", "user=a"], 1).await.unwrap();
-    assert!(super::summarize(&refused).starts_with("OVER"));
-    assert!(refused.dynamic_metadata.is_some());
+    for descriptor in ["user=a", "weighted=a hits:1"] {
+        let refused = call(&node, &["user=b", descriptor], 1).await.unwrap();
+        assert!(super::summarize(&refused).starts_with("OVER"));
+        assert!(refused.dynamic_metadata.is_some());
+    }
     assert_steps(&node, &[(&["user=b"], 3, "OK: ok 0/3 HOUR")]).await;
 }

@@ -55,6 +55,10 @@ const LIMITS: &str = r#"
     [[envoy.rule]]
     match = [{ key = "odd" }]
     policy = "odd"
+    [[envoy.rule]]
+    match = [{ key = "weighted" }]
+    policy = "address"
+    hits = "cost"
 "#;
 
 /// Parses a space-separated list of `key=value` entries and the options `hits:N`, `refund` and
@@ -289,6 +293,45 @@ async fn descriptor_hits_are_charged_and_zero_hits_peek() {
             // A shadow policy always allows.
             (&["trial=1 hits:1"], 0, "OK: ok 0/1 HOUR"),
             (&["trial=1 hits:0"], 0, "OK: ok 0/1 HOUR"),
+        ],
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn hits_that_are_a_cost_join_the_atomic_check() {
+    let node = TestNode::start(LIMITS).await;
+    let login = "generic_key=login remote_address=1";
+    assert_steps(
+        &node,
+        &[
+            (
+                &["weighted=a hits:6", login],
+                0,
+                "OK: ok 4/10 DAY, ok 2/3 HOUR",
+            ),
+            // A denial counts nothing, whichever descriptor causes it.
+            (
+                &["weighted=a hits:5", login],
+                0,
+                "OVER: over 4/10 DAY, ok 2/3 HOUR",
+            ),
+            (&["weighted=a hits:500"], 0, "OVER: over 4/10 DAY"),
+            (
+                &["weighted=a hits:1", login],
+                3,
+                "OVER: ok 4/10 DAY, over 2/3 HOUR",
+            ),
+            (
+                &["weighted=a hits:1", "bot=1"],
+                0,
+                "OVER: ok 4/10 DAY, over 0/0 DAY",
+            ),
+            (&["weighted=a hits:4"], 0, "OK: ok 0/10 DAY"),
+            // Zero hits still ask whether any permit is left.
+            (&["weighted=a hits:0"], 0, "OVER: over 0/10 DAY"),
+            // The rule also speaks for a descriptor that has its own limit.
+            (&["weighted=a hits:6 limit:5:3"], 0, "OVER: over 5/5 HOUR"),
         ],
     )
     .await;
