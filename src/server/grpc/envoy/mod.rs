@@ -275,7 +275,8 @@ impl EnvoyService {
             return check.peek(1, &self.dispatcher, deadline).await;
         }
         match check.charge(&self.dispatcher, deadline).await {
-            Err(outage) if outage.is_counting_failure() => {
+            // A bug is no outage, and never fails open.
+            Err(outage) if outage.is_counting_failure() && outage != WireError::Internal => {
                 self.decide_uncharged(check, outage, deadline).await
             }
             result => result,
