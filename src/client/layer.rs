@@ -13,7 +13,8 @@ use http::{HeaderMap, Request, Response, StatusCode};
 use ratelimit_core::api::{BoxFuture, Check, CheckOptions, Error, RateLimiter};
 use ratelimit_core::policy::Limits;
 use ratelimit_core::types::{
-    Decision, HeaderStyle, KeyError, Quota, QuotaUsage, Source, ceil_seconds, render_quotas,
+    Decision, HeaderStyle, KeyError, Quota, QuotaUsage, Source, ceil_seconds, header_key,
+    render_quotas,
 };
 use tower_layer::Layer;
 use tower_service::Service;
@@ -40,6 +41,10 @@ impl<F: Fn(&Parts) -> Option<String> + Send + Sync + 'static> KeyExtractor for F
 }
 
 /// Uses the value of a request header as the key.
+///
+/// The key from `Authorization` is the credential alone, so `Bearer abc` and `bearer  abc` both
+/// give `abc`. A request has no key if it repeats the header or its credential is ambiguous, as in
+/// `Bearer abc def`, because the service might then use another value than the one that is counted.
 #[derive(Debug, Clone)]
 pub struct HeaderKey(HeaderName);
 
@@ -52,7 +57,12 @@ impl HeaderKey {
 
 impl KeyExtractor for HeaderKey {
     fn extract<'r>(&self, request: &'r Parts) -> Option<Cow<'r, str>> {
-        Some(request.headers.get(&self.0)?.to_str().ok()?.into())
+        let mut values = request.headers.get_all(&self.0).iter();
+        let value = values.next()?.to_str().ok()?;
+        if values.next().is_some() {
+            return None;
+        }
+        header_key(self.0.as_str(), value).ok().map(Cow::Borrowed)
     }
 }
 

@@ -283,8 +283,8 @@ fn check_key_from(http: &HttpConfig, needs_token: bool) -> Vec<SettingProblem> {
     let uses_header = |name: &str| uses(KeyFrom::Header(name.to_owned()));
     if needs_token && uses_header("authorization") {
         let message = "the key cannot come from `Authorization`, which carries the client token";
-        let hint =
-            "have the proxy copy its client's header to another, such as \"header:x-api-key\"";
+        let hint = "have the proxy copy its client's header to another, such as \
+                    \"header:x-client-authorization\"";
         let problem = SettingProblem::error("http.key_from", message).hint(hint);
         problems.push(problem.conflicts_with("http.tokens"));
     }

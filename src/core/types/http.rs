@@ -5,7 +5,8 @@ use std::fmt;
 /// A source for the key of an HTTP request that does not specify one. Header names are lowercase.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum KeyFrom {
-    /// `"header:NAME"`: the value of this header, or its hash if it is too long for a key.
+    /// `"header:NAME"`: the value of this header, or its hash if it is too long for a key. Of an
+    /// authorization, only the credential counts.
     Header(String),
     /// `"address:NAME"`: the IP address that a proxy has written into this header.
     AddressHeader(String),

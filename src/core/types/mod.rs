@@ -5,6 +5,7 @@ mod address;
 mod atomic_slot_set;
 mod backoff;
 mod byte_reader;
+mod credential;
 #[warn(missing_docs, reason = "part of the public API")]
 mod decision;
 mod durability;
@@ -32,6 +33,8 @@ pub use address::{DEFAULT_HTTP_PORT, DEFAULT_QUIC_PORT, parse_host_port};
 pub use atomic_slot_set::AtomicSlotSet;
 pub use backoff::Backoff;
 pub use byte_reader::{ByteReader, MalformedBytes, put_varint};
+pub(crate) use credential::standard_spelling;
+pub use credential::{AmbiguousCredential, header_key};
 pub use decision::{Allowed, Decision, Denied, Grant, RefundTag, ReservationId, Source};
 pub use durability::DurabilityLevel;
 pub use hash::{KeyHash, StateId, policy_tag};

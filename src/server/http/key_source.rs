@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use http::header::FORWARDED;
 use http::{HeaderName, StatusCode};
 use ratelimit_core::policy::address::parse_address;
-use ratelimit_core::types::KeyFrom;
+use ratelimit_core::types::{KeyFrom, header_key};
 
 use super::problem::{ApiError, Problem};
 use super::request::{HeaderLookup, bad_request};
@@ -74,7 +74,7 @@ impl KeySource {
         for (index, source) in self.sources.iter().enumerate() {
             let address = match source {
                 KeyOrigin::Header(name) => {
-                    match single_value(headers, name).map_err(|e| self.blame_client(e))? {
+                    match header_value(headers, name).map_err(|e| self.blame_client(e))? {
                         Some(value) => return Ok(shorten(self.qualify(index, name, value))),
                         None => continue,
                     }
@@ -156,8 +156,9 @@ impl KeySource {
     }
 }
 
-/// Returns the value of a header that may occur once, or `None` if it is absent or empty.
-fn single_value<'a>(
+/// Returns the part of a header that is counted, or `None` if the header is absent or empty. The
+/// header may occur only once.
+fn header_value<'a>(
     headers: &'a (impl HeaderLookup + ?Sized),
     name: &HeaderName,
 ) -> Result<Option<Cow<'a, str>>, ApiError> {
@@ -166,8 +167,15 @@ fn single_value<'a>(
     if values.next().is_some() {
         return Err(bad_request(format!("duplicate key header {name}")));
     }
-    let value = escape_invalid_utf8(value);
-    Ok(Some(value).filter(|value| !value.is_empty()))
+    let invalid = |error| bad_request(format!("invalid key header {name}: {error}"));
+    let key: Cow<'_, str> = match escape_invalid_utf8(value) {
+        Cow::Borrowed(value) => header_key(name.as_str(), value).map_err(invalid)?.into(),
+        Cow::Owned(value) => {
+            let key = header_key(name.as_str(), &value).map_err(invalid)?;
+            key.to_owned().into()
+        }
+    };
+    Ok(Some(key).filter(|key| !key.is_empty()))
 }
 
 /// Parses the `position`th entry from the end (counting from 1) of a comma-separated header, or
@@ -350,6 +358,17 @@ mod tests {
             extract(&[], 0, &[("x-api-key", "k")]),
             Err(Problem::KeyEmpty)
         );
+    }
+
+    #[test]
+    fn the_credential_is_taken_before_the_key_is_hashed_or_prefixed() {
+        let sources = [header("authorization"), KeyFrom::ClientAddress];
+        let key = |value: &[u8]| extract(&sources, 0, &[("Authorization", value)]);
+        let padded = format!("bearer{}abc", " ".repeat(300));
+        assert_eq!(key(padded.as_bytes()).unwrap(), "abc");
+        let forged = key(b"Bearer 192.0.2.1").unwrap();
+        assert_eq!(forged, "header:authorization:192.0.2.1");
+        assert_eq!(key(b"Bearer abc\xa0"), Err(Problem::BadRequest));
     }
 
     #[test]

@@ -151,6 +151,28 @@ async fn requests_are_limited_by_key_and_rejected_without_a_valid_one() {
 }
 
 #[tokio::test]
+async fn a_credential_has_one_budget_however_it_is_spelled() {
+    let (_server, client) = start().await;
+    let key = HeaderKey::new(HeaderName::from_static("authorization"));
+    let mut service = RateLimitLayer::new(client, "api", key).layer(CountingService::default());
+    for (values, status) in [
+        (&["Bearer a"][..], 200),
+        (&["bearer a"], 200),
+        (&["Bearer  a"], 429),
+        (&["Bearer a b"], 400),
+        (&["Bearer b", "Bearer a"], 400),
+        (&["Bearer b"], 200),
+    ] {
+        let headers: Vec<_> = values
+            .iter()
+            .map(|&value| ("authorization", value))
+            .collect();
+        let response = send(&mut service, &headers).await;
+        assert_eq!(response.status(), status, "{values:?}");
+    }
+}
+
+#[tokio::test]
 async fn a_closure_can_give_anonymous_requests_a_shared_key() {
     let (_server, client) = start().await;
     let key = |request: &Parts| {

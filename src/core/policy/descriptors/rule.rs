@@ -6,6 +6,7 @@ use wildmatch::WildMatchPattern;
 
 use super::template::{KeyTemplate, join_values};
 use crate::policy::address::{AddressRange, RangeError};
+use crate::types::standard_spelling;
 
 /// A condition on the value of a descriptor entry.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -70,6 +71,18 @@ pub struct EntryMatch {
     pub key: String,
     /// The condition on the entry's value.
     pub value: ValueMatch,
+}
+
+impl EntryMatch {
+    /// Returns the condition in the spelling in which it is compared with a descriptor's value.
+    pub(super) fn standard_value(&self) -> ValueMatch {
+        let respell = |text: &str| standard_spelling(&self.key, text).into_owned();
+        match &self.value {
+            ValueMatch::Exact(text) => ValueMatch::Exact(respell(text)),
+            ValueMatch::Wildcard(pattern) => ValueMatch::Wildcard(respell(pattern)),
+            ValueMatch::Range(_) | ValueMatch::Any => self.value.clone(),
+        }
+    }
 }
 
 /// What to do with a descriptor that matches a rule.

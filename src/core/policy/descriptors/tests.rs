@@ -155,3 +155,18 @@ proptest! {
         prop_assert_eq!(key(&one) == key(&other), one == other);
     }
 }
+
+#[test]
+fn an_authorization_matches_however_it_and_the_rule_are_spelled() {
+    let domain = rules(&[
+        "authorization=bearer\tleaked",
+        "authorization=ApiKey\t\ttest-*",
+        "authorization",
+    ]);
+    let cases = [
+        ("authorization=BEARER\t\tleaked", Some(0)),
+        ("authorization=apikey\ttest-1", Some(1)),
+        ("authorization=Bearer\tLeaked", Some(2)),
+    ];
+    assert_matches(&domain, &cases);
+}

@@ -5,14 +5,15 @@
 //! order, else the child for any value. It never backtracks. A descriptor matches only a rule that
 //! ends where its own entries end.
 //!
-//! Apart from the ranges, this is how envoyproxy/ratelimit matches, and `policy import`
-//! depends on that.
+//! Authorizations are compared in one spelling, so `bearer  abc` cannot escape a rule for
+//! `Bearer abc`. Apart from that and the ranges, this is how envoyproxy/ratelimit matches, and
+//! `policy import` depends on that.
 
 use std::collections::BTreeMap;
 
 use super::rule::{DescriptorRule, EntryMatch, ValueMatch, Wildcard};
 use crate::policy::address::{AddressRange, longest_range};
-use crate::types::HeaderStyle;
+use crate::types::{HeaderStyle, standard_spelling};
 
 /// Maximum number of entries in a rule. A longer descriptor matches nothing.
 pub const MAX_ENTRIES: usize = 32;
@@ -110,7 +111,8 @@ impl DomainRules {
     pub fn find(&self, entries: &[(&str, &str)]) -> Option<&DescriptorRule> {
         let mut node = &self.tree;
         for (key, value) in entries {
-            node = node.next.get(*key)?.matching(value)?;
+            let value = standard_spelling(key, value);
+            node = node.next.get(*key)?.matching(&value)?;
         }
         self.rules.get(node.rule?)
     }
@@ -121,7 +123,7 @@ impl DomainRules {
         let mut node = &self.tree;
         for entry in &rule.entries {
             let branches = node.next.get(&entry.key)?;
-            node = match &entry.value {
+            node = match &entry.standard_value() {
                 ValueMatch::Exact(value) => branches.exact.get(value)?,
                 ValueMatch::Range(range) => branches.ranges.get(range)?,
                 ValueMatch::Any => branches.any.as_deref()?,
@@ -141,7 +143,7 @@ impl RuleNode {
     /// Returns the child for `entry`, creating it if necessary.
     fn child(&mut self, entry: &EntryMatch) -> &mut Self {
         let children = self.next.entry(entry.key.clone()).or_default();
-        match &entry.value {
+        match &entry.standard_value() {
             ValueMatch::Any => children.any.get_or_insert_default(),
             ValueMatch::Exact(value) => children.exact.entry(value.clone()).or_default(),
             ValueMatch::Range(range) => children.ranges.entry(*range).or_default(),

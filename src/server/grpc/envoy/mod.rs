@@ -38,7 +38,7 @@ use ratelimit_core::protocol::client::{
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::runtime::containment::Mutex;
 use ratelimit_core::telemetry::LogThrottle;
-use ratelimit_core::types::{HeaderStyle, MonoTime};
+use ratelimit_core::types::{HeaderStyle, MonoTime, header_key};
 use ratelimit_engine::{CheckMode, CheckResult};
 use tonic::{Request, Response, Status};
 
@@ -486,13 +486,12 @@ fn plan(
     rule: Option<&DescriptorRule>,
     ipv6_prefix: Ipv6Prefix,
 ) -> Result<DescriptorAction, Status> {
-    // The engine groups IPv6 addresses by prefix only if the whole key is an address. Here an
-    // address may be one of several values, so each is grouped before they are joined.
-    let values: Vec<Cow<'_, str>> = descriptor
-        .entries
-        .iter()
-        .map(|entry| ipv6_prefix.group(&entry.value))
-        .collect();
+    let is_counted = rule.is_some_and(|rule| matches!(rule.action, RuleAction::Limit { .. }));
+    let values = if is_counted || descriptor.limit.is_some() {
+        key_values(descriptor, ipv6_prefix)?
+    } else {
+        Vec::new()
+    };
     let entries: Vec<(&str, &str)> = descriptor
         .entries
         .iter()
@@ -546,6 +545,22 @@ fn plan(
         DescriptorAction::Consume(check)
     };
     Ok(action)
+}
+
+/// Returns what each entry contributes to the descriptor's key.
+///
+/// The engine groups IPv6 addresses by prefix only if the whole key is an address. Here an address
+/// may be one of several values, so each is grouped before they are joined.
+fn key_values(
+    descriptor: &RateLimitDescriptor,
+    ipv6_prefix: Ipv6Prefix,
+) -> Result<Vec<Cow<'_, str>>, Status> {
+    let values = descriptor.entries.iter().map(|entry| {
+        let value = header_key(&entry.key, &entry.value)
+            .map_err(|error| Status::invalid_argument(error.to_string()))?;
+        Ok(ipv6_prefix.group(value))
+    });
+    values.collect()
 }
 
 /// Returns the inline policy for a limit override, or `None` if the limit is zero.

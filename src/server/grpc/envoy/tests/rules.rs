@@ -193,3 +193,21 @@ async fn unlimited_and_blocked_overrides_are_reported_like_such_rules() {
     )
     .await;
 }
+
+#[tokio::test]
+async fn a_credential_has_one_count_and_is_refused_if_ambiguous() {
+    let node = TestNode::start(RULES).await;
+    assert_steps(
+        &node,
+        &[
+            (&["user=Bearer\ta"], 1, "OK: ok 1/2 HOUR"),
+            (&["user=bearer\t\ta"], 1, "OK: ok 0/2 HOUR"),
+            (&["user=Bearer\ta\tb"], 1, "OVER: over"),
+            (&["authorization=Key\ta limit:9:3"], 1, "OK: ok 8/9 HOUR"),
+            (&["authorization=KEY\ta limit:9:3"], 1, "OK: ok 7/9 HOUR"),
+            // No rule counts this descriptor, so it needs no key.
+            (&["authorization=Digest\ta,b"], 1, "OK: ok"),
+        ],
+    )
+    .await;
+}

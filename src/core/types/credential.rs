@@ -1,0 +1,152 @@
+//! Finds the credential in an `Authorization` header (RFC 9110, section 11.4).
+//!
+//! Applications accept many spellings of one credential, such as `Bearer abc` and `bearer   abc`.
+//! If each were a key of its own, a client could get a new budget for every request.
+
+use std::borrow::Cow;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+
+/// Parsers split a credential at these characters, or strip them. Proxies also join repeated
+/// headers with a comma.
+const DELIMITERS: [char; 3] = [',', ';', '"'];
+
+/// The non-ASCII blanks of Latin-1, which Python and JavaScript strip. A node has escaped them,
+/// because they are not valid UTF-8.
+const ESCAPED_BLANKS: [&str; 2] = ["%85", "%A0"];
+
+/// Applications would disagree on which part of the value is the credential, so it has no key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the authorization is not a single credential; send a scheme and one token, as in \
+     `Bearer TOKEN`"
+)]
+pub struct AmbiguousCredential;
+
+/// Returns what to count for the header or descriptor entry `name`: the credential alone if `value`
+/// is an authorization, and otherwise all of `value`.
+///
+/// A value is an authorization if `name` ends in `authorization`, as a proxy's copy of the header
+/// should. Under any other name, it is one if its scheme is `Bearer`. Case is ignored in both.
+///
+/// # Errors
+/// [`AmbiguousCredential`] if an authorization is anything but one token after an optional scheme.
+/// For example, one application takes `a` from `Bearer a b`, and another takes `b`.
+pub fn header_key<'v>(name: &str, value: &'v str) -> Result<&'v str, AmbiguousCredential> {
+    match Authorization::parse(name, value) {
+        None => Ok(value),
+        Some(authorization) if authorization.is_ambiguous() => Err(AmbiguousCredential),
+        Some(authorization) => Ok(authorization.credential),
+    }
+}
+
+/// Returns an authorization in the spelling `Scheme credential`, and any other value as it is.
+pub(crate) fn standard_spelling<'v>(name: &str, value: &'v str) -> Cow<'v, str> {
+    let Some(Authorization {
+        scheme: Some(scheme),
+        credential,
+    }) = Authorization::parse(name, value)
+    else {
+        return value.into();
+    };
+    let mut spelling = format!("{} {credential}", scheme.to_ascii_lowercase());
+    if let Some(initial) = spelling.get_mut(..1) {
+        initial.make_ascii_uppercase();
+    }
+    spelling.into()
+}
+
+struct Authorization<'v> {
+    /// Some APIs expect a bare token.
+    scheme: Option<&'v str>,
+    credential: &'v str,
+}
+
+impl<'v> Authorization<'v> {
+    /// Returns `None` if `value` is not an authorization.
+    fn parse(name: &str, value: &'v str) -> Option<Self> {
+        let value = value.trim();
+        let (scheme, credential) = match value.split_once(char::is_whitespace) {
+            Some((scheme, rest)) => (Some(scheme), rest.trim_start()),
+            None => (None, value),
+        };
+        let parsed = Self { scheme, credential };
+        (names_authorization(name) || parsed.has_scheme("bearer")).then_some(parsed)
+    }
+
+    fn has_scheme(&self, name: &str) -> bool {
+        self.scheme
+            .is_some_and(|scheme| scheme.eq_ignore_ascii_case(name))
+    }
+
+    fn is_ambiguous(&self) -> bool {
+        // Most decoders skip stray characters, padding and unused bits. This one accepts only one
+        // spelling of each user and password.
+        if self.has_scheme("basic") {
+            return STANDARD.decode(self.credential).is_err();
+        }
+        !self.scheme.is_none_or(is_one_token) || !is_one_token(self.credential)
+    }
+}
+
+fn names_authorization(name: &str) -> bool {
+    const SUFFIX: &str = "authorization";
+    let start = name.len().saturating_sub(SUFFIX.len());
+    name.get(start..)
+        .is_some_and(|end| end.eq_ignore_ascii_case(SUFFIX))
+}
+
+/// More lenient than the RFC's `token68`, because real tokens contain `|`, `:` and `%`.
+fn is_one_token(text: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_graphic() && !DELIMITERS.contains(&c);
+    let has_blank = ESCAPED_BLANKS.iter().any(|blank| text.contains(blank));
+    text.chars().all(is_allowed) && !has_blank
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_key_of_an_authorization_is_its_credential() {
+        for (name, value, key) in [
+            ("authorization", "Bearer aB", "aB"),
+            ("Authorization", " bEARER \t aB ", "aB"),
+            ("authorization", "Token\u{a0}aB", "aB"),
+            ("authorization", "aB", "aB"),
+            ("authorization", "Bearer 1|a:b%2F==", "1|a:b%2F=="),
+            ("x-client-authorization", "basic  YTpiYw==", "YTpiYw=="),
+            ("api_key", "bearer  aB", "aB"),
+        ] {
+            assert_eq!(header_key(name, value), Ok(key), "{value}");
+        }
+    }
+
+    #[test]
+    fn other_values_are_kept() {
+        for value in ["Basic plan", "Bearer", "Bearers of news", " a, b ", ""] {
+            assert_eq!(header_key("plän", value), Ok(value));
+            assert_eq!(standard_spelling("plän", value), value);
+        }
+    }
+
+    #[test]
+    fn an_ambiguous_authorization_has_no_key() {
+        for value in [
+            "Bearer a b",
+            "Bearer a,b",
+            "a, b",
+            "Bearer a%A0",
+            "Token token=\"a\"",
+            "Token token=a;b=c",
+            // Lenient decoders read all of these as `a:bc`.
+            "Basic YTpiYw",
+            "Basic YTpiYx==",
+            "Basic YT!piYw==",
+        ] {
+            let key = header_key("authorization", value);
+            assert_eq!(key, Err(AmbiguousCredential), "{value}");
+        }
+    }
+}
