@@ -1,6 +1,6 @@
 //! The accept loop, TLS handshake and write path shared by the TCP frontends.
 
-use std::io;
+use std::io::{self, Write as _};
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
@@ -29,6 +29,11 @@ pub(crate) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 pub(crate) trait TcpFrontend: Send + Sync + 'static {
     /// The protocol's name in logs.
     const NAME: &'static str;
+
+    /// What to send on a connection that the node has no room for, before it is closed.
+    fn refusal(&self) -> Option<&'static [u8]> {
+        None
+    }
 
     /// Serves one connection.
     ///
@@ -80,7 +85,9 @@ pub(crate) async fn serve<F: TcpFrontend>(
         };
         let permit = dispatcher.admission().admit_tcp(peer.ip());
         let Some(mut guard) = dispatcher.register_connection(permit) else {
-            // The client gets no explanation, so the log is the only place to find the cause.
+            if let Some(refusal) = frontend.refusal() {
+                refuse(stream, refusal);
+            }
             let now = Duration::from_nanos(dispatcher.now().as_ns());
             if let Some(suppressed) = rejection_log.check(now) {
                 tracing::warn!(
@@ -112,6 +119,17 @@ pub(crate) async fn serve<F: TcpFrontend>(
     drop(listener);
     shutdown.drain(&mut connections, protocol).await;
     connections.shutdown().await;
+}
+
+/// Sends `refusal` and closes the connection. It never waits, not even for a request, because the
+/// node may have no file descriptor to spare. The send buffer of a new socket has room.
+fn refuse(stream: TcpStream, refusal: &[u8]) {
+    let sent = stream
+        .into_std()
+        .and_then(|mut stream| stream.write_all(refusal));
+    if let Err(error) = sent {
+        tracing::debug!(%error, "connection lost");
+    }
 }
 
 /// The TLS side of a listener.

@@ -74,6 +74,15 @@ const METRICS_PATH: &str = "/metrics";
 /// with a token, so that the console works there too.
 const CLUSTER_PATH: &str = "/v1/cluster";
 
+/// The response on a connection beyond `max_connections`. Without it the node would look
+/// unreachable, and a proxy that fails open would let every request pass.
+///
+/// It has no problem in its body, so the SDKs treat it as a lost connection and try another node.
+const TOO_MANY_CONNECTIONS: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\n\
+    retry-after: 1\r\n\
+    content-length: 0\r\n\
+    connection: close\r\n\r\n";
+
 /// The configuration of the HTTP listener.
 #[derive(Debug, Clone)]
 pub(crate) struct HttpSettings {
@@ -283,6 +292,11 @@ impl HttpFrontend {
 
 impl TcpFrontend for HttpFrontend {
     const NAME: &'static str = "http";
+
+    fn refusal(&self) -> Option<&'static [u8]> {
+        // A TLS handshake would occupy the connection that there is no room for.
+        self.tls.is_none().then_some(TOO_MANY_CONNECTIONS)
+    }
 
     async fn serve(
         self: Arc<Self>,
