@@ -14,11 +14,13 @@ static_resources:
                 # Take the client address from the connection, because X-Forwarded-For can be forged.
                 # Behind N other proxies, add `xff_num_trusted_hops: N`, or all clients share one address.
                 use_remote_address: true
-                # Normalize paths, or `//login`, `/%2Flogin` and `/%6cogin` would bypass a rule for
-                # `/login*`. Remove the third line if your path segments contain `%2F`.
+                # Normalize paths, or `//login`, `/%2Flogin` and `/%6cogin` would bypass the limit on
+                # `/login`. Remove the third line if your path segments contain `%2F`.
                 normalize_path: true
                 merge_slashes: true
                 path_with_escaped_slashes_action: UNESCAPE_AND_FORWARD
+                # Many application servers would read `X_Api_Key` as `X-Api-Key`, which is counted.
+                common_http_protocol_options: { headers_with_underscores_action: DROP_HEADER }
                 http_filters:
                   - name: envoy.filters.http.ratelimit
                     typed_config:
@@ -44,17 +46,25 @@ static_resources:
                       # Each entry produces one descriptor, and a request must pass all of them.
                       # Envoy skips a descriptor whose header is missing, so a client can avoid it. Always
                       # limit by address too.
-                      # `:path` includes the query string, which a client can vary. A rule for it needs a
-                      # wildcard, as in `value = "/login*"` (which also matches `/login2`), and a key
-                      # without the path, as in `key = "{api_key}"`. Where a client can invent or omit its
-                      # API key, such as at login, use `path` with `remote_address` instead.
                       rate_limits:
                         - actions: [{ remote_address: {} }]
                         - actions:
                             - request_headers: { header_name: x-api-key, descriptor_key: api_key }
+                        # Match a path here, and do not send it to the node, because a client can vary its
+                        # case and its query string. This prefix also matches `/login2`.
                         - actions:
-                            - request_headers: { header_name: ":path", descriptor_key: path }
-                            - request_headers: { header_name: x-api-key, descriptor_key: api_key }
+                            - header_value_match:
+                                descriptor_key: generic_key
+                                descriptor_value: login
+                                headers:
+                                  - name: ":path"
+                                    string_match: { prefix: /login, ignore_case: true }
+                            - remote_address: {}
+                      # If the client sent several API keys, pass on only the one that was counted.
+                      request_headers_to_add:
+                        - header: { key: x-api-key, value: "%REQ(x-api-key)%" }
+                          append_action: OVERWRITE_IF_EXISTS
+                          keep_empty_value: true
                       routes:
                         - match: { prefix: / }
                           route: { cluster: service }

@@ -25,10 +25,11 @@ pub(crate) const NO_WATERMARK: &str =
 /// The checkpoint interval is short so that short tests exercise it.
 const STORAGE: &str = "[storage]\ncheckpoint_interval = \"1s\"\n";
 
+/// Added to the settings unless they have a `[server]` table themselves.
+const SERVER: &str = "\n[server]\ndrain_timeout = \"20s\"\n";
+
 /// Settings for all nodes.
 const SETTINGS: &str = "\
-[server]
-drain_timeout = \"20s\"
 [log]
 format = \"json\"
 ";
@@ -456,6 +457,9 @@ fn node_toml(settings: &str) -> String {
         Err(_) => String::new(),
     };
     let mut text = format!("{SETTINGS}{level}{settings}");
+    if !settings.contains("[server]") {
+        text.push_str(SERVER);
+    }
     if !settings.contains("[http]") {
         text.push_str(HTTP);
     }
