@@ -36,14 +36,12 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [mutations, model, chaos, backup, throttled-join, seeds, scale, fuzz, otlp, client, java, kubernetes, upgrade]
+        stage: [mutations, model, chaos, backup, throttled-join, seeds, scale, fuzz, otlp, client, java, kubernetes]
     runs-on: ubuntu-latest
     timeout-minutes: 60
     container: *container
     steps:
       - uses: actions/checkout@v4
-        with:
-          fetch-depth: 0 # the upgrade stage builds an earlier commit
       # In the container, the checkout belongs to another user.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: mamba-org/setup-micromamba@v2

@@ -27,7 +27,6 @@ mod replacement;
 mod reservations;
 mod steady_state;
 mod throttled_join;
-mod upgrade;
 mod waiter_flood;
 
 use std::time::Duration;

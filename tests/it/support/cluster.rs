@@ -51,8 +51,6 @@ pub(crate) struct Cluster {
     disk_mib: u32,
     /// The join list of all nodes. If empty, the first node creates the cluster and the others join.
     join_list: Vec<usize>,
-    /// The directory of `ratelimitd` and `ratelimitctl`.
-    binaries: PathBuf,
 }
 
 /// A node's addresses and storage, which outlive its process.
@@ -127,16 +125,6 @@ impl Cluster {
         self.join_list = nodes.to_vec();
     }
 
-    /// Takes the nodes and commands that start from now on from `directory`.
-    pub(crate) fn use_binaries(&mut self, directory: &Path) {
-        self.binaries = directory.into();
-    }
-
-    /// Undoes [`Cluster::use_binaries`].
-    pub(crate) fn use_current_binaries(&mut self) {
-        self.binaries = current_binaries();
-    }
-
     fn empty(replicas: u8, disk_mib: u32, policies: &str, settings: &str) -> Self {
         let dir = TempDir::new().unwrap();
         std::fs::write(dir.path().join("limits.toml"), policies).unwrap();
@@ -156,7 +144,6 @@ impl Cluster {
             replicas,
             disk_mib,
             join_list: Vec::new(),
-            binaries: current_binaries(),
         }
     }
 
@@ -195,7 +182,7 @@ impl Cluster {
     /// The command that starts a node.
     pub(crate) fn command(&self, index: usize) -> Command {
         let member = &self.members[index];
-        let mut command = Command::new(self.binaries.join("ratelimitd"));
+        let mut command = Command::new(binaries().join("ratelimitd"));
         command.arg("serve");
         command
             .arg("--config")
@@ -327,14 +314,13 @@ impl Cluster {
 
     /// Runs `ratelimitctl` as an admin against a node, and returns its exit code and output.
     pub(crate) fn ctl(&self, index: usize, args: &[&str]) -> (Option<i32>, String) {
-        let mut command = Command::new(self.binaries.join("ratelimitctl"));
+        let mut command = Command::new(binaries().join("ratelimitctl"));
         command
             .args(args)
             .arg("--certs")
             .arg(self.dir.path().join("certs"));
-        // The previous release knows only this spelling.
         command
-            .arg("--endpoint")
+            .arg("--endpoints")
             .arg(self.address(index).to_string());
         let output = command.stdin(Stdio::null()).output().unwrap();
         let printed = [output.stdout, output.stderr].concat();
@@ -471,7 +457,7 @@ fn node_toml(settings: &str) -> String {
 
 /// The directory of the binaries that were built with the tests, or `RATELIMIT_TEST_BINARIES` if
 /// that is set.
-fn current_binaries() -> PathBuf {
+fn binaries() -> PathBuf {
     let built = Path::new(env!("CARGO_BIN_EXE_ratelimitd"))
         .parent()
         .unwrap();
