@@ -525,6 +525,25 @@ tests:
               summary: A caller cannot connect to a1 over HTTPS.
               runbook: src/docs/runbooks/tls.md
 
+  - name: The token of one cluster's Envoy is revoked, and another has a single burst of errors
+    interval: 1m
+    input_series:
+      - series: 'ratelimit_grpc_errors_total{job="a", instance="a1"}'
+        values: 0+600x10
+      - series: 'ratelimit_grpc_errors_total{job="a", instance="a2"}'
+        values: 0x10
+      - series: 'ratelimit_grpc_errors_total{job="b", instance="b1"}'
+        values: 0 30x9
+    alert_rule_test:
+      - { alertname: RatelimitEnvoyCallsFailing, eval_time: 5m, exp_alerts: [] }
+      - alertname: RatelimitEnvoyCallsFailing
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: a }
+            exp_annotations:
+              summary: Calls from Envoy to a fail, so its requests may pass without a limit.
+              runbook: src/docs/runbooks/tls.md
+
   - name: One clock is untrusted for good, and another briefly
     interval: 1m
     input_series:
