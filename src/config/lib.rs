@@ -22,12 +22,12 @@ pub use diagnostic::{ConfigError, Diagnostic, Severity, SourceLocation, Validate
 pub use listen::{ListenAddressError, parse_listen_address};
 pub use log::{LogError, LogFormat, parse_level};
 // Public only for `ratelimitd` and `ratelimitctl`.
-#[doc(hidden)]
-pub use node::NodeFlags;
 pub use node::{
     AfterPowerLoss, ClockConfig, ClusterConfig, HttpConfig, LogConfig, NodeConfig, RespConfig,
     ServerConfig, StorageConfig, TableConfig, TokenConfig, UdpConfig, WaitersConfig,
 };
+#[doc(hidden)]
+pub use node::{NodeFlags, has_required_token};
 pub use policies::{PolicyFile, render_policies};
 pub use ratelimit_core::types::{BearerToken, HeaderStyle, InvalidToken, KeyFrom, TokenRole};
 #[doc(hidden)]

@@ -32,5 +32,6 @@ mod shutdown;
 mod start;
 mod support;
 mod third_party;
+mod tokens;
 #[cfg(feature = "otlp")]
 mod traces;

@@ -31,7 +31,7 @@ impl RedisConnection {
     }
 }
 
-fn logged_address(node: &Node, message: &str) -> SocketAddr {
+pub(crate) fn logged_address(node: &Node, message: &str) -> SocketAddr {
     let line = node.log().wait_for(message).unwrap();
     field(&line, "address").parse().unwrap()
 }

@@ -51,6 +51,11 @@ impl Started {
         http::get(self.http, &format!("/v1/check/{policy}?key=alice"), &[])
     }
 
+    fn accepts(&self, token: &str) -> bool {
+        let header = format!("Authorization: Bearer {}", token.trim());
+        http::get(self.http, "/v1/check/api?key=k", &[&header]).status != 401
+    }
+
     /// Runs the banner's commands in a shell in another directory.
     fn assert_commands_work(&self) {
         let lines = self.banner.lines();
@@ -172,10 +177,7 @@ fn a_reload_replaces_a_generated_token_that_was_retired_or_deleted() {
     drop(Started::new(dir.path(), &["--require-token"]));
 
     let started = Started::new(dir.path(), &["--config", "node.toml"]);
-    let accepts = |token: &str| {
-        let header = format!("Authorization: Bearer {}", token.trim());
-        http::get(started.http, "/v1/check/api?key=k", &[&header]).status != 401
-    };
+    let accepts = |token: &str| started.accepts(token);
     let retired = read_token();
     for text in ["http.tokens = [{ file = 'own', role = 'client' }]", ""] {
         fs::write(&settings, text).unwrap();
@@ -188,6 +190,41 @@ fn a_reload_replaces_a_generated_token_that_was_retired_or_deleted() {
     fs::remove_file(&generated).unwrap();
     assert!(reload(&started.node));
     assert!(!accepts(&deleted) && accepts(&read_token()));
+}
+
+#[test]
+fn a_restart_neither_opens_the_node_nor_brings_a_retired_token_back() {
+    let dir = TempDir::new().unwrap();
+    let generated = dir.path().join("data/client.token");
+    let read_token = || fs::read_to_string(&generated).unwrap();
+    let start_with = |settings: &str| {
+        fs::write(dir.path().join("node.toml"), settings).unwrap();
+        Started::new(dir.path(), &["--config", "node.toml"])
+    };
+    let assert_is_replaced = |old: &str| {
+        let started = start_with("");
+        assert_eq!(started.check("api").status, 401);
+        assert!(!started.accepts(old) && started.accepts(&read_token()));
+    };
+    fs::write(dir.path().join("own"), "a-token-of-our-own").unwrap();
+    drop(Started::new(dir.path(), &["--require-token"]));
+
+    let deleted = read_token();
+    fs::remove_file(&generated).unwrap();
+    assert_is_replaced(&deleted);
+
+    // An entry that names the generated file does not retire it.
+    let retired = read_token();
+    let own = "{ file = 'own', role = 'client' }";
+    let same = "{ file = 'data/../data/client.token', role = 'client' }";
+    assert!(start_with(&format!("http.tokens = [{own}, {same}]")).accepts(&retired));
+    assert_eq!(read_token(), retired);
+    drop(start_with(&format!("http.tokens = [{own}]")));
+    assert_is_replaced(&retired);
+
+    for settings in ["http.allow_anonymous = true", ""] {
+        assert_eq!(start_with(settings).check("api").status, 200);
+    }
 }
 
 #[test]

@@ -81,7 +81,8 @@ adminToken:
 
 # The token for HTTP, gRPC and Redis clients. `config` can add more, as [[http.tokens]] tables.
 clientToken:
-  # Without any client token, whoever can reach the Service can use up every limit.
+  # `false` opens the nodes, unless `config` has a client token: whoever can reach the Service can
+  # then use up every limit.
   enabled: true
   # A Secret with the key `token`. Default: the chart generates one, as for adminToken.
   existingSecret: ""

@@ -220,11 +220,17 @@ pub(super) fn has_data(data_dir: &Path) -> bool {
         .any(|file| file.path().extension().is_some_and(|ext| ext == "sst"))
 }
 
-pub(super) fn check_http(http: &HttpConfig) -> Vec<SettingProblem> {
+pub(super) fn check_http(http: &HttpConfig, requires_token: bool) -> Vec<SettingProblem> {
     let mut problems = Vec::new();
-    let needs_token = http.has_token(TokenRole::Client);
+    let has_client_token = http.has_token(TokenRole::Client);
+    if has_client_token && http.allow_anonymous {
+        let message = "`allow_anonymous` has no effect while there is a client token";
+        let hint = "remove it, or else removing the last client token will open the node";
+        problems.push(SettingProblem::warning("http.allow_anonymous", message).hint(hint));
+    }
     if let Some(listen) = http.listen
-        && http.is_exposed()
+        && http.is_public()
+        && !requires_token
     {
         let scheme = http.scheme();
         let message = format!(
@@ -250,7 +256,7 @@ pub(super) fn check_http(http: &HttpConfig) -> Vec<SettingProblem> {
         }
     }
     problems.extend(check_token_names(http));
-    problems.extend(check_key_from(http, needs_token));
+    problems.extend(check_key_from(http, has_client_token));
     problems
 }
 
@@ -277,11 +283,11 @@ fn check_token_names(http: &HttpConfig) -> Vec<SettingProblem> {
     problems
 }
 
-fn check_key_from(http: &HttpConfig, needs_token: bool) -> Vec<SettingProblem> {
+fn check_key_from(http: &HttpConfig, has_client_token: bool) -> Vec<SettingProblem> {
     let mut problems = Vec::new();
     let uses = |source| http.key_from.contains(&source);
     let uses_header = |name: &str| uses(KeyFrom::Header(name.to_owned()));
-    if needs_token && uses_header("authorization") {
+    if has_client_token && uses_header("authorization") {
         let message = "the key cannot come from `Authorization`, which carries the client token";
         let hint = "have the proxy copy its client's header to another, such as \
                     \"header:x-client-authorization\"";
@@ -339,11 +345,11 @@ pub(super) fn check_tls(http: &HttpConfig, resp: &RespConfig) -> Option<SettingP
 
 pub(super) fn check_resp(
     resp: &RespConfig,
-    http: &HttpConfig,
+    requires_token: bool,
     insecure: bool,
 ) -> Option<SettingProblem> {
     let listen = resp.listen?;
-    if is_loopback(listen) || http.has_token(TokenRole::Client) {
+    if is_loopback(listen) || requires_token {
         return None;
     }
     let problem = if insecure {

@@ -14,6 +14,7 @@ mod values;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
@@ -30,7 +31,7 @@ use toml::de::{DeTable, DeValue};
 
 use super::diagnostic::{ConfigError, Diagnostic, Validated};
 use super::source::{Reporter, SourceFile, Span, TableKeys};
-use crate::file_names::{ADMIN_TOKEN_FILE, CLIENT_TOKEN_FILE, POLICY_FILE};
+use crate::file_names::{ADMIN_TOKEN_FILE, CLIENT_TOKEN_FILE, POLICY_FILE, TOKEN_REQUIRED_FILE};
 use crate::{TokenRole, parse_level};
 
 #[rustfmt::skip]
@@ -58,7 +59,7 @@ const TABLES: &[TableKeys<'_>] = &[
     ("http", &[
         "listen", "probe_listen", "headers", "deny_status", "key_from", "trusted_proxies",
         "token_file", "token_name", "timeout", "max_connection_age", "tls_cert", "tls_key",
-        "tls_client_ca", "tokens",
+        "tls_client_ca", "allow_anonymous", "tokens",
     ]),
     ("resp", &["listen", "tls"]),
     ("udp", &["disable_gso", "max_mtu"]),
@@ -214,20 +215,34 @@ impl NodeConfig {
 
     /// Adds the tokens that `ratelimitd start` keeps in the data directory, for roles that have none.
     ///
-    /// The client token is used if `require_token` is set or its file exists, so that forgetting
-    /// the flag on a later start does not open the node to everybody.
+    /// The client token is used if `require_token` is set, or was on an earlier start, so that
+    /// forgetting the flag does not open the node to everybody.
     #[doc(hidden)]
     pub fn add_start_tokens(&mut self, require_token: bool) {
+        let client_token = self.data_dir.join(CLIENT_TOKEN_FILE);
+        let has_required_token = may_exist(&client_token) || has_required_token(&self.data_dir);
         let http = &mut self.http;
         if !http.has_token(TokenRole::Admin) {
             http.token_file = Some(self.data_dir.join(ADMIN_TOKEN_FILE));
         }
-        let client_token = self.data_dir.join(CLIENT_TOKEN_FILE);
-        let has_file = client_token.symlink_metadata().is_ok();
-        if (require_token || has_file) && !http.has_token(TokenRole::Client) {
+        let requires_token = require_token || http.requires_token(has_required_token);
+        if requires_token && !http.has_token(TokenRole::Client) {
             let token = TokenConfig::new(client_token, TokenRole::Client);
             http.tokens.push(token);
         }
+    }
+
+    /// Returns whether checks need a token, given what the data directory records.
+    pub fn requires_token(&self) -> bool {
+        self.http.requires_token(has_required_token(&self.data_dir))
+    }
+
+    /// Returns whether `flags` or `variables` name a `node.toml`.
+    #[doc(hidden)]
+    pub fn has_file(flags: &NodeFlags, variables: &[(OsString, OsString)]) -> bool {
+        let is_in_environment = Environment::parse(variables)
+            .is_ok_and(|environment| environment.config_file().is_some());
+        flags.config.is_some() || is_in_environment
     }
 
     /// Reads the settings of a running node again, to reload its tokens.
@@ -363,7 +378,7 @@ impl NodeConfig {
         }
         problems.extend(self.check_first_start());
         problems.extend(self.check_authentication());
-        problems.extend(self.check_frontends());
+        problems.extend(self.check_frontends(self.requires_token()));
         problems
     }
 
@@ -428,12 +443,28 @@ impl NodeConfig {
         Some(SettingProblem::error("listen", message).hint(hint))
     }
 
-    fn check_frontends(&self) -> Vec<SettingProblem> {
+    fn check_frontends(&self, requires_token: bool) -> Vec<SettingProblem> {
         let mut problems = Vec::from_iter(checks::check_tls(&self.http, &self.resp));
-        problems.extend(checks::check_http(&self.http));
-        problems.extend(checks::check_resp(&self.resp, &self.http, self.insecure));
+        problems.extend(checks::check_http(&self.http, requires_token));
+        problems.extend(checks::check_resp(
+            &self.resp,
+            requires_token,
+            self.insecure,
+        ));
         problems
     }
+}
+
+/// Returns whether the node with this data directory required tokens when it last ran.
+#[doc(hidden)]
+pub fn has_required_token(data_dir: &Path) -> bool {
+    may_exist(&data_dir.join(TOKEN_REQUIRED_FILE))
+}
+
+/// An error such as a failing disk does not show that the file is missing.
+fn may_exist(path: &Path) -> bool {
+    let error = path.symlink_metadata().err().map(|error| error.kind());
+    !matches!(error, Some(ErrorKind::NotFound | ErrorKind::NotADirectory))
 }
 
 /// What a node does after a power loss, which may have lost its most recent grants. Applies only to
@@ -467,7 +498,8 @@ impl<'de> Deserialize<'de> for AfterPowerLoss {
 /// Runs the checks that do not depend on the machine, and returns the warnings.
 pub(super) fn validate(source: &SourceFile) -> Result<Vec<Diagnostic>, ConfigError> {
     let (config, origins) = parse(source)?;
-    let diagnostics = origins.diagnose(config.check_frontends());
+    let requires_token = config.http.has_token(TokenRole::Client);
+    let diagnostics = origins.diagnose(config.check_frontends(requires_token));
     Ok(Validated::new((), diagnostics)?.warnings)
 }
 

@@ -307,6 +307,9 @@ pub struct HttpConfig {
     /// `[[http.tokens]]`. Once any is a client token, checks over HTTP, gRPC and Redis need one.
     /// Without an admin token, the admin endpoints are disabled. Default: none.
     pub tokens: Vec<TokenConfig>,
+    /// Let callers without a token check keys if no client token is configured, even though the
+    /// node has required tokens before. Default: `false`.
+    pub allow_anonymous: bool,
     /// The timeout of requests that do not specify one, 1 ms to 1 min. Default: 1 s.
     #[serde(deserialize_with = "values::duration::<_, 1, MINUTE>")]
     pub timeout: Duration,
@@ -343,10 +346,17 @@ impl HttpConfig {
         is_listed || (role == TokenRole::Admin && has_shorthand)
     }
 
-    /// Returns whether other machines may be able to check keys without a token or certificate.
-    pub fn is_exposed(&self) -> bool {
-        let is_public = self.listen.is_some_and(|address| !is_loopback(address));
-        is_public && self.tls_client_ca.is_none() && !self.has_token(TokenRole::Client)
+    /// Returns whether checks need a token, on a node that `has_required_token` so far.
+    ///
+    /// Losing the last client token, by a revocation or by a mistake, must not let everybody in.
+    pub fn requires_token(&self, has_required_token: bool) -> bool {
+        self.has_token(TokenRole::Client) || (has_required_token && !self.allow_anonymous)
+    }
+
+    /// Returns whether other machines may be able to connect without a client certificate.
+    pub fn is_public(&self) -> bool {
+        let is_reachable = self.listen.is_some_and(|address| !is_loopback(address));
+        is_reachable && self.tls_client_ca.is_none()
     }
 }
 
@@ -363,6 +373,7 @@ impl Default for HttpConfig {
             token_file: None,
             token_name: "admin".to_owned(),
             tokens: Vec::new(),
+            allow_anonymous: false,
             timeout: Duration::from_secs(1),
             max_connection_age: Some(Duration::from_secs(300)),
             tls_cert: None,

@@ -114,6 +114,7 @@ const EVERY_KEY: &str = r#"
     trusted_proxies = 2
     token_file = "token"
     token_name = "alice"
+    allow_anonymous = false
     tokens = [{ file = "search", role = "client", policies = ["search-*"] }]
     probe_listen = "127.0.0.1:9"
     timeout = "250ms"
@@ -187,6 +188,7 @@ fn a_file_can_set_every_key() {
                 policies: Some(vec!["search-*".into()]),
                 ..TokenConfig::new(dir.path().join("search"), TokenRole::Client)
             }],
+            allow_anonymous: false,
             token_name: "alice".into(),
             token_file: Some(dir.path().join("token")),
             timeout: Duration::from_millis(250),
@@ -518,6 +520,7 @@ fn mistakes_in_access_settings_are_reported_with_their_line() {
         (format!("{client}\nname = ''"), "5:8: error: ", "a name of 1 to 64 bytes"),
         (format!("{client}\n{client}\nname = 't'"), "2:1: warning: ", "also named `t`"),
         ("[[http.tokens]]\nfile = 't'".into(), "2:1: error: ", "missing field `role`"),
+        (format!("allow_anonymous = true\n{client}"), "2:19: warning: ", "will open the node"),
         (format!("key_from = ['header:Authorization']\n{client}"), "2:12: error: ", "carries the client token"),
         ("key_from = 'forwarded'".into(), "2:12: error: ", "requires `trusted_proxies`"),
         ("key_from = 'header:forwarded'".into(), "2:12: warning: ", "choose their own key"),

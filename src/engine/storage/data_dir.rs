@@ -14,14 +14,17 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use ratelimit_config::file_names::{ADMIN_TOKEN_FILE, CLIENT_TOKEN_FILE, POLICY_FILE};
+use ratelimit_config::file_names::{
+    ADMIN_TOKEN_FILE, CLIENT_TOKEN_FILE, POLICY_FILE, REVOKED_TOKENS_FILE, TOKEN_REQUIRED_FILE,
+};
 
 use super::open::OpenError;
 use super::store::StoreError;
 
 /// A directory with only these entries counts as empty: our own files from before the database was
-/// created, those of `ratelimitd start`, and what file systems put at the root of a disk.
-const IGNORED_ENTRIES: [&str; 10] = [
+/// created, those of `ratelimitd start` and of access control, and what file systems put at the
+/// root of a disk.
+const IGNORED_ENTRIES: [&str; 12] = [
     "lock",
     "watermark",
     STAGED,
@@ -30,6 +33,8 @@ const IGNORED_ENTRIES: [&str; 10] = [
     POLICY_FILE,
     ADMIN_TOKEN_FILE,
     CLIENT_TOKEN_FILE,
+    TOKEN_REQUIRED_FILE,
+    REVOKED_TOKENS_FILE,
     ".gitignore",
     "lost+found",
 ];

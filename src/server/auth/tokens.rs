@@ -65,27 +65,26 @@ struct TokenSet {
 }
 
 impl Authenticator {
+    /// Returns an authenticator that requires a token if any of `tokens` is a client's.
+    #[cfg(test)]
     pub(crate) fn new(tokens: &[AccessToken]) -> Self {
         let authenticator = Self::default();
-        authenticator.set_tokens(tokens);
+        let is_required = tokens.iter().any(|token| token.role == TokenRole::Client);
+        authenticator.set_tokens(tokens, is_required);
         authenticator
     }
 
-    /// Replaces all tokens.
-    ///
-    /// From the first client token on, checks need a token until the node restarts: revoking the
-    /// last client token must not let everybody in.
-    pub(crate) fn set_tokens(&self, tokens: &[AccessToken]) {
-        let has_role = |role| tokens.iter().any(|token| token.role == role);
+    /// Replaces all tokens. Unless a token `is_required`, everybody may check keys.
+    pub(crate) fn set_tokens(&self, tokens: &[AccessToken], is_required: bool) {
         let entry = |token: &AccessToken| {
             let hash = SecretHash::of(token.secret.as_bytes());
             (hash, Arc::new(token.principal()))
         };
-        self.tokens.rcu(|old| TokenSet {
+        self.tokens.store(Arc::new(TokenSet {
             principals: tokens.iter().map(entry).collect(),
-            is_required: old.is_required || has_role(TokenRole::Client),
-            has_admin: has_role(TokenRole::Admin),
-        });
+            is_required,
+            has_admin: tokens.iter().any(|token| token.role == TokenRole::Admin),
+        }));
     }
 
     /// Identifies a caller of HTTP or gRPC from the value of its `Authorization` header.
@@ -113,11 +112,6 @@ impl Authenticator {
             None => tokens.anonymous(AccessError::MissingToken),
         };
         Some(Caller::new(identity.ok()?, Protocol::Redis))
-    }
-
-    /// Whether checks need a token.
-    pub(crate) fn is_required(&self) -> bool {
-        self.tokens.load().is_required
     }
 }
 

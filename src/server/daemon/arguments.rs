@@ -116,8 +116,8 @@ Examples:
 #[derive(Debug, Args)]
 #[command(mut_args = describe_for_start)]
 pub(crate) struct Start {
-    /// Create client.token in the data directory; as long as that file exists, checks over HTTP,
-    /// gRPC and Redis need a token
+    /// Create client.token in the data directory; from then on, checks over HTTP, gRPC and Redis
+    /// need a token, even without this option
     #[arg(long)]
     pub(crate) require_token: bool,
     #[command(flatten)]

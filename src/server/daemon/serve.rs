@@ -23,21 +23,32 @@ const STARTUP_GRACE: Duration = Duration::from_secs(3);
 
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(86_400);
 
-/// Reads the token entries again on SIGHUP, given those in effect.
-type RereadTokens<'a> = &'a dyn Fn(&HttpConfig) -> anyhow::Result<HttpConfig>;
+/// What `serve` and `start` do differently about tokens.
+pub(crate) struct TokenSource<'a> {
+    /// Whether the settings come from a `node.toml`. If not, a reload finds no new entries.
+    pub(crate) has_config_file: bool,
+    /// Reads the entries again, on SIGHUP.
+    pub(crate) reread: &'a dyn Fn() -> anyhow::Result<HttpConfig>,
+    /// Called with the entries once they are in effect, after a start and after a reload.
+    pub(crate) on_applied: &'a dyn Fn(&HttpConfig),
+}
 
 /// Runs the node until it is stopped.
 pub(crate) fn run(arguments: &NodeFlags) -> anyhow::Result<()> {
     let variables: Vec<_> = std::env::vars_os().collect();
     let settings = NodeConfig::load_with_env(arguments.clone(), &variables)?;
-    let reread = |_: &HttpConfig| Ok(NodeConfig::reread(arguments.clone(), &variables)?.http);
-    run_node(settings, &reread, |_, _| {})
+    let tokens = TokenSource {
+        has_config_file: NodeConfig::has_file(arguments, &variables),
+        reread: &|| Ok(NodeConfig::reread(arguments.clone(), &variables)?.http),
+        on_applied: &|_| {},
+    };
+    run_node(settings, &tokens, |_, _| {})
 }
 
 /// Runs a node with these settings until it is stopped. Calls `on_serving` once it takes requests.
 pub(crate) fn run_node(
     settings: Validated<NodeConfig>,
-    reread: RereadTokens<'_>,
+    token_source: &TokenSource<'_>,
     on_serving: impl Fn(&Node, &NodeConfig),
 ) -> anyhow::Result<()> {
     let mut config = settings.value;
@@ -56,7 +67,7 @@ pub(crate) fn run_node(
 
     let mut listener = SignalListener::start(SignalAction::Reload)?;
     let mut tokens = TokenReloader {
-        reread,
+        source: token_source,
         current: config.http.clone(),
     };
     let mut inherited_tokens = None;
@@ -69,6 +80,7 @@ pub(crate) fn run_node(
             Startup::Interrupted(None) => return Ok(()),
         };
         inherited_tokens = Some(node.tokens().clone());
+        (token_source.on_applied)(&tokens.current);
         log_serving(&node, &config);
         on_serving(&node, &config);
         match run_until_stopped(&node, &mut tokens, &mut watcher, &mut listener) {
@@ -264,18 +276,31 @@ fn reload_secrets(node: &Node, tokens: &mut TokenReloader<'_>) {
 }
 
 struct TokenReloader<'a> {
-    reread: RereadTokens<'a>,
+    source: &'a TokenSource<'a>,
     /// Has the entries that are in effect.
     current: HttpConfig,
 }
 
 impl TokenReloader<'_> {
+    /// Returns whether there was anything to read.
     fn reload(&mut self, node: &Node) -> anyhow::Result<bool> {
-        match (self.reread)(&self.current) {
+        let has_config_file = self.source.has_config_file;
+        if !has_config_file {
+            tracing::warn!(
+                "there is no configuration file to read, so no token is added or removed; to \
+                 change the entries, restart the node with --config node.toml"
+            );
+        }
+        // This comes first, because `start` puts a new file in the place of a deleted one.
+        node.tokens().revoke_deleted();
+
+        match (self.source.reread)() {
             Ok(config) => {
-                let is_reloaded = node.reload_tokens(&config)?;
+                let are_tokens_used = node.reload_tokens(&config)?;
+                (self.source.on_applied)(&config);
                 self.current = config;
-                Ok(is_reloaded)
+                let has_read_files = has_config_file || !node.tokens().is_empty();
+                Ok(are_tokens_used && has_read_files)
             }
             // A typo elsewhere in node.toml must not keep a leaked token valid.
             Err(error) => {

@@ -1,6 +1,6 @@
 //! `ratelimitd start`: runs a durable single node, and creates the files that it needs.
 
-use std::fs::{DirBuilder, File};
+use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
@@ -12,6 +12,7 @@ use ratelimit_engine::storage::data_dir::{PARTIAL_FILE_PREFIX, is_foreign, is_ne
 
 use crate::daemon::arguments::Start;
 use crate::daemon::first_steps::{connect_address, new_token, print, quote, sample_policies};
+use crate::daemon::serve::TokenSource;
 use crate::daemon::{certificates, serve};
 use crate::node::Node;
 
@@ -32,16 +33,20 @@ pub(crate) fn run(arguments: &Start) -> anyhow::Result<()> {
     settings.value.create = is_first_run;
 
     let data_dir = settings.value.data_dir.clone();
-    let reread = |current: &HttpConfig| {
+    let reread = || {
         let mut config = NodeConfig::reread((*arguments.node).clone(), &variables)?;
         // The running node keeps its directory, whatever the file says by now.
         config.data_dir.clone_from(&data_dir);
-        replace_retired_tokens(&config, current)?;
-        config.add_start_tokens(current.has_token(TokenRole::Client));
+        config.add_start_tokens(arguments.require_token);
         create_tokens(&config)?;
         Ok(config.http)
     };
-    serve::run_node(settings, &reread, |node, config| {
+    let tokens = TokenSource {
+        has_config_file: NodeConfig::has_file(&arguments.node, &variables),
+        reread: &reread,
+        on_applied: &|http| delete_retired_tokens(&data_dir, http),
+    };
+    serve::run_node(settings, &tokens, |node, config| {
         print(&banner(node, config, is_first_run));
     })
 }
@@ -67,22 +72,35 @@ fn create_files(config: &NodeConfig, is_first_run: bool) -> anyhow::Result<()> {
     create_tokens(config)
 }
 
-/// Gives new secrets to the tokens in the data directory that a reload would make valid again.
+/// Deletes the tokens in the data directory that `http` does not use.
 ///
-/// For example, an entry in `node.toml` has replaced `client.token`, and is now removed. The node
-/// falls back to `client.token`, whose former holders must not get in again.
-fn replace_retired_tokens(new: &NodeConfig, current: &HttpConfig) -> anyhow::Result<()> {
-    for (role, name) in TOKEN_FILES {
-        let path = new.data_dir.join(name);
-        let is_retired = token_file(current, role).is_some_and(|file| *file != path);
-        if is_retired && !new.http.has_token(role) && path.exists() {
-            let file = path.display();
-            replace(&new.data_dir, name, &format!("{}\n", new_token()))
-                .with_context(|| format!("cannot replace {file}"))?;
-            tracing::info!(%file, "this token is in use again, so it gets a new secret");
+/// For example, an entry in `node.toml` has replaced `client.token`. If that entry is removed one
+/// day, the node falls back to `client.token`, whose former holders must not get in again.
+fn delete_retired_tokens(dir: &Path, http: &HttpConfig) {
+    let entries = http.tokens.iter().map(|token| &token.file);
+    let files = http.token_file.iter().chain(entries);
+    // An entry may reach the same file by another path.
+    let files_in_use: Vec<_> = files.filter_map(|file| file.canonicalize().ok()).collect();
+
+    for (_, name) in TOKEN_FILES {
+        let path = dir.join(name);
+        let is_retired = path
+            .canonicalize()
+            .is_ok_and(|file| !files_in_use.contains(&file));
+        if !is_retired {
+            continue;
+        }
+        let file = path.display();
+        match fs::remove_file(&path).and_then(|()| File::open(dir)?.sync_all()) {
+            Ok(()) => tracing::info!(%file, "deleted a token that the settings have replaced"),
+            Err(error) => tracing::error!(
+                %file,
+                %error,
+                "cannot delete a token that the settings have replaced; delete it, or it may \
+                 become valid again"
+            ),
         }
     }
-    Ok(())
 }
 
 /// Creates those tokens in the data directory that `config` uses, if they are missing.
@@ -110,22 +128,12 @@ fn create_if_missing(dir: &Path, name: &str, text: &str) -> io::Result<()> {
         return Ok(());
     }
 
-    write_temporary(dir, text)?.persist_noclobber(path)?;
-    File::open(dir)?.sync_all()
-}
-
-/// Replaces a file atomically. Without `client.token`, the next start would require no token.
-fn replace(dir: &Path, name: &str, text: &str) -> io::Result<()> {
-    write_temporary(dir, text)?.persist(dir.join(name))?;
-    File::open(dir)?.sync_all()
-}
-
-fn write_temporary(dir: &Path, text: &str) -> io::Result<tempfile::NamedTempFile> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     let mut file = tempfile::NamedTempFile::with_prefix_in(PARTIAL_FILE_PREFIX, dir)?;
     file.write_all(text.as_bytes())?;
     file.as_file().sync_all()?;
-    Ok(file)
+    file.persist_noclobber(path)?;
+    File::open(dir)?.sync_all()
 }
 
 /// The file of the first token that has `role`.
@@ -178,7 +186,7 @@ fn banner(node: &Node, config: &NodeConfig, is_first_run: bool) -> String {
         format!("  ratelimitctl usage {policy} user-42"),
     ]);
 
-    if config.http.is_exposed() {
+    if config.http.is_public() && !config.requires_token() {
         lines.push(format!(
             "\nChecks need no token, so anyone who can reach the HTTP port can use up any limit.\n\
              It is safe to expose only with a token: run `start --http {http} --require-token`."

@@ -79,7 +79,7 @@ impl HttpHandle {
 pub fn check_frontend_files(config: &NodeConfig) -> Vec<StartError> {
     let errors = [
         load_https(&config.http, &config.resp).err(),
-        Tokens::load(&config.http, &config.resp).err(),
+        Tokens::load(&config.http, &config.resp, Some(&config.data_dir)).err(),
     ];
     errors.into_iter().flatten().collect()
 }

@@ -10,6 +10,7 @@
 //! | `maintenance` | checkpoints and eviction |
 //! | `fallback-worker` | TCP frontends while a slow disk blocks the workers |
 
+mod access_state;
 mod activity;
 mod backend;
 mod certificates;

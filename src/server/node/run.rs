@@ -123,7 +123,7 @@ impl Node {
         let address = sockets[0].local_addr().unwrap_or(options.listen);
         let tokens = match &options.inherited_tokens {
             Some(tokens) => tokens.clone(),
-            None => Tokens::load(&options.http, &options.resp)?,
+            None => Tokens::load(&options.http, &options.resp, options.data_dir.as_deref())?,
         };
 
         let cluster_options = options.cluster_options(address);
@@ -159,6 +159,8 @@ impl Node {
             &options.credentials,
             &**engine.store(),
         )?;
+        tokens.save()?;
+        tokens.log_warnings();
 
         // The TCP ports are bound only now that the node has joined and recovered, because the
         // kernel accepts connections at once. They are bound before the controller starts, so that
@@ -296,10 +298,11 @@ impl Node {
     /// false if the node serves only QUIC.
     ///
     /// The change applies to the next request, also on open connections. If checks have needed a
-    /// token, they still do, even if `config` has none.
+    /// token, they still do, unless `config` has [`allow_anonymous`](HttpConfig::allow_anonymous).
+    /// A token whose file has been deleted is revoked.
     ///
     /// # Errors
-    /// [`StartError::Tokens`]. All old tokens stay in use.
+    /// [`StartError::Tokens`]. The old tokens stay in use, except those whose files are deleted.
     pub fn reload_tokens(&self, config: &HttpConfig) -> Result<bool, StartError> {
         self.tokens.reload(config)
     }

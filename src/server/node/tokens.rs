@@ -1,12 +1,20 @@
 //! Loads and reloads the bearer tokens of HTTP, gRPC and the Redis protocol.
+//!
+//! No mistake may let in more callers than before. So a node that has required tokens goes on
+//! requiring them until its settings say otherwise, and deleting a token's file revokes the token
+//! even if the rest of a reload fails.
 
 use std::fs::File;
-use std::io::Read as _;
-use std::path::Path;
+use std::io::{self, ErrorKind, Read as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use ratelimit_config::{BearerToken, HttpConfig, InvalidToken, RespConfig, TokenConfig, TokenRole};
+use ratelimit_core::telemetry::error_chain;
 use ratelimit_core::types::KeyFrom;
 
+use super::access_state::AccessState;
 use super::error::StartError;
 use crate::{AccessToken, Authenticator};
 
@@ -17,23 +25,52 @@ const MAX_TOKEN_FILE_BYTES: u64 = 4096;
 #[derive(Debug, Clone)]
 pub(crate) struct Tokens {
     authenticator: Authenticator,
+    /// What `authenticator` was last given.
+    current: Arc<Mutex<LoadedTokens>>,
+    /// Where the [`AccessState`] is kept.
+    data_dir: Option<PathBuf>,
     /// Whether any listener accepts tokens. If not, their files need not exist.
     are_used: bool,
     /// If so, a client token would become the key of all requests that carry it.
     is_key_from_authorization: bool,
 }
 
+#[derive(Debug, Default)]
+struct LoadedTokens {
+    tokens: Vec<LoadedToken>,
+    state: AccessState,
+}
+
+#[derive(Debug)]
+struct LoadedToken {
+    token: AccessToken,
+    /// `None` for the token that an embedding program has passed in.
+    file: Option<PathBuf>,
+}
+
 impl Tokens {
-    pub(super) fn load(http: &HttpConfig, resp: &RespConfig) -> Result<Self, StartError> {
+    /// Reads the tokens, and writes nothing.
+    pub(super) fn load(
+        http: &HttpConfig,
+        resp: &RespConfig,
+        data_dir: Option<&Path>,
+    ) -> Result<Self, StartError> {
         let are_used = http.listen.or(http.probe_listen).or(resp.listen).is_some();
-        let tokens = if are_used {
-            read_tokens(http)?
+        let state = data_dir.map(AccessState::load).unwrap_or_default();
+        let loaded = if are_used {
+            read_tokens(http, &state)?
         } else {
-            Vec::new()
+            let tokens = Vec::new();
+            LoadedTokens { tokens, state }
         };
+
+        let authenticator = Authenticator::default();
+        loaded.apply_to(&authenticator);
         let authorization = KeyFrom::Header("authorization".to_owned());
         Ok(Self {
-            authenticator: Authenticator::new(&tokens),
+            authenticator,
+            current: Arc::new(Mutex::new(loaded)),
+            data_dir: data_dir.map(Path::to_owned),
             are_used,
             is_key_from_authorization: http.key_from.contains(&authorization),
         })
@@ -43,34 +80,115 @@ impl Tokens {
         self.authenticator.clone()
     }
 
-    /// Replaces all tokens or none with those of `http`. Returns false if no listener uses them.
+    /// Records what a restart must know. The data directory must exist, and be locked.
+    pub(super) fn save(&self) -> Result<(), StartError> {
+        let Some(data_dir) = &self.data_dir else {
+            return Ok(());
+        };
+        let current = self.current.lock();
+        let saved = current.state.save(data_dir);
+        saved.map_err(|source| {
+            let path = data_dir.display().to_string();
+            TokenError::Save { path, source }.into()
+        })
+    }
+
+    /// Revokes the tokens whose files have been deleted, and then replaces all others or none with
+    /// those of `http`. Returns false if no listener uses tokens.
     pub(super) fn reload(&self, http: &HttpConfig) -> Result<bool, StartError> {
         if !self.are_used {
             return Ok(false);
         }
-        let has_client_token = http.has_token(TokenRole::Client);
-        if has_client_token && self.is_key_from_authorization {
+        self.revoke_deleted();
+        if http.has_token(TokenRole::Client) && self.is_key_from_authorization {
             return Err(TokenError::KeyFromAuthorization.into());
         }
 
-        self.authenticator.set_tokens(&read_tokens(http)?);
-        if !has_client_token && self.authenticator.is_required() {
+        let mut current = self.current.lock();
+        let loaded = read_tokens(http, &current.state)?;
+        loaded.apply_to(&self.authenticator);
+        if current.state.requires_token && !loaded.state.requires_token {
+            tracing::warn!("checks no longer need a token, because allow_anonymous is set");
+        }
+        *current = loaded;
+        drop(current);
+
+        self.save_or_log();
+        self.log_warnings();
+        Ok(true)
+    }
+
+    /// Revokes the tokens whose files have been deleted.
+    pub(crate) fn revoke_deleted(&self) {
+        let mut current = self.current.lock();
+        let LoadedTokens { tokens, state } = &mut *current;
+        let count_before = tokens.len();
+        tokens.retain(|LoadedToken { token, file }| {
+            let Some(file) = file.as_deref().filter(|file| is_missing(file)) else {
+                return true;
+            };
+            tracing::warn!(
+                token = token.name.as_str(),
+                file = %file.display(),
+                "revoked a token, because its file has been deleted"
+            );
+            state.revoke(file);
+            false
+        });
+        if tokens.len() == count_before {
+            return;
+        }
+
+        current.apply_to(&self.authenticator);
+        drop(current);
+        self.save_or_log();
+    }
+
+    /// Whether the node has no token at all.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.current.lock().tokens.is_empty()
+    }
+
+    /// Warns if checks need a token that no client can have.
+    pub(super) fn log_warnings(&self) {
+        let current = self.current.lock();
+        let is_client = |loaded: &LoadedToken| loaded.token.role == TokenRole::Client;
+        let has_client_token = current.tokens.iter().any(is_client);
+        if self.are_used && current.state.requires_token && !has_client_token {
             tracing::warn!(
                 "no client token is left, so only admins can check keys; add one and send SIGHUP, \
-                 because a restart would open HTTP to everybody, or fail if the Redis port is public"
+                 or to open the node, remove all client tokens from its settings and set \
+                 allow_anonymous = true in [http]"
             );
         }
-        Ok(true)
+    }
+
+    /// A change of tokens applies even while the disk is full.
+    fn save_or_log(&self) {
+        if let Err(error) = self.save() {
+            let cause = error_chain(&error);
+            tracing::error!(
+                cause,
+                "a restart may undo this change of tokens; send SIGHUP to try again"
+            );
+        }
+    }
+}
+
+impl LoadedTokens {
+    fn apply_to(&self, authenticator: &Authenticator) {
+        let tokens = self.tokens.iter().map(|loaded| loaded.token.clone());
+        let tokens: Vec<_> = tokens.collect();
+        authenticator.set_tokens(&tokens, self.state.requires_token);
     }
 }
 
 #[derive(Debug, thiserror::Error)]
 enum TokenError {
     #[error("cannot read the token in {path}; check that the file exists and is readable")]
-    Read {
-        path: String,
-        source: std::io::Error,
-    },
+    Read { path: String, source: io::Error },
+    #[error("cannot record the state of access control in {path}; check its owner and free space")]
+    Save { path: String, source: io::Error },
     #[error("there is no token in {path}; generate one with: openssl rand -hex 32")]
     Parse { path: String, source: InvalidToken },
     #[error("{path} has the same token as `{other}`; give each entry a token of its own")]
@@ -91,10 +209,13 @@ impl From<TokenError> for StartError {
     }
 }
 
-fn read_tokens(config: &HttpConfig) -> Result<Vec<AccessToken>, TokenError> {
+/// Reads the tokens of `config`, for a node whose state has been `old` so far.
+fn read_tokens(config: &HttpConfig, old: &AccessState) -> Result<LoadedTokens, TokenError> {
+    let mut state = AccessState::new(config.requires_token(old.requires_token));
     let mut tokens = Vec::new();
     if let Some(secret) = &config.token {
-        tokens.push(AccessToken::admin(&config.token_name, secret.clone()));
+        let token = AccessToken::admin(&config.token_name, secret.clone());
+        tokens.push(LoadedToken { token, file: None });
     }
 
     // `token_file` is short for an entry of `tokens` with the admin role.
@@ -107,9 +228,14 @@ fn read_tokens(config: &HttpConfig) -> Result<Vec<AccessToken>, TokenError> {
             let name = entry.name_or_default();
             return Err(TokenError::NoPolicies { name });
         }
+        if old.is_revoked(&entry.file) && is_missing(&entry.file) {
+            state.revoke(&entry.file);
+            continue;
+        }
+
         let secret = read_token_file(&entry.file)?;
-        if let Some(other) = tokens.iter().find(|token| token.secret == secret) {
-            let other = other.name.clone();
+        if let Some(other) = tokens.iter().find(|other| other.token.secret == secret) {
+            let other = other.token.name.clone();
             return Err(TokenError::Duplicate {
                 path: entry.file.display().to_string(),
                 other,
@@ -119,14 +245,22 @@ fn read_tokens(config: &HttpConfig) -> Result<Vec<AccessToken>, TokenError> {
             let path = entry.file.display().to_string();
             return Err(TokenError::NameIsSecret { path });
         }
-        tokens.push(AccessToken {
+        let token = AccessToken {
             name: entry.name_or_default(),
             secret,
             role: entry.role,
             policies: entry.policies.clone(),
-        });
+        };
+        let file = Some(entry.file.clone());
+        tokens.push(LoadedToken { token, file });
     }
-    Ok(tokens)
+    Ok(LoadedTokens { tokens, state })
+}
+
+/// Any other error, such as a missing permission, says nothing about what the operator wants.
+fn is_missing(file: &Path) -> bool {
+    let metadata = file.metadata();
+    metadata.is_err_and(|error| error.kind() == ErrorKind::NotFound)
 }
 
 fn read_token_file(file: &Path) -> Result<BearerToken, TokenError> {

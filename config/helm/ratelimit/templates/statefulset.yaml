@@ -87,6 +87,10 @@ spec:
             - {name: RATELIMITD_HTTP_PROBE_LISTEN, value: "0.0.0.0:7481"}
             - {name: RATELIMITD_HTTP_TOKEN_FILE, value: /etc/ratelimit/secrets/admin-token}
             - {name: RATELIMITD_HTTP_TOKEN_NAME, value: {{ .Values.adminToken.name | quote }}}
+            {{- if not .Values.clientToken.enabled }}
+            # A node that has had a client token would otherwise keep requiring one.
+            - {name: RATELIMITD_HTTP_ALLOW_ANONYMOUS, value: "true"}
+            {{- end }}
             {{- if .Values.redis.enabled }}
             - {name: RATELIMITD_RESP_LISTEN, value: "0.0.0.0:7479"}
             {{- if not (or .Values.clientToken.enabled (contains "tokens" (toString .Values.config))) }}

@@ -1,0 +1,203 @@
+//! A node stays closed, and a revoked token stays revoked, across reloads and restarts.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::resp::{RedisConnection, logged_address, reload};
+use crate::support::{Node, Sandbox, http};
+
+const ALICE: &str = "alice-0123456789";
+const BOB: &str = "bob-0123456789ab";
+const BOTH: &str =
+    "tokens = [{ file = 'alice', role = 'client' }, { file = 'bob', role = 'client' }]";
+
+/// The files of a node, among them the tokens `alice` and `bob`.
+struct Setup(Sandbox);
+
+impl Setup {
+    fn new() -> Self {
+        let setup = Self(Sandbox::new("[policy.api]\nlimit = \"100/hour\"\n"));
+        fs::write(setup.file("alice"), ALICE).unwrap();
+        fs::write(setup.file("bob"), BOB).unwrap();
+        setup
+    }
+
+    fn file(&self, name: &str) -> PathBuf {
+        self.0.policies().with_file_name(name)
+    }
+
+    /// Writes a `node.toml` whose table `[http]` ends with `settings`.
+    fn configure(&self, settings: &str) {
+        self.0.write_settings(&format!(
+            "[resp]\nlisten = '127.0.0.1:0'\n[log]\nformat = 'json'\n\
+             [http]\nlisten = '127.0.0.1:0'\ntimeout = '1min'\n{settings}\n"
+        ));
+    }
+
+    fn start(&self, settings: &str) -> Node {
+        self.configure(settings);
+        self.0.start()
+    }
+}
+
+/// The status of a check with this token.
+fn status(node: &Node, token: &str) -> u16 {
+    let header = format!("Authorization: Bearer {token}");
+    let address = logged_address(node, "serving HTTP");
+    http::get(address, "/v1/check/api?key=k", &[&header]).status
+}
+
+/// Whether callers without a token get in, on which HTTP and Redis must agree.
+fn is_open(node: &Node) -> bool {
+    let address = logged_address(node, "serving HTTP");
+    let over_http = http::get(address, "/v1/check/api?key=k", &[]).status == 200;
+    let over_redis = RedisConnection::open(node).send("RATELIMIT api k") == "*5";
+    assert_eq!(over_http, over_redis);
+    over_http
+}
+
+#[test]
+fn a_node_stays_closed_until_its_settings_say_that_it_is_open() {
+    let setup = Setup::new();
+    let mut node = setup.start("");
+    assert!(is_open(&node));
+    for settings in [BOTH, ""] {
+        setup.configure(settings);
+        assert!(reload(&node));
+        assert!(!is_open(&node));
+    }
+    node.kill();
+
+    let mut node = setup.start("");
+    assert!(!is_open(&node));
+    assert_eq!(status(&node, ALICE), 401);
+
+    // Follow the warning's advice. The setting is needed only once.
+    node.log().wait_for("allow_anonymous = true").unwrap();
+    setup.configure("allow_anonymous = true");
+    assert!(reload(&node));
+    assert!(is_open(&node));
+    node.kill();
+    assert!(is_open(&setup.start("")));
+}
+
+#[test]
+fn tokens_that_vanish_from_the_settings_of_a_stopped_node_do_not_open_it() {
+    let setup = Setup::new();
+    // A client token takes precedence over the setting.
+    assert!(!is_open(
+        &setup.start(&format!("allow_anonymous = true\n{BOTH}"))
+    ));
+    assert!(!is_open(&setup.start("")));
+
+    // Nor does the loss of its database, which a node of a cluster would set aside.
+    fs::remove_dir_all(setup.0.data().join("db")).unwrap();
+    fs::remove_file(setup.0.data().join("watermark")).unwrap();
+    assert!(!is_open(&setup.start("")));
+    assert!(is_open(&setup.start("allow_anonymous = true")));
+}
+
+#[test]
+fn deleting_a_file_revokes_its_token_whatever_else_is_wrong() {
+    let setup = Setup::new();
+    let mut node = setup.start(BOTH);
+
+    // Bob's file is unreadable, even for root, which fails the reload and keeps his token.
+    fs::remove_file(setup.file("alice")).unwrap();
+    fs::remove_file(setup.file("bob")).unwrap();
+    fs::create_dir(setup.file("bob")).unwrap();
+    assert!(!reload(&node));
+    assert_eq!([status(&node, ALICE), status(&node, BOB)], [401, 200]);
+
+    fs::remove_dir(setup.file("bob")).unwrap();
+    assert!(reload(&node));
+    assert_eq!(status(&node, BOB), 401);
+    node.kill();
+
+    let mut node = setup.start(BOTH);
+    assert!(!is_open(&node));
+    assert_eq!([status(&node, ALICE), status(&node, BOB)], [401, 401]);
+    fs::write(setup.file("bob"), BOB).unwrap();
+    assert!(reload(&node));
+    assert_eq!([status(&node, ALICE), status(&node, BOB)], [401, 200]);
+    node.kill();
+
+    // No reload has seen this one go, so its volume may just not be mounted.
+    fs::remove_file(setup.file("bob")).unwrap();
+    let (code, log) = setup.0.start_failing();
+    assert_eq!(code, Some(1), "{log}");
+    assert!(log.contains("cannot read the token"), "{log}");
+}
+
+#[tokio::test]
+async fn the_calls_of_an_envoy_with_a_revoked_token_are_counted_for_the_alert() {
+    let setup = Setup::new();
+    let node = setup.start(BOTH);
+    fs::remove_file(setup.file("alice")).unwrap();
+    assert!(reload(&node));
+
+    let address = logged_address(&node, "serving HTTP");
+    let mut envoy = http::Connection::open(address).await;
+    let header = format!("Authorization: Bearer {ALICE}");
+    let response = envoy.send("POST /json", &[&header], "").await;
+    assert_eq!(response.unwrap().status, 401);
+    let metrics = http::get(address, "/metrics", &[]).body;
+    assert!(
+        metrics.contains("\nratelimit_grpc_errors_total 1\n"),
+        "{metrics}"
+    );
+}
+
+#[test]
+fn a_reload_without_a_configuration_file_says_so() {
+    let setup = Setup::new();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_ratelimitd"));
+    let arguments = "serve --create --listen 127.0.0.1:0 --http 127.0.0.1:0 --log-format json";
+    command.args(arguments.split(' ')).arg("--follow-policies");
+    command.current_dir(setup.file("")).env_remove("RUST_LOG");
+    let node = Node::start(command);
+
+    setup.configure(BOTH);
+    node.signal("HUP");
+    node.log().wait_for("policies reloaded").unwrap();
+    let log = node.log().snapshot();
+    assert!(log.contains("no configuration file to read"), "{log}");
+    assert!(!log.contains("reloaded the bearer tokens"), "{log}");
+}
+
+/// Runs the guide's command with the guide's settings, as a cluster of one node on loopback.
+#[test]
+fn the_guide_to_deploying_a_cluster_ends_with_closed_nodes() {
+    let guide = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/docs/operations/cluster.md");
+    let setup = Setup::new();
+    let etc = setup.file("").display().to_string();
+    let guide = fs::read_to_string(guide).unwrap();
+    let guide = guide.replace("/etc/ratelimit", &etc);
+    let blocks = guide.split("```").skip(1).step_by(2);
+    let settings: Vec<_> = blocks
+        .filter_map(|block| block.strip_prefix("toml"))
+        .collect();
+    let mut lines = guide.lines().map(str::trim);
+    let arguments = lines
+        .find_map(|line| line.strip_prefix("ratelimitd "))
+        .unwrap();
+
+    setup.0.write_settings(settings[0]);
+    let mut command = Command::new(env!("CARGO_BIN_EXE_ratelimitd"));
+    command.args(arguments.split(' ')).env_remove("RUST_LOG");
+    command.args(["--create", "--log-format", "json"]);
+    command.env("RATELIMITD_CLUSTER_JOIN", "");
+    command.env("RATELIMITD_DATA_DIR", setup.0.data());
+    command.env("RATELIMITD_LISTEN", "127.0.0.1:0");
+    command.env("RATELIMITD_HTTP_LISTEN", "127.0.0.1:0");
+    command.env("RATELIMITD_HTTP_TIMEOUT", "1min");
+    let node = Node::start(command);
+    assert_eq!(status(&node, "none"), 200);
+
+    fs::write(setup.file("admin.token"), ALICE).unwrap();
+    fs::write(setup.file("client.token"), BOB).unwrap();
+    setup.0.write_settings(&settings.concat());
+    assert!(reload(&node));
+    assert_eq!([status(&node, "none"), status(&node, BOB)], [401, 200]);
+}
