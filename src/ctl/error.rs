@@ -5,6 +5,7 @@ use std::fmt;
 use ratelimit_client::{ConnectError, Error};
 use ratelimit_cluster::overview::PollError;
 use ratelimit_core::protocol::error::WireError;
+use ratelimit_server::output_file::OutputError;
 
 use crate::output::{self, StdoutError};
 
@@ -102,6 +103,12 @@ impl CliError {
 impl fmt::Display for CliError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:#}", self.error)
+    }
+}
+
+impl From<OutputError> for CliError {
+    fn from(error: OutputError) -> Self {
+        Self::usage(error)
     }
 }
 

@@ -4,7 +4,6 @@
 //! [`commands`] builds a value that implements [`output::Render`], so it can be printed as text or
 //! as JSON. Commands that need the view of every node use [`cluster`].
 
-mod atomic_file;
 mod cluster;
 mod commands;
 mod connect;
@@ -28,7 +27,6 @@ mod watch;
 
 use std::process::ExitCode;
 
-use anyhow::Context as _;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use ratelimit_server::pages;
 
@@ -117,6 +115,11 @@ enum Command {
     Man(pages::Man),
 }
 
+/// Returns the definition of the command line, for tests that must cover every command.
+pub fn command_line() -> clap::Command {
+    Cli::command()
+}
+
 /// Runs `ratelimitctl` with the process's arguments.
 pub fn main() -> ExitCode {
     let exit = parse()
@@ -169,9 +172,7 @@ fn run(command: Command, connector: &Connector, output: Output) -> Result<Exit, 
             Ok(Exit::Success)
         }
         Command::Man(args) => {
-            args.write(Cli::command())
-                .with_context(|| format!("cannot write to {}", args.dir().display()))
-                .map_err(CliError::usage)?;
+            args.write(Cli::command())?;
             Ok(Exit::Success)
         }
     }

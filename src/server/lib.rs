@@ -35,6 +35,7 @@ mod http;
 mod long_key;
 pub mod node;
 mod openapi;
+pub mod output_file;
 pub mod pages;
 mod per_host;
 mod quic;

@@ -1,10 +1,12 @@
 //! The commands `completions` and `man`, which both binaries have.
 
 use std::io::{self, Write as _};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::{Args, Command, ValueHint};
 use clap_complete::Shell;
+
+use crate::output_file::{FileKind, OutputError, OutputFile, ReplaceArgs};
 
 /// Print a shell completion script
 #[derive(Debug, Args)]
@@ -41,20 +43,35 @@ pub struct Man {
     /// Output directory; created if it does not exist
     #[arg(value_name = "DIR", value_hint = ValueHint::DirPath)]
     dir: PathBuf,
+    #[command(flatten)]
+    replace: ReplaceArgs,
 }
 
 impl Man {
     /// Writes the man pages of `command` and its subcommands.
     ///
     /// # Errors
-    /// Fails if the directory or a page cannot be written.
-    pub fn write(&self, command: Command) -> io::Result<()> {
-        std::fs::create_dir_all(&self.dir)?;
-        clap_mangen::generate_to(command, &self.dir)
-    }
+    /// Fails if the directory or a page cannot be written, or a file of a page's name is no man page.
+    pub fn write(&self, command: Command) -> Result<(), OutputError> {
+        let write_error = |source| {
+            let path = self.dir.clone();
+            OutputError::Write { path, source }
+        };
+        std::fs::create_dir_all(&self.dir).map_err(write_error)?;
 
-    /// The output directory.
-    pub fn dir(&self) -> &Path {
-        &self.dir
+        let mut program = command.disable_help_subcommand(true);
+        program.build();
+        let mut pending = vec![program];
+        while let Some(command) = pending.pop() {
+            let subcommands = command.get_subcommands().filter(|it| !it.is_hide_set());
+            pending.extend(subcommands.cloned());
+
+            let page = clap_mangen::Man::new(command);
+            let mut text = Vec::new();
+            page.render(&mut text).map_err(write_error)?;
+            let path = self.dir.join(page.get_filename());
+            OutputFile::new(&path, FileKind::ManPage, self.replace)?.write(&text)?;
+        }
+        Ok(())
     }
 }

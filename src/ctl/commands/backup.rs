@@ -1,7 +1,7 @@
 //! `backup`: copies every slot from its owner into one file.
 
 use std::fs::File;
-use std::io::{BufWriter, Read as _};
+use std::io::BufWriter;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -10,15 +10,13 @@ use ratelimit_config::parse_duration;
 use ratelimit_core::protocol::backup::BackupHeader;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::{MonoTime, SLOT_COUNT};
-use ratelimit_engine::backup::{
-    BackupCollector, BackupDecoder, BackupFileError, BackupSummary, PageError,
-};
+use ratelimit_engine::backup::{BackupCollector, BackupSummary, PageError};
 use ratelimit_engine::clock::mono_now;
+use ratelimit_server::output_file::{AtomicFile, FileKind, OutputFile, ReplaceArgs};
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
-use crate::atomic_file::AtomicFile;
 use crate::cluster::{ClusterClient, NodeReply};
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
@@ -29,7 +27,8 @@ use crate::transfer::{TRANSFER_TIMEOUT, show_progress};
 
 const HELP: &str = "\
 Checks continue during the backup. Every node that owns slots must be reachable at its advertised
-address. An earlier backup is replaced once the new one is complete; any other file is refused.
+address. An earlier backup of the same cluster is replaced once the new one is complete. Any other
+file is replaced only with --force.
 
 The file contains the cluster's hash secret and the keys that have overrides, so only its owner can
 read it. Restore it with `cluster init --restore`, or for a single node with `restore`.
@@ -47,6 +46,8 @@ pub(crate) struct BackupArgs {
     /// How long to wait for slots that are unavailable
     #[arg(long, value_name = "DURATION", default_value = "1min", value_parser = parse_duration)]
     wait: Duration,
+    #[command(flatten)]
+    replace: ReplaceArgs,
 }
 
 impl BackupArgs {
@@ -56,8 +57,11 @@ impl BackupArgs {
         let mut terminate = signal(SignalKind::terminate()).map_err(CliError::internal)?;
         let interrupted = || CliError::message(Exit::Negative, "interrupted; nothing was written");
 
-        let file = AtomicFile::create(&self.file)?;
-        check_destination(&self.file)?;
+        if self.file == Path::new("-") {
+            let error = CliError::message(Exit::Usage, "a backup cannot be written to stdout");
+            return Err(error.hint("name a file, such as limits.backup"));
+        }
+        let file = OutputFile::new(&self.file, FileKind::Backup, self.replace)?.create_atomic()?;
         let write = async |cluster: &mut ClusterClient<'_>| {
             tokio::select! {
                 written = self.write(connector, cluster, &file) => written,
@@ -79,7 +83,7 @@ impl BackupArgs {
         &self,
         connector: &Connector,
         cluster: &mut ClusterClient<'_>,
-        file: &AtomicFile<'_>,
+        file: &AtomicFile,
     ) -> Result<BackupSummary, CliError> {
         let header = connector.with_admin(Admin::backup_header).await?;
         let mut backup = Backup::begin(file, header)?;
@@ -92,7 +96,7 @@ impl BackupArgs {
             let missing_slots = backup.collector.missing_slots();
             if missing_slots == 0 {
                 let finished = backup.collector.finish();
-                return finished.map_err(|error| file.write_error(error));
+                return finished.map_err(|error| file.write_error(error).into());
             }
             if mono_now().since(backup.last_progress) >= self.wait {
                 return Err(incomplete(missing_slots, &failures));
@@ -100,31 +104,6 @@ impl BackupArgs {
             sleep(POLL_INTERVAL).await;
         }
     }
-}
-
-/// Fails if `path` was probably not meant as the file to write, as in `backup limits.toml`.
-fn check_destination(path: &Path) -> Result<(), CliError> {
-    let message = if path == Path::new("-") {
-        "a backup cannot be written to stdout".to_owned()
-    } else if has_other_contents(path) {
-        format!(
-            "{} is not a backup, and would be overwritten",
-            path.display()
-        )
-    } else {
-        return Ok(());
-    };
-    Err(CliError::message(Exit::Usage, message).hint("name a new file, such as limits.backup"))
-}
-
-/// Whether `path` is a file that is neither empty nor starts like a backup.
-fn has_other_contents(path: &Path) -> bool {
-    let mut start = [0; 16];
-    let Ok(length) = File::open(path).and_then(|mut file| file.read(&mut start)) else {
-        return false;
-    };
-    let verified = BackupDecoder::default().verify(&start[..length]);
-    matches!(verified, Err(BackupFileError::NotABackup))
 }
 
 fn incomplete(missing_slots: usize, failures: &[String]) -> CliError {
@@ -140,13 +119,13 @@ fn incomplete(missing_slots: usize, failures: &[String]) -> CliError {
 
 /// A backup in progress.
 struct Backup<'a> {
-    file: &'a AtomicFile<'a>,
+    file: &'a AtomicFile,
     collector: BackupCollector<BufWriter<&'a File>>,
     last_progress: MonoTime,
 }
 
 impl<'a> Backup<'a> {
-    fn begin(file: &'a AtomicFile<'a>, header: BackupHeader) -> Result<Self, CliError> {
+    fn begin(file: &'a AtomicFile, header: BackupHeader) -> Result<Self, CliError> {
         let collector = BackupCollector::new(BufWriter::new(file.as_file()), header);
         Ok(Self {
             file,
@@ -195,8 +174,8 @@ impl<'a> Backup<'a> {
             };
 
             self.collector.add_page(page).map_err(|error| match error {
-                PageError::NotRequested(_) => Error::UnexpectedResponse.into(),
-                PageError::Write(error) => self.file.write_error(error),
+                PageError::NotRequested(_) => CliError::from(Error::UnexpectedResponse),
+                PageError::Write(error) => self.file.write_error(error).into(),
             })?;
             self.last_progress = mono_now();
         }

@@ -58,6 +58,17 @@ pub struct BackupSummary {
     pub bytes: u64,
 }
 
+/// Returns the id of the cluster whose backup starts with `head`.
+///
+/// # Errors
+/// Fails unless `head` is intact, and long enough to hold the header.
+pub fn cluster_of_backup(head: &[u8]) -> Result<u128, BackupFileError> {
+    match BackupDecoder::default().decode(head)?.first() {
+        Some(Record::Header(header)) => Ok(header.cluster),
+        _ => Err(BackupFileError::Damaged),
+    }
+}
+
 /// Writes a backup file.
 pub struct BackupWriter<W> {
     out: W,

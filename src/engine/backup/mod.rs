@@ -17,7 +17,9 @@ mod restore;
 mod tests;
 
 pub use self::collector::{BackupCollector, PageError};
-pub use self::file::{BackupDecoder, BackupFileError, BackupSummary, BackupWriter};
+pub use self::file::{
+    BackupDecoder, BackupFileError, BackupSummary, BackupWriter, cluster_of_backup,
+};
 pub use self::page::{header, read_page};
 pub use self::restore::{
     Restore, RestoreError, RestoreOptions, SimulatedRestore, restored_policies,

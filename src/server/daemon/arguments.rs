@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::{Arg, Args, Parser, Subcommand};
 use ratelimit_config::{LogFormat, NodeFlags, parse_listen_address};
 
+use crate::output_file::ReplaceArgs;
 use crate::pages::{Completions, Man};
 
 /// A node of the distributed rate limiter.
@@ -147,6 +148,8 @@ pub(crate) struct Demo {
     /// Write the timeline to this file as a picture
     #[arg(long, value_name = "FILE", value_parser = parse_output_file)]
     pub(crate) svg: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) replace: ReplaceArgs,
 }
 
 /// Rejects a mistyped path before the run instead of after it.

@@ -66,9 +66,7 @@ fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
         Command::Completions(completions) => completions
             .write(Arguments::command())
             .context("cannot write to stdout")?,
-        Command::Man(man) => man
-            .write(Arguments::command())
-            .with_context(|| format!("cannot write to {}", man.dir().display()))?,
+        Command::Man(man) => man.write(Arguments::command())?,
     }
     Ok(ExitCode::SUCCESS)
 }

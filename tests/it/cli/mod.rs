@@ -4,11 +4,13 @@ pub(crate) mod ctl;
 
 mod certs;
 mod cluster;
+mod command_tree;
 mod config;
 mod import;
 mod inspect;
 mod load;
 pub(crate) mod online;
+mod output_files;
 mod overrides;
 mod policy;
 mod replay;

@@ -239,22 +239,6 @@ fn arguments_that_would_not_do_what_they_say_are_refused() {
 }
 
 #[test]
-fn a_backup_overwrites_no_other_kind_of_file() {
-    let file = tempfile::NamedTempFile::new().unwrap();
-    for (contents, is_refused) in [
-        ("[policy.api]\nlimit = \"10/min\"\n", true),
-        ("{}", true),
-        ("", false),
-        ("ratelimit backup, damaged", false),
-    ] {
-        std::fs::write(&file, contents).unwrap();
-        let output = ctl(&["backup", file.path().to_str().unwrap()]);
-        let stderr = text(&output.stderr);
-        assert_eq!(stderr.contains("is not a backup"), is_refused, "{stderr}");
-    }
-}
-
-#[test]
 fn every_type_of_limit_is_shown_and_its_usage_can_be_set() {
     let limits = [
         "50/hour",

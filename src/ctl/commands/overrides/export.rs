@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 
 use ratelimit_core::api::OverrideFilter;
 use ratelimit_core::policy::OverrideLayer;
+use ratelimit_server::output_file::{FileKind, OutputFile, ReplaceArgs};
 use serde::Serialize;
 
 use super::object::OverrideObject;
-use crate::atomic_file::AtomicFile;
 use crate::connect::Connector;
 use crate::error::CliError;
 use crate::format::{duration, escape, plural};
@@ -22,8 +22,10 @@ const EXPORT_HELP: &str = r#"Each line is an override object of the HTTP API, wi
 
 A key has one line per layer. Pauses and the blocks of `block_for` are left out.
 
-An existing file is replaced only once the export is complete. An override that is set or deleted
-during the export may or may not be in it."#;
+An earlier export is replaced once the new one is complete, unless the new one is empty. Any other
+file is replaced only with --force.
+
+An override that is set or deleted during the export may or may not be in it."#;
 
 // The arguments that select overrides.
 #[derive(Debug, clap::Args)]
@@ -153,6 +155,8 @@ pub(super) struct ExportArgs {
     file: PathBuf,
     #[command(flatten)]
     selection: Selection,
+    #[command(flatten)]
+    replace: ReplaceArgs,
 }
 
 impl ExportArgs {
@@ -164,8 +168,8 @@ impl ExportArgs {
             return Ok(());
         }
 
-        let file = AtomicFile::create(path)?;
-        let write_error = |error| file.write_error(error);
+        let file = OutputFile::new(path, FileKind::Export, self.replace)?.create_atomic()?;
+        let write_error = |error| CliError::from(file.write_error(error));
         let exported = self.write(connector, file.as_file(), write_error).await?;
         file.commit()?;
         Ok(output.print(&ExportOutput { exported })?)

@@ -5,12 +5,10 @@ mod history;
 mod svg;
 
 use std::cell::{Cell, RefCell};
-use std::fs;
 use std::net::Ipv4Addr;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::Context as _;
 use futures_util::future::join_all;
 use ratelimit_client::{Client, Credentials, Role};
 use ratelimit_core::api::Stopwatch;
@@ -22,6 +20,7 @@ use crate::daemon::arguments::{Demo, Dev};
 use crate::daemon::dev_cluster::{DevCluster, DevNode};
 use crate::daemon::first_steps::print;
 use crate::daemon::signals::{self, SignalAction, SignalListener, Signals};
+use crate::output_file::{FileKind, OutputFile};
 
 /// The exit code if the demo has failed or was interrupted. 1 means that a window was over.
 pub(crate) const NO_VERDICT: u8 = 2;
@@ -72,6 +71,9 @@ const UNSAFE_SETUP: Setup = Setup {
 
 /// Runs the demo, and returns the exit code for its verdict.
 pub(crate) fn run(arguments: &Demo) -> anyhow::Result<ExitCode> {
+    let check_picture = |path| OutputFile::new(path, FileKind::Svg, arguments.replace);
+    let picture = arguments.svg.as_deref().map(check_picture).transpose()?;
+
     let SignalListener {
         runtime,
         mut signals,
@@ -102,9 +104,8 @@ pub(crate) fn run(arguments: &Demo) -> anyhow::Result<ExitCode> {
         ExitCode::SUCCESS
     };
 
-    if let Some(file) = &arguments.svg {
-        fs::write(file, svg::timeline(&history, setup.window_text))
-            .with_context(|| format!("cannot write {}", file.display()))?;
+    if let Some(picture) = picture {
+        picture.write(svg::timeline(&history, setup.window_text).as_bytes())?;
     }
     Ok(code)
 }

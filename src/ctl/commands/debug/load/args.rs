@@ -8,6 +8,7 @@ use std::time::Duration;
 use clap::builder::RangedU64ValueParser;
 use ratelimit_client::Routing;
 use ratelimit_config::parse_duration;
+use ratelimit_server::output_file::ReplaceArgs;
 
 use super::keys::KeyDistribution;
 
@@ -84,9 +85,11 @@ pub(crate) struct LoadArgs {
     /// Grant checks of hot keys locally, from leased permits
     #[arg(long, conflicts_with = "batch")]
     pub(super) leases: bool,
-    /// Record every check in this file, overwriting it
+    /// Record every check in this file, in place of an earlier history
     #[arg(long, value_name = "FILE")]
     pub(super) history: Option<PathBuf>,
+    #[command(flatten)]
+    pub(super) replace: ReplaceArgs,
     /// Random seed for key selection
     #[arg(long, default_value_t = 1, value_name = "N")]
     pub(super) seed: u64,

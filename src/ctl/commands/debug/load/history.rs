@@ -3,16 +3,17 @@
 //! A line has either `allowed` and `source`, or `error`; the other fields are null. Lines are
 //! unordered. A write error ends the run, because an incomplete history cannot be verified.
 
-use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::mem;
 use std::path::{Path, PathBuf};
 use std::thread::{self, JoinHandle};
 
+use ratelimit_server::output_file::{FileKind, OutputFile, ReplaceArgs};
 use tokio::sync::mpsc;
 
 use super::keys::write_key_name;
 use super::stats::CheckOutcome;
+use crate::error::CliError;
 
 const RECORDS_PER_CHUNK: usize = 512;
 
@@ -52,24 +53,25 @@ pub(super) struct HistoryWriter {
 
 impl HistoryWriter {
     /// Creates or truncates the file. `policy` and `cost` are the same in every line.
-    pub(super) fn create(path: &Path, policy: &str, cost: u64) -> Result<Self, HistoryError> {
+    pub(super) fn create(
+        path: &Path,
+        replace: ReplaceArgs,
+        policy: &str,
+        cost: u64,
+    ) -> Result<Self, CliError> {
+        let file = OutputFile::new(path, FileKind::History, replace)?.create()?;
+        let file = BufWriter::with_capacity(WRITE_BUFFER_BYTES, file);
+        let policy_json = serde_json::to_string(policy).map_err(CliError::internal)?;
         let (sender, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
-        let spawn = || {
-            let file = BufWriter::with_capacity(WRITE_BUFFER_BYTES, File::create(path)?);
-            let policy_json = serde_json::to_string(policy)?;
-            thread::Builder::new()
-                .name("history".to_owned())
-                .spawn(move || write_lines(file, &policy_json, cost, receiver))
-        };
-        let path = path.to_owned();
-        match spawn() {
-            Ok(thread) => Ok(Self {
-                path,
-                sender,
-                thread,
-            }),
-            Err(source) => Err(HistoryError { path, source }),
-        }
+        let thread = thread::Builder::new()
+            .name("history".to_owned())
+            .spawn(move || write_lines(file, &policy_json, cost, receiver))
+            .map_err(CliError::internal)?;
+        Ok(Self {
+            path: path.to_owned(),
+            sender,
+            thread,
+        })
     }
 
     /// Creates the buffer for one load thread.
@@ -160,7 +162,7 @@ mod tests {
 
     /// Writes a record for each outcome, with the keys 0, 1, ….
     async fn write_history(path: &Path, outcomes: &[CheckOutcome]) -> Result<(), HistoryError> {
-        let writer = HistoryWriter::create(path, "a\"b", 3).unwrap();
+        let writer = HistoryWriter::create(path, ReplaceArgs::default(), "a\"b", 3).unwrap();
         let mut recorder = writer.recorder();
         for (key, &outcome) in (0..).zip(outcomes) {
             let record = HistoryRecord {

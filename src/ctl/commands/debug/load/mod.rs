@@ -42,9 +42,8 @@ pub(crate) fn run(
     let history = args
         .history
         .as_deref()
-        .map(|path| HistoryWriter::create(path, &args.policy, args.cost))
-        .transpose()
-        .map_err(CliError::usage)?;
+        .map(|path| HistoryWriter::create(path, args.replace, &args.policy, args.cost))
+        .transpose()?;
     let report = LoadRun::new(args, connector, history.as_ref()).run();
 
     // An incomplete history takes precedence over other errors.
