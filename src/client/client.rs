@@ -411,9 +411,9 @@ impl Client {
         KeyCall::refund(self, self.options.timeout, Check::new(policy, key), grant)
     }
 
-    /// Clears the counts of `key` under `policy`, and lifts its automatic blocks. The key keeps its
-    /// other overrides, and an inline key its pause. For a configured policy, this requires an admin
-    /// certificate.
+    /// Clears the counts of `key` under `policy`, drops its open reservations, and lifts its
+    /// automatic blocks. The key keeps its other overrides, and an inline key its pause. For a
+    /// configured policy, this requires an admin certificate.
     ///
     /// For an inline policy, pass its full name: `native/NAME` for this client's own, for which a
     /// client certificate is enough. Those of other frontends, such as `redis/throttle`, require an

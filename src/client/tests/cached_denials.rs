@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ratelimit_core::policy::KeyOverride;
-use ratelimit_core::protocol::client::{RequestBody, ResponseBody, WireDecision};
+use ratelimit_core::protocol::client::{Cleared, RequestBody, ResponseBody, WireDecision};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::routes::ReplicaRoutes;
 use ratelimit_core::types::{Grant, SlotTime, Source};
@@ -210,7 +210,8 @@ async fn a_command_that_may_free_permits_invalidates_the_denial() {
         let script = async {
             let frame = stream.frame().await;
             let response = match command {
-                0 | 1 => ResponseBody::Refunded { permits: 1 },
+                0 => ResponseBody::Cleared(Cleared::NOTHING),
+                1 => ResponseBody::Refunded { permits: 1 },
                 2 => ResponseBody::PatchedOverride(Box::default()),
                 3 => ResponseBody::ReplacedOverride(None),
                 _ => ResponseBody::ReplacedUsage(vec![0]),

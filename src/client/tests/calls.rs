@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ratelimit_core::protocol::client::{
-    MAX_BATCH_SIZE, Namespace, PolicyRef, RequestBody, ResponseBody,
+    Cleared, MAX_BATCH_SIZE, Namespace, PolicyRef, RequestBody, ResponseBody,
 };
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::{Grant, KeyError, SlotTime, Source};
@@ -313,7 +313,7 @@ async fn peek_refund_and_reset_are_encoded_and_their_responses_decoded() {
         let frame = stream.frame().await;
         assert!(matches!(frame.request().body, RequestBody::Reset { .. }));
         stream
-            .respond(frame.request().id, ResponseBody::Refunded { permits: 0 })
+            .respond(frame.request().id, ResponseBody::Cleared(Cleared::NOTHING))
             .await;
     };
     let (reported, ()) = tokio::join!(calls, script);

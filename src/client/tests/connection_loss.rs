@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ratelimit_core::policy::KeyOverride;
-use ratelimit_core::protocol::client::ResponseBody;
+use ratelimit_core::protocol::client::{Cleared, ResponseBody};
 use ratelimit_core::types::{Grant, SlotTime};
 
 use super::fake_node::{FakeNode, granted};
@@ -178,7 +178,7 @@ async fn a_call_made_while_reconnecting_waits_for_the_connection() {
         let mut stream = node.accept_client().await;
         let frame = stream.frame().await;
         stream
-            .respond(frame.request().id, ResponseBody::Refunded { permits: 0 })
+            .respond(frame.request().id, ResponseBody::Cleared(Cleared::NOTHING))
             .await;
         stream
     };

@@ -1,7 +1,7 @@
 //! Describes changes of one key, whichever frontend has received them.
 
 use ratelimit_core::policy::KeyOverride;
-use ratelimit_core::protocol::client::{RequestBody, ResponseBody};
+use ratelimit_core::protocol::client::{Cleared, RequestBody, ResponseBody};
 use ratelimit_core::types::HumanDuration;
 
 use super::{Actor, AuditEntry};
@@ -69,7 +69,7 @@ pub fn begin(actor: &Actor, request: &RequestBody<'_>) -> Option<AuditEntry> {
 pub fn finish(entry: AuditEntry, response: &ResponseBody) {
     match response {
         ResponseBody::Failed(error) => entry.fail(error),
-        ResponseBody::Refunded { permits } => entry.with_old(permits).succeed(),
+        ResponseBody::Cleared(cleared) => entry.with_old(describe_usage(*cleared)).succeed(),
         ResponseBody::ReplacedUsage(used) => {
             let old = usage_list(used.iter().copied().map(Some));
             entry.with_old(old).succeed();
@@ -85,6 +85,15 @@ pub fn finish(entry: AuditEntry, response: &ResponseBody) {
             entry.with_old(old).with_new(new).succeed();
         }
         _ => entry.succeed(),
+    }
+}
+
+/// Formats the usage before a reset, as in `500` or `500; open reservations: 3`.
+fn describe_usage(cleared: Cleared) -> String {
+    let permits = cleared.permits;
+    match cleared.reservations {
+        0 => permits.to_string(),
+        count => format!("{permits}; open reservations: {count}"),
     }
 }
 

@@ -90,8 +90,8 @@ pub enum RequestBody<'a> {
         target: PolicyKey<'a>,
         reservation: u64,
     },
-    /// Clears a key's counts under one policy. Returns [`ResponseBody::Refunded`] with the number
-    /// of permits that were still counted. A configured policy needs the admin role.
+    /// Clears a key's counts under one policy, and drops its reservations. Returns
+    /// [`ResponseBody::Cleared`]. A configured policy needs the admin role.
     Reset {
         #[serde(borrow)]
         target: PolicyKey<'a>,
@@ -623,6 +623,30 @@ pub enum ResponseBody {
         /// the charge. It has no receipt, because work that was done cannot be refunded.
         decision: WireDecision,
     },
+    Cleared(Cleared),
+}
+
+/// What a reset has removed from a key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cleared {
+    /// The highest usage of any limit, apart from concurrency limits.
+    pub permits: u64,
+    /// The reservations that were open. They can no longer be settled, and new ones take their
+    /// places under a concurrency limit even if their work goes on.
+    pub reservations: u64,
+    /// Whether the key was paused, or blocked by `block_for`.
+    pub lifted_block: bool,
+    /// Whether the key was quarantined.
+    pub ended_quarantine: bool,
+}
+
+impl Cleared {
+    pub const NOTHING: Self = Self {
+        permits: 0,
+        reservations: 0,
+        lifted_block: false,
+        ended_quarantine: false,
+    };
 }
 
 /// The result of one check of a request that has not finished.
@@ -692,6 +716,7 @@ impl ResponseBody {
             | Self::Leased { decision, .. }
             | Self::Charged { decision } => Box::new(iter::once(decision)),
             Self::Refunded { .. }
+            | Self::Cleared(_)
             | Self::Done
             | Self::Failed(_)
             | Self::ReplicaRoutes(_)

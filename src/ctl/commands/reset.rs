@@ -3,6 +3,7 @@
 use ratelimit_client::Client;
 use ratelimit_core::api::{Check, Error, KeyBackend as _};
 use ratelimit_core::protocol::call;
+use ratelimit_core::protocol::client::Cleared;
 use ratelimit_core::types::Source;
 use serde::Serialize;
 
@@ -68,7 +69,11 @@ impl ResetArgs {
         Ok(ResetOutput {
             policy: policy.clone(),
             key: key.clone(),
-            cleared,
+            cleared: cleared.permits,
+            dropped_reservations: cleared.reservations,
+            lifted_block: cleared.lifted_block,
+            ended_quarantine: cleared.ended_quarantine,
+            has_changed: cleared != Cleared::NOTHING,
         })
     }
 }
@@ -79,17 +84,41 @@ struct ResetOutput {
     key: String,
     /// The highest usage that any of the key's limits had.
     cleared: u64,
+    dropped_reservations: u64,
+    /// Whether a pause or a block by `block_for` was lifted.
+    lifted_block: bool,
+    ended_quarantine: bool,
+    #[serde(skip)]
+    has_changed: bool,
 }
 
 impl Render for ResetOutput {
     fn render(&self, page: &mut Page) {
         let target = format!("key {} under policy {}", escape(&self.key), self.policy);
-        if self.cleared == 0 {
+        if !self.has_changed {
             page.line(&format!("{target} had no usage to reset"));
             page.line("names must match exactly: a prefix or a range covers no other keys");
+            return;
+        }
+
+        if self.cleared == 0 {
+            page.line(&format!("reset {target}"));
         } else {
             let permits = plural(self.cleared, "permit");
             page.line(&format!("reset {target}, which had used {permits}"));
+        }
+        if self.dropped_reservations > 0 {
+            let reservations = plural(self.dropped_reservations, "open reservation");
+            page.line(&format!(
+                "dropped {reservations}; work that is still running no longer counts, so new work \
+                 can start beside it"
+            ));
+        }
+        if self.lifted_block {
+            page.line("lifted its pause, or its block by `block_for`");
+        }
+        if self.ended_quarantine {
+            page.line("ended its quarantine");
         }
     }
 }

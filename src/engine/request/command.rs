@@ -66,6 +66,7 @@ impl Executor<'_> {
         let depends_on_slot = matches!(
             response,
             ResponseBody::Refunded { .. }
+                | ResponseBody::Cleared(_)
                 | ResponseBody::RefundIgnored
                 | ResponseBody::Charged { .. }
                 | ResponseBody::Usage(_)
@@ -134,17 +135,9 @@ impl Executor<'_> {
                 target,
                 reservation,
             } => apply(target, KeyUpdate::Renew(ReservationId(*reservation))),
-            RequestBody::Reset { target } => {
-                self.update(target, KeyUpdate::Reset, on_evicted)
-                    .map(|(applied, barrier)| {
-                        (
-                            ResponseBody::Refunded {
-                                permits: applied.permits,
-                            },
-                            barrier,
-                        )
-                    })
-            }
+            RequestBody::Reset { target } => self
+                .update(target, KeyUpdate::Reset, on_evicted)
+                .map(|(applied, barrier)| (ResponseBody::Cleared(applied.cleared), barrier)),
             RequestBody::Usage { target } => self
                 .usage(target, on_evicted)
                 .map(|usage| (usage_response(usage), None)),

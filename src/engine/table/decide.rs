@@ -12,6 +12,7 @@ use ratelimit_algorithm::{
     Quarantine, Verdict, WallClock, backlog,
 };
 use ratelimit_core::policy::{KeyOverride, Limit, Limits, MAX_WINDOW_MS};
+use ratelimit_core::protocol::client::Cleared;
 use ratelimit_core::types::{ClusterVersion, Grant, RefundTag, ReservationId, SlotTime, StateId};
 
 use super::commit::CommitSequencer;
@@ -666,7 +667,7 @@ impl<'a> LockedKey<'a> {
         Ok(AppliedUpdate {
             permits: refunded,
             commit_seq: self.record_rewrite(index),
-            is_ignored: false,
+            ..AppliedUpdate::NO_CHANGE
         })
     }
 
@@ -690,9 +691,8 @@ impl<'a> LockedKey<'a> {
         self.stripe
             .modify_with_reservations(index, |state, open| change(open, state, &limits))?;
         Ok(AppliedUpdate {
-            permits: 0,
             commit_seq: self.record_rewrite(index),
-            is_ignored: false,
+            ..AppliedUpdate::NO_CHANGE
         })
     }
 
@@ -749,7 +749,9 @@ impl<'a> LockedKey<'a> {
         };
 
         // Any client may reset an inline key, and must not lift another's pause that way.
-        if !self.query.is_inline && self.layers(found).pause_ms(now) > 0 {
+        let lifts_pause = !self.query.is_inline && self.layers(found).pause_ms(now) > 0;
+        let lifts_denial_block = self.layers(found).denial_block_ms(now) > 0;
+        if lifts_pause {
             self.change_layers(index, Layers::lift_pause);
         }
 
@@ -762,14 +764,19 @@ impl<'a> LockedKey<'a> {
         };
         let layout = self.layout_of(index);
         let cleared = self.stripe.modify_with_reservations(index, |state, open| {
-            let cleared = state.live_permits(&layout, &effective.context);
+            let cleared = Cleared {
+                permits: state.live_permits(&layout, &effective.context),
+                reservations: open.summary(now).count,
+                lifted_block: lifts_pause || lifts_denial_block,
+                ended_quarantine: was_quarantined,
+            };
             open.reset(state, &layout, now, lost_until);
             cleared
         });
         AppliedUpdate {
-            permits: cleared,
+            cleared,
             commit_seq: self.record_rewrite(index),
-            is_ignored: false,
+            ..AppliedUpdate::NO_CHANGE
         }
     }
 

@@ -5,6 +5,7 @@ use ratelimit_algorithm::reservation::{ReservationEntry, ReservationRequest, Unk
 use ratelimit_algorithm::window::Bucket;
 use ratelimit_algorithm::{CostAboveLimit, KeyNameRef, LimitUsage, Verdict};
 use ratelimit_core::policy::{KeyOverride, Limits, OverrideLayer, Policy};
+use ratelimit_core::protocol::client::Cleared;
 use ratelimit_core::protocol::client::WireBlock;
 use ratelimit_core::protocol::error::KeyRefusal;
 use ratelimit_core::types::{ClusterVersion, Grant, RefundTag, ReservationId, SlotTime, StateId};
@@ -212,8 +213,10 @@ pub(crate) enum LayerChange<'a> {
 /// The result of a [`KeyUpdate`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct AppliedUpdate {
-    /// The number of permits refunded or cleared.
+    /// The number of permits refunded.
     pub(crate) permits: u64,
+    /// What a reset has removed.
+    pub(crate) cleared: Cleared,
     /// The commit to wait for, unless nothing has changed or the change is not journaled.
     pub(crate) commit_seq: Option<u64>,
     /// It was a refund that could have taken from other grants. Its permits may stay counted.
@@ -223,6 +226,7 @@ pub(crate) struct AppliedUpdate {
 impl AppliedUpdate {
     pub(super) const NO_CHANGE: Self = Self {
         permits: 0,
+        cleared: Cleared::NOTHING,
         commit_seq: None,
         is_ignored: false,
     };

@@ -69,7 +69,7 @@ async fn evicted_keys_are_deferred_and_then_loaded() {
     );
     assert!(engine.table().evictor().evict_all(engine.now()) > 0);
     let (done, _) = engine.executor().execute(&reset, OnEvicted::Load).unwrap();
-    assert!(matches!(done, ResponseBody::Refunded { .. }), "{done:?}");
+    assert!(matches!(done, ResponseBody::Cleared(_)), "{done:?}");
     // Most new keys are known to be absent without a read.
     let fresh: Vec<String> = (0..400).map(|n| format!("fresh-{n}")).collect();
     assert!(count_deferred(&engine, &fresh) < fresh.len() / 10);

@@ -372,7 +372,7 @@ async fn delete(dispatcher: &Dispatcher, targets: Vec<PolicyKey<'_>>) -> Result<
         let reset = call::key::reset(target);
         let response = dispatcher.command(reset.request(), CHECK_TIMEOUT).await;
         match reset.result(response) {
-            Ok(permits) => deleted += u64::from(permits > 0),
+            Ok(cleared) => deleted += u64::from(cleared.permits > 0),
             // The key may be quarantined, so it was not deleted. `DEL` cannot name the key's
             // limits, so an error could go on for much longer than the key's own quarantine.
             Err(CallError::Failed(WireError::CommandRefused { .. })) => {}

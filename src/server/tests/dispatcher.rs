@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ratelimit_core::protocol::client::ResponseBody;
+use ratelimit_core::protocol::client::{Cleared, ResponseBody};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_engine::CheckMode;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -196,7 +196,7 @@ async fn commands_wait_like_checks() {
     };
     assert_eq!(
         as_admin(&dispatcher).command(&reset, LONG).await,
-        ResponseBody::Refunded { permits: 0 }
+        ResponseBody::Cleared(Cleared::NOTHING)
     );
     backend.in_doubt_slots.lock().insert(0);
     let lost = ResponseBody::Failed(WireError::ResponseLost);

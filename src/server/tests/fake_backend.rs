@@ -15,7 +15,7 @@ use ratelimit_core::protocol::admin::{
     AdminRequest, AdminResponse, NodeStatus, PolicySummary, StorageHealth,
 };
 use ratelimit_core::protocol::client::{
-    CheckRequest, PolicyRef, Receipt, RequestBody, ResponseBody, WireDecision, WireSource,
+    CheckRequest, Cleared, PolicyRef, Receipt, RequestBody, ResponseBody, WireDecision, WireSource,
 };
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::hello::Welcome;
@@ -354,7 +354,7 @@ impl Backend for FakeBackend {
                 CommandResponse::Deferred(Box::pin(async { charge.await.unwrap_or(timed_out) }))
             }
             RequestBody::Reset { .. } => {
-                CommandResponse::Ready(ResponseBody::Refunded { permits: 0 }, Some(barrier(1)))
+                CommandResponse::Ready(ResponseBody::Cleared(Cleared::NOTHING), Some(barrier(1)))
             }
             _ => CommandResponse::Ready(ResponseBody::Done, Some(barrier(1))),
         }

@@ -1,7 +1,7 @@
 //! How QUIC requests are batched, held until they are durable, and rejected.
 
 use ratelimit_core::protocol::client::{
-    CheckRequest, EarlyDecision, MAX_BATCH_SIZE, Namespace, PolicyKey, PolicyRef, Request,
+    CheckRequest, Cleared, EarlyDecision, MAX_BATCH_SIZE, Namespace, PolicyKey, PolicyRef, Request,
     RequestBody, Response, ResponseBody,
 };
 use ratelimit_core::protocol::error::WireError;
@@ -82,7 +82,7 @@ async fn checks_peeks_and_commands_of_one_batch_get_their_own_responses() {
         .await;
     let done = Response {
         id: 3,
-        body: ResponseBody::Refunded { permits: 0 },
+        body: ResponseBody::Cleared(Cleared::NOTHING),
     };
     let expected = [
         decisions(1, &[true]),
@@ -210,7 +210,7 @@ async fn only_grants_in_slots_without_quorum_are_withheld() {
         }
         // A command in slot 0, first with a quorum and then without.
         for expected in [
-            ResponseBody::Refunded { permits: 0 },
+            ResponseBody::Cleared(Cleared::NOTHING),
             ResponseBody::Failed(WireError::ResponseLost),
         ] {
             client.send_frames(&[request(9, inline_reset())]).await;

@@ -198,6 +198,45 @@ fn counts_can_be_inspected_and_reset() {
 }
 
 #[test]
+fn reset_says_what_it_has_dropped_and_lifted() {
+    let server = InProcessNode::from_toml(
+        "policy.jobs.limit = '3 concurrent'\n\
+         policy.llm.limits = ['100/hour', '3 concurrent']\n\
+         policy.login = { limit = '1/hour', block_for = '1day' }\n",
+    );
+    for (command, times, policy, expected) in [
+        (
+            "reservation reserve jobs k",
+            3,
+            "jobs",
+            "dropped 3 open reservations",
+        ),
+        (
+            "reservation reserve llm k --cost 7",
+            1,
+            "llm",
+            "used 7 permits\ndropped 1 open reservation;",
+        ),
+        ("pause jobs k 1hour", 1, "jobs", "lifted its pause"),
+        ("check login k", 2, "login", "its block by `block_for`"),
+    ] {
+        for _ in 0..times {
+            server.ctl(&command.split(' ').collect::<Vec<_>>());
+        }
+        let first = server.ctl(&["reset", policy, "k"]);
+        assert!(text(&first.stdout).contains(expected), "{first:?}");
+        let second = server.ctl(&["reset", policy, "k"]);
+        assert!(text(&second.stdout).contains("had no usage"), "{second:?}");
+    }
+
+    server.json(&["reservation", "reserve", "jobs", "k"]);
+    assert_eq!(
+        server.json(&["reset", "jobs", "k"])["dropped_reservations"],
+        1
+    );
+}
+
+#[test]
 fn reset_says_what_it_has_not_done() {
     let server = InProcessNode::start(&[("api", &["10/hour"])]);
     let key = "198.51.100.7";

@@ -7,8 +7,8 @@ use std::time::Duration;
 use super::{CallError, ClientCall};
 use crate::policy::{KeyOverride, OverrideChange, OverrideEntry, OverrideLayer, OverridePatch};
 use crate::protocol::client::{
-    CheckRequest, PolicyKey, RequestBody, ReservationTerms, ResponseBody, WaitContext, WaitRequest,
-    WaiterKind, WireBlock, WireDecision, WireUsage,
+    CheckRequest, Cleared, PolicyKey, RequestBody, ReservationTerms, ResponseBody, WaitContext,
+    WaitRequest, WaiterKind, WireBlock, WireDecision, WireUsage,
 };
 use crate::protocol::error::WireError;
 use crate::protocol::listing::{Cursor, ListEntry, ListRequest};
@@ -119,11 +119,10 @@ pub fn refund(target: PolicyKey<'_>, grant: Grant) -> ClientCall<'_, u64> {
     }
 }
 
-/// The result is the number of permits that were still counted.
-pub fn reset(target: PolicyKey<'_>) -> ClientCall<'_, u64> {
+pub fn reset(target: PolicyKey<'_>) -> ClientCall<'_, Cleared> {
     call! {
         RequestBody::Reset { target },
-        ResponseBody::Refunded { permits } => permits,
+        ResponseBody::Cleared(cleared) => cleared,
     }
 }
 

@@ -279,7 +279,7 @@ async fn a_reset_ends_the_keys_quarantine_or_reports_how_long_it_stays_denied() 
         .table()
         .quarantines()
         .add_key(id_of(&engine, "key"), engine.now());
-    assert_eq!(reset("api", "key"), ResponseBody::Refunded { permits: 0 });
+    assert!(matches!(reset("api", "key"), ResponseBody::Cleared(_)));
     assert!(engine.check_one("api", "key", 1).decision.unwrap().allowed);
     engine.table().quarantines().add_slot(
         engine.resolver().slot_of("key"),
@@ -291,7 +291,7 @@ async fn a_reset_ends_the_keys_quarantine_or_reports_how_long_it_stays_denied() 
     assert!(quarantined.unwrap_err().is_counting_failure());
     engine.quarantine().begin(engine.now());
     assert!(stays_denied(reset("api", "of another slot")));
-    assert_eq!(reset("open", "key"), ResponseBody::Refunded { permits: 0 });
+    assert!(matches!(reset("open", "key"), ResponseBody::Cleared(_)));
 }
 
 #[tokio::test]

@@ -153,9 +153,8 @@ fn without_a_store_a_refunded_key_expires_like_any_other() {
         node.table
             .with_key(at, &query, |mut key| key.update(refund)),
         Ok(AppliedUpdate {
-            is_ignored: false,
             permits: 1,
-            commit_seq: None
+            ..AppliedUpdate::NO_CHANGE
         })
     );
     assert_eq!(node.table.evictor().sweep(at.plus_ms(5000)), 1);

@@ -381,7 +381,10 @@ impl TestNode {
     /// Returns the number of permits refunded.
     pub(super) fn update(&mut self, key: u8, update: KeyUpdate) -> Result<u64, UpdateError> {
         let result = self.command(key, |key| key.update(update));
-        result.map(|applied| applied.permits)
+        result.map(|applied| match update {
+            KeyUpdate::Reset => applied.cleared.permits,
+            _ => applied.permits,
+        })
     }
 
     /// Returns whether the cost has fitted, as the outcome of a check.

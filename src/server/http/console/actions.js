@@ -11,7 +11,7 @@ const numberOrNull = (text) => (text ? Number(text) : null);
 
 export const RESET = {
   title: "Reset this key's counts?",
-  effect: "It gets all its permits back, and a block by `block_for` ends. This cannot be undone.",
+  effect: "It gets all its permits back, its open reservations are dropped, and a block by `block_for` ends. This cannot be undone.",
   button: "Reset",
   isDestructive: true,
   send: () => ({ method: "DELETE", resource: "keys" }),
