@@ -201,7 +201,8 @@ impl Client {
     /// # Errors
     /// Fails with [`CommandRefused`](ratelimit_core::protocol::error::WireError::CommandRefused) if
     /// that maximum is not set, unless the certificate is an admin's. It also fails if the key's
-    /// owner is unavailable. [`OnUnavailable`] does not apply.
+    /// owner is unavailable. [`OnUnavailable`] does not apply. A range or a prefix is refused as the
+    /// key, unless the call is [literal](KeyCall::literal).
     pub fn pause<'a>(
         &'a self,
         policy: &'a str,
@@ -596,17 +597,19 @@ impl Client {
     ///
     /// # Errors
     /// Fails with [`InvalidArgument`](ratelimit_core::protocol::error::WireError::InvalidArgument),
-    /// and changes nothing, if `used` does not match the key's limits.
+    /// and changes nothing, if `used` does not match the key's limits, or if the key is a range or
+    /// a prefix and the call is not [literal](KeyCall::literal).
     ///
     /// The request is sent at most once, because a late copy would erase newer grants. If
     /// [`Error::may_have_counted`] is true, or the future is dropped, it may have been applied.
-    pub async fn set_usage(
-        &self,
-        policy: &str,
-        key: &str,
+    pub fn set_usage<'a>(
+        &'a self,
+        policy: &'a str,
+        key: &'a str,
         used: &[Option<u64>],
-    ) -> Result<(), Error> {
-        api::set_usage(self, policy, key, used, self.options.timeout).await
+    ) -> KeyCall<'a, ()> {
+        let check = Check::new(policy, key);
+        KeyCall::set_usage(self, self.options.timeout, check, used.to_vec())
     }
 
     /// Closes the client and all of its clones.

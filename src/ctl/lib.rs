@@ -14,6 +14,7 @@ mod help;
 mod interrupt;
 mod lines;
 mod output;
+mod pattern_key;
 mod prompt;
 #[cfg(test)]
 mod reference;
@@ -27,7 +28,7 @@ mod watch;
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use ratelimit_server::pages;
 
 use crate::connect::{Connector, block_on};
@@ -123,19 +124,23 @@ pub fn command_line() -> clap::Command {
 /// Runs `ratelimitctl` with the process's arguments.
 pub fn main() -> ExitCode {
     let exit = parse()
-        .and_then(|cli| {
-            run(cli.command, &cli.connector, Output::new(cli.output))
-                .map_err(|error| cli.connector.explain_default_certs(error))
+        .and_then(|(cli, matches)| {
+            let exit = run(cli.command, &cli.connector, Output::new(cli.output))
+                .map_err(|error| cli.connector.explain_default_certs(error))?;
+            if exit == Exit::Success {
+                pattern_key::note_keys(&matches);
+            }
+            Ok(exit)
         })
         .unwrap_or_else(|error| error.report());
     ExitCode::from(exit as u8)
 }
 
 /// Parses the process's arguments. For `--help` and most mistakes, clap ends the process.
-fn parse() -> Result<Cli, CliError> {
+fn parse() -> Result<(Cli, ArgMatches), CliError> {
     help::with_sections(Cli::command())
         .try_get_matches()
-        .and_then(|matches| Cli::from_arg_matches(&matches))
+        .and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches)))
         .map_err(|error| help::explain_moved_command(&error).unwrap_or_else(|| error.exit()))
 }
 

@@ -410,13 +410,14 @@ impl Limiter {
     ///
     /// # Errors
     /// [`WireError::InvalidArgument`] if `used` does not match the key's limits.
-    pub async fn set_usage(
-        &self,
-        policy: &str,
-        key: &str,
+    pub fn set_usage<'a>(
+        &'a self,
+        policy: &'a str,
+        key: &'a str,
         used: &[Option<u64>],
-    ) -> Result<(), Error> {
-        api::set_usage(self, policy, key, used, NO_TIMEOUT).await
+    ) -> KeyCall<'a, ()> {
+        let check = Check::new(policy, key);
+        KeyCall::set_usage(self, NO_TIMEOUT, check, used.to_vec())
     }
 
     /// Replaces the policies. Counts belong to policy names, so they carry over.

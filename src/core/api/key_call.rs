@@ -1,4 +1,4 @@
-//! Requests that read or lower the counts of one key, or pause it.
+//! Requests that read, lower or set the counts of one key, or pause it.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,18 +9,21 @@ use super::check::Check;
 use super::error::Error;
 use super::overrides::MIN_DISK_TIMEOUT;
 use super::usage::{Block, Usage, UsageReport, read_usage};
-use crate::policy::Limits;
+use crate::policy::{Limits, MAX_LIMITS};
 use crate::protocol::call;
 use crate::protocol::client::ceil_millis;
+use crate::protocol::error::WireError;
 use crate::types::Grant;
 
+/// Takes the key, and whether it is [literal](KeyCall::literal).
 type Operation<'a, T> =
-    Box<dyn FnOnce(Check<'a>) -> BoxFuture<'a, Result<T, Error>> + Send + Sync + 'a>;
+    Box<dyn FnOnce(Check<'a>, bool) -> BoxFuture<'a, Result<T, Error>> + Send + Sync + 'a>;
 
-/// A `usage`, `refund`, `reset` or `pause` request that runs when awaited.
+/// A `usage`, `refund`, `reset`, `set_usage` or `pause` request that runs when awaited.
 #[must_use = "the request does nothing unless awaited"]
 pub struct KeyCall<'a, T> {
     check: Check<'a>,
+    is_literal: bool,
     operation: Operation<'a, T>,
 }
 
@@ -29,7 +32,8 @@ impl<'a> KeyCall<'a, UsageReport> {
     pub fn usage(backend: &'a dyn KeyBackend<Error>, timeout: Duration, check: Check<'a>) -> Self {
         Self {
             check,
-            operation: Box::new(move |check| {
+            is_literal: false,
+            operation: Box::new(move |check, _| {
                 Box::pin(async move {
                     let (limits, block) = read_usage(backend, check.target()?, timeout).await?;
                     Ok(UsageReport {
@@ -52,7 +56,8 @@ impl<'a> KeyCall<'a, u64> {
     ) -> Self {
         Self {
             check,
-            operation: Box::new(move |check| {
+            is_literal: false,
+            operation: Box::new(move |check, _| {
                 Box::pin(async move {
                     send(backend, call::key::refund(check.target()?, grant), timeout).await
                 })
@@ -66,11 +71,39 @@ impl<'a> KeyCall<'a, ()> {
     pub fn reset(backend: &'a dyn KeyBackend<Error>, timeout: Duration, check: Check<'a>) -> Self {
         Self {
             check,
-            operation: Box::new(move |check| {
+            is_literal: false,
+            operation: Box::new(move |check, _| {
                 Box::pin(async move {
                     let target = check.operator_target()?;
                     send(backend, call::key::reset(target), timeout).await?;
                     Ok(())
+                })
+            }),
+        }
+    }
+
+    #[doc(hidden)]
+    pub fn set_usage(
+        backend: &'a dyn KeyBackend<Error>,
+        timeout: Duration,
+        check: Check<'a>,
+        used: Vec<Option<u64>>,
+    ) -> Self {
+        Self {
+            check,
+            is_literal: false,
+            operation: Box::new(move |check, is_literal| {
+                Box::pin(async move {
+                    let target = check.target()?;
+                    if used.len() > MAX_LIMITS {
+                        let reason = format!(
+                            "a key has at most {MAX_LIMITS} limits, not {}; give one usage per limit",
+                            used.len()
+                        );
+                        return Err(WireError::InvalidArgument { reason }.into());
+                    }
+                    let call = call::key::set_usage(target, used, is_literal);
+                    send(backend, call, timeout.max(MIN_DISK_TIMEOUT)).await
                 })
             }),
         }
@@ -87,13 +120,14 @@ impl<'a> KeyCall<'a, Duration> {
     ) -> Self {
         Self {
             check,
-            operation: Box::new(move |check| {
+            is_literal: false,
+            operation: Box::new(move |check, is_literal| {
                 Box::pin(async move {
                     let target = check.target()?;
                     if duration.is_zero() {
                         return Ok(Duration::ZERO);
                     }
-                    let call = call::key::pause(target, ceil_millis(duration));
+                    let call = call::key::pause(target, ceil_millis(duration), is_literal);
                     let duration_ms = send(backend, call, timeout.max(MIN_DISK_TIMEOUT)).await?;
                     Ok(Duration::from_millis(duration_ms))
                 })
@@ -108,6 +142,13 @@ impl<T> KeyCall<'_, T> {
         self.check = self.check.limits(limits);
         self
     }
+
+    /// Allows a key that looks like a range or a prefix, which `pause` and `set_usage` otherwise
+    /// refuse. It is still one key. The other requests always take their key literally.
+    pub const fn literal(mut self, literal: bool) -> Self {
+        self.is_literal = literal;
+        self
+    }
 }
 
 impl<'a, T: 'a> IntoFuture for KeyCall<'a, T> {
@@ -115,7 +156,7 @@ impl<'a, T: 'a> IntoFuture for KeyCall<'a, T> {
     type IntoFuture = BoxFuture<'a, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        (self.operation)(self.check)
+        (self.operation)(self.check, self.is_literal)
     }
 }
 

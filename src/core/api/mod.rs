@@ -50,7 +50,6 @@ pub use key_call::KeyCall;
 pub use listing::{Page, UsageEntry, list_overrides, list_usage, read_page};
 pub use overrides::{
     MIN_DISK_TIMEOUT, delete_override, get_override, import_override, patch_override, set_override,
-    set_usage,
 };
 pub use rate_limiter::{CheckCall, CheckFuture, CheckOptions, RateLimiter, WaitCall};
 pub use reservation::{

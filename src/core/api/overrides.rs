@@ -1,4 +1,4 @@
-//! An admin's requests: stored overrides, and setting a key's usage.
+//! An admin's requests about stored overrides.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use super::check::Check;
 use super::error::Error;
 use crate::policy::address::Ipv6Prefix;
 use crate::policy::{
-    KeyOverride, MAX_LIMITS, OverrideChange, OverrideLayer, OverrideLimits, OverridePatch,
+    KeyOverride, OverrideChange, OverrideLayer, OverrideLimits, OverridePatch, require_single_key,
 };
 use crate::protocol::call;
 use crate::protocol::client::PolicyKey;
@@ -80,9 +80,10 @@ async fn replace_at_version_1<E: BackendError>(
         Some(OverrideLimits::Limits(limits)) => Some(&**limits),
         Some(OverrideLimits::Tier(_)) | None => None,
     };
-    patch
-        .validate_key(target.policy.name(), key, Ipv6Prefix::default(), limits)
-        .map_err(invalid)?;
+    if patch.needs_single_key() {
+        require_single_key(target.policy.name(), key, Ipv6Prefix::default(), limits)
+            .map_err(invalid)?;
+    }
     if let Some(limits) = limits {
         value.require_calendar_quota(limits).map_err(invalid)?;
     }
@@ -142,24 +143,4 @@ pub async fn get_override(
     let entries = send(backend, call::key::get_overrides(target), timeout).await?;
     let mut values = entries.into_iter().map(|entry| entry.value);
     Ok(values.find(|value| layer.is_none_or(|layer| layer == value.layer())))
-}
-
-#[doc(hidden)]
-pub async fn set_usage(
-    backend: &dyn KeyBackend<Error>,
-    policy: &str,
-    key: &str,
-    used: &[Option<u64>],
-    timeout: Duration,
-) -> Result<(), Error> {
-    let target = Check::new(policy, key).target()?;
-    if used.len() > MAX_LIMITS {
-        let reason = format!(
-            "a key has at most {MAX_LIMITS} limits, not {}; give one usage per limit",
-            used.len()
-        );
-        return Err(WireError::InvalidArgument { reason }.into());
-    }
-    let call = call::key::set_usage(target, used.to_vec());
-    send(backend, call, timeout.max(MIN_DISK_TIMEOUT)).await
 }

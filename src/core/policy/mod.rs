@@ -29,6 +29,8 @@ pub use limit::{
 };
 use longest_prefix::longest_prefix;
 pub use override_patch::{OverrideChange, OverrideField, OverridePatch};
+#[doc(hidden)]
+pub use single_key::{looks_like_other_keys, require_single_key};
 
 use crate::types::{ClusterVersion, DurabilityLevel};
 

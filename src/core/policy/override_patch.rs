@@ -4,9 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::address::Ipv6Prefix;
 use super::key_override::{EMPTY_OVERRIDE, KeyOverride, OverrideLimits};
-use super::single_key::require_single_key;
 use super::{Limits, Policy};
 use crate::protocol::bounded;
 use crate::protocol::client::MAX_BATCH_SIZE;
@@ -179,20 +177,9 @@ impl OverridePatch {
         Ok(limits)
     }
 
-    /// Refuses to set fields for a key that is evidently meant as several. The error suggests a
-    /// file override with `limits`.
-    #[doc(hidden)]
-    pub fn validate_key(
-        &self,
-        policy_name: &str,
-        key: &str,
-        ipv6_prefix: Ipv6Prefix,
-        limits: Option<&Limits>,
-    ) -> Result<(), String> {
-        if self.literal || self.set.is_empty() {
-            return Ok(());
-        }
-        require_single_key(policy_name, key, ipv6_prefix, limits)
+    /// Whether the patch is refused for a key that looks like several. Clearing fields never is.
+    pub(crate) fn needs_single_key(&self) -> bool {
+        !self.literal && !self.set.is_empty()
     }
 
     /// Returns what the patch does to a grouped `key` with these `layers`, from the top down, or

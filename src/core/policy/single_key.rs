@@ -1,7 +1,7 @@
-//! Recognises keys for which a stored override would not do what was meant.
+//! Recognises keys for which a command would not do what was meant.
 //!
-//! A stored override belongs to one key, so a block of `198.51.100.0/24` would block nobody. Only
-//! the policy file matches ranges and prefixes.
+//! A stored override, a pause and a usage belong to one key, so a block of `198.51.100.0/24` would
+//! block nobody. Only the policy file matches ranges and prefixes.
 
 use core::net::IpAddr;
 
@@ -20,14 +20,23 @@ enum Meaning {
     Address(IpAddr),
 }
 
-/// Fails, with advice, unless `key` is an ordinary key. `limits` are those that it was to get.
-pub(super) fn require_single_key(
+/// Whether `key` is evidently meant as other keys than itself: it is a range, a prefix, or an address
+/// in a spelling that checks do not use.
+pub fn looks_like_other_keys(key: &str, ipv6_prefix: Ipv6Prefix) -> bool {
+    meaning(key, ipv6_prefix).is_some()
+}
+
+/// Accepts only an ordinary key. `limits` are those that it was to get, if any.
+///
+/// # Errors
+/// A message for the user, with advice.
+pub fn require_single_key(
     policy: &str,
     key: &str,
     ipv6_prefix: Ipv6Prefix,
     limits: Option<&Limits>,
 ) -> Result<(), String> {
-    const SEVERAL: &str = "stands for several keys, but an override or a block applies to one";
+    const SEVERAL: &str = "stands for several keys, but this change applies to one";
 
     let Some(meaning) = meaning(key, ipv6_prefix) else {
         return Ok(());
@@ -47,7 +56,7 @@ pub(super) fn require_single_key(
              `{table}` in limits.toml"
         ),
         (Meaning::Pattern(_) | Meaning::InvalidPattern, None) => {
-            format!("{SEVERAL}; set it for each key")
+            format!("{SEVERAL}; repeat it for each key")
         }
         (Meaning::AllKeys, _) => format!("{SEVERAL}; change the policy itself in limits.toml"),
         (Meaning::Address(address), _) => {
@@ -55,8 +64,8 @@ pub(super) fn require_single_key(
         }
     };
     Err(format!(
-        "`{}` {advice}. If your checks send this very text as their key, set `literal` on the \
-         override (`--literal` on the command line)",
+        "`{}` {advice}. If your checks send this very text as their key, set the option `literal` \
+         (`--literal` on the command line)",
         key.escape_debug()
     ))
 }

@@ -146,6 +146,8 @@ pub enum RequestBody<'a> {
         /// quarantine if it was. A concurrency limit must have `None`.
         #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")]
         used: Vec<Option<u64>>,
+        /// Allows a key that looks like a range or a prefix.
+        literal: bool,
     },
     /// Decides a check and, if it is granted, counts further permits that the client may spend
     /// itself. Returns [`ResponseBody::Leased`].
@@ -178,6 +180,8 @@ pub enum RequestBody<'a> {
         target: PolicyKey<'a>,
         /// Zero does nothing. For a client, it is capped at the policy's `max_pause`.
         duration_ms: u64,
+        /// Allows a key that looks like a range or a prefix.
+        literal: bool,
     },
     /// Like `Refund`, but returns [`ResponseBody::RefundIgnored`] unless the key's counts are still
     /// those that the grant was added to. Needs protocol version 2.
@@ -298,6 +302,40 @@ impl<'a> RequestBody<'a> {
             return None;
         };
         Some(check)
+    }
+
+    /// Whether the request is refused if its key [looks like](crate::policy::looks_like_other_keys)
+    /// a range or a prefix, because it would store something for a key that no check has.
+    pub fn needs_single_key(&self) -> bool {
+        match self {
+            Self::Pause { literal, .. } | Self::SetUsage { literal, .. } => !*literal,
+            Self::PatchOverride { patch, .. } => patch.needs_single_key(),
+            // An import puts back what an export has found.
+            Self::SetOverride { .. }
+            // End users choose the keys of checks, and must not be able to make them fail.
+            | Self::Check(_)
+            | Self::Peek(_)
+            | Self::Reserve { .. }
+            | Self::Lease { .. }
+            | Self::Wait(_)
+            | Self::RankedWait { .. }
+            | Self::Charge(_)
+            // Whatever has been stored for a key can be read, closed and removed.
+            | Self::Refund { .. }
+            | Self::TaggedRefund { .. }
+            | Self::Settle { .. }
+            | Self::Cancel { .. }
+            | Self::Rollback { .. }
+            | Self::Renew { .. }
+            | Self::Reset { .. }
+            | Self::Usage { .. }
+            | Self::GetOverride { .. }
+            | Self::DeleteOverride { .. }
+            // These have no key.
+            | Self::ReplicaRoutes { .. }
+            | Self::List(_)
+            | Self::Abandon { .. } => false,
+        }
     }
 
     /// The key that a command applies to, or `None` if the request is not a command.

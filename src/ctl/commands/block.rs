@@ -13,6 +13,7 @@ use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::format::{duration, millis};
 use crate::output::{Output, Page, RED, Render, eprint_line};
+use crate::pattern_key::Removal;
 
 const BLOCK_HELP: &str = "\
 Examples:
@@ -109,12 +110,18 @@ impl UnblockArgs {
             .await?;
         let is_inline = Namespace::split(policy).is_some();
         let blocked_by_file = !is_inline && inspect_key(connector, policy, key).await?.blocked;
+        let removal = Removal::of(key, block.is_some());
         output.print(&UnblockOutput {
             target: self.target,
             lifted: block.is_some(),
             blocked_by_file,
+            removal,
         })?;
-        Ok(Exit::success_if(!blocked_by_file))
+        Ok(if blocked_by_file {
+            Exit::Negative
+        } else {
+            removal.exit()
+        })
     }
 }
 
@@ -125,6 +132,8 @@ struct UnblockOutput {
     /// Whether there was a block to lift.
     lifted: bool,
     blocked_by_file: bool,
+    #[serde(skip)]
+    removal: Removal,
 }
 
 impl Render for UnblockOutput {
@@ -137,6 +146,7 @@ impl Render for UnblockOutput {
             page.line(&format!("unblocked {target}"));
         } else {
             page.line(&format!("{target} was not blocked"));
+            self.removal.render(page);
         }
     }
 }

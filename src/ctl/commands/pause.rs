@@ -31,12 +31,17 @@ pub(crate) struct PauseArgs {
     /// How long the pause lasts, such as 30s
     #[arg(value_parser = parse_duration)]
     duration: Duration,
+    /// Allow a key that looks like a range or a prefix; it is still one key
+    #[arg(long)]
+    literal: bool,
 }
 
 impl PauseArgs {
     pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
-        let pause =
-            async |client: &Client| client.pause(&self.policy, &self.key, self.duration).await;
+        let pause = async |client: &Client| {
+            let call = client.pause(&self.policy, &self.key, self.duration);
+            call.literal(self.literal).await
+        };
         let paused_for = if connector.admin_credentials().is_ok() {
             connector.with_admin_client(pause).await?
         } else {

@@ -11,6 +11,7 @@ use crate::connect::{Connector, REQUEST_TIMEOUT};
 use crate::error::{CliError, Exit};
 use crate::format::{escape, plural};
 use crate::output::{self, Output, Page, Render};
+use crate::pattern_key::{EXACT_NAMES, Removal};
 
 const HELP: &str = "\
 Examples:
@@ -47,7 +48,7 @@ impl ResetArgs {
             connector.with_client(REQUEST_TIMEOUT, reset).await?
         };
         output.print(&result)?;
-        Ok(Exit::Success)
+        Ok(Removal::of(&self.key, result.has_changed).exit())
     }
 
     async fn reset(&self, client: &Client) -> Result<ResetOutput, Error> {
@@ -97,7 +98,7 @@ impl Render for ResetOutput {
         let target = format!("key {} under policy {}", escape(&self.key), self.policy);
         if !self.has_changed {
             page.line(&format!("{target} had no usage to reset"));
-            page.line("names must match exactly: a prefix or a range covers no other keys");
+            page.line(EXACT_NAMES);
             return;
         }
 

@@ -151,6 +151,7 @@ async fn a_restored_key_keeps_a_pause_beneath_an_admins_block() {
         RequestBody::Pause {
             target: target(),
             duration_ms: 9 * HOUR_MS,
+            literal: false,
         },
     ] {
         old.executor().execute(&body, OnEvicted::Load).unwrap();

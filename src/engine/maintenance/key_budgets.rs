@@ -264,7 +264,14 @@ mod tests {
             let admins_key = format!("set by an admin {key}");
             let target = CheckRequest::named("flood", &admins_key, 0).target;
             let used = vec![Some(3)];
-            execute(&engine, &RequestBody::SetUsage { target, used });
+            execute(
+                &engine,
+                &RequestBody::SetUsage {
+                    target,
+                    used,
+                    literal: false,
+                },
+            );
         }
     }
 }

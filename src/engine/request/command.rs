@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use ratelimit_core::policy::{
     KeyOverride, Limits, MAX_RESERVATION_TTL, MAX_WINDOW_MS, OverrideEntry, OverrideLayer,
-    OverridePatch, Policy,
+    OverridePatch, Policy, require_single_key,
 };
 use ratelimit_core::protocol::client::{
     CheckRequest, PolicyKey, PolicyRef, Receipt, RequestBody, ResponseBody, WireDecision, WireUsage,
 };
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::runtime::simulation::{self, LeaseChange, LeaseEvent};
-use ratelimit_core::types::{Grant, HumanDuration, ReservationId, SlotTime};
+use ratelimit_core::types::{Grant, HumanDuration, ReservationId, SlotTime, validate_key};
 
 use crate::policy::registry::ActivePolicy;
 use crate::policy::resolver::Resolver;
@@ -91,11 +91,63 @@ impl Executor<'_> {
         body: &RequestBody<'_>,
         on_evicted: OnEvicted,
     ) -> Option<PendingResponse> {
+        let result = self
+            .check_single_key(body)
+            .and_then(|()| self.run(body, on_evicted));
+        match result {
+            Ok((response, barrier)) => {
+                observe_leases(body, &response);
+                Some((response, barrier))
+            }
+            Err(NotExecuted::Deferred) => None,
+            Err(NotExecuted::Rejected(error)) => {
+                // Only checks count as errors: settling an expired reservation, say, is routine.
+                if body.claimed_check().is_some() {
+                    self.counters.record_errors(1);
+                }
+                Some((ResponseBody::Failed(error), None))
+            }
+        }
+    }
+
+    /// Refuses a range or a prefix as the key of a command that [needs a single
+    /// key](RequestBody::needs_single_key). The commands of every protocol pass through here.
+    fn check_single_key(&self, body: &RequestBody<'_>) -> Result<(), NotExecuted> {
+        let Some(target) = body.command_target().filter(|_| body.needs_single_key()) else {
+            return Ok(());
+        };
+        // The error quotes the key, so its length must be bounded.
+        validate_key(target.key).map_err(WireError::from)?;
+        let invalid = |reason| WireError::InvalidArgument { reason };
+
+        // The error advises to put an override's limits in the policy file, so they must be valid.
+        let limits = if let RequestBody::PatchOverride { patch, .. } = body {
+            let policy = self.policy_for_override(target, patch.value())?;
+            patch.validate(&policy.policy).map_err(invalid)?.cloned()
+        } else {
+            None
+        };
+        let ipv6_prefix = self.resolver.ipv6_prefix();
+        require_single_key(
+            target.policy.name(),
+            target.key,
+            ipv6_prefix,
+            limits.as_ref(),
+        )
+        .map_err(invalid)?;
+        Ok(())
+    }
+
+    fn run(
+        &self,
+        body: &RequestBody<'_>,
+        on_evicted: OnEvicted,
+    ) -> Result<PendingResponse, NotExecuted> {
         let apply = |target, update| {
             let (_, barrier) = self.update(target, update, on_evicted)?;
             Ok((ResponseBody::Done, barrier))
         };
-        let result = match body {
+        match body {
             RequestBody::Refund { .. } | RequestBody::TaggedRefund { .. } => {
                 let (target, grant) = body.as_refund().expect("both are refunds");
                 self.refund(target, grant, on_evicted)
@@ -141,7 +193,7 @@ impl Executor<'_> {
             RequestBody::Usage { target } => self
                 .usage(target, on_evicted)
                 .map(|usage| (usage_response(usage), None)),
-            RequestBody::SetUsage { target, used } => self.set_usage(target, used, on_evicted),
+            RequestBody::SetUsage { target, used, .. } => self.set_usage(target, used, on_evicted),
             RequestBody::SetOverride { target, value } => {
                 self.set_override(target, value, on_evicted)
             }
@@ -160,6 +212,7 @@ impl Executor<'_> {
             RequestBody::Pause {
                 target,
                 duration_ms,
+                ..
             } => self.pause(target, *duration_ms, on_evicted),
             RequestBody::GetOverride { target } => self
                 .overrides(target, on_evicted)
@@ -174,21 +227,6 @@ impl Executor<'_> {
             | RequestBody::Abandon { .. } => {
                 let reason = "the request is not a command".into();
                 Err(WireError::Malformed { reason }.into())
-            }
-        };
-
-        match result {
-            Ok((response, barrier)) => {
-                observe_leases(body, &response);
-                Some((response, barrier))
-            }
-            Err(NotExecuted::Deferred) => None,
-            Err(NotExecuted::Rejected(error)) => {
-                // Only checks count as errors: settling an expired reservation, say, is routine.
-                if body.claimed_check().is_some() {
-                    self.counters.record_errors(1);
-                }
-                Some((ResponseBody::Failed(error), None))
             }
         }
     }

@@ -261,9 +261,6 @@ impl CommandRunner {
         let invalid = |reason| WireError::InvalidArgument { reason };
         let name = query.name;
         let limits = patch.validate(query.policy).map_err(invalid)?;
-        patch
-            .validate_key(name.policy, name.key, name.ipv6_prefix, limits)
-            .map_err(invalid)?;
         self.prepare_override(&query, limits)?;
 
         let grouped_key = name.ipv6_prefix.group(name.key);

@@ -101,6 +101,7 @@ const BLOCKS: [(&str, Block); 3] = [
             &RequestBody::Pause {
                 target,
                 duration_ms,
+                literal: false,
             },
         );
     }),

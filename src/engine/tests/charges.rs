@@ -83,6 +83,7 @@ async fn a_charge_counts_beneath_a_block_or_a_pause() {
     let pause = RequestBody::Pause {
         target: TARGET,
         duration_ms: 3_600_000,
+        literal: false,
     };
     for command in [block, pause] {
         let engine = open(|_| {});

@@ -59,6 +59,7 @@ async fn a_paused_inline_key_counts_against_the_key_budget() {
         let request = RequestBody::Pause {
             target: Check::new("site", key).limits(daily()).target().unwrap(),
             duration_ms: 3_600_000,
+            literal: false,
         };
         engine
             .executor()

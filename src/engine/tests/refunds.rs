@@ -172,6 +172,7 @@ async fn a_grant_is_not_refunded_from_the_usage_that_an_admin_has_set() {
         &RequestBody::SetUsage {
             target: TARGET,
             used,
+            literal: false,
         },
     );
     let response = execute(&engine, &RequestBody::refund(TARGET, grant));

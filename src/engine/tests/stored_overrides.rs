@@ -86,6 +86,7 @@ async fn an_admins_changes_are_synced_and_survive_a_crash_whatever_the_policys_d
     let set_usage = RequestBody::SetUsage {
         target: TARGET,
         used: vec![Some(2)],
+        literal: false,
     };
     let barriers = [
         set(&engine, "key", Some(KeyOverride::tier("pro"))),
@@ -111,6 +112,7 @@ async fn a_pause_is_synced_and_survives_a_crash_whatever_the_policys_durability(
     let pause = RequestBody::Pause {
         target: TARGET,
         duration_ms: 3_600_000,
+        literal: false,
     };
     let barrier = execute(&engine, &pause).unwrap().unwrap();
     assert_eq!(barrier.durability, Durability::Fsync);
@@ -234,6 +236,7 @@ async fn a_quarantine_outlasts_the_window_of_an_override_until_the_usage_is_set(
     let set_usage = |used| RequestBody::SetUsage {
         target: TARGET,
         used,
+        literal: false,
     };
     let result = execute(&engine, &set_usage(vec![Some(1), None]));
     assert_invalid(result, "the key has 1 limits with a usage");

@@ -161,7 +161,14 @@ async fn whatever_makes_room_wakes_the_head() {
         |engine| execute(engine, &RequestBody::Reset { target: API }),
         |engine| {
             let used = vec![Some(0)];
-            execute(engine, &RequestBody::SetUsage { target: API, used });
+            execute(
+                engine,
+                &RequestBody::SetUsage {
+                    target: API,
+                    used,
+                    literal: false,
+                },
+            );
         },
         |engine| {
             let value = KeyOverride::limits("9/hour".parse().unwrap());

@@ -164,8 +164,19 @@ func (c *Client) Reset(ctx context.Context, policy, key string, limits ...string
 const KeepUsage uint64 = math.MaxUint64
 
 // SetUsage replaces a key's usage, with one value for each of its limits. That of a concurrency
-// limit must be [KeepUsage]. It needs an admin token.
+// limit must be [KeepUsage]. It needs an admin token. A range or a prefix is refused as the key; see
+// [Client.SetUsageLiteral].
 func (c *Client) SetUsage(ctx context.Context, policy, key string, used ...uint64) error {
+	return c.setUsage(ctx, policy, key, used, false)
+}
+
+// SetUsageLiteral is like [Client.SetUsage], but allows a key that looks like a range or a prefix.
+// It is still one key.
+func (c *Client) SetUsageLiteral(ctx context.Context, policy, key string, used ...uint64) error {
+	return c.setUsage(ctx, policy, key, used, true)
+}
+
+func (c *Client) setUsage(ctx context.Context, policy, key string, used []uint64, literal bool) error {
 	values := make([]*uint64, len(used))
 	for i, value := range used {
 		if value != KeepUsage {
@@ -173,7 +184,7 @@ func (c *Client) SetUsage(ctx context.Context, policy, key string, used ...uint6
 		}
 	}
 	request := keyRequest(http.MethodPut, policy, key, nil)
-	request.body, _ = json.Marshal(map[string][]*uint64{"used": values}) // integers always encode
+	request.body, _ = json.Marshal(map[string]any{"used": values, "literal": literal}) // these always encode
 	return c.changeKey(ctx, request)
 }
 

@@ -117,7 +117,11 @@ func (s step) call(ctx context.Context, client *ratelimit.Client, reservations m
 		if s.Duration != nil {
 			duration = s.Duration.duration()
 		}
-		pausedFor, err := client.Pause(ctx, s.Policy, s.Key, duration, s.Limit...)
+		pause := client.Pause
+		if s.Literal {
+			pause = client.PauseLiteral
+		}
+		pausedFor, err := pause(ctx, s.Policy, s.Key, duration, s.Limit...)
 		return object{"paused_for_ms": pausedFor.Milliseconds()}, err
 	case "check_all":
 		result, err := client.CheckAll(ctx, checks...)
@@ -170,6 +174,9 @@ func (s step) call(ctx context.Context, client *ratelimit.Client, reservations m
 			if value != nil {
 				used[i] = *value
 			}
+		}
+		if s.Literal {
+			return nil, client.SetUsageLiteral(ctx, s.Policy, s.Key, used...)
 		}
 		return nil, client.SetUsage(ctx, s.Policy, s.Key, used...)
 	case "set_override":

@@ -103,8 +103,19 @@ func (c *Client) sendWaiter(ctx context.Context, req request, checks []Check) re
 //
 // It returns how long this pause lasts, which is 0 for an unlimited key. Without an admin token, it
 // is at most the policy's max_pause, or max_inline_pause for an inline policy. If that is not set,
-// the call fails with [ErrUnauthorized].
+// the call fails with [ErrUnauthorized]. A range or a prefix is refused as the key; see
+// [Client.PauseLiteral].
 func (c *Client) Pause(ctx context.Context, policy, key string, duration time.Duration, limits ...string) (time.Duration, error) {
+	return c.pause(ctx, policy, key, duration, limits, false)
+}
+
+// PauseLiteral is like [Client.Pause], but allows a key that looks like a range or a prefix. It is
+// still one key.
+func (c *Client) PauseLiteral(ctx context.Context, policy, key string, duration time.Duration, limits ...string) (time.Duration, error) {
+	return c.pause(ctx, policy, key, duration, limits, true)
+}
+
+func (c *Client) pause(ctx context.Context, policy, key string, duration time.Duration, limits []string, literal bool) (time.Duration, error) {
 	if duration <= 0 {
 		return 0, nil
 	}
@@ -116,7 +127,7 @@ func (c *Client) Pause(ctx context.Context, policy, key string, duration time.Du
 
 	req := keyRequest(http.MethodPost, policy, key, limits)
 	req.path += "/pause"
-	req.body = fmt.Appendf(nil, `{"duration_ms":%d}`, max(duration.Milliseconds(), 1))
+	req.body = fmt.Appendf(nil, `{"duration_ms":%d,"literal":%t}`, max(duration.Milliseconds(), 1), literal)
 	response, err := c.transport.call(ctx, req)
 	if err != nil {
 		return 0, err

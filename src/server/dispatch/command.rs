@@ -148,6 +148,7 @@ fn apply_max_pause<'a>(
     if let RequestBody::Pause {
         target,
         duration_ms,
+        ..
     } = &mut change
         && role == Role::Client
         && *duration_ms > 0

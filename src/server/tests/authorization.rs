@@ -147,12 +147,12 @@ fn operations() -> Vec<(Level, Vec<Call>)> {
         ]),
         (Client, vec![Quic(Body::Usage { target: key("k") }), Http("GET /v1/keys/api/k", "")]),
         (Client, vec![
-            Quic(Body::Pause { target: key("paused"), duration_ms: 1 }),
+            Quic(Body::Pause { target: key("paused"), duration_ms: 1, literal: false }),
             Http("POST /v1/keys/api/paused/pause", r#"{"duration_ms": 1}"#),
         ]),
         (PolicyAdmin, vec![Quic(Body::Reset { target: key("k") }), Http("DELETE /v1/keys/api/k", "")]),
         (PolicyAdmin, vec![
-            Quic(Body::SetUsage { target: key("k"), used: vec![Some(1)] }),
+            Quic(Body::SetUsage { target: key("k"), used: vec![Some(1)], literal: false }),
             Http("PUT /v1/keys/api/k", r#"{"used": [1]}"#),
         ]),
         (PolicyAdmin, vec![

@@ -277,6 +277,7 @@ async fn overrides_setting_usage_and_resets_of_configured_policies_need_the_admi
         RequestBody::SetUsage {
             target: target(),
             used: vec![Some(0)],
+            literal: false,
         },
     ];
     for (config, is_allowed) in [

@@ -12,6 +12,7 @@ mod load;
 pub(crate) mod online;
 mod output_files;
 mod overrides;
+mod pattern_keys;
 mod policy;
 mod replay;
 mod wal;

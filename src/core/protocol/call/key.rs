@@ -127,9 +127,9 @@ pub fn reset(target: PolicyKey<'_>) -> ClientCall<'_, Cleared> {
 }
 
 /// The result is how long this pause lasts, in milliseconds.
-pub fn pause(target: PolicyKey<'_>, duration_ms: u64) -> ClientCall<'_, u64> {
+pub fn pause(target: PolicyKey<'_>, duration_ms: u64, literal: bool) -> ClientCall<'_, u64> {
     call! {
-        RequestBody::Pause { target, duration_ms },
+        RequestBody::Pause { target, duration_ms, literal },
         ResponseBody::Paused { duration_ms } => duration_ms,
     }
 }
@@ -149,9 +149,13 @@ pub fn usage(target: PolicyKey<'_>) -> ClientCall<'_, (Vec<WireUsage>, Option<Wi
     }
 }
 
-pub fn set_usage(target: PolicyKey<'_>, used: Vec<Option<u64>>) -> ClientCall<'_, ()> {
+pub fn set_usage(
+    target: PolicyKey<'_>,
+    used: Vec<Option<u64>>,
+    literal: bool,
+) -> ClientCall<'_, ()> {
     call! {
-        RequestBody::SetUsage { target, used },
+        RequestBody::SetUsage { target, used, literal },
         ResponseBody::ReplacedUsage(_) => (),
     }
 }

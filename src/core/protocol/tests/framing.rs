@@ -308,6 +308,7 @@ fn body(variant: u8, numbers: (u64, u64), targets: &[AnyTarget]) -> RequestBody<
         12 => RequestBody::SetUsage {
             target,
             used: vec![numbers.1.checked_sub(numbers.0), None, Some(numbers.0)],
+            literal: false,
         },
         _reset => RequestBody::Reset { target },
     }

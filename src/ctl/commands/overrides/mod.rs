@@ -18,6 +18,7 @@ use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::format::millis;
 use crate::output::{Output, Page, Render, YELLOW, eprint_line};
+use crate::pattern_key::Removal;
 
 const HELP: &str = "\
 Examples:
@@ -108,6 +109,7 @@ impl DeleteArgs {
             .with_admin_client(async |client| client.delete_override(policy, key, self.layer).await)
             .await?;
         Ok(DeleteOutput {
+            removal: Removal::of(key, lifted.is_some()),
             lifted: lifted.map(|value| OverrideObject::new(policy, key, &value)),
             target: self.target,
         })
@@ -221,7 +223,11 @@ impl OverrideArgs {
         match self.command {
             OverrideCommand::Set(args) => args.run(connector, output).await?,
             OverrideCommand::Get(args) => output.print(&args.get(connector).await?)?,
-            OverrideCommand::Delete(args) => output.print(&args.delete(connector).await?)?,
+            OverrideCommand::Delete(args) => {
+                let deleted = args.delete(connector).await?;
+                output.print(&deleted)?;
+                return Ok(deleted.removal.exit());
+            }
             OverrideCommand::List(args) => args.run(connector, output).await?,
             OverrideCommand::Export(args) => args.run(connector, output).await?,
             OverrideCommand::Import(args) => args.run(connector, output).await?,
@@ -235,6 +241,8 @@ struct DeleteOutput {
     #[serde(flatten)]
     target: Target,
     lifted: Option<OverrideObject>,
+    #[serde(skip)]
+    removal: Removal,
 }
 
 impl Render for DeleteOutput {
@@ -248,5 +256,6 @@ impl Render for DeleteOutput {
             ),
             None => format!("{target} had nothing to lift"),
         });
+        self.removal.render(page);
     }
 }

@@ -48,6 +48,9 @@ pub(crate) struct UsageArgs {
     /// First set the usage of a limit, named by its text or by its position from 1; may be repeated
     #[arg(long, value_name = "LIMIT=USED", conflicts_with = "limit")]
     set: Vec<Assignment>,
+    /// Let --set change a key that looks like a range or a prefix; it is still one key
+    #[arg(long, requires = "set")]
+    literal: bool,
     #[command(flatten)]
     list: list::ListArgs,
 }
@@ -156,7 +159,10 @@ impl UsageArgs {
         let limits: Vec<_> = state.limits.iter().map(|it| it.limit.as_str()).collect();
         let used = assign(&self.set, &limits)?;
         connector
-            .with_admin_client(async |client| client.set_usage(policy, key, &used).await)
+            .with_admin_client(async |client| {
+                let call = client.set_usage(policy, key, &used);
+                call.literal(self.literal).await
+            })
             .await
     }
 }

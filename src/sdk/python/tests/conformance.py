@@ -103,11 +103,12 @@ class Runner:
         key = secrets.token_hex(8) if step.get("key") == "*" else step.get("key")
         override_fields = ("limits", "tier", "expires_in", "reset_day", "timezone", "layer")
         options = keyword_arguments(step, "cost", "limit", "used", "duration", *override_fields)
+        options |= keyword_arguments(step, "literal")
         match step["op"]:
             case "usage":
                 return self._direct_client.usage(step["policy"], key, **options)
             case "set_override" | "block" as method:
-                options |= keyword_arguments(step, "clear", "literal")
+                options |= keyword_arguments(step, "clear")
                 return getattr(client, method)(step["policy"], key, **options)
             case "pause":
                 options.setdefault("duration", step.get("retry_after"))

@@ -52,6 +52,8 @@ const DEGRADED_RETRY_AFTER_MS = 1000;
 
 export type CheckOptions = CallOptions & Pick<Check, "cost" | "limit">;
 export type KeyOptions = CallOptions & Pick<Check, "limit">;
+export type PauseOptions = KeyOptions & Pick<OverridePatch, "literal">;
+export type SetUsageOptions = CallOptions & Pick<OverridePatch, "literal">;
 export type BlockOptions = CallOptions & Pick<OverridePatch, "expiresInMs" | "literal">;
 
 export interface LayerOptions extends CallOptions {
@@ -178,18 +180,20 @@ export class Client implements AsyncDisposable {
    * Returns the milliseconds that this pause lasts, which is 0 for an `unlimited` key. Without an
    * admin token, it is at most the policy's `max_pause`, or `max_inline_pause` if `limit` is given.
    *
+   * A range or a prefix is refused as the key, unless it is `literal`.
+   *
    * @throws {UnauthorizedError} If that maximum is not set, and the token is not an admin's.
    */
   async pause(
     policy: string,
     key: string,
     duration: number | string | null | undefined,
-    { limit, signal }: KeyOptions = {},
+    { limit, literal, signal }: PauseOptions = {},
   ): Promise<number> {
     const durationMs = pauseMs(duration);
     if (durationMs === 0) return 0;
     const path = keyPath(policy, key, limit, "/pause");
-    const body = encodeBody({ duration_ms: durationMs });
+    const body = encodeBody({ duration_ms: durationMs, literal });
     const decode = (response: HttpResponse) =>
       field(decodeBody(response, 200), "paused_for_ms", "number");
     try {
@@ -240,15 +244,16 @@ export class Client implements AsyncDisposable {
 
   /**
    * Replaces the usage of each of a key's limits. `null` leaves a limit as it is, and is required
-   * for a concurrency limit. Needs an admin token.
+   * for a concurrency limit. Needs an admin token. A range or a prefix is refused as the key, unless
+   * it is `literal`.
    */
   async setUsage(
     policy: string,
     key: string,
     used: readonly (number | null)[],
-    { signal }: CallOptions = {},
+    { literal, signal }: SetUsageOptions = {},
   ): Promise<void> {
-    const body = encodeUsage(policy, used);
+    const body = encodeUsage(policy, used, literal);
     await this.#changeKey({ method: "PUT", path: keyPath(policy, key), body }, signal);
   }
 

@@ -5,7 +5,9 @@ export type {
   LayerOptions,
   ListOptions,
   ListUsageOptions,
+  PauseOptions,
   PolicyFile,
+  SetUsageOptions,
   WaitAllOptions,
   WaitOptions,
 } from "./client.js";

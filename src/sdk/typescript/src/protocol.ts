@@ -217,9 +217,13 @@ export function encodeOverride(policy: string, patch: OverridePatch): string {
   return encodeBody(body);
 }
 
-export function encodeUsage(policy: string, used: readonly (number | null)[]): string {
+export function encodeUsage(
+  policy: string,
+  used: readonly (number | null)[],
+  literal: boolean | undefined,
+): string {
   for (const value of used) if (value !== null) requireWhole(value, "the usage", policy);
-  return encodeBody({ used });
+  return encodeBody({ used, literal });
 }
 
 export function decodeAtomicDecision(body: Json, checkCount: number): AtomicDecision {

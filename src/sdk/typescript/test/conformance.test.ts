@@ -89,7 +89,10 @@ function operations(
     check: () => client.check(policy, key, { cost, limit, signal }),
     wait: () => client.wait(policy, key, { cost, maxWaitMs, signal }),
     pause: async () => ({
-      pausedForMs: await client.pause(policy, key, step.duration_ms ?? step.retry_after, { limit }),
+      pausedForMs: await client.pause(policy, key, step.duration_ms ?? step.retry_after, {
+        limit,
+        literal: step.literal,
+      }),
     }),
     wait_all: () => client.waitAll(step.checks, { maxWaitMs, signal }),
     check_all: () => client.checkAll(step.checks, { signal }),
@@ -103,7 +106,7 @@ function operations(
     renew: () => reservation().renew(),
     cancel: () => reservation().cancel(),
     reset: () => client.reset(policy, key, step),
-    set_usage: () => client.setUsage(policy, key, step.used),
+    set_usage: () => client.setUsage(policy, key, step.used, { literal: step.literal }),
     set_override: () =>
       client.setOverride(policy, key, {
         limits,

@@ -97,7 +97,7 @@ async fn set_usage(request: ApiRequest, body: Body) -> Result<StatusCode, ApiErr
     let key = KeyRequest::parse(&request, request.path_after(PATH), PARAMS, |policy| {
         Permission::Administer(policy)
     })?;
-    let SetUsageBody { used } = request.parse_body(body).await?;
+    let SetUsageBody { used, literal } = request.parse_body(body).await?;
     // Only the owner knows the key's limits, but a long list would not fit in a request to it.
     if used.len() > MAX_LIMITS {
         return Err(Problem::InvalidArgument.with_detail(format!(
@@ -106,7 +106,12 @@ async fn set_usage(request: ApiRequest, body: Body) -> Result<StatusCode, ApiErr
         )));
     }
     let target = key.target();
-    let command = RequestBody::SetUsage { target, used };
+    let literal = literal.unwrap_or(false);
+    let command = RequestBody::SetUsage {
+        target,
+        used,
+        literal,
+    };
     request.change(&command, key.timeout).await
 }
 
@@ -142,9 +147,13 @@ async fn pause(request: ApiRequest, body: Body) -> ApiResult {
             .with_header(ALLOW, "GET, PUT, DELETE"));
     };
     let key = KeyRequest::parse(&request, path, PARAMS, |policy| Permission::Check(policy))?;
-    let PauseBody { duration_ms } = request.parse_body(body).await?;
+    let PauseBody {
+        duration_ms,
+        literal,
+    } = request.parse_body(body).await?;
     // A duration that was computed from a date in the past is negative, and does nothing.
-    let call = call::key::pause(key.target(), u64::try_from(duration_ms).unwrap_or(0));
+    let duration_ms = u64::try_from(duration_ms).unwrap_or(0);
+    let call = call::key::pause(key.target(), duration_ms, literal.unwrap_or(false));
 
     let response = request
         .dispatcher()

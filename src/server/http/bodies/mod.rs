@@ -207,6 +207,8 @@ pub(crate) struct SetUsageBody {
     /// its quarantine. A concurrency limit must have `null`.
     #[schemars(length(min = 1, max = MAX_LIMITS))]
     pub(crate) used: Vec<Option<u64>>,
+    /// Allows a key that looks like a range or a prefix. It is still one key.
+    pub(crate) literal: Option<bool>,
 }
 
 /// The body of `POST /v1/keys/{policy}/{key}/pause`.
@@ -217,6 +219,8 @@ pub(crate) struct PauseBody {
     /// It is cut to the policy's `max_pause` or to `max_inline_pause` for a client, and to 366 days
     /// for an admin. Zero or less does nothing.
     pub(crate) duration_ms: i64,
+    /// Allows a key that looks like a range or a prefix. It is still one key.
+    pub(crate) literal: Option<bool>,
 }
 
 /// The response to a pause.

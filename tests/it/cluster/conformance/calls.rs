@@ -232,7 +232,8 @@ async fn administer_key(client: &Client, step: &Value) -> Result<Value, Error> {
         }
         "set_usage" => {
             let used: Vec<_> = items(&step["used"]).map(Value::as_u64).collect();
-            client.set_usage(policy, key, &used).await?;
+            let call = client.set_usage(policy, key, &used);
+            call.literal(step["literal"] == true).await?;
         }
         "set_override" | "block" => {
             let change = client.set_override(policy, key, to_patch(step)).await?;
@@ -246,7 +247,10 @@ async fn administer_key(client: &Client, step: &Value) -> Result<Value, Error> {
                 Some(ms) => Duration::from_millis(ms),
                 None => retry_after(step["retry_after"].as_str()),
             };
-            let paused_for = with_inline_limits(client.pause(policy, key, duration), step).await?;
+            let call = client
+                .pause(policy, key, duration)
+                .literal(step["literal"] == true);
+            let paused_for = with_inline_limits(call, step).await?;
             return Ok(json!({"paused_for_ms": paused_for.as_millis()}));
         }
         "unblock" => {

@@ -45,18 +45,21 @@ class Admin:
     def reset(self, policy: str, key: str, limit: InlineLimit) -> Operation[None]:
         return self._change("DELETE", _key_target(policy, key, limit))
 
-    def set_usage(self, policy: str, key: str, used: Sequence[int | None]) -> Operation[None]:
-        return self._change("PUT", _key_target(policy, key, None), {"used": list(used)})
+    def set_usage(
+        self, policy: str, key: str, used: Sequence[int | None], literal: bool
+    ) -> Operation[None]:
+        body = {"used": list(used), **_literal_field(literal)}
+        return self._change("PUT", _key_target(policy, key, None), body)
 
     def pause(
-        self, policy: str, key: str, duration: float | str | None, limit: InlineLimit
+        self, policy: str, key: str, duration: float | str | None, limit: InlineLimit, literal: bool
     ) -> Operation[float]:
         validate_key(policy, key)
         duration_ms = pause_ms(duration)
         if duration_ms == 0:
             return 0.0
         target = _key_target(policy, key, limit, "/pause")
-        body = encode_body({"duration_ms": duration_ms})
+        body = encode_body({"duration_ms": duration_ms, **_literal_field(literal)})
         request = Request("POST", target, body, JSON)
         try:
             return (yield from self._channel.call(request, parse_pause))
@@ -152,6 +155,10 @@ class Admin:
             yield from self._channel.call(request, expect_no_content)
         finally:
             self._denials.clear()
+
+
+def _literal_field(literal: bool) -> dict[str, bool]:
+    return {"literal": True} if literal else {}
 
 
 def _key_target(policy: str, key: str, limit: InlineLimit, suffix: str = "") -> str:

@@ -102,10 +102,16 @@ class AsyncClient:
         return _PendingReservation(self, state)
 
     async def pause(
-        self, policy: str, key: str, duration: float | str | None, *, limit: InlineLimit = None
+        self,
+        policy: str,
+        key: str,
+        duration: float | str | None,
+        *,
+        limit: InlineLimit = None,
+        literal: bool = False,
     ) -> float:
         """Like `Client.pause`."""
-        return await self._run(self._admin.pause(policy, key, duration, limit))
+        return await self._run(self._admin.pause(policy, key, duration, limit, literal))
 
     async def usage(self, policy: str, key: str, *, limit: InlineLimit = None) -> UsageReport:
         """Returns the usage of each of the key's limits, and its block. Counts nothing."""
@@ -115,9 +121,11 @@ class AsyncClient:
         """Clears the key's counts. Needs an admin token, unless `limit` is given."""
         await self._run(self._admin.reset(policy, key, limit))
 
-    async def set_usage(self, policy: str, key: str, used: Sequence[int | None]) -> None:
+    async def set_usage(
+        self, policy: str, key: str, used: Sequence[int | None], *, literal: bool = False
+    ) -> None:
         """Like `Client.set_usage`."""
-        await self._run(self._admin.set_usage(policy, key, used))
+        await self._run(self._admin.set_usage(policy, key, used, literal))
 
     async def set_override(
         self,

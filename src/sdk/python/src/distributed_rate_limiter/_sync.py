@@ -121,7 +121,13 @@ class Client:
         return Reservation(self, state)
 
     def pause(
-        self, policy: str, key: str, duration: float | str | None, *, limit: InlineLimit = None
+        self,
+        policy: str,
+        key: str,
+        duration: float | str | None,
+        *,
+        limit: InlineLimit = None,
+        literal: bool = False,
     ) -> float:
         """Denies the key to all clients for a while. Waiters keep their places.
 
@@ -132,8 +138,10 @@ class Client:
         Returns how long this pause lasts, which is 0 for an `unlimited` key. Without an admin
         token, it is at most the policy's `max_pause`, or `max_inline_pause` if `limit` is given.
         If that is not set, the call raises `UnauthorizedError`.
+
+        A range or a prefix is refused as the key, unless it is `literal`.
         """
-        return self._run(self._admin.pause(policy, key, duration, limit))
+        return self._run(self._admin.pause(policy, key, duration, limit, literal))
 
     def usage(self, policy: str, key: str, *, limit: InlineLimit = None) -> UsageReport:
         """Returns the usage of each of the key's limits, and its block. Counts nothing."""
@@ -143,12 +151,15 @@ class Client:
         """Clears the key's counts. Needs an admin token, unless `limit` is given."""
         self._run(self._admin.reset(policy, key, limit))
 
-    def set_usage(self, policy: str, key: str, used: Sequence[int | None]) -> None:
+    def set_usage(
+        self, policy: str, key: str, used: Sequence[int | None], *, literal: bool = False
+    ) -> None:
         """Replaces the usage of each of the key's limits. Needs an admin token.
 
-        `None` leaves a limit as it is, and is required for a concurrency limit.
+        `None` leaves a limit as it is, and is required for a concurrency limit. A range or a prefix
+        is refused as the key, unless it is `literal`.
         """
-        self._run(self._admin.set_usage(policy, key, used))
+        self._run(self._admin.set_usage(policy, key, used, literal))
 
     def set_override(
         self,
