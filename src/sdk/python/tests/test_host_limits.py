@@ -18,6 +18,9 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 from support import TIMEOUT, eventually
 
+from distributed_rate_limiter.limits import RateLimiterStorage
+from distributed_rate_limiter.limits._hit import _log_refused_refund
+
 FIVE = limits.parse("5/hour")
 CONNECTION_OPTIONS: dict[str, Any] = {
     "client_name": "shop",
@@ -216,3 +219,14 @@ def test_a_bare_uri_reads_the_environment(store: Store, monkeypatch: pytest.Monk
 def test_no_part_of_a_uri_is_ignored(uri: str) -> None:
     with pytest.raises(ConfigurationError):
         limits.storage.storage_from_string(uri)
+
+
+def test_a_refund_by_a_negative_cost_warns_once(
+    store: Store, key: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    _log_refused_refund.cache_clear()
+    storage = RateLimiterStorage(store.uri, **store.options)
+    store.cleanup.callback(storage.storage.close)
+    for cost in (-1, -2):
+        assert not STRATEGIES["moving-window"](storage).hit(FIVE, key, cost=cost)
+    assert sum("refunded nothing" in line for line in caplog.messages) == 1

@@ -10,7 +10,7 @@ import {
   PolicyCounter,
   parseLimit,
   parseWindow,
-  refund,
+  Refunds,
   storeKey,
 } from "./store.js";
 import { type OptionTypes, validateClient, validateOptions } from "./validation.js";
@@ -30,6 +30,14 @@ const OPTION_TYPES: OptionTypes<StoreOptions> = {
   prefix: ["string", "undefined"],
 };
 
+/** A request that the middleware has passed to `increment`. */
+interface CountedRequest {
+  readonly key: string;
+  /** Absent if the call has failed. */
+  count?: Count;
+  isRefunded: boolean;
+}
+
 /** A store for express-rate-limit and express-slow-down. Each middleware needs its own instance. */
 export class RateLimitStore implements Store {
   readonly localKeys = false;
@@ -43,7 +51,8 @@ export class RateLimitStore implements Store {
   };
   // `decrement` is only given a key, and is also called for requests that were denied and so hold
   // no permit. The asynchronous context tells it which request, if any, to refund.
-  readonly #currentRequest = new AsyncLocalStorage<{ key: string; count?: Count }>();
+  readonly #currentRequest = new AsyncLocalStorage<CountedRequest>();
+  readonly #refunds = new Refunds((message) => (this.#middleware?.logger ?? console).warn(message));
   // Resets and refunds in progress, by key. Applications do not await them, and rely on the next
   // request seeing their effect, as it does on a Redis connection.
   readonly #changes = new Map<string, Promise<unknown>>();
@@ -72,7 +81,7 @@ export class RateLimitStore implements Store {
   }
 
   async increment(key: string): Promise<ClientRateLimitInfo> {
-    const request: { key: string; count?: Count } = { key };
+    const request: CountedRequest = { key, isRefunded: false };
     // This must precede the first `await`, to take effect in the caller.
     if (this.#mayRefund()) this.#currentRequest.enterWith(request);
     try {
@@ -85,12 +94,21 @@ export class RateLimitStore implements Store {
     }
   }
 
-  /** Refunds the current request, for `skipFailedRequests` and `skipSuccessfulRequests`. */
+  /**
+   * Refunds the current request, for `skipFailedRequests` and `skipSuccessfulRequests`. Any other
+   * call refunds nothing, and the first one logs a warning.
+   */
   async decrement(key: string): Promise<void> {
     const request = this.#currentRequest.getStore();
-    if (!request?.count || request.key !== key) return;
-    const refunded = refund(request.count);
-    request.count = undefined;
+    if (request?.key !== key || request.isRefunded) {
+      this.#refunds.refuse(
+        "decrement() refunds only the current request, once, and needs skipFailedRequests or skipSuccessfulRequests; use one of those with requestWasSuccessful, or call resetKey()",
+      );
+      return;
+    }
+    request.isRefunded = true;
+    if (!request.count) return;
+    const refunded = this.#refunds.refund(request.count);
     this.#trackChange(key, refunded);
     await refunded;
   }

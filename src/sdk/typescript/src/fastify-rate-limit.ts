@@ -10,13 +10,15 @@ import {
   InlineCounter,
   parseLimit,
   parseWindow,
-  refund,
+  Refunds,
   storeKey,
 } from "./store.js";
 import { type OptionTypes, validateClient, validateOptions } from "./validation.js";
 
 /** How many of a process's latest hits can be refunded. */
 const MAX_REFUNDABLE_HITS = 10_000;
+const NO_RECENT_HIT =
+  "the key has no request among the last 10,000 that this process has counted; refund a request in the process that served it";
 
 type Callback = (error: Error | null, result?: { current: number; ttl: number }) => void;
 
@@ -54,6 +56,7 @@ export function createStore(client: Client, options: StoreOptions = {}): Fastify
     client,
     prefix: options.prefix ?? "",
     recentHits: new RecentHits(),
+    refunds: new Refunds((message) => console.warn(message)),
     windows: new ComputedWindows(client),
   };
   return class extends Store {
@@ -68,6 +71,7 @@ interface Shared {
   client: Client;
   prefix: string;
   recentHits: RecentHits;
+  refunds: Refunds;
   windows: ComputedWindows;
 }
 
@@ -118,8 +122,10 @@ class Store implements FastifyRateLimitStore {
   #refund(key: string, callback: Callback, windowMs: number, max: number): void {
     this.#respond(callback, async () => {
       const options = this.#counterOptions(key, windowMs, max);
-      const count = this.#shared.recentHits.take(options);
-      if (count) await refund(count);
+      const { recentHits, refunds } = this.#shared;
+      const count = recentHits.take(options);
+      if (count) await refunds.refund(count);
+      else refunds.refuse(NO_RECENT_HIT);
       const counter = await this.#counter(options);
       return counter.read();
     });

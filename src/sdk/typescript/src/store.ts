@@ -2,7 +2,7 @@
 
 import { createHash } from "node:crypto";
 import type { Client } from "./client.js";
-import { RateLimiterError, UnavailableError } from "./errors.js";
+import { RateLimiterError, UnavailableError, UnknownReservationError } from "./errors.js";
 import { isLongerThan, MAX_KEY_BYTES } from "./protocol.js";
 import type { Reservation } from "./reservation.js";
 import type { Decision } from "./types.js";
@@ -242,9 +242,33 @@ export function failOpenOnlyInOutage(error: unknown): Count {
   return { hits: hits as unknown as number, resetAfterMs: 0 };
 }
 
-/** Refunds a hit. A refund that fails only leaves the hit counted. */
-export async function refund({ reservation }: Count): Promise<void> {
-  await reservation?.cancel().catch(() => {});
+/** Refunds hits. A host never learns that one stays counted, so this warns once for each reason. */
+export class Refunds {
+  readonly #warn: (message: string) => void;
+  readonly #loggedReasons = new Set<string>();
+
+  constructor(warn: (message: string) => void) {
+    this.#warn = warn;
+  }
+
+  /** Never rejects. The client itself logs an outage, and tries again in the background. */
+  async refund({ reservation }: Count): Promise<void> {
+    try {
+      await reservation?.cancel();
+    } catch (error) {
+      if (error instanceof UnknownReservationError) {
+        this.refuse("a request can be refunded only within its window, and for five minutes");
+      } else if (error instanceof RateLimiterError && !(error instanceof UnavailableError)) {
+        this.refuse(`the call failed with the code ${error.code}`);
+      }
+    }
+  }
+
+  refuse(reason: string): void {
+    if (this.#loggedReasons.has(reason)) return;
+    this.#loggedReasons.add(reason);
+    this.#warn(`rate limiter refunded nothing: ${reason}`);
+  }
 }
 
 /**

@@ -11,6 +11,7 @@ import {
   type Rule,
 } from "distributed-rate-limiter/express";
 import { RateLimitStore } from "distributed-rate-limiter/express-rate-limit";
+import { createStore } from "distributed-rate-limiter/fastify-rate-limit";
 import { rateLimit as honoMiddleware } from "distributed-rate-limiter/hono";
 import express from "express";
 import { rateLimit } from "express-rate-limit";
@@ -335,4 +336,37 @@ test("a store reads a blocked or paused key as over its limit", async () => {
   for (const key of ["store-blocked", "store-paused"]) {
     assert.equal((await store.get(key)).totalHits, 1001);
   }
+});
+
+for (const skipFailedRequests of [false, true]) {
+  test(`a later decrement warns once if skipFailedRequests is ${skipFailedRequests}`, async (t) => {
+    const warnings: unknown[] = [];
+    const logger = { warn: (line: unknown) => warnings.push(line), error: assert.ifError };
+    const store = new RateLimitStore(observer, { prefix: `later-${skipFailedRequests}` });
+    const keyGenerator = () => "user";
+    const limiter = rateLimit({ limit: 1, store, logger, keyGenerator, skipFailedRequests });
+    const app = express()
+      .get("/", limiter, (_req, res) => res.send("ok"))
+      .get("/refund", async (_req, res) => res.send(await store.decrement("user")));
+    const { url } = await listen(t, http.createServer(app));
+    const get = async (path: string) => (await fetch(url + path)).status;
+
+    assert.deepEqual([await get("/"), await get("/"), await get("/")], [200, 429, 429]);
+    assert.deepEqual(warnings, []);
+    await get("/refund");
+    await get("/refund");
+    assert.equal(warnings.length, 1);
+    assert.match(`${warnings[0]}`, /refunded nothing: decrement/);
+  });
+}
+
+test("a refund of another process's request warns once with Fastify", async (t) => {
+  const warn = t.mock.method(console, "warn", () => {});
+  const Store = createStore(observer, { prefix: "elsewhere" });
+  const store = new Store({ timeWindow: 60_000, routeInfo: {} } as never);
+  for (const key of ["one", "another"]) {
+    await new Promise((resolve) => store.decr?.(key, resolve, 60_000, 5));
+  }
+  assert.equal(warn.mock.callCount(), 1);
+  assert.match(`${warn.mock.calls[0]?.arguments[0]}`, /refunded nothing/);
 });

@@ -120,7 +120,7 @@ const SHARED_CASES: Case<SharedOptions>[] = [
     requests: ["/", "/", "/decrement", "/"],
     statuses: [200, 200, 204, 200],
     stricter: [200, 200, 204, 429],
-    note: "it refunds only the current request, and needs one of the `skip…Requests` options",
+    note: "it refunds only the current request, and needs one of the `skip…Requests` options. Any other call logs a warning, once",
   },
   {
     options: { windowMs: 367 * 24 * HOUR_MS, passOnStoreError: true },

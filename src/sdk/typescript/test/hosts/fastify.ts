@@ -22,7 +22,7 @@ const BACKOFF = {
 const REFUND = {
   covers: ["decr"],
   label: "`decr` (`refund: true`)",
-  note: "only for this process's last 10,000 requests, within five minutes",
+  note: "only for this process's last 10,000 requests, within five minutes. Any other refund logs a warning, once",
 };
 
 /** Returns a callback that leaves its name in the response's `x-callback` header. */

@@ -2,6 +2,7 @@
 
 import sys
 from dataclasses import dataclass
+from functools import cache
 from math import ceil
 
 from limits.errors import ConfigurationError
@@ -115,7 +116,19 @@ def _parse_cost(amount: object) -> int | None:
         cost: int = int(amount) if isinstance(amount, str) else ceil(amount)  # type: ignore[call-overload]
     except (OverflowError, TypeError, ValueError):
         return None
-    return cost if cost >= 0 else None
+    if cost < 0:
+        _log_refused_refund()
+        return None
+    return cost
+
+
+@cache  # So that it warns only once.
+def _log_refused_refund() -> None:
+    """With Redis a negative cost is a refund, whose result an application is unlikely to read."""
+    logger.warning(
+        "rate limiter refunded nothing: a negative cost is denied;"
+        " count only what should stay counted, for example with deduct_when"
+    )
 
 
 def _is_deduction(key: str) -> bool:
