@@ -77,3 +77,19 @@ async fn a_resent_waiter_carries_its_rank_unless_the_node_cannot_read_that() {
     let (result, ()) = tokio::join!(client.wait("api", "user"), script);
     result.unwrap();
 }
+
+#[test]
+fn an_unreadable_duration_of_a_pause_is_logged_once() {
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let lines = tracing_subscriber::fmt().with_writer(log.reopen().unwrap());
+    let _logged = tracing::subscriber::set_default(lines.finish());
+    for header in ["", "6m0s", "soon", "soon", "a\nwhile"] {
+        crate::retry_after(Some(header));
+    }
+
+    let text = std::fs::read_to_string(log.path()).unwrap();
+    let lines: Vec<_> = text.lines().collect();
+    assert_eq!(lines.len(), 2, "{text}");
+    assert!(lines[0].ends_with(r#""soon""#), "{text}");
+    assert!(lines[1].ends_with(r#""a\nwhile""#), "{text}");
+}

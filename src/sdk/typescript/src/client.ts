@@ -174,8 +174,9 @@ export class Client implements AsyncDisposable {
    * Denies a key to all clients for a while. Call it when the API that the key stands for answers
    * 429. Waiters keep their places, and a longer pause or block stays.
    *
-   * `duration` is a number of milliseconds, or the `Retry-After` header as it came. A header that
-   * is missing or unreadable pauses for 1 s. Zero and dates in the past do nothing.
+   * `duration` is a number of milliseconds, the `Retry-After` header as it came, or a duration such
+   * as `"6m0s"`. A header that is missing pauses for 1 s. So does one that is unreadable, which is
+   * logged as a warning. Zero and dates in the past do nothing.
    *
    * Returns the milliseconds that this pause lasts, which is 0 for an `unlimited` key. Without an
    * admin token, it is at most the policy's `max_pause`, or `max_inline_pause` if `limit` is given.
@@ -190,7 +191,7 @@ export class Client implements AsyncDisposable {
     duration: number | string | null | undefined,
     { limit, literal, signal }: PauseOptions = {},
   ): Promise<number> {
-    const durationMs = pauseMs(duration);
+    const durationMs = pauseMs(duration, (value) => this.#reporter.unreadablePause(value));
     if (durationMs === 0) return 0;
     const path = keyPath(policy, key, limit, "/pause");
     const body = encodeBody({ duration_ms: durationMs, literal });

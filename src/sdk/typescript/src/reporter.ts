@@ -2,6 +2,7 @@ import { RateLimiterError, UnavailableError } from "./errors.js";
 import type { AtomicDecision, Check } from "./types.js";
 
 const WARNING_INTERVAL_MS = 60_000;
+const MAX_LOGGED_LENGTH = 64;
 /** Any end user can cause these with a key or a cost. They must not use up a warning. */
 const UNLOGGED_CODES = ["key-empty", "key-too-long", "cost-above-limit", "bad-request"];
 
@@ -35,13 +36,16 @@ interface Call {
 
 /** Tells the application about its calls: all of them by a callback, and failures in its log. */
 export class Reporter {
+  readonly #logger: Logger;
   readonly #onOutcome: ((outcome: Outcome) => unknown) | undefined;
   // Each kind of warning has its own throttle, so that none can hide an outage.
   readonly #outages: ThrottledWarning;
   readonly #rejections: ThrottledWarning;
   readonly #reservations: ThrottledWarning;
+  #lastUnreadablePause: string | undefined;
 
   constructor(logger: Logger, onOutcome?: (outcome: Outcome) => unknown) {
+    this.#logger = logger;
     this.#onOutcome = onOutcome;
     this.#outages = new ThrottledWarning(logger);
     this.#rejections = new ThrottledWarning(logger);
@@ -76,6 +80,16 @@ export class Reporter {
   /** Logs an outage that a waiter is sitting out. */
   waiterDelayed({ code, message }: UnavailableError): void {
     this.#outages.warn(`rate limiter check failed, and keeps waiting: ${code}: ${message}`);
+  }
+
+  /** Logs a duration that `pause` cannot read, but only once if a provider keeps sending it. */
+  unreadablePause(value: string): void {
+    const quoted = JSON.stringify(value.slice(0, MAX_LOGGED_LENGTH));
+    if (quoted === this.#lastUnreadablePause) return;
+    this.#lastUnreadablePause = quoted;
+    const problem = `rate limiter cannot read the duration ${quoted}, and pauses for 1 s`;
+    const advice = 'pass milliseconds, a Retry-After header, or a duration such as "6m0s"';
+    void ignoreErrors(() => this.#logger.warn(`${problem}; ${advice}`));
   }
 
   /** Logs the failure of clean-up that no caller waits for. */

@@ -437,6 +437,15 @@ test("waiters are sent in order, four at a time, until their time is up", async 
   assert.deepEqual([...operations], ["wait"]);
 });
 
+test("an unreadable duration of a pause is logged once", async (t) => {
+  const { client, log } = stub(t, () => json(200, { paused_for_ms: 1000 }));
+  for (const duration of [null, " ", "6m0s", "soon", "soon", "a\nwhile"]) {
+    await client.pause("p", "k", duration);
+  }
+  const named = log.map((line) => /cannot read the duration (".*?")/.exec(line)?.[1]);
+  assert.deepEqual(named, ['"soon"', '"a\\nwhile"']);
+});
+
 test("waiters outlast a proxy that cuts long requests, and leave the breaker closed", async (t) => {
   const respond = (url: URL, _body: string, signal: AbortSignal) =>
     waitMsOf(url) < 5000 ? json(200, result(true)) : delayed(5000, json(504, {}), signal);

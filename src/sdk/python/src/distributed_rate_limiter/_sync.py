@@ -132,8 +132,9 @@ class Client:
         """Denies the key to all clients for a while. Waiters keep their places.
 
         Call it when the API that the key stands for answers 429. `duration` is in seconds, or is
-        the `Retry-After` header as it came. A header that is missing or unreadable pauses for 1 s.
-        Zero and dates in the past do nothing, and a longer pause or block stays.
+        the `Retry-After` header as it came, or a duration such as "6m0s". A header that is missing
+        pauses for 1 s. So does one that is unreadable, which is logged as a warning. Zero and dates
+        in the past do nothing, and a longer pause or block stays.
 
         Returns how long this pause lasts, which is 0 for an `unlimited` key. Without an admin
         token, it is at most the policy's `max_pause`, or `max_inline_pause` if `limit` is given.
