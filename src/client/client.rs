@@ -147,6 +147,8 @@ impl Client {
     /// order in which they began to wait, whatever their costs. Checks that do not wait may pass
     /// the queue. Waiting starts no `block_for` block.
     ///
+    /// Any number of tasks may wait: the client holds back those that a node has no room for.
+    ///
     /// ```no_run
     /// # use std::time::Duration;
     /// # use ratelimit_client::{Client, Error};
@@ -159,8 +161,8 @@ impl Client {
     /// [`Error::RateLimitExceeded`] when [`WaitCall::max_wait`] has passed, or as soon as it is known not to
     /// be enough. The client's timeout comes on top.
     ///
-    /// Also [`Error::QueueFull`], and those of [`Client::check`]. A waiter outlasts an outage: only
-    /// when its time is up do [`OnUnavailable`] and the policy's `on_failure` apply.
+    /// Also those of [`Client::check`]. A waiter outlasts an outage: only when its time is up do
+    /// [`OnUnavailable`] and the policy's `on_failure` apply.
     pub fn wait<'a>(&'a self, policy: &'a str, key: &'a str) -> WaitCall<'a> {
         RateLimiter::wait(self, policy, key)
     }

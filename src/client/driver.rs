@@ -23,10 +23,11 @@ use super::conn::{
     PendingResponse, Reply, check_results, encode_check,
 };
 use super::denial_cache::{DenialCache, DenialId};
+use super::held_waiters::{HeldWaiters, Position};
 use super::lease::{LeaseHolder, LeaseStep, LeaseTable, Revocation};
 use super::options::{CallOptions, RetryPolicy};
 use super::reporter::Reporter;
-use super::retry::{RequestClass, RetryState};
+use super::retry::{INITIAL_BACKOFF, RequestClass, RetryState};
 use super::router::ClientRouter;
 use super::topology::{KeyRoute, SendParams};
 
@@ -49,6 +50,7 @@ pub(crate) struct CallDriver {
     router: Arc<ClientRouter>,
     denials: Arc<DenialCache>,
     denial_hints: DenialHints,
+    held_waiters: HeldWaiters,
     leases: Option<LeaseTable>,
     reporter: Reporter,
 }
@@ -72,6 +74,7 @@ impl CallDriver {
             router,
             denials,
             denial_hints: DenialHints::default(),
+            held_waiters: HeldWaiters::default(),
             leases: leases.then(LeaseTable::new).flatten(),
             reporter,
         }
@@ -338,11 +341,28 @@ impl CallDriver {
         }
     }
 
-    /// Sends a waiter until it is decided, each time with its rank and the time that it has left.
+    /// Decides a waiter, and passes the room that it leaves at the node on to the next one.
     ///
     /// It bypasses the leases, which would let it overtake. It also bypasses the denial cache: a
     /// waiter can be denied while a check is granted, and the other way round.
     async fn wait(
+        &self,
+        waiter: &WaitRequest<'_>,
+        context: WaitContext,
+        slot: Option<Slot>,
+        options: CallOptions,
+    ) -> Result<ResponseBody, Error> {
+        let result = self.send_waiter(waiter, context, slot, options).await;
+        let may_have_queued = waiter.wait_ms > 0;
+        if may_have_queued && let Some(route) = self.route(&waiter.check.target) {
+            self.held_waiters.release_head(route.denial_id);
+        }
+        result
+    }
+
+    /// Sends a waiter until it is decided, each time with its rank and the time that it has left.
+    /// While the node has no room for it, it is [held back](HeldWaiters).
+    async fn send_waiter(
         &self,
         waiter: &WaitRequest<'_>,
         initial_context: WaitContext,
@@ -353,6 +373,16 @@ impl CallDriver {
         let waits_until = started_at + Duration::from_millis(waiter.wait_ms.into());
         let mut retry = RetryState::new(check_class(options), slot, started_at, options.timeout);
         let mut context = initial_context;
+
+        let target = &waiter.check.target;
+        let position = self.held_waiters.position(started_at, context.waited_ms);
+        let key = self.route(target).map(|route| route.denial_id);
+        if waiter.wait_ms > 0 && key.is_some_and(|key| self.held_waiters.has_older(key, position)) {
+            self.hold(target, position, INITIAL_BACKOFF, waits_until)
+                .await;
+            context = initial_context.after(self.now().saturating_sub(started_at));
+        }
+
         loop {
             let sent_at = self.now().min(waits_until);
             let time_left = waits_until.saturating_sub(sent_at);
@@ -368,6 +398,13 @@ impl CallDriver {
             let enqueued = self.router.enqueue(Payload::Request(&request), &params);
             let failure = match outcome_of(enqueued).await.and_then(waiter_response) {
                 Ok(response) => return Ok(response),
+                // A node refuses no waiter whose time is up, so the last attempt gets a decision.
+                Err(CallFailure::Refused(WireError::QueueFull { .. })) if !time_left.is_zero() => {
+                    let backoff = retry.back_off(rand::random());
+                    self.hold(target, position, backoff, waits_until).await;
+                    context = initial_context.after(self.now().saturating_sub(started_at));
+                    continue;
+                }
                 Err(failure) => failure,
             };
 
@@ -387,6 +424,26 @@ impl CallDriver {
                 self.router.context().tasks.sleep(delay).await;
             }
             context = initial_context.after(self.now().saturating_sub(started_at));
+        }
+    }
+
+    /// Holds a waiter back until it is to be sent, its time is up, or the client has stopped.
+    async fn hold(
+        &self,
+        target: &PolicyKey<'_>,
+        position: Position,
+        backoff: Duration,
+        waits_until: Duration,
+    ) {
+        let tasks = &self.router.context().tasks;
+        let time_left = waits_until.saturating_sub(self.now());
+        let Some(route) = self.route(target) else {
+            return tasks.sleep(backoff.min(time_left)).await;
+        };
+        tokio::select! {
+            biased;
+            () = self.held_waiters.hold(route.denial_id, position, backoff, tasks) => {}
+            () = tasks.sleep(time_left) => {}
         }
     }
 

@@ -43,6 +43,7 @@ mod client;
 mod conn;
 mod denial_cache;
 mod driver;
+mod held_waiters;
 mod layer;
 mod lease;
 mod options;

@@ -33,7 +33,7 @@ const MAX_REQUESTS: u32 = 5;
 const MAX_RESENDS: u32 = 2;
 
 /// The first backoff. By then, a slot whose replicas have just changed is being served again.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+pub(crate) const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
@@ -247,7 +247,7 @@ impl RetryState {
     }
 
     /// Returns the next backoff with jitter added.
-    fn back_off(&mut self, jitter: f64) -> Duration {
+    pub(crate) fn back_off(&mut self, jitter: f64) -> Duration {
         let delay = self.backoff.next_delay();
         // The slot may move again in the meantime.
         self.redirected = false;

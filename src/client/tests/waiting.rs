@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use ratelimit_core::protocol::client::{MAX_WAIT_MS, RequestBody, ResponseBody, WaitRequest};
-use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::error::{QueueScope, WireError};
 
 use super::fake_node::{FakeNode, Frame, decided, granted};
 
@@ -76,6 +77,33 @@ async fn a_resent_waiter_carries_its_rank_unless_the_node_cannot_read_that() {
     };
     let (result, ()) = tokio::join!(client.wait("api", "user"), script);
     result.unwrap();
+}
+
+#[tokio::test]
+async fn held_waiters_are_resent_in_order() {
+    const WAITERS: u64 = 20;
+    let node = FakeNode::start();
+    let (client, mut stream) = node.connected(node.client()).await;
+    let script = async {
+        let mut refused = Vec::new();
+        for _ in 0..WAITERS {
+            refused.push(stream.frame().await.request().id);
+        }
+        let scope = QueueScope::Caller;
+        for id in refused {
+            let refusal = ResponseBody::Failed(WireError::QueueFull { scope });
+            stream.respond(id, refusal).await;
+        }
+        for cost in 0..WAITERS {
+            let frame = stream.frame().await;
+            assert_eq!(waiter(&frame).check.cost, cost);
+            let grant = decided(granted(7));
+            stream.respond(frame.request().id, grant).await;
+        }
+    };
+    let calls = (0..WAITERS).map(|cost| client.wait("api", "user").cost(cost).into_future());
+    let (results, ()) = tokio::join!(try_join_all(calls), script);
+    results.unwrap();
 }
 
 #[test]

@@ -27,7 +27,7 @@ const defaultRetryAfter = time.Second
 type Client struct {
 	transport  *transport
 	denials    denialCache
-	waitQueues waitQueues
+	waitQueues *waitQueues
 	reporter   reporter
 	cleanups   cleanups
 	fallback   Fallback
@@ -48,7 +48,7 @@ func New(endpoints []string, options ...Option) (*Client, error) {
 	return &Client{
 		transport:    newTransport(cfg),
 		denials:      denialCache{capacity: cfg.cacheSize, entries: map[string]denial{}},
-		waitQueues:   waitQueues{queues: map[string]*waitQueue{}, polls: make(semaphore, maxPolls)},
+		waitQueues:   newWaitQueues(maxOpenFiles()),
 		reporter:     reporter{logger: cfg.logger, onOutcome: cfg.onOutcome},
 		fallback:     cfg.fallback,
 		background:   callOptions{ignoreBreakers: true, timeout: max(cfg.timeout, minBackgroundTimeout)},

@@ -93,9 +93,11 @@ func (r *retries) delay(latest *Error, next *endpoint) (time.Duration, bool) {
 
 	r.tried = nil
 	r.backoff = min(max(2*r.backoff, initialBackoff), maxBackoff)
-	jitter := rand.N(r.backoff / 2)
-	return max(r.backoff, time.Until(r.notBefore)) + jitter, true
+	return max(r.backoff, time.Until(r.notBefore)) + jitter(r.backoff), true
 }
+
+// jitter returns a random time of up to half of backoff.
+func jitter(backoff time.Duration) time.Duration { return rand.N(backoff / 2) }
 
 // hasUntriedBesides reports whether one of the candidates would be left to try if e failed.
 func (r *retries) hasUntriedBesides(e *endpoint, candidates []*endpoint) bool {

@@ -21,7 +21,7 @@ const maxAnswerMargin = time.Second
 // queue, and the call returns the context's error.
 //
 // It keeps trying during an outage, and the [Fallback] applies only when its time is up.
-// If the queue is full, the error has the code "queue-full", whatever the [Fallback].
+// Any number of goroutines may wait: the client holds back those that a node has no room for.
 func (c *Client) Wait(ctx context.Context, policy, key string, options ...CheckOption) (Decision, error) {
 	result, err := c.WaitAll(ctx, NewCheck(policy, key, options...))
 	if len(result.Decisions) == 0 {
@@ -74,23 +74,9 @@ func (c *Client) sendWaiter(ctx context.Context, req request, checks []Check) re
 
 	req.waitingSince = time.Now()
 	req.onOutage = func(failure *Error) { c.reporter.checkFailed(time.Now(), failure, checks) }
-	queue := c.waitQueues.join(checks)
-	defer c.waitQueues.leave(queue)
-
-	// Only a node decides. So a waiter whose time is up before its turn polls: it asks with no time to
-	// wait, which overtakes no older waiter. It does so even if its turn to poll does not come.
-	if queue.inFlight.acquire(ctx, req.waitUntil) {
-		defer queue.inFlight.release()
-	} else if c.waitQueues.polls.acquire(ctx, time.Now().Add(c.transport.timeout)) {
-		defer c.waitQueues.polls.release()
-	}
-
-	var answer reply
-	if err := ctx.Err(); err != nil {
-		answer.err = contextError(err, false)
-	} else {
-		answer = c.sendChecks(ctx, req, checks)
-	}
+	w := waiter{client: c, request: req, checks: checks}
+	answer := w.askInTurn(ctx)
+	answer.err = w.finalError(answer.err)
 	if answer.err != nil && context.Cause(ctx) == ErrClosed {
 		answer.err = closedError(mayHaveCounted(answer.err))
 	}

@@ -9,6 +9,7 @@ import (
 	"io"
 	"net/http"
 	"slices"
+	"strconv"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -82,6 +83,56 @@ func TestTimeUpInTheLocalQueueAsksANode(t *testing.T) {
 			t.Errorf("got %+v, %v; want the node's denial", d, err)
 		}
 	})
+}
+
+func TestWaitersBeyondTheConnectionsPoll(t *testing.T) {
+	for _, c := range []struct{ maxOpenFiles, connections int }{{1 << 20, 1000}, {64, 32}} {
+		synctest.Test(t, func(t *testing.T) {
+			const roomCost = 7
+			var atNode, granted atomic.Int32
+			overallHasRoom := make(chan struct{})
+			client := stubClient(t, func(r *http.Request) string {
+				if r.URL.Path == "/healthz" {
+					return "ok"
+				}
+				body := decodeWaiter(r)
+				if body.Checks[0].Cost == roomCost {
+					return stubGrant
+				}
+				if body.Wait == 0 {
+					return `{"allowed": true, "decisions": [{"allowed": true, "source": "degraded"}]}`
+				}
+				atNode.Add(1)
+				<-overallHasRoom
+				return stubGrant
+			})
+			client.waitQueues = newWaitQueues(uint64(c.maxOpenFiles))
+			waiters := c.connections + 100
+			for site := range waiters {
+				go func() {
+					d, err := client.Wait(t.Context(), "p", strconv.Itoa(site))
+					if err != nil || d.Source != SourceOwner {
+						t.Errorf("got %+v, %v", d, err)
+					}
+					granted.Add(1)
+				}()
+			}
+			time.Sleep(10 * time.Second)
+
+			start := time.Now()
+			if _, err := client.Wait(t.Context(), "p", "room", Cost(roomCost)); err != nil || time.Since(start) > 0 {
+				t.Errorf("a key with room got %v after %v", err, time.Since(start))
+			}
+			if int(atNode.Load()) != c.connections || granted.Load() > 0 {
+				t.Errorf("%d waiters are at the node, and %d have ended", atNode.Load(), granted.Load())
+			}
+			close(overallHasRoom)
+			synctest.Wait()
+			if int(granted.Load()) != waiters {
+				t.Errorf("%d of %d waiters were granted", granted.Load(), waiters)
+			}
+		})
+	}
 }
 
 // An impatientProxy answers every request with a 504 after a minute, until the wait fits in that time.

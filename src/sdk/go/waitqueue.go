@@ -1,26 +1,42 @@
 package ratelimit
 
 import (
-	"context"
+	linked "container/list"
 	"fmt"
 	"slices"
 	"strings"
 	"sync"
-	"time"
 )
 
 const (
 	// maxWaitersInFlight is how many of a queue's waiters are at the nodes at once. Each needs a connection.
 	maxWaitersInFlight = 4
-	// maxPolls is how many polls are in flight at once. The time of thousands of waiters may be up together.
+	// maxWaiterConnections is how many waiters of all keys are at the nodes at once: half of what a
+	// node allows by default.
+	maxWaiterConnections = 1000
+	// maxPolls is how many first and last polls are in flight at once. Thousands may be due together.
 	maxPolls = 64
+	// maxRepeatedPolls bounds the other polls separately, so that they hold up no new waiter.
+	maxRepeatedPolls = 8
 )
 
 // waitQueues has a [waitQueue] for each set of keys that has waiters in this client.
 type waitQueues struct {
 	mu     sync.Mutex
 	queues map[string]*waitQueue
-	polls  semaphore
+
+	connections   *waitQueue // a waiter whose turn has come for its keys joins this too
+	polls         *waitQueue
+	repeatedPolls *waitQueue
+}
+
+func newWaitQueues(maxOpenFiles uint64) *waitQueues {
+	return &waitQueues{
+		queues:        map[string]*waitQueue{},
+		connections:   &waitQueue{maxInFlight: int(min(maxWaiterConnections, maxOpenFiles/2))},
+		polls:         &waitQueue{maxInFlight: maxPolls},
+		repeatedPolls: &waitQueue{maxInFlight: maxRepeatedPolls},
+	}
 }
 
 // queueID makes waiters share a queue only if they share all keys. Otherwise a crawler's waiters for
@@ -34,56 +50,89 @@ func queueID(checks []Check) string {
 	return strings.Join(keys, "")
 }
 
-// join returns the queue for the keys of checks. The caller must leave it.
-func (w *waitQueues) join(checks []Check) *waitQueue {
-	id := queueID(checks)
+// join takes a place in the queue with this id. The caller must pass it to leave.
+func (w *waitQueues) join(id string) *place {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	queue := w.queues[id]
-	if queue == nil {
-		queue = &waitQueue{id: id, inFlight: make(semaphore, maxWaitersInFlight)}
-		w.queues[id] = queue
+	if w.queues[id] == nil {
+		w.queues[id] = &waitQueue{maxInFlight: maxWaitersInFlight}
 	}
-	queue.waiters++
-	return queue
+	return w.queues[id].join()
 }
 
-func (w *waitQueues) leave(queue *waitQueue) {
+func (w *waitQueues) leave(id string, p *place) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	queue.waiters--
-	if queue.waiters == 0 {
-		delete(w.queues, queue.id)
+	p.leave()
+	if p.queue.inFlightCount() == 0 {
+		delete(w.queues, id)
 	}
 }
 
-// A waitQueue lets a few waiters go to the nodes, and holds the others back in order.
+// A waitQueue keeps waiters in order of arrival. The first maxInFlight have their turn.
 type waitQueue struct {
-	id       string
-	waiters  int // including those in flight; guarded by the mutex of waitQueues
-	inFlight semaphore
+	maxInFlight int
+
+	mu       sync.Mutex
+	inFlight int
+	held     linked.List // of *place
 }
 
-// A semaphore is fair, since a channel serves blocked senders in order.
-type semaphore chan struct{}
+// A place in a [waitQueue]. Unlike a goroutine that is blocked on a semaphore, its holder can poll
+// without losing it.
+type place struct {
+	queue   *waitQueue
+	element *linked.Element
+	turn    chan struct{} // closed when the turn has come
+}
 
-// acquire waits for the caller's turn to send. It returns false if ctx ends or deadline passes first.
-func (s semaphore) acquire(ctx context.Context, deadline time.Time) bool {
-	// Even a waiter with no time to wait gets its turn, if there is room.
+// join returns a place, which the caller must leave.
+func (q *waitQueue) join() *place {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	p := &place{queue: q, turn: make(chan struct{})}
+	p.element = q.held.PushBack(p)
+	q.advance()
+	return p
+}
+
+func (q *waitQueue) inFlightCount() int {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return q.inFlight
+}
+
+func (q *waitQueue) heldCount() int {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return q.held.Len()
+}
+
+func (q *waitQueue) advance() {
+	for q.held.Len() > 0 && q.inFlight < q.maxInFlight {
+		next := q.held.Remove(q.held.Front()).(*place)
+		q.inFlight++
+		close(next.turn)
+	}
+}
+
+func (p *place) hasTurn() bool {
 	select {
-	case s <- struct{}{}:
+	case <-p.turn:
 		return true
 	default:
-	}
-
-	ctx, cancel := context.WithDeadline(ctx, deadline)
-	defer cancel()
-	select {
-	case s <- struct{}{}:
-		return true
-	case <-ctx.Done():
 		return false
 	}
 }
 
-func (s semaphore) release() { <-s }
+func (p *place) leave() {
+	q := p.queue
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if p.hasTurn() {
+		q.inFlight--
+	} else {
+		q.held.Remove(p.element)
+	}
+	q.advance()
+}

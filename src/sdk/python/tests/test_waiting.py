@@ -75,6 +75,31 @@ def test_waiters_for_many_keys_leave_files_for_other_calls(
         assert all(call.result() for call in calls)
 
 
+def test_more_tasks_wait_than_a_node_has_room_for(cluster: Cluster, key: str) -> None:
+    task_count = 2100
+
+    async def main() -> None:
+        token = cluster.admin_token
+        async with drl.AsyncClient(
+            cluster.endpoints, token=token, timeout=TIMEOUT, on_unavailable="allow"
+        ) as client:
+            await client.pause("load", key, 3600)
+            tasks = []
+            for site in range(task_count):
+                checks = [("load", key, 1), ("one-per-second", f"{key}-{site}", 1)]
+                tasks.append(asyncio.create_task(client.wait_all(checks, max_wait=inf)))
+            await asyncio.sleep(0)
+
+            assert (await client.wait("five", key, max_wait=inf)).has_counts
+            assert not any(task.done() for task in tasks)
+
+            await client.unblock("load", key)
+            results = await asyncio.gather(*tasks)
+            assert all(each.has_counts for result in results for each in result.decisions)
+
+    asyncio.run(main())
+
+
 def test_a_waiter_probes_its_connection(
     connect: Connect, cluster: Cluster, key: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

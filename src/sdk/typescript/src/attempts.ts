@@ -16,8 +16,8 @@ import { outageError, TransportError, UnauthorizedError, UnavailableError } from
 export const MAX_WAIT_MS = 86_400_000;
 const MAX_REQUESTS = 5;
 const MAX_RESENDS = 2;
-const INITIAL_BACKOFF_MS = 50;
-const MAX_BACKOFF_MS = 1000;
+export const INITIAL_BACKOFF_MS = 50;
+export const MAX_BACKOFF_MS = 1000;
 /** A request that a node has held for this long was waiting, rather than failing. */
 const MIN_QUEUED_TIME_MS = 1000;
 
@@ -144,8 +144,7 @@ export class Attempts {
     const round = this.#failures.slice(this.#roundStart);
     if (!wasSent(last) && round.every((failure) => failure.url !== url)) return 0;
 
-    const jitteredMs = this.#backoffMs * (1 + Math.random() / 2);
-    const delayMs = Math.max(jitteredMs, last.retryAfterMs);
+    const delayMs = Math.max(withJitter(this.#backoffMs), last.retryAfterMs);
     this.#backoffMs = Math.min(2 * this.#backoffMs, MAX_BACKOFF_MS);
     this.#roundStart = this.#failures.length;
     const { waitMs } = this;
@@ -168,6 +167,10 @@ export class Attempts {
     const reason = `${url.origin}: ${error.message}`;
     return outageError(reason, { ...details, retryAfterMs, failsClosed });
   }
+}
+
+export function withJitter(backoffMs: number): number {
+  return backoffMs * (1 + Math.random() / 2);
 }
 
 function precedence(error: Failure): number {

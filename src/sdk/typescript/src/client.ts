@@ -147,10 +147,10 @@ export class Client implements AsyncDisposable {
    * that do not wait may pass the queue. If the signal aborts, the waiter leaves the queue.
    *
    * It returns only if the call may go ahead. It keeps trying during an outage, and `onUnavailable`
-   * applies only when its time is up.
+   * applies only when its time is up. Any number of calls may wait: the client holds back those that
+   * a node has no room for.
    *
    * @throws {RateLimitExceededError} When `maxWaitMs` is up, or is known to be too short.
-   * @throws {InvalidRequestError} With the code `queue-full`, whatever `onUnavailable` says.
    */
   async wait(policy: string, key: string, options: WaitOptions = {}): Promise<Decision> {
     const { cost, limit } = options;

@@ -97,8 +97,7 @@ export class TransportError extends UnavailableError {
 /**
  * The request cannot succeed as it is: for example, its policy is unknown or its key too long. The
  * code `reservation-required` means that the key has a concurrency limit, and `invalid-argument`
- * that an override, a usage or a time to live does not suit the policy. `queue-full` means that
- * there are too many waiters at the moment.
+ * that an override, a usage or a time to live does not suit the policy.
  */
 export class InvalidRequestError extends RateLimiterError {
   override name = "InvalidRequestError";

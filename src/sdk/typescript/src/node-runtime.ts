@@ -1,3 +1,4 @@
+import { readFileSync } from "node:fs";
 import { setImmediate } from "node:timers";
 
 export { createTransport } from "./node-transport.js";
@@ -12,4 +13,17 @@ const realSetImmediate = setImmediate;
  */
 export function atEndOfTurn(callback: () => void): void {
   realSetImmediate(callback);
+}
+
+/**
+ * The process's limit of open files, or infinity if it is unknown. Node raises it to the hard limit
+ * at start-up, which is low only where somebody has lowered it, as in some Linux containers.
+ */
+export function maxOpenFiles(): number {
+  try {
+    const limits = readFileSync("/proc/self/limits", "utf8");
+    return Number(/^Max open files +(\d+)/m.exec(limits)?.[1] ?? Infinity);
+  } catch {
+    return Infinity;
+  }
 }

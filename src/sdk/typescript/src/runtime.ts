@@ -18,6 +18,11 @@ export function environmentVariable(name: string): string | undefined {
  */
 export const IS_REQUEST_SCOPED: boolean = globalThis.navigator?.userAgent === "Cloudflare-Workers";
 
+/** The process's limit of open files, or infinity if it is unknown. */
+export function maxOpenFiles(): number {
+  return Infinity;
+}
+
 /** Calls `callback` after the code that is ready to run, without a timer's delay. */
 export function atEndOfTurn(callback: () => void): void {
   void Promise.resolve().then(callback);

@@ -2,7 +2,7 @@ import { env } from "cloudflare:workers";
 
 export { waitUntil } from "cloudflare:workers";
 export { createTransport } from "./fetch-transport.js";
-export { atEndOfTurn } from "./runtime.js";
+export { atEndOfTurn, maxOpenFiles } from "./runtime.js";
 
 export const IS_REQUEST_SCOPED = true;
 

@@ -18,9 +18,11 @@ import {
 } from "distributed-rate-limiter";
 import {
   listen,
+  PACKAGE,
   PATIENT,
   REFUSING,
   relay,
+  run,
   SILENT,
   silentServer,
   startCluster,
@@ -300,6 +302,17 @@ test("a waiter outlasts the client's timeout", async (t) => {
       () => false,
       (error) => error === signal.reason,
     );
+  });
+});
+
+test("waiters leave the application half of its open files", async () => {
+  const script = `${PACKAGE}/build/many-waiters.js`;
+  const env = {
+    RATELIMIT_ENDPOINTS: cluster.endpoints[0],
+    RATELIMIT_TOKEN: cluster.admin_token,
+  };
+  await run("/bin/sh", ["-c", 'ulimit -n 512 && exec "$0" "$1"', process.execPath, script], {
+    env,
   });
 });
 

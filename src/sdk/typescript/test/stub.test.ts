@@ -1,6 +1,7 @@
 // Behaviour that needs a controlled clock, or responses that a node does not give on demand.
 
 import assert from "node:assert/strict";
+import { EventEmitter, once } from "node:events";
 import { type TestContext, test } from "node:test";
 import { setImmediate } from "node:timers/promises";
 import {
@@ -435,6 +436,38 @@ test("waiters are sent in order, four at a time, until their time is up", async 
   assert.ok((await granted).every(({ source }) => source === "owner"));
   await late;
   assert.deepEqual([...operations], ["wait"]);
+});
+
+test("waiters beyond a thousand poll, and no degraded grant releases one early", async (t) => {
+  const overallHasRoom = new EventEmitter().setMaxListeners(0);
+  let isPaused = true;
+  let atNode = 0;
+  const respond = async (url: URL, body: string) => {
+    if (url.pathname === "/healthz") return json(200, {});
+    const grant = result(true);
+    if (!isPaused || body.includes("room")) return json(200, grant);
+    if (waitMsOf(url) === 0) {
+      return json(200, { ...grant, decisions: [{ ...grant.decisions[0], source: "degraded" }] });
+    }
+    atNode++;
+    await once(overallHasRoom, "room");
+    return json(200, grant);
+  };
+  const { client, advanceTo } = stub(t, respond);
+  const sources: string[] = [];
+  const waiters = times(1100, async (site) => {
+    const { source } = await client.wait("p", `${site}`);
+    sources.push(source);
+  });
+  await advanceTo(2000);
+
+  await client.wait("p", "room");
+  assert.ok(atNode <= 1000, `${atNode} waiters are at the node`);
+  assert.deepEqual(sources, []);
+  isPaused = false;
+  overallHasRoom.emit("room");
+  await waiters;
+  assert.deepEqual(new Set(sources), new Set(["owner"]));
 });
 
 test("an unreadable duration of a pause is logged once", async (t) => {

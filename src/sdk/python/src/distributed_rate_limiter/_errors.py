@@ -48,7 +48,6 @@ class InvalidRequestError(RateLimiterError):
 
     The code "reservation-required" means that the key has a concurrency limit, and
     "invalid-argument" that an override, a usage or a time to live does not suit the policy.
-    "queue-full" means that the key, the caller or the node has too many waiters at the moment.
     """
 
 

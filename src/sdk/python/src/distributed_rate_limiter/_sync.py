@@ -60,8 +60,8 @@ class Client:
         `max_wait` seconds (a day at most), or as soon as the node knows that this is too short.
         It keeps trying during an outage, and `on_unavailable` applies only when its time is up.
 
-        The client's `timeout` comes on top. Checks that do not wait may pass the queue. If it is
-        full, this raises an `InvalidRequestError` with the code "queue-full".
+        The client's `timeout` comes on top. Checks that do not wait may pass the queue. Any number
+        of threads may wait: the client holds back those that a node has no room for.
         """
         return self._run(self._core.wait(Check(policy, key, cost, limit), max_wait))
 

@@ -1,9 +1,16 @@
-"""Sends a few of each key's waiters to the nodes, and holds the others back in order.
+"""Sends as many waiters to the nodes as there is room for, and holds the others back in order.
 
 Only a node decides. A waiter that cannot stay at a node *polls*: it asks with no time to wait,
-which is answered at once and overtakes no older waiter.
+which is answered at once and overtakes no older waiter. There are three reasons to be held back:
+
+| no room                              | meanwhile                                             |
+|--------------------------------------|-------------------------------------------------------|
+| among the waiters with the same keys | it sends nothing, since those ahead of it are asking  |
+| among this client's connections      | it polls, since its keys may have room                |
+| at the node, which says `queue-full` | it is resent with backoff, and keeps its connection   |
 """
 
+import random
 import sys
 import threading
 from collections import OrderedDict, defaultdict
@@ -16,14 +23,20 @@ from typing import TypeAlias
 from ._errors import AbandonedError, RateLimiterError, UnavailableError, closed_error, may_fail_open
 from ._http import MAX_WAIT, Request
 from ._operation import Operation, Turn
+from ._retry import INITIAL_BACKOFF, MAX_BACKOFF
 from ._types import AtomicDecision, Check
 
 MAX_IN_FLIGHT = 4
 """How many of a queue's waiters are at the nodes at once. Each needs a connection."""
+MAX_CONNECTIONS = 1000
+"""How many waiters of all keys are at the nodes at once: half of what a node allows by default."""
 MAX_POLLS = 64
-"""How many polls are in flight at once. The time of thousands of waiters may be up together."""
-MIN_POLL_INTERVAL = 0.05
+"""How many first and last polls are in flight at once. Thousands may be due together."""
+MAX_REPEATED_POLLS = 8
+"""The other polls have a bound of their own, so that they hold up no new waiter."""
 MAX_POLL_INTERVAL = 5.0
+RETRY_SPACING = 0.003
+"""The average time between two retries, however many waiters are retrying."""
 
 Send: TypeAlias = Callable[[Request], Operation[AtomicDecision]]
 _QueueId: TypeAlias = frozenset[tuple[str, str, str]]
@@ -52,10 +65,13 @@ class WaitQueues:
         # A waiter whose turn has come for its key joins this queue too.
         self._connections = _WaitQueue(_max_connections())
         self._polls = _WaitQueue(MAX_POLLS)
+        self._repeated_polls = _WaitQueue(MAX_REPEATED_POLLS)
 
     def close(self) -> None:
         """Makes the waiters in flight hang up. The others then fail as their turns come."""
-        self._closed.set()
+        with self._lock:
+            self._closed.set()
+            self._connections.wake_all()
 
     def is_empty(self) -> bool:
         return not self._queues
@@ -71,125 +87,203 @@ class WaitQueues:
         assert request.wait_until is not None
         request.client_closed = self._closed
         queue_id = frozenset(map(_key_id, checks))
-        turn = Turn(request.wait_until)
+        waiter = _Waiter(request, send)
         with self._lock:
             queue = self._queues[queue_id]
-            queue.join(turn)
+            queue.join(waiter)
 
         try:
-            if (yield from self._wait_for(turn)):
-                return (yield from self._send_or_poll(request, send))
-            return (yield from self._poll(request, send))
+            yield from self._sleep(waiter, request.wait_left(), queue)
+            if queue.has_turn(waiter):
+                return (yield from self._ask_until_decided(waiter))
+            return (yield from self._poll_last(waiter))
+        except RateLimiterError as error:
+            raise waiter.final_error(error) from None
         finally:
             with self._lock:
-                queue.leave(turn)
+                self._connections.leave(waiter)
+                queue.leave(waiter)
                 if queue.is_empty():
                     self._queues.pop(queue_id, None)
                     self._lock.notify_all()
 
-    def _send_or_poll(self, request: Request, send: Send) -> Operation[AtomicDecision]:
-        """Polls for as long as other waiters have all connections, since the keys may have room."""
-        turn = Turn(monotonic())
-        backoff = MIN_POLL_INTERVAL
-        may_have_counted = False
-        fail_closed: UnavailableError | None = None
+    def _ask_until_decided(self, waiter: "_Waiter") -> Operation[AtomicDecision]:
         with self._lock:
-            self._connections.join(turn)
+            self._connections.join(waiter)
 
-        try:
-            while not (yield from self._wait_for(turn)):
-                if not request.wait_left():
-                    return (yield from self._poll(request, send))
-                try:
-                    result = yield from self._poll(request, send)
-                except UnavailableError as error:
-                    retry_after = error.retry_after
-                    may_have_counted |= error.may_have_counted
-                    if not may_fail_open(error):
-                        fail_closed = error
-                else:
-                    # A policy's on_failure applies only when the waiter's time is up.
-                    is_degraded = any(each.source == "degraded" for each in result.decisions)
-                    if result.allowed and not is_degraded:
-                        return result
-                    retry_after = result.retry_after
-                    may_have_counted |= result.allowed
-                interval = min(max(retry_after, backoff), MAX_POLL_INTERVAL)
-                turn.deadline = monotonic() + min(interval, request.wait_left())
-                backoff = min(2 * backoff, MAX_POLL_INTERVAL)
-            return (yield from send(request))
-        except RateLimiterError as error:
-            final = fail_closed if fail_closed and may_fail_open(error) else error
-            final.may_have_counted = may_have_counted or error.may_have_counted
-            raise final from None
-        finally:
+        grant = yield from self._poll_until_connected(waiter)
+        if grant is not None:
+            return grant
+        if self._connections.has_turn(waiter):
+            return (yield from self._stay_at_node(waiter))
+        return (yield from self._poll_last(waiter))
+
+    def _poll_until_connected(self, waiter: "_Waiter") -> Operation[AtomicDecision | None]:
+        """Returns a grant, or None as soon as the waiter has a connection or its time is up."""
+        request = waiter.request
+        backoff = INITIAL_BACKOFF
+        polls = self._polls
+        while request.wait_left() and not self._connections.has_turn(waiter):
             with self._lock:
-                self._connections.leave(turn)
+                polls.join(waiter)
+            try:
+                yield from self._sleep(waiter, request.wait_left(), polls, self._connections)
+                if not polls.has_turn(waiter):
+                    break
+                result = yield from waiter.poll()
+            except UnavailableError as error:
+                waiter.record(error)
+                retry_after = error.retry_after
+            else:
+                # A policy's on_failure applies only when the waiter's time is up.
+                is_degraded = any(each.source == "degraded" for each in result.decisions)
+                if result.allowed and not is_degraded:
+                    return result
+                waiter.may_have_counted |= result.allowed
+                retry_after = result.retry_after
+            finally:
+                with self._lock:
+                    polls.leave(waiter)
 
-    def _poll(self, request: Request, send: Send) -> Operation[AtomicDecision]:
-        turn = Turn(monotonic() + request.wait_left() + self._timeout)
+            delay = _retry_delay(backoff, self._connections.held_count())
+            interval = min(max(retry_after, delay), MAX_POLL_INTERVAL)
+            yield from self._sleep(waiter, min(interval, request.wait_left()), self._connections)
+            # A poll before the retry time was bound to fail, and must not delay the one after it.
+            if retry_after <= interval:
+                backoff = min(2 * backoff, MAX_POLL_INTERVAL)
+            polls = self._repeated_polls
+        return None
+
+    def _stay_at_node(self, waiter: "_Waiter") -> Operation[AtomicDecision]:
+        """Resends a waiter that the node has no room for. Other processes may have taken it all.
+
+        Even then the node grants a key that has room, and it refuses no waiter whose time is up.
+        """
+        request = waiter.request
+        backoff = INITIAL_BACKOFF
+        while True:
+            time_left = request.wait_left()
+            try:
+                return (yield from waiter.send(request))
+            except RateLimiterError as error:
+                if error.code != "queue-full" or not time_left:
+                    raise
+                waiter.record(error)
+            delay = _retry_delay(backoff, self._connections.in_flight_count())
+            yield from self._sleep(waiter, min(delay, request.wait_left()))
+            backoff = min(2 * backoff, MAX_BACKOFF)
+
+    def _poll_last(self, waiter: "_Waiter") -> Operation[AtomicDecision]:
+        """Gets a node's decision for a waiter whose time is up before its turn."""
         with self._lock:
-            self._polls.join(turn)
+            self._polls.join(waiter)
         try:
             # If even this turn does not come, the caller is still owed a node's answer.
-            yield from self._wait_for(turn)
-            return (yield from send(replace(request, wait_until=monotonic())))
+            yield from self._sleep(waiter, self._timeout, self._polls)
+            return (yield from waiter.poll())
         finally:
             with self._lock:
-                self._polls.leave(turn)
+                self._polls.leave(waiter)
 
-    def _wait_for(self, turn: Turn) -> Operation[bool]:
-        """Returns whether `turn` has come in time."""
-        if not turn.ready.done():
+    def _sleep(self, waiter: "_Waiter", duration: float, *queues: "_WaitQueue") -> Operation[None]:
+        """Ends early if the waiter has its turn in one of `queues`. Fails if the client closes."""
+        with self._lock:
+            is_due = self._closed.is_set() or any(queue.has_turn(waiter) for queue in queues)
+            waiter.turn = None if is_due else Turn(monotonic() + duration)
+        if waiter.turn:
             try:
-                yield turn
+                yield waiter.turn
             except AbandonedError as error:
                 error.may_have_counted = False
                 raise
         if self._closed.is_set():
             raise closed_error(may_have_counted=False)
-        return turn.ready.done()
+
+
+class _Waiter:
+    """One call, and what it has learned from the requests that did not end it."""
+
+    def __init__(self, request: Request, send: Send) -> None:
+        self.request = request
+        self.send = send
+        self.turn: Turn | None = None  # What it sleeps on.
+        self.may_have_counted = False
+        self._fail_closed: UnavailableError | None = None
+
+    def wake(self) -> None:
+        if self.turn and not self.turn.ready.done():
+            self.turn.ready.set_result(None)
+
+    def poll(self) -> Operation[AtomicDecision]:
+        return self.send(replace(self.request, wait_until=monotonic()))
+
+    def record(self, error: RateLimiterError) -> None:
+        self.may_have_counted |= error.may_have_counted
+        if isinstance(error, UnavailableError) and not may_fail_open(error):
+            self._fail_closed = error
+
+    def final_error(self, error: RateLimiterError) -> RateLimiterError:
+        """Once a node has said that the policy fails closed, a later outage must not fail open."""
+        final = self._fail_closed if self._fail_closed and may_fail_open(error) else error
+        final.may_have_counted = self.may_have_counted or error.may_have_counted
+        return final
 
 
 class _WaitQueue:
-    """Waiters in order of arrival. The first `max_in_flight` may be sent."""
+    """Waiters in order of arrival. The first `max_in_flight` have their turn."""
 
     def __init__(self, max_in_flight: int) -> None:
         self._max_in_flight = max_in_flight
-        self._in_flight = set[Turn]()
-        self._held = OrderedDict[Turn, None]()
+        self._in_flight = set[_Waiter]()
+        self._held = OrderedDict[_Waiter, None]()
 
     def is_empty(self) -> bool:
         return not self._in_flight
 
-    def join(self, turn: Turn) -> None:
-        self._held[turn] = None
+    def in_flight_count(self) -> int:
+        return len(self._in_flight)
+
+    def held_count(self) -> int:
+        return len(self._held)
+
+    def has_turn(self, waiter: _Waiter) -> bool:
+        return waiter in self._in_flight
+
+    def join(self, waiter: _Waiter) -> None:
+        self._held[waiter] = None
         self._wake_front()
 
-    def leave(self, turn: Turn) -> None:
-        self._held.pop(turn, None)
-        self._in_flight.discard(turn)
+    def leave(self, waiter: _Waiter) -> None:
+        self._held.pop(waiter, None)
+        self._in_flight.discard(waiter)
         self._wake_front()
+
+    def wake_all(self) -> None:
+        for waiter in [*self._in_flight, *self._held]:
+            waiter.wake()
 
     def _wake_front(self) -> None:
         while self._held and len(self._in_flight) < self._max_in_flight:
-            turn, _ = self._held.popitem(last=False)
-            self._in_flight.add(turn)
-            if not turn.ready.done():
-                turn.ready.set_result(None)
+            waiter, _ = self._held.popitem(last=False)
+            self._in_flight.add(waiter)
+            waiter.wake()
+
+
+def _retry_delay(backoff: float, retrying_waiters: int) -> float:
+    """A thousand waiters that retried after 50 ms would leave the process time for nothing else."""
+    return max(backoff, retrying_waiters * RETRY_SPACING) * random.uniform(1, 1.5)
 
 
 def _max_connections() -> int:
-    """How many waiters of all keys are at the nodes at once: half the limit of open files.
-
-    That limit is often 1,024, which a crawler that waits for a few hundred sites would use up.
-    """
+    """Waiters take at most half the limit of open files, which is often only 1,024."""
     if sys.platform == "win32":
-        return sys.maxsize
+        return MAX_CONNECTIONS
     import resource
 
     max_files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return sys.maxsize if max_files == resource.RLIM_INFINITY else max_files // 2
+    if max_files == resource.RLIM_INFINITY:
+        return MAX_CONNECTIONS
+    return min(max_files // 2, MAX_CONNECTIONS)
 
 
 def _key_id(check: Check) -> tuple[str, str, str]:
