@@ -86,6 +86,10 @@ impl PolicyLookup for CriticalBackend {
         critical(|| self.0.validate(check))
     }
 
+    fn fails_open(&self, policy: &PolicyRef<'_>) -> Result<bool, WireError> {
+        critical(|| self.0.fails_open(policy))
+    }
+
     fn max_pause(&self, policy: &PolicyRef<'_>) -> Result<Option<Duration>, WireError> {
         critical(|| self.0.max_pause(policy))
     }

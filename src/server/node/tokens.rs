@@ -9,8 +9,8 @@ use std::io::{self, ErrorKind, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use parking_lot::Mutex;
 use ratelimit_config::{BearerToken, HttpConfig, InvalidToken, RespConfig, TokenConfig, TokenRole};
+use ratelimit_core::runtime::containment::Mutex;
 use ratelimit_core::telemetry::error_chain;
 use ratelimit_core::types::KeyFrom;
 
