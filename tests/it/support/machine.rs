@@ -175,7 +175,7 @@ fn file_id(file: &Metadata) -> FileId {
 }
 
 /// Lists the files below `dir`, recursively.
-pub(crate) fn files(dir: &Path) -> Vec<PathBuf> {
+fn files(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();

@@ -30,7 +30,7 @@ use distributed_rate_limiter::client::{ConnectError, Error};
 pub(crate) use full_disk::write_until_storage_fails;
 pub(crate) use load::{Failure, History, Load, Workload};
 pub(crate) use log::{Log, field};
-pub(crate) use machine::{Machine, files};
+pub(crate) use machine::Machine;
 pub(crate) use node::{Node, wrap_command};
 use parking_lot::Mutex;
 use rand::SeedableRng;
