@@ -57,9 +57,13 @@ const MOVE_BACKOFF: Backoff = Backoff::up_to(Duration::from_secs(10));
 /// unused, and most calls get through without one.
 const MOVES_WITHOUT_PLACEHOLDERS: u32 = 4;
 
-/// A placeholder lasts for the time that its call has waited, divided by this. That bounds the
+/// A placeholder lasts at most the time that its call has waited, divided by this. That bounds the
 /// permits that go unused, and ends any deadlock between placeholders.
 const PLACEHOLDER_TIME_DIVISOR: u32 = 4;
+
+/// A placeholder also lasts no more than twice as long as its call last waited in that queue, or
+/// than this if that is longer. So a key that is quick to get is never held up for long.
+const SHORT_PLACEHOLDER: Duration = Duration::from_secs(2);
 
 /// A placeholder ranks this much behind its call. An owner infers ranks from when requests arrive,
 /// so a slow request of the call would otherwise queue behind the call's own placeholder.
@@ -193,7 +197,6 @@ impl<E: BackendError> WaitingCall<E> {
             keys.swap(0, queue);
             let (queued, others) = keys.split_first_mut().expect("one key has refused");
             queued.placeholder = None;
-            queued.has_queued = true;
             if moves > MOVES_WITHOUT_PLACEHOLDERS {
                 self.leave_placeholders(others, queued.retry_after());
             }
@@ -205,7 +208,9 @@ impl<E: BackendError> WaitingCall<E> {
             if !queued.part.is_granted() {
                 return;
             }
-            let was_quick = queued.answered_at < joined_at + MAX_GRANT_AGE;
+            let queued_for = queued.answered_at.saturating_sub(joined_at);
+            queued.last_queued_for = Some(queued_for);
+            let was_quick = queued_for < MAX_GRANT_AGE;
             quick_moves = if was_quick { quick_moves + 1 } else { 0 };
         }
     }
@@ -246,13 +251,18 @@ impl<E: BackendError> WaitingCall<E> {
     /// back in time. `away_for` is the retry time of the key that it is about to wait for, and
     /// `None` in an outage.
     ///
-    /// Suppose that a call needs `20/s` and `1/min`, and has waited for two minutes. It keeps its
-    /// place at the second key while it waits a moment for the first. But it does not hold up the
-    /// first key while it waits a minute for the second.
+    /// Suppose that a call needs `20/s` and `1/min`. It keeps its place at the second key while it
+    /// waits a moment for the first. But it does not hold up the first key while it waits a minute
+    /// for the second.
     fn leave_placeholders(&self, keys: &mut [Key<'_, E>], away_for: Option<Duration>) {
-        let duration = self.waited() / PLACEHOLDER_TIME_DIVISOR;
-        let is_back_in_time = away_for.is_some_and(|away_for| away_for <= duration);
-        for key in keys.iter_mut().filter(|key| key.has_queued) {
+        let bound_by_age = self.waited() / PLACEHOLDER_TIME_DIVISOR;
+        for key in keys {
+            let Some(queued_for) = key.last_queued_for else {
+                continue;
+            };
+            let bound_by_key = queued_for.saturating_mul(2).max(SHORT_PLACEHOLDER);
+            let duration = bound_by_age.min(bound_by_key);
+            let is_back_in_time = away_for.is_some_and(|away_for| away_for <= duration);
             key.placeholder = is_back_in_time.then(|| self.send_placeholder(key.part, duration));
         }
     }
@@ -375,8 +385,8 @@ struct Key<'a, E> {
     /// Whether even the key's queue has given a degraded grant, as it does in shadow mode. There is
     /// then no point in waiting for its outage to end.
     fails_open_in_queue: bool,
-    /// Whether the call has stood in the key's queue.
-    has_queued: bool,
+    /// How long the call last stood in the key's queue, if it ever has.
+    last_queued_for: Option<Duration>,
     placeholder: Option<Placeholder>,
 }
 
@@ -391,7 +401,7 @@ impl<'a, E: BackendError> Key<'a, E> {
             part,
             answered_at: Duration::ZERO,
             fails_open_in_queue: false,
-            has_queued: false,
+            last_queued_for: None,
             placeholder: None,
         }
     }
@@ -536,6 +546,32 @@ mod tests {
         for delay_ms in [150, 61_000] {
             let sent = requests(&[(delay_ms, grant())], 2 * MINUTE).await;
             assert_eq!(sent, "try a, try b, refund a, try a");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_key_that_is_as_slow_to_get_as_the_next_one_keeps_a_placeholder() {
+        let backend: SharedBackend<WireError> = Arc::new(Owners::default());
+        let checks = ["quick", "slow", "new"].map(|key| CheckRequest::named("api", key, 1));
+        let mut atomic = AtomicCheck::<WireError>::new(&checks).unwrap();
+        let times = WaitTimes {
+            max_wait: MINUTE,
+            waited: 60 * MINUTE,
+            timeout: MINUTE,
+        };
+        let call = WaitingCall::new(&backend, &atomic, times);
+        let mut keys: Vec<_> = atomic.parts.iter_mut().map(Key::new).collect();
+        keys[0].last_queued_for = Some(Duration::from_millis(30));
+        keys[1].last_queued_for = Some(MINUTE);
+
+        for (away_for, expected) in [
+            (Some(Duration::from_secs(1)), [true, true, false]),
+            (Some(MINUTE), [false, true, false]),
+            (None, [false, false, false]),
+        ] {
+            call.leave_placeholders(&mut keys, away_for);
+            let is_kept: Vec<_> = keys.iter().map(|key| key.placeholder.is_some()).collect();
+            assert_eq!(is_kept, expected, "{away_for:?}");
         }
     }
 
