@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 
 /// Parsers split a credential at these characters, or strip them. Proxies also join repeated
 /// headers with a comma.
@@ -72,7 +72,8 @@ impl<'v> Authorization<'v> {
             None => (None, value),
         };
         let parsed = Self { scheme, credential };
-        (names_authorization(name) || parsed.has_scheme("bearer")).then_some(parsed)
+        let names_authorization = ends_with_ignore_case(name, "authorization");
+        (names_authorization || parsed.has_scheme("bearer")).then_some(parsed)
     }
 
     fn has_scheme(&self, name: &str) -> bool {
@@ -86,15 +87,34 @@ impl<'v> Authorization<'v> {
         if self.has_scheme("basic") {
             return STANDARD.decode(self.credential).is_err();
         }
-        !self.scheme.is_none_or(is_one_token) || !is_one_token(self.credential)
+        let is_misspelt_jwt = is_jwt(self.credential) && !has_regular_base64(self.credential);
+        is_misspelt_jwt || !self.scheme.is_none_or(is_scheme) || !is_one_token(self.credential)
     }
 }
 
-fn names_authorization(name: &str) -> bool {
-    const SUFFIX: &str = "authorization";
-    let start = name.len().saturating_sub(SUFFIX.len());
-    name.get(start..)
-        .is_some_and(|end| end.eq_ignore_ascii_case(SUFFIX))
+/// A JSON Web Token has at least three parts, of which the first encodes `{"` and more (RFC 7519).
+fn is_jwt(credential: &str) -> bool {
+    credential.starts_with("eyJ") && credential.split('.').count() >= 3
+}
+
+/// Whether each part of a JWT has the only spelling that RFC 7515 allows. Many libraries also accept
+/// a signature with padding, or with other unused bits.
+fn has_regular_base64(jwt: &str) -> bool {
+    jwt.split('.')
+        .all(|part| URL_SAFE_NO_PAD.decode(part).is_ok())
+}
+
+/// An application that only deletes `Bearer ` from the value reads `aBearer bc` as the token `abc`.
+fn is_scheme(text: &str) -> bool {
+    const BEARER: &str = "bearer";
+    let has_text_before_bearer = text.len() > BEARER.len() && ends_with_ignore_case(text, BEARER);
+    is_one_token(text) && !has_text_before_bearer
+}
+
+fn ends_with_ignore_case(text: &str, suffix: &str) -> bool {
+    let start = text.len().saturating_sub(suffix.len());
+    text.get(start..)
+        .is_some_and(|end| end.eq_ignore_ascii_case(suffix))
 }
 
 /// More lenient than the RFC's `token68`, because real tokens contain `|`, `:` and `%`.
@@ -118,6 +138,7 @@ mod tests {
             ("authorization", "Bearer 1|a:b%2F==", "1|a:b%2F=="),
             ("x-client-authorization", "basic  YTpiYw==", "YTpiYw=="),
             ("api_key", "bearer  aB", "aB"),
+            ("authorization", "Bearer eyJ9.e30.YQ", "eyJ9.e30.YQ"),
         ] {
             assert_eq!(header_key(name, value), Ok(key), "{value}");
         }
@@ -144,6 +165,10 @@ mod tests {
             "Basic YTpiYw",
             "Basic YTpiYx==",
             "Basic YT!piYw==",
+            // They read these as `eyJ9.e30.YQ`.
+            "Bearer eyJ9.e30.YQ==",
+            "Bearer eyJ9.e30.YR",
+            "aBearer bc",
         ] {
             let key = header_key("authorization", value);
             assert_eq!(key, Err(AmbiguousCredential), "{value}");
