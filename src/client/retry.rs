@@ -133,7 +133,10 @@ impl RetryState {
 
     /// Returns whether a waiter with time left goes on after `error`.
     fn may_outlast(&self, error: &Error) -> bool {
-        let is_permanent = matches!(error, Error::Closed | Error::UnexpectedResponse);
+        let is_permanent = matches!(
+            error,
+            Error::Closed | Error::UnexpectedResponse | Error::Refused(WireError::Internal)
+        );
         let may_resend = self.class == RequestClass::Repeatable || !error.may_have_counted();
         error.is_unavailable() && !is_permanent && may_resend
     }
@@ -367,6 +370,19 @@ mod tests {
             }
             assert_eq!(now, ends_at, "{failure:?}");
         }
+    }
+
+    #[test]
+    fn a_waiter_that_keeps_meeting_a_bug_is_resent_only_twice() {
+        let mut state = call(RequestClass::Repeatable);
+        let is_resent = [(); 3].map(|()| {
+            let failure = CallFailure::Refused(WireError::Internal);
+            let waits_until = START + Duration::from_secs(3600);
+            state
+                .on_waiter_failure(failure, START, waits_until, 0.0)
+                .is_ok()
+        });
+        assert_eq!(is_resent, [true, true, false]);
     }
 
     #[test]
