@@ -81,8 +81,8 @@ adminToken:
 
 # The token for HTTP, gRPC and Redis clients. `config` can add more, as [[http.tokens]] tables.
 clientToken:
-  # `false` opens the nodes, unless `config` has a client token: whoever can reach the Service can
-  # then use up every limit.
+  # `false` opens the nodes: whoever can reach the Service can then use up every limit. To use only
+  # the tokens in `config`, also set `allow_anonymous = false` there, under [http].
   enabled: true
   # A Secret with the key `token`. Default: the chart generates one, as for adminToken.
   existingSecret: ""

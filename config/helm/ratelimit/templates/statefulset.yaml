@@ -87,7 +87,10 @@ spec:
             - {name: RATELIMITD_HTTP_PROBE_LISTEN, value: "0.0.0.0:7481"}
             - {name: RATELIMITD_HTTP_TOKEN_FILE, value: /etc/ratelimit/secrets/admin-token}
             - {name: RATELIMITD_HTTP_TOKEN_NAME, value: {{ .Values.adminToken.name | quote }}}
-            {{- if not .Values.clientToken.enabled }}
+            {{- if not (or .Values.clientToken.enabled (regexMatch "(?m)^[^#\n]*allow_anonymous" (toString .Values.config))) }}
+            {{- if regexMatch "(?m)^[^#\n]*tokens" (toString .Values.config) }}
+            {{- fail "clientToken.enabled=false would open the nodes once config has no client token; set allow_anonymous under [http] in config, to false to prevent that" }}
+            {{- end }}
             # A node that has had a client token would otherwise keep requiring one.
             - {name: RATELIMITD_HTTP_ALLOW_ANONYMOUS, value: "true"}
             {{- end }}
