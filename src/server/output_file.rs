@@ -202,7 +202,7 @@ impl OutputFile {
             Ok(cluster) => {
                 Err(self.refusal(format!("is a backup of another cluster, {cluster:032x}")))
             }
-            Err(_) => Err(self.refusal("is a backup whose cluster this version cannot tell")),
+            Err(_) => Err(self.refusal("is a backup that this release cannot read")),
         }
     }
 

@@ -287,8 +287,8 @@ impl TokenReloader<'_> {
         let has_config_file = self.source.has_config_file;
         if !has_config_file {
             tracing::warn!(
-                "there is no configuration file to read, so no token is added or removed; to \
-                 change the entries, restart the node with --config node.toml"
+                "there is no configuration file to read, so only the files of known tokens are \
+                 reloaded; to change the entries, restart the node with --config node.toml"
             );
         }
         // This comes first, because `start` puts a new file in the place of a deleted one.
