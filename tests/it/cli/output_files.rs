@@ -39,7 +39,8 @@ const WRITTEN: &[(&str, &str, &str)] = &[
 const NOT_REPLACED: &[&str] = &[
     "CERTS", "certs admin CA", "certs client CA", "certs node CA", "cluster init RESTORE",
     "config validate FILE", "debug wal status DIR", "debug wal verify DIR", "override import FILE",
-    "policy import envoy FILES", "policy replay LOG", "restore FILE", "ratelimitd dev POLICIES",
+    "policy diff FIRST", "policy diff SECOND", "policy import envoy FILES", "policy replay LOG",
+    "restore FILE", "ratelimitd dev POLICIES",
     "ratelimitd serve CERTS", "ratelimitd serve CONFIG", "ratelimitd serve HTTP_CERT",
     "ratelimitd serve HTTP_CLIENT_CA", "ratelimitd serve HTTP_KEY", "ratelimitd serve POLICIES",
     "ratelimitd start CERTS", "ratelimitd start CONFIG", "ratelimitd start HTTP_CERT",
