@@ -25,11 +25,13 @@ const (
 //
 // A retry follows a backoff, unless the failure was about one endpoint and another is left to try.
 // A waiter outlasts an outage: these bounds and its timeout count only from the end of its wait.
+// A bug in a node ("internal") is no outage, so maxResends of those bounds the whole call.
 type retries struct {
 	atMostOnce bool
 
 	failure        *Error // the one to report
 	mayHaveCounted bool   // by any request, even of an earlier budget
+	internalErrors int    // likewise of all budgets
 	requests       int
 	maybeCounted   int         // requests that may have been counted
 	tried          []*endpoint // since the last backoff
@@ -47,6 +49,9 @@ func (r *retries) record(e *endpoint, failure *Error) {
 	if failure.MayHaveCounted {
 		r.maybeCounted++
 		r.mayHaveCounted = true
+	}
+	if failure.Code == "internal" {
+		r.internalErrors++
 	}
 	if retryAt := time.Now().Add(failure.RetryAfter); retryAt.After(r.notBefore) {
 		r.notBefore = retryAt
@@ -83,7 +88,7 @@ func (r *retries) delay(latest *Error, next *endpoint) (time.Duration, bool) {
 	isExhausted := r.requests >= maxRequests || r.maybeCounted > maxResends || (r.atMostOnce && r.maybeCounted > 0)
 	isAboutEndpoint := latest.wasNotSent || latest.isTransportFailure || latest.Code == "unavailable"
 	switch {
-	case !isRetryable, isExhausted:
+	case !isRetryable, isExhausted, r.internalErrors > maxResends:
 		return 0, false
 	case isAboutEndpoint && !slices.Contains(r.tried, next):
 		return 0, true

@@ -19,6 +19,7 @@ import (
 )
 
 const unknownReservation = `{"status": 404, "code": "unknown-reservation", "detail": "it was settled"}`
+const internalError = `{"status": 500, "code": "internal", "detail": "a bug", "may_have_counted": true}`
 
 // A stub returns the body of a response. The status follows from that.
 type stub func(*http.Request) string
@@ -34,6 +35,8 @@ func (s stub) RoundTrip(r *http.Request) (*http.Response, error) {
 		status = http.StatusNoContent
 	case unknownReservation:
 		status = http.StatusNotFound
+	case internalError:
+		status = http.StatusInternalServerError
 	}
 	return &http.Response{StatusCode: status, Body: io.NopCloser(strings.NewReader(body))}, nil
 }

@@ -281,3 +281,49 @@ func TestFallbackDecidesBetweenTheEndOfTheWaitAndThatOfTheContext(t *testing.T) 
 		}
 	})
 }
+
+func TestDegradedGrantIsCancelledAndEndsThePolling(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var methods []string
+		client := stubClient(t, func(r *http.Request) string {
+			methods = append(methods, r.Method)
+			if r.URL.Path != "/v1/reservations" {
+				return ""
+			}
+			return `{"allowed": true, "reservation": "token", "decisions": [
+				{"allowed": true, "source": "owner"}, {"allowed": true, "source": "degraded"}]}`
+		})
+		client.waitQueues.connections.maxInFlight = 0
+
+		start := time.Now()
+		checks := []Check{NewCheck("p", "healthy"), NewCheck("p", "down")}
+		r, err := client.Reserve(t.Context(), checks, MaxWait(time.Minute), TTL(time.Hour))
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer r.Close()
+		if !slices.Equal(methods, []string{"POST", "DELETE", "POST"}) || time.Since(start) != time.Minute {
+			t.Errorf("sent %v in %v", methods, time.Since(start))
+		}
+	})
+}
+
+func TestWaiterIsResentTwiceAfterAnInternalError(t *testing.T) {
+	// Without a connection, the waiter polls.
+	for _, connections := range []int{0, 1} {
+		synctest.Test(t, func(t *testing.T) {
+			requests := 0
+			client := stubClient(t, func(*http.Request) string {
+				requests++
+				return internalError
+			}, OnUnavailable(Allow))
+			client.waitQueues.connections.maxInFlight = connections
+
+			_, err := client.wait(t.Context(), []Check{NewCheck("p", "k")}, time.Minute)
+			var failure *Error
+			if !errors.As(err, &failure) || failure.Code != "internal" || !failure.MayHaveCounted || requests != 3 {
+				t.Errorf("with %d connections, got %v after %d requests", connections, err, requests)
+			}
+		})
+	}
+}

@@ -3,6 +3,7 @@ package ratelimit
 import (
 	"context"
 	"errors"
+	"net/http"
 	"time"
 )
 
@@ -71,6 +72,12 @@ func (w *waiter) pollUntilConnected(ctx context.Context, connection *place) (rep
 		if !keepsWaiting {
 			return answer, true
 		}
+		if answer.result.Allowed {
+			// A degraded grant has counted the healthy keys, and so would each further poll.
+			w.discard(answer)
+			sleepUntilTurn(ctx, w.request.waitLeft(), connection.turn, nil)
+			break
+		}
 
 		delay := retryDelay(backoff, connection.queue.heldCount())
 		interval := min(max(retryAfter, delay), maxPollInterval)
@@ -90,7 +97,7 @@ func (w *waiter) recordPoll(answer reply) (retryAfter time.Duration, keepsWaitin
 	var failure *Error
 	if errors.As(answer.err, &failure) {
 		w.mayHaveCounted = w.mayHaveCounted || failure.MayHaveCounted
-		isOutage := failure.kind == ErrUnavailable
+		isOutage := failure.kind == ErrUnavailable && failure.Code != "internal"
 		if isOutage && !failure.mayFailOpen() {
 			w.failedClosed = failure
 		}
@@ -99,6 +106,18 @@ func (w *waiter) recordPoll(answer reply) (retryAfter time.Duration, keepsWaitin
 	result := answer.result
 	w.mayHaveCounted = w.mayHaveCounted || result.Allowed
 	return result.RetryAfter, !result.Allowed || result.hasSource(SourceDegraded)
+}
+
+// discard cancels the reservation, if any, of a grant that does not end the wait. The next request has
+// the same ID, so a cancellation in the background could hit its grant.
+func (w *waiter) discard(grant reply) {
+	if grant.path == "" {
+		return
+	}
+	start := time.Now()
+	cancel := request{method: http.MethodDelete, path: grant.path, noContent: true}
+	err := w.client.release(cancel, w.checks)
+	w.client.reporter.cleanupFinished(start, err, w.checks)
 }
 
 // stayAtNode resends a waiter that the node has no room for. Other processes may have taken it all.

@@ -126,6 +126,45 @@ def test_waiters_that_are_held_back_keep_their_order(clock: Clock) -> None:
     assert b"&waited_ms=7000 " in attempt.endpoint.encode(attempt.request, attempt.deadline)
 
 
+def test_a_degraded_grant_is_cancelled_and_ends_the_polling(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("distributed_rate_limiter._wait_queue.MAX_CONNECTIONS", 0)
+    owned = result(True)["decisions"][0]
+    degraded = {**RESERVED, "decisions": [owned, {**owned, "source": "degraded"}]}
+    methods = []
+
+    def respond(request: bytes) -> object:
+        methods.append(request.split()[0])
+        return degraded if request.startswith(b"POST /v1/reservations") else None
+
+    with listen(stub(respond)) as url:
+        client = connect([url])
+        reservation = client.reserve_all([("p", "healthy"), ("p", "down")], max_wait=1)
+        assert methods == [b"POST", b"DELETE", b"POST"]
+        reservation.cancel()
+
+
+@pytest.mark.parametrize("connections", [0, 1], ids=["polling", "connected"])
+def test_a_waiter_is_resent_twice_after_an_internal_error(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch, connections: int
+) -> None:
+    monkeypatch.setattr("distributed_rate_limiter._wait_queue.MAX_CONNECTIONS", connections)
+    body = json.dumps({"code": "internal", "detail": "a bug", "may_have_counted": True})
+    requests = []
+
+    def handle(connection: socket.socket) -> None:
+        while request := read_message(connection):
+            requests.append(request)
+            head = f"HTTP/1.1 500 Error\r\nContent-Length: {len(body)}\r\n\r\n"
+            connection.sendall((head + body).encode())
+
+    with listen(handle) as url, pytest.raises(drl.UnavailableError) as error:
+        connect([url], on_unavailable="allow").wait("p", "k", max_wait=3)
+    assert (error.value.code, error.value.may_have_counted) == ("internal", True)
+    assert len(requests) == 3
+
+
 def test_the_time_to_live_counts_from_before_each_request(clock: Clock) -> None:
     errors: list[drl.RateLimiterError] = []
     state = ReservationState(Core("http://node"), [("p", "k")], 30, 3600, None, errors.append)

@@ -9,6 +9,7 @@
 // | TLS handshake         | each endpoint once | none                                       |
 //
 // A waiter outlasts an outage: these bounds and its timeout count only from the end of its wait.
+// A bug in a node (`internal`) is no outage, so `MAX_RESENDS` of those bounds the whole call.
 
 import { outageError, TransportError, UnauthorizedError, UnavailableError } from "./errors.js";
 
@@ -44,6 +45,7 @@ export class Attempts {
   readonly #wait: Wait | undefined;
   readonly #deadline: number;
   #mayHaveCounted = false;
+  #internalErrors = 0;
   #failures: { url: URL; error: Failure }[] = [];
   /** The failure that `toError` reports. */
   #reported: { url: URL; error: Failure } | undefined;
@@ -85,6 +87,7 @@ export class Attempts {
     copy.#failures = [...this.#failures];
     copy.#reported = this.#reported;
     copy.#mayHaveCounted = this.#mayHaveCounted;
+    copy.#internalErrors = this.#internalErrors;
     copy.#backoffMs = this.#backoffMs;
     copy.#roundStart = this.#roundStart;
     return copy;
@@ -93,6 +96,7 @@ export class Attempts {
   record(url: URL, error: Failure): void {
     this.#failures.push({ url, error });
     this.#mayHaveCounted ||= error.mayHaveCounted;
+    if (error.code === "internal") this.#internalErrors++;
     if (!this.#reported || precedence(error) >= precedence(this.#reported.error)) {
       this.#reported = { url, error };
     }
@@ -130,6 +134,7 @@ export class Attempts {
   delayBefore(url: URL, isRepeatable: boolean): number | undefined {
     const last = this.#failures.at(-1)?.error;
     if (!last) return 0;
+    if (this.#internalErrors > MAX_RESENDS) return undefined;
 
     const errors = this.#failures.slice(this.#exempt).map(({ error }) => error);
     const requests = errors.filter(wasSent).length;

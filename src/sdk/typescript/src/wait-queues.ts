@@ -103,7 +103,7 @@ export class WaitQueues {
     let backoffMs = INITIAL_BACKOFF_MS;
     let polls = this.#polls;
     while (waiter.timeLeftMs > 0 && !this.#connections.hasTurn(waiter)) {
-      let result: AtomicDecision | Refusal;
+      let result: AtomicDecision | Refusal | "discarded";
       polls.join(waiter);
       try {
         await waiter.sleep(waiter.timeLeftMs, polls, this.#connections);
@@ -111,6 +111,13 @@ export class WaitQueues {
         result = await waiter.pollEarly();
       } finally {
         polls.leave(waiter);
+      }
+      if (result === "discarded") {
+        // A degraded grant has counted the healthy keys, and so would each further poll.
+        while (waiter.timeLeftMs > 0 && !this.#connections.hasTurn(waiter)) {
+          await waiter.sleep(waiter.timeLeftMs, this.#connections);
+        }
+        break;
       }
       if (result.allowed) return result;
 
@@ -222,7 +229,7 @@ class Waiter {
   }
 
   /** Polls while there is time left, so that neither an outage nor `on_failure` ends the wait. */
-  async pollEarly(): Promise<AtomicDecision | Refusal> {
+  async pollEarly(): Promise<AtomicDecision | Refusal | "discarded"> {
     try {
       const result = await this.poll();
       const isDegraded = result.decisions.some(({ source }) => source === "degraded");
@@ -231,9 +238,10 @@ class Waiter {
       // The other keys of the call have been counted.
       this.#mayHaveCounted = true;
       if (result instanceof Reservation) await result.cancel().catch(() => {});
-      return { allowed: false, retryAfterMs: 0 };
+      return "discarded";
     } catch (error) {
-      if (!(error instanceof UnavailableError)) throw error;
+      const isOutage = error instanceof UnavailableError && error.code !== "internal";
+      if (!isOutage) throw error;
       this.#mayHaveCounted ||= error.mayHaveCounted;
       if (error.failsClosed) this.#failedClosed = error;
       return { allowed: false, retryAfterMs: error.retryAfterMs };

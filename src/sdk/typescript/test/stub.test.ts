@@ -470,6 +470,63 @@ test("waiters beyond a thousand poll, and no degraded grant releases one early",
   assert.deepEqual(new Set(sources), new Set(["owner"]));
 });
 
+/** Like `stub`, but with waiters for other keys that hold `connections` until the test ends. */
+function busyStub(t: TestContext, connections: number, respond: (url: URL) => Response) {
+  const stubbed = stub(
+    t,
+    async (url, body, signal) => {
+      if (url.pathname === "/healthz") return json(200, {});
+      if (!body.includes("other-")) return respond(url);
+      await once(signal, "abort");
+      throw signal.reason;
+    },
+    { onUnavailable: "allow" },
+  );
+  for (let site = 0; site < connections; site++) {
+    stubbed.client.wait("p", `other-${site}`, { maxWaitMs: 3_600_000 }).catch(() => {});
+  }
+  t.after(() => stubbed.client.close());
+  return stubbed;
+}
+
+test("a degraded grant is cancelled, and ends the polling", async (t) => {
+  const grant = result(true);
+  const decisions = [grant.decisions[0], { ...grant.decisions[0], source: "degraded" }];
+  const paths: string[] = [];
+  const { client, advanceTo } = busyStub(t, 1000, ({ pathname }) => {
+    paths.push(pathname);
+    if (pathname !== "/v1/reservations") return new Response(null, { status: 204 });
+    return json(201, { ...grant, decisions, reservation: "token" });
+  });
+  const checks = ["healthy", "down"].map((key) => ({ policy: "p", key }));
+  const reserving = client.reserveAll(checks, { maxWaitMs: 10_000 });
+  await advanceTo(9750);
+  assert.deepEqual(paths, ["/v1/reservations", "/v1/reservations/token"]);
+
+  await advanceTo(10_000);
+  assert.equal(paths.length, 3);
+  await (await reserving).cancel();
+});
+
+for (const [state, busyConnections] of [
+  ["connected", 0],
+  ["polling", 1000],
+] as const) {
+  test(`a ${state} waiter is resent twice after an internal error`, async (t) => {
+    const problem = { status: 500, code: "internal", detail: "a bug", may_have_counted: true };
+    let requests = 0;
+    const { client, advanceTo } = busyStub(t, busyConnections, () => {
+      requests++;
+      return json(500, problem);
+    });
+    const waiting = client.wait("p", "k", { maxWaitMs: 10_000 });
+    const failure = assert.rejects(waiting, { code: "internal", mayHaveCounted: true });
+    await advanceTo(15_000);
+    await failure;
+    assert.equal(requests, 3);
+  });
+}
+
 test("an unreadable duration of a pause is logged once", async (t) => {
   const { client, log } = stub(t, () => json(200, { paused_for_ms: 1000 }));
   for (const duration of [null, " ", "6m0s", "soon", "soon", "a\nwhile"]) {

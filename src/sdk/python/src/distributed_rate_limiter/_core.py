@@ -18,7 +18,7 @@ from ._options import OnUnavailable, Urls, require_duration, resolve_endpoints
 from ._report import OperationName, Outcome, Reporter
 from ._retry import Channel
 from ._types import AtomicDecision, Check, Decision
-from ._wait_queue import Send, WaitQueues, end_of_wait
+from ._wait_queue import Discard, Send, WaitQueues, end_of_wait
 
 DEGRADED_RETRY_AFTER = 1.0
 
@@ -71,7 +71,12 @@ class Core:
         return result
 
     def send_waiter(
-        self, checks: Sequence[Check], request: Request, max_wait: float, send: Send
+        self,
+        checks: Sequence[Check],
+        request: Request,
+        max_wait: float,
+        send: Send,
+        discard: Discard | None = None,
     ) -> Operation[AtomicDecision]:
         """Makes a waiter of `request`, and passes it to `send` in its turn."""
         waiter = replace(
@@ -80,7 +85,7 @@ class Core:
             wait_until=end_of_wait(max_wait),
             on_outage=partial(self.reporter.get().log_failure, checks),
         )
-        return self.wait_queues.get().in_turn(checks, waiter, send)
+        return self.wait_queues.get().in_turn(checks, waiter, send, discard)
 
     def end_waiters(self) -> WaitQueues:
         """Returns the queues that the waiters are about to leave."""

@@ -179,7 +179,9 @@ class ReservationState:
         if self._max_wait is None:
             ask = self._send(request)
         else:
-            ask = self._core.send_waiter(self._checks, request, self._max_wait, self._send)
+            ask = self._core.send_waiter(
+                self._checks, request, self._max_wait, self._send, self._discard
+            )
         try:
             return (yield from ask)
         except (AbandonedError, ClosedError, UnavailableError) as error:
@@ -190,6 +192,24 @@ class ReservationState:
     def _send(self, request: Request) -> Operation[AtomicDecision]:
         result, self._path = yield from self._core.channel.call(request, self._parse)
         return result
+
+    def _discard(self) -> Operation[None]:
+        """Cancels a grant that does not end the wait.
+
+        The next request has the same id, so a cancellation in the background could hit its grant.
+        """
+        path = self._path
+        self._path = None
+        if not path:
+            return
+        try:
+            yield from self._core.channel.call(Request("DELETE", path), expect_no_content)
+        except (AbandonedError, ClosedError):
+            raise
+        except UnknownReservationError:
+            pass
+        except RateLimiterError as error:
+            self.log_close_failure(error)
 
     def _confirm_late_grant(self) -> Operation[None]:
         """Renews after a long wait, which gives the time to live a known start.

@@ -9,6 +9,7 @@
 | TLS rejected          | at once: another certificate may be valid | once for each endpoint |
 
 A waiter outlasts an outage: these bounds and its timeout count only from the end of its wait.
+A bug in a node (`internal`) is no outage, so `MAX_RESENDS` of those bounds the whole call.
 """
 
 import random
@@ -111,6 +112,8 @@ class Channel:
                     raise closed_error(may_have_counted=True) from None
                 retries = retries or _Retries(balancer, request)
                 retries.record(endpoint, sent_at, reply, error)
+                if retries.internal_errors > MAX_RESENDS:
+                    raise retries.final_error(error) from None
                 wait_until = request.wait_until
                 if wait_until and sent_at < wait_until and isinstance(error, UnavailableError):
                     endpoint = yield from retries.sit_out(endpoint, sent_at, reply, error)
@@ -130,6 +133,7 @@ class _Retries:
     def __init__(self, balancer: Balancer, request: Request) -> None:
         self._balancer = balancer
         self._request = request
+        self.internal_errors = 0
         self._may_have_counted = False
         self._unreachable: set[Endpoint] = set()
         self._fail_closed: RateLimiterError | None = None
@@ -188,6 +192,8 @@ class _Retries:
         if error.may_have_counted:
             self._maybe_counted += 1
             self._may_have_counted = True
+        if error.code == "internal":
+            self.internal_errors += 1
         if not may_fail_open(error):
             self._fail_closed = error
 

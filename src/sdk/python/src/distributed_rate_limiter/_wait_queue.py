@@ -39,6 +39,8 @@ RETRY_SPACING = 0.003
 """The average time between two retries, however many waiters are retrying."""
 
 Send: TypeAlias = Callable[[Request], Operation[AtomicDecision]]
+Discard: TypeAlias = Callable[[], Operation[None]]
+"""Cancels the reservation that the latest request has opened."""
 _QueueId: TypeAlias = frozenset[tuple[str, str, str]]
 """The policy, the key and any inline limits of each check.
 
@@ -81,13 +83,13 @@ class WaitQueues:
             self._lock.wait_for(self.is_empty, timeout)
 
     def in_turn(
-        self, checks: Sequence[Check], request: Request, send: Send
+        self, checks: Sequence[Check], request: Request, send: Send, discard: Discard | None
     ) -> Operation[AtomicDecision]:
         """Sends `request` in its turn, or polls once if its time is up before."""
         assert request.wait_until is not None
         request.client_closed = self._closed
         queue_id = frozenset(map(_key_id, checks))
-        waiter = _Waiter(request, send)
+        waiter = _Waiter(request, send, discard)
         with self._lock:
             queue = self._queues[queue_id]
             queue.join(waiter)
@@ -132,6 +134,8 @@ class WaitQueues:
                     break
                 result = yield from waiter.poll()
             except UnavailableError as error:
+                if error.code == "internal":
+                    raise
                 waiter.record(error)
                 retry_after = error.retry_after
             else:
@@ -139,7 +143,9 @@ class WaitQueues:
                 is_degraded = any(each.source == "degraded" for each in result.decisions)
                 if result.allowed and not is_degraded:
                     return result
-                waiter.may_have_counted |= result.allowed
+                if result.allowed:
+                    yield from waiter.discard_grant()
+                    break
                 retry_after = result.retry_after
             finally:
                 with self._lock:
@@ -152,6 +158,9 @@ class WaitQueues:
             if retry_after <= interval:
                 backoff = min(2 * backoff, MAX_POLL_INTERVAL)
             polls = self._repeated_polls
+
+        # A degraded grant has counted the healthy keys, and so would each further poll.
+        yield from self._sleep(waiter, request.wait_left(), self._connections)
         return None
 
     def _stay_at_node(self, waiter: "_Waiter") -> Operation[AtomicDecision]:
@@ -203,9 +212,10 @@ class WaitQueues:
 class _Waiter:
     """One call, and what it has learned from the requests that did not end it."""
 
-    def __init__(self, request: Request, send: Send) -> None:
+    def __init__(self, request: Request, send: Send, discard: Discard | None) -> None:
         self.request = request
         self.send = send
+        self._discard = discard
         self.turn: Turn | None = None  # What it sleeps on.
         self.may_have_counted = False
         self._fail_closed: UnavailableError | None = None
@@ -216,6 +226,11 @@ class _Waiter:
 
     def poll(self) -> Operation[AtomicDecision]:
         return self.send(replace(self.request, wait_until=monotonic()))
+
+    def discard_grant(self) -> Operation[None]:
+        self.may_have_counted = True
+        if self._discard:
+            yield from self._discard()
 
     def record(self, error: RateLimiterError) -> None:
         self.may_have_counted |= error.may_have_counted
