@@ -6,7 +6,7 @@ use futures_util::future::try_join_all;
 use ratelimit_core::protocol::client::{MAX_WAIT_MS, RequestBody, ResponseBody, WaitRequest};
 use ratelimit_core::protocol::error::{QueueScope, WireError};
 
-use super::fake_node::{FakeNode, Frame, decided, granted};
+use super::fake_node::{FakeNode, Frame, decided, granted, routes};
 
 fn waiter(frame: &Frame) -> WaitRequest<'_> {
     match frame.request().body {
@@ -84,6 +84,9 @@ async fn held_waiters_are_resent_in_order() {
     const WAITERS: u64 = 20;
     let node = FakeNode::start();
     let (client, mut stream) = node.connected(node.client()).await;
+    // The client tells keys apart by their hashes, for which it needs the routes.
+    let mut watch = stream.watch().await;
+    watch.send_routes(1, &routes(1, &[&node])).await;
     let script = async {
         let mut refused = Vec::new();
         for _ in 0..WAITERS {
