@@ -236,6 +236,7 @@ impl LocalLimiter for FakeLimiter {
             RequestBody::Reserve { check: request, .. } => (&request.target, "reserve"),
             RequestBody::Reset { target } => (target, "reset"),
             RequestBody::Settle { target, .. } => (target, "settle"),
+            RequestBody::Charge(check) => (&check.target, "charge"),
             other => panic!("{other:?}"),
         };
         if !self.can_decide(target.key) {
