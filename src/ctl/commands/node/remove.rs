@@ -152,6 +152,7 @@ const fn is_running(node: &RingNode) -> bool {
 #[cfg(test)]
 mod tests {
     use NodeState::{Alive, Down, Draining, Removed, Suspect};
+    use ratelimit_core::protocol::member_status::ReplicaEligibility;
 
     use super::*;
     use crate::cluster::fixtures::{failed_reply, reply, ring};
@@ -258,6 +259,9 @@ mod tests {
             let mut ring = ring(1, &[1, 2, 3, 4][..nodes], &[(4096, 0, 0)]);
             ring.replicas.wanted = Some(replicas);
             ring.nodes[2].state = third_node;
+            if third_node == Draining {
+                ring.nodes[2].status.replica = ReplicaEligibility::Drained;
+            }
             let warning = remove_node_2(&ring, &[]).replica_warning();
             assert_eq!(
                 warning.is_some(),
