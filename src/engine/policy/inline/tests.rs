@@ -56,10 +56,11 @@ fn check(engine: &Engine, target: PolicyKey<'_>) -> WireDecision {
 }
 
 fn reset(engine: &Engine, target: &PolicyKey<'_>) -> u64 {
-    let cleared = engine
+    let result = engine
         .executor()
         .update(target, KeyUpdate::Reset, OnEvicted::Load);
-    cleared.unwrap().0.permits
+    let (applied, _) = result.unwrap();
+    applied.cleared.permits
 }
 
 /// Counts a key under each of 4,500 distinct layouts that last for about a year.
