@@ -122,7 +122,10 @@ fn sighup_reloads_the_token_and_keeps_the_old_one_if_the_file_is_invalid() {
     std::fs::write(&file, "short").unwrap();
     let line = log_after_sighup("cannot reload the bearer token");
     assert!(line.contains("there is no token in"), "{line}");
+
+    // Unlike a deleted file, one that cannot be read does not revoke its token.
     std::fs::remove_file(&file).unwrap();
+    std::fs::create_dir(&file).unwrap();
     let line = log_after_sighup("cannot reload the bearer token");
     assert!(line.contains("cannot read the token in"), "{line}");
     assert_eq!((status(first), status(second)), (401, 200));
