@@ -5,6 +5,8 @@
 use postcard::ser_flavors::Flavor;
 use serde::{Deserialize, Serialize};
 
+use super::extensible::Reader;
+
 /// The default limit on a frame's body. It fits a full batch of checks with ordinary keys, and
 /// bounds the memory that a misbehaving client can tie up.
 pub const MAX_FRAME_BYTES: usize = 64 * 1024;
@@ -77,6 +79,12 @@ pub fn decode<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, FrameError> {
     } else {
         Err(FrameError::Trailing { bytes: rest.len() })
     }
+}
+
+/// Decodes a frame's body as a struct or an enum that [can gain fields](super::extensible).
+#[inline]
+pub fn decode_extensible<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, FrameError> {
+    T::deserialize(Reader::new(body)).map_err(FrameError::Undecodable)
 }
 
 /// A `postcard` output that appends to a vector, up to a maximum length.

@@ -6,9 +6,9 @@
 //! | `drl-admin/1` | `ratelimitctl` and node | [`hello`], then [`admin`] |
 //! | `drl-peer/1` | two nodes | [`peer`], then e.g. [`replication`] or [`snapshot`] |
 //!
-//! Each message is one [`frame`]: a length and a `postcard` body. `postcard` encodes enum variants
-//! by position, so new variants must be appended, and no message can gain a field.
-//! `tests/formats/README.md` describes how to change a format.
+//! Each message is one [`frame`]: a length and a `postcard` body. `postcard` encodes by position,
+//! so new variants and fields must be appended. Client and admin messages are [`mod@extensible`]: they
+//! can gain optional fields. `tests/formats/README.md` describes how to change a format.
 //!
 //! [`call`] pairs each request with the response that answers it.
 #![warn(clippy::wildcard_enum_match_arm)]
@@ -22,6 +22,7 @@ pub mod call;
 pub mod client;
 #[warn(missing_docs, reason = "part of the public API")]
 pub mod error;
+pub mod extensible;
 pub mod frame;
 pub mod hello;
 pub mod listing;
