@@ -5,15 +5,18 @@ mod coverage;
 #[cfg(test)]
 mod tests;
 
-use std::fs;
 use std::path::{Path, PathBuf};
+use std::{env, fs, io};
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use self::coverage::Coverage;
 
-const ADVICE: &str = "frozen encodings must not change; see tests/formats/README.md";
+const ADVICE: &str = "the encoding has changed; see tests/formats/README.md";
+
+/// If this variable is set, a vector whose bytes differ is rewritten instead of failing its test.
+const UPDATE_VARIABLE: &str = "RATELIMIT_UPDATE_GOLDEN";
 
 /// One line of a golden file.
 #[derive(Debug)]
@@ -22,6 +25,33 @@ pub struct Vector {
     pub bytes: Vec<u8>,
     /// What it encodes: a value in JSON, or the name of a case.
     pub meaning: String,
+    file: PathBuf,
+}
+
+impl Vector {
+    /// Asserts that the vector has the bytes that an encoder has produced, or updates it.
+    #[track_caller]
+    fn assert_matches(&self, encoded: &[u8]) {
+        let expected = hex::encode(&self.bytes);
+        let actual = hex::encode(encoded);
+        if actual != expected && env::var_os(UPDATE_VARIABLE).is_some() {
+            self.rewrite(&actual).expect("a golden file is writable");
+            return;
+        }
+        let file = self.file.display();
+        assert_eq!(actual, expected, "{file}, {}: {ADVICE}", self.meaning);
+    }
+
+    fn rewrite(&self, digits: &str) -> io::Result<()> {
+        let old_line = format!("{} {}", hex::encode(&self.bytes), self.meaning);
+        let new_line = format!("{digits} {}", self.meaning);
+        let text = fs::read_to_string(&self.file)?;
+        let lines: Vec<&str> = text
+            .lines()
+            .map(|line| if line == old_line { &new_line } else { line })
+            .collect();
+        fs::write(&self.file, lines.join("\n") + "\n")
+    }
 }
 
 /// The directories `v1`, `v2` and so on.
@@ -38,6 +68,7 @@ fn read(path: &Path) -> Vec<Vector> {
         Some(Vector {
             bytes: hex::decode(digits).ok()?,
             meaning: meaning.to_owned(),
+            file: path.to_owned(),
         })
     };
     let text = fs::read_to_string(path).expect("a golden file is text");
@@ -60,13 +91,11 @@ pub fn vectors(format: &str) -> Vec<Vector> {
 /// Asserts that a hand-written encoder has produced the vector that is named `case`.
 #[track_caller]
 pub fn assert_golden(format: &str, case: &str, encoded: &[u8]) {
-    let actual = hex::encode(encoded);
     let vectors = vectors(format);
     let Some(vector) = vectors.iter().find(|vector| vector.meaning == case) else {
-        panic!("{format} lacks this line: {actual} {case}");
+        panic!("{format} lacks this line: {} {case}", hex::encode(encoded));
     };
-    let expected = hex::encode(&vector.bytes);
-    assert_eq!(actual, expected, "{format}, {case}: {ADVICE}");
+    vector.assert_matches(encoded);
 }
 
 /// Checks the formats that are serde types in postcard's encoding.
@@ -80,23 +109,27 @@ impl SerdeFormats {
     /// Asserts that each vector of `format` is the encoding of its value as a `T`, and decodes.
     pub fn check<T: Serialize + Deserialize<'static>>(self, format: &str) -> Self {
         for vector in vectors(format) {
-            self.check_vector::<T>(format, vector);
+            self.check_vector::<T>(&vector);
         }
         self
     }
 
-    fn check_vector<T: Serialize + Deserialize<'static>>(&self, format: &str, vector: Vector) {
-        let context = format!("{format}, {}", vector.meaning);
-        let expected = hex::encode(&vector.bytes);
-        let encode = |value: &T| hex::encode(postcard::to_stdvec(value).expect(&context));
+    fn check_vector<T: Serialize + Deserialize<'static>>(&self, vector: &Vector) {
+        let context = format!("{}, {}", vector.file.display(), vector.meaning);
+        let encode = |value: &T| postcard::to_stdvec(value).expect(&context);
 
         // Some messages borrow from their input, which is therefore leaked.
         let json: Box<Value> = serde_json::from_str(&vector.meaning).expect(&context);
         let stated = T::deserialize(self.coverage.track(Box::leak(json))).expect(&context);
-        assert_eq!(encode(&stated), expected, "{context}: {ADVICE}");
+        let bytes: &[u8] = encode(&stated).leak();
+        vector.assert_matches(bytes);
 
-        let decoded = postcard::from_bytes(vector.bytes.leak()).expect(&context);
-        assert_eq!(encode(&decoded), expected, "{context}: {ADVICE}");
+        let decoded = postcard::from_bytes(bytes).expect(&context);
+        assert_eq!(
+            encode(&decoded),
+            bytes,
+            "{context}: decoding has changed it"
+        );
     }
 
     /// Asserts that the vectors contain every variant of every enum, at any depth, and a value in

@@ -4,7 +4,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::*;
 
-/// The checksum of each version's directory, from `v1` on. Append to this list; never edit it.
+/// The checksum of each published version's directory, from `v1` on. Only ever append to it.
 const FROZEN: &[u64] = &[];
 
 /// Adds the fixtures and the vectors' bytes. Meanings are left out, so that fields can be renamed.
@@ -50,14 +50,15 @@ fn check(digits: &str, json: &str) -> SerdeFormats {
     let vector = Vector {
         bytes: hex::decode(digits).unwrap(),
         meaning: json.to_owned(),
+        file: "shapes".into(),
     };
     let formats = SerdeFormats::default();
-    formats.check_vector::<Option<Vec<Shape>>>("shapes", vector);
+    formats.check_vector::<Option<Vec<Shape>>>(&vector);
     formats
 }
 
 #[test]
-#[should_panic(expected = "frozen encodings must not change")]
+#[should_panic(expected = "the encoding has changed")]
 fn swapped_fields_are_noticed() {
     drop(check(
         "0101010304",
