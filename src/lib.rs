@@ -42,7 +42,7 @@
 //!    node, a hand-off or a disk read, and `src/cluster/proxy/retry.rs` retries those until their
 //!    deadline.
 //! 3. `Engine::check_batch` finds each policy, groups IPv6 addresses and hashes each key.
-//! 4. `src/engine/table/decide.rs` locks the key's stripe and applies its limits. A grant marks the
+//! 4. `src/engine/table/key/checks.rs` applies the key's limits under its lock. A grant marks the
 //!    key dirty and gets the sequence number of the commit that will contain it.
 //! 5. `Engine::wait_durable` waits for that commit. In `src/engine/storage/committer.rs`, the first
 //!    waiter appends all dirty keys to the WAL as one record. `src/cluster/replication` ships the

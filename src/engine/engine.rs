@@ -44,7 +44,7 @@ use crate::state::wal_source::WalSource;
 use crate::storage::committer::Committer;
 use crate::storage::fail_stop::{FailStop, StorageFailed};
 use crate::storage::store::Store;
-use crate::table::Table;
+use crate::table::{Table, key};
 use crate::telemetry::hot_keys::HotKeyTracker;
 use crate::telemetry::metrics::{CommitLatencies, CounterBatch, DegradedReason, EngineCounters};
 
@@ -353,7 +353,7 @@ impl Engine {
         let key = self.resolver.ipv6_prefix().group(target.key);
         loop {
             let now = self.now();
-            let inspected = self.table().with_key(now, &query, |mut key| key.inspect());
+            let inspected = self.table().with_key(now, &query, key::inspect);
             match inspected {
                 Ok(state) => return Ok(status::key_inspection(&key, &query, state)),
                 Err(error) => {

@@ -22,6 +22,7 @@ use crate::storage::store::StoreOp;
 use crate::table::top_keys::KeySample;
 use crate::table::{
     CheckOutcome, Decided, KeyQuery, NoVerdict, ReservationRequest, Turn, Unusable, WaiterQuery,
+    key,
 };
 use crate::telemetry::metrics::{DegradedReason, EngineCounters};
 
@@ -287,7 +288,7 @@ impl Decider {
         }
 
         let table = self.states.table();
-        let turn = table.with_key(context.now, &check.query, |mut key| key.take_turn(waiter));
+        let turn = table.with_key(context.now, &check.query, |key| key::take_turn(key, waiter));
         let (outcome, reservation) = match turn {
             Ok(Turn::NotYet { retry_ms }) => return Attempt::NotYet { retry_ms },
             Ok(Turn::Taken(decided, reservation)) => (Ok(decided), reservation),
@@ -649,7 +650,7 @@ impl Decider {
             .states
             .table()
             .lock_key(self.states.now(), &check.query);
-        let block = key.ok()?.known_block()?;
+        let block = key::known_block(&mut key.ok()?)?;
         let context = self.context(CheckMode::Consume, OnEvicted::Defer);
         self.decide_from_outcome(check, &context, Err(block))
     }
@@ -657,7 +658,7 @@ impl Decider {
     /// The key's limits. They include its overrides only if its state is in memory.
     fn known_limits(&self, query: &KeyQuery<'_>) -> Limits {
         match self.states.table().lock_key(self.states.now(), query) {
-            Ok(key) => key.limits(),
+            Ok(key) => key::limits(&key),
             Err(_) => query.limits.clone(),
         }
     }

@@ -21,7 +21,9 @@ use crate::request::check::{
 use crate::request::command_runner::{CommandRunner, NotExecuted};
 use crate::request::wait::WaitQueues;
 use crate::response::{CheckMode, CommitBarrier, PendingDecision};
-use crate::table::{AppliedUpdate, KeyUpdate, KeyUsage, LayerChange, ReservationRequest, Table};
+use crate::table::{
+    AppliedUpdate, KeyUpdate, KeyUsage, LayerChange, ReservationRequest, Table, key,
+};
 use crate::telemetry::hot_keys::HotKeyTracker;
 use crate::telemetry::metrics::{CounterBatch, EngineCounters};
 
@@ -341,13 +343,9 @@ impl Executor<'_> {
         self.check_available(target)?;
         let policy = &*self.resolver.find_policy(&target.policy)?;
         let query = self.resolver.key_query(policy, target.key, request.cost)?;
-        #[expect(
-            clippy::redundant_closure_for_method_calls,
-            reason = "the method's path is not generic over the key's lifetime"
-        )]
         let applied = self
             .commands
-            .with_loaded_key(query, on_evicted, |key| key.charge())?;
+            .with_loaded_key(query, on_evicted, key::charge)?;
         // Some waiters may no longer be able to get their turn in time.
         self.waiters.wake(query.id);
 
@@ -414,7 +412,7 @@ impl Executor<'_> {
 
         let applied = self
             .commands
-            .with_loaded_key(query, on_evicted, |key| key.update(update))?;
+            .with_loaded_key(query, on_evicted, |key| key::update(key, update))?;
         self.waiters.wake(query.id);
 
         if let KeyUpdate::Settle(..) = update {
@@ -531,7 +529,7 @@ impl Executor<'_> {
         let query = self.resolver.key_query(&policy, target.key, 0)?;
         let (duration_ms, barrier) = self
             .commands
-            .change_synced(query, on_evicted, |key| key.pause(duration_ms))?;
+            .change_synced(query, on_evicted, |key| key::pause(key, duration_ms))?;
         self.waiters.wake(query.id);
         Ok((ResponseBody::Paused { duration_ms }, barrier))
     }
@@ -545,13 +543,9 @@ impl Executor<'_> {
         self.check_available(target)?;
         let policy = self.resolver.find_policy(&target.policy)?;
         let query = self.resolver.key_query(&policy, target.key, 0)?;
-        #[expect(
-            clippy::redundant_closure_for_method_calls,
-            reason = "the method's path is not generic over the key's lifetime"
-        )]
-        let (pause, barrier) = self
-            .commands
-            .change_synced(query, on_evicted, |key| key.lift_inline_pause())?;
+        let (pause, barrier) =
+            self.commands
+                .change_synced(query, on_evicted, key::lift_inline_pause)?;
         self.waiters.wake(query.id);
         Ok((ResponseBody::ReplacedOverride(pause), barrier))
     }
@@ -568,7 +562,7 @@ impl Executor<'_> {
         let query = self.resolver.key_query(&policy, target.key, 0)?;
         let values = self
             .commands
-            .with_loaded_key(query, on_evicted, |key| key.overrides())?;
+            .with_loaded_key(query, on_evicted, |key| key::overrides_in_force(key))?;
         let name = query.name.to_name();
         Ok(values.into_iter().map(|value| name.entry(value)).collect())
     }
@@ -583,13 +577,9 @@ impl Executor<'_> {
         self.check_available(target)?;
         let policy = self.resolver.find_policy(&target.policy)?;
         let query = self.resolver.key_query(&policy, target.key, 0)?;
-        #[expect(
-            clippy::redundant_closure_for_method_calls,
-            reason = "the method's path is not generic over the key's lifetime"
-        )]
         let usage = self
             .commands
-            .with_loaded_key(query, on_evicted, |key| key.usage())?;
+            .with_loaded_key(query, on_evicted, key::usage)?;
         Ok(usage)
     }
 

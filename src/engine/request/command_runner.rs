@@ -18,7 +18,7 @@ use crate::state::quarantine::QuarantineManager;
 use crate::state::quorum::CommitQuorum;
 use crate::state::state_store::{StateStore, StateUnavailable};
 use crate::storage::store::StoreOp;
-use crate::table::{KeyQuery, LayerChange, LockedKey, Unusable, UpdateError};
+use crate::table::{KeyQuery, LayerChange, LockedKey, Unusable, UpdateError, key};
 
 /// Attempts at an update whose key keeps being evicted before the update can be applied.
 const MAX_UPDATE_ATTEMPTS: usize = 8;
@@ -133,10 +133,7 @@ impl CommandRunner {
         let _guard = self.states.fail_stop().trip_on_panic(StoreOp::Request);
         for _ in 0..MAX_UPDATE_ATTEMPTS {
             let now = self.states.now();
-            let attempt = self
-                .states
-                .table()
-                .with_key(now, &query, |mut key| operation(&mut key));
+            let attempt = self.states.table().with_key(now, &query, &operation);
             match attempt {
                 Ok(result) => return Ok(result),
                 Err(error) => self.prepare_retry(error, &mut query, now, on_evicted)?,
@@ -186,11 +183,7 @@ impl CommandRunner {
         {
             return Ok(());
         }
-        #[expect(
-            clippy::redundant_closure_for_method_calls,
-            reason = "the method's path is not generic over the key's lifetime"
-        )]
-        let key = self.with_loaded_key(query, on_evicted, |key| key.inspect())?;
+        let key = self.with_loaded_key(query, on_evicted, key::inspect)?;
         if key.slot_quarantine_ms == 0 {
             return Ok(());
         }
@@ -210,7 +203,7 @@ impl CommandRunner {
         query: KeyQuery<'_>,
         on_evicted: OnEvicted,
     ) -> Result<(), NotExecuted> {
-        if !self.with_loaded_key(query, on_evicted, |key| key.may_be_quarantined())? {
+        if !self.with_loaded_key(query, on_evicted, |key| key::may_be_quarantined(key))? {
             return Ok(());
         }
         let reason = "nothing was reset: the key may have lost counts, and a reset cannot end the \
@@ -228,9 +221,9 @@ impl CommandRunner {
         on_evicted: OnEvicted,
     ) -> Result<(Vec<u64>, Option<CommitBarrier>), NotExecuted> {
         self.change_synced(query, on_evicted, |key| {
-            let before = key.inspect()?.usage.limits;
+            let before = key::inspect(key)?.usage.limits;
             let replaced = before.iter().map(|limit| limit.used).collect();
-            Ok((replaced, key.set_usage(used)?))
+            Ok((replaced, key::set_usage(key, used)?))
         })
     }
 
@@ -248,7 +241,7 @@ impl CommandRunner {
                 .map_err(|reason| WireError::InvalidArgument { reason })?;
             self.prepare_override(&query, limits)?;
         }
-        self.change_synced(query, on_evicted, |key| key.change_override(change))
+        self.change_synced(query, on_evicted, |key| key::change_override(key, change))
     }
 
     /// Validates `patch`, and applies it under the key's lock.
@@ -265,18 +258,21 @@ impl CommandRunner {
 
         let grouped_key = name.ipv6_prefix.group(name.key);
         let (outcome, barrier) = self.change_synced(query, on_evicted, |key| {
-            let mut change = match patch.apply(query.policy, &grouped_key, &key.overrides()?) {
-                Ok(change) => change,
-                Err(reason) => return Ok((Err(reason), None)),
-            };
+            let mut change =
+                match patch.apply(query.policy, &grouped_key, &key::overrides_in_force(key)?) {
+                    Ok(change) => change,
+                    Err(reason) => return Ok((Err(reason), None)),
+                };
             let layer_change = match &change.new {
                 Some(value) => LayerChange::Set(value),
                 None => LayerChange::Lift(Some(patch.value().layer())),
             };
-            let (replaced, commit_seq) = key.change_override(layer_change)?;
+            let (replaced, commit_seq) = key::change_override(key, layer_change)?;
             change.old = replaced;
             // A pause does not hide `unlimited`, because it no longer applies.
-            let is_blocked = key.overrides()?.iter().any(KeyOverride::is_block);
+            let is_blocked = key::overrides_in_force(key)?
+                .iter()
+                .any(KeyOverride::is_block);
             change
                 .hidden_by
                 .retain(|upper| is_blocked || !upper.is_block());

@@ -8,8 +8,8 @@ use ratelimit_algorithm::{LeaseTerms, WallClock, WallTime};
 use ratelimit_core::types::{AtomicSlotSet, NodeId, ReservationId, SlotTime};
 
 use super::commit::CommitSequencer;
-use super::decide::LockedKey;
 use super::evictor::{Evictor, TableCapacity};
+use super::key::{self, LockedKey};
 use super::memory::TableMemory;
 use super::quarantines::Quarantines;
 use super::query::{Decided, KeyQuery, NoVerdict, Unusable};
@@ -158,7 +158,7 @@ impl Table {
 
     /// Decides a check, and counts its cost if it is granted.
     pub fn check(&self, now: SlotTime, query: &KeyQuery<'_>) -> Result<Decided, NoVerdict> {
-        self.lock_key(now, query)?.check()
+        key::check(&mut self.lock_key(now, query)?)
     }
 
     /// Decides a check if that needs only the cache line loaded by [`Stripes::prefetch_home`].
@@ -169,12 +169,12 @@ impl Table {
     #[inline]
     pub(crate) fn check_fast_path(&self, now: SlotTime, query: &KeyQuery<'_>) -> Option<Decided> {
         let mut key = self.lock_key(now, query).ok()?;
-        key.check_fast_path(&self.stripes)
+        key::check_fast_path(&mut key, &self.stripes)
     }
 
     /// Returns what [`Self::check`] would decide, without counting or inserting anything.
     pub(crate) fn peek(&self, now: SlotTime, query: &KeyQuery<'_>) -> Result<Decided, NoVerdict> {
-        self.lock_key(now, query)?.peek()
+        key::peek(&mut self.lock_key(now, query)?)
     }
 
     /// Decides a check, and leases up to `wanted` further permits if it is granted.
@@ -184,7 +184,7 @@ impl Table {
         query: &KeyQuery<'_>,
         wanted: u64,
     ) -> Result<(Decided, LeaseTerms), NoVerdict> {
-        self.lock_key(now, query)?.lease(wanted)
+        key::lease(&mut self.lock_key(now, query)?, wanted)
     }
 
     /// Decides a check, and opens a reservation if it is granted. A request that repeats an open
@@ -195,7 +195,7 @@ impl Table {
         query: &KeyQuery<'_>,
         request: ReservationRequest,
     ) -> Result<(Decided, Option<ReservationId>), NoVerdict> {
-        self.lock_key(now, query)?.reserve(request)
+        key::reserve(&mut self.lock_key(now, query)?, request)
     }
 
     /// Runs `operation` under the key's lock, which is released before this returns.
@@ -203,9 +203,9 @@ impl Table {
         &self,
         now: SlotTime,
         query: &KeyQuery<'_>,
-        operation: impl FnOnce(LockedKey<'_>) -> Result<T, E>,
+        operation: impl FnOnce(&mut LockedKey<'_>) -> Result<T, E>,
     ) -> Result<T, E> {
-        operation(self.lock_key(now, query)?)
+        operation(&mut self.lock_key(now, query)?)
     }
 
     /// Locks a key for any operation on it. Fails if its slot is not served.

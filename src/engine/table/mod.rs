@@ -5,7 +5,7 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | [`query`], [`decide`] | checks, peeks, reservations, refunds, resets and overrides of one key |
+//! | [`query`], [`key`] | checks, peeks, reservations, refunds, resets and overrides of one key |
 //! | [`key_index`], [`slot_reader`] | finding and reading the keys of a listing |
 //! | [`commit`] | commit sequence numbers; collects changed keys into a commit record |
 //! | [`stripes`], [`stripe`], [`record_map`] | the locks, one stripe's data, and its hash table |
@@ -40,9 +40,9 @@ pub(crate) mod checkpoint;
 pub mod codec;
 mod commit;
 pub mod commit_record;
-mod decide;
 mod evictor;
 mod fuzzy_snapshot;
+pub(crate) mod key;
 mod key_budget;
 mod key_index;
 mod key_table;
@@ -75,9 +75,9 @@ pub(crate) use apply::{GroupOutcome, ReplicaApplier};
 pub(crate) use census::Census;
 pub(crate) use checkpoint::CheckpointCursor;
 pub(crate) use commit::TakenCommit;
-pub(crate) use decide::LockedKey;
 pub(crate) use evictor::TableCapacity;
 pub use fuzzy_snapshot::FuzzySnapshot;
+pub(crate) use key::LockedKey;
 pub(crate) use key_budget::KeyBudget;
 pub(crate) use key_index::{IdRange, IndexQuery, Property};
 pub use key_table::Table;

@@ -15,7 +15,7 @@ use crate::table::codec::quarantine_row;
 use crate::table::commit_record::{self, EntryKind};
 use crate::table::{
     GroupOutcome, KeyUpdate, LayerChange, NoVerdict, ReplicaApplier, ReservationRequest, Tenure,
-    Unusable,
+    Unusable, key,
 };
 
 const KEY: u8 = 2;
@@ -38,7 +38,7 @@ fn plan(text: &str) -> KeyOverride {
 }
 
 fn change(node: &mut TestNode, change: LayerChange<'_>) {
-    node.command(KEY, |key| key.change_override(change))
+    node.command(KEY, |key| key::change_override(key, change))
         .unwrap();
 }
 
@@ -64,7 +64,9 @@ fn last_record(node: &TestNode) -> &[u8] {
 
 /// The key's overrides, and the usage of each limit.
 fn read(node: &mut TestNode) -> (Vec<KeyOverride>, Vec<u64>) {
-    let read = node.command(KEY, |key| Ok((key.overrides()?, key.usage()?)));
+    let read = node.command(KEY, |key| {
+        Ok((key::overrides_in_force(key)?, key::usage(key)?))
+    });
     let (overrides, usage) = read.unwrap();
     let used = usage.limits.iter().map(|limit| limit.used);
     (overrides, used.collect())
@@ -321,7 +323,9 @@ proptest! {
 fn a_pause_beneath_an_admins_block_survives_a_failover() {
     let mut owner = node_with(&KeyOverride::blocked().expires_in(Duration::from_secs(2)));
     let replica = replica_of(&owner, owner.table.slots().position(SLOT));
-    owner.command(KEY, |key| key.pause(3_600_000)).unwrap();
+    owner
+        .command(KEY, |key| key::pause(key, 3_600_000))
+        .unwrap();
     owner.commit();
 
     let mut successor = fail_over(&owner, replica);

@@ -5,7 +5,9 @@ use ratelimit_core::types::{Grant, ReservationId, SlotTime, SplitMix64, StateId}
 use super::harness::{TestNode, capacity, is_granted, limits, ms, query, state_id};
 use crate::table::query::AppliedUpdate;
 use crate::table::stripes::{STRIPE_COUNT, stripe_of};
-use crate::table::{KeyQuery, KeyUpdate, NoVerdict, ReservationRequest, TableCapacity, Unusable};
+use crate::table::{
+    KeyQuery, KeyUpdate, NoVerdict, ReservationRequest, TableCapacity, Unusable, key,
+};
 
 const UNLIMITED: TableCapacity = capacity(u64::MAX);
 const MANY_KEYS: u64 = 100 * STRIPE_COUNT as u64;
@@ -151,7 +153,7 @@ fn without_a_store_a_refunded_key_expires_like_any_other() {
     let refund = KeyUpdate::Refund(Grant::untagged(at, 1));
     assert_eq!(
         node.table
-            .with_key(at, &query, |mut key| key.update(refund)),
+            .with_key(at, &query, |key| key::update(key, refund)),
         Ok(AppliedUpdate {
             permits: 1,
             ..AppliedUpdate::NO_CHANGE

@@ -1,10 +1,5 @@
 //! Keys with overrides, blocks, and limits other than sliding windows.
 
-#![expect(
-    clippy::redundant_closure_for_method_calls,
-    reason = "the method's path is not generic over the key's lifetime"
-)]
-
 use std::time::Duration;
 
 use ratelimit_core::policy::{KeyOverride, MAX_LEASE_MS};
@@ -15,7 +10,7 @@ use super::harness::{
 };
 use crate::table::{
     CheckOutcome, Decided, GroupOutcome, KeyUpdate, LayerChange, NoVerdict, ReplicaApplier,
-    ReservationRequest, Unusable, UpdateError, commit_record,
+    ReservationRequest, Unusable, UpdateError, commit_record, key,
 };
 
 const KEY: u8 = 2;
@@ -33,8 +28,12 @@ fn own(text: &str) -> KeyOverride {
 
 fn try_set(node: &mut TestNode, key: u8, value: Option<KeyOverride>) -> Result<(), UpdateError> {
     let set = match value {
-        Some(value) => node.command(key, |key| key.change_override(LayerChange::Set(&value))),
-        None => node.command(key, |key| key.change_override(LayerChange::Lift(None))),
+        Some(value) => node.command(key, |key| {
+            key::change_override(key, LayerChange::Set(&value))
+        }),
+        None => node.command(key, |key| {
+            key::change_override(key, LayerChange::Lift(None))
+        }),
     };
     set.map(|(_, commit)| assert!(commit.is_some()))
 }
@@ -44,18 +43,20 @@ fn set(node: &mut TestNode, value: impl Into<Option<KeyOverride>>) {
 }
 
 fn get(node: &mut TestNode) -> Option<KeyOverride> {
-    let top_down = node.command(KEY, |key| key.overrides()).unwrap();
+    let top_down = node
+        .command(KEY, |key| key::overrides_in_force(key))
+        .unwrap();
     top_down.into_iter().next()
 }
 
 fn set_usage(node: &mut TestNode, used: &[Option<u64>]) -> Result<(), UpdateError> {
-    let set = node.command(KEY, |key| key.set_usage(used));
+    let set = node.command(KEY, |key| key::set_usage(key, used));
     set.map(drop)
 }
 
 /// The usage and the permits of each limit.
 fn usage(node: &mut TestNode) -> Vec<(u64, u64)> {
-    let usage = node.command(KEY, |key| key.usage()).unwrap().limits;
+    let usage = node.command(KEY, key::usage).unwrap().limits;
     usage
         .iter()
         .map(|it| (it.used, it.limit.permits()))
@@ -555,7 +556,7 @@ fn setting_the_usage_ends_the_keys_quarantine_but_not_a_later_one() {
 fn a_pause_applies_during_a_quarantine_and_does_not_end_it() {
     let mut node = new_node("5/day");
     node.table.quarantines().add_slot(SLOTS[0], DAY, node.now);
-    node.command(KEY, |key| key.pause(MINUTE)).unwrap();
+    node.command(KEY, |key| key::pause(key, MINUTE)).unwrap();
     assert!(matches!(node.check(KEY, 1), Err(NoVerdict::Blocked { .. })));
 
     node.now = ms(HOUR);

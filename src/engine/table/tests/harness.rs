@@ -18,7 +18,7 @@ use crate::table::staging::StagedSnapshot;
 use crate::table::{
     CheckOutcome, CheckpointCursor, Decided, FuzzySnapshot, KeyQuery, KeyUpdate, LockedKey,
     NoVerdict, PreparedSlot, ReloadOutcome, ReservationRequest, RowStore, Table, TableCapacity,
-    Tenure, Unusable, UpdateError, apply, checkpoint, commit_record, load,
+    Tenure, Unusable, UpdateError, apply, checkpoint, commit_record, key, load,
 };
 
 pub(super) const OWNER: NodeId = NodeId(1);
@@ -380,7 +380,7 @@ impl TestNode {
 
     /// Returns the number of permits refunded.
     pub(super) fn update(&mut self, key: u8, update: KeyUpdate) -> Result<u64, UpdateError> {
-        let result = self.command(key, |key| key.update(update));
+        let result = self.command(key, |key| key::update(key, update));
         result.map(|applied| match update {
             KeyUpdate::Reset => applied.cleared.permits,
             _ => applied.permits,
@@ -388,12 +388,8 @@ impl TestNode {
     }
 
     /// Returns whether the cost has fitted, as the outcome of a check.
-    #[expect(
-        clippy::redundant_closure_for_method_calls,
-        reason = "the method's path is not generic over the key's lifetime"
-    )]
     pub(super) fn charge(&mut self, key: u8, cost: u64) -> Result<CheckOutcome, UpdateError> {
-        let result = self.command_with_cost(key, cost, |key| key.charge());
+        let result = self.command_with_cost(key, cost, key::charge);
         result.map(|applied| applied.outcome)
     }
 
@@ -414,7 +410,7 @@ impl TestNode {
     ) -> Result<T, UpdateError> {
         let mut result = None;
         self.with_retries(key, cost, |table, now, query| {
-            let attempt = table.with_key(now, query, |mut key| operation(&mut key));
+            let attempt = table.with_key(now, query, &operation);
             match *result.insert(attempt) {
                 Err(UpdateError::Unusable(cause)) => Err(cause.into()),
                 // Any outcome that ends the retries.

@@ -9,7 +9,7 @@ use ratelimit_core::policy::{KeyOverride, Limits, OverrideLayer, OverrideLimits}
 use ratelimit_core::types::Grant;
 
 use super::harness::{TestNode, capacity, is_granted, limits, ms};
-use crate::table::{Decided, KeyUpdate, LayerChange, NoVerdict};
+use crate::table::{Decided, KeyUpdate, LayerChange, NoVerdict, key};
 
 const KEY: u8 = 2;
 const HOUR: u64 = 3_600_000;
@@ -39,7 +39,7 @@ fn set_time(node: &mut TestNode, now_ms: u64) {
 
 fn change(node: &mut TestNode, change: LayerChange<'_>) -> Option<KeyOverride> {
     let (replaced, _) = node
-        .command(KEY, |key| key.change_override(change))
+        .command(KEY, |key| key::change_override(key, change))
         .unwrap();
     replaced
 }
@@ -310,7 +310,9 @@ fn compare_with_model(limits_of: fn(u64) -> Limits, steps: Vec<Step>) {
                 );
             }
             Step::Pause(duration_ms) => {
-                let (paused_ms, _) = node.command(KEY, |key| key.pause(duration_ms)).unwrap();
+                let (paused_ms, _) = node
+                    .command(KEY, |key| key::pause(key, duration_ms))
+                    .unwrap();
                 assert_eq!(paused_ms, model.pause(duration_ms));
             }
             Step::Check => {
@@ -343,11 +345,7 @@ fn compare_with_model(limits_of: fn(u64) -> Limits, steps: Vec<Step>) {
             }
         }
 
-        #[expect(
-            clippy::redundant_closure_for_method_calls,
-            reason = "the method's path is not generic over the key's lifetime"
-        )]
-        let key = node.command(KEY, |key| key.inspect()).unwrap();
+        let key = node.command(KEY, key::inspect).unwrap();
         let expected: Vec<_> = model.overrides().into_values().collect();
         assert_eq!(key.overrides, expected);
         let usage = key

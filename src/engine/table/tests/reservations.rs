@@ -11,7 +11,7 @@ use ratelimit_core::types::{Grant, ReservationId, SlotTime};
 use super::harness::{TestNode, capacity, is_granted, limits, ms, query, state_id};
 use crate::table::codec::{MAX_ROW_BYTES, decode_row};
 use crate::table::staging::StagedSnapshot;
-use crate::table::{Decided, KeyQuery, KeyUpdate, NoVerdict, ReservationRequest, Table};
+use crate::table::{Decided, KeyQuery, KeyUpdate, NoVerdict, ReservationRequest, Table, key};
 
 const KEY: u8 = 0;
 const LIMIT: u64 = 1_000_000;
@@ -310,8 +310,9 @@ fn a_request_that_counts_nothing_does_not_shorten_an_inline_window() {
             let replay = KeyUpdate::Settle(ReservationId(7), 0);
             assert!(
                 table
-                    .with_key(ms(1), &inline(table, short, 0), |mut key| key
-                        .update(replay))
+                    .with_key(ms(1), &inline(table, short, 0), |key| key::update(
+                        key, replay
+                    ))
                     .is_err()
             );
         },
@@ -319,7 +320,9 @@ fn a_request_that_counts_nothing_does_not_shorten_an_inline_window() {
             let renew = KeyUpdate::Renew(ReservationId(1));
             assert!(
                 table
-                    .with_key(ms(1), &inline(table, short, 0), |mut key| key.update(renew))
+                    .with_key(ms(1), &inline(table, short, 0), |key| key::update(
+                        key, renew
+                    ))
                     .is_ok()
             );
         },
@@ -343,9 +346,7 @@ fn a_request_that_counts_nothing_does_not_shorten_an_inline_window() {
         assert_eq!(node.table.evictor().sweep(ms(60_000)), 0, "request {index}");
         let usage = node
             .table
-            .with_key(ms(60_000), &inline(&node.table, &long, 0), |mut key| {
-                key.usage()
-            });
+            .with_key(ms(60_000), &inline(&node.table, &long, 0), key::usage);
         assert_eq!(usage.unwrap().limits[0].used, 3, "request {index}");
     }
 }

@@ -12,7 +12,7 @@ use super::harness::{
 use crate::table::codec::{encode_row, quarantine_row};
 use crate::table::{
     Decided, KeyUpdate, NoVerdict, ReloadOutcome, ReservationRequest, Tenure, Unusable,
-    UpdateError, commit_record, load,
+    UpdateError, commit_record, key, load,
 };
 
 /// The slot of the even keys.
@@ -58,7 +58,7 @@ fn a_frozen_slot_rejects_everything_and_does_not_affect_its_neighbours() {
     );
     let query = query(&node.table, &node.limits, state_id(2));
     assert_eq!(
-        node.table.with_key(START, &query, |mut key| key.inspect()),
+        node.table.with_key(START, &query, key::inspect),
         Err(UpdateError::Unusable(Unusable::NotServed))
     );
 

@@ -1,0 +1,303 @@
+//! Changes to a key's counts that its limits cannot deny: charges, refunds, settlements and resets.
+
+use std::borrow::Cow;
+
+use ratelimit_algorithm::layout::WindowSpec;
+use ratelimit_algorithm::reservation::{Reservations, UnknownReservation};
+use ratelimit_algorithm::{KeyState, Layers};
+use ratelimit_core::policy::Limits;
+use ratelimit_core::protocol::client::Cleared;
+use ratelimit_core::types::{Grant, SlotTime};
+
+use super::effective_limits::EffectiveLimits;
+use super::locked::LockedKey;
+use super::quarantine::{self, QuarantineLeft};
+use super::{blocks, checks, outcomes, overrides, records};
+use crate::table::query::{
+    AppliedCharge, AppliedUpdate, KeyUpdate, NoVerdict, Unusable, UpdateError,
+};
+use crate::table::record_map::{RecordIndex, StateFlags};
+
+/// Applies a change other than a check.
+pub(crate) fn update(
+    key: &mut LockedKey<'_>,
+    update: KeyUpdate,
+) -> Result<AppliedUpdate, UpdateError> {
+    let found = key.find()?;
+    // A block stops new grants. Earlier ones are still settled under the key's limits.
+    let effective = EffectiveLimits::beneath_block(key, found);
+    records::follow_policy_change(key, found, &effective);
+    let context = effective.context;
+    match update {
+        KeyUpdate::Reset => {
+            if key.query.is_inline && key.stripe.quarantine().contains(key.query.id) {
+                return keep_quarantine(key, found, &effective);
+            }
+            Ok(reset(key, found, &effective))
+        }
+        KeyUpdate::Refund(grant) => refund(key, found, &effective, grant),
+        KeyUpdate::Settle(id, actual) => {
+            change_reservation(key, found, &effective, |open, state, limits| {
+                open.settle(state, limits, id, actual, context)
+            })
+        }
+        KeyUpdate::Rollback(id) => {
+            change_reservation(key, found, &effective, |open, state, limits| {
+                open.roll_back(state, limits, id, context)
+            })
+        }
+        KeyUpdate::Renew(id) => change_reservation(key, found, &effective, |open, _, _| {
+            open.renew(id, context.now)
+        }),
+    }
+}
+
+/// Counts the query's cost, even beyond the key's limits and beneath a block, because the work
+/// has already been done.
+pub(crate) fn charge(key: &mut LockedKey<'_>) -> Result<AppliedCharge, UpdateError> {
+    let found = key.find()?;
+    let effective = EffectiveLimits::beneath_block(key, found);
+    let limits = effective.limits();
+    let cost = key.query.cost;
+    quarantine::require_usable(key, found, &effective)?;
+    if cost == 0 || !limits.is_counted() {
+        return match checks::peek(key) {
+            Err(NoVerdict::Unusable(cause)) => Err(cause.into()),
+            outcome => Ok(AppliedCharge::uncounted(outcome)),
+        };
+    }
+
+    let index = match records::adopt_or_admit(key, found, &effective) {
+        Ok(index) => index,
+        // This is no outage, so it is answered as for a check, also in shadow mode.
+        Err(refusal @ Unusable::NewKeyRefused(_)) => {
+            return Ok(AppliedCharge::uncounted(Err(refusal.into())));
+        }
+        Err(cause) => return Err(cause.into()),
+    };
+    let verdict = key
+        .stripe
+        .modify(index, |state| state.charge(limits, cost, effective.context));
+    key.stripe.mark_recent(index);
+
+    // Beyond its limit, a window can run out of buckets and merge the newest two. A delta
+    // cannot express that, and a replica would count the merged permits twice.
+    let flags = if verdict.granted {
+        StateFlags::NONE
+    } else {
+        StateFlags::NEEDS_FULL_COMMIT
+    };
+    let commit_seq = key.record_change(index, flags);
+
+    let outcome = if let Some(block) = blocks::known_block(key) {
+        Err(block)
+    } else {
+        key.stripe.count_decision(verdict.granted);
+        Ok(outcomes::decided(key, verdict, limits, None))
+    };
+    Ok(AppliedCharge {
+        outcome,
+        commit_seq,
+    })
+}
+
+fn refund(
+    key: &mut LockedKey<'_>,
+    found: Option<RecordIndex>,
+    effective: &EffectiveLimits<'_>,
+    grant: Grant,
+) -> Result<AppliedUpdate, UpdateError> {
+    let Some(index) = found else {
+        return Ok(AppliedUpdate::NO_CHANGE);
+    };
+    if is_void(key, index, grant) {
+        return Ok(AppliedUpdate::IGNORED);
+    }
+
+    let limits = limits_for_update(key, index, effective)?;
+    let now = key.now;
+    // A quota or a token bucket would treat a time in the future like an unknown one. Only some
+    // callers may refund without a time, so such a refund returns nothing.
+    let is_in_future = grant.at > now && grant.at != SlotTime::MAX;
+    let mut refunded = 0;
+    let mut changed_block = false;
+    key.stripe.modify_with_reservations(index, |state, _| {
+        if !is_in_future {
+            refunded = state.refund(&limits, grant, effective.context);
+            changed_block = state.excuse(grant, now);
+        }
+    });
+
+    if refunded == 0 && !changed_block {
+        return Ok(AppliedUpdate::NO_CHANGE);
+    }
+    Ok(AppliedUpdate {
+        permits: refunded,
+        commit_seq: key.record_rewrite(index),
+        ..AppliedUpdate::NO_CHANGE
+    })
+}
+
+/// Whether a refund of `grant` could take the permits of other grants. See [`crate::table::tenure`].
+fn is_void(key: &LockedKey<'_>, index: RecordIndex, grant: Grant) -> bool {
+    let current_tag = key.refund_tag(key.windows_of(index).into_iter());
+    let has_other_tag = grant.tag.is_some() && grant.tag != current_tag;
+    let reservations = key.stripe.reservations(key.query.id);
+    has_other_tag || reservations.was_reset_after(grant.at, key.now)
+}
+
+/// Applies `change` to the key's open reservations and counts, and commits the result.
+fn change_reservation(
+    key: &mut LockedKey<'_>,
+    found: Option<RecordIndex>,
+    effective: &EffectiveLimits<'_>,
+    change: impl FnOnce(&mut Reservations, &mut KeyState, &Limits) -> Result<(), UnknownReservation>,
+) -> Result<AppliedUpdate, UpdateError> {
+    let index = found.ok_or(UnknownReservation)?;
+    let limits = limits_for_update(key, index, effective)?;
+    key.stripe
+        .modify_with_reservations(index, |state, open| change(open, state, &limits))?;
+    Ok(AppliedUpdate {
+        commit_seq: key.record_rewrite(index),
+        ..AppliedUpdate::NO_CHANGE
+    })
+}
+
+/// The limits under which an earlier grant is refunded or settled.
+///
+/// An update names the inline limits of its grant, which later checks may have replaced.
+/// Suppose that a reservation under `10/s` is settled after checks under `10/min`. Going back
+/// to `10/s` would erase those checks, so it uses the windows that the key has now.
+fn limits_for_update<'e>(
+    key: &LockedKey<'_>,
+    index: RecordIndex,
+    effective: &'e EffectiveLimits<'_>,
+) -> Result<Cow<'e, Limits>, UnknownReservation> {
+    let has_other_windows = key.stripe.records()[index].layout != key.query.layout
+        && key.extended(Some(index)).is_none();
+    if !has_other_windows {
+        return Ok(Cow::Borrowed(effective.limits()));
+    }
+    let stored = key.layout_of(index).to_limits();
+    stored.map(Cow::Owned).ok_or(UnknownReservation)
+}
+
+/// Answers the reset of an inline key whose counts were lost. Any client can send that, so it
+/// must not end the quarantine, even by naming a window that has already passed.
+fn keep_quarantine(
+    key: &LockedKey<'_>,
+    found: Option<RecordIndex>,
+    effective: &EffectiveLimits<'_>,
+) -> Result<AppliedUpdate, UpdateError> {
+    let limits = effective.limits().as_slice();
+    match QuarantineLeft::of(key, found, limits, &effective.context).key_ms {
+        // Nothing was counted since the loss, or that check would have removed the entry.
+        0 => Ok(AppliedUpdate::NO_CHANGE),
+        retry_after_ms => Err(Unusable::Quarantined { retry_after_ms }.into()),
+    }
+}
+
+fn reset(
+    key: &mut LockedKey<'_>,
+    found: Option<RecordIndex>,
+    effective: &EffectiveLimits<'_>,
+) -> AppliedUpdate {
+    let now = key.now;
+    let was_quarantined = key.stripe.quarantine_mut().remove(key.query.id);
+    let index = match found {
+        Some(index) => index,
+        // The reset must be journaled and replicated, and overwrite the quarantine row. Such
+        // keys are too rare to matter for the table's capacity.
+        None if was_quarantined => records::insert(key, effective),
+        None => return AppliedUpdate::NO_CHANGE,
+    };
+
+    // Any client may reset an inline key, and must not lift another's pause that way.
+    let lifts_pause = !key.query.is_inline && key.layers(found).pause_ms(now) > 0;
+    let lifts_denial_block = key.layers(found).denial_block_ms(now) > 0;
+    if lifts_pause {
+        overrides::change_layers(key, index, Layers::lift_pause);
+    }
+
+    // The reset marker must also outlast the grants that were lost, which the state does not
+    // show.
+    let lost_until = if was_quarantined {
+        now.plus_ms(effective.limits().longest_window_ms() + 1)
+    } else {
+        now
+    };
+    let layout = key.layout_of(index);
+    let cleared = key.stripe.modify_with_reservations(index, |state, open| {
+        let cleared = Cleared {
+            permits: state.live_permits(&layout, &effective.context),
+            reservations: open.summary(now).count,
+            lifted_block: lifts_pause || lifts_denial_block,
+            ended_quarantine: was_quarantined,
+        };
+        open.reset(state, &layout, now, lost_until);
+        cleared
+    });
+    AppliedUpdate {
+        cleared,
+        commit_seq: key.record_rewrite(index),
+        ..AppliedUpdate::NO_CHANGE
+    }
+}
+
+/// Replaces the usage of the limits that have a value in `used`, and ends their quarantine.
+/// Returns the commit to wait for, if the change is journaled.
+pub(crate) fn set_usage(
+    key: &mut LockedKey<'_>,
+    used: &[Option<u64>],
+) -> Result<Option<u64>, UpdateError> {
+    let found = key.find()?;
+    let effective = EffectiveLimits::beneath_block(key, found);
+    let limits = effective.limits().as_slice();
+    if used.len() != limits.len() || limits.is_empty() {
+        return Err(UpdateError::LimitCount {
+            limits: limits.len(),
+        });
+    }
+    if used.iter().all(Option::is_none) {
+        return Err(UpdateError::NoUsage);
+    }
+    if effective.lacks_wall_time() {
+        return Err(Unusable::UntrustedClock.into());
+    }
+
+    // Validate every value before anything changes.
+    let mut changes = Vec::new();
+    for (position, (&limit, &value)) in limits.iter().zip(used).enumerate() {
+        let quarantine = QuarantineLeft::of(key, None, &[limit], &effective.context);
+        match value {
+            Some(_) if Limits::from(limit).needs_reservation() => {
+                return Err(UpdateError::ConcurrencyUsage);
+            }
+            Some(used) => changes.push((position, used, quarantine.longest_ms())),
+            // The key's own quarantine is one row, so it can end only for all limits.
+            None if quarantine.key_ms > 0 => {
+                return Err(Unusable::Quarantined {
+                    retry_after_ms: quarantine.key_ms,
+                }
+                .into());
+            }
+            None => {}
+        }
+    }
+
+    let index = records::adopt_or_insert(key, found, &effective)?;
+    let was_quarantined = key.stripe.quarantine_mut().remove(key.query.id);
+    let now = key.now;
+    key.stripe.modify_extended(index, |state| {
+        for (position, used, quarantine_ms) in changes {
+            state.set_used(position, used, &effective.context);
+            if was_quarantined || quarantine_ms > 0 {
+                state.exempt(limits[position], now, now.plus_ms(quarantine_ms));
+            }
+        }
+    });
+    key.stripe.modify_with_reservations(index, |_, open| {
+        open.void_refunds(now, WindowSpec::all_of(effective.limits()));
+    });
+    Ok(key.record_rewrite(index))
+}

@@ -1,0 +1,243 @@
+//! Checks and peeks: whether the key's limits allow a cost, and counting it if they do.
+
+use std::time::Duration;
+
+use ratelimit_algorithm::{Block, CostAboveLimit, LimitContext, Quarantine, Verdict};
+use ratelimit_core::policy::Limits;
+use ratelimit_core::types::StateId;
+
+use super::effective_limits::EffectiveLimits;
+use super::locked::LockedKey;
+use super::quarantine::{self, QuarantineLeft};
+use super::{blocks, outcomes, overrides, records};
+use crate::table::prefetch::prefetch;
+use crate::table::query::{Decided, NoVerdict};
+use crate::table::record_map::{RecordIndex, StateFlags};
+use crate::table::stripes::Stripes;
+
+pub(crate) fn check(key: &mut LockedKey<'_>) -> Result<Decided, NoVerdict> {
+    if key.query.is_inline && key.query.cost == 0 {
+        // It counts nothing, so it must not change the key's windows either.
+        return peek(key);
+    }
+    let found = key.find()?;
+    let effective = EffectiveLimits::of(key, found);
+    if effective.limits().needs_reservation() {
+        return match key.query.cost {
+            0 => peek(key),
+            _ => Err(NoVerdict::ReservationRequired),
+        };
+    }
+    let index = prepare_to_count(key, found, &effective)?;
+    blocks::require_not_paused(key, found)?;
+    check_record(key, index, effective.limits(), effective.context)
+}
+
+/// Decides the check if that touches only the key's home cell. Otherwise prefetches what
+/// [`check`] will need, and returns `None`.
+#[inline]
+pub(crate) fn check_fast_path(key: &mut LockedKey<'_>, stripes: &Stripes) -> Option<Decided> {
+    let records = key.stripe.records();
+    let Some(index) = records.find_at_home(key.query.id) else {
+        stripes.prefetch_probes(key.query.id);
+        return None;
+    };
+    let record = &records[index];
+    // Every extended state is on the heap, so a key that gets past this has no override.
+    if let Some(addresses) = record.state.prefetch_addresses() {
+        addresses.into_iter().for_each(prefetch);
+        return None;
+    }
+
+    let limits = key.query.limits;
+    let context = key.now.into();
+    if record.layout != key.query.layout {
+        return None;
+    }
+    if !key.stripe.quarantine().is_empty()
+        && QuarantineLeft::of(key, None, limits.as_slice(), &context).is_active()
+    {
+        return None;
+    }
+    check_record(key, index, limits, context).ok()
+}
+
+pub(crate) fn peek(key: &mut LockedKey<'_>) -> Result<Decided, NoVerdict> {
+    let found = key.find()?;
+    let effective = EffectiveLimits::of(key, found);
+    let verdict = preview(key, found, &effective)?;
+    let limits = effective.limits();
+    Ok(outcomes::decided_without_change(key, verdict, limits))
+}
+
+/// The verdict that a check would get.
+pub(super) fn preview(
+    key: &mut LockedKey<'_>,
+    found: Option<RecordIndex>,
+    effective: &EffectiveLimits<'_>,
+) -> Result<Verdict, NoVerdict> {
+    require_counted(key, found, effective)?;
+    require_decidable(key, found, effective)?;
+    records::follow_policy_change(key, found, effective);
+    let state = records::state(key, found, effective);
+    let mut verdict = state
+        .peek(effective.limits(), key.query.cost, effective.context)
+        .map_err(NoVerdict::CostAboveLimit)?;
+    blocks::require_not_paused(key, found)?;
+    let blocked_ms = blocks::blocked_ms(key, found);
+    if blocked_ms > 0 {
+        verdict = verdict.blocked_for(blocked_ms);
+    }
+    Ok(verdict)
+}
+
+/// Returns the key's record, converted to its limits. A new key is inserted.
+#[inline]
+pub(super) fn prepare_to_count(
+    key: &mut LockedKey<'_>,
+    found: Option<RecordIndex>,
+    effective: &EffectiveLimits<'_>,
+) -> Result<RecordIndex, NoVerdict> {
+    require_counted(key, found, effective)?;
+    require_decidable(key, found, effective)?;
+
+    // A request that can never be granted must neither allocate a record nor convert one.
+    if let Err(error) = CostAboveLimit::check(effective.limits(), key.query.cost) {
+        key.stripe.count_decision(false);
+        return Err(NoVerdict::CostAboveLimit(error));
+    }
+
+    Ok(records::adopt_or_admit(key, found, effective)?)
+}
+
+/// Fails if the key is unlimited or blocked.
+#[inline]
+fn require_counted(
+    key: &mut LockedKey<'_>,
+    found: Option<RecordIndex>,
+    effective: &EffectiveLimits<'_>,
+) -> Result<(), NoVerdict> {
+    if effective.limits().is_counted() {
+        return Ok(());
+    }
+
+    if let Some(index) = found {
+        key.stripe.mark_recent(index);
+    }
+    if *effective.limits() == Limits::UNLIMITED {
+        // An earlier `block_for` block lies on top of `unlimited` too.
+        blocks::require_no_automatic_block(key, found)?;
+        // The override may have been revoked in a commit that was lost, or since a backup.
+        let slot_id = StateId::first_in_slot(key.query.id.slot());
+        let quarantine = key.stripe.quarantine().get(slot_id);
+        if quarantine.is_some_and(Quarantine::has_stale_overrides) {
+            quarantine::require_usable(key, found, &EffectiveLimits::of(key, None))?;
+        }
+        // A new owner may already have replaced a stored override.
+        let commit_seq = if *key.query.limits == Limits::UNLIMITED {
+            None
+        } else {
+            key.confirm_ownership()
+        };
+        return Err(NoVerdict::Unlimited { commit_seq });
+    }
+
+    Err(blocks::blocked_by_limits(key, found))
+}
+
+/// Like [`quarantine::require_usable`], but a block comes first. It does not depend on the counts,
+/// so it must not fail open with them.
+#[inline]
+fn require_decidable(
+    key: &mut LockedKey<'_>,
+    found: Option<RecordIndex>,
+    effective: &EffectiveLimits<'_>,
+) -> Result<(), NoVerdict> {
+    if let Err(unusable) = quarantine::require_usable(key, found, effective) {
+        blocks::require_no_automatic_block(key, found)?;
+        return Err(unusable.into());
+    }
+    Ok(())
+}
+
+#[inline]
+pub(super) fn check_record(
+    key: &mut LockedKey<'_>,
+    index: RecordIndex,
+    limits: &Limits,
+    context: LimitContext<'_>,
+) -> Result<Decided, NoVerdict> {
+    match count_if_allowed(key, index, limits, context) {
+        Ok(verdict) if key.query.cost == 0 => {
+            Ok(outcomes::decided_without_change(key, verdict, limits))
+        }
+        Ok(verdict) if verdict.granted => {
+            let commit_seq = key.record_change(index, StateFlags::NONE);
+            Ok(outcomes::granted(key, verdict, limits, commit_seq))
+        }
+        Ok(verdict) => Ok(deny(key, index, verdict, limits, &context)),
+        Err(error) => Err(NoVerdict::CostAboveLimit(error)),
+    }
+}
+
+#[inline]
+pub(super) fn count_if_allowed(
+    key: &mut LockedKey<'_>,
+    index: RecordIndex,
+    limits: &Limits,
+    context: LimitContext<'_>,
+) -> Result<Verdict, CostAboveLimit> {
+    let cost = key.query.cost;
+    let blocked_ms = blocks::blocked_ms(key, Some(index));
+    let result = key.stripe.modify(index, |state| match blocked_ms {
+        0 => state.check(limits, cost, context),
+        _ => Ok(state.peek(limits, cost, context)?.blocked_for(blocked_ms)),
+    });
+    let granted = result.is_ok_and(|verdict| verdict.granted);
+    key.stripe.count_decision(granted);
+    let verdict = result?;
+    key.stripe.mark_recent(index);
+    Ok(verdict)
+}
+
+/// Reports a denial, and blocks the key if its policy asks for that.
+#[inline]
+pub(super) fn deny(
+    key: &mut LockedKey<'_>,
+    index: RecordIndex,
+    verdict: Verdict,
+    limits: &Limits,
+    context: &LimitContext<'_>,
+) -> Decided {
+    match key.query.policy.block_for {
+        Some(duration) if blocks::blocked_ms(key, Some(index)) == 0 => {
+            start_block(key, index, verdict, limits, context, duration)
+        }
+        _ => outcomes::decided_without_change(key, verdict, limits),
+    }
+}
+
+#[cold]
+fn start_block(
+    key: &mut LockedKey<'_>,
+    index: RecordIndex,
+    verdict: Verdict,
+    limits: &Limits,
+    context: &LimitContext<'_>,
+    duration: Duration,
+) -> Decided {
+    let blocked_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+    let usage = key.stripe.records()[index].state.usage(limits, context);
+    let Some(block) = Block::after_denial(&usage, key.query.cost, key.now, blocked_ms) else {
+        return outcomes::decided_without_change(key, verdict, limits);
+    };
+
+    let now = key.now;
+    overrides::change_layers(key, index, |layers| layers.impose(block, now));
+    let commit_seq = key.record_change(index, StateFlags::NEEDS_FULL_COMMIT);
+    let verdict = Verdict {
+        starts_block: true,
+        ..verdict.blocked_for(blocked_ms)
+    };
+    outcomes::decided(key, verdict, limits, commit_seq)
+}

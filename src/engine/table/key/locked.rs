@@ -1,0 +1,146 @@
+//! [`LockedKey`]: the lock on one key, its record, and the commit that a change belongs to.
+
+use std::sync::{Arc, OnceLock};
+
+use ratelimit_algorithm::layout::{WindowLayout, WindowSpec};
+use ratelimit_algorithm::{ExtendedState, Layers, WallClock, WallTime};
+use ratelimit_core::types::{RefundTag, SlotTime};
+
+use crate::table::commit::CommitSequencer;
+use crate::table::evictor::Evictor;
+use crate::table::query::{KeyQuery, Unusable};
+use crate::table::record_map::{RecordIndex, StateFlags};
+use crate::table::stripes::{StripeGuard, Stripes};
+
+/// Exclusive access to one key in a served slot. The slot cannot be frozen while this exists.
+pub(crate) struct LockedKey<'a> {
+    pub(super) stripe: StripeGuard<'a>,
+    pub(super) query: &'a KeyQuery<'a>,
+    /// The slot's time.
+    pub(super) now: SlotTime,
+    evictor: &'a Evictor,
+    commits: &'a CommitSequencer,
+    wall_clock: &'a OnceLock<Arc<dyn WallClock>>,
+}
+
+impl<'a> LockedKey<'a> {
+    /// Locks the key's stripe. Returns `None` if its slot is not served.
+    #[inline]
+    pub(in crate::table) fn acquire(
+        stripes: &'a Stripes,
+        evictor: &'a Evictor,
+        commits: &'a CommitSequencer,
+        wall_clock: &'a OnceLock<Arc<dyn WallClock>>,
+        query: &'a KeyQuery<'a>,
+        node_now: SlotTime,
+    ) -> Option<Self> {
+        let mut stripe = stripes.lock(query.id.slot());
+        let now = stripe.served_time(query.id.slot(), node_now)?;
+        Some(Self {
+            stripe,
+            query,
+            now,
+            evictor,
+            commits,
+            wall_clock,
+        })
+    }
+
+    /// Finds the key's record. `Ok(None)` means that the key has no live state anywhere.
+    #[inline]
+    pub(super) fn find(&self) -> Result<Option<RecordIndex>, Unusable> {
+        if let Some(index) = self.stripe.records().find(self.query.id) {
+            return Ok(Some(index));
+        }
+        let generation = self.stripe.eviction_generation();
+        let known_absent = self.query.absent_at == Some(generation);
+        if self.stripe.has_evicted(self.query.id.slot()) && !known_absent {
+            return Err(Unusable::NotLoaded { generation });
+        }
+        Ok(None)
+    }
+
+    #[inline]
+    pub(super) fn extended(&self, index: Option<RecordIndex>) -> Option<&ExtendedState> {
+        self.stripe.records()[index?].state.extended()
+    }
+
+    #[inline]
+    pub(super) fn layers(&self, index: Option<RecordIndex>) -> &Layers {
+        self.extended(index)
+            .map_or(Layers::NONE, ExtendedState::layers)
+    }
+
+    pub(super) fn layout_of(&self, index: RecordIndex) -> WindowLayout {
+        let id = self.stripe.records()[index].layout;
+        self.stripe.layouts().get(id)
+    }
+
+    /// The sliding windows under which the record counts, in ascending order.
+    pub(super) fn windows_of(&self, index: RecordIndex) -> Vec<WindowSpec> {
+        let mut windows = match self.extended(Some(index)) {
+            Some(state) => state.windows().collect(),
+            None => self.layout_of(index).specs().to_vec(),
+        };
+        windows.sort_unstable();
+        windows
+    }
+
+    /// The tag of the grants that the key now gets, if it has these sliding `windows`.
+    #[inline]
+    pub(super) fn refund_tag(
+        &self,
+        windows: impl Iterator<Item = WindowSpec>,
+    ) -> Option<RefundTag> {
+        let id = self.query.id;
+        let tenure = self.stripe.slots().tenure(id.slot())?;
+        Some(tenure.tag(id, windows))
+    }
+
+    /// Reads the wall clock, if it is trusted.
+    ///
+    /// It must be read under the lock. A reading from before it could be so old that its period has
+    /// ended and been forgotten, and would start again from zero.
+    pub(super) fn wall_time(&self) -> Option<WallTime> {
+        self.wall_clock.get().and_then(|clock| clock.read())
+    }
+
+    /// Makes room for the key's record. Returns `false` if the table is full.
+    #[inline]
+    pub(super) fn ensure_capacity(&mut self) -> bool {
+        self.evictor
+            .ensure_capacity(&mut self.stripe, self.query.id)
+    }
+
+    #[inline]
+    pub(super) fn is_replicated(&self) -> bool {
+        self.commits.is_replicated(self.query.id.slot())
+    }
+
+    /// Returns a commit whose acknowledgement shows that this node still owns the key's slot, if
+    /// the slot is replicated.
+    #[inline]
+    pub(super) fn confirm_ownership(&mut self) -> Option<u64> {
+        self.commits.confirm(&mut self.stripe, self.query.id.slot())
+    }
+
+    /// Marks the state as changed. Returns the commit that will contain it, if it is journaled.
+    #[inline]
+    pub(super) fn record_change(&mut self, index: RecordIndex, flags: StateFlags) -> Option<u64> {
+        self.stripe.mark_unsaved(index, flags);
+        if !self.query.journaled && !self.is_replicated() {
+            return None;
+        }
+        self.stripe.mark_dirty(index, self.now);
+        let seq = self.commits.register_change(self.stripe.index());
+        let slot = self.query.id.slot();
+        self.stripe.slots_mut().set_last_change(slot, seq);
+        Some(seq)
+    }
+
+    /// Like [`Self::record_change`], for a change that a delta cannot express, and after which the
+    /// stored row could outlive the state.
+    pub(super) fn record_rewrite(&mut self, index: RecordIndex) -> Option<u64> {
+        self.record_change(index, StateFlags::NEEDS_FULL_COMMIT | StateFlags::SHRUNK)
+    }
+}

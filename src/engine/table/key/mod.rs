@@ -1,0 +1,45 @@
+//! Operations on one key. Each is a function over a [`LockedKey`], so it is atomic.
+//!
+//! Start with `checks.rs`. The other operations are:
+//!
+//! | file | operations |
+//! |---|---|
+//! | `leases.rs`, `reservations.rs`, `waiters.rs` | checks that take more permits, settle later, or wait |
+//! | `adjustments.rs` | charges, refunds, settlements, resets, and setting the usage |
+//! | `overrides.rs` | overrides and pauses |
+//! | `reads.rs` | usage and inspection |
+//!
+//! They share these steps:
+//!
+//! | file | question |
+//! |---|---|
+//! | `effective_limits.rs` | Which limits apply to the key? |
+//! | `blocks.rs` | Is it blocked? |
+//! | `quarantine.rs` | Can its counts be trusted? |
+//! | `records.rs` | Does it have a record that fits those limits? |
+//! | `outcomes.rs` | Which commit must the response wait for? |
+
+mod adjustments;
+mod blocks;
+mod checks;
+mod effective_limits;
+mod leases;
+mod locked;
+mod outcomes;
+mod overrides;
+mod quarantine;
+mod reads;
+mod records;
+mod reservations;
+mod waiters;
+
+pub(crate) use adjustments::{charge, set_usage, update};
+pub(crate) use blocks::known_block;
+pub(crate) use checks::{check, check_fast_path, peek};
+pub(crate) use leases::lease;
+pub(crate) use locked::LockedKey;
+pub(crate) use overrides::{change_override, lift_inline_pause, overrides_in_force, pause};
+pub(crate) use quarantine::may_be_quarantined;
+pub(crate) use reads::{inspect, limits, usage};
+pub(crate) use reservations::reserve;
+pub(crate) use waiters::take_turn;

@@ -1,0 +1,143 @@
+//! Setting and lifting a key's overrides and pauses.
+
+use ratelimit_algorithm::Layers;
+use ratelimit_core::policy::KeyOverride;
+use ratelimit_core::types::ClusterVersion;
+
+use super::effective_limits::EffectiveLimits;
+use super::locked::LockedKey;
+use super::{blocks, quarantine, records};
+use crate::table::query::{LayerChange, UpdateError};
+use crate::table::record_map::RecordIndex;
+
+/// The overrides that are in force, from the top layer down.
+pub(crate) fn overrides_in_force(key: &LockedKey<'_>) -> Result<Vec<KeyOverride>, UpdateError> {
+    let layers = key.layers(key.find()?);
+    let layers = layers.in_force(key.query.policy, key.query.limits, key.now);
+    Ok(layers.all(key.now).collect())
+}
+
+/// Sets or lifts one layer. Returns what it held, and the commit to wait for. There is a commit
+/// even if nothing changes, because an earlier attempt may not be durable yet.
+pub(crate) fn change_override(
+    key: &mut LockedKey<'_>,
+    change: LayerChange<'_>,
+) -> Result<(Option<KeyOverride>, Option<u64>), UpdateError> {
+    let found = key.find()?;
+    let effective = EffectiveLimits::of(key, found);
+    quarantine::require_writable(key, found, &effective)?;
+
+    let index = match found {
+        Some(index) => index,
+        None => records::try_insert(key, &effective)?,
+    };
+    let now = key.now;
+    let before = overrides_in_force(key)?;
+    let layer = match change {
+        LayerChange::Set(value) => Some(value.layer()),
+        LayerChange::Lift(layer) => layer.or_else(|| before.first().map(KeyOverride::layer)),
+    };
+    change_layers(key, index, |layers| match (change, layer) {
+        (LayerChange::Set(value), _) => layers.set(value.clone(), now),
+        (LayerChange::Lift(_), Some(layer)) => layers.lift(layer),
+        (LayerChange::Lift(_), None) => {}
+    });
+
+    // Convert now, even beneath a block: by the next check, the counts may have expired under
+    // the old limits.
+    let changed = EffectiveLimits::beneath_block(key, Some(index));
+    records::adopt(key, index, &changed);
+    let replaced = before.into_iter().find(|old| Some(old.layer()) == layer);
+    // An admin's block does not replace an automatic one, but lies on top of it.
+    let keeps_automatic = key.layers(Some(index)).stores_several_blocks();
+    let replaced = replaced.filter(|old| !(old.automatic && keeps_automatic));
+    Ok((replaced, key.record_rewrite(index)))
+}
+
+/// Pauses the key, unless it is `unlimited`. Returns how long this pause lasts, and the commit
+/// to wait for.
+pub(crate) fn pause(
+    key: &mut LockedKey<'_>,
+    duration_ms: u64,
+) -> Result<(u64, Option<u64>), UpdateError> {
+    let found = key.find()?;
+    if duration_ms == 0 || blocks::is_unlimited(key, found) {
+        return Ok((0, key.confirm_ownership()));
+    }
+    require_storable_pause(key, found, duration_ms)?;
+    let effective = EffectiveLimits::of(key, found);
+    quarantine::require_writable(key, found, &effective)?;
+
+    let policy = key.query.policy;
+    let index = if let Some(index) = found {
+        records::follow_policy_change(key, found, &effective);
+        index
+    } else {
+        // Clients can pause, so a new key is admitted like that of a check.
+        records::adopt_or_admit(key, None, &effective)?
+    };
+
+    let now = key.now;
+    change_layers(key, index, |layers| layers.pause(duration_ms, policy, now));
+    Ok((duration_ms, key.record_rewrite(index)))
+}
+
+/// Fails for the pauses that cluster version 1 cannot keep.
+fn require_storable_pause(
+    key: &LockedKey<'_>,
+    found: Option<RecordIndex>,
+    duration_ms: u64,
+) -> Result<(), UpdateError> {
+    if key.query.version >= ClusterVersion::V2 {
+        return Ok(());
+    }
+    if key.query.is_inline {
+        return Err(UpdateError::PauseNeedsUpgrade("pausing an inline key"));
+    }
+    let layers = key.layers(found);
+    if layers.is_blocked_by_admin(key.now)
+        && let Some(blocked_ms) = layers.limits_expire_in_ms(key.now)
+        && blocked_ms < duration_ms
+    {
+        return Err(UpdateError::PauseNeedsUpgrade(
+            "a pause that outlasts an admin's block",
+        ));
+    }
+    Ok(())
+}
+
+/// Like [`change_override`], to lift the pause of an inline key. The query need not know
+/// the key's limits, so this touches neither its counts nor its quarantine.
+pub(crate) fn lift_inline_pause(
+    key: &mut LockedKey<'_>,
+) -> Result<(Option<KeyOverride>, Option<u64>), UpdateError> {
+    let pause = overrides_in_force(key)?.pop();
+    let commit_seq = match key.find()? {
+        Some(index) if pause.is_some() => {
+            change_layers(key, index, Layers::lift_pause);
+            key.record_rewrite(index)
+        }
+        _ => key.confirm_ownership(),
+    };
+    Ok((pause, commit_seq))
+}
+
+pub(super) fn change_layers(
+    key: &mut LockedKey<'_>,
+    index: RecordIndex,
+    change: impl FnOnce(&mut Layers),
+) {
+    let now = key.now;
+    // If the key has several blocks already, its last owner knew of version 2 before this node.
+    let may_store_several =
+        key.query.version >= ClusterVersion::V2 || key.layers(Some(index)).stores_several_blocks();
+    key.stripe.modify_extended(index, |state| {
+        state.change_layers(now, |layers| {
+            change(layers);
+            if !may_store_several {
+                layers.merge_blocks(now);
+            }
+        });
+    });
+    records::update_name(key, index);
+}

@@ -1,0 +1,122 @@
+//! Whether a key's counts can be trusted, or may have been lost.
+
+use ratelimit_algorithm::LimitContext;
+use ratelimit_core::policy::{Limit, MAX_WINDOW_MS};
+use ratelimit_core::types::StateId;
+
+use super::effective_limits::EffectiveLimits;
+use super::locked::LockedKey;
+use crate::table::query::{Unusable, UpdateError};
+use crate::table::record_map::RecordIndex;
+
+/// How much longer a key is quarantined, in slot time. Zero means that it is not.
+#[derive(Clone, Copy)]
+pub(super) struct QuarantineLeft {
+    /// Because the key's own counts were lost.
+    pub(super) key_ms: u64,
+    /// Because counts of any key in its slot were lost.
+    pub(super) slot_ms: u64,
+}
+
+impl QuarantineLeft {
+    /// The time left of the key's own quarantine and of its slot's, under `limits`.
+    pub(super) fn of(
+        key: &LockedKey<'_>,
+        found: Option<RecordIndex>,
+        limits: &[Limit],
+        context: &LimitContext<'_>,
+    ) -> Self {
+        let policy = key.query.policy;
+        let state = key.extended(found);
+        let left_ms = |id| {
+            let Some(quarantine) = key.stripe.quarantine().get(id) else {
+                return 0;
+            };
+            let is_exempt =
+                |limit| state.is_some_and(|state| state.is_exempt(limit, quarantine.since));
+            limits
+                .iter()
+                .filter(|&&limit| !is_exempt(limit))
+                .map(|&limit| quarantine.left_for(limit, policy, context))
+                .max()
+                .unwrap_or(0)
+        };
+        Self {
+            key_ms: left_ms(key.query.id),
+            slot_ms: left_ms(StateId::first_in_slot(key.query.id.slot())),
+        }
+    }
+
+    pub(super) fn longest_ms(self) -> u64 {
+        self.key_ms.max(self.slot_ms)
+    }
+
+    pub(super) fn is_active(self) -> bool {
+        self.longest_ms() > 0
+    }
+}
+
+/// Fails if the key is quarantined, or has a calendar quota and the wall clock is not trusted.
+#[inline]
+pub(super) fn require_usable(
+    key: &mut LockedKey<'_>,
+    found: Option<RecordIndex>,
+    effective: &EffectiveLimits<'_>,
+) -> Result<(), Unusable> {
+    if effective.lacks_wall_time() {
+        return Err(Unusable::UntrustedClock);
+    }
+    if key.stripe.quarantine().is_empty() || !effective.limits().is_counted() {
+        return Ok(());
+    }
+
+    let limits = effective.limits().as_slice();
+    let quarantine = QuarantineLeft::of(key, found, limits, &effective.context);
+    if quarantine.key_ms == 0 {
+        key.stripe.quarantine_mut().remove(key.query.id);
+    }
+    match quarantine.longest_ms() {
+        0 => Ok(()),
+        retry_after_ms => Err(Unusable::Quarantined { retry_after_ms }),
+    }
+}
+
+/// Fails during the key's own quarantine. Writing its state would overwrite its quarantine row,
+/// and so end the quarantine.
+pub(super) fn require_writable(
+    key: &mut LockedKey<'_>,
+    found: Option<RecordIndex>,
+    effective: &EffectiveLimits<'_>,
+) -> Result<(), UpdateError> {
+    if key.stripe.quarantine().contains(key.query.id) {
+        let limits = effective.limits().as_slice();
+        let retry_after_ms = QuarantineLeft::of(key, found, limits, &effective.context).key_ms;
+        if retry_after_ms > 0 {
+            return Err(Unusable::Quarantined { retry_after_ms }.into());
+        }
+        key.stripe.quarantine_mut().remove(key.query.id);
+    }
+    Ok(())
+}
+
+/// Whether a quarantine may apply to an inline key whose limits the query does not know. A key
+/// with counts is judged by their sliding windows, and any other by the longest possible one.
+pub(crate) fn may_be_quarantined(key: &LockedKey<'_>) -> Result<bool, UpdateError> {
+    let counted = key.find()?.filter(|&index| {
+        let state = &key.stripe.records()[index].state;
+        state.counts_expire_at(&key.layout_of(index)) > key.now
+    });
+    let window_ms = match (counted, key.extended(counted)) {
+        (None, _) => MAX_WINDOW_MS,
+        (Some(index), None) => key.layout_of(index).longest_window_ms(),
+        // An admin has set its usage.
+        (_, Some(state)) if state.exempted_at().is_some() => return Ok(false),
+        (_, Some(state)) => state.longest_window_ms(),
+    };
+
+    let id = key.query.id;
+    Ok([id, StateId::first_in_slot(id.slot())]
+        .into_iter()
+        .filter_map(|id| key.stripe.quarantine().get(id))
+        .any(|quarantine| quarantine.left_ms(window_ms, key.now) > 0))
+}

@@ -1,0 +1,59 @@
+//! Describing a key's limits and usage, without counting anything.
+
+use ratelimit_core::policy::Limits;
+
+use super::effective_limits::EffectiveLimits;
+use super::locked::LockedKey;
+use super::quarantine::{self, QuarantineLeft};
+use super::{overrides, records};
+use crate::table::query::{KeyDetails, KeyUsage, UpdateError};
+use crate::table::record_map::RecordIndex;
+
+/// The key's limits. They include its override only if its state is in memory.
+pub(crate) fn limits(key: &LockedKey<'_>) -> Limits {
+    let found = key.stripe.records().find(key.query.id);
+    EffectiveLimits::of(key, found).limits().clone()
+}
+
+pub(crate) fn usage(key: &mut LockedKey<'_>) -> Result<KeyUsage, UpdateError> {
+    let found = key.find()?;
+    let effective = EffectiveLimits::beneath_block(key, found);
+    quarantine::require_usable(key, found, &effective)?;
+    records::follow_policy_change(key, found, &effective);
+    Ok(key_usage(key, found, &effective))
+}
+
+fn key_usage(
+    key: &LockedKey<'_>,
+    found: Option<RecordIndex>,
+    effective: &EffectiveLimits<'_>,
+) -> KeyUsage {
+    let limits = effective.limits();
+    let layers = key.layers(found);
+    KeyUsage {
+        limits: match limits.as_slice() {
+            [] => Vec::new(),
+            _ => records::state(key, found, effective).usage(limits, &effective.context),
+        },
+        block: layers.describe_block(key.query.policy, key.query.limits, key.now),
+    }
+}
+
+pub(crate) fn inspect(key: &mut LockedKey<'_>) -> Result<KeyDetails, UpdateError> {
+    let found = key.find()?;
+    let effective = EffectiveLimits::beneath_block(key, found);
+    records::follow_policy_change(key, found, &effective);
+    let state = records::state(key, found, &effective);
+    let limits = effective.limits();
+    let quarantine = QuarantineLeft::of(key, found, limits.as_slice(), &effective.context);
+    let reservations = key.stripe.reservations(key.query.id);
+    Ok(KeyDetails {
+        at: key.now,
+        usage: key_usage(key, found, &effective),
+        buckets: state.live_buckets(limits, &effective.context),
+        reservations: reservations.open_at(key.now).copied().collect(),
+        overrides: overrides::overrides_in_force(key)?,
+        quarantine_ms: quarantine.longest_ms(),
+        slot_quarantine_ms: quarantine.slot_ms,
+    })
+}

@@ -1,0 +1,215 @@
+//! Inserting a key's record, and converting it when the key's limits have changed.
+
+use std::borrow::Cow;
+
+use ratelimit_algorithm::layout::{LayoutId, WindowLayout, WindowSpec};
+use ratelimit_algorithm::reservation::Reservations;
+use ratelimit_algorithm::{ExtendedState, KeyState};
+use ratelimit_core::types::SlotTime;
+
+use super::effective_limits::EffectiveLimits;
+use super::locked::LockedKey;
+use crate::table::query::{KeyQuery, Unusable};
+use crate::table::record_map::{RecordIndex, StateRecord};
+
+static EMPTY_STATE: KeyState = KeyState::new();
+
+/// Like [`adopt_or_insert`], for a client's request: a new key must fit in its policy's
+/// budget.
+#[inline]
+pub(super) fn adopt_or_admit(
+    key: &mut LockedKey<'_>,
+    found: Option<RecordIndex>,
+    effective: &EffectiveLimits<'_>,
+) -> Result<RecordIndex, Unusable> {
+    if let Some(index) = found {
+        adopt(key, index, effective);
+        return Ok(index);
+    }
+
+    // Capacity first: a check that finds the table full is repeated, and must be admitted once.
+    if !key.ensure_capacity() {
+        return Err(Unusable::Full);
+    }
+    let admitted = key.query.budget.admit(key.query.policy.max_keys);
+    admitted.map_err(Unusable::NewKeyRefused)?;
+    Ok(insert(key, effective))
+}
+
+#[inline]
+pub(super) fn adopt_or_insert(
+    key: &mut LockedKey<'_>,
+    found: Option<RecordIndex>,
+    effective: &EffectiveLimits<'_>,
+) -> Result<RecordIndex, Unusable> {
+    let Some(index) = found else {
+        return try_insert(key, effective);
+    };
+    adopt(key, index, effective);
+    Ok(index)
+}
+
+#[inline]
+pub(super) fn try_insert(
+    key: &mut LockedKey<'_>,
+    effective: &EffectiveLimits<'_>,
+) -> Result<RecordIndex, Unusable> {
+    if !key.ensure_capacity() {
+        return Err(Unusable::Full);
+    }
+    Ok(insert(key, effective))
+}
+
+/// Inserts an empty record, regardless of the table's capacity.
+#[inline]
+pub(super) fn insert(key: &mut LockedKey<'_>, effective: &EffectiveLimits<'_>) -> RecordIndex {
+    let mut record = StateRecord::empty(key.query.id, key.query.layout);
+    if record.layout == LayoutId::EXTENDED && effective.limits().is_counted() {
+        record.state.adopt_extended(
+            &WindowLayout::default(),
+            effective.limits(),
+            &effective.context,
+        );
+    }
+    let index = key.stripe.insert(record, Reservations::new());
+    update_name(key, index);
+    index
+}
+
+/// Stores the key's name exactly if a listing needs it: if the key has layers, or its policy
+/// has `store_keys`. Returns whether the state has changed.
+#[inline]
+pub(super) fn update_name(key: &mut LockedKey<'_>, index: RecordIndex) -> bool {
+    let state = key.extended(Some(index));
+    let has_name = state.is_some_and(|state| state.name().is_some());
+    let needs_name =
+        key.query.policy.store_keys || state.is_some_and(ExtendedState::stores_override);
+    // Inline keys are not listed, even while they are paused.
+    if has_name == needs_name || (needs_name && key.query.is_inline) {
+        return false;
+    }
+    let name = needs_name.then(|| key.query.name.to_name());
+    key.stripe
+        .modify_extended(index, |state| state.set_name(name));
+    true
+}
+
+/// The key's state under its effective limits. If that takes a conversion, this converts a
+/// copy.
+pub(super) fn state<'k>(
+    key: &'k LockedKey<'_>,
+    found: Option<RecordIndex>,
+    effective: &EffectiveLimits<'_>,
+) -> Cow<'k, KeyState> {
+    let Some(index) = found else {
+        return Cow::Borrowed(&EMPTY_STATE);
+    };
+    let mut state = Cow::Borrowed(&key.stripe.records()[index].state);
+    if needs_conversion(key, index, effective) {
+        let from = key.layout_of(index);
+        adopt_limits(state.to_mut(), &from, key.query, effective);
+    }
+    state
+}
+
+/// Converts the record if a configured policy has changed. See [`KeyQuery::is_inline`].
+pub(super) fn follow_policy_change(
+    key: &mut LockedKey<'_>,
+    found: Option<RecordIndex>,
+    effective: &EffectiveLimits<'_>,
+) {
+    if let Some(index) = found
+        && !key.query.is_inline
+    {
+        adopt(key, index, effective);
+    }
+}
+
+/// Converts the record to the key's limits and to `store_keys`. Must precede any check of it.
+#[inline]
+pub(super) fn adopt(key: &mut LockedKey<'_>, index: RecordIndex, effective: &EffectiveLimits<'_>) {
+    if needs_conversion(key, index, effective) && !effective.lacks_wall_time() {
+        convert(key, index, effective);
+    }
+    if update_name(key, index) {
+        key.record_rewrite(index);
+    }
+}
+
+#[inline]
+fn needs_conversion(
+    key: &LockedKey<'_>,
+    index: RecordIndex,
+    effective: &EffectiveLimits<'_>,
+) -> bool {
+    let record = &key.stripe.records()[index];
+    let is_current = match record.layout {
+        LayoutId::EXTENDED if key.query.layout == LayoutId::EXTENDED => {
+            record.state.has_counters_for(effective.limits())
+        }
+        LayoutId::EXTENDED => record.state.is_extended_for(effective.limits(), key.now),
+        layout => layout == key.query.layout,
+    };
+    !is_current && effective.limits().is_counted()
+}
+
+#[cold]
+fn convert(key: &mut LockedKey<'_>, index: RecordIndex, effective: &EffectiveLimits<'_>) {
+    let query = key.query;
+    let old_windows = key.windows_of(index);
+    let state = &key.stripe.records()[index].state;
+    let is_in_use = state.counts_expire_at(&key.layout_of(index)) > key.now
+        || !key.stripe.reservations(query.id).is_empty();
+    // A state ends up compact only if it has no override, so that these are the query's limits.
+    key.stripe.convert(index, key.query.layout, |state, from| {
+        adopt_limits(state, from, query, effective);
+    });
+
+    // An unused key needs no marker, like one whose state has been dropped.
+    let new_windows = key.windows_of(index);
+    if is_in_use && let Some(at) = last_unrefundable(key, &old_windows, &new_windows) {
+        key.stripe.modify_with_reservations(index, |_, open| {
+            open.void_refunds(at, old_windows.into_iter().chain(new_windows));
+        });
+    }
+    // The WAL needs the full state before any delta with the new bucket width. The state is
+    // committed even if nothing is granted, because its counts may now be live for longer. No
+    // response waits for that commit.
+    key.record_rewrite(index);
+}
+
+/// The time of the last grant that a change from the `old` to the `new` sliding windows may
+/// have dropped, although its refund could find a live bucket. Both lists are sorted.
+fn last_unrefundable(
+    key: &LockedKey<'_>,
+    old: &[WindowSpec],
+    new: &[WindowSpec],
+) -> Option<SlotTime> {
+    let length = |spec: &WindowSpec| spec.window_ms;
+    if old.iter().map(length).eq(new.iter().map(length)) {
+        // At most the width of buckets has changed. Every grant inside the window is kept.
+        let shortest = new.iter().find(|spec| !old.contains(spec))?;
+        let at_ms = key.now.as_ms().checked_sub(shortest.window_ms + 1)?;
+        return Some(SlotTime::from_ms(at_ms));
+    }
+
+    // The check that has caused the change must stay refundable, so spare this millisecond. The
+    // tag tells its earlier grants apart, but reservations have none.
+    let open = key.stripe.reservations(key.query.id).summary(key.now);
+    let spared_ms = u64::from(open.count == 0);
+    Some(key.now.minus_ms(spared_ms))
+}
+
+/// Carries the usage over to the key's limits. Without a layout id, the state cannot be compact.
+fn adopt_limits(
+    state: &mut KeyState,
+    from: &WindowLayout,
+    query: &KeyQuery<'_>,
+    effective: &EffectiveLimits<'_>,
+) {
+    if query.layout == LayoutId::EXTENDED {
+        state.adopt_extended(from, effective.limits(), &effective.context);
+    } else {
+        state.adopt(from, effective.limits(), &effective.context);
+    }
+}

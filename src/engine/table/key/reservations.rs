@@ -1,0 +1,85 @@
+//! Opening a reservation: a check whose cost is settled later.
+
+use ratelimit_algorithm::Verdict;
+use ratelimit_algorithm::layout::WindowSpec;
+use ratelimit_algorithm::reservation::ReservationRequest;
+use ratelimit_core::types::{Grant, ReservationId};
+
+use super::effective_limits::EffectiveLimits;
+use super::locked::LockedKey;
+use super::{blocks, checks, outcomes};
+use crate::table::query::{Decided, NoVerdict};
+use crate::table::record_map::{RecordIndex, StateFlags};
+
+/// Returns the reservation's id unless the request was denied.
+pub(crate) fn reserve(
+    key: &mut LockedKey<'_>,
+    request: ReservationRequest,
+) -> Result<(Decided, Option<ReservationId>), NoVerdict> {
+    let found = key.find()?;
+    let effective = EffectiveLimits::of(key, found);
+    let index = checks::prepare_to_count(key, found, &effective)?;
+    blocks::require_not_paused(key, found)?;
+    if blocks::blocked_ms(key, found) > 0 {
+        // The block denies a repeated request too.
+        let denial = checks::check_record(key, index, effective.limits(), effective.context)?;
+        return Ok((denial, None));
+    }
+
+    let now = key.now;
+    let cost = key.query.cost;
+    let repeated = key
+        .stripe
+        .modify_with_reservations(index, |_, open| open.repeat(request, now));
+    if let Some(entry) = repeated {
+        let decided = repeat_grant(key, index, &effective, entry.grant);
+        return Ok((decided, Some(entry.id)));
+    }
+
+    // With a concurrency limit, a full list means that the limit is reached: a denial, not an
+    // error.
+    if key.stripe.reservations(key.query.id).is_full(now) && !effective.limits().needs_reservation()
+    {
+        return Err(NoVerdict::TooManyReservations);
+    }
+
+    let verdict = checks::count_if_allowed(key, index, effective.limits(), effective.context)
+        .map_err(NoVerdict::CostAboveLimit)?;
+    if !verdict.granted {
+        let denial = checks::deny(key, index, verdict, effective.limits(), &effective.context);
+        return Ok((denial, None));
+    }
+
+    let grant = Grant::untagged(now, cost);
+    key.stripe
+        .modify_with_reservations(index, |state, open| open.open(state, request, grant));
+    let commit_seq = key.record_change(index, StateFlags::NEEDS_FULL_COMMIT);
+    let decided = outcomes::granted(key, verdict, effective.limits(), commit_seq);
+    Ok((decided, Some(request.id)))
+}
+
+/// Allows a repeated reservation without counting it again.
+///
+/// The original's commit may not be durable yet. So the repetition waits for a new commit,
+/// which cannot become durable first.
+fn repeat_grant(
+    key: &mut LockedKey<'_>,
+    index: RecordIndex,
+    effective: &EffectiveLimits<'_>,
+    grant: Grant,
+) -> Decided {
+    key.stripe.count_decision(true);
+    key.stripe.mark_recent(index);
+    let state = &key.stripe.records()[index].state;
+    let peeked = state.peek(effective.limits(), 0, effective.context);
+    let verdict = Verdict {
+        granted: true,
+        retry_after_ms: 0,
+        ..peeked.expect("a cost of zero exceeds no limit")
+    };
+    Decided {
+        tag: key.refund_tag(WindowSpec::all_of(effective.limits())),
+        commit_seq: key.record_change(index, StateFlags::NEEDS_FULL_COMMIT),
+        ..Decided::new(verdict, effective.limits(), grant.at)
+    }
+}
