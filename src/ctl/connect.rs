@@ -27,7 +27,6 @@ pub(crate) struct Connector {
     /// Nodes to try in turn, as host:port (default: 127.0.0.1:7400)
     #[arg(
         long,
-        alias = "endpoint",
         global = true,
         env = "RATELIMIT_ENDPOINTS",
         hide_env_values = true,
@@ -71,11 +70,6 @@ impl Connector {
     /// Returns the QUIC endpoints. The SDKs read the same variable, so their URLs are skipped.
     pub(crate) fn endpoints(&self) -> Result<Vec<String>, CliError> {
         if self.endpoints.is_empty() {
-            // Whoever has set the former variable does not mean the default address.
-            if std::env::var_os("RATELIMIT_ENDPOINT").is_some() {
-                let error = CliError::message(Exit::Usage, "RATELIMIT_ENDPOINT is no longer read");
-                return Err(error.hint("rename it to RATELIMIT_ENDPOINTS"));
-            }
             return Ok(vec![DEFAULT_ENDPOINT.to_owned()]);
         }
 

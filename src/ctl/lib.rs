@@ -28,7 +28,7 @@ mod watch;
 
 use std::process::ExitCode;
 
-use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use ratelimit_server::pages;
 
 use crate::connect::{Connector, block_on};
@@ -123,25 +123,19 @@ pub fn command_line() -> clap::Command {
 
 /// Runs `ratelimitctl` with the process's arguments.
 pub fn main() -> ExitCode {
-    let exit = parse()
-        .and_then(|(cli, matches)| {
-            let exit = run(cli.command, &cli.connector, Output::new(cli.output))
-                .map_err(|error| cli.connector.explain_default_certs(error))?;
-            if exit == Exit::Success {
-                pattern_key::note_keys(&matches);
-            }
-            Ok(exit)
-        })
-        .unwrap_or_else(|error| error.report());
-    ExitCode::from(exit as u8)
-}
+    // For `--help` and for a mistake in the arguments, clap ends the process.
+    let matches = help::with_sections(Cli::command()).get_matches();
+    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
 
-/// Parses the process's arguments. For `--help` and most mistakes, clap ends the process.
-fn parse() -> Result<(Cli, ArgMatches), CliError> {
-    help::with_sections(Cli::command())
-        .try_get_matches()
-        .and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches)))
-        .map_err(|error| help::explain_moved_command(&error).unwrap_or_else(|| error.exit()))
+    let exit = match run(cli.command, &cli.connector, Output::new(cli.output)) {
+        Ok(Exit::Success) => {
+            pattern_key::note_keys(&matches);
+            Exit::Success
+        }
+        Ok(exit) => exit,
+        Err(error) => cli.connector.explain_default_certs(error).report(),
+    };
+    ExitCode::from(exit as u8)
 }
 
 fn run(command: Command, connector: &Connector, output: Output) -> Result<Exit, CliError> {

@@ -4,11 +4,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-use clap::{Command, CommandFactory as _, Parser as _};
+use clap::{Command, CommandFactory as _};
 use regex::Regex;
 
 use crate::Cli;
-use crate::help::{MOVED, explain_moved_command, with_sections};
+use crate::help::with_sections;
 
 /// The words after the program's name: in backticks, where they may continue on the next line of a
 /// string or comment; in a list of arguments, quoted or not; or on one line.
@@ -118,35 +118,4 @@ fn the_help_fits_on_a_screen() {
         .unwrap_err()
         .to_string();
     assert!(help.lines().count() <= 50, "{help}");
-}
-
-fn explanation(arguments: &str) -> Option<String> {
-    let words = ["ratelimitctl"].into_iter().chain(arguments.split(' '));
-    let error = Cli::try_parse_from(words).unwrap_err();
-    explain_moved_command(&error).map(|moved| format!("{moved:?}"))
-}
-
-#[test]
-fn a_moved_command_is_refused_with_its_new_name() {
-    for (old, new) in MOVED {
-        let words: Vec<&str> = new.split(' ').collect();
-        assert!(exists(&Cli::command(), &words), "{new}");
-        for arguments in [
-            old.to_owned(),
-            format!("{old} argument --flag"),
-            format!("{old} --help"),
-            format!("help {old}"),
-            format!("-o json --certs load {old}"),
-        ] {
-            let text = explanation(&arguments).expect(&arguments);
-            assert!(text.contains(&format!("`ratelimitctl {new}`")), "{text}");
-        }
-    }
-}
-
-#[test]
-fn the_same_word_under_another_command_has_not_moved() {
-    for arguments in ["policy load", "help node cancel", "backup file load"] {
-        assert_eq!(explanation(arguments), None, "{arguments}");
-    }
 }

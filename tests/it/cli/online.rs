@@ -430,15 +430,10 @@ fn urls_are_skipped_and_an_unusable_variable_never_means_the_default_address() {
     let server = InProcessNode::start(&[("api", &["10/min"])]);
     let address = server.node.address().to_string();
     let url = "http://127.0.0.1:1";
-    for (variable, value, code) in [
-        ("RATELIMIT_ENDPOINTS", format!("{url}, {address},"), 0),
-        ("RATELIMIT_ENDPOINTS", url.to_owned(), 2),
-        ("RATELIMIT_ENDPOINT", address, 2),
-    ] {
+    for (endpoints, code) in [(format!("{url}, {address},"), 0), (url.to_owned(), 2)] {
         let output = server
             .command(&["check", "api", "user-7"])
-            .env_remove("RATELIMIT_ENDPOINTS")
-            .env(variable, value)
+            .env("RATELIMIT_ENDPOINTS", endpoints)
             .output()
             .unwrap();
         let error = text(&output.stderr);

@@ -154,7 +154,6 @@ fn invalid_usage_exits_with_2_and_explains_on_stderr() {
         ),
         (&["policy", "replay", "-"], "--limit"),
         (&["policy", "replai"], "replay"),
-        (&["replay", "-"], "`ratelimitctl policy replay`"),
         (&[], "Usage"),
     ] {
         let output = ctl(arguments);
