@@ -373,7 +373,7 @@ mod tests {
 
     #[test]
     fn a_line_without_secrets_is_shown_in_full() {
-        let line = "resp = { listen = \"here\", password_file = \"there\" }";
+        let line = "http = { listen = \"here\", token_file = \"there\" }";
         assert_eq!(strip_secrets(line), line);
     }
 

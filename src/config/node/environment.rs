@@ -11,7 +11,7 @@ use serde::Deserialize as _;
 use toml::Spanned;
 use toml::de::{DeString, DeTable, DeValue};
 
-use super::{NodeConfig, TABLES, removed_key_hint};
+use super::{NodeConfig, TABLES};
 use crate::diagnostic::{ConfigError, Diagnostic, Severity, Validated};
 use crate::source::SourceFile;
 use crate::suggest;
@@ -185,11 +185,9 @@ fn unknown_variable(name: &str) -> Diagnostic {
         .find(|suffix| suffix.ends_with(&without_table))
         .or_else(|| suggest::closest(given, suffixes()));
 
-    let dotted_key = given.to_ascii_lowercase().replacen('_', ".", 1);
-    let hint = match (removed_key_hint(&dotted_key), closest) {
-        (Some(hint), _) => hint,
-        (None, Some(suffix)) => format!("did you mean `{PREFIX}{suffix}`?"),
-        (None, None) => format!(
+    let hint = match closest {
+        Some(suffix) => format!("did you mean `{PREFIX}{suffix}`?"),
+        None => format!(
             "the prefix {PREFIX} is reserved for the keys of node.toml; if Kubernetes has set this \
              variable, add `enableServiceLinks: false` to the pod"
         ),

@@ -65,13 +65,6 @@ const TABLES: &[TableKeys<'_>] = &[
     ("udp", &["disable_gso", "max_mtu"]),
 ];
 
-/// What to do instead of setting `key`, if that is a dotted key which no longer exists.
-fn removed_key_hint(key: &str) -> Option<String> {
-    let hint = "the Redis port has no password of its own; remove this, add a client token in \
-                [[http.tokens]], and have clients send that with AUTH";
-    matches!(key, "resp.password" | "resp.password_file").then(|| hint.to_owned())
-}
-
 /// The settings of one node. Each field is the key of the same name in `node.toml`.
 ///
 /// Relative paths in a file are resolved against the file's directory. Other relative paths are
@@ -577,7 +570,6 @@ fn report_unknown_key(
     if let Some((key, _)) = table.and_then(|table| table.get_key_value(key.as_str()))
         && let Some(known) = TABLES.iter().find(|(table, _)| *table == name)
     {
-        let hint = removed_key_hint(&format!("{name}.{}", key.get_ref()));
-        reporter.unknown_key(key, *known, TABLES, hint);
+        reporter.unknown_key(key, *known, TABLES, None);
     }
 }

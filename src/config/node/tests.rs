@@ -647,22 +647,6 @@ fn public_resp_requires_a_client_token_or_insecure() {
 }
 
 #[test]
-fn a_leftover_password_is_an_error_that_names_its_replacement() {
-    for error in [
-        parse_text("resp.password = 'p'").unwrap_err(),
-        parse_text("resp.password_file = 'p'").unwrap_err(),
-        load_env(NodeFlags::default(), &[("RATELIMITD_RESP_PASSWORD", "p")]).unwrap_err(),
-        load_env(
-            NodeFlags::default(),
-            &[("RATELIMITD_RESP_PASSWORD_FILE", "p")],
-        )
-        .unwrap_err(),
-    ] {
-        assert!(error.to_string().contains("[[http.tokens]]"), "{error}");
-    }
-}
-
-#[test]
 fn tls_on_the_redis_port_needs_the_certificate_of_http() {
     assert_prefixes(
         &file_diagnostics("resp.tls = true"),
