@@ -227,7 +227,7 @@ impl HttpFrontend {
                 if path == METRICS_PATH {
                     route.handlers = get(|| async {
                         Problem::NotFound
-                            .with_detail("this has moved to the address in probe_listen")
+                            .with_detail("the metrics are served at the address in probe_listen")
                     });
                 } else if path.starts_with(CLUSTER_PATH) {
                     let guard = from_fn_with_state(self.auth.clone(), cluster::require_token);
