@@ -92,9 +92,7 @@ impl CommitBench {
     /// Takes a commit and returns the size of its record in bytes.
     pub fn commit(&mut self, now: SlotTime) -> usize {
         self.record.clear();
-        self.table
-            .commits()
-            .take(now, ClusterVersion::NEWEST, &mut self.record);
+        self.table.commits().take(now, &mut self.record);
         self.record.len()
     }
 }

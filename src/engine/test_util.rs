@@ -270,11 +270,10 @@ impl ReplicaPair {
                 .all(|pending| pending.decision.as_ref().unwrap().allowed)
         );
         let mut record = Vec::new();
-        self.owner.table().commits().take(
-            self.owner.now(),
-            self.owner.versions().active(),
-            &mut record,
-        );
+        self.owner
+            .table()
+            .commits()
+            .take(self.owner.now(), &mut record);
         let (_, groups) = parse(&record).unwrap();
         let raw = groups.map(|group| group.unwrap().raw().to_vec());
         raw.collect::<Vec<_>>().concat()

@@ -119,12 +119,7 @@ pub(crate) fn recover_node<Q: CommitQuorum>(
     let incomplete_slots = held.find_incomplete(&*store, &report, options.after_power_loss)?;
 
     let quorum = Arc::new((hooks.new_quorum)(info.node, &table.replicated_slots));
-    let source = WalSource::new(
-        Arc::clone(&table),
-        slot_clock,
-        Arc::<Q>::clone(&quorum),
-        Arc::clone(&versions),
-    );
+    let source = WalSource::new(Arc::clone(&table), slot_clock, Arc::<Q>::clone(&quorum));
     // No other node can restore the remaining slots. Damage quarantines them, and a power loss does
     // if `after_power_loss` says so.
     Repair::new(&*store, &source, &fail_stop, &held).run(

@@ -6,7 +6,6 @@ use ratelimit_algorithm::SlotClock;
 
 use crate::clock;
 use crate::state::quorum::CommitQuorum;
-use crate::state::version_gate::VersionGate;
 use crate::storage::checkpoint::CheckpointSource;
 use crate::storage::committer::CommitSource;
 use crate::storage::store::{StateRow, StoreError, StoreOp};
@@ -18,21 +17,14 @@ pub struct WalSource {
     table: Arc<Table>,
     clock: SlotClock,
     quorum: Arc<dyn CommitQuorum>,
-    versions: Arc<VersionGate>,
 }
 
 impl WalSource {
-    pub(crate) fn new(
-        table: Arc<Table>,
-        clock: SlotClock,
-        quorum: Arc<dyn CommitQuorum>,
-        versions: Arc<VersionGate>,
-    ) -> Self {
+    pub(crate) fn new(table: Arc<Table>, clock: SlotClock, quorum: Arc<dyn CommitQuorum>) -> Self {
         Self {
             table,
             clock,
             quorum,
-            versions,
         }
     }
 
@@ -49,8 +41,7 @@ impl CommitSource for WalSource {
     fn take_commit(&self, record: &mut Vec<u8>) -> Result<TakenCommit, StoreError> {
         let start = record.len();
         let now = self.clock.read(clock::mono_now());
-        let version = self.versions.active();
-        let taken = self.table.commits().take(now, version, record);
+        let taken = self.table.commits().take(now, record);
         // Replicas may get the commit before it is written locally (O2). That is safe because a
         // restarted owner never continues its old epoch (O5).
         self.quorum
@@ -65,7 +56,7 @@ impl CommitSource for WalSource {
     }
 
     fn assist_commit(&self) {
-        self.table.commits().assist(self.versions.active());
+        self.table.commits().assist();
     }
 
     fn reserve_seq(&self) -> u64 {

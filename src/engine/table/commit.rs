@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 
 use crossbeam::utils::CachePadded;
-use ratelimit_core::types::{AtomicSlotSet, ClusterVersion, Epoch, NodeId, Slot, SlotTime};
+use ratelimit_core::types::{AtomicSlotSet, Epoch, NodeId, Slot, SlotTime};
 
 use super::commit_record::{CommitHeader, GroupWriter, write_record};
 use super::query::Unusable;
@@ -126,9 +126,8 @@ impl CommitSequencer {
         self.open_seq.fetch_add(1, SeqCst)
     }
 
-    /// Closes the open commit and appends its record to `out`, in the encodings of `version`. Calls
-    /// must not overlap.
-    pub fn take(&self, stamp: SlotTime, version: ClusterVersion, out: &mut Vec<u8>) -> TakenCommit {
+    /// Closes the open commit and appends its record to `out`. Calls must not overlap.
+    pub fn take(&self, stamp: SlotTime, out: &mut Vec<u8>) -> TakenCommit {
         let seq = self.allocate_seq();
         let owner = self.node;
         let mut empty = true;
@@ -138,7 +137,7 @@ impl CommitSequencer {
         write_record(out, CommitHeader { seq, stamp, owner }, |out| {
             for range in &self.ranges {
                 let mut buffer = range.buffer.lock();
-                range.encode(&mut buffer, &self.stripes, seq, version);
+                range.encode(&mut buffer, &self.stripes, seq);
                 assert!(!buffer.is_encoding, "a thread panicked in commit {seq}");
                 empty &= buffer.groups.is_empty();
                 out.append(&mut buffer.groups);
@@ -150,14 +149,14 @@ impl CommitSequencer {
     }
 
     /// Encodes ranges for a call of [`Self::take`] on another thread, if there is one.
-    pub(crate) fn assist(&self, version: ClusterVersion) {
+    pub(crate) fn assist(&self) {
         let seq = self.encoding_seq.load(SeqCst);
         if seq == 0 {
             return;
         }
         for range in self.ranges.iter().rev() {
             if let Some(mut buffer) = range.buffer.try_lock() {
-                range.encode(&mut buffer, &self.stripes, seq, version);
+                range.encode(&mut buffer, &self.stripes, seq);
             }
         }
     }
@@ -196,13 +195,7 @@ impl StripeRange {
 
     /// Encodes the range's changes for commit `seq`, unless another thread has done so. That
     /// includes a helper that arrives after its commit has finished.
-    fn encode(
-        &self,
-        buffer: &mut RangeBuffer,
-        stripes: &Stripes,
-        seq: u64,
-        version: ClusterVersion,
-    ) {
+    fn encode(&self, buffer: &mut RangeBuffer, stripes: &Stripes, seq: u64) {
         if buffer.seq >= seq {
             return;
         }
@@ -213,7 +206,7 @@ impl StripeRange {
         let mut bits = self.dirty_stripes.swap(0, SeqCst);
         while bits != 0 {
             let mut stripe = stripes.lock_index(self.first_stripe + bits.trailing_zeros() as usize);
-            stripe.write_dirty(seq, version, &mut writer, &mut buffer.scratch, |id| {
+            stripe.write_dirty(seq, &mut writer, &mut buffer.scratch, |id| {
                 stripes.prefetch_slot(id.slot());
                 stripes.prefetch_record(id);
             });
@@ -255,9 +248,9 @@ mod tests {
         let range = &commits.ranges[0];
         let help = || {
             let mut buffer = range.buffer.lock();
-            range.encode(&mut buffer, &stripes, seq, ClusterVersion::NEWEST);
+            range.encode(&mut buffer, &stripes, seq);
         };
         catch_unwind(AssertUnwindSafe(help)).unwrap_err();
-        commits.take(SlotTime::ZERO, ClusterVersion::NEWEST, &mut Vec::new());
+        commits.take(SlotTime::ZERO, &mut Vec::new());
     }
 }

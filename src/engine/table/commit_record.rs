@@ -25,10 +25,8 @@ use ratelimit_algorithm::layout::{WindowLayout, WindowSpec};
 use ratelimit_algorithm::reservation::{ReservationPatch, Reservations};
 use ratelimit_algorithm::window::Bucket;
 use ratelimit_algorithm::{ExtendedState, KeyState, Quarantine};
-use ratelimit_core::runtime::simulation::{self, EncodingEvent};
 use ratelimit_core::types::{
-    ByteReader, ClusterVersion, Epoch, MalformedBytes, NodeId, Position, Slot, SlotTime, StateId,
-    put_varint,
+    ByteReader, Epoch, MalformedBytes, NodeId, Position, Slot, SlotTime, StateId, put_varint,
 };
 
 use super::codec::{
@@ -49,7 +47,7 @@ const PATCH: u8 = 2;
 const QUARANTINE: u8 = 3;
 /// Entry kind: replaces a system row.
 const SYSTEM: u8 = 4;
-/// Entry kind, since cluster version 2: raises the counters of an extended state.
+/// Entry kind: raises the counters of an extended state.
 const EXTENDED_DELTA: u8 = 5;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -108,9 +106,8 @@ impl<'a> GroupWriter<'a> {
         put_body(self.out, state, layout, since);
     }
 
-    /// Writes the result of [`ExtendedState::delta`]. Needs cluster version 2.
+    /// Writes the result of [`ExtendedState::delta`].
     pub(crate) fn write_extended_delta(&mut self, id: StateId, delta: &ExtendedState) {
-        simulation::observe(&EncodingEvent(ClusterVersion::V2));
         self.out.extend_from_slice(&id.to_bytes());
         self.out.push(EXTENDED_DELTA);
         delta.encode(self.out);
@@ -439,7 +436,6 @@ fn read_entry(reader: &mut ByteReader<'_>, slot: Slot) -> Result<CommitEntry, Ma
     }
 
     if kind == EXTENDED_DELTA {
-        simulation::observe(&EncodingEvent(ClusterVersion::V2));
         let delta = ExtendedState::decode(reader)?;
         if !delta.is_delta() {
             return Err(MalformedBytes);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use ratelimit_algorithm::layout::{LayoutId, LayoutRegistry, WindowLayout};
 use ratelimit_algorithm::reservation::Reservations;
 use ratelimit_algorithm::{ExtendedState, KeyState, Quarantine};
-use ratelimit_core::types::{ClusterVersion, Slot, SlotTime, StateId};
+use ratelimit_core::types::{Slot, SlotTime, StateId};
 
 use super::codec::{Row, decode_row, encode_row, is_live_at};
 use super::commit_record::{CommitEntry, EntryKind, GroupWriter, SingleBucketUpdate};
@@ -362,15 +362,13 @@ impl Stripe {
         }
     }
 
-    /// Writes all dirty states as part of commit `seq`, one group per slot, in the encodings of
-    /// `version`.
+    /// Writes all dirty states as part of commit `seq`, one group per slot.
     ///
     /// `scratch` is an empty list that is swapped with the stripe's, to reuse allocations.
     /// `prefetch` is called for every key before the first is read.
     pub(super) fn write_dirty(
         &mut self,
         seq: u64,
-        version: ClusterVersion,
         writer: &mut GroupWriter<'_>,
         scratch: &mut Vec<DirtyKey>,
         prefetch: impl Fn(StateId),
@@ -417,7 +415,6 @@ impl Stripe {
             if has_only_grants && extended.is_none() {
                 writer.write_delta(id, &record.state, &layout, since);
             } else if has_only_grants
-                && version >= ClusterVersion::V2
                 && let Some(delta) = extended.and_then(|state| state.delta(epoch(), since))
             {
                 writer.write_extended_delta(id, &delta);

@@ -144,10 +144,7 @@ impl Harness {
 
     fn commit(&self, leader: Leader<'_, ShuttleMutex<Wakers>>) -> Result<(), StorageFailed> {
         let mut record = Vec::new();
-        let taken = self
-            .table
-            .commits()
-            .take(NOW, ClusterVersion::NEWEST, &mut record);
+        let taken = self.table.commits().take(NOW, &mut record);
         self.next_seq.store(taken.seq + 1, Ordering::SeqCst);
         if self
             .first_failing_commit
@@ -178,7 +175,7 @@ impl Harness {
 
     async fn wait_durable(&self, seq: u64, level: DurabilityLevel) -> Result<(), StorageFailed> {
         let commit = |leader| self.commit(leader);
-        let assist = || self.table.commits().assist(ClusterVersion::NEWEST);
+        let assist = || self.table.commits().assist();
         self.group.wait_durable(seq, level, commit, assist).await
     }
 

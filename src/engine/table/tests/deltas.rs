@@ -6,7 +6,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 use ratelimit_algorithm::Quarantine;
 use ratelimit_core::policy::KeyOverride;
-use ratelimit_core::types::{ClusterVersion, Grant, NodeId, Position, ReservationId, Slot};
+use ratelimit_core::types::{Grant, NodeId, Position, ReservationId, Slot};
 
 use super::harness::{
     SLOTS, TestNode, capacity, epoch, is_granted, limits, ms, slot_set, start_of, state_id,
@@ -116,10 +116,9 @@ fn fail_over(owner: &TestNode, mut replica: TestNode) -> TestNode {
 }
 
 #[test]
-fn version_2_commits_a_grant_in_about_as_many_bytes_as_without_an_override() {
-    let record_bytes = |mut node: TestNode, version| {
+fn a_delta_commits_a_grant_in_about_as_many_bytes_as_without_an_override() {
+    let record_bytes = |mut node: TestNode| {
         node.limits = limits("1000/min");
-        node.version = version;
         // Fill every bucket of the window.
         for _ in 0..200 {
             node.now = node.now.plus_ms(500);
@@ -127,14 +126,9 @@ fn version_2_commits_a_grant_in_about_as_many_bytes_as_without_an_override() {
         }
         last_record(&node).len()
     };
-    let with_override = || node_with(&plan("5000/min"));
 
-    let bytes = [
-        record_bytes(new_node(), ClusterVersion::V1),
-        record_bytes(with_override(), ClusterVersion::V1),
-        record_bytes(with_override(), ClusterVersion::V2),
-    ];
-    assert_eq!(bytes, [76, 426, 81]);
+    assert_eq!(record_bytes(new_node()), 76);
+    assert_eq!(record_bytes(node_with(&plan("5000/min"))), 81);
 }
 
 #[test]

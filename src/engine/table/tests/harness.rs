@@ -183,8 +183,6 @@ pub(super) struct TestNode {
     wall_clock: Arc<TestWallClock>,
     /// The node's clock.
     pub(super) now: SlotTime,
-    /// The version of its commits.
-    pub(super) version: ClusterVersion,
     /// Every commit record, including those truncated from the WAL.
     pub(super) history: BTreeMap<u64, Vec<u8>>,
 }
@@ -203,7 +201,6 @@ impl TestNode {
             disk: Disk::default(),
             limits,
             now: SlotTime::ZERO,
-            version: ClusterVersion::NEWEST,
             history: BTreeMap::new(),
         }
     }
@@ -228,10 +225,7 @@ impl TestNode {
 
     pub(super) fn commit(&mut self) {
         let mut record = Vec::new();
-        let commit = self
-            .table
-            .commits()
-            .take(self.now, self.version, &mut record);
+        let commit = self.table.commits().take(self.now, &mut record);
         if !commit.empty {
             self.history.insert(commit.seq, record.clone());
             self.disk.wal.insert(commit.seq, record);

@@ -4,7 +4,7 @@ use ratelimit_algorithm::layout::WindowLayout;
 use ratelimit_algorithm::reservation::Reservations;
 use ratelimit_algorithm::{KeyState, Quarantine};
 use ratelimit_core::policy::{MAX_LEASE_MS, MAX_WINDOW_MS};
-use ratelimit_core::types::{ClusterVersion, Position, ReservationId, Slot, SlotTime, StateId};
+use ratelimit_core::types::{Position, ReservationId, Slot, SlotTime, StateId};
 
 use super::harness::{
     SLOTS, TestNode, capacity, epoch, is_granted, limits, ms, query, slot_set, state_id,
@@ -90,9 +90,7 @@ fn a_dropped_slot_leaves_nothing_behind() {
     assert!(!has_quarantines(&node));
     let mut record = Vec::new();
     let mut committed = Vec::new();
-    node.table
-        .commits()
-        .take(START, ClusterVersion::NEWEST, &mut record);
+    node.table.commits().take(START, &mut record);
     commit_record::for_each_entry(&record, |entry| committed.push(entry.id)).unwrap();
     assert_eq!(committed, odd_keys);
     assert_eq!(node.table.slots().position(SLOT), Position::default());

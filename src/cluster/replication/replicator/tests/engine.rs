@@ -27,10 +27,7 @@ fn each_peer_is_sent_the_groups_of_its_own_slots() {
     }
     let mut record = Vec::new();
     let stamp = SlotTime::from_ms(55);
-    let taken = engine
-        .table()
-        .commits()
-        .take(stamp, ClusterVersion::NEWEST, &mut record);
+    let taken = engine.table().commits().take(stamp, &mut record);
     let owner = engine.info().node;
     let [one, two, three] = ["one", "two", "three"].map(|key| engine.resolver().slot_of(key));
     let position = |slot| engine.table().slots().position(slot);
@@ -86,7 +83,7 @@ fn grants_in_a_slot_with_a_learner_are_committed_even_without_durability() {
         !engine
             .table()
             .commits()
-            .take(SlotTime::ZERO, ClusterVersion::NEWEST, &mut record)
+            .take(SlotTime::ZERO, &mut record)
             .empty
     };
     assert!(!is_committed());
