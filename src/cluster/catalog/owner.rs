@@ -258,15 +258,6 @@ pub(super) fn evaluate(
         return Err(WireError::CommandRefused { reason });
     }
 
-    let required = policies.set.required_version();
-    if required > current.cluster_version() {
-        let reason = format!(
-            "nothing was applied: the policies use syntax of cluster version {required}, but the \
-             cluster is at {}; upgrade every node, and run `ratelimitctl cluster finalize`",
-            current.cluster_version()
-        );
-        return Err(WireError::CommandRefused { reason });
-    }
     let next = current.with_policies(policies, change.author.clone());
     Ok((next, Outcome::Changed))
 }

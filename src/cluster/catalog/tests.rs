@@ -125,27 +125,6 @@ impl TestCluster {
 }
 
 #[test]
-fn syntax_of_a_newer_cluster_version_is_refused_until_that_is_finalized() {
-    let policies = file(2);
-    let required = policies.set.required_version();
-    let change = PolicyChange {
-        text: policies.text.to_string(),
-        author: Author::admin("ops"),
-        expected: None,
-        file_matched: None,
-    };
-
-    let earlier = ClusterVersion(required.0 - 1);
-    let catalog = Catalog::new(1, file(1), Author::admin("ops"), 1, earlier);
-    let error = evaluate(&catalog, &change, policies.clone()).unwrap_err();
-    assert!(error.to_string().contains("cluster finalize"), "{error}");
-
-    let finalized = catalog.with_cluster_version(required);
-    let (_, outcome) = evaluate(&finalized, &change, policies).unwrap();
-    assert_eq!(outcome, Outcome::Changed);
-}
-
-#[test]
 fn the_hash_ignores_formatting() {
     let plain = file(60).hash;
     assert_eq!(

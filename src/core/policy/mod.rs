@@ -32,7 +32,7 @@ pub use override_patch::{OverrideChange, OverrideField, OverridePatch};
 #[doc(hidden)]
 pub use single_key::{looks_like_other_keys, require_single_key};
 
-use crate::types::{ClusterVersion, DurabilityLevel};
+use crate::types::DurabilityLevel;
 
 /// The default for [`PolicySet::max_policies`]: enough for any hand-written file, and about 1 MB of
 /// memory.
@@ -257,17 +257,6 @@ impl PolicySet {
     pub fn is_empty(&self) -> bool {
         let has_domains = self.descriptors.domains().len() > 0;
         self.policies.is_empty() && !has_domains && !self.allow_inline_limits
-    }
-
-    /// The oldest cluster version whose policy syntax can express this set. A cluster refuses the
-    /// set until it has been finalized at that version, because earlier releases could not load it.
-    pub const fn required_version(&self) -> ClusterVersion {
-        // A setting or value that is added to the syntax must raise this where it is used.
-        if self.max_inline_pause.is_some() {
-            ClusterVersion::V2
-        } else {
-            ClusterVersion::V1
-        }
     }
 
     /// Returns the name of a policy with a file override that can never match.

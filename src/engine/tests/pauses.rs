@@ -104,11 +104,3 @@ async fn a_key_has_one_block_until_version_2_is_finalized() {
     inline_pause().await.unwrap();
     assert!(blocked_for().await > 8 * HOUR);
 }
-
-#[test]
-fn max_inline_pause_needs_version_2() {
-    let mut set = with_inline_limits();
-    assert_eq!(set.required_version(), ClusterVersion::V1);
-    set.max_inline_pause = Some(HOUR);
-    assert_eq!(set.required_version(), ClusterVersion::V2);
-}
