@@ -2,7 +2,7 @@
 //! previous commit, in one *group* per slot.
 //!
 //! ```text
-//! record = crc32 (4; of the rest) version (1) seq (8) stamp_ms (8) owner (16),
+//! record = crc32 (4; of the rest) version 1 (1) seq (8) stamp_ms (8) owner (16),
 //!          then groups to the end
 //! group  = slot (2) epoch counter (varint) index (varint) clock_ms (varint) length (4),
 //!          then `length` bytes of entries
@@ -35,20 +35,20 @@ use super::codec::{
     read_reservations, read_spec, read_value,
 };
 
-const VERSION: u8 = 3;
+const VERSION: u8 = 1;
 
 /// Entry kind: sets the listed buckets and leaves the others unchanged.
 const DELTA: u8 = 0;
-/// Entry kind: replaces the whole state.
-const FULL: u8 = 1;
-/// Entry kind: replaces all buckets, and changes some reservations.
-const PATCH: u8 = 2;
-/// Entry kind: replaces the quarantine of the whole slot.
-const QUARANTINE: u8 = 3;
-/// Entry kind: replaces a system row.
-const SYSTEM: u8 = 4;
 /// Entry kind: raises the counters of an extended state.
-const EXTENDED_DELTA: u8 = 5;
+const EXTENDED_DELTA: u8 = 1;
+/// Entry kind: replaces the whole state.
+const FULL: u8 = 2;
+/// Entry kind: replaces all buckets, and changes some reservations.
+const PATCH: u8 = 3;
+/// Entry kind: replaces the quarantine of the whole slot.
+const QUARANTINE: u8 = 4;
+/// Entry kind: replaces a system row.
+const SYSTEM: u8 = 5;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CommitHeader {
@@ -208,6 +208,8 @@ pub struct CommitEntry {
 pub(crate) enum EntryKind {
     /// It sets only the buckets that it lists.
     Delta,
+    /// It raises the counters of an extended state, and leaves the rest unchanged.
+    ExtendedDelta,
     /// It replaces the whole state.
     Full,
     /// It replaces all buckets, and the patch is applied to the reservations.
@@ -216,8 +218,6 @@ pub(crate) enum EntryKind {
     Quarantine(Quarantine),
     /// The entry has no state, and replaces the value of a system row.
     System(Vec<u8>),
-    /// It raises the counters of an extended state, and leaves the rest unchanged.
-    ExtendedDelta,
 }
 
 impl CommitEntry {
@@ -330,7 +330,7 @@ pub fn parse_unchecked(record: &[u8]) -> Result<(CommitHeader, SlotGroups<'_>), 
     let _checksum = reader.u32()?;
     let version = reader.u8()?;
     if version != VERSION {
-        return Err(CodecError::Version(version));
+        return Err(CodecError::UnknownFormat(version));
     }
     let header = CommitHeader {
         seq: reader.u64()?,

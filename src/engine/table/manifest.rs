@@ -4,8 +4,10 @@
 //! installed or dropped, so everything stored for it originated on this node.
 //!
 //! ```text
-//! manifest = version 2 (1) kind (1), and if kind is 1 (installed):
-//!            position, replay_after: position, clock_ms (8), offset_ms (8, signed)
+//! manifest = version 1 (1), then one of:
+//!              DROPPED (1)
+//!              OWNED (1)   position, replay_after: position, clock_ms (8), offset_ms (8, signed)
+//!              REPLICA (1) position, replay_after: position, clock_ms (8)
 //! position = epoch counter (8) node (16) index (8)
 //! ```
 //!
@@ -15,9 +17,11 @@ use ratelimit_core::types::{ByteReader, Epoch, MalformedBytes, Position, SlotTim
 
 use super::codec::CodecError;
 
-const VERSION: u8 = 2;
+const VERSION: u8 = 1;
+
 const DROPPED: u8 = 0;
-const INSTALLED: u8 = 1;
+const OWNED: u8 = 1;
+const REPLICA: u8 = 2;
 
 /// The stored status of a slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,12 +40,10 @@ pub(crate) struct InstalledSlot {
     pub(crate) replay_after: Position,
     /// The slot's time. Its clock never shows less.
     pub(crate) clock: SlotTime,
-    /// The slot's clock minus the node's, or [`CLOCK_STOPPED`].
-    pub(crate) offset_ms: i64,
+    /// The slot's clock minus the node's. `None` for a replica, whose clock does not advance with
+    /// the node's.
+    pub(crate) offset_ms: Option<i64>,
 }
-
-/// The offset of a slot clock that does not advance with the node's.
-pub(super) const CLOCK_STOPPED: i64 = i64::MIN;
 
 impl InstalledSlot {
     /// The implicit state of a slot that has no manifest: its clock is the node's.
@@ -54,7 +56,7 @@ impl InstalledSlot {
             position,
             replay_after: position,
             clock: SlotTime::ZERO,
-            offset_ms: 0,
+            offset_ms: Some(0),
         }
     };
 
@@ -77,7 +79,7 @@ impl InstalledSlot {
             clock,
             // Subtract 1 because `node_now` is rounded down. Otherwise the slot's clock could gain
             // a fraction of a millisecond with every hand-off.
-            offset_ms: ms(clock).saturating_sub(ms(node_now)).saturating_sub(1),
+            offset_ms: Some(ms(clock).saturating_sub(ms(node_now)).saturating_sub(1)),
         }
     }
 
@@ -93,7 +95,7 @@ impl InstalledSlot {
             position,
             replay_after,
             clock,
-            offset_ms: CLOCK_STOPPED,
+            offset_ms: None,
         }
     }
 }
@@ -104,14 +106,20 @@ impl SlotManifest {
             Self::Dropped => return vec![VERSION, DROPPED],
             Self::Installed(installed) => installed,
         };
-        let mut bytes = vec![VERSION, INSTALLED];
+        let kind = match installed.offset_ms {
+            Some(_) => OWNED,
+            None => REPLICA,
+        };
+        let mut bytes = vec![VERSION, kind];
         for Position { epoch, index } in [installed.position, installed.replay_after] {
             bytes.extend_from_slice(&epoch.counter.to_le_bytes());
             bytes.extend_from_slice(&epoch.node.0.to_le_bytes());
             bytes.extend_from_slice(&index.to_le_bytes());
         }
         bytes.extend_from_slice(&installed.clock.as_ms().to_le_bytes());
-        bytes.extend_from_slice(&installed.offset_ms.to_le_bytes());
+        if let Some(offset_ms) = installed.offset_ms {
+            bytes.extend_from_slice(&offset_ms.to_le_bytes());
+        }
         bytes
     }
 
@@ -119,15 +127,18 @@ impl SlotManifest {
         let mut reader = ByteReader::new(bytes);
         let version = reader.u8()?;
         if version != VERSION {
-            return Err(CodecError::Version(version));
+            return Err(CodecError::UnknownFormat(version));
         }
         let manifest = match reader.u8()? {
             DROPPED => Self::Dropped,
-            INSTALLED => Self::Installed(InstalledSlot {
+            kind @ (OWNED | REPLICA) => Self::Installed(InstalledSlot {
                 position: read_position(&mut reader)?,
                 replay_after: read_position(&mut reader)?,
                 clock: SlotTime::from_ms(reader.u64()?),
-                offset_ms: i64::from_le_bytes(reader.array()?),
+                offset_ms: match kind {
+                    OWNED => Some(i64::from_le_bytes(reader.array()?)),
+                    _ => None,
+                },
             }),
             _ => return Err(CodecError::Malformed),
         };
@@ -156,7 +167,7 @@ mod tests {
         Position { epoch, index }
     }
 
-    fn installed() -> InstalledSlot {
+    fn owned() -> InstalledSlot {
         let [clock, now] = [500, 1500].map(SlotTime::from_ms);
         InstalledSlot::owned(at(3, 0x0a, 7), at(2, 0x0b, 9), clock, now)
     }
@@ -167,17 +178,15 @@ mod tests {
 
     #[test]
     fn format_is_stable() {
-        assert_golden(
-            "disk/manifest",
-            "installed",
-            &SlotManifest::Installed(installed()).encode(),
-        );
+        let encode = |installed| SlotManifest::Installed(installed).encode();
+        assert_golden("disk/manifest", "owned", &encode(owned()));
+        assert_golden("disk/manifest", "replica", &encode(replica()));
         assert_golden("disk/manifest", "dropped", &SlotManifest::Dropped.encode());
     }
 
     #[test]
     fn round_trips_and_rejects_malformed_input() {
-        let installed = [installed(), replica()].map(SlotManifest::Installed);
+        let installed = [owned(), replica()].map(SlotManifest::Installed);
         for manifest in [SlotManifest::Dropped].into_iter().chain(installed) {
             let bytes = manifest.encode();
             assert_eq!(SlotManifest::decode(&bytes), Ok(manifest));
@@ -186,10 +195,13 @@ mod tests {
             }
             assert!(SlotManifest::decode(&[bytes, vec![0]].concat()).is_err());
         }
-        for version in [1, 3] {
+        for version in [0, 2] {
             let decoded = SlotManifest::decode(&[version, 0]);
-            assert_eq!(decoded, Err(CodecError::Version(version)));
+            assert_eq!(decoded, Err(CodecError::UnknownFormat(version)));
         }
-        assert_eq!(SlotManifest::decode(&[2, 9]), Err(CodecError::Malformed));
+        assert_eq!(
+            SlotManifest::decode(&[VERSION, 9]),
+            Err(CodecError::Malformed)
+        );
     }
 }

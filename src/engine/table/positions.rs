@@ -39,7 +39,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<SlotPosition>, CodecError> {
     let mut reader = ByteReader::new(bytes);
     match reader.u8()? {
         VERSION => {}
-        version => return Err(CodecError::Version(version)),
+        version => return Err(CodecError::UnknownFormat(version)),
     }
     let mut positions: Vec<SlotPosition> = Vec::new();
     while !reader.is_empty() {

@@ -17,11 +17,14 @@ use ratelimit_core::runtime::simulation;
 use ratelimit_core::runtime::simulation::CommitEvent;
 use ratelimit_core::types::{Epoch, Position, Slot, SlotTime};
 
-use super::manifest::{CLOCK_STOPPED, InstalledSlot};
+use super::manifest::InstalledSlot;
 use super::slot_clocks::SlotClocks;
 use super::tenure::Tenure;
 
 pub(super) const SLOTS_PER_STRIPE: usize = 16;
+
+/// An offset so low that a slot's clock stays at its floor. It spares every check a branch.
+const CLOCK_STOPPED: i64 = i64::MIN;
 
 /// The slot is not in the state that serving or following `epoch` requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -213,7 +216,7 @@ impl SlotStates {
         self.published.close(slot);
         self.gates[index(slot)] = Gate {
             tenure: None,
-            offset_ms: installed.offset_ms,
+            offset_ms: installed.offset_ms.unwrap_or(CLOCK_STOPPED),
             floor: installed.clock,
             last_change: 0,
         };

@@ -3,9 +3,9 @@
 //! Golden vectors pin it. Integers are little-endian, sizes are in bytes, and `varint` is LEB128.
 //!
 //! ```text
-//! row            = crc32 (4) version 1 (1) expires_at_ms (8) body reservations
-//! quarantine row = crc32 (4) version 2 (1) expires_at_ms (8) quarantine
-//! system row     = crc32 (4) version 128 (1) expires_at_ms (8; never) value
+//! row            = crc32 (4) KEY_ROW (1) expires_at_ms (8) body reservations
+//! quarantine row = crc32 (4) QUARANTINE_ROW (1) expires_at_ms (8) quarantine
+//! system row     = crc32 (4) SYSTEM_ROW (1) expires_at_ms (8; never) value
 //! value          = length (varint), then that many bytes
 //! quarantine     = since_ms (8) until_ms (8) overrides lost (1)
 //! body           = limit count (1), then for each limit:
@@ -37,9 +37,10 @@ use ratelimit_algorithm::reservation::{
 use ratelimit_algorithm::window::Bucket;
 use ratelimit_algorithm::{ExtendedState, KeyState, Quarantine};
 
-const ROW_VERSION: u8 = 1;
-const QUARANTINE_VERSION: u8 = 2;
-const SYSTEM_VERSION: u8 = 128;
+// The formats of a row. A format never changes: another layout gets another number.
+const KEY_ROW: u8 = 1;
+const QUARANTINE_ROW: u8 = 2;
+const SYSTEM_ROW: u8 = 3;
 
 const CHECKSUM_BYTES: usize = 4;
 
@@ -63,8 +64,8 @@ pub enum CodecError {
     /// The bytes are corrupt, or belong to another state.
     #[error("checksum mismatch")]
     Checksum,
-    #[error("unknown format version {0}; the data may have been written by a newer release")]
-    Version(u8),
+    #[error("unknown format {0}; the data may have been written by a newer release")]
+    UnknownFormat(u8),
     /// The bytes are truncated, have trailing data, or contain an out-of-range value.
     #[error("malformed data")]
     Malformed,
@@ -140,7 +141,7 @@ pub(crate) fn encode_row(
     reservations: &Reservations,
 ) -> Vec<u8> {
     let expires_at = state.expires_at(layout).max(reservations.expires_at());
-    build_row(id, ROW_VERSION, expires_at, |row| {
+    build_row(id, KEY_ROW, expires_at, |row| {
         put_body(row, state, layout, SlotTime::ZERO);
         put_reservations(row, reservations);
     })
@@ -148,14 +149,14 @@ pub(crate) fn encode_row(
 
 /// Encodes the row which records that the counts of `id` were lost.
 pub fn quarantine_row(id: StateId, quarantine: Quarantine) -> Vec<u8> {
-    build_row(id, QUARANTINE_VERSION, quarantine.expires_at(), |row| {
+    build_row(id, QUARANTINE_ROW, quarantine.expires_at(), |row| {
         put_quarantine(row, quarantine);
     })
 }
 
 /// Encodes one of the [system rows](super::system_rows).
 pub(super) fn system_row(id: StateId, value: &[u8]) -> Vec<u8> {
-    build_row(id, SYSTEM_VERSION, SlotTime::MAX, |row| {
+    build_row(id, SYSTEM_ROW, SlotTime::MAX, |row| {
         put_value(row, value);
     })
 }
@@ -197,21 +198,17 @@ pub fn decode_row(id: StateId, row: &[u8]) -> Result<DecodedState, CodecError> {
     if reader.u32().ok() != Some(row_checksum(id, reader.remaining())) {
         return Err(CodecError::Checksum);
     }
-    let version = reader.u8()?;
-    let is_system = version == SYSTEM_VERSION && id.is_system();
-    if version != ROW_VERSION && version != QUARANTINE_VERSION && !is_system {
-        return Err(CodecError::Version(version));
-    }
-
+    let format = reader.u8()?;
     let _expires_at_ms = reader.u64()?;
     let mut decoded = DecodedState::default();
-    if version == QUARANTINE_VERSION {
-        decoded.quarantine = Some(read_quarantine(&mut reader)?);
-    } else if is_system {
-        decoded.system = Some(read_value(&mut reader)?);
-    } else {
-        decoded = read_body(&mut reader)?;
-        decoded.reservations = read_reservations(&mut reader)?;
+    match format {
+        KEY_ROW => {
+            decoded = read_body(&mut reader)?;
+            decoded.reservations = read_reservations(&mut reader)?;
+        }
+        QUARANTINE_ROW => decoded.quarantine = Some(read_quarantine(&mut reader)?),
+        SYSTEM_ROW if id.is_system() => decoded.system = Some(read_value(&mut reader)?),
+        _ => return Err(CodecError::UnknownFormat(format)),
     }
     reader.finish()?;
     Ok(decoded)
@@ -219,13 +216,13 @@ pub fn decode_row(id: StateId, row: &[u8]) -> Result<DecodedState, CodecError> {
 
 fn build_row(
     id: StateId,
-    version: u8,
+    format: u8,
     expires_at: SlotTime,
     put_payload: impl FnOnce(&mut Vec<u8>),
 ) -> Vec<u8> {
     let mut row = Vec::with_capacity(64);
     row.extend_from_slice(&[0; CHECKSUM_BYTES]);
-    row.push(version);
+    row.push(format);
     row.extend_from_slice(&expires_at.as_ms().to_le_bytes());
     put_payload(&mut row);
     let (checksum, rest) = row.split_at_mut(CHECKSUM_BYTES);

@@ -284,13 +284,16 @@ fn any_flipped_bit_fails_the_checksum() {
 }
 
 #[test]
-fn an_unknown_version_is_reported() {
+fn an_unknown_format_is_reported() {
     let (state, layout, reservations) = sample();
     let mut row = encode_row(ID, &state, &layout, &reservations);
-    row[4] = 3;
+    row[4] = 99;
     let crc = row_checksum(ID, &row[4..]);
     row[..4].copy_from_slice(&crc.to_le_bytes());
-    assert_eq!(decode_row(ID, &row).unwrap_err(), CodecError::Version(3));
+    assert_eq!(
+        decode_row(ID, &row).unwrap_err(),
+        CodecError::UnknownFormat(99)
+    );
 }
 
 proptest! {
@@ -327,7 +330,6 @@ proptest! {
             let crc = row_checksum(ID, &bytes[4..]);
             bytes[..4].copy_from_slice(&crc.to_le_bytes());
             drop(decode_row(ID, &bytes));
-            bytes[4] = 3;
             let crc = crc32fast::hash(&bytes[4..]);
             bytes[..4].copy_from_slice(&crc.to_le_bytes());
             commit_record::for_each_entry(&bytes, |_| {}).ok();
