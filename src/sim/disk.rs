@@ -79,7 +79,7 @@ impl Disk {
 
     /// The promised cluster version that would survive a power loss.
     pub(crate) fn promised_version(&self) -> ClusterVersion {
-        let Some(bytes) = self.store.synced_meta("format") else {
+        let Some(bytes) = self.store.synced_meta("promised_version") else {
             return ClusterVersion::OLDEST;
         };
         let bytes = bytes.try_into().expect("only rows are corrupted");

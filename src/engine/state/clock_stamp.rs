@@ -12,11 +12,11 @@ use crate::storage::store::{Store, StoreError};
 pub(crate) const META_KEY: &str = "clock";
 
 /// Holds one byte, which is 1 while the cluster has other members.
-pub(crate) const HAS_PEERS_KEY: &str = "has-peers";
+pub(crate) const HAS_PEERS_KEY: &str = "has_peers";
 
 /// Holds one byte, which is 1 from a reboot until the clock is trusted again. Otherwise a second
 /// start would find no reboot, and trust the clock.
-pub(crate) const UNCONFIRMED_KEY: &str = "clock-unconfirmed";
+pub(crate) const UNCONFIRMED_KEY: &str = "clock_unconfirmed";
 
 pub(crate) fn is_marked_unconfirmed(store: &dyn Store) -> Result<bool, StoreError> {
     Ok(store

@@ -4,26 +4,26 @@
 //!
 //! | name | value |
 //! |---|---|
-//! | `format` | the promised cluster version (u16 LE) |
+//! | `promised_version` | the promised cluster version (u16 LE) |
 //! | `identity` | node id (u128 LE), cluster id (u128 LE), key secret (16 bytes), slot count (u16 LE), 1 if the node bootstrapped the cluster (u8) |
 //! | `boots` | number of times a node has started on this directory (u64 LE) |
-//! | `register/NNNN` | the slot's Paxos acceptor state, encoded by the consensus module |
-//! | `slot/NNNN` | the slot's manifest: which epoch its rows belong to, encoded by the table |
+//! | `acceptor/NNNN` | the slot's Paxos acceptor state, encoded by the consensus module |
+//! | `manifest/NNNN` | the slot's manifest: which epoch its rows belong to, encoded by the table |
 //! | `positions` | every slot's replication position at the last checkpoint, encoded by the table |
-//! | `mending` | 1 while a repair rebuilds the rows from their temporary copy |
+//! | `repairing` | 1 while a repair rebuilds the rows from their temporary copy |
 //! | `journal_floor` | sequence number up to which the journal was truncated (u64 LE) |
 
 use std::fmt;
 
 use ratelimit_core::types::{ClusterVersion, NodeId, Slot};
 
-pub(super) const PROMISED_VERSION: &str = "format";
+pub(super) const PROMISED_VERSION: &str = "promised_version";
 pub(super) const IDENTITY: &str = "identity";
 pub(super) const BOOTS: &str = "boots";
 pub(super) const JOURNAL_FLOOR: &str = "journal_floor";
-pub(super) const REPAIR_FLAG: &str = "mending";
-pub(super) const ACCEPTOR_PREFIX: &str = "register/";
-pub(super) const MANIFEST_PREFIX: &str = "slot/";
+pub(super) const REPAIR_FLAG: &str = "repairing";
+pub(super) const ACCEPTOR_PREFIX: &str = "acceptor/";
+pub(super) const MANIFEST_PREFIX: &str = "manifest/";
 
 /// The name of a per-slot value.
 pub(super) fn slot_name(prefix: &str, slot: Slot) -> String {

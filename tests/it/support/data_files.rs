@@ -34,8 +34,8 @@ pub(crate) fn set_format(data: &Path, format: u16) {
     let families = rocksdb::DB::list_cf(&options, &path).unwrap();
     let db = rocksdb::DB::open_cf(&options, &path, &families).unwrap();
     let value = format.to_le_bytes();
-    let checksum = crc32fast::hash(&[b"format\0".as_slice(), &value].concat());
+    let checksum = crc32fast::hash(&[b"promised_version\0".as_slice(), &value].concat());
     let stored = [checksum.to_le_bytes().as_slice(), &value].concat();
-    db.put_cf(db.cf_handle("meta").unwrap(), "format", stored)
+    db.put_cf(db.cf_handle("meta").unwrap(), "promised_version", stored)
         .unwrap();
 }

@@ -17,7 +17,7 @@ use crate::storage::store::{Store, StoreError};
 use crate::table::Table;
 
 /// Metadata key of the [`IncompleteSlots`]: two bitmaps, `slots` and then `truncated`.
-pub(crate) const META_KEY: &str = "incomplete";
+pub(crate) const META_KEY: &str = "incomplete_slots";
 
 const BITMAP_BYTES: usize = SLOT_COUNT as usize / 8;
 

@@ -76,14 +76,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let read_error = || {
             let result = DB::open_for_read_only(&Options::default(), dir.path(), false);
-            from_meta_read("register/", result.unwrap_err())
+            from_meta_read("acceptor/", result.unwrap_err())
         };
         let error = read_error();
         assert!(matches!(error, StoreError::Failed { .. }), "{error:?}");
         std::fs::write(dir.path().join("CURRENT"), "truncated").unwrap();
         let error = read_error();
         assert!(
-            matches!(&error, StoreError::MetaUnreadable { name } if name == "register/"),
+            matches!(&error, StoreError::MetaUnreadable { name } if name == "acceptor/"),
             "{error:?}"
         );
     }

@@ -88,7 +88,7 @@ fn a_foreign_directory_or_file_is_rejected() {
 }
 
 #[test]
-fn another_format_and_an_unreadable_identity_are_rejected() {
+fn a_newer_version_and_an_unreadable_identity_are_rejected() {
     const NEWER: u16 = ClusterVersion::NEWEST.0 + 1;
     let put = |name: &'static str, value: Vec<u8>| {
         move |path: &Path| {
@@ -99,10 +99,10 @@ fn another_format_and_an_unreadable_identity_are_rejected() {
     };
     assert_open_fails(
         true,
-        put("format", NEWER.to_le_bytes().to_vec()),
+        put("promised_version", NEWER.to_le_bytes().to_vec()),
         |e| matches!(e, OpenError::ReleaseTooOld { required, .. } if required.0 == NEWER),
     );
-    for name in ["format", "identity", "boots"] {
+    for name in ["promised_version", "identity", "boots"] {
         assert_open_fails(true, put(name, b"short".to_vec()), |e| {
             // The checksum is valid, so the directory must not be set aside.
             matches!(e, OpenError::Io { .. }) && !e.is_damage()

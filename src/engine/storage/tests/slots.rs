@@ -397,10 +397,10 @@ fn an_unreadable_acceptor_state_is_named_in_the_error() {
     let dir = tempfile::tempdir().unwrap();
     let store = RocksStore::open(&options(dir.path().to_owned(), true)).unwrap();
     store.put_acceptor_states(&[(slot(1), vec![1])]).unwrap();
-    store.put_meta("register/4096", b"").unwrap();
+    store.put_meta("acceptor/4096", b"").unwrap();
     let unreadable = store.acceptor_states().unwrap_err();
     let StoreError::MetaUnreadable { name } = unreadable else {
         panic!("{unreadable:?}")
     };
-    assert_eq!(name, "register/4096");
+    assert_eq!(name, "acceptor/4096");
 }
