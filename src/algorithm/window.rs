@@ -107,8 +107,14 @@ impl Counter for SlidingWindow {
 struct StoredWindow {
     window_ms: u64,
     bucket_ms: u64,
-    /// Each bucket's start divided by `bucket_ms`, and its permits.
-    buckets: Vec<(u64, u64)>,
+    buckets: Vec<StoredBucket>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct StoredBucket {
+    /// The bucket's start divided by `bucket_ms`.
+    number: u64,
+    permits: u64,
 }
 
 impl From<SlidingWindow> for StoredWindow {
@@ -117,7 +123,10 @@ impl From<SlidingWindow> for StoredWindow {
             window_ms,
             bucket_ms,
         } = window.spec;
-        let stored = |bucket: Bucket| (bucket.start.as_ms() / bucket_ms, bucket.permits);
+        let stored = |bucket: Bucket| StoredBucket {
+            number: bucket.start.as_ms() / bucket_ms,
+            permits: bucket.permits,
+        };
         Self {
             window_ms,
             bucket_ms,
@@ -134,7 +143,7 @@ impl TryFrom<StoredWindow> for SlidingWindow {
         let buckets = stored
             .buckets
             .into_iter()
-            .map(|(number, permits)| {
+            .map(|StoredBucket { number, permits }| {
                 let start = SlotTime::from_ms(number.checked_mul(spec.bucket_ms)?);
                 Some(Bucket { start, permits })
             })

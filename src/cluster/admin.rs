@@ -156,7 +156,7 @@ impl AdminApi {
             let reason = "an upgrade was finalized during the backup; take it again".to_owned();
             return Err(WireError::CommandRefused { reason });
         }
-        let is_newer = version > request.policy_version;
+        let is_newer = request.policy_version.is_none_or(|known| version > known);
         let policies = is_newer.then_some(BackupPolicies { version, text });
         Ok(BackupPage { parts, policies })
     }

@@ -40,8 +40,8 @@ pub struct BackupPageRequest {
     /// For each slot that the backup still lacks, the lowest state id that it has not read.
     #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_SLOTS>")]
     pub cursors: Vec<u128>,
-    /// The version of the newest policies that the backup has, or 0.
-    pub policy_version: u64,
+    /// The version of the newest policies that the backup has, if it has any.
+    pub policy_version: Option<u64>,
     /// The cluster version of the backup's header.
     pub cluster_version: ClusterVersion,
 }
@@ -65,8 +65,8 @@ pub struct BackupPolicies {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlotPart {
     pub slot: Slot,
-    /// State ids, in ascending order, and their rows as they are stored.
-    pub rows: Vec<(u128, Vec<u8>)>,
+    /// In ascending order of their ids.
+    pub rows: Vec<BackupRow>,
     /// The cursor of the next part, or `None` if this is the slot's last.
     pub next: Option<u128>,
     /// The slot's time after the rows were read.
@@ -74,6 +74,15 @@ pub struct SlotPart {
     /// The latest Unix time at which that can have been. `None` if the owner does not trust its
     /// wall clock.
     pub latest_wall_ms: Option<u64>,
+}
+
+/// The state of one key, or the quarantine of a slot.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupRow {
+    /// A [`StateId`](crate::types::StateId).
+    pub id: u128,
+    /// The row as it is stored.
+    pub bytes: Vec<u8>,
 }
 
 /// The steps, in order, by which an operator sends a backup file to the founder of a new cluster.

@@ -29,7 +29,7 @@ pub struct BackupCollector<W> {
     /// The incomplete slots, each with the lowest state id that has not been read.
     cursors: BTreeMap<Slot, u128>,
     /// The newest set of any node that has provided rows. A node that is cut off provides none.
-    policies: BackupPolicies,
+    policies: Option<BackupPolicies>,
 }
 
 impl<W: Write> BackupCollector<W> {
@@ -40,7 +40,7 @@ impl<W: Write> BackupCollector<W> {
             cluster_version: header.cluster_version,
             writer: BackupWriter::new(out, header)?,
             cursors: cursors.collect(),
-            policies: BackupPolicies::default(),
+            policies: None,
         })
     }
 
@@ -53,14 +53,14 @@ impl<W: Write> BackupCollector<W> {
             cluster: self.cluster,
             cluster_version: self.cluster_version,
             cursors: self.cursors.values().copied().collect(),
-            policy_version: self.policies.version,
+            policy_version: self.policies.as_ref().map(|policies| policies.version),
         }
     }
 
     /// Adds the response to [`Self::next_request`], which must have some parts.
     pub fn add_page(&mut self, page: BackupPage) -> Result<(), PageError> {
         if let Some(newer) = page.policies {
-            self.policies = newer;
+            self.policies = Some(newer);
         }
         for part in page.parts {
             let requested = match part.next {
@@ -75,6 +75,6 @@ impl<W: Write> BackupCollector<W> {
 
     /// Ends and flushes the file. No slot may be missing.
     pub fn finish(self) -> io::Result<BackupSummary> {
-        self.writer.finish(self.policies)
+        self.writer.finish(self.policies.unwrap_or_default())
     }
 }

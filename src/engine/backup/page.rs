@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ratelimit_core::protocol::backup::{BackupHeader, BackupPageRequest, SlotPart};
+use ratelimit_core::protocol::backup::{BackupHeader, BackupPageRequest, BackupRow, SlotPart};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::snapshot::ROW_OVERHEAD_BYTES;
 use ratelimit_core::runtime::spawn_blocking;
@@ -131,10 +131,11 @@ pub(super) fn read_part(
     let Ok(commit_seq) = table.commits().confirm_epoch(slot, epoch) else {
         return Ok(None);
     };
+    let rows = range.rows.into_iter();
     Ok(Some(UnconfirmedPart {
         part: SlotPart {
             slot,
-            rows: range.rows.into_iter().collect(),
+            rows: rows.map(|(id, bytes)| BackupRow { id, bytes }).collect(),
             next: range.next,
             clock_ms,
             latest_wall_ms,

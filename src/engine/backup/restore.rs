@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ratelimit_algorithm::{Quarantine, StartupClocks, real_to_slot_ms};
-use ratelimit_core::protocol::backup::{BackupHeader, BackupPolicies, SlotPart};
+use ratelimit_core::protocol::backup::{BackupHeader, BackupPolicies, BackupRow, SlotPart};
 use ratelimit_core::runtime::simulation;
 use ratelimit_core::types::{ClusterVersion, Position, Slot, SlotTime, StateId};
 
@@ -200,13 +200,13 @@ impl Restore {
         restored.clock = restored.clock.max(clock);
 
         let mut rows = Vec::with_capacity(part.rows.len());
-        for (id, row) in part.rows {
+        for BackupRow { id, bytes } in part.rows {
             let id = StateId(id);
-            let decoded = decode_row(id, &row).map_err(|_| BackupFileError::Damaged)?;
+            let decoded = decode_row(id, &bytes).map_err(|_| BackupFileError::Damaged)?;
             if id == StateId::first_in_slot(part.slot) {
                 restored.quarantine = decoded.quarantine;
             }
-            rows.push((id, row));
+            rows.push((id, bytes));
         }
         Ok(self.store().put_states(&rows)?)
     }

@@ -117,7 +117,7 @@ async fn slots_in_page(node: &Admin) -> usize {
         cursors: Slot::all()
             .map(|slot| StateId::first_in_slot(slot).0)
             .collect(),
-        policy_version: 0,
+        policy_version: None,
     };
     let page = node.backup_page(request, HANG_TIMEOUT).await.unwrap();
     page.parts.len()

@@ -112,7 +112,7 @@ async fn a_node_can_be_rolled_back_until_it_is_finalized() {
     let request = BackupPageRequest {
         cluster: header.cluster,
         cursors: vec![0],
-        policy_version: 0,
+        policy_version: None,
         cluster_version: header.cluster_version,
     };
     let error = error_chain(&admin.backup_page(request, TIMEOUT).await.unwrap_err());
