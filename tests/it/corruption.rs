@@ -80,7 +80,7 @@ async fn exhausted_and_flushed() -> Sandbox {
 }
 
 fn with_extension(sandbox: &Sandbox, extension: &str) -> Vec<PathBuf> {
-    let entries = fs::read_dir(sandbox.data().join("db")).unwrap();
+    let entries = fs::read_dir(sandbox.data().join("database")).unwrap();
     let mut files: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
     files.retain(|file| file.extension().is_some_and(|found| found == extension));
     files.sort();
@@ -272,13 +272,13 @@ async fn a_quarantine_survives_a_kill() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_missing_file_prevents_the_start_and_is_named() {
     let sandbox = exhausted_and_flushed().await;
-    let current = sandbox.data().join("db/CURRENT");
+    let current = sandbox.data().join("database/CURRENT");
     let bytes = fs::read(&current).unwrap();
     fs::remove_file(&current).unwrap();
     assert_start_fails(
         &sandbox,
         &[
-            "lacks `db/CURRENT`",
+            "lacks `database/CURRENT`",
             "start with a directory that is empty",
             "--create",
             "--join",

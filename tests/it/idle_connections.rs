@@ -77,7 +77,7 @@ fn expect_checks(connection: &mut BufReader<TcpStream>, count: usize) {
 
 /// The number of the newest WAL file.
 fn newest_file(sandbox: &Sandbox) -> u64 {
-    let files = std::fs::read_dir(sandbox.data().join("db")).unwrap();
+    let files = std::fs::read_dir(sandbox.data().join("database")).unwrap();
     let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
     let logs = names.filter_map(|name| name.strip_suffix(".log")?.parse().ok());
     logs.max().unwrap()

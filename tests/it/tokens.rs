@@ -92,7 +92,7 @@ fn tokens_that_vanish_from_the_settings_of_a_stopped_node_do_not_open_it() {
     assert!(!is_open(&setup.start("")));
 
     // Nor does the loss of its database, which a node of a cluster would set aside.
-    fs::remove_dir_all(setup.0.data().join("db")).unwrap();
+    fs::remove_dir_all(setup.0.data().join("database")).unwrap();
     fs::remove_file(setup.0.data().join("watermark")).unwrap();
     assert!(!is_open(&setup.start("")));
     assert!(is_open(&setup.start("allow_anonymous = true")));

@@ -212,7 +212,7 @@ fn ip_and_port(address: &str) -> Option<SocketAddr> {
 /// Returns whether a node has stored data in `data_dir`. Certificates do not count, and neither
 /// does the database without SST files that an interrupted first start leaves behind.
 pub(super) fn has_data(data_dir: &Path) -> bool {
-    let Ok(entries) = data_dir.join("db").read_dir() else {
+    let Ok(entries) = data_dir.join("database").read_dir() else {
         return false;
     };
     entries

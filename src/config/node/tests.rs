@@ -35,8 +35,8 @@ fn file_diagnostics(text: &str) -> Vec<String> {
 /// of an interrupted first start.
 fn flag_diagnostics(has_data: bool, set: impl FnOnce(&mut NodeFlags)) -> Vec<String> {
     let dir = tempfile::tempdir().unwrap();
-    let sst = has_data.then_some("db/000009.sst");
-    for file in ["certs/ca.pem", "db/CURRENT"].into_iter().chain(sst) {
+    let sst = has_data.then_some("database/000009.sst");
+    for file in ["certs/ca.pem", "database/CURRENT"].into_iter().chain(sst) {
         let path = dir.path().join(file);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, "").unwrap();

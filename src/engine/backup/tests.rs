@@ -256,7 +256,7 @@ async fn a_restore_initializes_the_directory_completely_and_only_once() {
 
     restore(&file[..file.len() - 1], options.clone()).unwrap_err();
     assert!(!is_initialized(dir.path()));
-    assert!(!dir.path().join("db.staged").exists());
+    assert!(!dir.path().join("database.staged").exists());
 
     drop(restore(&file, options.clone()).unwrap());
     let error = restore(&file, options).unwrap_err().to_string();

@@ -343,7 +343,7 @@ mod tests {
 
     /// The total size of RocksDB's SST and WAL files.
     fn stored_bytes(dir: &Path) -> u64 {
-        let entries = std::fs::read_dir(dir.join("db")).unwrap().flatten();
+        let entries = std::fs::read_dir(dir.join("database")).unwrap().flatten();
         let is_data = |path: &Path| path.extension().is_some_and(|e| e == "sst" || e == "log");
         let files = entries.filter(|entry| is_data(&entry.path()));
         files.flat_map(|f| f.metadata()).map(|m| m.len()).sum()

@@ -1,11 +1,11 @@
 //! The layout of a data directory, and the lock that reserves it for one process.
 //!
 //! ```text
-//! DIR/lock        held by the process that uses the directory
-//! DIR/watermark   see `watermark.rs`
-//! DIR/db/         RocksDB, and the files of `version_marker.rs`
-//! DIR/db.staged/  a restore that has not finished; see `staged.rs`
-//! DIR/set-aside/  a numbered directory for each `db` and `watermark` that were damaged or stale
+//! DIR/lock              held by the process that uses the directory
+//! DIR/watermark         see `watermark.rs`
+//! DIR/database/         RocksDB, and the files of `version_marker.rs`
+//! DIR/database.staged/  a restore that has not finished; see `staged.rs`
+//! DIR/set-aside/        a numbered directory for each damaged or stale database and watermark
 //! ```
 
 use std::fs::{self, File, TryLockError};
@@ -43,7 +43,8 @@ const IGNORED_ENTRIES: [&str; 12] = [
 /// as empty.
 pub const PARTIAL_FILE_PREFIX: &str = ".partial-";
 
-const STAGED: &str = "db.staged";
+const DATABASE: &str = "database";
+const STAGED: &str = "database.staged";
 
 /// Lies inside the data directory, which may be a mount point and so cannot be renamed.
 const SET_ASIDE: &str = "set-aside";
@@ -89,7 +90,7 @@ impl DataDir {
             root: root.to_owned(),
             lock: root.join("lock"),
             watermark: root.join("watermark"),
-            db: root.join("db"),
+            db: root.join(DATABASE),
             staged: root.join(STAGED),
         }
     }
@@ -106,7 +107,7 @@ impl DataDir {
         }
 
         let mut names = list_dir(&self.root)?;
-        if !names.iter().any(|name| name == "db") {
+        if !names.iter().any(|name| name == DATABASE) {
             names.retain(|name| !IGNORED_ENTRIES.contains(&name.as_str()));
             names.retain(|name| !name.starts_with(PARTIAL_FILE_PREFIX));
             return Ok(names.pop().map_or(DirContent::Empty, DirContent::Foreign));
@@ -120,7 +121,7 @@ impl DataDir {
         } else if has_current {
             DirContent::Uninitialized
         } else if has_files("sst") || has_files("log") {
-            DirContent::Incomplete("db/CURRENT")
+            DirContent::Incomplete("database/CURRENT")
         } else {
             // Creation was interrupted before RocksDB had written any data.
             DirContent::Empty
@@ -180,7 +181,7 @@ pub fn set_aside(path: &Path) -> Result<PathBuf, OpenError> {
         return Err(OpenError::InUse { path: dir.root });
     };
 
-    let mut names = vec!["db", "watermark"];
+    let mut names = vec![DATABASE, "watermark"];
     names.retain(|name| path.join(name).exists());
     let parent = path.join(SET_ASIDE);
     let mut targets = (1..=MAX_SET_ASIDE).map(|number| parent.join(number.to_string()));
@@ -283,16 +284,16 @@ mod tests {
             fs::write(path, b"").unwrap();
         };
         // The first attempt has moved only the database.
-        for file in ["certs/ca.key", "set-aside/1/db/CURRENT", "watermark"] {
+        for file in ["certs/ca.key", "set-aside/1/database/CURRENT", "watermark"] {
             write(file);
         }
         for number in 1..=MAX_SET_ASIDE {
             let target = set_aside(dir.path()).unwrap();
             assert!(target.ends_with(number.to_string()));
-            assert!(target.join("db/CURRENT").exists() && target.join("watermark").exists());
+            assert!(target.join("database/CURRENT").exists() && target.join("watermark").exists());
             assert_eq!(list_dir(dir.path()).unwrap(), ["certs", "lock", SET_ASIDE]);
             assert!(is_new(dir.path()));
-            write("db/CURRENT");
+            write("database/CURRENT");
             write("watermark");
         }
         let error = set_aside(dir.path()).unwrap_err();
@@ -311,15 +312,18 @@ mod tests {
             (&["certs/ca.key"], Empty),
             (&["notes.txt"], Foreign("notes.txt".into())),
             (&["PG_VERSION", "lock"], Foreign("PG_VERSION".into())),
-            (&["db/LOG"], Empty),
-            (&["db/MANIFEST-000001"], Empty),
+            (&["database/LOG"], Empty),
+            (&["database/MANIFEST-000001"], Empty),
             (
-                &["db/000012.sst", "db/MANIFEST-000005"],
-                Incomplete("db/CURRENT"),
+                &["database/000012.sst", "database/MANIFEST-000005"],
+                Incomplete("database/CURRENT"),
             ),
-            (&["db/000012.log"], Incomplete("db/CURRENT")),
-            (&["db/CURRENT", "db/000004.log"], Uninitialized),
-            (&["db/CURRENT", "db/000009.sst", "anything"], Database),
+            (&["database/000012.log"], Incomplete("database/CURRENT")),
+            (&["database/CURRENT", "database/000004.log"], Uninitialized),
+            (
+                &["database/CURRENT", "database/000009.sst", "anything"],
+                Database,
+            ),
         ];
         let content = |path: &Path| DataDir::new(path).content().unwrap();
         for (files, expected) in cases {

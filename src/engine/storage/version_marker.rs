@@ -1,4 +1,4 @@
-//! Empty files such as `db/cluster-version-2`, which repeat the promised version in their names.
+//! Empty files such as `database/cluster-version-1`, whose names repeat the promised version.
 //!
 //! Opening RocksDB rewrites files, so a release must be able to tell before then that it is too
 //! old. A name is created atomically, and has no contents that could be damaged.

@@ -79,8 +79,8 @@ async fn twin_dirs() -> [tempfile::TempDir; 2] {
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let engine = open(dirs[0].path(), Durability::Process);
     engine.close().await.unwrap();
-    std::fs::create_dir(dirs[1].path().join("db")).unwrap();
-    for subdir in ["", "db"] {
+    std::fs::create_dir(dirs[1].path().join("database")).unwrap();
+    for subdir in ["", "database"] {
         for file in std::fs::read_dir(dirs[0].path().join(subdir)).unwrap() {
             let path = file.unwrap().path();
             if path.is_file() {

@@ -56,7 +56,7 @@ fn verify_detects_a_single_flipped_bit() {
 
 /// The largest table or log of the database.
 fn largest_file(dir: &Path) -> PathBuf {
-    let files = fs::read_dir(dir.join("db"))
+    let files = fs::read_dir(dir.join("database"))
         .unwrap()
         .map(|entry| entry.unwrap().path());
     let data = files.filter(|path| {

@@ -75,13 +75,15 @@ fn assert_stops_in_place(cluster: &mut Cluster, reason: &str) {
     // On a full or read-only disk, an attempt to set the directory aside leaves no other trace.
     assert!(!log.contains("asking the cluster"), "{log}");
     let data = cluster.data(2);
-    assert!(data.join("db/CURRENT").exists());
+    assert!(data.join("database/CURRENT").exists());
     assert!(!data.join("set-aside").exists());
 }
 
 /// The largest database file whose name contains `part`.
 fn largest_file(data: &Path, part: &str) -> PathBuf {
-    let files = fs::read_dir(data.join("db")).unwrap().map(Result::unwrap);
+    let files = fs::read_dir(data.join("database"))
+        .unwrap()
+        .map(Result::unwrap);
     let matching = files.filter(|file| file.file_name().to_string_lossy().contains(part));
     let largest = matching.max_by_key(|file| file.metadata().unwrap().len());
     largest.unwrap().path()
@@ -107,7 +109,7 @@ async fn a_damaged_directory_is_set_aside_and_rebuilt_from_peers() {
         let damaged = damage(&data, part);
         cluster.restart(2);
         assert_replaced(&cluster, 1).await;
-        let kept = data.join(format!("set-aside/{number}/db"));
+        let kept = data.join(format!("set-aside/{number}/database"));
         assert!(kept.join("CURRENT").exists(), "{}", damaged.display());
         assert!(data.join("certs").exists());
     }
@@ -123,7 +125,7 @@ async fn a_directory_with_a_truncated_file_is_set_aside_and_rebuilt_from_peers()
     fs::write(&path, &bytes[..bytes.len() / 2]).unwrap();
     cluster.restart(2);
     assert_replaced(&cluster, 1).await;
-    assert!(data.join("set-aside/1/db/CURRENT").exists());
+    assert!(data.join("set-aside/1/database/CURRENT").exists());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -217,7 +219,7 @@ async fn two_damaged_nodes_say_why_they_wait_and_the_advice_brings_them_back() {
     }
     for index in [1, 2] {
         cluster.node_mut(index).wait_serving();
-        assert!(cluster.data(index).join("set-aside/1/db").exists());
+        assert!(cluster.data(index).join("set-aside/1/database").exists());
     }
     cluster.wait_in_sync().await;
     wait_for_status(&cluster, "acknowledge-loss");
@@ -249,7 +251,7 @@ async fn a_snapshot_of_the_current_boot_is_recognized_and_replaced() {
     fs::rename(&snapshot, &data).unwrap();
     cluster.spawn(2);
     assert_replaced(&cluster, 2).await;
-    assert!(data.join("set-aside/1/db").exists());
+    assert!(data.join("set-aside/1/database").exists());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -271,7 +273,7 @@ async fn a_wiped_node_waits_for_a_quorum_and_then_replaces_its_old_identity() {
 async fn a_damaged_directory_with_the_only_copy_stays_in_place() {
     let mut cluster = Cluster::start(2, &policies()).await;
     cluster.kill(1);
-    fs::remove_file(cluster.data(1).join("db/CURRENT")).unwrap();
+    fs::remove_file(cluster.data(1).join("database/CURRENT")).unwrap();
     cluster.spawn(1);
     assert_eq!(cluster.node_mut(1).wait(), Some(1));
     assert!(!cluster.data(1).join("set-aside").exists());
@@ -297,5 +299,5 @@ async fn a_node_that_expects_a_cluster_id_creates_no_cluster() {
     cluster.set_join_list(&[]);
     cluster.spawn(0);
     assert_eq!(cluster.node_mut(0).wait(), Some(1));
-    assert!(!cluster.data(0).join("db").exists());
+    assert!(!cluster.data(0).join("database").exists());
 }

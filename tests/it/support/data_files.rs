@@ -8,7 +8,7 @@ const STATE_FAMILY: &[u8] = b"namestate";
 
 /// The largest SST file that holds rows. It does not open the database, so the node may be running.
 pub(crate) fn rows_file(data: &Path) -> PathBuf {
-    std::fs::read_dir(data.join("db"))
+    std::fs::read_dir(data.join("database"))
         .unwrap()
         .map(|entry| entry.unwrap().path())
         .filter(|path| path.extension().is_some_and(|extension| extension == "sst"))
@@ -29,7 +29,7 @@ fn size_if_it_holds_rows(sst_file: &Path) -> Option<usize> {
 
 /// Overwrites the promised version of a stopped node's data directory, with a valid checksum.
 pub(crate) fn set_format(data: &Path, format: u16) {
-    let path = data.join("db");
+    let path = data.join("database");
     let options = rocksdb::Options::default();
     let families = rocksdb::DB::list_cf(&options, &path).unwrap();
     let db = rocksdb::DB::open_cf(&options, &path, &families).unwrap();

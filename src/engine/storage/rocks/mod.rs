@@ -472,7 +472,7 @@ fn reject_deleted_database(dir: &DataDir, watermark: Option<Watermark>) -> Resul
     if watermark.is_some_and(|watermark| !watermark.is_uninitialized()) {
         return Err(OpenError::FileMissing {
             path: dir.root.clone(),
-            name: "db".to_owned(),
+            name: "database".to_owned(),
         });
     }
     Ok(())

@@ -103,7 +103,7 @@ fn an_undamaged_directory_is_intact() {
 #[test]
 fn a_wal_file_deleted_during_inspection_is_not_damage() {
     let dir = filled(Location::Sst);
-    let wal = dir.path().join("db/900000.log");
+    let wal = dir.path().join("database/900000.log");
     let done = AtomicBool::new(false);
     let reports: Vec<_> = thread::scope(|scope| {
         scope.spawn(|| {

@@ -112,7 +112,7 @@ fn a_failed_wal_sync_at_start_up_makes_the_next_start_assume_a_power_loss() {
     let dir = tempfile::tempdir().unwrap();
     drop(open(dir.path(), true).unwrap());
     // A WAL file that can be opened and read, but not synced.
-    let wal = dir.path().join("db/000000.log");
+    let wal = dir.path().join("database/000000.log");
     std::os::unix::fs::symlink("/dev/null", &wal).unwrap();
     let error = open(dir.path(), false).unwrap_err();
     assert!(matches!(error, OpenError::Io { .. }), "{error:?}");

@@ -117,7 +117,7 @@ fn fill_journal(store: &RocksStore) {
 
 pub(super) fn copy(dir: &Path) -> TempDir {
     let copy = tempfile::tempdir().unwrap();
-    fs::create_dir(copy.path().join("db")).unwrap();
+    fs::create_dir(copy.path().join("database")).unwrap();
     for file in files(dir) {
         fs::copy(dir.join(&file), copy.path().join(&file)).unwrap();
     }
@@ -127,7 +127,7 @@ pub(super) fn copy(dir: &Path) -> TempDir {
 /// Paths of all files, relative to `dir`.
 pub(super) fn files(dir: &Path) -> Vec<PathBuf> {
     let mut names = Vec::new();
-    for part in ["", "db"] {
+    for part in ["", "database"] {
         for entry in fs::read_dir(dir.join(part)).unwrap() {
             let entry = entry.unwrap();
             if entry.file_type().unwrap().is_file() {

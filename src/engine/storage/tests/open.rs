@@ -113,7 +113,7 @@ fn a_newer_version_and_an_unreadable_identity_are_rejected() {
 #[test]
 fn errors_do_not_advise_creating_a_second_cluster_or_restoring_a_backup() {
     let path = || PathBuf::from("data");
-    let name = || "db".to_owned();
+    let name = || "database".to_owned();
     let source = || BoxError::from("why");
     let errors = [
         OpenError::Missing { path: path() },
@@ -148,9 +148,9 @@ fn a_deleted_database_is_not_mistaken_for_an_empty_directory() {
             create,
             |path| {
                 open(path, true).unwrap().close().unwrap();
-                fs::remove_dir_all(path.join("db")).unwrap();
+                fs::remove_dir_all(path.join("database")).unwrap();
                 if leaves_dir {
-                    fs::create_dir(path.join("db")).unwrap();
+                    fs::create_dir(path.join("database")).unwrap();
                 }
             },
             |e| matches!(e, OpenError::FileMissing { .. }),
@@ -245,7 +245,7 @@ fn a_directory_cannot_be_opened_twice_at_once() {
 fn an_interrupted_creation_is_resumed() {
     let dir = tempfile::tempdir().unwrap();
     // Interrupted before RocksDB has written anything.
-    fs::create_dir(dir.path().join("db")).unwrap();
+    fs::create_dir(dir.path().join("database")).unwrap();
     let boot = options(PathBuf::new(), true).boot;
     let (mut watermark_file, _) = WatermarkFile::open(&dir.path().join("watermark")).unwrap();
     watermark_file.put(Watermark::uninitialized(boot)).unwrap();
@@ -386,7 +386,7 @@ fn opening_waits_for_a_lock_that_is_released_shortly() {
 fn a_promise_that_has_only_its_marker_or_only_its_meta_value_is_completed() {
     let dir = tempfile::tempdir().unwrap();
     let next = ClusterVersion(ClusterVersion::NEWEST.0 + 1);
-    let marker = dir.path().join(format!("db/cluster-version-{next}"));
+    let marker = dir.path().join(format!("database/cluster-version-{next}"));
     let mut options = options(dir.path().to_owned(), true);
     options.supported_version = next;
     let promised = || {

@@ -305,7 +305,7 @@ fn dropping_slots_is_atomic_and_synced() {
 }
 
 fn last_wal(dir: &Path) -> PathBuf {
-    let files = fs::read_dir(dir.join("db")).unwrap();
+    let files = fs::read_dir(dir.join("database")).unwrap();
     let paths = files.map(|file| file.unwrap().path());
     let wal_files = paths.filter(|path| path.extension().is_some_and(|ext| ext == "log"));
     wal_files.max().unwrap()
@@ -374,7 +374,7 @@ fn acceptor_states_survive_any_damage_to_the_wal() {
     );
     store.append_commit(1, &[7; 500]).unwrap();
     store.close().unwrap();
-    for file in fs::read_dir(dir.path().join("db")).unwrap() {
+    for file in fs::read_dir(dir.path().join("database")).unwrap() {
         let path = file.unwrap().path();
         if path.extension().is_some_and(|ext| ext == "log") {
             let mut bytes = fs::read(&path).unwrap();
