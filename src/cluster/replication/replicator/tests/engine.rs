@@ -1,7 +1,6 @@
 //! The replicator together with a real engine.
 
 use ratelimit_core::policy::OnFailure;
-use ratelimit_core::types::ClusterVersion;
 
 use super::*;
 use crate::test_util::{open_engine, replicator};
