@@ -22,7 +22,6 @@ use super::verdict::LimitUsage;
 
 /// All blocks of one key. They may have expired.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
-#[serde(from = "Option<StoredBlock>", into = "Option<StoredBlock>")]
 pub(super) struct Blocks {
     /// [`SlotTime::MAX`] if it does not expire.
     pub(super) admin_until: Option<SlotTime>,
@@ -114,87 +113,5 @@ impl Block {
             self.until = SlotTime::ZERO;
         }
         true
-    }
-}
-
-/// The encoding of [`Blocks`].
-#[derive(Serialize, Deserialize)]
-struct StoredBlock {
-    until: SlotTime,
-    cause: Cause,
-}
-
-/// The variants are stored by position: append, never reorder.
-#[derive(Serialize, Deserialize)]
-enum Cause {
-    Admin,
-    Denial {
-        excess: u64,
-        counted_since: SlotTime,
-    },
-    Pause,
-    /// Needs cluster version 2.
-    Several {
-        admin_until: Option<SlotTime>,
-        pause_until: Option<SlotTime>,
-        denial: Option<Block>,
-    },
-}
-
-impl From<Blocks> for Option<StoredBlock> {
-    fn from(blocks: Blocks) -> Self {
-        let until = blocks.until()?;
-        let cause = match (blocks.admin_until, blocks.pause_until, blocks.denial) {
-            (Some(_), None, None) => Cause::Admin,
-            (None, Some(_), None) => Cause::Pause,
-            (None, None, Some(block)) => Cause::Denial {
-                excess: block.excess,
-                counted_since: block.counted_since,
-            },
-            (admin_until, pause_until, denial) => Cause::Several {
-                admin_until,
-                pause_until,
-                denial,
-            },
-        };
-        Some(StoredBlock { until, cause })
-    }
-}
-
-impl From<Option<StoredBlock>> for Blocks {
-    fn from(stored: Option<StoredBlock>) -> Self {
-        let Some(StoredBlock { until, cause }) = stored else {
-            return Self::NONE;
-        };
-        match cause {
-            Cause::Admin => Self {
-                admin_until: Some(until),
-                ..Self::NONE
-            },
-            Cause::Pause => Self {
-                pause_until: Some(until),
-                ..Self::NONE
-            },
-            Cause::Denial {
-                excess,
-                counted_since,
-            } => Self {
-                denial: Some(Block {
-                    until,
-                    excess,
-                    counted_since,
-                }),
-                ..Self::NONE
-            },
-            Cause::Several {
-                admin_until,
-                pause_until,
-                denial,
-            } => Self {
-                admin_until,
-                pause_until,
-                denial,
-            },
-        }
     }
 }

@@ -216,11 +216,7 @@ impl Layers {
     }
 
     /// Pauses the key, unless it has a pause that ends later.
-    pub fn pause(&mut self, duration_ms: u64, policy: &Policy, now: SlotTime) {
-        // `merge_blocks` must not revive a block that was lifted by removing `block_for`.
-        if policy.block_for.is_none() {
-            self.lift_denial_block();
-        }
+    pub fn pause(&mut self, duration_ms: u64, now: SlotTime) {
         let until = now.plus_ms(duration_ms);
         self.block.pause_until = self.block.pause_until.max(Some(until));
     }
@@ -241,26 +237,12 @@ impl Layers {
             .is_some_and(|block| block.excuse(grant, now))
     }
 
-    // Storage
-
-    /// Whether the encoding needs cluster version 2.
-    pub const fn stores_several_blocks(&self) -> bool {
+    /// Whether the key has more than one kind of block. They may have expired.
+    pub const fn has_several_blocks(&self) -> bool {
         self.block.count() > 1
     }
 
-    /// Leaves one block, which is all that cluster version 1 can store: the admin's, or else a
-    /// pause that lasts as long as both automatic blocks.
-    pub fn merge_blocks(&mut self, now: SlotTime) {
-        let live = self.block.live(now);
-        self.block = Blocks::NONE;
-        if live.admin_until.is_some() {
-            self.block.admin_until = live.admin_until;
-        } else if live.pause_until.is_some() {
-            self.block.pause_until = live.until();
-        } else {
-            self.block.denial = live.denial;
-        }
-    }
+    // Storage
 
     /// Whether `layer` holds anything, even if that has expired.
     pub const fn stores(&self, layer: OverrideLayer) -> bool {

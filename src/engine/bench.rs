@@ -6,7 +6,7 @@ use ratelimit_algorithm::KeyState;
 use ratelimit_algorithm::layout::{LayoutId, WindowLayout};
 use ratelimit_algorithm::reservation::Reservations;
 use ratelimit_core::policy::{Limit, Limits, Policy};
-use ratelimit_core::types::{ClusterVersion, Epoch, NodeId, Slot, SlotTime, StateId};
+use ratelimit_core::types::{Epoch, NodeId, Slot, SlotTime, StateId};
 
 use crate::table::codec::{decode_row, encode_row};
 use crate::table::slot_clocks::SlotClocks;
@@ -82,7 +82,6 @@ impl CommitBench {
             cost: 1,
             journaled: true,
             is_inline: false,
-            version: ClusterVersion::NEWEST,
             absent_at: None,
         };
         let outcome = self.table.check(now, &query);

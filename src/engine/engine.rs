@@ -117,12 +117,7 @@ impl Engine {
         let decider = Decider::new(&states, &quorum, &counters);
         let waiters = Arc::new(WaitQueues::new(options.waiters));
         let engine = Self {
-            resolver: Resolver::new(
-                &recovered.info,
-                &states.table().layouts,
-                &quarantine,
-                &recovered.versions,
-            ),
+            resolver: Resolver::new(&recovered.info, &states.table().layouts, &quarantine),
             info: recovered.info,
             versions: recovered.versions,
             commands: CommandRunner::new(&states, &quorum, &quarantine, &decider),

@@ -17,7 +17,6 @@ use crate::options::NodeInfo;
 use crate::policy::inline::InlinePolicies;
 use crate::policy::registry::{ActivePolicy, PolicyRegistry};
 use crate::state::quarantine::QuarantineManager;
-use crate::state::version_gate::VersionGate;
 use crate::table::KeyQuery;
 
 /// Finds policies, configured or inline, and hashes keys. It never reads a key's state.
@@ -28,7 +27,6 @@ pub struct Resolver {
     /// The [`Ipv6Prefix`] of the active policies.
     ipv6_prefix: AtomicU8,
     layouts: Arc<LayoutRegistry>,
-    versions: Arc<VersionGate>,
     /// Whether the node has a data directory.
     is_persistent: bool,
 }
@@ -39,14 +37,12 @@ impl Resolver {
         info: &NodeInfo,
         layouts: &Arc<LayoutRegistry>,
         quarantine: &Arc<QuarantineManager>,
-        versions: &Arc<VersionGate>,
     ) -> Self {
         Self {
             policies: PolicyRegistry::new(KeyHasher::new(&info.key_secret)),
             inline: InlinePolicies::new(Arc::clone(quarantine)),
             ipv6_prefix: AtomicU8::new(Ipv6Prefix::default().bits()),
             layouts: Arc::clone(layouts),
-            versions: Arc::clone(versions),
             is_persistent: info.persistent,
         }
     }
@@ -186,7 +182,6 @@ impl Resolver {
             cost,
             journaled: self.is_persistent && policy.policy.durability != Durability::None,
             is_inline: policy.is_inline,
-            version: self.versions.active(),
             absent_at: None,
         })
     }

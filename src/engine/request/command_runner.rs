@@ -67,10 +67,6 @@ impl From<UpdateError> for NotExecuted {
                 let reason = error.to_string();
                 WireError::InvalidArgument { reason }.into()
             }
-            UpdateError::PauseNeedsUpgrade(_) => {
-                let reason = error.to_string();
-                WireError::CommandRefused { reason }.into()
-            }
             UpdateError::UnknownReservation(_) => WireError::UnknownReservation.into(),
         }
     }

@@ -8,7 +8,7 @@ use ratelimit_core::policy::{KeyOverride, Limits, OverrideLayer, Policy};
 use ratelimit_core::protocol::client::Cleared;
 use ratelimit_core::protocol::client::WireBlock;
 use ratelimit_core::protocol::error::KeyRefusal;
-use ratelimit_core::types::{ClusterVersion, Grant, RefundTag, ReservationId, SlotTime, StateId};
+use ratelimit_core::types::{Grant, RefundTag, ReservationId, SlotTime, StateId};
 
 use super::key_budget::KeyBudget;
 
@@ -33,8 +33,6 @@ pub struct KeyQuery<'a> {
     /// Whether the request supplied `limits`. Reads and resets then leave the key under the windows
     /// that it was counted with, because a shorter one would expire its counts early.
     pub(crate) is_inline: bool,
-    /// The cluster version, which says what the key's state may store.
-    pub(crate) version: ClusterVersion,
     /// The eviction generation at which the store was found to have no live row for the key.
     pub(crate) absent_at: Option<u64>,
 }
@@ -250,11 +248,6 @@ pub(crate) enum UpdateError {
     ConcurrencyUsage,
     #[error("every value is null, so no usage would be set; send a number, such as 0")]
     NoUsage,
-    #[error(
-        "nothing was paused: {0} needs cluster version 2; upgrade every node, and run \
-         `ratelimitctl cluster finalize`"
-    )]
-    PauseNeedsUpgrade(&'static str),
     #[error(transparent)]
     UnknownReservation(#[from] UnknownReservation),
 }

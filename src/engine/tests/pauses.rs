@@ -1,4 +1,4 @@
-//! Pauses of inline keys, and pauses before cluster version 2.
+//! Pauses of inline keys, and pauses beneath an admin's block.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use ratelimit_core::api::Check;
 use ratelimit_core::policy::{Durability, KeyOverride, Limits, PolicySet};
 use ratelimit_core::protocol::client::{RequestBody, ResponseBody};
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_core::types::{ClusterVersion, Source};
+use ratelimit_core::types::Source;
 
 use crate::test_util::{open_engine, options, policies};
 use crate::{Limiter, LimiterOptions, NodeRole, OnEvicted};
@@ -75,32 +75,13 @@ async fn a_paused_inline_key_counts_against_the_key_budget() {
 }
 
 #[tokio::test]
-async fn a_key_has_one_block_until_version_2_is_finalized() {
+async fn a_pause_outlasts_a_shorter_block_of_an_admin() {
     let dir = tempfile::tempdir().unwrap();
-    let mut previous = options(Some(dir.path()), NodeRole::Standalone);
-    previous.supported_version = ClusterVersion::V1;
-    let engine = open_engine(&previous, &with_inline_limits()).unwrap();
-    engine.close().await.unwrap();
-    drop(engine);
-
     let limiter = Limiter::open(LimiterOptions::at(dir.path(), with_inline_limits())).unwrap();
-    let blocked_for = async || limiter.peek("api", "k").await.unwrap().retry_after;
-    let long_pause = || limiter.pause("api", "k", 9 * HOUR);
-    let inline_pause = || limiter.pause("site", "k", HOUR).limits(daily());
+    limiter.pause("api", "k", 9 * HOUR).await.unwrap();
 
-    long_pause().await.unwrap();
     let block = KeyOverride::blocked().expires_in(2 * HOUR);
     let change = limiter.set_override("api", "k", block).await.unwrap();
-    assert!(change.old.unwrap().automatic);
-    limiter.pause("api", "k", HOUR).await.unwrap();
-    for pause in [long_pause(), inline_pause()] {
-        let error = pause.await.unwrap_err().to_string();
-        assert!(error.contains("cluster finalize"), "{error}");
-    }
-    assert!(blocked_for().await < 3 * HOUR);
-
-    limiter.finalize_upgrade().unwrap();
-    long_pause().await.unwrap();
-    inline_pause().await.unwrap();
-    assert!(blocked_for().await > 8 * HOUR);
+    assert_eq!(change.old, None);
+    assert!(limiter.peek("api", "k").await.unwrap().retry_after > 8 * HOUR);
 }

@@ -15,9 +15,7 @@ use std::task::Poll;
 
 use ratelimit_algorithm::layout::{LayoutId, WindowLayout};
 use ratelimit_core::policy::{Limit, Limits};
-use ratelimit_core::types::{
-    ClusterVersion, DurabilityLevel, Epoch, NodeId, Slot, SlotTime, StateId,
-};
+use ratelimit_core::types::{DurabilityLevel, Epoch, NodeId, Slot, SlotTime, StateId};
 use shuttle::sync::atomic::{AtomicU64, Ordering};
 use shuttle::sync::{Condvar, Mutex};
 use shuttle::{future, thread};
@@ -124,7 +122,6 @@ impl Harness {
             cost: 1,
             journaled: true,
             is_inline: false,
-            version: ClusterVersion::NEWEST,
             absent_at: None,
         };
         let outcome = match self.table.check_fast_path(NOW, &query) {

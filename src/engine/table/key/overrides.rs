@@ -2,7 +2,6 @@
 
 use ratelimit_algorithm::Layers;
 use ratelimit_core::policy::KeyOverride;
-use ratelimit_core::types::ClusterVersion;
 
 use super::effective_limits::EffectiveLimits;
 use super::locked::LockedKey;
@@ -49,7 +48,7 @@ pub(crate) fn change_override(
     records::adopt(key, index, &changed);
     let replaced = before.into_iter().find(|old| Some(old.layer()) == layer);
     // An admin's block does not replace an automatic one, but lies on top of it.
-    let keeps_automatic = key.layers(Some(index)).stores_several_blocks();
+    let keeps_automatic = key.layers(Some(index)).has_several_blocks();
     let replaced = replaced.filter(|old| !(old.automatic && keeps_automatic));
     Ok((replaced, key.record_rewrite(index)))
 }
@@ -64,11 +63,9 @@ pub(crate) fn pause(
     if duration_ms == 0 || blocks::is_unlimited(key, found) {
         return Ok((0, key.confirm_ownership()));
     }
-    require_storable_pause(key, found, duration_ms)?;
     let effective = EffectiveLimits::of(key, found);
     quarantine::require_writable(key, found, &effective)?;
 
-    let policy = key.query.policy;
     let index = if let Some(index) = found {
         records::follow_policy_change(key, found, &effective);
         index
@@ -78,32 +75,8 @@ pub(crate) fn pause(
     };
 
     let now = key.now;
-    change_layers(key, index, |layers| layers.pause(duration_ms, policy, now));
+    change_layers(key, index, |layers| layers.pause(duration_ms, now));
     Ok((duration_ms, key.record_rewrite(index)))
-}
-
-/// Fails for the pauses that cluster version 1 cannot keep.
-fn require_storable_pause(
-    key: &LockedKey<'_>,
-    found: Option<RecordIndex>,
-    duration_ms: u64,
-) -> Result<(), UpdateError> {
-    if key.query.version >= ClusterVersion::V2 {
-        return Ok(());
-    }
-    if key.query.is_inline {
-        return Err(UpdateError::PauseNeedsUpgrade("pausing an inline key"));
-    }
-    let layers = key.layers(found);
-    if layers.is_blocked_by_admin(key.now)
-        && let Some(blocked_ms) = layers.limits_expire_in_ms(key.now)
-        && blocked_ms < duration_ms
-    {
-        return Err(UpdateError::PauseNeedsUpgrade(
-            "a pause that outlasts an admin's block",
-        ));
-    }
-    Ok(())
 }
 
 /// Like [`change_override`], to lift the pause of an inline key. The query need not know
@@ -128,16 +101,7 @@ pub(super) fn change_layers(
     change: impl FnOnce(&mut Layers),
 ) {
     let now = key.now;
-    // If the key has several blocks already, its last owner knew of version 2 before this node.
-    let may_store_several =
-        key.query.version >= ClusterVersion::V2 || key.layers(Some(index)).stores_several_blocks();
-    key.stripe.modify_extended(index, |state| {
-        state.change_layers(now, |layers| {
-            change(layers);
-            if !may_store_several {
-                layers.merge_blocks(now);
-            }
-        });
-    });
+    key.stripe
+        .modify_extended(index, |state| state.change_layers(now, change));
     records::update_name(key, index);
 }

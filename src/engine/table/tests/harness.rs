@@ -8,9 +8,7 @@ use proptest::prelude::*;
 use ratelimit_algorithm::layout::WindowLayout;
 use ratelimit_algorithm::{WallClock, WallTime};
 use ratelimit_core::policy::{Limits, Policy};
-use ratelimit_core::types::{
-    ClusterVersion, Epoch, NodeId, Position, Slot, SlotSet, SlotTime, StateId,
-};
+use ratelimit_core::types::{Epoch, NodeId, Position, Slot, SlotSet, SlotTime, StateId};
 
 use crate::table::codec::Row;
 use crate::table::manifest::{InstalledSlot, SlotManifest};
@@ -84,7 +82,6 @@ pub(super) fn query<'a>(table: &Table, limits: &'a Limits, id: StateId) -> KeyQu
         cost: 1,
         journaled: true,
         is_inline: false,
-        version: ClusterVersion::NEWEST,
         absent_at: None,
     }
 }

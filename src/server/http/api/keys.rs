@@ -160,7 +160,7 @@ async fn pause(request: ApiRequest, body: Body) -> ApiResult {
         .command(call.request(), key.timeout)
         .await;
     let paused_for_ms = match call.result(response) {
-        // The policy has no `max_pause`, or the cluster version does not allow this pause.
+        // The policy has no `max_pause`.
         Err(CallError::Failed(WireError::CommandRefused { reason })) => {
             return Err(Problem::Forbidden.with_detail(reason));
         }
