@@ -18,40 +18,45 @@ use ratelimit_core::policy::LimitKind;
 use ratelimit_core::types::{Grant, SlotTime};
 use serde::{Deserialize, Serialize};
 
+use super::expiry::Expiry;
 use super::verdict::LimitUsage;
 
 /// All blocks of one key. They may have expired.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(super) struct Blocks {
-    /// [`SlotTime::MAX`] if it does not expire.
-    pub(super) admin_until: Option<SlotTime>,
+    pub(super) admin: Option<Expiry>,
     pub(super) pause_until: Option<SlotTime>,
     pub(super) denial: Option<Block>,
 }
 
 impl Blocks {
     pub(super) const NONE: Self = Self {
-        admin_until: None,
+        admin: None,
         pause_until: None,
         denial: None,
     };
 
     pub(super) const fn count(&self) -> usize {
-        self.admin_until.is_some() as usize
+        self.admin.is_some() as usize
             + self.pause_until.is_some() as usize
             + self.denial.is_some() as usize
+    }
+
+    /// When the admin's block ends.
+    pub(super) fn admin_until(&self) -> Option<SlotTime> {
+        self.admin.map(Expiry::time)
     }
 
     /// When the last block ends.
     pub(super) fn until(&self) -> Option<SlotTime> {
         let denial_until = self.denial.map(|block| block.until);
-        self.admin_until.max(self.pause_until).max(denial_until)
+        self.admin_until().max(self.pause_until).max(denial_until)
     }
 
     /// Those that have not expired.
     pub(super) fn live(self, now: SlotTime) -> Self {
         Self {
-            admin_until: self.admin_until.filter(|&until| now < until),
+            admin: self.admin.filter(|expiry| now < expiry.time()),
             pause_until: self.pause_until.filter(|&until| now < until),
             denial: self.denial.filter(|block| now < block.until),
         }

@@ -4,27 +4,29 @@
 //! happens when a layer expires: every read skips it from then on.
 
 use ratelimit_core::policy::{
-    KeyOverride, Limits, OverrideLayer, OverrideLimits, Policy, TimeZone,
+    KeyOverride, Limits, MAX_POLICY_NAME_BYTES, OverrideLayer, OverrideLimits, Policy, TimeZone,
 };
 use ratelimit_core::protocol::client::WireBlock;
 use ratelimit_core::types::{Grant, SlotTime};
 use serde::{Deserialize, Serialize};
 
 use super::block::{Block, Blocks};
+use super::expiry::Expiry;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Layers {
-    block: Blocks,
+    blocks: Blocks,
     temporary: Option<Box<StoredOverride>>,
     permanent: Option<Box<StoredOverride>>,
 }
 
+/// The stored form of a [`KeyOverride`], which does not change when that message does.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct StoredOverride {
-    /// As it was set, so its `expires_in_ms` is not the time that is left.
-    value: KeyOverride,
-    /// [`SlotTime::MAX`] if it does not expire.
-    expires_at: SlotTime,
+    limits: Option<OverrideLimits>,
+    reset_day: Option<u8>,
+    timezone: Option<String>,
+    expiry: Expiry,
 }
 
 /// What applies to a key while it is not blocked. It has `limits` or a `tier` or, if it has
@@ -41,7 +43,7 @@ pub struct KeySettings<'layers, 'policy> {
 impl Layers {
     /// The layers of a key that has no overrides.
     pub const NONE: &'static Self = &Self {
-        block: Blocks::NONE,
+        blocks: Blocks::NONE,
         temporary: None,
         permanent: None,
     };
@@ -60,8 +62,8 @@ impl Layers {
             zone: &policy.timezone,
             reset_day: 1,
         };
-        for stored in self.bottom_up().filter(|stored| now < stored.expires_at) {
-            settings.apply(&stored.value, policy);
+        for stored in self.bottom_up().filter(|stored| now < stored.expiry.time()) {
+            settings.apply(stored, policy);
         }
         settings
     }
@@ -95,12 +97,12 @@ impl Layers {
     }
 
     pub fn is_blocked_by_admin(&self, now: SlotTime) -> bool {
-        self.block.admin_until.is_some_and(|until| now < until)
+        self.blocks.admin_until().is_some_and(|until| now < until)
     }
 
     /// The time left of the block that `block_for` has imposed, or 0.
     pub fn denial_block_ms(&self, now: SlotTime) -> u64 {
-        self.block
+        self.blocks
             .denial
             .map_or(0, |block| block.until.ms_since(now))
     }
@@ -108,7 +110,7 @@ impl Layers {
     /// The time left of a pause, or 0.
     #[inline]
     pub fn pause_ms(&self, now: SlotTime) -> u64 {
-        self.block
+        self.blocks
             .pause_until
             .map_or(0, |until| until.ms_since(now))
     }
@@ -116,10 +118,10 @@ impl Layers {
     /// The time until the layer that gives the key its limits expires, if it does.
     pub fn limits_expire_in_ms(&self, now: SlotTime) -> Option<u64> {
         if self.is_blocked_by_admin(now) {
-            return left_ms(self.block.admin_until?, now);
+            return left_ms(self.blocks.admin_until()?, now);
         }
         let temporary = self.temporary.as_ref()?;
-        left_ms(temporary.expires_at, now).filter(|&ms| ms > 0 && temporary.value.limits.is_some())
+        left_ms(temporary.expiry.time(), now).filter(|&ms| ms > 0 && temporary.limits.is_some())
     }
 
     /// Sums up all that blocks the key. `file_limits` are those that `policy` has for it.
@@ -130,12 +132,14 @@ impl Layers {
         now: SlotTime,
     ) -> Option<WireBlock> {
         let in_force = self.in_force(policy, file_limits, now);
-        let by_layer = in_force.block.live(now).until();
+        let by_layer = in_force.blocks.live(now).until();
 
         // The limits themselves can be `blocked`, by the policy file or by a tier.
         let has_blocked_limits = |at| *self.limits(policy, file_limits, at) == Limits::BLOCKED;
         let by_limits = has_blocked_limits(now).then(|| match &self.temporary {
-            Some(temporary) if !has_blocked_limits(temporary.expires_at) => temporary.expires_at,
+            Some(temporary) if !has_blocked_limits(temporary.expiry.time()) => {
+                temporary.expiry.time()
+            }
             _ => SlotTime::MAX,
         });
         Some(WireBlock {
@@ -158,7 +162,7 @@ impl Layers {
 
     /// The time until the temporary override expires, if the key has one.
     pub fn temporary_expires_in_ms(&self, now: SlotTime) -> Option<u64> {
-        left_ms(self.temporary.as_ref()?.expires_at, now).filter(|&ms| ms > 0)
+        left_ms(self.temporary.as_ref()?.expiry.time(), now).filter(|&ms| ms > 0)
     }
 
     /// The override in `layer`, with the time that it has left. Of several blocks, this is the
@@ -166,11 +170,11 @@ impl Layers {
     pub fn get(&self, layer: OverrideLayer, now: SlotTime) -> Option<KeyOverride> {
         match layer {
             OverrideLayer::Block => {
-                let blocks = self.block.live(now);
-                let until = blocks.admin_until.or_else(|| blocks.until())?;
+                let blocks = self.blocks.live(now);
+                let until = blocks.admin_until().or_else(|| blocks.until())?;
                 Some(KeyOverride {
                     expires_in_ms: left_ms(until, now),
-                    automatic: blocks.admin_until.is_none(),
+                    automatic: blocks.admin.is_none(),
                     ..KeyOverride::blocked()
                 })
             }
@@ -189,12 +193,18 @@ impl Layers {
     /// Replaces the layer of `value`, on behalf of an admin. Automatic blocks stay.
     pub fn set(&mut self, value: KeyOverride, now: SlotTime) {
         let layer = value.layer();
-        let expires_at = value
-            .expires_in_ms
-            .map_or(SlotTime::MAX, |ms| now.plus_ms(ms));
-        let stored = StoredOverride { value, expires_at };
+        let expiry = match value.expires_in_ms {
+            Some(ms) => Expiry::At(now.plus_ms(ms)),
+            None => Expiry::Never,
+        };
+        let stored = StoredOverride {
+            limits: value.limits,
+            reset_day: value.reset_day,
+            timezone: value.timezone,
+            expiry,
+        };
         match layer {
-            OverrideLayer::Block => self.block.admin_until = Some(expires_at),
+            OverrideLayer::Block => self.blocks.admin = Some(expiry),
             OverrideLayer::Temporary => self.temporary = Some(Box::new(stored)),
             OverrideLayer::Permanent => self.permanent = Some(Box::new(stored)),
         }
@@ -202,7 +212,7 @@ impl Layers {
 
     pub fn lift(&mut self, layer: OverrideLayer) {
         match layer {
-            OverrideLayer::Block => self.block = Blocks::NONE,
+            OverrideLayer::Block => self.blocks = Blocks::NONE,
             OverrideLayer::Temporary => self.temporary = None,
             OverrideLayer::Permanent => self.permanent = None,
         }
@@ -210,28 +220,28 @@ impl Layers {
 
     /// Starts a block after a denial, unless the key is blocked already.
     pub fn impose(&mut self, block: Block, now: SlotTime) {
-        if self.block.live(now).count() == 0 {
-            self.block.denial = Some(block);
+        if self.blocks.live(now).count() == 0 {
+            self.blocks.denial = Some(block);
         }
     }
 
     /// Pauses the key, unless it has a pause that ends later.
     pub fn pause(&mut self, duration_ms: u64, now: SlotTime) {
         let until = now.plus_ms(duration_ms);
-        self.block.pause_until = self.block.pause_until.max(Some(until));
+        self.blocks.pause_until = self.blocks.pause_until.max(Some(until));
     }
 
     pub const fn lift_pause(&mut self) {
-        self.block.pause_until = None;
+        self.blocks.pause_until = None;
     }
 
     pub(super) const fn lift_denial_block(&mut self) {
-        self.block.denial = None;
+        self.blocks.denial = None;
     }
 
     /// See [`Block::excuse`].
     pub(super) fn excuse(&mut self, grant: Grant, now: SlotTime) -> bool {
-        self.block
+        self.blocks
             .denial
             .as_mut()
             .is_some_and(|block| block.excuse(grant, now))
@@ -239,7 +249,7 @@ impl Layers {
 
     /// Whether the key has more than one kind of block. They may have expired.
     pub const fn has_several_blocks(&self) -> bool {
-        self.block.count() > 1
+        self.blocks.count() > 1
     }
 
     // Storage
@@ -247,27 +257,27 @@ impl Layers {
     /// Whether `layer` holds anything, even if that has expired.
     pub const fn stores(&self, layer: OverrideLayer) -> bool {
         match layer {
-            OverrideLayer::Block => self.block.count() > 0,
+            OverrideLayer::Block => self.blocks.count() > 0,
             OverrideLayer::Temporary => self.temporary.is_some(),
             OverrideLayer::Permanent => self.permanent.is_some(),
         }
     }
 
     pub(super) fn drop_expired(&mut self, now: SlotTime) {
-        self.block = self.block.live(now);
-        self.temporary.take_if(|stored| stored.expires_at <= now);
+        self.blocks = self.blocks.live(now);
+        self.temporary.take_if(|stored| stored.expiry.time() <= now);
     }
 
     /// When the last layer expires.
     pub(super) fn expires_at(&self) -> SlotTime {
-        let blocked_until = self.block.until().unwrap_or(SlotTime::ZERO);
-        let expiries = self.bottom_up().map(|stored| stored.expires_at);
+        let blocked_until = self.blocks.until().unwrap_or(SlotTime::ZERO);
+        let expiries = self.bottom_up().map(|stored| stored.expiry.time());
         expiries.fold(blocked_until, SlotTime::max)
     }
 
     /// How long a grant counts under the layers' own limits, or 0.
     pub(super) fn longest_window_ms(&self) -> u64 {
-        let windows = self.bottom_up().map(|stored| match &stored.value.limits {
+        let windows = self.bottom_up().map(|stored| match &stored.limits {
             Some(OverrideLimits::Limits(limits)) => limits.longest_window_ms(),
             Some(OverrideLimits::Tier(_)) | None => 0,
         });
@@ -281,13 +291,13 @@ impl Layers {
     }
 
     pub(super) fn is_storable(&self) -> bool {
-        self.bottom_up().all(|stored| stored.value.is_storable())
+        self.bottom_up().all(StoredOverride::is_storable)
     }
 }
 
 impl<'layers, 'policy> KeySettings<'layers, 'policy> {
     /// Lays `value` on top of the settings.
-    fn apply(&mut self, value: &'layers KeyOverride, policy: &'policy Policy) {
+    fn apply(&mut self, value: &'layers StoredOverride, policy: &'policy Policy) {
         match &value.limits {
             Some(OverrideLimits::Limits(limits)) => {
                 self.limits = Some(limits);
@@ -311,21 +321,39 @@ impl<'layers, 'policy> KeySettings<'layers, 'policy> {
 }
 
 impl StoredOverride {
+    /// The override with the time that it has left, unless it has expired.
     fn read(&self, now: SlotTime) -> Option<KeyOverride> {
-        let left_ms = self.expires_at.ms_since(now);
-        (left_ms > 0).then(|| KeyOverride {
-            expires_in_ms: self.value.expires_in_ms.and(Some(left_ms)),
-            ..self.value.clone()
+        let expires_in_ms = match self.expiry {
+            Expiry::Never => None,
+            Expiry::At(time) if now < time => Some(time.ms_since(now)),
+            Expiry::At(_) => return None,
+        };
+        Some(KeyOverride {
+            limits: self.limits.clone(),
+            expires_in_ms,
+            reset_day: self.reset_day,
+            timezone: self.timezone.clone(),
+            automatic: false,
         })
     }
 
+    /// See [`KeyOverride::is_storable`].
+    fn is_storable(&self) -> bool {
+        let tier = match &self.limits {
+            Some(OverrideLimits::Tier(name)) => Some(name),
+            Some(OverrideLimits::Limits(_)) | None => None,
+        };
+        let mut names = tier.into_iter().chain(&self.timezone);
+        names.all(|name| name.len() <= MAX_POLICY_NAME_BYTES)
+    }
+
     fn heap_bytes(&self) -> usize {
-        let limits = match &self.value.limits {
+        let limits = match &self.limits {
             Some(OverrideLimits::Limits(_)) => size_of::<Limits>(),
             Some(OverrideLimits::Tier(name)) => name.len(),
             None => 0,
         };
-        size_of::<Self>() + limits + self.value.timezone.as_ref().map_or(0, String::len)
+        size_of::<Self>() + limits + self.timezone.as_ref().map_or(0, String::len)
     }
 }
 

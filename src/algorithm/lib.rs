@@ -75,6 +75,7 @@ mod calendar;
 mod concurrency;
 mod context;
 mod counter;
+mod expiry;
 mod extended;
 mod key_name;
 mod key_state;
