@@ -1,7 +1,7 @@
 //! The backup file.
 //!
 //! ```text
-//! file = "ratelimit backup" (16) version (u32 LE) header part* policies end
+//! file = "ratelimit-backup" (16) version (u32 LE) header part* policies end
 //! ```
 //!
 //! Each [`Record`] is a [`frame`]. The last one holds the XXH3-128 of the bodies of all others. That
@@ -16,7 +16,7 @@ use ratelimit_core::types::{Slot, SlotSet};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3Default;
 
-const MAGIC: &[u8; 16] = b"ratelimit backup";
+const MAGIC: &[u8; 16] = b"ratelimit-backup";
 const VERSION: u32 = 1;
 const PREAMBLE_BYTES: usize = MAGIC.len() + size_of::<u32>();
 
@@ -37,11 +37,14 @@ pub(super) enum Record {
 /// Why a file cannot be restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BackupFileError {
-    #[error("the file is not a backup; pass one that `ratelimitctl backup` has written")]
+    #[error(
+        "the file is not a backup that a release of distributed-rate-limiter has written; pass one \
+         from `ratelimitctl backup`, or restore it with the build that wrote it"
+    )]
     NotABackup,
     #[error(
-        "the backup has file format {0}, but this version supports {VERSION}; restore it with the \
-         version that wrote it"
+        "the backup has file format {0}, but this release supports {VERSION}; restore it with the \
+         release that wrote it"
     )]
     Version(u32),
     #[error("the backup is truncated or damaged; use another copy or an earlier backup")]

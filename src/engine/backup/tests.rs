@@ -240,11 +240,24 @@ async fn a_truncated_altered_extended_or_incomplete_file_is_refused() {
     assert!(verify(&[&file[..], &[0]].concat()).is_err());
     assert_eq!(verify(b"{}"), Err(BackupFileError::NotABackup));
     assert_eq!(
-        verify(b"ratelimit backup\x09\0\0\0"),
+        verify(b"ratelimit-backup\x09\0\0\0"),
         Err(BackupFileError::Version(9))
     );
     parts.pop();
     assert!(verify(&file_of(&engine, parts)).is_err());
+}
+
+#[tokio::test]
+async fn a_backup_with_another_magic_number_is_refused_before_anything_is_written() {
+    let old = source(1);
+    let mut file = file_of(&old, parts_of(&old));
+    file[..16].copy_from_slice(b"ratelimit+backup");
+    let dir = tempfile::tempdir().unwrap();
+
+    let error = restore(&file, restore_options(dir.path())).unwrap_err();
+    let is_refused = matches!(error, RestoreError::File(BackupFileError::NotABackup));
+    assert!(is_refused, "{error}");
+    assert_eq!(dir.path().read_dir().unwrap().count(), 0);
 }
 
 #[tokio::test]

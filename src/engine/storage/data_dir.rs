@@ -20,6 +20,7 @@ use ratelimit_config::file_names::{
 
 use super::open::OpenError;
 use super::store::StoreError;
+use super::watermark::WatermarkFile;
 
 /// A directory with only these entries counts as empty: our own files from before the database was
 /// created, those of `ratelimitd start` and of access control, and what file systems put at the
@@ -167,6 +168,19 @@ pub fn is_foreign(path: &Path) -> bool {
         DataDir::new(path).content(),
         Ok(DirContent::NotADirectory | DirContent::Foreign(_))
     )
+}
+
+/// Call this before anything is written to the data directory at `path`, which need not exist.
+///
+/// # Errors
+/// [`OpenError::UnknownMagicNumber`] if no release has written the directory. A watermark that is
+/// missing or unreadable does not show that, and is left to those who need its contents.
+pub fn check_magic_number(path: &Path) -> Result<(), OpenError> {
+    let dir = DataDir::new(path);
+    if WatermarkFile::has_other_magic(&dir.watermark).unwrap_or(false) {
+        return Err(OpenError::UnknownMagicNumber { path: dir.root });
+    }
+    Ok(())
 }
 
 /// Moves the node's data out of the way, so that `path` counts as empty. Returns where the data is

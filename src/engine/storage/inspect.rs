@@ -7,7 +7,7 @@ use std::{fs, io};
 
 use ratelimit_core::types::ClusterVersion;
 
-use super::data_dir::DataDir;
+use super::data_dir::{DataDir, check_magic_number};
 use super::meta::{self, NodeIdentity};
 use super::open::{OpenError, ensure_supported};
 use super::recovery::{RecoveryReport, RecoverySink, recover};
@@ -63,12 +63,13 @@ impl DirectoryReport {
 ///
 /// # Errors
 /// [`OpenError::Missing`] or [`OpenError::Io`] if the directory does not exist or access to it is
-/// denied, and [`OpenError::ReleaseTooOld`] if newer encodings would be mistaken for damage. Damage
-/// is described in the report.
+/// denied. [`OpenError::UnknownMagicNumber`] or [`OpenError::ReleaseTooOld`] if it has encodings
+/// that would be mistaken for damage. Damage is described in the report.
 pub(crate) fn verify(
     path: &Path,
     sink: &mut impl RecoverySink,
 ) -> Result<DirectoryReport, OpenError> {
+    check_magic_number(path)?;
     let dir = DataDir::new(path);
     let promised = version_marker::read(&dir.db).unwrap_or_default();
     ensure_supported(path, promised, ClusterVersion::NEWEST)?;

@@ -46,6 +46,12 @@ pub enum OpenError {
     NotEmpty { path: PathBuf },
     #[error("{path} is not a data directory: it contains `{name}`; use an empty directory")]
     NotADatabase { path: PathBuf, name: String },
+    /// The directory is intact, but belongs to a build with other formats.
+    #[error(
+        "data directory {path} was not written by a release of distributed-rate-limiter, and was \
+         left unchanged; open it with the build that wrote it, or use another directory"
+    )]
+    UnknownMagicNumber { path: PathBuf },
     #[error("data directory {path} is used by another process; stop it or set data_dir")]
     InUse { path: PathBuf },
     #[error("data directory {path} cannot be written; correct its owner, mode or mount")]

@@ -5,13 +5,15 @@
 //! the database later opens with a lower last commit, acknowledged writes were lost (see
 //! [`super::recovery`]). The file also records whether the close was clean, and the boot id.
 //!
+//! Its magic number is that of the whole data directory.
+//!
 //! The file has two entries, at offsets 0 and 4096 so that they share no sector. They are written
 //! alternately and the valid one with the higher generation wins, so a torn write damages only the
 //! older entry.
 //!
 //! | offset | bytes | content |
 //! |---|---|---|
-//! | 0 | 8 | `drlwmark` |
+//! | 0 | 8 | the magic number, `watermrk` |
 //! | 8 | 1 | format version, 1 |
 //! | 9 | 1 | 1 if the close was clean, else 0 |
 //! | 10 | 8 | generation, incremented by each write (u64 LE) |
@@ -24,7 +26,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::{fmt, io};
 
-const MAGIC: &[u8; 8] = b"drlwmark";
+const MAGIC: &[u8; 8] = b"watermrk";
 const VERSION: u8 = 1;
 const ENTRY_BYTES: usize = 46;
 const ENTRY_OFFSETS: [u64; 2] = [0, 4096];
@@ -123,6 +125,15 @@ impl WatermarkFile {
         Ok(newest_entry(&File::open(path)?)?.map(|(_, watermark)| watermark))
     }
 
+    /// Whether an entry has a valid checksum, but not our magic number. Damage cannot explain that.
+    ///
+    /// # Errors
+    /// Fails if the file is missing or cannot be read.
+    pub(super) fn has_other_magic(path: &Path) -> io::Result<bool> {
+        let entries = intact_entries(&File::open(path)?)?;
+        Ok(entries.iter().any(|entry| !entry.starts_with(MAGIC)))
+    }
+
     /// Writes and syncs `watermark`. If this fails, the previous watermark remains valid.
     pub(crate) fn put(&mut self, mut watermark: Watermark) -> io::Result<()> {
         if self.unsynced_lost {
@@ -156,7 +167,14 @@ impl WatermarkFile {
 
 /// The valid entry with the highest generation, and that generation.
 fn newest_entry(file: &File) -> io::Result<Option<(u64, Watermark)>> {
-    let mut newest: Option<(u64, Watermark)> = None;
+    let entries = intact_entries(file)?;
+    let decoded = entries.iter().filter_map(decode);
+    Ok(decoded.max_by_key(|&(generation, _)| generation))
+}
+
+/// The entries that are complete and have a valid checksum.
+fn intact_entries(file: &File) -> io::Result<Vec<[u8; ENTRY_BYTES]>> {
+    let mut entries = Vec::new();
     for offset in ENTRY_OFFSETS {
         let mut entry = [0; ENTRY_BYTES];
         match file.read_exact_at(&mut entry, offset) {
@@ -164,13 +182,11 @@ fn newest_entry(file: &File) -> io::Result<Option<(u64, Watermark)>> {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => continue,
             Err(error) => return Err(error),
         }
-        if let Some((generation, watermark)) = decode(&entry)
-            && newest.is_none_or(|(highest, _)| highest < generation)
-        {
-            newest = Some((generation, watermark));
+        if entry[42..] == crc32fast::hash(&entry[..42]).to_le_bytes() {
+            entries.push(entry);
         }
     }
-    Ok(newest)
+    Ok(entries)
 }
 
 fn encode(generation: u64, watermark: Watermark) -> [u8; ENTRY_BYTES] {
@@ -187,8 +203,7 @@ fn encode(generation: u64, watermark: Watermark) -> [u8; ENTRY_BYTES] {
 }
 
 fn decode(entry: &[u8; ENTRY_BYTES]) -> Option<(u64, Watermark)> {
-    let crc = u32::from_le_bytes(entry[42..].try_into().ok()?);
-    if crc != crc32fast::hash(&entry[..42]) || &entry[..8] != MAGIC || entry[8] != VERSION {
+    if !entry.starts_with(MAGIC) || entry[8] != VERSION {
         return None;
     }
     let generation = u64::from_le_bytes(entry[10..18].try_into().ok()?);
@@ -247,6 +262,8 @@ mod tests {
             assert_eq!(read_copy(&bytes), Some(watermark(1)), "byte {offset}");
             bytes[4096 + offset] ^= 0x10;
             assert_eq!(read_copy(&bytes), None, "byte {offset}");
+            let is_foreign = WatermarkFile::has_other_magic(&dir.path().join("copy"));
+            assert!(!is_foreign.unwrap(), "byte {offset}");
         }
     }
 

@@ -9,6 +9,7 @@ use ratelimit_config::{
 };
 use ratelimit_core::policy::PolicySet;
 use ratelimit_engine::recovery::verify::is_initialized;
+use ratelimit_engine::storage::data_dir::check_magic_number;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
@@ -57,6 +58,8 @@ pub(crate) fn run_node(
     // Flushes pending traces when dropped.
     let _traces = telemetry::init_with_traces(log.format, &log.level, log.otlp.as_deref())?;
     warn(&settings.warnings);
+    // Certificates may be generated in the directory before its store is opened.
+    check_magic_number(&config.data_dir)?;
     advertise::infer(&mut config)?;
     let mut watcher = PolicyFileWatcher::start(PolicyFile::new(&config.policies));
     let mut policies = match watcher.load() {

@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use ratelimit_config::file_names::{ADMIN_TOKEN_FILE, CLIENT_TOKEN_FILE, POLICY_FILE};
 use ratelimit_config::{HttpConfig, NodeConfig, PolicyFile, TokenRole};
-use ratelimit_engine::storage::data_dir::{PARTIAL_FILE_PREFIX, is_foreign, is_new};
+use ratelimit_engine::storage::data_dir::{
+    PARTIAL_FILE_PREFIX, check_magic_number, is_foreign, is_new,
+};
 
 use crate::daemon::arguments::Start;
 use crate::daemon::first_steps::{connect_address, new_token, print, quote, sample_policies};
@@ -54,6 +56,7 @@ pub(crate) fn run(arguments: &Start) -> anyhow::Result<()> {
 /// Creates the certificates, and those files in the data directory that `config` uses.
 fn create_files(config: &NodeConfig, is_first_run: bool) -> anyhow::Result<()> {
     let dir = &config.data_dir;
+    check_magic_number(dir)?;
     anyhow::ensure!(
         !is_foreign(dir),
         "{} exists, and is not a node's data directory; choose another with --data-dir",

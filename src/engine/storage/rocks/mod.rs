@@ -27,7 +27,7 @@ pub(super) use self::error::is_access_error;
 use self::error::meta_unreadable;
 use self::flusher::MetaFlusher;
 pub(super) use self::open::open_database;
-use super::data_dir::{DataDir, DirContent, DirLock};
+use super::data_dir::{DataDir, DirContent, DirLock, check_magic_number};
 use super::meta::{self, NodeIdentity};
 use super::open::{OpenError, StoreOptions, ensure_supported};
 use super::store::{
@@ -448,6 +448,7 @@ impl fmt::Debug for RocksStore {
 /// Whether the database has to be created. Fails if the directory is unusable, or if it has no
 /// database and `may_create` is false.
 pub(super) fn needs_creation(dir: &DataDir, may_create: bool) -> Result<bool, OpenError> {
+    check_magic_number(&dir.root)?;
     let path = dir.root.clone();
     let content = dir.content();
     match content.map_err(|error| OpenError::from_io(&path, error))? {

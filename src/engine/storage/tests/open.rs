@@ -6,17 +6,22 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use ratelimit_core::policy::PolicySet;
+use ratelimit_core::telemetry::error_chain;
 use ratelimit_core::types::{BootCounter, ClusterVersion, NodeId, SlotTime, StateId};
 
 use super::conformance::{journal, options, states};
-use super::fixtures::{Location, files, filled, with_extension};
+use super::fixtures::{Location, edit, files, filled, with_extension};
+use crate::recovery::verify::read_data_dir;
 use crate::storage::data_dir::{DataDir, DirContent, is_new};
 use crate::storage::meta::NodeIdentity;
 use crate::storage::open::OpenError;
 use crate::storage::rocks::{Database, RocksStore, open_database};
+use crate::storage::staged::StagedStore;
 use crate::storage::store::{BoxError, Store, StoreError};
 use crate::storage::watermark::{Watermark, WatermarkFile};
 use crate::table::codec::row_expiring_at;
+use crate::{Limiter, LimiterOptions};
 
 fn open(path: &Path, create: bool) -> Result<RocksStore, OpenError> {
     RocksStore::open(&options(path.to_owned(), create))
@@ -85,6 +90,47 @@ fn a_foreign_directory_or_file_is_rejected() {
         },
         |e| matches!(e, OpenError::NotADirectory { .. }),
     );
+}
+
+#[test]
+fn a_directory_with_another_magic_number_is_refused_and_left_alone() {
+    let dir = filled(Location::Sst);
+    let path = dir.path();
+    edit(&path.join("watermark"), |bytes| {
+        for entry in bytes.chunks_mut(4096) {
+            entry[..8].copy_from_slice(b"whatever");
+            let checksum = crc32fast::hash(&entry[..42]);
+            entry[42..46].copy_from_slice(&checksum.to_le_bytes());
+        }
+    });
+    let contents = || {
+        let read = |file: PathBuf| (fs::read(path.join(&file)).unwrap(), file);
+        files(path).into_iter().map(read).collect::<Vec<_>>()
+    };
+    let assert_refused = || {
+        let before = contents();
+        let store_error = open(path, false).unwrap_err();
+        assert!(!store_error.is_damage());
+
+        let new = options(PathBuf::new(), true);
+        let restore = StagedStore::create(path, new.new_identity, new.initial_version, new.boot);
+        let embedded = Limiter::open(LimiterOptions::at(path, PolicySet::default()));
+        for error in [
+            error_chain(&store_error),
+            error_chain(&restore.unwrap_err()),
+            error_chain(&embedded.unwrap_err()),
+            error_chain(&read_data_dir(path).unwrap_err()),
+        ] {
+            assert!(error.contains("was not written by a release"), "{error}");
+        }
+        assert!(contents() == before, "a file has changed");
+    };
+    assert_refused();
+
+    // Without its database, it is neither empty nor damaged.
+    fs::remove_dir_all(path.join("database")).unwrap();
+    fs::create_dir(path.join("database")).unwrap();
+    assert_refused();
 }
 
 #[test]
