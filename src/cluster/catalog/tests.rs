@@ -10,7 +10,7 @@ use ratelimit_golden::SerdeFormats;
 use super::contents::*;
 use super::copy::removed_policies;
 use super::file::*;
-use super::message::{PolicyChange, Request, RequestError, Response};
+use super::message::{Request, RequestError, Response};
 use super::owner::evaluate;
 
 fn parse(text: &str) -> ParsedPolicies {
