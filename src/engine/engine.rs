@@ -23,9 +23,9 @@ use crate::policy::registry::{self, ActivePolicy, PolicyCache, PolicyRegistry};
 use crate::policy::resolver::Resolver;
 use crate::recovery::incomplete::{self, IncompleteSlots};
 use crate::recovery::startup::{self, ClusterHooks, OpenedStore, open_store};
-use crate::request::check::{Decider, OnEvicted, ResolvedCheck, is_denial, key_sample};
-use crate::request::command::Executor;
-use crate::request::command_runner::{CommandRunner, NotExecuted};
+use crate::request::check::{Checker, OnEvicted, ResolvedCheck, is_denial, key_sample};
+use crate::request::command::CommandHandler;
+use crate::request::key_access::{KeyAccess, NotExecuted};
 use crate::request::listing::Listing;
 use crate::request::status;
 use crate::request::wait::{WaitQueues, Waiter};
@@ -59,8 +59,8 @@ pub struct Engine {
     info: NodeInfo,
     versions: Arc<VersionGate>,
     resolver: Resolver,
-    decider: Decider,
-    commands: CommandRunner,
+    checker: Checker,
+    keys: KeyAccess,
     slots: SlotManager,
     states: Arc<StateStore>,
     quarantine: Arc<QuarantineManager>,
@@ -114,14 +114,14 @@ impl Engine {
             .table()
             .set_wall_clock(Arc::<WallClockMonitor>::clone(&wall_clock));
 
-        let decider = Decider::new(&states, &quorum, &counters);
+        let checker = Checker::new(&states, &quorum, &counters);
         let waiters = Arc::new(WaitQueues::new(options.waiters));
         let engine = Self {
             resolver: Resolver::new(&recovered.info, &states.table().layouts, &quarantine),
             info: recovered.info,
             versions: recovered.versions,
-            commands: CommandRunner::new(&states, &quorum, &quarantine, &decider),
-            decider,
+            keys: KeyAccess::new(&states, &quorum, &quarantine, &checker),
+            checker,
             hot_keys: HotKeyTracker::new(states.now()),
             disk_space: DiskSpaceMonitor::default(),
             slots: SlotManager::new(
@@ -188,9 +188,9 @@ impl Engine {
             })
             .collect();
 
-        let context = self.decider.context(mode, on_evicted);
+        let context = self.checker.context(mode, on_evicted);
         let start = decisions.len();
-        let deferred = self.decider.decide_batch(&checks, &context, decisions);
+        let deferred = self.checker.decide_batch(&checks, &context, decisions);
 
         if mode == CheckMode::Consume {
             let decisions = &decisions[start..];
@@ -214,9 +214,9 @@ impl Engine {
                 .resolver
                 .key_query(policy, request.target.key, request.cost)?;
             self.table().stripes().prefetch_record(query.id);
-            let context = self.decider.context(mode, OnEvicted::Load);
+            let context = self.checker.context(mode, OnEvicted::Load);
             let check = ResolvedCheck { query, policy };
-            let decision = self.decider.decide(&check, &context);
+            let decision = self.checker.decide(&check, &context);
             Ok(decision.unwrap_or(PendingDecision::PLACEHOLDER))
         };
         // Not `find_policy`: cloning the `Arc` would make all threads contend on its count.
@@ -231,7 +231,7 @@ impl Engine {
                 self.resolver.find_policy(inline).and_then(|p| decide(&p))
             }
         };
-        decision.unwrap_or_else(|error| self.decider.reject(error))
+        decision.unwrap_or_else(|error| self.checker.reject(error))
     }
 
     /// Decides a waiter in its turn, or denies it once it cannot be granted within its `wait_ms`.
@@ -245,7 +245,7 @@ impl Engine {
         request: &WaitRequest<'_>,
         context: WaitContext,
     ) -> Option<(ResponseBody, Option<CommitBarrier>)> {
-        match Waiter::new(self.executor(), request, context).run().await {
+        match Waiter::new(self.commands(), request, context).run().await {
             Ok(response) => Some(response),
             Err(NotExecuted::Deferred) => None,
             Err(NotExecuted::Rejected(error)) => {
@@ -264,14 +264,14 @@ impl Engine {
         let policy = self.resolver.find_policy(&request.target.policy)?;
         let key = self.resolver.ipv6_prefix().group(request.target.key);
         let limits = &policy.limits_for(&key).limits;
-        if let Some(pending) = self.decider.decide_by_policy_alone(&policy, limits) {
+        if let Some(pending) = self.checker.decide_by_policy_alone(&policy, limits) {
             CounterBatch::default().record(&policy.counters, &pending.decision);
             return pending.decision;
         }
         policy.counters.record_degraded_check();
         let reason = DegradedReason::OwnerUnreachable;
         let pending = self
-            .decider
+            .checker
             .degraded(&policy, limits, reason, OUTAGE_RETRY_MS);
         pending.decision
     }
@@ -319,11 +319,11 @@ impl Engine {
     }
 
     /// Executes the requests that are not checks or peeks.
-    pub fn executor(&self) -> Executor<'_> {
-        Executor {
+    pub fn commands(&self) -> CommandHandler<'_> {
+        CommandHandler {
             resolver: &self.resolver,
-            decider: &self.decider,
-            commands: &self.commands,
+            checker: &self.checker,
+            keys: &self.keys,
             table: self.table(),
             counters: &self.counters,
             hot_keys: &self.hot_keys,
@@ -334,7 +334,7 @@ impl Engine {
     /// Returns one page of a listing, and a barrier for each replicated slot that it covers.
     /// Returns `None` if the request's slot is not served here. Blocks.
     pub fn list(&self, request: &ListRequest) -> Option<(ResponseBody, Vec<CommitBarrier>)> {
-        match Listing::new(self.states(), &self.commands, self.policies(), request).page() {
+        match Listing::new(self.states(), &self.keys, self.policies(), request).page() {
             Ok(page) => Some(page),
             Err(NotExecuted::Rejected(error)) => Some((ResponseBody::Failed(error), Vec::new())),
             Err(NotExecuted::Deferred) => None,
@@ -352,7 +352,7 @@ impl Engine {
             match inspected {
                 Ok(state) => return Ok(status::key_inspection(&key, &query, state)),
                 Err(error) => {
-                    self.commands
+                    self.keys
                         .prepare_retry(error, &mut query, now, OnEvicted::Load)?;
                 }
             }

@@ -468,7 +468,7 @@ impl Limiter {
         let executed = match command {
             // Without replicas, a listing has no barriers.
             RequestBody::List(request) => self.engine.list(request).map(|(page, _)| (page, None)),
-            _ => self.engine.executor().execute(command, OnEvicted::Load),
+            _ => self.engine.commands().execute(command, OnEvicted::Load),
         };
         let (response, barrier) = executed.ok_or(WireError::Unavailable)?;
         Ok((response.into_result()?, barrier))

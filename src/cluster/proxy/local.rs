@@ -99,7 +99,7 @@ impl LocalLimiter for Engine {
         body: &RequestBody<'_>,
         on_evicted: OnEvicted,
     ) -> Option<(ResponseBody, Option<CommitBarrier>)> {
-        self.executor().execute(body, on_evicted)
+        self.commands().execute(body, on_evicted)
     }
 
     fn list(&self, request: &ListRequest) -> Option<(ResponseBody, Vec<CommitBarrier>)> {

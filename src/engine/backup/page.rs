@@ -100,12 +100,7 @@ pub(super) fn read_part(
     let slot = cursor.slot();
     let table = engine.table();
     let epoch = table.slots().position(slot).epoch;
-    if engine
-        .executor()
-        .commands
-        .check_slot_available(slot)
-        .is_err()
-    {
+    if engine.commands().keys.check_slot_available(slot).is_err() {
         return Ok(None);
     }
     if table.quarantines().has_lost_overrides(slot) {

@@ -154,7 +154,7 @@ async fn a_restored_key_keeps_a_pause_beneath_an_admins_block() {
             literal: false,
         },
     ] {
-        old.executor().execute(&body, OnEvicted::Load).unwrap();
+        old.commands().execute(&body, OnEvicted::Load).unwrap();
     }
 
     let dir = tempfile::tempdir().unwrap();
@@ -173,7 +173,7 @@ async fn a_restored_unlimited_override_waits_until_the_loss_is_acknowledged() {
             target: PolicyKey::named("api", key),
             value: KeyOverride::limits(limits),
         };
-        old.executor().execute(&body, OnEvicted::Load).unwrap();
+        old.commands().execute(&body, OnEvicted::Load).unwrap();
     }
     old.committer().flush().await.unwrap();
     let dir = tempfile::tempdir().unwrap();

@@ -192,7 +192,7 @@ mod tests {
     }
 
     fn execute(engine: &Engine, command: &RequestBody<'_>) {
-        let (response, _) = engine.executor().execute(command, OnEvicted::Load).unwrap();
+        let (response, _) = engine.commands().execute(command, OnEvicted::Load).unwrap();
         assert!(!matches!(response, ResponseBody::Failed(_)), "{response:?}");
     }
 

@@ -95,7 +95,7 @@ pub(crate) enum Attempt {
     NotYet {
         retry_ms: u64,
     },
-    /// Pass this to [`Decider::load_off_thread`], and try again.
+    /// Pass this to [`Checker::load_off_thread`], and try again.
     NeedsDisk(Unusable),
     NotServed,
 }
@@ -155,16 +155,16 @@ impl Deferred {
     }
 }
 
-/// Decides resolved checks.
+/// Decides resolved checks: by their counts if it can, and otherwise by their policy.
 #[derive(Debug, Clone)]
-pub(crate) struct Decider {
+pub(crate) struct Checker {
     states: Arc<StateStore>,
     quorum: Arc<dyn CommitQuorum>,
     counters: Arc<EngineCounters>,
     load_permits: Arc<Semaphore>,
 }
 
-impl Decider {
+impl Checker {
     pub(crate) fn new(
         states: &Arc<StateStore>,
         quorum: &Arc<dyn CommitQuorum>,

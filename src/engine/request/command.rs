@@ -16,9 +16,9 @@ use ratelimit_core::types::{Grant, HumanDuration, ReservationId, SlotTime, valid
 use crate::policy::registry::ActivePolicy;
 use crate::policy::resolver::Resolver;
 use crate::request::check::{
-    Claim, Claimed, Decider, OnEvicted, ResolvedCheck, is_denial, key_sample,
+    Checker, Claim, Claimed, OnEvicted, ResolvedCheck, is_denial, key_sample,
 };
-use crate::request::command_runner::{CommandRunner, NotExecuted};
+use crate::request::key_access::{KeyAccess, NotExecuted};
 use crate::request::wait::WaitQueues;
 use crate::response::{CheckMode, CommitBarrier, PendingDecision};
 use crate::table::{
@@ -32,20 +32,20 @@ pub(crate) type PendingResponse = (ResponseBody, Option<CommitBarrier>);
 
 /// Resolves a command's policy and key, passes it on, and builds its response.
 ///
-/// Reservations and leases include a check, so they go to the [`Decider`]. Everything else goes to
-/// the [`CommandRunner`].
+/// Reservations and leases include a check, so they go to the [`Checker`]. Everything else reaches
+/// its key through [`KeyAccess`].
 #[derive(Debug)]
-pub struct Executor<'a> {
+pub struct CommandHandler<'a> {
     pub(crate) resolver: &'a Resolver,
-    pub(crate) decider: &'a Decider,
-    pub(crate) commands: &'a CommandRunner,
+    pub(crate) checker: &'a Checker,
+    pub(crate) keys: &'a KeyAccess,
     pub(crate) table: &'a Table,
     pub(crate) counters: &'a EngineCounters,
     pub(crate) hot_keys: &'a HotKeyTracker,
     pub(crate) waiters: &'a WaitQueues,
 }
 
-impl Executor<'_> {
+impl CommandHandler<'_> {
     /// Executes a [command](RequestBody::command_target). Returns `None` if it was
     /// [deferred](NotExecuted::Deferred).
     ///
@@ -289,12 +289,12 @@ impl Executor<'_> {
             .resolver
             .key_query(policy, request.target.key, request.cost)?;
         let context = self
-            .decider
+            .checker
             .context(CheckMode::Consume, on_evicted)
             .with_claim(claim(policy)?);
         let check = ResolvedCheck { query, policy };
         let pending = self
-            .decider
+            .checker
             .decide(&check, &context)
             .ok_or(NotExecuted::Deferred)?;
 
@@ -343,16 +343,14 @@ impl Executor<'_> {
         self.check_available(target)?;
         let policy = &*self.resolver.find_policy(&target.policy)?;
         let query = self.resolver.key_query(policy, target.key, request.cost)?;
-        let applied = self
-            .commands
-            .with_loaded_key(query, on_evicted, key::charge)?;
+        let applied = self.keys.with_loaded_key(query, on_evicted, key::charge)?;
         // Some waiters may no longer be able to get their turn in time.
         self.waiters.wake(query.id);
 
         let check = ResolvedCheck { query, policy };
-        let context = self.decider.context(CheckMode::Consume, on_evicted);
+        let context = self.checker.context(CheckMode::Consume, on_evicted);
         let pending = self
-            .decider
+            .checker
             .decide_from_outcome(&check, &context, applied.outcome)
             .ok_or(NotExecuted::Deferred)?;
         self.record_decision(&check, &pending, context.now());
@@ -403,15 +401,14 @@ impl Executor<'_> {
         let query = self.resolver.key_query(&policy, target.key, 0)?;
         if update == KeyUpdate::Reset && !policy.policy.fails_open() {
             if target.policy.has_unknown_limits() {
-                self.commands
-                    .check_reset_without_limits(query, on_evicted)?;
+                self.keys.check_reset_without_limits(query, on_evicted)?;
             } else {
-                self.commands.check_reset_allowed(query, on_evicted)?;
+                self.keys.check_reset_allowed(query, on_evicted)?;
             }
         }
 
         let applied = self
-            .commands
+            .keys
             .with_loaded_key(query, on_evicted, |key| key::update(key, update))?;
         self.waiters.wake(query.id);
 
@@ -434,7 +431,7 @@ impl Executor<'_> {
         self.check_available(target)?;
         let policy = self.resolver.find_policy(&target.policy)?;
         let query = self.resolver.key_query(&policy, target.key, 0)?;
-        let (replaced, barrier) = self.commands.set_usage(query, used, on_evicted)?;
+        let (replaced, barrier) = self.keys.set_usage(query, used, on_evicted)?;
         self.waiters.wake(query.id);
         policy.counters.record_usage_set();
         Ok((ResponseBody::ReplacedUsage(replaced), barrier))
@@ -450,7 +447,7 @@ impl Executor<'_> {
         let policy = self.policy_for_override(target, value)?;
         let query = self.resolver.key_query(&policy, target.key, 0)?;
         let change = LayerChange::Set(value);
-        let (replaced, barrier) = self.commands.change_override(query, change, on_evicted)?;
+        let (replaced, barrier) = self.keys.change_override(query, change, on_evicted)?;
         self.waiters.wake(query.id);
         policy.counters.record_override_change(true);
         Ok((ResponseBody::ReplacedOverride(replaced), barrier))
@@ -465,7 +462,7 @@ impl Executor<'_> {
     ) -> Result<PendingResponse, NotExecuted> {
         let policy = self.policy_for_override(target, patch.value())?;
         let query = self.resolver.key_query(&policy, target.key, 0)?;
-        let (change, barrier) = self.commands.patch_override(query, patch, on_evicted)?;
+        let (change, barrier) = self.keys.patch_override(query, patch, on_evicted)?;
         self.waiters.wake(query.id);
         policy.counters.record_override_change(change.new.is_some());
         Ok((ResponseBody::PatchedOverride(Box::new(change)), barrier))
@@ -506,7 +503,7 @@ impl Executor<'_> {
 
         let query = self.resolver.key_query(&policy, target.key, 0)?;
         let change = LayerChange::Lift(layer);
-        let (lifted, barrier) = self.commands.change_override(query, change, on_evicted)?;
+        let (lifted, barrier) = self.keys.change_override(query, change, on_evicted)?;
         // With neither a policy nor an override, the policy's name is probably misspelt.
         if let (Err(unknown_policy), None) = (found, &lifted) {
             return Err(unknown_policy.into());
@@ -528,7 +525,7 @@ impl Executor<'_> {
         let policy = self.resolver.find_policy(&target.policy)?;
         let query = self.resolver.key_query(&policy, target.key, 0)?;
         let (duration_ms, barrier) = self
-            .commands
+            .keys
             .change_synced(query, on_evicted, |key| key::pause(key, duration_ms))?;
         self.waiters.wake(query.id);
         Ok((ResponseBody::Paused { duration_ms }, barrier))
@@ -544,7 +541,7 @@ impl Executor<'_> {
         let policy = self.resolver.find_policy(&target.policy)?;
         let query = self.resolver.key_query(&policy, target.key, 0)?;
         let (pause, barrier) =
-            self.commands
+            self.keys
                 .change_synced(query, on_evicted, key::lift_inline_pause)?;
         self.waiters.wake(query.id);
         Ok((ResponseBody::ReplacedOverride(pause), barrier))
@@ -561,7 +558,7 @@ impl Executor<'_> {
         let policy = self.resolver.find_policy(&target.policy)?;
         let query = self.resolver.key_query(&policy, target.key, 0)?;
         let values = self
-            .commands
+            .keys
             .with_loaded_key(query, on_evicted, |key| key::overrides_in_force(key))?;
         let name = query.name.to_name();
         Ok(values.into_iter().map(|value| name.entry(value)).collect())
@@ -577,14 +574,12 @@ impl Executor<'_> {
         self.check_available(target)?;
         let policy = self.resolver.find_policy(&target.policy)?;
         let query = self.resolver.key_query(&policy, target.key, 0)?;
-        let usage = self
-            .commands
-            .with_loaded_key(query, on_evicted, key::usage)?;
+        let usage = self.keys.with_loaded_key(query, on_evicted, key::usage)?;
         Ok(usage)
     }
 
     fn check_available(&self, target: &PolicyKey<'_>) -> Result<(), NotExecuted> {
-        self.commands
+        self.keys
             .check_slot_available(self.resolver.slot_of(target.key))
     }
 }

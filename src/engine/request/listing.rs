@@ -15,7 +15,7 @@ use ratelimit_core::protocol::listing::{
 use ratelimit_core::types::{Slot, SlotSet, StateId, policy_tag};
 
 use crate::policy::registry::{PolicyRegistry, PolicySnapshot};
-use crate::request::command_runner::{CommandRunner, NotExecuted};
+use crate::request::key_access::{KeyAccess, NotExecuted};
 use crate::response::CommitBarrier;
 use crate::state::state_store::StateStore;
 use crate::table::{IdRange, IndexQuery, KeyCopy, Property, RowStore as _, SlotReader};
@@ -32,7 +32,7 @@ const MAX_READS: usize = 1024;
 #[derive(Debug)]
 pub(crate) struct Listing<'a> {
     states: &'a StateStore,
-    commands: &'a CommandRunner,
+    keys: &'a KeyAccess,
     policies: Arc<PolicySnapshot>,
     request: &'a ListRequest,
     query: IndexQuery,
@@ -67,7 +67,7 @@ impl PartialPage {
 impl<'a> Listing<'a> {
     pub(crate) fn new(
         states: &'a StateStore,
-        commands: &'a CommandRunner,
+        keys: &'a KeyAccess,
         registry: &PolicyRegistry,
         request: &'a ListRequest,
     ) -> Self {
@@ -85,7 +85,7 @@ impl<'a> Listing<'a> {
         };
         Self {
             states,
-            commands,
+            keys,
             policies: Arc::clone(&registry.current()),
             request,
             query,
@@ -148,7 +148,7 @@ impl<'a> Listing<'a> {
     ) -> Result<Option<StateId>, NotExecuted> {
         let slot = first.slot();
         let table = self.states.table();
-        self.commands.check_slot_available(slot)?;
+        self.keys.check_slot_available(slot)?;
         let reader = SlotReader::open(table, &self.query, slot, self.states.now())
             .ok_or(NotExecuted::Deferred)?;
 

@@ -2,14 +2,15 @@
 //!
 //! - [`check`] decides a check, and has the fallbacks for when its counts cannot be used.
 //! - [`command`] handles every other request about a key, such as a refund or an override. It
-//!   resolves the policy, and [`command_runner`] applies the change to the table.
+//!   resolves the policy and builds the response.
+//! - [`key_access`] locks the key of such a command, after loading it if it was evicted.
 //! - [`wait`] queues the checks that wait for their turn.
 //! - [`listing`] builds one page of overrides or usage.
 //! - [`status`] describes a key, a policy or the node to an admin.
 
 pub(crate) mod check;
 pub(crate) mod command;
-pub(crate) mod command_runner;
+pub(crate) mod key_access;
 pub(crate) mod listing;
 pub(crate) mod status;
 pub(crate) mod wait;

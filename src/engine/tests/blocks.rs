@@ -115,7 +115,7 @@ fn failing_open() -> Arc<Engine> {
 }
 
 fn execute(engine: &Engine, body: &RequestBody<'_>) -> ResponseBody {
-    engine.executor().execute(body, OnEvicted::Load).unwrap().0
+    engine.commands().execute(body, OnEvicted::Load).unwrap().0
 }
 
 fn is_allowed(engine: &Engine) -> bool {

@@ -31,7 +31,7 @@ fn open(edit: impl FnOnce(&mut Policy)) -> Arc<Engine> {
 }
 
 fn execute(engine: &Engine, body: &RequestBody<'_>) -> (ResponseBody, Option<CommitBarrier>) {
-    engine.executor().execute(body, OnEvicted::Load).unwrap()
+    engine.commands().execute(body, OnEvicted::Load).unwrap()
 }
 
 /// Charges the key, and waits until that is durable.

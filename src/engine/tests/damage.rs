@@ -32,7 +32,7 @@ async fn with_evicted_overrides(dir: &Path) -> Arc<Engine> {
             target: PolicyKey::named("api", key),
             value: KeyOverride::limits(limits),
         };
-        engine.executor().execute(&body, OnEvicted::Load).unwrap();
+        engine.commands().execute(&body, OnEvicted::Load).unwrap();
     }
     engine.committer().flush().await.unwrap();
     engine.states().checkpoint().unwrap();

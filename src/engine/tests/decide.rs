@@ -135,7 +135,7 @@ async fn an_oversized_reservation_and_an_unknown_cancel_do_not_count_as_errors()
         idempotency_key: None,
     };
     let (rejected, _) = engine
-        .executor()
+        .commands()
         .execute(&reserve, OnEvicted::Load)
         .unwrap();
     let expected = WireError::CostAboveLimit { cost: 4, limit: 3 };
@@ -144,7 +144,7 @@ async fn an_oversized_reservation_and_an_unknown_cancel_do_not_count_as_errors()
         target,
         reservation: 7,
     };
-    let (unknown, _) = engine.executor().execute(&cancel, OnEvicted::Load).unwrap();
+    let (unknown, _) = engine.commands().execute(&cancel, OnEvicted::Load).unwrap();
     assert_eq!(unknown, ResponseBody::Failed(WireError::UnknownReservation));
     let status = engine.status();
     assert_eq!((status.denials, status.errors), (1, 0));

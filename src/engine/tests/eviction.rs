@@ -57,7 +57,7 @@ async fn evicted_keys_are_deferred_and_then_loaded() {
     };
     assert!(
         engine
-            .executor()
+            .commands()
             .execute(&reset, OnEvicted::Defer)
             .is_none()
     );
@@ -68,7 +68,7 @@ async fn evicted_keys_are_deferred_and_then_loaded() {
         "the keys are back in memory"
     );
     assert!(engine.table().evictor().evict_all(engine.now()) > 0);
-    let (done, _) = engine.executor().execute(&reset, OnEvicted::Load).unwrap();
+    let (done, _) = engine.commands().execute(&reset, OnEvicted::Load).unwrap();
     assert!(matches!(done, ResponseBody::Cleared(_)), "{done:?}");
     // Most new keys are known to be absent without a read.
     let fresh: Vec<String> = (0..400).map(|n| format!("fresh-{n}")).collect();
@@ -112,7 +112,7 @@ async fn a_failed_read_loses_no_counts() {
         idempotency_key: None,
     };
     let (rejected, _) = engine
-        .executor()
+        .commands()
         .execute(&reserve, OnEvicted::Load)
         .unwrap();
     assert_eq!(rejected, ResponseBody::Failed(WireError::StorageFailed));
@@ -198,7 +198,7 @@ async fn a_full_table_accepts_reservations_for_new_keys() {
             idempotency_key: None,
         };
         let (reserved, _) = engine
-            .executor()
+            .commands()
             .execute(&reserve, OnEvicted::Load)
             .unwrap();
         assert!(

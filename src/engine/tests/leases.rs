@@ -19,7 +19,7 @@ fn policies(limits: &str) -> PolicySet {
 fn lease(engine: &Engine, want: u64) -> (bool, u64, u64) {
     let check = CheckRequest::named("api", "key", 1);
     let body = RequestBody::Lease { check, want };
-    let (response, barrier) = engine.executor().execute(&body, OnEvicted::Load).unwrap();
+    let (response, barrier) = engine.commands().execute(&body, OnEvicted::Load).unwrap();
     let ResponseBody::Leased {
         decision, extra, ..
     } = response
@@ -68,6 +68,6 @@ fn a_key_gets_no_lease_while_its_previous_window_may_return() {
         target: PolicyKey::named("api", "key"),
         value: KeyOverride::limits("1000/30day".parse().unwrap()),
     };
-    engine.executor().execute(&body, OnEvicted::Load).unwrap();
+    engine.commands().execute(&body, OnEvicted::Load).unwrap();
     assert_eq!(lease(&engine, 10), (true, 0, 998));
 }

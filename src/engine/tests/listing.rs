@@ -48,7 +48,7 @@ fn open(store_keys: bool) -> (Arc<MemoryStore>, Arc<Engine>) {
 }
 
 fn execute(engine: &Engine, command: &RequestBody<'_>) {
-    let (response, _) = engine.executor().execute(command, OnEvicted::Load).unwrap();
+    let (response, _) = engine.commands().execute(command, OnEvicted::Load).unwrap();
     response.into_result().unwrap();
 }
 

@@ -182,7 +182,7 @@ fn unlimited_and_blocked_keys_store_nothing() {
             id: 1,
             idempotency_key: None,
         };
-        let response = engine.executor().execute(&reserve, OnEvicted::Defer);
+        let response = engine.commands().execute(&reserve, OnEvicted::Defer);
         let Some((
             ResponseBody::Reserved {
                 decision,
@@ -202,7 +202,7 @@ fn unlimited_and_blocked_keys_store_nothing() {
             (!expected, 0)
         );
         let response = engine
-            .executor()
+            .commands()
             .execute(&RequestBody::Usage { target }, OnEvicted::Defer);
         let limits = Vec::new();
         let block = WireBlock {

@@ -62,7 +62,7 @@ async fn a_paused_inline_key_counts_against_the_key_budget() {
             literal: false,
         };
         engine
-            .executor()
+            .commands()
             .execute(&request, OnEvicted::Load)
             .unwrap()
             .0

@@ -39,7 +39,7 @@ async fn wait_ms(ms: u64) {
 }
 
 fn execute(engine: &Engine, body: &RequestBody<'_>) -> ResponseBody {
-    engine.executor().execute(body, OnEvicted::Load).unwrap().0
+    engine.commands().execute(body, OnEvicted::Load).unwrap().0
 }
 
 fn grant_of(engine: &Engine, cost: u64) -> Grant {

@@ -36,7 +36,7 @@ fn own(limits: &str) -> KeyOverride {
 }
 
 fn execute(engine: &Engine, body: &RequestBody<'_>) -> Result<Option<CommitBarrier>, WireError> {
-    match engine.executor().execute(body, OnEvicted::Load).unwrap() {
+    match engine.commands().execute(body, OnEvicted::Load).unwrap() {
         (ResponseBody::Failed(error), _) => Err(error),
         (_, barrier) => Ok(barrier),
     }
@@ -55,7 +55,7 @@ fn set(engine: &Engine, key: &str, value: Option<KeyOverride>) -> CommitBarrier 
 }
 
 fn read(engine: &Engine, body: &RequestBody<'_>) -> Vec<OverrideEntry> {
-    match engine.executor().execute(body, OnEvicted::Load) {
+    match engine.commands().execute(body, OnEvicted::Load) {
         Some((ResponseBody::Overrides { entries }, None)) => entries,
         other => panic!("{other:?}"),
     }
@@ -213,7 +213,7 @@ async fn pages_list_each_override_once_whether_or_not_it_is_in_memory() {
         filter: ListFilter::Overrides(OverrideFilter::default()),
         cursor: None,
     });
-    assert!(engine.executor().execute(&scan, OnEvicted::Defer).is_none());
+    assert!(engine.commands().execute(&scan, OnEvicted::Defer).is_none());
 }
 
 #[tokio::test]
@@ -280,7 +280,7 @@ async fn a_concurrency_limit_needs_a_reservation_within_max_ttl() {
     execute(&engine, &reserve(60_000)).unwrap();
     assert_eq!(
         engine
-            .executor()
+            .commands()
             .usage(&TARGET, OnEvicted::Load)
             .unwrap()
             .limits[0]

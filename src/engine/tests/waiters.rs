@@ -97,7 +97,7 @@ fn decided(mut waiting: Waiting<'_>) -> WireDecision {
 }
 
 fn execute(engine: &Engine, command: &RequestBody<'_>) {
-    let (response, _) = engine.executor().execute(command, OnEvicted::Load).unwrap();
+    let (response, _) = engine.commands().execute(command, OnEvicted::Load).unwrap();
     response.into_result().unwrap();
 }
 

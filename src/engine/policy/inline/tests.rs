@@ -57,7 +57,7 @@ fn check(engine: &Engine, target: PolicyKey<'_>) -> WireDecision {
 
 fn reset(engine: &Engine, target: &PolicyKey<'_>) -> u64 {
     let result = engine
-        .executor()
+        .commands()
         .update(target, KeyUpdate::Reset, OnEvicted::Load);
     let (applied, _) = result.unwrap();
     applied.cleared.permits
@@ -269,7 +269,7 @@ async fn a_reset_does_not_end_a_quarantine_whichever_limit_it_names() {
     let policy = engine.resolver().find_policy(&hourly.policy).unwrap();
     let id = engine.state_id(&policy, hourly.key);
     engine.table().quarantines().add_key(id, engine.now());
-    let executor = engine.executor();
+    let executor = engine.commands();
 
     assert!(
         executor
@@ -294,7 +294,7 @@ fn resets_without_limits(engine: &Engine, name: &str) -> bool {
     let policy = PolicyRef::for_reset(Namespace::Native, name);
     let target = PolicyKey { policy, key: "key" };
     let result = engine
-        .executor()
+        .commands()
         .update(&target, KeyUpdate::Reset, OnEvicted::Load);
     result.is_ok()
 }
@@ -312,7 +312,7 @@ async fn a_reset_without_limits_fails_while_the_keys_slot_is_quarantined() {
         .add_slot(slot, DAY, engine.now());
 
     let brief = native("brief", &[(1, 2)]);
-    while engine.executor().usage(&brief, OnEvicted::Load).is_err() {
+    while engine.commands().usage(&brief, OnEvicted::Load).is_err() {
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
     assert!(!resets_without_limits(&engine, "lost"));

@@ -14,8 +14,8 @@ use tokio::time::sleep;
 use super::queues::{Place, Rank};
 use crate::clock::mono_now;
 use crate::request::check::{Attempt, MAX_LOAD_ATTEMPTS, ResolvedCheck};
-use crate::request::command::{Executor, PendingResponse, validate_ttl};
-use crate::request::command_runner::NotExecuted;
+use crate::request::command::{CommandHandler, PendingResponse, validate_ttl};
+use crate::request::key_access::NotExecuted;
 use crate::response::PendingDecision;
 use crate::state::state_store::StateUnavailable;
 use crate::table::{ReservationRequest, WaiterQuery};
@@ -39,7 +39,7 @@ enum Step {
 }
 
 pub(crate) struct Waiter<'a> {
-    executor: Executor<'a>,
+    commands: CommandHandler<'a>,
     request: &'a WaitRequest<'a>,
     context: WaitContext,
     arrived_at: MonoTime,
@@ -50,12 +50,12 @@ pub(crate) struct Waiter<'a> {
 
 impl<'a> Waiter<'a> {
     pub(crate) fn new(
-        executor: Executor<'a>,
+        commands: CommandHandler<'a>,
         request: &'a WaitRequest<'a>,
         context: WaitContext,
     ) -> Self {
         Self {
-            executor,
+            commands,
             request,
             context,
             arrived_at: mono_now(),
@@ -91,9 +91,9 @@ impl<'a> Waiter<'a> {
 
     /// Makes attempts until the waiter is decided or must sleep.
     async fn step(&mut self) -> Result<Step, NotExecuted> {
-        let Executor {
-            resolver, decider, ..
-        } = self.executor;
+        let CommandHandler {
+            resolver, checker, ..
+        } = self.commands;
         let request = &self.request.check;
         // The key that was last looked up on disk, and the `absent_at` that this gave.
         let mut last_load = None;
@@ -101,7 +101,7 @@ impl<'a> Waiter<'a> {
         loop {
             // The policy may have changed since the last attempt. A new IPv6 prefix length even
             // changes the key, and the waiter then gives up its place in the old key's queue.
-            let policy = self.executor.served_policy(&request.target)?;
+            let policy = self.commands.served_policy(&request.target)?;
             let mut query = resolver.key_query(&policy, request.target.key, request.cost)?;
             let key = query.id;
             self.place.take_if(|place| place.key() != key);
@@ -119,7 +119,7 @@ impl<'a> Waiter<'a> {
                 policy: &policy,
             };
             let waiter = self.query(&policy.policy, key)?;
-            match decider.attempt(&check, &waiter) {
+            match checker.attempt(&check, &waiter) {
                 Attempt::NotServed => return Err(NotExecuted::Deferred),
                 Attempt::Decided(pending, reservation) => {
                     return Ok(self.answer(&check, pending, reservation));
@@ -132,7 +132,7 @@ impl<'a> Waiter<'a> {
                     return Ok(Step::Sleep(waiter.is_head().then_some(retry)));
                 }
                 Attempt::NeedsDisk(_) if loads == MAX_LOAD_ATTEMPTS => {
-                    return Err(decider.table_full().into());
+                    return Err(checker.table_full().into());
                 }
                 Attempt::NeedsDisk(cause) => {
                     // It joins first, so that later waiters do not overtake it during the load.
@@ -140,11 +140,11 @@ impl<'a> Waiter<'a> {
                         self.join(key)?;
                     }
                     loads += 1;
-                    match decider.load_off_thread(key, cause).await {
+                    match checker.load_off_thread(key, cause).await {
                         Ok(generation) => last_load = Some((key, generation)),
                         Err(StateUnavailable::Damaged) => return Err(NotExecuted::Deferred),
                         Err(cause) => {
-                            let pending = decider.unavailable(&check, cause);
+                            let pending = checker.unavailable(&check, cause);
                             return Ok(self.answer(&check, pending, None));
                         }
                     }
@@ -173,7 +173,7 @@ impl<'a> Waiter<'a> {
         } else {
             self.request.check.cost
         };
-        self.place = Some(self.executor.waiters.join(key, self.rank(), known_cost)?);
+        self.place = Some(self.commands.waiters.join(key, self.rank(), known_cost)?);
         Ok(())
     }
 
@@ -188,14 +188,14 @@ impl<'a> Waiter<'a> {
         };
         let cost_ahead = match &self.place {
             Some(place) => place.cost_ahead(),
-            None => self.executor.waiters.cost_ahead(key, self.rank()),
+            None => self.commands.waiters.cost_ahead(key, self.rank()),
         };
         Ok(WaiterQuery {
             reservation,
             cost_ahead,
             left_ms: self.left_ms(policy),
             has_tentative_grant: self
-                .executor
+                .commands
                 .waiters
                 .tentative_grants()
                 .contains(key, mono_now()),
@@ -221,14 +221,14 @@ impl<'a> Waiter<'a> {
     ) -> Step {
         let is_granted = matches!(&pending.decision, Ok(decision) if decision.allowed);
         if is_granted && self.context.kind == WaiterKind::Atomic {
-            self.executor
+            self.commands
                 .waiters
                 .tentative_grants()
                 .insert(check.query.id, mono_now());
         }
-        self.executor
-            .record_decision(check, &pending, self.executor.decider.now());
-        self.executor.waiters.record_waiting_time(self.waited());
+        self.commands
+            .record_decision(check, &pending, self.commands.checker.now());
+        self.commands.waiters.record_waiting_time(self.waited());
         let response = match pending.decision {
             Ok(decision) if self.request.reservation.is_some() => ResponseBody::Reserved {
                 decision,

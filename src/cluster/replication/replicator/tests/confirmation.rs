@@ -65,7 +65,7 @@ async fn an_isolated_owner_never_says_that_something_does_not_exist() {
     for command in commands {
         let (body, barrier) = pair
             .owner
-            .executor()
+            .commands()
             .execute(&command, OnEvicted::Load)
             .unwrap();
         pair.owner.committer().commit_all().await.unwrap();

@@ -144,7 +144,7 @@ async fn without_a_quorum_nothing_is_counted_and_keys_over_the_limit_are_denied(
             id: 1,
             idempotency_key: None,
         };
-        match engine.executor().execute(&body, OnEvicted::Load).unwrap().0 {
+        match engine.commands().execute(&body, OnEvicted::Load).unwrap().0 {
             ResponseBody::Reserved {
                 decision,
                 reservation: None,
@@ -161,7 +161,7 @@ async fn without_a_quorum_nothing_is_counted_and_keys_over_the_limit_are_denied(
     };
     for command in [usage, RequestBody::Reset { target }] {
         let error = no_quorum.clone();
-        let executed = engine.executor().execute(&command, OnEvicted::Load);
+        let executed = engine.commands().execute(&command, OnEvicted::Load);
         assert_eq!(executed, Some((ResponseBody::Failed(error), None)));
     }
     for key in ["full", "half"] {

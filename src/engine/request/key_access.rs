@@ -12,7 +12,7 @@ use ratelimit_core::policy::{
 use ratelimit_core::protocol::error::{Outage, WireError};
 use ratelimit_core::types::{HumanDuration, Slot, SlotTime};
 
-use crate::request::check::{Decider, OnEvicted};
+use crate::request::check::{Checker, OnEvicted};
 use crate::response::{CommitBarrier, NO_QUORUM, OUTAGE_RETRY_MS};
 use crate::state::quarantine::QuarantineManager;
 use crate::state::quorum::CommitQuorum;
@@ -81,27 +81,27 @@ impl From<NotExecuted> for WireError {
     }
 }
 
-/// The counterpart of [`Decider`] for everything but checks.
+/// Gives a command access to its key, wherever the key's state is.
 #[derive(Debug)]
-pub(crate) struct CommandRunner {
+pub(crate) struct KeyAccess {
     states: Arc<StateStore>,
     quorum: Arc<dyn CommitQuorum>,
     quarantine: Arc<QuarantineManager>,
-    decider: Decider,
+    checker: Checker,
 }
 
-impl CommandRunner {
+impl KeyAccess {
     pub(crate) fn new(
         states: &Arc<StateStore>,
         quorum: &Arc<dyn CommitQuorum>,
         quarantine: &Arc<QuarantineManager>,
-        decider: &Decider,
+        checker: &Checker,
     ) -> Self {
         Self {
             states: Arc::clone(states),
             quorum: Arc::clone(quorum),
             quarantine: Arc::clone(quarantine),
-            decider: decider.clone(),
+            checker: checker.clone(),
         }
     }
 
@@ -135,7 +135,7 @@ impl CommandRunner {
                 Err(error) => self.prepare_retry(error, &mut query, now, on_evicted)?,
             }
         }
-        Err(self.decider.table_full().into())
+        Err(self.checker.table_full().into())
     }
 
     /// Loads the key or frees capacity for it, if `error` asks for that, so that the caller can
@@ -153,12 +153,12 @@ impl CommandRunner {
                 if loaded == Err(StateUnavailable::Damaged) {
                     return Err(NotExecuted::Deferred);
                 }
-                query.absent_at = loaded.map_err(|cause| self.decider.unavailable_error(cause))?;
+                query.absent_at = loaded.map_err(|cause| self.checker.unavailable_error(cause))?;
                 Ok(())
             }
             (UpdateError::Unusable(Unusable::Full), OnEvicted::Load) => {
                 let freed = self.states.try_free_capacity_for(query.id);
-                Ok(freed.map_err(|cause| self.decider.unavailable_error(cause))?)
+                Ok(freed.map_err(|cause| self.checker.unavailable_error(cause))?)
             }
             _ => Err(error.into()),
         }
@@ -342,8 +342,8 @@ mod tests {
             .resolver()
             .key_query(policies.named("api").unwrap(), "key", 0)
             .unwrap();
-        let runner = engine.executor().commands;
-        let broken = || runner.with_loaded_key::<()>(query, OnEvicted::Load, |_| panic!("a bug"));
+        let keys = engine.commands().keys;
+        let broken = || keys.with_loaded_key::<()>(query, OnEvicted::Load, |_| panic!("a bug"));
         catch_unwind(AssertUnwindSafe(broken)).unwrap_err();
         assert_eq!(check(&engine, 0..1), [Err(WireError::StorageFailed)]);
     }
