@@ -50,7 +50,7 @@ pub mod testing;
 mod tests;
 
 #[cfg(feature = "test-util")]
-pub use self::{http::fast_path::fuzz::fuzz_fast_path, resp::fuzz::fuzz_resp};
+pub use self::{http::check_only::fuzz::fuzz_http, resp::fuzz::fuzz_resp};
 
 pub(crate) use self::admission::ServerLimits;
 pub(crate) use self::auth::{AccessToken, Authenticator};

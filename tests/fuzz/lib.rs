@@ -7,7 +7,7 @@ mod frame;
 pub fn target(name: &str) -> Option<fn(&[u8])> {
     match name {
         "frame" => Some(frame::fuzz_frames),
-        "http" => Some(ratelimit_server::fuzz_fast_path),
+        "http" => Some(ratelimit_server::fuzz_http),
         "resp" => Some(ratelimit_server::fuzz_resp),
         "row" => Some(ratelimit_engine::table::codec::fuzz::fuzz_row),
         _ => None,

@@ -1,8 +1,8 @@
 //! Up to twelve buckets of a single limit, in two bytes each.
 //!
-//! This is the representation behind the check's fast path. It applies while no bucket exceeds 255
-//! permits and all start times lie on a grid of at most 256 *steps*. The step is the limit's bucket
-//! width or a multiple of it.
+//! Most grants are counted in this representation. It applies while no bucket exceeds 255 permits
+//! and all start times lie on a grid of at most 256 *steps*. The step is the limit's bucket width
+//! or a multiple of it.
 
 use ratelimit_core::types::SlotTime;
 

@@ -1,7 +1,8 @@
 //! The compact state of a key that has only sliding windows. Most checks take this path.
 //!
 //! [`WindowCounts::peek_limit`] decides a request under one window. [`WindowCounts::check`] counts
-//! it if every window allows it, and has a shortcut for the most common grant.
+//! it if every window allows it, and [`WindowCounts::grant_compact`] does both at once for the
+//! most common grant.
 
 use std::cmp::Reverse;
 
@@ -38,16 +39,16 @@ impl WindowCounts {
         cost: u64,
         now: SlotTime,
     ) -> Result<Verdict, CostAboveLimit> {
-        match self.grant_fast_path(limits, cost, now) {
+        match self.grant_compact(limits, cost, now) {
             Some(verdict) => Ok(verdict),
-            None => self.check_slow_path(limits, cost, now),
+            None => self.check_general(limits, cost, now),
         }
     }
 
     /// Handles the common case of [`Self::check`]: a grant under a single limit whose buckets are
     /// in the compact representation. Returns `None`, counting nothing, in every other case.
     #[inline]
-    pub(super) fn grant_fast_path(
+    pub(super) fn grant_compact(
         &mut self,
         limits: &Limits,
         cost: u64,
@@ -90,7 +91,7 @@ impl WindowCounts {
     }
 
     /// The general case of [`Self::check`].
-    pub(super) fn check_slow_path(
+    pub(super) fn check_general(
         &mut self,
         limits: &Limits,
         cost: u64,

@@ -404,7 +404,7 @@ fn a_refund_applies_only_while_its_bucket_is_live() {
 
 proptest! {
     #[test]
-    fn the_fast_path_agrees_with_the_slow_path(
+    fn a_compact_grant_agrees_with_the_general_check(
         permits in 65..3000u64,
         steps in prop::collection::vec((prop_oneof![0..40u64, 0..4000u64], 0..40u64), 1..200),
     ) {
@@ -412,23 +412,23 @@ proptest! {
         let limits = Limits::from(limit);
         let mut now = SlotTime::ZERO;
         let mut state = WindowCounts::new();
-        let mut fast_grants = 0;
+        let mut compact_grants = 0;
         for (wait, cost) in steps {
             now = now.plus_ms(wait);
-            let mut slow = state.clone();
-            let expected = slow.check_slow_path(&limits, cost, now);
-            if let Some(verdict) = state.grant_fast_path(&limits, cost, now) {
+            let mut general = state.clone();
+            let expected = general.check_general(&limits, cost, now);
+            if let Some(verdict) = state.grant_compact(&limits, cost, now) {
                 prop_assert_eq!(Ok(verdict), expected);
-                fast_grants += 1;
+                compact_grants += 1;
             } else {
                 prop_assert_eq!(state.check(&limits, cost, now), expected);
             }
             let live = |state: &WindowCounts| -> Vec<_> {
                 window::live_buckets(limit, state.buckets(0), now).collect()
             };
-            prop_assert_eq!(live(&state), live(&slow));
+            prop_assert_eq!(live(&state), live(&general));
         }
-        prop_assume!(fast_grants > 0);
+        prop_assume!(compact_grants > 0);
     }
 
     #[test]

@@ -112,8 +112,8 @@ impl<'a, S: RowStore> ReplicaApplier<'a, S> {
     }
 
     fn decode(&mut self, group: &SlotGroup<'_>, entries: &mut Vec<InternedEntry>) -> DecodedGroup {
-        // The fast path avoids a lookup in the layout registry by reusing the id that was pinned
-        // last. That works only if this group has the same layout.
+        // Reusing the id that was pinned last avoids a lookup in the layout registry. That works
+        // only if this group has the same layout.
         if let Some(update) = group.as_single_bucket()
             && let Some((layout, id)) = self.pins.last()
             && layout.specs() == [update.spec]

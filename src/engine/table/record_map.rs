@@ -233,8 +233,8 @@ impl RecordMap {
     }
 
     /// Stores a record, displacing the occupant of its home if that is not at home itself. This
-    /// keeps about 70 % of the records at home, against 50 % without it, and so on the check's fast
-    /// path.
+    /// keeps about 70 % of the records at home, against 50 % without it. A check finds those
+    /// in the cache line that it has prefetched.
     fn store(&mut self, record: StateRecord) -> RecordIndex {
         let home = self.home(record.id);
         let mut free = home;

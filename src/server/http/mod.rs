@@ -1,17 +1,17 @@
 //! The HTTP listener: HTTP/1.1 and HTTP/2, with or without TLS.
 //!
-//! Every connection starts on the [`fast_path`], which handles checks, and moves to hyper
-//! ([`connection`]) at the first other request. The router serves the REST [`api`], the [`health`]
-//! probes, [`metrics`], the [`console`] with its view of the [`cluster`], the [`openapi`] document
-//! and the gRPC services.
+//! Every connection starts on the [`check_only`] server, and moves to hyper ([`connection`]) at the
+//! first request that is not a check. The router serves the REST [`api`], the [`health`] probes,
+//! [`metrics`], the [`console`] with its view of the [`cluster`], the [`openapi`] document and the
+//! gRPC services.
 
 mod api;
 mod bodies;
+pub(crate) mod check_only;
 mod cluster;
 mod connection;
 mod console;
 mod expiry;
-pub(crate) mod fast_path;
 mod hang_up;
 mod health;
 mod key_source;
@@ -44,10 +44,10 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, split};
 use tokio::net::TcpStream;
 
 use self::api::{RestApi, checks, keys, listings, overrides, policies, reservations};
+use self::check_only::CheckOnlyServer;
 use self::cluster::ClusterMonitor;
 use self::connection::HyperServer;
 use self::expiry::ConnectionExpiry;
-use self::fast_path::FastPath;
 pub(crate) use self::health::{MetricsSource, NodeMetrics};
 use self::health::{Readiness, StatusProbe};
 use self::key_source::KeySource;
@@ -138,7 +138,7 @@ pub(crate) struct HttpFrontend {
 
 #[derive(Debug)]
 struct Services {
-    fast_path: FastPath,
+    check_only: CheckOnlyServer,
     hyper: HyperServer,
     probes: HyperServer,
 }
@@ -207,7 +207,7 @@ impl HttpFrontend {
             let server =
                 |router| HyperServer::new(router, self.limits, dispatcher.clone(), counters());
             Services {
-                fast_path: FastPath::new(api, counters(), self.limits, self.wall_ms),
+                check_only: CheckOnlyServer::new(api, counters(), self.limits, self.wall_ms),
                 hyper: server(router(main, grpc::routes(dispatcher, grpc_setup))),
                 probes: server(router(probes, Router::new())),
             }
@@ -359,7 +359,7 @@ impl Services {
         shutdown: &ShutdownSignal,
     ) {
         let Some(unhandled) = self
-            .fast_path
+            .check_only
             .serve(&mut stream, peer, expiry, shutdown)
             .await
         else {

@@ -34,7 +34,7 @@ const OVERLOADED_RETRY_MS: u64 = 100;
 /// Longest part of a parameter that is quoted in an error.
 const MAX_QUOTED_CHARS: usize = 64;
 
-/// The headers of a request, as hyper or the fast path has parsed them.
+/// The headers of a request, as hyper or the check-only server has parsed them.
 pub(super) trait HeaderLookup {
     /// Returns the value of each header line called `name`, in order.
     fn values(&self, name: &HeaderName) -> impl DoubleEndedIterator<Item = &[u8]>;
@@ -66,8 +66,9 @@ pub(super) struct HttpLimits {
     /// For a batch or a policy file: enough for 1,024 checks with the longest keys, and for the
     /// longest file that a cluster accepts.
     pub(super) max_bulk_body_bytes: usize,
-    /// Buffered body bytes of all connections. One host may use at most half. The fast path's
-    /// bodies do not count, because they fit into the buffer that a connection has for a head.
+    /// Buffered body bytes of all connections. One host may use at most half. The check-only
+    /// server's bodies do not count, because they fit into the buffer that a connection has for a
+    /// head.
     pub(super) max_total_body_bytes: usize,
     /// Time from the first to the last byte of a body.
     pub(super) body_timeout: Duration,

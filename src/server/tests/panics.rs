@@ -263,7 +263,7 @@ fn a_panic_fails_one_http_request() {
     assert_node_survives(async |node| {
         let check = get("/v1/check/api?key=k");
         let requests = [
-            // These three take the fast path.
+            // These three bypass hyper.
             check.clone(),
             post("/v1/check", &two_keys("api")),
             post("/v1/batch", &json!({"requests": [two_keys("api")]})),

@@ -138,7 +138,8 @@ fn refund(
     })
 }
 
-/// Whether a refund of `grant` could take the permits of other grants. See [`crate::table::tenure`].
+/// Whether a refund of `grant` could take the permits of other grants. See
+/// [`crate::table::tenure`].
 fn is_void(key: &LockedKey<'_>, index: RecordIndex, grant: Grant) -> bool {
     let current_tag = key.refund_tag(key.windows_of(index).into_iter());
     let has_other_tag = grant.tag.is_some() && grant.tag != current_tag;

@@ -117,25 +117,25 @@ fn a_quarantine_is_purged_only_after_the_longest_possible_window() {
 }
 
 #[test]
-fn a_quarantine_keeps_only_its_own_keys_off_the_fast_path_and_only_while_it_lasts() {
+fn a_quarantine_prevents_a_check_at_home_only_for_its_own_keys_and_while_it_lasts() {
     let mut node = new_node();
-    let takes_fast_path = |node: &TestNode, key| {
+    let is_checked_at_home = |node: &TestNode, key| {
         let query = query(&node.table, &node.limits, state_id(key));
-        node.table.check_fast_path(node.now, &query).is_some()
+        node.table.check_at_home(node.now, &query).is_some()
     };
     assert!(is_granted(node.check(0, 1)));
     node.table.quarantines().add_key(state_id(4), START);
     node.table
         .quarantines()
         .add_slot(SLOTS[1], MAX_WINDOW_MS, START);
-    assert!(takes_fast_path(&node, 0));
+    assert!(is_checked_at_home(&node, 0));
 
     node.table
         .quarantines()
         .add_slot(SLOT, MAX_WINDOW_MS, START);
-    assert!(!takes_fast_path(&node, 0));
+    assert!(!is_checked_at_home(&node, 0));
     node.now = START.plus_ms(1001 + MAX_LEASE_MS);
-    assert!(takes_fast_path(&node, 0));
+    assert!(is_checked_at_home(&node, 0));
 }
 
 #[test]

@@ -34,7 +34,7 @@ use crate::http::routes::Routes;
 /// The query parameters of an atomic check or a reservation.
 pub(super) const ATOMIC_PARAMS: &[Param] = &[Param::TimeoutMs, Param::WaitMs, Param::WaitedMs];
 
-/// What checks need to know about their request, whether hyper or the fast path has read it.
+/// What checks need to know about their request, whichever server has read it.
 pub(in crate::http) struct CheckContext<'a, H: ?Sized> {
     pub(in crate::http) api: &'a RestApi,
     pub(in crate::http) caller: &'a Caller,
@@ -49,8 +49,8 @@ impl<'a, H: HeaderLookup + ?Sized> CheckContext<'a, H> {
     }
 }
 
-/// An authorized request to `/v1/check/{policy}`. It owns its data, so that the fast path can reuse
-/// its buffer while the check is pending.
+/// An authorized request to `/v1/check/{policy}`. It owns its data, so that the check-only server
+/// can reuse its buffer while the check is pending.
 #[derive(Debug)]
 pub(in crate::http) struct SingleCheck {
     policy: String,
@@ -202,8 +202,9 @@ async fn check_all(request: ApiRequest, body: Body) -> ApiResult {
     Ok(response.map(Body::from))
 }
 
-/// [`check_all`] for the fast path. Returns `None`, and counts nothing, if the request is a waiter.
-pub(in crate::http) async fn check_all_on_fast_path(
+/// [`check_all`] for the check-only server. Returns `None`, and counts nothing, if the request is a
+/// waiter.
+pub(in crate::http) async fn check_all_without_hyper(
     context: &CheckContext<'_, [httparse::Header<'_>]>,
     query: &str,
     body: &[u8],
@@ -236,8 +237,8 @@ async fn batch(request: ApiRequest, body: Body) -> ApiResult {
     Ok(response.map(Body::from))
 }
 
-/// [`batch`] for the fast path.
-pub(in crate::http) async fn batch_on_fast_path(
+/// [`batch`] for the check-only server.
+pub(in crate::http) async fn batch_without_hyper(
     context: &CheckContext<'_, [httparse::Header<'_>]>,
     query: &str,
     body: &[u8],

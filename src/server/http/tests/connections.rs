@@ -34,7 +34,7 @@ async fn server_with_max_age(max_age: Duration) -> TestServer {
 async fn old_http1_connection_closes_after_a_response_that_says_so() {
     let young = server_with_max_age(LONG).await;
     let old = server_with_max_age(Duration::ZERO).await;
-    // The fast path, and hyper.
+    // The check-only server, and hyper.
     for start in ["GET /v1/check/free?key=k", "GET /healthz"] {
         let request = bodiless(start, &[]);
         assert_eq!(young.request(&request).await.header("connection"), None);

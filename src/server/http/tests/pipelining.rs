@@ -1,12 +1,12 @@
-//! Which requests take the fast path, and pipelining on both paths.
+//! Which requests bypass hyper, and pipelining on both servers.
 
 use ratelimit_config::TokenRole;
 use serde_json::json;
 
 use super::*;
 
-/// Only the fast path takes its `Date` from the settings' clock.
-fn took_fast_path(reply: &Reply) -> bool {
+/// Only the check-only server takes its `Date` from the settings' clock.
+fn bypassed_hyper(reply: &Reply) -> bool {
     reply.header("date") == Some("Thu, 01 Jan 1970 00:00:00 GMT")
 }
 
@@ -36,7 +36,7 @@ async fn wait_for_checks(server: &TestServer, checks: usize) {
 
 #[tokio::test]
 async fn response_does_not_wait_for_later_requests() {
-    for (first, is_fast) in [
+    for (first, is_check_only) in [
         ("GET /v1/check/process?key=a", true),
         ("GET /healthz", false),
     ] {
@@ -46,7 +46,7 @@ async fn response_does_not_wait_for_later_requests() {
         let requests = bodiless(first, &[]) + &hung;
         connection.send(requests.as_bytes()).await;
         let reply = connection.reply(false).await.unwrap();
-        assert_eq!((reply.status, took_fast_path(&reply)), (200, is_fast));
+        assert_eq!((reply.status, bypassed_hyper(&reply)), (200, is_check_only));
         release(&server, &mut connection, &keys).await;
     }
 }
@@ -85,7 +85,7 @@ async fn long_pipeline_is_counted_and_answered_in_order() {
 }
 
 #[tokio::test]
-async fn checks_with_the_key_in_a_header_stay_on_the_fast_path() {
+async fn checks_with_the_key_in_a_header_bypass_hyper() {
     let settings = HttpSettings {
         key_from: vec![KeyFrom::Header("x-api-key".into())],
         ..settings()
@@ -101,12 +101,12 @@ async fn checks_with_the_key_in_a_header_stay_on_the_fast_path() {
         ("GET /v1/check/deny?timeout_ms=5000", &[key, ADMIN], 429),
     ] {
         let reply = connection.request(&bodiless(start, headers)).await;
-        assert_eq!((reply.status, took_fast_path(&reply)), (status, true));
+        assert_eq!((reply.status, bypassed_hyper(&reply)), (status, true));
     }
     // As nginx sends it by default. Whatever follows is ignored.
     let last = format!("GET /v1/check/free HTTP/1.0\r\nConnection: close\r\n{key}\r\n\r\n");
     let reply = connection.request(&last.repeat(2)).await;
-    assert!(took_fast_path(&reply));
+    assert!(bypassed_hyper(&reply));
     assert_eq!(reply.json()["limit"], 4);
     assert_eq!(reply.header("connection"), Some("close"));
     assert!(connection.closed().await.is_empty());
@@ -114,7 +114,7 @@ async fn checks_with_the_key_in_a_header_stay_on_the_fast_path() {
 }
 
 #[tokio::test]
-async fn fast_path_and_hyper_produce_the_same_response() {
+async fn both_servers_produce_the_same_response() {
     let server = TestServer::start().await;
     let mut hyper = server.connect().await;
     hyper.request(&bodiless("GET /healthz", &[])).await;
@@ -130,26 +130,29 @@ async fn fast_path_and_hyper_produce_the_same_response() {
         "free?key=a&limit=1/never",
     ] {
         let request = bodiless(&format!("GET /v1/check/{path}"), &[&cookie]);
-        let fast = server.request(&request).await;
-        assert_same_response(fast, hyper.request(&request).await, path);
+        let check_only = server.request(&request).await;
+        assert_same_response(check_only, hyper.request(&request).await, path);
     }
 }
 
-fn assert_same_response(mut fast: Reply, mut general: Reply, case: &str) {
-    assert!(took_fast_path(&fast) && !took_fast_path(&general), "{case}");
-    for reply in [&mut fast, &mut general] {
+fn assert_same_response(mut check_only: Reply, mut from_hyper: Reply, case: &str) {
+    assert!(
+        bypassed_hyper(&check_only) && !bypassed_hyper(&from_hyper),
+        "{case}"
+    );
+    for reply in [&mut check_only, &mut from_hyper] {
         reply.headers.remove("date").unwrap();
     }
-    assert_eq!(fast.status, general.status, "{case}");
-    assert_eq!(fast.headers, general.headers, "{case}");
+    assert_eq!(check_only.status, from_hyper.status, "{case}");
+    assert_eq!(check_only.headers, from_hyper.headers, "{case}");
     assert_eq!(
-        str::from_utf8(&fast.body),
-        str::from_utf8(&general.body),
+        str::from_utf8(&check_only.body),
+        str::from_utf8(&from_hyper.body),
         "{case}"
     );
 }
 
-/// Limits under which no body is too slow for the fast path.
+/// Limits under which no body is too slow for the check-only server.
 fn patient_limits() -> HttpLimits {
     HttpLimits {
         body_timeout: 100 * LONG,
@@ -166,7 +169,7 @@ fn batch_of(requests: &[String]) -> String {
 }
 
 #[tokio::test]
-async fn posts_stay_on_the_fast_path_and_get_the_same_response_as_from_hyper() {
+async fn posts_bypass_hyper_and_get_the_same_response() {
     let mut settings = settings();
     settings.key_from = vec![KeyFrom::Header("x-api-key".into())];
     settings.auth = admin_token_and([AccessToken {
@@ -176,7 +179,7 @@ async fn posts_stay_on_the_fast_path_and_get_the_same_response_as_from_hyper() {
         policies: Some(vec!["free".to_owned()]),
     }]);
     let server = TestServer::with(&settings, patient_limits()).await;
-    let mut fast = server.connect().await;
+    let mut check_only = server.connect().await;
 
     let policies = ["free", "deny", "lost", "degraded", "failed-open", "unknown"];
     let mut bodies = policies.map(|policy| one_check(policy, "é\"")).to_vec();
@@ -214,8 +217,8 @@ async fn posts_stay_on_the_fast_path_and_get_the_same_response_as_from_hyper() {
             let request = with_body(&format!("POST {target}"), &headers.join("\r\n"), body);
             let mut hyper = server.connect().await;
             hyper.request(&bodiless("GET /healthz", &[])).await;
-            let general = hyper.request(&request).await;
-            assert_same_response(fast.request(&request).await, general, &request);
+            let from_hyper = hyper.request(&request).await;
+            assert_same_response(check_only.request(&request).await, from_hyper, &request);
         }
     }
 }
@@ -246,7 +249,7 @@ async fn body_may_arrive_after_its_head() {
         // After this round trip, the node has seen the start.
         server.request(&bodiless("GET /healthz", &[])).await;
         let reply = connection.request(end).await;
-        assert_eq!((reply.status, took_fast_path(&reply)), (200, true));
+        assert_eq!((reply.status, bypassed_hyper(&reply)), (200, true));
     }
 }
 

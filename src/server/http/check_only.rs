@@ -4,7 +4,7 @@
 //!
 //! A connection stays here as long as it sends only such requests. Anything else is handed to hyper
 //! together with the rest of the connection. So is a malformed head, a waiter, and a `POST` that is
-//! large, slow or pipelined. Both paths produce their responses with [`checks`].
+//! large, slow or pipelined. Both servers produce their responses with [`checks`].
 //!
 //! Pipelined `GET`s are decided concurrently, so that their timeouts do not add up, and each
 //! response is sent as soon as those before it have been.
@@ -50,7 +50,7 @@ const MAX_IDLE_OUTPUT_BYTES: usize = 64 * 1024;
 /// one goes to hyper, whose path enforces the timeout and the quota of bodies.
 const BODY_WAIT_DIVISOR: u32 = 100;
 
-/// How the requests that the fast path serves start.
+/// How the requests that the check-only server serves start.
 const REQUEST_PREFIXES: [(&[u8], Endpoint); 4] = [
     (b"GET /v1/check/", Endpoint::GetCheck),
     (b"HEAD /v1/check/", Endpoint::HeadCheck),
@@ -83,7 +83,7 @@ impl Endpoint {
 }
 
 #[derive(Debug)]
-pub(super) struct FastPath {
+pub(super) struct CheckOnlyServer {
     api: Arc<RestApi>,
     counters: Arc<HttpCounters>,
     limits: HttpLimits,
@@ -103,7 +103,7 @@ enum Next {
     HandOver,
 }
 
-impl FastPath {
+impl CheckOnlyServer {
     pub(super) const fn new(
         api: Arc<RestApi>,
         counters: Arc<HttpCounters>,
@@ -316,11 +316,11 @@ impl FastPath {
             }
             Endpoint::PostCheck => {
                 let response =
-                    checks::check_all_on_fast_path(&context, request.query, body).await?;
+                    checks::check_all_without_hyper(&context, request.query, body).await?;
                 Ok(response.map(Pipelined::Ready))
             }
             Endpoint::PostBatch => {
-                let response = checks::batch_on_fast_path(&context, request.query, body).await?;
+                let response = checks::batch_without_hyper(&context, request.query, body).await?;
                 Ok(Some(Pipelined::Ready(response)))
             }
         }
@@ -392,7 +392,7 @@ impl<'a> RequestQueue<'a> {
     }
 }
 
-/// The head of a request that the fast path can serve.
+/// The head of a request that the check-only server can serve.
 #[derive(Debug, PartialEq, Eq)]
 struct SimpleRequest<'a> {
     endpoint: Endpoint,
@@ -550,9 +550,9 @@ impl CachedDate {
 pub(crate) mod fuzz {
     use super::{MAX_HEADERS, MaybeUninit, QueryParams, SimpleRequest, SingleCheck, Status};
 
-    /// If the fast path accepts the request at the start of `stream`, asserts that this does not
-    /// depend on how the bytes arrive, and that hyper would have read the same request.
-    pub fn fuzz_fast_path(stream: &[u8]) {
+    /// If the check-only server accepts the request at the start of `stream`, asserts that this
+    /// does not depend on how the bytes arrive, and that hyper would have read the same request.
+    pub fn fuzz_http(stream: &[u8]) {
         let mut headers = [const { MaybeUninit::uninit() }; MAX_HEADERS];
         let Some(Status::Complete(request)) = SimpleRequest::parse(stream, &mut headers) else {
             return;
@@ -597,7 +597,7 @@ pub(crate) mod fuzz {
 mod tests {
     use super::*;
 
-    /// Says what the fast path does with a connection that starts with `bytes`.
+    /// Says what the check-only server does with a connection that starts with `bytes`.
     fn classify(bytes: &str) -> &'static str {
         let mut headers = [const { MaybeUninit::uninit() }; MAX_HEADERS];
         match SimpleRequest::parse(bytes.as_bytes(), &mut headers) {
@@ -629,7 +629,7 @@ mod tests {
     }
 
     #[test]
-    fn checks_as_proxies_send_them_take_the_fast_path() {
+    fn checks_as_proxies_send_them_bypass_hyper() {
         let cookie = format!("Cookie: {}\r\n", "c".repeat(20_000));
         let open = "serve";
         let closed = "serve and close";
