@@ -1,6 +1,7 @@
 //! Routes requests that this node cannot answer immediately.
 //!
-//! [`RequestRouter`] tries the local engine first. Whatever that defers takes one of three paths:
+//! Every request tries the local engine first. [`RequestRouter`] sends whatever that defers down
+//! one of three paths:
 //!
 //! - **Another node owns the slot.** The request is forwarded to the owner ([`forwarder`]).
 //! - **The slot is frozen**, usually because of a hand-off. The request waits.
@@ -27,9 +28,9 @@ mod waiter;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody};
+use ratelimit_core::protocol::client::{RequestBody, ResponseBody};
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_engine::{CheckMode, OnEvicted, PendingDecision};
+use ratelimit_engine::OnEvicted;
 
 pub use self::deferred::{
     BoxedTask, CommandResponse, DeferredCheck, DeferredResults, Hop, with_margin,
@@ -41,8 +42,8 @@ pub(crate) use self::peers::{peer_setup, relay_setup};
 use self::retry::RetryLoop;
 use self::waiter::Waiter;
 
-/// Answers requests from the local limiter where it can, and from other nodes otherwise. No method
-/// blocks.
+/// Completes the checks that the local limiter has deferred, and executes commands where their key
+/// is. No method blocks.
 #[derive(Debug)]
 pub struct RequestRouter {
     limiter: Arc<dyn LocalLimiter>,
@@ -58,18 +59,6 @@ impl RequestRouter {
             limiter,
             forwarder,
         }
-    }
-
-    /// Appends one decision per request. Returns the indices of the requests that cannot be decided
-    /// immediately; pass those to [`RequestRouter::defer`].
-    pub fn decide(
-        &self,
-        requests: &[CheckRequest<'_>],
-        mode: CheckMode,
-        decisions: &mut Vec<PendingDecision>,
-    ) -> Vec<usize> {
-        self.limiter
-            .check_batch(requests, mode, OnEvicted::Defer, decisions)
     }
 
     /// Returns independent tasks that together decide each of `checks` exactly once.

@@ -16,7 +16,7 @@ use ratelimit_core::protocol::client::{CheckRequest, PolicyRef, RequestBody};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::hello::Welcome;
 use ratelimit_core::types::SLOT_COUNT;
-use ratelimit_engine::{CheckMode, Engine, GrantTracker, PendingDecision};
+use ratelimit_engine::{CheckMode, Engine, GrantTracker, OnEvicted, PendingDecision};
 
 use crate::backend::{Backend, PolicyLookup};
 
@@ -79,7 +79,9 @@ impl Backend for NodeBackend {
         mode: CheckMode,
         decisions: &mut Vec<PendingDecision>,
     ) -> Vec<usize> {
-        self.router.decide(requests, mode, decisions)
+        // A worker thread must not wait for the disk.
+        self.engine
+            .check_batch(requests, mode, OnEvicted::Defer, decisions)
     }
 
     fn defer(&self, checks: &[DeferredCheck<'_>], hop: Hop) -> Vec<BoxedTask<DeferredResults>> {

@@ -347,7 +347,8 @@ impl Backend for RouterBackend {
         mode: CheckMode,
         decisions: &mut Vec<PendingDecision>,
     ) -> Vec<usize> {
-        self.router.decide(requests, mode, decisions)
+        self.limiter
+            .check_batch(requests, mode, OnEvicted::Defer, decisions)
     }
 
     fn defer(&self, checks: &[DeferredCheck<'_>], hop: Hop) -> Vec<BoxedTask<DeferredResults>> {
