@@ -38,7 +38,7 @@
 //!
 //! 1. `src/server/quic` reads a stream and batches all checks that have arrived. Like every
 //!    frontend, it passes them through the `Dispatcher` to `src/server/node/backend.rs`.
-//! 2. `NodeBackend::decide` tries the local engine. It defers checks that must wait for another
+//! 2. `NodeBackend::decide_locally` tries the local engine. It defers checks that must wait for another
 //!    node, a hand-off or a disk read, and `src/cluster/proxy/retry.rs` retries those until their
 //!    deadline.
 //! 3. `Engine::check_batch` finds each policy, groups IPv6 addresses and hashes each key.

@@ -19,12 +19,12 @@ use ratelimit_engine::{CheckMode, GrantTracker, PendingDecision};
 ///
 /// No method may block, because all of them run on worker threads.
 pub(crate) trait Backend: PolicyLookup + Debug + Send + Sync + 'static {
-    /// Decides `checks` as one batch and appends one decision per check, in order.
+    /// Decides `checks` on this node, as one batch, and appends one decision per check, in order.
     ///
     /// Returns the ascending indices of the checks that cannot be decided immediately, because
     /// another node owns the key, its slot is moving or its state is on disk. Their decisions are
     /// placeholders, and the caller passes them to [`Backend::defer`].
-    fn decide(
+    fn decide_locally(
         &self,
         checks: &[CheckRequest<'_>],
         mode: CheckMode,
@@ -38,7 +38,7 @@ pub(crate) trait Backend: PolicyLookup + Debug + Send + Sync + 'static {
     /// [`WireError::Malformed`].
     fn command(&self, body: &RequestBody<'_>, timeout: Duration, hop: Hop) -> CommandResponse;
 
-    /// Tells when the results of [`Backend::decide`] and [`Backend::command`] may be sent.
+    /// Tells when the results of [`Backend::decide_locally`] and [`Backend::command`] may be sent.
     fn grants(&self) -> &dyn GrantTracker;
 
     /// Executes an admin request. The dispatcher has already authorized it.

@@ -76,7 +76,9 @@ impl CheckBatch {
         terms: impl Fn(usize) -> CheckTerms,
     ) -> Self {
         let mut decisions = Vec::with_capacity(checks.len());
-        let late = dispatcher.backend().decide(checks, mode, &mut decisions);
+        let late = dispatcher
+            .backend()
+            .decide_locally(checks, mode, &mut decisions);
         assert_eq!(decisions.len(), checks.len(), "one decision per check");
         if late.is_empty() {
             let tasks = Vec::new();

@@ -34,13 +34,13 @@ impl CriticalBackend {
 
 #[deny(clippy::missing_trait_methods)]
 impl Backend for CriticalBackend {
-    fn decide(
+    fn decide_locally(
         &self,
         checks: &[CheckRequest<'_>],
         mode: CheckMode,
         decisions: &mut Vec<PendingDecision>,
     ) -> Vec<usize> {
-        critical(|| self.0.decide(checks, mode, decisions))
+        critical(|| self.0.decide_locally(checks, mode, decisions))
     }
 
     fn defer(&self, checks: &[DeferredCheck<'_>], hop: Hop) -> Vec<BoxedTask<DeferredResults>> {

@@ -73,7 +73,7 @@ impl PolicyLookup for NodeBackend {
 }
 
 impl Backend for NodeBackend {
-    fn decide(
+    fn decide_locally(
         &self,
         requests: &[CheckRequest<'_>],
         mode: CheckMode,

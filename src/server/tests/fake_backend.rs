@@ -238,7 +238,7 @@ impl PolicyLookup for FakeBackend {
 }
 
 impl Backend for FakeBackend {
-    fn decide(
+    fn decide_locally(
         &self,
         checks: &[CheckRequest<'_>],
         mode: CheckMode,

@@ -341,7 +341,7 @@ impl PolicyLookup for RouterBackend {
 }
 
 impl Backend for RouterBackend {
-    fn decide(
+    fn decide_locally(
         &self,
         requests: &[CheckRequest<'_>],
         mode: CheckMode,
