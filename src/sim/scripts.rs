@@ -4,7 +4,7 @@
 use clap::ValueEnum;
 use ratelimit_config::AfterPowerLoss;
 use ratelimit_core::protocol::admin::NodeCommand;
-use ratelimit_core::types::{ClusterVersion, Position, Slot};
+use ratelimit_core::types::{Position, Slot};
 
 use super::machine::{Breakpoint, Crash};
 use super::network::{LinkQuality, MachineId};
@@ -66,8 +66,6 @@ pub(crate) enum Script {
     ChangedReplicaCount,
     /// Two of three nodes are lost and removed, with restarts in between
     SuccessiveLosses,
-    /// The same in cluster version 1
-    SuccessiveLossesInVersion1,
     /// Two of three nodes are lost at once, and two new ones join in turn
     Regrowth,
     /// Two nodes drain at once; use four nodes
@@ -99,11 +97,7 @@ impl Script {
             _ => nodes,
         };
         let quarantines = self == Self::MovedQuarantine;
-        let version = match self {
-            Self::SuccessiveLossesInVersion1 => ClusterVersion::V1,
-            _ => ClusterVersion::NEWEST,
-        };
-        let mut world = World::start_at(version, nodes, &workload::policy_file(), move |options| {
+        let mut world = World::start(nodes, &workload::policy_file(), move |options| {
             options.cluster.replicas = replicas;
             if matches!(self, Self::DelayedSnapshot | Self::DelayedCommits) {
                 // Slow enough for a fault to strike in the middle of a transfer.
@@ -142,9 +136,7 @@ impl Script {
             Self::Blackout => blackout(&mut world),
             Self::ChangedWeights => changed_weights(&mut world),
             Self::ChangedReplicaCount => changed_replica_count(&mut world),
-            Self::SuccessiveLosses | Self::SuccessiveLossesInVersion1 => {
-                lost_nodes::one_after_the_other(&mut world);
-            }
+            Self::SuccessiveLosses => lost_nodes::one_after_the_other(&mut world),
             Self::Regrowth => lost_nodes::regrowth(&mut world),
             Self::ConcurrentDrains => lost_nodes::concurrent_drains(&mut world),
             Self::StoppedAfterDrain => stopped_after_drain(&mut world),

@@ -570,7 +570,6 @@ impl Coordinator {
     async fn update_targets(&mut self) {
         let catalog = self.handle.catalog.current();
         self.placement.set_desired_replicas(catalog.replicas());
-        self.placement.set_cluster_version(self.cluster_version());
 
         let consensus = self.driver.consensus();
         // A new node must not take slots before it has the cluster's policies: it would grant by

@@ -83,13 +83,12 @@ pub(super) enum CommandError {
     RecentlyConnected,
     #[error(
         "node {node} was removed, but slots without a quorum were not recovered ({slots} left): \
-         {obstacle}. {next_step}"
+         {obstacle}. The slots then recover by themselves"
     )]
     NotRecovered {
         node: NodeId,
         slots: usize,
         obstacle: RecoveryObstacle,
-        next_step: &'static str,
     },
     #[error(
         "too few nodes would remain for {0} replicas per slot; add a node first, or turn replication \

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use ratelimit_core::protocol::member_status::{OwnerEligibility, ReplicaEligibility};
 use ratelimit_core::runtime::simulation::{self, ResumeEvent};
-use ratelimit_core::types::{ClusterVersion, MAX_WEIGHT, NodeId, SlotSet};
+use ratelimit_core::types::{MAX_WEIGHT, NodeId, SlotSet};
 use ratelimit_engine::{Engine, clock};
 
 use super::coordinator::Coordinator;
 use super::handle::{CommandError, OperatorCommand, RecoveryObstacle};
-use super::recovery::{self, Trigger};
+use super::recovery;
 use crate::gossip::swim::Liveness;
 
 /// How long a connected node must have been silent before it can be removed. A live node echoes
@@ -138,7 +138,7 @@ impl<'a> CommandTarget<'a> {
         if self.coordinator.remove_member(node).await {
             tracing::warn!(removed = %node, "operator removed a node");
         }
-        recovery::recover_own_slots(self.coordinator, Trigger::RemoveCommand).await;
+        recovery::recover_own_slots(self.coordinator).await;
         self.ensure_recovered(node)
     }
 
@@ -170,7 +170,7 @@ impl<'a> CommandTarget<'a> {
     /// Fails if any slot is still to be recovered. That includes the slots of nodes that were
     /// removed before `node`, which may have been waiting for this removal.
     fn ensure_recovered(&self, node: NodeId) -> Result<(), CommandError> {
-        let lost = recovery::slots_to_recover(self.coordinator, Trigger::RemoveCommand);
+        let lost = recovery::slots_to_recover(self.coordinator);
         let Some(&recoverer) = lost.keys().next() else {
             return Ok(());
         };
@@ -180,16 +180,10 @@ impl<'a> CommandTarget<'a> {
             Some(peer) => RecoveryObstacle::Unreachable(peer),
             None => RecoveryObstacle::WaitingFor(recoverer),
         };
-        let next_step = if self.coordinator.cluster_version() >= ClusterVersion::V2 {
-            "The slots then recover by themselves"
-        } else {
-            "Then send this command to each node until it succeeds, as the upgrade is not finalized"
-        };
         Err(CommandError::NotRecovered {
             node,
             slots: lost.values().map(SlotSet::len).sum(),
             obstacle,
-            next_step,
         })
     }
 }

@@ -10,7 +10,7 @@ use ratelimit_core::routing::placement;
 use ratelimit_core::routing::placement::{
     MIN_NODES_FOR_REPLICATION, PlacementNode, effective_replicas,
 };
-use ratelimit_core::types::{ClusterVersion, NodeId, Replicas, Slot};
+use ratelimit_core::types::{NodeId, Replicas, Slot};
 use ratelimit_engine::clock;
 
 use super::members::Members;
@@ -31,8 +31,6 @@ struct PlacementInputs {
     desired_replicas: usize,
     /// See [`effective_replicas`]. Only determined while there are too few nodes.
     was_replicated: bool,
-    /// Removed nodes that stay in the replica sets of these slots; see [`removed_third_replicas`].
-    removed_replicas: Vec<(Slot, NodeId)>,
     /// Unreplicated slots whose owners are down, with those owners. No other node can take them.
     unavailable_slots: Vec<(Slot, NodeId)>,
     removed: BTreeSet<NodeId>,
@@ -80,10 +78,6 @@ impl PlacementInputs {
         for &(slot, owner) in &self.unavailable_slots {
             targets[slot.index()] = Replicas::single(owner);
         }
-        for &(slot, removed) in &self.removed_replicas {
-            let pair = targets[slot.index()];
-            targets[slot.index()] = Replicas::from_nodes(&[pair.as_slice(), &[removed]].concat());
-        }
         Some(targets)
     }
 
@@ -116,7 +110,6 @@ impl PlacementInputs {
 pub(super) struct Placement {
     /// The replica count in the catalog.
     desired_replicas: u8,
-    cluster_version: ClusterVersion,
     /// How long a node may be down before its replicas are rebuilt elsewhere.
     repair_after: Duration,
     inputs: PlacementInputs,
@@ -128,7 +121,6 @@ impl Placement {
     pub(super) fn new(desired_replicas: u8, repair_after: Duration) -> Self {
         Self {
             desired_replicas,
-            cluster_version: ClusterVersion::OLDEST,
             repair_after,
             inputs: PlacementInputs::default(),
             targets: Arc::default(),
@@ -142,11 +134,6 @@ impl Placement {
     /// Takes effect at the next [`Self::update`].
     pub(super) const fn set_desired_replicas(&mut self, replicas: u8) {
         self.desired_replicas = replicas;
-    }
-
-    /// Takes effect at the next [`Self::update`].
-    pub(super) const fn set_cluster_version(&mut self, version: ClusterVersion) {
-        self.cluster_version = version;
     }
 
     pub(super) const fn targets(&self) -> &Arc<Vec<Replicas>> {
@@ -208,8 +195,7 @@ impl Placement {
         let targets_changed = nodes_changed
             || inputs.current_replicas != self.inputs.current_replicas
             || inputs.positions != self.inputs.positions
-            || inputs.unavailable_slots != self.inputs.unavailable_slots
-            || inputs.removed_replicas != self.inputs.removed_replicas;
+            || inputs.unavailable_slots != self.inputs.unavailable_slots;
         // If no node can take slots, the previous targets remain.
         if targets_changed && let Some(targets) = inputs.targets() {
             self.targets = Arc::new(targets);
@@ -276,16 +262,11 @@ impl Placement {
             current_replicas,
             desired_replicas,
             was_replicated,
-            removed_replicas: Vec::new(),
             unavailable_slots: Vec::new(),
             removed: members.roster().removed().collect(),
         };
-        match inputs.replica_count() {
-            1 => inputs.unavailable_slots = slots_owned_by(&members.down_nodes(), consensus),
-            2 if self.cluster_version < ClusterVersion::V2 => {
-                inputs.removed_replicas = removed_third_replicas(&inputs.removed, consensus);
-            }
-            _ => {}
+        if inputs.replica_count() == 1 {
+            inputs.unavailable_slots = slots_owned_by(&members.down_nodes(), consensus);
         }
         inputs
     }
@@ -420,25 +401,6 @@ fn inherited_positions(
         .map(|node| (node.node, history.ring_position(node.node)))
         .filter(|&(_, position)| taken.insert(position))
         .collect()
-}
-
-/// The slots that have two replicas besides a removed one, with that one.
-///
-/// In cluster version 1 it stays in the replica set until a third node joins. The quorum is the
-/// same either way, but an older release can force-recover only from one of three replicas, and not
-/// from one of two.
-fn removed_third_replicas(
-    removed: &BTreeSet<NodeId>,
-    consensus: &Consensus,
-) -> Vec<(Slot, NodeId)> {
-    let removed_third = |slot| {
-        let replicas = consensus.chosen(slot)?.replicas;
-        let nodes = replicas.as_slice();
-        let gone = nodes.iter().find(|node| removed.contains(node))?;
-        let remaining = nodes.iter().filter(|node| !removed.contains(node));
-        (remaining.count() == 2).then_some((slot, *gone))
-    };
-    Slot::all().filter_map(removed_third).collect()
 }
 
 /// A node without a zone counts as a zone of its own.

@@ -6,7 +6,6 @@
 //! |---|---|
 //! | one replica left | that replica, which has the last copy |
 //! | none left | the member with the lowest id |
-//! | none left, in cluster version 1 | the node that receives `node remove`, as older releases assume |
 //!
 //! A node acts only once it has heard from every member. One that is unreachable might own the slot
 //! by now, and two nodes would then serve it. Each node looks for its slots periodically, so the
@@ -14,24 +13,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ratelimit_core::types::{ClusterVersion, NodeId, Slot, SlotSet};
+use ratelimit_core::types::{NodeId, Slot, SlotSet};
 use ratelimit_engine::clock;
 
 use super::coordinator::Coordinator;
 use crate::consensus::{ConsensusEvent, has_lost_quorum};
 
-/// Why a node looks for slots to recover.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Trigger {
-    Timer,
-    RemoveCommand,
-}
-
 /// The slots that can never have a quorum again, by the node that must recover them.
-pub(super) fn slots_to_recover(
-    coordinator: &Coordinator,
-    trigger: Trigger,
-) -> BTreeMap<NodeId, SlotSet> {
+pub(super) fn slots_to_recover(coordinator: &Coordinator) -> BTreeMap<NodeId, SlotSet> {
     let members = coordinator.members();
     let removed: BTreeSet<NodeId> = members.roster().removed().collect();
     let mut lost: BTreeMap<NodeId, SlotSet> = BTreeMap::new();
@@ -39,12 +28,8 @@ pub(super) fn slots_to_recover(
         return lost;
     }
 
-    let without_survivor = if coordinator.cluster_version() >= ClusterVersion::V2 {
-        let first_member = members.roster().entries().find(|entry| entry.is_member());
-        first_member.map(|entry| entry.node)
-    } else {
-        (trigger == Trigger::RemoveCommand).then(|| members.local_node())
-    };
+    let first_member = members.roster().entries().find(|entry| entry.is_member());
+    let without_survivor = first_member.map(|entry| entry.node);
     for slot in Slot::all() {
         if let Some(config) = coordinator.consensus().chosen(slot)
             && has_lost_quorum(&config.replicas, &removed)
@@ -60,9 +45,9 @@ pub(super) fn slots_to_recover(
 }
 
 /// Recovers the lost slots that fall to this node, unless its view may be out of date.
-pub(super) async fn recover_own_slots(coordinator: &mut Coordinator, trigger: Trigger) {
+pub(super) async fn recover_own_slots(coordinator: &mut Coordinator) {
     let members = coordinator.members();
-    let Some(slots) = slots_to_recover(coordinator, trigger).remove(&members.local_node()) else {
+    let Some(slots) = slots_to_recover(coordinator).remove(&members.local_node()) else {
         return;
     };
     let is_synced = |peer| coordinator.consensus().is_synced_with(peer);

@@ -189,7 +189,6 @@ mod scripts {
 mod lost_nodes {
     runs! {
         successive_losses: "--script successive-losses",
-        successive_losses_in_version_1: "--script successive-losses-in-version1",
         regrowth: "--script regrowth",
         concurrent_drains: "--script concurrent-drains --nodes 4",
         stopped_after_drain: "--script stopped-after-drain --nodes 5",

@@ -28,7 +28,7 @@ use super::members::Members;
 use super::operator::CommandTarget;
 use super::packet_loss::PacketLoss;
 use super::placement::{Placement, holds_slots};
-use super::recovery::{self, Trigger};
+use super::recovery;
 use super::replacement::Replacement;
 use super::timers::{TICK_INTERVAL, Timers};
 use super::{disk_health, generation, quorums, startup, status};
@@ -307,7 +307,7 @@ impl Controller {
             self.coordinator.refresh_welcome();
             self.coordinator.record_replication().await;
             self.replacement.advance(&mut self.coordinator, now).await;
-            recovery::recover_own_slots(&mut self.coordinator, Trigger::Timer).await;
+            recovery::recover_own_slots(&mut self.coordinator).await;
         }
     }
 
