@@ -5,7 +5,6 @@ use std::sync::Arc;
 use ratelimit_config::{ConfigError, PolicyFile, render_policies};
 use ratelimit_core::policy::PolicySet;
 use ratelimit_core::protocol::admin::{ActivePolicies, PolicyVersion};
-use ratelimit_core::runtime::simulation::{self, EncodingEvent};
 use ratelimit_core::types::{ClusterVersion, NodeId};
 use ratelimit_engine::clock;
 use serde::{Deserialize, Serialize};
@@ -59,8 +58,7 @@ pub(super) enum Author {
     /// The policy file of this node.
     File(NodeId),
     Restore,
-    /// Another author, whose policies then also arrived in the file of `node`. Since cluster
-    /// version 2.
+    /// Another author, whose policies then also arrived in the file of `node`.
     RepeatedByFile {
         name: String,
         node: NodeId,
@@ -205,16 +203,15 @@ impl Catalog {
     }
 
     /// The next revision, which records that the file of `node` has changed to the active policies.
-    /// `None` if there is nothing to record, or the cluster version cannot.
+    /// `None` if a file has had them already.
     ///
     /// Suppose that an admin applies B, all files follow, and the admin rolls back. Without this
     /// record, a node that receives B late would take it for a new change.
     pub(super) fn with_repeat_by_file(&self, node: NodeId) -> Option<Self> {
         let author = &self.head.active.author;
-        if author.file().is_some() || self.cluster_version() < ClusterVersion::V2 {
+        if author.file().is_some() {
             return None;
         }
-        simulation::observe(&EncodingEvent(ClusterVersion::V2));
 
         let name = author.name().to_owned();
         let mut next = self.clone();

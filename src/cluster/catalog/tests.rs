@@ -47,7 +47,7 @@ impl TestCluster {
 
     fn without_nodes(version: u64, author: Author) -> Self {
         Self {
-            catalog: Catalog::new(version, file(1), author, 1, ClusterVersion::V2),
+            catalog: Catalog::new(version, file(1), author, 1, ClusterVersion::NEWEST),
             nodes: Vec::new(),
         }
     }
@@ -148,7 +148,7 @@ fn the_largest_catalog_fits_its_row_and_its_frame() {
         file(1),
         Author::Restore,
         3,
-        ClusterVersion::V2,
+        ClusterVersion::NEWEST,
     );
     for _ in 0..2 * MAX_VERSIONS {
         catalog = catalog.with_policies(file(1), Author::admin(&"🦀".repeat(1000)));
@@ -297,12 +297,6 @@ fn a_file_may_change_to_what_an_admin_has_tried_and_rolled_back() {
     cluster.apply(1);
     cluster.load(1, 2);
     cluster.assert_active(2);
-}
-
-#[test]
-fn cluster_version_1_does_not_record_a_repeat() {
-    let catalog = Catalog::new(1, file(1), Author::admin("ops"), 1, ClusterVersion::V1);
-    assert!(catalog.with_repeat_by_file(NodeId(1)).is_none());
 }
 
 #[test]

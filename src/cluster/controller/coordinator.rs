@@ -12,7 +12,7 @@ use std::time::Duration;
 use ratelimit_core::protocol::member_status::{OwnerEligibility, ReplicaEligibility};
 use ratelimit_core::protocol::peer::PeerRejection;
 use ratelimit_core::runtime::simulation::{self, RosterEvent};
-use ratelimit_core::types::{ClusterVersion, MonoTime, NodeId, Slot};
+use ratelimit_core::types::{MonoTime, NodeId, Slot};
 use ratelimit_engine::{Engine, clock};
 use tokio::sync::oneshot;
 
@@ -126,10 +126,6 @@ impl Coordinator {
 
     pub(super) const fn consensus(&self) -> &Consensus {
         self.driver.consensus()
-    }
-
-    pub(super) fn cluster_version(&self) -> ClusterVersion {
-        self.engine.versions().active()
     }
 
     pub(super) const fn is_removed(&self) -> bool {
@@ -376,10 +372,10 @@ impl Coordinator {
     /// The positions on the ring that those of `entries` inherit which replace a known node.
     ///
     /// A joining node gets the old and the new identity at once, and could not tell which is which.
-    /// But it learns the cluster version only after the roster.
+    /// So it infers nothing until it has a copy of the catalog, which arrives after the roster.
     fn inherited_positions(&self, entries: &[RosterEntry]) -> RosterHistory {
         let mut inherited = RosterHistory::default();
-        if self.cluster_version() < ClusterVersion::V2 {
+        if self.handle.catalog.current().version() == 0 {
             return inherited;
         }
         let local = self.members.local_node();
@@ -400,10 +396,7 @@ impl Coordinator {
     /// Notes in the roster that slots have several replicas, which a later loss of nodes may hide.
     pub(super) async fn record_replication(&mut self) {
         let is_recorded = self.members.roster().history().was_replicated();
-        if !is_recorded
-            && self.cluster_version() >= ClusterVersion::V2
-            && has_replicated_slots(self.consensus())
-        {
+        if !is_recorded && has_replicated_slots(self.consensus()) {
             self.on_roster_history(&RosterHistory::replicated()).await;
         }
     }

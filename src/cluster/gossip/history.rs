@@ -1,5 +1,5 @@
 //! What placement must remember about the cluster's past. It is part of the
-//! [roster](super::roster) from cluster version 2 on.
+//! [roster](super::roster).
 //!
 //! Like the roster's entries, it is a state-based CRDT: it only grows, and any node may add to it.
 //! Safety never depends on it, because it only affects the slots' targets.
@@ -7,8 +7,7 @@
 use std::collections::BTreeMap;
 
 use ratelimit_core::protocol::bounded;
-use ratelimit_core::runtime::simulation::{self, EncodingEvent};
-use ratelimit_core::types::{ClusterVersion, MAX_KNOWN_NODES, NodeId};
+use ratelimit_core::types::{MAX_KNOWN_NODES, NodeId};
 use serde::{Deserialize, Deserializer, Serialize};
 
 /// This many positions, of up to 38 bytes each, fit in a frame.
@@ -76,9 +75,6 @@ impl RosterHistory {
                 self.positions.insert(node, position);
                 changed = true;
             }
-        }
-        if changed {
-            simulation::observe(&EncodingEvent(ClusterVersion::V2));
         }
         changed
     }

@@ -8,9 +8,8 @@ use ratelimit_core::api::CertError;
 use ratelimit_core::protocol::member_status::MemberStatus;
 use ratelimit_core::protocol::peer::Generation;
 use ratelimit_core::protocol::snapshot::SnapshotRequest;
-use ratelimit_core::runtime::simulation::{self, EncodingEvent};
 use ratelimit_core::types::{
-    BootCounter, ClusterVersion, MAX_WEIGHT, NodeId, SLOT_COUNT, Slot, SlotRecord, SlotSet,
+    BootCounter, MAX_WEIGHT, NodeId, SLOT_COUNT, Slot, SlotRecord, SlotSet,
 };
 use ratelimit_engine::{Engine, clock};
 use tokio::runtime::Handle;
@@ -331,13 +330,9 @@ impl Controller {
             frames.push(PeerFrame::DiskHeadroom(space.headroom_bytes()));
         }
         frames.extend(coordinator.members().down_reports(clock::mono_now()));
-        if self.engine.versions().active() >= ClusterVersion::V2 {
-            simulation::observe(&EncodingEvent(ClusterVersion::V2));
-            let peers = coordinator.responsive_neighbours();
-            frames.push(PeerFrame::HearsPeersWell(
-                self.packet_loss.hears_peers_well(&peers),
-            ));
-        }
+        let peers = coordinator.responsive_neighbours();
+        let hears_peers_well = self.packet_loss.hears_peers_well(&peers);
+        frames.push(PeerFrame::HearsPeersWell(hears_peers_well));
         frames
     }
 

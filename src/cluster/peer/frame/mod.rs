@@ -54,10 +54,10 @@ pub(crate) enum PeerFrame {
         node: NodeId,
         for_ms: u64,
     },
-    /// Part of the history in the sender's roster. Since cluster version 2.
+    /// Part of the history in the sender's roster.
     RosterHistory(RosterHistory),
     /// Whether at least half of the sender's links to its neighbours lose next to no packets. It
-    /// travels with the digests, from cluster version 2 on.
+    /// travels with the digests.
     HearsPeersWell(bool),
 }
 
