@@ -424,7 +424,6 @@ impl LimitCaller {
         let change = self
             .history(policy, key)
             .record_override(layer, limit, value.expires_in_ms);
-        // Replacing a layer also works at cluster version 1.
         let patch = OverridePatch::replace(value);
         let result = self.client.set_override(policy.name, key, patch).await;
         count_result("override", &result);

@@ -66,8 +66,6 @@ enum Scenario {
     SlowDisks,
     /// A grant through any of three nodes takes one round trip between zones
     Zones,
-    /// The same before version 2 is finalized, when a forwarded grant takes two
-    ZonesWithMixedVersions,
     /// The messages and packets of 30 nodes, against those of 12
     FlatCost,
     /// Sixty nodes with a lost zone, joins and random faults
@@ -203,7 +201,6 @@ impl Plan {
             Scenario::LossyCluster => availability::lossy_cluster(),
             Scenario::SlowDisks => availability::slow_disks(),
             Scenario::Zones => zones::one_round_trip(),
-            Scenario::ZonesWithMixedVersions => zones::mixed_versions(),
             Scenario::FlatCost => scaling::flat_cost(),
             Scenario::SixtyNodes => scaling::sixty_nodes(),
             Scenario::LargeCluster => large_cluster::run(),

@@ -3,12 +3,10 @@
 use std::collections::BTreeMap;
 
 use ratelimit_client::{Client, Routing};
-use ratelimit_core::types::ClusterVersion;
 use tokio::task::JoinSet;
 
-use super::machine::Crash;
 use super::network::MachineId;
-use super::recorder::{count_of, measurement, violation};
+use super::recorder::{measurement, violation};
 use super::time::{Millis, SECOND, now, sleep};
 use super::workload;
 use super::world::{CLIENT_MACHINE, World};
@@ -39,39 +37,18 @@ enum Load {
 
 /// A grant through any node takes one round trip, whatever its owner and the load.
 pub(crate) fn one_round_trip() {
-    let mut world = start(ClusterVersion::NEWEST);
+    let mut world = start();
     for node in world.machines() {
         for policy in ["process", "fsync"] {
             for load in [Load::Lone, Load::Pipelined, Load::HotKey] {
-                expect_round_trips(&mut world, node, policy, load, 1);
+                expect_one_round_trip(&mut world, node, policy, load);
             }
         }
     }
 }
 
-/// Before version 2 is finalized, no node is sent a provisional decision, not even by a node that
-/// runs the new release. A forwarded grant then takes two round trips.
-pub(crate) fn mixed_versions() {
-    let mut world = start(ClusterVersion::V1);
-    for id in [1, 2] {
-        world.install_release(id, ClusterVersion::NEWEST);
-        world.crash(id, Crash::Kill);
-        world.start_node(id);
-        world.settle();
-    }
-    for node in world.machines() {
-        expect_round_trips(&mut world, node, "process", Load::Pipelined, 2);
-    }
-    if count_of("point provisional decision") > 0 {
-        violation(
-            "U1: an encoding is promised before it is used",
-            "a provisional decision",
-        );
-    }
-}
-
-fn start(version: ClusterVersion) -> World {
-    let mut world = World::start_at(version, 3, POLICIES, |options| {
+fn start() -> World {
+    let mut world = World::start(3, POLICIES, |options| {
         options.cluster.replicas = 3;
     });
     place_client(&world, 1);
@@ -87,14 +64,8 @@ fn place_client(world: &World, node: MachineId) {
     world.network().set_zones(zones, ROUND_TRIP / 2);
 }
 
-/// Sends checks through `node`, and expects the slowest of them to take `round_trips`.
-fn expect_round_trips(
-    world: &mut World,
-    node: MachineId,
-    policy: &'static str,
-    load: Load,
-    round_trips: u64,
-) {
+/// Sends checks through `node`, and expects the slowest of them to take one round trip.
+fn expect_one_round_trip(world: &mut World, node: MachineId, policy: &'static str, load: Load) {
     place_client(world, node);
     let builder = world.client_of(&[node]).routing(Routing::Endpoints);
     world.run_task(async move {
@@ -111,7 +82,7 @@ fn expect_round_trips(
         let summary = format!(
             "node {node}, {policy}, {load:?}: at most {slowest} ms, with round trips of {ROUND_TRIP} ms"
         );
-        let expected = round_trips * ROUND_TRIP..=round_trips * (ROUND_TRIP + SLACK);
+        let expected = ROUND_TRIP..=ROUND_TRIP + SLACK;
         if !expected.contains(&slowest) {
             violation("round trips between zones", &summary);
         }

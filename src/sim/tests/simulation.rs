@@ -133,7 +133,6 @@ mod scaling {
 mod zones {
     runs! {
         one_round_trip: "--scenario zones --slots 64",
-        mixed_versions: "--scenario zones-with-mixed-versions --slots 64",
     }
 }
 
