@@ -352,7 +352,7 @@ fn placement_node(entry: &RosterEntry, members: &Members) -> PlacementNode {
     PlacementNode {
         node: entry.node,
         weight: entry.weight,
-        zone: entry.zone.clone(),
+        zone: entry.zone.clone().unwrap_or_default(),
         unavailable: !entry.status.may_own_slots() || members.is_down(entry.node),
     }
 }

@@ -48,10 +48,6 @@ impl RosterHistory {
         }
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        *self == Self::default()
-    }
-
     pub(crate) const fn was_replicated(&self) -> bool {
         self.was_replicated
     }

@@ -9,25 +9,15 @@
 //! The ring is built from the roster and not from [SWIM](super::swim) liveness, so an unreachable
 //! node keeps its place.
 //!
-//! Stored format, with little-endian integers (storage adds a checksum):
-//!
-//! ```text
-//! roster = format (1) count (2) entries, ordered by node id; [length (4) history, in postcard]
-//! format = 1 without a history | 2 with one, which needs cluster version 2
-//! entry  = node (16) boot (8) revision (8) status (1) weight (4)
-//!          address count (1) addresses (text each) certificate (text) zone (text)
-//! text   = length (2) UTF-8
-//! status = 16 * owner + replica
-//! owner   = 0 eligible | 1 stopping | 2 losing packets
-//! replica = 0 eligible | 1 drained | 2 left | 3 removed | 4 leaving
-//! ```
+//! It is stored as a format byte followed by a [`StoredRoster`] in postcard. Storage adds a checksum.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use ratelimit_core::protocol::bounded;
-use ratelimit_core::protocol::member_status::{MemberStatus, OwnerEligibility, ReplicaEligibility};
-use ratelimit_core::types::{BootCounter, ByteReader, MAX_KNOWN_NODES, MAX_WEIGHT, NodeId};
+use ratelimit_core::protocol::frame::decode;
+use ratelimit_core::protocol::member_status::{MemberStatus, ReplicaEligibility};
+use ratelimit_core::types::{BootCounter, MAX_KNOWN_NODES, MAX_WEIGHT, NodeId};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -56,9 +46,8 @@ const DIGEST_SEED: u64 = 0x726f_7374_6572_0001;
 const REJOIN_HINT: &str = "start it with --join and a data directory that contains only `certs`";
 
 const FORMAT: u8 = 1;
-const FORMAT_WITH_HISTORY: u8 = 2;
 
-/// One node in the roster. The field order is part of the wire format.
+/// One node in the roster. The field order is part of the wire and disk formats.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct RosterEntry {
     pub(crate) node: NodeId,
@@ -72,10 +61,10 @@ pub(crate) struct RosterEntry {
     /// Its advertised addresses: 1 to [`MAX_ADDRESSES`].
     #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_ADDRESSES>")]
     pub(crate) addresses: Vec<Address>,
-    /// The name in its certificate, or empty if unknown.
-    pub(crate) certificate: String,
-    /// Its failure domain. May be empty.
-    pub(crate) zone: String,
+    /// The name in its certificate, if that has one.
+    pub(crate) certificate: Option<String>,
+    /// Its failure domain, if it has been given one.
+    pub(crate) zone: Option<String>,
 }
 
 impl RosterEntry {
@@ -85,8 +74,8 @@ impl RosterEntry {
             |name: &str| name.len() <= MAX_NAME_BYTES && !name.chars().any(char::is_control);
         (1..=MAX_ADDRESSES).contains(&self.addresses.len())
             && (1..=MAX_WEIGHT).contains(&self.weight)
-            && is_valid_name(&self.certificate)
-            && is_valid_name(&self.zone)
+            && self.certificate.as_deref().is_none_or(is_valid_name)
+            && self.zone.as_deref().is_none_or(is_valid_name)
     }
 
     /// Whether the node has neither left nor been removed.
@@ -297,11 +286,13 @@ impl Roster {
                 known: known.boot,
             });
         }
-        if !known.certificate.is_empty() && known.certificate != claim.certificate {
+        if let Some(certificate) = &known.certificate
+            && certificate != claim.certificate
+        {
             return Err(RosterError::WrongCertificate {
                 node,
                 claimed: claim.certificate.to_owned(),
-                known: known.certificate.clone(),
+                known: certificate.clone(),
             });
         }
 
@@ -352,125 +343,37 @@ impl Roster {
         xxh3_64_with_seed(&self.to_bytes(), DIGEST_SEED)
     }
 
-    /// Encodes the roster in the format described in the module documentation.
+    /// Encodes the roster for storage.
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
-        let count = u16::try_from(self.entries.len()).expect("at most MAX_KNOWN_NODES entries");
-        let has_history = !self.history.is_empty();
-        let mut out = vec![if has_history {
-            FORMAT_WITH_HISTORY
-        } else {
-            FORMAT
-        }];
-        out.extend(count.to_le_bytes());
-        for entry in self.entries() {
-            write_entry(&mut out, entry);
-        }
-        if has_history {
-            let history = postcard::to_stdvec(&self.history).expect("integers can be encoded");
-            let len = u32::try_from(history.len()).expect("at most MAX_KNOWN_NODES positions");
-            out.extend(len.to_le_bytes());
-            out.extend(history);
-        }
-        out
+        let stored = StoredRoster {
+            entries: self.entries().cloned().collect(),
+            history: self.history.clone(),
+        };
+        postcard::to_extend(&stored, vec![FORMAT]).expect("a vector grows as needed")
     }
 
     /// Decodes the output of [`Roster::to_bytes`], or returns `None` if it is malformed.
     pub(crate) fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        let mut reader = ByteReader::new(bytes);
-        let format = reader.u8().ok()?;
-        let count = usize::from(reader.u16().ok()?);
-        if ![FORMAT, FORMAT_WITH_HISTORY].contains(&format) || count > MAX_KNOWN_NODES {
-            return None;
-        }
-        let mut roster = Self::default();
-        for _ in 0..count {
-            let entry = read_entry(&mut reader).filter(RosterEntry::is_valid)?;
+        let body = bytes.strip_prefix(&[FORMAT])?;
+        let StoredRoster { entries, history } = decode(body).ok()?;
+        let mut roster = Self {
+            entries: BTreeMap::new(),
+            history,
+        };
+        for entry in entries {
             // Bypasses `merge`: nodes that rejoin after leaving can exceed `MAX_NODES`.
-            if roster.entries.insert(entry.node, entry).is_some() {
+            if !entry.is_valid() || roster.entries.insert(entry.node, entry).is_some() {
                 return None;
             }
         }
-        if format == FORMAT_WITH_HISTORY {
-            let len = usize::try_from(reader.u32().ok()?).ok()?;
-            let history = postcard::from_bytes(reader.bytes(len).ok()?).ok()?;
-            if !roster.merge_history(&history) {
-                return None;
-            }
-        }
-        reader.is_empty().then_some(roster)
+        Some(roster)
     }
 }
 
-fn write_entry(out: &mut Vec<u8>, entry: &RosterEntry) {
-    out.extend(entry.node.0.to_le_bytes());
-    out.extend(entry.boot.0.to_le_bytes());
-    out.extend(entry.revision.to_le_bytes());
-    out.push(encode_status(entry.status));
-    out.extend(entry.weight.to_le_bytes());
-    out.push(u8::try_from(entry.addresses.len()).expect("at most MAX_ADDRESSES addresses"));
-    for address in &entry.addresses {
-        write_text(out, address.as_str());
-    }
-    write_text(out, &entry.certificate);
-    write_text(out, &entry.zone);
-}
-
-const fn encode_status(status: MemberStatus) -> u8 {
-    let owner = match status.owner {
-        OwnerEligibility::Eligible => 0,
-        OwnerEligibility::Stopping => 1,
-        OwnerEligibility::LosingPackets => 2,
-    };
-    let replica = match status.replica {
-        ReplicaEligibility::Eligible => 0,
-        ReplicaEligibility::Drained => 1,
-        ReplicaEligibility::Left => 2,
-        ReplicaEligibility::Removed => 3,
-        ReplicaEligibility::Leaving => 4,
-    };
-    16 * owner + replica
-}
-
-const fn decode_status(byte: u8) -> Option<MemberStatus> {
-    let owner = match byte / 16 {
-        0 => OwnerEligibility::Eligible,
-        1 => OwnerEligibility::Stopping,
-        2 => OwnerEligibility::LosingPackets,
-        _ => return None,
-    };
-    let replica = match byte % 16 {
-        0 => ReplicaEligibility::Eligible,
-        1 => ReplicaEligibility::Drained,
-        2 => ReplicaEligibility::Left,
-        3 => ReplicaEligibility::Removed,
-        4 => ReplicaEligibility::Leaving,
-        _ => return None,
-    };
-    Some(MemberStatus { replica, owner })
-}
-
-fn write_text(out: &mut Vec<u8>, text: &str) {
-    let len = u16::try_from(text.len()).expect("valid entries have short strings");
-    out.extend(len.to_le_bytes());
-    out.extend(text.as_bytes());
-}
-
-fn read_entry(reader: &mut ByteReader<'_>) -> Option<RosterEntry> {
-    Some(RosterEntry {
-        node: reader.node_id().ok()?,
-        boot: BootCounter(reader.u64().ok()?),
-        revision: reader.u64().ok()?,
-        status: decode_status(reader.u8().ok()?)?,
-        weight: reader.u32().ok()?,
-        addresses: (0..reader.u8().ok()?)
-            .map(|_| Address::new(read_text(reader)?))
-            .collect::<Option<_>>()?,
-        certificate: read_text(reader)?.to_owned(),
-        zone: read_text(reader)?.to_owned(),
-    })
-}
-
-fn read_text<'a>(reader: &mut ByteReader<'a>) -> Option<&'a str> {
-    let len = reader.u16().ok()?;
-    std::str::from_utf8(reader.bytes(usize::from(len)).ok()?).ok()
+#[derive(Serialize, Deserialize)]
+struct StoredRoster {
+    /// Ordered by node id, so that equal rosters have equal digests.
+    #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_KNOWN_NODES>")]
+    entries: Vec<RosterEntry>,
+    history: RosterHistory,
 }

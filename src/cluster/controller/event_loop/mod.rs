@@ -552,8 +552,8 @@ fn local_roster_entry(identity: &MemberId, options: &ClusterOptions<'_>) -> Rost
         status: MemberStatus::default(),
         weight: options.config.weight.clamp(1, MAX_WEIGHT),
         addresses: vec![identity.address.clone()],
-        certificate: options.credentials.name().unwrap_or_default(),
-        zone: options.config.zone.clone(),
+        certificate: options.credentials.name(),
+        zone: Some(options.config.zone.clone()).filter(|zone| !zone.is_empty()),
     }
 }
 

@@ -183,7 +183,7 @@ impl Fixture {
     pub(super) fn peer_entry(&self) -> RosterEntry {
         RosterEntry {
             addresses: vec![self.peer_address.clone()],
-            certificate: node_name(PEER.0),
+            certificate: Some(node_name(PEER.0)),
             ..super::roster_entry(PEER, ReplicaEligibility::Eligible)
         }
     }

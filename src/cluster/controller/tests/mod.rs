@@ -42,7 +42,7 @@ pub(super) fn roster_entry(node: NodeId, status: ReplicaEligibility) -> RosterEn
         status: status.into(),
         weight: 1,
         addresses: vec![free_address()],
-        certificate: String::new(),
-        zone: String::new(),
+        certificate: None,
+        zone: None,
     }
 }

@@ -148,7 +148,7 @@ async fn a_removed_node_disconnects_from_peers_that_still_accept_it() {
     // Introduces a node that considers it a stale copy.
     let other = RosterEntry {
         addresses: vec![three.address.clone()],
-        certificate: node_name(3),
+        certificate: Some(node_name(3)),
         ..entry(three.id, 1, ReplicaEligibility::Eligible)
     };
     let frames = roster_frames([&other]);
@@ -167,7 +167,7 @@ async fn a_removed_node_disconnects_from_peers_that_still_accept_it() {
 fn entry(node: NodeId, boot: u64, status: ReplicaEligibility) -> RosterEntry {
     RosterEntry {
         boot: BootCounter(boot),
-        certificate: node_name(2),
+        certificate: Some(node_name(2)),
         ..super::roster_entry(node, status)
     }
 }

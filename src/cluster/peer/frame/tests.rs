@@ -71,8 +71,8 @@ fn entry(status: ReplicaEligibility) -> RosterEntry {
         status: status.into(),
         weight: 3,
         addresses: vec![Address::new("a:1").unwrap()],
-        certificate: "c".to_owned(),
-        zone: "z".to_owned(),
+        certificate: Some("c".to_owned()),
+        zone: Some("z".to_owned()),
     }
 }
 
@@ -187,8 +187,8 @@ fn the_largest_roster_is_split_into_frames_that_fit() {
             status: status.into(),
             weight: MAX_WEIGHT,
             addresses: (0..4).map(address).collect(),
-            certificate: "c".repeat(64),
-            zone: "z".repeat(64),
+            certificate: Some("c".repeat(64)),
+            zone: Some("z".repeat(64)),
         };
         assert_eq!(roster.merge(entry), Ok(true));
     }

@@ -52,8 +52,8 @@ fn entry(node: u128, boot: u64, status: ReplicaEligibility) -> RosterEntry {
         status: status.into(),
         weight: 1,
         addresses: vec![Address::new("somewhere:7400").unwrap()],
-        certificate: node_name(node),
-        zone: String::new(),
+        certificate: Some(node_name(node)),
+        zone: None,
     }
 }
 

@@ -57,8 +57,8 @@ async fn a_rejected_join_fails_immediately_with_the_reason() {
         status: ReplicaEligibility::Removed.into(),
         weight: 1,
         addresses: vec![free_address()],
-        certificate: String::new(),
-        zone: String::new(),
+        certificate: None,
+        zone: None,
     };
     roster.merge(removed).unwrap();
     let mut one = TestNode::start_at(&authority, (1, 1), &free_address(), roster);
