@@ -506,7 +506,7 @@ impl Coordinator {
         for entry in roster.entries() {
             simulation::observe(&RosterEvent {
                 node: entry.node,
-                boot: entry.boot,
+                boot_counter: entry.boot_counter,
                 revision: entry.revision,
                 status: entry.status,
             });

@@ -452,7 +452,7 @@ impl Members {
                 address: address.to_owned(),
                 state: self.node_state(entry),
                 status: entry.status,
-                boot_counter: entry.boot.0,
+                boot_counter: entry.boot_counter.0,
                 weight: entry.weight,
                 policies: self.policy_hashes.get(&entry.node).copied().unwrap_or(0),
                 round_trip_us: u64::try_from(round_trip.as_micros()).unwrap_or(u64::MAX),

@@ -81,7 +81,7 @@ async fn wait_for_seed(
     let local = JoiningNode {
         node,
         address: options.address()?,
-        boot: BootCounter(1),
+        boot_counter: BootCounter(1),
         udp: options.udp,
         supported_version: options.supported_version,
     };

@@ -56,24 +56,24 @@ impl fmt::Display for Address {
 pub(crate) struct MemberId {
     pub(crate) node: NodeId,
     pub(crate) address: Address,
-    pub(crate) boot: BootCounter,
+    pub(crate) boot_counter: BootCounter,
     /// How often the node has rejoined after being declared down, since it started.
     pub(crate) renewal: u32,
 }
 
 impl MemberId {
     /// The identity of a node that has just started.
-    pub(crate) const fn new(node: NodeId, address: Address, boot: BootCounter) -> Self {
+    pub(crate) const fn new(node: NodeId, address: Address, boot_counter: BootCounter) -> Self {
         Self {
             node,
             address,
-            boot,
+            boot_counter,
             renewal: 0,
         }
     }
 
     const fn incarnation(&self) -> (u64, u32) {
-        (self.boot.0, self.renewal)
+        (self.boot_counter.0, self.renewal)
     }
 }
 
@@ -104,11 +104,11 @@ mod tests {
 
     use super::*;
 
-    fn identity(address: &str, boot: u64, renewal: u32) -> MemberId {
+    fn identity(address: &str, boot_counter: u64, renewal: u32) -> MemberId {
         MemberId {
             node: NodeId(300),
             address: Address::new(address).unwrap(),
-            boot: BootCounter(boot),
+            boot_counter: BootCounter(boot_counter),
             renewal,
         }
     }

@@ -52,7 +52,7 @@ const FORMAT: u8 = 1;
 pub(crate) struct RosterEntry {
     pub(crate) node: NodeId,
     /// The incarnation that wrote this entry.
-    pub(crate) boot: BootCounter,
+    pub(crate) boot_counter: BootCounter,
     /// Incremented by each change within that incarnation.
     pub(crate) revision: u64,
     pub(crate) status: MemberStatus,
@@ -92,7 +92,13 @@ impl RosterEntry {
     /// break ties deterministically.
     fn merge_order(&self) -> (bool, BootCounter, bool, u64, &Self) {
         let left = self.status.replica == ReplicaEligibility::Left;
-        (self.is_removed(), self.boot, left, self.revision, self)
+        (
+            self.is_removed(),
+            self.boot_counter,
+            left,
+            self.revision,
+            self,
+        )
     }
 }
 
@@ -100,7 +106,7 @@ impl RosterEntry {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct IdentityClaim<'a> {
     pub(crate) node: NodeId,
-    pub(crate) boot: BootCounter,
+    pub(crate) boot_counter: BootCounter,
     pub(crate) address: &'a Address,
     /// The name in its certificate.
     pub(crate) certificate: &'a str,
@@ -231,7 +237,7 @@ impl Roster {
             if *known == own {
                 return Ok(false);
             }
-            if known.boot == own.boot {
+            if known.boot_counter == own.boot_counter {
                 own.revision = known.revision.saturating_add(1);
             }
         }
@@ -279,11 +285,11 @@ impl Roster {
         }
         // Checked before the certificate, because a stale copy must stop whichever certificate it
         // has.
-        if claim.boot < known.boot {
+        if claim.boot_counter < known.boot_counter {
             return Err(RosterError::StaleBoot {
                 node,
-                claimed: claim.boot,
-                known: known.boot,
+                claimed: claim.boot_counter,
+                known: known.boot_counter,
             });
         }
         if let Some(certificate) = &known.certificate
@@ -299,7 +305,10 @@ impl Roster {
         match known.addresses.first() {
             // An incarnation has one address. Even if the other process has stopped, it has made
             // promises and grants under this id that the claimant does not know about (R7).
-            Some(first) if claim.boot == known.boot && !known.addresses.contains(claim.address) => {
+            Some(first)
+                if claim.boot_counter == known.boot_counter
+                    && !known.addresses.contains(claim.address) =>
+            {
                 Err(RosterError::Cloned {
                     node,
                     claimed: claim.address.clone(),

@@ -340,7 +340,9 @@ impl Swim {
     fn clear_suspicion(&mut self, peer: &MemberId, out: &mut FocaOutput) {
         let suspect = self.foca.iter_members().find(|member| {
             let id = member.id();
-            id.node == peer.node && id.boot == peer.boot && member.state() == State::Suspect
+            id.node == peer.node
+                && id.boot_counter == peer.boot_counter
+                && member.state() == State::Suspect
         });
         let Some(suspect) = suspect else {
             return;

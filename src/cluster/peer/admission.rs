@@ -165,7 +165,7 @@ impl PeerAdmission {
             let (oldest, newest) = VERSIONS;
             return Err(PeerRejection::VersionMismatch { oldest, newest });
         };
-        let identity = parse_identity(hello.node, &hello.address, hello.boot)?;
+        let identity = parse_identity(hello.node, &hello.address, hello.boot_counter)?;
         let local = &self.local;
 
         // A node that is joining does not know the cluster's id or slot count yet.
@@ -313,7 +313,7 @@ impl PeerAdmission {
             let slot_count = welcome.slot_count;
             return Err(PeerRejection::SlotCountMismatch { slot_count });
         }
-        let identity = parse_identity(welcome.node, &welcome.address, welcome.boot)?;
+        let identity = parse_identity(welcome.node, &welcome.address, welcome.boot_counter)?;
         let peer = self.verify_identity(identity, certificate)?;
 
         self.agree_on_version(&peer, welcome.versions)?;
@@ -350,7 +350,7 @@ impl PeerAdmission {
 
         let claim = IdentityClaim {
             node: identity.node,
-            boot: identity.boot,
+            boot_counter: identity.boot_counter,
             address: &identity.address,
             certificate: &certificate,
         };
@@ -388,7 +388,9 @@ impl PeerAdmission {
             open: 0,
         };
         let seen_peer = seen.entry(identity.node).or_insert_with(fresh);
-        if seen_peer.identity != *identity && seen_peer.identity.boot <= identity.boot {
+        if seen_peer.identity != *identity
+            && seen_peer.identity.boot_counter <= identity.boot_counter
+        {
             *seen_peer = fresh();
         }
         if seen_peer.identity == *identity {
@@ -443,14 +445,14 @@ fn check_consistent(
             known: seen.certificate.clone(),
         });
     }
-    if identity.boot < seen.identity.boot {
+    if identity.boot_counter < seen.identity.boot_counter {
         return Err(RosterError::StaleBoot {
             node,
-            claimed: identity.boot,
-            known: seen.identity.boot,
+            claimed: identity.boot_counter,
+            known: seen.identity.boot_counter,
         });
     }
-    if identity.boot == seen.identity.boot
+    if identity.boot_counter == seen.identity.boot_counter
         && identity.address != seen.identity.address
         && seen.open > 0
     {
@@ -463,9 +465,13 @@ fn check_consistent(
     Ok(())
 }
 
-fn parse_identity(node: u128, address: &str, boot: u64) -> Result<MemberId, PeerRejection> {
+fn parse_identity(node: u128, address: &str, boot_counter: u64) -> Result<MemberId, PeerRejection> {
     let address = Address::new(address).ok_or_else(|| PeerRejection::Malformed {
         reason: "the advertised address is not of the form host:port".to_owned(),
     })?;
-    Ok(MemberId::new(NodeId(node), address, BootCounter(boot)))
+    Ok(MemberId::new(
+        NodeId(node),
+        address,
+        BootCounter(boot_counter),
+    ))
 }

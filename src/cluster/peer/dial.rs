@@ -289,7 +289,7 @@ impl PeerDialer {
     pub(crate) async fn dial_replica(&self, peer: &MemberId) -> Result<Link, PeerDialError> {
         let kind = ConnectionKind::Replicate;
         let mut link = self.dial(peer.node, &peer.address, kind).await?;
-        if link.peer.boot != peer.boot {
+        if link.peer.boot_counter != peer.boot_counter {
             return Err(PeerDialError::WrongNode {
                 address: peer.address.clone(),
                 found: peer.node,

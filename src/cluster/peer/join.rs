@@ -25,7 +25,7 @@ use crate::gossip::identity::{Address, MemberId};
 pub(crate) struct JoiningNode {
     pub(crate) node: NodeId,
     pub(crate) address: Address,
-    pub(crate) boot: BootCounter,
+    pub(crate) boot_counter: BootCounter,
     pub(crate) udp: UdpOptions,
     pub(crate) supported_version: ClusterVersion,
 }
@@ -89,7 +89,7 @@ pub(crate) async fn join(
     timeout: Duration,
 ) -> Result<Joined, JoinError> {
     let handshaker = Handshaker::new(credentials, joiner.udp)?;
-    let identity = MemberId::new(joiner.node, joiner.address.clone(), joiner.boot);
+    let identity = MemberId::new(joiner.node, joiner.address.clone(), joiner.boot_counter);
     let versions = VersionRange {
         promised: ClusterVersion::OLDEST,
         supported: joiner.supported_version,
@@ -180,7 +180,11 @@ async fn try_seed(
             slot_count: welcome.slot_count,
             key_secret,
         },
-        seed: MemberId::new(NodeId(welcome.node), address, BootCounter(welcome.boot)),
+        seed: MemberId::new(
+            NodeId(welcome.node),
+            address,
+            BootCounter(welcome.boot_counter),
+        ),
         advice: DataDirAdvice::from_wire(welcome.is_replicated),
     })
 }

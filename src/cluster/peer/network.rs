@@ -340,9 +340,12 @@ impl PeerNetwork {
         }
 
         // Ignore an earlier incarnation of a connected peer, and make way for a later one.
-        match self.connection(node).map(|control| control.peer.boot) {
-            Some(connected) if connected > peer.boot => return,
-            Some(connected) if connected < peer.boot => self.stop_connector(node),
+        match self
+            .connection(node)
+            .map(|control| control.peer.boot_counter)
+        {
+            Some(connected) if connected > peer.boot_counter => return,
+            Some(connected) if connected < peer.boot_counter => self.stop_connector(node),
             Some(_) | None => {}
         }
 

@@ -37,5 +37,5 @@ impl Newcomers {
 
 fn is_known(peer: &MemberId, roster: &Roster) -> bool {
     let entry = roster.get(peer.node);
-    entry.is_some_and(|entry| entry.boot >= peer.boot || entry.is_removed())
+    entry.is_some_and(|entry| entry.boot_counter >= peer.boot_counter || entry.is_removed())
 }

@@ -61,7 +61,7 @@ pub struct PeerHello {
     pub slot_count: u16,
     pub node: u128,
     /// The dialer's boot counter.
-    pub boot: u64,
+    pub boot_counter: u64,
     /// The dialer's advertised address, as `host:port`.
     pub address: String,
     /// The software name and version, for logs. The listener truncates it to 64 bytes.
@@ -82,7 +82,7 @@ pub struct PeerWelcome {
     pub slot_count: u16,
     pub node: u128,
     /// The listener's boot counter.
-    pub boot: u64,
+    pub boot_counter: u64,
     /// The listener's advertised address, as `host:port`.
     pub address: String,
     /// The cluster's key-hash secret. Sent only for [`ConnectionKind::Join`].
@@ -101,7 +101,7 @@ impl std::fmt::Debug for PeerWelcome {
         f.debug_struct("PeerWelcome")
             .field("cluster", &self.cluster)
             .field("node", &self.node)
-            .field("boot", &self.boot)
+            .field("boot_counter", &self.boot_counter)
             .field("address", &self.address)
             .finish_non_exhaustive()
     }

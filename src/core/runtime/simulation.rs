@@ -83,7 +83,7 @@ pub enum TransferEvent {
 #[derive(Debug)]
 pub struct RosterEvent {
     pub node: NodeId,
-    pub boot: BootCounter,
+    pub boot_counter: BootCounter,
     pub revision: u64,
     pub status: MemberStatus,
 }

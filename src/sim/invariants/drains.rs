@@ -14,7 +14,7 @@ use crate::recorder::{count, violation};
 /// Orders the roster entries of one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct EntryVersion {
-    boot: BootCounter,
+    boot_counter: BootCounter,
     revision: u64,
 }
 
@@ -44,7 +44,7 @@ impl DrainChecker {
 
     pub(crate) fn on_entry_stored(&mut self, observer: NodeId, entry: &RosterEvent) {
         let version = EntryVersion {
-            boot: entry.boot,
+            boot_counter: entry.boot_counter,
             revision: entry.revision,
         };
         let roster = self.rosters.entry(observer).or_default();

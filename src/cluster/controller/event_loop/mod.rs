@@ -546,7 +546,7 @@ fn local_peer(
 fn local_roster_entry(identity: &MemberId, options: &ClusterOptions<'_>) -> RosterEntry {
     RosterEntry {
         node: identity.node,
-        boot: identity.boot,
+        boot_counter: identity.boot_counter,
         // The revision is filled in when the entry is published.
         revision: 0,
         status: MemberStatus::default(),

@@ -66,7 +66,7 @@ impl Fixture {
         let joiner = JoiningNode {
             node: PEER,
             address: free_address(),
-            boot: BootCounter(1),
+            boot_counter: BootCounter(1),
             udp: UdpOptions::default(),
             supported_version: ClusterVersion::NEWEST,
         };

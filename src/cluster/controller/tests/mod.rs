@@ -37,7 +37,7 @@ pub(super) fn cluster_options(credentials: &Credentials) -> ClusterOptions<'_> {
 pub(super) fn roster_entry(node: NodeId, status: ReplicaEligibility) -> RosterEntry {
     RosterEntry {
         node,
-        boot: BootCounter(1),
+        boot_counter: BootCounter(1),
         revision: 1,
         status: status.into(),
         weight: 1,

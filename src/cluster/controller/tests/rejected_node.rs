@@ -73,7 +73,7 @@ async fn a_node_that_a_seed_rejects_is_removed_and_does_not_start_again() {
     let authority = CertificateAuthority::create("test").unwrap();
     // In the second case, the seed has seen the boot counter that the node reaches on its third
     // start.
-    for (status, boot, expected) in [
+    for (status, boot_counter, expected) in [
         (ReplicaEligibility::Removed, 1, "was removed"),
         (ReplicaEligibility::Eligible, 3, "was already seen with 3"),
     ] {
@@ -82,7 +82,7 @@ async fn a_node_that_a_seed_rejects_is_removed_and_does_not_start_again() {
         let dir = tempfile::tempdir().unwrap();
         let id = join_once(&authority, dir.path(), &mut seed).await;
         let mut roster = Roster::default();
-        roster.merge(entry(id, boot, status)).unwrap();
+        roster.merge(entry(id, boot_counter, status)).unwrap();
         seed.with_network(|net| net.set_roster(roster)).await;
         seed.with_network(|net| net.set_advice(DataDirAdvice::Keep))
             .await;
@@ -142,8 +142,7 @@ async fn a_removed_node_disconnects_from_peers_that_still_accept_it() {
     three.with_network(|net| net.set_roster(roster)).await;
 
     let node = start(&authority, dir.path(), &one.address).await.unwrap();
-    let is_second_incarnation =
-        |event| matches!(event, PeerEvent::Connected { peer } if peer.boot == BootCounter(2));
+    let is_second_incarnation = |event| matches!(event, PeerEvent::Connected { peer } if peer.boot_counter == BootCounter(2));
     while !is_second_incarnation(one.event().await) {}
     // Introduces a node that considers it a stale copy.
     let other = RosterEntry {
@@ -164,9 +163,9 @@ async fn a_removed_node_disconnects_from_peers_that_still_accept_it() {
 }
 
 /// An entry with the certificate of node 2.
-fn entry(node: NodeId, boot: u64, status: ReplicaEligibility) -> RosterEntry {
+fn entry(node: NodeId, boot_counter: u64, status: ReplicaEligibility) -> RosterEntry {
     RosterEntry {
-        boot: BootCounter(boot),
+        boot_counter: BootCounter(boot_counter),
         certificate: Some(node_name(2)),
         ..super::roster_entry(node, status)
     }

@@ -9,9 +9,9 @@ use crate::gossip::swim::{Liveness, Swim, SwimConfig, SwimEffect, SwimEvent};
 
 pub(super) const SECOND: u64 = 1_000_000_000;
 
-pub(super) fn identity(node: u128, boot: u64) -> MemberId {
+pub(super) fn identity(node: u128, boot_counter: u64) -> MemberId {
     let address = Address::new(&format!("10.0.0.{node}:7400")).unwrap();
-    MemberId::new(NodeId(node), address, BootCounter(boot))
+    MemberId::new(NodeId(node), address, BootCounter(boot_counter))
 }
 
 /// A scheduled datagram or timer.
@@ -70,9 +70,9 @@ impl Network {
     }
 
     /// Starts or restarts a node.
-    pub(super) fn start(&mut self, node: u128, boot: u64) {
+    pub(super) fn start(&mut self, node: u128, boot_counter: u64) {
         let seed = self.random_below(u64::MAX);
-        let swim = Swim::new(identity(node, boot), SwimConfig::default(), seed);
+        let swim = Swim::new(identity(node, boot_counter), SwimConfig::default(), seed);
         self.nodes.insert(NodeId(node), swim);
     }
 

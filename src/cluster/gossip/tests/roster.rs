@@ -9,10 +9,10 @@ use crate::gossip::history::RosterHistory;
 use crate::gossip::identity::Address;
 use crate::gossip::roster::{IdentityClaim, MAX_NODES, Roster, RosterEntry, RosterError};
 
-fn entry(node: u128, boot: u64, revision: u64, status: ReplicaEligibility) -> RosterEntry {
+fn entry(node: u128, boot_counter: u64, revision: u64, status: ReplicaEligibility) -> RosterEntry {
     RosterEntry {
         node: NodeId(node),
-        boot: BootCounter(boot),
+        boot_counter: BootCounter(boot_counter),
         revision,
         status: status.into(),
         weight: 1,
@@ -44,8 +44,8 @@ fn newer_entries_win_and_tombstones_win_over_them() {
         ((9, 9, Eligible), (1, 1, Removed)),
         ((9, 9, Left), (1, 1, Removed)),
     ];
-    for ((boot, revision, status), winner) in cases {
-        let loser = entry(1, boot, revision, status);
+    for ((boot_counter, revision, status), winner) in cases {
+        let loser = entry(1, boot_counter, revision, status);
         let winner = entry(1, winner.0, winner.1, winner.2);
         for order in [[&loser, &winner], [&winner, &loser]] {
             let roster = roster_of(order.map(Clone::clone));
@@ -71,7 +71,7 @@ fn any_entry() -> impl Strategy<Value = RosterEntry> {
     let hosts = prop::collection::vec(0..3_u8, 1..4);
     let numbers = (1..4_u128, 0..3_u64, 0..3_u64, 1..=MAX_WEIGHT);
     (numbers, status, hosts, "[a-c]{0,2}", "[a-c\u{e4}]{0,2}").prop_map(
-        |((node, boot, revision, weight), status, hosts, certificate, zone)| {
+        |((node, boot_counter, revision, weight), status, hosts, certificate, zone)| {
             let address = |n| Address::new(&format!("h{n}:1")).unwrap();
             RosterEntry {
                 status,
@@ -79,7 +79,7 @@ fn any_entry() -> impl Strategy<Value = RosterEntry> {
                 addresses: hosts.into_iter().map(address).collect(),
                 certificate: Some(certificate),
                 zone: Some(zone),
-                ..entry(node, boot, revision, status.replica)
+                ..entry(node, boot_counter, revision, status.replica)
             }
         },
     )
@@ -271,10 +271,10 @@ fn a_false_identity_is_rejected_with_the_reason() {
         (1, 5, &known, "b", Some("its own certificate")),
         (2, 9, &known, "a", Some("contains only `certs`")),
     ];
-    for (node, boot, address, certificate, expected) in cases {
+    for (node, boot_counter, address, certificate, expected) in cases {
         let claim = IdentityClaim {
             node: NodeId(node),
-            boot: BootCounter(boot),
+            boot_counter: BootCounter(boot_counter),
             address,
             certificate,
         };

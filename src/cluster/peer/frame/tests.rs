@@ -66,7 +66,7 @@ fn max_config() -> SlotConfig {
 fn entry(status: ReplicaEligibility) -> RosterEntry {
     RosterEntry {
         node: NodeId(300),
-        boot: BootCounter(1),
+        boot_counter: BootCounter(1),
         revision: 2,
         status: status.into(),
         weight: 3,
@@ -182,7 +182,7 @@ fn the_largest_roster_is_split_into_frames_that_fit() {
         let address = |port| Address::new(&format!("{}:1{port:04}", "h".repeat(253))).unwrap();
         let entry = RosterEntry {
             node: NodeId(u128::MAX - n),
-            boot: BootCounter(u64::MAX),
+            boot_counter: BootCounter(u64::MAX),
             revision: u64::MAX,
             status: status.into(),
             weight: MAX_WEIGHT,

@@ -28,14 +28,14 @@ use crate::peer::newcomers::Newcomers;
 use crate::peer::rejections::RejectionKind;
 use crate::peer::{ClusterIdentity, PeerAcceptor as _, RejectReason};
 
-fn hello(node: u128, boot: u64, address: &Address) -> PeerHello {
+fn hello(node: u128, boot_counter: u64, address: &Address) -> PeerHello {
     PeerHello {
         oldest: VERSIONS.0,
         newest: VERSIONS.1,
         cluster: CLUSTER.cluster,
         slot_count: SLOT_COUNT,
         node,
-        boot,
+        boot_counter,
         address: address.as_str().to_owned(),
         agent: "test".to_owned(),
         generation: Generation::default(),
@@ -44,10 +44,10 @@ fn hello(node: u128, boot: u64, address: &Address) -> PeerHello {
     }
 }
 
-fn entry(node: u128, boot: u64, status: ReplicaEligibility) -> RosterEntry {
+fn entry(node: u128, boot_counter: u64, status: ReplicaEligibility) -> RosterEntry {
     RosterEntry {
         node: NodeId(node),
-        boot: BootCounter(boot),
+        boot_counter: BootCounter(boot_counter),
         revision: 1,
         status: status.into(),
         weight: 1,

@@ -293,7 +293,7 @@ async fn a_forwarding_peer_is_served_like_a_client() {
     let joiner = JoiningNode {
         node: NodeId(2),
         address: free_address(),
-        boot: BootCounter(1),
+        boot_counter: BootCounter(1),
         udp: UdpOptions::default(),
         supported_version: ClusterVersion::NEWEST,
     };
@@ -303,7 +303,7 @@ async fn a_forwarding_peer_is_served_like_a_client() {
         .unwrap();
     let two = LocalPeer {
         cluster: joined.cluster,
-        identity: MemberId::new(joiner.node, joiner.address, joiner.boot),
+        identity: MemberId::new(joiner.node, joiner.address, joiner.boot_counter),
         generation: Generation::default(),
         source_ip: None,
         udp: UdpOptions::default(),

@@ -21,7 +21,7 @@ fn joiner(id: u128) -> JoiningNode {
     JoiningNode {
         node: NodeId(id),
         address: free_address(),
-        boot: BootCounter(1),
+        boot_counter: BootCounter(1),
         udp: UdpOptions::default(),
         supported_version: ClusterVersion::NEWEST,
     }
@@ -52,7 +52,7 @@ async fn a_rejected_join_fails_immediately_with_the_reason() {
     let mut roster = Roster::default();
     let removed = RosterEntry {
         node: NodeId(2),
-        boot: BootCounter(1),
+        boot_counter: BootCounter(1),
         revision: 1,
         status: ReplicaEligibility::Removed.into(),
         weight: 1,

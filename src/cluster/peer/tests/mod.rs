@@ -35,7 +35,7 @@ type Command = Box<dyn FnOnce(&mut PeerNetwork) + Send>;
 /// A peer network with its listener. A task drives it and forwards its events to the test.
 pub(crate) struct TestNode {
     pub(crate) id: NodeId,
-    boot: u64,
+    boot_counter: u64,
     pub(crate) address: Address,
     pub(crate) events: mpsc::Receiver<PeerEvent>,
     commands: mpsc::Sender<Command>,
@@ -66,23 +66,23 @@ impl TestNode {
 
     fn start_at(
         authority: &CertificateAuthority,
-        (id, boot): (u128, u64),
+        (id, boot_counter): (u128, u64),
         address: &Address,
         roster: Roster,
     ) -> Self {
-        Self::start_in(CLUSTER, authority, (id, boot), address, roster)
+        Self::start_in(CLUSTER, authority, (id, boot_counter), address, roster)
     }
 
     /// Starts a member of `cluster`.
     pub(crate) fn start_in(
         cluster: ClusterIdentity,
         authority: &CertificateAuthority,
-        (id, boot): (u128, u64),
+        (id, boot_counter): (u128, u64),
         address: &Address,
         roster: Roster,
     ) -> Self {
         let credentials = credentials(authority, Role::Node, &node_name(id));
-        let identity = MemberId::new(NodeId(id), address.clone(), BootCounter(boot));
+        let identity = MemberId::new(NodeId(id), address.clone(), BootCounter(boot_counter));
         let local = LocalPeer {
             cluster,
             identity,
@@ -108,7 +108,7 @@ impl TestNode {
         running.push(tokio::spawn(drive(net, events_tx, commands_rx)));
         Self {
             id: NodeId(id),
-            boot,
+            boot_counter,
             address: address.clone(),
             events,
             commands,
@@ -118,7 +118,11 @@ impl TestNode {
     }
 
     fn identity(&self) -> MemberId {
-        MemberId::new(self.id, self.address.clone(), BootCounter(self.boot))
+        MemberId::new(
+            self.id,
+            self.address.clone(),
+            BootCounter(self.boot_counter),
+        )
     }
 
     /// Runs `command` on the task that owns the network.
