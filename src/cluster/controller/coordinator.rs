@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ratelimit_core::protocol::member_status::{OwnerEligibility, ReplicaEligibility};
-use ratelimit_core::protocol::peer::PeerRejection;
+use ratelimit_core::protocol::peer::{DataDirAdvice, PeerRejection};
 use ratelimit_core::runtime::simulation::{self, RosterEvent};
 use ratelimit_core::types::{MonoTime, NodeId, Slot};
 use ratelimit_engine::{Engine, clock};
@@ -27,8 +27,8 @@ use crate::gossip::history::RosterHistory;
 use crate::gossip::identity::{Address, MemberId};
 use crate::gossip::roster::{RosterEntry, RosterError};
 use crate::gossip::swim::{Liveness, SwimEvent};
+use crate::peer::PeerNetwork;
 use crate::peer::frame::PeerFrame;
-use crate::peer::{DataDirAdvice, PeerNetwork};
 use crate::replication::Replicator;
 use crate::replication::streams::ReplicationStreams;
 use crate::transfer::FinishedTransfer;

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use ratelimit_core::protocol::peer::DataDirAdvice;
 use ratelimit_core::types::{NodeId, Replicas, Slot, SlotSet};
 
 use super::members::Members;
 use crate::consensus::Consensus;
-use crate::peer::DataDirAdvice;
 
 /// The slots of which this node is the only replica, and which it can therefore serve alone.
 ///

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use ratelimit_core::protocol::peer::PeerRejection;
+use ratelimit_core::protocol::peer::{DataDirAdvice, PeerRejection};
 use ratelimit_core::telemetry::error_chain;
 use ratelimit_core::types::{BootCounter, NodeId, Slot};
 use ratelimit_engine::{Engine, NodeRole};
@@ -13,7 +13,7 @@ use crate::consensus::{AcceptorState, Consensus};
 use crate::gossip::generations::Generations;
 use crate::gossip::roster::{MAX_NAME_BYTES, Roster};
 use crate::options::{ClusterOptions, ClusterStartError};
-use crate::peer::{DataDirAdvice, JoinError, Joined, JoiningNode, join};
+use crate::peer::{JoinError, Joined, JoiningNode, join};
 
 // Every certificate name must fit into a roster entry.
 const _: () = assert!(certs::MAX_NAME_BYTES <= MAX_NAME_BYTES);
@@ -177,7 +177,7 @@ pub(super) fn ensure_not_removed(
         .entries()
         .any(|entry| entry.node == local && entry.is_removed())
     {
-        let reason = PeerRejection::Removed { node: local.0 }.to_string();
+        let reason = PeerRejection::Removed { node: local }.to_string();
         return Err(ClusterStartError::Removed { reason });
     }
     Ok(())

@@ -11,7 +11,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 use ratelimit_core::protocol::hello::{VERSIONS, negotiate_version};
 use ratelimit_core::protocol::peer::{
-    ConnectionKind, PeerConfirm, PeerHello, PeerRejection, PeerWelcome,
+    ConnectionKind, DataDirAdvice, Membership, PeerConfirm, PeerHello, PeerRejection, PeerWelcome,
 };
 use ratelimit_core::types::{BootCounter, NodeId, VersionRange};
 use ratelimit_engine::{PromiseError, clock};
@@ -20,7 +20,6 @@ use ratelimit_transport::tls::certificate_name;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::data_dir_advice::DataDirAdvice;
 use super::link::{Link, ReadFrameError, read_frame};
 use super::local::LocalPeer;
 use super::newcomers::Newcomers;
@@ -168,15 +167,14 @@ impl PeerAdmission {
         let identity = parse_identity(hello.node, &hello.address, hello.boot_counter)?;
         let local = &self.local;
 
-        // A node that is joining does not know the cluster's id or slot count yet.
-        let is_new_node = hello.kind == ConnectionKind::Join && hello.cluster == 0;
-        if !is_new_node && hello.cluster != local.cluster.cluster {
-            let cluster = local.cluster.cluster;
-            return Err(PeerRejection::ClusterMismatch { cluster });
-        }
-        if !is_new_node && hello.slot_count != local.cluster.slot_count {
-            let slot_count = local.cluster.slot_count;
-            return Err(PeerRejection::SlotCountMismatch { slot_count });
+        let own = local.cluster.membership();
+        match hello.membership {
+            Some(theirs) => ensure_same_cluster(own, theirs)?,
+            None if hello.kind == ConnectionKind::Join => {}
+            None => {
+                let cluster = own.cluster;
+                return Err(PeerRejection::ClusterMismatch { cluster });
+            }
         }
         if identity.node == local.identity.node {
             return Err(self.reject_duplicate_id(identity, hello));
@@ -216,7 +214,7 @@ impl PeerAdmission {
             .promise(theirs.promised)
             .map_err(|error| match error {
                 PromiseError::Unsupported(required) => PeerRejection::ReleaseTooOld {
-                    node: self.local.identity.node.0,
+                    node: self.local.identity.node,
                     supported: versions.supported(),
                     required,
                 },
@@ -236,7 +234,7 @@ impl PeerAdmission {
             return Ok(());
         }
         Err(PeerRejection::ReleaseTooOld {
-            node: peer.0,
+            node: peer,
             supported: theirs.supported,
             required,
         })
@@ -258,7 +256,7 @@ impl PeerAdmission {
 
     fn is_stale(&self, hello: &PeerHello) -> bool {
         let generations = self.generations.lock();
-        generations.is_stale(NodeId(hello.node), hello.generation)
+        generations.is_stale(hello.node, hello.generation)
     }
 
     /// Rejects a peer that has this node's id.
@@ -269,7 +267,7 @@ impl PeerAdmission {
     fn reject_duplicate_id(&self, identity: MemberId, hello: &PeerHello) -> PeerRejection {
         let local = &self.local.identity;
         if identity.address == local.address {
-            return PeerRejection::SameNode { node: local.node.0 };
+            return PeerRejection::SameNode { node: local.node };
         }
 
         let is_other = |entry: &RosterEntry| entry.node != local.node && entry.is_member();
@@ -304,15 +302,7 @@ impl PeerAdmission {
         welcome: &PeerWelcome,
         certificate: Option<String>,
     ) -> Result<MemberId, PeerRejection> {
-        let local = &self.local.cluster;
-        if welcome.cluster != local.cluster {
-            let cluster = welcome.cluster;
-            return Err(PeerRejection::ClusterMismatch { cluster });
-        }
-        if welcome.slot_count != local.slot_count {
-            let slot_count = welcome.slot_count;
-            return Err(PeerRejection::SlotCountMismatch { slot_count });
-        }
+        ensure_same_cluster(welcome.membership, self.local.cluster.membership())?;
         let identity = parse_identity(welcome.node, &welcome.address, welcome.boot_counter)?;
         let peer = self.verify_identity(identity, certificate)?;
 
@@ -337,7 +327,7 @@ impl PeerAdmission {
         })?;
         let seen = self.seen.lock().get(&identity.node).cloned();
         let to_rejection = |error: RosterError| match error {
-            RosterError::Removed { node } => PeerRejection::Removed { node: node.0 },
+            RosterError::Removed { node } => PeerRejection::Removed { node },
             RosterError::StaleBoot { .. } | RosterError::Cloned { .. } => {
                 PeerRejection::StaleDataDir {
                     reason: error.to_string(),
@@ -364,7 +354,7 @@ impl PeerAdmission {
     /// Waits for the peer to confirm that this is the node that it intended to reach.
     pub(super) async fn await_confirmation(&self, link: &mut Link) -> Result<(), CloseCode> {
         match read_frame::<PeerConfirm>(&mut link.stream, &mut link.buffer).await {
-            Ok(confirm) if confirm.node == self.local.identity.node.0 => Ok(()),
+            Ok(confirm) if confirm.node == self.local.identity.node => Ok(()),
             Err(ReadFrameError::Closed) => Err(CloseCode::Done),
             Ok(_) | Err(ReadFrameError::Malformed) => Err(self
                 .counters
@@ -423,8 +413,26 @@ impl PeerAdmission {
     }
 }
 
+/// A rejection describes the listener's cluster, whichever end has noticed the difference.
+const fn ensure_same_cluster(
+    listener: Membership,
+    dialer: Membership,
+) -> Result<(), PeerRejection> {
+    let Membership {
+        cluster,
+        slot_count,
+    } = listener;
+    if dialer.cluster != cluster {
+        return Err(PeerRejection::ClusterMismatch { cluster });
+    }
+    if dialer.slot_count != slot_count {
+        return Err(PeerRejection::SlotCountMismatch { slot_count });
+    }
+    Ok(())
+}
+
 fn stale_rejection(hello: &PeerHello) -> PeerRejection {
-    let node = NodeId(hello.node);
+    let node = hello.node;
     let reason = format!(
         "the data directory of node {node} is a stale copy: it lacks writes that the node has made"
     );
@@ -465,13 +473,13 @@ fn check_consistent(
     Ok(())
 }
 
-fn parse_identity(node: u128, address: &str, boot_counter: u64) -> Result<MemberId, PeerRejection> {
+fn parse_identity(
+    node: NodeId,
+    address: &str,
+    boot_counter: BootCounter,
+) -> Result<MemberId, PeerRejection> {
     let address = Address::new(address).ok_or_else(|| PeerRejection::Malformed {
         reason: "the advertised address is not of the form host:port".to_owned(),
     })?;
-    Ok(MemberId::new(
-        NodeId(node),
-        address,
-        BootCounter(boot_counter),
-    ))
+    Ok(MemberId::new(node, address, boot_counter))
 }

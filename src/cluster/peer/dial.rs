@@ -314,7 +314,7 @@ impl PeerDialer {
                 Err(PeerDialError::RejectedByPeer {
                     reason: PeerRejection::SameNode { node: local },
                     ..
-                }) => NodeId(local),
+                }) => local,
                 Err(error) => return Err(error),
             };
             let address = address.clone();

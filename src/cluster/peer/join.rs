@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ratelimit_core::api::{CERT_EXPIRED_HINT, CertError};
-use ratelimit_core::protocol::peer::{PeerHello, PeerRejection};
+use ratelimit_core::protocol::peer::{DataDirAdvice, PeerHello, PeerRejection};
 use ratelimit_core::telemetry::error_chain;
 use ratelimit_core::types::{
     Backoff, BootCounter, ClusterVersion, HumanDuration, NodeId, SLOT_COUNT, VersionRange,
@@ -13,7 +13,6 @@ use ratelimit_transport::ALERT_CERT_EXPIRED;
 use ratelimit_transport::endpoint::UdpOptions;
 use ratelimit_transport::tls::Credentials;
 
-use super::data_dir_advice::DataDirAdvice;
 use super::dial::{
     Handshaker, MAX_REDIAL_BACKOFF, PeerDialError, more_informative, try_each_address,
 };
@@ -169,22 +168,18 @@ async fn try_seed(
 ) -> Result<Joined, PeerDialError> {
     let welcome = handshaker.connect(seed, to, hello).await?.welcome;
     let address = Address::new(&welcome.address).unwrap_or_else(|| seed.clone());
-    let Some(key_secret) = welcome.key_secret.filter(|_| welcome.cluster != 0) else {
+    let Some(details) = welcome.join else {
         return Err(PeerDialError::Protocol {
             address: seed.clone(),
         });
     };
     Ok(Joined {
         cluster: ClusterIdentity {
-            cluster: welcome.cluster,
-            slot_count: welcome.slot_count,
-            key_secret,
+            cluster: welcome.membership.cluster,
+            slot_count: welcome.membership.slot_count,
+            key_secret: details.key_secret,
         },
-        seed: MemberId::new(
-            NodeId(welcome.node),
-            address,
-            BootCounter(welcome.boot_counter),
-        ),
-        advice: DataDirAdvice::from_wire(welcome.is_replicated),
+        seed: MemberId::new(welcome.node, address, welcome.boot_counter),
+        advice: details.advice,
     })
 }

@@ -29,7 +29,7 @@ pub(crate) struct Link {
 impl Link {
     /// Sends a [`PeerConfirm`]. A write error surfaces on the next use of the connection.
     pub(super) async fn confirm(&mut self) {
-        let node = self.peer.node.0;
+        let node = self.peer.node;
         write_frame(&mut self.send, &PeerConfirm { node }).await;
     }
 

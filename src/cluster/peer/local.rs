@@ -8,24 +8,33 @@ use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame::{decode, encode};
 use ratelimit_core::protocol::hello::{HelloResponse, VERSIONS, Welcome};
 use ratelimit_core::protocol::peer::{
-    ConnectionKind, Generation, PeerHello, PeerHelloResponse, PeerRejection, PeerWelcome,
+    ConnectionKind, DataDirAdvice, Generation, JoinDetails, Membership, PeerHello,
+    PeerHelloResponse, PeerRejection, PeerWelcome,
 };
 use ratelimit_core::telemetry::Lateness;
 use ratelimit_core::types::VersionRange;
 use ratelimit_engine::VersionGate;
 use ratelimit_transport::endpoint::UdpOptions;
 
-use super::data_dir_advice::DataDirAdvice;
 use crate::gossip::identity::MemberId;
 
 /// The values that are fixed when a cluster is created.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ClusterIdentity {
-    /// The cluster id. Never 0.
+    /// The cluster's id.
     pub(crate) cluster: u128,
     pub(crate) slot_count: u16,
     /// The secret for hashing keys.
     pub(crate) key_secret: [u8; 16],
+}
+
+impl ClusterIdentity {
+    pub(crate) const fn membership(&self) -> Membership {
+        Membership {
+            cluster: self.cluster,
+            slot_count: self.slot_count,
+        }
+    }
 }
 
 impl fmt::Debug for ClusterIdentity {
@@ -57,8 +66,7 @@ pub(crate) struct LocalPeer {
 impl LocalPeer {
     pub(crate) fn hello(&self, kind: ConnectionKind) -> PeerHello {
         PeerHello {
-            cluster: self.cluster.cluster,
-            slot_count: self.cluster.slot_count,
+            membership: Some(self.cluster.membership()),
             generation: self.generation,
             kind,
             ..join_hello(&self.identity, self.versions.range())
@@ -81,17 +89,16 @@ impl LocalPeer {
         kind: ConnectionKind,
         advice: DataDirAdvice,
     ) -> PeerWelcome {
+        let key_secret = self.cluster.key_secret;
         PeerWelcome {
             version,
-            cluster: self.cluster.cluster,
-            slot_count: self.cluster.slot_count,
-            node: self.identity.node.0,
-            boot_counter: self.identity.boot_counter.0,
+            membership: self.cluster.membership(),
+            node: self.identity.node,
+            boot_counter: self.identity.boot_counter,
             address: self.identity.address.as_str().to_owned(),
-            key_secret: (kind == ConnectionKind::Join).then_some(self.cluster.key_secret),
-            max_in_flight: self.max_in_flight,
-            is_replicated: advice.to_wire(),
             versions: self.versions.range(),
+            max_in_flight: self.max_in_flight,
+            join: (kind == ConnectionKind::Join).then_some(JoinDetails { key_secret, advice }),
         }
     }
 }
@@ -101,14 +108,12 @@ pub(super) fn join_hello(identity: &MemberId, versions: VersionRange) -> PeerHel
     PeerHello {
         oldest: VERSIONS.0,
         newest: VERSIONS.1,
-        cluster: 0,
-        slot_count: 0,
-        node: identity.node.0,
-        boot_counter: identity.boot_counter.0,
-        address: identity.address.as_str().to_owned(),
-        agent: concat!("distributed-rate-limiter/", env!("CARGO_PKG_VERSION")).to_owned(),
-        generation: Generation::default(),
         kind: ConnectionKind::Join,
+        membership: None,
+        node: identity.node,
+        boot_counter: identity.boot_counter,
+        address: identity.address.as_str().to_owned(),
+        generation: Generation::default(),
         versions,
     }
 }
@@ -120,10 +125,10 @@ pub(crate) fn decode_requests_welcome(body: &[u8]) -> Option<HelloResponse> {
     Some(match response {
         Ok(welcome) => Ok(Welcome {
             version: welcome.version,
-            node: welcome.node,
-            cluster: welcome.cluster,
-            slot_count: welcome.slot_count,
-            key_secret: welcome.key_secret.unwrap_or_default(),
+            node: welcome.node.0,
+            cluster: welcome.membership.cluster,
+            slot_count: welcome.membership.slot_count,
+            key_secret: [0; 16],
             max_in_flight: welcome.max_in_flight,
         }),
         Err(PeerRejection::VersionMismatch { oldest, newest }) => {

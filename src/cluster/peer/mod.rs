@@ -24,7 +24,6 @@
 
 mod admission;
 mod connector;
-mod data_dir_advice;
 mod dial;
 mod dial_failures;
 mod discovery;
@@ -43,7 +42,6 @@ mod snapshot;
 pub(crate) mod tests;
 mod watchdog;
 
-pub(crate) use data_dir_advice::DataDirAdvice;
 pub(crate) use dial::{PeerDialer, keep_connected};
 pub(crate) use event::PeerEvent;
 pub(crate) use join::{JoinError, Joined, JoiningNode, join};

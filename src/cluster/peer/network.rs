@@ -8,7 +8,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use ratelimit_core::api::CertError;
 use ratelimit_core::protocol::frame::encode;
-use ratelimit_core::protocol::peer::PeerRejection;
+use ratelimit_core::protocol::peer::{DataDirAdvice, PeerRejection};
 use ratelimit_core::types::NodeId;
 use ratelimit_transport::CloseCode;
 use ratelimit_transport::tls::Credentials;
@@ -18,7 +18,6 @@ use tokio::task::JoinSet;
 
 use super::admission::PeerAdmission;
 use super::connector::Connector;
-use super::data_dir_advice::DataDirAdvice;
 use super::dial::{PeerDialError, PeerDialer};
 use super::dial_failures::DialFailures;
 use super::discovery::{Connectivity, discover_peers};
@@ -605,7 +604,7 @@ mod tests {
                 net.on_connection_event(discovered(node, &address));
                 let error = PeerDialError::RejectedByPeer {
                     address: address.clone(),
-                    reason: PeerRejection::Removed { node: 1 },
+                    reason: PeerRejection::Removed { node: NodeId(1) },
                 };
                 report(net, node, ConnectorEvent::DialFailed(error));
                 assert_eq!(net.peers[&node].dial_failures.count(), 0);

@@ -6,26 +6,26 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::{ClusterVersion, VersionRange};
+use crate::types::{BootCounter, ClusterVersion, NodeId, VersionRange};
 
 /// The purpose of a connection between two nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ConnectionKind {
+    /// Only the handshake. It gives a new node what it needs to join the cluster.
+    Join,
+    /// Only the handshake. It identifies the node at an address, and prompts it to dial back.
+    Probe,
     /// Consensus, roster and policy messages on the first stream, and gossip in datagrams. They
     /// flow both ways, once both ends have sent a [`PeerConfirm`]. The node with the lower id
     /// dials.
     Control,
     /// Forwarded [client requests](super::client) and their responses.
     Requests,
-    /// One [snapshot request](super::snapshot) per stream.
-    Snapshot,
-    /// Only the handshake. It gives a new node what it needs to join the cluster.
-    Join,
     /// The [replication stream](super::replication) from the dialer to a replica, on the first
     /// stream.
     Replicate,
-    /// Only the handshake. It identifies the node at an address, and prompts it to dial back.
-    Probe,
+    /// One [snapshot request](super::snapshot) per stream.
+    Snapshot,
 }
 
 impl ConnectionKind {
@@ -47,6 +47,14 @@ pub struct Generation {
     pub counter: u64,
 }
 
+/// The cluster that a node belongs to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Membership {
+    /// The cluster's id.
+    pub cluster: u128,
+    pub slot_count: u16,
+}
+
 /// The dialer's first message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerHello {
@@ -54,57 +62,65 @@ pub struct PeerHello {
     pub oldest: u16,
     /// The newest protocol version that the dialer supports.
     pub newest: u16,
-    /// The cluster's id. It is 0 if the dialer has no cluster yet, which only
-    /// [`ConnectionKind::Join`] allows.
-    pub cluster: u128,
-    /// The cluster's slot count, or 0 if the dialer has no cluster yet.
-    pub slot_count: u16,
-    pub node: u128,
-    /// The dialer's boot counter.
-    pub boot_counter: u64,
+    pub kind: ConnectionKind,
+    /// `None` if the dialer has no cluster yet, which only [`ConnectionKind::Join`] allows.
+    pub membership: Option<Membership>,
+    pub node: NodeId,
+    pub boot_counter: BootCounter,
     /// The dialer's advertised address, as `host:port`.
     pub address: String,
-    /// The software name and version, for logs. The listener truncates it to 64 bytes.
-    pub agent: String,
     /// The generation at which the dialer's process started.
     pub generation: Generation,
-    pub kind: ConnectionKind,
     /// The dialer's cluster versions. The listener makes the same promise before it replies.
     pub versions: VersionRange,
 }
 
 /// The listener's reply to a [`PeerHello`] that it accepts.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerWelcome {
     /// The negotiated protocol version.
     pub version: u16,
-    pub cluster: u128,
-    pub slot_count: u16,
-    pub node: u128,
-    /// The listener's boot counter.
-    pub boot_counter: u64,
+    pub membership: Membership,
+    pub node: NodeId,
+    pub boot_counter: BootCounter,
     /// The listener's advertised address, as `host:port`.
     pub address: String,
-    /// The cluster's key-hash secret. Sent only for [`ConnectionKind::Join`].
-    pub key_secret: Option<[u8; 16]>,
-    /// The maximum number of checks in flight per stream, for [`ConnectionKind::Requests`].
-    pub max_in_flight: u32,
-    /// Whether every slot has several replicas, or `None` if the listener does not know yet.
-    pub is_replicated: Option<bool>,
     /// The listener's cluster versions. The dialer makes the same promise before it reads on.
     pub versions: VersionRange,
+    /// The maximum number of checks in flight per stream, for [`ConnectionKind::Requests`].
+    pub max_in_flight: u32,
+    /// Sent only for [`ConnectionKind::Join`].
+    pub join: Option<JoinDetails>,
 }
 
-impl std::fmt::Debug for PeerWelcome {
+/// What only a joining node is told.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JoinDetails {
+    /// The cluster's secret for hashing keys.
+    pub key_secret: [u8; 16],
+    pub advice: DataDirAdvice,
+}
+
+impl std::fmt::Debug for JoinDetails {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // Omits `key_secret`.
-        f.debug_struct("PeerWelcome")
-            .field("cluster", &self.cluster)
-            .field("node", &self.node)
-            .field("boot_counter", &self.boot_counter)
-            .field("address", &self.address)
+        // Omits the secret.
+        f.debug_struct("JoinDetails")
+            .field("advice", &self.advice)
             .finish_non_exhaustive()
     }
+}
+
+/// What a seed tells a node whose data directory is damaged or stale: whether the cluster can do
+/// without its data.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DataDirAdvice {
+    /// The node may set its directory aside, and join as a new member.
+    SetAside,
+    /// Some slot has a single replica, so the directory may hold its only copy.
+    Keep,
+    /// The seed does not know every slot's replicas yet, or cannot reach a quorum of them.
+    #[default]
+    AskAgain,
 }
 
 pub type PeerHelloResponse = Result<PeerWelcome, PeerRejection>;
@@ -116,7 +132,7 @@ pub type PeerHelloResponse = Result<PeerWelcome, PeerRejection>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerConfirm {
     /// The receiver's id.
-    pub node: u128,
+    pub node: NodeId,
 }
 
 /// Why the listener rejects a dialer. The messages are addressed to the dialer's operator, and
@@ -142,32 +158,32 @@ pub enum PeerRejection {
     NotAdmitted { reason: String },
     /// The dialer has the listener's own id and address.
     #[error(
-        "node {node:032x} has reached itself: its data directory was copied, or the address points \
+        "node {node} has reached itself: its data directory was copied, or the address points \
          back to it; start one of the two with --join and a data directory that is empty except \
          for `certs`"
     )]
-    SameNode { node: u128 },
+    SameNode { node: NodeId },
     /// The dialer has the listener's id but another address. The other members decide which one
     /// stays.
     #[error("another node with the same id runs there; the cluster admits only one of the two")]
     DuplicateNodeId,
     /// An operator has removed the dialer from the cluster, so it must stop granting.
     #[error(
-        "node {node:032x} was removed from the cluster; stop it, and add it as a new node: start it \
+        "node {node} was removed from the cluster; stop it, and add it as a new node: start it \
          with --join and a data directory that is empty except for `certs`"
     )]
-    Removed { node: u128 },
+    Removed { node: NodeId },
     /// The dialer's data directory is a clone or an old backup. It must stop granting, because it
     /// does not know what has been granted since.
     #[error("{reason}")]
     StaleDataDir { reason: String },
     /// One of the two nodes has promised a cluster version that the other does not support.
     #[error(
-        "the cluster requires cluster version {required}, but the release of node {node:032x} \
+        "the cluster requires cluster version {required}, but the release of node {node} \
          supports only {supported}; upgrade that node to the release that the others run"
     )]
     ReleaseTooOld {
-        node: u128,
+        node: NodeId,
         supported: ClusterVersion,
         required: ClusterVersion,
     },

@@ -82,9 +82,9 @@ async fn serve_connection(incoming: Incoming, standby: Standby<'_>) {
         Some((Alpn::Client, _)) => CloseCode::Uninitialized,
         Some((Alpn::Peer, _)) => {
             let hello = timeout(limits.hello_timeout, read_peer_hello(&connection)).await;
-            // Other nodes that are waiting to join have no cluster id.
+            // Other nodes that are waiting to join belong to no cluster.
             if let Ok(Some(hello)) = hello
-                && hello.cluster != 0
+                && hello.membership.is_some()
                 && let Standby::New(init) = standby
             {
                 init.on_dialled_by_member(&hello.address);

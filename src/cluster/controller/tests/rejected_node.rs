@@ -6,13 +6,13 @@ use std::time::Duration;
 use ratelimit_client::Client;
 use ratelimit_core::policy::PolicySet;
 use ratelimit_core::protocol::member_status::ReplicaEligibility;
+use ratelimit_core::protocol::peer::DataDirAdvice;
 use ratelimit_core::types::{BootCounter, NodeId, Role};
 use ratelimit_server::node::{Node, NodeOptions, StartError};
 use ratelimit_transport::certs::CertificateAuthority;
 
 use crate::gossip::identity::Address;
 use crate::gossip::roster::{Roster, RosterEntry};
-use crate::peer::DataDirAdvice;
 use crate::peer::PeerEvent;
 use crate::peer::frame::roster_frames;
 use crate::peer::tests::{CLUSTER, TestNode, credentials, free_address, node_name};

@@ -11,7 +11,7 @@ use ratelimit_core::protocol::member_status::ReplicaEligibility;
 use ratelimit_core::protocol::peer::{
     ConnectionKind, Generation, PeerConfirm, PeerHello, PeerRejection,
 };
-use ratelimit_core::types::{BootCounter, ClusterVersion, NodeId, Role, SLOT_COUNT, VersionRange};
+use ratelimit_core::types::{BootCounter, ClusterVersion, NodeId, Role, VersionRange};
 use ratelimit_engine::clock;
 use ratelimit_server::node::{Node, NodeOptions};
 use ratelimit_transport::certs::CertificateAuthority;
@@ -32,12 +32,10 @@ fn hello(node: u128, boot_counter: u64, address: &Address) -> PeerHello {
     PeerHello {
         oldest: VERSIONS.0,
         newest: VERSIONS.1,
-        cluster: CLUSTER.cluster,
-        slot_count: SLOT_COUNT,
-        node,
-        boot_counter,
+        membership: Some(CLUSTER.membership()),
+        node: NodeId(node),
+        boot_counter: BootCounter(boot_counter),
         address: address.as_str().to_owned(),
-        agent: "test".to_owned(),
         generation: Generation::default(),
         kind: ConnectionKind::Control,
         versions: VersionRange::default(),
@@ -100,11 +98,11 @@ async fn invalid_hellos_are_rejected_with_a_reason_and_counted() {
     };
     let at = free_address();
     let mut other_cluster = hello(2, 5, &at);
-    other_cluster.cluster = 78;
+    other_cluster.membership.as_mut().unwrap().cluster = 78;
     let mut no_cluster = hello(2, 5, &at);
-    no_cluster.cluster = 0;
+    no_cluster.membership = None;
     let mut other_slots = hello(2, 5, &at);
-    other_slots.slot_count = 16;
+    other_slots.membership.as_mut().unwrap().slot_count = 16;
     let mut too_new = hello(2, 5, &at);
     too_new.oldest = 9;
     too_new.newest = 9;
@@ -143,7 +141,7 @@ async fn invalid_hellos_are_rejected_with_a_reason_and_counted() {
     // A valid identity is admitted.
     let handshake = connect(&dialer(2), &one, hello(2, 6, &at)).await;
     let welcome = handshake.unwrap().welcome;
-    assert_eq!((welcome.node, welcome.key_secret), (1, None));
+    assert_eq!((welcome.node, welcome.join), (NodeId(1), None));
 }
 
 #[tokio::test]
@@ -358,7 +356,7 @@ async fn an_unconfirmed_connection_does_not_replace_the_current_one() {
     .unwrap();
     // Simulates node 1 dialling a wiped node whose address node 2 has taken over.
     let handshake = connect(&dialer, &two, hello(1, 1, &one.address)).await;
-    assert_eq!(handshake.unwrap().welcome.node, 2);
+    assert_eq!(handshake.unwrap().welcome.node, NodeId(2));
     let frame = PeerFrame::RosterDigest(1);
     assert!(
         one.with_network(move |net| net.send(NodeId(2), &frame))
@@ -379,7 +377,13 @@ async fn a_control_connection_needs_the_lower_id_and_a_valid_confirmation() {
         .unwrap();
         let handshake = connect(&dialer, &two, hello(id, 1, &free_address())).await;
         let mut handshake = handshake.unwrap();
-        write_frame(&mut handshake.send, &PeerConfirm { node: confirmed }).await;
+        write_frame(
+            &mut handshake.send,
+            &PeerConfirm {
+                node: NodeId(confirmed),
+            },
+        )
+        .await;
         let reason = handshake.connection.closed().await.to_string();
         assert!(reason.contains("invalid frame"), "{reason}");
         assert_eq!(two.rejections(RejectionKind::Malformed).await, count);
@@ -398,7 +402,7 @@ async fn a_node_that_cannot_be_dialled_back_does_not_connect() {
     .unwrap();
     let handshake = connect(&dialer, &two, hello(1, 1, &three.address)).await;
     let mut handshake = handshake.unwrap();
-    write_frame(&mut handshake.send, &PeerConfirm { node: 2 }).await;
+    write_frame(&mut handshake.send, &PeerConfirm { node: NodeId(2) }).await;
     let reply = read_frame::<PeerConfirm>(&mut handshake.receive, &mut handshake.buffer).await;
     assert_eq!(reply, Err(ReadFrameError::Closed));
     assert!(
@@ -422,7 +426,7 @@ async fn a_release_is_too_old_for_the_promise_of_either_end() {
         };
         let rejection = expect_rejection(&dialer, &one, &hello).await;
         assert!(
-            matches!(rejection, PeerRejection::ReleaseTooOld { node, .. } if node == old_node),
+            matches!(rejection, PeerRejection::ReleaseTooOld { node, .. } if node == NodeId(old_node)),
             "{rejection}"
         );
     }
