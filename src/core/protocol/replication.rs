@@ -7,7 +7,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::bounded;
-use crate::types::{Epoch, Position, SLOT_COUNT, SlotSet};
+use crate::types::{Epoch, Position, SLOT_COUNT, Slot, SlotSet, SlotTime};
 
 /// The bound for lists with at most one item per slot.
 const MAX_SLOTS: usize = SLOT_COUNT as usize;
@@ -29,10 +29,8 @@ pub enum OwnerFrame<'a> {
     Commit {
         /// The commit's sequence number. Commits with nothing for this replica are skipped.
         number: u64,
-        /// The owner's clock when the commit was taken.
-        stamp_ms: u64,
         /// Whether this is the commit's last frame.
-        last: bool,
+        is_last: bool,
         /// Complete slot groups, encoded as in a commit record.
         #[serde(borrow, serialize_with = "bounded::raw")]
         groups: &'a [u8],
@@ -41,13 +39,21 @@ pub enum OwnerFrame<'a> {
     Sync { through: u64 },
     /// The owner's current slot clocks.
     Clocks {
-        /// `(slot, epoch counter, slot time in milliseconds)`.
         #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_SLOTS>")]
-        slots: Vec<(u16, u64, u64)>,
+        slots: Vec<SlotClock>,
     },
     /// The owner does not accept that these slots are in sync on this stream. The replica must
     /// catch up.
     Behind { slots: SlotSet },
+}
+
+/// The time that a slot has reached on its owner.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SlotClock {
+    pub slot: Slot,
+    /// The counter of the slot's epoch. The epoch's node is the sender.
+    pub epoch_counter: u64,
+    pub time: SlotTime,
 }
 
 /// A message from the replica to the owner.
@@ -67,7 +73,7 @@ pub enum ReplicaFrame {
     /// commits.
     InSync {
         #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_SLOTS>")]
-        slots: Vec<(u16, Position)>,
+        slots: Vec<(Slot, Position)>,
     },
     /// The replica has stopped following these slots.
     OutOfSync { slots: SlotSet },
@@ -75,7 +81,7 @@ pub enum ReplicaFrame {
     /// higher ones.
     StaleEpoch {
         #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_SLOTS>")]
-        slots: Vec<(u16, Epoch)>,
+        slots: Vec<(Slot, Epoch)>,
     },
 }
 
@@ -93,17 +99,16 @@ mod tests {
         let groups = vec![7; MAX_GROUPS_BYTES];
         let commit = OwnerFrame::Commit {
             number: u64::MAX,
-            stamp_ms: u64::MAX,
-            last: true,
+            is_last: true,
             groups: &groups,
         };
-        let largest_position = |n: u16| {
+        let largest_position = |slot: Slot| {
             let epoch = Epoch {
                 counter: u64::MAX,
                 node: NodeId(u128::MAX),
             };
             (
-                n,
+                slot,
                 Position {
                     epoch,
                     index: u64::MAX,
@@ -111,10 +116,15 @@ mod tests {
             )
         };
         let in_sync = ReplicaFrame::InSync {
-            slots: (0..SLOT_COUNT).map(largest_position).collect(),
+            slots: Slot::all().map(largest_position).collect(),
+        };
+        let largest_clock = |slot| SlotClock {
+            slot,
+            epoch_counter: u64::MAX,
+            time: SlotTime::MAX,
         };
         let clocks = OwnerFrame::Clocks {
-            slots: (0..SLOT_COUNT).map(|n| (n, u64::MAX, u64::MAX)).collect(),
+            slots: Slot::all().map(largest_clock).collect(),
         };
         let mut bytes = Vec::new();
         encode_within(MAX_REPLICATION_FRAME_BYTES, &commit, &mut bytes).unwrap();
@@ -126,7 +136,9 @@ mod tests {
     fn a_list_above_its_bound_is_rejected() {
         for (count, fits) in [(SLOT_COUNT, true), (SLOT_COUNT + 1, false)] {
             let frame = ReplicaFrame::StaleEpoch {
-                slots: (0..count).map(|_| (1, Epoch::default())).collect(),
+                slots: (0..count)
+                    .map(|_| (Slot::SYSTEM, Epoch::default()))
+                    .collect(),
             };
             let mut bytes = Vec::new();
             encode_within(MAX_REPLICATION_FRAME_BYTES, &frame, &mut bytes).unwrap();

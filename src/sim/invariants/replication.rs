@@ -145,8 +145,7 @@ impl NodeRecord {
         let mut acknowledged = Vec::new();
         match frame {
             ReplicaFrame::InSync { slots } => {
-                for &(number, position) in slots {
-                    let slot = Slot::new(number).expect("the slot exists");
+                for &(slot, position) in slots {
                     raise(&mut self.appended, slot, position);
                     self.in_sync.insert((stream, slot), position.epoch);
                     acknowledged.push(slot);

@@ -59,7 +59,7 @@ impl LogShipper {
         tracker: &mut QuorumTracker,
         send_queues: &SendQueues,
     ) -> Result<(), CodecError> {
-        let (header, groups) = parse_unchecked(record)?;
+        let (_, groups) = parse_unchecked(record)?;
         let groups = collect_groups(groups)?;
         self.positions.clear();
         self.positions
@@ -68,7 +68,7 @@ impl LogShipper {
         simulation::observe(&FanoutEvent {
             peers: self.fanout.iter().count(),
         });
-        self.send_batches(seq, header.stamp.as_ms(), &groups, send_queues);
+        self.send_batches(seq, &groups, send_queues);
         self.backlog.append(&groups);
         self.report_failures(tracker, send_queues);
         Ok(())
@@ -94,13 +94,7 @@ impl LogShipper {
     }
 
     /// Queues each peer's batch, split between groups if it exceeds one frame.
-    fn send_batches(
-        &mut self,
-        seq: u64,
-        stamp_ms: u64,
-        groups: &[SlotGroup<'_>],
-        send_queues: &SendQueues,
-    ) {
+    fn send_batches(&mut self, seq: u64, groups: &[SlotGroup<'_>], send_queues: &SendQueues) {
         for batch in self.fanout.iter() {
             let peer = batch.peer;
             let stream_id = batch.stream_id;
@@ -109,11 +103,10 @@ impl LogShipper {
                 continue;
             }
 
-            let send = |payload: &[u8], last| {
+            let send = |payload: &[u8], is_last| {
                 let frame = OwnerFrame::Commit {
                     number: seq,
-                    stamp_ms,
-                    last,
+                    is_last,
                     groups: payload,
                 };
                 send_queues.send(peer, stream_id, &frame)

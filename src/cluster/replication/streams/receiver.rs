@@ -15,10 +15,10 @@ use quinn::{RecvStream, SendStream};
 use ratelimit_core::policy::Durability;
 use ratelimit_core::protocol::frame::{FrameBuffer, decode, encode_within};
 use ratelimit_core::protocol::replication::{
-    MAX_REPLICATION_FRAME_BYTES, OwnerFrame, ReplicaFrame,
+    MAX_REPLICATION_FRAME_BYTES, OwnerFrame, ReplicaFrame, SlotClock,
 };
 use ratelimit_core::runtime::{simulation, spawn_blocking};
-use ratelimit_core::types::{Epoch, NodeId, Position, Slot, SlotTime};
+use ratelimit_core::types::{Epoch, NodeId, Position, Slot};
 use ratelimit_engine::storage::fail_stop::StorageFailed;
 use ratelimit_engine::{CommitQuorum, Engine};
 use ratelimit_transport::{CloseCode, with_ping_replies};
@@ -217,7 +217,7 @@ impl ReplicationReceiver<'_> {
             events.fell_behind(self.inbound.owner(), &updates.behind);
         }
         if !updates.stale_epoch.is_empty() {
-            let slots = with_slot_numbers(updates.stale_epoch);
+            let slots = updates.stale_epoch;
             self.queue_frame(&ReplicaFrame::StaleEpoch { slots });
         }
 
@@ -277,8 +277,7 @@ impl ReplicationReceiver<'_> {
         }
         let in_sync = self.inbound.finish_sync();
         if !in_sync.is_empty() {
-            let slots = with_slot_numbers(in_sync);
-            self.queue_frame(&ReplicaFrame::InSync { slots });
+            self.queue_frame(&ReplicaFrame::InSync { slots: in_sync });
         }
     }
 
@@ -303,13 +302,6 @@ impl ReplicationReceiver<'_> {
             Err(_elapsed) => Err(ReceiverExit::SlowOwner),
         }
     }
-}
-
-fn with_slot_numbers<T>(slots: Vec<(Slot, T)>) -> Vec<(u16, T)> {
-    slots
-        .into_iter()
-        .map(|(slot, value)| (slot.number(), value))
-        .collect()
 }
 
 /// The receiver's read side. Moves to the blocking thread for rounds that run there.
@@ -346,18 +338,17 @@ impl FrameInput {
             match frame {
                 OwnerFrame::Commit {
                     number,
-                    last,
+                    is_last,
                     groups,
-                    stamp_ms: _,
                 } => {
-                    self.commits.check_next(number, last)?;
+                    self.commits.check_next(number, is_last)?;
                     appends.extend(inbound.apply(engine, groups, &mut self.applied)?);
                 }
                 OwnerFrame::Sync { through } => {
                     let through = through.min(self.commits.last_complete);
                     self.sync_request = self.sync_request.max(Some(through));
                 }
-                OwnerFrame::Clocks { slots } => advance_clocks(engine, inbound.owner(), &slots)?,
+                OwnerFrame::Clocks { slots } => advance_clocks(engine, inbound.owner(), &slots),
                 OwnerFrame::Behind { slots } => {
                     // If this stream was replaced, the new one may have caught up already.
                     if inbound.begin_catch_up(&slots) {
@@ -377,24 +368,15 @@ impl FrameInput {
 }
 
 /// Advances the clocks of followed slots to those that the owner has sent.
-fn advance_clocks(
-    engine: &Engine,
-    owner: NodeId,
-    clocks: &[(u16, u64, u64)],
-) -> Result<(), ReceiverExit> {
-    for &(number, counter, clock_ms) in clocks {
-        let slot = Slot::new(number).ok_or(ReceiverExit::ProtocolViolation("slot out of range"))?;
+fn advance_clocks(engine: &Engine, owner: NodeId, clocks: &[SlotClock]) {
+    let slots = engine.table().slots();
+    for clock in clocks {
         let epoch = Epoch {
-            counter,
+            counter: clock.epoch_counter,
             node: owner,
         };
-        let clock = SlotTime::from_ms(clock_ms);
-        engine
-            .table()
-            .slots()
-            .advance_replica_clock(slot, epoch, clock);
+        slots.advance_replica_clock(clock.slot, epoch, clock.time);
     }
-    Ok(())
 }
 
 /// Checks that sequence numbers rise, and that the frames of different commits do not interleave.

@@ -13,10 +13,10 @@ use quinn::{Connection, RecvStream, SendStream};
 use ratelimit_core::policy::Durability;
 use ratelimit_core::protocol::frame::{FrameBuffer, decode};
 use ratelimit_core::protocol::replication::{
-    MAX_REPLICATION_FRAME_BYTES, OwnerFrame, ReplicaFrame,
+    MAX_REPLICATION_FRAME_BYTES, OwnerFrame, ReplicaFrame, SlotClock,
 };
 use ratelimit_core::telemetry::Lateness;
-use ratelimit_core::types::{NodeId, Slot};
+use ratelimit_core::types::NodeId;
 use ratelimit_engine::{CommitQuorum, Engine, clock};
 use ratelimit_transport::{CloseCode, PING_INTERVAL, PingOutcome, Pinger};
 use tokio::sync::Notify;
@@ -281,11 +281,11 @@ impl ReplicationSender {
                 }
             }
             ReplicaFrame::InSync { slots } => {
-                replicator.on_in_sync(peer, stream_id, &parse_slots(slots)?);
+                replicator.on_in_sync(peer, stream_id, &slots);
             }
             ReplicaFrame::OutOfSync { slots } => replicator.on_out_of_sync(peer, stream_id, &slots),
             ReplicaFrame::StaleEpoch { slots } => {
-                replicator.on_stale_epoch(peer, stream_id, &parse_slots(slots)?);
+                replicator.on_stale_epoch(peer, stream_id, &slots);
             }
         }
         Ok(())
@@ -314,8 +314,8 @@ impl ReplicationSender {
         }
     }
 
-    /// Slot number, epoch counter and clock (in ms) of each slot that is replicated on this stream.
-    fn slot_clocks(&self, stream_id: u64) -> Vec<(u16, u64, u64)> {
+    /// The clock of each slot that is replicated on this stream.
+    fn slot_clocks(&self, stream_id: u64) -> Vec<SlotClock> {
         let table = self.shared.engine.table();
         let now = self.shared.engine.now();
         let slots = self
@@ -324,17 +324,11 @@ impl ReplicationSender {
             .subscribed_slots(self.peer.node, stream_id);
         slots
             .into_iter()
-            .map(|(slot, epoch)| {
-                let clock_ms = table.slots().time(slot, now).as_ms();
-                (slot.number(), epoch.counter, clock_ms)
+            .map(|(slot, epoch)| SlotClock {
+                slot,
+                epoch_counter: epoch.counter,
+                time: table.slots().time(slot, now),
             })
             .collect()
     }
-}
-
-fn parse_slots<T>(slots: Vec<(u16, T)>) -> Result<Vec<(Slot, T)>, &'static str> {
-    slots
-        .into_iter()
-        .map(|(number, value)| Ok((Slot::new(number).ok_or("slot out of range")?, value)))
-        .collect()
 }

@@ -55,14 +55,13 @@ fn each_peer_is_sent_the_groups_of_its_own_slots() {
     };
     let OwnerFrame::Commit {
         number,
-        stamp_ms,
-        last,
+        is_last,
         groups,
     } = decode(frame).unwrap()
     else {
         panic!("{frame:?}");
     };
-    assert_eq!((number, stamp_ms, last), (taken.seq, 55, true));
+    assert_eq!((number, is_last), (taken.seq, true));
     let groups = commit_record::split_groups(owner, groups).map(Result::unwrap);
     let sent_groups: Vec<_> = groups
         .map(|group| (group.slot, group.position, group.entries().count()))

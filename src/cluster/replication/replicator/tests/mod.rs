@@ -64,15 +64,11 @@ fn sent(send_queue: &SendQueue) -> Vec<String> {
     let describe = |body: &Vec<u8>| match decode(body).unwrap() {
         OwnerFrame::Commit {
             number,
-            stamp_ms,
-            last,
+            is_last,
             groups,
         } => {
-            let more = if last { "" } else { ", continued" };
-            format!(
-                "commit {number} at {stamp_ms}: {} bytes{more}",
-                groups.len()
-            )
+            let more = if is_last { "" } else { ", continued" };
+            format!("commit {number}: {} bytes{more}", groups.len())
         }
         OwnerFrame::Sync { through } => format!("sync {through}"),
         other => format!("{other:?}"),
@@ -150,7 +146,7 @@ async fn a_grant_waits_for_a_replica_and_is_released_by_its_acknowledgement() {
     replicator
         .on_commit(1, &record(1, &[(1, 1, 20), (3, 1, 20)]), false)
         .unwrap();
-    assert_eq!(sent(&send_queue), ["commit 1 at 55: 20 bytes"]);
+    assert_eq!(sent(&send_queue), ["commit 1: 20 bytes"]);
     let granted = barrier(1, 1, Durability::None);
     assert_eq!(try_wait(&replicator, granted), None);
     let waiting = replicator.wait_replicated(std::slice::from_ref(&granted));
@@ -169,7 +165,7 @@ fn replicas_are_sent_a_sync_request_only_while_a_caller_waits_for_one() {
     replicator
         .on_commit(1, &record(1, &[(1, 1, 19)]), false)
         .unwrap();
-    assert_eq!(sent(&send_queue), ["commit 1 at 55: 19 bytes", "sync 1"]);
+    assert_eq!(sent(&send_queue), ["commit 1: 19 bytes", "sync 1"]);
     drop(sync_demand);
     assert!(replicator.on_applied(A, 5, 1, &SlotSet::EMPTY));
     let granted = barrier(1, 1, Durability::Fsync);
@@ -179,7 +175,7 @@ fn replicas_are_sent_a_sync_request_only_while_a_caller_waits_for_one() {
     replicator
         .on_commit(2, &record(2, &[(1, 2, 19)]), false)
         .unwrap();
-    assert_eq!(sent(&send_queue), ["commit 2 at 55: 19 bytes"]);
+    assert_eq!(sent(&send_queue), ["commit 2: 19 bytes"]);
     assert_eq!(
         try_wait(&replicator, barrier(2, 1, Durability::Fsync)),
         None
@@ -325,14 +321,14 @@ fn a_large_commit_is_split_between_groups_and_an_oversized_group_is_skipped() {
     let groups = [(1, 1, half), (2, 1, half)];
     replicator.on_commit(1, &record(1, &groups), false).unwrap();
     let frames = [
-        format!("commit 1 at 55: {half} bytes, continued"),
-        format!("commit 1 at 55: {half} bytes"),
+        format!("commit 1: {half} bytes, continued"),
+        format!("commit 1: {half} bytes"),
     ];
     assert_eq!(sent(&send_queue), frames);
     replicator
         .on_commit(2, &record(2, &[(1, 2, 2 * half)]), false)
         .unwrap();
-    assert_eq!(sent(&send_queue), ["commit 2 at 55: 0 bytes"]);
+    assert_eq!(sent(&send_queue), ["commit 2: 0 bytes"]);
     assert!(replicator.on_applied(A, 5, 2, &SlotSet::EMPTY));
     let skipped = barrier(2, 1, Durability::Process);
     assert_eq!(

@@ -4,9 +4,9 @@
 use futures_util::future::BoxFuture;
 use ratelimit_core::protocol::frame::encode_within;
 use ratelimit_core::protocol::replication::{
-    MAX_REPLICATION_FRAME_BYTES, OwnerFrame, ReplicaFrame,
+    MAX_REPLICATION_FRAME_BYTES, OwnerFrame, ReplicaFrame, SlotClock,
 };
-use ratelimit_core::types::Position;
+use ratelimit_core::types::{Position, SlotTime};
 use ratelimit_transport::CloseCode;
 
 use super::*;
@@ -75,9 +75,8 @@ async fn a_replica_that_violates_the_protocol_is_disconnected_every_time() {
             rejected: SlotSet::EMPTY,
         }),
         frame(&ReplicaFrame::Synced { through: 9 }),
-        frame(&ReplicaFrame::InSync {
-            slots: vec![(SLOT_COUNT, position)],
-        }),
+        // `InSync` for a slot that does not exist.
+        frame(&(2_u8, vec![(SLOT_COUNT, position)])),
     ];
     for (n, bytes) in (2..).zip(violations) {
         let (closed, mut close_codes) = mpsc::channel(8);
@@ -114,8 +113,7 @@ async fn send_and_await_close(link: &mut Link, bytes: &[u8]) -> Option<CloseCode
 pub(super) fn commit(number: u64, groups: &[u8]) -> Vec<u8> {
     frame(&OwnerFrame::Commit {
         number,
-        stamp_ms: 1,
-        last: true,
+        is_last: true,
         groups,
     })
 }
@@ -129,7 +127,6 @@ async fn an_owner_that_violates_the_protocol_is_disconnected_and_changes_nothing
     let (owner, replica) = start_pair(&authority).await;
     let impostor = TestNode::start(&authority, 3);
     let dialer = impostor.dialer(&authority).await;
-    let clocks = vec![(SLOT_COUNT, 7, 1)];
     let violations = [
         vec![5, 0, 0, 0, 99, 1, 1, 1, 1],
         vec![255, 255, 255, 255, 0],
@@ -137,7 +134,8 @@ async fn an_owner_that_violates_the_protocol_is_disconnected_and_changes_nothing
         [commit(2, &GROUP), commit(2, &GROUP)].concat(),
         commit(1, &GROUP[..8]),
         commit(1, &[0; 40]),
-        frame(&OwnerFrame::Clocks { slots: clocks }),
+        // `Clocks` for a slot that does not exist.
+        frame(&(2_u8, vec![(SLOT_COUNT, 7_u64, 1_u64)])),
     ];
     for (n, bytes) in (1..).zip(violations) {
         let mut link = dialer.dial_replica(&replica.identity).await.unwrap();
@@ -167,7 +165,11 @@ async fn a_node_cannot_send_commits_or_clocks_for_another_owners_slots() {
     let impostor = TestNode::start(&authority, 3);
     let dialer = impostor.dialer(&authority).await;
     let mut link = dialer.dial_replica(&replica.identity).await.unwrap();
-    let clocks = Slot::all().map(|slot| (slot.number(), 7, u64::MAX / 2));
+    let clocks = Slot::all().map(|slot| SlotClock {
+        slot,
+        epoch_counter: 7,
+        time: SlotTime::from_ms(u64::MAX / 2),
+    });
     let slots = clocks.collect();
     let bytes = [frame(&OwnerFrame::Clocks { slots }), commit(1, &GROUP)].concat();
     link.send.write_all(&bytes).await.unwrap();
