@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ratelimit_core::protocol::snapshot::SlotRequest;
+use ratelimit_core::protocol::snapshot::{SlotRequest, TransferMode};
 use ratelimit_core::runtime::simulation;
 use ratelimit_core::types::{
     Epoch, MonoTime, NodeId, Position, Slot, SlotConfig, SlotSet, SlotTime,
@@ -480,8 +480,9 @@ impl ConsensusDriver {
         let request = TransferRequest {
             task,
             peer: fetch.from,
-            frozen_for: Some(fetch.ballot),
-            is_paced: false,
+            mode: TransferMode::Frozen {
+                ballot: fetch.ballot,
+            },
             slots: missing,
         };
         self.transfers.start(request, network);
@@ -517,8 +518,7 @@ impl ConsensusDriver {
         let request = TransferRequest {
             task,
             peer: owner,
-            frozen_for: None,
-            is_paced,
+            mode: TransferMode::Served { is_paced },
             slots: slots.collect(),
         };
         self.transfers.start(request, network);

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use ratelimit_core::protocol::snapshot::{SlotRequest, SnapshotRejection, SnapshotRequest};
+use ratelimit_core::protocol::snapshot::{
+    SlotRequest, SnapshotRejection, SnapshotRequest, TransferMode,
+};
 use ratelimit_core::runtime::simulation;
 use ratelimit_core::runtime::simulation::TransferEvent;
 use ratelimit_core::telemetry::{NodeLogThrottle, error_chain};
@@ -28,9 +30,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) struct TransferRequest {
     pub(crate) task: TaskId,
     pub(crate) peer: NodeId,
-    /// The ballot for which `peer` has frozen the slots, or `None` if it serves them.
-    pub(crate) frozen_for: Option<Epoch>,
-    pub(crate) is_paced: bool,
+    pub(crate) mode: TransferMode,
     pub(crate) slots: Vec<SlotRequest>,
 }
 
@@ -95,8 +95,7 @@ impl IncomingTransfers {
         let client = network.snapshot_client();
         let max_bytes = self.max_slot_bytes;
         let message = SnapshotRequest::Slots {
-            frozen_for: request.frozen_for,
-            is_paced: request.is_paced,
+            mode: request.mode,
             slots: request.slots.clone(),
         };
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use ratelimit_core::protocol::snapshot::{SlotRequest, SnapshotChunk, SnapshotRejection};
-use ratelimit_core::types::{Position, SlotTime, StateId};
+use ratelimit_core::types::{Position, StateId};
 use ratelimit_engine::slots::SlotSource;
 use ratelimit_engine::table::commit_record::split_groups;
 use ratelimit_engine::table::staging::{SlotDigest, StagedSnapshot, StagingError};
@@ -101,8 +101,8 @@ pub(super) async fn receive_slots(
             }
             SnapshotChunk::SlotEnd {
                 slot,
-                at: position,
-                clock_ms,
+                position,
+                clock,
                 digest,
             } => {
                 let PendingSlot {
@@ -116,7 +116,6 @@ pub(super) async fn receive_slots(
                     ));
                 }
 
-                let clock = SlotTime::from_ms(clock_ms);
                 let source = match digest {
                     Some(digest) => SlotSource::Rows(staged.finish(clock, SlotDigest(digest))?),
                     None if position_after(request, &commits) == Some(position) => {

@@ -225,7 +225,7 @@ impl SnapshotSender {
                 }
 
                 // Read the clock first, so that it is known to belong to the epoch checked next.
-                let clock_ms = table.slots().time(slot, engine.now()).as_ms();
+                let clock = table.slots().time(slot, engine.now());
                 // The slot may have been replaced or dropped while its rows were read.
                 let is_intact = if plan.is_frozen {
                     table.slots().position(slot) == position
@@ -236,8 +236,8 @@ impl SnapshotSender {
                     let digest = planned.needs_rows().then(|| snapshot.digest(slot).0);
                     let end = SnapshotChunk::SlotEnd {
                         slot,
-                        at: position,
-                        clock_ms,
+                        position,
+                        clock,
                         digest,
                     };
                     self.write_chunk(slot, &end).await?;

@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::bounded;
-use crate::types::{Epoch, Position, SLOT_COUNT, Slot};
+use crate::types::{Epoch, Position, SLOT_COUNT, Slot, SlotTime};
 
 /// The bound for lists with at most one item per slot.
 const MAX_SLOTS: usize = SLOT_COUNT as usize;
@@ -24,16 +24,24 @@ pub const ROW_OVERHEAD_BYTES: usize = 19 + 3;
 pub enum SnapshotRequest {
     /// The rows of these slots.
     Slots {
-        /// The requester's ballot, if the slots are frozen for it. `None` if the responding node
-        /// serves them; it then also starts to replicate their commits to the requester.
-        frozen_for: Option<Epoch>,
-        /// Whether the receiver's bandwidth limit applies. It never does to frozen slots.
-        is_paced: bool,
+        mode: TransferMode,
         #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_SLOTS>")]
         slots: Vec<SlotRequest>,
     },
     /// An encoded request about the catalog, which is the cluster's policies and settings.
     Catalog(Vec<u8>),
+}
+
+/// The state in which the responding node holds the requested slots.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TransferMode {
+    /// It serves them, and also starts to replicate their commits to the requester.
+    Served {
+        /// Whether its bandwidth limit applies.
+        is_paced: bool,
+    },
+    /// It has frozen them for the requester's ballot. Grants are waiting, so no limit applies.
+    Frozen { ballot: Epoch },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,23 +70,6 @@ pub enum SnapshotChunk<'a> {
         #[serde(borrow, deserialize_with = "bounded::at_most::<_, _, MAX_CHUNK_ROWS>")]
         rows: Vec<WireRow<'a>>,
     },
-    /// The snapshot of a slot is complete. A slot that the node cannot send gets no `SlotEnd`.
-    SlotEnd {
-        slot: Slot,
-        /// The rows include all commits up to this position. Those of a served slot may include
-        /// later ones too, which is harmless because counts are absolute.
-        at: Position,
-        /// The highest slot time that the slot has reached.
-        clock_ms: u64,
-        /// The digest of the rows, or `None` if none were sent because the requester's own data is
-        /// current once it has applied any `Commits`.
-        digest: Option<u128>,
-    },
-    /// The response is complete.
-    End,
-    Rejected(SnapshotRejection),
-    /// The whole, encoded response to [`SnapshotRequest::Catalog`].
-    Catalog(#[serde(borrow, serialize_with = "bounded::raw")] &'a [u8]),
     /// In place of a slot's rows, the commits that follow [`SlotRequest::held`].
     Commits {
         slot: Slot,
@@ -86,6 +77,23 @@ pub enum SnapshotChunk<'a> {
         #[serde(borrow, serialize_with = "bounded::raw")]
         groups: &'a [u8],
     },
+    /// The snapshot of a slot is complete. A slot that the node cannot send gets no `SlotEnd`.
+    SlotEnd {
+        slot: Slot,
+        /// The rows include all commits up to this position. Those of a served slot may include
+        /// later ones too, which is harmless because counts are absolute.
+        position: Position,
+        /// The highest slot time that the slot has reached.
+        clock: SlotTime,
+        /// The digest of the rows, or `None` if none were sent because the requester's own data is
+        /// current once it has applied any `Commits`.
+        digest: Option<u128>,
+    },
+    /// The response is complete.
+    End,
+    /// The whole, encoded response to [`SnapshotRequest::Catalog`].
+    Catalog(#[serde(borrow, serialize_with = "bounded::raw")] &'a [u8]),
+    Rejected(SnapshotRejection),
 }
 
 /// Why a [`SnapshotRequest`] failed. The sending node's state is unchanged.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use ratelimit_core::api::CertError;
 use ratelimit_core::protocol::member_status::MemberStatus;
 use ratelimit_core::protocol::peer::Generation;
-use ratelimit_core::protocol::snapshot::SnapshotRequest;
+use ratelimit_core::protocol::snapshot::{SnapshotRequest, TransferMode};
 use ratelimit_core::types::{
     BootCounter, MAX_WEIGHT, NodeId, SLOT_COUNT, Slot, SlotRecord, SlotSet,
 };
@@ -425,8 +425,7 @@ impl Controller {
     fn on_snapshot_request(&mut self, peer: NodeId, request: SnapshotRequest, writer: ChunkWriter) {
         match request {
             SnapshotRequest::Slots {
-                frozen_for: None,
-                is_paced,
+                mode: TransferMode::Served { is_paced },
                 slots,
             } => {
                 let add_learner = |slots: &SlotSet| self.streams.add_learner(peer, slots);
@@ -434,9 +433,8 @@ impl Controller {
                     .send_served(&slots, is_paced, writer, add_learner);
             }
             SnapshotRequest::Slots {
-                frozen_for: Some(ballot),
+                mode: TransferMode::Frozen { ballot },
                 slots,
-                ..
             } => {
                 let consensus = self.coordinator.consensus();
                 let network = self.coordinator.network();

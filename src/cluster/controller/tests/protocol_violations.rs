@@ -3,7 +3,7 @@
 
 use ratelimit_core::protocol::member_status::ReplicaEligibility;
 use ratelimit_core::protocol::snapshot::{
-    SlotRequest, SnapshotChunk, SnapshotRejection, SnapshotRequest,
+    SlotRequest, SnapshotChunk, SnapshotRejection, SnapshotRequest, TransferMode,
 };
 use ratelimit_core::types::{
     Epoch, NodeId, Position, Replicas, Slot, SlotConfig, SlotRecord, SlotSet, SlotTime,
@@ -220,8 +220,9 @@ async fn a_request_for_a_frozen_slot_without_a_promise_is_rejected() {
     for node in [PEER, owner] {
         let before = fixture.rejected_count().await;
         let request = SnapshotRequest::Slots {
-            frozen_for: Some(ballot(500, node)),
-            is_paced: false,
+            mode: TransferMode::Frozen {
+                ballot: ballot(500, node),
+            },
             slots: vec![SlotRequest {
                 slot,
                 epoch: Epoch::ZERO,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use ratelimit_core::policy::Durability;
-use ratelimit_core::protocol::snapshot::{SlotRequest, SnapshotRequest};
+use ratelimit_core::protocol::snapshot::{SlotRequest, SnapshotRequest, TransferMode};
 use ratelimit_core::types::{Epoch, NodeId, Position, Slot};
 use ratelimit_engine::slots::{Installation, SlotSource};
 use ratelimit_engine::test_util::ReplicaPair;
@@ -63,8 +63,7 @@ async fn receive(replica: &TestNode, owner: NodeId, slots: Vec<SlotRequest>) -> 
         .with_network(|network| network.snapshot_client())
         .await;
     let request = SnapshotRequest::Slots {
-        frozen_for: None,
-        is_paced: true,
+        mode: TransferMode::Served { is_paced: true },
         slots: slots.clone(),
     };
     let reader = client.fetch(owner, &request).await.unwrap();

@@ -32,8 +32,8 @@ fn rows(number: u16, id: StateId, bytes: &[u8]) -> SnapshotChunk<'_> {
 fn slot_end(number: u16, epoch: Epoch, digest: Option<u128>) -> SnapshotChunk<'static> {
     SnapshotChunk::SlotEnd {
         slot: slot(number),
-        at: Position { epoch, index: 3 },
-        clock_ms: 5,
+        position: Position { epoch, index: 3 },
+        clock: SlotTime::from_ms(5),
         digest,
     }
 }

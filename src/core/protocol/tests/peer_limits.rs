@@ -8,7 +8,7 @@ use crate::protocol::hello::{VERSIONS, negotiate_version};
 use crate::protocol::peer::{PeerHello, PeerHelloResponse};
 use crate::protocol::snapshot::{
     MAX_SNAPSHOT_FRAME_BYTES, ROW_OVERHEAD_BYTES, SlotRequest, SnapshotChunk, SnapshotRequest,
-    WireRow,
+    TransferMode, WireRow,
 };
 use crate::types::{Epoch, NodeId, Position, Slot};
 
@@ -49,8 +49,7 @@ fn a_full_chunk_of_rows_fits_its_frame() {
     let epoch = at.epoch;
     let held = Some(at);
     let request = SnapshotRequest::Slots {
-        frozen_for: Some(epoch),
-        is_paced: false,
+        mode: TransferMode::Frozen { ballot: epoch },
         slots: Slot::all()
             .map(|slot| SlotRequest { slot, epoch, held })
             .collect(),
