@@ -11,7 +11,7 @@ use ratelimit_core::types::{
 use super::context::RoleContext;
 use super::event::TaskId;
 use super::ignored::IgnoreReason;
-use super::message::{ConsensusMessage, Proposal, SlotPromise, SlotRejection};
+use super::message::{ConsensusMessage, PromisedData, Proposal, SlotPromise, SlotRejection};
 use super::slot_table::SlotTable;
 use super::state::is_well_formed;
 
@@ -223,20 +223,21 @@ impl PendingReply {
             .binary_search_by_key(&slot, |frozen| frozen.slot)
             .ok()
             .map(|index| self.frozen[index]);
-        let position = frozen.map(|frozen| frozen.position).unwrap_or_default();
+        let data = match frozen.map(|frozen| frozen.position) {
+            Some(position) if state.is_complete() => PromisedData::Complete(position),
+            Some(position) if state.has_data() && position != Position::default() => {
+                PromisedData::Truncated(position)
+            }
+            // The freeze has not reported the slot, or nothing usable is left of its data.
+            Some(_) | None => PromisedData::Invalid,
+        };
         let clock = frozen.map_or(SlotTime::ZERO, |frozen| frozen.clock);
         SlotPromise {
             slot,
             chosen: state.chosen,
             accepted: state.accepted,
-            position: if state.has_data() {
-                position
-            } else {
-                Position::default()
-            },
+            data,
             clock,
-            // A slot that the freeze did not report has no data.
-            complete: state.is_complete() && frozen.is_some(),
         }
     }
 }

@@ -11,6 +11,8 @@ use ratelimit_core::types::{
 };
 use serde::{Deserialize, Serialize};
 
+use super::state::Vote;
+
 // List limits per message. With maximum-size items, every message still fits in one frame.
 const MAX_PROMISES: usize = 100;
 const MAX_REJECTIONS: usize = 100;
@@ -71,6 +73,8 @@ pub enum ConsensusMessage {
         #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_RECORDS>")]
         records: Vec<SlotRecord>,
     },
+    /// Ends the reply to `Digest`, which consists of zero or more `Chosen`.
+    DigestAnswered,
     /// Installs without a transfer (T6): a replica whose data is exactly at the given position
     /// relabels it as `(ballot, 0)`.
     AdoptEpoch {
@@ -91,8 +95,6 @@ pub enum ConsensusMessage {
     PreVote { owner: NodeId },
     /// The reply to `PreVote`.
     PreVoteReply { owner: NodeId, owner_alive: bool },
-    /// Ends the reply to `Digest`, which consists of zero or more `Chosen`.
-    DigestAnswered,
 }
 
 impl ConsensusMessage {
@@ -170,20 +172,40 @@ pub struct SlotPromise {
     pub slot: Slot,
     /// The newest configuration that the acceptor knows to be chosen.
     pub(crate) chosen: Option<SlotConfig>,
-    /// Its last accepted proposal and that proposal's ballot.
-    pub accepted: Option<(Epoch, SlotConfig)>,
-    /// The position of its data, or [`Position::default`] if the data is invalid.
-    pub position: Position,
+    /// Its last accepted proposal.
+    pub accepted: Option<Vote>,
+    pub data: PromisedData,
     /// The highest slot time that its data has seen.
     pub clock: SlotTime,
-    /// Whether the data is complete. Incomplete data that has a position is truncated (R5).
-    pub complete: bool,
+}
+
+/// What an acceptor has of a slot's data, and up to which position (R5).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PromisedData {
+    /// No data, or data with unknown gaps.
+    Invalid,
+    /// A power loss may have taken commits that followed this position.
+    Truncated(Position),
+    /// Nothing is missing.
+    Complete(Position),
 }
 
 impl SlotPromise {
+    pub const fn is_complete(&self) -> bool {
+        matches!(self.data, PromisedData::Complete(_))
+    }
+
     /// Whether the data is complete or truncated.
-    pub fn has_data(&self) -> bool {
-        self.complete || self.position != Position::default()
+    pub const fn has_data(&self) -> bool {
+        !matches!(self.data, PromisedData::Invalid)
+    }
+
+    /// The position of the data. Invalid data ranks below all other.
+    pub fn position(&self) -> Position {
+        match self.data {
+            PromisedData::Invalid => Position::default(),
+            PromisedData::Truncated(position) | PromisedData::Complete(position) => position,
+        }
     }
 }
 

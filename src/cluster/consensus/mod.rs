@@ -170,12 +170,12 @@ pub(crate) use force_recovery::has_lost_quorum;
 pub(crate) use ignored::IgnoreReason;
 pub(crate) use machine::Consensus;
 pub use message::ConsensusMessage;
-#[cfg(test)]
-pub(crate) use message::Proposal;
 #[cfg(any(test, feature = "test-util"))]
 pub use message::SlotPromise;
 #[cfg(test)]
 pub(crate) use message::SlotRejection;
+#[cfg(test)]
+pub(crate) use message::{PromisedData, Proposal};
 pub use state::AcceptorState;
 #[cfg(test)]
-pub(crate) use state::Completeness;
+pub(crate) use state::{Completeness, Vote};

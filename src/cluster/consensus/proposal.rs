@@ -178,14 +178,14 @@ fn evaluate_promises(
     // T4: the accepted proposal with the highest ballot takes precedence over our own.
     let earlier_proposal = from_acceptors()
         .filter_map(|(_, promise)| promise.accepted)
-        .filter(|(_, config)| Some(config.version) == base.version.checked_add(1))
-        .max_by_key(|(ballot, _)| *ballot);
-    if let Some((_, config)) = earlier_proposal {
-        return PrepareResult::Finish(config);
+        .filter(|vote| Some(vote.config.version) == base.version.checked_add(1))
+        .max_by_key(|vote| vote.ballot);
+    if let Some(vote) = earlier_proposal {
+        return PrepareResult::Finish(vote.config);
     }
 
     // T5: truncated data is a last resort, so wait while a complete replica may still reply.
-    let complete = from_acceptors().filter(|(_, promise)| promise.complete);
+    let complete = from_acceptors().filter(|(_, promise)| promise.is_complete());
     let has_complete_quorum = complete.count() >= quorum;
     let may_still_reply = |replica: &NodeId| {
         !promises.iter().any(|(node, _)| node == replica) && !removed.contains(replica)
@@ -195,7 +195,7 @@ fn evaluate_promises(
     }
     let is_usable = |promise: &SlotPromise| {
         if has_complete_quorum {
-            promise.complete
+            promise.is_complete()
         } else {
             promise.has_data()
         }
@@ -203,24 +203,24 @@ fn evaluate_promises(
     let usable = || from_acceptors().filter(|(_, promise)| is_usable(promise));
 
     // T5: take the highest position within a quorum of usable replicas.
-    let newest = usable().map(|(_, promise)| promise.position).max();
+    let newest = usable().map(|(_, promise)| promise.position()).max();
     let Some(position) = newest.filter(|_| usable().count() >= quorum) else {
         let clock = from_acceptors().map(|(_, promise)| promise.clock).max();
-        let survivor = usable().max_by_key(|(node, promise)| (promise.position, *node == me));
+        let survivor = usable().max_by_key(|(node, promise)| (promise.position(), *node == me));
         return PrepareResult::DataLost {
-            survivor: survivor.map(|(node, promise)| (*node, promise.position)),
+            survivor: survivor.map(|(node, promise)| (*node, promise.position())),
             clock: clock.unwrap_or(SlotTime::ZERO),
         };
     };
 
     // Clocks of lower epochs are ignored, because they may have run ahead of this epoch's clock.
     let clock = usable()
-        .filter(|(_, promise)| promise.position.epoch == position.epoch)
+        .filter(|(_, promise)| promise.position().epoch == position.epoch)
         .map(|(_, promise)| promise.clock)
         .max()
         .unwrap_or(SlotTime::ZERO);
 
-    let is_newest = |promise: &SlotPromise| is_usable(promise) && promise.position == position;
+    let is_newest = |promise: &SlotPromise| is_usable(promise) && promise.position() == position;
     // Local data will do even if this node is not an acceptor.
     if promises
         .iter()
@@ -356,13 +356,13 @@ impl SlotProposal {
         let is_local = from == cx.me();
         let was_requested = is_local || self.prepared.contains(&from);
         // An acceptor with data at or above the ballot could not have promised it.
-        if !was_requested || self.has_promised(from) || promise.position.epoch >= self.ballot {
+        if !was_requested || self.has_promised(from) || promise.position().epoch >= self.ballot {
             cx.ignore(IgnoreReason::Unsolicited);
             return None;
         }
         // We may have to get the accepted configuration chosen (T4), so it must be valid.
-        if let Some((_, accepted)) = &promise.accepted
-            && !is_well_formed(accepted)
+        if let Some(vote) = &promise.accepted
+            && !is_well_formed(&vote.config)
         {
             cx.ignore(IgnoreReason::MalformedConfiguration);
             return None;
@@ -602,7 +602,7 @@ impl SlotProposal {
         for &node in self.new_replicas().as_slice() {
             let may_match = self
                 .promise_from(node)
-                .is_none_or(|promise| promise.complete && promise.position == position);
+                .is_none_or(|promise| promise.is_complete() && promise.position() == position);
             if cx.is_connected(node) && may_match && !self.adopt_requested.contains(&node) {
                 self.adopt_requested.push(node);
                 cx.outbox().send_adopt_epoch(node, self.ballot, expected);
@@ -855,6 +855,7 @@ fn is_quorum(replicas: &Replicas, predicate: impl Fn(NodeId) -> bool) -> bool {
 mod tests {
     use super::*;
     use crate::consensus::tests::{epoch, node, slot};
+    use crate::consensus::{PromisedData, Vote};
 
     fn config(version: u64, epoch: Epoch) -> SlotConfig {
         SlotConfig {
@@ -871,33 +872,35 @@ mod tests {
             slot: slot(0),
             chosen: None,
             accepted: None,
-            position: Position {
+            data: PromisedData::Complete(Position {
                 epoch: epoch(counter, 1),
                 index,
-            },
+            }),
             clock: SlotTime::from_ms(clock),
-            complete: true,
         }
     }
 
     fn truncated(promise: &SlotPromise) -> SlotPromise {
         SlotPromise {
-            complete: false,
+            data: PromisedData::Truncated(promise.position()),
             ..*promise
         }
     }
 
     fn damaged(promise: &SlotPromise) -> SlotPromise {
         SlotPromise {
-            position: Position::default(),
-            ..truncated(promise)
+            data: PromisedData::Invalid,
+            ..*promise
         }
     }
 
     fn with_accepted(promise: &SlotPromise, counter: u64, version: u64) -> SlotPromise {
         let ballot = epoch(counter, 2);
         SlotPromise {
-            accepted: Some((ballot, config(version, ballot))),
+            accepted: Some(Vote {
+                ballot,
+                config: config(version, ballot),
+            }),
             ..*promise
         }
     }
@@ -914,7 +917,7 @@ mod tests {
 
     fn local(clock: u64) -> PrepareResult {
         PrepareResult::UseLocal {
-            position: promise(9, 4, 0).position,
+            position: promise(9, 4, 0).position(),
             clock: SlotTime::from_ms(clock),
         }
     }
@@ -922,14 +925,14 @@ mod tests {
     fn fetch(from: u128, promise: &SlotPromise) -> PrepareResult {
         PrepareResult::Fetch {
             from: node(from),
-            position: promise.position,
+            position: promise.position(),
             clock: promise.clock,
         }
     }
 
     fn lost(survivor: u128, clock: u64) -> PrepareResult {
         PrepareResult::DataLost {
-            survivor: Some((node(survivor), promise(9, 4, 0).position)),
+            survivor: Some((node(survivor), promise(9, 4, 0).position())),
             clock: SlotTime::from_ms(clock),
         }
     }

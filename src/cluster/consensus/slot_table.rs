@@ -83,7 +83,7 @@ impl SlotTable {
     pub(super) fn max_counter(&self) -> u64 {
         let max_of = |state: &AcceptorState| {
             let chosen = state.chosen.map_or(0, |chosen| chosen.epoch.counter);
-            let accepted = state.accepted.map_or(0, |(ballot, _)| ballot.counter);
+            let accepted = state.accepted.map_or(0, |vote| vote.ballot.counter);
             state.promised.counter.max(chosen).max(accepted)
         };
         Slot::all()

@@ -1,27 +1,15 @@
 //! The durable acceptor state of one slot, and its encoding.
 //!
-//! ```text
-//! state         = format (1; currently 1) flags (1) promised [chosen] [accepted]
-//! flags         = 1 complete | 2 has chosen | 4 has accepted | 8 truncated
-//! promised      = epoch
-//! chosen        = configuration
-//! accepted      = epoch configuration
-//! configuration = version (8) epoch owner (16) count (1) replicas (16 each)
-//! epoch         = counter (8) node (16)
-//! ```
-//!
-//! Integers are little-endian. Storage adds a checksum.
+//! It is stored as a format byte followed by the [`AcceptorState`] in postcard. Storage adds a
+//! checksum.
 
 use std::cmp::Ordering;
 
-use ratelimit_core::types::{ByteReader, Epoch, MalformedBytes, NodeId, Replicas, SlotConfig};
+use ratelimit_core::protocol::frame;
+use ratelimit_core::types::{Epoch, NodeId, Replicas, SlotConfig};
+use serde::{Deserialize, Serialize};
 
 const FORMAT: u8 = 1;
-
-const COMPLETE: u8 = 1;
-const CHOSEN: u8 = 2;
-const ACCEPTED: u8 = 4;
-const TRUNCATED: u8 = 8;
 
 /// What a node has promised, accepted and learned about one slot (Raft's "hard state").
 ///
@@ -30,20 +18,28 @@ const TRUNCATED: u8 = 8;
 ///
 /// Invariants: `promised` and the version of `chosen` never decrease, and `accepted`, if present,
 /// has the version after `chosen`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct AcceptorState {
     /// Messages with a lower ballot are rejected.
     pub promised: Epoch,
     /// The newest configuration known to be chosen.
     pub chosen: Option<SlotConfig>,
-    /// The last accepted proposal and its ballot. It may or may not be chosen.
-    pub accepted: Option<(Epoch, SlotConfig)>,
+    /// The last accepted proposal. It may or may not be chosen.
+    pub accepted: Option<Vote>,
     /// How much of the slot's data this node has (R5).
     pub(crate) completeness: Completeness,
 }
 
+/// A proposal that an acceptor has accepted. The term is that of Lamport, "The Part-Time
+/// Parliament", 1998.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Vote {
+    pub ballot: Epoch,
+    pub config: SlotConfig,
+}
+
 /// How much of a slot's data a node has.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub(crate) enum Completeness {
     /// No data, or data with unknown gaps.
     #[default]
@@ -61,12 +57,6 @@ pub enum AcceptorStateError {
     UnknownFormat(u8),
     #[error("malformed contents")]
     Malformed,
-}
-
-impl From<MalformedBytes> for AcceptorStateError {
-    fn from(_: MalformedBytes) -> Self {
-        Self::Malformed
-    }
 }
 
 impl AcceptorState {
@@ -92,7 +82,7 @@ impl AcceptorState {
     /// `data_epoch` is the epoch of `me`'s data. If it belongs to another node, `me` follows that
     /// node and may have acknowledged its commits before learning that it is a replica.
     pub(crate) fn is_replicated(&self, me: NodeId, data_epoch: Epoch) -> bool {
-        let accepted = self.accepted.map(|(_, config)| config);
+        let accepted = self.accepted.map(|vote| vote.config);
         let mut configs = [self.chosen, accepted].into_iter().flatten();
         let is_follower = data_epoch != Epoch::ZERO && data_epoch.node != me;
         is_follower || configs.any(|config| config.replicas.as_slice().len() > 1)
@@ -142,7 +132,10 @@ impl AcceptorState {
         if acceptable {
             self.promised = ballot;
             self.chosen = Some(base);
-            self.accepted = Some((ballot, proposed));
+            self.accepted = Some(Vote {
+                ballot,
+                config: proposed,
+            });
         }
         acceptable
     }
@@ -154,7 +147,7 @@ impl AcceptorState {
             self.chosen = Some(chosen);
             self.accepted = self
                 .accepted
-                .filter(|(_, accepted)| accepted.version > chosen.version);
+                .filter(|vote| vote.config.version > chosen.version);
         }
         is_newer
     }
@@ -170,46 +163,21 @@ impl AcceptorState {
             })
     }
 
-    /// Encodes the state in the format described in the module documentation.
+    /// Encodes the state for storage.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut flags = match self.completeness {
-            Completeness::Invalid => 0,
-            Completeness::Truncated => TRUNCATED,
-            Completeness::Complete => COMPLETE,
-        };
-        if self.chosen.is_some() {
-            flags |= CHOSEN;
-        }
-        if self.accepted.is_some() {
-            flags |= ACCEPTED;
-        }
-
-        let mut bytes = Vec::with_capacity(192);
-        bytes.extend([FORMAT, flags]);
-        write_epoch(&mut bytes, self.promised);
-        if let Some(chosen) = &self.chosen {
-            write_config(&mut bytes, chosen);
-        }
-        if let Some((ballot, accepted)) = &self.accepted {
-            write_epoch(&mut bytes, *ballot);
-            write_config(&mut bytes, accepted);
-        }
-        bytes
+        postcard::to_extend(self, vec![FORMAT]).expect("a vector grows as needed")
     }
 
     /// Decodes the output of [`AcceptorState::encode`].
     ///
     /// # Errors
-    /// Fails on any input that `encode` cannot have produced.
+    /// Fails unless `bytes` is exactly one state in this release's format.
     pub fn decode(bytes: &[u8]) -> Result<Self, AcceptorStateError> {
-        let mut reader = ByteReader::new(bytes);
-        let format = reader.u8()?;
+        let (&format, body) = bytes.split_first().ok_or(AcceptorStateError::Malformed)?;
         if format != FORMAT {
             return Err(AcceptorStateError::UnknownFormat(format));
         }
-        let state = read_state(&mut reader)?;
-        reader.finish()?;
-        Ok(state)
+        frame::decode(body).map_err(|_| AcceptorStateError::Malformed)
     }
 }
 
@@ -227,66 +195,4 @@ pub(super) fn same_nodes(a: &Replicas, b: &Replicas) -> bool {
     let a = a.as_slice();
     let b = b.as_slice();
     a.len() == b.len() && a.iter().all(|node| b.contains(node))
-}
-
-fn write_epoch(bytes: &mut Vec<u8>, epoch: Epoch) {
-    bytes.extend(epoch.counter.to_le_bytes());
-    bytes.extend(epoch.node.0.to_le_bytes());
-}
-
-fn write_config(bytes: &mut Vec<u8>, config: &SlotConfig) {
-    bytes.extend(config.version.to_le_bytes());
-    write_epoch(bytes, config.epoch);
-    bytes.extend(config.owner.0.to_le_bytes());
-    let nodes = config.replicas.as_slice();
-    bytes.push(u8::try_from(nodes.len()).unwrap_or(u8::MAX));
-    for node in nodes {
-        bytes.extend(node.0.to_le_bytes());
-    }
-}
-
-fn read_config(reader: &mut ByteReader<'_>) -> Result<SlotConfig, MalformedBytes> {
-    let version = reader.u64()?;
-    let epoch = reader.epoch()?;
-    let owner = reader.node_id()?;
-    let count = reader.u8()?;
-    let nodes = (0..count)
-        .map(|_| reader.node_id())
-        .collect::<Result<Vec<_>, _>>()?;
-    // `from_nodes` drops duplicates and excess nodes, and a valid encoding has neither.
-    let replicas = Replicas::from_nodes(&nodes);
-    if replicas.as_slice() != nodes {
-        return Err(MalformedBytes);
-    }
-    Ok(SlotConfig {
-        version,
-        epoch,
-        owner,
-        replicas,
-    })
-}
-
-fn read_state(reader: &mut ByteReader<'_>) -> Result<AcceptorState, MalformedBytes> {
-    let flags = reader.u8()?;
-    let completeness = match flags & !(CHOSEN | ACCEPTED) {
-        0 => Completeness::Invalid,
-        TRUNCATED => Completeness::Truncated,
-        COMPLETE => Completeness::Complete,
-        _ => return Err(MalformedBytes),
-    };
-    let promised = reader.epoch()?;
-    let chosen = match flags & CHOSEN {
-        0 => None,
-        _ => Some(read_config(reader)?),
-    };
-    let accepted = match flags & ACCEPTED {
-        0 => None,
-        _ => Some((reader.epoch()?, read_config(reader)?)),
-    };
-    Ok(AcceptorState {
-        promised,
-        chosen,
-        accepted,
-        completeness,
-    })
 }

@@ -17,7 +17,7 @@ pub(super) fn unreplicated_slots(consensus: &Consensus, local: NodeId) -> SlotSe
     let is_unreplicated = |&slot: &Slot| {
         let state = consensus.acceptor_state(slot);
         let chosen = state.chosen.map(|config| config.replicas);
-        let proposed = state.accepted.map(|(_, config)| config.replicas);
+        let proposed = state.accepted.map(|vote| vote.config.replicas);
         chosen == Some(only_local) && proposed.is_none_or(|replicas| replicas == only_local)
     };
     Slot::all().filter(is_unreplicated).collect()
@@ -63,7 +63,7 @@ pub(super) fn is_known_to_lack_replicas(consensus: &Consensus) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::consensus::ConsensusConfig;
+    use crate::consensus::{ConsensusConfig, Vote};
 
     #[test]
     fn a_slot_that_is_about_to_get_replicas_is_not_unreplicated() {
@@ -74,7 +74,10 @@ mod tests {
         let mut proposed = state.chosen.unwrap();
         proposed.version += 1;
         proposed.replicas = Replicas::from_nodes(&[local, NodeId(2)]);
-        state.accepted = Some((state.promised, proposed));
+        state.accepted = Some(Vote {
+            ballot: state.promised,
+            config: proposed,
+        });
 
         let consensus = Consensus::new(local, states, ConsensusConfig::default(), 0);
         let slots = unreplicated_slots(&consensus, local);

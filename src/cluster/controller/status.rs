@@ -151,7 +151,7 @@ pub(super) fn slot_view(
         accepted: state
             .accepted
             .as_ref()
-            .map(|(ballot, config)| (wire_epoch(*ballot), wire_config(config))),
+            .map(|vote| (wire_epoch(vote.ballot), wire_config(&vote.config))),
         complete: state.is_complete(),
         holds,
         serves,

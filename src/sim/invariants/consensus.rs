@@ -227,7 +227,7 @@ impl ConsensusChecker {
         let is_unbound = |promise: &&SlotPromise| {
             promise
                 .accepted
-                .is_none_or(|(_, config)| config.version != base.version + 1)
+                .is_none_or(|vote| vote.config.version != base.version + 1)
         };
         let unbound: Vec<_> = replicas
             .iter()
@@ -244,7 +244,7 @@ impl ConsensusChecker {
         // Which of the promises have reached the proposer is unknown, so try every subset.
         let is_justified = subsets(&unbound).any(|replies| {
             let is_resolved = |node| replies.contains_key(node) || self.lost.contains(node);
-            let complete: Vec<_> = replies.values().filter(|it| it.complete).collect();
+            let complete: Vec<_> = replies.values().filter(|it| it.is_complete()).collect();
             if complete.len() >= quorum {
                 return installed == newest(&complete);
             }
@@ -319,7 +319,7 @@ impl ConsensusChecker {
         let has_accepted = |&&replica: &&NodeId| {
             let state = self.synced_state(replica, slot);
             state.version() >= config.version
-                || state.accepted.is_some_and(|(_, value)| value == config)
+                || state.accepted.is_some_and(|vote| vote.config == config)
         };
         let acceptors = base.replicas.as_slice().iter().filter(has_accepted);
         if acceptors.count() < base.replicas.quorum() {
@@ -350,10 +350,10 @@ fn subsets(
 
 /// The highest position, and the highest clock of its epoch.
 fn newest(promises: &[&SlotPromise]) -> Option<(Position, SlotTime)> {
-    let position = promises.iter().map(|it| it.position).max()?;
+    let position = promises.iter().map(|it| it.position()).max()?;
     let clock = promises
         .iter()
-        .filter(|promise| promise.position.epoch == position.epoch)
+        .filter(|promise| promise.position().epoch == position.epoch)
         .map(|promise| promise.clock)
         .max()?;
     Some((position, clock))

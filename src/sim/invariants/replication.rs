@@ -119,10 +119,10 @@ impl NodeRecord {
             } => {
                 for promise in slots {
                     let slot = promise.slot;
-                    let position = promise.position;
+                    let position = promise.position();
                     self.promised.insert(slot, (*ballot, position));
                     if let Some(&installed) = self.installed.get(&slot)
-                        && promise.complete
+                        && promise.is_complete()
                         && *ballot > installed.epoch
                         && position < installed
                     {

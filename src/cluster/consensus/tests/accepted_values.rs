@@ -11,7 +11,7 @@ use crate::consensus::ConsensusMessage;
 
 /// The configuration of slot 0 that node `n` has durably accepted.
 fn accepted(world: &World, n: u128) -> Option<SlotConfig> {
-    Some(world.node(n).acceptor_states[0]?.accepted?.1)
+    Some(world.node(n).acceptor_states[0]?.accepted?.config)
 }
 
 fn version(world: &World, n: u128) -> u64 {
@@ -61,7 +61,7 @@ fn treating_accepted_as_chosen_would_choose_two_configurations() {
                     .iter_mut()
                     .filter(|promise| promise.accepted.is_some())
                 {
-                    promise.chosen = promise.accepted.take().map(|(_, config)| config);
+                    promise.chosen = promise.accepted.take().map(|vote| vote.config);
                 }
             }
         }

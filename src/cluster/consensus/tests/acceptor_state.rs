@@ -5,7 +5,7 @@ use ratelimit_core::types::{Epoch, Replicas, SlotConfig};
 use ratelimit_golden::assert_golden;
 
 use super::harness::{epoch, node};
-use crate::consensus::state::{AcceptorState, AcceptorStateError, Completeness};
+use crate::consensus::state::{AcceptorState, AcceptorStateError, Completeness, Vote};
 
 fn configuration(version: u64, epoch: Epoch, replicas: &[u128]) -> SlotConfig {
     let replicas: Vec<_> = replicas.iter().map(|n| node(*n)).collect();
@@ -21,7 +21,10 @@ fn configuration(version: u64, epoch: Epoch, replicas: &[u128]) -> SlotConfig {
 fn a_slot_is_replicated_if_it_has_other_replicas_or_follows_another_node() {
     let single = AcceptorState::bootstrap(node(7));
     let chosen = Some(configuration(2, epoch(2, 7), &[7, 8, 9]));
-    let accepted = chosen.map(|config| (config.epoch, config));
+    let accepted = chosen.map(|config| Vote {
+        ballot: config.epoch,
+        config,
+    });
     for (state, data_epoch, expected) in [
         (single, Epoch::default(), false),
         (single, epoch(1, 7), false),
@@ -42,7 +45,10 @@ fn the_encoding_is_stable() {
     let state = AcceptorState {
         promised: epoch(3, 0x0102),
         chosen: Some(configuration(2, epoch(1, 7), &[7])),
-        accepted: Some((epoch(3, 9), configuration(3, epoch(3, 9), &[9, 7]))),
+        accepted: Some(Vote {
+            ballot: epoch(3, 9),
+            config: configuration(3, epoch(3, 9), &[9, 7]),
+        }),
         completeness: Completeness::Complete,
     };
     let bytes = state.encode();
@@ -71,16 +77,18 @@ fn invalid_encodings_are_rejected() {
         AcceptorState::decode(&newer),
         Err(AcceptorStateError::UnknownFormat(2))
     );
-    let mut unknown_flag = good.clone();
-    unknown_flag[1] |= 8;
-    let mut six_replicas = good.clone();
-    six_replicas[74] = 6;
+    let mut unknown_completeness = good.clone();
+    *unknown_completeness.last_mut().unwrap() = 3;
+    let owner_is_no_replica = AcceptorState {
+        chosen: Some(configuration(2, epoch(1, 7), &[8])),
+        ..AcceptorState::default()
+    };
     let bad = [
         Vec::new(),
         good[..good.len() - 1].to_vec(),
         [good, vec![0]].concat(),
-        unknown_flag,
-        six_replicas,
+        unknown_completeness,
+        owner_is_no_replica.encode(),
     ];
     for bytes in bad {
         assert_eq!(
@@ -152,12 +160,11 @@ proptest! {
     #[test]
     fn arbitrary_bytes_are_rejected_or_round_trip(
         bytes in prop::collection::vec(any::<u8>(), 0..400),
-        flags in 0u8..8,
     ) {
-        let framed = [vec![1, flags], bytes.clone()].concat();
+        let framed = [vec![1], bytes.clone()].concat();
         for bytes in [bytes, framed] {
             if let Ok(state) = AcceptorState::decode(&bytes) {
-                prop_assert_eq!(state.encode(), bytes);
+                prop_assert_eq!(AcceptorState::decode(&state.encode()), Ok(state));
             }
         }
     }
@@ -174,7 +181,7 @@ proptest! {
         let state = AcceptorState {
             promised: epoch(counters[2], nodes[0]),
             chosen: flags[0].then_some(config),
-            accepted: flags[1].then_some((epoch(counters[3], 4), config)),
+            accepted: flags[1].then_some(Vote { ballot: epoch(counters[3], 4), config }),
             completeness,
         };
         prop_assert_eq!(AcceptorState::decode(&state.encode()), Ok(state));

@@ -139,7 +139,7 @@ fn startup_reconfigures_all_slots_in_one_round() {
     let mut accepted = slots
         .iter()
         .map(|install| install.acceptor_state.accepted.unwrap());
-    assert!(accepted.all(|(ballot, config)| (ballot, config.version) == (epoch(2, 1), 2)));
+    assert!(accepted.all(|vote| (vote.ballot, vote.config.version) == (epoch(2, 1), 2)));
     assert_eq!(consensus.progress()[0].stage, MoveStage::Install);
     let effects = consensus.step(
         MonoTime::from_ns(4),
@@ -250,15 +250,15 @@ fn an_accepted_configuration_is_completed_unchanged_for_its_owner() {
     while accepted(&world).is_none() {
         assert!(world.micro_step());
     }
-    let (ballot, proposed) = accepted(&world).unwrap();
+    let vote = accepted(&world).unwrap();
     world.crash(2);
     world.run_for(Duration::from_secs(3));
     assert_eq!(
         world.node(1).consensus.chosen(slot(0)),
-        Some(proposed),
+        Some(vote.config),
         "T4"
     );
-    assert!(world.node(1).consensus.acceptor_state(slot(0)).promised > ballot);
+    assert!(world.node(1).consensus.acceptor_state(slot(0)).promised > vote.ballot);
     #[rustfmt::skip]
     assert_eq!(kinds(&world, 1, from[0]), [
         "Freeze", "Persist", "Promise to 2",

@@ -7,7 +7,9 @@ use ratelimit_core::types::{
 };
 
 use super::harness::{epoch, node, slot};
-use crate::consensus::{ConsensusMessage, Proposal, SlotPromise, SlotRejection};
+use crate::consensus::{
+    ConsensusMessage, PromisedData, Proposal, SlotPromise, SlotRejection, Vote,
+};
 
 /// The number of slots that the messages refer to.
 pub(super) const SLOTS: u16 = 5;
@@ -47,24 +49,31 @@ fn any_config() -> impl Strategy<Value = SlotConfig> {
     ]
 }
 
+fn promised_data() -> impl Strategy<Value = PromisedData> {
+    let position = || (any_epoch(), 0u64..9).prop_map(|(epoch, index)| Position { epoch, index });
+    prop_oneof![
+        1 => Just(PromisedData::Invalid),
+        2 => position().prop_map(PromisedData::Truncated),
+        3 => position().prop_map(PromisedData::Complete),
+    ]
+}
+
 fn slot_promise() -> impl Strategy<Value = SlotPromise> {
+    let vote = (any_epoch(), any_config()).prop_map(|(ballot, config)| Vote { ballot, config });
     (
         any_slot(),
         prop::option::of(any_config()),
-        prop::option::of((any_epoch(), any_config())),
-        (any_epoch(), 0u64..9, 0u64..99),
-        any::<bool>(),
+        prop::option::of(vote),
+        promised_data(),
+        0u64..99,
     )
-        .prop_map(
-            |(slot, chosen, accepted, (epoch, n, clock), complete)| SlotPromise {
-                slot,
-                chosen,
-                accepted,
-                position: Position { epoch, index: n },
-                clock: SlotTime::from_ms(clock),
-                complete,
-            },
-        )
+        .prop_map(|(slot, chosen, accepted, data, clock)| SlotPromise {
+            slot,
+            chosen,
+            accepted,
+            data,
+            clock: SlotTime::from_ms(clock),
+        })
 }
 
 fn rejections() -> impl Strategy<Value = Vec<SlotRejection>> {

@@ -10,7 +10,7 @@ use ratelimit_core::types::{
 };
 
 use super::fixture::{Fixture, PEER, gossip_packet};
-use crate::consensus::{ConsensusMessage, Proposal, SlotPromise};
+use crate::consensus::{ConsensusMessage, PromisedData, Proposal, SlotPromise};
 use crate::gossip::roster::RosterEntry;
 use crate::peer::frame::{PeerFrame, consensus_frames};
 
@@ -37,9 +37,8 @@ fn invalid_messages(slot: Slot, chosen: SlotConfig) -> Vec<(&'static str, Consen
         slot,
         chosen: None,
         accepted: None,
-        position: Position::default(),
+        data: PromisedData::Complete(Position::default()),
         clock: SlotTime::from_ms(9),
-        complete: true,
     };
     let prepare = |ballot| ConsensusMessage::Prepare {
         ballot,

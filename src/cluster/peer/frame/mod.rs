@@ -30,6 +30,8 @@ pub(crate) enum PeerFrame {
         #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_ROSTER_ENTRIES>")]
         Vec<RosterEntry>,
     ),
+    /// Part of the history in the sender's roster.
+    RosterHistory(RosterHistory),
     /// A hash of the sender's roster. A receiver with a different hash replies with its roster.
     RosterDigest(u64),
     /// Identifies the sender's copy of the catalog. A receiver with an older one fetches it.
@@ -54,8 +56,6 @@ pub(crate) enum PeerFrame {
         node: NodeId,
         for_ms: u64,
     },
-    /// Part of the history in the sender's roster.
-    RosterHistory(RosterHistory),
     /// Whether at least half of the sender's links to its neighbours lose next to no packets. It
     /// travels with the digests.
     HearsPeersWell(bool),

@@ -11,7 +11,9 @@ use ratelimit_core::types::{
 use ratelimit_golden::SerdeFormats;
 
 use super::{PeerFrame, consensus_frames, roster_frames};
-use crate::consensus::{ConsensusMessage, Proposal, SlotPromise, SlotRejection};
+use crate::consensus::{
+    ConsensusMessage, PromisedData, Proposal, SlotPromise, SlotRejection, Vote,
+};
 use crate::gossip::identity::Address;
 use crate::gossip::roster::{MAX_NODES, Roster, RosterEntry};
 
@@ -120,10 +122,9 @@ fn largest_messages() -> [ConsensusMessage; 10] {
     let promise = |slot| SlotPromise {
         slot,
         chosen: Some(config),
-        accepted: Some((ballot, config)),
-        position,
+        accepted: Some(Vote { ballot, config }),
+        data: PromisedData::Complete(position),
         clock,
-        complete: true,
     };
     let rejection = |slot| SlotRejection {
         slot,
@@ -269,7 +270,6 @@ proptest! {
         chosen in prop::option::of(any_config()),
         accepted in prop::option::of((any_epoch(), any_config())),
         index: u64,
-        complete: bool,
     ) {
         let set: SlotSet = slots.iter().copied().collect();
         let rejected: Vec<SlotRejection> = slots
@@ -279,10 +279,9 @@ proptest! {
         let promise = |&slot: &Slot| SlotPromise {
             slot,
             chosen,
-            accepted,
-            position: Position { epoch: ballot, index },
+            accepted: accepted.map(|(ballot, config)| Vote { ballot, config }),
+            data: PromisedData::Truncated(Position { epoch: ballot, index }),
             clock: SlotTime::from_ms(index),
-            complete,
         };
         let promises = slots.iter().map(promise).collect();
         for message in [
