@@ -58,11 +58,6 @@ pub(super) enum Author {
     /// The policy file of this node.
     File(NodeId),
     Restore,
-    /// Another author, whose policies then also arrived in the file of `node`.
-    RepeatedByFile {
-        name: String,
-        node: NodeId,
-    },
 }
 
 impl Author {
@@ -72,16 +67,16 @@ impl Author {
 
     pub(super) fn name(&self) -> &str {
         match self {
-            Self::Admin(name) | Self::RepeatedByFile { name, .. } => name,
+            Self::Admin(name) => name,
             Self::File(_) => "policy file",
             Self::Restore => "restore",
         }
     }
 
-    /// The node whose file has had this version as a change, if any.
+    /// The node, if the author is its policy file.
     pub(super) const fn file(&self) -> Option<NodeId> {
         match self {
-            Self::File(node) | Self::RepeatedByFile { node, .. } => Some(*node),
+            Self::File(node) => Some(*node),
             Self::Admin(_) | Self::Restore => None,
         }
     }
@@ -97,6 +92,8 @@ pub(super) struct VersionEntry {
     text_checksum: u64,
     applied_at_ms: u64,
     pub(super) author: Author,
+    /// A node in whose file the same policies arrived later, if the author is not a file.
+    repeated_by_file: Option<NodeId>,
 }
 
 impl VersionEntry {
@@ -107,7 +104,13 @@ impl VersionEntry {
             text_checksum: xxh3_64(policies.text.as_bytes()),
             applied_at_ms: clock::wall_now_ms(),
             author,
+            repeated_by_file: None,
         }
+    }
+
+    /// The node whose file has had this version as a change, if any.
+    pub(super) fn file(&self) -> Option<NodeId> {
+        self.author.file().or(self.repeated_by_file)
     }
 
     pub(super) fn has_text(&self, text: &[u8]) -> bool {
@@ -208,15 +211,13 @@ impl Catalog {
     /// Suppose that an admin applies B, all files follow, and the admin rolls back. Without this
     /// record, a node that receives B late would take it for a new change.
     pub(super) fn with_repeat_by_file(&self, node: NodeId) -> Option<Self> {
-        let author = &self.head.active.author;
-        if author.file().is_some() {
+        if self.head.active.file().is_some() {
             return None;
         }
 
-        let name = author.name().to_owned();
         let mut next = self.clone();
         next.head.settings_version = self.head.settings_version.saturating_add(1);
-        next.head.active.author = Author::RepeatedByFile { name, node };
+        next.head.active.repeated_by_file = Some(node);
         Some(next)
     }
 

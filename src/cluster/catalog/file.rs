@@ -58,19 +58,22 @@ pub(super) enum FileAction {
 pub(super) struct FileProgress {
     /// The hash of the last usable contents whose change, if any, has been dealt with.
     hash: Option<u64>,
-    /// The version as which the file's last change was applied, by any node. It is 1 if the
-    /// history does not say, and 0 until the history has been seen.
+    /// The version as which the file's last change was applied, by any node. It is the first
+    /// version if the history does not say, and `None` until the history has been seen.
     ///
     /// A rollback to the file's contents does not move it: the file has yet to receive the change
     /// that was rolled back.
-    matched: u64,
+    last_applied: Option<u64>,
 }
 
 impl FileProgress {
     /// The progress of a node that has none stored.
     pub(super) fn first(contents: &FileContents) -> Self {
         let hash = contents.as_ref().ok().map(|file| file.hash);
-        Self { hash, matched: 0 }
+        Self {
+            hash,
+            last_applied: None,
+        }
     }
 }
 
@@ -127,7 +130,7 @@ impl FileTracker {
             text: file.text.as_ref().to_owned(),
             author: Author::File(self.node),
             expected: (reason == LoadReason::Startup).then(|| vec![active_tag]),
-            file_matched: Some(self.progress.matched),
+            applied_after: Some(self.progress.last_applied.unwrap_or(0)),
         };
         let hash = file.hash;
         self.pending = Some(PendingChange { change, hash });
@@ -144,7 +147,7 @@ impl FileTracker {
         let PendingChange { change, hash } = self.pending.take()?;
         self.progress.hash = Some(hash);
         let version = find_applied(catalog.head(), &change, hash)?;
-        self.progress.matched = version;
+        self.progress.last_applied = Some(version);
         Some(version)
     }
 
@@ -159,14 +162,14 @@ impl FileTracker {
     /// A file that has never changed is looked up in the history, but only once. If other files
     /// later return to its contents, it has yet to receive the change that they have reverted.
     pub(super) fn advance(&mut self, active: &Catalog) -> FileProgress {
-        if self.progress.matched == 0 && self.pending.is_none() && active.version() > 0 {
+        if self.progress.last_applied.is_none() && self.pending.is_none() && active.version() > 0 {
             let is_from_this_file = |entry: &&VersionEntry| {
                 let has_contents = self.progress.hash == Some(entry.hash);
-                let file = entry.author.file();
+                let file = entry.file();
                 file.is_some_and(|node| node == self.node || has_contents)
             };
             let newest = active.head().versions().find(is_from_this_file);
-            self.progress.matched = newest.map_or(1, |entry| entry.version);
+            self.progress.last_applied = Some(newest.map_or(1, |entry| entry.version));
         }
         self.progress
     }
@@ -204,10 +207,10 @@ pub(super) fn check_length(text: &str) -> Result<(), String> {
 /// Suppose that all files change from A to B to C, and that one lags. When it becomes B, it must
 /// not take the cluster back. But if it becomes B again after it has reached C, that is a revert.
 pub(super) fn find_applied(head: &Head, change: &PolicyChange, hash: u64) -> Option<u64> {
-    let matched = change.file_matched?;
+    let after = change.applied_after?;
     let mut oldest = None;
-    for entry in head.versions().take_while(|entry| entry.version > matched) {
-        let file = entry.author.file();
+    for entry in head.versions().take_while(|entry| entry.version > after) {
+        let file = entry.file();
         if file.is_some() && entry.hash == hash {
             oldest = Some(entry.version);
         }

@@ -26,14 +26,18 @@ pub(super) struct PolicyChange {
     pub(super) author: Author,
     /// The active policies must have one of these versions and hashes.
     pub(super) expected: Option<Vec<(u64, u64)>>,
-    /// For a followed file, the version of its previous change. See [`super::file::find_applied`].
-    pub(super) file_matched: Option<u64>,
+    /// For a followed file: a version above this one may be the same change, applied through
+    /// another node's file. See [`super::file::find_applied`].
+    pub(super) applied_after: Option<u64>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Response {
     /// A committed catalog, and what the request did to it.
-    Catalog(RawCatalog, Outcome),
+    Catalog {
+        catalog: RawCatalog,
+        outcome: Outcome,
+    },
     Text(Option<String>),
     Promised(Promise),
 }

@@ -119,7 +119,7 @@ impl CatalogService {
             text: text.to_owned(),
             author: Author::admin(admin),
             expected: expected.map(<[_]>::to_vec),
-            file_matched: None,
+            applied_after: None,
         });
         let response = self.ask_owner_with_retries(&request).await?;
         let (catalog, outcome) = self.adopt(response).await?;
@@ -162,7 +162,7 @@ impl CatalogService {
         }
         match self.ask_owner_with_retries(&Request::Text(version)).await? {
             Response::Text(text) => Ok(text),
-            Response::Catalog(..) | Response::Promised(_) => Err(WireError::ResponseLost),
+            Response::Catalog { .. } | Response::Promised(_) => Err(WireError::ResponseLost),
         }
     }
 
@@ -327,7 +327,10 @@ impl CatalogService {
             Request::Finalize => self.finalize_as_owner().await?,
             Request::Promise(version) => return Ok(Response::Promised(self.promise(*version)?)),
         };
-        Ok(Response::Catalog(catalog.to_raw(), outcome))
+        Ok(Response::Catalog {
+            catalog: catalog.to_raw(),
+            outcome,
+        })
     }
 
     async fn finalize_as_owner(&self) -> Result<(Catalog, Outcome), RequestError> {
@@ -371,7 +374,11 @@ impl CatalogService {
 
     /// Installs the catalog in a response, so that the caller's next read on this node sees it.
     async fn adopt(&self, response: Response) -> Result<(Arc<Catalog>, Outcome), WireError> {
-        let Response::Catalog(raw, outcome) = response else {
+        let Response::Catalog {
+            catalog: raw,
+            outcome,
+        } = response
+        else {
             return Err(WireError::ResponseLost);
         };
         let current = self.current();
@@ -483,7 +490,7 @@ fn log_applied_file(catalog: &Catalog) {
     };
     admin_change::record_policy_file(replaced.version, catalog.version());
 
-    if replaced.author.file().is_none() {
+    if replaced.file().is_none() {
         tracing::warn!(
             replaced = replaced.version,
             policy_version = catalog.version(),
