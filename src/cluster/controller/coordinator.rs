@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ratelimit_core::protocol::member_status::{OwnerEligibility, ReplicaEligibility};
-use ratelimit_core::protocol::peer::{DataDirAdvice, PeerRejection};
+use ratelimit_core::protocol::peer::{DataDirAdvice, HelloRejection};
 use ratelimit_core::runtime::simulation::{self, RosterEvent};
 use ratelimit_core::types::{MonoTime, NodeId, Slot};
 use ratelimit_engine::{Engine, clock};
@@ -589,18 +589,18 @@ impl Coordinator {
     pub(super) async fn on_rejected_by(
         &mut self,
         peer: &dyn Display,
-        rejection: &PeerRejection,
+        rejection: &HelloRejection,
         can_rejoin: bool,
     ) {
         match rejection {
-            PeerRejection::Removed { .. } => {
+            HelloRejection::Removed { .. } => {
                 // Persisted, so that the next start fails before it serves anything.
                 if self.members.remove(self.members.local_node()) {
                     self.on_roster_changed().await;
                 }
                 self.on_removed(&rejection.to_string()).await;
             }
-            PeerRejection::StaleDataDir { .. } => {
+            HelloRejection::StaleDataDir { .. } => {
                 let reason = rejection.to_string();
                 let will_rejoin =
                     can_rejoin && !quorums::is_known_to_lack_replicas(self.consensus());
@@ -622,19 +622,19 @@ impl Coordinator {
                         .await;
                 }
             }
-            PeerRejection::ClusterMismatch { .. } => tracing::error!(
+            HelloRejection::ClusterMismatch { .. } => tracing::error!(
                 %peer,
                 reason = %rejection,
                 "peer belongs to another cluster; the two clusters count separately, so together they can \
                  exceed a limit"
             ),
-            PeerRejection::VersionMismatch { .. }
-            | PeerRejection::ReleaseTooOld { .. }
-            | PeerRejection::Malformed { .. }
-            | PeerRejection::SlotCountMismatch { .. }
-            | PeerRejection::NotAdmitted { .. }
-            | PeerRejection::SameNode { .. }
-            | PeerRejection::DuplicateNodeId => {
+            HelloRejection::VersionMismatch { .. }
+            | HelloRejection::ReleaseTooOld { .. }
+            | HelloRejection::Malformed { .. }
+            | HelloRejection::SlotCountMismatch { .. }
+            | HelloRejection::NotAdmitted { .. }
+            | HelloRejection::SameNode { .. }
+            | HelloRejection::DuplicateNodeId => {
                 tracing::error!(%peer, reason = %rejection, "peer rejected this node");
             }
         }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use ratelimit_core::protocol::peer::{DataDirAdvice, PeerRejection};
+use ratelimit_core::protocol::peer::{DataDirAdvice, HelloRejection};
 use ratelimit_core::telemetry::error_chain;
 use ratelimit_core::types::{BootCounter, NodeId, Slot};
 use ratelimit_engine::{Engine, NodeRole};
@@ -177,7 +177,7 @@ pub(super) fn ensure_not_removed(
         .entries()
         .any(|entry| entry.node == local && entry.is_removed())
     {
-        let reason = PeerRejection::Removed { node: local }.to_string();
+        let reason = HelloRejection::Removed { node: local }.to_string();
         return Err(ClusterStartError::Removed { reason });
     }
     Ok(())

@@ -11,7 +11,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 use ratelimit_core::protocol::hello::{VERSIONS, negotiate_version};
 use ratelimit_core::protocol::peer::{
-    ConnectionKind, DataDirAdvice, Membership, PeerConfirm, PeerHello, PeerRejection, PeerWelcome,
+    ConnectionKind, DataDirAdvice, HelloRejection, Membership, PeerConfirm, PeerHello, PeerWelcome,
 };
 use ratelimit_core::types::{BootCounter, NodeId, VersionRange};
 use ratelimit_engine::{PromiseError, clock};
@@ -23,7 +23,7 @@ use tokio::time::timeout;
 use super::link::{Link, ReadFrameError, read_frame};
 use super::local::LocalPeer;
 use super::newcomers::Newcomers;
-use super::rejections::{RejectionCounters, RejectionKind};
+use super::rejections::{LogTopic, RejectionCounters};
 use crate::gossip::generations::Generations;
 use crate::gossip::identity::{Address, MemberId};
 use crate::gossip::roster::{IdentityClaim, MAX_NODES, Roster, RosterEntry, RosterError};
@@ -159,10 +159,10 @@ impl PeerAdmission {
         &self,
         hello: &PeerHello,
         certificate: Option<String>,
-    ) -> Result<(MemberId, u16), PeerRejection> {
+    ) -> Result<(MemberId, u16), HelloRejection> {
         let Some(version) = negotiate_version(hello.oldest, hello.newest) else {
             let (oldest, newest) = VERSIONS;
-            return Err(PeerRejection::VersionMismatch { oldest, newest });
+            return Err(HelloRejection::VersionMismatch { oldest, newest });
         };
         let identity = parse_identity(hello.node, &hello.address, hello.boot_counter)?;
         let local = &self.local;
@@ -173,7 +173,7 @@ impl PeerAdmission {
             None if hello.kind == ConnectionKind::Join => {}
             None => {
                 let cluster = own.cluster;
-                return Err(PeerRejection::ClusterMismatch { cluster });
+                return Err(HelloRejection::ClusterMismatch { cluster });
             }
         }
         if identity.node == local.identity.node {
@@ -182,7 +182,7 @@ impl PeerAdmission {
 
         // A removal takes precedence. Otherwise a stale copy must stop, whatever its certificate.
         let peer = match self.verify_identity(identity, certificate) {
-            Err(removed @ PeerRejection::Removed { .. }) => return Err(removed),
+            Err(removed @ HelloRejection::Removed { .. }) => return Err(removed),
             _ if self.is_stale(hello) => return Err(stale_rejection(hello)),
             verified => verified?,
         };
@@ -199,7 +199,11 @@ impl PeerAdmission {
 
     /// Makes the promise that `peer` has made, and fails if either release is too old for the other
     /// node's promise.
-    fn agree_on_version(&self, peer: &MemberId, theirs: VersionRange) -> Result<(), PeerRejection> {
+    fn agree_on_version(
+        &self,
+        peer: &MemberId,
+        theirs: VersionRange,
+    ) -> Result<(), HelloRejection> {
         // A finalization stores its promise and then lists the peers. The opposite order here means
         // that either it finds this peer, or this handshake finds its promise.
         let roster = self.roster.read();
@@ -213,12 +217,12 @@ impl PeerAdmission {
         versions
             .promise(theirs.promised)
             .map_err(|error| match error {
-                PromiseError::Unsupported(required) => PeerRejection::ReleaseTooOld {
+                PromiseError::Unsupported(required) => HelloRejection::ReleaseTooOld {
                     node: self.local.identity.node,
                     supported: versions.supported(),
                     required,
                 },
-                PromiseError::Storage(error) => PeerRejection::NotAdmitted {
+                PromiseError::Storage(error) => HelloRejection::NotAdmitted {
                     reason: error.to_string(),
                 },
             })
@@ -228,12 +232,12 @@ impl PeerAdmission {
         &self,
         peer: NodeId,
         theirs: VersionRange,
-    ) -> Result<(), PeerRejection> {
+    ) -> Result<(), HelloRejection> {
         let required = self.local.versions.promised();
         if theirs.supported >= required {
             return Ok(());
         }
-        Err(PeerRejection::ReleaseTooOld {
+        Err(HelloRejection::ReleaseTooOld {
             node: peer,
             supported: theirs.supported,
             required,
@@ -264,10 +268,10 @@ impl PeerAdmission {
     /// If the peer also has this node's address, this node has dialled itself. Otherwise one of the
     /// two runs on a copy of the other's data directory, and the other members decide which. If
     /// there are no other members, the process that dials is the one that must stop.
-    fn reject_duplicate_id(&self, identity: MemberId, hello: &PeerHello) -> PeerRejection {
+    fn reject_duplicate_id(&self, identity: MemberId, hello: &PeerHello) -> HelloRejection {
         let local = &self.local.identity;
         if identity.address == local.address {
-            return PeerRejection::SameNode { node: local.node };
+            return HelloRejection::SameNode { node: local.node };
         }
 
         let is_other = |entry: &RosterEntry| entry.node != local.node && entry.is_member();
@@ -277,7 +281,7 @@ impl PeerAdmission {
         let is_admitted =
             own.is_some_and(|own| own.incarnation == self.local.generation.incarnation);
         if has_peers && !(is_admitted && self.is_stale(hello)) {
-            return PeerRejection::DuplicateNodeId;
+            return HelloRejection::DuplicateNodeId;
         }
 
         let cloned = RosterError::Cloned {
@@ -285,7 +289,7 @@ impl PeerAdmission {
             claimed: identity.address,
             known: local.address.clone(),
         };
-        PeerRejection::StaleDataDir {
+        HelloRejection::StaleDataDir {
             reason: cloned.to_string(),
         }
     }
@@ -301,7 +305,7 @@ impl PeerAdmission {
         &self,
         welcome: &PeerWelcome,
         certificate: Option<String>,
-    ) -> Result<MemberId, PeerRejection> {
+    ) -> Result<MemberId, HelloRejection> {
         ensure_same_cluster(welcome.membership, self.local.cluster.membership())?;
         let identity = parse_identity(welcome.node, &welcome.address, welcome.boot_counter)?;
         let peer = self.verify_identity(identity, certificate)?;
@@ -310,7 +314,7 @@ impl PeerAdmission {
         // This node has made a promise since it sent its hello. The next hello will carry it.
         if welcome.versions.promised < self.local.versions.promised() {
             let reason = "an upgrade was finalized during the handshake".to_owned();
-            return Err(PeerRejection::NotAdmitted { reason });
+            return Err(HelloRejection::NotAdmitted { reason });
         }
         Ok(peer)
     }
@@ -320,16 +324,16 @@ impl PeerAdmission {
         &self,
         identity: MemberId,
         certificate: Option<String>,
-    ) -> Result<MemberId, PeerRejection> {
-        let not_admitted = |reason: String| PeerRejection::NotAdmitted { reason };
+    ) -> Result<MemberId, HelloRejection> {
+        let not_admitted = |reason: String| HelloRejection::NotAdmitted { reason };
         let certificate = certificate.filter(|name| !name.is_empty()).ok_or_else(|| {
             not_admitted("the certificate has no name; issue a new one".to_owned())
         })?;
         let seen = self.seen.lock().get(&identity.node).cloned();
         let to_rejection = |error: RosterError| match error {
-            RosterError::Removed { node } => PeerRejection::Removed { node },
+            RosterError::Removed { node } => HelloRejection::Removed { node },
             RosterError::StaleBoot { .. } | RosterError::Cloned { .. } => {
-                PeerRejection::StaleDataDir {
+                HelloRejection::StaleDataDir {
                     reason: error.to_string(),
                 }
             }
@@ -394,22 +398,26 @@ impl PeerAdmission {
     }
 
     /// Counts and logs a rejected handshake.
-    pub(super) fn record_rejection(&self, peer: &dyn std::fmt::Display, rejection: &PeerRejection) {
-        let kind = match rejection {
-            PeerRejection::VersionMismatch { .. } | PeerRejection::ReleaseTooOld { .. } => {
-                RejectionKind::Version
+    pub(super) fn record_rejection(
+        &self,
+        peer: &dyn std::fmt::Display,
+        rejection: &HelloRejection,
+    ) {
+        let topic = match rejection {
+            HelloRejection::VersionMismatch { .. } | HelloRejection::ReleaseTooOld { .. } => {
+                LogTopic::Version
             }
-            PeerRejection::Malformed { .. } => RejectionKind::Malformed,
-            PeerRejection::ClusterMismatch { .. } | PeerRejection::SlotCountMismatch { .. } => {
-                RejectionKind::Cluster
+            HelloRejection::Malformed { .. } => LogTopic::Malformed,
+            HelloRejection::ClusterMismatch { .. } | HelloRejection::SlotCountMismatch { .. } => {
+                LogTopic::Cluster
             }
-            PeerRejection::NotAdmitted { .. }
-            | PeerRejection::SameNode { .. }
-            | PeerRejection::Removed { .. }
-            | PeerRejection::StaleDataDir { .. } => RejectionKind::Identity,
-            PeerRejection::DuplicateNodeId => return,
+            HelloRejection::NotAdmitted { .. }
+            | HelloRejection::SameNode { .. }
+            | HelloRejection::Removed { .. }
+            | HelloRejection::StaleDataDir { .. } => LogTopic::Identity,
+            HelloRejection::DuplicateNodeId => return,
         };
-        self.counters.record(kind, peer, &rejection.to_string());
+        self.counters.record(topic, peer, &rejection.to_string());
     }
 }
 
@@ -417,26 +425,26 @@ impl PeerAdmission {
 const fn ensure_same_cluster(
     listener: Membership,
     dialer: Membership,
-) -> Result<(), PeerRejection> {
+) -> Result<(), HelloRejection> {
     let Membership {
         cluster,
         slot_count,
     } = listener;
     if dialer.cluster != cluster {
-        return Err(PeerRejection::ClusterMismatch { cluster });
+        return Err(HelloRejection::ClusterMismatch { cluster });
     }
     if dialer.slot_count != slot_count {
-        return Err(PeerRejection::SlotCountMismatch { slot_count });
+        return Err(HelloRejection::SlotCountMismatch { slot_count });
     }
     Ok(())
 }
 
-fn stale_rejection(hello: &PeerHello) -> PeerRejection {
+fn stale_rejection(hello: &PeerHello) -> HelloRejection {
     let node = hello.node;
     let reason = format!(
         "the data directory of node {node} is a stale copy: it lacks writes that the node has made"
     );
-    PeerRejection::StaleDataDir { reason }
+    HelloRejection::StaleDataDir { reason }
 }
 
 /// Checks an identity against the one seen on an earlier connection.
@@ -477,8 +485,8 @@ fn parse_identity(
     node: NodeId,
     address: &str,
     boot_counter: BootCounter,
-) -> Result<MemberId, PeerRejection> {
-    let address = Address::new(address).ok_or_else(|| PeerRejection::Malformed {
+) -> Result<MemberId, HelloRejection> {
+    let address = Address::new(address).ok_or_else(|| HelloRejection::Malformed {
         reason: "the advertised address is not of the form host:port".to_owned(),
     })?;
     Ok(MemberId::new(node, address, boot_counter))

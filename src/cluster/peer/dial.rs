@@ -10,7 +10,7 @@ use ratelimit_core::api::CertError;
 use ratelimit_core::protocol::frame::FrameBuffer;
 use ratelimit_core::protocol::hello::VERSIONS;
 use ratelimit_core::protocol::peer::{
-    ConnectionKind, PeerHello, PeerHelloResponse, PeerRejection, PeerWelcome,
+    ConnectionKind, HelloRejection, PeerHello, PeerHelloResponse, PeerWelcome,
 };
 use ratelimit_core::types::{Backoff, NodeId};
 use ratelimit_engine::clock;
@@ -72,14 +72,14 @@ pub(crate) enum PeerDialError {
     RejectedByPeer {
         address: Address,
         #[source]
-        reason: PeerRejection,
+        reason: HelloRejection,
     },
     /// This node rejected the peer.
     #[error("rejected the node at `{address}`")]
     PeerRejected {
         address: Address,
         #[source]
-        reason: PeerRejection,
+        reason: HelloRejection,
     },
     #[error("`{address}` now belongs to node {found}")]
     WrongNode { address: Address, found: NodeId },
@@ -312,7 +312,7 @@ impl PeerDialer {
                 Ok(link) => link.peer.node,
                 // This node has taken over the address of `node`.
                 Err(PeerDialError::RejectedByPeer {
-                    reason: PeerRejection::SameNode { node: local },
+                    reason: HelloRejection::SameNode { node: local },
                     ..
                 }) => local,
                 Err(error) => return Err(error),

@@ -116,7 +116,7 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use quinn::{ApplicationClose, ConnectionClose};
-    use ratelimit_core::protocol::peer::PeerRejection;
+    use ratelimit_core::protocol::peer::HelloRejection;
 
     use super::*;
     use crate::gossip::identity::Address;
@@ -207,7 +207,7 @@ mod tests {
         assert_eq!(warnings(&mut failures, &timeout(), 120), [24]);
         let rejected = PeerDialError::RejectedByPeer {
             address: address(),
-            reason: PeerRejection::DuplicateNodeId,
+            reason: HelloRejection::DuplicateNodeId,
         };
         assert!(failures.record(&rejected).is_none());
         assert_eq!(failures.count, 0);

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ratelimit_core::protocol::peer::{ConnectionKind, PeerRejection};
+use ratelimit_core::protocol::peer::{ConnectionKind, HelloRejection};
 use ratelimit_core::types::Backoff;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
@@ -65,7 +65,7 @@ pub(super) async fn discover_peers(
                     },
                     // This node is one of its own seeds.
                     Err(PeerDialError::RejectedByPeer {
-                        reason: PeerRejection::SameNode { .. },
+                        reason: HelloRejection::SameNode { .. },
                         ..
                     }) => continue,
                     Err(PeerDialError::RejectedByPeer { reason, .. })

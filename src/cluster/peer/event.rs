@@ -1,7 +1,7 @@
 //! The events that flow from the connections to the peer network, and on to the controller.
 
 use quinn::Connection;
-use ratelimit_core::protocol::peer::PeerRejection;
+use ratelimit_core::protocol::peer::HelloRejection;
 use ratelimit_core::protocol::snapshot::SnapshotRequest;
 use ratelimit_core::types::NodeId;
 use ratelimit_transport::CloseCode;
@@ -34,14 +34,14 @@ pub(crate) enum PeerEvent {
     /// A handshake was rejected. Reported only when the reason changes; dialling continues.
     Rejected {
         peer: NodeId,
-        reason: PeerRejection,
+        reason: HelloRejection,
         /// `true` if the peer rejected this node, `false` if this node rejected the peer.
         by_peer: bool,
     },
     /// A seed rejected this node without identifying itself. Reported once per reason.
     RejectedBySeed {
         seed: Address,
-        reason: PeerRejection,
+        reason: HelloRejection,
     },
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ratelimit_core::api::{CERT_EXPIRED_HINT, CertError};
-use ratelimit_core::protocol::peer::{DataDirAdvice, PeerHello, PeerRejection};
+use ratelimit_core::protocol::peer::{DataDirAdvice, HelloRejection, PeerHello};
 use ratelimit_core::telemetry::error_chain;
 use ratelimit_core::types::{
     Backoff, BootCounter, ClusterVersion, HumanDuration, NodeId, SLOT_COUNT, VersionRange,
@@ -50,7 +50,7 @@ pub(crate) enum JoinError {
     Rejected {
         address: Address,
         #[source]
-        reason: PeerRejection,
+        reason: HelloRejection,
     },
     /// One side does not accept the other's certificate. Retrying will not help.
     #[error("the TLS handshake with a seed failed; {advice}")]
@@ -102,7 +102,7 @@ pub(crate) async fn join(
             Ok(joined) => return check_slot_count(joined),
             Err(None) => return Err(JoinError::NoSeeds),
             Err(Some(PeerDialError::RejectedByPeer { address, reason }))
-                if reason != PeerRejection::DuplicateNodeId =>
+                if reason != HelloRejection::DuplicateNodeId =>
             {
                 return Err(JoinError::Rejected { address, reason });
             }

@@ -7,7 +7,9 @@ use std::time::Duration;
 use quinn::Connection;
 use ratelimit_core::api::CERT_EXPIRED_HINT;
 use ratelimit_core::protocol::frame::FrameBuffer;
-use ratelimit_core::protocol::peer::{ConnectionKind, PeerHello, PeerHelloResponse, PeerRejection};
+use ratelimit_core::protocol::peer::{
+    ConnectionKind, HelloRejection, PeerHello, PeerHelloResponse,
+};
 use ratelimit_core::protocol::snapshot::{MAX_SNAPSHOT_FRAME_BYTES, SnapshotRequest};
 use ratelimit_transport::CloseCode;
 use ratelimit_transport::endpoint::use_peer_send_window;
@@ -19,9 +21,9 @@ use super::admission::PeerAdmission;
 use super::event::{ConnectionEvent, PeerEvent};
 use super::link::{Link, LinkHandler, ReadFrameError, read_frame, write_frame};
 use super::peer_acceptor::{
-    ForwardingPeer, PeerAcceptor, PeerSession, PeerSessionOutcome, RejectReason,
+    CertificateProblem, ForwardingPeer, PeerAcceptor, PeerSession, PeerSessionOutcome,
 };
-use super::rejections::RejectionKind;
+use super::rejections::LogTopic;
 use super::snapshot::ChunkWriter;
 
 /// Timeout for a connection's hello, and for a snapshot stream's request.
@@ -46,29 +48,29 @@ impl PeerAcceptor for PeerListener {
         Box::pin(self.serve(connection))
     }
 
-    fn on_rejected(&self, address: SocketAddr, cause: RejectReason) {
-        let (kind, reason) = match cause {
-            RejectReason::Handshake => (
-                RejectionKind::Handshake,
+    fn on_rejected(&self, address: SocketAddr, problem: CertificateProblem) {
+        let (topic, reason) = match problem {
+            CertificateProblem::Untrusted => (
+                LogTopic::Handshake,
                 "TLS handshake failed; check that its certificate is from the cluster's CA",
             ),
-            RejectReason::Expired => {
+            CertificateProblem::Expired => {
                 let reason =
                     format!("a certificate has expired or is not valid yet; {CERT_EXPIRED_HINT}");
                 let counters = self.admission.counters();
-                return counters.record(RejectionKind::Handshake, &address, &reason);
+                return counters.record(LogTopic::Handshake, &address, &reason);
             }
-            RejectReason::NodeNotTrusted => (
-                RejectionKind::Handshake,
+            CertificateProblem::NodeNotTrusted => (
+                LogTopic::Handshake,
                 "the peer does not trust this node's certificate; check that it is from the same \
                                  CA and valid for the host that the peer dials",
             ),
-            RejectReason::Role => (
-                RejectionKind::Role,
+            CertificateProblem::WrongRole => (
+                LogTopic::Role,
                 "the certificate's role may not use this protocol",
             ),
         };
-        self.admission.counters().record(kind, &address, reason);
+        self.admission.counters().record(topic, &address, reason);
     }
 }
 
@@ -157,7 +159,7 @@ impl PeerListener {
                 let admitted = self.admission.admit(&hello, certificate_name(connection));
                 admitted.map(|(peer, version)| (peer, hello.kind, version))
             }
-            Err(ReadFrameError::Malformed) => Err(PeerRejection::Malformed {
+            Err(ReadFrameError::Malformed) => Err(HelloRejection::Malformed {
                 reason: "the first frame must be a hello".to_owned(),
             }),
             Err(ReadFrameError::Closed) => return Err(CloseCode::NoHello),

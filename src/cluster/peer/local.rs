@@ -8,8 +8,8 @@ use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame::{decode, encode};
 use ratelimit_core::protocol::hello::{HelloResponse, VERSIONS, Welcome};
 use ratelimit_core::protocol::peer::{
-    ConnectionKind, DataDirAdvice, Generation, JoinDetails, Membership, PeerHello,
-    PeerHelloResponse, PeerRejection, PeerWelcome,
+    ConnectionKind, DataDirAdvice, Generation, HelloRejection, JoinDetails, Membership, PeerHello,
+    PeerHelloResponse, PeerWelcome,
 };
 use ratelimit_core::telemetry::Lateness;
 use ratelimit_core::types::VersionRange;
@@ -131,19 +131,19 @@ pub(crate) fn decode_requests_welcome(body: &[u8]) -> Option<HelloResponse> {
             key_secret: [0; 16],
             max_in_flight: welcome.max_in_flight,
         }),
-        Err(PeerRejection::VersionMismatch { oldest, newest }) => {
+        Err(HelloRejection::VersionMismatch { oldest, newest }) => {
             Err(WireError::VersionMismatch { oldest, newest })
         }
-        Err(PeerRejection::DuplicateNodeId) => Err(WireError::Unavailable),
+        Err(HelloRejection::DuplicateNodeId) => Err(WireError::Unavailable),
         Err(
-            rejection @ (PeerRejection::Malformed { .. }
-            | PeerRejection::ClusterMismatch { .. }
-            | PeerRejection::SlotCountMismatch { .. }
-            | PeerRejection::NotAdmitted { .. }
-            | PeerRejection::SameNode { .. }
-            | PeerRejection::ReleaseTooOld { .. }
-            | PeerRejection::Removed { .. }
-            | PeerRejection::StaleDataDir { .. }),
+            rejection @ (HelloRejection::Malformed { .. }
+            | HelloRejection::ClusterMismatch { .. }
+            | HelloRejection::SlotCountMismatch { .. }
+            | HelloRejection::NotAdmitted { .. }
+            | HelloRejection::SameNode { .. }
+            | HelloRejection::ReleaseTooOld { .. }
+            | HelloRejection::Removed { .. }
+            | HelloRejection::StaleDataDir { .. }),
         ) => Err(WireError::Malformed {
             reason: rejection.to_string(),
         }),

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use ratelimit_core::api::CertError;
 use ratelimit_core::protocol::frame::encode;
-use ratelimit_core::protocol::peer::{DataDirAdvice, PeerRejection};
+use ratelimit_core::protocol::peer::{DataDirAdvice, HelloRejection};
 use ratelimit_core::types::NodeId;
 use ratelimit_transport::CloseCode;
 use ratelimit_transport::tls::Credentials;
@@ -26,7 +26,7 @@ use super::frame::PeerFrame;
 use super::link::{Link, close};
 use super::listener::PeerListener;
 use super::local::LocalPeer;
-use super::rejections::{RejectionCounters, RejectionKind};
+use super::rejections::{LogTopic, RejectionCounters};
 use super::snapshot::SnapshotClient;
 use super::watchdog::elicit_ack;
 use crate::gossip::generations::Generations;
@@ -68,7 +68,7 @@ struct PeerState {
     connector: Option<Connector>,
     connection: Option<ControlConnection>,
     /// The last rejection that was reported, so that it is not reported again.
-    last_rejection: Option<PeerRejection>,
+    last_rejection: Option<HelloRejection>,
     dial_failures: DialFailures,
 }
 
@@ -135,7 +135,7 @@ impl PeerNetwork {
     /// Counts and logs a protocol violation. The log is throttled.
     pub(crate) fn report_violation(&self, peer: NodeId, reason: &str) {
         let counters = self.admission.counters();
-        counters.record(RejectionKind::ProtocolViolation, &peer, reason);
+        counters.record(LogTopic::ProtocolViolation, &peer, reason);
     }
 
     /// Sets the roster that new connections are checked against. Existing connections stay open.
@@ -531,7 +531,7 @@ mod tests {
             });
             let reason = connection.await.closed().await.to_string();
             assert!(reason.contains("invalid frame"), "{reason}");
-            assert_eq!(one.rejections(RejectionKind::Malformed).await, u64::from(n));
+            assert_eq!(one.rejections(LogTopic::Malformed).await, u64::from(n));
         }
         let frame = PeerFrame::RosterDigest(1);
         assert!(one.with_network(move |net| net.send(two.id, &frame)).await);
@@ -604,7 +604,7 @@ mod tests {
                 net.on_connection_event(discovered(node, &address));
                 let error = PeerDialError::RejectedByPeer {
                     address: address.clone(),
-                    reason: PeerRejection::Removed { node: NodeId(1) },
+                    reason: HelloRejection::Removed { node: NodeId(1) },
                 };
                 report(net, node, ConnectorEvent::DialFailed(error));
                 assert_eq!(net.peers[&node].dial_failures.count(), 0);

@@ -17,7 +17,7 @@ pub trait PeerAcceptor: fmt::Debug + Send + Sync + 'static {
     fn accept<'a>(&'a self, connection: &'a Connection) -> PeerSession<'a>;
 
     /// Called for every rejected connection, whichever protocol it requested.
-    fn on_rejected(&self, address: SocketAddr, reason: RejectReason);
+    fn on_rejected(&self, address: SocketAddr, problem: CertificateProblem);
 }
 
 /// A peer connection being served. The server drops it on shutdown.
@@ -44,15 +44,15 @@ pub struct ForwardingPeer {
     pub stream: (SendStream, RecvStream, FrameBuffer),
 }
 
-/// Why an incoming connection was rejected.
+/// What is wrong with the certificates of an incoming connection, which ends before its hello.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RejectReason {
+pub enum CertificateProblem {
     /// The TLS handshake failed: the certificate was missing or issued by another CA.
-    Handshake,
+    Untrusted,
     /// A certificate has expired or is not yet valid, according to the clock of either side.
     Expired,
     /// The remote side aborted the handshake because it does not trust this node's certificate.
     NodeNotTrusted,
     /// The certificate's role may not use the requested protocol.
-    Role,
+    WrongRole,
 }

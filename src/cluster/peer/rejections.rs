@@ -10,9 +10,10 @@ use ratelimit_transport::CloseCode;
 
 use crate::gossip::identity::MemberId;
 
-/// Why a peer or its input was rejected.
+/// The topic under which a rejection is logged. Each is throttled separately, so that a flood of
+/// failed handshakes cannot hide a protocol violation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum RejectionKind {
+pub(super) enum LogTopic {
     /// The TLS handshake failed in either direction. Includes failed handshakes of clients.
     Handshake,
     /// The certificate's role may not use this protocol.
@@ -29,7 +30,7 @@ pub(super) enum RejectionKind {
     ProtocolViolation,
 }
 
-/// Rejections per [`RejectionKind`] since the process started.
+/// Rejections per [`LogTopic`] since the process started.
 #[derive(Debug, Default)]
 pub(crate) struct RejectionCounters([RejectionCounter; 7]);
 
@@ -40,20 +41,20 @@ struct RejectionCounter {
 }
 
 impl RejectionCounters {
-    /// Counts a rejection and logs it. The log is throttled per kind.
-    pub(super) fn record(&self, kind: RejectionKind, peer: &dyn std::fmt::Display, reason: &str) {
-        let counter = &self.0[kind as usize];
+    /// Counts a rejection and logs it. The log is throttled per topic.
+    pub(super) fn record(&self, topic: LogTopic, peer: &dyn std::fmt::Display, reason: &str) {
+        let counter = &self.0[topic as usize];
         counter.count.fetch_add(1, Ordering::Relaxed);
         let now = Duration::from_nanos(clock::mono_now().as_ns());
         let due = counter.throttle.lock().check(now);
         if let Some(suppressed) = due {
-            tracing::warn!(from = %peer, ?kind, reason, suppressed, "rejected input from a peer");
+            tracing::warn!(from = %peer, ?topic, reason, suppressed, "rejected input from a peer");
         }
     }
 
     /// Records an undecodable or invalid frame, and returns the close code for it.
     pub(crate) fn malformed(&self, peer: &MemberId, reason: &str) -> CloseCode {
-        self.record(RejectionKind::Malformed, &peer.address, reason);
+        self.record(LogTopic::Malformed, &peer.address, reason);
         CloseCode::BadFrame
     }
 
@@ -65,7 +66,7 @@ impl RejectionCounters {
     }
 
     #[cfg(test)]
-    pub(super) fn count(&self, kind: RejectionKind) -> u64 {
-        self.0[kind as usize].count.load(Ordering::Relaxed)
+    pub(super) fn count(&self, topic: LogTopic) -> u64 {
+        self.0[topic as usize].count.load(Ordering::Relaxed)
     }
 }

@@ -123,7 +123,7 @@ pub enum DataDirAdvice {
     AskAgain,
 }
 
-pub type PeerHelloResponse = Result<PeerWelcome, PeerRejection>;
+pub type PeerHelloResponse = Result<PeerWelcome, HelloRejection>;
 
 /// The sender's confirmation that it has reached the node it intended to.
 ///
@@ -138,7 +138,7 @@ pub struct PeerConfirm {
 /// Why the listener rejects a dialer. The messages are addressed to the dialer's operator, and
 /// "this node" in them is the listener.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum PeerRejection {
+pub enum HelloRejection {
     #[error("this node speaks protocol versions {oldest} to {newest}; upgrade the older one")]
     VersionMismatch { oldest: u16, newest: u16 },
     /// The first frame is not a valid hello.

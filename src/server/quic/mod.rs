@@ -26,7 +26,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use quinn::{Connection, ConnectionError, Endpoint, Incoming, RecvStream, SendStream};
-use ratelimit_cluster::peer::{ForwardingPeer, PeerAcceptor, PeerSessionOutcome, RejectReason};
+use ratelimit_cluster::peer::{
+    CertificateProblem, ForwardingPeer, PeerAcceptor, PeerSessionOutcome,
+};
 use ratelimit_cluster::proxy::Hop;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame::{FrameBuffer, decode, encode};
@@ -152,7 +154,7 @@ impl QuicFrontend {
             Some((Alpn::Admin, caller)) => self.serve_admin(&connection, caller).await,
             Some((Alpn::Peer, caller)) => self.serve_peer(&connection, caller).await,
             None => {
-                self.report_rejection(address, RejectReason::Role);
+                self.report_rejection(address, CertificateProblem::WrongRole);
                 Some(CloseCode::RoleRefused)
             }
         };
@@ -195,7 +197,7 @@ impl QuicFrontend {
             Ok(Ok(connection)) => return Some(connection),
             Ok(Err(error)) => {
                 tracing::debug!(%address, %error, "handshake failed");
-                if let Some(reason) = reject_reason(&error) {
+                if let Some(reason) = certificate_problem(&error) {
                     self.report_rejection(address, reason);
                 }
             }
@@ -204,9 +206,9 @@ impl QuicFrontend {
         None
     }
 
-    fn report_rejection(&self, address: SocketAddr, reason: RejectReason) {
+    fn report_rejection(&self, address: SocketAddr, problem: CertificateProblem) {
         if let Some(acceptor) = self.peer_acceptor.get() {
-            acceptor.on_rejected(address, reason);
+            acceptor.on_rejected(address, problem);
         }
     }
 
@@ -457,11 +459,11 @@ const fn permission_for(alpn: Alpn) -> Permission<'static> {
 
 /// Classifies a handshake failure. Returns `None` unless a TLS alert has ended it: any other cause,
 /// such as overload on either side, says nothing about the certificates.
-fn reject_reason(error: &ConnectionError) -> Option<RejectReason> {
+fn certificate_problem(error: &ConnectionError) -> Option<CertificateProblem> {
     Some(match (tls_alert(error)?, error) {
-        (ALERT_CERT_EXPIRED, _) => RejectReason::Expired,
-        (_, ConnectionError::ConnectionClosed(_)) => RejectReason::NodeNotTrusted,
-        _ => RejectReason::Handshake,
+        (ALERT_CERT_EXPIRED, _) => CertificateProblem::Expired,
+        (_, ConnectionError::ConnectionClosed(_)) => CertificateProblem::NodeNotTrusted,
+        _ => CertificateProblem::Untrusted,
     })
 }
 
@@ -529,7 +531,7 @@ mod tests {
     }
 
     #[test]
-    fn reject_reason_identifies_which_side_refused_the_certificate() {
+    fn certificate_problem_identifies_which_side_refused_the_certificate() {
         let bad_certificate = TransportErrorCode::crypto(42);
         let expired = TransportErrorCode::crypto(45);
         let local = |code: TransportErrorCode| ConnectionError::TransportError(code.into());
@@ -541,17 +543,20 @@ mod tests {
             })
         };
         for (error, expected) in [
-            (local(bad_certificate), Some(RejectReason::Handshake)),
-            (remote(bad_certificate), Some(RejectReason::NodeNotTrusted)),
-            (local(expired), Some(RejectReason::Expired)),
-            (remote(expired), Some(RejectReason::Expired)),
+            (local(bad_certificate), Some(CertificateProblem::Untrusted)),
+            (
+                remote(bad_certificate),
+                Some(CertificateProblem::NodeNotTrusted),
+            ),
+            (local(expired), Some(CertificateProblem::Expired)),
+            (remote(expired), Some(CertificateProblem::Expired)),
             (remote(TransportErrorCode::APPLICATION_ERROR), None),
             (remote(TransportErrorCode::CONNECTION_REFUSED), None),
             (local(TransportErrorCode::PROTOCOL_VIOLATION), None),
             (ConnectionError::CidsExhausted, None),
             (ConnectionError::TimedOut, None),
         ] {
-            assert_eq!(reject_reason(&error), expected, "{error}");
+            assert_eq!(certificate_problem(&error), expected, "{error}");
         }
     }
 }

@@ -2,7 +2,7 @@
 use std::collections::BTreeSet;
 
 use ratelimit_cluster::peer::{
-    ForwardingPeer, PeerAcceptor, PeerSession, PeerSessionOutcome, RejectReason,
+    CertificateProblem, ForwardingPeer, PeerAcceptor, PeerSession, PeerSessionOutcome,
 };
 use ratelimit_core::protocol::client::ResponseBody;
 use ratelimit_core::protocol::error::WireError;
@@ -319,7 +319,7 @@ impl PeerAcceptor for ForwardingAcceptor {
         })
     }
 
-    fn on_rejected(&self, _address: SocketAddr, _reason: RejectReason) {}
+    fn on_rejected(&self, _address: SocketAddr, _reason: CertificateProblem) {}
 }
 
 #[tokio::test]

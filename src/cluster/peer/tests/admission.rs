@@ -9,7 +9,7 @@ use ratelimit_core::policy::PolicySet;
 use ratelimit_core::protocol::hello::VERSIONS;
 use ratelimit_core::protocol::member_status::ReplicaEligibility;
 use ratelimit_core::protocol::peer::{
-    ConnectionKind, Generation, PeerConfirm, PeerHello, PeerRejection,
+    ConnectionKind, Generation, HelloRejection, PeerConfirm, PeerHello,
 };
 use ratelimit_core::types::{BootCounter, ClusterVersion, NodeId, Role, VersionRange};
 use ratelimit_engine::clock;
@@ -25,8 +25,8 @@ use crate::peer::dial::{Handshaker, PeerDialError, PeerHandshake};
 use crate::peer::frame::PeerFrame;
 use crate::peer::link::{ReadFrameError, read_frame, write_frame};
 use crate::peer::newcomers::Newcomers;
-use crate::peer::rejections::RejectionKind;
-use crate::peer::{ClusterIdentity, PeerAcceptor as _, RejectReason};
+use crate::peer::rejections::LogTopic;
+use crate::peer::{CertificateProblem, ClusterIdentity, PeerAcceptor as _};
 
 fn hello(node: u128, boot_counter: u64, address: &Address) -> PeerHello {
     PeerHello {
@@ -71,7 +71,7 @@ async fn expect_rejection(
     dialer: &Handshaker,
     node: &TestNode,
     hello: &PeerHello,
-) -> PeerRejection {
+) -> HelloRejection {
     match dialer.connect(&node.address, socket(node), hello).await {
         Err(PeerDialError::RejectedByPeer { reason, .. }) => reason,
         other => panic!("{hello:?}: {other:?}"),
@@ -128,13 +128,13 @@ async fn invalid_hellos_are_rejected_with_a_reason_and_counted() {
             "{expected}: {rejection}"
         );
     }
-    for (kind, count) in [
-        (RejectionKind::Cluster, 3),
-        (RejectionKind::Version, 1),
-        (RejectionKind::Malformed, 1),
-        (RejectionKind::Identity, 4),
+    for (topic, count) in [
+        (LogTopic::Cluster, 3),
+        (LogTopic::Version, 1),
+        (LogTopic::Malformed, 1),
+        (LogTopic::Identity, 4),
     ] {
-        assert_eq!(one.rejections(kind).await, count, "{kind:?}");
+        assert_eq!(one.rejections(topic).await, count, "{topic:?}");
     }
     assert_eq!(one.with_network(|net| net.rejected_count()).await, 9);
     assert_eq!(one.with_network(|net| net.connected().count()).await, 0);
@@ -208,7 +208,7 @@ async fn a_copy_that_lacks_writes_is_removed_whatever_its_boot_counter_and_certi
     for (node, certificate) in [(2, 2), (2, 3), (1, 1)] {
         let rejection = expect_rejection(&dialer(certificate), &one, &started_at(node, 59)).await;
         assert!(
-            matches!(rejection, PeerRejection::StaleDataDir { .. }),
+            matches!(rejection, HelloRejection::StaleDataDir { .. }),
             "{rejection}"
         );
     }
@@ -283,20 +283,20 @@ async fn untrusted_certificates_and_other_roles_are_rejected() {
 }
 
 #[tokio::test]
-async fn the_servers_rejections_are_counted_by_kind() {
+async fn the_servers_rejections_are_counted_by_topic() {
     let authority = CertificateAuthority::create("test").unwrap();
     let mut one = TestNode::start(&authority, 1);
     let listener = one.with_network(|net| net.listener()).await;
     for reason in [
-        RejectReason::Role,
-        RejectReason::Handshake,
-        RejectReason::Expired,
-        RejectReason::NodeNotTrusted,
+        CertificateProblem::WrongRole,
+        CertificateProblem::Untrusted,
+        CertificateProblem::Expired,
+        CertificateProblem::NodeNotTrusted,
     ] {
         listener.on_rejected(socket(&one), reason);
     }
-    assert_eq!(one.rejections(RejectionKind::Role).await, 1);
-    assert_eq!(one.rejections(RejectionKind::Handshake).await, 3);
+    assert_eq!(one.rejections(LogTopic::Role).await, 1);
+    assert_eq!(one.rejections(LogTopic::Handshake).await, 3);
 }
 
 #[tokio::test]
@@ -338,7 +338,7 @@ async fn a_seed_of_another_cluster_is_reported_once() {
     let rejection = two.describe_next().await;
     assert!(rejection.starts_with(&format!("rejected by seed {}", seed.address)));
     assert!(rejection.contains("correct the addresses in [cluster] join"));
-    while seed.rejections(RejectionKind::Cluster).await < 3 {
+    while seed.rejections(LogTopic::Cluster).await < 3 {
         tokio::task::yield_now().await;
     }
     three.set_targets(&[&two]).await;
@@ -386,7 +386,7 @@ async fn a_control_connection_needs_the_lower_id_and_a_valid_confirmation() {
         .await;
         let reason = handshake.connection.closed().await.to_string();
         assert!(reason.contains("invalid frame"), "{reason}");
-        assert_eq!(two.rejections(RejectionKind::Malformed).await, count);
+        assert_eq!(two.rejections(LogTopic::Malformed).await, count);
     }
 }
 
@@ -426,7 +426,7 @@ async fn a_release_is_too_old_for_the_promise_of_either_end() {
         };
         let rejection = expect_rejection(&dialer, &one, &hello).await;
         assert!(
-            matches!(rejection, PeerRejection::ReleaseTooOld { node, .. } if node == NodeId(old_node)),
+            matches!(rejection, HelloRejection::ReleaseTooOld { node, .. } if node == NodeId(old_node)),
             "{rejection}"
         );
     }

@@ -8,7 +8,7 @@ use ratelimit_core::protocol::client::{
     CheckRequest, Request, RequestBody, Response, ResponseBody,
 };
 use ratelimit_core::protocol::frame::{FrameBuffer, decode, encode};
-use ratelimit_core::protocol::peer::{Generation, PeerHelloResponse, PeerRejection};
+use ratelimit_core::protocol::peer::{Generation, HelloRejection, PeerHelloResponse};
 use ratelimit_core::types::{BootCounter, ClusterVersion, NodeId, Role};
 use ratelimit_engine::VersionGate;
 use ratelimit_server::node::{Node, NodeOptions};
@@ -21,7 +21,7 @@ use crate::gossip::identity::{Address, MemberId};
 use crate::gossip::roster::Roster;
 use crate::gossip::swim::MAX_PACKET_BYTES;
 use crate::peer::frame::PeerFrame;
-use crate::peer::rejections::RejectionKind;
+use crate::peer::rejections::LogTopic;
 use crate::peer::{JoiningNode, LocalPeer, decode_requests_welcome, join};
 
 #[tokio::test]
@@ -104,7 +104,7 @@ async fn discovery_tolerates_a_dead_seed_and_the_node_itself() {
     assert_eq!(two.describe_next().await, "connected 1");
     assert_eq!(one.describe_next().await, "connected 2");
     assert_eq!(two.with_network(|net| net.connected().count()).await, 1);
-    assert_eq!(two.rejections(RejectionKind::Identity).await, 0);
+    assert_eq!(two.rejections(LogTopic::Identity).await, 0);
 }
 
 #[tokio::test]
@@ -343,7 +343,7 @@ async fn a_forwarding_peer_is_served_like_a_client() {
     let stop = move || node.stop(Duration::ZERO).unwrap();
     tokio::task::spawn_blocking(stop).await.unwrap();
 
-    let rejection = PeerRejection::ClusterMismatch { cluster: 77 };
+    let rejection = HelloRejection::ClusterMismatch { cluster: 77 };
     let mut bytes = Vec::new();
     encode(&PeerHelloResponse::Err(rejection), &mut bytes).unwrap();
     let error = decode_requests_welcome(&bytes[4..]).unwrap().unwrap_err();

@@ -14,7 +14,7 @@ use super::{CLUSTER, TestNode, credentials, free_address, node_name};
 use crate::gossip::identity::Address;
 use crate::gossip::roster::{Roster, RosterEntry};
 use crate::peer::join::JoinError;
-use crate::peer::rejections::RejectionKind;
+use crate::peer::rejections::LogTopic;
 use crate::peer::{JoiningNode, join};
 
 fn joiner(id: u128) -> JoiningNode {
@@ -77,7 +77,7 @@ async fn a_rejected_join_fails_immediately_with_the_reason() {
             other => panic!("{other:?}"),
         }
     }
-    assert_eq!(one.rejections(RejectionKind::Identity).await, 2);
+    assert_eq!(one.rejections(LogTopic::Identity).await, 2);
     let none = join(&[], &node, &joiner(3), timeout).await;
     assert!(matches!(none, Err(JoinError::NoSeeds)), "{none:?}");
 

@@ -18,7 +18,7 @@ use ratelimit_transport::tls::{ClientAuth, Credentials};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use super::rejections::RejectionKind;
+use super::rejections::LogTopic;
 use super::{ClusterIdentity, LocalPeer, PeerEvent, PeerNetwork};
 use crate::gossip::identity::{Address, MemberId};
 use crate::gossip::roster::Roster;
@@ -146,9 +146,9 @@ impl TestNode {
         self.with_network(|net| net.set_targets(targets)).await;
     }
 
-    /// The number of rejections of this kind.
-    pub(super) async fn rejections(&mut self, kind: RejectionKind) -> u64 {
-        self.with_network(move |net| net.admission().counters().count(kind))
+    /// The number of rejections under this topic.
+    pub(super) async fn rejections(&mut self, topic: LogTopic) -> u64 {
+        self.with_network(move |net| net.admission().counters().count(topic))
             .await
     }
 
