@@ -30,18 +30,32 @@ impl KeyBudget {
     /// Counts a new key, unless the policy has `max_keys` already or the disk has no room for it.
     #[inline]
     pub(super) fn admit(&self, max_keys: Option<u64>) -> Result<(), KeyRefusal> {
-        let max_keys = max_keys.unwrap_or(UNBOUNDED);
-        let ceiling = max_keys.min(self.disk_ceiling.load(Relaxed));
-        if ceiling == UNBOUNDED {
+        if max_keys.is_none() && self.disk_ceiling.load(Relaxed) == UNBOUNDED {
             // The common case writes no shared memory.
             return Ok(());
         }
-        let increment = |keys| (keys < ceiling).then_some(keys + 1);
-        match self.keys.fetch_update(Relaxed, Relaxed, increment) {
-            Ok(_) => Ok(()),
-            Err(keys) if keys >= max_keys => Err(KeyRefusal::MaxKeys),
-            Err(_) => Err(KeyRefusal::DiskSpace),
+        let mut admitted = Ok(());
+        let increment = |keys| {
+            admitted = self.require_room_beside(keys, max_keys);
+            admitted.is_ok().then_some(keys + 1)
+        };
+        self.keys.fetch_update(Relaxed, Relaxed, increment).ok();
+        admitted
+    }
+
+    /// Fails as [`Self::admit`] would, but counts nothing.
+    pub(super) fn require_room(&self, max_keys: Option<u64>) -> Result<(), KeyRefusal> {
+        self.require_room_beside(self.keys(), max_keys)
+    }
+
+    fn require_room_beside(&self, keys: u64, max_keys: Option<u64>) -> Result<(), KeyRefusal> {
+        if max_keys.is_some_and(|max_keys| keys >= max_keys) {
+            return Err(KeyRefusal::MaxKeys);
         }
+        if keys >= self.disk_ceiling.load(Relaxed) {
+            return Err(KeyRefusal::DiskSpace);
+        }
+        Ok(())
     }
 
     pub(crate) fn keys(&self) -> u64 {

@@ -11,7 +11,7 @@ use super::locked::LockedKey;
 use super::quarantine::{self, QuarantineLeft};
 use super::{blocks, outcomes, overrides, records};
 use crate::table::prefetch::prefetch;
-use crate::table::query::{Decided, NoVerdict};
+use crate::table::query::{Decided, NoVerdict, Unusable};
 use crate::table::record_map::{RecordIndex, StateFlags};
 use crate::table::stripes::Stripes;
 
@@ -66,6 +66,14 @@ pub(crate) fn peek(key: &mut LockedKey<'_>) -> Result<Decided, NoVerdict> {
     let found = key.find()?;
     let effective = EffectiveLimits::of(key, found);
     let verdict = preview(key, found, &effective)?;
+
+    // A gateway may peek before a request and charge after it. If the peek passed for a key that
+    // has no room, its charges would all be refused, and it would never reach its limit.
+    if found.is_none() && key.query.cost > 0 {
+        let room = key.query.budget.require_room(key.query.policy.max_keys);
+        room.map_err(Unusable::NewKeyRefused)?;
+    }
+
     let limits = effective.limits();
     Ok(outcomes::decided_without_change(key, verdict, limits))
 }

@@ -31,6 +31,9 @@ const LIMITS: &str = r#"
     shadow = true
     [policy.odd]
     limit = "200/90s"
+    [policy.bounded]
+    limit = "10/day"
+    max_keys = 1
 
     [[envoy]]
     domain = "edge"
@@ -59,6 +62,9 @@ const LIMITS: &str = r#"
     match = [{ key = "weighted" }]
     policy = "address"
     hits = "cost"
+    [[envoy.rule]]
+    match = [{ key = "bounded" }]
+    policy = "bounded"
 "#;
 
 /// Parses a space-separated list of `key=value` entries and the options `hits:N`, `refund` and
@@ -293,6 +299,23 @@ async fn descriptor_hits_are_charged_and_zero_hits_peek() {
             // A shadow policy always allows.
             (&["trial=1 hits:1"], 0, "OK: ok 0/1 HOUR"),
             (&["trial=1 hits:0"], 0, "OK: ok 0/1 HOUR"),
+        ],
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn zero_hits_do_not_pass_for_a_key_whose_usage_could_not_be_counted() {
+    let node = TestNode::start(LIMITS).await;
+    assert_steps(
+        &node,
+        &[
+            (&["bounded=1 hits:0"], 0, "OK: ok 10/10 DAY"),
+            (&["bounded=1 hits:4"], 0, "OK: ok 6/10 DAY"),
+            // The policy has reached `max_keys`.
+            (&["bounded=2 hits:4"], 0, "OVER: over"),
+            (&["bounded=2 hits:0"], 0, "OVER: over"),
+            (&["bounded=1 hits:0"], 0, "OK: ok 6/10 DAY"),
         ],
     )
     .await;
