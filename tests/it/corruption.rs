@@ -338,19 +338,19 @@ fn a_directory_with_another_magic_number_is_refused_before_any_file_is_created()
     let data = sandbox.data();
     let mut entry = vec![7; 42];
     entry.extend(crc32fast::hash(&entry).to_le_bytes());
-    fs::create_dir_all(&data).unwrap();
+    fs::create_dir_all(data).unwrap();
     fs::write(data.join("watermark"), entry).unwrap();
 
     for command in [&["start"][..], &["serve", "--create"]] {
         let output = Command::new(env!("CARGO_BIN_EXE_ratelimitd"))
             .args(command)
             .args(["--listen", "127.0.0.1:0", "--data-dir"])
-            .arg(&data)
+            .arg(data)
             .output()
             .unwrap();
         let error = String::from_utf8_lossy(&output.stderr);
         assert!(error.contains("was not written by a release"), "{output:?}");
-        assert_eq!(fs::read_dir(&data).unwrap().count(), 1, "{command:?}");
+        assert_eq!(fs::read_dir(data).unwrap().count(), 1, "{command:?}");
     }
 }
 
