@@ -17,7 +17,6 @@ use ratelimit_core::protocol::frame::{
     FrameBuffer, MAX_ADMIN_REQUEST_BYTES, MAX_ADMIN_RESPONSE_BYTES,
 };
 use ratelimit_core::protocol::replicas::SlotView;
-use ratelimit_core::protocol::vitals::NodeVitals;
 use ratelimit_core::types::validate_key;
 
 use super::conn::EstablishedSession;
@@ -93,12 +92,6 @@ impl Admin {
     /// Returns the node's status and counters.
     pub async fn status(&self) -> Result<NodeStatus, Error> {
         self.call(call::admin::node_status()).await
-    }
-
-    /// Returns what the node has measured about its CPU, its disk and its network. A node whose
-    /// release supports only cluster version 1 refuses this.
-    pub async fn vitals(&self) -> Result<NodeVitals, Error> {
-        self.call(call::admin::vitals()).await
     }
 
     /// Returns the most frequently checked of the keys that the node owns.

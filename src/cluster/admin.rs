@@ -105,7 +105,6 @@ impl AdminApi {
             AdminRequest::NodeStatus => {
                 AdminResponse::NodeStatus(self.run_blocking(Self::status).await?.into())
             }
-            AdminRequest::Vitals => AdminResponse::Vitals(cluster.vitals()),
             AdminRequest::Hot => AdminResponse::Hot(engine.hot_keys().into()),
             AdminRequest::Activity { max_samples } => {
                 let max_samples = usize::from(*max_samples);
@@ -208,6 +207,7 @@ impl AdminApi {
             replica_links: replica_links(&self.replicator.replica_lags(), &view),
             without_quorum: self.replicator.slots_without_quorum(),
             acknowledgements_refused: rejected_acks(&self.replicator.rejections()),
+            vitals: self.cluster.vitals(),
             ..self.engine.status()
         }
     }

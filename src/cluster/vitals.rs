@@ -99,7 +99,6 @@ impl VitalsMonitor {
         })
     }
 
-    /// The measurements. Only the controller knows [`NodeVitals::is_lossy`].
     pub(crate) fn report(&self) -> NodeVitals {
         let slow_disk_percent = self.disk.lock().samples.percent_bad(DISK_SAMPLES);
         let links = self.links.lock();
@@ -110,7 +109,6 @@ impl VitalsMonitor {
             late_percent: self.lateness.percent(),
             slow_disk_percent,
             links: links.collect(),
-            is_lossy: false,
         }
     }
 }

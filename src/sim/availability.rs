@@ -265,7 +265,10 @@ pub(crate) fn lossy_cluster() {
     world.run_for(5 * SECOND);
     let is_any_lossy = |world: &World| {
         let mut nodes = world.machines().into_iter().filter_map(|id| world.node(id));
-        nodes.any(|node| node.cluster.vitals().is_lossy)
+        nodes.any(|node| {
+            let view = node.cluster.view();
+            view.nodes.iter().any(|member| member.status.is_lossy())
+        })
     };
     let before = world.reconfigurations();
     for (loss, span) in [(0.3, 120 * SECOND), (0.0, 15 * SECOND)] {

@@ -81,7 +81,6 @@ fn begin(actor: &Actor, request: &AdminRequest<'_>) -> Option<AuditEntry> {
         | AdminRequest::PolicyText(_)
         | AdminRequest::Slot(_)
         | AdminRequest::Hot
-        | AdminRequest::Vitals
         | AdminRequest::Init(InitStep::FindFounder)
         | AdminRequest::BackupPage(_)
         | AdminRequest::Activity { .. } => return None,

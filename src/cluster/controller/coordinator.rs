@@ -230,7 +230,6 @@ impl Coordinator {
             transfers: self.driver.transfer_stats(),
             rejected_messages: self.network.rejected_count(),
             freezes: self.driver.downtime().freeze_stats(),
-            is_lossy: self.members.status().owner == OwnerEligibility::LosingPackets,
             removal_reason: self.removal_reason.clone(),
             replacement_obstacle: replacement_obstacle.map(str::to_owned),
             targets: Arc::clone(self.placement.targets()),

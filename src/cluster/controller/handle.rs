@@ -156,7 +156,7 @@ pub(super) enum RecoveryObstacle {
 #[derive(Debug, Clone, Default)]
 pub struct ClusterView {
     /// Every node in the roster, ordered by id.
-    pub(crate) nodes: Vec<RingNode>,
+    pub nodes: Vec<RingNode>,
     /// The nodes to which this node keeps replication streams.
     pub neighbours: BTreeSet<NodeId>,
     /// The other members with which it has no control connection.
@@ -167,8 +167,6 @@ pub struct ClusterView {
     /// How many messages and connections from peers were rejected.
     pub(crate) rejected_messages: u64,
     pub(crate) freezes: FreezeStats,
-    /// Whether this node hands off its slots because it loses packets.
-    pub(crate) is_lossy: bool,
     /// Set if the cluster has removed this node.
     pub(crate) removal_reason: Option<String>,
     /// Why this node cannot replace the member that had its address.
@@ -218,11 +216,8 @@ impl ClusterHandle {
     }
 
     /// What this node has measured. It does not wait for the controller.
-    pub fn vitals(&self) -> NodeVitals {
-        NodeVitals {
-            is_lossy: self.view().is_lossy,
-            ..self.vitals.report()
-        }
+    pub(crate) fn vitals(&self) -> NodeVitals {
+        self.vitals.report()
     }
 
     pub(super) fn publish_view(&self, view: ClusterView) {

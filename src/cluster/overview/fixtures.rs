@@ -106,8 +106,7 @@ pub fn status_mut(reply: &mut NodeReply) -> &mut NodeStatus {
 }
 
 pub fn vitals_mut(reply: &mut NodeReply) -> &mut NodeVitals {
-    let report = reply.result.as_mut().unwrap();
-    report.vitals.get_or_insert_default()
+    &mut status_mut(reply).vitals
 }
 
 /// Makes a node report that its replication streams to `peers` are down.

@@ -501,7 +501,7 @@ async fn finish_dial(dial: &mut Dial) -> Result<Admin, PollError> {
 async fn fetch_report(admin: &Admin) -> Result<NodeReport, PollError> {
     let start = mono_now();
     let ring = async { (admin.ring().await, mono_now().since(start)) };
-    let ((ring, round_trip), status, vitals) = join!(ring, admin.status(), admin.vitals());
+    let ((ring, round_trip), status) = join!(ring, admin.status());
     let ring = match ring {
         Ok(ring) => ring,
         Err(error) => return Err(PollError::without_ring(error, status.as_ref().ok())),
@@ -509,7 +509,6 @@ async fn fetch_report(admin: &Admin) -> Result<NodeReport, PollError> {
     Ok(NodeReport {
         ring,
         status: status.ok(),
-        vitals: vitals.ok(),
         round_trip_us: u64::try_from(round_trip.as_micros()).unwrap_or(u64::MAX),
         ..NodeReport::default()
     })

@@ -2,9 +2,7 @@
 
 use std::fmt;
 
-use ratelimit_client::{
-    NodeLoad, NodeState, NodeStatus, NodeVitals, RingNode, RingStatus, StorageHealth,
-};
+use ratelimit_client::{NodeLoad, NodeState, NodeStatus, RingNode, RingStatus, StorageHealth};
 use serde::Serialize;
 
 use super::format::{NodeId, escape, per_second};
@@ -80,8 +78,6 @@ pub struct NodeReport {
     pub ring: RingStatus,
     /// `None` if that request failed.
     pub status: Option<NodeStatus>,
-    /// `None` if that request failed, as it does on an old release.
-    pub vitals: Option<NodeVitals>,
     pub round_trip_us: u64,
     pub rates: CheckRates,
 }

@@ -73,7 +73,7 @@ fn lossy_links(cluster: &ClusterSnapshot<'_>) -> BTreeSet<(NodeId, NodeId)> {
 
     let mut pairs = BTreeSet::new();
     for report in &cluster.reports {
-        for link in report.vitals.iter().flat_map(|vitals| &vitals.links) {
+        for link in report.status.iter().flat_map(|status| &status.vitals.links) {
             let a = report.node();
             let b = NodeId(link.node);
             if link.is_lossy() && sound.contains(&a) && sound.contains(&b) {
@@ -86,9 +86,11 @@ fn lossy_links(cluster: &ClusterSnapshot<'_>) -> BTreeSet<(NodeId, NodeId)> {
 
 #[cfg(test)]
 mod tests {
-    use ratelimit_client::{LinkLoss, NodeVitals};
+    use ratelimit_client::{LinkLoss, OwnerEligibility};
 
-    use crate::overview::fixtures::{disconnect, node_id, replicated, status_mut, vitals_mut};
+    use crate::overview::fixtures::{
+        disconnect, node_id, replicated, ring_mut, status_mut, vitals_mut,
+    };
     use crate::overview::{ClusterSnapshot, Health, NodeReply};
 
     /// The text of the verdict on a cluster whose first node has lost its links and its quorum.
@@ -110,25 +112,28 @@ mod tests {
 
     #[test]
     fn the_same_symptoms_get_the_advice_for_their_measured_cause() {
-        type Measure = fn(&mut NodeVitals);
+        type Measure = fn(&mut NodeReply);
         let cases: [(Measure, &str, bool); 5] = [
             (
-                |v| v.late_percent = 90,
+                |n| vitals_mut(n).late_percent = 90,
                 "because 10.0.0.1:7400 is short of CPU",
                 false,
             ),
             (
-                |v| v.slow_disk_percent = 90,
+                |n| vitals_mut(n).slow_disk_percent = 90,
                 "because the disk of 10.0.0.1:7400 is slow",
                 false,
             ),
             (
-                |v| (v.late_percent, v.slow_disk_percent) = (100, 100),
+                |n| {
+                    vitals_mut(n).late_percent = 100;
+                    vitals_mut(n).slow_disk_percent = 100;
+                },
                 "because the disk of 10.0.0.1:7400 is slow",
                 false,
             ),
             (
-                |v| v.is_lossy = true,
+                |n| ring_mut(n).nodes[0].status.owner = OwnerEligibility::LosingPackets,
                 "because 10.0.0.1:7400 loses packets",
                 true,
             ),
@@ -139,7 +144,7 @@ mod tests {
             ),
         ];
         for (measure, cause, blames_network) in cases {
-            let text = verdict(|replies| measure(vitals_mut(&mut replies[0])));
+            let text = verdict(|replies| measure(&mut replies[0]));
             assert!(text.contains(cause), "{text}");
             assert_eq!(text.contains("network"), blames_network, "{text}");
         }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ratelimit_client::{Bottleneck, HandOff, MemberStatus, NodeState, NodeVitals};
+use ratelimit_client::{Bottleneck, HandOff, MemberStatus, NodeState};
 
 use super::format::{NodeId, PolicyHash, escape};
 use super::redundancy::Redundancy;
@@ -131,20 +131,17 @@ impl<'a> NodeSummary<'a> {
 
     /// What slows the node down, unless its storage has failed altogether.
     pub fn bottleneck(&self) -> Option<Bottleneck> {
-        let report = self.report?;
-        let status = report.status.as_ref();
-        if status.is_some_and(|status| !status.storage.is_ok()) {
+        let status = self.report?.status.as_ref()?;
+        if !status.storage.is_ok() {
             return None;
         }
-        let measured = report.vitals.as_ref().and_then(NodeVitals::bottleneck);
-        let has_stalls = status.is_some_and(|status| status.disk_is_slow);
-        measured.or_else(|| has_stalls.then_some(Bottleneck::Disk))
+        let measured = status.vitals.bottleneck();
+        measured.or_else(|| status.disk_is_slow.then_some(Bottleneck::Disk))
     }
 
-    /// See [`NodeVitals::is_lossy`].
+    /// Whether the node itself reports that it hands off its slots because it loses packets.
     pub fn is_lossy(&self) -> bool {
-        let vitals = self.report.and_then(|report| report.vitals.as_ref());
-        vitals.is_some_and(|vitals| vitals.is_lossy)
+        self.report.is_some_and(|report| report.ring.is_lossy())
     }
 
     pub fn state_name(&self) -> &'static str {

@@ -61,9 +61,6 @@ pub enum AdminRequest<'a> {
     PolicyHistory,
     /// Reads the text of this version of the policies.
     PolicyText(u64),
-    /// Reads what the node has measured about its CPU, disk and network. A node of cluster version
-    /// 1 fails with [`WireError::Malformed`].
-    Vitals,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,7 +91,6 @@ pub enum AdminResponse {
     PolicyHistory(Vec<PolicyVersion>),
     /// `None` if the cluster does not keep that version.
     PolicyText(Option<String>),
-    Vitals(NodeVitals),
 }
 
 impl AdminResponse {
@@ -221,6 +217,18 @@ impl RingStatus {
         };
         let runs = self.runs.iter().filter(|(_, owner, _)| is_self(*owner));
         runs.map(|(slots, ..)| u32::from(*slots)).sum()
+    }
+
+    /// The entry of the reporting node, unless it is not part of a cluster.
+    #[must_use]
+    pub fn own_entry(&self) -> Option<&RingNode> {
+        self.nodes.iter().find(|entry| entry.node == self.node)
+    }
+
+    /// Whether the reporting node hands off its slots because it loses packets.
+    #[must_use]
+    pub fn is_lossy(&self) -> bool {
+        self.own_entry().is_some_and(|own| own.status.is_lossy())
     }
 
     /// How many more nodes can ever join. A cluster remembers all its past members, up to 4096.
@@ -726,6 +734,9 @@ pub struct NodeStatus {
     pub promised_version: ClusterVersion,
     /// The newest cluster version that the node's release supports.
     pub supported_version: ClusterVersion,
+    /// What the node has measured about its CPU, its disk and its network.
+    #[serde(default)]
+    pub vitals: NodeVitals,
 }
 
 /// Whether a node can use its wall clock for calendar quotas. No other limit needs that clock.

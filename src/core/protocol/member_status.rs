@@ -66,6 +66,12 @@ impl MemberStatus {
         self.is_member() && !self.may_hold_replicas()
     }
 
+    /// Whether the node hands off its slots because it loses packets.
+    #[must_use]
+    pub const fn is_lossy(self) -> bool {
+        matches!(self.owner, OwnerEligibility::LosingPackets)
+    }
+
     /// Whether replicas may move to the node.
     #[must_use]
     pub const fn may_hold_replicas(self) -> bool {

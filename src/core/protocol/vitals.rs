@@ -13,8 +13,6 @@ pub struct NodeVitals {
     pub slow_disk_percent: u8,
     /// The loss on the link to each neighbour.
     pub links: Vec<LinkLoss>,
-    /// Whether the node has handed off its slots because it loses packets.
-    pub is_lossy: bool,
 }
 
 /// The packet loss between a node and one of its neighbours.

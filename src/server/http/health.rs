@@ -14,7 +14,6 @@ use http::{Method, StatusCode, Uri};
 use ratelimit_cluster::TransferStats;
 use ratelimit_core::protocol::admin::{NodeState, NodeStatus, RingNode, RingStatus, StorageHealth};
 use ratelimit_core::protocol::call;
-use ratelimit_core::protocol::vitals::NodeVitals;
 use ratelimit_engine::{CommitLatencies, PolicyMetrics, WaitMetrics};
 use ratelimit_transport::tls::CertExpiry;
 use schemars::JsonSchema;
@@ -77,7 +76,6 @@ pub(crate) struct NodeMetrics {
 pub(super) struct StatusSnapshot {
     status: Option<Box<NodeStatus>>,
     ring: RingStatus,
-    vitals: NodeVitals,
 }
 
 impl StatusSnapshot {
@@ -89,11 +87,6 @@ impl StatusSnapshot {
     /// Empty if the ring query failed.
     pub(super) const fn ring(&self) -> &RingStatus {
         &self.ring
-    }
-
-    /// All zero if that query failed.
-    pub(super) const fn vitals(&self) -> &NodeVitals {
-        &self.vitals
     }
 }
 
@@ -147,11 +140,9 @@ impl StatusProbe {
         let query = tokio::spawn(async move {
             let status = dispatcher.query_node(call::admin::node_status()).await;
             let ring = dispatcher.query_node(call::admin::ring_status()).await;
-            let vitals = dispatcher.query_node(call::admin::vitals()).await;
             let snapshot = Arc::new(StatusSnapshot {
                 status: status.map(Box::new),
                 ring: ring.unwrap_or_default(),
-                vitals: vitals.unwrap_or_default(),
             });
             *latest = CompletedQuery { sequence, snapshot };
             Arc::clone(&latest.snapshot)
@@ -214,7 +205,7 @@ impl Readiness {
             reasons.extend(failures(status));
             reasons.extend(recently_restarted(status, &snapshot.ring));
         }
-        if snapshot.vitals.is_lossy {
+        if snapshot.ring.is_lossy() {
             reasons.push("the node loses packets, and hands off its slots".to_owned());
         } else {
             reasons.extend(leaving(&snapshot.ring).or_else(|| isolated(&snapshot.ring)));
@@ -265,7 +256,7 @@ fn recently_restarted(status: &NodeStatus, ring: &RingStatus) -> Option<String> 
 
 /// A node that is handing off its slots still responds, but should get no new traffic.
 fn leaving(ring: &RingStatus) -> Option<String> {
-    let state = ring.nodes.iter().find(|node| node.node == ring.node)?.state;
+    let state = ring.own_entry()?.state;
     matches!(
         state,
         NodeState::Draining | NodeState::Stopping | NodeState::Left | NodeState::Removed

@@ -98,7 +98,7 @@ impl Collector for Scrape {
         write_process(out, status, &node)?;
         write_checks(out, status, &node)?;
         write_waiters(out, &node.waiters)?;
-        write_vitals(out, self.snapshot.vitals())?;
+        write_vitals(out, &status.vitals, ring)?;
         write_memory(out, status)?;
         write_storage(out, status, &node)?;
         write_cluster(out, status, ring)?;
@@ -248,7 +248,7 @@ fn write_waiters(out: &mut MetricWriter<'_>, waiters: &WaitMetrics) -> fmt::Resu
 }
 
 #[rustfmt::skip]
-fn write_vitals(out: &mut MetricWriter<'_>, vitals: &NodeVitals) -> fmt::Result {
+fn write_vitals(out: &mut MetricWriter<'_>, vitals: &NodeVitals, ring: &RingStatus) -> fmt::Result {
     let bottlenecks = [("cpu", Bottleneck::Cpu), ("disk", Bottleneck::Disk)]
         .map(|(name, kind)| ([("kind", name)], u64::from(vitals.bottleneck() == Some(kind))));
     let lossy_links = vitals.links.iter().filter(|link| link.is_lossy()).count();
@@ -256,7 +256,7 @@ fn write_vitals(out: &mut MetricWriter<'_>, vitals: &NodeVitals) -> fmt::Result 
         "1 if a shortage of CPU, or a slow disk, has held the node up for half of the last 10 s or so.")?;
     out.gauge("ratelimit_lossy_links", lossy_links as u64,
         "Neighbours to which at least a fifth of the recent pings were lost.")?;
-    out.gauge("ratelimit_lossy", vitals.is_lossy.into(),
+    out.gauge("ratelimit_lossy", ring.is_lossy().into(),
         "1 while the node owns no slots, because it loses packets to peers that hear each other well.")
 }
 

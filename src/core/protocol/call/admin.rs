@@ -8,7 +8,6 @@ use crate::protocol::admin::{
 use crate::protocol::backup::{BackupHeader, BackupPage, BackupPageRequest};
 use crate::protocol::client::PolicyKey;
 use crate::protocol::replicas::SlotView;
-use crate::protocol::vitals::NodeVitals;
 
 pub fn inspect(target: PolicyKey<'_>) -> AdminCall<'_, KeyInspection> {
     call! {
@@ -28,13 +27,6 @@ pub fn node_status() -> AdminCall<'static, NodeStatus> {
     call! {
         AdminRequest::NodeStatus,
         AdminResponse::NodeStatus(status) => *status,
-    }
-}
-
-pub fn vitals() -> AdminCall<'static, NodeVitals> {
-    call! {
-        AdminRequest::Vitals,
-        AdminResponse::Vitals(vitals) => vitals,
     }
 }
 

@@ -6,7 +6,7 @@ use ratelimit_client::{Admin, Error, NodeStatus, RingReplicas, RingStatus, Stora
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::cluster::{SlotAssignment, damage_of, find_member, has_departed, lost_slots_warning};
+use crate::cluster::{SlotAssignment, damage_of, has_departed, lost_slots_warning};
 use crate::format::{
     NodeId, PolicyHash, bytes, duration, escape, join, number, plural, with_percent,
 };
@@ -107,12 +107,19 @@ impl Serialize for NodeStatusOutput {
             })
             .collect();
 
+        let losses: Value = status
+            .vitals
+            .links
+            .drain(..)
+            .map(|link| json!({ "node": NodeId(link.node), "loss_percent": link.loss_percent }))
+            .collect();
         let [none, process, fsync] = status.durability;
         let mut json = serde_json::to_value(&status).map_err(serde::ser::Error::custom)?;
         json["address"] = json!(self.address);
         json["cluster"] = json!(self.cluster);
         json["durability"] = json!({ "none": none, "process": process, "fsync": fsync });
         json["replica_links"] = links;
+        json["vitals"]["links"] = losses;
         json["acknowledgements_refused"] = status.acknowledgements_refused.into_iter().collect();
         json.serialize(serializer)
     }
@@ -219,7 +226,7 @@ impl ClusterSection {
             *states.entry(member.state.as_str()).or_default() += 1;
         }
 
-        let own = find_member(ring, NodeId(ring.node));
+        let own = ring.own_entry();
         let own_status = own.map(|own| own.status).unwrap_or_default();
         let policies = PolicyHash(own.map_or(0, |own| own.policies));
         let differs = |hash: PolicyHash| policies.is_known() && hash.is_known() && hash != policies;
@@ -355,7 +362,9 @@ impl ReplicaSection {
 
 #[cfg(test)]
 mod tests {
-    use ratelimit_client::{ClockHealth, NodeState, OwnerEligibility, ReplicaGroup, ReplicaLink};
+    use ratelimit_client::{
+        ClockHealth, LinkLoss, NodeState, OwnerEligibility, ReplicaGroup, ReplicaLink,
+    };
 
     use super::*;
     use crate::cluster::fixtures::{node_id, ring};
@@ -481,6 +490,10 @@ mod tests {
             unsynced: 9,
         };
         status.replica_links = vec![link, ReplicaLink::default()];
+        status.vitals.links = vec![LinkLoss {
+            node: node_id(2),
+            loss_percent: 3,
+        }];
         let output = output(status, Some(&ring));
         assert_eq!(
             section(&output, "replicas"),
@@ -499,5 +512,6 @@ mod tests {
         assert_eq!(json["acknowledgements_refused"]["stale epoch"], 4);
         let node = "00000002-0000-0000-0000-000000000000";
         assert_eq!(json["replica_links"][0]["node"], node);
+        assert_eq!(json["vitals"]["links"][0]["node"], node);
     }
 }

@@ -205,7 +205,6 @@ impl ClusterMonitor {
         let local = NodeReport {
             ring: own.ring().clone(),
             status: own.status().cloned(),
-            vitals: Some(own.vitals().clone()),
             ..NodeReport::default()
         };
         let local_node = local.node();
