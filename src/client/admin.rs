@@ -190,7 +190,7 @@ impl Admin {
     /// After an error for which [`Error::may_have_counted`] holds, the outcome is unknown: either
     /// all nodes activate the policies, or none does.
     pub async fn apply_policies(&self, text: &str) -> Result<ActivePolicies, Error> {
-        self.call(call::admin::apply_policies(text)).await
+        self.call(call::admin::apply_policies(text, None)).await
     }
 
     /// Like [`Admin::apply_policies`], but only if `expected` is still the active set, so that a
@@ -203,9 +203,8 @@ impl Admin {
         expected: &ActivePolicies,
         text: &str,
     ) -> Result<ActivePolicies, Error> {
-        let expected = vec![(expected.version, expected.hash)];
-        self.call(call::admin::replace_policies(expected, text))
-            .await
+        let expected = Some(vec![expected.tag()]);
+        self.call(call::admin::apply_policies(text, expected)).await
     }
 
     /// Lists the last 20 versions of the policies that the node knows of, newest first.

@@ -91,8 +91,8 @@ pub use ratelimit_core::policy::{
 pub use ratelimit_core::protocol::admin::{
     ActivePolicies, ActivitySample, CheckCounts, ClockHealth, DiskSpace, HandOff, HotKey, HotKeys,
     InitOutcome, KeyInspection, KeyOwner, LimitInspection, NodeActivity, NodeCommand, NodeLoad,
-    NodeState, NodeStatus, PolicyActivity, PolicySummary, PolicyVersion, RingNode, RingStatus,
-    StorageHealth,
+    NodeState, NodeStatus, PolicyActivity, PolicySummary, PolicyTag, PolicyVersion, RingNode,
+    RingStatus, StorageHealth,
 };
 pub use ratelimit_core::protocol::error::{KeyRefusal, Outage, QueueScope, WireError};
 pub use ratelimit_core::protocol::member_status::{

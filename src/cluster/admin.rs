@@ -134,9 +134,12 @@ impl AdminApi {
             AdminRequest::ActivePolicies => {
                 AdminResponse::ActivePolicies(cluster.catalog.current().active_policies())
             }
-            AdminRequest::PolicyApply(text) => self.apply_policies(text, None, actor).await?,
-            AdminRequest::PolicyReplace(expected, text) => {
-                self.apply_policies(text, Some(expected), actor).await?
+            AdminRequest::ApplyPolicies { text, expected } => {
+                let change = cluster
+                    .catalog
+                    .set_policies(text, expected.as_deref(), actor.name());
+                let (active, replaced) = change.await?;
+                AdminResponse::Applied { active, replaced }
             }
             AdminRequest::PolicyHistory => {
                 AdminResponse::PolicyHistory(cluster.catalog.current().history())
@@ -170,17 +173,6 @@ impl AdminApi {
         let result = spawn_blocking(move || work(&this)).await;
         // The task panicked or the runtime is shutting down.
         result.map_err(|_| WireError::Unavailable)
-    }
-
-    async fn apply_policies(
-        &self,
-        text: &str,
-        expected: Option<&[(u64, u64)]>,
-        actor: &Actor,
-    ) -> Result<AdminResponse, WireError> {
-        let catalog = &self.cluster.catalog;
-        let (active, replaced) = catalog.set_policies(text, expected, actor.name()).await?;
-        Ok(AdminResponse::Applied { active, replaced })
     }
 
     pub(crate) fn status(&self) -> NodeStatus {

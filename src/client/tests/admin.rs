@@ -28,7 +28,7 @@ fn cluster_response(request: &AdminRequest<'_>) -> AdminResponse {
             version: 1,
             ..ActivePolicies::default()
         }),
-        AdminRequest::PolicyApply(text) | AdminRequest::PolicyReplace(_, text) => {
+        AdminRequest::ApplyPolicies { text, .. } => {
             let active = ActivePolicies {
                 version: 2,
                 text: (*text).to_owned(),

@@ -51,7 +51,7 @@ fn begin(actor: &Actor, request: &AdminRequest<'_>) -> Option<AuditEntry> {
     let entry = |action| AuditEntry::new(actor, action);
     Some(match request {
         AdminRequest::Node(command) => begin_node_command(actor, *command),
-        AdminRequest::PolicyApply(_) | AdminRequest::PolicyReplace(..) => entry("policies.apply"),
+        AdminRequest::ApplyPolicies { .. } => entry("policies.apply"),
         // The node that passes an operator's request on has recorded it.
         AdminRequest::Init(InitStep::Create(_) | InitStep::Confirm(_))
             if actor.role == Role::Node =>

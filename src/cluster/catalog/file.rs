@@ -13,6 +13,7 @@
 
 use std::sync::Arc;
 
+use ratelimit_core::protocol::admin::PolicyTag;
 use ratelimit_core::types::NodeId;
 use serde::{Deserialize, Serialize};
 
@@ -125,7 +126,10 @@ impl FileTracker {
         }
 
         // Even a file that equals the copy goes to the owner, since the copy may be out of date.
-        let active_tag = (active.version(), active.policy_hash());
+        let active_tag = PolicyTag {
+            version: active.version(),
+            hash: active.policy_hash(),
+        };
         let change = PolicyChange {
             text: file.text.as_ref().to_owned(),
             author: Author::File(self.node),

@@ -1,5 +1,6 @@
 //! What nodes ask each other about the catalog. Variants are encoded by position.
 
+use ratelimit_core::protocol::admin::PolicyTag;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::{ClusterVersion, NodeId, VersionRange};
 use serde::{Deserialize, Serialize};
@@ -24,8 +25,8 @@ pub(super) enum Request {
 pub(super) struct PolicyChange {
     pub(super) text: String,
     pub(super) author: Author,
-    /// The active policies must have one of these versions and hashes.
-    pub(super) expected: Option<Vec<(u64, u64)>>,
+    /// The active policies must have one of these tags.
+    pub(super) expected: Option<Vec<PolicyTag>>,
     /// For a followed file: a version above this one may be the same change, applied through
     /// another node's file. See [`super::file::find_applied`].
     pub(super) applied_after: Option<u64>,

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use ratelimit_core::protocol::admin::PolicyTag;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::runtime::spawn_blocking;
 use ratelimit_core::types::ClusterVersion;
@@ -236,7 +237,10 @@ pub(super) fn evaluate(
     change: &PolicyChange,
     policies: ParsedPolicies,
 ) -> Result<(Catalog, Outcome), WireError> {
-    let active_tag = (current.version(), current.policy_hash());
+    let active_tag = PolicyTag {
+        version: current.version(),
+        hash: current.policy_hash(),
+    };
     let active_set = &current.policies().set;
     if change
         .expected

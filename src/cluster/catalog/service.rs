@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use ratelimit_core::policy::PolicySet;
-use ratelimit_core::protocol::admin::ActivePolicies;
+use ratelimit_core::protocol::admin::{ActivePolicies, PolicyTag};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::snapshot::{SnapshotChunk, SnapshotRequest};
 use ratelimit_core::types::{ClusterVersion, NodeId, Slot};
@@ -106,12 +106,12 @@ impl CatalogService {
 
     // An admin's requests.
 
-    /// Makes `text` the next version, if the active one has one of the `expected` versions and
-    /// hashes. Returns the resulting policies, and the version before them.
+    /// Makes `text` the next version, if the active one has one of the `expected` tags.
+    /// Returns the resulting policies, and the version before them.
     pub(crate) async fn set_policies(
         &self,
         text: &str,
-        expected: Option<&[(u64, u64)]>,
+        expected: Option<&[PolicyTag]>,
         admin: &str,
     ) -> Result<(ActivePolicies, u64), WireError> {
         check_length(text).map_err(|reason| WireError::Malformed { reason })?;

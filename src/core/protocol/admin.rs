@@ -39,14 +39,17 @@ pub enum AdminRequest<'a> {
     Node(NodeCommand),
     /// Reads the text and version of the active policy set.
     ActivePolicies,
-    /// Activates this `limits.toml` text on the whole cluster. Returns `Applied`.
-    PolicyApply(&'a str),
+    /// Activates a policy set on the whole cluster. Returns `Applied`.
+    ApplyPolicies {
+        /// The text of a `limits.toml`.
+        text: &'a str,
+        /// If set, the request fails unless the active set has one of these tags.
+        expected: Option<Vec<PolicyTag>>,
+    },
     /// Reads the node's view of one slot.
     Slot(u16),
     /// Lists the most requested keys.
     Hot,
-    /// Like `PolicyApply`, but fails unless the active set has one of these `(version, hash)`.
-    PolicyReplace(Vec<(u64, u64)>, &'a str),
     /// Reads the node's recent traffic, with at most this many samples.
     Activity {
         max_samples: u16,
@@ -523,13 +526,39 @@ pub struct PolicyVersion {
 
 impl PolicyVersion {
     /// What [`ActivePolicies::tag`] returns while this version is active.
-    pub fn tag(&self) -> String {
-        format_tag(self.version, self.hash)
+    pub const fn tag(&self) -> PolicyTag {
+        PolicyTag {
+            version: self.version,
+            hash: self.hash,
+        }
     }
 }
 
-fn format_tag(version: u64, hash: u64) -> String {
-    format!("{version}-{hash:016x}")
+/// Identifies a policy set in HTTP's `ETag` and in the output of `ratelimitctl policy show`. It is
+/// displayed as in `7-00000000000000ab`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PolicyTag {
+    /// See [`ActivePolicies::version`].
+    pub version: u64,
+    /// The hash of the set.
+    pub hash: u64,
+}
+
+impl PolicyTag {
+    /// Reads a tag as it is displayed, or returns `None` if `text` is malformed.
+    pub fn parse(text: &str) -> Option<Self> {
+        let (version, hash) = text.split_once('-')?;
+        Some(Self {
+            version: version.parse().ok()?,
+            hash: u64::from_str_radix(hash, 16).ok()?,
+        })
+    }
+}
+
+impl fmt::Display for PolicyTag {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{:016x}", self.version, self.hash)
+    }
 }
 
 /// The cluster's active policy set.
@@ -545,15 +574,12 @@ pub struct ActivePolicies {
 }
 
 impl ActivePolicies {
-    /// Identifies the set in HTTP's `ETag` and in the output of `ratelimitctl policy show`.
-    pub fn tag(&self) -> String {
-        format_tag(self.version, self.hash)
-    }
-
-    /// Returns the version and hash in a [tag](Self::tag), or `None` if it is malformed.
-    pub fn parse_tag(tag: &str) -> Option<(u64, u64)> {
-        let (version, hash) = tag.split_once('-')?;
-        Some((version.parse().ok()?, u64::from_str_radix(hash, 16).ok()?))
+    /// Identifies the set.
+    pub const fn tag(&self) -> PolicyTag {
+        PolicyTag {
+            version: self.version,
+            hash: self.hash,
+        }
     }
 }
 

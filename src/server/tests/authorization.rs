@@ -174,7 +174,7 @@ fn operations() -> Vec<(Level, Vec<Call>)> {
         (ClusterAdmin, vec![Quic(overrides(None)), Http("GET /v1/overrides", "")]),
         (ClusterAdmin, vec![QuicAdmin(AdminRequest::ActivePolicies), Http("GET /v1/policies", "")]),
         (ClusterAdmin, vec![QuicAdmin(AdminRequest::PolicyHistory), Http("GET /v1/policies/history", "")]),
-        (ClusterAdmin, vec![QuicAdmin(AdminRequest::PolicyApply(POLICIES)), Http("PUT /v1/policies", POLICIES)]),
+        (ClusterAdmin, vec![QuicAdmin(AdminRequest::ApplyPolicies { text: POLICIES, expected: None }), Http("PUT /v1/policies", POLICIES)]),
     ]
 }
 

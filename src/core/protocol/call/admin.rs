@@ -3,7 +3,8 @@
 use super::AdminCall;
 use crate::protocol::admin::{
     ActivePolicies, AdminRequest, AdminResponse, HotKeys, InitOutcome, InitStep, KeyInspection,
-    KeyOwner, NodeActivity, NodeCommand, NodeStatus, PolicySummary, PolicyVersion, RingStatus,
+    KeyOwner, NodeActivity, NodeCommand, NodeStatus, PolicySummary, PolicyTag, PolicyVersion,
+    RingStatus,
 };
 use crate::protocol::backup::{BackupHeader, BackupPage, BackupPageRequest};
 use crate::protocol::client::PolicyKey;
@@ -100,17 +101,13 @@ pub fn active_policies() -> AdminCall<'static, ActivePolicies> {
     }
 }
 
-pub fn apply_policies(text: &str) -> AdminCall<'_, ActivePolicies> {
+/// With `expected`, it fails unless the active set has one of those tags.
+pub fn apply_policies(
+    text: &str,
+    expected: Option<Vec<PolicyTag>>,
+) -> AdminCall<'_, ActivePolicies> {
     call! {
-        AdminRequest::PolicyApply(text),
-        AdminResponse::Applied { active, .. } => active,
-    }
-}
-
-/// Fails unless the active set has one of the `expected` pairs of version and hash.
-pub fn replace_policies(expected: Vec<(u64, u64)>, text: &str) -> AdminCall<'_, ActivePolicies> {
-    call! {
-        AdminRequest::PolicyReplace(expected, text),
+        AdminRequest::ApplyPolicies { text, expected },
         AdminResponse::Applied { active, .. } => active,
     }
 }

@@ -15,7 +15,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::Subcommand;
 use diff::{ChangeKind, PolicyChange};
-use ratelimit_client::{ActivePolicies, Admin, Error};
+use ratelimit_client::{ActivePolicies, Admin, Error, PolicyTag};
 use ratelimit_config::PolicyFile;
 use ratelimit_core::policy::PolicySet;
 use serde::Serialize;
@@ -388,9 +388,9 @@ impl LocalPolicies {
         };
         let name = self.path.display();
         let active_version = active.version;
-        let message = match ActivePolicies::parse_tag(tag) {
-            Some((_, hash)) if hash == active.hash => return Ok(()),
-            Some((version, _)) => format!(
+        let message = match PolicyTag::parse(tag) {
+            Some(PolicyTag { hash, .. }) if hash == active.hash => return Ok(()),
+            Some(PolicyTag { version, .. }) => format!(
                 "{name} was edited from version {version} of the policies, but version \
                  {active_version} is active; applying it would undo the changes in between"
             ),

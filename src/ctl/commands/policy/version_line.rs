@@ -55,6 +55,8 @@ pub(super) fn update_file(path: &Path, active: &ActivePolicies) -> io::Result<()
 
 #[cfg(test)]
 mod tests {
+    use ratelimit_client::PolicyTag;
+
     use super::*;
 
     #[test]
@@ -68,8 +70,11 @@ mod tests {
         assert_eq!(find(edited), Some("6-01"));
         let text = insert(&active, edited);
         assert_eq!(
-            find(&text).and_then(ActivePolicies::parse_tag),
-            Some((7, 0xab))
+            find(&text).and_then(PolicyTag::parse),
+            Some(PolicyTag {
+                version: 7,
+                hash: 0xab
+            })
         );
         assert_eq!(remove(&text), "# Ours\r\nmax_policies = 9\r\n");
         assert_eq!(find(&remove(&text)), None);

@@ -8,7 +8,7 @@ use axum::response::{IntoResponse as _, Response};
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, ETAG, IF_MATCH};
 use http::{HeaderMap, Method, StatusCode};
 use ratelimit_config::{ConfigError, PolicyFile, Severity, render_policies};
-use ratelimit_core::protocol::admin::ActivePolicies;
+use ratelimit_core::protocol::admin::{ActivePolicies, PolicyTag};
 use ratelimit_core::protocol::call::{self, AdminCall};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::runtime::containment::contain;
@@ -46,7 +46,7 @@ async fn put(request: ApiRequest, body: Body) -> ApiResult {
     request.query(PARAMS)?;
     let max_bytes = request.api.limits.max_bulk_body_bytes;
     let body = request.read(body, max_bytes).await?;
-    let expected = expected_versions(&request.headers)?;
+    let expected = expected_tags(&request.headers)?;
     let text = match std::str::from_utf8(body.bytes()) {
         Ok(text) => text,
         Err(error) => return Ok(rejection(&format!("the file is not UTF-8: {error}"))),
@@ -68,10 +68,7 @@ async fn put(request: ApiRequest, body: Body) -> ApiResult {
     }
 
     // This node's copy may be out of date, so the precondition travels with the change.
-    let change = match expected {
-        Some(expected) => call::admin::replace_policies(expected, text),
-        None => call::admin::apply_policies(text),
-    };
+    let change = call::admin::apply_policies(text, expected);
     match execute(&request, change).await {
         Ok(active) => Ok(policy_file(active)),
         Err(WireError::Malformed { reason }) => Ok(rejection(&reason)),
@@ -86,7 +83,7 @@ async fn history(request: ApiRequest) -> ApiResult {
     let history = execute(&request, call::admin::policy_history()).await?;
     let versions = history.into_iter().map(|entry| PolicyVersionBody {
         version: entry.version,
-        etag: entity_tag(&entry.tag()),
+        etag: entity_tag(entry.tag()),
         applied_at_ms: entry.applied_at_ms,
         applied_by: entry.applied_by,
     });
@@ -135,13 +132,13 @@ async fn execute<T>(request: &ApiRequest, call: AdminCall<'_, T>) -> Result<T, W
     Ok(call.result(response)?)
 }
 
-fn entity_tag(tag: &str) -> String {
+fn entity_tag(tag: PolicyTag) -> String {
     format!("\"{tag}\"")
 }
 
-/// Reads `If-Match` (RFC 9110, section 13.1.1) as versions and hashes, or as `None` for `*`. Weak
-/// and foreign tags match nothing, and are left out.
-fn expected_versions(headers: &HeaderMap) -> Result<Option<Vec<(u64, u64)>>, ApiError> {
+/// Reads `If-Match` (RFC 9110, section 13.1.1) as a list of tags, or as `None` for `*`. Weak and
+/// foreign tags match nothing, and are left out.
+fn expected_tags(headers: &HeaderMap) -> Result<Option<Vec<PolicyTag>>, ApiError> {
     if !headers.contains_key(IF_MATCH) {
         return Err(Problem::IfMatchRequired.with_detail(
             "send If-Match with the ETag of GET /v1/policies, or `*` to replace any version",
@@ -157,13 +154,13 @@ fn expected_versions(headers: &HeaderMap) -> Result<Option<Vec<(u64, u64)>>, Api
         return Ok(None);
     }
 
-    let parse = |tag: &str| ActivePolicies::parse_tag(tag.strip_prefix('"')?.strip_suffix('"')?);
+    let parse = |tag: &str| PolicyTag::parse(tag.strip_prefix('"')?.strip_suffix('"')?);
     Ok(Some(tags.into_iter().filter_map(parse).collect()))
 }
 
 fn policy_file(active: ActivePolicies) -> Response {
     let headers = [(CONTENT_TYPE, TOML), (CACHE_CONTROL, "no-store")];
-    (headers, [(ETAG, entity_tag(&active.tag()))], active.text).into_response()
+    (headers, [(ETAG, entity_tag(active.tag()))], active.text).into_response()
 }
 
 fn syntax_errors(error: &ConfigError) -> Response {
