@@ -89,17 +89,18 @@ pub use ratelimit_core::policy::{
     OverrideEntry, OverrideField, OverrideLayer, OverrideLimits, OverridePatch, ParseLayerError,
 };
 pub use ratelimit_core::protocol::admin::{
-    ActivePolicies, ActivitySample, CheckCounts, ClockHealth, DiskSpace, HandOff, HotKey, HotKeys,
-    InitOutcome, KeyInspection, KeyOwner, LimitInspection, NodeActivity, NodeCommand, NodeLoad,
-    NodeState, NodeStatus, PolicyActivity, PolicySummary, PolicyTag, PolicyVersion, RingNode,
-    RingStatus, StorageHealth,
+    ActivePolicies, ActivitySample, CheckCounts, ClockHealth, DiskSpace, HandOff, HandOffStep,
+    HotKey, HotKeys, InitOutcome, KeyInspection, KeyOwner, LimitInspection, NodeActivity,
+    NodeCommand, NodeLoad, NodeState, NodeStatus, OwnerRun, PolicyActivity, PolicySummary,
+    PolicyTag, PolicyVersion, RingNode, RingStatus, SlotOwner, StorageHealth,
 };
 pub use ratelimit_core::protocol::error::{KeyRefusal, Outage, QueueScope, WireError};
 pub use ratelimit_core::protocol::member_status::{
     MemberStatus, OwnerEligibility, ReplicaEligibility,
 };
 pub use ratelimit_core::protocol::replicas::{
-    ReplicaGroup, ReplicaLink, RingReplicas, SlotConfiguration, SlotEpoch, SlotView,
+    AcceptedProposal, GroupRun, ReplicaGroup, ReplicaLink, RingReplicas, SlotConfiguration,
+    SlotData, SlotEpoch, SlotView,
 };
 pub use ratelimit_core::protocol::vitals::{Bottleneck, LinkLoss, NodeVitals};
 pub use ratelimit_core::types::{

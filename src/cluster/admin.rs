@@ -79,7 +79,7 @@ impl AdminApi {
             }
             NodeCommand::Remove { node } => Some(member(node)?.state.to_string()),
             NodeCommand::Weight(_) => Some(member(ring.node)?.weight.to_string()),
-            NodeCommand::Replicas(_) => Some(ring.replicas.wanted?.to_string()),
+            NodeCommand::Replicas(_) => Some(ring.replicas?.wanted.to_string()),
             NodeCommand::Finalize => Some(self.engine.versions().active().to_string()),
             _ => None,
         }

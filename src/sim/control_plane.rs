@@ -72,7 +72,10 @@ fn change_policies(world: &mut World) {
         let admin = Box::pin(builder.connect_admin()).await.expect("it is up");
         let active = admin.policy_file().await.expect("it is up");
         let nodes = admin.ring().await.expect("it is up").nodes;
-        if active.text != NEW_POLICIES || nodes.iter().any(|node| node.policies != active.hash) {
+        let is_known_everywhere = nodes
+            .iter()
+            .all(|node| node.policy_hash == Some(active.hash));
+        if active.text != NEW_POLICIES || !is_known_everywhere {
             violation("status", format!("{active:?} is reported as {nodes:?}"));
         }
     });

@@ -446,7 +446,7 @@ impl Members {
         let round_trips: BTreeMap<NodeId, Duration> = network.round_trips().into_iter().collect();
         let nodes = self.roster.entries().map(|entry| {
             let address = entry.addresses.first().map_or("", Address::as_str);
-            let round_trip = round_trips.get(&entry.node).copied().unwrap_or_default();
+            let round_trip = round_trips.get(&entry.node);
             RingNode {
                 node: entry.node.0,
                 address: address.to_owned(),
@@ -454,8 +454,8 @@ impl Members {
                 status: entry.status,
                 boot_counter: entry.boot_counter.0,
                 weight: entry.weight,
-                policies: self.policy_hashes.get(&entry.node).copied().unwrap_or(0),
-                round_trip_us: u64::try_from(round_trip.as_micros()).unwrap_or(u64::MAX),
+                policy_hash: self.policy_hashes.get(&entry.node).copied(),
+                round_trip_us: round_trip.and_then(|time| time.as_micros().try_into().ok()),
             }
         });
         nodes.collect()

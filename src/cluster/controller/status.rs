@@ -3,12 +3,14 @@
 //! [`ring_status`] and [`key_owner`] run on the thread that serves the admin request. They query
 //! the controller, which replies with [`ring_replicas`] and [`slot_view`].
 
-use ratelimit_core::protocol::admin::{HandOff, KeyOwner, NodeLoad, RingStatus};
-use ratelimit_core::protocol::replicas::{
-    ReplicaGroup, RingReplicas, SlotConfiguration, SlotEpoch, SlotView,
+use ratelimit_core::protocol::admin::{
+    HandOff, HandOffStep, KeyOwner, NodeLoad, OwnerRun, RingStatus, SlotOwner,
 };
-use ratelimit_core::protocol::routes::NO_INDEX;
-use ratelimit_core::types::{Epoch, NodeId, Slot, SlotConfig, SlotSet, SlotTime};
+use ratelimit_core::protocol::replicas::{
+    AcceptedProposal, GroupRun, ReplicaGroup, RingReplicas, SlotConfiguration, SlotData, SlotEpoch,
+    SlotView,
+};
+use ratelimit_core::types::{Epoch, NodeId, Slot, SlotConfig, SlotSet};
 use ratelimit_engine::{CommitQuorum, Engine, clock};
 
 use super::handle::{ClusterHandle, ClusterView};
@@ -20,23 +22,24 @@ use crate::replication::Replicator;
 pub(crate) async fn ring_status(engine: &Engine, cluster: &ClusterHandle) -> RingStatus {
     // Report the rest even if the controller is busy, or is paused because the disk is stalled.
     let replicas = if engine.committer().disk_blocks_grants() {
-        RingReplicas::default()
+        None
     } else {
-        cluster.ring_replicas().await.unwrap_or_default()
+        cluster.ring_replicas().await.ok()
     };
     let view = cluster.view();
     let map = cluster.forwarder.map();
 
-    // Run-length encoding of (owner, target owner), as indices into the list of nodes.
-    let mut runs: Vec<(u16, u16, u16)> = Vec::new();
+    let mut runs: Vec<OwnerRun> = Vec::new();
     for slot in Slot::all() {
         let owner = node_index(&view, map.owner(slot));
         let target = node_index(&view, target_owner(&view, slot));
         match runs.last_mut() {
-            Some((len, run_owner, run_target)) if (*run_owner, *run_target) == (owner, target) => {
-                *len += 1;
-            }
-            Some(_) | None => runs.push((1, owner, target)),
+            Some(run) if run.owner == owner && run.target == target => run.slots += 1,
+            Some(_) | None => runs.push(OwnerRun {
+                slots: 1,
+                owner,
+                target,
+            }),
         }
     }
     RingStatus {
@@ -54,18 +57,18 @@ pub(crate) async fn key_owner(engine: &Engine, cluster: &ClusterHandle, key: &st
     let slot = engine.resolver().slot_of(key);
     let local = cluster.slot_view(slot).await.unwrap_or_default();
     let map = cluster.forwarder.map();
-    let owner = map.owner_info(slot);
-    let address = owner.and_then(|owner| map.address(owner.node));
+    let owner = map.owner_info(slot).map(|owner| SlotOwner {
+        node: owner.node.0,
+        address: map.address(owner.node).map(|address| address.to_string()),
+        epoch: owner.epoch.counter,
+        version: owner.version,
+    });
     KeyOwner {
         slot: slot.number(),
-        epoch: owner.map_or(0, |owner| owner.epoch.counter),
-        version: owner.map_or(0, |owner| owner.version),
-        owner: owner.map(|owner| owner.node.0),
-        owner_address: address.map(|address| address.to_string()),
+        owner,
         target: target_owner(&cluster.view(), slot).map(|node| node.0),
         replicas: local.chosen.map_or_else(Vec::new, |config| config.replicas),
-        served: local.serves,
-        in_sync: local.in_sync,
+        in_sync: local.serves.then_some(local.in_sync),
     }
 }
 
@@ -93,10 +96,10 @@ fn target_owner(view: &ClusterView, slot: Slot) -> Option<NodeId> {
     view.targets.get(slot.index())?.as_slice().first().copied()
 }
 
-fn node_index(view: &ClusterView, node: Option<NodeId>) -> u16 {
-    node.and_then(|node| view.nodes.iter().position(|entry| entry.node == node.0))
-        .and_then(|index| u16::try_from(index).ok())
-        .unwrap_or(NO_INDEX)
+fn node_index(view: &ClusterView, node: Option<NodeId>) -> Option<u16> {
+    let NodeId(id) = node?;
+    let index = view.nodes.iter().position(|entry| entry.node == id)?;
+    u16::try_from(index).ok()
 }
 
 /// The hand-offs to this node that are in progress. `bytes` is the total of all their transfers.
@@ -109,21 +112,21 @@ pub(super) fn hand_offs(consensus: &Consensus, bytes: u64) -> Vec<HandOff> {
             from: progress.from.0,
             to: progress.to.0,
             slots: u32::try_from(progress.slots).unwrap_or(u32::MAX),
-            step: stage_name(progress.stage).to_owned(),
+            step: wire_step(progress.stage),
             bytes,
         })
         .collect()
 }
 
-const fn stage_name(stage: MoveStage) -> &'static str {
+const fn wire_step(stage: MoveStage) -> HandOffStep {
     match stage {
-        MoveStage::CatchUp => "catch-up",
-        MoveStage::Prepare => "prepare",
-        MoveStage::Fetch => "fetch",
-        MoveStage::Install => "install",
-        MoveStage::AdoptEpoch => "adopt-epoch",
-        MoveStage::Accept => "accept",
-        MoveStage::Finish => "finish",
+        MoveStage::CatchUp => HandOffStep::CatchUp,
+        MoveStage::Prepare => HandOffStep::Prepare,
+        MoveStage::Fetch => HandOffStep::Fetch,
+        MoveStage::Install => HandOffStep::Install,
+        MoveStage::AdoptEpoch => HandOffStep::AdoptEpoch,
+        MoveStage::Accept => HandOffStep::Accept,
+        MoveStage::Finish => HandOffStep::Finish,
     }
 }
 
@@ -139,25 +142,25 @@ pub(super) fn slot_view(
     let table = engine.table();
     let state = status.acceptor_state;
     let position = table.slots().position(slot);
-    let holds = table.slots().contains(slot);
     let serves = table.slots().is_served(slot);
-    let clock = holds.then(|| table.slots().time(slot, engine.now()));
+    let data = table.slots().contains(slot).then(|| SlotData {
+        epoch: wire_epoch_unless_zero(position.epoch),
+        commits: position.index,
+        clock_ms: table.slots().time(slot, engine.now()).as_ms(),
+    });
     let targets = placement.targets().get(slot.index());
     SlotView {
         node: engine.info().node.0,
         slot: slot.number(),
-        promised: wire_epoch(state.promised),
+        promised: wire_epoch_unless_zero(state.promised),
         chosen: state.chosen.as_ref().map(wire_config),
-        accepted: state
-            .accepted
-            .as_ref()
-            .map(|vote| (wire_epoch(vote.ballot), wire_config(&vote.config))),
+        accepted: state.accepted.as_ref().map(|vote| AcceptedProposal {
+            ballot: wire_epoch(vote.ballot),
+            configuration: wire_config(&vote.config),
+        }),
         complete: state.is_complete(),
-        holds,
+        data,
         serves,
-        at: wire_epoch(position.epoch),
-        n: position.index,
-        clock_ms: clock.map_or(0, SlotTime::as_ms),
         followed: status.followed.map(wire_epoch),
         in_sync: wire_ids(&peers_in_sync(&replicator.in_sync_slots(), slot)),
         without_quorum: serves && replicator.lacks_quorum(slot),
@@ -174,7 +177,7 @@ pub(super) fn ring_replicas(
     placement: &Placement,
 ) -> RingReplicas {
     let mut ring = RingReplicas {
-        wanted: Some(placement.desired_replicas()),
+        wanted: placement.desired_replicas(),
         possible: u8::try_from(placement.replica_count()).unwrap_or(u8::MAX),
         members: u32::try_from(placement.node_count()).unwrap_or(u32::MAX),
         ..RingReplicas::default()
@@ -184,10 +187,11 @@ pub(super) fn ring_replicas(
 
     for slot in Slot::all() {
         let status = consensus.replica_status(slot);
-        let group_index = match status.acceptor_state.chosen {
+        let group = match status.acceptor_state.chosen {
             Some(chosen) if engine.table().slots().is_served(slot) => {
                 let in_sync = peers_in_sync(&in_sync_slots, slot);
-                intern(&mut ring.sets, replica_group(local, &chosen, &in_sync))
+                let group = replica_group(local, &chosen, &in_sync);
+                Some(intern(&mut ring.groups, group))
             }
             chosen => {
                 let held = chosen.filter(|config| config.replicas.contains(local));
@@ -199,14 +203,13 @@ pub(super) fn ring_replicas(
                     ring.held += 1;
                     ring.behind += u32::from(!is_following);
                 }
-                NO_INDEX
+                None
             }
         };
 
-        // Consecutive slots with the same group form one run.
         match ring.runs.last_mut() {
-            Some((len, run_group)) if *run_group == group_index => *len += 1,
-            Some(_) | None => ring.runs.push((1, group_index)),
+            Some(run) if run.group == group => run.slots += 1,
+            Some(_) | None => ring.runs.push(GroupRun { slots: 1, group }),
         }
     }
     ring
@@ -254,6 +257,10 @@ const fn wire_epoch(epoch: Epoch) -> SlotEpoch {
         counter: epoch.counter,
         node: epoch.node.0,
     }
+}
+
+fn wire_epoch_unless_zero(epoch: Epoch) -> Option<SlotEpoch> {
+    (epoch != Epoch::ZERO).then(|| wire_epoch(epoch))
 }
 
 fn wire_config(config: &SlotConfig) -> SlotConfiguration {

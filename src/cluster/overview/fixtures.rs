@@ -2,25 +2,49 @@
 //! Nodes are numbered from 1.
 
 use ratelimit_client::{
-    HandOff, NodeState, NodeStatus, NodeVitals, ReplicaGroup, ReplicaLink, RingNode, RingStatus,
+    GroupRun, HandOff, HandOffStep, NodeState, NodeStatus, NodeVitals, OwnerRun, ReplicaGroup,
+    ReplicaLink, RingNode, RingReplicas, RingStatus,
 };
 
 use super::{NodeId, NodeReply, NodeReport};
 
-/// The index in a run that stands for no node or replica group.
+/// Stands for no index in [`owner_runs`] and [`group_runs`].
 pub const NONE: u16 = u16::MAX;
+
+/// Each run is a number of slots and the indices of their owner and target.
+pub fn owner_runs(runs: &[(u16, u16, u16)]) -> Vec<OwnerRun> {
+    let run = |&(slots, owner, target)| OwnerRun {
+        slots,
+        owner: unless_none(owner),
+        target: unless_none(target),
+    };
+    runs.iter().map(run).collect()
+}
+
+/// Each run is a number of slots and the index of their group.
+pub fn group_runs(runs: &[(u16, u16)]) -> Vec<GroupRun> {
+    let run = |&(slots, group)| GroupRun {
+        slots,
+        group: unless_none(group),
+    };
+    runs.iter().map(run).collect()
+}
+
+fn unless_none(index: u16) -> Option<u16> {
+    (index != NONE).then_some(index)
+}
 
 /// Returns an ID that displays as `number` in hex.
 pub const fn node_id(number: u16) -> u128 {
     (number as u128) << 96
 }
 
-/// Returns the view of `node` on a cluster whose `members` are at 10.0.0.1:7400 and up. Each run is
-/// a number of slots and the indices of their owner and target.
+/// Returns the view of `node` on a cluster whose `members` are at 10.0.0.1:7400 and up, with these
+/// [`owner_runs`].
 pub fn ring(node: u16, members: &[u16], runs: &[(u16, u16, u16)]) -> RingStatus {
     let mut ring = RingStatus::default();
     ring.node = node_id(node);
-    ring.runs = runs.to_vec();
+    ring.runs = owner_runs(runs);
     for (index, &number) in members.iter().enumerate() {
         let mut member = RingNode::default();
         member.node = node_id(number);
@@ -28,7 +52,7 @@ pub fn ring(node: u16, members: &[u16], runs: &[(u16, u16, u16)]) -> RingStatus 
         member.state = NodeState::Alive;
         member.boot_counter = 1;
         member.weight = 1;
-        member.policies = 0xabcd_0000_0000_0000;
+        member.policy_hash = Some(0xabcd_0000_0000_0000);
         ring.nodes.push(member);
     }
     ring.load.slots = ring.owned();
@@ -84,20 +108,29 @@ pub fn replicated(count: u16) -> Vec<NodeReply> {
         group.in_sync = 0b111;
         *status_mut(reply) = NodeStatus::default();
         let ring = ring_mut(reply);
-        let group_index = |owner| if owner == index { 0 } else { NONE };
-        let runs = ring.runs.iter();
-        ring.replicas.runs = runs.map(|&(len, o, _)| (len, group_index(o))).collect();
-        ring.replicas.sets = vec![group];
-        ring.replicas.wanted = Some(3);
-        ring.replicas.possible = 3;
-        ring.replicas.members = count.into();
-        ring.replicas.held = 2 * 4096 / u32::from(count);
+        let runs = ring.runs.iter().map(|run| GroupRun {
+            slots: run.slots,
+            group: (run.owner == Some(index)).then_some(0),
+        });
+        ring.replicas = Some(RingReplicas {
+            wanted: 3,
+            possible: 3,
+            members: count.into(),
+            groups: vec![group],
+            runs: runs.collect(),
+            held: 2 * 4096 / u32::from(count),
+            behind: 0,
+        });
     }
     replies
 }
 
 pub fn ring_mut(reply: &mut NodeReply) -> &mut RingStatus {
     &mut reply.result.as_mut().unwrap().ring
+}
+
+pub fn replicas_mut(reply: &mut NodeReply) -> &mut RingReplicas {
+    ring_mut(reply).replicas.get_or_insert_default()
 }
 
 pub fn status_mut(reply: &mut NodeReply) -> &mut NodeStatus {
@@ -123,6 +156,6 @@ pub fn hand_off(from: u16, to: u16, slots: u32) -> HandOff {
     hand_off.from = node_id(from);
     hand_off.to = node_id(to);
     hand_off.slots = slots;
-    hand_off.step = "install".into();
+    hand_off.step = HandOffStep::Install;
     hand_off
 }

@@ -30,15 +30,8 @@ impl Serialize for NodeId {
 }
 
 /// The hash of a policy set. It displays as its first 8 hex digits and serializes as all 16.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PolicyHash(pub u64);
-
-impl PolicyHash {
-    /// Nodes report 0 for a hash that they do not know.
-    pub const fn is_known(self) -> bool {
-        self.0 != 0
-    }
-}
 
 impl Display for PolicyHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -180,7 +180,7 @@ impl StoppedSlots {
         let without_quorum = status.map_or(0, |s| s.without_quorum).min(served);
         let quarantined = status.map_or(0, |s| s.quarantined_slots);
         // A node that is too busy to list its slots still counts them.
-        let unserved = match report.ring.replicas.wanted {
+        let unserved = match report.ring.replicas {
             None => idle.saturating_sub(report.ring.load.slots.into()),
             Some(_) => idle,
         };
@@ -517,7 +517,7 @@ fn node_warnings(node: &NodeSummary<'_>) -> Vec<Fault> {
     let status = report.status.as_ref();
     let has_failed = status.is_some_and(|status| node_failure(node, status).is_some());
     let is_explained = has_failed || node.bottleneck().is_some();
-    if !is_explained && (status.is_none() || report.ring.replicas.wanted.is_none()) {
+    if !is_explained && (status.is_none() || report.ring.replicas.is_none()) {
         let next_step = NextStep::InspectNode { node: node.into() };
         warn(format!("{name} does not report its full status"), next_step);
     }
@@ -603,7 +603,8 @@ mod tests {
 
     use super::*;
     use crate::overview::fixtures::{
-        NONE, disconnect, failed_reply, hand_off, node_id, replicated, ring_mut, status_mut,
+        NONE, disconnect, failed_reply, group_runs, hand_off, node_id, replicas_mut, replicated,
+        ring_mut, status_mut,
     };
     use crate::overview::{NoResponse, NodeReply};
 
@@ -614,10 +615,10 @@ mod tests {
     fn unreplicated(nodes: u16, wanted: u8) -> Vec<NodeReply> {
         let mut replies = replicated(nodes);
         for reply in &mut replies {
-            let replicas = &mut ring_mut(reply).replicas;
-            (replicas.wanted, replicas.possible) = (Some(wanted), 1);
-            replicas.sets[0].replicas.truncate(1);
-            replicas.sets[0].in_sync = 1;
+            let replicas = replicas_mut(reply);
+            (replicas.wanted, replicas.possible) = (wanted, 1);
+            replicas.groups[0].replicas.truncate(1);
+            replicas.groups[0].in_sync = 1;
         }
         replies
     }
@@ -628,7 +629,7 @@ mod tests {
         let dead = replies[index].node.0;
         for report in replies.iter_mut().filter_map(|r| r.result.as_mut().ok()) {
             report.ring.nodes[index].state = NodeState::Down;
-            let group = &mut report.ring.replicas.sets[0];
+            let group = &mut report.ring.replicas.as_mut().unwrap().groups[0];
             if let Some(bit) = group.replicas.iter().position(|&node| node == dead) {
                 group.in_sync &= !(1 << bit);
             }
@@ -638,9 +639,9 @@ mod tests {
     /// Lets the first of three nodes serve the slots of the third.
     fn fail_over(replies: &mut [NodeReply]) {
         for reply in &mut replies[..2] {
-            ring_mut(reply).runs[2].1 = 0;
+            ring_mut(reply).runs[2].owner = Some(0);
         }
-        ring_mut(&mut replies[0]).replicas.runs[2].1 = 0;
+        replicas_mut(&mut replies[0]).runs[2].group = Some(0);
     }
 
     fn health(mut replies: Vec<NodeReply>, change: Change) -> Health {
@@ -682,10 +683,10 @@ mod tests {
     fn two_survivors_are_told_that_both_must_stay_up() {
         let mut replies = replicated(2);
         for reply in &mut replies {
-            let replicas = &mut ring_mut(reply).replicas;
+            let replicas = replicas_mut(reply);
             replicas.possible = 2;
-            replicas.sets[0].replicas = vec![node_id(1), node_id(2)];
-            replicas.sets[0].in_sync = 0b11;
+            replicas.groups[0].replicas = vec![node_id(1), node_id(2)];
+            replicas.groups[0].in_sync = 0b11;
         }
         let cluster = ClusterSnapshot::new(&replies);
         let health = Health::new(&cluster);
@@ -815,7 +816,7 @@ mod tests {
         let still_needed = health(replicated(3), |n| {
             ring_mut(&mut n[2]).nodes[2].status = ReplicaEligibility::Leaving.into();
             for reply in n {
-                ring_mut(reply).replicas.members = 2;
+                replicas_mut(reply).members = 2;
             }
         });
         let nodes = numbered(&[3]);
@@ -866,7 +867,7 @@ mod tests {
                  2 slots were lost and their keys are quarantined.",
             ),
             (
-                |n| ring_mut(&mut n[0]).replicas.runs[0].1 = NONE,
+                |n| replicas_mut(&mut n[0]).runs[0].group = None,
                 "33 % of keys are unavailable, because no node serves 1,366 slots.",
             ),
             (
@@ -902,14 +903,14 @@ mod tests {
                 "100 % are under-replicated, because 10.0.0.3:7400 is down.",
             ),
             (
-                |n| ring_mut(&mut n[0]).replicas.sets[0].in_sync = 0b011,
+                |n| replicas_mut(&mut n[0]).groups[0].in_sync = 0b011,
                 "33 % are under-replicated, because replicas are catching up.",
             ),
             (
                 // The third node is partitioned, and does not know of the failover.
                 |n| {
                     fail_over(n);
-                    ring_mut(&mut n[0]).replicas.sets[0].in_sync = 0b011;
+                    replicas_mut(&mut n[0]).groups[0].in_sync = 0b011;
                     disconnect(&mut n[0], &[3]);
                     status_mut(&mut n[2]).without_quorum = 1365;
                 },
@@ -945,7 +946,7 @@ mod tests {
                 "The disk of 10.0.0.1:7400 is slow.",
             ),
             (
-                |n| ring_mut(&mut n[0]).nodes[0].policies = 1,
+                |n| ring_mut(&mut n[0]).nodes[0].policy_hash = Some(1),
                 "The nodes have different policies.",
             ),
             (
@@ -953,10 +954,7 @@ mod tests {
                 "10.0.0.1:7400 does not report its full status.",
             ),
             (
-                |n| {
-                    let replicas = &mut ring_mut(&mut n[0]).replicas;
-                    (replicas.wanted, replicas.runs) = (None, Vec::new());
-                },
+                |n| ring_mut(&mut n[0]).replicas = None,
                 "10.0.0.1:7400 does not report its full status.",
             ),
         ];
@@ -984,7 +982,7 @@ mod tests {
                 [0, 1365, 0],
             ),
             (
-                |n| ring_mut(&mut n[0]).replicas.runs[0].1 = NONE,
+                |n| replicas_mut(&mut n[0]).runs[0].group = None,
                 [1366, 0, 0],
             ),
         ];
@@ -1000,9 +998,8 @@ mod tests {
     #[test]
     fn slots_in_a_hand_off_are_not_unavailable() {
         let health = health(replicated(3), |n| {
-            let ring = ring_mut(&mut n[0]);
-            ring.replicas.runs = vec![(64, NONE), (1302, 0), (2730, NONE)];
-            ring.hand_offs = vec![hand_off(1, 2, 64)];
+            replicas_mut(&mut n[0]).runs = group_runs(&[(64, NONE), (1302, 0), (2730, NONE)]);
+            ring_mut(&mut n[0]).hand_offs = vec![hand_off(1, 2, 64)];
         });
         assert_eq!(health.state, Healthy, "{health:?}");
     }

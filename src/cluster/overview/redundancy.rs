@@ -49,12 +49,13 @@ impl Redundancy {
     pub(super) fn new(replies: &[NodeReply], slots: &SlotAssignment) -> Self {
         let reports: Vec<_> = replies.iter().filter_map(NodeReply::response).collect();
         let settings = || {
-            let all = reports.iter().map(|report| &report.ring.replicas);
-            all.filter(|replicas| replicas.wanted.is_some())
+            reports
+                .iter()
+                .filter_map(|report| report.ring.replicas.as_ref())
         };
         let statuses = reports.iter().filter_map(|report| report.status.as_ref());
         let mut this = Self {
-            wanted: most_common(settings().filter_map(|s| s.wanted)),
+            wanted: most_common(settings().map(|s| s.wanted)),
             possible: most_common(settings().map(|s| s.possible)).unwrap_or(0),
             members: most_common(settings().map(|s| s.members)).unwrap_or(0),
             slot_count: slots.slot_count(),
@@ -67,7 +68,10 @@ impl Redundancy {
         // By slot: the node that serves it, and the replicas that this node reports.
         let mut groups = vec![None; slots.owners.len()];
         for report in &reports {
-            for (slot, group) in served_slots(&report.ring.replicas, groups.len()) {
+            let Some(replicas) = &report.ring.replicas else {
+                continue;
+            };
+            for (slot, group) in served_slots(replicas, groups.len()) {
                 // If two nodes claim to serve a slot, believe the one that most call its owner.
                 if groups[slot].is_none() || slots.owners[slot] == Some(report.node()) {
                     groups[slot] = Some((report.node(), group));
@@ -254,9 +258,9 @@ fn disconnected_pairs(reports: &[&NodeReport]) -> BTreeSet<(NodeId, NodeId)> {
 fn served_slots(replicas: &RingReplicas, slot_count: usize) -> Vec<(usize, &ReplicaGroup)> {
     let mut served = Vec::new();
     let mut start = 0;
-    for &(len, group) in &replicas.runs {
-        let end = (start + usize::from(len)).min(slot_count);
-        if let Some(group) = replicas.sets.get(usize::from(group)) {
+    for &run in &replicas.runs {
+        let end = (start + usize::from(run.slots)).min(slot_count);
+        if let Some(group) = replicas.group_of(run) {
             served.extend((start..end).map(|slot| (slot, group)));
         }
         start = end;
@@ -270,7 +274,9 @@ mod tests {
 
     use super::*;
     use crate::overview::ClusterSnapshot;
-    use crate::overview::fixtures::{NONE, disconnect, healthy, replicated, ring_mut};
+    use crate::overview::fixtures::{
+        NONE, disconnect, group_runs, healthy, replicas_mut, replicated, ring_mut,
+    };
 
     fn redundancy(replies: &[NodeReply]) -> Redundancy {
         ClusterSnapshot::new(replies).redundancy
@@ -285,7 +291,7 @@ mod tests {
 
     fn with_all(mut replies: Vec<NodeReply>, change: impl Fn(&mut RingReplicas)) -> Vec<NodeReply> {
         for reply in &mut replies {
-            change(&mut ring_mut(reply).replicas);
+            change(replicas_mut(reply));
         }
         replies
     }
@@ -304,18 +310,18 @@ mod tests {
     fn lagging_replicas_make_the_others_critical() {
         // Node 4 lags in 12 of the 1,024 slots that node 2 serves.
         let mut replies = replicated(4);
-        let replicas = &mut ring_mut(&mut replies[1]).replicas;
-        let mut lagging = replicas.sets[0].clone();
+        let replicas = replicas_mut(&mut replies[1]);
+        let mut lagging = replicas.groups[0].clone();
         lagging.in_sync = 0b011;
-        replicas.sets.push(lagging);
-        replicas.runs = vec![(1024, NONE), (12, 1), (1012, 0), (2048, NONE)];
+        replicas.groups.push(lagging);
+        replicas.runs = group_runs(&[(1024, NONE), (12, 1), (1012, 0), (2048, NONE)]);
         assert_eq!(
             intolerant_summary(&replies),
             "12 slots under-replicated (fewer than 3 in-sync replicas); \
              losing 00000002 would stop 12 slots, losing 00000003 would stop 12 slots"
         );
 
-        let replies = with_all(replicated(4), |replicas| replicas.sets[0].in_sync = 0b001);
+        let replies = with_all(replicated(4), |replicas| replicas.groups[0].in_sync = 0b001);
         assert_eq!(
             intolerant_summary(&replies),
             "4,096 slots under-replicated (fewer than 3 in-sync replicas); \
@@ -332,7 +338,9 @@ mod tests {
             intolerant_summary(&replies),
             "1,024 slots not served by any reachable node; the other slots have 3 in-sync replicas"
         );
-        let replies = with_all(replicated(4), |replicas| replicas.runs = vec![(4096, NONE)]);
+        let replies = with_all(replicated(4), |replicas| {
+            replicas.runs = group_runs(&[(4096, NONE)])
+        });
         assert_eq!(
             intolerant_summary(&replies),
             "4,096 slots not served by any node"
@@ -343,9 +351,9 @@ mod tests {
     fn a_single_replica_tolerates_no_loss() {
         let single = |nodes: u16, wanted| {
             with_all(replicated(nodes), |replicas| {
-                (replicas.wanted, replicas.possible) = (Some(wanted), 1);
-                replicas.sets[0].replicas.truncate(1);
-                replicas.sets[0].in_sync = 1;
+                (replicas.wanted, replicas.possible) = (wanted, 1);
+                replicas.groups[0].replicas.truncate(1);
+                replicas.groups[0].in_sync = 1;
             })
         };
         assert_eq!(
@@ -390,10 +398,10 @@ mod tests {
     #[test]
     fn a_bogus_report_is_tolerated() {
         let mut replies = replicated(3);
-        let replicas = &mut ring_mut(&mut replies[0]).replicas;
-        replicas.runs = vec![(u16::MAX, 0), (u16::MAX, 9)];
-        replicas.sets[0].replicas = vec![1; 300];
-        replicas.sets[0].in_sync = 0xff;
+        let replicas = replicas_mut(&mut replies[0]);
+        replicas.runs = group_runs(&[(u16::MAX, 0), (u16::MAX, 9)]);
+        replicas.groups[0].replicas = vec![1; 300];
+        replicas.groups[0].in_sync = 0xff;
         let redundancy = redundancy(&replies);
         assert_eq!((redundancy.slot_count, redundancy.unserved), (4096, 0));
     }

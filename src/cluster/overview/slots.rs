@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use ratelimit_client::RingStatus;
+use ratelimit_client::{RingNode, RingStatus};
 use serde::Serialize;
 
 use super::format::NodeId;
@@ -38,12 +38,12 @@ pub struct SlotMove {
 impl SlotAssignment {
     /// Expands the run-length encoding in one node's view.
     pub fn from_ring(ring: &RingStatus) -> Self {
-        let node = |index: u16| Some(NodeId(ring.nodes.get(usize::from(index))?.node));
+        let id = |member: &RingNode| NodeId(member.node);
         let mut slots = Self::default();
-        for &(count, owner, target) in &ring.runs {
-            let len = (slots.owners.len() + usize::from(count)).min(MAX_SLOTS);
-            slots.owners.resize(len, node(owner));
-            slots.targets.resize(len, node(target));
+        for &run in &ring.runs {
+            let len = (slots.owners.len() + usize::from(run.slots)).min(MAX_SLOTS);
+            slots.owners.resize(len, ring.owner_of(run).map(id));
+            slots.targets.resize(len, ring.target_of(run).map(id));
         }
         slots
     }

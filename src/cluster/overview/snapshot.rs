@@ -79,7 +79,7 @@ pub struct NodeSummary<'a> {
     pub status: MemberStatus,
     pub boots: u64,
     pub weight: u32,
-    pub policies: PolicyHash,
+    pub policies: Option<PolicyHash>,
     pub slots: u64,
     pub target_slots: u64,
     /// `None` if the node did not respond.
@@ -112,7 +112,7 @@ impl<'a> NodeSummary<'a> {
             status: entry.map(|entry| entry.status).unwrap_or_default(),
             boots: entry.map_or(0, |entry| entry.boot_counter),
             weight: entry.map_or(0, |entry| entry.weight),
-            policies: PolicyHash(entry.map_or(0, |entry| entry.policies)),
+            policies: entry.and_then(|entry| entry.policy_hash).map(PolicyHash),
             slots: slots.owned_by(id),
             target_slots: slots.targeted_at(id),
             report,

@@ -213,18 +213,14 @@ fn serving_mismatches(cluster: &ClusterSnapshot<'_>) -> Vec<String> {
 }
 
 pub(super) fn policy_mismatches(cluster: &ClusterSnapshot<'_>) -> Vec<String> {
-    let nodes = cluster
-        .nodes
-        .iter()
-        .filter(|node| node.report.is_some() && node.policies.is_known());
-    let Some(common) = most_common(nodes.clone().map(|node| node.policies)) else {
+    let responding = cluster.nodes.iter().filter(|node| node.report.is_some());
+    let hashes = responding.filter_map(|node| Some((node.id, node.policies?)));
+    let Some(common) = most_common(hashes.clone().map(|(_, hash)| hash)) else {
         return Vec::new();
     };
-    nodes
-        .filter(|node| node.policies != common)
-        .map(|node| {
-            let id = node.id;
-            let hash = node.policies;
+    hashes
+        .filter(|&(_, hash)| hash != common)
+        .map(|(id, hash)| {
             format!("{id} has different policies ({hash}) than most nodes ({common})")
         })
         .collect()
@@ -234,7 +230,7 @@ pub(super) fn policy_mismatches(cluster: &ClusterSnapshot<'_>) -> Vec<String> {
 mod tests {
     use super::*;
     use crate::overview::NodeReply;
-    use crate::overview::fixtures::{NONE, healthy, reply, ring, ring_mut, status_mut};
+    use crate::overview::fixtures::{NONE, healthy, owner_runs, reply, ring, ring_mut, status_mut};
 
     /// Applies `change` to a healthy cluster of three nodes and checks the outcome.
     #[track_caller]
@@ -256,7 +252,10 @@ mod tests {
     #[test]
     fn reports_disagreement_about_owners() {
         assert_warnings(
-            |n| ring_mut(&mut n[1]).runs = vec![(1366, 1, 0), (1365, 1, 1), (1365, NONE, 2)],
+            |n| {
+                ring_mut(&mut n[1]).runs =
+                    owner_runs(&[(1366, 1, 0), (1365, 1, 1), (1365, NONE, 2)])
+            },
             false,
             &[
                 "00000002 claims to own 1,366 slots; most nodes report 00000001",
@@ -264,7 +263,7 @@ mod tests {
             ],
         );
         assert_warnings(
-            |n| n.iter_mut().for_each(|n| ring_mut(n).runs[0].1 = NONE),
+            |n| n.iter_mut().for_each(|n| ring_mut(n).runs[0].owner = None),
             true,
             &[
                 "1,366 slots without a known owner",
@@ -272,7 +271,7 @@ mod tests {
             ],
         );
         let mut replies = healthy(2);
-        ring_mut(&mut replies[1]).runs = vec![(4096, 1, 1)];
+        ring_mut(&mut replies[1]).runs = owner_runs(&[(4096, 1, 1)]);
         assert_eq!(
             warnings(&ClusterSnapshot::new(&replies))[0],
             "00000002 claims to own 2,048 slots; the other node reports 00000001"
@@ -282,14 +281,19 @@ mod tests {
     #[test]
     fn reports_disagreement_about_targets_and_members() {
         assert_warnings(
-            |n| ring_mut(&mut n[2]).runs[0].2 = 1,
+            |n| ring_mut(&mut n[2]).runs[0].target = Some(1),
             true,
             &[
                 "00000003 computes a different target for 1,366 slots: its members or weights differ",
             ],
         );
         assert_warnings(
-            |n| ring_mut(&mut n[2]).runs.iter_mut().for_each(|r| r.2 = NONE),
+            |n| {
+                ring_mut(&mut n[2])
+                    .runs
+                    .iter_mut()
+                    .for_each(|r| r.target = None)
+            },
             true,
             &[],
         );
@@ -321,7 +325,7 @@ mod tests {
             &["00000002 responds, but is marked down by 00000001 and 1 other node"],
         );
         assert_warnings(
-            |n| ring_mut(&mut n[1]).nodes[1].policies = 0x1234_5678_0000_0000,
+            |n| ring_mut(&mut n[1]).nodes[1].policy_hash = Some(0x1234_5678_0000_0000),
             true,
             &["00000002 has different policies (12345678) than most nodes (abcd0000)"],
         );

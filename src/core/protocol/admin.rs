@@ -194,17 +194,15 @@ pub struct RingStatus {
     pub node: u128,
     /// All nodes that it knows, including itself, sorted by id.
     pub nodes: Vec<RingNode>,
-    /// Run-length encoded ownership, in slot order: `(slot count, owner, target)`.
-    ///
-    /// The owner and the target are indices into `nodes`, or 65535 if unknown. The target is the
-    /// node that the ring assigns the slots to.
-    pub runs: Vec<(u16, u16, u16)>,
+    /// The owners of all slots, in slot order.
+    pub runs: Vec<OwnerRun>,
     /// The hand-offs that the reporting node takes part in.
     pub hand_offs: Vec<HandOff>,
     /// The reporting node's own load.
     pub load: NodeLoad,
-    /// The replication state of the slots that it serves or replicates.
-    pub replicas: RingReplicas,
+    /// The replication state of the slots that it serves or replicates. `None` if the node was too
+    /// busy to report it, or its disk has stalled.
+    pub replicas: Option<RingReplicas>,
 }
 
 impl RingStatus {
@@ -214,12 +212,24 @@ impl RingStatus {
     /// its owner until the new one is chosen.
     #[must_use]
     pub fn owned(&self) -> u32 {
-        let is_self = |index: u16| {
-            let owner = self.nodes.get(usize::from(index));
-            owner.is_some_and(|owner| owner.node == self.node)
+        let is_own = |run: &&OwnerRun| {
+            self.owner_of(**run)
+                .is_some_and(|owner| owner.node == self.node)
         };
-        let runs = self.runs.iter().filter(|(_, owner, _)| is_self(*owner));
-        runs.map(|(slots, ..)| u32::from(*slots)).sum()
+        let runs = self.runs.iter().filter(is_own);
+        runs.map(|run| u32::from(run.slots)).sum()
+    }
+
+    /// The owner of the slots in `run`, if it is known.
+    #[must_use]
+    pub fn owner_of(&self, run: OwnerRun) -> Option<&RingNode> {
+        self.nodes.get(usize::from(run.owner?))
+    }
+
+    /// The node that the ring assigns the slots in `run` to, if it is known.
+    #[must_use]
+    pub fn target_of(&self, run: OwnerRun) -> Option<&RingNode> {
+        self.nodes.get(usize::from(run.target?))
     }
 
     /// The entry of the reporting node, unless it is not part of a cluster.
@@ -241,6 +251,17 @@ impl RingStatus {
     }
 }
 
+/// Consecutive slots with the same owner and target.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OwnerRun {
+    /// The number of slots.
+    pub slots: u16,
+    /// The index of their owner in [`RingStatus::nodes`], if it is known.
+    pub owner: Option<u16>,
+    /// The index of the node that the ring assigns them to, if it is known.
+    pub target: Option<u16>,
+}
+
 /// A cluster member, as seen by the reporting node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RingNode {
@@ -256,10 +277,10 @@ pub struct RingNode {
     pub boot_counter: u64,
     /// Its relative share of the slots.
     pub weight: u32,
-    /// The hash of its active policy set, or 0 if unknown.
-    pub policies: u64,
-    /// The round-trip time to it, or 0 if unknown.
-    pub round_trip_us: u64,
+    /// The hash of its active policy set, if it is known.
+    pub policy_hash: Option<u64>,
+    /// The round-trip time to it, if the reporting node is connected to it.
+    pub round_trip_us: Option<u64>,
 }
 
 /// The state of a cluster member. In JSON and in `Display` it is the lower-case variant name.
@@ -324,10 +345,46 @@ pub struct HandOff {
     pub to: u128,
     /// The number of slots being moved.
     pub slots: u32,
-    /// `catch-up`, `prepare`, `fetch`, `install`, `adopt-epoch`, `accept` or `finish`.
-    pub step: String,
+    /// How far it has come.
+    pub step: HandOffStep,
     /// The bytes transferred so far.
     pub bytes: u64,
+}
+
+/// The steps of a hand-off, in order. In JSON and in `Display` they are in kebab case, as in
+/// `catch-up`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum HandOffStep {
+    /// The receiver fetches a snapshot, while the owner keeps serving.
+    #[default]
+    CatchUp,
+    /// It waits for the replicas' promises.
+    Prepare,
+    /// It completes an earlier proposal.
+    Finish,
+    /// It fetches the newest data.
+    Fetch,
+    /// It installs that data.
+    Install,
+    /// It waits for a quorum of the new replicas to adopt its epoch.
+    AdoptEpoch,
+    /// It waits for a quorum of the old replicas to accept the new configuration.
+    Accept,
+}
+
+impl fmt::Display for HandOffStep {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::CatchUp => "catch-up",
+            Self::Prepare => "prepare",
+            Self::Finish => "finish",
+            Self::Fetch => "fetch",
+            Self::Install => "install",
+            Self::AdoptEpoch => "adopt-epoch",
+            Self::Accept => "accept",
+        })
+    }
 }
 
 /// A node's load. Counters start at zero when the process starts.
@@ -354,25 +411,36 @@ pub struct NodeLoad {
 pub struct KeyOwner {
     /// The key's slot.
     pub slot: u16,
-    /// The counter of the owner's epoch.
-    pub epoch: u64,
-    /// The version of the slot's configuration.
-    pub version: u64,
-    /// The owner's id, if known.
-    #[serde(with = "none_as_default")]
-    pub owner: Option<u128>,
-    /// The owner's address, if known.
-    #[serde(with = "none_as_default")]
-    pub owner_address: Option<String>,
+    /// The slot's owner, if it is known.
+    pub owner: Option<SlotOwner>,
     /// The id of the node that the ring assigns the slot to, if any.
-    #[serde(with = "none_as_default")]
     pub target: Option<u128>,
     /// The ids of the slot's replicas, including the owner.
     pub replicas: Vec<u128>,
-    /// Whether the reporting node serves the slot. Only then is `in_sync` known.
-    pub served: bool,
-    /// The ids of the other replicas that are in sync.
-    pub in_sync: Vec<u128>,
+    /// The ids of the other replicas that are in sync. Only the node that serves the slot knows
+    /// them, and any other reports `None`.
+    pub in_sync: Option<Vec<u128>>,
+}
+
+impl KeyOwner {
+    /// Whether the reporting node serves the slot.
+    #[must_use]
+    pub const fn is_served(&self) -> bool {
+        self.in_sync.is_some()
+    }
+}
+
+/// The node that owns a slot.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SlotOwner {
+    /// Its id.
+    pub node: u128,
+    /// Its address, if it is known.
+    pub address: Option<String>,
+    /// The counter of the epoch in which it serves.
+    pub epoch: u64,
+    /// The version of the slot's configuration.
+    pub version: u64,
 }
 
 /// The most active keys among the checks that a node decided.

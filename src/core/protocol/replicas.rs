@@ -2,12 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::none_as_default;
-
 /// A slot's epoch, which is also a Paxos ballot.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SlotEpoch {
-    /// The ballot number, or 0 for no epoch.
+    /// The ballot number.
     pub counter: u64,
     /// The id of the proposer.
     pub node: u128,
@@ -26,33 +24,46 @@ pub struct SlotConfiguration {
     pub replicas: Vec<u128>,
 }
 
+/// A configuration that a node has accepted.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AcceptedProposal {
+    /// The ballot under which it was proposed.
+    pub ballot: SlotEpoch,
+    /// The configuration.
+    pub configuration: SlotConfiguration,
+}
+
+/// How far a node's copy of a slot has come.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SlotData {
+    /// The epoch of the data, unless it belongs to none yet.
+    pub epoch: Option<SlotEpoch>,
+    /// How many of that epoch's commits the data includes.
+    pub commits: u64,
+    /// The node's slot clock.
+    pub clock_ms: u64,
+}
+
 /// One node's consensus and replication state for a slot.
-#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlotView {
     /// The id of the reporting node.
     pub node: u128,
     /// The slot.
     pub slot: u16,
-    /// The node rejects all lower epochs.
-    pub promised: SlotEpoch,
+    /// The highest epoch that the node has promised, if any. It rejects all lower ones.
+    pub promised: Option<SlotEpoch>,
     /// The newest configuration that the node knows to be chosen.
     pub chosen: Option<SlotConfiguration>,
-    /// A configuration that the node has accepted but does not know to be chosen, with its ballot.
-    pub accepted: Option<(SlotEpoch, SlotConfiguration)>,
+    /// A configuration that the node has accepted but does not know to be chosen.
+    pub accepted: Option<AcceptedProposal>,
     /// Whether the node's data for the slot is complete. It is not after a loss of unsynced
     /// commits, until it is repaired.
     pub complete: bool,
-    /// Whether the node stores the slot's data.
-    pub holds: bool,
+    /// The node's copy of the slot's data, if it has one.
+    pub data: Option<SlotData>,
     /// Whether the node is serving the slot.
     pub serves: bool,
-    /// The epoch of the node's data.
-    pub at: SlotEpoch,
-    /// How many of that epoch's commits the data includes.
-    pub n: u64,
-    /// The node's slot clock.
-    pub clock_ms: u64,
     /// The epoch whose commits the node is applying as a replica, if any.
     pub followed: Option<SlotEpoch>,
     /// The ids of the other replicas that are in sync. Only the serving node knows this.
@@ -73,23 +84,29 @@ pub struct ReplicaGroup {
     pub in_sync: u8,
 }
 
+/// Consecutive slots with the same [`ReplicaGroup`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupRun {
+    /// The number of slots.
+    pub slots: u16,
+    /// The index of their group in [`RingReplicas::groups`], if the reporting node serves them.
+    pub group: Option<u16>,
+}
+
 /// One node's view of replication in the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RingReplicas {
-    /// The configured replication factor. `None` if the node was too busy to report, or its disk
-    /// has stalled. The other fields then say nothing either.
-    #[serde(with = "none_as_default")]
-    pub wanted: Option<u8>,
+    /// The configured replication factor.
+    pub wanted: u8,
     /// The replication factor that the current members can provide.
     pub possible: u8,
     /// The number of nodes that accept slots. A node that is down counts until the cluster gives up
     /// on it.
     pub members: u32,
     /// The distinct replica groups of the slots that this node serves.
-    pub sets: Vec<ReplicaGroup>,
-    /// Run-length encoded groups, in slot order: `(slot count, index into sets)`. The index is
-    /// 65535 for slots that this node does not serve.
-    pub runs: Vec<(u16, u16)>,
+    pub groups: Vec<ReplicaGroup>,
+    /// The groups of all slots, in slot order.
+    pub runs: Vec<GroupRun>,
     /// The number of slots that this node replicates, or should, without serving them.
     pub held: u32,
     /// How many of the `held` slots are not following their owner.
@@ -97,6 +114,11 @@ pub struct RingReplicas {
 }
 
 impl RingReplicas {
+    /// The group of the slots in `run`, if this node serves them.
+    pub fn group_of(&self, run: GroupRun) -> Option<&ReplicaGroup> {
+        self.groups.get(usize::from(run.group?))
+    }
+
     /// The number of slots that this node serves with fewer in-sync replicas than the cluster's
     /// members allow. It is 0 in a cluster that is too small for replication.
     pub fn under_replicated_slots(&self) -> u64 {
@@ -104,12 +126,8 @@ impl RingReplicas {
             |group: &ReplicaGroup| group.in_sync.count_ones() < self.possible.into();
         self.runs
             .iter()
-            .filter(|(_, group)| {
-                self.sets
-                    .get(usize::from(*group))
-                    .is_some_and(lacks_replicas)
-            })
-            .map(|&(slots, _)| u64::from(slots))
+            .filter(|&&run| self.group_of(run).is_some_and(lacks_replicas))
+            .map(|run| u64::from(run.slots))
             .sum()
     }
 }
@@ -137,12 +155,13 @@ mod tests {
             replicas: vec![1, 2, 3],
             in_sync,
         };
+        let run = |slots, group| GroupRun { slots, group };
         for (possible, expected) in [(3, 1000), (1, 0)] {
             let replicas = RingReplicas {
-                wanted: Some(3),
+                wanted: 3,
                 possible,
-                sets: vec![group(0b111), group(0b001)],
-                runs: vec![(3000, 0), (1000, 1), (96, u16::MAX)],
+                groups: vec![group(0b111), group(0b001)],
+                runs: vec![run(3000, Some(0)), run(1000, Some(1)), run(96, None)],
                 ..RingReplicas::default()
             };
             assert_eq!(replicas.under_replicated_slots(), expected);

@@ -161,7 +161,7 @@ impl<'a> DevCluster<'a> {
     pub(crate) async fn owner(&mut self, key: &str) -> anyhow::Result<usize> {
         let admin = self.admin(0).await?;
         let find_owner = async |cluster: &Self| {
-            let address = admin.owner(key).await.ok()?.owner_address?;
+            let address = admin.owner(key).await.ok()?.owner?.address?;
             let mut endpoints = cluster.nodes.iter().map(DevNode::endpoint);
             endpoints.position(|endpoint| endpoint == address)
         };
@@ -346,12 +346,18 @@ impl DevNode {
 /// Whether the reporting node knows all `nodes`, sees every slot at its final owner, and serves its
 /// own slots with all replicas in sync.
 fn is_settled(ring: &RingStatus, nodes: usize) -> bool {
-    let replicas = &ring.replicas;
-    let is_placed =
-        |&(_, owner, target): &(u16, u16, u16)| owner == target && usize::from(owner) < nodes;
-    let mut in_sync = replicas.sets.iter().map(|set| set.in_sync.count_ones());
+    let Some(replicas) = &ring.replicas else {
+        return false;
+    };
+    let mut in_sync = replicas
+        .groups
+        .iter()
+        .map(|group| group.in_sync.count_ones());
     usize::try_from(replicas.members) == Ok(nodes)
-        && ring.runs.iter().all(is_placed)
+        && ring
+            .runs
+            .iter()
+            .all(|run| run.owner.is_some() && run.owner == run.target)
         && ring.hand_offs.is_empty()
         && ring.load.slots == ring.owned()
         && in_sync.all(|count| count >= u32::from(replicas.possible))

@@ -277,12 +277,10 @@ fn isolated(ring: &RingStatus) -> Option<String> {
     let down = peers(ring).filter(|peer| is_down(peer)).count();
     let is_alone = down > 0 && down == peer_count;
     let is_minority = 2 * down > peer_count + 1;
-    let mut owners = ring
-        .runs
-        .iter()
-        .filter_map(|run| ring.nodes.get(usize::from(run.1)));
+    let mut owners = ring.runs.iter().filter_map(|&run| ring.owner_of(run));
     let lacks_owners = owners.any(is_down);
-    let lacks_quorum = is_alone && ring.replicas.possible > 1;
+    let replicas = ring.replicas.as_ref();
+    let lacks_quorum = is_alone && replicas.is_some_and(|replicas| replicas.possible > 1);
 
     let is_partitioned = is_minority && (lacks_owners || lacks_quorum);
     let serves_nothing = is_alone && ring.load.slots == 0;
@@ -292,10 +290,9 @@ fn isolated(ring: &RingStatus) -> Option<String> {
 
 /// While a replica is behind, losing another node may leave its slot without a quorum.
 fn out_of_sync(ring: &RingStatus) -> Option<String> {
-    let replicas = &ring.replicas;
-    if replicas.wanted.is_none() {
+    let Some(replicas) = &ring.replicas else {
         return Some("the node's replication status is unknown".to_owned());
-    }
+    };
     let behind = replicas.behind;
     let held = replicas.held;
     (behind > 0).then(|| format!("{behind} of {held} replica slots are behind"))
@@ -348,6 +345,8 @@ pub(super) fn add_routes(routes: &mut Routes, readiness: &Readiness) {
 #[cfg(test)]
 mod tests {
     use NodeState::{Alive, Down, Draining, Left, Removed};
+    use ratelimit_core::protocol::admin::OwnerRun;
+    use ratelimit_core::protocol::replicas::RingReplicas;
 
     use super::*;
 
@@ -432,8 +431,13 @@ mod tests {
         ] {
             let mut ring = ring(Alive, peers);
             let owner = u16::try_from(if has_moved { peers.len() } else { 0 }).unwrap();
-            ring.runs = vec![(4096, owner, owner)];
-            (ring.load.slots, ring.replicas.possible) = (1, replicas);
+            ring.runs = vec![OwnerRun {
+                slots: 4096,
+                owner: Some(owner),
+                target: Some(owner),
+            }];
+            ring.load.slots = 1;
+            ring.replicas.get_or_insert_default().possible = replicas;
             let is_ready = isolated(&ring).is_none();
             assert_eq!(is_ready, ready, "{peers:?} {replicas} {has_moved}");
         }
@@ -441,11 +445,16 @@ mod tests {
 
     #[test]
     fn node_is_in_sync_if_it_reports_no_slots_behind() {
-        for (wanted, behind, in_sync) in [(None, 0, false), (Some(3), 7, false), (Some(3), 0, true)]
-        {
-            let mut ring = RingStatus::default();
-            (ring.replicas.wanted, ring.replicas.behind) = (wanted, behind);
-            assert_eq!(out_of_sync(&ring).is_none(), in_sync, "{wanted:?} {behind}");
+        for (behind, in_sync) in [(None, false), (Some(7), false), (Some(0), true)] {
+            let replicas = behind.map(|behind| RingReplicas {
+                behind,
+                ..RingReplicas::default()
+            });
+            let ring = RingStatus {
+                replicas,
+                ..RingStatus::default()
+            };
+            assert_eq!(out_of_sync(&ring).is_none(), in_sync, "{behind:?}");
         }
     }
 }

@@ -13,6 +13,7 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 use ratelimit_cluster::TransferStats;
 use ratelimit_core::protocol::admin::{NodeState, NodeStatus, RingStatus};
+use ratelimit_core::protocol::replicas::RingReplicas;
 use ratelimit_core::protocol::vitals::{Bottleneck, NodeVitals};
 use ratelimit_core::runtime::containment::contained_panics;
 use ratelimit_core::telemetry::{BUCKET_BOUNDS_US, HistogramSnapshot};
@@ -320,21 +321,17 @@ fn write_cluster(out: &mut MetricWriter<'_>, status: &NodeStatus, ring: &RingSta
 
 #[rustfmt::skip]
 fn write_slots(out: &mut MetricWriter<'_>, status: &NodeStatus, ring: &RingStatus) -> fmt::Result {
-    let replicas = &ring.replicas;
     // Without a replication status these gauges have no sample, because a zero would look healthy.
-    let sample = |value: Option<u64>| value.map(|value| ([], value));
-    let is_reported = replicas.wanted.is_some();
-    let if_reported = |count: u32| sample(is_reported.then_some(count.into()));
-    let under_replicated = is_reported.then(|| replicas.under_replicated_slots());
+    let if_reported = |value: fn(&RingReplicas) -> u64| ring.replicas.as_ref().map(|it| ([], value(it)));
     let moving_slots = ring.hand_offs.iter().map(|hand_off| u64::from(hand_off.slots)).sum();
     out.gauge("ratelimit_slots_served", ring.load.slots.into(), "Slots that this node serves.")?;
-    out.gauges("ratelimit_replicas", if_reported(replicas.possible.into()),
+    out.gauges("ratelimit_replicas", if_reported(|replicas| replicas.possible.into()),
         "Replicas per slot. Fewer than configured if the cluster has too few nodes.")?;
-    out.gauges("ratelimit_slots_held", if_reported(replicas.held),
+    out.gauges("ratelimit_slots_held", if_reported(|replicas| replicas.held.into()),
         "Slots of which this node is, or should be, a replica but not the owner.")?;
-    out.gauges("ratelimit_slots_behind", if_reported(replicas.behind),
+    out.gauges("ratelimit_slots_behind", if_reported(|replicas| replicas.behind.into()),
         "Replica slots that are not receiving commits.")?;
-    out.gauges("ratelimit_slots_under_replicated", sample(under_replicated),
+    out.gauges("ratelimit_slots_under_replicated", if_reported(RingReplicas::under_replicated_slots),
         "Served slots with fewer in-sync replicas than configured, if there are enough nodes for that. One more failure may make them unavailable.")?;
     out.gauge("ratelimit_slots_without_quorum", status.without_quorum,
         "Served slots that grant nothing because they have no quorum.")?;

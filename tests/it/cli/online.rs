@@ -525,10 +525,8 @@ fn slot_shows_the_consensus_state() {
     assert_eq!(shown["slot"], owner["slot"]);
     let node = &shown["nodes"][0];
     assert_eq!(node["role"], "owner");
-    assert_eq!(
-        (&node["serves"], &node["holds"]),
-        (&json!(true), &json!(true))
-    );
+    assert_eq!(node["serves"], true);
+    assert!(node["data"].is_object(), "{node}");
     assert_eq!(node["chosen"]["owner"], owner["owner"]);
     assert_eq!(node["promised"], node["chosen"]["epoch"]);
     let number = owner["slot"].to_string();

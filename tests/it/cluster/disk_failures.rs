@@ -90,7 +90,8 @@ async fn an_owner_with_hanging_syncs_keeps_serving_if_the_others_have_no_quorum(
     let mut keys = Vec::new();
     for n in 0..60 {
         let key = format!("key-{n}");
-        if admin.owner(&key).await.unwrap().owner == Some(node) {
+        let owner = admin.owner(&key).await.unwrap().owner;
+        if owner.is_some_and(|owner| owner.node == node) {
             keys.push(key);
         }
     }

@@ -103,7 +103,8 @@ async fn a_client_that_cannot_reach_an_owner_is_served_by_it_through_the_replica
     let mut keys = Vec::new();
     for n in 0..60 {
         let key = format!("key-{n}");
-        if admin.owner(&key).await.unwrap().owner == Some(unreachable) {
+        let owner = admin.owner(&key).await.unwrap().owner;
+        if owner.is_some_and(|owner| owner.node == unreachable) {
             keys.push(key);
         }
     }
@@ -122,7 +123,7 @@ async fn a_client_that_cannot_reach_an_owner_is_served_by_it_through_the_replica
             (decision.allowed, decision.source),
             (true, Source::Forwarded)
         );
-        let owner = admin.owner(key).await.unwrap().owner.unwrap();
+        let owner = admin.owner(key).await.unwrap().owner.unwrap().node;
         assert_eq!(
             owner, unreachable,
             "the owner is healthy and keeps its slots"
@@ -337,8 +338,9 @@ async fn a_node_that_has_left_can_be_turned_off_at_once() {
     let reason = back.unwrap_err().to_string();
     assert!(reason.contains("restart it"), "{reason}");
     for view in cluster.views().await {
-        let includes_it = |set: &ReplicaGroup| set.replicas.contains(&left);
-        assert!(!view.replicas.sets.iter().any(includes_it), "{view:?}");
+        let includes_it = |group: &ReplicaGroup| group.replicas.contains(&left);
+        let mut groups = view.replicas.iter().flat_map(|replicas| &replicas.groups);
+        assert!(!groups.any(includes_it), "{view:?}");
     }
 }
 

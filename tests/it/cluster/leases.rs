@@ -120,7 +120,8 @@ async fn leases_hold_the_limit_when_the_owner_is_killed() {
         .await
         .unwrap()
         .owner
-        .unwrap();
+        .unwrap()
+        .node;
     let mut index = 0;
     while cluster.admin(index).await.ring().await.unwrap().node != owner {
         index += 1;

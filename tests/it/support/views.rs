@@ -78,19 +78,19 @@ fn describe(view: &RingStatus) -> String {
     let misplaced: u32 = view
         .runs
         .iter()
-        .filter(|(_, owner, target)| owner != target)
-        .map(|(slots, ..)| u32::from(*slots))
+        .filter(|run| run.owner != run.target)
+        .map(|run| u32::from(run.slots))
         .sum();
-    let replicas = &view.replicas;
+    let replicas = view.replicas.clone().unwrap_or_default();
     let lagging: Vec<_> = replicas
-        .sets
+        .groups
         .iter()
-        .filter(|set| set.in_sync.count_ones() < replicas.wanted.unwrap_or(0).into())
-        .map(|set| (set.replicas.len(), set.in_sync))
+        .filter(|group| group.in_sync.count_ones() < replicas.wanted.into())
+        .map(|group| (group.replicas.len(), group.in_sync))
         .collect();
 
     format!(
-        "{:032x}: {states:?}, {misplaced} misplaced slots, {:?}, sets not in sync {lagging:?}, \
+        "{:032x}: {states:?}, {misplaced} misplaced slots, {:?}, groups not in sync {lagging:?}, \
          {} of {} held slots behind\n",
         view.node, view.hand_offs, replicas.behind, replicas.held
     )
@@ -100,14 +100,14 @@ fn describe(view: &RingStatus) -> String {
 pub(crate) fn is_served(views: &[(RingStatus, NodeStatus)]) -> bool {
     let mut served = 0_usize;
     for (view, status) in views {
-        let replicas = &view.replicas;
-        for &(slots, set) in &replicas.runs {
-            if let Some(set) = replicas.sets.get(usize::from(set)) {
-                let quorum = set.replicas.len() / 2 + 1;
-                if usize::try_from(set.in_sync.count_ones()).unwrap() < quorum {
+        let replicas = view.replicas.clone().unwrap_or_default();
+        for &run in &replicas.runs {
+            if let Some(group) = replicas.group_of(run) {
+                let quorum = group.replicas.len() / 2 + 1;
+                if usize::try_from(group.in_sync.count_ones()).unwrap() < quorum {
                     return false;
                 }
-                served += usize::from(slots);
+                served += usize::from(run.slots);
             }
         }
         if status.without_quorum > 0 || !status.storage.is_ok() {
@@ -136,12 +136,12 @@ pub(crate) fn is_balanced(views: &[RingStatus]) -> bool {
 /// The owner of each slot, or `None` if some slot has no owner or has yet to move.
 fn settled_owners(view: &RingStatus) -> Option<Vec<u128>> {
     let mut owners = Vec::new();
-    for &(slots, owner, target) in &view.runs {
-        let owner_id = view.nodes.get(usize::from(owner))?.node;
-        if owner != target {
+    for &run in &view.runs {
+        let owner_id = view.owner_of(run)?.node;
+        if run.owner != run.target {
             return None;
         }
-        owners.extend(std::iter::repeat_n(owner_id, usize::from(slots)));
+        owners.extend(std::iter::repeat_n(owner_id, usize::from(run.slots)));
     }
     Some(owners)
 }
@@ -150,13 +150,13 @@ fn settled_owners(view: &RingStatus) -> Option<Vec<u128>> {
 pub(crate) fn are_in_sync(views: &[RingStatus]) -> bool {
     let mut in_sync_slots = 0_usize;
     for view in views {
-        let replicas = &view.replicas;
-        for &(slots, set) in &replicas.runs {
-            if let Some(set) = replicas.sets.get(usize::from(set)) {
-                if set.in_sync.count_ones() < replicas.wanted.unwrap_or(0).into() {
+        let replicas = view.replicas.clone().unwrap_or_default();
+        for &run in &replicas.runs {
+            if let Some(group) = replicas.group_of(run) {
+                if group.in_sync.count_ones() < replicas.wanted.into() {
                     return false;
                 }
-                in_sync_slots += usize::from(slots);
+                in_sync_slots += usize::from(run.slots);
             }
         }
     }

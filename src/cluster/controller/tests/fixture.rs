@@ -132,8 +132,14 @@ impl Fixture {
 
     /// The chosen configuration of the test key's slot, according to the node.
     pub(super) async fn chosen(&self) -> SlotConfig {
-        let info = self.admin.owner("key").await.unwrap();
-        let owner = NodeId(info.owner.unwrap_or_default());
+        let info = self
+            .admin
+            .owner("key")
+            .await
+            .unwrap()
+            .owner
+            .unwrap_or_default();
+        let owner = NodeId(info.node);
         SlotConfig {
             version: info.version,
             epoch: Epoch {
@@ -162,14 +168,8 @@ impl Fixture {
     /// Asserts that the node still owns all slots, and grants.
     pub(super) async fn assert_unaffected(&self, what: &str) {
         let ring = self.admin.ring().await.unwrap();
-        let index = ring
-            .nodes
-            .iter()
-            .position(|entry| entry.node == self.owner.0);
-        let index = u16::try_from(index.unwrap()).unwrap();
-        let owned = ring.runs.iter().filter(|run| run.1 == index);
-        let owned: u32 = owned.map(|run| u32::from(run.0)).sum();
-        assert_eq!(owned, 4096, "{what} moved slots");
+        assert_eq!(NodeId(ring.node), self.owner);
+        assert_eq!(ring.owned(), 4096, "{what} moved slots");
         let decision = self.client.check("api", "key").await.unwrap();
         assert!(decision.allowed, "{what}");
     }

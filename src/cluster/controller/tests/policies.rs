@@ -88,7 +88,7 @@ async fn a_changed_policy_file_is_announced_to_the_cluster() {
     assert!(node.set_policies(&policies("6/hour")).unwrap());
     let active = admin.policy_file().await.unwrap();
     let deadline = clock::mono_now().plus(Duration::from_secs(60));
-    while admin.ring().await.unwrap().nodes[0].policies != active.hash {
+    while admin.ring().await.unwrap().nodes[0].policy_hash != Some(active.hash) {
         assert!(clock::mono_now() < deadline, "the ring shows the old set");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }

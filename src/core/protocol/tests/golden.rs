@@ -3,7 +3,7 @@
 use ratelimit_golden::{SerdeFormats, assert_golden};
 
 use crate::policy::{CalendarPeriod, LimitKind, Limits, OverrideLayer};
-use crate::protocol::admin::{AdminRequest, AdminResponse, ClockHealth, NodeState};
+use crate::protocol::admin::{AdminRequest, AdminResponse, ClockHealth, HandOffStep, NodeState};
 use crate::protocol::client::{Namespace, Request, Response};
 use crate::protocol::error::WireError;
 use crate::protocol::frame;
@@ -31,6 +31,7 @@ fn messages_match_their_golden_vectors() {
         .check::<AdminResponse>("admin/response")
         .check::<ClockHealth>("admin/clock-health")
         .check::<NodeState>("admin/node-state")
+        .check::<HandOffStep>("admin/hand-off-step")
         .check::<MemberStatus>("admin/member-status")
         .check::<PeerHello>("peer/hello")
         .check::<PeerHelloResponse>("peer/hello-response")

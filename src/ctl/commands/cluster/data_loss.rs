@@ -296,7 +296,7 @@ impl Render for AcknowledgeLossOutput {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::fixtures::{failed_reply, healthy, replicated, ring_mut, status_mut};
+    use crate::cluster::fixtures::{failed_reply, healthy, replicas_mut, replicated, status_mut};
 
     const HOUR_MS: u64 = 3_600_000;
 
@@ -318,7 +318,7 @@ mod tests {
     fn a_slot_without_an_owner_makes_either_command_fail() {
         let served = replicated(4);
         let mut partly_served = served.clone();
-        ring_mut(&mut partly_served[0]).replicas.runs.clear();
+        replicas_mut(&mut partly_served[0]).runs.clear();
         let skipped = skipped_slots(NodeCommand::AcknowledgeLoss, &served, &partly_served);
         assert_eq!(skipped, 1024);
 

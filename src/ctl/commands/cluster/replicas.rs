@@ -55,7 +55,7 @@ impl ReplicasArgs {
 
 async fn set_replicas(admin: &Admin, replicas: u8, yes: bool) -> Result<ReplicasOutput, CliError> {
     let current = admin.ring().await?.replicas;
-    let result = ReplicasOutput::new(&current, replicas);
+    let result = ReplicasOutput::new(current.as_ref(), replicas);
     if result.may_drop_replicas() {
         let question = "Each slot will keep only one replica. If a node then fails, its keys are \
                         unavailable until it returns. Continue?";
@@ -80,11 +80,11 @@ struct ReplicasOutput {
 }
 
 impl ReplicasOutput {
-    fn new(current: &RingReplicas, replicas: u8) -> Self {
+    fn new(current: Option<&RingReplicas>, replicas: u8) -> Self {
         Self {
             replicas,
-            changed: current.wanted != Some(replicas),
-            nodes: current.members,
+            changed: current.is_none_or(|current| current.wanted != replicas),
+            nodes: current.map_or(0, |current| current.members),
             done: false,
             stalled: None,
         }
@@ -167,15 +167,15 @@ impl Render for ReplicasOutput {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::fixtures::{healthy, replicated, ring_mut};
+    use crate::cluster::fixtures::{healthy, replicas_mut, replicated};
 
     fn set(from: u8, to: u8, members: u32) -> ReplicasOutput {
         let current = RingReplicas {
-            wanted: Some(from),
+            wanted: from,
             members,
             ..RingReplicas::default()
         };
-        ReplicasOutput::new(&current, to)
+        ReplicasOutput::new(Some(&current), to)
     }
 
     #[test]
@@ -215,7 +215,7 @@ mod tests {
         let mut output = set(1, 3, 4);
         assert_eq!((output.observe(&healthy(4)), output.done), (4096, false));
         let mut replies = replicated(4);
-        ring_mut(&mut replies[1]).replicas.sets[0].in_sync = 0b011;
+        replicas_mut(&mut replies[1]).groups[0].in_sync = 0b011;
         replies[3].result = Err("timeout".into());
         assert_eq!((output.observe(&replies), output.done), (2048, false));
         output.stalled = Some(FaultTolerance::new(&replies));

@@ -2,7 +2,7 @@
 
 use std::fmt::{self, Display};
 
-use ratelimit_client::{SlotConfiguration, SlotEpoch, SlotView};
+use ratelimit_client::{SlotConfiguration, SlotData, SlotEpoch, SlotView};
 use serde::Serialize;
 
 use crate::cluster::{ClusterClient, NodeReply, UnreachableNode};
@@ -17,7 +17,7 @@ Examples:
   ratelimitctl debug slot 1234
   ratelimitctl debug slot --key user-7
   ratelimitctl debug slot 1234 --all
-  ratelimitctl debug slot 1234 -o json | jq '.nodes[] | {node, n, followed}'
+  ratelimitctl debug slot 1234 -o json | jq '.nodes[] | {node, data, followed}'
 
 Queries every node and shows one column for each node that holds the slot or is about to. A slot's
 owner and replicas are chosen by Paxos. Epochs are written as COUNTER/NODE.
@@ -105,7 +105,8 @@ impl SlotOutput {
                 _ if views().any(|other| other.targets.contains(&view.node)) => SlotRole::Target,
                 _ => SlotRole::None,
             };
-            let is_involved = role != SlotRole::None || view.holds || view.accepted.is_some();
+            let is_involved =
+                role != SlotRole::None || view.data.is_some() || view.accepted.is_some();
             (include_all || is_involved).then(|| NodeColumn::new(view, &reply.address, role))
         };
 
@@ -155,7 +156,6 @@ enum SlotRole {
 }
 
 /// The JSON form of a [`SlotView`].
-#[expect(clippy::struct_excessive_bools, reason = "independent JSON fields")]
 #[derive(Debug, Serialize)]
 struct NodeColumn {
     node: NodeId,
@@ -167,12 +167,8 @@ struct NodeColumn {
     /// The ballot of `accepted`.
     accepted_under: Option<EpochOutput>,
     complete: bool,
-    holds: bool,
+    data: Option<DataOutput>,
     serves: bool,
-    /// The node's position is `n` commits into the epoch `at`.
-    at: Option<EpochOutput>,
-    n: u64,
-    clock_ms: u64,
     followed: Option<EpochOutput>,
     in_sync: Vec<NodeId>,
     without_quorum: bool,
@@ -185,17 +181,14 @@ impl NodeColumn {
             node: NodeId(view.node),
             address: escape(address),
             role,
-            promised: EpochOutput::new(view.promised),
+            promised: view.promised.map(EpochOutput::new),
             chosen: view.chosen.as_ref().map(ConfigOutput::new),
-            accepted: accepted.map(|(_, config)| ConfigOutput::new(config)),
-            accepted_under: accepted.and_then(|(ballot, _)| EpochOutput::new(*ballot)),
+            accepted: accepted.map(|proposal| ConfigOutput::new(&proposal.configuration)),
+            accepted_under: accepted.map(|proposal| EpochOutput::new(proposal.ballot)),
             complete: view.complete,
-            holds: view.holds,
+            data: view.data.map(DataOutput::new),
             serves: view.serves,
-            at: EpochOutput::new(view.at),
-            n: view.n,
-            clock_ms: view.clock_ms,
-            followed: view.followed.and_then(EpochOutput::new),
+            followed: view.followed.map(EpochOutput::new),
             in_sync: view.in_sync.iter().copied().map(NodeId).collect(),
             without_quorum: view.without_quorum,
         }
@@ -221,22 +214,27 @@ impl NodeColumn {
             format!("v{version} at {ballot}: owner {owner}, replicas {replicas}")
         });
         let complete = if self.complete {
-            or_dash(self.holds.then_some("yes"))
+            or_dash(self.data.is_some().then_some("yes"))
         } else {
             page.paint(RED, "no")
         };
-        let epoch = self.at.filter(|_| self.holds);
+        let position = self
+            .data
+            .and_then(|data| Some(format!("{} at {}", number(data.commits), data.epoch?)));
         [
             self.address.clone(),
             role,
             or_dash(self.promised),
-            or_dash(chosen.map(|c| format!("v{} at {}", c.version, or_dash(c.epoch)))),
+            or_dash(chosen.map(|c| format!("v{} at {}", c.version, c.epoch))),
             or_dash(chosen.map(|config| config.owner)),
             or_dash(chosen.map(|config| id_list(&config.replicas))),
             or_dash(accepted),
             complete,
-            or_dash(epoch.map(|epoch| format!("{} at {epoch}", number(self.n)))),
-            or_dash(self.holds.then(|| format!("{} ms", number(self.clock_ms)))),
+            or_dash(position),
+            or_dash(
+                self.data
+                    .map(|data| format!("{} ms", number(data.clock_ms))),
+            ),
             or_dash(self.followed),
             id_list(&self.in_sync),
         ]
@@ -250,12 +248,11 @@ struct EpochOutput {
 }
 
 impl EpochOutput {
-    /// Returns `None` for the counter 0, which stands for no epoch.
-    fn new(epoch: SlotEpoch) -> Option<Self> {
-        (epoch.counter > 0).then_some(Self {
+    const fn new(epoch: SlotEpoch) -> Self {
+        Self {
             counter: epoch.counter,
             node: NodeId(epoch.node),
-        })
+        }
     }
 }
 
@@ -265,10 +262,27 @@ impl Display for EpochOutput {
     }
 }
 
+#[derive(Debug, Clone, Copy, Serialize)]
+struct DataOutput {
+    epoch: Option<EpochOutput>,
+    commits: u64,
+    clock_ms: u64,
+}
+
+impl DataOutput {
+    fn new(data: SlotData) -> Self {
+        Self {
+            epoch: data.epoch.map(EpochOutput::new),
+            commits: data.commits,
+            clock_ms: data.clock_ms,
+        }
+    }
+}
+
 #[derive(Debug, Serialize)]
 struct ConfigOutput {
     version: u64,
-    epoch: Option<EpochOutput>,
+    epoch: EpochOutput,
     owner: NodeId,
     replicas: Vec<NodeId>,
 }
@@ -294,6 +308,8 @@ fn id_list(nodes: &[NodeId]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use ratelimit_client::AcceptedProposal;
+
     use super::*;
     use crate::cluster::fixtures::node_id;
 
@@ -314,17 +330,19 @@ mod tests {
             replicas: [1, 2, 3].map(node_id).to_vec(),
         };
         let reply = |node: u16| {
+            let data = SlotData {
+                epoch: Some(current),
+                commits: if node == 3 { 30 } else { 1234 },
+                clock_ms: 60_000,
+            };
             let mut view = SlotView {
                 node: node_id(node),
                 slot: 5,
-                promised: current,
+                promised: Some(current),
                 chosen: Some(chosen.clone()),
-                holds: node != 4,
+                data: (node != 4).then_some(data),
                 serves: node == 2,
                 complete: node != 3,
-                at: current,
-                n: if node == 3 { 30 } else { 1234 },
-                clock_ms: 60_000,
                 followed: (node == 1).then_some(current),
                 ..SlotView::default()
             };
@@ -368,7 +386,10 @@ in sync   00000001                    -                           -
         let mut proposal = proposer.chosen.clone().unwrap();
         proposal.version = 8;
         proposal.owner = node_id(4);
-        proposer.accepted = Some((epoch(13, 4), proposal));
+        proposer.accepted = Some(AcceptedProposal {
+            ballot: epoch(13, 4),
+            configuration: proposal,
+        });
         replies[1].result.as_mut().unwrap().without_quorum = true;
         replies[2].result = Err("timeout".into());
         let text = SlotOutput::new(5, &replies, false).to_plain_text(None);
@@ -390,6 +411,7 @@ in sync   00000001                    -                           -
         assert_eq!(owner["in_sync"][0], "00000001-0000-0000-0000-000000000000");
         let json = serde_json::to_value(SlotOutput::new(5, &replies(), true)).unwrap();
         assert_eq!(json["nodes"][3]["role"], "none");
-        assert_eq!(json["nodes"][3]["holds"], false);
+        assert_eq!(json["nodes"][0]["data"]["commits"], 1234);
+        assert!(json["nodes"][3]["data"].is_null());
     }
 }

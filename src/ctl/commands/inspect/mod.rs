@@ -129,7 +129,7 @@ impl Query<'_> {
         let mut owner_view = None;
         let ask = async |owner: &Admin| {
             let view = owner.owner(self.key).await?;
-            owner_view = view.served.then_some(view);
+            owner_view = view.is_served().then_some(view);
             self.read_state(owner).await
         };
         let timeout = match self.policy {
@@ -187,17 +187,20 @@ pub(super) async fn inspect_key(
         .await
 }
 
-/// Sends `request` to the `owner` that `endpoint` has named. If the endpoint knows no owner, it
+/// Sends `request` to the owner that `endpoint` names in `view`. If the endpoint knows no owner, it
 /// gets the request itself, so that its error explains the outage.
 async fn with_owner<T>(
     connector: &Connector,
     endpoint: &Admin,
-    owner: &KeyOwner,
+    view: &KeyOwner,
     timeout: Duration,
     request: impl AsyncFnOnce(&Admin) -> Result<T, Error>,
 ) -> Result<T, CliError> {
-    match &owner.owner_address {
-        Some(address) if !owner.served => connector.with_admin_at(address, timeout, request).await,
+    let address = view.owner.as_ref().and_then(|owner| owner.address.as_ref());
+    match address {
+        Some(address) if !view.is_served() => {
+            connector.with_admin_at(address, timeout, request).await
+        }
         _ => Ok(request(endpoint).await?),
     }
 }

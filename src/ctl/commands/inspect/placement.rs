@@ -13,8 +13,8 @@ pub(super) struct Placement {
     slot: u16,
     owner: Option<NodeId>,
     owner_address: Option<String>,
-    epoch: u64,
-    version: u64,
+    epoch: Option<u64>,
+    version: Option<u64>,
     target: Option<NodeId>,
     /// Includes the owner.
     replicas: Vec<ReplicaOutput>,
@@ -30,23 +30,28 @@ struct ReplicaOutput {
 }
 
 impl Placement {
-    pub(super) fn new(owner: &KeyOwner, ring: &RingStatus) -> Self {
-        let replica = |&node: &u128| ReplicaOutput {
-            node: NodeId(node),
-            address: find_member(ring, NodeId(node)).map(|member| escape(&member.address)),
-            owner: Some(node) == owner.owner,
-            in_sync: owner
-                .served
-                .then(|| Some(node) == owner.owner || owner.in_sync.contains(&node)),
+    pub(super) fn new(view: &KeyOwner, ring: &RingStatus) -> Self {
+        let owner = view.owner.as_ref();
+        let replica = |&node: &u128| {
+            let is_owner = owner.is_some_and(|owner| owner.node == node);
+            ReplicaOutput {
+                node: NodeId(node),
+                address: find_member(ring, NodeId(node)).map(|member| escape(&member.address)),
+                owner: is_owner,
+                in_sync: view
+                    .in_sync
+                    .as_ref()
+                    .map(|in_sync| is_owner || in_sync.contains(&node)),
+            }
         };
         Self {
-            slot: owner.slot,
-            owner: owner.owner.map(NodeId),
-            owner_address: owner.owner_address.as_deref().map(escape),
-            epoch: owner.epoch,
-            version: owner.version,
-            target: owner.target.map(NodeId),
-            replicas: owner.replicas.iter().map(replica).collect(),
+            slot: view.slot,
+            owner: owner.map(|owner| NodeId(owner.node)),
+            owner_address: owner.and_then(|owner| owner.address.as_deref()).map(escape),
+            epoch: owner.map(|owner| owner.epoch),
+            version: owner.map(|owner| owner.version),
+            target: view.target.map(NodeId),
+            replicas: view.replicas.iter().map(replica).collect(),
         }
     }
 
@@ -66,13 +71,10 @@ impl Placement {
             Some(target) => format!("{} (the slot is about to move)", target.uuid()),
         };
 
-        let mut fields = vec![
-            ("slot", self.slot.to_string()),
-            ("owner", owner),
-            ("epoch", self.epoch.to_string()),
-            ("version", self.version.to_string()),
-            ("target", target),
-        ];
+        let mut fields = vec![("slot", self.slot.to_string()), ("owner", owner)];
+        fields.extend(self.epoch.map(|epoch| ("epoch", epoch.to_string())));
+        fields.extend(self.version.map(|version| ("version", version.to_string())));
+        fields.push(("target", target));
         for replica in self.replicas.iter().filter(|replica| !replica.owner) {
             let state = match replica.in_sync {
                 Some(true) => "in sync".to_owned(),
@@ -88,10 +90,21 @@ impl Placement {
 
 #[cfg(test)]
 mod tests {
+    use ratelimit_client::SlotOwner;
+
     use super::*;
     use crate::cluster::fixtures::{node_id, ring};
     use crate::commands::inspect::InspectOutput;
     use crate::output::Render as _;
+
+    fn slot_owner(node: u16) -> SlotOwner {
+        SlotOwner {
+            node: node_id(node),
+            address: Some("a:1".into()),
+            epoch: 5,
+            version: 1,
+        }
+    }
 
     fn inspect(owner: &KeyOwner, ring: &RingStatus) -> InspectOutput {
         InspectOutput {
@@ -109,15 +122,13 @@ mod tests {
             (Some(1), Some(1), "owner    00000001-0000-0000-0000-000000000000 at a:1\nepoch    5\n"),
             (Some(1), Some(1), "target   same as owner\n"),
             (Some(1), Some(2), "target   00000002-0000-0000-0000-000000000000 (the slot is about to move)\n"),
-            (None, Some(2), "owner    unknown\n"),
-            (None, None, "target   unknown\n"),
+            (None, Some(2), "owner   unknown\n"),
+            (None, None, "target  unknown\n"),
         ];
         for (node, target, expected) in cases {
             let owner = KeyOwner {
-                epoch: 5,
-                owner: node.map(node_id),
+                owner: node.map(slot_owner),
                 target: target.map(node_id),
-                owner_address: Some("a:1".into()),
                 ..KeyOwner::default()
             };
             let output = inspect(&owner, &RingStatus::default());
@@ -129,10 +140,9 @@ mod tests {
     #[test]
     fn shows_whether_replicas_are_in_sync() {
         let mut owner = KeyOwner {
-            owner: Some(node_id(1)),
+            owner: Some(slot_owner(1)),
             target: Some(node_id(1)),
             replicas: [1, 2, 3].map(node_id).to_vec(),
-            in_sync: vec![node_id(3)],
             ..KeyOwner::default()
         };
         for (served, expected) in [
@@ -143,7 +153,7 @@ mod tests {
             ),
             (false, "10.0.0.2:7400, sync state unknown"),
         ] {
-            owner.served = served;
+            owner.in_sync = served.then(|| vec![node_id(3)]);
             let output = inspect(&owner, &ring(1, &[1, 2], &[]));
             let text = output.to_plain_text(None);
             assert!(text.contains(expected), "{text}");

@@ -88,7 +88,7 @@ pub(super) async fn wait(
 
         output::eprint_status(&progress_line(&ring, initial_slots, goal));
         // A leaving node that owns no slots still makes progress by giving up its replicas.
-        let progress = (ring.owned(), ring.replicas.held);
+        let progress = (ring.owned(), held_slots(&ring));
         if stall_detector.is_stalled(progress, mono_now()) {
             let slots = ring.owned();
             break Ok(DrainOutcome::Stalled { slots });
@@ -99,6 +99,11 @@ pub(super) async fn wait(
     outcome
 }
 
+/// The slots that the node replicates for others, as far as it has reported them.
+fn held_slots(ring: &RingStatus) -> u32 {
+    ring.replicas.as_ref().map_or(0, |replicas| replicas.held)
+}
+
 fn progress_line(ring: &RingStatus, initial_slots: u32, goal: DrainGoal) -> String {
     let owned = ring.owned();
     let remaining = number(owned);
@@ -106,7 +111,7 @@ fn progress_line(ring: &RingStatus, initial_slots: u32, goal: DrainGoal) -> Stri
     let line = format!("{}: {remaining} of {total} slots left", NodeId(ring.node));
     match goal {
         DrainGoal::Drained => line,
-        DrainGoal::Left => format!("{line}; replicas left: {}", number(ring.replicas.held)),
+        DrainGoal::Left => format!("{line}; replicas left: {}", number(held_slots(ring))),
     }
 }
 
@@ -142,7 +147,7 @@ mod tests {
         let mut ring = ring(1, &[1], &[(1365, 0, 0)]);
         // Frozen slots are owned but not served.
         ring.load.slots = 0;
-        ring.replicas.held = 1200;
+        ring.replicas.get_or_insert_default().held = 1200;
         let slots = "00000001: 1,365 of 2,000 slots left";
         assert_eq!(progress_line(&ring, 2000, DrainGoal::Drained), slots);
         assert_eq!(

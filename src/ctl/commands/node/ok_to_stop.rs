@@ -81,7 +81,8 @@ fn obstacle(cluster: &ClusterSnapshot<'_>, node: NodeId) -> Option<String> {
 
 /// Why no quorum should depend on `node`, although its replicas are in sync.
 fn unreliable_replica(node: &NodeSummary<'_>) -> Option<String> {
-    let held = node.report?.ring.replicas.held;
+    let replicas = node.report?.ring.replicas.as_ref();
+    let held = replicas.map_or(0, |replicas| replicas.held);
     if held == 0 && node.slots == 0 && node.status.is_draining() {
         return None;
     }
@@ -101,7 +102,7 @@ mod tests {
 
     use super::*;
     use crate::cluster::NodeReply;
-    use crate::cluster::fixtures::{replicated, ring_mut};
+    use crate::cluster::fixtures::{replicas_mut, replicated, ring_mut};
     use crate::error::Exit;
 
     fn obstacle_for(index: usize, replies: &[NodeReply]) -> Option<String> {
@@ -123,14 +124,14 @@ mod tests {
     fn slots_need_their_quorum_until_they_have_dropped_their_replicas() {
         let mut replies = replicated(3);
         for reply in &mut replies {
-            let replicas = &mut ring_mut(reply).replicas;
+            let replicas = replicas_mut(reply);
             replicas.possible = 1;
-            replicas.sets[0].in_sync = 0b011;
+            replicas.groups[0].in_sync = 0b011;
         }
         assert!(obstacle_for(0, &replies).unwrap().contains("no quorum"));
 
         for reply in &mut replies {
-            ring_mut(reply).replicas.sets[0].replicas.truncate(1);
+            replicas_mut(reply).groups[0].replicas.truncate(1);
         }
         assert_eq!(obstacle_for(0, &replies), None);
     }

@@ -80,7 +80,8 @@ impl<'a> Removal<'a> {
 
     /// Describes what happens to the node's counts.
     pub(super) fn consequence(&self) -> String {
-        if self.ring.replicas.possible == 2 {
+        let replicas = self.ring.replicas.as_ref();
+        if replicas.is_some_and(|replicas| replicas.possible == 2) {
             let text = "Only one copy will remain. All slots restart from it, and all keys are \
                         quarantined for one window or calendar period.";
             return text.to_owned();
@@ -88,7 +89,7 @@ impl<'a> Removal<'a> {
 
         let owned = SlotAssignment::from_ring(self.ring).owned_by(self.id());
         let slots = plural(owned, "slot");
-        let is_replicated = self.ring.replicas.wanted.is_some_and(|wanted| wanted > 1);
+        let is_replicated = replicas.is_some_and(|replicas| replicas.wanted > 1);
         match (owned, is_replicated) {
             (0, false) => "It owns no slots, so no counts are lost.".to_owned(),
             (0, true) => "It owns no slots, and other nodes hold its replicas.".to_owned(),
@@ -112,11 +113,12 @@ impl<'a> Removal<'a> {
             node.node != self.member.node && !node.status.is_draining() && !has_departed(node.state)
         };
         let remaining = self.ring.nodes.iter().filter(remains).count();
-        let wanted = self.ring.replicas.wanted?;
+        let replicas = self.ring.replicas.as_ref()?;
+        let wanted = replicas.wanted;
         if wanted <= 1 || remaining >= usize::from(wanted) {
             return None;
         }
-        let effect = if remaining == 2 && self.ring.replicas.possible > 1 {
+        let effect = if remaining == 2 && replicas.possible > 1 {
             "two nodes will remain. Both keep every slot, but grants stop while either is down"
         } else {
             "too few nodes will remain for replication, so each slot will have only ONE replica"
@@ -155,7 +157,7 @@ mod tests {
     use ratelimit_core::protocol::member_status::ReplicaEligibility;
 
     use super::*;
-    use crate::cluster::fixtures::{failed_reply, reply, ring};
+    use crate::cluster::fixtures::{failed_reply, owner_runs, reply, ring};
 
     /// The view of `observer` on three nodes, in which node 2 owns 3,096 slots and is in `state`.
     fn view(observer: u16, state: NodeState) -> RingStatus {
@@ -217,9 +219,9 @@ mod tests {
             ),
         ] {
             let mut ring = view(1, Down);
-            ring.replicas.wanted = Some(replicas);
+            ring.replicas.get_or_insert_default().wanted = replicas;
             if !owns_slots {
-                ring.runs = vec![(4096, 0, 0)];
+                ring.runs = owner_runs(&[(4096, 0, 0)]);
             }
             let question = remove_node_2(&ring, &[]).question();
             assert!(question.contains(expected), "{question}");
@@ -229,8 +231,9 @@ mod tests {
     #[test]
     fn the_prompt_says_that_one_of_two_survivors_takes_every_quorum_with_it() {
         let mut ring = ring(1, &[1, 2], &[(4096, 0, 0)]);
-        ring.replicas.wanted = Some(3);
-        ring.replicas.possible = 2;
+        let replicas = ring.replicas.get_or_insert_default();
+        replicas.wanted = 3;
+        replicas.possible = 2;
         let question = remove_node_2(&ring, &[]).question();
         assert!(question.contains("all keys are quarantined"), "{question}");
     }
@@ -239,8 +242,9 @@ mod tests {
     fn the_warning_says_how_many_copies_remain() {
         for (nodes, expected) in [(3, "Both keep every slot"), (2, "only ONE replica")] {
             let mut ring = ring(1, &[1, 2, 3][..nodes], &[(4096, 0, 0)]);
-            ring.replicas.wanted = Some(3);
-            ring.replicas.possible = u8::try_from(nodes).unwrap();
+            let replicas = ring.replicas.get_or_insert_default();
+            replicas.wanted = 3;
+            replicas.possible = u8::try_from(nodes).unwrap();
             let warning = remove_node_2(&ring, &[]).replica_warning().unwrap();
             assert!(warning.contains(expected), "{warning}");
         }
@@ -257,7 +261,7 @@ mod tests {
             (3, 1, Alive, false),
         ] {
             let mut ring = ring(1, &[1, 2, 3, 4][..nodes], &[(4096, 0, 0)]);
-            ring.replicas.wanted = Some(replicas);
+            ring.replicas.get_or_insert_default().wanted = replicas;
             ring.nodes[2].state = third_node;
             if third_node == Draining {
                 ring.nodes[2].status.replica = ReplicaEligibility::Drained;

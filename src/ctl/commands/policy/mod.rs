@@ -334,7 +334,7 @@ fn outdated_nodes(replies: &[NodeReply], hash: PolicyHash) -> Vec<OutdatedNode> 
     ClusterSnapshot::new(replies)
         .nodes
         .into_iter()
-        .filter(|node| node.policies != hash)
+        .filter(|node| node.policies != Some(hash))
         .map(|node| OutdatedNode {
             id: node.id,
             reachable: node.report.is_some(),
@@ -510,12 +510,12 @@ mod tests {
         };
         let mut replies = healthy(3);
         replies[2].result = Err("timeout".into());
-        ring_mut(&mut replies[0]).nodes[0].policies = 7;
+        ring_mut(&mut replies[0]).nodes[0].policy_hash = Some(7);
         assert_eq!(
             outdated_nodes(&replies, PolicyHash(7)),
             [outdated(2, true), outdated(3, false)]
         );
-        ring_mut(&mut replies[1]).nodes[1].policies = 7;
+        ring_mut(&mut replies[1]).nodes[1].policy_hash = Some(7);
         assert_eq!(
             outdated_nodes(&replies, PolicyHash(7)),
             [outdated(3, false)]

@@ -35,7 +35,7 @@ impl MembersOutput {
             slots: slots.owned_by(NodeId(member.node)),
             boots: member.boot_counter,
             weight: member.weight,
-            policies: Some(PolicyHash(member.policies)).filter(|hash| hash.is_known()),
+            policies: member.policy_hash.map(PolicyHash),
         };
         Self {
             queried: NodeId(ring.node),
@@ -90,7 +90,7 @@ mod tests {
     fn lists_members_as_the_queried_node_sees_them() {
         let mut ring = ring(2, &[1, 2], &[(4096, 1, 1)]);
         ring.nodes[0].state = NodeState::Down;
-        ring.nodes[0].policies = 0;
+        ring.nodes[0].policy_hash = None;
         let members = MembersOutput::new(&ring);
         assert_eq!(
             members.to_plain_text(None),

@@ -4,7 +4,7 @@
 mod members;
 
 use members::MembersOutput;
-use ratelimit_client::{HandOff, RingStatus};
+use ratelimit_client::{HandOff, HandOffStep, RingStatus};
 use serde::Serialize;
 
 use crate::cluster::{
@@ -13,8 +13,7 @@ use crate::cluster::{
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::format::{
-    NodeId, PolicyHash, bar, bytes, escape, escape_truncated, forwarded_share, latency, number,
-    percent,
+    NodeId, PolicyHash, bar, bytes, escape_truncated, forwarded_share, latency, number, percent,
 };
 use crate::output::{Column, Output, Page, RED, Render};
 use crate::target::OneNodeArgs;
@@ -152,7 +151,7 @@ struct NodeRow {
     reachable: bool,
     boots: u64,
     weight: u32,
-    policies: PolicyHash,
+    policies: Option<PolicyHash>,
     slots: u64,
     target_slots: u64,
     replica_slots: Option<u32>,
@@ -168,6 +167,7 @@ struct NodeRow {
 impl NodeRow {
     fn new(node: &NodeSummary<'_>) -> Self {
         let report = node.report;
+        let replicas = report.and_then(|report| report.ring.replicas.as_ref());
         Self {
             node: node.id,
             address: node.address.clone(),
@@ -178,8 +178,8 @@ impl NodeRow {
             policies: node.policies,
             slots: node.slots,
             target_slots: node.target_slots,
-            replica_slots: report.map(|r| r.ring.replicas.held),
-            behind: report.map(|r| r.ring.replicas.behind),
+            replica_slots: replicas.map(|replicas| replicas.held),
+            behind: replicas.map(|replicas| replicas.behind),
             keys: report.map(|r| r.ring.load.keys),
             checks_per_second: report.map(|r| r.rates.checks),
             forwarded_per_second: report.map(|r| r.rates.forwarded),
@@ -200,7 +200,7 @@ struct HandOffRow {
     from: NodeId,
     to: NodeId,
     slots: u32,
-    step: String,
+    step: HandOffStep,
     bytes: u64,
 }
 
@@ -210,7 +210,7 @@ impl HandOffRow {
             from: NodeId(hand_off.from),
             to: NodeId(hand_off.to),
             slots: hand_off.slots,
-            step: escape(&hand_off.step),
+            step: hand_off.step,
             bytes: hand_off.bytes,
         }
     }
@@ -307,7 +307,7 @@ impl RingOutput {
                 hand_off.from.to_string(),
                 hand_off.to.to_string(),
                 number(hand_off.slots),
-                hand_off.step.clone(),
+                hand_off.step.to_string(),
                 bytes(hand_off.bytes),
             ]
         };
@@ -438,7 +438,9 @@ mod tests {
 
     use super::*;
     use crate::cluster::NodeReply;
-    use crate::cluster::fixtures::{NONE, hand_off, healthy, replicated, ring_mut};
+    use crate::cluster::fixtures::{
+        NONE, hand_off, healthy, owner_runs, replicas_mut, replicated, ring_mut,
+    };
 
     fn ring_output(replies: &[NodeReply]) -> RingOutput {
         RingOutput::new(&ClusterSnapshot::new(replies))
@@ -511,9 +513,9 @@ mod tests {
     fn a_replicated_cluster_has_replica_columns() {
         let mut replies = replicated(4);
         assert!(ring_output(&replies).warnings.is_empty());
-        let replicas = &mut ring_mut(&mut replies[1]).replicas;
+        let replicas = replicas_mut(&mut replies[1]);
         replicas.behind = 17;
-        replicas.sets[0].in_sync = 0b101;
+        replicas.groups[0].in_sync = 0b101;
         let output = ring_output(&replies);
         let text = output.to_plain_text(None);
         let lines = text.lines().map(|line| line.split_whitespace().collect());
@@ -558,7 +560,8 @@ mod tests {
             "every slot is on its target node\n"
         );
         for reply in &mut replies {
-            ring_mut(reply).runs = vec![(1, 0, 0), (1999, 0, 1), (96, NONE, 1), (2000, 2, 2)];
+            ring_mut(reply).runs =
+                owner_runs(&[(1, 0, 0), (1999, 0, 1), (96, NONE, 1), (2000, 2, 2)]);
         }
         let cluster = ClusterSnapshot::new(&replies);
         assert_eq!(

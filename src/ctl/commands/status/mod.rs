@@ -211,13 +211,13 @@ mod tests {
     use ratelimit_client::{NodeState, OwnerEligibility, ReplicaEligibility, RingNode};
 
     use super::*;
-    use crate::cluster::fixtures::{disconnect, replicated, ring_mut, status_mut};
+    use crate::cluster::fixtures::{disconnect, replicas_mut, replicated, ring_mut, status_mut};
 
     #[test]
     fn status_names_nodes_by_address() {
         let mut replies = replicated(4);
         assert!(FaultTolerance::new(&replies).may_lose_one);
-        ring_mut(&mut replies[1]).replicas.sets[0].in_sync = 0b011;
+        replicas_mut(&mut replies[1]).groups[0].in_sync = 0b011;
         disconnect(&mut replies[1], &[1]);
         status_mut(&mut replies[1]).disk_is_slow = true;
         replies[3].result = Err("timeout".into());

@@ -212,10 +212,11 @@ struct ClusterSection {
     slot_count: u64,
     forwarded: u64,
     hand_offs: usize,
-    policies: PolicyHash,
+    policies: Option<PolicyHash>,
     /// The members whose policies differ from this node's.
     other_policies: Vec<NodeId>,
-    replicas: ReplicaSection,
+    /// `None` if the node was too busy to report them.
+    replicas: Option<ReplicaSection>,
 }
 
 impl ClusterSection {
@@ -228,8 +229,8 @@ impl ClusterSection {
 
         let own = ring.own_entry();
         let own_status = own.map(|own| own.status).unwrap_or_default();
-        let policies = PolicyHash(own.map_or(0, |own| own.policies));
-        let differs = |hash: PolicyHash| policies.is_known() && hash.is_known() && hash != policies;
+        let policies = own.and_then(|own| own.policy_hash);
+        let differs = |hash: Option<u64>| policies.is_some() && hash.is_some() && hash != policies;
         Self {
             nodes: members().count(),
             states,
@@ -239,12 +240,12 @@ impl ClusterSection {
             slot_count: SlotAssignment::from_ring(ring).slot_count(),
             forwarded: ring.load.forwarded,
             hand_offs: ring.hand_offs.len(),
-            policies,
+            policies: policies.map(PolicyHash),
             other_policies: members()
-                .filter(|member| differs(PolicyHash(member.policies)))
+                .filter(|member| differs(member.policy_hash))
                 .map(|member| NodeId(member.node))
                 .collect(),
-            replicas: ReplicaSection::new(&ring.replicas),
+            replicas: ring.replicas.as_ref().map(ReplicaSection::new),
         }
     }
 
@@ -258,13 +259,14 @@ impl ClusterSection {
                 format!("{slots}, longest {longest}")
             }
         };
-        let policies = if self.other_policies.is_empty() {
-            format!("{}, same on all nodes", self.policies)
-        } else {
-            let others = join(&self.other_policies, ", ");
-            page.paint(RED, &format!("{}, different on {others}", self.policies))
+        let policies = match self.policies {
+            None => "unknown".to_owned(),
+            Some(hash) if self.other_policies.is_empty() => format!("{hash}, same on all nodes"),
+            Some(hash) => {
+                let others = join(&self.other_policies, ", ");
+                page.paint(RED, &format!("{hash}, different on {others}"))
+            }
         };
-
         let yes_unless = |reason: Option<&str>| {
             reason.map_or_else(|| "yes".to_owned(), |reason| format!("no ({reason})"))
         };
@@ -281,17 +283,21 @@ impl ClusterSection {
             ("policies", policies),
         ]);
 
-        let replicas = &self.replicas;
-        let expects_replicas = replicas.wanted > 1 && self.nodes > 1;
-        if expects_replicas || replicas.held > 0 || !status.replica_links.is_empty() {
-            replicas.render(status, page);
+        let replicas = self.replicas.as_ref();
+        let expects_replicas = replicas
+            .is_some_and(|replicas| (replicas.wanted > 1 && self.nodes > 1) || replicas.held > 0);
+        if expects_replicas || !status.replica_links.is_empty() {
+            let mut fields = replicas.map_or_else(Vec::new, |replicas| replicas.fields(page));
+            fields.extend(replication_fields(status, page));
+            page.heading("replicas");
+            page.fields(&fields);
         }
     }
 }
 
 #[derive(Debug, Serialize)]
 struct ReplicaSection {
-    /// The configured number of replicas, or 0 if unknown.
+    /// The configured number of replicas.
     wanted: u8,
     /// The number of replicas that the current members allow.
     possible: u8,
@@ -306,7 +312,7 @@ struct ReplicaSection {
 impl ReplicaSection {
     fn new(replicas: &RingReplicas) -> Self {
         Self {
-            wanted: replicas.wanted.unwrap_or(0),
+            wanted: replicas.wanted,
             possible: replicas.possible,
             under_replicated: replicas.under_replicated_slots(),
             held: replicas.held,
@@ -314,7 +320,7 @@ impl ReplicaSection {
         }
     }
 
-    fn render(&self, status: &NodeStatus, page: &mut Page) {
+    fn fields(&self, page: &Page) -> Vec<(&'static str, String)> {
         let wanted = self.wanted;
         let possible = self.possible;
         let configured = if possible < wanted {
@@ -323,41 +329,51 @@ impl ReplicaSection {
         } else {
             format!("{wanted} per slot")
         };
-        let problem_slots = |count: u64| match count {
-            0 => "none".to_owned(),
-            count => page.paint(RED, &plural(count, "slot")),
-        };
-        let rejected = match status.acknowledgements_refused.as_slice() {
-            [] => "none".to_owned(),
-            reasons => {
-                let describe =
-                    |(reason, n): &(String, u64)| format!("{} ({})", number(*n), escape(reason));
-                join(reasons.iter().map(describe), ", ")
-            }
-        };
-
-        let mut fields = vec![
+        vec![
             ("configured", configured),
-            ("under-replicated", problem_slots(self.under_replicated)),
-            ("without quorum", problem_slots(status.without_quorum)),
+            (
+                "under-replicated",
+                problem_slots(self.under_replicated, page),
+            ),
             ("held as replica", plural(self.held, "slot")),
-            ("lagging", problem_slots(self.behind.into())),
-            ("rejected acks", rejected),
-        ];
-        for link in &status.replica_links {
-            let state = if link.linked {
-                let unacked = plural(link.unacked, "commit");
-                let unsynced = number(link.unsynced);
-                format!("{unacked} unacknowledged, {unsynced} waiting for fsync")
-            } else {
-                page.paint(RED, "disconnected")
-            };
-            fields.push(("stream to", format!("{}: {state}", NodeId(link.node))));
-        }
-
-        page.heading("replicas");
-        page.fields(&fields);
+            ("lagging", problem_slots(self.behind.into(), page)),
+        ]
     }
+}
+
+fn problem_slots(count: u64, page: &Page) -> String {
+    match count {
+        0 => "none".to_owned(),
+        count => page.paint(RED, &plural(count, "slot")),
+    }
+}
+
+/// What the node knows about replication even if it is too busy to list its slots.
+fn replication_fields(status: &NodeStatus, page: &Page) -> Vec<(&'static str, String)> {
+    let rejected = match status.acknowledgements_refused.as_slice() {
+        [] => "none".to_owned(),
+        reasons => {
+            let describe =
+                |(reason, n): &(String, u64)| format!("{} ({})", number(*n), escape(reason));
+            join(reasons.iter().map(describe), ", ")
+        }
+    };
+
+    let mut fields = vec![
+        ("without quorum", problem_slots(status.without_quorum, page)),
+        ("rejected acks", rejected),
+    ];
+    for link in &status.replica_links {
+        let state = if link.linked {
+            let unacked = plural(link.unacked, "commit");
+            let unsynced = number(link.unsynced);
+            format!("{unacked} unacknowledged, {unsynced} waiting for fsync")
+        } else {
+            page.paint(RED, "disconnected")
+        };
+        fields.push(("stream to", format!("{}: {state}", NodeId(link.node))));
+    }
+    fields
 }
 
 #[cfg(test)]
@@ -367,7 +383,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::cluster::fixtures::{node_id, ring};
+    use crate::cluster::fixtures::{group_runs, node_id, ring};
     use crate::output::fit_to_screen;
 
     fn output(status: NodeStatus, ring: Option<&RingStatus>) -> NodeStatusOutput {
@@ -436,10 +452,10 @@ mod tests {
     fn the_cluster_section_ignores_departed_nodes() {
         let mut ring = ring(1, &[1, 2, 3, 4], &[(1024, 0, 0), (3072, 1, 1)]);
         ring.nodes[0].status.owner = OwnerEligibility::LosingPackets;
-        ring.nodes[1].policies = 5;
+        ring.nodes[1].policy_hash = Some(5);
         ring.nodes[2].state = NodeState::Down;
         ring.nodes[3].state = NodeState::Removed;
-        ring.nodes[3].policies = 6;
+        ring.nodes[3].policy_hash = Some(6);
         assert_eq!(
             section(&output(NodeStatus::default(), Some(&ring)), "cluster"),
             "nodes              2 alive, 1 down\n\
@@ -457,8 +473,9 @@ mod tests {
     fn too_few_nodes_for_replication_are_mentioned_unless_there_is_only_one() {
         for (members, is_mentioned) in [(&[1][..], false), (&[1, 2], true)] {
             let mut ring = ring(1, members, &[(4096, 0, 0)]);
-            ring.replicas.wanted = Some(3);
-            ring.replicas.possible = 1;
+            let replicas = ring.replicas.get_or_insert_default();
+            replicas.wanted = 3;
+            replicas.possible = 1;
             let text = output(NodeStatus::default(), Some(&ring)).to_plain_text(None);
             let expected = "3 per slot, but only enough nodes for 1";
             assert_eq!(text.contains(expected), is_mentioned, "{text}");
@@ -472,12 +489,15 @@ mod tests {
             replicas: [1, 2, 3].map(node_id).to_vec(),
             in_sync,
         });
-        ring.replicas.sets = groups.to_vec();
-        ring.replicas.runs = vec![(1000, 0), (3096, 1)];
-        ring.replicas.wanted = Some(3);
-        ring.replicas.possible = 3;
-        ring.replicas.held = 7;
-        ring.replicas.behind = 2;
+        ring.replicas = Some(RingReplicas {
+            wanted: 3,
+            possible: 3,
+            members: 3,
+            groups: groups.to_vec(),
+            runs: group_runs(&[(1000, 0), (3096, 1)]),
+            held: 7,
+            behind: 2,
+        });
         let mut status = NodeStatus {
             without_quorum: 5,
             acknowledgements_refused: vec![("stale epoch".to_owned(), 4)],
@@ -499,9 +519,9 @@ mod tests {
             section(&output, "replicas"),
             "configured        3 per slot\n\
              under-replicated  1,000 slots\n\
-             without quorum    5 slots\n\
              held as replica   7 slots\n\
              lagging           2 slots\n\
+             without quorum    5 slots\n\
              rejected acks     4 (stale epoch)\n\
              stream to         00000002: 8 commits unacknowledged, 9 waiting for fsync\n\
              stream to         00000000: disconnected"

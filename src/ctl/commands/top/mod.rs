@@ -203,7 +203,7 @@ impl Dashboard {
                 NodeId(hand_off.from),
                 NodeId(hand_off.to),
                 plural(hand_off.slots, "slot"),
-                escape(&hand_off.step),
+                hand_off.step,
                 bytes(hand_off.bytes)
             )
         });
