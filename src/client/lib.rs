@@ -85,14 +85,16 @@ pub use ratelimit_core::policy::address::{
     AddressRange, InvalidIpv6Prefix, Ipv6Prefix, RangeError,
 };
 pub use ratelimit_core::policy::{
-    CalendarPeriod, KeyOverride, Limit, LimitError, LimitKind, Limits, OverrideChange,
-    OverrideEntry, OverrideField, OverrideLayer, OverrideLimits, OverridePatch, ParseLayerError,
+    CalendarPeriod, Durability, KeyOverride, Limit, LimitError, LimitKind, Limits, OnFailure,
+    OverrideChange, OverrideEntry, OverrideField, OverrideLayer, OverrideLimits, OverridePatch,
+    ParseLayerError,
 };
 pub use ratelimit_core::protocol::admin::{
-    ActivePolicies, ActivitySample, CheckCounts, ClockHealth, DiskSpace, HandOff, HandOffStep,
-    HotKey, HotKeys, InitOutcome, KeyInspection, KeyOwner, LimitInspection, NodeActivity,
-    NodeCommand, NodeLoad, NodeState, NodeStatus, OwnerRun, PolicyActivity, PolicySummary,
-    PolicyTag, PolicyVersion, RingNode, RingStatus, SlotOwner, StorageHealth,
+    ActivePolicies, ActivitySample, BucketInspection, CheckCounts, ClockHealth, DiskSpace,
+    DurabilityCounts, HandOff, HandOffStep, HotKey, HotKeys, InitOutcome, KeyInspection, KeyOwner,
+    LatencyBucket, LimitInspection, NodeActivity, NodeCommand, NodeLoad, NodeState, NodeStatus,
+    OwnerRun, PolicyActivity, PolicyFileState, PolicySummary, PolicyTag, PolicyVersion,
+    ReservationInspection, RingNode, RingStatus, SlotOwner, StorageHealth,
 };
 pub use ratelimit_core::protocol::error::{KeyRefusal, Outage, QueueScope, WireError};
 pub use ratelimit_core::protocol::member_status::{

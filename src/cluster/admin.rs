@@ -1,10 +1,12 @@
 //! Serves the admin protocol, combining the engine's state with the cluster's.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use ratelimit_core::protocol::admin::{
     ActivePolicies, AdminRequest, AdminResponse, InitOutcome, NodeCommand, NodeState, NodeStatus,
+    PolicyFileState,
 };
 use ratelimit_core::protocol::backup::{BackupPage, BackupPageRequest, BackupPolicies};
 use ratelimit_core::protocol::error::WireError;
@@ -15,7 +17,6 @@ use ratelimit_engine::{Engine, backup, clock};
 
 use super::activity::ActivityHistory;
 use super::audit::{Actor, admin_change};
-use super::catalog::PolicyFileState;
 use super::controller::{self, ClusterHandle, ClusterView};
 use super::replication::{AckRejection, AckRejectionCounts, ReplicaLag, Replicator};
 
@@ -177,18 +178,15 @@ impl AdminApi {
 
     pub(crate) fn status(&self) -> NodeStatus {
         let proxy = self.cluster.forwarder.counts();
-        let policy_file = self.cluster.catalog.file_state();
+        let mut policy_file = self.cluster.catalog.file_state();
+        if let PolicyFileState::Invalid(error) = &mut policy_file {
+            *error = error.chars().take(MAX_FILE_ERROR_CHARS).collect();
+        }
         let view = self.cluster.view();
 
         NodeStatus {
             connections: self.open_connections.load(Ordering::Relaxed),
-            policy_file_differs: policy_file == PolicyFileState::Differs,
-            policy_file_error: match policy_file {
-                PolicyFileState::Invalid(error) => {
-                    Some(error.chars().take(MAX_FILE_ERROR_CHARS).collect())
-                }
-                PolicyFileState::Same | PolicyFileState::Differs => None,
-            },
+            policy_file,
             not_owner: proxy.not_owner,
             hand_off_timeouts: proxy.owner_wait_timeouts,
             peers_refused: view.rejected_messages,
@@ -232,7 +230,7 @@ fn replica_links(replicas: &[ReplicaLag], view: &ClusterView) -> Vec<ReplicaLink
 }
 
 /// The non-zero counts of rejected acknowledgements, by reason.
-fn rejected_acks(counts: &AckRejectionCounts) -> Vec<(String, u64)> {
+fn rejected_acks(counts: &AckRejectionCounts) -> BTreeMap<String, u64> {
     AckRejectionCounts::ALL
         .iter()
         .map(|&rejection| (describe(rejection).to_owned(), counts.count(rejection)))

@@ -65,7 +65,7 @@ pub struct NodeInfo {
     pub is_bootstrap_node: bool,
     pub boot_counter: u64,
     pub started: MonoTime,
-    pub data_dir: String,
+    pub data_dir: Option<String>,
     pub max_in_flight: u32,
     /// False if there is no data directory. All policies then count in memory only.
     pub persistent: bool,

@@ -11,7 +11,7 @@ use std::{iter, mem};
 
 use crossbeam::utils::CachePadded;
 use ratelimit_core::policy::MAX_POLICY_NAME_BYTES;
-use ratelimit_core::protocol::admin::{ActivitySample, CheckCounts, PolicyActivity};
+use ratelimit_core::protocol::admin::{ActivitySample, CheckCounts, LatencyBucket, PolicyActivity};
 use ratelimit_core::protocol::client::{
     CheckRequest, PolicyRef, ResponseBody, WireDecision, WireSource,
 };
@@ -180,9 +180,12 @@ impl ActivityRecorder {
             policy: String::from_utf8_lossy(&name).into_owned(),
             checks,
         });
+        let latencies = latencies
+            .into_iter()
+            .map(|(up_to_us, requests)| LatencyBucket { up_to_us, requests });
         ActivitySample {
             checks,
-            latencies: latencies.into_iter().collect(),
+            latencies: latencies.collect(),
             policies: policies.collect(),
             ..ActivitySample::default()
         }

@@ -146,7 +146,7 @@ async fn assert_quarantined(sandbox: &Sandbox) {
     let admin = sandbox.admin(node).await;
     let status = admin.status().await.unwrap();
     assert!(
-        status.quarantine_ms > 0 && status.degraded > 0,
+        status.quarantine_ms.is_some() && status.degraded > 0,
         "{status:?}"
     );
     let load = admin.ring().await.unwrap().load;
@@ -199,7 +199,7 @@ async fn a_flipped_bit_in_the_rows_quarantines_only_their_block() {
     let served = fresh.into_iter().map(checked).filter(is_allowed);
     assert!(served.count() > KEYS / 2, "the other slots serve");
     let status = sandbox.admin(&node).await.status().await.unwrap();
-    assert!(status.degraded > 0 && status.quarantine_ms == 0 && status.quarantined_keys > 0);
+    assert!(status.degraded > 0 && status.quarantine_ms.is_none() && status.quarantined_keys > 0);
     assert!(status.lost_slots > 0, "{status:?}");
     assert!(node.log().wait_for("acknowledge-loss").is_some());
 }

@@ -242,7 +242,10 @@ async fn assert_reservation_outlives_a_kill(durability: &str) {
         .await
         .unwrap()
         .reservations;
-    assert!(open.len() == 1 && open[0].1 == 1, "{durability}: {open:?}");
+    assert!(
+        open.len() == 1 && open[0].permits == 1,
+        "{durability}: {open:?}"
+    );
     kept.reservation.unwrap().cancel().await.unwrap();
     assert_eq!(
         api_client

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::process::Command;
 use std::time::Duration;
 
-use distributed_rate_limiter::client::Client;
+use distributed_rate_limiter::client::{Client, PolicyFileState};
 
 use crate::support::{HANG_TIMEOUT, Node, Sandbox, field, now_ns};
 
@@ -204,26 +204,26 @@ async fn an_invalid_file_at_restart_is_reported_and_the_stored_policies_are_used
     }
     let client = client(&sandbox, &node).await;
     assert_eq!(check_key(&client, "user-7").await, (5, 3, true));
-    let fetch_status = || async { sandbox.admin(&node).await.status().await.unwrap() };
-    let status = fetch_status().await;
-    let error = status.policy_file_error.as_deref().unwrap_or_default();
-    assert!(
-        error.contains("fortnight") && !status.policy_file_differs,
-        "{status:?}"
-    );
+    let file_state = || async {
+        sandbox
+            .admin(&node)
+            .await
+            .status()
+            .await
+            .unwrap()
+            .policy_file
+    };
+    let is_invalid = |state: &PolicyFileState, expected: &str| matches!(state, PolicyFileState::Invalid(error) if error.contains(expected));
+    let state = file_state().await;
+    assert!(is_invalid(&state, "fortnight"), "{state:?}");
     log_after(&node, "policies reloaded", || {
         write(&sandbox, &policy("4/hour"));
     });
     assert_eq!(check_key(&client, "user-7").await, (4, 1, true));
-    assert_eq!(fetch_status().await.policy_file_error, None);
+    assert_eq!(file_state().await, PolicyFileState::Same);
     log_after(&node, "limits.toml:1:", || write(&sandbox, "limit"));
-    assert!(
-        fetch_status()
-            .await
-            .policy_file_error
-            .unwrap()
-            .contains("limits.toml:1:")
-    );
+    let state = file_state().await;
+    assert!(is_invalid(&state, "limits.toml:1:"), "{state:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

@@ -1,5 +1,6 @@
 //! Requests and responses of the admin client.
 
+use ratelimit_core::policy::{Durability, OnFailure};
 use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame;
@@ -53,8 +54,8 @@ async fn each_admin_request_uses_its_own_stream() {
         .map(|n| PolicySummary {
             name: format!("policy-{n}"),
             limits: vec!["100/min".to_owned()],
-            on_failure: "deny".to_owned(),
-            durability: "process".to_owned(),
+            on_failure: OnFailure::Deny,
+            durability: Durability::Process,
             shadow: false,
             overrides: 0,
             tiers: Vec::new(),

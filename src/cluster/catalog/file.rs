@@ -13,7 +13,7 @@
 
 use std::sync::Arc;
 
-use ratelimit_core::protocol::admin::PolicyTag;
+use ratelimit_core::protocol::admin::{PolicyFileState, PolicyTag};
 use ratelimit_core::types::NodeId;
 use serde::{Deserialize, Serialize};
 
@@ -22,16 +22,6 @@ use super::message::PolicyChange;
 
 pub(super) const NO_POLICIES_MESSAGE: &str = "the file has no policies, so all checks would fail; \
     to remove the active policies, keep one unused policy in the file";
-
-/// How the policy file relates to the active policies.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum PolicyFileState {
-    Same,
-    /// The file has different policies, which are not active.
-    Differs,
-    /// The file cannot be used, for the given reason.
-    Invalid(Arc<str>),
-}
 
 /// The contents of the file, or why it cannot be read.
 pub(super) type FileContents = Result<ParsedPolicies, Arc<str>>;
@@ -182,7 +172,7 @@ impl FileTracker {
         match self.usable_contents(active) {
             Ok(file) if file.hash == active.policies().hash => PolicyFileState::Same,
             Ok(_) => PolicyFileState::Differs,
-            Err(reason) => PolicyFileState::Invalid(reason),
+            Err(reason) => PolicyFileState::Invalid(reason.to_string()),
         }
     }
 

@@ -35,5 +35,4 @@ mod tests;
 pub use self::contents::Catalog;
 #[cfg(test)]
 pub(crate) use self::contents::MAX_POLICY_TEXT_BYTES;
-pub use self::file::PolicyFileState;
 pub use self::service::CatalogService;

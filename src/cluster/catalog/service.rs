@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use ratelimit_core::policy::PolicySet;
-use ratelimit_core::protocol::admin::{ActivePolicies, PolicyTag};
+use ratelimit_core::protocol::admin::{ActivePolicies, PolicyFileState, PolicyTag};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::snapshot::{SnapshotChunk, SnapshotRequest};
 use ratelimit_core::types::{ClusterVersion, NodeId, Slot};
@@ -15,9 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use super::contents::{Author, Catalog, ParsedPolicies, encode};
 use super::copy::{self, LocalCopy};
-use super::file::{
-    FileAction, FileContents, FileProgress, FileTracker, LoadReason, PolicyFileState, check_length,
-};
+use super::file::{FileAction, FileContents, FileProgress, FileTracker, LoadReason, check_length};
 use super::finalize::collect_promises;
 use super::message::{Obstacle, Outcome, PolicyChange, Promise, Request, RequestError, Response};
 use super::owner::CatalogOwner;

@@ -1,6 +1,7 @@
 //! The rules for policy files, on nodes that share one catalog without any I/O.
 
 use proptest::prelude::*;
+use ratelimit_core::protocol::admin::PolicyFileState;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::snapshot::MAX_SNAPSHOT_FRAME_BYTES;
 use ratelimit_core::types::{ClusterVersion, NodeId};

@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use ratelimit_client::{NodeState, NodeStatus, StorageHealth};
+use ratelimit_client::{NodeState, NodeStatus, PolicyFileState, StorageHealth};
 use serde::Serialize;
 
 use super::advice::{Finding, NextStep, NodeRef, Recovery};
@@ -541,7 +541,7 @@ fn node_warnings(node: &NodeSummary<'_>) -> Vec<Fault> {
         warn(format!("on {name}, {cause}"), next_step);
     }
     // The error quotes the file, which may contain keys.
-    if status.policy_file_error.is_some() {
+    if matches!(status.policy_file, PolicyFileState::Invalid(_)) {
         let next_step = NextStep::CorrectPolicyFile { node: node.into() };
         warn(format!("the policy file of {name} is invalid"), next_step);
     }
@@ -938,7 +938,10 @@ mod tests {
                  stepped by more than twice clock.max_error.",
             ),
             (
-                |n| status_mut(&mut n[0]).policy_file_error = Some("\"key-7\" = \"9/week\"".into()),
+                |n| {
+                    status_mut(&mut n[0]).policy_file =
+                        PolicyFileState::Invalid("\"key-7\" = \"9/week\"".into())
+                },
                 "The policy file of 10.0.0.1:7400 is invalid.",
             ),
             (

@@ -94,12 +94,11 @@ impl NodeReport {
     }
 }
 
-/// The status of a node that waits because it cannot use its data directory. It has no boot
-/// counter, which tells it from a node whose storage has failed while it was running.
+/// The status of a node that waits because it cannot use its data directory.
 pub fn damaged_status(cause: String, explanation: String) -> NodeStatus {
     NodeStatus {
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        storage: StorageHealth::Failed(cause),
+        storage: StorageHealth::Damaged(cause),
         replacement_blocked: Some(explanation),
         ..NodeStatus::default()
     }
@@ -107,9 +106,8 @@ pub fn damaged_status(cause: String, explanation: String) -> NodeStatus {
 
 /// Returns the cause, if `status` is a [`damaged_status`].
 pub fn damage_of(status: &NodeStatus) -> Option<&str> {
-    let is_waiting = status.boot_counter == 0 && status.replacement_blocked.is_some();
     match &status.storage {
-        StorageHealth::Failed(cause) if is_waiting => Some(cause),
+        StorageHealth::Damaged(cause) => Some(cause),
         StorageHealth::Failed(_) | StorageHealth::Ok => None,
     }
 }

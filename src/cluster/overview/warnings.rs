@@ -45,7 +45,7 @@ fn truncate(mut lines: Vec<String>) -> Vec<String> {
 fn failed_storage(cluster: &ClusterSnapshot<'_>) -> Vec<String> {
     let warn = |node: &NodeSummary<'_>| match &node.report?.status.as_ref()?.storage {
         StorageHealth::Ok => None,
-        StorageHealth::Failed(reason) => Some(format!(
+        StorageHealth::Failed(reason) | StorageHealth::Damaged(reason) => Some(format!(
             "{} cannot grant permits: {}",
             node.id,
             escape(reason)

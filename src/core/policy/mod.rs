@@ -29,6 +29,7 @@ pub use limit::{
 };
 use longest_prefix::longest_prefix;
 pub use override_patch::{OverrideChange, OverrideField, OverridePatch};
+use serde::{Deserialize, Serialize};
 #[doc(hidden)]
 pub use single_key::{looks_like_other_keys, require_single_key};
 
@@ -42,7 +43,8 @@ pub const DEFAULT_MAX_POLICIES: usize = 1024;
 pub const MAX_POLICY_NAME_BYTES: usize = 64;
 
 /// How a node responds when it cannot reach a key's counts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum OnFailure {
     /// Report the outage as an error, so that nothing passes uncounted. This is the default.
     #[default]
@@ -52,7 +54,10 @@ pub enum OnFailure {
 }
 
 /// Which failures a grant survives once it has been acknowledged.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
+)]
+#[serde(rename_all = "lowercase")]
 pub enum Durability {
     /// Counts are kept only in memory. In a replicated cluster this behaves like
     /// [`Durability::Process`], because replicas are fed from the WAL.

@@ -17,10 +17,9 @@ use super::backup::{BackupHeader, BackupPage, BackupPageRequest, RestoreStep};
 use super::client::PolicyKey;
 use super::error::WireError;
 use super::member_status::MemberStatus;
-use super::none_as_default;
 use super::replicas::{ReplicaLink, RingReplicas, SlotView};
 use super::vitals::NodeVitals;
-use crate::policy::{KeyOverride, LimitKind, OverrideLayer};
+use crate::policy::{Durability, KeyOverride, LimitKind, OnFailure, OverrideLayer};
 use crate::types::{ClusterVersion, MAX_KNOWN_NODES};
 
 /// Unless noted otherwise, a request returns the [`AdminResponse`] variant of the same name. Any of
@@ -535,12 +534,20 @@ pub struct ActivitySample {
     pub span_ms: u64,
     /// The checks of all policies.
     pub checks: CheckCounts,
-    /// A histogram of request latencies: `(inclusive upper bound in µs, requests)`, in ascending
-    /// order and without empty buckets.
-    pub latencies: Vec<(u64, u64)>,
+    /// A histogram of request latencies, in ascending order and without empty buckets.
+    pub latencies: Vec<LatencyBucket>,
     /// The checks of the busiest policies, in descending order: up to 256 policies in the node's
     /// latest sample, and up to 64 in earlier ones.
     pub policies: Vec<PolicyActivity>,
+}
+
+/// One bucket of a histogram of latencies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LatencyBucket {
+    /// The inclusive upper bound.
+    pub up_to_us: u64,
+    /// The number of requests that took at most this long, and fit no lower bucket.
+    pub requests: u64,
 }
 
 /// The checks of one policy during one period.
@@ -656,14 +663,12 @@ impl ActivePolicies {
 pub struct KeyInspection {
     /// The key's slot.
     pub slot: u16,
-    /// The current slot time, on the same clock as the bucket starts.
-    pub now_ms: u64,
     /// One entry per limit, even beneath a block. Empty if the limits are `unlimited` or `blocked`.
     pub limits: Vec<LimitInspection>,
-    /// The open reservations: `(id, permits, milliseconds until expiry)`.
-    pub reservations: Vec<(u64, u64, u64)>,
-    /// The remaining quarantine time, or 0.
-    pub quarantine_ms: u64,
+    /// The open reservations.
+    pub reservations: Vec<ReservationInspection>,
+    /// The remaining time, if the key is quarantined.
+    pub quarantine_ms: Option<u64>,
     /// The key under which requests are counted. For an IPv6 address, that is its network.
     pub key: String,
     /// Whether the policy or an admin blocks the key.
@@ -673,12 +678,24 @@ pub struct KeyInspection {
     pub overrides: Vec<KeyOverride>,
 }
 
+/// An open reservation of a key.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReservationInspection {
+    /// Its id.
+    pub id: u64,
+    /// The permits that it holds.
+    pub permits: u64,
+    /// The time until it expires.
+    pub expires_after_ms: u64,
+}
+
 /// A key's counts under one limit.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LimitInspection {
     /// The limit, in the syntax of `limits.toml`.
     pub limit: String,
     /// Its type.
+    #[serde(rename = "type")]
     pub kind: LimitKind,
     /// Its [permits](crate::policy::Limit::permits).
     pub permits: u64,
@@ -688,10 +705,19 @@ pub struct LimitInspection {
     pub used: u64,
     /// The time until the whole limit is available again.
     pub reset_after_ms: u64,
-    /// The width of a sliding window's buckets.
-    pub bucket_ms: u64,
-    /// A sliding window's live buckets, oldest first: `(start in slot time, permits granted)`.
-    pub buckets: Vec<(u64, u64)>,
+    /// The width of the buckets, if the limit is a sliding window.
+    pub bucket_ms: Option<u64>,
+    /// A sliding window's live buckets, oldest first.
+    pub buckets: Vec<BucketInspection>,
+}
+
+/// One bucket of a sliding window.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BucketInspection {
+    /// The time since the bucket began.
+    pub age_ms: u64,
+    /// The permits granted in it.
+    pub permits: u64,
 }
 
 /// A summary of one policy.
@@ -701,10 +727,10 @@ pub struct PolicySummary {
     pub name: String,
     /// Its limits, in the syntax of `limits.toml`.
     pub limits: Vec<String>,
-    /// `deny` or `allow`.
-    pub on_failure: String,
-    /// `none`, `process` or `fsync`.
-    pub durability: String,
+    /// How a node responds when it cannot reach a key's counts.
+    pub on_failure: OnFailure,
+    /// Which failures its grants survive.
+    pub durability: Durability,
     /// Whether the policy only reports denials instead of enforcing them.
     pub shadow: bool,
     /// The number of file overrides in `limits.toml`.
@@ -766,49 +792,44 @@ pub struct NodeStatus {
     pub synced: u64,
     /// Quarantined keys. A quarantined slot counts as one.
     pub quarantined_keys: u64,
-    /// If all of the node's slots are quarantined, the time until the last one ends; otherwise 0.
-    pub quarantine_ms: u64,
+    /// If all of the node's slots are quarantined, the time until the last one ends.
+    pub quarantine_ms: Option<u64>,
     /// Whether the node can store grants.
     pub storage: StorageHealth,
-    /// The path of the data directory, or `memory`.
-    pub data_dir: String,
+    /// The path of the data directory, unless the node keeps its counts only in memory.
+    pub data_dir: Option<String>,
     /// Open connections.
     pub connections: u64,
     /// Configured policies.
     pub policies: u64,
     /// The limit on `policies`.
     pub policies_max: u64,
-    /// The number of policies with durability `none`, `process` and `fsync`, in that order.
-    pub durability: [u64; 3],
-    /// Whether the node's policy file differs from the cluster's active set.
-    pub policy_file_differs: bool,
+    /// The number of policies with each durability.
+    pub durability: DurabilityCounts,
+    /// How the node's policy file relates to the cluster's active set.
+    pub policy_file: PolicyFileState,
     /// Checks rejected because another node owns their slot.
     pub not_owner: u64,
     /// Checks that timed out while their slot was being handed off.
     pub hand_off_timeouts: u64,
     /// Rejected peer connections and messages: unknown nodes, wrong roles and protocol violations.
     pub peers_refused: u64,
-    /// Why the node's policy file is invalid, if it is. The previous set stays active meanwhile.
-    #[serde(with = "none_as_default")]
-    pub policy_file_error: Option<String>,
     /// Completed slot freezes for hand-offs. A slot counts each time that it is frozen.
     pub freezes: u64,
     /// The longest freeze, during which checks for the slot had to wait.
     pub longest_freeze_ms: u64,
     /// Why the cluster has removed this node and what to do about it, if it has. A removed node
     /// serves nothing.
-    #[serde(with = "none_as_default")]
     pub removed_from_cluster: Option<String>,
     /// Why the node cannot replace the member that had its address, and what to do about it.
-    #[serde(with = "none_as_default")]
     pub replacement_blocked: Option<String>,
     /// The replication streams to neighbours, and a broken link for any other unreachable member.
     pub replica_links: Vec<ReplicaLink>,
     /// Served slots that grant nothing because a quorum of their replicas is unreachable.
     pub without_quorum: u64,
-    /// Rejected replica acknowledgements, as `(reason, count)`. Some are normal after a reconnect
-    /// or a hand-off.
-    pub acknowledgements_refused: Vec<(String, u64)>,
+    /// Rejected replica acknowledgements, by a description of the reason. Some are normal after a
+    /// reconnect or a hand-off.
+    pub acknowledgements_refused: BTreeMap<String, u64>,
     /// Whether a disk write or sync is taking seconds, or did so within the last 10 s. Requests
     /// that wait for it may fail.
     pub disk_is_slow: bool,
@@ -831,6 +852,30 @@ pub struct NodeStatus {
     /// What the node has measured about its CPU, its disk and its network.
     #[serde(default)]
     pub vitals: NodeVitals,
+}
+
+/// Numbers of policies by their [`Durability`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DurabilityCounts {
+    /// With [`Durability::None`].
+    pub none: u64,
+    /// With [`Durability::Process`].
+    pub process: u64,
+    /// With [`Durability::Fsync`].
+    pub fsync: u64,
+}
+
+/// How a node's policy file relates to the active policies.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PolicyFileState {
+    /// The file has the active policies.
+    #[default]
+    Same,
+    /// The file has different policies, which are not active.
+    Differs,
+    /// The file cannot be used, for this reason. The previous set stays active meanwhile.
+    Invalid(String),
 }
 
 /// Whether a node can use its wall clock for calendar quotas. No other limit needs that clock.
@@ -891,15 +936,18 @@ impl ClockHealth {
     }
 }
 
-/// The health of a node's storage. In JSON and in `Display` it is `ok` or the description.
+/// The health of a node's storage. In `Display` it is `ok` or the description.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "String", into = "String")]
+#[serde(rename_all = "snake_case")]
 pub enum StorageHealth {
     /// Storage is working.
     #[default]
     Ok,
     /// Storage has failed or stalled, as described, and the node grants nothing.
     Failed(String),
+    /// The node cannot use its data directory, as described. It has not started, and waits until
+    /// the cluster can do without that data.
+    Damaged(String),
 }
 
 impl StorageHealth {
@@ -912,7 +960,7 @@ impl StorageHealth {
     pub fn as_str(&self) -> &str {
         match self {
             Self::Ok => "ok",
-            Self::Failed(description) => description,
+            Self::Failed(description) | Self::Damaged(description) => description,
         }
     }
 }
@@ -920,21 +968,5 @@ impl StorageHealth {
 impl fmt::Display for StorageHealth {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(self.as_str())
-    }
-}
-
-impl From<String> for StorageHealth {
-    fn from(text: String) -> Self {
-        if text == "ok" {
-            Self::Ok
-        } else {
-            Self::Failed(text)
-        }
-    }
-}
-
-impl From<StorageHealth> for String {
-    fn from(health: StorageHealth) -> Self {
-        health.to_string()
     }
 }

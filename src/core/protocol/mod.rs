@@ -28,7 +28,6 @@ pub mod hello;
 pub mod listing;
 #[warn(missing_docs, reason = "part of the public API")]
 pub mod member_status;
-mod none_as_default;
 pub mod object;
 pub mod peer;
 pub mod provisional;

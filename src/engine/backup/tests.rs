@@ -76,7 +76,7 @@ fn used(engine: &Engine, key: usize) -> u64 {
 
 fn is_quarantined(engine: &Engine) -> bool {
     let inspection = engine.inspect(&PolicyKey::named("api", "key-0")).unwrap();
-    inspection.quarantine_ms > 0
+    inspection.quarantine_ms.is_some()
 }
 
 #[tokio::test]

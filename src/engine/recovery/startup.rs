@@ -2,7 +2,6 @@
 //! whatever may have lost counts. The [parent module](super) explains the steps, and what a power
 //! loss changes.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -151,7 +150,7 @@ pub(crate) fn recover_node<Q: CommitQuorum>(
         rows = report.rows,
         records = report.records,
         unclean = report.unclean,
-        data_dir = info.data_dir,
+        data_dir = info.data_dir.as_deref(),
         "counts recovered"
     );
     Ok(RecoveredNode {
@@ -251,10 +250,7 @@ pub(crate) fn new_identity(role: NodeRole) -> NodeIdentity {
 }
 
 fn node_info(options: &EngineOptions, identity: &NodeIdentity, boot_counter: u64) -> NodeInfo {
-    let data_dir = options
-        .data_dir
-        .as_deref()
-        .map_or_else(|| "memory".into(), Path::to_string_lossy);
+    let data_dir = options.data_dir.as_deref();
     NodeInfo {
         node: identity.node,
         cluster: identity.cluster,
@@ -262,7 +258,7 @@ fn node_info(options: &EngineOptions, identity: &NodeIdentity, boot_counter: u64
         is_bootstrap_node: identity.bootstrapped,
         boot_counter,
         started: clock::mono_now(),
-        data_dir: data_dir.into_owned(),
+        data_dir: data_dir.map(|path| path.display().to_string()),
         max_in_flight: options.max_in_flight,
         persistent: options.data_dir.is_some(),
     }

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use ratelimit_algorithm::to_real_ms;
-use ratelimit_core::policy::Durability;
+use ratelimit_core::policy::{Durability, LimitKind};
 use ratelimit_core::protocol::admin::{
-    ClockHealth, KeyInspection, LimitInspection, NodeStatus, PolicySummary, StorageHealth,
+    BucketInspection, ClockHealth, DurabilityCounts, KeyInspection, LimitInspection, NodeStatus,
+    PolicySummary, ReservationInspection, StorageHealth,
 };
 use ratelimit_core::telemetry::error_chain;
 
@@ -37,22 +38,29 @@ pub(crate) fn key_inspection(
             window_ms: usage.limit.window_ms(),
             used: usage.used,
             reset_after_ms: to_real_ms(usage.limit.kind(), usage.reset_after_ms),
-            bucket_ms: usage.limit.bucket_ms(),
+            bucket_ms: (usage.limit.kind() == LimitKind::SlidingWindow)
+                .then(|| usage.limit.bucket_ms()),
             buckets: buckets
                 .iter()
-                .map(|bucket| (bucket.start.as_ms(), bucket.permits))
+                .map(|bucket| BucketInspection {
+                    age_ms: now.ms_since(bucket.start),
+                    permits: bucket.permits,
+                })
                 .collect(),
         });
     KeyInspection {
         slot: query.id.slot().number(),
-        now_ms: now.as_ms(),
         limits: limits.collect(),
         reservations: state
             .reservations
             .iter()
-            .map(|open| (open.id.0, open.grant.cost, open.expires_at.ms_since(now)))
+            .map(|open| ReservationInspection {
+                id: open.id.0,
+                permits: open.grant.cost,
+                expires_after_ms: open.expires_at.ms_since(now),
+            })
             .collect(),
-        quarantine_ms: state.quarantine_ms,
+        quarantine_ms: (state.quarantine_ms > 0).then_some(state.quarantine_ms),
         key: key.to_owned(),
         blocked: state.usage.block.is_some_and(|block| !block.automatic),
         overrides: state.overrides,
@@ -66,8 +74,8 @@ pub(crate) fn policy_summary(active: &ActivePolicy) -> PolicySummary {
     PolicySummary {
         name: active.name.clone(),
         limits: policy.limits.to_strings(),
-        on_failure: policy.on_failure.as_str().to_owned(),
-        durability: policy.durability.as_str().to_owned(),
+        on_failure: policy.on_failure,
+        durability: policy.durability,
         shadow: policy.shadow,
         overrides: u32::try_from(overrides).unwrap_or(u32::MAX),
         tiers: policy.tiers.keys().cloned().collect(),
@@ -127,7 +135,11 @@ pub(crate) fn node_status(
         data_dir: info.data_dir.clone(),
         policies: policies.all().len() as u64,
         policies_max: policies.max_policies() as u64,
-        durability: [Durability::None, Durability::Process, Durability::Fsync].map(policies_with),
+        durability: DurabilityCounts {
+            none: policies_with(Durability::None),
+            process: policies_with(Durability::Process),
+            fsync: policies_with(Durability::Fsync),
+        },
         disk_is_slow: !states.fail_stop().is_tripped() && committer.disk_is_slow(),
         disk_space: disk_space.latest(),
         clock,

@@ -12,7 +12,7 @@ use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet, 
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 use ratelimit_cluster::TransferStats;
-use ratelimit_core::protocol::admin::{NodeState, NodeStatus, RingStatus};
+use ratelimit_core::protocol::admin::{NodeState, NodeStatus, PolicyFileState, RingStatus};
 use ratelimit_core::protocol::replicas::RingReplicas;
 use ratelimit_core::protocol::vitals::{Bottleneck, NodeVitals};
 use ratelimit_core::runtime::containment::contained_panics;
@@ -136,8 +136,8 @@ fn write_process(out: &mut MetricWriter<'_>, status: &NodeStatus, node: &NodeMet
 
 #[rustfmt::skip]
 fn write_checks(out: &mut MetricWriter<'_>, status: &NodeStatus, node: &NodeMetrics) -> fmt::Result {
-    let file_invalid = status.policy_file_error.is_some();
-    let file_differs = status.policy_file_differs || file_invalid;
+    let file_invalid = matches!(status.policy_file, PolicyFileState::Invalid(_));
+    let file_differs = status.policy_file != PolicyFileState::Same;
     let blocks = node.policies.iter()
         .map(|policy| ([("policy", policy.policy.as_str())], policy.blocks_started));
     let refusals = node.policies.iter()
@@ -273,7 +273,7 @@ fn write_memory(out: &mut MetricWriter<'_>, status: &NodeStatus) -> fmt::Result 
         "Quarantined keys. A quarantined slot counts as one.")?;
     out.gauge("ratelimit_slots_lost", status.lost_slots,
         "Served slots that lost data, including any stored overrides. Import those again, then run `ratelimitctl cluster acknowledge-loss`.")?;
-    out.seconds("ratelimit_quarantine_seconds", status.quarantine_ms,
+    out.seconds("ratelimit_quarantine_seconds", status.quarantine_ms.unwrap_or(0),
         "Remaining time of the quarantine, if it covers all of the node's slots.")
 }
 
@@ -348,7 +348,7 @@ fn write_replication(out: &mut MetricWriter<'_>, status: &NodeStatus) -> fmt::Re
     let links = &status.replica_links;
     let connected = links.iter().filter(|link| link.linked).count();
     let unacked = links.iter().map(|link| link.unacked).sum();
-    let rejected = status.acknowledgements_refused.iter().map(|(_, count)| count).sum();
+    let rejected = status.acknowledgements_refused.values().sum();
     out.gauge("ratelimit_replica_links", links.len() as u64,
         "Outgoing replication streams, plus unreachable members that need none.")?;
     out.gauge("ratelimit_replica_links_up", connected as u64,

@@ -5,13 +5,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use ratelimit_cluster::admin::AdminApi;
-use ratelimit_cluster::catalog::PolicyFileState;
 use ratelimit_cluster::controller::{ControllerThread, LoadedPolicyFile};
 use ratelimit_cluster::open_engine;
 use ratelimit_cluster::proxy::RequestRouter;
 use ratelimit_cluster::upload::BackupUpload;
 use ratelimit_config::HttpConfig;
 use ratelimit_core::policy::PolicySet;
+use ratelimit_core::protocol::admin::PolicyFileState;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::runtime::block_on;
 use ratelimit_engine::maintenance::MaintenanceThread;

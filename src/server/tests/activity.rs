@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ratelimit_core::protocol::admin::CheckCounts;
+use ratelimit_core::protocol::admin::{CheckCounts, LatencyBucket};
 use ratelimit_engine::CheckMode;
 
 use super::*;
@@ -27,7 +27,10 @@ fn take(dispatcher: &Dispatcher) -> (Vec<String>, u64) {
         ));
     }
     assert_eq!(sample.checks, total);
-    (lines, sample.latencies.iter().map(|(_, count)| count).sum())
+    (
+        lines,
+        sample.latencies.iter().map(|bucket| bucket.requests).sum(),
+    )
 }
 
 #[test]
@@ -38,14 +41,18 @@ fn a_latency_is_reported_at_most_a_tenth_too_high() {
         recorder.stripe().record_latency(3, latency);
         recorder.take().latencies
     };
-    assert_eq!(reported(26_000), [(26_000, 3)]);
-    assert_eq!(reported(0), [(10, 3)]);
-    assert_eq!(reported(u64::MAX), [(100_000_000, 3)]);
+    let bucket = |up_to_us| LatencyBucket {
+        up_to_us,
+        requests: 3,
+    };
+    assert_eq!(reported(26_000), [bucket(26_000)]);
+    assert_eq!(reported(0), [bucket(10)]);
+    assert_eq!(reported(u64::MAX), [bucket(100_000_000)]);
 
     // Just above a bound is the worst case.
     let mut us = 11;
     while us <= 100_000_000 {
-        let (bound, _) = reported(us)[0];
+        let bound = reported(us)[0].up_to_us;
         assert!((us..=us + us / 10).contains(&bound), "{bound} for {us}");
         us = bound + 1;
     }

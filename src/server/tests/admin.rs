@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use ratelimit_core::policy::{Durability, OnFailure};
 use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse, PolicySummary};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame::{FrameBuffer, MAX_ADMIN_RESPONSE_BYTES};
@@ -30,8 +31,8 @@ fn policy_summary(name: String) -> PolicySummary {
     PolicySummary {
         name,
         limits: vec!["100/min".to_owned()],
-        on_failure: "deny".to_owned(),
-        durability: "process".to_owned(),
+        on_failure: OnFailure::Deny,
+        durability: Durability::Process,
         shadow: false,
         overrides: 0,
         tiers: Vec::new(),

@@ -2,8 +2,11 @@
 
 use ratelimit_golden::{SerdeFormats, assert_golden};
 
-use crate::policy::{CalendarPeriod, LimitKind, Limits, OverrideLayer};
-use crate::protocol::admin::{AdminRequest, AdminResponse, ClockHealth, HandOffStep, NodeState};
+use crate::policy::{CalendarPeriod, Durability, LimitKind, Limits, OnFailure, OverrideLayer};
+use crate::protocol::admin::{
+    AdminRequest, AdminResponse, ClockHealth, HandOffStep, NodeState, PolicyFileState,
+    StorageHealth,
+};
 use crate::protocol::client::{Namespace, Request, Response};
 use crate::protocol::error::WireError;
 use crate::protocol::frame;
@@ -32,6 +35,10 @@ fn messages_match_their_golden_vectors() {
         .check::<ClockHealth>("admin/clock-health")
         .check::<NodeState>("admin/node-state")
         .check::<HandOffStep>("admin/hand-off-step")
+        .check::<Durability>("admin/durability")
+        .check::<OnFailure>("admin/on-failure")
+        .check::<PolicyFileState>("admin/policy-file-state")
+        .check::<StorageHealth>("admin/storage-health")
         .check::<MemberStatus>("admin/member-status")
         .check::<PeerHello>("peer/hello")
         .check::<PeerHelloResponse>("peer/hello-response")

@@ -155,7 +155,7 @@ struct RemainingQuarantine {
     /// A whole slot counts as one key.
     quarantined_keys: u64,
     /// The remaining time, if all of the node's slots are quarantined.
-    quarantine_ms: u64,
+    quarantine_ms: Option<u64>,
 }
 
 impl EndQuarantineOutput {
@@ -187,7 +187,7 @@ impl EndQuarantineOutput {
 
         let remaining = after.iter().filter_map(|reply| {
             let status = reply.response()?.status.as_ref()?;
-            let is_quarantined = status.quarantined_keys > 0 || status.quarantine_ms > 0;
+            let is_quarantined = status.quarantined_keys > 0 || status.quarantine_ms.is_some();
             is_quarantined.then(|| RemainingQuarantine {
                 address: reply.address.clone(),
                 quarantined_keys: status.quarantined_keys,
@@ -220,8 +220,8 @@ impl Render for EndQuarantineOutput {
 
         for node in &self.remaining {
             let scope = match node.quarantine_ms {
-                0 => format!("{} keys or slots", number(node.quarantined_keys)),
-                ms => format!("all keys for up to {}", duration(ms)),
+                None => format!("{} keys or slots", number(node.quarantined_keys)),
+                Some(ms) => format!("all keys for up to {}", duration(ms)),
             };
             page.line(&format!("{} still denies {scope}", escape(&node.address)));
         }
@@ -345,9 +345,9 @@ mod tests {
     #[test]
     fn end_quarantine_lists_younger_quarantines() {
         for (keys, ms, expected) in [
-            (0, 0, "ended quarantines older than 1 h on 1 of 1 nodes"),
-            (12, 0, "still denies 12 keys or slots\nrun this again"),
-            (1, 60_000, "still denies all keys for up to 1 min"),
+            (0, None, "ended quarantines older than 1 h on 1 of 1 nodes"),
+            (12, None, "still denies 12 keys or slots\nrun this again"),
+            (1, Some(60_000), "still denies all keys for up to 1 min"),
         ] {
             let mut after = healthy(1);
             let status = status_mut(&mut after[0]);

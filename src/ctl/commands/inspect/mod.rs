@@ -5,7 +5,9 @@ mod placement;
 use std::time::Duration;
 
 use placement::Placement;
-use ratelimit_client::{Admin, Error, KeyInspection, KeyOwner, LimitInspection};
+use ratelimit_client::{
+    Admin, Error, KeyInspection, KeyOwner, LimitInspection, ReservationInspection,
+};
 use ratelimit_core::policy::{LimitKind, Limits};
 use serde::Serialize;
 
@@ -154,7 +156,7 @@ impl Query<'_> {
             state: self
                 .policy
                 .zip(state)
-                .map(|(policy, state)| KeyState::new(policy, &state)),
+                .map(|(policy, state)| KeyState::new(policy, state)),
         };
         Ok(Inspection { output, outage })
     }
@@ -268,38 +270,24 @@ struct KeyState {
     blocked: bool,
     #[serde(flatten)]
     exceptions: KeyExceptions,
-    quarantine_ms: u64,
-    limits: Vec<LimitUsage>,
-    reservations: Vec<OpenReservation>,
-}
-
-#[derive(Debug, Serialize)]
-struct OpenReservation {
-    id: u64,
-    permits: u64,
-    expires_after_ms: u64,
+    quarantine_ms: Option<u64>,
+    limits: Vec<LimitInspection>,
+    reservations: Vec<ReservationInspection>,
 }
 
 impl KeyState {
-    fn new(policy: &str, state: &KeyInspection) -> Self {
-        let usage = |limit| LimitUsage::new(limit, state.now_ms);
-        let reservation = |&(id, permits, expires_after_ms)| OpenReservation {
-            id,
-            permits,
-            expires_after_ms,
-        };
+    fn new(policy: &str, state: KeyInspection) -> Self {
         Self {
-            exceptions: KeyExceptions::new(policy, state),
+            exceptions: KeyExceptions::new(policy, &state),
             blocked: state.blocked,
             quarantine_ms: state.quarantine_ms,
-            limits: state.limits.iter().map(usage).collect(),
-            reservations: state.reservations.iter().map(reservation).collect(),
+            limits: state.limits,
+            reservations: state.reservations,
         }
     }
 
     fn render(&self, page: &mut Page) {
-        if self.quarantine_ms > 0 {
-            let remaining = duration(self.quarantine_ms);
+        if let Some(remaining) = self.quarantine_ms.map(duration) {
             page.styled_line(RED, &format!("quarantined for another {remaining}"));
         }
         self.exceptions.render(page);
@@ -309,7 +297,7 @@ impl KeyState {
             page.line("unlimited: nothing is counted");
         }
         for limit in &self.limits {
-            limit.render(page);
+            render_limit(limit, page);
         }
         if self.reservations.is_empty() {
             return;
@@ -332,118 +320,80 @@ impl KeyState {
     }
 }
 
-#[derive(Debug, Default, Serialize)]
-struct LimitUsage {
-    limit: String,
-    #[serde(rename = "type")]
-    kind: LimitKind,
-    permits: u64,
-    window_ms: u64,
-    bucket_ms: u64,
-    used: u64,
-    reset_after_ms: u64,
-    /// Oldest first. Only a sliding window has buckets.
-    buckets: Vec<BucketUsage>,
+/// Returns the permits granted in each equal part of the window, oldest first.
+fn histogram(limit: &LimitInspection) -> [u64; CHART_ROWS] {
+    let mut rows = [0_u64; CHART_ROWS];
+    for bucket in &limit.buckets {
+        let parts_ago = bucket.age_ms.saturating_mul(CHART_ROWS as u64) / limit.window_ms.max(1);
+        let parts_ago = usize::try_from(parts_ago).unwrap_or(usize::MAX);
+        // A bucket that starts before the window belongs to the first row.
+        let row = &mut rows[(CHART_ROWS - 1).saturating_sub(parts_ago)];
+        *row = row.saturating_add(bucket.permits);
+    }
+    rows
 }
 
-#[derive(Debug, Serialize)]
-struct BucketUsage {
-    /// The time since the start of the bucket.
-    age_ms: u64,
-    permits: u64,
+fn render_limit(limit: &LimitInspection, page: &mut Page) {
+    let used = number(limit.used);
+    let permits = number(limit.permits);
+    page.heading(&format!("{}: {used} of {permits} used", limit.limit));
+
+    let event = match limit.kind {
+        LimitKind::TokenBucket => Some("full again"),
+        LimitKind::CalendarQuota => Some("resets"),
+        _ => None,
+    };
+    if let Some(event) = event
+        && limit.reset_after_ms > 0
+    {
+        page.line(&format!("{event} in {}", duration(limit.reset_after_ms)));
+    }
+
+    if !limit.buckets.is_empty() {
+        render_chart(limit, page);
+    }
 }
 
-impl LimitUsage {
-    fn new(limit: &LimitInspection, now_ms: u64) -> Self {
-        let bucket = |&(start_ms, permits)| BucketUsage {
-            age_ms: now_ms.saturating_sub(start_ms),
-            permits,
-        };
-        Self {
-            limit: limit.limit.clone(),
-            kind: limit.kind,
-            permits: limit.permits,
-            window_ms: limit.window_ms,
-            bucket_ms: limit.bucket_ms,
-            used: limit.used,
-            reset_after_ms: limit.reset_after_ms,
-            buckets: limit.buckets.iter().map(bucket).collect(),
-        }
-    }
+fn render_chart(limit: &LimitInspection, page: &mut Page) {
+    let histogram = histogram(limit);
+    let max = histogram.into_iter().max().unwrap_or(0);
+    let parts = CHART_ROWS as u64;
+    let rows = (1..=parts)
+        .rev()
+        .zip(histogram)
+        .map(|(parts_ago, permits)| {
+            let count = (permits > 0).then(|| number(permits));
+            vec![
+                format!("{} ago", duration(limit.window_ms * parts_ago / parts)),
+                count.unwrap_or_default(),
+                bar(permits, max, CHART_WIDTH),
+            ]
+        });
 
-    /// Returns the permits granted in each equal part of the window, oldest first.
-    fn histogram(&self) -> [u64; CHART_ROWS] {
-        let mut rows = [0_u64; CHART_ROWS];
-        for bucket in &self.buckets {
-            let parts_ago = bucket.age_ms.saturating_mul(CHART_ROWS as u64) / self.window_ms.max(1);
-            let parts_ago = usize::try_from(parts_ago).unwrap_or(usize::MAX);
-            // A bucket that starts before the window belongs to the first row.
-            let row = &mut rows[(CHART_ROWS - 1).saturating_sub(parts_ago)];
-            *row = row.saturating_add(bucket.permits);
-        }
-        rows
-    }
-
-    fn render(&self, page: &mut Page) {
-        let used = number(self.used);
-        let permits = number(self.permits);
-        page.heading(&format!("{}: {used} of {permits} used", self.limit));
-
-        let event = match self.kind {
-            LimitKind::TokenBucket => Some("full again"),
-            LimitKind::CalendarQuota => Some("resets"),
-            _ => None,
-        };
-        if let Some(event) = event
-            && self.reset_after_ms > 0
-        {
-            page.line(&format!("{event} in {}", duration(self.reset_after_ms)));
-        }
-
-        if !self.buckets.is_empty() {
-            self.render_chart(page);
-        }
-    }
-
-    fn render_chart(&self, page: &mut Page) {
-        let histogram = self.histogram();
-        let max = histogram.into_iter().max().unwrap_or(0);
-        let parts = CHART_ROWS as u64;
-        let rows = (1..=parts)
-            .rev()
-            .zip(histogram)
-            .map(|(parts_ago, permits)| {
-                let count = (permits > 0).then(|| number(permits));
-                vec![
-                    format!("{} ago", duration(self.window_ms * parts_ago / parts)),
-                    count.unwrap_or_default(),
-                    bar(permits, max, CHART_WIDTH),
-                ]
-            });
-
-        let columns = [
-            Column::right("SINCE"),
-            Column::right("PERMITS"),
-            Column::left(""),
-        ];
-        page.table(&columns, rows);
-    }
+    let columns = [
+        Column::right("SINCE"),
+        Column::right("PERMITS"),
+        Column::left(""),
+    ];
+    page.table(&columns, rows);
 }
 
 #[cfg(test)]
 mod tests {
+    use ratelimit_client::BucketInspection;
+
     use super::*;
 
     #[test]
     fn the_histogram_divides_the_window_evenly_and_keeps_every_permit() {
         let histogram = |buckets: &[(u64, u64)]| {
-            let bucket = |&(age_ms, permits)| BucketUsage { age_ms, permits };
-            let usage = LimitUsage {
+            let bucket = |&(age_ms, permits)| BucketInspection { age_ms, permits };
+            let limit = LimitInspection {
                 window_ms: 60_000,
                 buckets: buckets.iter().map(bucket).collect(),
-                ..LimitUsage::default()
+                ..LimitInspection::default()
             };
-            usage.histogram()
+            histogram(&limit)
         };
         assert_eq!(histogram(&[]), [0; 12]);
         assert_eq!(histogram(&[(0, 5)]), [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 5]);

@@ -49,8 +49,8 @@ impl Render for PoliciesOutput {
             vec![
                 policy.name.clone(),
                 policy.limits.join(", "),
-                policy.durability.clone(),
-                policy.on_failure.clone(),
+                policy.durability.as_str().to_owned(),
+                policy.on_failure.as_str().to_owned(),
                 number(policy.overrides),
                 policy.tiers.join(", "),
                 notes(policy),

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use ratelimit_client::{Admin, Error, NodeStatus, RingReplicas, RingStatus, StorageHealth};
+use ratelimit_client::{
+    Admin, DurabilityCounts, Error, NodeStatus, PolicyFileState, RingReplicas, RingStatus,
+    StorageHealth,
+};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -40,7 +43,7 @@ impl NodeStatusOutput {
         let status = &self.status;
         let red = |text: &str| page.paint(RED, text);
         let storage = match &status.storage {
-            StorageHealth::Failed(reason) => red(reason),
+            StorageHealth::Failed(reason) | StorageHealth::Damaged(reason) => red(reason),
             StorageHealth::Ok if status.disk_is_slow => {
                 red("the disk is slow; requests that wait for it may fail")
             }
@@ -48,26 +51,26 @@ impl NodeStatusOutput {
         };
 
         let quarantine = match (status.quarantine_ms, status.quarantined_keys) {
-            (0, 0) => "none".to_owned(),
-            (0, keys) => red(&format!(
+            (None, 0) => "none".to_owned(),
+            (None, keys) => red(&format!(
                 "{} keys or slots: {QUARANTINE_HINT}",
                 number(keys)
             )),
-            (ms, _) => red(&format!(
+            (Some(ms), _) => red(&format!(
                 "all keys, for up to {}: {QUARANTINE_HINT}",
                 duration(ms)
             )),
         };
 
-        let policy_file = if let Some(error) = &status.policy_file_error {
-            let error = error.replace('\n', " ");
-            red(&format!(
-                "invalid, the previous policies remain active: {error}"
-            ))
-        } else if status.policy_file_differs {
-            "differs from the active policies".to_owned()
-        } else {
-            "active".to_owned()
+        let policy_file = match &status.policy_file {
+            PolicyFileState::Same => "active".to_owned(),
+            PolicyFileState::Differs => "differs from the active policies".to_owned(),
+            PolicyFileState::Invalid(error) => {
+                let error = error.replace('\n', " ");
+                red(&format!(
+                    "invalid, the previous policies remain active: {error}"
+                ))
+            }
         };
 
         let mut fields = vec![("storage", storage)];
@@ -88,7 +91,7 @@ impl NodeStatusOutput {
     }
 }
 
-/// The fields of [`NodeStatus`], with tuples turned into objects and node IDs into UUIDs.
+/// The fields of [`NodeStatus`], with node IDs as UUIDs.
 impl Serialize for NodeStatusOutput {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut status = self.status.clone();
@@ -113,14 +116,11 @@ impl Serialize for NodeStatusOutput {
             .drain(..)
             .map(|link| json!({ "node": NodeId(link.node), "loss_percent": link.loss_percent }))
             .collect();
-        let [none, process, fsync] = status.durability;
         let mut json = serde_json::to_value(&status).map_err(serde::ser::Error::custom)?;
         json["address"] = json!(self.address);
         json["cluster"] = json!(self.cluster);
-        json["durability"] = json!({ "none": none, "process": process, "fsync": fsync });
         json["replica_links"] = links;
         json["vitals"]["links"] = losses;
-        json["acknowledgements_refused"] = status.acknowledgements_refused.into_iter().collect();
         json.serialize(serializer)
     }
 }
@@ -178,12 +178,17 @@ impl Render for NodeStatusOutput {
         ]);
 
         page.heading("storage");
+        let data_dir = status.data_dir.as_deref().unwrap_or("none");
         let policies = number(status.policies);
         let max_policies = number(status.policies_max);
-        let [none, process, fsync] = status.durability;
+        let DurabilityCounts {
+            none,
+            process,
+            fsync,
+        } = status.durability;
         let durability = format!("none {none}, process {process}, fsync {fsync}");
         page.fields(&[
-            ("data directory", status.data_dir.clone()),
+            ("data directory", data_dir.to_owned()),
             ("commits", number(status.commits)),
             ("last commit", number(status.committed)),
             ("last synced", number(status.synced)),
@@ -350,15 +355,14 @@ fn problem_slots(count: u64, page: &Page) -> String {
 
 /// What the node knows about replication even if it is too busy to list its slots.
 fn replication_fields(status: &NodeStatus, page: &Page) -> Vec<(&'static str, String)> {
-    let rejected = match status.acknowledgements_refused.as_slice() {
-        [] => "none".to_owned(),
-        reasons => {
-            let describe =
-                |(reason, n): &(String, u64)| format!("{} ({})", number(*n), escape(reason));
-            join(reasons.iter().map(describe), ", ")
-        }
+    let reasons = &status.acknowledgements_refused;
+    let rejected = if reasons.is_empty() {
+        "none".to_owned()
+    } else {
+        let describe =
+            |(reason, count): (&String, &u64)| format!("{} ({})", number(*count), escape(reason));
+        join(reasons.iter().map(describe), ", ")
     };
-
     let mut fields = vec![
         ("without quorum", problem_slots(status.without_quorum, page)),
         ("rejected acks", rejected),
@@ -406,7 +410,7 @@ mod tests {
         let status = NodeStatus {
             storage: StorageHealth::Failed("the disk hangs".to_owned()),
             quarantined_keys: 7,
-            policy_file_error: Some("x".repeat(1000)),
+            policy_file: PolicyFileState::Invalid("x".repeat(1000)),
             ..NodeStatus::default()
         };
         let text = output(status, Some(&ring(1, &[1, 2], &[(4096, 0, 0)]))).to_plain_text(None);
@@ -500,7 +504,7 @@ mod tests {
         });
         let mut status = NodeStatus {
             without_quorum: 5,
-            acknowledgements_refused: vec![("stale epoch".to_owned(), 4)],
+            acknowledgements_refused: [("stale epoch".to_owned(), 4)].into(),
             ..NodeStatus::default()
         };
         let link = ReplicaLink {

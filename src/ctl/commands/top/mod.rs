@@ -423,7 +423,9 @@ mod tests {
     use ratatui::Terminal;
     use ratatui::backend::TestBackend;
     use ratatui::buffer::Cell;
-    use ratelimit_client::{ActivitySample, HotKey, HotKeys, NodeActivity, PolicyActivity};
+    use ratelimit_client::{
+        ActivitySample, HotKey, HotKeys, LatencyBucket, NodeActivity, PolicyActivity,
+    };
 
     use super::*;
     use crate::cluster::fixtures::{hand_off, healthy, ring_mut};
@@ -459,7 +461,8 @@ mod tests {
         }
         sample.span_ms = 5000;
         hot.span_ms = 75_000;
-        sample.latencies = vec![(200, 60), (2000, 39), (500_000, 1)];
+        let bucket = |up_to_us, requests| LatencyBucket { up_to_us, requests };
+        sample.latencies = vec![bucket(200, 60), bucket(2000, 39), bucket(500_000, 1)];
         activity.samples.push(sample);
         (activity, hot)
     }

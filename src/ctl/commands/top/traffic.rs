@@ -78,9 +78,9 @@ impl Traffic {
                 let rates = policies.entry(policy.policy.clone()).or_default();
                 rates.add(policy.checks, sample.span_ms);
             }
-            for &(bound, requests) in &sample.latencies {
-                let sum = traffic.latencies.entry(bound).or_default();
-                *sum = sum.saturating_add(requests);
+            for bucket in &sample.latencies {
+                let sum = traffic.latencies.entry(bucket.up_to_us).or_default();
+                *sum = sum.saturating_add(bucket.requests);
             }
         }
 

@@ -81,15 +81,13 @@ impl QuarantineManager {
             > 0
     }
 
-    /// If all slots of this node are quarantined, the slot time until the last one ends; else 0.
-    pub(crate) fn all_slots_left_ms(&self, now: SlotTime) -> u64 {
+    /// If all slots of this node are quarantined, the slot time until the last one ends.
+    pub(crate) fn all_slots_left_ms(&self, now: SlotTime) -> Option<u64> {
         let table = self.states.table();
         let quarantined = table.quarantines().slots(now, self.longest_window_ms());
-        if quarantined.count == table.slots().local().len() as u64 {
-            quarantined.longest_left_ms
-        } else {
-            0
-        }
+        let covers_all_slots = quarantined.count == table.slots().local().len() as u64;
+        let left_ms = quarantined.longest_left_ms;
+        (covers_all_slots && left_ms > 0).then_some(left_ms)
     }
 
     /// Must be called before anything is granted under a window of this length, because a later

@@ -68,7 +68,7 @@ async fn the_quarantine_outlasts_an_inline_window_that_is_forgotten_on_restart()
     let engine = open_with(dir.path(), &short_windows());
     let status = engine.status();
     assert_eq!(status.quarantined_keys, u64::from(SLOT_COUNT));
-    assert!(status.quarantine_ms > 3_000_000, "{status:?}");
+    assert!(status.quarantine_ms > Some(3_000_000), "{status:?}");
     let denied = check_hourly(&engine, "two").unwrap_err();
     assert!(denied.retry_after_ms() > Some(3_000_000), "{denied:?}");
     let mut policies = engine.policies().metrics().into_iter();
@@ -121,7 +121,7 @@ async fn a_long_inline_window_does_not_lengthen_the_quarantine_of_a_configured_p
         (true, WireSource::Owner)
     );
     let inspected = engine.inspect(&PolicyKey::named("short", "key")).unwrap();
-    assert_eq!(inspected.quarantine_ms, 0);
+    assert_eq!(inspected.quarantine_ms, None);
 }
 
 #[tokio::test]

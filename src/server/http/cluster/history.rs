@@ -7,7 +7,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 use ratelimit_cluster::activity::append_sample;
 use ratelimit_cluster::overview::NodeId;
-use ratelimit_core::protocol::admin::{ActivitySample, CheckCounts, NodeActivity, PolicyActivity};
+use ratelimit_core::protocol::admin::{
+    ActivitySample, CheckCounts, LatencyBucket, NodeActivity, PolicyActivity,
+};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -234,7 +236,7 @@ impl NodeHistory {
 impl Point {
     fn new(age_ms: i64, samples: &[&ActivitySample]) -> Self {
         let mut rates = Rates::default();
-        let mut latencies = Vec::new();
+        let mut latencies: Vec<LatencyBucket> = Vec::new();
         for sample in samples {
             rates.add(sample.checks, sample.span_ms);
             latencies.extend(&sample.latencies);
@@ -243,7 +245,7 @@ impl Point {
         if rates.unavailable > rates.total() / 2.0 {
             latencies.clear();
         }
-        latencies.sort_unstable();
+        latencies.sort_unstable_by_key(|bucket| bucket.up_to_us);
         Self {
             age_ms,
             rates,
@@ -254,12 +256,15 @@ impl Point {
 }
 
 /// Returns the upper bound of the bucket that contains the percentile.
-fn percentile(buckets: &[(u64, u64)], percent: u128) -> Option<u64> {
-    let total: u128 = buckets.iter().map(|&(_, count)| u128::from(count)).sum();
+fn percentile(buckets: &[LatencyBucket], percent: u128) -> Option<u64> {
+    let total: u128 = buckets
+        .iter()
+        .map(|bucket| u128::from(bucket.requests))
+        .sum();
     let mut seen = 0;
-    buckets.iter().find_map(|&(bound, count)| {
-        seen += u128::from(count);
-        (seen * 100 >= total * percent).then_some(bound)
+    buckets.iter().find_map(|bucket| {
+        seen += u128::from(bucket.requests);
+        (seen * 100 >= total * percent).then_some(bucket.up_to_us)
     })
 }
 
@@ -286,7 +291,10 @@ mod tests {
             age_ms,
             span_ms: 5000,
             checks: checks(rate),
-            latencies: vec![(rate, rate)],
+            latencies: vec![LatencyBucket {
+                up_to_us: rate,
+                requests: rate,
+            }],
             policies: vec![PolicyActivity {
                 policy: "api".to_owned(),
                 checks: checks(rate),
@@ -385,7 +393,8 @@ mod tests {
 
     #[test]
     fn a_percentile_is_the_bound_of_its_bucket() {
-        let buckets = [(100, 50), (200, 48), (900, 1), (5000, 1)];
+        let buckets = [(100, 50), (200, 48), (900, 1), (5000, 1)]
+            .map(|(up_to_us, requests)| LatencyBucket { up_to_us, requests });
         assert_eq!(percentile(&buckets, 50), Some(100));
         assert_eq!(percentile(&buckets, 99), Some(900));
         assert_eq!(percentile(&[], 50), None);

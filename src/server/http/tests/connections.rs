@@ -1,5 +1,6 @@
 //! The life cycle and limits of HTTP/1.1 and HTTP/2 connections.
 
+use ratelimit_core::policy::{Durability, OnFailure};
 use ratelimit_core::protocol::admin::PolicySummary;
 use tokio::sync::Semaphore;
 
@@ -205,8 +206,8 @@ fn inflate_cluster_view(server: &TestServer) {
     server.backend.policies.lock().push(PolicySummary {
         name: "p".repeat(16 << 20),
         limits: Vec::new(),
-        on_failure: String::new(),
-        durability: String::new(),
+        on_failure: OnFailure::Deny,
+        durability: Durability::Process,
         shadow: false,
         overrides: 0,
         tiers: Vec::new(),
