@@ -106,7 +106,7 @@ impl AdminApi {
             AdminRequest::NodeStatus => {
                 AdminResponse::NodeStatus(self.run_blocking(Self::status).await?.into())
             }
-            AdminRequest::Hot => AdminResponse::Hot(engine.hot_keys().into()),
+            AdminRequest::HotKeys => AdminResponse::HotKeys(engine.hot_keys().into()),
             AdminRequest::Activity { max_samples } => {
                 let max_samples = usize::from(*max_samples);
                 AdminResponse::Activity(self.activity.report(clock::mono_now(), max_samples).into())
@@ -215,8 +215,8 @@ fn replica_links(replicas: &[ReplicaLag], view: &ClusterView) -> Vec<ReplicaLink
         .filter(|replica| view.neighbours.contains(&replica.node) && !has_left(replica))
         .map(|replica| ReplicaLink {
             node: replica.node.0,
-            linked: replica.connected,
-            unacked: replica.unacked as u64,
+            connected: replica.connected,
+            unacknowledged: replica.unacked as u64,
             unsynced: replica.unsynced as u64,
         });
     let unreachable = view

@@ -150,7 +150,7 @@ fn expect_all_links_up(world: &mut World) {
         world.run_task(async move {
             let admin = Box::pin(builder.connect_admin()).await.expect("it is up");
             let links = admin.status().await.expect("it is up").replica_links;
-            if links.iter().any(|link| !link.linked) {
+            if links.iter().any(|link| !link.connected) {
                 violation("status", format!("node {id} reports {links:?}"));
             }
         });

@@ -104,7 +104,7 @@ async fn each_admin_request_uses_its_own_stream() {
                     checks: 7,
                     ..NodeStatus::default()
                 })),
-                AdminRequest::Hot => AdminResponse::Failed(WireError::StorageFailed),
+                AdminRequest::HotKeys => AdminResponse::Failed(WireError::StorageFailed),
                 AdminRequest::Inspect(_) => AdminResponse::Done,
                 other => cluster_response(&other),
             };

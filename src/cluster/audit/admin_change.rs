@@ -80,7 +80,7 @@ fn begin(actor: &Actor, request: &AdminRequest<'_>) -> Option<AuditEntry> {
         | AdminRequest::PolicyHistory
         | AdminRequest::PolicyText(_)
         | AdminRequest::Slot(_)
-        | AdminRequest::Hot
+        | AdminRequest::HotKeys
         | AdminRequest::Init(InitStep::FindFounder)
         | AdminRequest::BackupPage(_)
         | AdminRequest::Activity { .. } => return None,
@@ -98,8 +98,8 @@ fn begin_node_command(actor: &Actor, command: NodeCommand) -> AuditEntry {
         }
         NodeCommand::Weight(weight) => entry("node.set-weight").with_new(weight),
         NodeCommand::Replicas(replicas) => entry("cluster.set-replicas").with_new(replicas),
-        NodeCommand::EndQuarantines(age_ms) => {
-            let age = HumanDuration::from_ms(age_ms);
+        NodeCommand::EndQuarantines { older_than_ms } => {
+            let age = HumanDuration::from_ms(older_than_ms);
             entry("node.end-quarantines").with_new(format_args!("none older than {age}"))
         }
         NodeCommand::AcknowledgeLoss => entry("node.acknowledge-loss"),

@@ -271,7 +271,9 @@ impl ClusterHandle {
             NodeCommand::Leave => OperatorCommand::Leave,
             NodeCommand::Remove { node } => OperatorCommand::Remove(NodeId(node)),
             NodeCommand::Weight(weight) => OperatorCommand::Weight(weight),
-            NodeCommand::EndQuarantines(window_ms) => OperatorCommand::EndQuarantines { window_ms },
+            NodeCommand::EndQuarantines { older_than_ms } => OperatorCommand::EndQuarantines {
+                window_ms: older_than_ms,
+            },
             NodeCommand::AcknowledgeLoss => OperatorCommand::AcknowledgeLoss,
             NodeCommand::ResumeAfterLoss => OperatorCommand::ResumeAfterLoss,
             NodeCommand::ConfirmClock => OperatorCommand::ConfirmClock,

@@ -198,7 +198,7 @@ fn has_slow_node(replies: &[NodeReply]) -> bool {
     let statuses = reports.filter_map(|report| report.status.as_ref());
     let links = statuses.flat_map(|status| &status.replica_links);
     let linked: BTreeSet<_> = links
-        .filter(|link| link.linked)
+        .filter(|link| link.connected)
         .map(|link| link.node)
         .collect();
     replies

@@ -246,7 +246,7 @@ fn disconnected_pairs(reports: &[&NodeReport]) -> BTreeSet<(NodeId, NodeId)> {
         for link in report.status.iter().flat_map(|s| &s.replica_links) {
             let a = report.node();
             let b = NodeId(link.node);
-            if !link.linked && members.contains(&a) && members.contains(&b) {
+            if !link.connected && members.contains(&a) && members.contains(&b) {
                 pairs.insert((a.min(b), a.max(b)));
             }
         }

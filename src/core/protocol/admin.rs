@@ -27,15 +27,33 @@ use crate::types::{ClusterVersion, MAX_KNOWN_NODES};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "internal")]
 pub enum AdminRequest<'a> {
-    /// Reads one key's counts. Returns `KeyInspection`.
-    Inspect(#[serde(borrow)] PolicyKey<'a>),
-    /// Lists the policies.
-    Policies,
+    // The node.
+    /// Reads the node's health and counters.
     NodeStatus,
-    RingStatus,
-    KeyOwner(&'a str),
+    /// Reads the node's recent traffic, with at most this many samples.
+    Activity { max_samples: u16 },
     /// Changes cluster membership or settings. Returns `Done`.
     Node(NodeCommand),
+
+    // The cluster.
+    /// A step of creating a cluster. Any member of a cluster returns [`InitOutcome::Exists`].
+    Init(#[serde(borrow)] InitStep<'a>),
+    /// Reads the node's view of the cluster.
+    RingStatus,
+    /// Reads the node's view of one slot.
+    Slot(u16),
+
+    // Keys.
+    /// Reads one key's counts. Returns `KeyInspection`.
+    Inspect(#[serde(borrow)] PolicyKey<'a>),
+    /// Reads which nodes hold this key.
+    KeyOwner(&'a str),
+    /// Lists the most requested keys.
+    HotKeys,
+
+    // Policies.
+    /// Lists the policies.
+    Policies,
     /// Reads the text and version of the active policy set.
     ActivePolicies,
     /// Activates a policy set on the whole cluster. Returns `Applied`.
@@ -45,37 +63,41 @@ pub enum AdminRequest<'a> {
         /// If set, the request fails unless the active set has one of these tags.
         expected: Option<Vec<PolicyTag>>,
     },
-    /// Reads the node's view of one slot.
-    Slot(u16),
-    /// Lists the most requested keys.
-    Hot,
-    /// Reads the node's recent traffic, with at most this many samples.
-    Activity {
-        max_samples: u16,
-    },
-    /// A step of creating a cluster. Any member of a cluster returns [`InitOutcome::Exists`].
-    Init(#[serde(borrow)] InitStep<'a>),
-    /// Begins a backup.
-    BackupHeader,
-    /// Reads rows for a backup.
-    BackupPage(BackupPageRequest),
     /// Lists the versions of the policies that the cluster keeps.
     PolicyHistory,
     /// Reads the text of this version of the policies.
     PolicyText(u64),
+
+    // Backups.
+    /// Begins a backup.
+    BackupHeader,
+    /// Reads rows for a backup.
+    BackupPage(BackupPageRequest),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "internal")]
 pub enum AdminResponse {
+    Done,
+    Failed(WireError),
+
+    // The node.
+    NodeStatus(Box<NodeStatus>),
+    Activity(Box<NodeActivity>),
+
+    // The cluster.
+    Init(InitOutcome),
+    RingStatus(Box<RingStatus>),
+    Slot(Box<SlotView>),
+
+    // Keys.
     KeyInspection(KeyInspection),
+    KeyOwner(KeyOwner),
+    HotKeys(Box<HotKeys>),
+
+    // Policies.
     /// Sorted by name.
     Policies(Vec<PolicySummary>),
-    NodeStatus(Box<NodeStatus>),
-    Failed(WireError),
-    RingStatus(Box<RingStatus>),
-    KeyOwner(KeyOwner),
-    Done,
     ActivePolicies(ActivePolicies),
     /// The set is synced on a quorum and active on this node. The other nodes are fetching it.
     Applied {
@@ -83,16 +105,14 @@ pub enum AdminResponse {
         /// The previous version. It is the active one if the text has changed nothing.
         replaced: u64,
     },
-    Slot(Box<SlotView>),
-    Hot(Box<HotKeys>),
-    Activity(Box<NodeActivity>),
-    Init(InitOutcome),
-    BackupHeader(BackupHeader),
-    BackupPage(BackupPage),
     /// Newest first.
     PolicyHistory(Vec<PolicyVersion>),
     /// `None` if the cluster does not keep that version.
     PolicyText(Option<String>),
+
+    // Backups.
+    BackupHeader(BackupHeader),
+    BackupPage(BackupPage),
 }
 
 impl AdminResponse {
@@ -148,6 +168,7 @@ pub enum InitOutcome {
 /// A command that changes cluster membership or settings. "The node" is the one that receives it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeCommand {
+    // Membership.
     /// The node hands off all its slots, and accepts none until it restarts or receives
     /// [`NodeCommand::Resume`].
     Drain,
@@ -164,14 +185,24 @@ pub enum NodeCommand {
         /// The id of the lost node.
         node: u128,
     },
+
+    // Settings.
     /// Sets the node's weight, which determines its share of the slots.
     Weight(u32),
     /// Sets the cluster's replication factor, 1 or 3. It takes effect once there are enough nodes.
     Replicas(u8),
-    /// The node ends all slot quarantines that have lasted this many milliseconds. This is safe
-    /// only if no window, refill time, calendar period or time to live was longer when the counts
-    /// were lost.
-    EndQuarantines(u64),
+    /// Raises the cluster version to the newest that the members support. All of them must be up,
+    /// and support the same version. Earlier releases can then no longer run in the cluster, which
+    /// may also be so after an attempt that was interrupted.
+    Finalize,
+
+    // Recovery.
+    /// The node ends all slot quarantines that have lasted a given time. This is safe only if no
+    /// window, refill time, calendar period or time to live was longer when the counts were lost.
+    EndQuarantines {
+        /// The time in milliseconds.
+        older_than_ms: u64,
+    },
     /// The node clears [`NodeStatus::lost_slots`]. This ends no quarantine.
     AcknowledgeLoss,
     /// Like [`NodeCommand::AcknowledgeLoss`], but also ends all slot quarantines at once. Grants
@@ -180,10 +211,6 @@ pub enum NodeCommand {
     /// The node takes its wall clock to be right, and shortens the calendar periods that were
     /// stored while the clock was ahead.
     ConfirmClock,
-    /// Raises the cluster version to the newest that the members support. All of them must be up,
-    /// and support the same version. Earlier releases can then no longer run in the cluster, which
-    /// may also be so after an attempt that was interrupted.
-    Finalize,
 }
 
 /// One node's view of the cluster.
@@ -661,21 +688,21 @@ impl ActivePolicies {
 /// A key's state under one policy.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyInspection {
+    /// The key under which requests are counted. For an IPv6 address, that is its network.
+    pub key: String,
     /// The key's slot.
     pub slot: u16,
+    /// Whether the policy or an admin blocks the key.
+    pub blocked: bool,
+    /// The remaining time, if the key is quarantined.
+    pub quarantine_ms: Option<u64>,
+    /// The key's stored overrides, from the top layer down.
+    #[serde(deserialize_with = "super::bounded::at_most::<_, _, { OverrideLayer::ALL.len() }>")]
+    pub overrides: Vec<KeyOverride>,
     /// One entry per limit, even beneath a block. Empty if the limits are `unlimited` or `blocked`.
     pub limits: Vec<LimitInspection>,
     /// The open reservations.
     pub reservations: Vec<ReservationInspection>,
-    /// The remaining time, if the key is quarantined.
-    pub quarantine_ms: Option<u64>,
-    /// The key under which requests are counted. For an IPv6 address, that is its network.
-    pub key: String,
-    /// Whether the policy or an admin blocks the key.
-    pub blocked: bool,
-    /// The key's stored overrides, from the top layer down.
-    #[serde(deserialize_with = "super::bounded::at_most::<_, _, { OverrideLayer::ALL.len() }>")]
-    pub overrides: Vec<KeyOverride>,
 }
 
 /// An open reservation of a key.
@@ -752,24 +779,28 @@ pub struct PolicySummary {
 /// A node's health and statistics. Counters start at zero when the process starts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
-    /// The node's release, such as `0.1.0`.
-    pub version: String,
+    // The process.
     /// The node's id, formatted for display.
     pub node: String,
+    /// The node's release, such as `0.1.0`.
+    pub version: String,
+    /// The cluster version in which the node sends and stores data.
+    pub cluster_version: ClusterVersion,
+    /// The version that a release must support to open the node's data directory. It is above
+    /// `cluster_version` while a [`NodeCommand::Finalize`] is incomplete.
+    pub promised_version: ClusterVersion,
+    /// The newest cluster version that the node's release supports.
+    pub supported_version: ClusterVersion,
     /// How many times the node has started on this data directory.
     pub boot_counter: u64,
     /// Time since the process began serving.
     pub uptime_ms: u64,
-    /// Key states in memory.
-    pub keys: u64,
-    /// The limit on `keys`.
-    pub keys_max: u64,
-    /// Memory used by key states.
-    pub table_bytes: u64,
-    /// The limit on `table_bytes`.
-    pub table_bytes_max: u64,
-    /// Resident memory of the process.
-    pub resident_bytes: u64,
+    /// Open connections.
+    pub connections: u64,
+    /// Whether the wall clock makes calendar quotas unavailable on this node.
+    pub clock: ClockHealth,
+
+    // Checks.
     /// Checks decided.
     pub checks: u64,
     /// Checks granted.
@@ -782,24 +813,54 @@ pub struct NodeStatus {
     pub errors: u64,
     /// Requests rejected because of overload.
     pub overloaded: u64,
+    /// Checks rejected because another node owns their slot.
+    pub not_owner: u64,
+    /// Checks that timed out while their slot was being handed off.
+    pub hand_off_timeouts: u64,
+
+    // Memory.
+    /// Key states in memory.
+    pub keys: u64,
+    /// The limit on `keys`.
+    pub keys_max: u64,
+    /// Memory used by key states.
+    pub table_bytes: u64,
+    /// The limit on `table_bytes`.
+    pub table_bytes_max: u64,
+    /// Resident memory of the process.
+    pub resident_bytes: u64,
     /// Key states evicted to disk.
     pub evictions: u64,
+
+    // Storage.
+    /// Whether the node can store grants.
+    pub storage: StorageHealth,
+    /// The path of the data directory, unless the node keeps its counts only in memory.
+    pub data_dir: Option<String>,
+    /// Whether a disk write or sync is taking seconds, or did so within the last 10 s. Requests
+    /// that wait for it may fail.
+    pub disk_is_slow: bool,
+    /// `None` without a data directory.
+    pub disk_space: Option<DiskSpace>,
     /// Commits written.
     pub commits: u64,
     /// The sequence number of the last appended commit.
     pub committed: u64,
     /// The sequence number of the last synced commit.
     pub synced: u64,
+
+    // Lost counts.
+    /// Served slots that have lost data, and with it any stored overrides. They count until
+    /// [`NodeCommand::AcknowledgeLoss`].
+    pub lost_slots: u64,
+    /// Served slots that are quarantined, at least for the longest window.
+    pub quarantined_slots: u64,
     /// Quarantined keys. A quarantined slot counts as one.
     pub quarantined_keys: u64,
     /// If all of the node's slots are quarantined, the time until the last one ends.
     pub quarantine_ms: Option<u64>,
-    /// Whether the node can store grants.
-    pub storage: StorageHealth,
-    /// The path of the data directory, unless the node keeps its counts only in memory.
-    pub data_dir: Option<String>,
-    /// Open connections.
-    pub connections: u64,
+
+    // Policies.
     /// Configured policies.
     pub policies: u64,
     /// The limit on `policies`.
@@ -808,47 +869,27 @@ pub struct NodeStatus {
     pub durability: DurabilityCounts,
     /// How the node's policy file relates to the cluster's active set.
     pub policy_file: PolicyFileState,
-    /// Checks rejected because another node owns their slot.
-    pub not_owner: u64,
-    /// Checks that timed out while their slot was being handed off.
-    pub hand_off_timeouts: u64,
+
+    // The cluster.
+    /// Why the cluster has removed this node and what to do about it, if it has. A removed node
+    /// serves nothing.
+    pub removed_from_cluster: Option<String>,
+    /// Why the node cannot replace the member that had its address, and what to do about it.
+    pub replacement_blocked: Option<String>,
     /// Rejected peer connections and messages: unknown nodes, wrong roles and protocol violations.
     pub peers_refused: u64,
     /// Completed slot freezes for hand-offs. A slot counts each time that it is frozen.
     pub freezes: u64,
     /// The longest freeze, during which checks for the slot had to wait.
     pub longest_freeze_ms: u64,
-    /// Why the cluster has removed this node and what to do about it, if it has. A removed node
-    /// serves nothing.
-    pub removed_from_cluster: Option<String>,
-    /// Why the node cannot replace the member that had its address, and what to do about it.
-    pub replacement_blocked: Option<String>,
-    /// The replication streams to neighbours, and a broken link for any other unreachable member.
-    pub replica_links: Vec<ReplicaLink>,
     /// Served slots that grant nothing because a quorum of their replicas is unreachable.
     pub without_quorum: u64,
+    /// The replication streams to neighbours, and a broken link for any other unreachable member.
+    pub replica_links: Vec<ReplicaLink>,
     /// Rejected replica acknowledgements, by a description of the reason. Some are normal after a
     /// reconnect or a hand-off.
     pub acknowledgements_refused: BTreeMap<String, u64>,
-    /// Whether a disk write or sync is taking seconds, or did so within the last 10 s. Requests
-    /// that wait for it may fail.
-    pub disk_is_slow: bool,
-    /// `None` without a data directory.
-    pub disk_space: Option<DiskSpace>,
-    /// Whether the wall clock makes calendar quotas unavailable on this node.
-    pub clock: ClockHealth,
-    /// Served slots that have lost data, and with it any stored overrides. They count until
-    /// [`NodeCommand::AcknowledgeLoss`].
-    pub lost_slots: u64,
-    /// Served slots that are quarantined, at least for the longest window.
-    pub quarantined_slots: u64,
-    /// The cluster version in which the node sends and stores data.
-    pub cluster_version: ClusterVersion,
-    /// The version that a release must support to open the node's data directory. It is above
-    /// `cluster_version` while a [`NodeCommand::Finalize`] is incomplete.
-    pub promised_version: ClusterVersion,
-    /// The newest cluster version that the node's release supports.
-    pub supported_version: ClusterVersion,
+
     /// What the node has measured about its CPU, its disk and its network.
     #[serde(default)]
     pub vitals: NodeVitals,

@@ -27,12 +27,12 @@ pub enum ReplicaEligibility {
     Eligible,
     /// An operator has drained it. That lasts until it is resumed or starts again.
     Drained,
+    /// Like [`Self::Drained`], but it leaves the cluster as soon as it holds no replicas.
+    Leaving,
     /// It has left the cluster, or was replaced. It rejoins if it starts again.
     Left,
     /// An operator has removed it. Its id can never rejoin.
     Removed,
-    /// Like [`Self::Drained`], but it leaves the cluster as soon as it holds no replicas.
-    Leaving,
 }
 
 /// Whether a node may own slots of which it is a replica, and if not, why.

@@ -138,9 +138,9 @@ pub struct ReplicaLink {
     /// The replica's id.
     pub node: u128,
     /// Whether the stream is connected.
-    pub linked: bool,
+    pub connected: bool,
     /// Commits sent but not yet acknowledged.
-    pub unacked: u64,
+    pub unacknowledged: u64,
     /// Commits for which a sync was requested but not yet acknowledged.
     pub unsynced: u64,
 }

@@ -346,8 +346,8 @@ fn write_slots(out: &mut MetricWriter<'_>, status: &NodeStatus, ring: &RingStatu
 #[rustfmt::skip]
 fn write_replication(out: &mut MetricWriter<'_>, status: &NodeStatus) -> fmt::Result {
     let links = &status.replica_links;
-    let connected = links.iter().filter(|link| link.linked).count();
-    let unacked = links.iter().map(|link| link.unacked).sum();
+    let connected = links.iter().filter(|link| link.connected).count();
+    let unacked = links.iter().map(|link| link.unacknowledged).sum();
     let rejected = status.acknowledgements_refused.values().sum();
     out.gauge("ratelimit_replica_links", links.len() as u64,
         "Outgoing replication streams, plus unreachable members that need none.")?;

@@ -96,7 +96,7 @@ async fn slots_are_not_force_recovered_while_a_member_is_unreachable() {
     assert_eq!(fixture.chosen().await.owner, fixture.owner);
     assert!(fixture.quarantined().await > 0);
     while fixture.quarantined().await > 0 {
-        let end = NodeCommand::EndQuarantines(0);
+        let end = NodeCommand::EndQuarantines { older_than_ms: 0 };
         fixture.admin.node_command(end).await.unwrap();
     }
     // The alert outlasts the quarantine.

@@ -33,8 +33,8 @@ pub fn node_status() -> AdminCall<'static, NodeStatus> {
 
 pub fn hot_keys() -> AdminCall<'static, HotKeys> {
     call! {
-        AdminRequest::Hot,
-        AdminResponse::Hot(keys) => *keys,
+        AdminRequest::HotKeys,
+        AdminResponse::HotKeys(keys) => *keys,
     }
 }
 

@@ -61,7 +61,10 @@ pub(super) async fn end_quarantine(
     window: Duration,
 ) -> Result<Exit, CliError> {
     let window_ms = millis(window);
-    let sent = send_to_all_slots(connector, NodeCommand::EndQuarantines(window_ms)).await?;
+    let command = NodeCommand::EndQuarantines {
+        older_than_ms: window_ms,
+    };
+    let sent = send_to_all_slots(connector, command).await?;
 
     // An acknowledgement does not say which quarantines were too young to end.
     let result = EndQuarantineOutput::new(window_ms, sent.acks, &sent.after, sent.skipped_slots);
@@ -338,8 +341,9 @@ mod tests {
         let skipped = |command, after| skipped_slots(command, &before, after);
         assert_eq!(skipped(NodeCommand::AcknowledgeLoss, &after), 0);
         assert_eq!(skipped(NodeCommand::ResumeAfterLoss, &after), 64);
-        assert_eq!(skipped(NodeCommand::EndQuarantines(0), &after), 64);
-        assert_eq!(skipped(NodeCommand::EndQuarantines(0), &before), 0);
+        let end = NodeCommand::EndQuarantines { older_than_ms: 0 };
+        assert_eq!(skipped(end, &after), 64);
+        assert_eq!(skipped(end, &before), 0);
     }
 
     #[test]

@@ -103,8 +103,8 @@ impl Serialize for NodeStatusOutput {
             .map(|link| {
                 json!({
                     "node": NodeId(link.node),
-                    "linked": link.linked,
-                    "unacked": link.unacked,
+                    "connected": link.connected,
+                    "unacknowledged": link.unacknowledged,
                     "unsynced": link.unsynced,
                 })
             })
@@ -368,10 +368,10 @@ fn replication_fields(status: &NodeStatus, page: &Page) -> Vec<(&'static str, St
         ("rejected acks", rejected),
     ];
     for link in &status.replica_links {
-        let state = if link.linked {
-            let unacked = plural(link.unacked, "commit");
+        let state = if link.connected {
+            let unacknowledged = plural(link.unacknowledged, "commit");
             let unsynced = number(link.unsynced);
-            format!("{unacked} unacknowledged, {unsynced} waiting for fsync")
+            format!("{unacknowledged} unacknowledged, {unsynced} waiting for fsync")
         } else {
             page.paint(RED, "disconnected")
         };
@@ -509,8 +509,8 @@ mod tests {
         };
         let link = ReplicaLink {
             node: node_id(2),
-            linked: true,
-            unacked: 8,
+            connected: true,
+            unacknowledged: 8,
             unsynced: 9,
         };
         status.replica_links = vec![link, ReplicaLink::default()];
