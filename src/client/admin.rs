@@ -265,7 +265,7 @@ impl Admin {
         let mut frames = FrameBuffer::with_max(MAX_ADMIN_RESPONSE_BYTES);
         frames.push(&bytes);
         let body = frames.take().ok().flatten();
-        let response = body.and_then(|body| frame::decode(body).ok());
+        let response = body.and_then(|body| frame::decode_extensible(body).ok());
         response.ok_or(Error::UnexpectedResponse)
     }
 

@@ -109,7 +109,9 @@ async fn each_admin_request_uses_its_own_stream() {
                 other => cluster_response(&other),
             };
             let mut bytes = Vec::new();
-            frame::encode_within(MAX_ADMIN_RESPONSE_BYTES, &response, &mut bytes).unwrap();
+            let with_unknown_field = (response, "unknown");
+            frame::encode_within(MAX_ADMIN_RESPONSE_BYTES, &with_unknown_field, &mut bytes)
+                .unwrap();
             send.write_all(&bytes).await.unwrap();
             send.finish().unwrap();
         }

@@ -3,6 +3,10 @@
 //! The first stream of an admin connection carries only the hello. Each further stream carries one
 //! [`AdminRequest`] and its [`AdminResponse`].
 //!
+//! Both are the outermost value of their frame, so their variants can gain optional fields. So can
+//! the reports and commands in them that are marked with `extensible!`. Small values with one fixed
+//! meaning, such as a run of slots or a bucket, are not marked.
+//!
 //! `ratelimitctl -o json` prints several of these structs directly, so their field names are part
 //! of its interface.
 
@@ -16,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use super::backup::{BackupHeader, BackupPage, BackupPageRequest, RestoreStep};
 use super::client::PolicyKey;
 use super::error::WireError;
+use super::extensible::extensible;
 use super::member_status::MemberStatus;
 use super::replicas::{ReplicaLink, RingReplicas, SlotView};
 use super::vitals::NodeVitals;
@@ -129,6 +134,7 @@ impl AdminResponse {
 /// The steps by which nodes with empty data directories create a cluster. The *founder* is the
 /// node at the lowest address of the join list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub enum InitStep<'a> {
     /// From an operator to any node, which passes it on to its founder as `Create`.
     Request,
@@ -147,9 +153,11 @@ pub enum InitStep<'a> {
         step: RestoreStep<'a>,
     },
 }
+extensible!(InitStep<'a>);
 
 /// The result of `Admin::init_cluster`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub enum InitOutcome {
     /// There was no cluster, and the nodes at these addresses are now forming one.
     Created(Vec<String>),
@@ -164,9 +172,11 @@ pub enum InitOutcome {
     #[doc(hidden)]
     Founder(String),
 }
+extensible!(InitOutcome);
 
 /// A command that changes cluster membership or settings. "The node" is the one that receives it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub enum NodeCommand {
     // Membership.
     /// The node hands off all its slots, and accepts none until it restarts or receives
@@ -212,9 +222,11 @@ pub enum NodeCommand {
     /// stored while the clock was ahead.
     ConfirmClock,
 }
+extensible!(NodeCommand);
 
 /// One node's view of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct RingStatus {
     /// The id of the reporting node.
     pub node: u128,
@@ -230,6 +242,7 @@ pub struct RingStatus {
     /// busy to report it, or its disk has stalled.
     pub replicas: Option<RingReplicas>,
 }
+extensible!(RingStatus);
 
 impl RingStatus {
     /// The number of slots that the reporting node owns. A drain is complete when this is zero.
@@ -290,6 +303,7 @@ pub struct OwnerRun {
 
 /// A cluster member, as seen by the reporting node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct RingNode {
     /// The node's id.
     pub node: u128,
@@ -308,6 +322,7 @@ pub struct RingNode {
     /// The round-trip time to it, if the reporting node is connected to it.
     pub round_trip_us: Option<u64>,
 }
+extensible!(RingNode);
 
 /// The state of a cluster member. In JSON and in `Display` it is the lower-case variant name.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -364,6 +379,7 @@ impl fmt::Display for NodeState {
 
 /// A hand-off in progress.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct HandOff {
     /// The id of the sending node.
     pub from: u128,
@@ -376,6 +392,7 @@ pub struct HandOff {
     /// The bytes transferred so far.
     pub bytes: u64,
 }
+extensible!(HandOff);
 
 /// The steps of a hand-off, in order. In JSON and in `Display` they are in kebab case, as in
 /// `catch-up`.
@@ -415,6 +432,7 @@ impl fmt::Display for HandOffStep {
 
 /// A node's load. Counters start at zero when the process starts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct NodeLoad {
     /// Slots served.
     pub slots: u32,
@@ -431,9 +449,11 @@ pub struct NodeLoad {
     /// Time since the process began serving.
     pub uptime_ms: u64,
 }
+extensible!(NodeLoad);
 
 /// The owner and replicas of a key's slot, as known to the reporting node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct KeyOwner {
     /// The key's slot.
     pub slot: u16,
@@ -447,6 +467,7 @@ pub struct KeyOwner {
     /// them, and any other reports `None`.
     pub in_sync: Option<Vec<u128>>,
 }
+extensible!(KeyOwner);
 
 impl KeyOwner {
     /// Whether the reporting node serves the slot.
@@ -458,6 +479,7 @@ impl KeyOwner {
 
 /// The node that owns a slot.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct SlotOwner {
     /// Its id.
     pub node: u128,
@@ -468,9 +490,11 @@ pub struct SlotOwner {
     /// The version of the slot's configuration.
     pub version: u64,
 }
+extensible!(SlotOwner);
 
 /// The most active keys among the checks that a node decided.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct HotKeys {
     /// The length of the period: 60 to 90 seconds, unless the node started more recently.
     pub span_ms: u64,
@@ -480,6 +504,7 @@ pub struct HotKeys {
     /// denials, exactly while they are rare. The policies share the list as in [`HotKeys::merge`].
     pub denied: Vec<HotKey>,
 }
+extensible!(HotKeys);
 
 impl HotKeys {
     /// Sums the reports of several nodes, and keeps at most `limit` keys in each list.
@@ -533,6 +558,7 @@ fn sum_by_key<'a>(keys: impl Iterator<Item = &'a HotKey>) -> Vec<HotKey> {
 
 /// One entry of [`HotKeys`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct HotKey {
     /// The policy's name.
     pub policy: String,
@@ -543,17 +569,21 @@ pub struct HotKey {
     /// How many of the checks were denied, or would have been without shadow mode.
     pub denied: u64,
 }
+extensible!(HotKey);
 
 /// A node's recent traffic. Summed over all nodes, every check counts exactly once: at the node
 /// that its caller sent it to. Reservations count as checks; peeks and invalid checks do not.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct NodeActivity {
     /// The latest samples of the last 15 minutes, oldest first, about 5 seconds each.
     pub samples: Vec<ActivitySample>,
 }
+extensible!(NodeActivity);
 
 /// A node's traffic during one period.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct ActivitySample {
     /// The time from the end of the period until the response was built.
     pub age_ms: u64,
@@ -567,6 +597,7 @@ pub struct ActivitySample {
     /// latest sample, and up to 64 in earlier ones.
     pub policies: Vec<PolicyActivity>,
 }
+extensible!(ActivitySample);
 
 /// One bucket of a histogram of latencies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -579,15 +610,18 @@ pub struct LatencyBucket {
 
 /// The checks of one policy during one period.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct PolicyActivity {
     /// The policy's name.
     pub policy: String,
     /// Its checks.
     pub checks: CheckCounts,
 }
+extensible!(PolicyActivity);
 
 /// Numbers of checks by outcome.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct CheckCounts {
     /// Allowed by the key's counts, or by shadow mode.
     pub allowed: u64,
@@ -596,6 +630,7 @@ pub struct CheckCounts {
     /// Not decided by the key's counts: failed, or answered by the policy's `on_failure`.
     pub unavailable: u64,
 }
+extensible!(CheckCounts);
 
 impl CheckCounts {
     /// The number of checks with any outcome.
@@ -615,6 +650,7 @@ impl AddAssign for CheckCounts {
 
 /// An entry in the history of the cluster's policies.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct PolicyVersion {
     /// See [`ActivePolicies::version`].
     pub version: u64,
@@ -625,6 +661,7 @@ pub struct PolicyVersion {
     /// The name of the admin's certificate or token, or `policy file`, or `restore`.
     pub applied_by: String,
 }
+extensible!(PolicyVersion);
 
 impl PolicyVersion {
     /// What [`ActivePolicies::tag`] returns while this version is active.
@@ -665,6 +702,7 @@ impl fmt::Display for PolicyTag {
 
 /// The cluster's active policy set.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct ActivePolicies {
     /// Starts at 1, and grows by one with each change. It is 0 on a node that has just joined and
     /// has only its own file.
@@ -674,6 +712,7 @@ pub struct ActivePolicies {
     /// The set as the text of a `limits.toml`.
     pub text: String,
 }
+extensible!(ActivePolicies);
 
 impl ActivePolicies {
     /// Identifies the set.
@@ -687,6 +726,7 @@ impl ActivePolicies {
 
 /// A key's state under one policy.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct KeyInspection {
     /// The key under which requests are counted. For an IPv6 address, that is its network.
     pub key: String,
@@ -704,9 +744,11 @@ pub struct KeyInspection {
     /// The open reservations.
     pub reservations: Vec<ReservationInspection>,
 }
+extensible!(KeyInspection);
 
 /// An open reservation of a key.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct ReservationInspection {
     /// Its id.
     pub id: u64,
@@ -715,9 +757,11 @@ pub struct ReservationInspection {
     /// The time until it expires.
     pub expires_after_ms: u64,
 }
+extensible!(ReservationInspection);
 
 /// A key's counts under one limit.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct LimitInspection {
     /// The limit, in the syntax of `limits.toml`.
     pub limit: String,
@@ -737,6 +781,7 @@ pub struct LimitInspection {
     /// A sliding window's live buckets, oldest first.
     pub buckets: Vec<BucketInspection>,
 }
+extensible!(LimitInspection);
 
 /// One bucket of a sliding window.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -749,6 +794,7 @@ pub struct BucketInspection {
 
 /// A summary of one policy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct PolicySummary {
     /// The policy's name.
     pub name: String,
@@ -775,9 +821,11 @@ pub struct PolicySummary {
     /// Whether the policy stores its keys, so that their usage can be listed.
     pub store_keys: bool,
 }
+extensible!(PolicySummary);
 
 /// A node's health and statistics. Counters start at zero when the process starts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct NodeStatus {
     // The process.
     /// The node's id, formatted for display.
@@ -894,6 +942,7 @@ pub struct NodeStatus {
     #[serde(default)]
     pub vitals: NodeVitals,
 }
+extensible!(NodeStatus);
 
 /// Numbers of policies by their [`Durability`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -936,12 +985,14 @@ pub enum ClockHealth {
 
 /// The free space on the disk of a node's data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct DiskSpace {
     /// The bytes that the node could still write.
     pub free_bytes: u64,
     /// With less free space than this, the node refuses all new keys.
     pub watermark_bytes: u64,
 }
+extensible!(DiskSpace);
 
 impl DiskSpace {
     /// The free bytes above twice the watermark. At 0, the policies with the most keys get no new

@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::extensible::extensible;
+
 /// A slot's epoch, which is also a Paxos ballot.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SlotEpoch {
@@ -13,6 +15,7 @@ pub struct SlotEpoch {
 
 /// A slot's owner and replicas.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct SlotConfiguration {
     /// Increases with each reconfiguration of the slot.
     pub version: u64,
@@ -23,6 +26,7 @@ pub struct SlotConfiguration {
     /// The ids of the replicas, including the owner.
     pub replicas: Vec<u128>,
 }
+extensible!(SlotConfiguration);
 
 /// A configuration that a node has accepted.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,6 +39,7 @@ pub struct AcceptedProposal {
 
 /// How far a node's copy of a slot has come.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct SlotData {
     /// The epoch of the data, unless it belongs to none yet.
     pub epoch: Option<SlotEpoch>,
@@ -43,9 +48,11 @@ pub struct SlotData {
     /// The node's slot clock.
     pub clock_ms: u64,
 }
+extensible!(SlotData);
 
 /// One node's consensus and replication state for a slot.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct SlotView {
     /// The id of the reporting node.
     pub node: u128,
@@ -73,9 +80,11 @@ pub struct SlotView {
     /// The ids of the nodes that should hold the slot, with the intended owner first.
     pub targets: Vec<u128>,
 }
+extensible!(SlotView);
 
 /// A set of nodes that replicate the same slots.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct ReplicaGroup {
     /// Their ids, including the owner's.
     pub replicas: Vec<u128>,
@@ -83,6 +92,7 @@ pub struct ReplicaGroup {
     /// owner.
     pub in_sync: u8,
 }
+extensible!(ReplicaGroup);
 
 /// Consecutive slots with the same [`ReplicaGroup`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,6 +105,7 @@ pub struct GroupRun {
 
 /// One node's view of replication in the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct RingReplicas {
     /// The configured replication factor.
     pub wanted: u8,
@@ -112,6 +123,7 @@ pub struct RingReplicas {
     /// How many of the `held` slots are not following their owner.
     pub behind: u32,
 }
+extensible!(RingReplicas);
 
 impl RingReplicas {
     /// The group of the slots in `run`, if this node serves them.
@@ -134,6 +146,7 @@ impl RingReplicas {
 
 /// The state of the replication stream to one replica.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct ReplicaLink {
     /// The replica's id.
     pub node: u128,
@@ -144,6 +157,7 @@ pub struct ReplicaLink {
     /// Commits for which a sync was requested but not yet acknowledged.
     pub unsynced: u64,
 }
+extensible!(ReplicaLink);
 
 #[cfg(test)]
 mod tests {

@@ -4,8 +4,11 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::extensible::extensible;
+
 /// A node's measurements of the last ten seconds or so. All shares range from 0 to 100.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct NodeVitals {
     /// The share of a worker's timers that fired 30 ms late or more.
     pub late_percent: u8,
@@ -14,15 +17,18 @@ pub struct NodeVitals {
     /// The loss on the link to each neighbour.
     pub links: Vec<LinkLoss>,
 }
+extensible!(NodeVitals);
 
 /// The packet loss between a node and one of its neighbours.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct LinkLoss {
     /// The neighbour's id.
     pub node: u128,
     /// The share of the pings that were lost, in either direction. A late echo is not a loss.
     pub loss_percent: u8,
 }
+extensible!(LinkLoss);
 
 /// What slows a node down, other than the network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use quinn::{Connection, ReadError, RecvStream, SendStream};
 use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame::{
-    FrameBuffer, FrameError, MAX_ADMIN_REQUEST_BYTES, MAX_ADMIN_RESPONSE_BYTES, decode,
+    FrameBuffer, FrameError, MAX_ADMIN_REQUEST_BYTES, MAX_ADMIN_RESPONSE_BYTES, decode_extensible,
     encode_within,
 };
 use ratelimit_core::runtime::containment::{Contained, contain};
@@ -357,7 +357,7 @@ pub(super) async fn serve_admin_stream(
         Err(end) => return end,
     };
     let execute = Box::pin(async {
-        match decode::<AdminRequest<'_>>(frame) {
+        match decode_extensible::<AdminRequest<'_>>(frame) {
             Ok(request) => dispatcher.admin(&request).await,
             Err(error) => admin_error(error.to_string()),
         }

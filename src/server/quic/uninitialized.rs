@@ -11,7 +11,9 @@ use ratelimit_cluster::audit::admin_change;
 use ratelimit_cluster::init::ClusterInit;
 use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse, InitOutcome, NodeStatus};
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_core::protocol::frame::{FrameBuffer, MAX_ADMIN_REQUEST_BYTES, decode};
+use ratelimit_core::protocol::frame::{
+    FrameBuffer, MAX_ADMIN_REQUEST_BYTES, decode, decode_extensible,
+};
 use ratelimit_core::protocol::hello::Welcome;
 use ratelimit_core::protocol::peer::PeerHello;
 use ratelimit_core::types::SLOT_COUNT;
@@ -128,7 +130,7 @@ async fn serve_admin(
         let Ok(frame) = read_admin_request(limits, &mut send, &mut recv, &mut buffer).await else {
             continue;
         };
-        let result = match decode(frame) {
+        let result = match decode_extensible(frame) {
             Ok(request) => {
                 admin_change::record(&actor, &request, None, execute(&request, standby)).await
             }

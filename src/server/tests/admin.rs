@@ -55,6 +55,21 @@ async fn admin_is_served_while_checks_are_rejected() {
 }
 
 #[tokio::test]
+async fn an_unknown_field_of_an_admin_request_is_ignored() {
+    let node = TestNode::start(ServerLimits::default());
+    let first = admin(&node).await;
+    let mut client = TestClient::open(first.connection.clone()).await;
+    client
+        .send_frames(&[(AdminRequest::NodeStatus, "unknown")])
+        .await;
+    let response: AdminResponse = client.read_frame().await.unwrap();
+    assert!(
+        matches!(response, AdminResponse::NodeStatus(_)),
+        "{response:?}"
+    );
+}
+
+#[tokio::test]
 async fn response_size_is_limited() {
     let node = TestNode::start(ServerLimits::default());
     let first = admin(&node).await;

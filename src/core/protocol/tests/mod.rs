@@ -1,5 +1,6 @@
 //! Tests that span several protocol modules.
 
+mod admin;
 mod calls;
 mod downgrade;
 mod framing;

@@ -1,0 +1,93 @@
+//! Admin messages can be read by a release that knows more fields, or fewer.
+
+use serde::Serialize;
+
+use crate::protocol::admin::{AdminRequest, AdminResponse, NodeStatus};
+use crate::protocol::frame::decode_extensible;
+use crate::protocol::vitals::{LinkLoss, NodeVitals};
+
+fn encode(value: &impl Serialize) -> Vec<u8> {
+    postcard::to_stdvec(value).unwrap()
+}
+
+/// The encoded fields of an extensible value, without their length.
+fn fields_of(value: &impl Serialize) -> Vec<u8> {
+    postcard::from_bytes(&encode(value)).unwrap()
+}
+
+fn status() -> NodeStatus {
+    let link = LinkLoss {
+        node: 2,
+        loss_percent: 3,
+    };
+    NodeStatus {
+        checks: 7,
+        vitals: NodeVitals {
+            late_percent: 60,
+            slow_disk_percent: 5,
+            links: vec![link],
+        },
+        ..NodeStatus::default()
+    }
+}
+
+/// The fields of [`status`] before `vitals`, which is the last one.
+fn fields_before_vitals() -> Vec<u8> {
+    let fields = fields_of(&status());
+    let vitals = encode(&status().vitals);
+    fields.strip_suffix(vitals.as_slice()).unwrap().to_vec()
+}
+
+/// Decodes a response whose status consists of `fields`.
+fn decode_status(fields: &[u8]) -> Option<NodeStatus> {
+    let variant = encode(&AdminResponse::NodeStatus(Box::default()))[0];
+    let body = encode(&(variant, fields));
+    let AdminResponse::NodeStatus(status) = decode_extensible(&body).ok()? else {
+        return None;
+    };
+    Some(*status)
+}
+
+#[test]
+fn an_unknown_field_of_a_status_is_ignored() {
+    let fields = [fields_of(&status()), encode(&Some("unknown"))].concat();
+    assert_eq!(decode_status(&fields), Some(status()));
+}
+
+#[test]
+fn an_unknown_field_deep_in_a_status_is_ignored() {
+    let vitals = status().vitals;
+    let link = [fields_of(&vitals.links[0]), encode(&300_u64)].concat();
+    // The unknown field of the first link must not be taken for the beginning of the second.
+    let links = vec![link.clone(), link];
+    let vitals_fields = encode(&(vitals.late_percent, vitals.slow_disk_percent, links));
+    let fields = [fields_before_vitals(), encode(&vitals_fields)].concat();
+
+    let mut expected = status();
+    expected.vitals.links.push(vitals.links[0]);
+    assert_eq!(decode_status(&fields), Some(expected));
+}
+
+#[test]
+fn a_status_may_lack_an_optional_field_but_no_other() {
+    let mut fields = fields_before_vitals();
+    let expected = NodeStatus {
+        vitals: NodeVitals::default(),
+        ..status()
+    };
+    assert_eq!(decode_status(&fields), Some(expected));
+
+    fields.pop();
+    assert_eq!(decode_status(&fields), None);
+}
+
+#[test]
+fn an_unknown_field_of_a_request_is_ignored() {
+    for request in [
+        AdminRequest::NodeStatus,
+        AdminRequest::Activity { max_samples: 3 },
+    ] {
+        let body = encode(&(&request, Some("unknown")));
+        assert_eq!(decode_extensible::<AdminRequest<'_>>(&body), Ok(request));
+    }
+}
