@@ -1,0 +1,115 @@
+//! The cluster's policies and their history.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::policy::{Durability, OnFailure};
+use crate::protocol::extensible::extensible;
+
+/// The cluster's active policy set.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
+pub struct ActivePolicies {
+    /// Starts at 1, and grows by one with each change. It is 0 on a node that has just joined and
+    /// has only its own file.
+    pub version: u64,
+    /// The hash of the set.
+    pub hash: u64,
+    /// The set as the text of a `limits.toml`.
+    pub text: String,
+}
+extensible!(ActivePolicies);
+
+impl ActivePolicies {
+    /// Identifies the set.
+    pub const fn tag(&self) -> PolicyTag {
+        PolicyTag {
+            version: self.version,
+            hash: self.hash,
+        }
+    }
+}
+
+/// An entry in the history of the cluster's policies.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
+pub struct PolicyVersion {
+    /// See [`ActivePolicies::version`].
+    pub version: u64,
+    /// The hash of the set.
+    pub hash: u64,
+    /// When it was applied, in milliseconds since the Unix epoch.
+    pub applied_at_ms: u64,
+    /// The name of the admin's certificate or token, or `policy file`, or `restore`.
+    pub applied_by: String,
+}
+extensible!(PolicyVersion);
+
+impl PolicyVersion {
+    /// What [`ActivePolicies::tag`] returns while this version is active.
+    pub const fn tag(&self) -> PolicyTag {
+        PolicyTag {
+            version: self.version,
+            hash: self.hash,
+        }
+    }
+}
+
+/// Identifies a policy set in HTTP's `ETag` and in the output of `ratelimitctl policy show`. It is
+/// displayed as in `7-00000000000000ab`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PolicyTag {
+    /// See [`ActivePolicies::version`].
+    pub version: u64,
+    /// The hash of the set.
+    pub hash: u64,
+}
+
+impl PolicyTag {
+    /// Reads a tag as it is displayed, or returns `None` if `text` is malformed.
+    pub fn parse(text: &str) -> Option<Self> {
+        let (version, hash) = text.split_once('-')?;
+        Some(Self {
+            version: version.parse().ok()?,
+            hash: u64::from_str_radix(hash, 16).ok()?,
+        })
+    }
+}
+
+impl fmt::Display for PolicyTag {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{:016x}", self.version, self.hash)
+    }
+}
+
+/// A summary of one policy.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
+pub struct PolicySummary {
+    /// The policy's name.
+    pub name: String,
+    /// Its limits, in the syntax of `limits.toml`.
+    pub limits: Vec<String>,
+    /// How a node responds when it cannot reach a key's counts.
+    pub on_failure: OnFailure,
+    /// Which failures its grants survive.
+    pub durability: Durability,
+    /// Whether the policy only reports denials instead of enforcing them.
+    pub shadow: bool,
+    /// The number of file overrides in `limits.toml`.
+    pub overrides: u32,
+    /// The names of its tiers.
+    pub tiers: Vec<String>,
+    /// The time zone of its calendar quotas.
+    pub timezone: String,
+    /// How long a denial blocks its key.
+    pub block_for_ms: Option<u64>,
+    /// The longest pause by a client, if clients may pause keys.
+    pub max_pause_ms: Option<u64>,
+    /// The longest time to live of a reservation, if the policy sets one.
+    pub max_ttl_ms: Option<u64>,
+    /// Whether the policy stores its keys, so that their usage can be listed.
+    pub store_keys: bool,
+}
+extensible!(PolicySummary);

@@ -1,0 +1,165 @@
+//! A node's recent checks: their numbers, their latencies and their busiest keys.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::ops::AddAssign;
+
+use serde::{Deserialize, Serialize};
+
+use crate::protocol::extensible::extensible;
+
+/// A node's recent traffic. Summed over all nodes, every check counts exactly once: at the node
+/// that its caller sent it to. Reservations count as checks; peeks and invalid checks do not.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
+pub struct NodeActivity {
+    /// The latest samples of the last 15 minutes, oldest first, about 5 seconds each.
+    pub samples: Vec<ActivitySample>,
+}
+extensible!(NodeActivity);
+
+/// A node's traffic during one period.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
+pub struct ActivitySample {
+    /// The time from the end of the period until the response was built.
+    pub age_ms: u64,
+    /// The length of the period.
+    pub span_ms: u64,
+    /// The checks of all policies.
+    pub checks: CheckCounts,
+    /// A histogram of request latencies, in ascending order and without empty buckets.
+    pub latencies: Vec<LatencyBucket>,
+    /// The checks of the busiest policies, in descending order: up to 256 policies in the node's
+    /// latest sample, and up to 64 in earlier ones.
+    pub policies: Vec<PolicyActivity>,
+}
+extensible!(ActivitySample);
+
+/// One bucket of a histogram of latencies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LatencyBucket {
+    /// The inclusive upper bound.
+    pub up_to_us: u64,
+    /// The number of requests that took at most this long, and fit no lower bucket.
+    pub requests: u64,
+}
+
+/// The checks of one policy during one period.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
+pub struct PolicyActivity {
+    /// The policy's name.
+    pub policy: String,
+    /// Its checks.
+    pub checks: CheckCounts,
+}
+extensible!(PolicyActivity);
+
+/// Numbers of checks by outcome.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
+pub struct CheckCounts {
+    /// Allowed by the key's counts, or by shadow mode.
+    pub allowed: u64,
+    /// Denied by the key's counts, or because the key is blocked.
+    pub denied: u64,
+    /// Not decided by the key's counts: failed, or answered by the policy's `on_failure`.
+    pub unavailable: u64,
+}
+extensible!(CheckCounts);
+
+impl CheckCounts {
+    /// The number of checks with any outcome.
+    pub const fn total(self) -> u64 {
+        let decided = self.allowed.saturating_add(self.denied);
+        decided.saturating_add(self.unavailable)
+    }
+}
+
+impl AddAssign for CheckCounts {
+    fn add_assign(&mut self, other: Self) {
+        self.allowed = self.allowed.saturating_add(other.allowed);
+        self.denied = self.denied.saturating_add(other.denied);
+        self.unavailable = self.unavailable.saturating_add(other.unavailable);
+    }
+}
+
+/// The most active keys among the checks that a node decided.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
+pub struct HotKeys {
+    /// The length of the period: 60 to 90 seconds, unless the node started more recently.
+    pub span_ms: u64,
+    /// Up to 64 keys with the most checks, in descending order, estimated from one check in 128.
+    pub requested: Vec<HotKey>,
+    /// Up to 64 keys with the most denials, in descending order. In this list `checks` counts
+    /// denials, exactly while they are rare. The policies share the list as in [`HotKeys::merge`].
+    pub denied: Vec<HotKey>,
+}
+extensible!(HotKeys);
+
+impl HotKeys {
+    /// Sums the reports of several nodes, and keeps at most `limit` keys in each list.
+    ///
+    /// `denied` is filled round-robin by policy, so that one with many denied keys cannot displace
+    /// the most denied key of another.
+    pub fn merge<'a>(reports: impl IntoIterator<Item = &'a Self>, limit: usize) -> Self {
+        let reports: Vec<_> = reports.into_iter().collect();
+        let mut requested = sum_by_key(reports.iter().flat_map(|report| &report.requested));
+        requested.truncate(limit);
+
+        // Rank each key within its policy. Keep all first ranks, then all second ranks and so on,
+        // and finally restore the order by denials.
+        let denied = sum_by_key(reports.iter().flat_map(|report| &report.denied));
+        let mut ranks = BTreeMap::new();
+        let mut turns: Vec<(usize, usize)> = Vec::new();
+        for (index, hot) in denied.iter().enumerate() {
+            let rank = ranks.entry(&hot.policy).or_insert(0);
+            *rank += 1;
+            turns.push((*rank, index));
+        }
+
+        turns.sort_unstable();
+        turns.truncate(limit);
+        turns.sort_unstable_by_key(|&(_, index)| index);
+
+        let spans = reports.iter().map(|report| report.span_ms);
+        Self {
+            span_ms: spans.max().unwrap_or(0),
+            requested,
+            denied: turns.iter().map(|&(_, n)| denied[n].clone()).collect(),
+        }
+    }
+}
+
+/// Returns one entry per policy and key, in descending order of checks.
+fn sum_by_key<'a>(keys: impl Iterator<Item = &'a HotKey>) -> Vec<HotKey> {
+    let mut sums: BTreeMap<_, HotKey> = BTreeMap::new();
+    for hot in keys {
+        sums.entry((&hot.policy, &hot.key))
+            .and_modify(|sum| {
+                sum.checks = sum.checks.saturating_add(hot.checks);
+                sum.denied = sum.denied.saturating_add(hot.denied);
+            })
+            .or_insert_with(|| hot.clone());
+    }
+    let mut sums: Vec<_> = sums.into_values().collect();
+    sums.sort_by_key(|hot| Reverse(hot.checks));
+    sums
+}
+
+/// One entry of [`HotKeys`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
+pub struct HotKey {
+    /// The policy's name.
+    pub policy: String,
+    /// The key.
+    pub key: String,
+    /// The number of checks in the period.
+    pub checks: u64,
+    /// How many of the checks were denied, or would have been without shadow mode.
+    pub denied: u64,
+}
+extensible!(HotKey);
