@@ -6,6 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::telemetry::error_chain;
+use ratelimit_core::types::ClusterVersion;
 use ratelimit_engine::backup::{Restore, RestoreError, RestoreOptions};
 
 /// Holds at most one upload. A new one replaces it, so that an operator whose connection was lost
@@ -16,15 +17,21 @@ use ratelimit_engine::backup::{Restore, RestoreError, RestoreOptions};
 pub struct BackupUpload {
     data_dir: Option<PathBuf>,
     max_clock_error: Option<Duration>,
+    supported_version: ClusterVersion,
     /// The upload's id, and what it has restored so far.
     current: Mutex<Option<(u64, Box<Restore>)>>,
 }
 
 impl BackupUpload {
-    pub fn new(data_dir: Option<PathBuf>, max_clock_error: Option<Duration>) -> Self {
+    pub fn new(
+        data_dir: Option<PathBuf>,
+        max_clock_error: Option<Duration>,
+        supported_version: ClusterVersion,
+    ) -> Self {
         Self {
             data_dir,
             max_clock_error,
+            supported_version,
             current: Mutex::default(),
         }
     }
@@ -45,6 +52,7 @@ impl BackupUpload {
             accept_stale_usage,
             operator_wall_ms,
             max_clock_error: self.max_clock_error,
+            supported_version: self.supported_version,
         });
         *self.current.lock() = Some((id, Box::new(restore)));
         Ok(())

@@ -127,6 +127,14 @@ impl Limiter {
     /// # Errors
     /// If the data directory cannot be used, for example because another process has it open.
     pub fn open(options: LimiterOptions) -> Result<Self, EngineError> {
+        Self::open_supporting(options, ClusterVersion::NEWEST)
+    }
+
+    /// Like [`Self::open`]. Tests pass another version to imitate another release.
+    pub(crate) fn open_supporting(
+        options: LimiterOptions,
+        supported_version: ClusterVersion,
+    ) -> Result<Self, EngineError> {
         let engine_options = EngineOptions {
             data_dir: options.data_dir,
             create: true,
@@ -143,7 +151,7 @@ impl Limiter {
             ),
             role: NodeRole::Standalone,
             can_rejoin: false,
-            supported_version: ClusterVersion::NEWEST,
+            supported_version,
         };
         let engine = Engine::open(&engine_options, &options.policies)?;
         let maintenance = MaintenanceThread::start(Arc::clone(&engine), options.storage)

@@ -77,9 +77,12 @@ fn read(path: &Path) -> Vec<Vector> {
         .collect()
 }
 
-/// Returns the vectors of all versions of `format`, such as `disk/row`, oldest first.
+/// Returns the vectors of all versions of `format`, such as `disk/row`, oldest first. The last are
+/// those of the invented version, which is never frozen.
 pub fn vectors(format: &str) -> Vec<Vector> {
+    let invented = Path::new(env!("CARGO_MANIFEST_DIR")).join("invented");
     let vectors: Vec<Vector> = versions()
+        .chain([invented])
         .map(|directory| directory.join(format).with_extension("txt"))
         .filter(|path| path.exists())
         .flat_map(|path| read(&path))

@@ -132,8 +132,8 @@ mod tests {
 
     use super::*;
 
-    const OLD: ClusterVersion = ClusterVersion(1);
-    const NEW: ClusterVersion = ClusterVersion(2);
+    const OLD: ClusterVersion = ClusterVersion::OLDEST;
+    const NEW: ClusterVersion = ClusterVersion::INVENTED;
 
     /// Finalizes at node 1. For a node and a requested version, `reply` returns what the node
     /// supports and how many nodes it knows.

@@ -37,6 +37,8 @@ mod event_loop;
 mod fetch_backoff;
 mod generation;
 mod handle;
+#[cfg(any(test, feature = "test-util"))]
+mod invented;
 mod loss_alert;
 mod members;
 mod neighbours;

@@ -75,7 +75,7 @@ mod tests {
 
     #[test]
     fn each_stage_of_an_upgrade_is_shown_and_leaves_the_cluster_healthy() {
-        let next = ClusterVersion(2);
+        let next = ClusterVersion::INVENTED;
         let mut replies = replicated(3);
         assert_eq!(notice(&replies), "");
 

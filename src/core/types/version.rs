@@ -23,6 +23,15 @@ impl ClusterVersion {
 
     /// The newest version that this release supports.
     pub const NEWEST: Self = Self::V2;
+
+    /// A next version that exists only in test builds, so that upgrades are tested before a release
+    /// needs one.
+    ///
+    /// It adds one kind of row and one message between peers, and so shows what a real version has
+    /// to do: search for `INVENTED`. A node supports it only if its option `supported_version` says
+    /// so.
+    #[cfg(any(test, feature = "test-util"))]
+    pub const INVENTED: Self = Self(Self::NEWEST.0 + 1);
 }
 
 impl Default for ClusterVersion {

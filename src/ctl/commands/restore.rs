@@ -11,6 +11,7 @@ use ratelimit_config::parse_duration;
 use ratelimit_core::protocol::admin::InitStep;
 use ratelimit_core::protocol::backup::RestoreStep;
 use ratelimit_core::protocol::frame::MAX_ADMIN_REQUEST_BYTES;
+use ratelimit_core::types::ClusterVersion;
 use ratelimit_engine::backup::{
     BackupDecoder, BackupSummary, Restore, RestoreError, RestoreOptions,
 };
@@ -64,6 +65,7 @@ impl RestoreArgs {
             accept_stale_usage: self.accept_stale_usage,
             operator_wall_ms: wall_now_ms(),
             max_clock_error: Some(self.max_clock_error),
+            supported_version: ClusterVersion::NEWEST,
         });
         let failed = |error| restore_error(&self.file, error);
         for chunk in backup.chunks("restoring") {

@@ -50,6 +50,8 @@ pub struct RestoreOptions {
     pub operator_wall_ms: u64,
     /// With `None`, no time counts as having passed since the backup.
     pub max_clock_error: Option<Duration>,
+    /// [`ClusterVersion::NEWEST`], except in tests that imitate another release.
+    pub supported_version: ClusterVersion,
 }
 
 /// Why a restore has failed.
@@ -182,7 +184,7 @@ impl Restore {
 
     fn create_store(&mut self, header: &BackupHeader) -> Result<(), RestoreError> {
         let version = header.cluster_version;
-        if !(ClusterVersion::OLDEST..=ClusterVersion::NEWEST).contains(&version) {
+        if !(ClusterVersion::OLDEST..=self.options.supported_version).contains(&version) {
             return Err(RestoreError::UnsupportedVersion(version));
         }
         let identity = NodeIdentity {

@@ -55,17 +55,19 @@ fn restore_options(dir: &Path) -> RestoreOptions {
         accept_stale_usage: true,
         operator_wall_ms: clock::wall_now_ms(),
         max_clock_error: Some(Duration::ZERO),
+        supported_version: ClusterVersion::NEWEST,
     }
 }
 
-fn restore(file: &[u8], options: RestoreOptions) -> Result<Arc<Engine>, RestoreError> {
-    let dir = options.data_dir.clone();
-    let mut restore = Restore::new(options);
+fn restore(file: &[u8], restore_options: RestoreOptions) -> Result<Arc<Engine>, RestoreError> {
+    let mut options = options(Some(&restore_options.data_dir), NodeRole::Standalone);
+    options.supported_version = restore_options.supported_version;
+    let mut restore = Restore::new(restore_options);
     for chunk in file.chunks(7) {
         restore.write(chunk)?;
     }
     restore.finish()?;
-    Ok(open(&dir, NodeRole::Standalone))
+    Ok(open_engine(&options, &policies(Durability::Process)).unwrap())
 }
 
 fn used(engine: &Engine, key: usize) -> u64 {
@@ -92,23 +94,34 @@ async fn slots_that_are_split_into_parts_are_restored_under_new_ids() {
     assert_ne!(new.info().node, old.info().node);
 }
 
-#[tokio::test]
-async fn a_restore_keeps_the_version_of_the_backup_and_refuses_a_newer_one() {
-    let backup_at = |version| {
-        let mut options = options(None, NodeRole::Standalone);
-        options.supported_version = version;
-        let engine = open_engine(&options, &policies(Durability::Process)).unwrap();
-        file_of(&engine, parts_of(&engine))
-    };
-    let dir = tempfile::tempdir().unwrap();
+/// A backup of one key with one grant, from a cluster at `version`.
+fn backup_at(version: ClusterVersion) -> Vec<u8> {
+    let mut options = options(None, NodeRole::Standalone);
+    options.supported_version = version;
+    let engine = open_engine(&options, &policies(Durability::Process)).unwrap();
+    assert_eq!(check(&engine, 0..1), [Ok(true)]);
+    file_of(&engine, parts_of(&engine))
+}
 
-    let newer = backup_at(ClusterVersion(ClusterVersion::NEWEST.0 + 1));
+#[tokio::test]
+async fn a_backup_of_a_newer_version_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let newer = backup_at(ClusterVersion::INVENTED);
     let error = restore(&newer, restore_options(dir.path())).unwrap_err();
     assert!(matches!(error, RestoreError::UnsupportedVersion(_)));
     assert_eq!(dir.path().read_dir().unwrap().count(), 0);
+}
 
-    let restored = restore(&backup_at(ClusterVersion::V1), restore_options(dir.path())).unwrap();
-    assert_eq!(restored.versions().promised(), ClusterVersion::V1);
+#[tokio::test]
+async fn a_newer_release_restores_the_rows_of_each_version_and_keeps_that_version() {
+    for version in [ClusterVersion::OLDEST, ClusterVersion::INVENTED] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut options = restore_options(dir.path());
+        options.supported_version = ClusterVersion::INVENTED;
+        let restored = restore(&backup_at(version), options).unwrap();
+        assert_eq!(restored.versions().promised(), version);
+        assert_eq!(used(&restored, 0), 1);
+    }
 }
 
 #[tokio::test]

@@ -105,6 +105,8 @@ pub(crate) fn recover_node<Q: CommitQuorum>(
         can_evict: info.persistent,
     };
     let table = Table::new(capacity, 1, info.node, Arc::clone(&slot_clocks));
+    #[cfg(any(test, feature = "test-util"))]
+    table.set_version_gate(&versions);
     load_manifests(&table, &*store)?;
     let (report, slot_clock) = load_states(&table, &*store, options.max_clock_error)?;
     table.commits().set_open_seq(report.next_commit);

@@ -140,29 +140,38 @@ impl VersionGate {
 
 #[cfg(test)]
 mod tests {
-    use ratelimit_core::policy::PolicySet;
+    use ratelimit_core::policy::Durability;
 
     use super::*;
-    use crate::test_util::{open_engine, options};
+    use crate::test_util::policies;
     use crate::{Limiter, LimiterOptions};
 
     #[tokio::test]
     async fn an_embedded_limiter_can_be_rolled_back_until_it_is_finalized() {
+        const OLD: ClusterVersion = ClusterVersion::NEWEST;
+        const NEW: ClusterVersion = ClusterVersion::INVENTED;
         let dir = tempfile::tempdir().unwrap();
-        let mut previous = options(Some(dir.path()), NodeRole::Standalone);
-        previous.supported_version = ClusterVersion(ClusterVersion::NEWEST.0 - 1);
-        let open_previous = || open_engine(&previous, &PolicySet::default());
-        let current = LimiterOptions::at(dir.path(), PolicySet::default());
-        let open_current = || Limiter::open(current.clone()).unwrap();
+        let options = LimiterOptions::at(dir.path(), policies(Durability::Process));
+        let open = |release| Limiter::open_supporting(options.clone(), release);
+        let check = async |limiter: &Limiter| limiter.check("api", "key").await.unwrap();
 
-        open_previous().unwrap().close().await.unwrap();
-        open_current().close().await.unwrap();
-        open_previous().unwrap().close().await.unwrap();
+        // The limit is 3, and each release sees the grants of the one before it.
+        for (release, remaining) in [(OLD, 2), (NEW, 1)] {
+            let limiter = open(release).unwrap();
+            assert_eq!(check(&limiter).await.remaining, remaining);
+            limiter.close().await.unwrap();
+        }
+        open(OLD).unwrap().close().await.unwrap();
 
-        let limiter = open_current();
-        assert_eq!(limiter.finalize_upgrade().unwrap(), ClusterVersion::NEWEST);
+        let limiter = open(NEW).unwrap();
+        assert_eq!(limiter.finalize_upgrade().unwrap(), NEW);
+        assert!(check(&limiter).await.allowed);
         limiter.close().await.unwrap();
-        let error = open_previous().unwrap_err().to_string();
+
+        let error = open(OLD).unwrap_err().to_string();
         assert!(error.contains("cannot be rolled back"), "{error}");
+        let limiter = open(NEW).unwrap();
+        assert!(!check(&limiter).await.allowed);
+        limiter.close().await.unwrap();
     }
 }

@@ -23,7 +23,8 @@ pub(crate) struct StagedStore {
 }
 
 impl StagedStore {
-    /// Creates a store for the data directory at `path`, which must be missing or empty.
+    /// Creates a store for the data directory at `path`, which must be missing or empty. The caller
+    /// must support `version`.
     pub(crate) fn create(
         path: &Path,
         identity: NodeIdentity,
@@ -52,7 +53,7 @@ impl StagedStore {
             create: true,
             new_identity: identity,
             initial_version: version,
-            supported_version: ClusterVersion::NEWEST,
+            supported_version: version,
             boot,
             slot_clocks: Arc::default(),
         })?;

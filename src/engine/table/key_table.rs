@@ -85,6 +85,14 @@ impl Table {
         assert!(is_first, "the table already has a wall clock");
     }
 
+    /// Lets the table write the row of the invented cluster version, once that is active.
+    #[cfg(any(test, feature = "test-util"))]
+    pub(crate) fn set_version_gate(&self, versions: &Arc<crate::VersionGate>) {
+        for mut stripe in self.stripes.lock_each() {
+            stripe.set_version_gate(versions);
+        }
+    }
+
     /// Returns `None` while the wall clock cannot be trusted.
     pub(super) fn wall_time(&self) -> Option<WallTime> {
         self.wall_clock.get()?.read()

@@ -2,12 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+#[cfg(any(test, feature = "test-util"))]
+use std::sync::Weak;
 
 use ratelimit_algorithm::layout::{LayoutId, LayoutRegistry, WindowLayout};
 use ratelimit_algorithm::reservation::Reservations;
 use ratelimit_algorithm::{ExtendedState, KeyState, Quarantine};
 use ratelimit_core::types::{Slot, SlotTime, StateId};
 
+#[cfg(any(test, feature = "test-util"))]
+use super::codec::invented;
 use super::codec::{Row, decode_row, encode_row, is_live_at};
 use super::commit_record::{CommitEntry, EntryKind, GroupWriter, SingleBucketUpdate};
 use super::key_index::KeyIndex;
@@ -17,6 +21,8 @@ use super::record_map::{RecordIndex, RecordMap, StateFlags, StateRecord};
 use super::slot_clocks::SlotClocks;
 use super::slot_states::SlotStates;
 use super::system_row_map::SystemRowMap;
+#[cfg(any(test, feature = "test-util"))]
+use crate::VersionGate;
 
 /// Maximum number of rows processed per lock acquisition, which bounds how long checks can be
 /// blocked. Small in tests, to provoke interleavings.
@@ -53,6 +59,9 @@ pub(super) struct Stripe {
     denials: u64,
     layouts: Arc<LayoutRegistry>,
     memory: Arc<TableMemory>,
+    /// Weak, because the gate keeps the store open.
+    #[cfg(any(test, feature = "test-util"))]
+    versions: Weak<VersionGate>,
 }
 
 /// A key that has changed since the last commit.
@@ -87,7 +96,14 @@ impl Stripe {
             denials: 0,
             layouts,
             memory,
+            #[cfg(any(test, feature = "test-util"))]
+            versions: Weak::new(),
         }
+    }
+
+    #[cfg(any(test, feature = "test-util"))]
+    pub(super) fn set_version_gate(&mut self, versions: &Arc<VersionGate>) {
+        self.versions = Arc::downgrade(versions);
     }
 
     pub(super) const fn index(&self) -> usize {
@@ -519,14 +535,15 @@ impl Stripe {
 
     // Checkpoints and snapshots
 
+    /// Every row of a key begins here: for checkpoints, evictions, transfers and backups.
     pub(super) fn encode_row(&self, record: &StateRecord) -> Vec<u8> {
         let layout = self.layouts.get(record.layout);
-        encode_row(
-            record.id,
-            &record.state,
-            &layout,
-            self.reservations(record.id),
-        )
+        let reservations = self.reservations(record.id);
+        #[cfg(any(test, feature = "test-util"))]
+        if invented::is_active(&self.versions) {
+            return invented::encode_row(record.id, &record.state, &layout, reservations);
+        }
+        encode_row(record.id, &record.state, &layout, reservations)
     }
 
     /// Encodes a state for a checkpoint. It cannot be evicted until [`Self::finish_saving`].

@@ -133,7 +133,11 @@ impl Node {
                 options.admin_builder(),
                 &sockets,
                 &endpoint_config,
-                BackupUpload::new(options.data_dir.clone(), options.max_clock_error),
+                BackupUpload::new(
+                    options.data_dir.clone(),
+                    options.max_clock_error,
+                    options.supported_version,
+                ),
             ))
             .await?
         } else {

@@ -333,6 +333,8 @@ impl Controller {
         let peers = coordinator.responsive_neighbours();
         let hears_peers_well = self.packet_loss.hears_peers_well(&peers);
         frames.push(PeerFrame::HearsPeersWell(hears_peers_well));
+        #[cfg(any(test, feature = "test-util"))]
+        frames.extend(super::invented::frame(self.engine.versions()));
         frames
     }
 
@@ -419,6 +421,8 @@ impl Controller {
             PeerFrame::HearsPeersWell(is_well) => self.packet_loss.on_report(from, is_well),
             PeerFrame::Generations(entries) => generation::merge_received(entries, coordinator),
             PeerFrame::Clock(report) => self.clocks.on_report(from, report, coordinator),
+            #[cfg(any(test, feature = "test-util"))]
+            PeerFrame::Invented => super::invented::on_frame(),
         }
     }
 

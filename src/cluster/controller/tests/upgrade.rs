@@ -18,7 +18,7 @@ use ratelimit_transport::tls::Credentials;
 use crate::peer::tests::credentials;
 
 const OLD: ClusterVersion = ClusterVersion::NEWEST;
-const NEW: ClusterVersion = ClusterVersion(OLD.0 + 1);
+const NEW: ClusterVersion = ClusterVersion::INVENTED;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Machines {

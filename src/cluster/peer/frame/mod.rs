@@ -59,6 +59,10 @@ pub(crate) enum PeerFrame {
     /// Whether at least half of the sender's links to its neighbours lose next to no packets. It
     /// travels with the digests.
     HearsPeersWell(bool),
+    /// The message that `ClusterVersion::INVENTED` adds. It says nothing, and travels with the
+    /// digests. It must stay the last variant, so that the others are encoded as they are shipped.
+    #[cfg(any(test, feature = "test-util"))]
+    Invented,
 }
 
 /// Splits a consensus message into one or more frames.

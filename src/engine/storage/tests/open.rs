@@ -135,7 +135,7 @@ fn a_directory_with_another_magic_number_is_refused_and_left_alone() {
 
 #[test]
 fn a_newer_version_and_an_unreadable_identity_are_rejected() {
-    const NEWER: u16 = ClusterVersion::NEWEST.0 + 1;
+    const NEWER: u16 = ClusterVersion::INVENTED.0;
     let put = |name: &'static str, value: Vec<u8>| {
         move |path: &Path| {
             let store = open(path, true).unwrap();
@@ -431,7 +431,7 @@ fn opening_waits_for_a_lock_that_is_released_shortly() {
 #[test]
 fn a_promise_that_has_only_its_marker_or_only_its_meta_value_is_completed() {
     let dir = tempfile::tempdir().unwrap();
-    let next = ClusterVersion(ClusterVersion::NEWEST.0 + 1);
+    let next = ClusterVersion::INVENTED;
     let marker = dir.path().join(format!("database/cluster-version-{next}"));
     let mut options = options(dir.path().to_owned(), true);
     options.supported_version = next;

@@ -208,6 +208,8 @@ pub fn decode_row(id: StateId, row: &[u8]) -> Result<DecodedState, CodecError> {
         }
         QUARANTINE_ROW => decoded.quarantine = Some(read_quarantine(&mut reader)?),
         SYSTEM_ROW if id.is_system() => decoded.system = Some(read_value(&mut reader)?),
+        #[cfg(any(test, feature = "test-util"))]
+        invented::FORMAT => decoded = invented::read_payload(&mut reader)?,
         _ => return Err(CodecError::UnknownFormat(format)),
     }
     reader.finish()?;
@@ -422,5 +424,7 @@ fn read_reservation(reader: &mut ByteReader<'_>) -> Result<ReservationEntry, Mal
 
 #[cfg(feature = "test-util")]
 pub mod fuzz;
+#[cfg(any(test, feature = "test-util"))]
+pub(super) mod invented;
 #[cfg(test)]
 mod tests;

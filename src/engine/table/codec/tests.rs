@@ -56,6 +56,15 @@ fn row_format_is_stable() {
 }
 
 #[test]
+fn invented_row_format_is_stable() {
+    let (state, layout, reservations) = sample();
+    let row = invented::encode_row(ID, &state, &layout, &reservations);
+    assert_golden("disk/row", "invented", &row);
+    assert_eq!(decode_row(ID, &row).unwrap().reservations, reservations);
+    assert_eq!(expires_at(&row), Some(SlotTime::from_ms(70_000)));
+}
+
+#[test]
 fn quarantine_row_format_is_stable() {
     let quarantine = Quarantine::new(SlotTime::from_ms(2000));
     let row = quarantine_row(ID, quarantine);

@@ -1,0 +1,47 @@
+//! The row that [`ClusterVersion::INVENTED`] adds. It holds the same as a key's ordinary row, but has
+//! a format that the shipped binaries refuse.
+//!
+//! Like any new row, it is always read, but written only once its version is active. Both report to
+//! the simulator, which checks that the node has promised that version.
+
+use std::sync::Weak;
+
+use ratelimit_algorithm::KeyState;
+use ratelimit_algorithm::layout::WindowLayout;
+use ratelimit_algorithm::reservation::Reservations;
+use ratelimit_core::runtime::simulation::{self, EncodingEvent};
+use ratelimit_core::types::{ByteReader, ClusterVersion, MalformedBytes, SlotTime, StateId};
+
+use super::{DecodedState, build_row, put_body, put_reservations, read_body, read_reservations};
+use crate::VersionGate;
+
+/// Far from the real formats, so that it need not move when one is added.
+pub(super) const FORMAT: u8 = 200;
+
+/// Whether this row may be written: no release that lacks it can open or receive it any more.
+pub(crate) fn is_active(versions: &Weak<VersionGate>) -> bool {
+    let gate = versions.upgrade();
+    gate.is_some_and(|gate| gate.active() >= ClusterVersion::INVENTED)
+}
+
+pub(crate) fn encode_row(
+    id: StateId,
+    state: &KeyState,
+    layout: &WindowLayout,
+    reservations: &Reservations,
+) -> Vec<u8> {
+    simulation::observe(&EncodingEvent(ClusterVersion::INVENTED));
+    let expires_at = state.expires_at(layout).max(reservations.expires_at());
+    build_row(id, FORMAT, expires_at, |row| {
+        put_body(row, state, layout, SlotTime::ZERO);
+        put_reservations(row, reservations);
+    })
+}
+
+/// Reads what follows the expiry time.
+pub(super) fn read_payload(reader: &mut ByteReader<'_>) -> Result<DecodedState, MalformedBytes> {
+    simulation::observe(&EncodingEvent(ClusterVersion::INVENTED));
+    let mut decoded = read_body(reader)?;
+    decoded.reservations = read_reservations(reader)?;
+    Ok(decoded)
+}
