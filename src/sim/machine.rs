@@ -348,6 +348,10 @@ impl Host for Machine {
         if !self.is_up() {
             return;
         }
+        // The replication checker reads rows itself, so this event must not reach it.
+        if let Some(&EncodingEvent(version)) = event.downcast_ref() {
+            return versions::check_encoding(self.id, &self.disk.borrow(), version);
+        }
 
         self.observe_drains(event);
         if let Some(effect) = event.downcast_ref::<ConsensusEffect>() {
@@ -360,8 +364,6 @@ impl Host for Machine {
             self.environment.consensus.borrow_mut().on_recovered(engine);
             let mut denials = self.environment.denials.borrow_mut();
             denials.set_key_secret(&engine.info().key_secret);
-        } else if let Some(&EncodingEvent(version)) = event.downcast_ref() {
-            versions::check_encoding(self.id, &self.disk.borrow(), version);
         } else if let Some(&TransferEvent::Replaying(slot, epoch)) = event.downcast_ref() {
             let node = self.disk.borrow().node().expect("the node has started");
             self.environment

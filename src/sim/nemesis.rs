@@ -128,7 +128,7 @@ pub(crate) enum Fault {
     FullQueue,
     /// A machine reboots with its wall clock hours or weeks off, alone or in a blackout of all.
     WrongClockReboot,
-    /// Nodes restart with the new release. With this fault, the cluster begins on the old one.
+    /// Nodes restart with a new release, which supports the invented cluster version.
     Upgrade,
     /// A node restarts with the old release, even if it is too late for that.
     Rollback,
@@ -194,7 +194,7 @@ pub(crate) fn run(nodes: u8, replicas: u8, faults: &[Fault], workloads: Workload
 
     let is_upgrade = faults.contains(&Fault::Upgrade);
     let version = if is_upgrade {
-        ClusterVersion::OLDEST
+        upgrade::OLD
     } else {
         ClusterVersion::NEWEST
     };
@@ -524,7 +524,7 @@ impl<'a> Nemesis<'a> {
             Fault::Inspection => self.inspect(victim),
             Fault::Upgrade => return self.upgrade_some(),
             Fault::Rollback => {
-                self.change_release(victim, ClusterVersion::OLDEST);
+                self.change_release(victim, upgrade::OLD);
                 self.schedule(Repair::UndoLateRollback);
             }
             Fault::Finalize => self.keep_finalizing(victim),
@@ -586,7 +586,7 @@ impl<'a> Nemesis<'a> {
         if random_bool(0.5) {
             upgrade::upgrade_all(self.world);
         } else {
-            self.change_release(choose(&old), ClusterVersion::NEWEST);
+            self.change_release(choose(&old), upgrade::NEW);
         }
         true
     }

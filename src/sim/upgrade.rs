@@ -7,13 +7,17 @@ use super::limit_scripts::with_client;
 use super::limit_workload::{PLAN, override_with};
 use super::machine::Crash;
 use super::network::{LinkQuality, MachineId};
-use super::recorder::{count_of, violation};
-use super::time::SECOND;
+use super::recorder::violation;
+use super::time::{Millis, SECOND};
 use super::world::World;
 use super::{limit_workload, workload};
 
-const OLD: ClusterVersion = ClusterVersion::OLDEST;
-const NEW: ClusterVersion = ClusterVersion::NEWEST;
+/// What the old and the new release support, in every simulated upgrade.
+pub(crate) const OLD: ClusterVersion = ClusterVersion::OLDEST;
+pub(crate) const NEW: ClusterVersion = ClusterVersion::INVENTED;
+
+/// Longer than the interval between checkpoints, so that every node writes rows meanwhile.
+const UNTIL_CHECKPOINT: Millis = 7 * SECOND;
 
 pub(crate) fn run() {
     let limit_policies = limit_workload::policy_file(&limit_workload::POLICIES);
@@ -26,7 +30,8 @@ pub(crate) fn run() {
     finalize_too_early(world);
     roll_back_while_finalizing(world);
     finalize(world);
-    fail_over_with_deltas(world);
+    fail_over(world);
+    world.run_for(UNTIL_CHECKPOINT);
     roll_back_too_late(world);
 
     for is_running in traffic {
@@ -42,7 +47,7 @@ fn finalize_too_early(world: &mut World) {
         world.settle();
     }
     world.command(1, NodeCommand::Finalize);
-    world.run_for(3 * SECOND);
+    world.run_for(UNTIL_CHECKPOINT);
     if has_any_promise(world) {
         violation(
             "U3: finalizing needs every member",
@@ -83,8 +88,8 @@ fn roll_back_while_finalizing(world: &mut World) {
     world.settle();
 }
 
-/// Grants that reached the replicas as deltas still count when their owner is gone.
-fn fail_over_with_deltas(world: &mut World) {
+/// In the new version too, the grants of a key with an override count when their owner is gone.
+fn fail_over(world: &mut World) {
     const KEY: &str = "customer";
     with_client(world, async |caller| {
         caller.set_override(PLAN, KEY, override_with("9/4s")).await;
@@ -92,7 +97,6 @@ fn fail_over_with_deltas(world: &mut World) {
             caller.check(PLAN, KEY, 1).await;
         }
     });
-    assert!(count_of("encoding: version 2") > 0);
 
     let owner = world.owner(world.slot_of(KEY)).expect("no machine is lost");
     world.crash(owner, Crash::Kill);

@@ -540,10 +540,10 @@ impl World {
         self.servers.keys().copied().collect()
     }
 
-    /// The machines on which an old release is installed.
+    /// The machines whose release does not support the invented version.
     pub(crate) fn old_machines(&self) -> Vec<MachineId> {
         let mut machines = self.machines();
-        machines.retain(|id| self.servers[id].supported_version < ClusterVersion::NEWEST);
+        machines.retain(|id| self.servers[id].supported_version < ClusterVersion::INVENTED);
         machines
     }
 
