@@ -36,7 +36,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [mutations, model, chaos, backup, throttled-join, seeds, scale, fuzz, otlp, client, java, kubernetes]
+        stage: [mutations, model, chaos, backup, throttled-join, seeds, scale, fuzz, otlp, client, java, kubernetes, upgrade]
     runs-on: ubuntu-latest
     timeout-minutes: 60
     container: *container

@@ -24,6 +24,7 @@ use anyhow::Context as _;
 use arguments::{Arguments, Command, Start};
 use clap::{CommandFactory as _, Parser as _};
 use ratelimit_config::LogFormat;
+use ratelimit_core::types::ClusterVersion;
 use toml::de::{DeTable, DeValue};
 
 use crate::telemetry;
@@ -38,10 +39,20 @@ pub fn command_line() -> clap::Command {
 
 /// Runs `ratelimitd` with the process's arguments.
 pub fn main() -> ExitCode {
+    main_supporting(ClusterVersion::NEWEST)
+}
+
+/// Like [`main`], as a release that supports the invented cluster version.
+#[cfg(feature = "test-util")]
+pub fn main_of_next_release() -> ExitCode {
+    main_supporting(ClusterVersion::INVENTED)
+}
+
+fn main_supporting(supported_version: ClusterVersion) -> ExitCode {
     panic_hook::install();
     memory::configure_allocator();
     let arguments = Arguments::parse();
-    let code = run(&arguments).unwrap_or_else(|error| {
+    let code = run(&arguments, supported_version).unwrap_or_else(|error| {
         report_error(&error, &arguments.command);
         match arguments.command {
             Command::Demo(_) => ExitCode::from(demo::NO_VERDICT),
@@ -52,14 +63,14 @@ pub fn main() -> ExitCode {
     code
 }
 
-fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
+fn run(arguments: &Arguments, supported_version: ClusterVersion) -> anyhow::Result<ExitCode> {
     match &arguments.command {
-        Command::Start(start) => start::run(start)?,
+        Command::Start(start) => start::run(start, supported_version)?,
         Command::Serve(serve) => {
             if arguments.supervised {
                 dev_cluster::exit_with_supervisor()?;
             }
-            serve::run(serve)?;
+            serve::run(serve, supported_version)?;
         }
         Command::Dev(dev) => dev::run(dev)?,
         Command::Demo(demo) => return demo::run(demo),

@@ -8,6 +8,7 @@ use ratelimit_config::{
     Validated,
 };
 use ratelimit_core::policy::PolicySet;
+use ratelimit_core::types::ClusterVersion;
 use ratelimit_engine::recovery::verify::is_initialized;
 use ratelimit_engine::storage::data_dir::check_magic_number;
 use tokio::sync::oneshot;
@@ -35,7 +36,7 @@ pub(crate) struct TokenSource<'a> {
 }
 
 /// Runs the node until it is stopped.
-pub(crate) fn run(arguments: &NodeFlags) -> anyhow::Result<()> {
+pub(crate) fn run(arguments: &NodeFlags, supported_version: ClusterVersion) -> anyhow::Result<()> {
     let variables: Vec<_> = std::env::vars_os().collect();
     let settings = NodeConfig::load_with_env(arguments.clone(), &variables)?;
     let tokens = TokenSource {
@@ -43,12 +44,13 @@ pub(crate) fn run(arguments: &NodeFlags) -> anyhow::Result<()> {
         reread: &|| Ok(NodeConfig::reread(arguments.clone(), &variables)?.http),
         on_applied: &|_| {},
     };
-    run_node(settings, &tokens, |_, _| {})
+    run_node(settings, supported_version, &tokens, |_, _| {})
 }
 
 /// Runs a node with these settings until it is stopped. Calls `on_serving` once it takes requests.
 pub(crate) fn run_node(
     settings: Validated<NodeConfig>,
+    supported_version: ClusterVersion,
     token_source: &TokenSource<'_>,
     on_serving: impl Fn(&Node, &NodeConfig),
 ) -> anyhow::Result<()> {
@@ -76,6 +78,7 @@ pub(crate) fn run_node(
     let mut inherited_tokens = None;
     loop {
         let mut options = options(&config)?;
+        options.supported_version = supported_version;
         options.inherited_tokens = inherited_tokens;
         let node = match start_interruptible(options, policies, &mut listener)? {
             Startup::Serving(node) => node,

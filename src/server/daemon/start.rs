@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use ratelimit_config::file_names::{ADMIN_TOKEN_FILE, CLIENT_TOKEN_FILE, POLICY_FILE};
 use ratelimit_config::{HttpConfig, NodeConfig, PolicyFile, TokenRole};
+use ratelimit_core::types::ClusterVersion;
 use ratelimit_engine::storage::data_dir::{
     PARTIAL_FILE_PREFIX, check_magic_number, is_foreign, is_new,
 };
@@ -25,7 +26,7 @@ const TOKEN_FILES: [(TokenRole, &str); 2] = [
 ];
 
 /// Runs the node until it is stopped.
-pub(crate) fn run(arguments: &Start) -> anyhow::Result<()> {
+pub(crate) fn run(arguments: &Start, supported_version: ClusterVersion) -> anyhow::Result<()> {
     let variables: Vec<_> = std::env::vars_os().collect();
     let flags = (*arguments.node).clone();
     let mut settings = NodeConfig::load_for_start(flags, &variables, arguments.require_token)?;
@@ -48,7 +49,7 @@ pub(crate) fn run(arguments: &Start) -> anyhow::Result<()> {
         reread: &reread,
         on_applied: &|http| delete_retired_tokens(&data_dir, http),
     };
-    serve::run_node(settings, &tokens, |node, config| {
+    serve::run_node(settings, supported_version, &tokens, |node, config| {
         print(&banner(node, config, is_first_run));
     })
 }

@@ -27,6 +27,7 @@ mod replacement;
 mod reservations;
 mod steady_state;
 mod throttled_join;
+mod upgrade;
 mod waiter_flood;
 
 use std::time::Duration;

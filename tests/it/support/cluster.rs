@@ -51,6 +51,30 @@ pub(crate) struct Cluster {
     disk_mib: u32,
     /// The join list of all nodes. If empty, the first node creates the cluster and the others join.
     join_list: Vec<usize>,
+    binaries: Binaries,
+}
+
+/// The programs of one release.
+#[derive(Debug, Clone)]
+pub(crate) struct Binaries {
+    pub(crate) ratelimitd: PathBuf,
+    pub(crate) ratelimitctl: PathBuf,
+}
+
+impl Binaries {
+    pub(crate) fn in_directory(directory: &Path) -> Self {
+        Self {
+            ratelimitd: directory.join("ratelimitd"),
+            ratelimitctl: directory.join("ratelimitctl"),
+        }
+    }
+
+    /// Those that were built with the tests, or those in `RATELIMIT_TEST_BINARIES` if that is set.
+    pub(crate) fn current() -> Self {
+        let built = Path::new(env!("CARGO_BIN_EXE_ratelimitd")).parent();
+        let chosen = std::env::var_os("RATELIMIT_TEST_BINARIES").map(PathBuf::from);
+        Self::in_directory(chosen.as_deref().or(built).unwrap())
+    }
 }
 
 /// A node's addresses and storage, which outlive its process.
@@ -125,6 +149,11 @@ impl Cluster {
         self.join_list = nodes.to_vec();
     }
 
+    /// Uses `binaries` for the nodes and commands that start from now on.
+    pub(crate) fn use_binaries(&mut self, binaries: &Binaries) {
+        self.binaries = binaries.clone();
+    }
+
     fn empty(replicas: u8, disk_mib: u32, policies: &str, settings: &str) -> Self {
         let dir = TempDir::new().unwrap();
         std::fs::write(dir.path().join("limits.toml"), policies).unwrap();
@@ -144,6 +173,7 @@ impl Cluster {
             replicas,
             disk_mib,
             join_list: Vec::new(),
+            binaries: Binaries::current(),
         }
     }
 
@@ -182,7 +212,7 @@ impl Cluster {
     /// The command that starts a node.
     pub(crate) fn command(&self, index: usize) -> Command {
         let member = &self.members[index];
-        let mut command = Command::new(binaries().join("ratelimitd"));
+        let mut command = Command::new(&self.binaries.ratelimitd);
         command.arg("serve");
         command
             .arg("--config")
@@ -314,7 +344,7 @@ impl Cluster {
 
     /// Runs `ratelimitctl` as an admin against a node, and returns its exit code and output.
     pub(crate) fn ctl(&self, index: usize, args: &[&str]) -> (Option<i32>, String) {
-        let mut command = Command::new(binaries().join("ratelimitctl"));
+        let mut command = Command::new(&self.binaries.ratelimitctl);
         command
             .args(args)
             .arg("--certs")
@@ -453,13 +483,4 @@ fn node_toml(settings: &str) -> String {
         text.push_str(STORAGE);
     }
     text
-}
-
-/// The directory of the binaries that were built with the tests, or `RATELIMIT_TEST_BINARIES` if
-/// that is set.
-fn binaries() -> PathBuf {
-    let built = Path::new(env!("CARGO_BIN_EXE_ratelimitd"))
-        .parent()
-        .unwrap();
-    std::env::var_os("RATELIMIT_TEST_BINARIES").map_or_else(|| built.into(), PathBuf::from)
 }

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 pub(crate) use cgroup::Cgroup;
 pub(crate) use checker::{Granted, fullest_window, violations};
-pub(crate) use cluster::{Cluster, NO_WATERMARK};
+pub(crate) use cluster::{Binaries, Cluster, NO_WATERMARK};
 pub(crate) use data_files::{rows_file, set_format};
 pub(crate) use dev::DevCluster;
 pub(crate) use disk::Disk;

@@ -1,0 +1,10 @@
+//! `ratelimitd` as a release that supports the invented cluster version. The test with real processes
+//! upgrades a cluster to it.
+//!
+//! It is in this package because the shipped binaries must be built without the test hooks.
+
+use std::process::ExitCode;
+
+fn main() -> ExitCode {
+    ratelimit_server::daemon::main_of_next_release()
+}
