@@ -870,7 +870,9 @@ impl<'a> Nemesis<'a> {
         }
 
         // Otherwise the cluster must recover with whatever mix of releases it has.
-        if self.faults.contains(&Fault::Finalize) || upgrade::has_any_promise(self.world) {
+        let has = |fault| self.faults.contains(&fault);
+        let may_be_finalizing = has(Fault::Upgrade) && has(Fault::Finalize);
+        if may_be_finalizing || upgrade::has_any_promise(self.world) {
             upgrade::upgrade_all(self.world);
         }
         for id in self.world.machines() {

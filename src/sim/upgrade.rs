@@ -154,7 +154,7 @@ pub(crate) fn has_any_promise(world: &World) -> bool {
 }
 
 fn has_promised(world: &World, id: MachineId) -> bool {
-    world.machine(id).disk().borrow().promised_version() == NEW
+    world.machine(id).disk().borrow().promised_version() > OLD
 }
 
 fn is_active(world: &World, id: MachineId) -> bool {
