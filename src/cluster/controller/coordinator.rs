@@ -20,7 +20,7 @@ use super::driver::ConsensusDriver;
 use super::handle::{ClusterHandle, ClusterView};
 use super::members::Members;
 use super::placement::{Placement, has_replicated_slots, holds_slots};
-use super::startup::{REMOVED_KEY, ROSTER_KEY, STALE_COPY_HINT};
+use super::startup::{ROSTER_KEY, STALE_COPY_HINT, STALE_COPY_KEY};
 use super::{disk_health, neighbours, quorums, status};
 use crate::consensus::{Consensus, ConsensusEvent, ConsensusMessage};
 use crate::gossip::history::RosterHistory;
@@ -607,7 +607,10 @@ impl Coordinator {
                 // it serves anything. But the only copy of a slot is not given up for a clone that
                 // started later.
                 let is_stored = (will_rejoin || !self.members.was_admitted())
-                    && self.engine.put_meta(REMOVED_KEY, reason.as_bytes()).is_ok();
+                    && self
+                        .engine
+                        .put_meta(STALE_COPY_KEY, reason.as_bytes())
+                        .is_ok();
                 if will_rejoin && is_stored {
                     if self.stop_granting(&reason).await {
                         tracing::warn!(

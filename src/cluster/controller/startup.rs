@@ -31,8 +31,7 @@ pub const GENERATIONS_KEY: &str = "generations";
 pub(super) const ROSTER_KEY: &str = "roster";
 
 /// Metadata key of the reason for which peers rejected this data directory as a stale copy.
-/// The spelling is part of the stored format.
-pub(super) const REMOVED_KEY: &str = "evicted";
+pub(super) const STALE_COPY_KEY: &str = "stale_copy";
 
 /// What to do about a stale copy of a data directory, if the node cannot rebuild itself.
 pub const STALE_COPY_HINT: &str = "use the newest copy of the data directory, on one node only; \
@@ -168,7 +167,7 @@ pub(super) fn ensure_not_removed(
     engine: &Engine,
     roster: &Roster,
 ) -> Result<(), ClusterStartError> {
-    if let Some(reason) = engine.store().meta(REMOVED_KEY)? {
+    if let Some(reason) = engine.store().meta(STALE_COPY_KEY)? {
         let reason = String::from_utf8_lossy(&reason).into_owned();
         return Err(ClusterStartError::Stale { reason });
     }
