@@ -26,34 +26,44 @@
 //! | `algorithm` | the sliding window and the other types of limit, without I/O |
 //! | `core` | types, policies, routing, wire messages, and the API's traits and errors |
 //!
-//! ## Where to start
-//!
-//! | question | explanation | code |
-//! |---|---|---|
-//! | How does a sliding window decide? | `src/algorithm/lib.rs` | `peek_limit` in `src/algorithm/window_counts/mod.rs` |
-//! | Where is a caller authorized? | `src/server/auth/mod.rs` | `Caller::authorize` in `src/server/auth/caller.rs` |
-//! | What happens at start-up after a power loss? | `src/engine/recovery/mod.rs` | `recover_node` in `src/engine/recovery/startup.rs` |
-//!
 //! ## A check, from the socket to the WAL and back
 //!
-//! 1. `src/server/quic` reads a stream and batches all checks that have arrived. Like every
-//!    frontend, it passes them through the `Dispatcher` to `src/server/node/backend.rs`.
-//! 2. `NodeBackend::decide_locally` tries the local engine. It defers checks that must wait for another
-//!    node, a hand-off or a disk read, and `src/cluster/proxy/retry.rs` retries those until their
-//!    deadline.
-//! 3. `Engine::check_batch` finds each policy, groups IPv6 addresses and hashes each key.
-//! 4. `src/engine/table/key/checks.rs` applies the key's limits under its lock. A grant marks the
-//!    key dirty and gets the sequence number of the commit that will contain it.
-//! 5. `Engine::wait_durable` waits for that commit. In `src/engine/storage/committer.rs`, the first
-//!    waiter appends all dirty keys to the WAL as one record. `src/cluster/replication` ships the
-//!    same record to the replicas and waits for a quorum.
-//! 6. The frontend writes the response. If the commit failed or missed its slot's quorum,
-//!    `PendingDecision::release` first replaces the grant with an error, or with a degraded
-//!    decision if its policy fails open. A replica that has forwarded the check responds as soon as
-//!    it has stored the commit too (`src/core/protocol/provisional.rs`).
+//! This follows the request that the SDKs send, `POST /v1/check`, for one key with a sliding
+//! window. It has arrived at the key's owner, in a cluster with three replicas.
 //!
-//! An atomic check sends all of its keys down this path as one batch, and refunds the grants if any
-//! key is denied. HTTP, Envoy, [`Client`] and [`Limiter`] all use `src/core/api/atomic_check/mod.rs`.
+//! 1. **Read.** `CheckOnlyServer::serve` in `src/server/http/check_only.rs` reads the request. It
+//!    serves checks itself, and hands a connection to hyper if it sends anything else.
+//! 2. **Parse and authorize.** `check_all_without_hyper` in `src/server/http/api/checks.rs` parses
+//!    the JSON, and asks `Caller::authorize` in `src/server/auth/caller.rs` about each policy.
+//! 3. **Admit.** `Dispatcher::decide` in `src/server/dispatch/mod.rs` is where all frontends meet.
+//!    It refuses the check if the node is overloaded. Otherwise `CheckBatch::start` in
+//!    `src/server/dispatch/checks.rs` passes it to this node's engine.
+//! 4. **Find the key.** `Engine::check_batch` in `src/engine/engine.rs` looks up the policy and
+//!    hashes the key. `Checker::decide_batch` in `src/engine/request/check.rs` then locks the key's
+//!    stripe of the table.
+//! 5. **Decide.** `check_record` in `src/engine/table/key/checks.rs` applies the key's limits. The
+//!    common grant is made by `grant_compact` in `src/algorithm/window_counts/mod.rs`, and
+//!    `src/algorithm/lib.rs` explains the algorithm. The key is marked as dirty, and the grant
+//!    becomes a `PendingDecision`, which names the commit that will contain it.
+//! 6. **Store.** The check waits for that commit. The first waiter runs `Committer::commit` in
+//!    `src/engine/storage/committer.rs`, which appends all dirty keys to the WAL as one record.
+//! 7. **Replicate.** Meanwhile, `LogShipper::ship` in
+//!    `src/cluster/replication/replicator/shipper.rs` sends the same changes to the slot's other
+//!    replicas. `QuorumTracker::on_applied` in `src/cluster/replication/tracker/mod.rs` counts
+//!    their acknowledgements.
+//! 8. **Respond.** `PendingDecision::release` in `src/engine/response.rs` gives out the decision.
+//!    If the commit has failed or missed its quorum, it replaces the grant with an error, or with a
+//!    degraded decision if the policy fails open. `src/server/http/response.rs` renders the result.
+//!
+//! If another node owns the key, step 4 finds that its slot is not served here. `RetryLoop::run` in
+//! `src/cluster/proxy/retry.rs` then forwards the check over QUIC, and retries it until its
+//! deadline. The owner reads it with `RequestBatch::serve` in `src/server/quic/batch.rs`, and
+//! continues with step 3. A forwarding node that is itself a replica responds as soon as it has
+//! stored the commit, which `src/core/protocol/provisional.rs` explains.
+//!
+//! A check of several keys sends them down this path as one batch, and refunds the grants if any
+//! key is denied. HTTP, Envoy, [`Client`] and [`Limiter`] all use
+//! `src/core/api/atomic_check/mod.rs` for that.
 //!
 //! ## How a slot gets its owner
 //!
@@ -63,6 +73,22 @@
 //!    executes its effects, and `src/cluster/transfer` copies the counts.
 //! 3. **A slot is served only once its configuration is chosen.** This is enforced by
 //!    `SlotProposal::conclude_if_chosen` in `src/cluster/consensus/proposal.rs`.
+//!
+//! ## What the guarantee rests on
+//!
+//! These modules, about 20,000 lines without their tests, keep a cluster from admitting more than
+//! the limit.
+//!
+//! | module | its part of the guarantee |
+//! |---|---|
+//! | `src/algorithm` | A key's counts never allow more than its limits. |
+//! | `src/engine/table/key` | Each operation on a key is atomic, and runs only while its slot is served. |
+//! | `src/engine/table/commit.rs`, `src/engine/storage/committer.rs` | A change is in the commit that its caller waits for. |
+//! | `src/engine/response.rs` | No grant is released before that commit is durable. |
+//! | `src/cluster/replication` | A commit is durable only once a quorum of its slot's replicas has it. |
+//! | `src/cluster/consensus` | A slot has one owner at a time, and a new owner starts from every commit that a quorum has. |
+//! | `src/engine/slots.rs` | What consensus decides about a slot is stored before it takes effect. |
+//! | `src/engine/recovery` | After a crash, counts are replayed from the WAL. Those that may be lost are quarantined. |
 
 #[cfg(doctest)]
 mod docs;

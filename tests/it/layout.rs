@@ -5,6 +5,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use regex::Regex;
+
 /// Code that must be deterministic, so that the simulator and property tests can drive it.
 const SANS_IO: [&str; 9] = [
     "src/algorithm",
@@ -173,6 +175,24 @@ fn every_link_label_in_the_manual_is_defined() {
         }
     }
     assert!(undefined.is_empty(), "{undefined:#?}");
+}
+
+#[test]
+fn the_tour_names_only_files_and_functions_that_exist() {
+    let source = fs::read_to_string(root().join("src/lib.rs")).unwrap();
+    let tour = source.replace("\n//!", " ");
+    let reference = Regex::new(r"(?:(?<function>\w+)` +in +)?`(?<path>src/[^`]+)`").unwrap();
+    assert!(reference.is_match(&tour));
+
+    for found in reference.captures_iter(&tour) {
+        let path = root().join(&found["path"]);
+        assert!(path.exists(), "{}", &found[0]);
+        if let Some(function) = found.name("function") {
+            let definition = format!("fn {}", function.as_str());
+            let code = fs::read_to_string(path).unwrap();
+            assert!(code.contains(&definition), "{}", &found[0]);
+        }
+    }
 }
 
 #[test]
