@@ -940,7 +940,7 @@ mod tests {
             (
                 |n| {
                     status_mut(&mut n[0]).policy_file =
-                        PolicyFileState::Invalid("\"key-7\" = \"9/week\"".into())
+                        PolicyFileState::Invalid("\"key-7\" = \"9/week\"".into());
                 },
                 "The policy file of 10.0.0.1:7400 is invalid.",
             ),

@@ -339,7 +339,7 @@ mod tests {
             "1,024 slots not served by any reachable node; the other slots have 3 in-sync replicas"
         );
         let replies = with_all(replicated(4), |replicas| {
-            replicas.runs = group_runs(&[(4096, NONE)])
+            replicas.runs = group_runs(&[(4096, NONE)]);
         });
         assert_eq!(
             intolerant_summary(&replies),

@@ -254,7 +254,7 @@ mod tests {
         assert_warnings(
             |n| {
                 ring_mut(&mut n[1]).runs =
-                    owner_runs(&[(1366, 1, 0), (1365, 1, 1), (1365, NONE, 2)])
+                    owner_runs(&[(1366, 1, 0), (1365, 1, 1), (1365, NONE, 2)]);
             },
             false,
             &[
@@ -292,7 +292,7 @@ mod tests {
                 ring_mut(&mut n[2])
                     .runs
                     .iter_mut()
-                    .for_each(|r| r.target = None)
+                    .for_each(|r| r.target = None);
             },
             true,
             &[],
