@@ -725,6 +725,11 @@ impl SlotProposal {
     /// [`ProposalOutcome::Chosen`].
     pub(super) fn conclude_if_chosen(&mut self, cx: &mut RoleContext) -> Option<ProposalOutcome> {
         let chosen = self.chosen()?;
+        // An earlier proposal (T4) comes from a peer's promise, so it may be invalid.
+        if !cx.slots().state(self.slot).agrees_with(&chosen) {
+            cx.ignore(IgnoreReason::Contradiction);
+            return Some(ProposalOutcome::Failed);
+        }
         cx.learn(self.slot, chosen);
         cx.outbox().broadcast_chosen(self.slot);
 
@@ -733,7 +738,9 @@ impl SlotProposal {
             // base when the slot is reconciled.
             return None;
         }
-        if cx.slots().state(self.slot).promised > self.ballot {
+        // While the proposal lingered, a rejection may have reported an even newer configuration.
+        let state = cx.slots().state(self.slot);
+        if state.promised > self.ballot || state.chosen != Some(chosen) {
             return Some(ProposalOutcome::Failed);
         }
 

@@ -15,6 +15,7 @@ mod anti_entropy;
 mod arbitrary_input;
 mod batching;
 mod catch_up;
+mod conclusion;
 mod force_recovery;
 mod forged_messages;
 mod hand_off;
