@@ -155,6 +155,12 @@ impl FollowerRole {
     }
 
     fn start_following(&mut self, cx: &mut RoleContext, slot: Slot, epoch: Epoch) {
+        let state = cx.slots().state(slot);
+        assert!(
+            state.is_complete() && state.promised <= epoch,
+            "R1: only complete data follows an epoch, and never below a promise, but slot {slot} \
+             would follow {epoch} with {state:?}"
+        );
         self.set_state(slot, FollowerState::Following(epoch));
         cx.outbox().follow(slot, epoch);
     }

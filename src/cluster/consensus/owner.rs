@@ -13,7 +13,7 @@ use super::context::RoleContext;
 #[derive(Debug, Default)]
 pub(super) struct OwnerRole {
     serving: SlotArray<Option<Epoch>>,
-    /// The last epoch served in this incarnation. Only used to assert that epochs never decrease.
+    /// The last epoch served in this incarnation. Only used to assert that none is served twice.
     last_served: SlotArray<Epoch>,
     timers: SlotArray<SlotTimers>,
     /// A lower bound of all `reelect_at` timers, which avoids scanning them in every step.
@@ -36,14 +36,37 @@ impl OwnerRole {
 
     /// Starts serving a slot whose configuration was chosen with `epoch` (T8).
     pub(super) fn start_serving(&mut self, cx: &mut RoleContext, slot: Slot, epoch: Epoch) {
-        let previous = std::mem::replace(&mut self.last_served[slot], epoch);
-        assert!(
-            epoch >= previous,
-            "slot {slot} would be served at epoch {epoch} after epoch {previous}"
-        );
+        self.assert_may_serve(cx, slot, epoch);
+        self.last_served[slot] = epoch;
         self.serving[slot] = Some(epoch);
         self.reset_timers(slot);
         cx.outbox().serve(slot, epoch);
+    }
+
+    fn assert_may_serve(&self, cx: &RoleContext, slot: Slot, epoch: Epoch) {
+        let state = cx.slots().state(slot);
+        let previous = self.last_served[slot];
+        let attempt = format_args!("slot {slot} would be served at {epoch} with {state:?}");
+        assert!(
+            epoch.node == cx.me() && cx.may_have_issued(epoch),
+            "O5: only a ballot of this incarnation is served, but {attempt}"
+        );
+        assert!(
+            epoch > previous,
+            "O1: each epoch is above the last one served, {previous}, but {attempt}"
+        );
+        assert!(
+            state.chosen.is_some_and(|chosen| chosen.epoch == epoch),
+            "T8: only the chosen configuration is served, but {attempt}"
+        );
+        assert!(
+            state.promised <= epoch,
+            "O4: nothing is served below a promise, but {attempt}"
+        );
+        assert!(
+            state.is_complete(),
+            "T6: the data is installed before it is served, but {attempt}"
+        );
     }
 
     /// Stops granting if a higher ballot was promised or another configuration was chosen (O4).

@@ -193,11 +193,11 @@ impl SlotTable {
         self.update(slot, |state| state.learn(chosen))
     }
 
-    /// Records that a complete snapshot of `epoch` is being installed (R2). The install persists
-    /// it.
+    /// Records that a complete snapshot of `epoch` is being installed. No higher ballot may have
+    /// been promised (R2). The install persists it.
     pub(super) fn install_snapshot(&mut self, slot: Slot, epoch: Epoch) {
         self.update(slot, |state| {
-            state.promised = state.promised.max(epoch);
+            state.promised = epoch;
             state.completeness = Completeness::Complete;
             true
         });
@@ -209,6 +209,7 @@ impl SlotTable {
     }
 
     /// Runs `change`, which returns whether it modified the state, and updates what depends on it.
+    /// Every change of a promise, an acceptance or a chosen configuration passes through here.
     fn update(&mut self, slot: Slot, change: impl FnOnce(&mut AcceptorState) -> bool) -> bool {
         let old = self.states[slot];
         if !change(&mut self.states[slot]) {
@@ -216,10 +217,7 @@ impl SlotTable {
         }
 
         let new = self.states[slot];
-        assert!(
-            new.promised >= old.promised && new.version() >= old.version(),
-            "acceptor state of slot {slot} went backwards: from {old:?} to {new:?}"
-        );
+        new.assert_follows(&old, slot);
 
         self.changed.insert(slot);
         if new.version() > old.version() {

@@ -6,7 +6,7 @@
 use std::cmp::Ordering;
 
 use ratelimit_core::protocol::frame;
-use ratelimit_core::types::{Epoch, NodeId, Replicas, SlotConfig};
+use ratelimit_core::types::{Epoch, NodeId, Replicas, Slot, SlotConfig};
 use serde::{Deserialize, Serialize};
 
 const FORMAT: u8 = 1;
@@ -16,8 +16,7 @@ const FORMAT: u8 = 1;
 /// It is synced before any reply that depends on it is sent (R3, R4). It is never deleted: when the
 /// node no longer holds the slot, it remains as a tombstone (R8).
 ///
-/// Invariants: `promised` and the version of `chosen` never decrease, and `accepted`, if present,
-/// has the version after `chosen`.
+/// Every change is checked by `assert_follows`, which lists the invariants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct AcceptorState {
     /// Messages with a lower ballot are rejected.
@@ -163,6 +162,47 @@ impl AcceptorState {
             })
     }
 
+    /// Whether `accepted`, if present, is a successor of `chosen`, under a ballot that is at least
+    /// its epoch and at most the promise (R4).
+    fn is_consistent(&self) -> bool {
+        let Some(Vote { ballot, config }) = self.accepted else {
+            return true;
+        };
+        let is_successor = self.chosen.is_some_and(|chosen| {
+            chosen.version.checked_add(1) == Some(config.version) && chosen.epoch < config.epoch
+        });
+        is_successor && config.epoch <= ballot && ballot <= self.promised
+    }
+
+    /// Asserts that an acceptor may go from `old` to this state.
+    ///
+    /// Only a bug can break this. Ballots and configurations from peers are validated before they
+    /// change a state, and [`AcceptorState::decode`] rejects an inconsistent one.
+    pub(super) fn assert_follows(&self, old: &Self, slot: Slot) {
+        let change = format_args!("slot {slot} went from {old:?} to {self:?}");
+        assert!(
+            self.promised >= old.promised,
+            "R3: a promise never goes back, but {change}"
+        );
+        assert!(
+            self.version() >= old.version(),
+            "R8: a chosen configuration is never forgotten, but {change}"
+        );
+        assert!(
+            self.chosen.is_none_or(|chosen| old.agrees_with(&chosen)),
+            "T7: a version has one configuration, and epochs rise with versions, but {change}"
+        );
+        assert!(
+            self.is_consistent(),
+            "R4: only a successor is accepted, under a promised ballot, but {change}"
+        );
+        let accepted_ballot = |state: &Self| state.accepted.map(|vote| vote.ballot);
+        assert!(
+            self.version() > old.version() || accepted_ballot(self) >= accepted_ballot(old),
+            "R4: an acceptance stands until a later one or a choice replaces it, but {change}"
+        );
+    }
+
     /// Encodes the state for storage.
     pub(crate) fn encode(&self) -> Vec<u8> {
         postcard::to_extend(self, vec![FORMAT]).expect("a vector grows as needed")
@@ -171,13 +211,17 @@ impl AcceptorState {
     /// Decodes the output of [`AcceptorState::encode`].
     ///
     /// # Errors
-    /// Fails unless `bytes` is exactly one state in this release's format.
+    /// Fails unless `bytes` is exactly one state in this release's format, and one that an acceptor
+    /// can have been in.
     pub fn decode(bytes: &[u8]) -> Result<Self, AcceptorStateError> {
         let (&format, body) = bytes.split_first().ok_or(AcceptorStateError::Malformed)?;
         if format != FORMAT {
             return Err(AcceptorStateError::UnknownFormat(format));
         }
-        frame::decode(body).map_err(|_| AcceptorStateError::Malformed)
+        frame::decode(body)
+            .ok()
+            .filter(Self::is_consistent)
+            .ok_or(AcceptorStateError::Malformed)
     }
 }
 

@@ -252,6 +252,7 @@ impl ConsensusDriver {
                 return self.poll_adoption(PendingAdoption::new(task, epoch, slots, now), now);
             }
             ConsensusEffect::Send { to, message } => {
+                self.assert_promised_slots_are_frozen(&message);
                 for frame in consensus_frames(&message) {
                     network.send(to, &frame);
                 }
@@ -293,6 +294,19 @@ impl ConsensusDriver {
             ConsensusEffect::WakeAt(at) => self.request_tick(at),
         }
         None
+    }
+
+    /// Checks consensus against the table, which is what actually grants.
+    fn assert_promised_slots_are_frozen(&self, message: &ConsensusMessage) {
+        let ConsensusMessage::Promise { ballot, slots, .. } = message else {
+            return;
+        };
+        for slot in slots.iter().map(|promise| promise.slot) {
+            assert!(
+                !self.engine.table().slots().is_served(slot),
+                "O4: a promise stops grants, but slot {slot} is served after promising {ballot}"
+            );
+        }
     }
 
     /// Writes acceptor states. [`Self::sync`] reports them later.
@@ -556,7 +570,7 @@ impl ConsensusDriver {
         // After a storage failure, a slot can be chosen although its install has failed.
         assert!(
             served.is_ok() || self.engine.fail_stop().is_tripped(),
-            "a chosen slot cannot be served: {served:?}"
+            "T6: a chosen slot is installed, but it cannot be served: {served:?}"
         );
         self.forwarder.notify_changed();
     }

@@ -99,6 +99,28 @@ fn invalid_encodings_are_rejected() {
 }
 
 #[test]
+fn an_inconsistent_state_is_rejected() {
+    let good = AcceptorState {
+        promised: epoch(5, 1),
+        chosen: Some(configuration(1, epoch(2, 1), &[1])),
+        ..AcceptorState::default()
+    };
+    for (case, ballot, version, counter) in [
+        ("the ballot is above the promise", 6, 2, 4),
+        ("the epoch is above the ballot", 3, 2, 4),
+        ("the epoch does not rise", 5, 2, 2),
+        ("not the next version", 5, 3, 4),
+    ] {
+        let config = configuration(version, epoch(counter, 1), &[1]);
+        let ballot = epoch(ballot, 1);
+        let accepted = Some(Vote { ballot, config });
+        let bytes = AcceptorState { accepted, ..good }.encode();
+        let decoded = AcceptorState::decode(&bytes);
+        assert_eq!(decoded, Err(AcceptorStateError::Malformed), "{case}");
+    }
+}
+
+#[test]
 fn only_a_higher_ballot_is_promised() {
     let mut state = AcceptorState::default();
     assert!(state.promise(epoch(2, 1)));
@@ -170,18 +192,22 @@ proptest! {
     }
 
     #[test]
-    fn any_state_round_trips(
-        counters in prop::array::uniform4(any::<u64>()),
+    fn any_consistent_state_round_trips(
+        version in 0..u64::MAX,
+        counters in prop::collection::btree_set(any::<u64>(), 4),
         nodes in prop::collection::btree_set(any::<u128>(), 1..=5),
         flags in any::<[bool; 2]>(),
         completeness in prop::sample::select(vec![Completeness::Invalid, Completeness::Truncated, Completeness::Complete]),
     ) {
         let nodes: Vec<u128> = nodes.into_iter().collect();
-        let config = configuration(counters[0], epoch(counters[1], nodes[0]), &nodes);
+        let counters: Vec<u64> = counters.into_iter().collect();
+        let nth_epoch = |n: usize| epoch(counters[n], nodes[0]);
+        let chosen = configuration(version, nth_epoch(0), &nodes);
+        let accepted = configuration(version + 1, nth_epoch(1), &nodes);
         let state = AcceptorState {
-            promised: epoch(counters[2], nodes[0]),
-            chosen: flags[0].then_some(config),
-            accepted: flags[1].then_some(Vote { ballot: epoch(counters[3], 4), config }),
+            promised: nth_epoch(3),
+            chosen: flags[0].then_some(chosen),
+            accepted: (flags[0] && flags[1]).then_some(Vote { ballot: nth_epoch(2), config: accepted }),
             completeness,
         };
         prop_assert_eq!(AcceptorState::decode(&state.encode()), Ok(state));

@@ -13,6 +13,7 @@ mod accepted_values;
 mod acceptor_state;
 mod anti_entropy;
 mod arbitrary_input;
+mod assertions;
 mod batching;
 mod catch_up;
 mod conclusion;
