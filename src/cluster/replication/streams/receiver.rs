@@ -204,6 +204,10 @@ impl ReplicationReceiver<'_> {
                 // The controller replayed buffered groups without waiting for the WAL append.
                 engine.committer().commit_all().await?;
             }
+            assert!(
+                self.input.applied.is_empty(),
+                "O3: a replica acknowledges only what is in its WAL, but commit {through} is not"
+            );
             self.queue_frame(&ReplicaFrame::Applied {
                 through,
                 rejected: ack.rejected,
@@ -271,6 +275,11 @@ impl ReplicationReceiver<'_> {
     }
 
     fn on_synced(&mut self, sync: FinishedSync) {
+        let synced = self.acceptor.engine.committer().synced();
+        assert!(
+            sync.wal_seq <= synced,
+            "O3: a replica confirms only what it has synced, but {sync:?} is beyond {synced}"
+        );
         self.acceptor.stored.on_synced(sync.wal_seq);
         if let Some(through) = sync.through {
             self.queue_frame(&ReplicaFrame::Synced { through });

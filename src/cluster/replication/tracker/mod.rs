@@ -81,6 +81,18 @@ struct ServedSlot {
 }
 
 impl ServedSlot {
+    /// Records that commit `seq` has advanced the slot to `index`.
+    fn record_commit(&mut self, slot: Slot, seq: u64, index: u64) {
+        // A replica takes a position that it already has for a duplicate, and acknowledges it.
+        assert!(
+            self.index < Some(index),
+            "O2: a position is never used twice, but slot {slot} went from {:?} to {index}",
+            self.index
+        );
+        self.index = Some(index);
+        self.last_commit = seq;
+    }
+
     /// The replicas whose acknowledgements count.
     fn voters(&self) -> impl Iterator<Item = PeerIndex> {
         let in_sync = self
@@ -181,14 +193,15 @@ impl QuorumTracker {
     /// belong to earlier epochs. The replicas in `in_sync` have adopted the new epoch and are
     /// following it.
     pub(crate) fn start_serving(&mut self, slot: Slot, chosen: &SlotConfig, in_sync: &[NodeId]) {
+        assert_eq!(
+            chosen.owner, self.local_node,
+            "O1: only its owner serves slot {slot}"
+        );
         self.remove_slot(slot);
         // Commits of earlier epochs that were in doubt remain in doubt. End that range at the last
         // commit so far, so that it excludes those of the new epoch.
         let earlier_epochs = Watermarks::both(self.last_seq);
         self.in_doubt[slot] = self.in_doubt[slot].min(earlier_epochs);
-        if chosen.owner != self.local_node {
-            return;
-        }
 
         let mut followers = SmallVec::new();
         for &node in chosen.replicas.as_slice() {
@@ -343,6 +356,7 @@ impl QuorumTracker {
     ) {
         fanout.clear();
         let previous = self.last_seq;
+        self.advance_last_seq(seq);
         for (group, &(slot, position)) in groups.iter().enumerate() {
             let served = self.slots[slot].as_mut();
             let Some(served) = served.filter(|served| served.epoch == position.epoch) else {
@@ -351,7 +365,7 @@ impl QuorumTracker {
                 continue;
             };
 
-            served.index = Some(position.index);
+            served.record_commit(slot, seq, position.index);
             for follower in served
                 .followers
                 .iter_mut()
@@ -365,10 +379,8 @@ impl QuorumTracker {
                     fanout.add(follower.peer, peer.node(), stream_id, group);
                 }
             }
-            served.last_commit = seq;
         }
 
-        self.last_seq = previous.max(seq);
         self.record_sent(seq, previous, fanout);
     }
 
@@ -389,7 +401,7 @@ impl QuorumTracker {
 
     /// Records that all sequence numbers up to `seq` have been used, with nothing new to replicate.
     pub(crate) fn on_empty_commit(&mut self, seq: u64) {
-        self.last_seq = self.last_seq.max(seq);
+        self.advance_last_seq(seq);
     }
 
     /// Records that the commits up to `seq` were not reported, because the tracker [was
@@ -706,6 +718,17 @@ impl QuorumTracker {
     }
 
     // State transitions.
+
+    /// `seq` may equal the last one, because [`Self::resume`] can count a commit that is about to
+    /// be reported.
+    fn advance_last_seq(&mut self, seq: u64) {
+        let last = self.last_seq;
+        assert!(
+            seq >= last,
+            "O2: commits are reported in order, but {seq} follows {last}"
+        );
+        self.last_seq = seq;
+    }
 
     fn served_slots(&self) -> impl Iterator<Item = (Slot, &ServedSlot)> {
         self.served

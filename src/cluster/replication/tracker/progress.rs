@@ -51,6 +51,35 @@ struct SentCommit {
     previous: u64,
 }
 
+/// The last commit that has reached each stage on one stream.
+#[derive(Debug, Clone, Copy)]
+struct StreamProgress {
+    sent: u64,
+    applied: u64,
+    synced: u64,
+}
+
+impl StreamProgress {
+    const START: Self = Self {
+        sent: 0,
+        applied: 0,
+        synced: 0,
+    };
+
+    /// The only way in which the progress changes. Acknowledgements must be validated first.
+    fn advance_to(&mut self, next: Self) {
+        assert!(
+            next.sent >= self.sent && next.applied >= self.applied && next.synced >= self.synced,
+            "O3: a stream's progress never goes back, but it went from {self:?} to {next:?}"
+        );
+        assert!(
+            next.synced <= next.applied && next.applied <= next.sent,
+            "O3: a commit is sent, applied and synced in that order, but a stream is at {next:?}"
+        );
+        *self = next;
+    }
+}
+
 /// Progress of one peer on its current stream.
 #[derive(Debug)]
 pub(super) struct PeerProgress {
@@ -61,9 +90,7 @@ pub(super) struct PeerProgress {
     unsynced: VecDeque<SentCommit>,
     /// How many of `unsynced` the peer has acknowledged.
     acked: usize,
-    sent: u64,
-    applied: u64,
-    synced: u64,
+    stream: StreamProgress,
     sync_requested: u64,
     /// In-sync reports that arrived for an epoch before this node began to serve it.
     early_reports: BTreeMap<Slot, Position>,
@@ -76,9 +103,7 @@ impl PeerProgress {
             stream_id: None,
             unsynced: VecDeque::new(),
             acked: 0,
-            sent: 0,
-            applied: 0,
-            synced: 0,
+            stream: StreamProgress::START,
             sync_requested: 0,
             early_reports: BTreeMap::new(),
         }
@@ -115,13 +140,16 @@ impl PeerProgress {
         // Record it even on overflow, or the watermarks would pass a commit that the peer never
         // gets.
         self.unsynced.push_back(SentCommit { seq, previous });
-        self.sent = seq;
+        self.stream.advance_to(StreamProgress {
+            sent: seq,
+            ..self.stream
+        });
         self.unsynced.len() <= MAX_UNSYNCED
     }
 
     /// Checks an acknowledgement without recording it.
     pub(super) fn validate_applied(&self, through: u64) -> Result<(), AckRejection> {
-        if through < self.applied {
+        if through < self.stream.applied {
             return Err(AckRejection::Regressed);
         }
         let was_sent = || {
@@ -129,7 +157,7 @@ impl PeerProgress {
                 .binary_search_by_key(&through, |commit| commit.seq)
                 .is_ok()
         };
-        if through == self.applied || was_sent() {
+        if through == self.stream.applied || was_sent() {
             Ok(())
         } else {
             Err(AckRejection::NeverSent)
@@ -138,23 +166,28 @@ impl PeerProgress {
 
     /// Records an acknowledgement that passed [`PeerProgress::validate_applied`].
     pub(super) fn record_applied(&mut self, through: u64) {
-        assert!(through >= self.applied, "acknowledgement was not validated");
-        self.applied = through;
+        self.stream.advance_to(StreamProgress {
+            applied: through,
+            ..self.stream
+        });
         self.acked = self.unsynced_through(through);
     }
 
     pub(super) fn record_synced(&mut self, through: u64) -> Result<(), AckRejection> {
-        if through < self.synced {
+        if through < self.stream.synced {
             return Err(AckRejection::Regressed);
         }
-        if through > self.applied {
+        if through > self.stream.applied {
             return Err(AckRejection::NotApplied);
         }
 
         let newly_synced = self.unsynced_through(through);
         self.unsynced.drain(..newly_synced);
         self.acked -= newly_synced;
-        self.synced = through;
+        self.stream.advance_to(StreamProgress {
+            synced: through,
+            ..self.stream
+        });
         Ok(())
     }
 
@@ -162,14 +195,14 @@ impl PeerProgress {
     pub(super) fn next_sync_request(&mut self, has_demand: bool) -> Option<SyncRequest> {
         let stream_id = self.stream_id?;
         let is_needed = has_demand || self.unsynced.len() >= SYNC_REQUEST_THRESHOLD;
-        if !is_needed || self.unsynced.is_empty() || self.sent <= self.sync_requested {
+        if !is_needed || self.unsynced.is_empty() || self.stream.sent <= self.sync_requested {
             return None;
         }
-        self.sync_requested = self.sent;
+        self.sync_requested = self.stream.sent;
         Some(SyncRequest {
             peer: self.node,
             stream_id,
-            through: self.sent,
+            through: self.stream.sent,
         })
     }
 
@@ -269,5 +302,18 @@ impl Index<PeerIndex> for PeerTable {
 impl IndexMut<PeerIndex> for PeerTable {
     fn index_mut(&mut self, index: PeerIndex) -> &mut PeerProgress {
         &mut self.peers[index]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[should_panic(expected = "O3: a commit is sent, applied and synced in that order")]
+    fn a_commit_that_was_not_sent_cannot_be_recorded_as_applied() {
+        let mut peer = PeerProgress::new(NodeId(1));
+        peer.record_sent(1, 0);
+        peer.record_applied(2);
     }
 }

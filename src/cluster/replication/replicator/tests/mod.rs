@@ -15,7 +15,7 @@ use ratelimit_core::protocol::replication::{
     MAX_GROUPS_BYTES, MAX_REPLICATION_FRAME_BYTES, OwnerFrame,
 };
 use ratelimit_core::types::{
-    Epoch, MonoTime, NodeId, Position, Replicas, Slot, SlotConfig, SlotSet, SlotTime,
+    Epoch, MonoTime, NodeId, Position, Replicas, Slot, SlotConfig, SlotSet, SlotTime, put_varint,
 };
 use ratelimit_engine::table::commit_record;
 use ratelimit_engine::table::commit_record::{CommitHeader, write_groups};
@@ -91,7 +91,9 @@ fn record(number: u64, groups: &[(u16, u64, usize)]) -> Vec<u8> {
     let groups = groups.iter().map(|(slot_number, n, bytes)| {
         let mut group = slot(*slot_number).number().to_le_bytes().to_vec();
         // The epoch counter, the index and the slot clock, as varints.
-        group.extend_from_slice(&[0xac, 0x02, u8::try_from(*n).unwrap(), 0x80, 0x01]);
+        for field in [EPOCH.counter, *n, 128] {
+            put_varint(&mut group, field);
+        }
         let entries = bytes - group.len() - 4;
         group.extend_from_slice(&u32::try_from(entries).unwrap().to_le_bytes());
         group.resize(*bytes, 9);
@@ -305,7 +307,7 @@ fn a_stream_with_too_many_unsynced_commits_is_closed() {
         assert!(replicator.on_applied(A, 5, seq, &SlotSet::EMPTY));
         seq += 1;
         replicator
-            .on_commit(seq, &record(seq, &[(1, 1, 12)]), false)
+            .on_commit(seq, &record(seq, &[(1, seq, 16)]), false)
             .unwrap();
     }
     assert_eq!(seq, (1 << 16) + 1);
