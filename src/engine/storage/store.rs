@@ -301,6 +301,7 @@ pub enum StoreOp {
     Request,
     Maintenance,
     Consensus,
+    Replication,
 }
 
 impl fmt::Display for StoreOp {
@@ -319,6 +320,7 @@ impl fmt::Display for StoreOp {
             Self::Request => "handling a request",
             Self::Maintenance => "background maintenance",
             Self::Consensus => "the cluster controller",
+            Self::Replication => "replication",
         })
     }
 }

@@ -12,6 +12,9 @@
 //! - [`receiver`]: the replica's end. [`inbound`] is the state that it shares with the controller.
 //! - [`events`]: what both ends report to the controller.
 //!
+//! A panic in any of these tasks trips the fail-stop latch. `ratelimitd` aborts before that, but in
+//! a program that embeds a node, Tokio would end only the task, and the node would go on granting.
+//!
 //! This module only does I/O. The tracker, the sequencer and the table make the decisions.
 
 mod events;

@@ -20,6 +20,7 @@ use ratelimit_core::protocol::replication::{
 use ratelimit_core::runtime::{simulation, spawn_blocking};
 use ratelimit_core::types::{Epoch, NodeId, Position, Slot};
 use ratelimit_engine::storage::fail_stop::StorageFailed;
+use ratelimit_engine::storage::store::StoreOp;
 use ratelimit_engine::{CommitQuorum, Engine};
 use ratelimit_transport::{CloseCode, with_ping_replies};
 use tokio::task::JoinHandle;
@@ -76,6 +77,7 @@ impl StreamAcceptor {
         inbound: &Arc<InboundStream>,
         link: Link,
     ) -> Option<CloseCode> {
+        let _guard = self.engine.fail_stop().trip_on_panic(StoreOp::Replication);
         let mut receiver = ReplicationReceiver {
             acceptor: self,
             inbound,
@@ -250,6 +252,7 @@ impl ReplicationReceiver<'_> {
         let inbound = Arc::clone(self.inbound);
         let mut input = std::mem::take(&mut self.input);
         let task = spawn_blocking(move || {
+            let _guard = engine.fail_stop().trip_on_panic(StoreOp::Replication);
             // The appends stay queued although their futures are dropped.
             let result = input
                 .apply_frames(&inbound, &engine, &events)

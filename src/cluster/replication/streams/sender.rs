@@ -17,6 +17,7 @@ use ratelimit_core::protocol::replication::{
 };
 use ratelimit_core::telemetry::Lateness;
 use ratelimit_core::types::NodeId;
+use ratelimit_engine::storage::store::StoreOp;
 use ratelimit_engine::{CommitQuorum, Engine, clock};
 use ratelimit_transport::{CloseCode, PING_INTERVAL, PingOutcome, Pinger};
 use tokio::sync::Notify;
@@ -75,6 +76,7 @@ impl Senders {
 
     /// Maintains the stream to one incarnation of one peer, until the task is aborted.
     pub(super) async fn run_sender(self: Arc<Self>, peer: MemberId, dialer: Arc<PeerDialer>) {
+        let _guard = self.engine.fail_stop().trip_on_panic(StoreOp::Replication);
         let dial = || async {
             let link = dialer.dial_replica(&peer).await;
             if let Err(error) = &link {
@@ -86,13 +88,14 @@ impl Senders {
         };
         let sender = ReplicationSender {
             peer: peer.clone(),
-            shared: self,
+            shared: Arc::clone(&self),
         };
         keep_connected(dial, |link| sender.serve(link), &Notify::new()).await;
     }
 
     /// Drives the replicator's timer until the task is aborted, and measures how late it fires.
     pub(super) async fn run_timer(self: Arc<Self>) {
+        let _guard = self.engine.fail_stop().trip_on_panic(StoreOp::Replication);
         loop {
             self.replicator.tick(clock::mono_now());
             if self.replicator.sync_demand().any() {
