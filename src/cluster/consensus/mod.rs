@@ -53,6 +53,10 @@
 //! fixed replicas. It is a model of the rules, and does not run this code. It omits changes of the
 //! replica set, refunds, clocks and forced recovery, which only the simulator samples.
 //!
+//! The rules are also asserted where the state changes, chiefly by `AcceptorState::assert_follows`
+//! and `OwnerRole::assert_may_serve`. An assertion must be out of reach of anything that a peer, a
+//! disk or an operator can do, so validate such input before it changes the state.
+//!
 //! Change a rule only with a model that shows the change to be safe. Comments cite the rules by
 //! their codes. The states of a slot and of a replica are defined in
 //! `src/docs/internals/consensus.md`.
