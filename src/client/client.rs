@@ -180,7 +180,7 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// Those of [`Client::wait`] and [`Client::check_all`]. It needs cluster version 2.
+    /// Those of [`Client::wait`] and [`Client::check_all`].
     pub fn wait_all<'a>(
         &self,
         checks: impl IntoIterator<Item = impl Into<Check<'a>>>,
@@ -458,7 +458,6 @@ impl Client {
     /// Fails with [`InvalidArgument`](ratelimit_core::protocol::error::WireError::InvalidArgument),
     /// and changes nothing, if the override does not suit the policy, as with an unknown tier, or
     /// if the key is a range or a prefix and the patch is not [literal](OverridePatch::literal).
-    /// At cluster version 1, only blocks and [whole layers](OverridePatch::replace) can be set.
     ///
     /// The request is sent at most once, because a late copy could undo a newer change. If
     /// [`Error::may_have_counted`] is true, or the future is dropped, it may have been applied.

@@ -12,7 +12,7 @@ use ratelimit_core::protocol::batch::CheckKind;
 use ratelimit_core::protocol::call;
 use ratelimit_core::protocol::client::{
     CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WaitContext, WaitRequest,
-    WaiterKind, WireDecision,
+    WireDecision,
 };
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::{Decision, Slot};
@@ -410,12 +410,6 @@ impl CallDriver {
 
             if let CallFailure::Refused(error) = &failure {
                 self.router.apply_redirect(error);
-                // A node of an older release cannot read a rank. A waiter of one key needs none.
-                let can_drop_rank = context.waited_ms > 0 && context.kind == WaiterKind::Single;
-                if can_drop_rank && matches!(error, WireError::Malformed { .. }) {
-                    context = WaitContext::NEW;
-                    continue;
-                }
             }
 
             let delay =

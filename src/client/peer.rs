@@ -14,9 +14,9 @@ use quinn::ClientConfig;
 use ratelimit_core::api::{ConnectError, Stopwatch};
 use ratelimit_core::protocol::client::ResponseBody;
 use ratelimit_core::protocol::provisional::{NeededCommit, ProvisionalDecisions};
-use ratelimit_core::runtime::simulation::{self, EncodingEvent};
+use ratelimit_core::runtime::simulation;
 use ratelimit_core::telemetry::Lateness;
-use ratelimit_core::types::{ClusterVersion, has_room};
+use ratelimit_core::types::has_room;
 use tokio::task::JoinSet;
 
 use super::conn::{
@@ -263,7 +263,6 @@ async fn release(
     stored: &impl StoredCommits,
 ) -> ResponseBody {
     let provisional = provisional.await;
-    simulation::observe(&EncodingEvent(ClusterVersion::V2));
     simulation::observe(&"provisional decision");
     stored.wait_until_stored(&provisional.commits).await;
     ResponseBody::Decisions(provisional.results)

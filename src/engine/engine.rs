@@ -14,7 +14,7 @@ use ratelimit_core::protocol::client::{
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::listing::ListRequest;
 use ratelimit_core::protocol::provisional::NeededCommit;
-use ratelimit_core::types::{ClusterVersion, DurabilityLevel, NodeId, Slot, SlotTime};
+use ratelimit_core::types::{DurabilityLevel, NodeId, Slot, SlotTime};
 
 use crate::clock::wall::WallClockMonitor;
 use crate::error::EngineError;
@@ -594,9 +594,8 @@ impl GrantTracker for Engine {
         replica: NodeId,
         barriers: &[CommitBarrier],
     ) -> Option<Vec<NeededCommit>> {
-        let is_understood = self.versions.active() >= ClusterVersion::V2;
         let has_own_copy = barriers.iter().all(|&barrier| self.is_stored(barrier));
-        if !(is_understood && has_own_copy) {
+        if !has_own_copy {
             return None;
         }
         self.quorum.commits_needed_from(replica, barriers)

@@ -59,15 +59,13 @@ async fn a_dropped_waiting_reservation_is_rolled_back_without_waiting_for_its_tu
 }
 
 #[tokio::test]
-async fn a_resent_waiter_carries_its_rank_unless_the_node_cannot_read_that() {
+async fn a_resent_waiter_carries_its_rank() {
     let node = FakeNode::start();
     let (client, mut stream) = node.connected(node.client()).await;
     let script = async {
-        let reason = "unknown variant".to_owned();
         for (is_ranked, response) in [
             (false, ResponseBody::Failed(WireError::Unavailable)),
-            (true, ResponseBody::Failed(WireError::Malformed { reason })),
-            (false, decided(granted(7))),
+            (true, decided(granted(7))),
         ] {
             let frame = stream.frame().await;
             let (_, context) = frame.request().body.as_wait().unwrap();

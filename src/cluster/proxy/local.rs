@@ -12,7 +12,7 @@ use ratelimit_core::protocol::client::{
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::listing::ListRequest;
 use ratelimit_core::runtime::spawn_blocking;
-use ratelimit_core::types::{ClusterVersion, Slot, max_queue_wait};
+use ratelimit_core::types::{Slot, max_queue_wait};
 use ratelimit_engine::{
     CheckMode, CheckResult, CommitBarrier, Engine, GrantTracker, NoRoom, OnEvicted,
     PendingDecision, WaitPermit,
@@ -33,8 +33,6 @@ pub trait LocalLimiter: GrantTracker + Debug + 'static {
     fn slot_of(&self, key: &str) -> Slot;
 
     fn serves(&self, slot: Slot) -> bool;
-
-    fn cluster_version(&self) -> ClusterVersion;
 
     fn check_batch(
         &self,
@@ -78,10 +76,6 @@ impl LocalLimiter for Engine {
 
     fn serves(&self, slot: Slot) -> bool {
         Self::serves(self, slot)
-    }
-
-    fn cluster_version(&self) -> ClusterVersion {
-        self.versions().active()
     }
 
     fn check_batch(

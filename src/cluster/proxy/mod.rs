@@ -68,16 +68,6 @@ impl RequestRouter {
 
     /// Executes any request other than a check or peek.
     pub fn command(&self, body: &RequestBody<'_>, timeout: Duration, hop: Hop) -> CommandResponse {
-        // A node that forwards a request may learn of a new version before this one does.
-        if hop == Hop::Client && body.cluster_version() > self.limiter.cluster_version() {
-            let reason = format!(
-                "this request needs cluster version {}; upgrade all nodes, and then run \
-                 `ratelimitctl cluster finalize`",
-                body.cluster_version()
-            );
-            let error = WireError::CommandRefused { reason };
-            return CommandResponse::Ready(ResponseBody::Failed(error), None);
-        }
         if let RequestBody::ReplicaRoutes { known } = body {
             let routes = self.forwarder.watch_routes(*known, timeout);
             return CommandResponse::LongPoll(Box::pin(async move {

@@ -382,8 +382,7 @@ impl RetryLoop {
         let parts = vec![Part::new(0, slot)];
         let load = 1;
         let deadline = waiter.attempt_deadline();
-        let limiter = self.local.limiter();
-        let mut job = Job::new(waiter.to_command(limiter), parts, hop, deadline, load);
+        let mut job = Job::new(waiter.to_command(), parts, hop, deadline, load);
         loop {
             let destination = self.destination(slot);
             let mut outcome = match destination {
@@ -423,7 +422,7 @@ impl RetryLoop {
             drop(tokio::time::timeout(delay, self.moved(&job.parts, destination)).await);
 
             waiter.begin_retry();
-            job.request = waiter.to_command(limiter);
+            job.request = waiter.to_command();
             job.deadline = waiter.attempt_deadline();
             if waiter.time_left() + job.remaining() < MIN_RETRY_TIME {
                 self.forwarder.record_timeout(destination.remote(), 1);

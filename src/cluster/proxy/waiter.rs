@@ -6,8 +6,7 @@ use ratelimit_core::protocol::client::{
     MAX_WAIT_MS, RequestBody, ResponseBody, WaitContext, WaitRequest,
 };
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_core::runtime::simulation::{self, EncodingEvent};
-use ratelimit_core::types::{ClusterVersion, MonoTime};
+use ratelimit_core::types::MonoTime;
 use ratelimit_engine::{NoRoom, WaitPermit, clock, release_command_response};
 use tokio::time::timeout;
 
@@ -112,12 +111,8 @@ impl Waiter {
         clock::mono_now().min(self.waits_until).plus(self.timeout)
     }
 
-    /// Returns the command to forward now. Cluster version 1 cannot carry its rank.
-    pub(super) fn to_command(&self, limiter: &dyn LocalLimiter) -> Command {
-        if limiter.cluster_version() < ClusterVersion::V2 {
-            return Command::new(&RequestBody::Wait(self.request()));
-        }
-        simulation::observe(&EncodingEvent(ClusterVersion::V2));
+    /// Returns the command to forward now.
+    pub(super) fn to_command(&self) -> Command {
         let context = self.context.after(self.waited_here);
         Command::new(&RequestBody::wait(self.request(), context))
     }

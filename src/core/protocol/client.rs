@@ -19,7 +19,7 @@ pub use super::usage::{WireBlock, WireUsage};
 use crate::policy::{
     KeyOverride, Limits, OverrideChange, OverrideEntry, OverrideLayer, OverridePatch, RawLimit,
 };
-use crate::types::{ClusterVersion, Decision, Grant, RefundTag, SlotTime, Source};
+use crate::types::{Decision, Grant, RefundTag, SlotTime, Source};
 
 /// The maximum number of checks in one request.
 pub const MAX_BATCH_SIZE: usize = 1024;
@@ -200,7 +200,7 @@ pub enum RequestBody<'a> {
     },
     /// Changes the named fields of one layer, atomically. Unlike `SetOverride`, it refuses a change
     /// that would have no effect. Returns [`ResponseBody::PatchedOverride`] once the change is
-    /// synced. It must not be resent. Needs cluster version 2.
+    /// synced. It must not be resent.
     PatchOverride {
         #[serde(borrow)]
         target: PolicyKey<'a>,
@@ -273,19 +273,6 @@ impl<'a> RequestBody<'a> {
         };
         let at = SlotTime::from_ms(at_ms);
         Some((target, Grant { at, cost, tag }))
-    }
-
-    /// The cluster version that the request needs. Until that is finalized, nodes refuse it.
-    #[expect(clippy::wildcard_enum_match_arm, reason = "version 1 is frozen")]
-    pub const fn cluster_version(&self) -> ClusterVersion {
-        match self {
-            // Without its rank, it could starve. A waiter of one key only loses its place.
-            Self::RankedWait { context, .. } if !matches!(context.kind, WaiterKind::Single) => {
-                ClusterVersion::V2
-            }
-            Self::PatchOverride { .. } => ClusterVersion::V2,
-            _ => ClusterVersion::V1,
-        }
     }
 
     /// The check that is part of a reservation, a lease, a charge or a waiter.
@@ -652,8 +639,7 @@ pub enum ResponseBody {
         limits: Vec<WireUsage>,
         block: WireBlock,
     },
-    /// Precedes the [`Self::Decisions`] of a forwarded request. It is never sent to a client, and
-    /// needs cluster version 2.
+    /// Precedes the [`Self::Decisions`] of a forwarded request. It is never sent to a client.
     Provisional(Box<ProvisionalDecisions>),
     /// A charge was counted, unless the key's limits are `unlimited` or `blocked`.
     Charged {

@@ -22,7 +22,7 @@ use ratelimit_core::protocol::client::{
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::hello::{VERSIONS, Welcome};
 use ratelimit_core::protocol::listing::ListRequest;
-use ratelimit_core::types::{ClusterVersion, Slot};
+use ratelimit_core::types::Slot;
 use ratelimit_engine::{
     CheckMode, CheckResult, CommitBarrier, CommitStatus, GrantTracker, NoRoom, OWNER_UNREACHABLE,
     OnEvicted, PendingDecision, WaitPermit, WaitQueues,
@@ -252,10 +252,6 @@ impl LocalLimiter for FakeLimiter {
             _ => ResponseBody::Done,
         };
         Some((body, self.barrier(target)))
-    }
-
-    fn cluster_version(&self) -> ClusterVersion {
-        ClusterVersion::NEWEST
     }
 
     fn is_enforced(&self, check: &CheckRequest<'_>) -> Result<bool, WireError> {
