@@ -533,19 +533,11 @@ pub enum Namespace {
     Native,
     Http,
     Envoy,
-    /// Reserved. The frontend is gone, but stored rows and older nodes may still name it.
-    Gubernator,
     Redis,
 }
 
 impl Namespace {
-    pub const ALL: [Self; 5] = [
-        Self::Native,
-        Self::Http,
-        Self::Envoy,
-        Self::Gubernator,
-        Self::Redis,
-    ];
+    pub const ALL: [Self; 4] = [Self::Native, Self::Http, Self::Envoy, Self::Redis];
 
     /// Splits the full name of an inline policy, such as `redis/throttle`.
     pub fn split(full_name: &str) -> Option<(Self, &str)> {
@@ -560,7 +552,6 @@ impl Namespace {
             Self::Native => "native",
             Self::Http => "http",
             Self::Envoy => "envoy",
-            Self::Gubernator => "gubernator",
             Self::Redis => "redis",
         }
     }
