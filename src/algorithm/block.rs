@@ -15,7 +15,7 @@
 //! block. Had the account used all 5 itself, there would be nothing to roll back.
 
 use ratelimit_core::policy::LimitKind;
-use ratelimit_core::types::{Grant, SlotTime};
+use ratelimit_core::types::{GrantedPermits, SlotTime};
 use serde::{Deserialize, Serialize};
 
 use super::expiry::Expiry;
@@ -109,7 +109,7 @@ impl Block {
 
     /// Takes a `grant` that was rolled back out of the block's cause, and ends the block if no
     /// cause is left. Returns whether the block has changed.
-    pub(super) fn excuse(&mut self, grant: Grant, now: SlotTime) -> bool {
+    pub(super) fn excuse(&mut self, grant: GrantedPermits, now: SlotTime) -> bool {
         if self.until <= now || !(self.counted_since..=now).contains(&grant.at) {
             return false;
         }

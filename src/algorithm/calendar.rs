@@ -19,7 +19,7 @@
 use jiff::civil::Date;
 use jiff::{Timestamp, ToSpan};
 use ratelimit_core::policy::CalendarPeriod;
-use ratelimit_core::types::{Grant, SlotTime};
+use ratelimit_core::types::{GrantedPermits, SlotTime};
 use serde::{Deserialize, Serialize};
 
 use super::context::{CalendarTime, LimitContext};
@@ -207,7 +207,7 @@ impl Counter for CalendarQuota {
         self.ended_at = self.ended_at.max(context.now.plus_ms(keep_ms));
     }
 
-    fn refund(&mut self, grant: Grant, context: &LimitContext<'_>) -> u64 {
+    fn refund(&mut self, grant: GrantedPermits, context: &LimitContext<'_>) -> u64 {
         let mut state = self.advanced(context);
         let mut max_refunded = 0;
         for period in state

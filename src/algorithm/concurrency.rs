@@ -10,7 +10,7 @@
 //! runs fast. So a reservation is open for as long as its holder relies on it. An expired one
 //! cannot be renewed, because its permit may have gone to another caller.
 
-use ratelimit_core::types::{Grant, SlotTime};
+use ratelimit_core::types::{GrantedPermits, SlotTime};
 use serde::{Deserialize, Serialize};
 
 use super::context::LimitContext;
@@ -46,7 +46,7 @@ impl Counter for Concurrency {
 
     fn count(&mut self, _cost: u64, _context: &LimitContext<'_>) {}
 
-    fn refund(&mut self, _grant: Grant, _context: &LimitContext<'_>) -> u64 {
+    fn refund(&mut self, _grant: GrantedPermits, _context: &LimitContext<'_>) -> u64 {
         0
     }
 

@@ -1,7 +1,7 @@
 //! The interface that every type of limit implements.
 
 use ratelimit_core::policy::Limit;
-use ratelimit_core::types::{Grant, SlotTime};
+use ratelimit_core::types::{GrantedPermits, SlotTime};
 
 use super::context::LimitContext;
 use super::verdict::Verdict;
@@ -48,7 +48,7 @@ pub(super) trait Counter {
 
     /// Takes back what is still counted of `grant`, and returns how many permits that is. A grant
     /// time of [`SlotTime::MAX`] means "unknown".
-    fn refund(&mut self, grant: Grant, context: &LimitContext<'_>) -> u64;
+    fn refund(&mut self, grant: GrantedPermits, context: &LimitContext<'_>) -> u64;
 
     /// The time from which the counter is as good as new, and may be forgotten.
     fn expires_at(&self) -> SlotTime;

@@ -19,7 +19,7 @@
 use std::cmp::Reverse;
 
 use ratelimit_core::policy::{Algorithm, CalendarPeriod, Limit, Limits, MAX_LIMITS, RefillRate};
-use ratelimit_core::types::{ByteReader, Epoch, Grant, MalformedBytes, SlotTime};
+use ratelimit_core::types::{ByteReader, Epoch, GrantedPermits, MalformedBytes, SlotTime};
 use serde::{Deserialize, Serialize};
 
 use super::calendar::CalendarQuota;
@@ -290,7 +290,7 @@ impl ExtendedState {
     }
 
     /// Returns the most permits refunded under any limit.
-    pub(super) fn refund(&mut self, grant: Grant, context: &LimitContext<'_>) -> u64 {
+    pub(super) fn refund(&mut self, grant: GrantedPermits, context: &LimitContext<'_>) -> u64 {
         let is_time_known = grant.at != SlotTime::MAX;
         let max_used = self.max_used(context);
         let mut refunded = 0;
@@ -411,7 +411,7 @@ impl ExtendedState {
     }
 
     /// See [`Block::excuse`](super::Block::excuse).
-    pub(super) fn excuse(&mut self, grant: Grant, now: SlotTime) -> bool {
+    pub(super) fn excuse(&mut self, grant: GrantedPermits, now: SlotTime) -> bool {
         self.layers
             .as_mut()
             .is_some_and(|layers| layers.excuse(grant, now))

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use ratelimit_core::policy::{Limit, Limits, MAX_LIMITS};
-use ratelimit_core::types::{Epoch, Grant, SlotTime};
+use ratelimit_core::types::{Epoch, GrantedPermits, SlotTime};
 
 use super::context::{LimitContext, OpenReservations};
 use super::extended::ExtendedState;
@@ -185,7 +185,7 @@ impl KeyState {
     pub fn refund<'a>(
         &mut self,
         limits: &Limits,
-        grant: Grant,
+        grant: GrantedPermits,
         context: impl Into<LimitContext<'a>>,
     ) -> u64 {
         let context = context.into();
@@ -197,7 +197,7 @@ impl KeyState {
 
     /// Notes that `grant` was rolled back, which voids a [block](super::block) that it has caused.
     /// Returns whether the state has changed.
-    pub fn excuse(&mut self, grant: Grant, now: SlotTime) -> bool {
+    pub fn excuse(&mut self, grant: GrantedPermits, now: SlotTime) -> bool {
         match &mut self.0 {
             Repr::Windows(_) => false,
             Repr::Extended(state) => state.excuse(grant, now),

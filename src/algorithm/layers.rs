@@ -7,7 +7,7 @@ use ratelimit_core::policy::{
     KeyOverride, Limits, MAX_POLICY_NAME_BYTES, OverrideLayer, OverrideLimits, Policy, TimeZone,
 };
 use ratelimit_core::protocol::client::WireBlock;
-use ratelimit_core::types::{Grant, SlotTime};
+use ratelimit_core::types::{GrantedPermits, SlotTime};
 use serde::{Deserialize, Serialize};
 
 use super::block::{Block, Blocks};
@@ -240,7 +240,7 @@ impl Layers {
     }
 
     /// See [`Block::excuse`].
-    pub(super) fn excuse(&mut self, grant: Grant, now: SlotTime) -> bool {
+    pub(super) fn excuse(&mut self, grant: GrantedPermits, now: SlotTime) -> bool {
         self.blocks
             .denial
             .as_mut()

@@ -32,7 +32,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ratelimit_core::policy::{Limits, MAX_CONCURRENT};
-use ratelimit_core::types::{Grant, ReservationId, SlotTime};
+use ratelimit_core::types::{GrantedPermits, ReservationId, SlotTime};
 
 use super::context::{LimitContext, OpenReservations};
 use super::key_state::KeyState;
@@ -69,7 +69,7 @@ pub struct ReservationEntry {
     /// Another attempt relies on it, so the attempt that made it must not roll it back.
     pub shared: bool,
     /// The estimate, and when it was counted.
-    pub grant: Grant,
+    pub grant: GrantedPermits,
     pub ttl_ms: u64,
     /// The first time at which it is no longer open.
     pub expires_at: SlotTime,
@@ -190,7 +190,12 @@ impl Reservations {
     }
 
     /// Opens a reservation for a `grant` that has just been counted, and drops expired entries.
-    pub fn open(&mut self, state: &mut KeyState, request: ReservationRequest, grant: Grant) {
+    pub fn open(
+        &mut self,
+        state: &mut KeyState,
+        request: ReservationRequest,
+        grant: GrantedPermits,
+    ) {
         self.drop_expired(grant.at);
         self.put(ReservationEntry {
             id: request.id,
@@ -257,7 +262,7 @@ impl Reservations {
             // A reset closes all reservations, so one from the marker's own millisecond is newer.
             if !self.was_reset_after(estimate.at.plus_ms(1), context.now) {
                 let cost = estimate.cost - actual;
-                state.refund(limits, Grant { cost, ..estimate }, context);
+                state.refund(limits, GrantedPermits { cost, ..estimate }, context);
             }
         } else if actual > estimate.cost {
             state.count(limits, actual - estimate.cost, context);

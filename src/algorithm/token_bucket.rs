@@ -17,7 +17,7 @@
 //! usage since the grant; see [`super::low_water`].
 
 use ratelimit_core::policy::{MAX_WINDOW_MS, RefillRate};
-use ratelimit_core::types::{Grant, SlotTime};
+use ratelimit_core::types::{GrantedPermits, SlotTime};
 use serde::{Deserialize, Serialize};
 
 use super::context::LimitContext;
@@ -167,7 +167,11 @@ impl Counter for TokenBucket {
     }
 
     /// A grant of unknown time (`SlotTime::MAX`) is treated as if it had just been made.
-    fn refund(&mut self, grant: Grant, &LimitContext { now, .. }: &LimitContext<'_>) -> u64 {
+    fn refund(
+        &mut self,
+        grant: GrantedPermits,
+        &LimitContext { now, .. }: &LimitContext<'_>,
+    ) -> u64 {
         let usage = self.ticks_until_full(now);
         let wanted = self.ticks_for(grant.cost).min(usage);
         self.marks.record_usage(usage);

@@ -12,7 +12,7 @@
 //! [`super::window_counts`], or in [`Counter::peek`] for a key with an extended state.
 
 use ratelimit_core::policy::{Limit, MAX_LEASE_MS};
-use ratelimit_core::types::{Grant, SlotTime};
+use ratelimit_core::types::{GrantedPermits, SlotTime};
 use serde::{Deserialize, Serialize};
 
 pub use super::buckets::Bucket;
@@ -82,7 +82,7 @@ impl Counter for SlidingWindow {
         self.lists.add(0, bucket_start(self.spec, now), cost);
     }
 
-    fn refund(&mut self, grant: Grant, context: &LimitContext<'_>) -> u64 {
+    fn refund(&mut self, grant: GrantedPermits, context: &LimitContext<'_>) -> u64 {
         let oldest = self.spec.oldest_live_start(context.now);
         if grant.at == SlotTime::MAX {
             return self.lists.subtract_oldest(0, oldest, grant.cost);

@@ -500,7 +500,7 @@ mod tests {
 
     use futures_util::FutureExt;
     use ratelimit_core::runtime::isolate_test;
-    use ratelimit_core::types::SlotTime;
+    use ratelimit_core::types::{RefundTag, SlotTime};
 
     use super::*;
 
@@ -513,7 +513,8 @@ mod tests {
 
     fn grant(cost: u64) -> Grant {
         let at = SlotTime::from_ms(5);
-        Grant::untagged(at, cost)
+        let tag = RefundTag([7; 4]);
+        Grant { at, cost, tag }
     }
 
     fn granted() -> Decision {

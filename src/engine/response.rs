@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use ratelimit_core::policy::Durability;
 use ratelimit_core::protocol::batch::CheckKind;
-use ratelimit_core::protocol::client::{Receipt, ResponseBody, WireDecision, WireSource};
+use ratelimit_core::protocol::client::{ResponseBody, WireDecision, WireSource};
 use ratelimit_core::protocol::error::{Outage, WireError};
 use ratelimit_core::protocol::provisional::NeededCommit;
 use ratelimit_core::types::{DurabilityLevel, NodeId, Slot};
@@ -212,7 +212,7 @@ impl PendingDecision {
                 retry_after_ms: 0,
                 remaining: 0,
                 source: WireSource::Degraded,
-                receipt: Receipt::None,
+                receipt: None,
                 limits: None,
                 ..*grant
             })
@@ -302,7 +302,7 @@ mod tests {
             replenish_after_ms: 1000,
             retry_after_ms: 1000,
             source: WireSource::Owner,
-            receipt: Receipt::None,
+            receipt: None,
             limits: None,
         };
         let barrier = CommitBarrier {

@@ -22,7 +22,7 @@ use ratelimit_core::protocol::hello::{HelloResponse, VERSIONS, Welcome};
 use ratelimit_core::protocol::routes::{ReplicaRoutes, RouteNode};
 use ratelimit_core::routing::KeyHasher;
 use ratelimit_core::routing::placement::{PlacementNode, targets};
-use ratelimit_core::types::{NodeId, Role, SLOT_COUNT, Slot};
+use ratelimit_core::types::{NodeId, RefundTag, Role, SLOT_COUNT, Slot};
 use ratelimit_transport::certs::CertificateAuthority;
 use ratelimit_transport::endpoint::{ServerEndpointConfig, UdpOptions, bind};
 use ratelimit_transport::tls::{ClientAuth, Credentials};
@@ -58,7 +58,10 @@ const GRANTED: WireDecision = WireDecision {
     replenish_after_ms: 60_000,
     retry_after_ms: 0,
     source: WireSource::Owner,
-    receipt: Receipt::Untagged { at_ms: 0 },
+    receipt: Some(Receipt {
+        at_ms: 0,
+        tag: RefundTag([0; 4]),
+    }),
     limits: None,
 };
 

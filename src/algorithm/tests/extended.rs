@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use proptest::sample::Index;
 use ratelimit_core::policy::{CalendarPeriod, KeyOverride};
-use ratelimit_core::types::{Grant, SlotTime};
+use ratelimit_core::types::{GrantedPermits, SlotTime};
 use ratelimit_golden::SerdeFormats;
 
 use super::{DAY, GrantLog, HOUR, Key, MINUTE, Step, any_step};
@@ -206,7 +206,7 @@ fn exercise(key: &Key) {
         for at in [key.clocks.now, SlotTime::MAX] {
             let context = key.clocks.context(&key.limits, &key.open);
             key.state
-                .refund(&key.limits, Grant::untagged(at, 3), context);
+                .refund(&key.limits, GrantedPermits::new(at, 3), context);
         }
         key.wait(MINUTE);
         key.used();

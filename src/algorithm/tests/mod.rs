@@ -11,7 +11,7 @@ mod token_bucket;
 use proptest::prelude::*;
 use proptest::sample::Index;
 use ratelimit_core::policy::{LimitKind, Limits, TimeZone};
-use ratelimit_core::types::{ByteReader, Grant, ReservationId, SlotTime};
+use ratelimit_core::types::{ByteReader, GrantedPermits, ReservationId, SlotTime};
 
 use super::layout::WindowLayout;
 use super::reservation::{ReservationRequest, Reservations};
@@ -121,7 +121,7 @@ impl Key {
             };
             let at = self.clocks.now;
             self.open
-                .open(&mut self.state, request, Grant::untagged(at, cost));
+                .open(&mut self.state, request, GrantedPermits::new(at, cost));
         }
         verdict
     }

@@ -7,7 +7,7 @@
 use std::cmp::Reverse;
 
 use ratelimit_core::policy::{Limit, LimitKind, Limits, MAX_LIMITS};
-use ratelimit_core::types::{Grant, SlotTime};
+use ratelimit_core::types::{GrantedPermits, SlotTime};
 
 use super::buckets::{BucketLists, CompactBuckets};
 use super::layout::{WindowLayout, WindowSpec};
@@ -212,7 +212,7 @@ impl WindowCounts {
     ///
     /// A grant time of [`SlotTime::MAX`] means "unknown". Such a grant is refunded from the oldest
     /// buckets, so that the permits that stay counted expire no earlier than the real ones.
-    pub(super) fn refund(&mut self, limits: &Limits, grant: Grant, now: SlotTime) -> u64 {
+    pub(super) fn refund(&mut self, limits: &Limits, grant: GrantedPermits, now: SlotTime) -> u64 {
         if grant.at == SlotTime::MAX {
             return self.refund_oldest(limits, grant.cost, now);
         }

@@ -40,7 +40,7 @@ fn any_limits() -> impl Strategy<Value = Limits> {
 /// Every grant that has not been refunded.
 #[derive(Default)]
 struct Log {
-    grants: Vec<Grant>,
+    grants: Vec<GrantedPermits>,
 }
 
 impl Log {
@@ -79,7 +79,7 @@ fn run(limits: &Limits, steps: &[Step], mut observe: impl FnMut(&Log, &Verdict, 
                 };
                 observe(&log, &verdict, cost, now.as_ms());
                 if verdict.granted && cost > 0 {
-                    log.grants.push(Grant::untagged(now, cost));
+                    log.grants.push(GrantedPermits::new(now, cost));
                 }
             }
             Step::Refund(n) if !log.grants.is_empty() => {
@@ -185,7 +185,7 @@ proptest! {
                     Step::Check(cost) => {
                         let granted = state.check(limits, cost, *now).is_ok_and(|v| v.granted);
                         if granted && cost > 0 {
-                            log.grants.push(Grant::untagged(*now, cost));
+                            log.grants.push(GrantedPermits::new(*now, cost));
                         }
                     }
                     Step::Refund(_) => {}
@@ -331,7 +331,7 @@ fn a_grant_of_unknown_time_is_refunded_from_the_oldest_buckets() {
     for (ms, cost) in [(0, 4), (500, 3), (2000, 2), (2100, 1)] {
         state.check(&limits, cost, SlotTime::from_ms(ms)).unwrap();
     }
-    let grant = |cost| Grant::untagged(SlotTime::MAX, cost);
+    let grant = |cost| GrantedPermits::oldest(cost);
     let now = SlotTime::from_ms(2100);
     assert_eq!(state.refund(&limits, grant(5), now), 5);
     let permits = |n, state: &WindowCounts| -> Vec<u64> {
@@ -362,7 +362,7 @@ proptest! {
                 Step::Check(cost) => {
                     let Ok(verdict) = state.check(&limits, cost, now) else { continue };
                     if verdict.granted && cost > 0 {
-                        log.grants.push(Grant::untagged(now, cost));
+                        log.grants.push(GrantedPermits::new(now, cost));
                         for limit in limits.as_slice() {
                             let first = now.as_ms().checked_sub(limit.window_ms());
                             prop_assert!(log.within(first, now.as_ms()) <= limit.permits());
@@ -373,7 +373,7 @@ proptest! {
                     let n = n % log.grants.len();
                     if now.ms_since(log.grants[n].at) < longest_ms {
                         let cost = log.grants.remove(n).cost;
-                        let refunded = state.refund(&limits, Grant::untagged(SlotTime::MAX, cost), now);
+                        let refunded = state.refund(&limits, GrantedPermits::oldest(cost), now);
                         prop_assert_eq!(refunded, cost);
                     }
                 }
@@ -388,9 +388,13 @@ fn a_refund_applies_only_while_its_bucket_is_live() {
     let limits = Limits::from(Limit::from_millis(10, 1000).unwrap());
     let mut state = WindowCounts::new();
     state.check(&limits, 4, SlotTime::ZERO).unwrap();
-    let grant = Grant::untagged(SlotTime::ZERO, 3);
+    let grant = GrantedPermits::new(SlotTime::ZERO, 3);
     assert_eq!(
-        state.refund(&limits, Grant { cost: 9, ..grant }, SlotTime::from_ms(1002)),
+        state.refund(
+            &limits,
+            GrantedPermits { cost: 9, ..grant },
+            SlotTime::from_ms(1002)
+        ),
         0
     );
     assert_eq!(state.refund(&limits, grant, SlotTime::from_ms(1000)), 3);

@@ -291,9 +291,8 @@ impl ManagedConnection {
 
     fn set_connected(&self, session: &EstablishedSession) {
         let max_in_flight = usize::try_from(session.welcome.max_in_flight).unwrap_or(usize::MAX);
-        let version = session.welcome.version;
         self.multiplexer
-            .set_connected(session.connection.node, version, max_in_flight);
+            .set_connected(session.connection.node, max_in_flight);
     }
 
     /// Marks the connection as up without connecting it.

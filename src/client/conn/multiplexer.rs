@@ -16,7 +16,6 @@ use parking_lot::Mutex;
 use ratelimit_core::api::{ConnectError, Error, Stopwatch};
 use ratelimit_core::protocol::client::{Request, RequestBody, Response, ResponseBody};
 use ratelimit_core::protocol::frame;
-use ratelimit_core::protocol::hello::{VERSIONS, has_refund_tags};
 use ratelimit_core::protocol::provisional::ProvisionalDecisions;
 use ratelimit_core::types::NodeId;
 use tokio::sync::Notify;
@@ -131,8 +130,6 @@ struct MultiplexerState {
     draining: bool,
     /// The node at the other end of the current or most recent stream.
     node: NodeId,
-    /// The protocol version of that stream.
-    version: u16,
     /// When data last arrived from the node.
     last_heard: Duration,
     /// Whether the node has responded to any request on the current stream.
@@ -160,7 +157,6 @@ impl Multiplexer {
                 link: LinkState::Connecting,
                 draining: false,
                 node: NodeId::default(),
-                version: VERSIONS.0,
                 last_heard: Duration::ZERO,
                 has_responded: false,
                 timeouts: 0,
@@ -303,20 +299,7 @@ impl Multiplexer {
             frame::encode(&abandon, out).expect("a few integers fit a frame");
         }
 
-        let mut wakers = Vec::new();
         while out.len() < MAX_WRITE_BYTES && state.can_send() {
-            // An older node cannot check a tag, and without it the refund could take the permits
-            // of other grants.
-            if !has_refund_tags(state.version)
-                && let Some(call) = state.queue.pop_tagged_refund()
-            {
-                if state.calls.mark_sent(call) {
-                    let ignored = Reply::Body(ResponseBody::RefundIgnored);
-                    wakers.extend(state.calls.complete(call, Ok(ignored)));
-                }
-                continue;
-            }
-
             let id = state.in_flight.next_id();
             let mark_sent = |call| state.calls.mark_sent(call);
             if let Some(sent) = state.queue.pop_frame(now, id, out, mark_sent) {
@@ -324,10 +307,7 @@ impl Multiplexer {
             }
         }
 
-        let policy = state.in_flight.flush_policy(is_queueing);
-        drop(guard);
-        wake_all(wakers);
-        policy
+        state.in_flight.flush_policy(is_queueing)
     }
 
     /// Drains `responses` and completes their calls. `wakers` is an empty scratch buffer.
@@ -366,16 +346,14 @@ impl Multiplexer {
         wake_all(wakers.drain(..));
     }
 
-    /// Records a new stream to `node`, which speaks protocol `version` and accepts `max_in_flight`
-    /// outstanding checks.
-    pub(super) fn set_connected(&self, node: NodeId, version: u16, max_in_flight: usize) {
+    /// Records a new stream to `node`, which accepts `max_in_flight` outstanding checks.
+    pub(super) fn set_connected(&self, node: NodeId, max_in_flight: usize) {
         self.update(|state, _| {
             state.link = LinkState::Up {
                 max_in_flight,
                 unresponsive: false,
             };
             state.node = node;
-            state.version = version;
             state.last_heard = self.now();
             state.has_responded = false;
             state.timeouts = 0;
@@ -666,35 +644,12 @@ mod tests {
     }
 
     #[test]
-    fn a_tagged_refund_is_sent_only_to_a_node_that_can_check_its_tag() {
-        let refund = RequestBody::TaggedRefund {
-            target: ratelimit_core::protocol::client::PolicyKey::named("api", "key"),
-            at_ms: 1,
-            cost: 1,
-            tag: ratelimit_core::types::RefundTag(7),
-        };
-        let request = EncodedRequest::command(&refund).unwrap();
-        for (version, is_sent) in [(1, false), (2, true)] {
-            let mux = multiplexer(2);
-            let pending = enqueue(&mux, Payload::Request(&request));
-            mux.set_connected(NodeId(1), version, 100);
-            let mut out = Vec::new();
-            mux.take_frames(NOW, false, &mut out);
-            assert_eq!(!out.is_empty(), is_sent);
-
-            let reply = pending.now_or_never();
-            let is_ignored = matches!(reply, Some(Ok(Reply::Body(ResponseBody::RefundIgnored))));
-            assert_eq!(is_ignored, !is_sent);
-        }
-    }
-
-    #[test]
     fn cancelled_and_expired_checks_are_dropped_while_disconnected() {
         let mux = multiplexer(2);
         drop(enqueue(&mux, CHECK));
         let _live = enqueue(&mux, CHECK);
         mux.expire(NOW);
-        mux.set_connected(NodeId(1), VERSIONS.1, 100);
+        mux.set_connected(NodeId(1), 100);
         assert!(is_writable(&mux, FlushPolicy::Immediate));
         let mut out = Vec::new();
         assert_eq!(
@@ -706,7 +661,7 @@ mod tests {
         mux.set_disconnected();
         let _expired = enqueue(&mux, CHECK);
         mux.expire(DEADLINE);
-        mux.set_connected(NodeId(1), VERSIONS.1, 100);
+        mux.set_connected(NodeId(1), 100);
         assert!(!is_writable(&mux, FlushPolicy::Immediate));
     }
 
@@ -720,14 +675,14 @@ mod tests {
             drop(enqueue(&mux, Payload::Request(&request)));
         }
         assert!(body.is_unique(), "the queue still holds the request");
-        mux.set_connected(NodeId(1), VERSIONS.1, 100);
+        mux.set_connected(NodeId(1), 100);
         assert!(is_writable(&mux, FlushPolicy::Immediate));
     }
 
     #[tokio::test]
     async fn three_timeouts_open_the_breaker_while_the_node_is_silent() {
         let mux = multiplexer(1);
-        mux.set_connected(NodeId(1), VERSIONS.1, 100);
+        mux.set_connected(NodeId(1), 100);
         let time_out = async || {
             let pending = enqueue(&mux, CHECK);
             mux.expire(DEADLINE);
@@ -746,7 +701,7 @@ mod tests {
         assert!(!mux.is_breaker_open(), "the node echoes pings");
         mux.set_disconnected();
         assert!(mux.is_breaker_open());
-        mux.set_connected(NodeId(1), VERSIONS.1, 100);
+        mux.set_connected(NodeId(1), 100);
         mux.set_disconnected();
         assert!(!mux.is_breaker_open(), "the count starts again");
     }
@@ -762,7 +717,7 @@ mod tests {
     /// Returns a connection with room for one call, on which three waiters have been sent.
     fn with_sent_waiters() -> (Arc<Multiplexer>, [PendingResponse; 3]) {
         let mux = multiplexer(1);
-        mux.set_connected(NodeId(1), VERSIONS.1, 1);
+        mux.set_connected(NodeId(1), 1);
         let waiters = [(); 3].map(|()| enqueue_waiter(&mux));
         mux.take_frames(NOW, false, &mut Vec::new());
         (mux, waiters)
@@ -806,7 +761,7 @@ mod tests {
 
         drop(first);
         mux.set_disconnected();
-        mux.set_connected(NodeId(1), VERSIONS.1, 1);
+        mux.set_connected(NodeId(1), 1);
         drop(third);
         assert!(!is_writable(&mux, FlushPolicy::Immediate));
     }
@@ -816,14 +771,14 @@ mod tests {
         let mux = multiplexer(1);
         mux.close();
         mux.set_disconnected();
-        mux.set_connected(NodeId(1), VERSIONS.1, 100);
+        mux.set_connected(NodeId(1), 100);
         assert_eq!(mux.health(), Health::Closed);
     }
 
     #[test]
     fn checks_for_a_busy_node_accumulate_until_a_frame_is_full() {
         let mux = multiplexer(1000);
-        mux.set_connected(NodeId(1), VERSIONS.1, 1000);
+        mux.set_connected(NodeId(1), 1000);
         let callers = Mutex::new(Vec::new());
         let add_checks = |count| {
             callers

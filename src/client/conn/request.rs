@@ -40,7 +40,6 @@ pub struct EncodedRequest {
     body: Bytes,
     checks: usize,
     wait: Option<Duration>,
-    is_tagged_refund: bool,
 }
 
 impl EncodedRequest {
@@ -52,7 +51,6 @@ impl EncodedRequest {
         let wait = body
             .as_wait()
             .map(|(waiter, _)| Duration::from_millis(waiter.wait_ms.into()));
-        let is_tagged_refund = matches!(body, RequestBody::TaggedRefund { .. });
         let body = postcard::to_stdvec(body).map_err(|error| malformed(&error))?;
         // The node would close the stream, and with it the requests of other callers.
         if body.len() > MAX_BATCH_BYTES {
@@ -63,7 +61,6 @@ impl EncodedRequest {
             body: body.into(),
             checks: usize::from(wait.is_none()),
             wait,
-            is_tagged_refund,
         })
     }
 
@@ -73,7 +70,6 @@ impl EncodedRequest {
             body,
             checks,
             wait: None,
-            is_tagged_refund: false,
         }
     }
 
@@ -91,10 +87,6 @@ impl EncodedRequest {
     /// Returns how long the request may wait for its turn, if it is a waiter.
     pub const fn wait(&self) -> Option<Duration> {
         self.wait
-    }
-
-    pub(super) const fn is_tagged_refund(&self) -> bool {
-        self.is_tagged_refund
     }
 }
 
@@ -144,7 +136,6 @@ impl EncodedChecks {
             body: body.into(),
             checks: self.count.max(1),
             wait: None,
-            is_tagged_refund: false,
         }
     }
 }

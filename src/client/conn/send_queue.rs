@@ -118,18 +118,6 @@ impl SendQueue {
         })
     }
 
-    /// Removes the next frame if it is a tagged refund, and returns its call.
-    pub(super) fn pop_tagged_refund(&mut self) -> Option<CallId> {
-        match self.frames.front()? {
-            QueuedFrame::Single { request, call, .. } if request.is_tagged_refund() => {
-                let call = *call;
-                self.frames.pop_front();
-                Some(call)
-            }
-            _ => None,
-        }
-    }
-
     /// Returns whether some frame cannot grow any more, so that delaying the write gains nothing.
     pub(super) fn has_full_frame(&self) -> bool {
         self.frames.len() > MAX_OPEN_FRAMES

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use ratelimit_core::protocol::client::{MAX_BATCH_SIZE, RequestBody, ResponseBody};
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_core::types::{Grant, SlotTime};
+use ratelimit_core::types::SlotTime;
 
 use super::clusters::{TwoNodes, not_owner};
-use super::fake_node::{FakeNode, NodeStream, granted};
+use super::fake_node::{FakeNode, NodeStream, grant_at, granted};
 use crate::{Check, Error};
 
 const OVERLOADED: WireError = WireError::Overloaded { retry_ms: 1 };
@@ -237,7 +237,7 @@ async fn a_rejected_refund_is_retried_because_it_had_no_effect() {
     let node = FakeNode::start();
     let (client, mut stream) = node.connected(node.client()).await;
     let at = SlotTime::from_ms(5);
-    let refund = client.refund("api", "a", Grant::untagged(at, 1));
+    let refund = client.refund("api", "a", grant_at(at, 1));
     let script = async {
         let rejected = ResponseBody::Failed(OVERLOADED);
         for body in [

@@ -6,11 +6,11 @@ use ratelimit_core::policy::KeyOverride;
 use ratelimit_core::protocol::client::{Cleared, RequestBody, ResponseBody, WireDecision};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::routes::ReplicaRoutes;
-use ratelimit_core::types::{Grant, SlotTime, Source};
+use ratelimit_core::types::{SlotTime, Source};
 
 use super::fake_node::{
     FakeNode, LONG_OVERLOAD, NodeStream, RouteWatch, decided, denied, describe, expect_request,
-    granted, reserved, routes,
+    grant_at, granted, reserved, routes,
 };
 use crate::{Client, ClientBuilder, Routing};
 
@@ -190,7 +190,7 @@ async fn a_policy_change_clears_the_cache() {
 #[tokio::test]
 async fn a_command_that_may_free_permits_invalidates_the_denial() {
     let mut fixture = DeniedClient::start(100).await;
-    let grant = Grant::untagged(SlotTime::from_ms(1), 1);
+    let grant = grant_at(SlotTime::from_ms(1), 1);
     for command in 0..5 {
         fixture.assert_cached(5).await;
         let client = &fixture.client;

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use ratelimit_core::protocol::client::{
-    Cleared, MAX_BATCH_SIZE, Namespace, PolicyRef, RequestBody, ResponseBody,
+    Cleared, MAX_BATCH_SIZE, Namespace, PolicyRef, Receipt, RequestBody, ResponseBody,
 };
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_core::types::{Grant, KeyError, SlotTime, Source};
+use ratelimit_core::types::{KeyError, SlotTime, Source};
 use tokio::task::JoinSet;
 
-use super::fake_node::{FakeNode, granted, welcome};
+use super::fake_node::{FakeNode, grant_at, granted, welcome};
 use crate::{Check, Client, Error, Limits, OnUnavailable};
 
 /// Starts a check of `key` in the background. The task returns the remaining permits.
@@ -50,7 +50,7 @@ async fn a_check_is_encoded_and_its_decision_decoded() {
     assert_eq!((named.limit, named.remaining), (100, 97));
     assert_eq!(named.source, Source::Owner);
     let at = SlotTime::from_ms(5);
-    assert_eq!(named.grant, Some(Grant::untagged(at, 3)));
+    assert_eq!(named.grant, Some(grant_at(at, 3)));
     assert_eq!(inline.remaining, 19);
 }
 
@@ -287,10 +287,7 @@ async fn peek_refund_and_reset_are_encoded_and_their_responses_decoded() {
     let at = SlotTime::from_ms(77);
     let calls = async {
         let peeked = client.peek("api", "user").await.unwrap();
-        let refunded = client
-            .refund("api", "user", Grant::untagged(at, 4))
-            .await
-            .unwrap();
+        let refunded = client.refund("api", "user", grant_at(at, 4)).await.unwrap();
         client.reset("api", "user").await.unwrap();
         (peeked.remaining, refunded)
     };
@@ -302,7 +299,7 @@ async fn peek_refund_and_reset_are_encoded_and_their_responses_decoded() {
         assert!(matches!(
             frame.request().body,
             RequestBody::Refund {
-                at_ms: 77,
+                receipt: Receipt { at_ms: 77, .. },
                 cost: 4,
                 ..
             }

@@ -6,10 +6,10 @@ use ratelimit_core::policy::KeyOverride;
 use ratelimit_core::protocol::client::{Cleared, ResponseBody};
 use ratelimit_core::types::{Grant, SlotTime};
 
-use super::fake_node::{FakeNode, granted};
+use super::fake_node::{FakeNode, grant_at, granted};
 use crate::{Client, Error, OnUnavailable, RetryPolicy};
 
-const GRANT: Grant = Grant::untagged(SlotTime::from_ms(1), 1);
+const GRANT: Grant = grant_at(SlotTime::from_ms(1), 1);
 
 /// A short timeout that still leaves time to send the request.
 const SOON: Duration = Duration::from_millis(500);

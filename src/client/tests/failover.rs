@@ -5,13 +5,13 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Duration;
 
 use ratelimit_core::protocol::client::RequestBody;
-use ratelimit_core::types::{Grant, SlotTime};
+use ratelimit_core::types::SlotTime;
 use ratelimit_transport::tls::ClientAuth;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc;
 
 use super::clusters::{KEY, ThreeNodes, TwoNodes, grant, replicated_routes, start_three_nodes};
-use super::fake_node::{FakeNode, granted, wait_for_healthy_pools};
+use super::fake_node::{FakeNode, grant_at, granted, wait_for_healthy_pools};
 use crate::{ConnectError, Error, RetryPolicy};
 
 #[tokio::test]
@@ -30,7 +30,7 @@ async fn requests_go_to_the_next_replica_while_the_owner_is_down() {
         let batch = client.check_batch([("api", "a"), ("api", "b")]).await;
         assert!(batch.iter().all(Result::is_ok));
         let at = SlotTime::from_ms(1);
-        let refund = client.refund("api", KEY, Grant::untagged(at, 3));
+        let refund = client.refund("api", KEY, grant_at(at, 3));
         assert_eq!(refund.await.unwrap(), 3);
     };
     let script = async {
@@ -66,7 +66,7 @@ async fn a_saturated_owner_sheds_checks_but_not_refunds() {
         // A refund goes through the replica, or its permits would stay counted.
         let at = SlotTime::from_ms(1);
         tokio::select! {
-            refund = client.refund("api", KEY, Grant::untagged(at, 3)) => panic!("{refund:?}"),
+            refund = client.refund("api", KEY, grant_at(at, 3)) => panic!("{refund:?}"),
             frame = cluster.next.frame() => {
                 assert!(matches!(frame.request().body, RequestBody::Refund { .. }));
             }

@@ -14,7 +14,7 @@ use ratelimit_core::protocol::frame::FrameBuffer;
 use ratelimit_core::protocol::hello::{ALPN_CLIENT, HelloResponse, VERSIONS, Welcome};
 use ratelimit_core::protocol::routes::{NO_INDEX, ReplicaRoutes, RouteNode};
 use ratelimit_core::routing::KeyHasher;
-use ratelimit_core::types::{Role, SLOT_COUNT, Slot};
+use ratelimit_core::types::{Grant, RefundTag, Role, SLOT_COUNT, Slot, SlotTime};
 use ratelimit_transport::certs::CertificateAuthority;
 use ratelimit_transport::endpoint::{ServerEndpointConfig, UdpOptions, bind};
 use ratelimit_transport::tls::{ClientAuth, Credentials};
@@ -290,6 +290,13 @@ pub(super) fn routes(tag: u64, owners: &[&FakeNode]) -> ReplicaRoutes {
     }
 }
 
+/// The tag of every grant.
+const TAG: RefundTag = RefundTag([7; 4]);
+
+pub(super) const fn grant_at(at: SlotTime, cost: u64) -> Grant {
+    Grant { at, cost, tag: TAG }
+}
+
 /// Returns the slot of `key` under the secret in [`welcome`].
 pub(super) fn slot_of(key: &str) -> Slot {
     KeyHasher::new(&[0; 16]).key(key).state_id(0).slot()
@@ -341,7 +348,7 @@ pub(super) fn denied() -> WireDecision {
     WireDecision {
         allowed: false,
         retry_after_ms: 60_000,
-        receipt: Receipt::None,
+        receipt: None,
         ..granted(0)
     }
 }
@@ -358,7 +365,7 @@ pub(super) fn granted(remaining: u64) -> WireDecision {
         replenish_after_ms: 7,
         retry_after_ms: 0,
         source: WireSource::Owner,
-        receipt: Receipt::Untagged { at_ms: 5 },
+        receipt: Some(Receipt { at_ms: 5, tag: TAG }),
         limits: None,
     }
 }

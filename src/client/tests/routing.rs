@@ -3,10 +3,10 @@
 use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::hello::Welcome;
-use ratelimit_core::types::{Grant, KeyError, SlotTime};
+use ratelimit_core::types::{KeyError, SlotTime};
 
 use super::clusters::{TwoNodes, not_owner};
-use super::fake_node::{FakeNode, granted, key_in, routes, slot_of};
+use super::fake_node::{FakeNode, grant_at, granted, key_in, routes, slot_of};
 use crate::{Check, Error, OnUnavailable, RetryPolicy};
 
 #[tokio::test]
@@ -167,7 +167,7 @@ async fn batches_and_refunds_follow_redirects_too() {
         let remaining = results.into_iter().map(|result| result.unwrap().remaining);
         assert_eq!(remaining.collect::<Vec<_>>(), [11, 1, 2]);
         let at = SlotTime::from_ms(1);
-        let grant = Grant::untagged(at, 3);
+        let grant = grant_at(at, 3);
         assert_eq!(client.refund("api", &next, grant).await.unwrap(), 3);
     };
     tokio::join!(calls, script);

@@ -24,7 +24,7 @@ const fn action(request: &RequestBody<'_>) -> Option<&'static str> {
         RequestBody::Check(_)
         | RequestBody::Peek(_)
         | RequestBody::Refund { .. }
-        | RequestBody::TaggedRefund { .. }
+        | RequestBody::RefundOldest { .. }
         | RequestBody::Reserve { .. }
         | RequestBody::Settle { .. }
         | RequestBody::Cancel { .. }

@@ -186,7 +186,7 @@ impl Request for Command {
             | RequestBody::Cancel { .. }
             | RequestBody::Rollback { .. } => SideEffect::Repeatable,
             RequestBody::Refund { .. }
-            | RequestBody::TaggedRefund { .. }
+            | RequestBody::RefundOldest { .. }
             | RequestBody::Charge(_)
             | RequestBody::Reset { .. }
             | RequestBody::SetOverride { .. }

@@ -21,7 +21,7 @@ use crate::protocol::client::{
     WireDecision, WireSource,
 };
 use crate::protocol::error::WireError;
-use crate::types::Decision;
+use crate::types::{Decision, RefundTag};
 
 const TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -68,11 +68,10 @@ impl State {
         Ok(WireDecision {
             allowed,
             retry_after_ms: if allowed { 0 } else { limit },
-            receipt: if counted {
-                Receipt::Untagged { at_ms: 1 }
-            } else {
-                Receipt::None
-            },
+            receipt: counted.then_some(Receipt {
+                at_ms: 1,
+                tag: RefundTag([0; 4]),
+            }),
             window_ms: 60_000,
             ..WireDecision::from(&Decision::allow(limit, limit.saturating_sub(*used)))
         })

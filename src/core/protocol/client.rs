@@ -11,7 +11,7 @@ use siphasher::sip::SipHasher13;
 
 use super::bounded;
 use super::error::WireError;
-use super::hello::{has_blocked_usage, has_refund_tags};
+use super::hello::has_blocked_usage;
 use super::listing::{Cursor, ListEntry, ListRequest};
 use super::provisional::ProvisionalDecisions;
 use super::routes::ReplicaRoutes;
@@ -53,14 +53,21 @@ pub enum RequestBody<'a> {
         #[serde(borrow, deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")]
         Vec<CheckRequest<'a>>,
     ),
-    /// Refunds permits that a check was granted. Returns [`ResponseBody::Refunded`]. Not
-    /// idempotent, so it must never be resent. For a grant that has a tag, send `TaggedRefund`.
+    /// Refunds permits that a check was granted. Returns [`ResponseBody::Refunded`], or
+    /// [`ResponseBody::RefundIgnored`] unless the key's counts are still those that the grant was
+    /// added to. It is not idempotent, so it must never be resent.
     Refund {
         #[serde(borrow)]
         target: PolicyKey<'a>,
-        /// The slot time of the grant. If it is unknown, [`u64::MAX`] refunds the oldest permits.
-        /// Under a configured policy, only a node may send that.
-        at_ms: u64,
+        receipt: Receipt,
+        cost: u64,
+    },
+    /// Refunds the oldest permits that still count, for Envoy, whose refunds name no grant. Returns
+    /// [`ResponseBody::Refunded`]. It must never be resent. Under a configured policy, only a node
+    /// may send it.
+    RefundOldest {
+        #[serde(borrow)]
+        target: PolicyKey<'a>,
         cost: u64,
     },
     /// Counts an estimated cost, to be settled later. Returns [`ResponseBody::Reserved`].
@@ -183,15 +190,6 @@ pub enum RequestBody<'a> {
         /// Allows a key that looks like a range or a prefix.
         literal: bool,
     },
-    /// Like `Refund`, but returns [`ResponseBody::RefundIgnored`] unless the key's counts are still
-    /// those that the grant was added to. Needs protocol version 2.
-    TaggedRefund {
-        #[serde(borrow)]
-        target: PolicyKey<'a>,
-        at_ms: u64,
-        cost: u64,
-        tag: RefundTag,
-    },
     /// Like `Wait`, for a call that has waited before or has several keys.
     RankedWait {
         #[serde(borrow)]
@@ -237,42 +235,11 @@ impl<'a> RequestBody<'a> {
 
     /// The request that refunds `grant`.
     pub const fn refund(target: PolicyKey<'a>, grant: Grant) -> Self {
-        let at_ms = grant.at.as_ms();
-        let cost = grant.cost;
-        match grant.tag {
-            Some(tag) => Self::TaggedRefund {
-                target,
-                at_ms,
-                cost,
-                tag,
-            },
-            None => Self::Refund {
-                target,
-                at_ms,
-                cost,
-            },
+        Self::Refund {
+            target,
+            receipt: Receipt::new(grant.at, grant.tag),
+            cost: grant.cost,
         }
-    }
-
-    /// The key and the grant, if the request is a refund.
-    #[expect(clippy::wildcard_enum_match_arm, reason = "picks two variants")]
-    pub const fn as_refund(&self) -> Option<(&PolicyKey<'a>, Grant)> {
-        let (target, at_ms, cost, tag) = match self {
-            Self::Refund {
-                target,
-                at_ms,
-                cost,
-            } => (target, *at_ms, *cost, None),
-            Self::TaggedRefund {
-                target,
-                at_ms,
-                cost,
-                tag,
-            } => (target, *at_ms, *cost, Some(*tag)),
-            _ => return None,
-        };
-        let at = SlotTime::from_ms(at_ms);
-        Some((target, Grant { at, cost, tag }))
     }
 
     /// The check that is part of a reservation, a lease, a charge or a waiter.
@@ -309,7 +276,7 @@ impl<'a> RequestBody<'a> {
             | Self::Charge(_)
             // Whatever has been stored for a key can be read, closed and removed.
             | Self::Refund { .. }
-            | Self::TaggedRefund { .. }
+            | Self::RefundOldest { .. }
             | Self::Settle { .. }
             | Self::Cancel { .. }
             | Self::Rollback { .. }
@@ -329,7 +296,7 @@ impl<'a> RequestBody<'a> {
     pub const fn command_target(&self) -> Option<&PolicyKey<'a>> {
         match self {
             Self::Refund { target, .. }
-            | Self::TaggedRefund { target, .. }
+            | Self::RefundOldest { target, .. }
             | Self::Settle { target, .. }
             | Self::Cancel { target, .. }
             | Self::Rollback { target, .. }
@@ -621,7 +588,7 @@ pub enum ResponseBody {
         /// blocked for longer.
         duration_ms: u64,
     },
-    /// A `TaggedRefund` has changed nothing, and its permits may stay counted.
+    /// A `Refund` has changed nothing, and its permits may stay counted.
     RefundIgnored,
     PatchedOverride(Box<OverrideChange>),
     /// Like `Usage`, for a key that is blocked. Needs protocol version 3.
@@ -692,10 +659,6 @@ impl ResponseBody {
 
     /// Removes what a connection of protocol `version` cannot carry.
     pub fn downgrade(&mut self, version: u16) {
-        if !has_refund_tags(version) {
-            self.decisions_mut()
-                .for_each(WireDecision::remove_refund_tag);
-        }
         if !has_blocked_usage(version) {
             self.remove_blocks();
         }
@@ -784,50 +747,38 @@ pub struct WireDecision {
     /// The time until the same request would be granted.
     pub retry_after_ms: u64,
     pub source: WireSource,
-    pub receipt: Receipt,
+    /// `None` if nothing was counted.
+    pub receipt: Option<Receipt>,
     /// The limits that the owner applied, if an HTTP response needs more than `limit` and
     /// `window_ms` to describe them. Between nodes, they travel in a [trailer](super::trailer).
     #[serde(skip)]
     pub limits: Option<Box<Limits>>,
 }
 
-/// Whether a decision has counted its cost, and what a refund of it must name. `at_ms` is the slot
-/// time of the grant.
+/// What the refund of a grant must name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Receipt {
-    /// Nothing was counted.
-    None,
-    Untagged {
-        at_ms: u64,
-    },
-    /// Needs protocol version 2.
-    Tagged {
-        at_ms: u64,
-        tag: RefundTag,
-    },
+pub struct Receipt {
+    /// The slot time of the grant.
+    pub at_ms: u64,
+    pub tag: RefundTag,
 }
 
 impl Receipt {
     /// The receipt for a grant at slot time `at`.
     #[inline]
-    pub const fn new(at: SlotTime, tag: Option<RefundTag>) -> Self {
+    pub const fn new(at: SlotTime, tag: RefundTag) -> Self {
         let at_ms = at.as_ms();
-        match tag {
-            Some(tag) => Self::Tagged { at_ms, tag },
-            None => Self::Untagged { at_ms },
-        }
+        Self { at_ms, tag }
     }
 
     /// The grant, given the cost that was requested.
     #[inline]
-    pub const fn grant(self, cost: u64) -> Option<Grant> {
-        let (at_ms, tag) = match self {
-            Self::None => return None,
-            Self::Untagged { at_ms } => (at_ms, None),
-            Self::Tagged { at_ms, tag } => (at_ms, Some(tag)),
-        };
-        let at = SlotTime::from_ms(at_ms);
-        Some(Grant { at, cost, tag })
+    pub const fn grant(self, cost: u64) -> Grant {
+        Grant {
+            at: SlotTime::from_ms(self.at_ms),
+            cost,
+            tag: self.tag,
+        }
     }
 }
 
@@ -840,14 +791,13 @@ impl WireDecision {
 
     /// Whether the decision has counted its cost.
     pub const fn is_counted(&self) -> bool {
-        !matches!(self.receipt, Receipt::None)
+        self.receipt.is_some()
     }
 
-    /// Removes what a connection of protocol version 1 cannot carry.
-    pub const fn remove_refund_tag(&mut self) {
-        if let Receipt::Tagged { at_ms, .. } = self.receipt {
-            self.receipt = Receipt::Untagged { at_ms };
-        }
+    /// The permits that were counted, given the cost that was requested.
+    #[inline]
+    pub fn grant(&self, cost: u64) -> Option<Grant> {
+        self.receipt.map(|receipt| receipt.grant(cost))
     }
 
     /// Returns how many permits of the deciding limit a grant of `cost` takes: one, if that is a
@@ -865,7 +815,7 @@ impl WireDecision {
             replenish_after: Duration::from_millis(self.replenish_after_ms),
             retry_after: Duration::from_millis(self.retry_after_ms),
             shadow_denied: self.shadow_denied,
-            grant: self.receipt.grant(cost),
+            grant: self.grant(cost),
             ..Decision::new(self.allowed, self.limit, self.remaining, self.source.into())
         }
     }
@@ -885,7 +835,7 @@ impl From<&Decision> for WireDecision {
             source: decision.source.into(),
             receipt: decision
                 .grant
-                .map_or(Receipt::None, |grant| Receipt::new(grant.at, grant.tag)),
+                .map(|grant| Receipt::new(grant.at, grant.tag)),
             limits: None,
         }
     }

@@ -13,13 +13,6 @@ pub const ALPN_ADMIN: &[u8] = b"drl-admin/1";
 /// The oldest and newest protocol versions that this build supports.
 pub const VERSIONS: (u16, u16) = (1, 3);
 
-/// Whether a connection of this protocol version carries [refund tags](crate::types::RefundTag).
-///
-/// Tags are never stored, so they do not wait for a cluster version.
-pub const fn has_refund_tags(version: u16) -> bool {
-    version >= 2
-}
-
 /// Whether a peer connection of this protocol version carries [trailers](super::trailer).
 pub const fn has_trailers(version: u16) -> bool {
     version >= 3

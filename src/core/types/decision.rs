@@ -42,7 +42,8 @@ pub struct Decision {
     /// The policy is in shadow mode and would have denied the request. `allowed` is still true.
     pub shadow_denied: bool,
     /// The receipt needed to refund the permits. `None` if nothing was counted: for denials
-    /// (including shadow denials), peeks and degraded decisions. It is not serialized.
+    /// (including shadow denials), peeks, checks with a cost of 0, and degraded decisions. It is not
+    /// serialized.
     #[serde(skip)]
     pub grant: Option<Grant>,
 }
@@ -199,25 +200,34 @@ pub struct Grant {
     pub at: SlotTime,
     #[doc(hidden)]
     pub cost: u64,
-    /// `None` for a grant that has passed through protocol version 1, and for the estimate that is
-    /// stored with a reservation.
     #[doc(hidden)]
-    pub tag: Option<RefundTag>,
+    pub tag: RefundTag,
 }
 
 impl Grant {
-    #[doc(hidden)]
-    pub const fn untagged(at: SlotTime, cost: u64) -> Self {
-        Self {
-            at,
-            cost,
-            tag: None,
-        }
-    }
-
     /// Returns the number of permits that were granted.
     pub const fn permits(&self) -> u64 {
         self.cost
+    }
+}
+
+/// Permits that were counted together, as the algorithms know them: a [`Grant`] whose tag has been
+/// verified, or the estimate of a reservation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct GrantedPermits {
+    /// The slot time of the grant, which identifies its bucket.
+    pub at: SlotTime,
+    pub cost: u64,
+}
+
+impl GrantedPermits {
+    pub const fn new(at: SlotTime, cost: u64) -> Self {
+        Self { at, cost }
+    }
+
+    /// Permits whose time is unknown. Their refund takes the oldest ones that still count.
+    pub const fn oldest(cost: u64) -> Self {
+        Self::new(SlotTime::MAX, cost)
     }
 }
 
@@ -226,8 +236,10 @@ impl Grant {
 /// Nodes store counts, not single grants. Suppose that an owner restarts and loses a grant of 400,
 /// and then grants 1,000 more. Without the tag, a late refund of the 400 would leave only 600
 /// counted.
+///
+/// It is an array because its bits are random, so a varint would nearly always take a fifth byte.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct RefundTag(pub u32);
+pub struct RefundTag(pub [u8; 4]);
 
 /// Identifies an open reservation among those of one key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -251,7 +263,8 @@ mod tests {
     fn serialization_keeps_everything_but_the_grant() {
         let decision = Decision::allow(10, 9);
         let at = SlotTime::from_ms(5);
-        let grant = Some(Grant::untagged(at, 1));
+        let tag = RefundTag([7; 4]);
+        let grant = Some(Grant { at, cost: 1, tag });
         let bytes = postcard::to_stdvec(&Decision { grant, ..decision }).unwrap();
         assert_eq!(postcard::from_bytes(&bytes), Ok(decision));
     }

@@ -35,7 +35,9 @@ pub use backoff::Backoff;
 pub use byte_reader::{ByteReader, MalformedBytes, put_varint};
 pub(crate) use credential::standard_spelling;
 pub use credential::{AmbiguousCredential, header_key};
-pub use decision::{Allowed, Decision, Denied, Grant, RefundTag, ReservationId, Source};
+pub use decision::{
+    Allowed, Decision, Denied, Grant, GrantedPermits, RefundTag, ReservationId, Source,
+};
 pub use durability::DurabilityLevel;
 pub use hash::{KeyHash, StateId, policy_tag};
 pub use header_style::HeaderStyle;

@@ -402,7 +402,7 @@ impl Checker {
                 replenish_after_ms: reset_after_ms,
                 retry_after_ms: if allowed { 0 } else { reset_after_ms },
                 source,
-                receipt: Receipt::None,
+                receipt: None,
                 limits: None,
             }),
             barrier: None,
@@ -709,7 +709,7 @@ impl Checker {
                 replenish_after_ms: retry_ms,
                 retry_after_ms: 0,
                 source: WireSource::Degraded,
-                receipt: Receipt::None,
+                receipt: None,
                 limits: None,
             }),
             barrier: None,
@@ -817,11 +817,7 @@ fn from_verdict(check: &ResolvedCheck<'_>, mode: CheckMode, decided: Decided) ->
             replenish_after_ms: verdict.real_replenish_after_ms(),
             retry_after_ms,
             source: WireSource::Owner,
-            receipt: if counted {
-                Receipt::new(at, tag)
-            } else {
-                Receipt::None
-            },
+            receipt: tag.map(|tag| Receipt::new(at, tag)),
             limits,
         }),
         barrier,

@@ -7,11 +7,11 @@ use ratelimit_core::policy::{
     OverridePatch, Policy, require_single_key,
 };
 use ratelimit_core::protocol::client::{
-    CheckRequest, PolicyKey, PolicyRef, Receipt, RequestBody, ResponseBody, WireDecision, WireUsage,
+    CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireDecision, WireUsage,
 };
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::runtime::simulation::{self, LeaseChange, LeaseEvent};
-use ratelimit_core::types::{Grant, HumanDuration, ReservationId, SlotTime, validate_key};
+use ratelimit_core::types::{HumanDuration, ReservationId, SlotTime, validate_key};
 
 use crate::policy::registry::ActivePolicy;
 use crate::policy::resolver::Resolver;
@@ -150,9 +150,13 @@ impl CommandHandler<'_> {
             Ok((ResponseBody::Done, barrier))
         };
         match body {
-            RequestBody::Refund { .. } | RequestBody::TaggedRefund { .. } => {
-                let (target, grant) = body.as_refund().expect("both are refunds");
-                self.refund(target, grant, on_evicted)
+            RequestBody::Refund {
+                target,
+                receipt,
+                cost,
+            } => self.refund(target, KeyUpdate::Refund(receipt.grant(*cost)), on_evicted),
+            RequestBody::RefundOldest { target, cost } => {
+                self.refund(target, KeyUpdate::RefundOldest(*cost), on_evicted)
             }
             RequestBody::Reserve {
                 check,
@@ -358,7 +362,7 @@ impl CommandHandler<'_> {
         let response = match pending.decision {
             Ok(decision) => ResponseBody::Charged {
                 decision: WireDecision {
-                    receipt: Receipt::None,
+                    receipt: None,
                     ..decision
                 },
             },
@@ -370,16 +374,15 @@ impl CommandHandler<'_> {
         Ok((response, barrier))
     }
 
-    /// See [`RequestBody::Refund`] and [`RequestBody::TaggedRefund`].
+    /// See [`RequestBody::Refund`] and [`RequestBody::RefundOldest`].
     fn refund(
         &self,
         target: &PolicyKey<'_>,
-        grant: Grant,
+        refund: KeyUpdate,
         on_evicted: OnEvicted,
     ) -> Result<PendingResponse, NotExecuted> {
-        let (applied, barrier) = self.update(target, KeyUpdate::Refund(grant), on_evicted)?;
-        // A refund without a tag may come from a caller of protocol version 1.
-        let response = if applied.is_ignored && grant.tag.is_some() {
+        let (applied, barrier) = self.update(target, refund, on_evicted)?;
+        let response = if applied.is_ignored {
             ResponseBody::RefundIgnored
         } else {
             ResponseBody::Refunded {
@@ -625,7 +628,7 @@ fn observe_leases(request: &RequestBody<'_>, response: &ResponseBody) {
         return;
     }
     let change = match (request, response) {
-        (RequestBody::Refund { cost, .. } | RequestBody::TaggedRefund { cost, .. }, _) => {
+        (RequestBody::Refund { cost, .. } | RequestBody::RefundOldest { cost, .. }, _) => {
             LeaseChange::Refunded(*cost)
         }
         (

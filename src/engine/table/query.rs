@@ -172,6 +172,8 @@ pub(crate) enum Turn {
 pub(crate) enum KeyUpdate {
     /// Refunds a grant, unless that could [take from another](super::tenure).
     Refund(Grant),
+    /// Refunds this many of the oldest permits that still count, whichever grants they belong to.
+    RefundOldest(u64),
     /// Replaces a reservation's estimate with the actual cost. Zero cancels it.
     Settle(ReservationId, u64),
     /// Cancels a reservation, unless it has been returned to another attempt.

@@ -34,6 +34,7 @@ impl Tenure {
     pub(super) fn tag(self, id: StateId, windows: impl Iterator<Item = WindowSpec>) -> RefundTag {
         let hash = |spec: WindowSpec| SplitMix64::new(spec.window_ms).next();
         let windows = windows.map(hash).fold(0, u64::wrapping_add);
-        RefundTag(self.0 ^ (id.0 as u32) ^ (windows as u32))
+        let bits = self.0 ^ (id.0 as u32) ^ (windows as u32);
+        RefundTag(bits.to_le_bytes())
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use ratelimit_config::PolicyFile;
 use ratelimit_core::policy::{Durability, KeyOverride, Limits, PolicySet};
 use ratelimit_core::protocol::client::{CheckRequest, PolicyKey, RequestBody, ResponseBody};
-use ratelimit_core::types::{Epoch, Grant, Slot};
+use ratelimit_core::types::{Epoch, Grant, Slot, SlotTime};
 
 use crate::slots::SlotSource;
 use crate::storage::memory::MemoryStore;
@@ -44,7 +44,7 @@ fn execute(engine: &Engine, body: &RequestBody<'_>) -> ResponseBody {
 
 fn grant_of(engine: &Engine, cost: u64) -> Grant {
     let decision = engine.check_one("api", "key", cost).decision.unwrap();
-    decision.receipt.grant(cost).unwrap()
+    decision.grant(cost).unwrap()
 }
 
 #[tokio::test]
@@ -67,7 +67,7 @@ async fn a_grant_that_a_restart_has_lost_is_not_refunded() {
 }
 
 #[tokio::test]
-async fn a_new_tenure_ignores_tagged_refunds_but_keeps_reservations_and_untagged_refunds() {
+async fn a_new_tenure_ignores_earlier_receipts_but_keeps_counts_and_reservations() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path(), NodeRole::Bootstrap);
     let serve = |counter| {
@@ -89,10 +89,16 @@ async fn a_new_tenure_ignores_tagged_refunds_but_keeps_reservations_and_untagged
     engine.slots().freeze(&Slot::all().collect()).await.unwrap();
     serve(2);
 
-    let refund = |grant| execute(&engine, &RequestBody::refund(TARGET, grant));
-    assert_eq!(refund(grant), ResponseBody::RefundIgnored);
-    let untagged = Grant::untagged(grant.at, 1);
-    assert_eq!(refund(untagged), ResponseBody::Refunded { permits: 1 });
+    let refund = RequestBody::refund(TARGET, grant);
+    assert_eq!(execute(&engine, &refund), ResponseBody::RefundIgnored);
+    let oldest = RequestBody::RefundOldest {
+        target: TARGET,
+        cost: 1,
+    };
+    assert_eq!(
+        execute(&engine, &oldest),
+        ResponseBody::Refunded { permits: 1 }
+    );
     let cancel = RequestBody::Cancel {
         target: TARGET,
         reservation: 7,
@@ -152,6 +158,19 @@ async fn a_change_voids_only_the_refunds_of_keys_whose_windows_it_changes() {
 
     assert_eq!(limiter.refund("api", "changed", changed).await.unwrap(), 0);
     assert_eq!(limiter.refund("api", "other", other).await.unwrap(), 400);
+}
+
+#[tokio::test]
+async fn a_forged_time_does_not_refund_the_oldest_permits() {
+    for limit in ["1000/day", "1000/day burst 1000"] {
+        let limiter = in_memory(limit);
+        let grant = take(&limiter, "key", 400).await;
+        let forged = Grant {
+            at: SlotTime::MAX,
+            ..grant
+        };
+        assert_eq!(limiter.refund("api", "key", forged).await.unwrap(), 0);
+    }
 }
 
 #[tokio::test]

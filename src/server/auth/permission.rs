@@ -2,7 +2,6 @@
 
 use ratelimit_cluster::audit::Protocol;
 use ratelimit_core::protocol::client::{Namespace, PolicyRef, RequestBody};
-use ratelimit_core::types::SlotTime;
 
 /// Something that a caller may or may not do. Each `&str` is a policy's name, or the name that was
 /// sent with an inline limit.
@@ -47,12 +46,9 @@ impl<'a> Permission<'a> {
     pub(crate) fn for_command(command: &RequestBody<'a>, protocol: Protocol) -> Self {
         let is_configured = |policy: &PolicyRef<'_>| matches!(policy, PolicyRef::Named(_));
         match command {
-            // `SlotTime::MAX` names no grant, and refunds the oldest permits: a reset without a line
-            // in the audit log. Nodes forward such refunds for the Envoy rules that allow them.
-            RequestBody::Refund { target, at_ms, .. }
-            | RequestBody::TaggedRefund { target, at_ms, .. }
-                if SlotTime::from_ms(*at_ms) == SlotTime::MAX && is_configured(&target.policy) =>
-            {
+            // This amounts to a reset without a line in the audit log. Nodes forward it for the
+            // Envoy rules that allow it.
+            RequestBody::RefundOldest { target, .. } if is_configured(&target.policy) => {
                 Self::ActAsNode
             }
 
@@ -68,7 +64,7 @@ impl<'a> Permission<'a> {
             | RequestBody::SetUsage { target, .. } => Self::Administer(target.policy.name()),
 
             RequestBody::Refund { target, .. }
-            | RequestBody::TaggedRefund { target, .. }
+            | RequestBody::RefundOldest { target, .. }
             | RequestBody::Reset { target }
             | RequestBody::Settle { target, .. }
             | RequestBody::Cancel { target, .. }

@@ -6,7 +6,7 @@ use ratelimit_core::api::OwnedTarget;
 use ratelimit_core::protocol::call;
 use ratelimit_core::protocol::client::{CheckRequest, PolicyKey, PolicyRef};
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_core::types::{Grant, MonoTime, SlotTime};
+use ratelimit_core::types::MonoTime;
 use ratelimit_engine::{CheckMode, CheckResult};
 use tonic::metadata::MetadataMap;
 use tonic::server::Grpc;
@@ -142,8 +142,7 @@ impl GrpcCheck {
         dispatcher: &Dispatcher,
         deadline: MonoTime,
     ) -> Result<u64, WireError> {
-        let oldest_permits = Grant::untagged(SlotTime::MAX, self.cost);
-        let refund = call::key::refund(self.target.get(), oldest_permits);
+        let refund = call::key::refund_oldest(self.target.get(), self.cost);
         let timeout = dispatcher.time_until(deadline);
         let response = dispatcher.command(refund.request(), timeout).await;
         Ok(refund.result(response)?)

@@ -1,14 +1,12 @@
 //! Reads single frames, and encodes response frames without building intermediate messages.
 
-use std::borrow::Cow;
-
 use quinn::RecvStream;
 use ratelimit_cluster::proxy::Hop;
 use ratelimit_core::protocol::batch::Decisions;
 use ratelimit_core::protocol::client::{Response, ResponseBody, WireDecision};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame::{FrameBuffer, FrameError, encode};
-use ratelimit_core::protocol::hello::{has_refund_tags, has_trailers};
+use ratelimit_core::protocol::hello::has_trailers;
 use ratelimit_core::protocol::trailer::Trailer;
 use ratelimit_core::runtime::containment::contain_append;
 use ratelimit_core::runtime::{FailPoint, fail_point};
@@ -67,7 +65,6 @@ impl ResponseEncoder {
             id,
             items: DecisionList {
                 decisions,
-                version: self.version,
                 strip_error_text,
             },
         };
@@ -137,21 +134,12 @@ fn log_failure(encoded: Result<(), FrameError>) {
 /// Serializes like a `Vec<CheckResult>`.
 struct DecisionList<'a> {
     decisions: &'a [CheckResult],
-    version: u16,
     strip_error_text: bool,
 }
 
 impl Serialize for DecisionList<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let results = self.decisions.iter().map(|result| {
-            let mut result = result.as_ref().map(Cow::Borrowed);
-            if let Ok(decision) = &mut result
-                && !has_refund_tags(self.version)
-            {
-                decision.to_mut().remove_refund_tag();
-            }
-            result
-        });
+        let results = self.decisions.iter().map(Result::as_ref);
         if self.strip_error_text {
             serializer.collect_seq(results.map(|result| result.map_err(without_text)))
         } else {

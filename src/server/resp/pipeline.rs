@@ -425,7 +425,7 @@ mod tests {
             replenish_after_ms: slot_to_real_ms(verdict.replenish_after_ms),
             retry_after_ms: slot_to_real_ms(verdict.retry_after_ms),
             source: WireSource::Owner,
-            receipt: ratelimit_core::protocol::client::Receipt::None,
+            receipt: None,
             limits: None,
         };
 

@@ -5,10 +5,11 @@ use std::time::Duration;
 use ratelimit_config::{PolicyFile, TokenConfig, TokenRole};
 use ratelimit_core::policy::{KeyOverride, Limit};
 use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse};
-use ratelimit_core::protocol::client::{Namespace, PolicyKey, PolicyRef, WaitRequest};
+use ratelimit_core::protocol::client::{Namespace, PolicyKey, PolicyRef, Receipt, WaitRequest};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::hello::ALPN_ADMIN;
 use ratelimit_core::protocol::listing::{ListFilter, ListRequest, OverrideFilter, UsageFilter};
+use ratelimit_core::types::RefundTag;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -90,6 +91,7 @@ fn operations() -> Vec<(Level, Vec<Call>)> {
     use RequestBody as Body;
 
     let key = |key| PolicyKey::named("api", key);
+    let receipt = Receipt { at_ms: 0, tag: RefundTag([0; 4]) };
     let check = || single_check("api", "k");
     let inline = || {
         let limits = vec![Limit::per_minute(1000).into()];
@@ -142,7 +144,7 @@ fn operations() -> Vec<(Level, Vec<Call>)> {
         (Client, vec![
             Quic(Body::Cancel { target: key("k"), reservation: 1 }),
             Quic(Body::Rollback { target: key("k"), reservation: 1 }),
-            Quic(Body::Refund { target: key("k"), at_ms: 0, cost: 1 }),
+            Quic(Body::Refund { target: key("k"), receipt, cost: 1 }),
             Http("DELETE /v1/reservations/RESERVATION", ""),
         ]),
         (Client, vec![Quic(Body::Usage { target: key("k") }), Http("GET /v1/keys/api/k", "")]),

@@ -19,7 +19,7 @@ use ratelimit_core::protocol::client::{
 };
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::hello::Welcome;
-use ratelimit_core::types::Slot;
+use ratelimit_core::types::{RefundTag, Slot};
 use ratelimit_engine::{
     CheckMode, CheckResult, CommitBarrier, CommitStatus, GrantTracker, OWNER_UNREACHABLE,
     PendingDecision,
@@ -107,11 +107,10 @@ pub(super) fn decision(allowed: bool, limit: u64) -> WireDecision {
         replenish_after_ms: 0,
         retry_after_ms: 0,
         source: WireSource::Owner,
-        receipt: if allowed {
-            Receipt::Untagged { at_ms: 1 }
-        } else {
-            Receipt::None
-        },
+        receipt: allowed.then_some(Receipt {
+            at_ms: 1,
+            tag: RefundTag([0; 4]),
+        }),
         limits: None,
     }
 }

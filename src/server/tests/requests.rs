@@ -240,11 +240,7 @@ async fn client_may_not_use_the_inline_policies_of_other_frontends() {
     for body in [
         RequestBody::Check(vec![single_check("free", "k"), foreign.clone()]),
         RequestBody::Peek(vec![foreign]),
-        RequestBody::Refund {
-            target,
-            at_ms: u64::MAX,
-            cost: 1,
-        },
+        RequestBody::RefundOldest { target, cost: 1 },
     ] {
         client.send_frames(&[request(1, body)]).await;
         let needed = "admin".to_owned();
@@ -304,9 +300,9 @@ async fn overrides_setting_usage_and_resets_of_configured_policies_need_the_admi
 #[tokio::test]
 async fn only_nodes_may_refund_a_configured_policy_without_naming_the_grant() {
     let node = TestNode::start(ServerLimits::default());
-    let refund = RequestBody::Refund {
+    let refund = RequestBody::RefundOldest {
         target: single_check("free", "k").target,
-        at_ms: u64::MAX,
+
         cost: 1,
     };
     for role in Role::ALL {

@@ -5,7 +5,7 @@ use std::mem;
 use crate::api::backend::BackendError;
 use crate::api::target::OwnedTarget;
 use crate::protocol::client::{
-    CheckRequest, PolicyKey, Receipt, RequestBody, ReservationTerms, WireDecision, WireSource,
+    CheckRequest, PolicyKey, RequestBody, ReservationTerms, WireDecision, WireSource,
 };
 use crate::types::Grant;
 
@@ -175,7 +175,7 @@ impl<E: BackendError> Part<E> {
             (Some(terms), Some(id), _) if id == terms.id => Counted::Reserved,
             (Some(_), Some(id), _) => Counted::Earlier(id),
             (None, _, Ok(decision)) if self.cost > 0 => {
-                let grant = decision.receipt.grant(self.cost);
+                let grant = decision.grant(self.cost);
                 grant.map_or(Counted::No, Counted::Granted)
             }
             _ => Counted::No,
@@ -215,7 +215,7 @@ impl<E: BackendError> Part<E> {
     pub(super) fn finish_rollback(&mut self) {
         self.counted = Counted::RolledBack;
         if let State::Available(decision) = &mut self.state {
-            decision.receipt = Receipt::None;
+            decision.receipt = None;
             let refunded = decision.permits_for(self.cost);
             decision.remaining = decision
                 .remaining

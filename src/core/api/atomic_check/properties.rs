@@ -21,7 +21,7 @@ use crate::protocol::client::{
     CheckRequest, Receipt, RequestBody, ResponseBody, WaiterKind, WireDecision, WireSource,
 };
 use crate::protocol::error::WireError;
-use crate::types::{Decision, Source};
+use crate::types::{Decision, RefundTag, Source};
 
 const KEYS: [&str; 4] = ["a", "b", "c", "d"];
 
@@ -160,7 +160,7 @@ impl Owners {
                 ..has_room
             }),
             Reply::Grant => {
-                let receipt = self.count(key, reservation);
+                let receipt = Some(self.count(key, reservation));
                 return Ok(WireDecision {
                     receipt,
                     ..has_room
@@ -182,7 +182,8 @@ impl Owners {
             rollbacks: 0,
             is_cancelled: false,
         });
-        Receipt::Untagged { at_ms }
+        let tag = RefundTag([0; 4]);
+        Receipt { at_ms, tag }
     }
 
     async fn reserve(&self, key: &str, id: u64, time: Duration) -> Result<ResponseBody, WireError> {
@@ -233,8 +234,9 @@ impl Owners {
 
         match *command {
             RequestBody::Reserve { id, .. } => self.reserve(key, id, time).await,
-            RequestBody::Refund { at_ms, .. } => {
-                self.state.lock().grants[usize::try_from(at_ms).unwrap()].rollbacks += 1;
+            RequestBody::Refund { receipt, .. } => {
+                let index = usize::try_from(receipt.at_ms).unwrap();
+                self.state.lock().grants[index].rollbacks += 1;
                 self.answer_rollback(key, time).await
             }
             RequestBody::Rollback { reservation, .. } => {
@@ -353,7 +355,7 @@ impl Call {
         let mut kept = Vec::new();
         assert_eq!(decisions.len(), self.keys().len());
         for (&key, decision) in self.keys().iter().zip(decisions) {
-            let Receipt::Untagged { at_ms } = decision.receipt else {
+            let Some(Receipt { at_ms, .. }) = decision.receipt else {
                 assert!(decision.source == WireSource::Degraded || decision.shadow_denied);
                 assert!(state.uncounted.contains(key), "{key} was never allowed");
                 continue;

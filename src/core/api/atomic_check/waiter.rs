@@ -456,6 +456,7 @@ mod tests {
     use crate::protocol::batch::CheckKind;
     use crate::protocol::client::{Receipt, RequestBody, ResponseBody, WireDecision};
     use crate::protocol::error::WireError;
+    use crate::types::RefundTag;
     use crate::types::{Decision, Source};
 
     const MINUTE: Duration = Duration::from_secs(60);
@@ -471,7 +472,10 @@ mod tests {
 
     fn grant() -> WireDecision {
         WireDecision {
-            receipt: Receipt::Untagged { at_ms: 1 },
+            receipt: Some(Receipt {
+                at_ms: 1,
+                tag: RefundTag([0; 4]),
+            }),
             ..WireDecision::from(&Decision::allow(9, 8))
         }
     }

@@ -119,6 +119,14 @@ pub fn refund(target: PolicyKey<'_>, grant: Grant) -> ClientCall<'_, u64> {
     }
 }
 
+/// The result is the number of permits refunded.
+pub fn refund_oldest(target: PolicyKey<'_>, cost: u64) -> ClientCall<'_, u64> {
+    call! {
+        RequestBody::RefundOldest { target, cost },
+        ResponseBody::Refunded { permits } => permits,
+    }
+}
+
 pub fn reset(target: PolicyKey<'_>) -> ClientCall<'_, Cleared> {
     call! {
         RequestBody::Reset { target },

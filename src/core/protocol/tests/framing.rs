@@ -106,17 +106,17 @@ fn the_largest_batch_of_the_largest_decisions_fits_in_a_frame() {
         replenish_after_ms: crate::policy::MAX_WINDOW_MS,
         retry_after_ms: 0,
         source: WireSource::Degraded,
-        receipt: Receipt::Tagged {
+        receipt: Some(Receipt {
             at_ms: u64::MAX,
-            tag: RefundTag(u32::MAX),
-        },
+            tag: RefundTag([u8::MAX; 4]),
+        }),
         limits: None,
     };
     let denial = WireDecision {
         allowed: false,
         replenish_after_ms: u64::MAX,
         retry_after_ms: u64::MAX,
-        receipt: Receipt::None,
+        receipt: None,
         ..grant.clone()
     };
     for decision in [grant, denial] {
@@ -189,7 +189,7 @@ fn a_decision_round_trips() {
         grant: Some(Grant {
             at: SlotTime::from_ms(77),
             cost: 5,
-            tag: Some(RefundTag(9)),
+            tag: RefundTag([9; 4]),
         }),
         ..Decision::new(true, 10, 4, Source::Forwarded)
     };
@@ -256,7 +256,10 @@ fn body(variant: u8, numbers: (u64, u64), targets: &[AnyTarget]) -> RequestBody<
         1 => RequestBody::Peek(checks()),
         2 => RequestBody::Refund {
             target,
-            at_ms: numbers.0,
+            receipt: Receipt {
+                at_ms: numbers.0,
+                tag: RefundTag([9; 4]),
+            },
             cost: numbers.1,
         },
         3 => RequestBody::Reserve {

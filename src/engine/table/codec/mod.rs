@@ -26,7 +26,7 @@
 
 use ratelimit_core::policy::MAX_LIMITS;
 use ratelimit_core::types::{
-    ByteReader, Grant, MalformedBytes, ReservationId, SlotTime, StateId, put_varint,
+    ByteReader, GrantedPermits, MalformedBytes, ReservationId, SlotTime, StateId, put_varint,
 };
 use smallvec::SmallVec;
 
@@ -416,7 +416,7 @@ fn read_reservation(reader: &mut ByteReader<'_>) -> Result<ReservationEntry, Mal
         id,
         idempotency_key,
         shared: flags & SHARED != 0,
-        grant: Grant::untagged(SlotTime::from_ms(reader.varint()?), reader.varint()?),
+        grant: GrantedPermits::new(SlotTime::from_ms(reader.varint()?), reader.varint()?),
         ttl_ms: reader.varint()?,
         expires_at: SlotTime::from_ms(reader.varint()?),
     })

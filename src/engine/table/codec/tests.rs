@@ -37,7 +37,7 @@ fn sample() -> (KeyState, WindowLayout, Reservations) {
         idempotency_key: Some(8),
         shared: true,
         ttl_ms: 68_000,
-        grant: Grant::untagged(SlotTime::from_ms(2000), 3),
+        grant: GrantedPermits::new(SlotTime::from_ms(2000), 3),
         expires_at: SlotTime::from_ms(70_000),
     };
     (

@@ -7,7 +7,7 @@ use ratelimit_algorithm::reservation::{Reservations, UnknownReservation};
 use ratelimit_algorithm::{KeyState, Layers};
 use ratelimit_core::policy::Limits;
 use ratelimit_core::protocol::client::Cleared;
-use ratelimit_core::types::{Grant, SlotTime};
+use ratelimit_core::types::{Grant, GrantedPermits, RefundTag};
 
 use super::effective_limits::EffectiveLimits;
 use super::locked::LockedKey;
@@ -35,7 +35,14 @@ pub(crate) fn update(
             }
             Ok(reset(key, found, &effective))
         }
-        KeyUpdate::Refund(grant) => refund(key, found, &effective, grant),
+        KeyUpdate::Refund(grant) => match found {
+            Some(index) => refund_grant(key, index, &effective, grant),
+            None => Ok(AppliedUpdate::NO_CHANGE),
+        },
+        KeyUpdate::RefundOldest(cost) => match found {
+            Some(index) => refund(key, index, &effective, GrantedPermits::oldest(cost)),
+            None => Ok(AppliedUpdate::NO_CHANGE),
+        },
         KeyUpdate::Settle(id, actual) => {
             change_reservation(key, found, &effective, |open, state, limits| {
                 open.settle(state, limits, id, actual, context)
@@ -101,31 +108,52 @@ pub(crate) fn charge(key: &mut LockedKey<'_>) -> Result<AppliedCharge, UpdateErr
     })
 }
 
-fn refund(
+fn refund_grant(
     key: &mut LockedKey<'_>,
-    found: Option<RecordIndex>,
+    index: RecordIndex,
     effective: &EffectiveLimits<'_>,
     grant: Grant,
 ) -> Result<AppliedUpdate, UpdateError> {
-    let Some(index) = found else {
-        return Ok(AppliedUpdate::NO_CHANGE);
-    };
     if is_void(key, index, grant) {
         return Ok(AppliedUpdate::IGNORED);
     }
+    // The limits would treat a time in the future like an unknown one, and refund their oldest
+    // permits. Only some callers may ask for that.
+    if grant.at > key.now {
+        return Ok(AppliedUpdate::NO_CHANGE);
+    }
+    let permits = GrantedPermits::new(grant.at, grant.cost);
+    refund(key, index, effective, permits)
+}
 
+/// Refunds `permits` as a grant with the key's current tag, for tests that keep no receipts.
+#[cfg(test)]
+pub(crate) fn refund_with_current_tag(
+    key: &mut LockedKey<'_>,
+    GrantedPermits { at, cost }: GrantedPermits,
+) -> Result<AppliedUpdate, UpdateError> {
+    let found = key.find()?;
+    let effective = EffectiveLimits::beneath_block(key, found);
+    records::follow_policy_change(key, found, &effective);
+    let Some(tag) = found.and_then(|index| current_tag(key, index)) else {
+        return Ok(AppliedUpdate::NO_CHANGE);
+    };
+    update(key, KeyUpdate::Refund(Grant { at, cost, tag }))
+}
+
+fn refund(
+    key: &mut LockedKey<'_>,
+    index: RecordIndex,
+    effective: &EffectiveLimits<'_>,
+    permits: GrantedPermits,
+) -> Result<AppliedUpdate, UpdateError> {
     let limits = limits_for_update(key, index, effective)?;
     let now = key.now;
-    // A quota or a token bucket would treat a time in the future like an unknown one. Only some
-    // callers may refund without a time, so such a refund returns nothing.
-    let is_in_future = grant.at > now && grant.at != SlotTime::MAX;
     let mut refunded = 0;
     let mut changed_block = false;
     key.stripe.modify_with_reservations(index, |state, _| {
-        if !is_in_future {
-            refunded = state.refund(&limits, grant, effective.context);
-            changed_block = state.excuse(grant, now);
-        }
+        refunded = state.refund(&limits, permits, effective.context);
+        changed_block = state.excuse(permits, now);
     });
 
     if refunded == 0 && !changed_block {
@@ -141,10 +169,13 @@ fn refund(
 /// Whether a refund of `grant` could take the permits of other grants. See
 /// [`crate::table::tenure`].
 fn is_void(key: &LockedKey<'_>, index: RecordIndex, grant: Grant) -> bool {
-    let current_tag = key.refund_tag(key.windows_of(index).into_iter());
-    let has_other_tag = grant.tag.is_some() && grant.tag != current_tag;
+    let has_other_tag = current_tag(key, index) != Some(grant.tag);
     let reservations = key.stripe.reservations(key.query.id);
     has_other_tag || reservations.was_reset_after(grant.at, key.now)
+}
+
+fn current_tag(key: &LockedKey<'_>, index: RecordIndex) -> Option<RefundTag> {
+    key.refund_tag(key.windows_of(index).into_iter())
 }
 
 /// Applies `change` to the key's open reservations and counts, and commits the result.

@@ -33,6 +33,8 @@ mod records;
 mod reservations;
 mod waiters;
 
+#[cfg(test)]
+pub(crate) use adjustments::refund_with_current_tag;
 pub(crate) use adjustments::{charge, set_usage, update};
 pub(crate) use blocks::known_block;
 pub(crate) use checks::{check, check_at_home, peek};

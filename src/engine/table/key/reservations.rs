@@ -3,7 +3,7 @@
 use ratelimit_algorithm::Verdict;
 use ratelimit_algorithm::layout::WindowSpec;
 use ratelimit_algorithm::reservation::ReservationRequest;
-use ratelimit_core::types::{Grant, ReservationId};
+use ratelimit_core::types::{GrantedPermits, ReservationId};
 
 use super::effective_limits::EffectiveLimits;
 use super::locked::LockedKey;
@@ -50,7 +50,7 @@ pub(crate) fn reserve(
         return Ok((denial, None));
     }
 
-    let grant = Grant::untagged(now, cost);
+    let grant = GrantedPermits::new(now, cost);
     key.stripe
         .modify_with_reservations(index, |state, open| open.open(state, request, grant));
     let commit_seq = key.record_change(index, StateFlags::NEEDS_FULL_COMMIT);
@@ -66,7 +66,7 @@ fn repeat_grant(
     key: &mut LockedKey<'_>,
     index: RecordIndex,
     effective: &EffectiveLimits<'_>,
-    grant: Grant,
+    grant: GrantedPermits,
 ) -> Decided {
     key.stripe.count_decision(true);
     key.stripe.mark_recent(index);

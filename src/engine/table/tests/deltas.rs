@@ -6,7 +6,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 use ratelimit_algorithm::Quarantine;
 use ratelimit_core::policy::KeyOverride;
-use ratelimit_core::types::{Grant, NodeId, Position, ReservationId, Slot};
+use ratelimit_core::types::{GrantedPermits, NodeId, Position, ReservationId, Slot};
 
 use super::harness::{
     SLOTS, TestNode, capacity, epoch, is_granted, limits, ms, slot_set, start_of, state_id,
@@ -241,8 +241,8 @@ impl Step {
                 node.check(KEY, cost).ok();
             }
             Self::Refund => {
-                let grant = Grant::untagged(node.now, 1);
-                node.update(KEY, KeyUpdate::Refund(grant)).unwrap();
+                let grant = GrantedPermits::new(node.now, 1);
+                node.refund(KEY, grant).unwrap();
             }
             Self::Charge(cost) => drop(node.charge(KEY, cost).unwrap()),
             Self::Reset => {

@@ -1,13 +1,11 @@
 //! Expiry and eviction, mostly in tables with more states than one pass looks at.
 
-use ratelimit_core::types::{Grant, ReservationId, SlotTime, SplitMix64, StateId};
+use ratelimit_core::types::{GrantedPermits, ReservationId, SlotTime, SplitMix64, StateId};
 
 use super::harness::{TestNode, capacity, is_granted, limits, ms, query, state_id};
 use crate::table::query::AppliedUpdate;
 use crate::table::stripes::{STRIPE_COUNT, stripe_of};
-use crate::table::{
-    KeyQuery, KeyUpdate, NoVerdict, ReservationRequest, TableCapacity, Unusable, key,
-};
+use crate::table::{KeyQuery, NoVerdict, ReservationRequest, TableCapacity, Unusable, key};
 
 const UNLIMITED: TableCapacity = capacity(u64::MAX);
 const MANY_KEYS: u64 = 100 * STRIPE_COUNT as u64;
@@ -150,10 +148,10 @@ fn without_a_store_a_refunded_key_expires_like_any_other() {
     };
     let at = ms(5);
     node.table.check(at, &query).unwrap();
-    let refund = KeyUpdate::Refund(Grant::untagged(at, 1));
+    let permits = GrantedPermits::new(at, 1);
     assert_eq!(
         node.table
-            .with_key(at, &query, |key| key::update(key, refund)),
+            .with_key(at, &query, |key| key::refund_with_current_tag(key, permits)),
         Ok(AppliedUpdate {
             permits: 1,
             ..AppliedUpdate::NO_CHANGE

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ratelimit_core::policy::{KeyOverride, MAX_LEASE_MS};
-use ratelimit_core::types::{Grant, NodeId, ReservationId};
+use ratelimit_core::types::{GrantedPermits, NodeId, ReservationId};
 
 use super::harness::{
     OWNER, SLOTS, TestNode, capacity, epoch, is_granted, limits, ms, query, state_id,
@@ -229,8 +229,8 @@ fn is_blocked(node: &mut TestNode) -> bool {
 }
 
 fn refund(node: &mut TestNode, at_ms: u64, cost: u64) {
-    let grant = Grant::untagged(ms(at_ms), cost);
-    node.update(KEY, KeyUpdate::Refund(grant)).unwrap();
+    let grant = GrantedPermits::new(ms(at_ms), cost);
+    node.refund(KEY, grant).unwrap();
 }
 
 #[test]
@@ -270,7 +270,7 @@ fn a_block_outlasts_cancellations_and_refunds_of_other_permits() {
     assert!(is_granted(reserve(&mut node, 1, 2)));
     assert!(!is_granted(node.check(KEY, 1)));
     refund(&mut node, 0, 1);
-    refund(&mut node, u64::MAX, 1);
+    node.update(KEY, KeyUpdate::RefundOldest(1)).unwrap();
     node.update(KEY, KeyUpdate::Settle(ReservationId(1), 0))
         .unwrap();
     assert!(is_blocked(&mut node));

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
-use ratelimit_core::types::{Grant, SlotTime, StateId};
+use ratelimit_core::types::{GrantedPermits, SlotTime, StateId};
 
 use super::harness::{KEY_COUNT, SLOTS, Step, TestNode, any_step, capacity, limits, slot_set};
 use crate::table::codec::Row;
@@ -53,8 +53,8 @@ fn apply(node: &mut TestNode, step: Step) {
             node.check(key, cost).unwrap();
         }
         Step::Refund { key, cost } => {
-            let grant = Grant::untagged(node.now, cost);
-            node.update(key, KeyUpdate::Refund(grant)).unwrap();
+            let grant = GrantedPermits::new(node.now, cost);
+            node.refund(key, grant).unwrap();
         }
         Step::Charge { key, cost } => {
             node.charge(key, cost).unwrap().unwrap();

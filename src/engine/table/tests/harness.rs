@@ -8,7 +8,9 @@ use proptest::prelude::*;
 use ratelimit_algorithm::layout::WindowLayout;
 use ratelimit_algorithm::{WallClock, WallTime};
 use ratelimit_core::policy::{Limits, Policy};
-use ratelimit_core::types::{Epoch, NodeId, Position, Slot, SlotSet, SlotTime, StateId};
+use ratelimit_core::types::{
+    Epoch, GrantedPermits, NodeId, Position, Slot, SlotSet, SlotTime, StateId,
+};
 
 use crate::table::codec::Row;
 use crate::table::manifest::{InstalledSlot, SlotManifest};
@@ -376,6 +378,12 @@ impl TestNode {
             KeyUpdate::Reset => applied.cleared.permits,
             _ => applied.permits,
         })
+    }
+
+    /// Refunds `permits` whatever has become of their tag, and returns how many were still counted.
+    pub(super) fn refund(&mut self, key: u8, permits: GrantedPermits) -> Result<u64, UpdateError> {
+        let result = self.command(key, |key| key::refund_with_current_tag(key, permits));
+        result.map(|applied| applied.permits)
     }
 
     /// Returns whether the cost has fitted, as the outcome of a check.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 use proptest::{option, sample};
 use ratelimit_core::policy::{KeyOverride, Limits, OverrideLayer, OverrideLimits};
-use ratelimit_core::types::Grant;
+use ratelimit_core::types::GrantedPermits;
 
 use super::harness::{TestNode, capacity, is_granted, limits, ms};
 use crate::table::{Decided, KeyUpdate, LayerChange, NoVerdict, key};
@@ -220,13 +220,13 @@ impl Model {
         before.remove(&layer)
     }
 
-    fn refund(&mut self) -> Option<Grant> {
+    fn refund(&mut self) -> Option<GrantedPermits> {
         let at = ms(self.grants.pop()?);
         self.excess = self.excess.saturating_sub(1);
         if self.excess == 0 {
             self.block_for_ms = 0;
         }
-        Some(Grant::untagged(at, 1))
+        Some(GrantedPermits::new(at, 1))
     }
 
     fn reset(&mut self) {
@@ -322,8 +322,8 @@ fn compare_with_model(limits_of: fn(u64) -> Limits, steps: Vec<Step>) {
             }
             Step::Refund => {
                 if let Some(&at_ms) = model.grants.last() {
-                    let grant = Grant::untagged(ms(at_ms), 1);
-                    let refunded = node.update(KEY, KeyUpdate::Refund(grant));
+                    let grant = GrantedPermits::new(ms(at_ms), 1);
+                    let refunded = node.refund(KEY, grant);
                     // A refund is either applied in full or, after a change of windows, ignored.
                     if refunded != Ok(0) || !may_have_changed_windows {
                         assert_eq!((refunded, model.refund()), (Ok(1), Some(grant)));

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use ratelimit_algorithm::layout::WindowLayout;
 use ratelimit_algorithm::reservation::Reservations;
 use ratelimit_algorithm::{KeyState, Verdict};
-use ratelimit_core::types::{Grant, ReservationId, SlotTime};
+use ratelimit_core::types::{GrantedPermits, ReservationId, SlotTime};
 
 use super::harness::{Step, TestNode, any_step, capacity, one_or_two_limits, state_id};
 use crate::table::record_map::{RECORD_BYTES, StateFlags};
@@ -23,7 +23,7 @@ pub(super) struct Model {
 struct ModelKey {
     state: KeyState,
     reservations: Reservations,
-    last_grant: Option<Grant>,
+    last_grant: Option<GrantedPermits>,
     last_id: u64,
 }
 
@@ -48,7 +48,7 @@ impl Model {
                 let expected = state.check(&limits, cost, now).unwrap();
                 assert_decided(node.check(key, cost), expected, now);
                 if expected.granted && cost > 0 {
-                    *last_grant = Some(Grant::untagged(now, cost));
+                    *last_grant = Some(GrantedPermits::new(now, cost));
                 }
             }
             Step::Refund { cost, .. } => {
@@ -61,7 +61,7 @@ impl Model {
                 } else {
                     state.refund(&limits, grant, now)
                 };
-                assert_eq!(node.update(key, KeyUpdate::Refund(grant)), Ok(expected));
+                assert_eq!(node.refund(key, grant), Ok(expected));
             }
             Step::Reserve { cost, .. } => {
                 *last_id += 1;
@@ -72,7 +72,7 @@ impl Model {
                 };
                 let expected = state.check(&limits, cost, now).unwrap();
                 if expected.granted {
-                    reservations.open(state, request, Grant::untagged(now, cost));
+                    reservations.open(state, request, GrantedPermits::new(now, cost));
                 }
                 assert_decided(node.reserve(key, cost, request), expected, now);
             }

@@ -1,6 +1,6 @@
 //! Window changes and resets, and how they survive eviction and WAL replay.
 
-use ratelimit_core::types::Grant;
+use ratelimit_core::types::GrantedPermits;
 
 use super::harness::{TestNode, capacity, is_granted, limits, ms, state_id};
 use crate::table::codec::quarantine_row;
@@ -14,10 +14,6 @@ fn node_with(limit: &str) -> TestNode {
 fn check_at(node: &mut TestNode, at_ms: u64, cost: u64) -> bool {
     node.now = ms(at_ms);
     is_granted(node.check(0, cost))
-}
-
-fn refund(at_ms: u64, cost: u64) -> KeyUpdate {
-    KeyUpdate::Refund(Grant::untagged(ms(at_ms), cost))
 }
 
 #[test]
@@ -106,7 +102,7 @@ fn refunding_a_grant_from_before_a_reset_does_nothing() {
         if restart {
             node.restart();
         }
-        assert_eq!(node.update(0, refund(5, 500)), Ok(0));
+        assert_eq!(node.refund(0, GrantedPermits::new(ms(5), 500)), Ok(0));
         assert!(!check_at(&mut node, 8, 1));
     }
 }
@@ -122,7 +118,7 @@ fn refunding_a_grant_from_before_a_reset_does_nothing_after_the_window_grows() {
     assert!(!check_at(&mut node, 30_000, 1));
     // Under the old window, the reset marker would have expired by now.
     node.now = ms(70_000);
-    assert_eq!(node.update(0, refund(0, 50)), Ok(0));
+    assert_eq!(node.refund(0, GrantedPermits::new(ms(0), 50)), Ok(0));
     assert!(!check_at(&mut node, 70_000, 1));
 }
 
@@ -153,6 +149,6 @@ fn a_reset_ends_the_keys_quarantine_across_restarts() {
             "{other:?}"
         );
         // This grant predates the loss, but is in the same bucket as the new one.
-        assert_eq!(node.update(2, refund(350, 100)), Ok(0));
+        assert_eq!(node.refund(2, GrantedPermits::new(ms(350), 100)), Ok(0));
     }
 }

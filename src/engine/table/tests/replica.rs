@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use ratelimit_algorithm::reservation::{ReservationEntry, ResetMarker};
 use ratelimit_algorithm::window::Bucket;
 use ratelimit_core::types::{
-    Grant, NodeId, Position, ReservationId, Slot, SlotPosition, SlotTime, StateId,
+    GrantedPermits, NodeId, Position, ReservationId, Slot, SlotPosition, SlotTime, StateId,
 };
 
 use super::harness::{
@@ -25,7 +25,7 @@ const SLOT: Slot = SLOTS[0];
 /// The owner of both test slots.
 struct TestOwner {
     node: TestNode,
-    last_grants: BTreeMap<u8, Grant>,
+    last_grants: BTreeMap<u8, GrantedPermits>,
     last_reservations: BTreeMap<u8, u64>,
 }
 
@@ -57,13 +57,13 @@ impl TestOwner {
                     ..
                 }) = node.check(key, cost)
                 {
-                    self.last_grants.insert(key, Grant::untagged(at, cost));
+                    self.last_grants.insert(key, GrantedPermits::new(at, cost));
                 }
             }
             Step::Refund { key, cost } => {
                 if let Some(mut grant) = self.last_grants.remove(&key) {
                     grant.cost = grant.cost.min(cost);
-                    node.update(key, KeyUpdate::Refund(grant)).unwrap();
+                    node.refund(key, grant).unwrap();
                 }
             }
             Step::Reserve { key, cost } => {

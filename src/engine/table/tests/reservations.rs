@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use ratelimit_algorithm::reservation::{MAX_RESERVATIONS, ReservationEntry};
 use ratelimit_core::policy::Limits;
 use ratelimit_core::protocol::replication::MAX_GROUPS_BYTES;
-use ratelimit_core::types::{Grant, ReservationId, SlotTime};
+use ratelimit_core::types::{GrantedPermits, ReservationId, SlotTime};
 
 use super::harness::{TestNode, capacity, is_granted, limits, ms, query, state_id};
 use crate::table::codec::{MAX_ROW_BYTES, decode_row};
@@ -84,7 +84,7 @@ impl Ledger {
                 id: request.id,
                 idempotency_key: key,
                 shared: false,
-                grant: Grant::untagged(now, cost),
+                grant: GrantedPermits::new(now, cost),
                 ttl_ms: TTL_MS,
                 expires_at: now,
             }

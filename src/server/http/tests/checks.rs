@@ -2,7 +2,7 @@
 
 use ratelimit_core::api::AtomicError;
 use ratelimit_core::policy::Limits;
-use ratelimit_core::protocol::client::{Receipt, WireDecision, WireSource};
+use ratelimit_core::protocol::client::{WireDecision, WireSource};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::TokenRole;
 use ratelimit_engine::OWNER_UNREACHABLE;
@@ -67,7 +67,7 @@ fn headers_and_body_name_the_limit_that_decided() {
             replenish_after_ms: 4500,
             retry_after_ms,
             source: WireSource::Owner,
-            receipt: Receipt::None,
+            receipt: None,
             limits: Some(Box::new(limits.clone())),
         };
         let response = renderer.check(DecisionView {

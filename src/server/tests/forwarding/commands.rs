@@ -1,12 +1,18 @@
 use ratelimit_cluster::proxy::deferred::CommandResponse;
-use ratelimit_core::protocol::client::{PolicyKey, RequestBody, ResponseBody};
+use ratelimit_core::protocol::client::{PolicyKey, Receipt, RequestBody, ResponseBody};
+use ratelimit_core::types::RefundTag;
 
 use super::*;
+
+pub(super) const RECEIPT: Receipt = Receipt {
+    at_ms: 1,
+    tag: RefundTag([0; 4]),
+};
 
 pub(super) fn refund(key: &str) -> RequestBody<'_> {
     RequestBody::Refund {
         target: PolicyKey::named("free", key),
-        at_ms: 1,
+        receipt: RECEIPT,
         cost: 3,
     }
 }

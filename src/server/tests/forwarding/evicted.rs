@@ -1,5 +1,6 @@
 //! Requests whose keys must be read from disk.
 
+use super::commands::RECEIPT;
 use ratelimit_cluster::proxy::deferred::CommandResponse;
 use ratelimit_core::protocol::client::{RequestBody, ResponseBody};
 
@@ -100,7 +101,7 @@ async fn a_slow_commit_times_out() {
     assert_eq!(results.await, [Err(WireError::ResponseLost)]);
     let refund = RequestBody::Refund {
         target: request("held", "10:a").target,
-        at_ms: 1,
+        receipt: RECEIPT,
         cost: 3,
     };
     let retry = &one.backend.router.retry;
@@ -119,7 +120,7 @@ async fn a_command_on_an_evicted_key_is_executed_once() {
     let one = cluster.node(1);
     let refund = RequestBody::Refund {
         target: request("free", EVICTED).target,
-        at_ms: 1,
+        receipt: RECEIPT,
         cost: 3,
     };
     let CommandResponse::Deferred(task) = one.backend.command(&refund, LONG, Hop::Client) else {

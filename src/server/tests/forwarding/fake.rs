@@ -16,7 +16,7 @@ use ratelimit_core::policy::address::Ipv6Prefix;
 use ratelimit_core::policy::descriptors::DescriptorRules;
 use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse};
 use ratelimit_core::protocol::client::{
-    CallerId, CheckRequest, PolicyKey, PolicyRef, Receipt, RequestBody, ResponseBody, WaitContext,
+    CallerId, CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WaitContext,
     WaitRequest, WireDecision, WireSource,
 };
 use ratelimit_core::protocol::error::WireError;
@@ -97,7 +97,7 @@ pub(super) fn decision(allowed: bool, key: &str) -> WireDecision {
         replenish_after_ms: 0,
         retry_after_ms: 0,
         source: WireSource::Owner,
-        receipt: Receipt::None,
+        receipt: None,
         limits: None,
     }
 }
