@@ -274,15 +274,11 @@ impl CallDriver {
         let route = body.command_target().and_then(|target| self.route(target));
         let slot = route.map(|route| route.slot);
         match body {
-            RequestBody::Reserve {
-                check,
-                idempotency_key,
-                ..
-            } => {
+            RequestBody::Reserve { check, terms } => {
                 let id = cacheable_id(route, is_inline(check));
                 let now = self.now();
                 // A repeated request is allowed even if the key is over its limit by now.
-                if idempotency_key.is_none()
+                if terms.idempotency_key.is_none()
                     && let Some(denial) = self.lookup_denial(id, check.cost, now)
                 {
                     coop_yield().await;
@@ -300,8 +296,7 @@ impl CallDriver {
                 }
                 Ok(response)
             }
-            RequestBody::Wait(request) => self.wait(request, WaitContext::NEW, slot, options).await,
-            RequestBody::RankedWait { request, context } => {
+            RequestBody::Wait { request, context } => {
                 self.wait(request, *context, slot, options).await
             }
             RequestBody::Usage { .. }
@@ -387,7 +382,10 @@ impl CallDriver {
             let sent_at = self.now().min(waits_until);
             let time_left = waits_until.saturating_sub(sent_at);
             let attempt = WaitRequest::new(waiter.check.clone(), waiter.reservation, time_left);
-            let request = EncodedRequest::command(&RequestBody::wait(attempt, context))?;
+            let request = EncodedRequest::command(&RequestBody::Wait {
+                request: attempt,
+                context,
+            })?;
 
             // The connection adds the time left. Even a resend gets the whole timeout on top, or
             // the denial at the end of its wait could come too late, and look like an outage.

@@ -261,8 +261,7 @@ pub fn release_command_response(
         // This refuses a check, and `Unavailable` would let its caller fail open.
         ResponseBody::Failed(WireError::TooManyReservations { .. }) => ResponseBody::Failed(error),
         ResponseBody::Failed(_)
-        | ResponseBody::Usage(_)
-        | ResponseBody::BlockedUsage { .. }
+        | ResponseBody::Usage { .. }
         | ResponseBody::Overrides { .. }
         | ResponseBody::Page { .. } => ResponseBody::Failed(unconfirmed(error)),
         _ => ResponseBody::Failed(error),

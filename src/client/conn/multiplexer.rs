@@ -615,7 +615,7 @@ impl Drop for PendingResponse {
 mod tests {
     use bytes::Bytes;
     use futures_util::FutureExt;
-    use ratelimit_core::protocol::client::{CheckRequest, WaitRequest};
+    use ratelimit_core::protocol::client::{CheckRequest, WaitContext, WaitRequest};
     use ratelimit_core::protocol::error::WireError;
 
     use super::super::send_queue::{Destination, MAX_COALESCED_CHECKS};
@@ -710,7 +710,11 @@ mod tests {
 
     fn enqueue_waiter(mux: &Arc<Multiplexer>) -> PendingResponse {
         let waiter = WaitRequest::new(CheckRequest::named("api", "k", 1), None, WAIT);
-        let request = EncodedRequest::command(&RequestBody::Wait(waiter)).unwrap();
+        let body = RequestBody::Wait {
+            request: waiter,
+            context: WaitContext::NEW,
+        };
+        let request = EncodedRequest::command(&body).unwrap();
         enqueue(mux, Payload::Request(&request))
     }
 

@@ -410,7 +410,7 @@ pub(super) fn decided(decision: WireDecision) -> ResponseBody {
 /// Returns the id that a reserve request proposes.
 pub(super) fn proposed_id(frame: &Frame) -> u64 {
     match frame.request().body {
-        RequestBody::Reserve { id, .. } => id,
+        RequestBody::Reserve { terms, .. } => terms.id,
         other => panic!("{other:?}"),
     }
 }

@@ -10,7 +10,7 @@ use super::fake_node::{FakeNode, Frame, decided, granted, routes};
 
 fn waiter(frame: &Frame) -> WaitRequest<'_> {
     match frame.request().body {
-        RequestBody::Wait(request) | RequestBody::RankedWait { request, .. } => request,
+        RequestBody::Wait { request, .. } => request,
         other => panic!("{other:?}"),
     }
 }

@@ -32,8 +32,7 @@ const fn action(request: &RequestBody<'_>) -> Option<&'static str> {
         | RequestBody::Renew { .. }
         | RequestBody::Lease { .. }
         | RequestBody::Charge(_)
-        | RequestBody::Wait(_)
-        | RequestBody::RankedWait { .. }
+        | RequestBody::Wait { .. }
         | RequestBody::Abandon { .. }
         | RequestBody::Usage { .. }
         | RequestBody::GetOverride { .. }

@@ -178,8 +178,7 @@ impl Request for Command {
             RequestBody::Check(_)
             | RequestBody::Reserve { .. }
             | RequestBody::Lease { .. }
-            | RequestBody::Wait(_)
-            | RequestBody::RankedWait { .. }
+            | RequestBody::Wait { .. }
             | RequestBody::Pause { .. }
             | RequestBody::Renew { .. }
             | RequestBody::Settle { .. }
@@ -252,11 +251,10 @@ impl Request for Command {
             RequestBody::Lease { check, .. } => limiter
                 .owner_unreachable(&check)
                 .map(ResponseBody::unleased),
-            RequestBody::RankedWait { context, .. } if context.kind == WaiterKind::Placeholder => {
+            RequestBody::Wait { context, .. } if context.kind == WaiterKind::Placeholder => {
                 Ok(ResponseBody::Done)
             }
-            RequestBody::Wait(waiter)
-            | RequestBody::RankedWait {
+            RequestBody::Wait {
                 request: waiter, ..
             } => {
                 limiter

@@ -114,7 +114,8 @@ impl Waiter {
     /// Returns the command to forward now.
     pub(super) fn to_command(&self) -> Command {
         let context = self.context.after(self.waited_here);
-        Command::new(&RequestBody::wait(self.request(), context))
+        let request = self.request();
+        Command::new(&RequestBody::Wait { request, context })
     }
 
     /// Waits in this node's queue, and then until a grant is durable. Returns `None` if the slot is

@@ -47,7 +47,7 @@ pub async fn list_overrides(
 ) -> Result<Page<OverrideEntry>, Error> {
     let convert = |entry| match entry {
         ListEntry::Override(entry) => Some(entry),
-        ListEntry::Usage(_) | ListEntry::BlockedUsage { .. } => None,
+        ListEntry::Usage(_) => None,
     };
     let filter = ListFilter::Overrides(filter.clone());
     let request = ListRequest { filter, cursor };
@@ -62,13 +62,15 @@ pub async fn list_usage(
     timeout: Duration,
 ) -> Result<Page<UsageEntry>, Error> {
     let convert = |entry: ListEntry| {
-        let (entry, block) = entry.into_usage()?;
+        let ListEntry::Usage(entry) = entry else {
+            return None;
+        };
         Some(UsageEntry {
             key: entry.key,
             tier: entry.tier,
             share: filter.share(&entry.limits),
             limits: entry.limits.iter().map(Usage::from_wire).collect(),
-            block: block.map(Block::from_wire),
+            block: entry.block.map(Block::from_wire),
         })
     };
     let filter = ListFilter::Usage(filter.clone());

@@ -195,14 +195,13 @@ mod tests {
             };
             let response = match (error, command) {
                 (Some(error), _) => Err(error.into()),
-                (None, RequestBody::Reserve { id, .. }) => Ok(ResponseBody::Reserved {
+                (None, RequestBody::Reserve { terms, .. }) => Ok(ResponseBody::Reserved {
                     decision: WireDecision::from(&Decision::allow(1, 0)),
-                    reservation: Some(*id),
+                    reservation: Some(terms.id),
                 }),
                 (
                     None,
-                    RequestBody::Wait(waiter)
-                    | RequestBody::RankedWait {
+                    RequestBody::Wait {
                         request: waiter, ..
                     },
                 ) => Ok(ResponseBody::Reserved {

@@ -11,7 +11,6 @@ use siphasher::sip::SipHasher13;
 
 use super::bounded;
 use super::error::WireError;
-use super::hello::has_blocked_usage;
 use super::listing::{Cursor, ListEntry, ListRequest};
 use super::provisional::ProvisionalDecisions;
 use super::routes::ReplicaRoutes;
@@ -72,17 +71,12 @@ pub enum RequestBody<'a> {
     },
     /// Counts an estimated cost, to be settled later. Returns [`ResponseBody::Reserved`].
     ///
-    /// If `id` or `idempotency_key` matches an open reservation of the key, nothing more is
-    /// counted. That reservation is renewed, and returned once it is durable.
+    /// If the `id` or the `idempotency_key` matches an open reservation of the key, nothing more
+    /// is counted. That reservation is renewed, and returned once it is durable.
     Reserve {
         #[serde(borrow)]
         check: CheckRequest<'a>,
-        /// How long the reservation stays open. The node caps it at one day.
-        ttl_ms: u64,
-        /// The id of the new reservation: random for each attempt, and the same if it is resent.
-        id: u64,
-        /// The same for all attempts to make one reservation, if there may be several.
-        idempotency_key: Option<u64>,
+        terms: ReservationTerms,
     },
     /// Replaces a reservation's estimate with the actual cost. Returns [`ResponseBody::Done`].
     Settle {
@@ -122,8 +116,8 @@ pub enum RequestBody<'a> {
         target: PolicyKey<'a>,
         reservation: u64,
     },
-    /// Reads a key's counts. Returns [`ResponseBody::Usage`] or [`ResponseBody::BlockedUsage`].
-    /// Fails if they are unavailable, whatever the policy's `on_failure` says.
+    /// Reads a key's counts. Returns [`ResponseBody::Usage`]. Fails if they are unavailable,
+    /// whatever the policy's `on_failure` says.
     Usage {
         #[serde(borrow)]
         target: PolicyKey<'a>,
@@ -174,7 +168,11 @@ pub enum RequestBody<'a> {
     /// A check or reservation that waits for its turn in the key's wait queue. Returns
     /// [`ResponseBody::Decisions`] with one result for a check, and [`ResponseBody::Reserved`] for
     /// a reservation.
-    Wait(#[serde(borrow)] WaitRequest<'a>),
+    Wait {
+        #[serde(borrow)]
+        request: WaitRequest<'a>,
+        context: WaitContext,
+    },
     /// Drops a waiter whose caller has gone.
     Abandon {
         /// The id of the `Wait` request on this stream.
@@ -189,12 +187,6 @@ pub enum RequestBody<'a> {
         duration_ms: u64,
         /// Allows a key that looks like a range or a prefix.
         literal: bool,
-    },
-    /// Like `Wait`, for a call that has waited before or has several keys.
-    RankedWait {
-        #[serde(borrow)]
-        request: WaitRequest<'a>,
-        context: WaitContext,
     },
     /// Changes the named fields of one layer, atomically. Unlike `SetOverride`, it refuses a change
     /// that would have no effect. Returns [`ResponseBody::PatchedOverride`] once the change is
@@ -214,23 +206,12 @@ pub enum RequestBody<'a> {
 }
 
 impl<'a> RequestBody<'a> {
-    /// The request of a waiter, in the oldest encoding that can carry it.
-    pub fn wait(request: WaitRequest<'a>, context: WaitContext) -> Self {
-        if context == WaitContext::NEW {
-            Self::Wait(request)
-        } else {
-            Self::RankedWait { request, context }
-        }
-    }
-
     /// The waiter and its context, if the request is a waiter.
-    #[expect(clippy::wildcard_enum_match_arm, reason = "picks two variants")]
     pub const fn as_wait(&self) -> Option<(&WaitRequest<'a>, WaitContext)> {
-        match self {
-            Self::Wait(request) => Some((request, WaitContext::NEW)),
-            Self::RankedWait { request, context } => Some((request, *context)),
-            _ => None,
-        }
+        let Self::Wait { request, context } = self else {
+            return None;
+        };
+        Some((request, *context))
     }
 
     /// The request that refunds `grant`.
@@ -247,8 +228,7 @@ impl<'a> RequestBody<'a> {
         let (Self::Reserve { check, .. }
         | Self::Lease { check, .. }
         | Self::Charge(check)
-        | Self::Wait(WaitRequest { check, .. })
-        | Self::RankedWait {
+        | Self::Wait {
             request: WaitRequest { check, .. },
             ..
         }) = self
@@ -271,8 +251,7 @@ impl<'a> RequestBody<'a> {
             | Self::Peek(_)
             | Self::Reserve { .. }
             | Self::Lease { .. }
-            | Self::Wait(_)
-            | Self::RankedWait { .. }
+            | Self::Wait { .. }
             | Self::Charge(_)
             // Whatever has been stored for a key can be read, closed and removed.
             | Self::Refund { .. }
@@ -312,7 +291,7 @@ impl<'a> RequestBody<'a> {
             Self::Reserve { check, .. } | Self::Lease { check, .. } | Self::Charge(check) => {
                 Some(&check.target)
             }
-            Self::Wait(request) | Self::RankedWait { request, .. } => Some(&request.check.target),
+            Self::Wait { request, .. } => Some(&request.check.target),
             Self::Check(_)
             | Self::Peek(_)
             | Self::ReplicaRoutes { .. }
@@ -407,12 +386,14 @@ impl WaitContext {
     }
 }
 
-/// The fields of a [`RequestBody::Reserve`] other than its check.
+/// The reservation that a grant is to open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReservationTerms {
-    /// Measured from the grant.
+    /// How long the reservation stays open, measured from the grant. The node caps it at one day.
     pub ttl_ms: u64,
+    /// The id of the new reservation: random for each attempt, and the same if it is resent.
     pub id: u64,
+    /// The same for all attempts to make one reservation, if there may be several.
     pub idempotency_key: Option<u64>,
 }
 
@@ -553,8 +534,12 @@ pub enum ResponseBody {
     /// The whole request failed.
     Failed(WireError),
     ReplicaRoutes(Box<ReplicaRoutes>),
-    /// One entry per limit, in the policy's order.
-    Usage(#[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")] Vec<WireUsage>),
+    Usage {
+        /// One entry per limit, in the policy's order, even while a block lies on top of them.
+        #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")]
+        limits: Vec<WireUsage>,
+        block: Option<WireBlock>,
+    },
     /// Results that are ready while other checks of the request are slow. Each is sent early at
     /// most once, and again in the [`Self::Decisions`] that still follow.
     EarlyDecisions(
@@ -591,12 +576,6 @@ pub enum ResponseBody {
     /// A `Refund` has changed nothing, and its permits may stay counted.
     RefundIgnored,
     PatchedOverride(Box<OverrideChange>),
-    /// Like `Usage`, for a key that is blocked. Needs protocol version 3.
-    BlockedUsage {
-        #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")]
-        limits: Vec<WireUsage>,
-        block: WireBlock,
-    },
     /// Precedes the [`Self::Decisions`] of a forwarded request. It is never sent to a client.
     Provisional(Box<ProvisionalDecisions>),
     /// A charge was counted, unless the key's limits are `unlimited` or `blocked`.
@@ -657,31 +636,6 @@ impl ResponseBody {
         }
     }
 
-    /// Removes what a connection of protocol `version` cannot carry.
-    pub fn downgrade(&mut self, version: u16) {
-        if !has_blocked_usage(version) {
-            self.remove_blocks();
-        }
-    }
-
-    fn remove_blocks(&mut self) {
-        if let Self::BlockedUsage { limits, block } = self {
-            let limits = if block.automatic {
-                limits.clone()
-            } else {
-                WireUsage::of_blocked_key()
-            };
-            *self = Self::Usage(limits);
-        }
-        if let Self::Page { entries, .. } = self {
-            for listed in entries {
-                if let ListEntry::BlockedUsage { entry, .. } = listed {
-                    *listed = ListEntry::Usage(entry.clone());
-                }
-            }
-        }
-    }
-
     /// All decisions of the response, in order.
     pub fn decisions_mut(&mut self) -> Box<dyn Iterator<Item = &mut WireDecision> + '_> {
         match self {
@@ -698,8 +652,7 @@ impl ResponseBody {
             | Self::Done
             | Self::Failed(_)
             | Self::ReplicaRoutes(_)
-            | Self::Usage(_)
-            | Self::BlockedUsage { .. }
+            | Self::Usage { .. }
             | Self::Overrides { .. }
             | Self::ReplacedOverride(_)
             | Self::PatchedOverride(_)

@@ -18,11 +18,6 @@ pub const fn has_trailers(version: u16) -> bool {
     version >= 3
 }
 
-/// Whether a connection of this protocol version carries a key's block together with its usage.
-pub const fn has_blocked_usage(version: u16) -> bool {
-    version >= 3
-}
-
 /// The client's first message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {

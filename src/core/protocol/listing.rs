@@ -144,22 +144,6 @@ impl Eq for UsageFilter {}
 pub enum ListEntry {
     Override(OverrideEntry),
     Usage(WireUsageEntry),
-    /// Like `Usage`, for a key that is blocked. Needs protocol version 3.
-    BlockedUsage {
-        entry: WireUsageEntry,
-        block: WireBlock,
-    },
-}
-
-impl ListEntry {
-    /// A key's usage and its block, unless this is an override.
-    pub fn into_usage(self) -> Option<(WireUsageEntry, Option<WireBlock>)> {
-        match self {
-            Self::Override(_) => None,
-            Self::Usage(entry) => Some((entry, None)),
-            Self::BlockedUsage { entry, block } => Some((entry, Some(block))),
-        }
-    }
 }
 
 /// The wire form of a [`UsageEntry`](crate::api::UsageEntry).
@@ -169,6 +153,7 @@ pub struct WireUsageEntry {
     pub tier: Option<String>,
     #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_LIMITS>")]
     pub limits: Vec<WireUsage>,
+    pub block: Option<WireBlock>,
 }
 
 /// Where a listing continues. It is valid on every node of its cluster, does not expire, and

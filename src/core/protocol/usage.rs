@@ -19,13 +19,6 @@ pub struct WireUsage {
     pub kind: LimitKind,
 }
 
-impl WireUsage {
-    /// Before protocol version 3, the whole usage of a key that an admin or its policy blocks.
-    pub(super) fn of_blocked_key() -> Vec<Self> {
-        vec![Self::default()]
-    }
-}
-
 /// The wire form of a [`Block`](crate::api::Block).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WireBlock {

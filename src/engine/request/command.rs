@@ -71,8 +71,7 @@ impl CommandHandler<'_> {
                 | ResponseBody::Cleared(_)
                 | ResponseBody::RefundIgnored
                 | ResponseBody::Charged { .. }
-                | ResponseBody::Usage(_)
-                | ResponseBody::BlockedUsage { .. }
+                | ResponseBody::Usage { .. }
                 | ResponseBody::Overrides { .. }
                 | ResponseBody::Failed(
                     WireError::UnknownReservation | WireError::TooManyReservations { .. }
@@ -158,16 +157,11 @@ impl CommandHandler<'_> {
             RequestBody::RefundOldest { target, cost } => {
                 self.refund(target, KeyUpdate::RefundOldest(*cost), on_evicted)
             }
-            RequestBody::Reserve {
-                check,
-                ttl_ms,
-                id,
-                idempotency_key,
-            } => {
+            RequestBody::Reserve { check, terms } => {
                 let request = ReservationRequest {
-                    id: ReservationId(*id),
-                    idempotency_key: *idempotency_key,
-                    ttl_ms: *ttl_ms,
+                    id: ReservationId(terms.id),
+                    idempotency_key: terms.idempotency_key,
+                    ttl_ms: terms.ttl_ms,
                 };
                 self.reserve(check, request, on_evicted)
             }
@@ -228,8 +222,7 @@ impl CommandHandler<'_> {
             RequestBody::Check(_)
             | RequestBody::Peek(_)
             | RequestBody::ReplicaRoutes { .. }
-            | RequestBody::Wait(_)
-            | RequestBody::RankedWait { .. }
+            | RequestBody::Wait { .. }
             | RequestBody::Abandon { .. } => {
                 let reason = "the request is not a command".into();
                 Err(WireError::Malformed { reason }.into())
@@ -589,10 +582,8 @@ impl CommandHandler<'_> {
 
 fn usage_response(usage: KeyUsage) -> ResponseBody {
     let limits = usage.limits.into_iter().map(WireUsage::from).collect();
-    match usage.block {
-        Some(block) => ResponseBody::BlockedUsage { limits, block },
-        None => ResponseBody::Usage(limits),
-    }
+    let block = usage.block;
+    ResponseBody::Usage { limits, block }
 }
 
 /// The name of a policy that can have overrides. Fails for an inline policy.

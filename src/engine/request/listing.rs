@@ -256,11 +256,13 @@ impl<'a> Listing<'a> {
                     let layers = key.state.layers();
                     let block = layers.describe_block(policy, policy.limits_for(&name.key), key.at);
                     let key = name.key.clone();
-                    let entry = WireUsageEntry { key, tier, limits };
-                    page.push(match block {
-                        Some(block) => ListEntry::BlockedUsage { entry, block },
-                        None => ListEntry::Usage(entry),
-                    });
+                    let entry = WireUsageEntry {
+                        key,
+                        tier,
+                        limits,
+                        block,
+                    };
+                    page.push(ListEntry::Usage(entry));
                 }
             }
         }

@@ -8,7 +8,9 @@ use futures_util::future::join_all;
 use ratelimit_config::PolicyFile;
 use ratelimit_core::api::check_atomic_batch;
 use ratelimit_core::policy::KeyOverride;
-use ratelimit_core::protocol::client::{CheckRequest, PolicyKey, RequestBody, ResponseBody};
+use ratelimit_core::protocol::client::{
+    CheckRequest, PolicyKey, RequestBody, ReservationTerms, ResponseBody,
+};
 
 use crate::storage::memory::MemoryStore;
 use crate::storage::store::StoreError;
@@ -129,9 +131,11 @@ async fn every_block_denies_a_repeated_reservation() {
         let is_reserved = |id| {
             let request = RequestBody::Reserve {
                 check: CheckRequest::named("api", "key", 1),
-                ttl_ms: 3_600_000,
-                id,
-                idempotency_key: Some(7),
+                terms: ReservationTerms {
+                    ttl_ms: 3_600_000,
+                    id,
+                    idempotency_key: Some(7),
+                },
             };
             let response = execute(&engine, &request);
             matches!(response, ResponseBody::Reserved { decision, .. } if decision.allowed)

@@ -3,7 +3,9 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use ratelimit_core::policy::{Durability, Limit, OnFailure, Policy, PolicySet};
-use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireSource};
+use ratelimit_core::protocol::client::{
+    CheckRequest, RequestBody, ReservationTerms, ResponseBody, WireSource,
+};
 use ratelimit_core::protocol::error::WireError;
 
 use crate::storage::store::{StoreError, StoreOp};
@@ -130,9 +132,11 @@ async fn an_oversized_reservation_and_an_unknown_cancel_do_not_count_as_errors()
     let target = check.target.clone();
     let reserve = RequestBody::Reserve {
         check,
-        ttl_ms: 1000,
-        id: 1,
-        idempotency_key: None,
+        terms: ReservationTerms {
+            ttl_ms: 1000,
+            id: 1,
+            idempotency_key: None,
+        },
     };
     let (rejected, _) = engine
         .commands()

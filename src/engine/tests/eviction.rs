@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use ratelimit_core::policy::{Durability, OnFailure};
 use ratelimit_core::protocol::client::{
-    CheckRequest, PolicyKey, RequestBody, ResponseBody, WireSource,
+    CheckRequest, PolicyKey, RequestBody, ReservationTerms, ResponseBody, WireSource,
 };
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::SlotSet;
@@ -107,9 +107,11 @@ async fn a_failed_read_loses_no_counts() {
     store.fail_read(1);
     let reserve = RequestBody::Reserve {
         check: request("key"),
-        ttl_ms: 1000,
-        id: 1,
-        idempotency_key: None,
+        terms: ReservationTerms {
+            ttl_ms: 1000,
+            id: 1,
+            idempotency_key: None,
+        },
     };
     let (rejected, _) = engine
         .commands()
@@ -193,9 +195,11 @@ async fn a_full_table_accepts_reservations_for_new_keys() {
         let key = format!("key-{n}");
         let reserve = RequestBody::Reserve {
             check: request(&key),
-            ttl_ms: 1000,
-            id: 1,
-            idempotency_key: None,
+            terms: ReservationTerms {
+                ttl_ms: 1000,
+                id: 1,
+                idempotency_key: None,
+            },
         };
         let (reserved, _) = engine
             .commands()

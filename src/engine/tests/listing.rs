@@ -91,7 +91,7 @@ fn page(
     };
     let describe = |entry| match entry {
         ListEntry::Override(entry) => entry.key,
-        ListEntry::Usage(entry) | ListEntry::BlockedUsage { entry, .. } => {
+        ListEntry::Usage(entry) => {
             format!("{}={}", entry.key, entry.limits[0].used)
         }
     };

@@ -6,7 +6,8 @@ use std::time::Duration;
 use ratelimit_config::PolicyFile;
 use ratelimit_core::policy::{KeyOverride, Limits, PolicySet};
 use ratelimit_core::protocol::client::{
-    CheckRequest, PolicyKey, RequestBody, ResponseBody, WireBlock, WireDecision, WireSource,
+    CheckRequest, PolicyKey, RequestBody, ReservationTerms, ResponseBody, WireBlock, WireDecision,
+    WireSource,
 };
 use ratelimit_core::types::Source;
 
@@ -178,9 +179,11 @@ fn unlimited_and_blocked_keys_store_nothing() {
     for (key, expected) in [("partner", true), ("203.0.113.9", false)] {
         let reserve = RequestBody::Reserve {
             check: CheckRequest::named("api", key, 9),
-            ttl_ms: 1000,
-            id: 1,
-            idempotency_key: None,
+            terms: ReservationTerms {
+                ttl_ms: 1000,
+                id: 1,
+                idempotency_key: None,
+            },
         };
         let response = engine.commands().execute(&reserve, OnEvicted::Defer);
         let Some((
@@ -209,11 +212,8 @@ fn unlimited_and_blocked_keys_store_nothing() {
             expires_in_ms: None,
             automatic: false,
         };
-        let usage = if expected {
-            ResponseBody::Usage(limits)
-        } else {
-            ResponseBody::BlockedUsage { limits, block }
-        };
+        let block = (!expected).then_some(block);
+        let usage = ResponseBody::Usage { limits, block };
         assert_eq!(response, Some((usage, None)));
     }
 }

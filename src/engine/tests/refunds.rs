@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use ratelimit_config::PolicyFile;
 use ratelimit_core::policy::{Durability, KeyOverride, Limits, PolicySet};
-use ratelimit_core::protocol::client::{CheckRequest, PolicyKey, RequestBody, ResponseBody};
+use ratelimit_core::protocol::client::{
+    CheckRequest, PolicyKey, RequestBody, ReservationTerms, ResponseBody,
+};
 use ratelimit_core::types::{Epoch, Grant, Slot, SlotTime};
 
 use crate::slots::SlotSource;
@@ -81,9 +83,11 @@ async fn a_new_tenure_ignores_earlier_receipts_but_keeps_counts_and_reservations
     let grant = grant_of(&engine, 1);
     let reserve = RequestBody::Reserve {
         check: CheckRequest::named("api", "key", 2),
-        ttl_ms: 3_600_000,
-        id: 7,
-        idempotency_key: None,
+        terms: ReservationTerms {
+            ttl_ms: 3_600_000,
+            id: 7,
+            idempotency_key: None,
+        },
     };
     execute(&engine, &reserve);
     engine.slots().freeze(&Slot::all().collect()).await.unwrap();

@@ -2,7 +2,7 @@
 
 use ratelimit_core::policy::{Durability, Limits, OnFailure, Policy};
 use ratelimit_core::protocol::client::{
-    CheckRequest, PolicyKey, RequestBody, ResponseBody, WireUsage,
+    CheckRequest, PolicyKey, RequestBody, ReservationTerms, ResponseBody, WireUsage,
 };
 use ratelimit_core::protocol::error::{Outage, WireError};
 
@@ -20,9 +20,11 @@ fn execute(engine: &Engine, body: &RequestBody<'_>) -> (ResponseBody, Option<Com
 fn reserve(engine: &Engine, id: u64, idempotency_key: Option<u64>) -> Option<u64> {
     let body = RequestBody::Reserve {
         check: CheckRequest::named("api", "key", 2),
-        ttl_ms: 3_600_000,
-        id,
-        idempotency_key,
+        terms: ReservationTerms {
+            ttl_ms: 3_600_000,
+            id,
+            idempotency_key,
+        },
     };
     let (
         ResponseBody::Reserved {
@@ -65,7 +67,7 @@ fn roll_back(engine: &Engine, reservation: u64) -> ResponseBody {
 
 fn usage(engine: &Engine) -> Result<Vec<WireUsage>, WireError> {
     match execute(engine, &RequestBody::Usage { target: TARGET }) {
-        (ResponseBody::Usage(usage), None) => Ok(usage),
+        (ResponseBody::Usage { limits, .. }, None) => Ok(limits),
         (response, _) => Err(response.into_error().unwrap()),
     }
 }
@@ -207,9 +209,11 @@ async fn settling_at_the_largest_cost_exhausts_the_key_without_overflowing() {
             &engine,
             &RequestBody::Reserve {
                 check,
-                ttl_ms: u64::MAX,
-                id,
-                idempotency_key: None,
+                terms: ReservationTerms {
+                    ttl_ms: u64::MAX,
+                    id,
+                    idempotency_key: None,
+                },
             },
         );
     }

@@ -7,7 +7,8 @@ use ratelimit_core::policy::{
     Durability, KeyOverride, Limits, OnFailure, OverrideEntry, Policy, PolicySet, RawLimit,
 };
 use ratelimit_core::protocol::client::{
-    CheckRequest, Namespace, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireSource,
+    CheckRequest, Namespace, PolicyKey, PolicyRef, RequestBody, ReservationTerms, ResponseBody,
+    WireSource,
 };
 use ratelimit_core::protocol::error::{Outage, WireError};
 use ratelimit_core::protocol::listing::{ListFilter, ListRequest, OverrideFilter};
@@ -272,9 +273,11 @@ async fn a_concurrency_limit_needs_a_reservation_within_max_ttl() {
     assert_eq!(check, Err(WireError::ReservationRequired));
     let reserve = |ttl_ms| RequestBody::Reserve {
         check: CheckRequest::named("api", "key", 1),
-        ttl_ms,
-        id: 1,
-        idempotency_key: None,
+        terms: ReservationTerms {
+            ttl_ms,
+            id: 1,
+            idempotency_key: None,
+        },
     };
     assert_invalid(execute(&engine, &reserve(60_001)), "max_ttl of 1 min;");
     execute(&engine, &reserve(60_000)).unwrap();

@@ -75,8 +75,7 @@ impl<'a> Permission<'a> {
             RequestBody::Reserve { check, .. }
             | RequestBody::Lease { check, .. }
             | RequestBody::Charge(check) => Self::for_check(&check.target.policy, protocol),
-            RequestBody::Wait(waiter)
-            | RequestBody::RankedWait {
+            RequestBody::Wait {
                 request: waiter, ..
             } => Self::for_check(&waiter.check.target.policy, protocol),
 

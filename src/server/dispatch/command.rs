@@ -90,7 +90,10 @@ fn start_waiter(
         waiter.caller = origin.caller.id(origin.address);
     }
     let policies = dispatcher.policies_to_count([&waiter.check]);
-    let command = RequestBody::wait(waiter, context);
+    let command = RequestBody::Wait {
+        request: waiter,
+        context,
+    };
     let pending = dispatcher
         .backend()
         .command(&command, timeout, dispatcher.hop());

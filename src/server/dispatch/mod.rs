@@ -297,7 +297,7 @@ impl Dispatcher {
     pub(crate) async fn command(&self, body: &RequestBody<'_>, timeout: Duration) -> ResponseBody {
         let admitted = match body {
             // The wait queues have their own bounds.
-            RequestBody::Wait(_) | RequestBody::RankedWait { .. } => Ok(timeout),
+            RequestBody::Wait { .. } => Ok(timeout),
             _ => self.admit(Admission::has_capacity, 1, timeout).await,
         };
         match admitted {

@@ -212,7 +212,7 @@ impl RequestBatch<'_> {
             }
             _ if timeout.is_zero() => Err(WireError::DeadlineExceeded),
             // The wait queues have their own bounds.
-            RequestBody::Wait(_) | RequestBody::RankedWait { .. } => {
+            RequestBody::Wait { .. } => {
                 if self.dispatcher.hop() == Hop::Client {
                     simulation::observe(&"waiter received");
                 }

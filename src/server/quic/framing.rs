@@ -46,7 +46,6 @@ pub(super) async fn read_frame<'a>(
 /// Encodes responses in the form that one stream can carry.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ResponseEncoder {
-    version: u16,
     sends_trailers: bool,
 }
 
@@ -54,7 +53,6 @@ impl ResponseEncoder {
     /// For a stream of protocol `version`, whose requests arrive by `hop`.
     pub(super) fn new(version: u16, hop: Hop) -> Self {
         Self {
-            version,
             sends_trailers: hop != Hop::Client && has_trailers(version),
         }
     }
@@ -95,7 +93,6 @@ impl ResponseEncoder {
         mut body: ResponseBody,
         out: &mut Vec<u8>,
     ) -> Result<(), FrameError> {
-        body.downgrade(self.version);
         let trailer = self.trailer(body.decisions_mut().map(|decision| &*decision));
         trailer.encode_after(&Response { id, body }, out)
     }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use ratelimit_core::protocol::admin::{CheckCounts, LatencyBucket};
+use ratelimit_core::protocol::client::ReservationTerms;
 use ratelimit_engine::CheckMode;
 
 use super::*;
@@ -61,9 +62,11 @@ fn a_latency_is_reported_at_most_a_tenth_too_high() {
 fn reserve(policy: &'static str) -> RequestBody<'static> {
     RequestBody::Reserve {
         check: single_check(policy, "k"),
-        ttl_ms: 1000,
-        id: 1,
-        idempotency_key: None,
+        terms: ReservationTerms {
+            ttl_ms: 1000,
+            id: 1,
+            idempotency_key: None,
+        },
     }
 }
 

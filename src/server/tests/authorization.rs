@@ -5,7 +5,9 @@ use std::time::Duration;
 use ratelimit_config::{PolicyFile, TokenConfig, TokenRole};
 use ratelimit_core::policy::{KeyOverride, Limit};
 use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse};
-use ratelimit_core::protocol::client::{Namespace, PolicyKey, PolicyRef, Receipt, WaitRequest};
+use ratelimit_core::protocol::client::{
+    Namespace, PolicyKey, PolicyRef, Receipt, ReservationTerms, WaitContext, WaitRequest,
+};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::hello::ALPN_ADMIN;
 use ratelimit_core::protocol::listing::{ListFilter, ListRequest, OverrideFilter, UsageFilter};
@@ -93,6 +95,7 @@ fn operations() -> Vec<(Level, Vec<Call>)> {
     let key = |key| PolicyKey::named("api", key);
     let receipt = Receipt { at_ms: 0, tag: RefundTag([0; 4]) };
     let check = || single_check("api", "k");
+    let waiter = WaitRequest::new(check(), None, Duration::from_secs(60));
     let inline = || {
         let limits = vec![Limit::per_minute(1000).into()];
         let policy = PolicyRef::Inline { namespace: Namespace::Native, name: "throttle", limits };
@@ -126,11 +129,11 @@ fn operations() -> Vec<(Level, Vec<Call>)> {
             Redis("DEL k"),
         ]),
         (Client, vec![
-            Quic(Body::Wait(WaitRequest::new(check(), None, Duration::from_secs(60)))),
+            Quic(Body::Wait { request: waiter, context: WaitContext::NEW }),
             Http("GET /v1/check/api?key=k&wait_ms=60000", ""),
         ]),
         (Client, vec![
-            Quic(Body::Reserve { check: check(), ttl_ms: 60_000, id: 1, idempotency_key: None }),
+            Quic(Body::Reserve { check: check(), terms: ReservationTerms { ttl_ms: 60_000, id: 1, idempotency_key: None } }),
             Http("POST /v1/reservations", CHECKS),
         ]),
         (Client, vec![

@@ -329,10 +329,10 @@ impl Backend for FakeBackend {
                 // In the commit after that of the grant.
                 CommandResponse::Ready(done, Some(barrier(2)))
             }
-            RequestBody::Reserve { id, .. } => {
+            RequestBody::Reserve { terms, .. } => {
                 let reserved = ResponseBody::Reserved {
                     decision: decision(true, 1),
-                    reservation: Some(*id),
+                    reservation: Some(terms.id),
                 };
                 CommandResponse::Ready(reserved, Some(barrier(1)))
             }

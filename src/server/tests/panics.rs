@@ -7,7 +7,7 @@ use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
 use ratelimit_config::{LogFormat, PolicyFile};
-use ratelimit_core::protocol::client::WaitRequest;
+use ratelimit_core::protocol::client::{ReservationTerms, WaitContext, WaitRequest};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::runtime::FailPoint;
 use ratelimit_core::runtime::containment::contained_panics;
@@ -218,9 +218,11 @@ fn a_panic_fails_one_quic_request() {
         let target = single_check("api", "k").target;
         let reserve = RequestBody::Reserve {
             check: single_check("api", "k"),
-            ttl_ms: 1000,
-            id: 7,
-            idempotency_key: None,
+            terms: ReservationTerms {
+                ttl_ms: 1000,
+                id: 7,
+                idempotency_key: None,
+            },
         };
         let requests = [
             check(1, &["api", "api"]),
@@ -248,7 +250,13 @@ fn a_panic_fails_one_quic_request() {
         let drain = [check(1, &["scarce"])];
         assert_eq!(quic_errors(&mut client, &drain).await, [None]);
         let waiter = WaitRequest::new(single_check("scarce", "k"), None, WAIT);
-        let waiter = [request(1, RequestBody::Wait(waiter))];
+        let waiter = [request(
+            1,
+            RequestBody::Wait {
+                request: waiter,
+                context: WaitContext::NEW,
+            },
+        )];
         let errors = quic_errors(&mut client, &waiter);
         let errors = node.with_panic(FailPoint::Await, errors).await;
         assert_eq!(errors, [Some(WireError::Internal)]);

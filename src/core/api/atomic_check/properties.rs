@@ -233,7 +233,7 @@ impl Owners {
         }
 
         match *command {
-            RequestBody::Reserve { id, .. } => self.reserve(key, id, time).await,
+            RequestBody::Reserve { terms, .. } => self.reserve(key, terms.id, time).await,
             RequestBody::Refund { receipt, .. } => {
                 let index = usize::try_from(receipt.at_ms).unwrap();
                 self.state.lock().grants[index].rollbacks += 1;

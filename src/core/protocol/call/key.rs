@@ -27,14 +27,8 @@ pub fn reserve(
     check: CheckRequest<'_>,
     terms: ReservationTerms,
 ) -> ClientCall<'_, (WireDecision, Option<u64>)> {
-    let request = RequestBody::Reserve {
-        check,
-        ttl_ms: terms.ttl_ms,
-        id: terms.id,
-        idempotency_key: terms.idempotency_key,
-    };
     call! {
-        request,
+        RequestBody::Reserve { check, terms },
         ResponseBody::Reserved { decision, reservation } => (decision, reservation),
     }
 }
@@ -67,12 +61,12 @@ pub fn wait(
 ) -> ClientCall<'_, (WireDecision, Option<u64>)> {
     if request.reservation.is_some() {
         return call! {
-            RequestBody::wait(request, context),
+            RequestBody::Wait { request, context },
             ResponseBody::Reserved { decision, reservation } => (decision, reservation),
         };
     }
     call! {
-        RequestBody::wait(request, context),
+        RequestBody::Wait { request, context },
         ResponseBody::Decisions(results) => (only_decision(&results)?, None),
     }
 }
@@ -87,8 +81,9 @@ pub fn keep_place(
         kind: WaiterKind::Placeholder,
         ..WaitContext::NEW.after(waited)
     };
+    let request = WaitRequest::new(check, None, duration);
     call! {
-        RequestBody::wait(WaitRequest::new(check, None, duration), context),
+        RequestBody::Wait { request, context },
         ResponseBody::Done => (),
     }
 }
@@ -146,14 +141,7 @@ pub fn pause(target: PolicyKey<'_>, duration_ms: u64, literal: bool) -> ClientCa
 pub fn usage(target: PolicyKey<'_>) -> ClientCall<'_, (Vec<WireUsage>, Option<WireBlock>)> {
     call! {
         RequestBody::Usage { target },
-        ResponseBody::Usage(limits) => {
-            if limits == WireUsage::of_blocked_key() {
-                (Vec::new(), Some(WireBlock::default()))
-            } else {
-                (limits, None)
-            }
-        },
-        ResponseBody::BlockedUsage { limits, block } => (limits, Some(block)),
+        ResponseBody::Usage { limits, block } => (limits, block),
     }
 }
 

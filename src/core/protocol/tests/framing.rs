@@ -12,7 +12,7 @@ use crate::protocol::batch::{
 };
 use crate::protocol::client::{
     CheckRequest, MAX_BATCH_SIZE, Namespace, PolicyKey, PolicyRef, Receipt, Request, RequestBody,
-    Response, ResponseBody, WireDecision, WireSource,
+    ReservationTerms, Response, ResponseBody, WireDecision, WireSource,
 };
 use crate::protocol::error::WireError;
 use crate::protocol::frame::{
@@ -267,9 +267,11 @@ fn body(variant: u8, numbers: (u64, u64), targets: &[AnyTarget]) -> RequestBody<
                 target,
                 cost: numbers.0,
             },
-            ttl_ms: numbers.1,
-            id: numbers.0,
-            idempotency_key: numbers.1.checked_sub(numbers.0),
+            terms: ReservationTerms {
+                ttl_ms: numbers.1,
+                id: numbers.0,
+                idempotency_key: numbers.1.checked_sub(numbers.0),
+            },
         },
         4 => RequestBody::Settle {
             target,

@@ -2,7 +2,6 @@
 
 mod admin;
 mod calls;
-mod downgrade;
 mod framing;
 mod golden;
 mod peer_limits;

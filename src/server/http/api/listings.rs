@@ -45,7 +45,7 @@ async fn overrides(request: ApiRequest) -> ApiResult {
     };
     let convert = |entry| match entry {
         ListEntry::Override(entry) => Some(OverrideBody::from(entry)),
-        ListEntry::Usage(_) | ListEntry::BlockedUsage { .. } => None,
+        ListEntry::Usage(_) => None,
     };
     let page = join_pages(&request, &query, ListFilter::Overrides(filter), convert).await?;
     let body = OverridesBody {
@@ -71,14 +71,16 @@ async fn usage(request: ApiRequest) -> ApiResult {
         kind: query.kind,
     };
     let convert = |entry: ListEntry| {
-        let (entry, block) = entry.into_usage()?;
+        let ListEntry::Usage(entry) = entry else {
+            return None;
+        };
         Some(KeyUsageBody {
             policy: policy.to_owned(),
             key: entry.key,
             tier: entry.tier,
             share: filter.share(&entry.limits),
             limits: entry.limits.into_iter().map(LimitUsage::from).collect(),
-            block: block.map(BlockBody::from),
+            block: entry.block.map(BlockBody::from),
         })
     };
     let page = join_pages(&request, &query, ListFilter::Usage(filter.clone()), convert).await?;

@@ -1,5 +1,7 @@
 use ratelimit_cluster::proxy::deferred::CommandResponse;
-use ratelimit_core::protocol::client::{PolicyKey, Receipt, RequestBody, ResponseBody};
+use ratelimit_core::protocol::client::{
+    PolicyKey, Receipt, RequestBody, ReservationTerms, ResponseBody,
+};
 use ratelimit_core::types::RefundTag;
 
 use super::*;
@@ -20,9 +22,11 @@ pub(super) fn refund(key: &str) -> RequestBody<'_> {
 pub(super) fn reserve(key: &str) -> RequestBody<'_> {
     RequestBody::Reserve {
         check: request("free", key),
-        ttl_ms: 1000,
-        id: 1,
-        idempotency_key: None,
+        terms: ReservationTerms {
+            ttl_ms: 1000,
+            id: 1,
+            idempotency_key: None,
+        },
     }
 }
 

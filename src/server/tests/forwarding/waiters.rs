@@ -2,7 +2,7 @@
 
 use futures_util::FutureExt;
 use ratelimit_core::protocol::client::{
-    CallerId, MAX_WAIT_MS, Request, RequestBody, ResponseBody, WaitRequest,
+    CallerId, MAX_WAIT_MS, Request, RequestBody, ResponseBody, WaitContext, WaitRequest,
 };
 use ratelimit_core::protocol::error::QueueScope;
 use ratelimit_transport::endpoint::client_endpoint;
@@ -15,12 +15,16 @@ const KEY: &str = "20:a";
 const HOUR_MS: u32 = 3_600_000;
 
 fn waiter(policy: &'static str, wait_ms: u32) -> RequestBody<'static> {
-    RequestBody::Wait(WaitRequest {
+    let request = WaitRequest {
         check: request(policy, KEY),
         reservation: None,
         wait_ms,
         caller: CallerId(7),
-    })
+    };
+    RequestBody::Wait {
+        request,
+        context: WaitContext::NEW,
+    }
 }
 
 fn grant(source: WireSource) -> ResponseBody {
@@ -38,7 +42,10 @@ async fn send_waiters(cluster: &Cluster, count: u64) -> TestClient {
 
     let numbered = |id| {
         let mut body = waiter("open", HOUR_MS);
-        if let RequestBody::Wait(waiter) = &mut body {
+        if let RequestBody::Wait {
+            request: waiter, ..
+        } = &mut body
+        {
             waiter.check.cost = id;
         }
         frame(id, body)

@@ -222,14 +222,8 @@ impl Listener {
     /// Records a request, and returns the fault that `step` has for it.
     fn record<'a>(&self, body: &RequestBody<'_>, step: &'a Value) -> &'a str {
         let kind = match body {
-            RequestBody::Wait(request) | RequestBody::RankedWait { request, .. }
-                if request.reservation.is_some() =>
-            {
-                "reserve"
-            }
-            RequestBody::Check(_) | RequestBody::Wait(_) | RequestBody::RankedWait { .. } => {
-                "check"
-            }
+            RequestBody::Wait { request, .. } if request.reservation.is_some() => "reserve",
+            RequestBody::Check(_) | RequestBody::Wait { .. } => "check",
             RequestBody::Reserve { .. } => "reserve",
             RequestBody::Settle { .. } => "settle",
             RequestBody::Renew { .. } => "renew",

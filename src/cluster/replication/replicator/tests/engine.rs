@@ -1,6 +1,7 @@
 //! The replicator together with a real engine.
 
 use ratelimit_core::policy::OnFailure;
+use ratelimit_core::protocol::client::ReservationTerms;
 
 use super::*;
 use crate::test_util::{open_engine, replicator};
@@ -139,9 +140,11 @@ async fn without_a_quorum_nothing_is_counted_and_keys_over_the_limit_are_denied(
         let check = CheckRequest::named("api", key, 1);
         let body = RequestBody::Reserve {
             check,
-            ttl_ms: 1000,
-            id: 1,
-            idempotency_key: None,
+            terms: ReservationTerms {
+                ttl_ms: 1000,
+                id: 1,
+                idempotency_key: None,
+            },
         };
         match engine.commands().execute(&body, OnEvicted::Load).unwrap().0 {
             ResponseBody::Reserved {
