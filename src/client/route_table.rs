@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use ratelimit_core::policy::address::Ipv6Prefix;
-use ratelimit_core::protocol::routes::{NO_INDEX, ReplicaRoutes};
+use ratelimit_core::protocol::routes::ReplicaRoutes;
 use ratelimit_core::types::{MAX_ADVERTISED_REPLICAS, NodeId, SLOT_COUNT, Slot};
 
 use super::conn::Endpoint;
@@ -36,7 +36,7 @@ pub(crate) enum InvalidRoutes {
 #[derive(Debug)]
 pub(crate) struct RouteTable {
     /// The version tag of the last complete routes.
-    tag: u64,
+    tag: Option<u64>,
     ipv6_prefix: Ipv6Prefix,
     nodes: Vec<KnownNode>,
     /// Indexed by slot.
@@ -48,7 +48,7 @@ pub(crate) struct RouteTable {
 impl Default for RouteTable {
     fn default() -> Self {
         Self {
-            tag: 0,
+            tag: None,
             ipv6_prefix: Ipv6Prefix::default(),
             nodes: Vec::new(),
             slots: vec![SlotReplicas::default(); Slot::count()],
@@ -91,7 +91,7 @@ impl RouteTable {
 
     /// Replaces the table with `routes` and returns whether it changed. On error it is unchanged.
     pub(crate) fn replace(&mut self, routes: &ReplicaRoutes) -> Result<bool, InvalidRoutes> {
-        if self.tag == routes.tag && self.redirect_epochs.is_empty() {
+        if self.tag == Some(routes.tag) && self.redirect_epochs.is_empty() {
             return Ok(false);
         }
         let nodes = routes.nodes.iter().map(|node| KnownNode {
@@ -100,7 +100,7 @@ impl RouteTable {
                 .filter(|endpoint| endpoint.parse().is_ok()),
         });
         *self = Self {
-            tag: routes.tag,
+            tag: Some(routes.tag),
             ipv6_prefix: routes.ipv6_prefix,
             nodes: nodes.collect(),
             slots: expand_runs(routes)?,
@@ -138,22 +138,21 @@ impl RouteTable {
 
 /// Decodes the run-length encoded slot map.
 fn expand_runs(routes: &ReplicaRoutes) -> Result<Vec<SlotReplicas>, InvalidRoutes> {
-    let slots = routes.runs.iter().map(|run| usize::from(run.0)).sum();
+    let slots = routes.runs.iter().map(|run| usize::from(run.slots)).sum();
     if slots != Slot::count() {
         return Err(InvalidRoutes::SlotCount { slots });
     }
     let mut expanded = Vec::with_capacity(slots);
-    for &(length, set_index) in &routes.runs {
-        let set = routes
+    for run in &routes.runs {
+        let replicas = *routes
             .sets
-            .get(usize::from(set_index))
+            .get(usize::from(run.set))
             .ok_or(InvalidRoutes::DanglingIndex)?;
-        let replicas = set.map(|index| (index != NO_INDEX).then_some(index));
         let mut indices = replicas.into_iter().flatten();
         if indices.any(|index| usize::from(index) >= routes.nodes.len()) {
             return Err(InvalidRoutes::DanglingIndex);
         }
-        expanded.extend(std::iter::repeat_n(replicas, usize::from(length)));
+        expanded.extend(std::iter::repeat_n(replicas, usize::from(run.slots)));
     }
     Ok(expanded)
 }
@@ -161,13 +160,13 @@ fn expand_runs(routes: &ReplicaRoutes) -> Result<Vec<SlotReplicas>, InvalidRoute
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use ratelimit_core::protocol::routes::RouteNode;
+    use ratelimit_core::protocol::routes::{RouteNode, SlotRun};
 
     use super::*;
 
     /// Builds routes in which set `n` contains only node `n`, and the set after those is empty.
     fn routes(tag: u64, nodes: &[u128], runs: &[(u16, u16)]) -> ReplicaRoutes {
-        let owners = (0..).take(nodes.len()).chain([NO_INDEX]);
+        let owners = (0..).take(nodes.len()).map(Some).chain([None]);
         let nodes = nodes.iter().map(|&node| RouteNode {
             node,
             address: format!("node-{node}.example:7400"),
@@ -177,8 +176,11 @@ mod tests {
             policies: 1,
             ipv6_prefix: Ipv6Prefix::default(),
             nodes: nodes.collect(),
-            sets: owners.map(|owner| [owner, NO_INDEX, NO_INDEX]).collect(),
-            runs: runs.to_vec(),
+            sets: owners.map(|owner| [owner, None, None]).collect(),
+            runs: runs
+                .iter()
+                .map(|&(slots, set)| SlotRun { slots, set })
+                .collect(),
         }
     }
 
@@ -225,7 +227,7 @@ mod tests {
             assert_eq!(owner(&table, 9), Some(7));
         }
         let mut dangling = routes(6, &[8], &[(4096, 0)]);
-        dangling.sets[0] = [0, NO_INDEX, 1];
+        dangling.sets[0] = [Some(0), None, Some(1)];
         assert_eq!(table.replace(&dangling), Err(InvalidRoutes::DanglingIndex));
     }
 
@@ -233,7 +235,7 @@ mod tests {
     fn a_redirect_moves_the_previous_owner_to_the_end_of_the_failover_order() {
         let mut table = RouteTable::default();
         let mut replicated = routes(5, &[7, 8, 9, 10], &[(4096, 0)]);
-        replicated.sets[0] = [0, 1, 2];
+        replicated.sets[0] = [0, 1, 2].map(Some);
         table.replace(&replicated).unwrap();
         assert_eq!(owners(&table), [7], "replicas are not owners");
         for (epoch, owner, expected) in [

@@ -141,17 +141,17 @@ async fn poll_routes(
     };
 
     let clock = router.context().clock;
-    let mut known_tag = 0;
+    let mut known_tag = None;
     loop {
         let started_at = clock.now();
         let routes = timeout(POLL_TIMEOUT, stream.poll(known_tag)).await??;
         router.apply_routes(connection.cluster, &routes)?;
-        if routes.tag == known_tag && clock.now() < started_at + MIN_UNCHANGED_INTERVAL {
+        if known_tag == Some(routes.tag) && clock.now() < started_at + MIN_UNCHANGED_INTERVAL {
             sleep(backoff.next_jittered_delay(rand::random())).await;
         } else {
             backoff.reset();
         }
-        known_tag = routes.tag;
+        known_tag = Some(routes.tag);
     }
 }
 
@@ -165,12 +165,12 @@ struct RouteStream {
 impl RouteStream {
     /// Requests the routes. The node responds when their tag differs from `known_tag`, or at the
     /// deadline.
-    async fn poll(&mut self, known_tag: u64) -> Result<ReplicaRoutes, WatchError> {
+    async fn poll(&mut self, known_tag: Option<u64>) -> Result<ReplicaRoutes, WatchError> {
         self.last_id += 1;
         let request = Request {
             id: self.last_id,
             deadline_ms: POLL_DEADLINE_MS,
-            body: RequestBody::ReplicaRoutes { known: known_tag },
+            body: RequestBody::ReplicaRoutes { known_tag },
         };
         let mut bytes = Vec::new();
         frame::encode(&request, &mut bytes).expect("the request fits a frame");

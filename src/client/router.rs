@@ -472,7 +472,7 @@ impl Connector for EndpointConnector {
 #[cfg(test)]
 mod tests {
     use ratelimit_core::policy::address::Ipv6Prefix;
-    use ratelimit_core::protocol::routes::{NO_INDEX, RouteNode};
+    use ratelimit_core::protocol::routes::{RouteNode, SlotRun};
     use ratelimit_core::types::SLOT_COUNT;
 
     use super::*;
@@ -496,14 +496,19 @@ mod tests {
             node,
             address: address.to_owned(),
         });
-        let runs = (0..count).map(|set| (1, set));
+        let runs = (0..count).map(|set| SlotRun { slots: 1, set });
         let routes = ReplicaRoutes {
             tag: rand::random(),
             policies: 1,
             ipv6_prefix: Ipv6Prefix::default(),
             nodes: nodes.collect(),
-            sets: (0..count).map(|n| [n, NO_INDEX, NO_INDEX]).collect(),
-            runs: runs.chain([(SLOT_COUNT - count, 0)]).collect(),
+            sets: (0..count).map(|n| [Some(n), None, None]).collect(),
+            runs: runs
+                .chain([SlotRun {
+                    slots: SLOT_COUNT - count,
+                    set: 0,
+                }])
+                .collect(),
         };
         router.apply_routes(1, &routes).unwrap();
     }

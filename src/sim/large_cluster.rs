@@ -19,7 +19,7 @@ use ratelimit_core::protocol::client::{
 use ratelimit_core::protocol::frame;
 use ratelimit_core::protocol::frame::FrameBuffer;
 use ratelimit_core::protocol::hello::{HelloResponse, VERSIONS, Welcome};
-use ratelimit_core::protocol::routes::{ReplicaRoutes, RouteNode};
+use ratelimit_core::protocol::routes::{ReplicaRoutes, RouteNode, SlotRun};
 use ratelimit_core::routing::KeyHasher;
 use ratelimit_core::routing::placement::{PlacementNode, targets};
 use ratelimit_core::types::{NodeId, RefundTag, Role, SLOT_COUNT, Slot};
@@ -199,7 +199,7 @@ impl StubCluster {
         let index = |id: NodeId| u16::try_from(id.0 - 1).expect("ids are small");
         let sets = placement
             .iter()
-            .map(|replicas| std::array::from_fn(|rank| index(replicas.as_slice()[rank])));
+            .map(|replicas| std::array::from_fn(|rank| Some(index(replicas.as_slice()[rank]))));
         let nodes = (0..NODES).map(|node| RouteNode {
             node: node_id(node),
             address: address(node).to_string(),
@@ -211,7 +211,12 @@ impl StubCluster {
             ipv6_prefix: Ipv6Prefix::default(),
             nodes: nodes.collect(),
             sets: sets.collect(),
-            runs: Slot::all().map(|slot| (1, slot.number())).collect(),
+            runs: Slot::all()
+                .map(|slot| SlotRun {
+                    slots: 1,
+                    set: slot.number(),
+                })
+                .collect(),
         };
         Self {
             routes,
@@ -221,7 +226,7 @@ impl StubCluster {
     }
 
     fn owner(&self, slot: Slot) -> u16 {
-        self.routes.sets[slot.index()][0]
+        self.routes.sets[slot.index()][0].expect("every slot has an owner")
     }
 
     /// The number of packets so far, in both directions.
@@ -303,7 +308,9 @@ impl StubCluster {
             RequestBody::Check(checks) => {
                 ResponseBody::Decisions(checks.iter().map(grant).collect())
             }
-            RequestBody::ReplicaRoutes { known } if known == self.routes.tag => return None,
+            RequestBody::ReplicaRoutes { known_tag } if known_tag == Some(self.routes.tag) => {
+                return None;
+            }
             RequestBody::ReplicaRoutes { .. } => {
                 ResponseBody::ReplicaRoutes(Box::new(self.routes.clone()))
             }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_core::protocol::routes::ReplicaRoutes;
+use ratelimit_core::protocol::routes::{ReplicaRoutes, SlotRun};
 use ratelimit_transport::certs::CertificateAuthority;
 use ratelimit_transport::tls::ClientAuth;
 
@@ -109,8 +109,12 @@ pub(super) fn start_three_nodes() -> [FakeNode; 3] {
 /// Returns routes in which the first node owns all slots but two, and the others own one each.
 pub(super) fn replicated_routes(tag: u64, nodes: [&FakeNode; 3]) -> ReplicaRoutes {
     let mut routes = routes(tag, &nodes);
-    routes.sets = vec![[0, 1, 2], [1, 2, 0], [2, 0, 1]];
-    routes.runs = vec![(4094, 0), (1, 1), (1, 2)];
+    routes.sets = [[0, 1, 2], [1, 2, 0], [2, 0, 1]]
+        .map(|set| set.map(Some))
+        .to_vec();
+    routes.runs = [(4094, 0), (1, 1), (1, 2)]
+        .map(|(slots, set)| SlotRun { slots, set })
+        .to_vec();
     routes
 }
 

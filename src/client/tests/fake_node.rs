@@ -12,7 +12,7 @@ use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame;
 use ratelimit_core::protocol::frame::FrameBuffer;
 use ratelimit_core::protocol::hello::{ALPN_CLIENT, HelloResponse, VERSIONS, Welcome};
-use ratelimit_core::protocol::routes::{NO_INDEX, ReplicaRoutes, RouteNode};
+use ratelimit_core::protocol::routes::{ReplicaRoutes, RouteNode, SlotRun};
 use ratelimit_core::routing::KeyHasher;
 use ratelimit_core::types::{Grant, RefundTag, Role, SLOT_COUNT, Slot, SlotTime};
 use ratelimit_transport::certs::CertificateAuthority;
@@ -246,11 +246,11 @@ pub(super) struct RouteWatch(NodeStream);
 
 impl RouteWatch {
     /// Waits for the next poll, and returns its id and the tag of the client's routes.
-    pub(super) async fn next_poll(&mut self) -> (u64, u64) {
+    pub(super) async fn next_poll(&mut self) -> (u64, Option<u64>) {
         let frame = self.0.frame().await;
         let request = frame.request();
         match request.body {
-            RequestBody::ReplicaRoutes { known } => (request.id, known),
+            RequestBody::ReplicaRoutes { known_tag } => (request.id, known_tag),
             other => panic!("{other:?}"),
         }
     }
@@ -259,7 +259,7 @@ impl RouteWatch {
     pub(super) async fn send_routes(&mut self, n: u64, routes: &ReplicaRoutes) {
         let body = ResponseBody::ReplicaRoutes(Box::new(routes.clone()));
         self.0.respond(n, body).await;
-        assert_eq!(self.next_poll().await, (n + 1, routes.tag));
+        assert_eq!(self.next_poll().await, (n + 1, Some(routes.tag)));
     }
 
     pub(super) async fn refuse(&mut self, n: u64) {
@@ -285,8 +285,8 @@ pub(super) fn routes(tag: u64, owners: &[&FakeNode]) -> ReplicaRoutes {
         policies: 1,
         ipv6_prefix: Ipv6Prefix::default(),
         nodes: nodes.collect(),
-        sets: indices.clone().map(|n| [n, NO_INDEX, NO_INDEX]).collect(),
-        runs: indices.map(|n| (share, n)).collect(),
+        sets: indices.clone().map(|n| [Some(n), None, None]).collect(),
+        runs: indices.map(|set| SlotRun { slots: share, set }).collect(),
     }
 }
 

@@ -73,8 +73,8 @@ impl AuditEntry {
         self
     }
 
-    pub(super) const fn with_layer(mut self, layer: Option<OverrideLayer>) -> Self {
-        self.layer = layer;
+    pub(super) const fn with_layer(mut self, layer: OverrideLayer) -> Self {
+        self.layer = Some(layer);
         self
     }
 

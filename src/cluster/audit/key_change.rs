@@ -50,12 +50,10 @@ pub fn begin(actor: &Actor, request: &RequestBody<'_>) -> Option<AuditEntry> {
     Some(match request {
         RequestBody::Reset { .. } => entry.with_new(0),
         RequestBody::SetUsage { used, .. } => entry.with_new(usage_list(used.iter().copied())),
-        RequestBody::SetOverride { value, .. } => {
-            entry.with_layer(Some(value.layer())).with_new(value)
+        RequestBody::SetOverride { value, .. } => entry.with_layer(value.layer()).with_new(value),
+        RequestBody::PatchOverride { patch, .. } => {
+            entry.with_layer(patch.value().layer()).with_new(patch)
         }
-        RequestBody::PatchOverride { patch, .. } => entry
-            .with_layer(Some(patch.value().layer()))
-            .with_new(patch),
         RequestBody::DeleteOverride { layer, .. } => entry.with_layer(*layer).with_new(NO_OVERRIDE),
         RequestBody::Pause { duration_ms, .. } => {
             entry.with_new(HumanDuration::from_ms(*duration_ms))

@@ -12,7 +12,7 @@ use ratelimit_client::peer::{ForwardBudget, ForwardError, ForwardPermit, PeerCli
 use ratelimit_core::policy::address::Ipv6Prefix;
 use ratelimit_core::protocol::client::ResponseBody;
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_core::protocol::routes::{NO_INDEX, ReplicaRoutes, RouteNode};
+use ratelimit_core::protocol::routes::{ReplicaRoutes, RouteNode, SlotRun};
 use ratelimit_core::routing::slot_map::{SlotMap, SlotRoute};
 use ratelimit_core::telemetry::NodeLogThrottle;
 use ratelimit_core::types::{Epoch, MonoTime, NodeId, Slot, SlotRecord, SlotSet};
@@ -415,7 +415,7 @@ impl Forwarder {
     /// [`WireError::Unavailable`] as soon as this node is partitioned or removed.
     pub fn watch_routes(
         self: &Arc<Self>,
-        known_tag: u64,
+        known_tag: Option<u64>,
         timeout: Duration,
     ) -> impl Future<Output = Result<ReplicaRoutes, WireError>> + Send + use<> {
         let this = Arc::clone(self);
@@ -433,9 +433,9 @@ impl Forwarder {
                 if this.is_partitioned() || this.is_removed() {
                     return Err(WireError::Unavailable);
                 }
-                if this.map.tag() != known_tag {
+                if known_tag != Some(this.map.tag()) {
                     // A client without routes gets them immediately.
-                    if known_tag != 0 {
+                    if known_tag.is_some() {
                         drop(tokio::time::timeout(this.routes_debounce(), timeout.as_mut()).await);
                     }
                     break;
@@ -464,16 +464,14 @@ impl Forwarder {
             node: node.0,
             address: address.to_string(),
         });
-        let sets = snapshot.replica_sets.iter();
+        let runs = snapshot.runs.iter();
         ReplicaRoutes {
             tag: snapshot.tag,
             policies: snapshot.policy_hash,
             ipv6_prefix: *self.ipv6_prefix.lock(),
             nodes: nodes.collect(),
-            sets: sets
-                .map(|set| set.map(|index| index.unwrap_or(NO_INDEX)))
-                .collect(),
-            runs: snapshot.runs.clone(),
+            sets: snapshot.replica_sets.clone(),
+            runs: runs.map(|&(slots, set)| SlotRun { slots, set }).collect(),
         }
     }
 }

@@ -55,7 +55,7 @@ pub trait LocalLimiter: GrantTracker + Debug + 'static {
     /// Validates `check`, and returns `false` if its policy is in shadow mode.
     fn is_enforced(&self, check: &CheckRequest<'_>) -> Result<bool, WireError>;
 
-    fn admit_waiter(&self, caller: CallerId) -> Result<WaitPermit, NoRoom>;
+    fn admit_waiter(&self, caller: Option<CallerId>) -> Result<WaitPermit, NoRoom>;
 
     fn wait<'a>(
         &'a self,
@@ -109,7 +109,7 @@ impl LocalLimiter for Engine {
         self.resolver().is_enforced(&check.target.policy)
     }
 
-    fn admit_waiter(&self, caller: CallerId) -> Result<WaitPermit, NoRoom> {
+    fn admit_waiter(&self, caller: Option<CallerId>) -> Result<WaitPermit, NoRoom> {
         self.waiters().admit(caller)
     }
 

@@ -68,8 +68,8 @@ impl RequestRouter {
 
     /// Executes any request other than a check or peek.
     pub fn command(&self, body: &RequestBody<'_>, timeout: Duration, hop: Hop) -> CommandResponse {
-        if let RequestBody::ReplicaRoutes { known } = body {
-            let routes = self.forwarder.watch_routes(*known, timeout);
+        if let RequestBody::ReplicaRoutes { known_tag } = body {
+            let routes = self.forwarder.watch_routes(*known_tag, timeout);
             return CommandResponse::LongPoll(Box::pin(async move {
                 match routes.await {
                     Ok(routes) => ResponseBody::ReplicaRoutes(Box::new(routes)),

@@ -99,8 +99,8 @@ pub enum RequestBody<'a> {
     },
     /// Long-polls for the [slot routes](super::routes). Returns [`ResponseBody::ReplicaRoutes`].
     ReplicaRoutes {
-        /// The tag of the routes that the client has, or 0.
-        known: u64,
+        /// The tag of the routes that the client has, if any.
+        known_tag: Option<u64>,
     },
     /// Undoes the `Reserve` with this `id`, after another key of the same attempt has failed. Like
     /// `Cancel`, but keeps a reservation that has been returned to another attempt, which may have
@@ -162,8 +162,7 @@ pub enum RequestBody<'a> {
     DeleteOverride {
         #[serde(borrow)]
         target: PolicyKey<'a>,
-        /// `None`, which only older clients send, is the topmost layer that the key has.
-        layer: Option<OverrideLayer>,
+        layer: OverrideLayer,
     },
     /// A check or reservation that waits for its turn in the key's wait queue. Returns
     /// [`ResponseBody::Decisions`] with one result for a check, and [`ResponseBody::Reserved`] for
@@ -327,7 +326,9 @@ pub struct WaitRequest<'a> {
     pub reservation: Option<ReservationTerms>,
     /// How long it may wait before it is denied, from 0 to [`MAX_WAIT_MS`].
     pub wait_ms: u32,
-    pub caller: CallerId,
+    /// `None` from a client, and within one process. The node that a client reaches overwrites it,
+    /// and it is believed only from peers.
+    pub caller: Option<CallerId>,
 }
 
 impl<'a> WaitRequest<'a> {
@@ -342,7 +343,7 @@ impl<'a> WaitRequest<'a> {
             check,
             reservation,
             wait_ms: wait_ms.min(MAX_WAIT_MS),
-            caller: CallerId::default(),
+            caller: None,
         }
     }
 }
@@ -398,11 +399,7 @@ pub struct ReservationTerms {
 }
 
 /// The token or client host whose bound a waiter counts towards.
-///
-/// Clients send 0, and the node that they reach overwrites it. It is believed only from peers.
-#[derive(
-    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct CallerId(pub u64);
 
 impl CallerId {

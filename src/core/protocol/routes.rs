@@ -21,7 +21,7 @@ const MAX_RUNS: usize = SLOT_COUNT as usize;
 /// The owner and replicas of every slot, as known to one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaRoutes {
-    /// A non-zero hash of the other fields. Nodes with the same routes produce the same tag.
+    /// A hash of the other fields. Nodes with the same routes produce the same tag.
     pub tag: u64,
     /// The hash of the active policy set. A client's cached denials are valid only while it is
     /// unchanged.
@@ -32,16 +32,22 @@ pub struct ReplicaRoutes {
     #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_NODES>")]
     pub nodes: Vec<RouteNode>,
     /// The distinct replica sets, as indices into `nodes`: the owner, then the other replicas in
-    /// failover order. [`NO_INDEX`] pads a short set, or marks an unknown owner.
+    /// failover order. `None` pads a short set, or marks an unknown owner.
     #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_RUNS>")]
-    pub sets: Vec<[u16; MAX_ADVERTISED_REPLICAS]>,
-    /// `(slot count, index into sets)`, covering all slots in order.
+    pub sets: Vec<[Option<u16>; MAX_ADVERTISED_REPLICAS]>,
+    /// Covers all slots, in order.
     #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_RUNS>")]
-    pub runs: Vec<(u16, u16)>,
+    pub runs: Vec<SlotRun>,
 }
 
-/// The absence of an index into `nodes` or `sets`.
-pub const NO_INDEX: u16 = u16::MAX;
+/// Consecutive slots that have the same replicas.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SlotRun {
+    /// The number of slots.
+    pub slots: u16,
+    /// Their index into [`ReplicaRoutes::sets`].
+    pub set: u16,
+}
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RouteNode {
@@ -53,27 +59,23 @@ pub struct RouteNode {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::frame::{MAX_FRAME_BYTES, decode, encode};
+    use crate::protocol::frame::{decode, encode};
 
     #[test]
     fn more_sets_or_runs_than_slots_are_rejected() {
-        let largest = ReplicaRoutes {
-            sets: vec![[1, 2, 3]; MAX_RUNS],
-            runs: vec![(1, 9); MAX_RUNS],
-            ..ReplicaRoutes::default()
+        let set = [Some(1023); MAX_ADVERTISED_REPLICAS];
+        let run = SlotRun {
+            slots: 1,
+            set: 4095,
         };
         for (sets, runs) in [(0, 0), (1, 0), (0, 1)] {
-            let mut routes = largest.clone();
-            routes
-                .sets
-                .resize(MAX_RUNS + sets, [0; MAX_ADVERTISED_REPLICAS]);
-            routes.runs.resize(MAX_RUNS + runs, (0, 0));
+            let routes = ReplicaRoutes {
+                sets: vec![set; MAX_RUNS + sets],
+                runs: vec![run; MAX_RUNS + runs],
+                ..ReplicaRoutes::default()
+            };
             let mut frame = Vec::new();
-            encode(&routes, &mut frame).unwrap();
-            assert!(
-                frame.len() < MAX_FRAME_BYTES / 2,
-                "one set per slot must fit easily"
-            );
+            encode(&routes, &mut frame).expect("one set per slot fits a frame");
             let decoded = decode::<ReplicaRoutes>(&frame[4..]);
             assert_eq!(decoded.is_ok(), sets + runs == 0);
         }

@@ -202,7 +202,7 @@ impl CommandHandler<'_> {
             }
             RequestBody::DeleteOverride {
                 target,
-                layer: Some(OverrideLayer::Block),
+                layer: OverrideLayer::Block,
             } if matches!(target.policy, PolicyRef::Inline { .. }) => {
                 self.lift_inline_pause(target, on_evicted)
             }
@@ -485,7 +485,7 @@ impl CommandHandler<'_> {
     fn delete_override(
         &self,
         target: &PolicyKey<'_>,
-        layer: Option<OverrideLayer>,
+        layer: OverrideLayer,
         on_evicted: OnEvicted,
     ) -> Result<PendingResponse, NotExecuted> {
         self.check_available(target)?;

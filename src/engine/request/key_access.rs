@@ -261,7 +261,7 @@ impl KeyAccess {
                 };
             let layer_change = match &change.new {
                 Some(value) => LayerChange::Set(value),
-                None => LayerChange::Lift(Some(patch.value().layer())),
+                None => LayerChange::Lift(patch.value().layer()),
             };
             let (replaced, commit_seq) = key::change_override(key, layer_change)?;
             change.old = replaced;

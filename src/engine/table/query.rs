@@ -206,8 +206,7 @@ impl AppliedCharge {
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum LayerChange<'a> {
     Set(&'a KeyOverride),
-    /// `None` lifts the top layer.
-    Lift(Option<OverrideLayer>),
+    Lift(OverrideLayer),
 }
 
 /// The result of a [`KeyUpdate`].

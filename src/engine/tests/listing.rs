@@ -57,13 +57,13 @@ fn set(engine: &Engine, policy: &str, key: &str, value: KeyOverride) {
     execute(engine, &RequestBody::SetOverride { target, value });
 }
 
-fn lift(engine: &Engine, policy: &str, key: &str) {
+fn unblock(engine: &Engine, policy: &str, key: &str) {
     let target = PolicyKey::named(policy, key);
     execute(
         engine,
         &RequestBody::DeleteOverride {
             target,
-            layer: None,
+            layer: OverrideLayer::Block,
         },
     );
 }
@@ -164,7 +164,7 @@ async fn a_key_is_still_listed_after_a_crash_a_reset_and_the_end_of_its_override
     execute(&engine, &RequestBody::Reset { target });
     engine.check_one("plan", "reset", 3);
     set(&engine, "plan", "unblocked", KeyOverride::blocked());
-    lift(&engine, "plan", "unblocked");
+    unblock(&engine, "plan", "unblocked");
     engine.committer().flush().await.unwrap();
 
     let engine = open_on(&Arc::new(store.kill()), &policy_set(true));
@@ -276,7 +276,7 @@ async fn a_listing_reads_only_the_rows_that_are_stored_for_it() {
 
     // Memory takes precedence over the row, and a deleted layer is looked for only once.
     store.fail_reads(0, 0);
-    lift(&engine, "api", "abuser");
+    unblock(&engine, "api", "abuser");
     assert!(blocks().is_empty());
     evict_all(&engine).await;
     assert!(blocks().is_empty());

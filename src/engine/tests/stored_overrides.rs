@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ratelimit_core::policy::{
-    Durability, KeyOverride, Limits, OnFailure, OverrideEntry, Policy, PolicySet, RawLimit,
+    Durability, KeyOverride, Limits, OnFailure, OverrideEntry, OverrideLayer, Policy, PolicySet,
+    RawLimit,
 };
 use ratelimit_core::protocol::client::{
     CheckRequest, Namespace, PolicyKey, PolicyRef, RequestBody, ReservationTerms, ResponseBody,
@@ -49,7 +50,7 @@ fn set(engine: &Engine, key: &str, value: Option<KeyOverride>) -> CommitBarrier 
         Some(value) => RequestBody::SetOverride { target, value },
         None => RequestBody::DeleteOverride {
             target,
-            layer: None,
+            layer: OverrideLayer::Permanent,
         },
     };
     execute(engine, &request).unwrap().unwrap()
@@ -171,7 +172,12 @@ async fn an_override_of_an_address_applies_to_its_network() {
     let decision = engine.check_one("api", "2001:db8::2", 1).decision.unwrap();
     assert_eq!(decision.source, WireSource::Blocked);
     // An import sets the override under the key that the export has.
-    set(&engine, &list(&engine)[0], None);
+    let listed = list(&engine);
+    let unblock = RequestBody::DeleteOverride {
+        target: PolicyKey::named("api", &listed[0]),
+        layer: OverrideLayer::Block,
+    };
+    execute(&engine, &unblock).unwrap();
     assert!(list(&engine).is_empty());
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ratelimit_config::{PolicyFile, TokenConfig, TokenRole};
-use ratelimit_core::policy::{KeyOverride, Limit};
+use ratelimit_core::policy::{KeyOverride, Limit, OverrideLayer};
 use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse};
 use ratelimit_core::protocol::client::{
     Namespace, PolicyKey, PolicyRef, Receipt, ReservationTerms, WaitContext, WaitRequest,
@@ -171,7 +171,7 @@ fn operations() -> Vec<(Level, Vec<Call>)> {
             Http("GET /v1/overrides/api/blocked", ""),
         ]),
         (PolicyAdmin, vec![
-            Quic(Body::DeleteOverride { target: key("blocked"), layer: None }),
+            Quic(Body::DeleteOverride { target: key("blocked"), layer: OverrideLayer::Block }),
             Http("DELETE /v1/overrides/api/blocked?layer=block", ""),
         ]),
         (PolicyAdmin, vec![Quic(overrides(Some("api"))), Http("GET /v1/overrides?policy=api", "")]),

@@ -151,7 +151,7 @@ async fn deferred_command_does_not_block_later_requests() {
 async fn long_poll_gets_the_request_timeout_and_is_cancelled_with_the_stream() {
     let node = TestNode::start(ServerLimits::default());
     let mut client = node.client().await;
-    let routes = |id| request(id, RequestBody::ReplicaRoutes { known: 7 });
+    let routes = |id| request(id, RequestBody::ReplicaRoutes { known_tag: Some(7) });
     client.send_frames(&[routes(1)]).await;
     node.backend.open_gate("routes");
     let response = client.response().await;
@@ -273,7 +273,7 @@ async fn decisions_buffered_behind_a_deferred_check_are_limited() {
 async fn shutdown_waits_for_deferred_checks_and_cancels_long_polls() {
     let node = TestNode::start(ServerLimits::default());
     let mut client = node.client().await;
-    let routes = request(1, RequestBody::ReplicaRoutes { known: 7 });
+    let routes = request(1, RequestBody::ReplicaRoutes { known_tag: Some(7) });
     client.send_frames(&[routes, check(2, &["deferred"])]).await;
     node.backend.wait_for_batch(1).await;
     node.server.shutdown(std::time::Duration::from_secs(60));
@@ -290,7 +290,7 @@ async fn long_polls_are_limited_and_do_not_use_node_capacity() {
         ..ServerLimits::default()
     });
     let mut client = node.client().await;
-    let routes = |id| request(id, RequestBody::ReplicaRoutes { known: 7 });
+    let routes = |id| request(id, RequestBody::ReplicaRoutes { known_tag: Some(7) });
     client.send_frames(&[routes(1), routes(2), routes(3)]).await;
     let third = client.response().await;
     let overloaded = matches!(

@@ -1,5 +1,6 @@
 //! How QUIC requests are batched, held until they are durable, and rejected.
 
+use ratelimit_core::policy::OverrideLayer;
 use ratelimit_core::protocol::client::{
     CheckRequest, Cleared, EarlyDecision, MAX_BATCH_SIZE, Namespace, PolicyKey, PolicyRef, Request,
     RequestBody, Response, ResponseBody,
@@ -262,7 +263,7 @@ async fn overrides_setting_usage_and_resets_of_configured_policies_need_the_admi
         },
         RequestBody::DeleteOverride {
             target: target(),
-            layer: None,
+            layer: OverrideLayer::Block,
         },
         RequestBody::Reset { target: target() },
         RequestBody::GetOverride { target: target() },
@@ -460,7 +461,7 @@ async fn latency_runs_from_arrival_until_the_response_is_ready() {
     advance_ms(200);
     node.backend.update_progress(|progress| progress.synced = 1);
     assert_eq!(client.response().await.id, 3);
-    let long_poll = request(4, RequestBody::ReplicaRoutes { known: 7 });
+    let long_poll = request(4, RequestBody::ReplicaRoutes { known_tag: Some(7) });
     client
         .send_frames(&[long_poll, check(5, &["deferred", "free"])])
         .await;

@@ -191,7 +191,7 @@ pub fn delete_override(
     layer: OverrideLayer,
 ) -> ClientCall<'_, Option<KeyOverride>> {
     call! {
-        RequestBody::DeleteOverride { target, layer: Some(layer) },
+        RequestBody::DeleteOverride { target, layer },
         ResponseBody::ReplacedOverride(old) => old,
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use crate::policy::{CalendarPeriod, KeyOverride, RawLimit};
+use crate::policy::{CalendarPeriod, KeyOverride, OverrideLayer, RawLimit};
 use crate::protocol::admin::{AdminRequest, AdminResponse};
 use crate::protocol::batch::{
     BadRequest, BatchedBody, CheckKind, Decisions, encode_checks, read_request,
@@ -293,7 +293,7 @@ fn body(variant: u8, numbers: (u64, u64), targets: &[AnyTarget]) -> RequestBody<
         8 => RequestBody::Usage { target },
         9 if numbers.0.is_multiple_of(3) => RequestBody::DeleteOverride {
             target,
-            layer: None,
+            layer: OverrideLayer::Block,
         },
         9 => RequestBody::SetOverride {
             target,

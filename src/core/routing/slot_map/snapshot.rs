@@ -28,7 +28,7 @@ type Assignment = Option<(NodeId, Replicas)>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SlotMapSnapshot {
-    /// A non-zero hash of the other fields. Nodes with the same view have the same tag.
+    /// A hash of the other fields. Nodes with the same view have the same tag.
     pub tag: u64,
     pub policy_hash: u64,
     /// The nodes with a known address, sorted by id.
@@ -69,7 +69,7 @@ impl SlotMapSnapshot {
             // Too large for a frame: list only the owners.
             snapshot.encode_runs(assignments, 1);
         }
-        snapshot.tag = snapshot.hash().max(1);
+        snapshot.tag = snapshot.hash();
         snapshot
     }
 
@@ -122,18 +122,17 @@ impl SlotMapSnapshot {
         set
     }
 
-    /// The size of `replica_sets` and `runs` as varints, with `u16::MAX` for a missing replica.
+    /// The encoded size of `replica_sets` and `runs`.
     fn run_bytes(&self) -> usize {
-        let sets = self.replica_sets.iter().flatten();
+        let options = self.replica_sets.len() * MAX_ADVERTISED_REPLICAS;
+        let indices = self.replica_sets.iter().flatten().flatten().copied();
         let runs = self.runs.iter().flat_map(|&(slots, set)| [slots, set]);
-        sets.map(|index| index.unwrap_or(u16::MAX))
-            .chain(runs)
-            .map(|number| match number {
-                0..128 => 1,
-                128..16_384 => 2,
-                16_384.. => 3,
-            })
-            .sum()
+        let varint_bytes = |number| match number {
+            0..128_u16 => 1,
+            128..16_384 => 2,
+            16_384.. => 3,
+        };
+        options + indices.chain(runs).map(varint_bytes).sum::<usize>()
     }
 
     fn hash(&self) -> u64 {

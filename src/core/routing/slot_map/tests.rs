@@ -193,7 +193,6 @@ fn equal_maps_have_equal_tags_and_every_change_alters_the_tag() {
     tags.sort_unstable();
     tags.dedup();
     assert_eq!(tags.len(), 4);
-    assert!(!tags.contains(&0));
 }
 
 #[test]

@@ -100,7 +100,7 @@ impl Queue {
 #[derive(Debug, Default)]
 struct Admitted {
     total: usize,
-    by_caller: BTreeMap<CallerId, usize>,
+    by_caller: BTreeMap<Option<CallerId>, usize>,
 }
 
 impl WaitQueues {
@@ -112,8 +112,8 @@ impl WaitQueues {
     }
 
     /// Counts a waiter towards the bounds of its caller and of the node, whether it waits here or
-    /// is forwarded.
-    pub fn admit(&self, caller: CallerId) -> Result<WaitPermit, NoRoom> {
+    /// is forwarded. All waiters without a `caller`, which come from this process, share one bound.
+    pub fn admit(&self, caller: Option<CallerId>) -> Result<WaitPermit, NoRoom> {
         let mut admitted = self.admitted.lock();
         if admitted.total >= self.bounds.max_per_node {
             return Err(self.no_room(QueueScope::Node));
@@ -251,7 +251,7 @@ impl NoRoom {
 #[derive(Debug)]
 pub struct WaitPermit {
     admitted: Arc<Mutex<Admitted>>,
-    caller: CallerId,
+    caller: Option<CallerId>,
 }
 
 impl Drop for WaitPermit {
@@ -349,14 +349,14 @@ mod tests {
 
     #[derive(Debug, Clone)]
     enum Step {
-        Join(StateId, CallerId, Rank, u64),
+        Join(StateId, Option<CallerId>, Rank, u64),
         Leave(Index),
         Wake(StateId),
     }
 
     fn step() -> impl Strategy<Value = Step> {
         let key = || (0..3_u128).prop_map(StateId);
-        let caller = (0..3_u64).prop_map(CallerId);
+        let caller = proptest::option::of((0..2_u64).prop_map(CallerId));
         prop_oneof![
             3 => (key(), caller, -2..3_i128, 0..9_u64)
                 .prop_map(|(key, caller, rank, cost)| Step::Join(key, caller, Rank(rank), cost)),
@@ -376,7 +376,7 @@ mod tests {
         queues: &'a WaitQueues,
         model: &mut Model<'a>,
         key: StateId,
-        caller: CallerId,
+        caller: Option<CallerId>,
         rank: Rank,
         cost: u64,
     ) {

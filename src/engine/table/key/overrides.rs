@@ -33,20 +33,19 @@ pub(crate) fn change_override(
     let now = key.now;
     let before = overrides_in_force(key)?;
     let layer = match change {
-        LayerChange::Set(value) => Some(value.layer()),
-        LayerChange::Lift(layer) => layer.or_else(|| before.first().map(KeyOverride::layer)),
+        LayerChange::Set(value) => value.layer(),
+        LayerChange::Lift(layer) => layer,
     };
-    change_layers(key, index, |layers| match (change, layer) {
-        (LayerChange::Set(value), _) => layers.set(value.clone(), now),
-        (LayerChange::Lift(_), Some(layer)) => layers.lift(layer),
-        (LayerChange::Lift(_), None) => {}
+    change_layers(key, index, |layers| match change {
+        LayerChange::Set(value) => layers.set(value.clone(), now),
+        LayerChange::Lift(layer) => layers.lift(layer),
     });
 
     // Convert now, even beneath a block: by the next check, the counts may have expired under
     // the old limits.
     let changed = EffectiveLimits::beneath_block(key, Some(index));
     records::adopt(key, index, &changed);
-    let replaced = before.into_iter().find(|old| Some(old.layer()) == layer);
+    let replaced = before.into_iter().find(|old| old.layer() == layer);
     // An admin's block does not replace an automatic one, but lies on top of it.
     let keeps_automatic = key.layers(Some(index)).has_several_blocks();
     let replaced = replaced.filter(|old| !(old.automatic && keeps_automatic));

@@ -249,7 +249,10 @@ impl Step {
                 node.update(KEY, KeyUpdate::Reset).unwrap();
             }
             Self::Set(value) => change(node, LayerChange::Set(&value)),
-            Self::Lift => change(node, LayerChange::Lift(None)),
+            Self::Lift => {
+                let lift = node.lift_top_layer(KEY);
+                change(node, lift);
+            }
             Self::Commit => node.commit(),
             Self::Checkpoint => node.checkpoint(),
             Self::SaveRow => save_row(node),

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use proptest::prelude::*;
 use ratelimit_algorithm::layout::WindowLayout;
 use ratelimit_algorithm::{WallClock, WallTime};
-use ratelimit_core::policy::{Limits, Policy};
+use ratelimit_core::policy::{KeyOverride, Limits, OverrideLayer, Policy};
 use ratelimit_core::types::{
     Epoch, GrantedPermits, NodeId, Position, Slot, SlotSet, SlotTime, StateId,
 };
@@ -16,9 +16,9 @@ use crate::table::codec::Row;
 use crate::table::manifest::{InstalledSlot, SlotManifest};
 use crate::table::staging::StagedSnapshot;
 use crate::table::{
-    CheckOutcome, CheckpointCursor, Decided, FuzzySnapshot, KeyQuery, KeyUpdate, LockedKey,
-    NoVerdict, PreparedSlot, ReloadOutcome, ReservationRequest, RowStore, Table, TableCapacity,
-    Tenure, Unusable, UpdateError, apply, checkpoint, commit_record, key, load,
+    CheckOutcome, CheckpointCursor, Decided, FuzzySnapshot, KeyQuery, KeyUpdate, LayerChange,
+    LockedKey, NoVerdict, PreparedSlot, ReloadOutcome, ReservationRequest, RowStore, Table,
+    TableCapacity, Tenure, Unusable, UpdateError, apply, checkpoint, commit_record, key, load,
 };
 
 pub(super) const OWNER: NodeId = NodeId(1);
@@ -384,6 +384,15 @@ impl TestNode {
     pub(super) fn refund(&mut self, key: u8, permits: GrantedPermits) -> Result<u64, UpdateError> {
         let result = self.command(key, |key| key::refund_with_current_tag(key, permits));
         result.map(|applied| applied.permits)
+    }
+
+    /// The change that lifts the key's top layer, if it has any.
+    pub(super) fn lift_top_layer(&mut self, key: u8) -> LayerChange<'static> {
+        let layers = self
+            .command(key, |key| key::overrides_in_force(key))
+            .unwrap();
+        let top = layers.first().map(KeyOverride::layer);
+        LayerChange::Lift(top.unwrap_or(OverrideLayer::Permanent))
     }
 
     /// Returns whether the cost has fitted, as the outcome of a check.

@@ -209,9 +209,8 @@ impl Model {
         false
     }
 
-    fn lift(&mut self, layer: Option<OverrideLayer>) -> Option<KeyOverride> {
+    fn lift(&mut self, layer: OverrideLayer) -> Option<KeyOverride> {
         let mut before = self.overrides();
-        let layer = layer.or_else(|| before.keys().next().copied())?;
         self.layers.remove(&layer);
         if layer == OverrideLayer::Block {
             self.pause_ms = 0;
@@ -248,7 +247,7 @@ impl Model {
 #[derive(Debug, Clone)]
 enum Step {
     Set(KeyOverride),
-    Lift(Option<OverrideLayer>),
+    Lift(OverrideLayer),
     Pause(u64),
     Check,
     Refund,
@@ -273,7 +272,7 @@ fn any_step(limits_of: fn(u64) -> Limits) -> impl Strategy<Value = Step> {
     });
     prop_oneof![
         6 => set,
-        3 => option::of(sample::select(&OverrideLayer::ALL[..])).prop_map(Step::Lift),
+        3 => sample::select(&OverrideLayer::ALL[..]).prop_map(Step::Lift),
         2 => (0..8u64).prop_map(Step::Pause),
         16 => Just(Step::Check),
         2 => Just(Step::Refund),
@@ -395,7 +394,8 @@ proptest! {
         let mut granted = 1;
         for (calendar, expires_in_ms, wait_ms) in changes {
             let value = calendar.map(|value| KeyOverride { expires_in_ms, ..value });
-            change(&mut node, value.as_ref().map_or(LayerChange::Lift(None), LayerChange::Set));
+            let lift = node.lift_top_layer(KEY);
+            change(&mut node, value.as_ref().map_or(lift, LayerChange::Set));
             let now_ms = (node.now.as_ms() + wait_ms).min(resets_at - 1);
             set_time(&mut node, now_ms);
             granted += u64::from(is_granted(node.check(KEY, 1)));

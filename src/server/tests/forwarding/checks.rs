@@ -4,7 +4,7 @@ use ratelimit_client::peer::ForwardError;
 use ratelimit_client::{Check, Client, EncodedChecks};
 use ratelimit_cluster::proxy::forwarder::ForwardRequest;
 use ratelimit_core::policy::address::Ipv6Prefix;
-use ratelimit_core::protocol::routes::ReplicaRoutes;
+use ratelimit_core::protocol::routes::{ReplicaRoutes, SlotRun};
 use ratelimit_core::types::Source;
 use tokio::runtime::Builder;
 
@@ -302,7 +302,7 @@ async fn route_updates_are_debounced_longer_with_more_clients() {
     let forwarder = &cluster.node(1).forwarder;
     for (clients, pause_ms) in [(0, 20), (100, 20), (1000, 200), (10_000, 500)] {
         let _waiting: Vec<_> = (0..clients)
-            .map(|_| forwarder.watch_routes(0, LONG))
+            .map(|_| forwarder.watch_routes(None, LONG))
             .collect();
         let pause = forwarder.routes_debounce();
         assert_eq!(pause.as_millis(), pause_ms, "{clients} clients");
@@ -317,33 +317,33 @@ async fn a_routes_long_poll_returns_on_a_change_or_just_before_its_timeout() {
     };
     let cluster = Cluster::with_owners(2, options);
     let forwarder = &cluster.node(1).forwarder;
-    let first = forwarder.watch_routes(0, LONG).await.unwrap();
+    let first = forwarder.watch_routes(None, LONG).await.unwrap();
     assert_eq!(first.nodes.len(), 2);
     // The length of the second run of slots, and the index of its owner.
     let second = |routes: &ReplicaRoutes| {
-        let (slots, set) = routes.runs[1];
+        let SlotRun { slots, set } = routes.runs[1];
         (slots, routes.sets[usize::from(set)][0])
     };
-    assert_eq!(second(&first), (10, 0));
+    assert_eq!(second(&first), (10, Some(0)));
     let same = forwarder
-        .watch_routes(first.tag, Duration::from_millis(5))
+        .watch_routes(Some(first.tag), Duration::from_millis(5))
         .await
         .unwrap();
     assert_eq!(same, first);
-    let waiting = tokio::spawn(forwarder.watch_routes(first.tag, LONG));
+    let waiting = tokio::spawn(forwarder.watch_routes(Some(first.tag), LONG));
     tokio::task::yield_now().await;
     cluster.node(1).set_owner(10, 2, 2);
     let other = waiting.await.unwrap().unwrap();
     assert_ne!(other.tag, first.tag);
-    assert_eq!(second(&other), (1, 1));
+    assert_eq!(second(&other), (1, Some(1)));
     forwarder.set_policies(5, Ipv6Prefix::MAX);
-    let third = forwarder.watch_routes(other.tag, LONG).await.unwrap();
+    let third = forwarder.watch_routes(Some(other.tag), LONG).await.unwrap();
     assert_eq!((third.policies, third.ipv6_prefix), (5, Ipv6Prefix::MAX));
     // A waiting client learns immediately that the node is partitioned.
-    let waiting = tokio::spawn(forwarder.watch_routes(third.tag, LONG));
+    let waiting = tokio::spawn(forwarder.watch_routes(Some(third.tag), LONG));
     tokio::task::yield_now().await;
     forwarder.set_partitioned(true);
     assert_eq!(waiting.await.unwrap(), Err(WireError::Unavailable));
     forwarder.set_partitioned(false);
-    assert_eq!(forwarder.watch_routes(0, LONG).await, Ok(third));
+    assert_eq!(forwarder.watch_routes(None, LONG).await, Ok(third));
 }

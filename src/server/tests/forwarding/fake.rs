@@ -60,7 +60,7 @@ pub(super) struct Arrival {
     pub(super) cost: u64,
     pub(super) wait_ms: u32,
     pub(super) waited_ms: u32,
-    pub(super) caller: CallerId,
+    pub(super) caller: Option<CallerId>,
 }
 
 /// Blocks reads until the test lets them proceed.
@@ -258,7 +258,7 @@ impl LocalLimiter for FakeLimiter {
         Ok(check.target.policy != PolicyRef::Named("shadow"))
     }
 
-    fn admit_waiter(&self, caller: CallerId) -> Result<WaitPermit, NoRoom> {
+    fn admit_waiter(&self, caller: Option<CallerId>) -> Result<WaitPermit, NoRoom> {
         self.waiter_bounds.admit(caller)
     }
 

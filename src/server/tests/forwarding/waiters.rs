@@ -19,7 +19,7 @@ fn waiter(policy: &'static str, wait_ms: u32) -> RequestBody<'static> {
         check: request(policy, KEY),
         reservation: None,
         wait_ms,
-        caller: CallerId(7),
+        caller: Some(CallerId(7)),
     };
     RequestBody::Wait {
         request,
@@ -84,7 +84,11 @@ async fn a_flood_is_bounded_keeps_its_order_and_holds_up_no_check() {
     let arrivals = cluster.node(2).limiter.arrivals();
     assert!(arrivals.is_sorted_by_key(|arrival| arrival.cost));
     let host = caller_of(cluster.node(1).clients.ip());
-    assert_eq!(arrivals[0].caller, host, "a client cannot choose its id");
+    assert_eq!(
+        arrivals[0].caller,
+        Some(host),
+        "a client cannot choose its id"
+    );
 
     let check = RequestBody::Check(vec![request("free", KEY)]);
     client.send_frames(&[frame(0, check)]).await;
@@ -100,7 +104,7 @@ async fn the_owner_charges_the_original_caller() {
         .node(1)
         .execute(waiter("free", 0), LONG, Hop::Client);
     assert_eq!(response.await, grant(WireSource::Forwarded));
-    assert_eq!(owner.arrivals()[0].caller, CallerId(7));
+    assert_eq!(owner.arrivals()[0].caller, Some(CallerId(7)));
 }
 
 #[tokio::test]
