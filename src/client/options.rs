@@ -168,6 +168,7 @@ mod tests {
             WireError::ResponseLost,
             WireError::StorageFailed,
             WireError::Internal,
+            WireError::Unknown,
         ] {
             let error = Error::Refused(error);
             assert!(error.is_unavailable());

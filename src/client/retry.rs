@@ -135,7 +135,9 @@ impl RetryState {
     fn may_outlast(&self, error: &Error) -> bool {
         let is_permanent = matches!(
             error,
-            Error::Closed | Error::UnexpectedResponse | Error::Refused(WireError::Internal)
+            Error::Closed
+                | Error::UnexpectedResponse
+                | Error::Refused(WireError::Internal | WireError::Unknown)
         );
         let may_resend = self.class == RequestClass::Repeatable || !error.may_have_counted();
         error.is_unavailable() && !is_permanent && may_resend
@@ -215,9 +217,10 @@ impl RetryState {
                 let retry_after = Duration::from_millis(error.retry_after_ms().unwrap_or(0));
                 Some(self.back_off(jitter).max(retry_after))
             }
-            WireError::ResponseLost | WireError::StorageFailed | WireError::Internal => {
-                self.try_resend().then(|| self.back_off(jitter))
-            }
+            WireError::ResponseLost
+            | WireError::StorageFailed
+            | WireError::Internal
+            | WireError::Unknown => self.try_resend().then(|| self.back_off(jitter)),
             _ => None,
         }
     }

@@ -179,7 +179,7 @@ impl RouteStream {
             .await
             .map_err(StreamError::Write)?;
         loop {
-            let decode = |body: &[u8]| frame::decode::<Response>(body).ok();
+            let decode = |body: &[u8]| Response::decode(body).ok();
             let response = read_frame(&mut self.recv, &mut self.frames, decode).await?;
             match response.body {
                 _ if response.id != self.last_id => {}

@@ -78,7 +78,6 @@ impl Server {
     ) -> Option<ratelimit_transport::CloseCode> {
         let peer = ratelimit_cluster::peer::ForwardingPeer {
             node: ratelimit_core::types::NodeId::default(),
-            version: ratelimit_core::protocol::hello::VERSIONS.1,
             stream: first,
         };
         let caller = crate::auth::Caller::of_connection(connection)?;

@@ -1,8 +1,9 @@
 //! The fuzz target for the frames of a QUIC stream, and the messages in them.
 
 use ratelimit_core::protocol::admin::AdminRequest;
+use ratelimit_core::protocol::batch::read_request;
 use ratelimit_core::protocol::client::{Request, Response};
-use ratelimit_core::protocol::frame::{FrameBuffer, FrameError, decode, encode};
+use ratelimit_core::protocol::frame::{FrameBuffer, FrameError, decode, decode_extensible, encode};
 use ratelimit_core::protocol::hello::Hello;
 use ratelimit_core::protocol::peer::PeerHello;
 use ratelimit_core::protocol::replication::ReplicaFrame;
@@ -29,6 +30,7 @@ pub(crate) fn fuzz_frames(stream: &[u8]) {
     }
 
     for body in frames.iter().flatten() {
+        assert_reads_client_messages(body);
         assert_round_trip!(Hello, body);
         assert_round_trip!(Request<'_>, body);
         assert_round_trip!(Response, body);
@@ -37,6 +39,22 @@ pub(crate) fn fuzz_frames(stream: &[u8]) {
         assert_round_trip!(ReplicaFrame, body);
         assert_round_trip!(SnapshotRequest, body);
     }
+}
+
+/// Nodes and clients skip unknown fields. If there are none, they read what the strict decoder does.
+fn assert_reads_client_messages(body: &[u8]) {
+    let hello = decode_extensible::<Hello>(body);
+    if let Ok(strict) = decode(body) {
+        assert_eq!(hello, Ok(strict));
+    }
+
+    let response = Response::decode(body);
+    if let Ok(strict) = decode(body) {
+        assert_eq!(response, Ok(strict));
+    }
+
+    let request = read_request(body, &mut Vec::new(), &mut Vec::new());
+    assert!(request.is_ok() || decode::<Request<'_>>(body).is_err());
 }
 
 /// The bodies of a stream that arrives in chunks, up to and including the first error.

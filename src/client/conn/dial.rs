@@ -126,7 +126,7 @@ impl Handshake {
         frame::encode(&message, &mut hello).expect("the hello fits a frame");
         Self {
             hello: hello.into(),
-            decode_reply: |body| frame::decode(body).ok(),
+            decode_reply: |body| frame::decode_extensible(body).ok(),
         }
     }
 }

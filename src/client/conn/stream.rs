@@ -7,7 +7,6 @@ use bytes::Bytes;
 use quinn::{Connection, ReadError, RecvStream, SendStream, WriteError};
 use ratelimit_core::protocol::client::Response;
 use ratelimit_core::protocol::frame::{FrameBuffer, MAX_FRAME_BYTES};
-use ratelimit_core::protocol::trailer::decode_response;
 use tokio::time::timeout;
 
 use super::in_flight::{FlushPolicy, is_queueing};
@@ -138,7 +137,7 @@ fn decode_responses(
     responses: &mut Vec<Response>,
 ) -> Result<(), StreamError> {
     while let Some(body) = frames.take().map_err(|_| StreamError::InvalidFrame)? {
-        responses.push(decode_response(body).map_err(|_| StreamError::InvalidFrame)?);
+        responses.push(Response::decode(body).map_err(|_| StreamError::InvalidFrame)?);
     }
     Ok(())
 }

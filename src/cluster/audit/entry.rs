@@ -100,7 +100,10 @@ impl AuditEntry {
             self.end(Outcome::Failed, "the request is invalid");
         } else if matches!(
             error,
-            WireError::ResponseLost | WireError::StorageFailed | WireError::Internal
+            WireError::ResponseLost
+                | WireError::StorageFailed
+                | WireError::Internal
+                | WireError::Unknown
         ) {
             self.end(Outcome::Unknown, error);
         } else {

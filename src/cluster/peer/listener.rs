@@ -93,7 +93,7 @@ impl PeerListener {
 
     async fn serve(&self, connection: &Connection) -> PeerSessionOutcome {
         let handshake = timeout(HELLO_TIMEOUT, self.handshake(connection)).await;
-        let (link, kind, version) = match handshake {
+        let (link, kind) = match handshake {
             Ok(Ok(handshake)) => handshake,
             Ok(Err(code)) => return PeerSessionOutcome::Closed(Some(code)),
             Err(_elapsed) => return PeerSessionOutcome::Closed(Some(CloseCode::NoHello)),
@@ -103,7 +103,6 @@ impl PeerListener {
             ConnectionKind::Requests => {
                 return PeerSessionOutcome::Requests(ForwardingPeer {
                     node: link.peer.node,
-                    version,
                     stream: (link.send, link.stream, link.buffer),
                 });
             }
@@ -144,11 +143,11 @@ impl PeerListener {
     }
 
     /// Reads and verifies the hello, and responds with a welcome or a rejection. Returns the
-    /// link, its kind and its protocol version.
+    /// link and its kind.
     async fn handshake(
         &self,
         connection: &Connection,
-    ) -> Result<(Link, ConnectionKind, u16), CloseCode> {
+    ) -> Result<(Link, ConnectionKind), CloseCode> {
         let accepted = connection.accept_bi().await;
         let (mut send, mut stream) = accepted.map_err(|_| CloseCode::Done)?;
         let mut buffer = FrameBuffer::default();
@@ -185,7 +184,7 @@ impl PeerListener {
                 if kind.replaces_previous() {
                     self.admission.await_confirmation(&mut link).await?;
                 }
-                Ok((link, kind, version))
+                Ok((link, kind))
             }
             Err(rejection) => {
                 if !is_self_dial {

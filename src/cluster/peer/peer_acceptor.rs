@@ -37,8 +37,6 @@ pub enum PeerSessionOutcome {
 #[derive(Debug)]
 pub struct ForwardingPeer {
     pub node: NodeId,
-    /// The negotiated protocol version.
-    pub version: u16,
     /// The stream that carried the hello, with any bytes read past it. It becomes the first request
     /// stream.
     pub stream: (SendStream, RecvStream, FrameBuffer),

@@ -109,7 +109,10 @@ impl Error {
             Self::Refused(error) => {
                 matches!(
                     error,
-                    WireError::StorageFailed | WireError::ResponseLost | WireError::Internal
+                    WireError::StorageFailed
+                        | WireError::ResponseLost
+                        | WireError::Internal
+                        | WireError::Unknown
                 )
             }
             Self::InvalidKey(_)
@@ -146,7 +149,8 @@ impl Error {
                 | WireError::NotOwner { .. }
                 | WireError::CountsUnavailable { .. }
                 | WireError::ResponseLost
-                | WireError::Internal => true,
+                | WireError::Internal
+                | WireError::Unknown => true,
                 WireError::UnknownPolicy { .. }
                 | WireError::KeyEmpty
                 | WireError::KeyTooLong { .. }

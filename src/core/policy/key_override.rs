@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::MAX_POLICY_NAME_BYTES;
 use super::calendar::{CalendarPeriod, TimeZone};
 use super::limit::{Limit, LimitKind, Limits};
+use crate::protocol::extensible::extensible;
 use crate::types::HumanDuration;
 
 pub(super) const EMPTY_OVERRIDE: &str =
@@ -256,6 +257,7 @@ impl fmt::Display for KeyOverride {
 
 /// A stored override, and the key that it belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct OverrideEntry {
     /// The policy's name.
     pub policy: String,
@@ -264,3 +266,4 @@ pub struct OverrideEntry {
     /// The override. Its `expires_in_ms` is the time that was left when it was read.
     pub value: KeyOverride,
 }
+extensible!(OverrideEntry);

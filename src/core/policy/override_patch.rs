@@ -8,6 +8,7 @@ use super::key_override::{EMPTY_OVERRIDE, KeyOverride, OverrideLimits};
 use super::{Limits, Policy};
 use crate::protocol::bounded;
 use crate::protocol::client::MAX_BATCH_SIZE;
+use crate::protocol::extensible::extensible;
 
 /// A field of a [`KeyOverride`] that a patch can [clear](OverridePatch::clear).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -85,6 +86,7 @@ pub struct OverridePatch {
 
 /// What an [`OverridePatch`] has done.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct OverrideChange {
     /// The key. For an IPv6 address, this is its network.
     pub key: String,
@@ -97,6 +99,7 @@ pub struct OverrideChange {
     #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")]
     pub hidden_by: Vec<KeyOverride>,
 }
+extensible!(OverrideChange);
 
 impl From<KeyOverride> for OverridePatch {
     fn from(set: KeyOverride) -> Self {

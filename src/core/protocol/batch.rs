@@ -97,7 +97,7 @@ pub fn read_request<'a>(
     let body = match variant {
         CHECK_VARIANT => BatchedBody::Check(read_checks(id, items, checks)?),
         PEEK_VARIANT => BatchedBody::Peek(read_checks(id, items, peeks)?),
-        _ => frame::decode(after_deadline)
+        _ => frame::decode_extensible(after_deadline)
             .map(BatchedBody::Command)
             .map_err(|error| malformed(Some(id), &error.to_string()))?,
     };
@@ -141,10 +141,7 @@ fn read_checks<'a>(
         rest = remaining;
     }
 
-    if !rest.is_empty() {
-        checks.truncate(start);
-        return Err(malformed(Some(id), "the frame has trailing bytes"));
-    }
+    // What is left are optional fields from a newer client.
     Ok(start..checks.len())
 }
 

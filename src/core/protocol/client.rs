@@ -2,6 +2,10 @@
 //!
 //! After the [hello](super::hello), each stream carries [`Request`]s one way and [`Response`]s the
 //! other. Responses are matched to requests by id and may arrive in any order.
+//!
+//! Every variant of [`RequestBody`] and [`ResponseBody`] can [gain optional
+//! fields](super::extensible), because it ends with its frame. So can the types that are marked
+//! `extensible!`. A node that forwards a message passes on only the fields that it knows.
 
 use std::iter;
 use std::time::Duration;
@@ -9,12 +13,14 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
-use super::bounded;
 use super::error::WireError;
+use super::extensible::extensible;
+use super::frame::{FrameError, decode_extensible};
 use super::listing::{Cursor, ListEntry, ListRequest};
 use super::provisional::ProvisionalDecisions;
 use super::routes::ReplicaRoutes;
 pub use super::usage::{WireBlock, WireUsage};
+use super::{applied_limits, bounded};
 use crate::policy::{
     KeyOverride, Limits, OverrideChange, OverrideEntry, OverrideLayer, OverridePatch, RawLimit,
 };
@@ -302,12 +308,14 @@ impl<'a> RequestBody<'a> {
 
 /// A request for `cost` permits.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct CheckRequest<'a> {
     #[serde(borrow)]
     pub target: PolicyKey<'a>,
     /// A cost of 0 counts nothing.
     pub cost: u64,
 }
+extensible!(CheckRequest<'a>);
 
 impl<'a> CheckRequest<'a> {
     /// A check under a configured policy.
@@ -509,6 +517,15 @@ pub struct Response {
     pub body: ResponseBody,
 }
 
+impl Response {
+    /// Decodes the body of a frame, which may come from an older or a newer node.
+    pub fn decode(frame: &[u8]) -> Result<Self, FrameError> {
+        let (id, after_id) = postcard::take_from_bytes(frame).map_err(FrameError::Undecodable)?;
+        let body = decode_extensible(after_id)?;
+        Ok(Self { id, body })
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ResponseBody {
     /// One result per check, in request order.
@@ -586,6 +603,7 @@ pub enum ResponseBody {
 
 /// What a reset has removed from a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct Cleared {
     /// The highest usage of any limit, apart from concurrency limits.
     pub permits: u64,
@@ -597,6 +615,7 @@ pub struct Cleared {
     /// Whether the key was quarantined.
     pub ended_quarantine: bool,
 }
+extensible!(Cleared);
 
 impl Cleared {
     pub const NOTHING: Self = Self {
@@ -633,8 +652,14 @@ impl ResponseBody {
         }
     }
 
-    /// All decisions of the response, in order.
-    pub fn decisions_mut(&mut self) -> Box<dyn Iterator<Item = &mut WireDecision> + '_> {
+    /// Removes the [limits](WireDecision::limits) from all decisions of the response.
+    pub fn remove_limits(&mut self) {
+        for decision in self.decisions_mut() {
+            decision.limits = None;
+        }
+    }
+
+    fn decisions_mut(&mut self) -> Box<dyn Iterator<Item = &mut WireDecision> + '_> {
         match self {
             Self::Decisions(results) => Box::new(results.iter_mut().flatten()),
             Self::Provisional(provisional) => Box::new(provisional.results.iter_mut().flatten()),
@@ -681,6 +706,7 @@ impl ResponseBody {
 
 /// The wire form of a [`Decision`]. It omits the cost of a grant, which the client already knows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct WireDecision {
     pub allowed: bool,
     /// The policy is in shadow mode and would otherwise have denied the request.
@@ -700,10 +726,18 @@ pub struct WireDecision {
     /// `None` if nothing was counted.
     pub receipt: Option<Receipt>,
     /// The limits that the owner applied, if an HTTP response needs more than `limit` and
-    /// `window_ms` to describe them. Between nodes, they travel in a [trailer](super::trailer).
-    #[serde(skip)]
+    /// `window_ms` to describe them. Only nodes are sent them.
+    ///
+    /// As the last field, `None` is left out and costs no byte. Move `skip_serializing_if` to any
+    /// field that is appended, or that field would be read in the place of this one.
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        with = "applied_limits"
+    )]
     pub limits: Option<Box<Limits>>,
 }
+extensible!(WireDecision);
 
 /// What the refund of a grant must name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,11 +1,14 @@
-//! The errors that a node can send. Variants are encoded by position: append, never reorder.
+//! The errors that a node can send. Variants are encoded by position: append, never reorder. An
+//! older client reads a new one as [`WireError::Unknown`].
 
 use serde::{Deserialize, Serialize};
 
+use super::extensible::extensible;
 use crate::types::{HumanDuration, KeyError, MAX_KEY_BYTES};
 
 /// An error response from a node. Unless the variant says otherwise, nothing was counted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(remote = "Self")]
 #[non_exhaustive]
 pub enum WireError {
     /// The node has no policy with this name.
@@ -180,7 +183,15 @@ pub enum WireError {
          log, and please report this bug"
     )]
     Internal,
+    /// A newer node has sent an error that this release does not know. The request may have been
+    /// counted. It never fails open, because the error may be one that must not.
+    #[error(
+        "the node sent an error that this release does not know, and the request may have been \
+         counted; upgrade to the newest node's release to see the error"
+    )]
+    Unknown,
 }
+extensible!(WireError, otherwise Self::Unknown);
 
 /// The bound behind [`WireError::QueueFull`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -230,7 +241,8 @@ impl WireError {
     /// Returns whether the key's counts could not be read or stored.
     ///
     /// If a check fails with such an error, reject the request. A policy that fails open turns all
-    /// of them into degraded decisions, except for [`Self::Internal`], which never fails open.
+    /// of them into degraded decisions, except for [`Self::Internal`] and [`Self::Unknown`], which
+    /// never fail open.
     pub const fn is_counting_failure(&self) -> bool {
         matches!(
             self,
@@ -238,6 +250,7 @@ impl WireError {
                 | Self::ResponseLost
                 | Self::StorageFailed
                 | Self::Internal
+                | Self::Unknown
         )
     }
 

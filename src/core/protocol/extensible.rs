@@ -41,8 +41,11 @@ const STACK_BUFFER_BYTES: usize = 128;
 ///
 /// The type must derive both with `#[serde(remote = "Self")]`. That turns the derived code into
 /// inherent functions, which these implementations wrap.
+///
+/// With `extensible!(Type, otherwise VALUE)`, whatever cannot be read becomes `VALUE`, such as a
+/// new variant of the type or of one of its fields.
 macro_rules! extensible {
-    ($name:ident $(<$lifetime:lifetime>)?) => {
+    ($name:ident $(<$lifetime:lifetime>)? $(, otherwise $unreadable:expr)?) => {
         const _: () = {
             use ::serde::de::Error as _;
             use ::serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -71,7 +74,9 @@ macro_rules! extensible {
                         return Self::deserialize(deserializer);
                     }
                     let bytes = <&[u8]>::deserialize(deserializer)?;
-                    Self::deserialize(Reader::new(bytes)).map_err(D::Error::custom)
+                    Self::deserialize(Reader::new(bytes))
+                        $(.or(Ok::<_, ::postcard::Error>($unreadable)))?
+                        .map_err(D::Error::custom)
                 }
             }
         };

@@ -5,20 +5,16 @@
 use serde::{Deserialize, Serialize};
 
 use super::error::WireError;
+use super::extensible::extensible;
 
 pub const ALPN_CLIENT: &[u8] = b"drl-client/1";
 pub const ALPN_PEER: &[u8] = b"drl-peer/1";
 pub const ALPN_ADMIN: &[u8] = b"drl-admin/1";
 
 /// The oldest and newest protocol versions that this build supports.
-pub const VERSIONS: (u16, u16) = (1, 3);
+pub const VERSIONS: (u16, u16) = (1, 1);
 
-/// Whether a peer connection of this protocol version carries [trailers](super::trailer).
-pub const fn has_trailers(version: u16) -> bool {
-    version >= 3
-}
-
-/// The client's first message.
+/// The client's first message. It ends with its frame, so it can gain optional fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     /// The oldest protocol version that the client supports.
@@ -31,6 +27,7 @@ pub struct Hello {
 
 /// The node's reply to a [`Hello`] that it accepts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct Welcome {
     /// The negotiated protocol version.
     pub version: u16,
@@ -42,6 +39,7 @@ pub struct Welcome {
     /// The maximum number of checks in flight per stream. Further ones fail with `Overloaded`.
     pub max_in_flight: u32,
 }
+extensible!(Welcome);
 
 pub type HelloResponse = Result<Welcome, WireError>;
 

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::bounded;
 use super::error::WireError;
+use super::extensible::extensible;
 use super::usage::{WireBlock, WireUsage};
 use crate::policy::{LimitKind, MAX_LIMITS, MAX_POLICY_NAME_BYTES, OverrideEntry, OverrideLayer};
 use crate::types::{Slot, SlotSet, StateId};
@@ -148,6 +149,7 @@ pub enum ListEntry {
 
 /// The wire form of a [`UsageEntry`](crate::api::UsageEntry).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct WireUsageEntry {
     pub key: String,
     pub tier: Option<String>,
@@ -155,6 +157,7 @@ pub struct WireUsageEntry {
     pub limits: Vec<WireUsage>,
     pub block: Option<WireBlock>,
 }
+extensible!(WireUsageEntry);
 
 /// Where a listing continues. It is valid on every node of its cluster, does not expire, and
 /// converts to and from a URL-safe string of less than 1,000 characters.

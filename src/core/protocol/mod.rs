@@ -15,6 +15,7 @@
 
 #[warn(missing_docs, reason = "part of the public API")]
 pub mod admin;
+mod applied_limits;
 pub mod backup;
 pub mod batch;
 pub mod bounded;
@@ -36,7 +37,6 @@ pub mod replicas;
 pub mod replication;
 pub mod routes;
 pub mod snapshot;
-pub mod trailer;
 mod usage;
 pub mod vitals;
 

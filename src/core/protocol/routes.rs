@@ -10,6 +10,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::bounded;
+use super::extensible::extensible;
 use crate::policy::address::Ipv6Prefix;
 use crate::types::{MAX_ADVERTISED_REPLICAS, SLOT_COUNT};
 
@@ -20,6 +21,7 @@ const MAX_RUNS: usize = SLOT_COUNT as usize;
 
 /// The owner and replicas of every slot, as known to one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct ReplicaRoutes {
     /// A hash of the other fields. Nodes with the same routes produce the same tag.
     pub tag: u64,
@@ -39,6 +41,7 @@ pub struct ReplicaRoutes {
     #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_RUNS>")]
     pub runs: Vec<SlotRun>,
 }
+extensible!(ReplicaRoutes);
 
 /// Consecutive slots that have the same replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,11 +53,13 @@ pub struct SlotRun {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct RouteNode {
     pub node: u128,
     /// The node's advertised address, as `host:port`.
     pub address: String,
 }
+extensible!(RouteNode);
 
 #[cfg(test)]
 mod tests {

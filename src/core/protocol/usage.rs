@@ -2,10 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::extensible::extensible;
 use crate::policy::LimitKind;
 
 /// How much of one limit a key has used.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct WireUsage {
     pub limit: u64,
     pub window_ms: u64,
@@ -18,10 +20,13 @@ pub struct WireUsage {
     #[serde(rename = "type")]
     pub kind: LimitKind,
 }
+extensible!(WireUsage);
 
 /// The wire form of a [`Block`](crate::api::Block).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct WireBlock {
     pub expires_in_ms: Option<u64>,
     pub automatic: bool,
 }
+extensible!(WireBlock);

@@ -176,7 +176,7 @@ impl From<&WireError> for Problem {
             WireError::DeadlineExceeded => Self::DeadlineExceeded,
             WireError::StorageFailed => Self::StorageFailed,
             WireError::ResponseLost => Self::ResponseLost,
-            WireError::Internal => Self::Internal,
+            WireError::Internal | WireError::Unknown => Self::Internal,
             WireError::CommandRefused { .. } => Self::CommandRefused,
             WireError::CountsUnavailable { .. } => Self::CountsUnavailable,
             WireError::PoliciesChanged { .. } => Self::PoliciesChanged,

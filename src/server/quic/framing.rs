@@ -6,8 +6,6 @@ use ratelimit_core::protocol::batch::Decisions;
 use ratelimit_core::protocol::client::{Response, ResponseBody, WireDecision};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame::{FrameBuffer, FrameError, encode};
-use ratelimit_core::protocol::hello::has_trailers;
-use ratelimit_core::protocol::trailer::Trailer;
 use ratelimit_core::runtime::containment::contain_append;
 use ratelimit_core::runtime::{FailPoint, fail_point};
 use ratelimit_engine::CheckResult;
@@ -43,34 +41,55 @@ pub(super) async fn read_frame<'a>(
     buffer.take().ok().flatten().ok_or(FrameReadError::TooLarge)
 }
 
-/// Encodes responses in the form that one stream can carry.
+/// Encodes the responses of one stream.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ResponseEncoder {
-    sends_trailers: bool,
+    /// The most that the stream's responses contain.
+    detail: Detail,
+}
+
+/// How much a response contains besides the results. A level is given up if it overflows the frame.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Detail {
+    /// Also the [limits](WireDecision::limits) of decisions, which a node needs for its HTTP headers.
+    Limits,
+    /// The texts of errors.
+    ErrorTexts,
+    /// Neither. Any batch then fits in a frame.
+    Minimal,
+}
+
+impl Detail {
+    const fn reduced(self) -> Option<Self> {
+        match self {
+            Self::Limits => Some(Self::ErrorTexts),
+            Self::ErrorTexts => Some(Self::Minimal),
+            Self::Minimal => None,
+        }
+    }
 }
 
 impl ResponseEncoder {
-    /// For a stream of protocol `version`, whose requests arrive by `hop`.
-    pub(super) fn new(version: u16, hop: Hop) -> Self {
-        Self {
-            sends_trailers: hop != Hop::Client && has_trailers(version),
-        }
+    /// For a stream whose requests arrive by `hop`.
+    pub(super) fn new(hop: Hop) -> Self {
+        let detail = if hop == Hop::Client {
+            Detail::ErrorTexts
+        } else {
+            Detail::Limits
+        };
+        Self { detail }
     }
 
     /// Appends the response to a check or peek request.
     pub(super) fn encode_decisions(self, id: u64, decisions: &[CheckResult], out: &mut Vec<u8>) {
-        let frame = |strip_error_text| Decisions {
-            id,
-            items: DecisionList {
-                decisions,
-                strip_error_text,
-            },
-        };
         encode_contained(id, out, |out| {
-            let trailer = self.trailer(decisions.iter().flatten());
-            if let Err(FrameError::TooLarge { .. }) = trailer.encode_after(&frame(false), out) {
-                // Only long error texts can overflow a frame. Without them, any batch fits.
-                log_failure(trailer.encode_after(&frame(true), out));
+            let mut detail = self.detail;
+            loop {
+                let items = DecisionList { decisions, detail };
+                match (encode(&Decisions { id, items }, out), detail.reduced()) {
+                    (Err(FrameError::TooLarge { .. }), Some(reduced)) => detail = reduced,
+                    (encoded, _) => return log_failure(encoded),
+                }
             }
         });
     }
@@ -87,22 +106,13 @@ impl ResponseEncoder {
     }
 
     /// Fails, and leaves `out` unchanged, if the response does not fit in a frame.
-    fn try_encode(
-        self,
-        id: u64,
-        mut body: ResponseBody,
-        out: &mut Vec<u8>,
-    ) -> Result<(), FrameError> {
-        let trailer = self.trailer(body.decisions_mut().map(|decision| &*decision));
-        trailer.encode_after(&Response { id, body }, out)
-    }
-
-    fn trailer<'a>(self, decisions: impl Iterator<Item = &'a WireDecision>) -> Trailer {
-        if self.sends_trailers {
-            Trailer::new(decisions)
-        } else {
-            Trailer::default()
+    fn try_encode(self, id: u64, body: ResponseBody, out: &mut Vec<u8>) -> Result<(), FrameError> {
+        let mut response = Response { id, body };
+        if self.detail == Detail::Limits && encode(&response, out).is_ok() {
+            return Ok(());
         }
+        response.body.remove_limits();
+        encode(&response, out)
     }
 }
 
@@ -131,17 +141,29 @@ fn log_failure(encoded: Result<(), FrameError>) {
 /// Serializes like a `Vec<CheckResult>`.
 struct DecisionList<'a> {
     decisions: &'a [CheckResult],
-    strip_error_text: bool,
+    detail: Detail,
 }
 
 impl Serialize for DecisionList<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let results = self.decisions.iter().map(Result::as_ref);
-        if self.strip_error_text {
-            serializer.collect_seq(results.map(|result| result.map_err(without_text)))
-        } else {
-            serializer.collect_seq(results)
+        match self.detail {
+            Detail::Limits => serializer.collect_seq(results),
+            Detail::ErrorTexts => {
+                serializer.collect_seq(results.map(|result| result.map(without_limits)))
+            }
+            Detail::Minimal => serializer.collect_seq(
+                results.map(|result| result.map(without_limits).map_err(without_text)),
+            ),
         }
+    }
+}
+
+#[inline]
+const fn without_limits(decision: &WireDecision) -> WireDecision {
+    WireDecision {
+        limits: None,
+        ..*decision
     }
 }
 
@@ -162,4 +184,55 @@ fn without_text(error: &WireError) -> WireError {
         _ => {}
     }
     error
+}
+
+#[cfg(test)]
+mod tests {
+    use ratelimit_core::policy::MAX_LIMITS;
+    use ratelimit_core::protocol::client::MAX_BATCH_SIZE;
+    use ratelimit_core::types::Decision;
+
+    use super::*;
+
+    fn decisions(count: usize, limits: Option<&str>) -> Vec<CheckResult> {
+        let decision = WireDecision {
+            limits: limits.map(|text| Box::new(text.parse().unwrap())),
+            ..WireDecision::from(&Decision::allow(5, 4))
+        };
+        vec![Ok(decision); count]
+    }
+
+    /// What arrives of `results`, which must not depend on the method that encodes them.
+    fn received(hop: Hop, results: Vec<CheckResult>) -> ResponseBody {
+        let encoder = ResponseEncoder::new(hop);
+        let mut as_batch = Vec::new();
+        let mut as_body = Vec::new();
+        encoder.encode_decisions(1, &results, &mut as_batch);
+        encoder.encode(1, ResponseBody::Decisions(results), &mut as_body);
+        assert_eq!(as_batch, as_body);
+        Response::decode(&as_batch[size_of::<u32>()..])
+            .unwrap()
+            .body
+    }
+
+    #[test]
+    fn only_nodes_are_sent_the_limits_of_a_decision() {
+        let limits = Some("1/s burst 5, 900/calendar-month, 3 concurrent");
+        for (hop, expected) in [
+            (Hop::Client, None),
+            (Hop::Forwarded, limits),
+            (Hop::Relayed, limits),
+        ] {
+            let expected = ResponseBody::Decisions(decisions(2, expected));
+            assert_eq!(received(hop, decisions(2, limits)), expected);
+        }
+    }
+
+    #[test]
+    fn decisions_arrive_even_if_their_limits_do_not_fit() {
+        let largest = vec![format!("{0}/day burst {0}", u64::MAX); MAX_LIMITS].join(", ");
+        let sent = decisions(MAX_BATCH_SIZE, Some(&largest));
+        let expected = ResponseBody::Decisions(decisions(MAX_BATCH_SIZE, None));
+        assert_eq!(received(Hop::Forwarded, sent), expected);
+    }
 }

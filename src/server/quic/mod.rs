@@ -31,7 +31,7 @@ use ratelimit_cluster::peer::{
 };
 use ratelimit_cluster::proxy::Hop;
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_core::protocol::frame::{FrameBuffer, decode, encode};
+use ratelimit_core::protocol::frame::{FrameBuffer, decode_extensible, encode};
 use ratelimit_core::protocol::hello::{Hello, VERSIONS, Welcome, negotiate_version};
 use ratelimit_core::types::{NodeId, Role};
 use ratelimit_transport::tls::Alpn;
@@ -68,7 +68,6 @@ enum StreamKind {
         hop: Hop,
         /// The node that sends them, with [`Hop::Forwarded`].
         forwarded_by: Option<NodeId>,
-        version: u16,
     },
     Admin,
 }
@@ -230,11 +229,10 @@ impl QuicFrontend {
         let (start_drain, draining) = ShutdownSignal::channel();
         let mut serving = pin!(async {
             match self.exchange_hello(connection, &draining).await {
-                Ok((version, first)) => {
+                Ok(first) => {
                     let kind = StreamKind::Requests {
                         hop,
                         forwarded_by: None,
-                        version,
                     };
                     let streams =
                         self.serve_streams(connection, caller, kind, Some(first), &draining);
@@ -298,19 +296,18 @@ impl QuicFrontend {
         let kind = StreamKind::Requests {
             hop: Hop::Forwarded,
             forwarded_by: Some(peer.node),
-            version: peer.version,
         };
         let first = Some(peer.stream);
         let streams = self.serve_streams(connection, caller, kind, first, &self.shutdown);
         with_ping_replies(connection, || true, streams).await
     }
 
-    /// Waits for the hello on the first stream and replies to it. Returns the negotiated version.
+    /// Waits for the hello on the first stream and replies to it.
     async fn exchange_hello(
         &self,
         connection: &Connection,
         shutdown: &ShutdownSignal,
-    ) -> Result<(u16, HelloStream), CloseCode> {
+    ) -> Result<HelloStream, CloseCode> {
         let limits = self.dispatcher.limits();
         let welcome = |version| self.dispatcher.welcome(version);
         tokio::select! {
@@ -333,21 +330,11 @@ impl QuicFrontend {
         let address = connection.remote_address().ip();
         let dispatcher = |hop| self.dispatcher.for_caller(caller.clone(), address, hop);
         let spawn = |streams: &mut JoinSet<StreamEnd>, stream: HelloStream| match kind {
-            StreamKind::Requests {
-                hop,
-                forwarded_by,
-                version,
-            } => {
+            StreamKind::Requests { hop, forwarded_by } => {
                 let caller = caller.clone();
                 let connection = connection.clone();
-                let stream = RequestStream::new(
-                    dispatcher(hop),
-                    caller,
-                    forwarded_by,
-                    version,
-                    connection,
-                    stream,
-                );
+                let stream =
+                    RequestStream::new(dispatcher(hop), caller, forwarded_by, connection, stream);
                 streams.spawn(stream.serve(shutdown.clone()))
             }
             StreamKind::Admin => {
@@ -393,11 +380,11 @@ impl QuicFrontend {
 async fn reply_to_hello(
     connection: &Connection,
     welcome: impl FnOnce(u16) -> Welcome,
-) -> Result<(u16, HelloStream), CloseCode> {
+) -> Result<HelloStream, CloseCode> {
     let (mut send, mut recv) = connection.accept_bi().await.map_err(|_| CloseCode::Done)?;
     let mut buffer = FrameBuffer::default();
     let hello: Option<Hello> = match read_frame(&mut recv, &mut buffer).await {
-        Ok(frame) => decode(frame).ok(),
+        Ok(frame) => decode_extensible(frame).ok(),
         Err(FrameReadError::TooLarge) => None,
         Err(FrameReadError::Truncated) => return Err(CloseCode::NoHello),
         Err(FrameReadError::Lost) => return Err(CloseCode::Done),
@@ -408,7 +395,7 @@ async fn reply_to_hello(
     encode(&response, &mut frame).map_err(|_| CloseCode::Interrupted)?;
     send.write_all(&frame).await.map_err(|_| CloseCode::Done)?;
     let code = match response {
-        Ok(welcome) => return Ok((welcome.version, (send, recv, buffer))),
+        Ok(_) => return Ok((send, recv, buffer)),
         Err(WireError::VersionMismatch { .. }) => CloseCode::VersionMismatch,
         Err(_) => CloseCode::NoHello,
     };

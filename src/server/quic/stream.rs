@@ -88,11 +88,10 @@ impl RequestStream {
         dispatcher: Dispatcher,
         caller: Caller,
         forwarded_by: Option<NodeId>,
-        version: u16,
         connection: Connection,
         (send, recv, input): (SendStream, RecvStream, FrameBuffer),
     ) -> Self {
-        let encoder = ResponseEncoder::new(version, dispatcher.hop());
+        let encoder = ResponseEncoder::new(dispatcher.hop());
         Self {
             caller,
             forwarded_by,

@@ -344,7 +344,7 @@ const fn error_prefix(error: &WireError) -> &'static str {
         WireError::InvalidInlineLimit { .. } => "BADLIMIT",
         WireError::RoleRefused { .. } => "NOPERM",
         WireError::ResponseLost => "RESPONSELOST",
-        WireError::Internal => "INTERNAL",
+        WireError::Internal | WireError::Unknown => "INTERNAL",
         _ => "ERR",
     }
 }

@@ -23,15 +23,8 @@ async fn is_served(client: &mut TestClient) -> bool {
 async fn undecodable_request_gets_an_error_with_its_id() {
     let node = TestNode::start(ServerLimits::default());
     let mut client = node.client().await;
-    // Id 9, followed by: nothing, only a deadline, an unknown request, a truncated check, a
-    // trailing byte.
-    let cases: &[&[u8]] = &[
-        &[9],
-        &[9, 50],
-        &[9, 50, 99],
-        &[9, 50, 0, 1, 0],
-        &[9, 50, 0, 0, 0],
-    ];
+    // Id 9, followed by: nothing, only a deadline, an unknown request, a truncated check.
+    let cases: &[&[u8]] = &[&[9], &[9, 50], &[9, 50, 99], &[9, 50, 0, 1, 0]];
     for body in cases {
         let mut frame = u32::try_from(body.len()).unwrap().to_le_bytes().to_vec();
         frame.extend_from_slice(body);

@@ -313,7 +313,6 @@ impl PeerAcceptor for ForwardingAcceptor {
             let (send, recv) = connection.accept_bi().await.unwrap();
             PeerSessionOutcome::Requests(ForwardingPeer {
                 node: NodeId(1),
-                version: 1,
                 stream: (send, recv, FrameBuffer::default()),
             })
         })

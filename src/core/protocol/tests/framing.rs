@@ -16,7 +16,7 @@ use crate::protocol::client::{
 };
 use crate::protocol::error::WireError;
 use crate::protocol::frame::{
-    FrameBuffer, FrameError, MAX_FRAME_BYTES, decode, encode, encode_within,
+    FrameBuffer, FrameError, MAX_FRAME_BYTES, decode, decode_extensible, encode, encode_within,
 };
 use crate::protocol::hello::{Hello, HelloResponse};
 use crate::protocol::listing::{Cursor, ListFilter, ListRequest, UsageFilter};
@@ -352,14 +352,14 @@ proptest! {
     ) {
         let mut checks = Vec::new();
         let mut peeks = Vec::new();
-        let single = decode::<Request<'_>>(&bytes).is_ok();
+        let single = postcard::from_bytes::<Request<'_>>(&bytes).is_ok();
         let batched = read_request(&bytes, &mut checks, &mut peeks);
         prop_assert_eq!(single, batched.is_ok());
         prop_assert!(checks.capacity().max(peeks.capacity()) <= bytes.len().max(4));
         for outcome in [
-            decode::<Response>(&bytes).err(),
-            decode::<HelloResponse>(&bytes).err(),
-            decode::<Hello>(&bytes).err(),
+            Response::decode(&bytes).err(),
+            decode_extensible::<HelloResponse>(&bytes).err(),
+            decode_extensible::<Hello>(&bytes).err(),
             decode::<AdminRequest<'_>>(&bytes).err(),
             decode::<AdminResponse>(&bytes).err(),
         ] {

@@ -15,7 +15,6 @@ use crate::protocol::member_status::MemberStatus;
 use crate::protocol::peer::{ConnectionKind, PeerConfirm, PeerHello, PeerHelloResponse};
 use crate::protocol::replication::{OwnerFrame, ReplicaFrame};
 use crate::protocol::snapshot::{SnapshotChunk, SnapshotRequest};
-use crate::protocol::trailer::Trailer;
 
 #[test]
 fn messages_match_their_golden_vectors() {
@@ -48,7 +47,6 @@ fn messages_match_their_golden_vectors() {
         .check::<SnapshotChunk<'_>>("peer/snapshot-chunk")
         .check::<OwnerFrame<'_>>("peer/owner-frame")
         .check::<ReplicaFrame>("peer/replica-frame")
-        .check::<Trailer>("peer/trailer")
         .assert_complete();
 }
 

@@ -2,6 +2,7 @@
 
 mod admin;
 mod calls;
+mod extensions;
 mod framing;
 mod golden;
 mod peer_limits;

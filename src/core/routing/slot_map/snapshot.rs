@@ -15,7 +15,7 @@ use crate::types::{MAX_ADVERTISED_REPLICAS, NodeId, Replicas};
 const MAX_NODE_BYTES: usize = 40 * 1024;
 
 /// An upper bound on the encoded size of a node, apart from its address.
-const NODE_OVERHEAD_BYTES: usize = 22;
+const NODE_OVERHEAD_BYTES: usize = 23;
 
 /// Maximum size of a snapshot that includes the non-owner replicas.
 const MAX_ENCODED_BYTES: usize = 60 * 1024;

@@ -275,8 +275,9 @@ impl EnvoyService {
             return check.peek(1, &self.dispatcher, deadline).await;
         }
         match check.charge(&self.dispatcher, deadline).await {
-            // A bug is no outage, and never fails open.
-            Err(outage) if outage.is_counting_failure() && outage != WireError::Internal => {
+            // These need not be outages, and never fail open.
+            Err(error @ (WireError::Internal | WireError::Unknown)) => Err(error),
+            Err(outage) if outage.is_counting_failure() => {
                 self.decide_uncharged(check, outage, deadline).await
             }
             result => result,
