@@ -58,6 +58,34 @@ pub enum RequestBody<'a> {
         #[serde(borrow, deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")]
         Vec<CheckRequest<'a>>,
     ),
+    /// A check or reservation that waits for its turn in the key's wait queue. Returns
+    /// [`ResponseBody::Decisions`] with one result for a check, and [`ResponseBody::Reserved`] for
+    /// a reservation.
+    Wait {
+        #[serde(borrow)]
+        request: WaitRequest<'a>,
+        context: WaitContext,
+    },
+    /// Drops a waiter whose caller has gone.
+    Abandon {
+        /// The id of the `Wait` request on this stream.
+        request: u64,
+    },
+    /// Decides a check and, if it is granted, counts further permits that the client may spend
+    /// itself. Returns [`ResponseBody::Leased`].
+    Lease {
+        #[serde(borrow)]
+        check: CheckRequest<'a>,
+        /// The most permits to count, including the check's cost.
+        want: u64,
+    },
+    /// Counts the cost of work that has already been done, in every limit and even beyond it, as a
+    /// `Settle` counts what exceeds the estimate. Returns [`ResponseBody::Charged`].
+    ///
+    /// It counts beneath a block too, takes no concurrency permit, and starts no `block_for` block.
+    /// It fails if the counts are unavailable, whatever the policy's `on_failure` says. It must not
+    /// be resent, because a second copy would count in full as well.
+    Charge(#[serde(borrow)] CheckRequest<'a>),
     /// Refunds permits that a check was granted. Returns [`ResponseBody::Refunded`], or
     /// [`ResponseBody::RefundIgnored`] unless the key's counts are still those that the grant was
     /// added to. It is not idempotent, so it must never be resent.
@@ -75,6 +103,7 @@ pub enum RequestBody<'a> {
         target: PolicyKey<'a>,
         cost: u64,
     },
+
     /// Counts an estimated cost, to be settled later. Returns [`ResponseBody::Reserved`].
     ///
     /// If the `id` or the `idempotency_key` matches an open reservation of the key, nothing more
@@ -83,6 +112,12 @@ pub enum RequestBody<'a> {
         #[serde(borrow)]
         check: CheckRequest<'a>,
         terms: ReservationTerms,
+    },
+    /// Restarts the time to live of an open reservation. Returns [`ResponseBody::Done`].
+    Renew {
+        #[serde(borrow)]
+        target: PolicyKey<'a>,
+        reservation: u64,
     },
     /// Replaces a reservation's estimate with the actual cost. Returns [`ResponseBody::Done`].
     Settle {
@@ -97,17 +132,6 @@ pub enum RequestBody<'a> {
         target: PolicyKey<'a>,
         reservation: u64,
     },
-    /// Clears a key's counts under one policy, and drops its reservations. Returns
-    /// [`ResponseBody::Cleared`]. A configured policy needs the admin role.
-    Reset {
-        #[serde(borrow)]
-        target: PolicyKey<'a>,
-    },
-    /// Long-polls for the [slot routes](super::routes). Returns [`ResponseBody::ReplicaRoutes`].
-    ReplicaRoutes {
-        /// The tag of the routes that the client has, if any.
-        known_tag: Option<u64>,
-    },
     /// Undoes the `Reserve` with this `id`, after another key of the same attempt has failed. Like
     /// `Cancel`, but keeps a reservation that has been returned to another attempt, which may have
     /// succeeded. Returns [`ResponseBody::Done`].
@@ -116,33 +140,13 @@ pub enum RequestBody<'a> {
         target: PolicyKey<'a>,
         reservation: u64,
     },
-    /// Restarts the time to live of an open reservation. Returns [`ResponseBody::Done`].
-    Renew {
-        #[serde(borrow)]
-        target: PolicyKey<'a>,
-        reservation: u64,
-    },
+
     /// Reads a key's counts. Returns [`ResponseBody::Usage`]. Fails if they are unavailable,
     /// whatever the policy's `on_failure` says.
     Usage {
         #[serde(borrow)]
         target: PolicyKey<'a>,
     },
-    /// Replaces the [layer of `value`](KeyOverride::layer), for a key of a configured policy.
-    /// Returns [`ResponseBody::ReplacedOverride`] once the change is synced. It must not be resent,
-    /// because a late copy could undo a newer change.
-    SetOverride {
-        #[serde(borrow)]
-        target: PolicyKey<'a>,
-        value: KeyOverride,
-    },
-    /// Reads a key's overrides. Returns [`ResponseBody::Overrides`], from the top layer down.
-    GetOverride {
-        #[serde(borrow)]
-        target: PolicyKey<'a>,
-    },
-    /// Lists overrides or usage. Returns [`ResponseBody::Page`].
-    List(ListRequest),
     /// Replaces the usage of limits, and ends their quarantine. Returns
     /// [`ResponseBody::ReplacedUsage`] once the change is synced. It must not be resent, because a
     /// late copy would erase newer grants.
@@ -156,32 +160,11 @@ pub enum RequestBody<'a> {
         /// Allows a key that looks like a range or a prefix.
         literal: bool,
     },
-    /// Decides a check and, if it is granted, counts further permits that the client may spend
-    /// itself. Returns [`ResponseBody::Leased`].
-    Lease {
-        #[serde(borrow)]
-        check: CheckRequest<'a>,
-        /// The most permits to count, including the check's cost.
-        want: u64,
-    },
-    /// Lifts one layer of a key. Otherwise like `SetOverride`.
-    DeleteOverride {
+    /// Clears a key's counts under one policy, and drops its reservations. Returns
+    /// [`ResponseBody::Cleared`]. A configured policy needs the admin role.
+    Reset {
         #[serde(borrow)]
         target: PolicyKey<'a>,
-        layer: OverrideLayer,
-    },
-    /// A check or reservation that waits for its turn in the key's wait queue. Returns
-    /// [`ResponseBody::Decisions`] with one result for a check, and [`ResponseBody::Reserved`] for
-    /// a reservation.
-    Wait {
-        #[serde(borrow)]
-        request: WaitRequest<'a>,
-        context: WaitContext,
-    },
-    /// Drops a waiter whose caller has gone.
-    Abandon {
-        /// The id of the `Wait` request on this stream.
-        request: u64,
     },
     /// Blocks a key for a while, without shortening a block that it has. Returns
     /// [`ResponseBody::Paused`]. It may be resent.
@@ -193,6 +176,20 @@ pub enum RequestBody<'a> {
         /// Allows a key that looks like a range or a prefix.
         literal: bool,
     },
+
+    /// Reads a key's overrides. Returns [`ResponseBody::Overrides`], from the top layer down.
+    GetOverride {
+        #[serde(borrow)]
+        target: PolicyKey<'a>,
+    },
+    /// Replaces the [layer of `value`](KeyOverride::layer), for a key of a configured policy.
+    /// Returns [`ResponseBody::ReplacedOverride`] once the change is synced. It must not be resent,
+    /// because a late copy could undo a newer change.
+    SetOverride {
+        #[serde(borrow)]
+        target: PolicyKey<'a>,
+        value: KeyOverride,
+    },
     /// Changes the named fields of one layer, atomically. Unlike `SetOverride`, it refuses a change
     /// that would have no effect. Returns [`ResponseBody::PatchedOverride`] once the change is
     /// synced. It must not be resent.
@@ -201,13 +198,20 @@ pub enum RequestBody<'a> {
         target: PolicyKey<'a>,
         patch: OverridePatch,
     },
-    /// Counts the cost of work that has already been done, in every limit and even beyond it, as a
-    /// `Settle` counts what exceeds the estimate. Returns [`ResponseBody::Charged`].
-    ///
-    /// It counts beneath a block too, takes no concurrency permit, and starts no `block_for` block.
-    /// It fails if the counts are unavailable, whatever the policy's `on_failure` says. It must not
-    /// be resent, because a second copy would count in full as well.
-    Charge(#[serde(borrow)] CheckRequest<'a>),
+    /// Lifts one layer of a key. Otherwise like `SetOverride`.
+    DeleteOverride {
+        #[serde(borrow)]
+        target: PolicyKey<'a>,
+        layer: OverrideLayer,
+    },
+
+    /// Lists overrides or usage. Returns [`ResponseBody::Page`].
+    List(ListRequest),
+    /// Long-polls for the [slot routes](super::routes). Returns [`ResponseBody::ReplicaRoutes`].
+    ReplicaRoutes {
+        /// The tag of the routes that the client has, if any.
+        known_tag: Option<u64>,
+    },
 }
 
 impl<'a> RequestBody<'a> {
@@ -533,36 +537,18 @@ pub enum ResponseBody {
         #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")]
         Vec<Result<WireDecision, WireError>>,
     ),
-    Refunded {
-        /// The number of permits refunded; 0 if the grant no longer counts towards any limit.
-        permits: u64,
-    },
-    Reserved {
-        decision: WireDecision,
-        /// The reservation's id, which is an earlier attempt's if the idempotency key matched.
-        /// `None` if no permits are counted for it.
-        reservation: Option<u64>,
-    },
-    /// The change was made, and is as durable as the policy requires.
-    Done,
-    /// The whole request failed.
-    Failed(WireError),
-    ReplicaRoutes(Box<ReplicaRoutes>),
-    Usage {
-        /// One entry per limit, in the policy's order, even while a block lies on top of them.
-        #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")]
-        limits: Vec<WireUsage>,
-        block: Option<WireBlock>,
-    },
     /// Results that are ready while other checks of the request are slow. Each is sent early at
     /// most once, and again in the [`Self::Decisions`] that still follow.
     EarlyDecisions(
         #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")] Vec<EarlyDecision>,
     ),
-    Overrides {
-        #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")]
-        entries: Vec<OverrideEntry>,
-    },
+    /// Precedes the [`Self::Decisions`] of a forwarded request. It is never sent to a client.
+    Provisional(Box<ProvisionalDecisions>),
+    /// The change was made, and is as durable as the policy requires.
+    Done,
+    /// The whole request failed.
+    Failed(WireError),
+
     Leased {
         decision: WireDecision,
         /// The permits that were counted beyond the check's cost, under the decision's
@@ -571,10 +557,48 @@ pub enum ResponseBody {
         /// How long `extra` may be spent, measured from before the request was sent.
         valid_for_ms: u64,
     },
-    /// A layer was set or lifted. This is what it held before.
-    ReplacedOverride(Option<KeyOverride>),
+    /// A charge was counted, unless the key's limits are `unlimited` or `blocked`.
+    Charged {
+        /// It is `allowed` if the cost has fitted and the key is not blocked. Its numbers include
+        /// the charge. It has no receipt, because work that was done cannot be refunded.
+        decision: WireDecision,
+    },
+    Refunded {
+        /// The number of permits refunded; 0 if the grant no longer counts towards any limit.
+        permits: u64,
+    },
+    /// A `Refund` has changed nothing, and its permits may stay counted.
+    RefundIgnored,
+    Reserved {
+        decision: WireDecision,
+        /// The reservation's id, which is an earlier attempt's if the idempotency key matched.
+        /// `None` if no permits are counted for it.
+        reservation: Option<u64>,
+    },
+
+    Usage {
+        /// One entry per limit, in the policy's order, even while a block lies on top of them.
+        #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")]
+        limits: Vec<WireUsage>,
+        block: Option<WireBlock>,
+    },
     /// The usage of each limit before a `SetUsage`, in the policy's order.
     ReplacedUsage(#[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")] Vec<u64>),
+    Cleared(Cleared),
+    Paused {
+        /// How long this request's pause lasts, which is 0 for an unlimited key. The key may be
+        /// blocked for longer.
+        duration_ms: u64,
+    },
+
+    Overrides {
+        #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")]
+        entries: Vec<OverrideEntry>,
+    },
+    /// A layer was set or lifted. This is what it held before.
+    ReplacedOverride(Option<KeyOverride>),
+    PatchedOverride(Box<OverrideChange>),
+
     Page {
         /// A page can be empty even if it is not the last.
         #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")]
@@ -582,23 +606,7 @@ pub enum ResponseBody {
         /// The cursor of the next page, or `None` after the last.
         next: Option<Cursor>,
     },
-    Paused {
-        /// How long this request's pause lasts, which is 0 for an unlimited key. The key may be
-        /// blocked for longer.
-        duration_ms: u64,
-    },
-    /// A `Refund` has changed nothing, and its permits may stay counted.
-    RefundIgnored,
-    PatchedOverride(Box<OverrideChange>),
-    /// Precedes the [`Self::Decisions`] of a forwarded request. It is never sent to a client.
-    Provisional(Box<ProvisionalDecisions>),
-    /// A charge was counted, unless the key's limits are `unlimited` or `blocked`.
-    Charged {
-        /// It is `allowed` if the cost has fitted and the key is not blocked. Its numbers include
-        /// the charge. It has no receipt, because work that was done cannot be refunded.
-        decision: WireDecision,
-    },
-    Cleared(Cleared),
+    ReplicaRoutes(Box<ReplicaRoutes>),
 }
 
 /// What a reset has removed from a key.
