@@ -298,7 +298,7 @@ impl ManagedConnection {
     /// Marks the connection as up without connecting it.
     #[cfg(test)]
     pub(crate) fn simulate_connected(&self, node: NodeId) {
-        self.multiplexer.set_connected(node, 1, 1);
+        self.multiplexer.set_connected(node, 1);
     }
 
     /// Undoes [`ManagedConnection::simulate_connected`].

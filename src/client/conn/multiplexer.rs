@@ -21,7 +21,7 @@ use ratelimit_core::types::NodeId;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use super::calls::{AttemptResult, CallFailure, CallId, CallSlab, Reply};
+use super::calls::{AttemptResult, CallFailure, CallId, CallSlab};
 use super::in_flight::{FlushPolicy, InFlight};
 use super::request::EncodedRequest;
 use super::send_queue::{Envelope, SendQueue};

@@ -73,7 +73,7 @@ pub fn finish(entry: AuditEntry, response: &ResponseBody) {
         }
         // Only the owner knows which layer was on top.
         ResponseBody::ReplacedOverride(Some(old)) => {
-            entry.with_layer(Some(old.layer())).with_old(old).succeed();
+            entry.with_layer(old.layer()).with_old(old).succeed();
         }
         ResponseBody::ReplacedOverride(None) => entry.with_old(NO_OVERRIDE).succeed(),
         ResponseBody::PatchedOverride(change) => {

@@ -217,10 +217,12 @@ impl Grant {
 pub struct GrantedPermits {
     /// The slot time of the grant, which identifies its bucket.
     pub at: SlotTime,
+    /// The number of permits.
     pub cost: u64,
 }
 
 impl GrantedPermits {
+    /// `cost` permits that were granted at slot time `at`.
     pub const fn new(at: SlotTime, cost: u64) -> Self {
         Self { at, cost }
     }

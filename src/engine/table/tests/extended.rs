@@ -27,11 +27,15 @@ fn own(text: &str) -> KeyOverride {
 }
 
 fn try_set(node: &mut TestNode, key: u8, value: Option<KeyOverride>) -> Result<(), UpdateError> {
-    let change = match &value {
-        Some(value) => LayerChange::Set(value),
-        None => node.lift_top_layer(key),
+    let set = match value {
+        Some(value) => node.command(key, |key| {
+            key::change_override(key, LayerChange::Set(&value))
+        }),
+        None => {
+            let lift = node.lift_top_layer(key);
+            node.command(key, |key| key::change_override(key, lift))
+        }
     };
-    let set = node.command(key, |key| key::change_override(key, change));
     set.map(|(_, commit)| assert!(commit.is_some()))
 }
 
