@@ -21,7 +21,7 @@ use super::admission::PeerAdmission;
 use super::event::{ConnectionEvent, PeerEvent};
 use super::link::{Link, LinkHandler, ReadFrameError, read_frame, write_frame};
 use super::peer_acceptor::{
-    CertificateProblem, ForwardingPeer, PeerAcceptor, PeerSession, PeerSessionOutcome,
+    ForwardingPeer, HandshakeProblem, PeerAcceptor, PeerSession, PeerSessionOutcome,
 };
 use super::rejections::LogTopic;
 use super::snapshot::ChunkWriter;
@@ -48,24 +48,24 @@ impl PeerAcceptor for PeerListener {
         Box::pin(self.serve(connection))
     }
 
-    fn on_rejected(&self, address: SocketAddr, problem: CertificateProblem) {
+    fn on_rejected(&self, address: SocketAddr, problem: HandshakeProblem) {
         let (topic, reason) = match problem {
-            CertificateProblem::Untrusted => (
+            HandshakeProblem::Untrusted => (
                 LogTopic::Handshake,
                 "TLS handshake failed; check that its certificate is from the cluster's CA",
             ),
-            CertificateProblem::Expired => {
+            HandshakeProblem::Expired => {
                 let reason =
                     format!("a certificate has expired or is not valid yet; {CERT_EXPIRED_HINT}");
                 let counters = self.admission.counters();
                 return counters.record(LogTopic::Handshake, &address, &reason);
             }
-            CertificateProblem::NodeNotTrusted => (
+            HandshakeProblem::NodeNotTrusted => (
                 LogTopic::Handshake,
                 "the peer does not trust this node's certificate; check that it is from the same \
                                  CA and valid for the host that the peer dials",
             ),
-            CertificateProblem::WrongRole => (
+            HandshakeProblem::WrongRole => (
                 LogTopic::Role,
                 "the certificate's role may not use this protocol",
             ),

@@ -51,6 +51,6 @@ pub(crate) use local::{ClusterIdentity, LocalPeer, decode_requests_welcome};
 pub(crate) use network::PeerNetwork;
 pub use peer_acceptor::ForwardingPeer;
 pub use peer_acceptor::PeerSession;
-pub use peer_acceptor::{CertificateProblem, PeerAcceptor, PeerSessionOutcome};
+pub use peer_acceptor::{HandshakeProblem, PeerAcceptor, PeerSessionOutcome};
 pub(crate) use rejections::RejectionCounters;
 pub(crate) use snapshot::{ChunkReader, ChunkWriter, SnapshotClient, SnapshotStreamError};

@@ -17,7 +17,7 @@ pub trait PeerAcceptor: fmt::Debug + Send + Sync + 'static {
     fn accept<'a>(&'a self, connection: &'a Connection) -> PeerSession<'a>;
 
     /// Called for every rejected connection, whichever protocol it requested.
-    fn on_rejected(&self, address: SocketAddr, problem: CertificateProblem);
+    fn on_rejected(&self, address: SocketAddr, problem: HandshakeProblem);
 }
 
 /// A peer connection being served. The server drops it on shutdown.
@@ -42,9 +42,9 @@ pub struct ForwardingPeer {
     pub stream: (SendStream, RecvStream, FrameBuffer),
 }
 
-/// What is wrong with the certificates of an incoming connection, which ends before its hello.
+/// Why an incoming connection ends before its hello.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CertificateProblem {
+pub enum HandshakeProblem {
     /// The TLS handshake failed: the certificate was missing or issued by another CA.
     Untrusted,
     /// A certificate has expired or is not yet valid, according to the clock of either side.

@@ -26,9 +26,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use quinn::{Connection, ConnectionError, Endpoint, Incoming, RecvStream, SendStream};
-use ratelimit_cluster::peer::{
-    CertificateProblem, ForwardingPeer, PeerAcceptor, PeerSessionOutcome,
-};
+use ratelimit_cluster::peer::{ForwardingPeer, HandshakeProblem, PeerAcceptor, PeerSessionOutcome};
 use ratelimit_cluster::proxy::Hop;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame::{FrameBuffer, decode_extensible, encode};
@@ -153,7 +151,7 @@ impl QuicFrontend {
             Some((Alpn::Admin, caller)) => self.serve_admin(&connection, caller).await,
             Some((Alpn::Peer, caller)) => self.serve_peer(&connection, caller).await,
             None => {
-                self.report_rejection(address, CertificateProblem::WrongRole);
+                self.report_rejection(address, HandshakeProblem::WrongRole);
                 Some(CloseCode::RoleRefused)
             }
         };
@@ -196,7 +194,7 @@ impl QuicFrontend {
             Ok(Ok(connection)) => return Some(connection),
             Ok(Err(error)) => {
                 tracing::debug!(%address, %error, "handshake failed");
-                if let Some(reason) = certificate_problem(&error) {
+                if let Some(reason) = handshake_problem(&error) {
                     self.report_rejection(address, reason);
                 }
             }
@@ -205,7 +203,7 @@ impl QuicFrontend {
         None
     }
 
-    fn report_rejection(&self, address: SocketAddr, problem: CertificateProblem) {
+    fn report_rejection(&self, address: SocketAddr, problem: HandshakeProblem) {
         if let Some(acceptor) = self.peer_acceptor.get() {
             acceptor.on_rejected(address, problem);
         }
@@ -446,11 +444,11 @@ const fn permission_for(alpn: Alpn) -> Permission<'static> {
 
 /// Classifies a handshake failure. Returns `None` unless a TLS alert has ended it: any other cause,
 /// such as overload on either side, says nothing about the certificates.
-fn certificate_problem(error: &ConnectionError) -> Option<CertificateProblem> {
+fn handshake_problem(error: &ConnectionError) -> Option<HandshakeProblem> {
     Some(match (tls_alert(error)?, error) {
-        (ALERT_CERT_EXPIRED, _) => CertificateProblem::Expired,
-        (_, ConnectionError::ConnectionClosed(_)) => CertificateProblem::NodeNotTrusted,
-        _ => CertificateProblem::Untrusted,
+        (ALERT_CERT_EXPIRED, _) => HandshakeProblem::Expired,
+        (_, ConnectionError::ConnectionClosed(_)) => HandshakeProblem::NodeNotTrusted,
+        _ => HandshakeProblem::Untrusted,
     })
 }
 
@@ -518,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn certificate_problem_identifies_which_side_refused_the_certificate() {
+    fn handshake_problem_identifies_which_side_refused_the_certificate() {
         let bad_certificate = TransportErrorCode::crypto(42);
         let expired = TransportErrorCode::crypto(45);
         let local = |code: TransportErrorCode| ConnectionError::TransportError(code.into());
@@ -530,20 +528,20 @@ mod tests {
             })
         };
         for (error, expected) in [
-            (local(bad_certificate), Some(CertificateProblem::Untrusted)),
+            (local(bad_certificate), Some(HandshakeProblem::Untrusted)),
             (
                 remote(bad_certificate),
-                Some(CertificateProblem::NodeNotTrusted),
+                Some(HandshakeProblem::NodeNotTrusted),
             ),
-            (local(expired), Some(CertificateProblem::Expired)),
-            (remote(expired), Some(CertificateProblem::Expired)),
+            (local(expired), Some(HandshakeProblem::Expired)),
+            (remote(expired), Some(HandshakeProblem::Expired)),
             (remote(TransportErrorCode::APPLICATION_ERROR), None),
             (remote(TransportErrorCode::CONNECTION_REFUSED), None),
             (local(TransportErrorCode::PROTOCOL_VIOLATION), None),
             (ConnectionError::CidsExhausted, None),
             (ConnectionError::TimedOut, None),
         ] {
-            assert_eq!(certificate_problem(&error), expected, "{error}");
+            assert_eq!(handshake_problem(&error), expected, "{error}");
         }
     }
 }

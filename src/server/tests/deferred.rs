@@ -2,7 +2,7 @@
 use std::collections::BTreeSet;
 
 use ratelimit_cluster::peer::{
-    CertificateProblem, ForwardingPeer, PeerAcceptor, PeerSession, PeerSessionOutcome,
+    ForwardingPeer, HandshakeProblem, PeerAcceptor, PeerSession, PeerSessionOutcome,
 };
 use ratelimit_core::protocol::client::ResponseBody;
 use ratelimit_core::protocol::error::WireError;
@@ -318,7 +318,7 @@ impl PeerAcceptor for ForwardingAcceptor {
         })
     }
 
-    fn on_rejected(&self, _address: SocketAddr, _reason: CertificateProblem) {}
+    fn on_rejected(&self, _address: SocketAddr, _reason: HandshakeProblem) {}
 }
 
 #[tokio::test]

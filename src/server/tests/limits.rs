@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quinn::{Connecting, Connection, TransportConfig, VarInt};
-use ratelimit_cluster::peer::{CertificateProblem, PeerAcceptor, PeerSession, PeerSessionOutcome};
+use ratelimit_cluster::peer::{HandshakeProblem, PeerAcceptor, PeerSession, PeerSessionOutcome};
 use ratelimit_core::protocol::client::{MAX_BATCH_SIZE, Request, RequestBody, ResponseBody};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame::encode;
@@ -238,7 +238,7 @@ impl PeerAcceptor for ClosingAcceptor {
         Box::pin(async { PeerSessionOutcome::Closed(Some(CloseCode::Done)) })
     }
 
-    fn on_rejected(&self, _address: SocketAddr, _reason: CertificateProblem) {}
+    fn on_rejected(&self, _address: SocketAddr, _reason: HandshakeProblem) {}
 }
 
 #[tokio::test]

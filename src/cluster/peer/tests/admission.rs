@@ -26,7 +26,7 @@ use crate::peer::frame::PeerFrame;
 use crate::peer::link::{ReadFrameError, read_frame, write_frame};
 use crate::peer::newcomers::Newcomers;
 use crate::peer::rejections::LogTopic;
-use crate::peer::{CertificateProblem, ClusterIdentity, PeerAcceptor as _};
+use crate::peer::{ClusterIdentity, HandshakeProblem, PeerAcceptor as _};
 
 fn hello(node: u128, boot_counter: u64, address: &Address) -> PeerHello {
     PeerHello {
@@ -288,10 +288,10 @@ async fn the_servers_rejections_are_counted_by_topic() {
     let mut one = TestNode::start(&authority, 1);
     let listener = one.with_network(|net| net.listener()).await;
     for reason in [
-        CertificateProblem::WrongRole,
-        CertificateProblem::Untrusted,
-        CertificateProblem::Expired,
-        CertificateProblem::NodeNotTrusted,
+        HandshakeProblem::WrongRole,
+        HandshakeProblem::Untrusted,
+        HandshakeProblem::Expired,
+        HandshakeProblem::NodeNotTrusted,
     ] {
         listener.on_rejected(socket(&one), reason);
     }
