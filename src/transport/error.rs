@@ -44,6 +44,9 @@ impl TransportError {
 /// The TLS alert `certificate_expired`. It is also sent for a certificate that is not valid yet.
 pub const ALERT_CERT_EXPIRED: u64 = 45;
 
+/// The TLS alert `no_application_protocol`: the server knows none of the ALPN names on offer.
+pub const ALERT_UNKNOWN_PROTOCOL: u64 = 120;
+
 /// The TLS alert with which either side aborted the handshake, if any.
 pub fn tls_alert(error: &ConnectionError) -> Option<u64> {
     /// QUIC's `CRYPTO_ERROR` codes (RFC 9000, section 20.1).

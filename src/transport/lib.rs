@@ -26,7 +26,7 @@ pub mod tls;
 
 pub use close::CloseCode;
 pub use error::TransportError;
-pub use error::{ALERT_CERT_EXPIRED, tls_alert};
+pub use error::{ALERT_CERT_EXPIRED, ALERT_UNKNOWN_PROTOCOL, tls_alert};
 pub use ping::{PING_INTERVAL, PingOutcome, Pinger, with_ping_replies};
 pub use ratelimit_core::api::CertError;
 pub use ratelimit_core::types::Role;

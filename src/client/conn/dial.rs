@@ -19,7 +19,9 @@ use ratelimit_core::protocol::frame::FrameBuffer;
 use ratelimit_core::protocol::hello::{Hello, HelloResponse, VERSIONS, Welcome};
 use ratelimit_core::types::{NodeId, parse_host_port};
 use ratelimit_transport::endpoint::client_endpoint_from;
-use ratelimit_transport::{ALERT_CERT_EXPIRED, CloseCode, TransportError, tls_alert};
+use ratelimit_transport::{
+    ALERT_CERT_EXPIRED, ALERT_UNKNOWN_PROTOCOL, CloseCode, TransportError, tls_alert,
+};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -37,9 +39,6 @@ const ATTEMPT_DELAY: Duration = Duration::from_millis(200);
 
 /// The maximum number of addresses that one [`Dialer::connect`] tries.
 const MAX_ADDRESSES: usize = 32;
-
-/// The TLS alert `no_application_protocol`.
-const ALERT_NO_ALPN: u64 = 120;
 
 /// The retry time reported for a node that has reached its connection limit.
 const NODE_FULL_RETRY_MS: u32 = 1000;
@@ -394,7 +393,7 @@ fn classify(address: SocketAddr, error: ConnectionError) -> ConnectError {
             address,
             after: HANDSHAKE_TIMEOUT,
         },
-        (ConnectionError::VersionMismatch, ..) | (_, Some(ALERT_NO_ALPN), _) => {
+        (ConnectionError::VersionMismatch, ..) | (_, Some(ALERT_UNKNOWN_PROTOCOL), _) => {
             ConnectError::WrongProtocol { address }
         }
         // An alert raised on this side concerns the node's certificate.

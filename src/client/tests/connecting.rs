@@ -64,6 +64,19 @@ async fn a_version_mismatch_reports_the_versions_of_both_sides() {
 }
 
 #[tokio::test]
+async fn a_node_that_speaks_another_protocol_is_reported_as_such() {
+    let node = FakeNode::start();
+    let dialer = node.client().dialer(b"unknown/1").unwrap();
+    let handshake = async { node.endpoint.accept().await.unwrap().await };
+    let (session, accepted) = tokio::join!(dialer.connect(), handshake);
+    accepted.unwrap_err();
+    let Err(error @ ConnectError::WrongProtocol { .. }) = session else {
+        panic!("the protocol was not refused");
+    };
+    assert!(error.to_string().contains("release"), "{error}");
+}
+
+#[tokio::test]
 async fn a_refused_connection_reports_the_reason() {
     let node = FakeNode::start();
     let error = connect_with_response(&node, Err(WireError::Unavailable)).await;

@@ -2,13 +2,16 @@
 
 use quinn::{ConnectionError, TransportErrorCode};
 use ratelimit_core::api::CERT_EXPIRED_HINT;
-use ratelimit_transport::{ALERT_CERT_EXPIRED, CloseCode, tls_alert};
+use ratelimit_transport::{ALERT_CERT_EXPIRED, ALERT_UNKNOWN_PROTOCOL, CloseCode, tls_alert};
 
 use super::dial::PeerDialError;
 
 /// Warn after a few seconds of failures, and then every few minutes.
 pub(super) const FAILURES_BEFORE_WARNING: u32 = 4;
 const FAILURES_BETWEEN_WARNINGS: u32 = 100;
+
+pub(super) const UNKNOWN_PROTOCOL_HINT: &str = "it does not speak this node's protocol; check \
+     that the address is that of a node, and run the same release of ratelimitd on both";
 
 /// The consecutive dial failures of one peer.
 #[derive(Debug, Default)]
@@ -91,6 +94,7 @@ fn connection_advice(error: &ConnectionError) -> &'static str {
                                        from the cluster's CA";
     match (error, tls_alert(error)) {
         (_, Some(ALERT_CERT_EXPIRED)) => CERT_EXPIRED_HINT,
+        (_, Some(ALERT_UNKNOWN_PROTOCOL)) => UNKNOWN_PROTOCOL_HINT,
         (ConnectionError::TransportError(_), Some(_)) => {
             "give it a certificate from the cluster's CA for the host in its --advertise"
         }
@@ -184,6 +188,7 @@ mod tests {
         for (error, is_blamed) in [
             (aborted(TransportErrorCode::crypto(42)), true),
             (closed(CloseCode::RoleRefused), true),
+            (aborted(TransportErrorCode::crypto(120)), false),
             (aborted(TransportErrorCode::CONNECTION_REFUSED), false),
             (aborted(TransportErrorCode::APPLICATION_ERROR), false),
             (closed(CloseCode::Full), false),

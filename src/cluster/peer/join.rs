@@ -9,13 +9,14 @@ use ratelimit_core::types::{
     Backoff, BootCounter, ClusterVersion, HumanDuration, NodeId, SLOT_COUNT, VersionRange,
 };
 use ratelimit_engine::clock;
-use ratelimit_transport::ALERT_CERT_EXPIRED;
 use ratelimit_transport::endpoint::UdpOptions;
 use ratelimit_transport::tls::Credentials;
+use ratelimit_transport::{ALERT_CERT_EXPIRED, ALERT_UNKNOWN_PROTOCOL};
 
 use super::dial::{
     Handshaker, MAX_REDIAL_BACKOFF, PeerDialError, more_informative, try_each_address,
 };
+use super::dial_failures::UNKNOWN_PROTOCOL_HINT;
 use super::local::{self, ClusterIdentity};
 use crate::gossip::identity::{Address, MemberId};
 
@@ -52,9 +53,9 @@ pub(crate) enum JoinError {
         #[source]
         reason: HelloRejection,
     },
-    /// One side does not accept the other's certificate. Retrying will not help.
+    /// One side does not accept the other's certificate or protocol. Retrying will not help.
     #[error("the TLS handshake with a seed failed; {advice}")]
-    Certificate {
+    Handshake {
         advice: &'static str,
         #[source]
         cause: PeerDialError,
@@ -110,13 +111,15 @@ pub(crate) async fn join(
         };
 
         if let Some(alert) = last.tls_alert() {
-            let advice = if alert == ALERT_CERT_EXPIRED {
-                CERT_EXPIRED_HINT
-            } else {
-                "check that this node's ca.pem and node certificate come from the cluster's \
-                 certificate authority, and that the seed's certificate covers its host name"
+            let advice = match alert {
+                ALERT_CERT_EXPIRED => CERT_EXPIRED_HINT,
+                ALERT_UNKNOWN_PROTOCOL => UNKNOWN_PROTOCOL_HINT,
+                _ => {
+                    "check that this node's ca.pem and node certificate come from the cluster's \
+                     certificate authority, and that the seed's certificate covers its host name"
+                }
             };
-            return Err(JoinError::Certificate {
+            return Err(JoinError::Handshake {
                 advice,
                 cause: last,
             });

@@ -69,6 +69,11 @@ impl PeerAcceptor for PeerListener {
                 LogTopic::Role,
                 "the certificate's role may not use this protocol",
             ),
+            HandshakeProblem::UnknownProtocol => (
+                LogTopic::Version,
+                "it offers no protocol (ALPN) that this node speaks; if it is a client, \
+                 ratelimitctl or a node, replace it with one of this node's release",
+            ),
         };
         self.admission.counters().record(topic, &address, reason);
     }

@@ -12,7 +12,7 @@ use ratelimit_transport::CloseCode;
 
 /// Authenticates and serves connections from other nodes.
 pub trait PeerAcceptor: fmt::Debug + Send + Sync + 'static {
-    /// Serves a `drl-peer/1` connection that presented a node certificate, until it ends or turns
+    /// Serves a `ratelimit-peer/1` connection that presented a node certificate, until it ends or turns
     /// out to carry forwarded requests.
     fn accept<'a>(&'a self, connection: &'a Connection) -> PeerSession<'a>;
 
@@ -53,4 +53,6 @@ pub enum HandshakeProblem {
     NodeNotTrusted,
     /// The certificate's role may not use the requested protocol.
     WrongRole,
+    /// The remote side has offered no ALPN protocol that this node speaks.
+    UnknownProtocol,
 }

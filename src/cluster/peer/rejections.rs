@@ -20,7 +20,7 @@ pub(super) enum LogTopic {
     Role,
     /// The peer has a different cluster id or slot count.
     Cluster,
-    /// There is no common protocol version.
+    /// There is no common protocol, or no common version of it.
     Version,
     /// The peer was removed, is a stale copy or a clone, or has another node's certificate.
     Identity,

@@ -327,8 +327,8 @@ pub enum ConnectError {
     },
     /// The server at this address speaks a different protocol.
     #[error(
-        "the server at {address} does not speak the rate limiter's protocol; check the port and \
-         the version of ratelimitd"
+        "the server at {address} does not speak this client's protocol; check that the port is \
+         that of a node's `listen` address, and use a client of the node's release"
     )]
     WrongProtocol {
         /// The server's address.

@@ -1,4 +1,4 @@
-//! Requests and responses on `drl-client/1`.
+//! Requests and responses on `ratelimit-client/1`.
 //!
 //! After the [hello](super::hello), each stream carries [`Request`]s one way and [`Response`]s the
 //! other. Responses are matched to requests by id and may arrive in any order.

@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 use super::error::WireError;
 use super::extensible::extensible;
 
-pub const ALPN_CLIENT: &[u8] = b"drl-client/1";
-pub const ALPN_PEER: &[u8] = b"drl-peer/1";
-pub const ALPN_ADMIN: &[u8] = b"drl-admin/1";
+pub const ALPN_CLIENT: &[u8] = b"ratelimit-client/1";
+pub const ALPN_PEER: &[u8] = b"ratelimit-peer/1";
+pub const ALPN_ADMIN: &[u8] = b"ratelimit-admin/1";
 
 /// The oldest and newest protocol versions that this build supports.
 pub const VERSIONS: (u16, u16) = (1, 1);

@@ -2,9 +2,9 @@
 //!
 //! | ALPN | between | messages |
 //! |---|---|---|
-//! | `drl-client/1` | client and node | [`hello`], then [`client`] |
-//! | `drl-admin/1` | `ratelimitctl` and node | [`hello`], then [`admin`] |
-//! | `drl-peer/1` | two nodes | [`peer`], then e.g. [`replication`] or [`snapshot`] |
+//! | `ratelimit-client/1` | client and node | [`hello`], then [`client`] |
+//! | `ratelimit-admin/1` | `ratelimitctl` and node | [`hello`], then [`admin`] |
+//! | `ratelimit-peer/1` | two nodes | [`peer`], then e.g. [`replication`] or [`snapshot`] |
 //!
 //! Each message is one [`frame`]: a length and a `postcard` body. `postcard` encodes by position,
 //! so new variants and fields must be appended. Client and admin messages are [`mod@extensible`]: they

@@ -1,4 +1,4 @@
-//! The handshake between nodes on `drl-peer/1`.
+//! The handshake between nodes on `ratelimit-peer/1`.
 //!
 //! The dialer sends a [`PeerHello`] on its first stream, and the listener replies with a
 //! [`PeerHelloResponse`]. After a rejection the connection is closed. Otherwise, what follows

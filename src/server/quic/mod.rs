@@ -33,7 +33,9 @@ use ratelimit_core::protocol::frame::{FrameBuffer, decode_extensible, encode};
 use ratelimit_core::protocol::hello::{Hello, VERSIONS, Welcome, negotiate_version};
 use ratelimit_core::types::{NodeId, Role};
 use ratelimit_transport::tls::Alpn;
-use ratelimit_transport::{ALERT_CERT_EXPIRED, CloseCode, tls_alert, with_ping_replies};
+use ratelimit_transport::{
+    ALERT_CERT_EXPIRED, ALERT_UNKNOWN_PROTOCOL, CloseCode, tls_alert, with_ping_replies,
+};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::timeout;
 
@@ -447,6 +449,7 @@ const fn permission_for(alpn: Alpn) -> Permission<'static> {
 fn handshake_problem(error: &ConnectionError) -> Option<HandshakeProblem> {
     Some(match (tls_alert(error)?, error) {
         (ALERT_CERT_EXPIRED, _) => HandshakeProblem::Expired,
+        (ALERT_UNKNOWN_PROTOCOL, _) => HandshakeProblem::UnknownProtocol,
         (_, ConnectionError::ConnectionClosed(_)) => HandshakeProblem::NodeNotTrusted,
         _ => HandshakeProblem::Untrusted,
     })
@@ -519,6 +522,7 @@ mod tests {
     fn handshake_problem_identifies_which_side_refused_the_certificate() {
         let bad_certificate = TransportErrorCode::crypto(42);
         let expired = TransportErrorCode::crypto(45);
+        let unknown_protocol = TransportErrorCode::crypto(120);
         let local = |code: TransportErrorCode| ConnectionError::TransportError(code.into());
         let remote = |error_code| {
             ConnectionError::ConnectionClosed(ConnectionClose {
@@ -535,6 +539,10 @@ mod tests {
             ),
             (local(expired), Some(HandshakeProblem::Expired)),
             (remote(expired), Some(HandshakeProblem::Expired)),
+            (
+                local(unknown_protocol),
+                Some(HandshakeProblem::UnknownProtocol),
+            ),
             (remote(TransportErrorCode::APPLICATION_ERROR), None),
             (remote(TransportErrorCode::CONNECTION_REFUSED), None),
             (local(TransportErrorCode::PROTOCOL_VIOLATION), None),

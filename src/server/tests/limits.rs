@@ -13,6 +13,7 @@ use ratelimit_core::protocol::hello::{ALPN_ADMIN, ALPN_CLIENT, ALPN_PEER};
 use ratelimit_core::types::Role;
 use ratelimit_transport::CloseCode;
 use ratelimit_transport::endpoint::{client_endpoint, client_endpoint_from};
+use ratelimit_transport::{ALERT_UNKNOWN_PROTOCOL, tls_alert};
 use tokio::net::UdpSocket;
 
 use super::{TestClient, TestNode, advance_ms, check, code_of};
@@ -256,6 +257,37 @@ async fn clients_cannot_lock_out_peers_or_admins() {
     assert_eq!(code_of(&peer.closed().await), CloseCode::Done);
     client.send_frames(&[check(1, &["free"])]).await;
     assert_eq!(client.response().await.id, 1);
+}
+
+/// Passes on why connections were rejected.
+#[derive(Debug)]
+struct ReportingAcceptor(tokio::sync::mpsc::Sender<HandshakeProblem>);
+
+impl PeerAcceptor for ReportingAcceptor {
+    fn accept<'a>(&'a self, connection: &'a Connection) -> PeerSession<'a> {
+        ClosingAcceptor.accept(connection)
+    }
+
+    fn on_rejected(&self, _address: SocketAddr, problem: HandshakeProblem) {
+        // A retransmitted handshake may be rejected again.
+        self.0.try_send(problem).ok();
+    }
+}
+
+#[tokio::test]
+async fn an_unknown_protocol_is_refused_and_not_blamed_on_a_certificate() {
+    let node = TestNode::start(ServerLimits::default());
+    let (sender, mut problems) = tokio::sync::mpsc::channel(1);
+    node.server
+        .set_peer_acceptor(Arc::new(ReportingAcceptor(sender)));
+
+    let config = node.config(Role::Node, b"unknown/1");
+    let error = node.try_connect(config).await.unwrap_err();
+    assert_eq!(tls_alert(&error), Some(ALERT_UNKNOWN_PROTOCOL));
+    assert_eq!(
+        problems.recv().await,
+        Some(HandshakeProblem::UnknownProtocol)
+    );
 }
 
 /// Starts handshakes from another host, through a relay that drops the node's replies.

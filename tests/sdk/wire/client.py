@@ -147,7 +147,7 @@ class Client(contextlib.AsyncExitStack):
 
     async def dial(self, address, versions=(1, 1)):
         host, port = address.rsplit(":", 1)
-        config = QuicConfiguration(alpn_protocols=["drl-client/1"], server_name=host.strip("[]"))
+        config = QuicConfiguration(alpn_protocols=["ratelimit-client/1"], server_name=host.strip("[]"))
         config.load_verify_locations(f"{self.certs}/ca.pem")
         config.load_cert_chain(f"{self.certs}/client.pem", f"{self.certs}/client.key")
         connecting = connect(config.server_name, int(port), configuration=config)

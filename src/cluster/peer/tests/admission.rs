@@ -292,11 +292,13 @@ async fn the_servers_rejections_are_counted_by_topic() {
         HandshakeProblem::Untrusted,
         HandshakeProblem::Expired,
         HandshakeProblem::NodeNotTrusted,
+        HandshakeProblem::UnknownProtocol,
     ] {
         listener.on_rejected(socket(&one), reason);
     }
     assert_eq!(one.rejections(LogTopic::Role).await, 1);
     assert_eq!(one.rejections(LogTopic::Handshake).await, 3);
+    assert_eq!(one.rejections(LogTopic::Version).await, 1);
 }
 
 #[tokio::test]

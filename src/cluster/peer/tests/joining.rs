@@ -116,7 +116,7 @@ async fn a_certificate_of_another_authority_fails_at_once_with_the_cause() {
             .collect();
         let node = credentials(&other, Role::Node, &node_name(2));
         let joined = join(&seeds, &node, &joiner(2), Duration::from_secs(60)).await;
-        let Err(error @ JoinError::Certificate { .. }) = joined else {
+        let Err(error @ JoinError::Handshake { .. }) = joined else {
             panic!("{joined:?}");
         };
         let message = error_chain(&error);

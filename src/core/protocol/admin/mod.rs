@@ -1,4 +1,4 @@
-//! Requests and responses on `drl-admin/1`.
+//! Requests and responses on `ratelimit-admin/1`.
 //!
 //! The first stream of an admin connection carries only the hello. Each further stream carries one
 //! [`AdminRequest`] and its [`AdminResponse`].

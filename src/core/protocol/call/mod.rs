@@ -31,10 +31,10 @@ pub struct Call<Request, Response, T> {
     unpack: fn(Response) -> Result<T, CallError>,
 }
 
-/// A call on `drl-client/1`.
+/// A call on `ratelimit-client/1`.
 pub type ClientCall<'a, T> = Call<RequestBody<'a>, ResponseBody, T>;
 
-/// A call on `drl-admin/1`.
+/// A call on `ratelimit-admin/1`.
 pub type AdminCall<'a, T> = Call<AdminRequest<'a>, AdminResponse, T>;
 
 impl<Request, Response, T> Call<Request, Response, T> {
