@@ -27,14 +27,13 @@ fn own(text: &str) -> KeyOverride {
 }
 
 fn try_set(node: &mut TestNode, key: u8, value: Option<KeyOverride>) -> Result<(), UpdateError> {
-    let set = match value {
-        Some(value) => node.command(key, |key| {
+    let set = if let Some(value) = value {
+        node.command(key, |key| {
             key::change_override(key, LayerChange::Set(&value))
-        }),
-        None => {
-            let lift = node.lift_top_layer(key);
-            node.command(key, |key| key::change_override(key, lift))
-        }
+        })
+    } else {
+        let lift = node.lift_top_layer(key);
+        node.command(key, |key| key::change_override(key, lift))
     };
     set.map(|(_, commit)| assert!(commit.is_some()))
 }
