@@ -83,6 +83,7 @@ pub struct ParseLayerError;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct KeyOverride {
     /// The limits that replace the policy's.
     pub limits: Option<OverrideLimits>,
@@ -97,6 +98,7 @@ pub struct KeyOverride {
     /// can be read and lifted, but not set.
     pub automatic: bool,
 }
+extensible!(KeyOverride);
 
 /// Where the limits of a [`KeyOverride`] come from.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
