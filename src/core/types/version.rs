@@ -12,17 +12,14 @@ use serde::{Deserialize, Serialize};
 pub struct ClusterVersion(pub u16);
 
 impl ClusterVersion {
-    /// The first stable formats.
+    /// The formats of the first release.
     pub const V1: Self = Self(1);
-
-    /// A key with an override commits only the counts that have changed.
-    pub const V2: Self = Self(2);
 
     /// The oldest version that this release supports.
     pub const OLDEST: Self = Self::V1;
 
     /// The newest version that this release supports.
-    pub const NEWEST: Self = Self::V2;
+    pub const NEWEST: Self = Self::V1;
 
     /// A next version that exists only in test builds, so that upgrades are tested before a release
     /// needs one.
