@@ -349,8 +349,8 @@ impl Host for Machine {
             return;
         }
         // The replication checker reads rows itself, so this event must not reach it.
-        if let Some(&EncodingEvent(version)) = event.downcast_ref() {
-            return versions::check_encoding(self.id, &self.disk.borrow(), version);
+        if let Some(event) = event.downcast_ref::<EncodingEvent>() {
+            return versions::check_encoding(self.id, &self.disk.borrow(), event);
         }
 
         self.observe_drains(event);

@@ -32,7 +32,7 @@ const MAX_NODES: usize = 7;
 
 /// What a set of runs must have exercised, besides every [`Fault`]. A fault that never happened
 /// proves nothing.
-const REQUIRED_COVERAGE: [&str; 45] = [
+const REQUIRED_COVERAGE: [&str; 44] = [
     "packet: lost",
     "packet: duplicated",
     "node: stepped down",
@@ -67,7 +67,6 @@ const REQUIRED_COVERAGE: [&str; 45] = [
     "operator: removed a node",
     "operator: added a node",
     "operator: acknowledged a loss",
-    "encoding: version 2",
     "upgrade: promised amid faults",
     "disk Write(PutStates)",
     "disk Write(DropJournal)",
@@ -171,6 +170,7 @@ pub(crate) fn missing_coverage(coverage: &Coverage) -> Vec<String> {
         .iter()
         .map(|fault| format!("fault: {fault:?}"))
         .chain(REQUIRED_COVERAGE.map(str::to_owned))
+        .chain(upgrade::NEW_ENCODINGS.map(str::to_owned))
         .filter(|name| !coverage.contains(name))
         .collect()
 }

@@ -7,7 +7,7 @@ use super::limit_scripts::with_client;
 use super::limit_workload::{PLAN, override_with};
 use super::machine::Crash;
 use super::network::{LinkQuality, MachineId};
-use super::recorder::violation;
+use super::recorder::{count_of, violation};
 use super::time::{Millis, SECOND};
 use super::world::World;
 use super::{limit_workload, workload};
@@ -15,6 +15,14 @@ use super::{limit_workload, workload};
 /// What the old and the new release support, in every simulated upgrade.
 pub(crate) const OLD: ClusterVersion = ClusterVersion::OLDEST;
 pub(crate) const NEW: ClusterVersion = ClusterVersion::INVENTED;
+
+/// What nodes do only in the new version. Without all of it, invariant U1 would prove little.
+pub(crate) const NEW_ENCODINGS: [&str; 4] = [
+    "invented row written",
+    "invented row read",
+    "invented message sent",
+    "invented message received",
+];
 
 /// Longer than the interval between checkpoints, so that every node writes rows meanwhile.
 const UNTIL_CHECKPOINT: Millis = 7 * SECOND;
@@ -33,6 +41,11 @@ pub(crate) fn run() {
     fail_over(world);
     world.run_for(UNTIL_CHECKPOINT);
     roll_back_too_late(world);
+    for action in NEW_ENCODINGS {
+        if count_of(action) == 0 {
+            violation("liveness", format!("never happened: {action}"));
+        }
+    }
 
     for is_running in traffic {
         is_running.set(false);

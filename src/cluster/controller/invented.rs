@@ -14,11 +14,17 @@ pub(super) fn frame(versions: &VersionGate) -> Option<PeerFrame> {
     if versions.active() < ClusterVersion::INVENTED {
         return None;
     }
-    simulation::observe(&EncodingEvent(ClusterVersion::INVENTED));
+    simulation::observe(&EncodingEvent {
+        version: ClusterVersion::INVENTED,
+        action: "invented message sent",
+    });
     Some(PeerFrame::Invented)
 }
 
 /// The sender may have activated the version before this node, so this must not ask the gate.
 pub(super) fn on_frame() {
-    simulation::observe(&EncodingEvent(ClusterVersion::INVENTED));
+    simulation::observe(&EncodingEvent {
+        version: ClusterVersion::INVENTED,
+        action: "invented message received",
+    });
 }

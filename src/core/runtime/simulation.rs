@@ -60,9 +60,14 @@ pub enum CommitEvent {
 #[derive(Debug)]
 pub struct ReleaseEvent(pub crate::protocol::provisional::NeededCommit);
 
-/// The node writes or reads an encoding that this version has introduced, for [`observe`].
+/// The node writes or reads an encoding that not every cluster version has, for [`observe`].
 #[derive(Debug)]
-pub struct EncodingEvent(pub ClusterVersion);
+pub struct EncodingEvent {
+    /// The version that has introduced the encoding.
+    pub version: ClusterVersion,
+    /// What the node does, such as `invented row read`. The simulator counts events by it.
+    pub action: &'static str,
+}
 
 /// An owner is about to send a commit to this many peers, for [`observe`].
 #[derive(Debug)]

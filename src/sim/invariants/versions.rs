@@ -1,21 +1,23 @@
 //! Checks that no node meets an encoding that its release, or one that could replace it, lacks.
 //!
-//! A simulated node of an old release runs today's code, which would decode anything. A real one
-//! would fail where these checks do.
+//! A simulated node of an old release runs the same code as a new one, and could decode anything.
+//! A real one would fail where these checks do.
 
+use ratelimit_core::runtime::simulation::EncodingEvent;
 use ratelimit_core::types::ClusterVersion;
 
 use crate::disk::Disk;
 use crate::network::MachineId;
 use crate::recorder::{count, violation};
 
-/// Node `id` writes or reads an encoding of `version`. Its release supports what its disk has
-/// promised, which [`check_write`] ensures.
-pub(crate) fn check_encoding(id: MachineId, disk: &Disk, version: ClusterVersion) {
-    count(&format!("encoding: version {version}"));
+/// Node `id` writes or reads an encoding. Its release supports what its disk has promised, which
+/// [`check_write`] ensures.
+pub(crate) fn check_encoding(id: MachineId, disk: &Disk, event: &EncodingEvent) {
+    let EncodingEvent { version, action } = *event;
+    count(action);
     let promised = disk.promised_version();
     if version > promised {
-        let details = format!("node {id} uses version {version}, but has promised {promised}");
+        let details = format!("node {id} has promised {promised}, but uses {version}: {action}");
         violation("U1: an encoding is promised before it is used", details);
     }
 }

@@ -30,7 +30,10 @@ pub(crate) fn encode_row(
     layout: &WindowLayout,
     reservations: &Reservations,
 ) -> Vec<u8> {
-    simulation::observe(&EncodingEvent(ClusterVersion::INVENTED));
+    simulation::observe(&EncodingEvent {
+        version: ClusterVersion::INVENTED,
+        action: "invented row written",
+    });
     let expires_at = state.expires_at(layout).max(reservations.expires_at());
     build_row(id, FORMAT, expires_at, |row| {
         put_body(row, state, layout, SlotTime::ZERO);
@@ -40,7 +43,10 @@ pub(crate) fn encode_row(
 
 /// Reads what follows the expiry time.
 pub(super) fn read_payload(reader: &mut ByteReader<'_>) -> Result<DecodedState, MalformedBytes> {
-    simulation::observe(&EncodingEvent(ClusterVersion::INVENTED));
+    simulation::observe(&EncodingEvent {
+        version: ClusterVersion::INVENTED,
+        action: "invented row read",
+    });
     let mut decoded = read_body(reader)?;
     decoded.reservations = read_reservations(reader)?;
     Ok(decoded)
