@@ -14,9 +14,8 @@ from aioquic.asyncio import connect
 from aioquic.quic.configuration import QuicConfiguration
 from cryptography.x509 import NameOID
 
-CHECK, REPLICA_ROUTES = 0, 7
+CHECK, REPLICA_ROUTES = 0, 22
 FAILED = 4
-NO_INDEX = 65535
 SOURCES = ["Owner", "Forwarded", "Cached", "Degraded", "Unlimited", "Blocked"]
 IPV4_IN_IPV6 = [ipaddress.ip_network(n) for n in ("::ffff:0:0/96", "64:ff9b::/96")]
 GROUPED = [ipaddress.ip_network(n) for n in ("2000::/3", "fc00::/7", "fe80::/10")]
@@ -24,15 +23,19 @@ IPV6_KEY = re.compile(r"(\[)?([\da-fA-F:.]+)(?:%[\w.-]*)?(?(1)\])(/\d+)?", re.AS
 
 
 class NodeError(Exception):
-    """An `Error` from a node. The arguments are its number and its encoded fields."""
+    """An `Error` from a node. The argument is its encoding."""
 
 
 def varint(n):
     return bytes([n]) if n < 0x80 else bytes([n & 0x7F | 0x80]) + varint(n >> 7)
 
 
+def with_length(data):
+    return varint(len(data)) + data
+
+
 def string(text):
-    return varint(len(text.encode())) + text.encode()
+    return with_length(text.encode())
 
 
 def frame(body):
@@ -40,6 +43,9 @@ def frame(body):
 
 
 class Reader(io.BytesIO):
+    def is_empty(self):
+        return self.tell() == len(self.getvalue())
+
     def varint(self):
         [byte] = self.read(1)
         return byte if byte < 0x80 else byte & 0x7F | self.varint() << 7
@@ -50,9 +56,16 @@ class Reader(io.BytesIO):
     def list(self, read_item):
         return [read_item() for _ in range(self.varint())]
 
+    def option(self, read_item):
+        return read_item() if self.varint() else None
+
+    def extensible(self):
+        """A reader of the next value. Whatever is left unread of it is skipped."""
+        return Reader(self.read(self.varint()))
+
     def raise_if(self, failed):
         if failed:
-            raise NodeError(self.varint(), self.read())
+            raise NodeError(with_length(self.extensible().read()))
 
 
 def siphash13(secret, data):
@@ -114,8 +127,11 @@ class Connection:
     async def hello(self, oldest, newest):
         reply = await self.exchange(varint(oldest) + varint(newest) + string("test-client"))
         reply.raise_if(reply.varint() == 1)
-        self.version, self.node, self.cluster, self.slot_count = (reply.varint() for _ in range(4))
-        self.key_secret = reply.read(16)
+        welcome = reply.extensible()
+        self.version, self.node, self.cluster, self.slot_count = (
+            welcome.varint() for _ in range(4)
+        )
+        self.key_secret = welcome.read(16)
 
     async def request(self, body, deadline_ms=20_000):
         request_id = next(self.ids)
@@ -126,15 +142,16 @@ class Connection:
 
     async def check(self, policy, key, cost=1):
         check = varint(0) + string(policy) + string(key) + varint(cost)
-        reply = await self.request(varint(CHECK) + varint(1) + check)
+        reply = await self.request(varint(CHECK) + varint(1) + with_length(check))
         assert reply.varint() == 1
         reply.raise_if(reply.varint() == 1)
         fields = (
             "allowed shadow_denied limit window_ms remaining "
             "reset_after_ms replenish_after_ms retry_after_ms"
         )
-        decision = {field: reply.varint() for field in fields.split()}
-        return decision | {"source": SOURCES[reply.varint()]}
+        decision = reply.extensible()
+        numbers = {field: decision.varint() for field in fields.split()}
+        return numbers | {"source": SOURCES[decision.varint()]}
 
 
 class Client(contextlib.AsyncExitStack):
@@ -142,12 +159,14 @@ class Client(contextlib.AsyncExitStack):
 
     def __init__(self, endpoint, certs):
         super().__init__()
-        self.endpoint, self.certs, self.tag = endpoint, certs, 0
+        self.endpoint, self.certs, self.tag = endpoint, certs, None
         self.connections, self.lock = {}, asyncio.Lock()
 
     async def dial(self, address, versions=(1, 1)):
         host, port = address.rsplit(":", 1)
-        config = QuicConfiguration(alpn_protocols=["ratelimit-client/1"], server_name=host.strip("[]"))
+        config = QuicConfiguration(
+            alpn_protocols=["ratelimit-client/1"], server_name=host.strip("[]")
+        )
         config.load_verify_locations(f"{self.certs}/ca.pem")
         config.load_cert_chain(f"{self.certs}/client.pem", f"{self.certs}/client.key")
         connecting = connect(config.server_name, int(port), configuration=config)
@@ -174,12 +193,14 @@ class Client(contextlib.AsyncExitStack):
     async def poll_routes(self, deadline_ms=20_000):
         """Waits until the routes change or the deadline is near. Returns whether they changed."""
         endpoint, known = await self.connection(self.endpoint), self.tag
-        reply = await endpoint.request(varint(REPLICA_ROUTES) + varint(known), deadline_ms)
-        self.tag, _policies, [self.ipv6_prefix] = reply.varint(), reply.varint(), reply.read(1)
-        nodes = reply.list(lambda: (reply.varint(), reply.string()))
-        sets = reply.list(lambda: [reply.varint() for _ in range(3)])
-        runs = reply.list(lambda: (reply.varint(), reply.varint()))
-        owners = [self.endpoint if owner == NO_INDEX else nodes[owner][1] for owner, _, _ in sets]
+        known_tag = varint(0) if known is None else varint(1) + varint(known)
+        reply = await endpoint.request(varint(REPLICA_ROUTES) + known_tag, deadline_ms)
+        routes = reply.extensible()
+        self.tag, _policies, [self.ipv6_prefix] = routes.varint(), routes.varint(), routes.read(1)
+        nodes = [(node.varint(), node.string()) for node in routes.list(routes.extensible)]
+        sets = routes.list(lambda: [routes.option(routes.varint) for _ in range(3)])
+        runs = routes.list(lambda: (routes.varint(), routes.varint()))
+        owners = [self.endpoint if owner is None else nodes[owner][1] for owner, _, _ in sets]
         self.owners = [owners[index] for length, index in runs for _ in range(length)]
         assert len(self.owners) == endpoint.slot_count
         return self.tag != known

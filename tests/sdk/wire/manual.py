@@ -31,6 +31,13 @@ def read_type(name):
 
 TYPES = {name: read_type(name) for name in re.findall(r"^### `(\w+)`$", TEXT, re.MULTILINE)}
 HELLO_RESPONSE = re.search(r"`HelloResponse`, is a `(.*?)`", TEXT)[1]
+EXTENSIBLE = set(re.findall(r"\w+", re.search(r"as a varint:\n\n(.*?)\n\n", TEXT, re.DOTALL)[1]))
+OPTIONAL = {
+    (name, row["field"])
+    for name in TYPES
+    for row in table(f"`{name}`")
+    if row.get("meaning", "").startswith("Optional")
+}
 
 
 def split(text):
@@ -67,17 +74,28 @@ def decode(kind, reader):
             return f"[{each([item] * reader.varint())}]"
         case ["array", item, count]:
             return f"[{each([item] * int(count))}]"
-        case ["pair", *items]:
-            return f"({each(items)})"
         case ["option", item]:
             return decode(item, reader) if reader.varint() else "None"
         case ["result", ok, error]:
             return f"Err({each([error])})" if reader.varint() else f"Ok({each([ok])})"
         case ["HelloResponse"]:
             return decode(HELLO_RESPONSE, reader)
+    if name not in EXTENSIBLE:
+        return decode_fields(name, reader)
+    own_bytes = reader.extensible()
+    value = decode_fields(name, own_bytes)
+    assert not own_bytes.read(), f"the manual lacks a field of {name}"
+    return value
+
+
+def decode_fields(name, reader):
     definition = TYPES[name]
     variant, fields = ("", definition) if type(definition) is list else definition[reader.varint()]
-    return f"{variant}({each(kind for _, kind in fields)})" if fields else variant
+    values = [
+        "None" if (name, field) in OPTIONAL and reader.is_empty() else decode(kind, reader)
+        for field, kind in fields
+    ]
+    return f"{variant}({','.join(values)})" if fields else variant
 
 
 def decode_all(kind, body):

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from client import Client, NodeError, varint
+from client import CHECK, Client, NodeError, string, varint, with_length
 from manual import EXAMPLES, SRC, decode_all, table
 
 BIN_DIR = Path(os.environ.get("RATELIMIT_BIN_DIR", SRC.parent / "target/debug"))
@@ -103,6 +103,7 @@ async def test_each_example_request_gets_the_documented_response(client):
         *("SetOverride", "PatchOverride", "GetOverride", "DeleteOverride", "List"),
     ]:
         assert await send(name) == '(200,Failed(RoleRefused("admin")))', name
+    assert await send("RefundOldest") == '(200,Failed(RoleRefused("node")))'
     assert await send("Settle") == "(200,Failed(UnknownReservation))"
     assert (await send("Pause")).startswith("(200,Failed(CommandRefused(")
     for name in [
@@ -113,25 +114,37 @@ async def test_each_example_request_gets_the_documented_response(client):
         assert re.match(rf"\(200,{responses[name]}\b", await send(name)), name
 
 
-async def test_only_version_2_has_tags_and_a_refund_needs_the_right_one(client):
-    def text(value):
-        return varint(len(value)) + value.encode()
+async def test_a_refund_needs_the_tag_of_its_grant(client):
+    connection = await client.connection(client.endpoint)
+    numbers = {row["name"]: int(row["number"]) for row in table("`RequestBody`")}
 
-    async def send(connection, body):
-        reply = await connection.exchange(varint(200) + varint(9999) + body)
+    async def send(name, fields):
+        reply = await connection.exchange(
+            varint(200) + varint(9999) + varint(numbers[name]) + fields
+        )
         return decode_all("Response", reply.read())
 
-    old = await client.dial(client.endpoint, versions=(1, 1))
-    new = await client.dial(client.endpoint, versions=(1, 2))
     # Some of these keys are forwarded to their owners.
     for number in range(8):
-        target = varint(0) + text("api") + text(f"refund-{number}")
-        check = varint(0) + varint(1) + target + varint(1)
-        assert "Untagged(" in await send(old, check)
-        at_ms, tag = map(int, re.search(r"Tagged\((\d+),(\d+)\)", await send(new, check)).groups())
-        refund = varint(20) + target + varint(at_ms) + varint(1)
-        assert await send(new, refund + varint(tag ^ 1)) == "(200,RefundIgnored)"
-        assert await send(new, refund + varint(tag)) == "(200,Refunded(1))"
+        target = varint(0) + string("api") + string(f"refund-{number}")
+        granted = await send("Check", varint(1) + with_length(target + varint(1)))
+        at_ms, *tag = map(
+            int, re.search(r"\((\d+),\[(\d+),(\d+),(\d+),(\d+)\]\)", granted).groups()
+        )
+        other_tag = [byte ^ 1 for byte in tag]
+        for sent, expected in [(other_tag, "RefundIgnored"), (tag, "Refunded(1)")]:
+            refund = target + varint(at_ms) + bytes(sent) + varint(1)
+            assert await send("Refund", refund) == f"(200,{expected})"
+
+
+async def test_a_node_skips_fields_that_it_does_not_know(client):
+    connection = await client.connection(client.endpoint)
+    new_field = string("new")
+    check = varint(0) + string("api") + string("newer-client") + varint(1) + new_field
+    reply = await connection.exchange(
+        varint(200) + varint(9999) + varint(CHECK) + varint(2) + with_length(check) * 2 + new_field
+    )
+    assert decode_all("Response", reply.read()).count("Ok((true,") == 2
 
 
 async def test_a_stream_survives_malformed_and_expired_requests(client):
@@ -143,8 +156,7 @@ async def test_a_stream_survives_malformed_and_expired_requests(client):
 
 
 async def test_the_newest_common_version_is_chosen(client):
-    assert (await client.dial(client.endpoint, versions=(1, 300))).version == 3
+    assert (await client.dial(client.endpoint, versions=(1, 300))).version == 1
     with pytest.raises(NodeError) as raised:
-        await client.dial(client.endpoint, versions=(4, 300))
-    number, fields = raised.value.args
-    assert decode_all("Error", varint(number) + fields) == "VersionMismatch(1,3)"
+        await client.dial(client.endpoint, versions=(2, 300))
+    assert decode_all("Error", *raised.value.args) == "VersionMismatch(1,1)"

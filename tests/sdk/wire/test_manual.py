@@ -5,7 +5,7 @@ import re
 import pytest
 
 from client import frame, group, siphash13
-from manual import EXAMPLES, HELLO_RESPONSE, SRC, TYPES, decode_all, split, table
+from manual import EXAMPLES, EXTENSIBLE, HELLO_RESPONSE, SRC, TYPES, decode_all, split, table
 
 
 def golden(pattern):
@@ -17,7 +17,7 @@ def golden(pattern):
 def rust(*paths):
     """Rust source without comments, attributes, lifetimes, visibility and the prefix `Wire`."""
     text = "".join((SRC / path).read_text() for path in paths)
-    text = re.sub(r"#\[serde\(skip\)\]\n.*", "", text)  # a field that is not encoded
+    text = text.replace("Option<Box<Limits>>", "Option<Vec<RawLimit>>")  # see applied_limits.rs
     return re.sub(r"//.*|#\[\w+(?s:\(.*?\))?\]|<'a>|&'a |pub(\(crate\))? |\bWire", "", text)
 
 
@@ -25,9 +25,8 @@ def manual_type(rust_type):
     """Translates a Rust type into the manual's notation."""
     replicas = re.search(r"MAX_ADVERTISED_REPLICAS: usize = (\d+)", rust("core/types/slot.rs"))[1]
     for pattern, replacement in {
-        r"\(": "pair(",
         r"Box<(.*)>": r"\1",
-        r"\[(\w+); (\w+)\]": r"array(\1, \2)",
+        r"\[(\S+); (\w+)\]": r"array(\1, \2)",
         "MAX_ADVERTISED_REPLICAS": replicas,
         "Vec<": "list(",
         "Option<": "option(",
@@ -37,7 +36,7 @@ def manual_type(rust_type):
         "Ipv6Prefix": "u8",
         "CallerId": "u64",
         "NodeId": "u128",
-        "RefundTag": "u32",
+        "RefundTag": "array(u8, 4)",
         "SlotSet": "list(u64)",
     }.items():
         rust_type = re.sub(pattern, replacement, rust_type)
@@ -76,6 +75,10 @@ RUST_TYPES = rust_types(SOURCE) | {
 def test_the_manual_has_every_type():
     assert TYPES.keys() == RUST_TYPES.keys()
     assert manual_type(re.search("type HelloResponse = (.*);", SOURCE)[1]) == HELLO_RESPONSE
+
+
+def test_the_manual_lists_the_types_that_have_a_length():
+    assert set(re.findall(r"^extensible!\((\w+)", SOURCE, re.M)) == EXTENSIBLE
 
 
 @pytest.mark.parametrize("name", RUST_TYPES)
