@@ -1,4 +1,4 @@
-//! The data directory and the backup of each frozen version still open.
+//! The data directory and the backup of each cluster version can be opened.
 //! `tests/formats/write-fixtures` shows what they contain.
 
 use std::fs::{self, File};
