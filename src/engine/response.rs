@@ -183,27 +183,27 @@ impl PendingDecision {
             return false;
         }
         if status != CommitStatus::Durable {
-            self.replace_grant(barrier, status, tracker);
+            self.replace_unconfirmed(barrier, status, tracker);
         }
         self.barrier = None;
         true
     }
 
     #[cold]
-    fn replace_grant(
+    fn replace_unconfirmed(
         &mut self,
         barrier: CommitBarrier,
         status: CommitStatus,
         tracker: &dyn GrantTracker,
     ) {
-        let Ok(grant) = &self.decision else {
+        let Ok(decision) = &self.decision else {
             return;
         };
         let Some(error) = status.error() else {
             return;
         };
         // A commit that is merely slow, as in a burst, must not turn a denial into a grant.
-        let is_slow_denial = status == CommitStatus::Pending && !grant.allowed;
+        let is_slow_denial = status == CommitStatus::Pending && !decision.allowed;
         let fails_open = barrier.fails_open && !is_slow_denial;
         tracker.record_replaced_grant(fails_open);
         self.decision = if fails_open {
@@ -214,7 +214,7 @@ impl PendingDecision {
                 source: WireSource::Degraded,
                 receipt: None,
                 limits: None,
-                ..*grant
+                ..*decision
             })
         } else {
             // An unconfirmed denial gets this error too. It must not get `Unavailable`, on which a
@@ -244,7 +244,7 @@ pub fn release_command_response(
             decision: Ok(decision),
             barrier: None,
         };
-        pending.replace_grant(barrier, status, tracker);
+        pending.replace_unconfirmed(barrier, status, tracker);
         pending.decision
     };
     match body {

@@ -227,11 +227,11 @@ impl RoleContext {
         };
         let replicas = chosen.replicas.as_slice();
         let quorum = chosen.replicas.quorum();
-        let connected = replicas
+        let synced = replicas
             .iter()
             .filter(|node| self.synced_peers.contains(node))
             .count();
-        let available = connected + usize::from(replicas.contains(&self.me));
+        let available = synced + usize::from(replicas.contains(&self.me));
         if state.is_complete() || state.accepted.is_some() {
             return available >= quorum;
         }
@@ -241,7 +241,7 @@ impl RoleContext {
         let is_missing = |&node: &NodeId| {
             node != self.me && !self.is_connected(node) && !self.removed.contains(&node)
         };
-        connected >= quorum || (available >= quorum && !replicas.iter().any(is_missing))
+        synced >= quorum || (available >= quorum && !replicas.iter().any(is_missing))
     }
 
     /// Issues a ballot above all ballots seen. The caller must sync its own promise before sending

@@ -85,7 +85,7 @@ impl Proposer {
 
     /// For each round, the node that owned its slots when it started.
     pub(super) fn previous_owners(&self) -> impl Iterator<Item = NodeId> {
-        self.rounds.iter().map(|round| round.owner)
+        self.rounds.iter().map(|round| round.previous_owner)
     }
 
     pub(super) fn progress(&self, me: NodeId) -> impl Iterator<Item = MoveProgress> {
@@ -127,7 +127,7 @@ impl Proposer {
         self.rounds.push(ProposerRound {
             ballot,
             reason: plan.reason,
-            owner: plan.owner,
+            previous_owner: plan.owner,
             phase: RoundPhase::LocalPromise,
             started_at: now,
             has_failed: false,
@@ -308,7 +308,7 @@ impl Proposer {
 
     pub(super) fn on_tick(&mut self, cx: &mut RoleContext) {
         for round in self.running_rounds() {
-            round.prepare_others_if_owner_is_late(cx);
+            round.send_due_hand_off_prepares(cx);
             let timeout = cx.timeout(cx.config().reply_timeout) + round.transmission_allowance;
             round.fail_where(|_, proposal| proposal.is_stalled(cx, timeout));
             round.advance(cx);
@@ -328,7 +328,7 @@ struct ProposerRound {
     ballot: Epoch,
     reason: ProposalReason,
     /// The owner of the slots when the round started. May be this node.
-    owner: NodeId,
+    previous_owner: NodeId,
     phase: RoundPhase,
     started_at: MonoTime,
     has_failed: bool,
@@ -353,7 +353,7 @@ impl ProposerRound {
     fn progress(&self, me: NodeId) -> Option<MoveProgress> {
         let slowest = self.proposals.values().map(SlotProposal::stage).min()?;
         Some(MoveProgress {
-            from: self.owner,
+            from: self.previous_owner,
             to: me,
             slots: self.proposals.len(),
             stage: match self.phase {
@@ -440,7 +440,7 @@ impl ProposerRound {
         }
         self.advance(cx);
 
-        if from == self.owner {
+        if from == self.previous_owner {
             // If the owner's promise is not enough, send `Prepare` to the other replicas now.
             for promise in promises {
                 if let Some(proposal) = self.proposals.get_mut(&promise.slot) {
@@ -502,7 +502,7 @@ impl ProposerRound {
         let state = *cx.slots().state(slot);
         let phase = self.phase;
         let reason = self.reason;
-        let owner = self.owner;
+        let previous_owner = self.previous_owner;
         let preempted = state.promised > self.ballot;
         self.update(slot, |proposal| {
             if preempted {
@@ -511,7 +511,7 @@ impl ProposerRound {
             let newer = state
                 .chosen
                 .filter(|chosen| chosen.version > proposal.base_version())?;
-            if reason == ProposalReason::HandOff && newer.owner == owner {
+            if reason == ProposalReason::HandOff && newer.owner == previous_owner {
                 // The owner kept the slot, for example by re-electing itself. Back off, because an
                 // immediate retry would pause its grants again.
                 Some(ProposalOutcome::Failed)
@@ -528,13 +528,13 @@ impl ProposerRound {
 
     fn on_disconnected(&mut self, cx: &mut RoleContext, peer: NodeId) {
         self.update_all(|_, proposal| proposal.on_disconnected(cx, peer));
-        if self.owner == peer && self.phase == RoundPhase::Running {
-            self.prepare_others_if_owner_is_late(cx);
+        if self.previous_owner == peer && self.phase == RoundPhase::Running {
+            self.send_due_hand_off_prepares(cx);
         }
     }
 
     /// In a hand-off, sends `Prepare` to the other replicas if the owner is late or disconnected.
-    fn prepare_others_if_owner_is_late(&mut self, cx: &mut RoleContext) {
+    fn send_due_hand_off_prepares(&mut self, cx: &mut RoleContext) {
         if self.reason == ProposalReason::HandOff {
             for proposal in self.proposals.values_mut() {
                 proposal.send_prepares(cx);

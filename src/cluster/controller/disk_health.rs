@@ -10,7 +10,7 @@ use crate::consensus::Consensus;
 
 /// Whether the controller must exit because storage has failed. The node cannot grant any more, but
 /// as long as its peers hear from it they do not fail over.
-pub(super) fn must_step_down(engine: &Engine, consensus: &Consensus) -> bool {
+pub(super) fn must_exit(engine: &Engine, consensus: &Consensus) -> bool {
     engine.fail_stop().is_tripped() && has_replicated_slots(engine, consensus)
 }
 

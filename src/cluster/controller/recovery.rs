@@ -23,25 +23,25 @@ use crate::consensus::{ConsensusEvent, has_lost_quorum};
 pub(super) fn slots_to_recover(coordinator: &Coordinator) -> BTreeMap<NodeId, SlotSet> {
     let members = coordinator.members();
     let removed: BTreeSet<NodeId> = members.roster().removed().collect();
-    let mut lost: BTreeMap<NodeId, SlotSet> = BTreeMap::new();
+    let mut by_node: BTreeMap<NodeId, SlotSet> = BTreeMap::new();
     if removed.is_empty() {
-        return lost;
+        return by_node;
     }
 
     let first_member = members.roster().entries().find(|entry| entry.is_member());
-    let without_survivor = first_member.map(|entry| entry.node);
+    let lowest_member = first_member.map(|entry| entry.node);
     for slot in Slot::all() {
         if let Some(config) = coordinator.consensus().chosen(slot)
             && has_lost_quorum(&config.replicas, &removed)
         {
             let mut replicas = config.replicas.as_slice().iter().copied();
             let survivor = replicas.find(|node| !removed.contains(node));
-            if let Some(node) = survivor.or(without_survivor) {
-                lost.entry(node).or_default().insert(slot);
+            if let Some(node) = survivor.or(lowest_member) {
+                by_node.entry(node).or_default().insert(slot);
             }
         }
     }
-    lost
+    by_node
 }
 
 /// Recovers the lost slots that fall to this node, unless its view may be out of date.

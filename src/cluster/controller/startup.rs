@@ -60,7 +60,7 @@ pub async fn join_cluster(options: &ClusterOptions<'_>) -> Result<NodeRole, Clus
 ///
 /// # Errors
 /// As for [`join_cluster`].
-pub async fn is_cluster_replicated(
+pub async fn cluster_can_spare_data(
     options: &ClusterOptions<'_>,
 ) -> Result<bool, ClusterStartError> {
     loop {

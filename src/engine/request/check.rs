@@ -215,16 +215,16 @@ impl Checker {
             table.stripes().prefetch_home(check.query.id);
         }
 
-        let may_check_at_home = context.mode == CheckMode::Consume && context.is_healthy();
+        let may_check_prefetched = context.mode == CheckMode::Consume && context.is_healthy();
         let start = decisions.len();
         decisions.reserve(checks.len());
         let mut undecided = Vec::new();
         let mut undecided_slots = SlotSet::EMPTY;
         for (index, check) in checks.iter().enumerate() {
             if let Ok(check) = check
-                && may_check_at_home
+                && may_check_prefetched
                 && !undecided_slots.contains(check.query.id.slot())
-                && let Some(decided) = table.check_at_home(context.now, &check.query)
+                && let Some(decided) = table.check_prefetched(context.now, &check.query)
             {
                 decisions.push(from_verdict(check, CheckMode::Consume, decided));
             } else {

@@ -175,9 +175,9 @@ impl Table {
     /// A batch overlaps its cache misses by making three passes: `prefetch_home` for every key,
     /// this method for every key, and `check` for those that remain.
     #[inline]
-    pub(crate) fn check_at_home(&self, now: SlotTime, query: &KeyQuery<'_>) -> Option<Decided> {
+    pub(crate) fn check_prefetched(&self, now: SlotTime, query: &KeyQuery<'_>) -> Option<Decided> {
         let mut key = self.lock_key(now, query).ok()?;
-        key::check_at_home(&mut key, &self.stripes)
+        key::check_prefetched(&mut key, &self.stripes)
     }
 
     /// Returns what [`Self::check`] would decide, without counting or inserting anything.

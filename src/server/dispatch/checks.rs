@@ -23,13 +23,13 @@ use crate::admission::{Admission, Permit};
 /// How long a check on a stream waits for others of its batch or request once it is ready. They may
 /// come from different callers, and a slot without a quorum must not delay other slots. Nearly all
 /// checks of a request finish closer together, and answering them as a whole is cheaper.
-pub(crate) const MAX_COUPLING: Duration = Duration::from_millis(5);
+pub(crate) const MAX_WAIT_FOR_BATCH: Duration = Duration::from_millis(5);
 
 /// The quorum timeout with which a wait ends as soon as this node has stored the commits.
 pub(super) const OWN_COPY_ONLY: Option<Duration> = Some(Duration::ZERO);
 
 /// The intervals at which late grants are examined one by one.
-const GRANT_INTERVALS: Backoff = Backoff::new(MAX_COUPLING, Duration::from_millis(100));
+const LATE_GRANT_BACKOFF: Backoff = Backoff::new(MAX_WAIT_FOR_BATCH, Duration::from_millis(100));
 
 /// Yields final results by their index in the batch, and further tasks for its other checks.
 pub(crate) type LateTask = BoxedTask<DeferredResults>;
@@ -236,8 +236,11 @@ impl CheckBatch {
         }
         if !grants.is_empty() {
             self.late.sort_unstable();
-            self.tasks
-                .push(release_grants(dispatcher.clone(), grants, GRANT_INTERVALS));
+            self.tasks.push(release_grants(
+                dispatcher.clone(),
+                grants,
+                LATE_GRANT_BACKOFF,
+            ));
         }
     }
 }

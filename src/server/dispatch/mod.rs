@@ -45,7 +45,9 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::yield_now;
 
-pub(crate) use self::checks::{CheckBatch, CheckTerms, LateTask, MAX_COUPLING, PartialResults};
+pub(crate) use self::checks::{
+    CheckBatch, CheckTerms, LateTask, MAX_WAIT_FOR_BATCH, PartialResults,
+};
 pub(crate) use self::command::{contain_command, start_command};
 use self::critical::CriticalBackend;
 pub(crate) use self::provisional::start_provisional;

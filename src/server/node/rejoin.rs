@@ -7,7 +7,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::join;
-use ratelimit_cluster::controller::{NO_QUORUM_HINT, is_cluster_replicated};
+use ratelimit_cluster::controller::{NO_QUORUM_HINT, cluster_can_spare_data};
 use ratelimit_cluster::overview::damaged_status;
 use ratelimit_engine::storage::open::OpenError;
 use ratelimit_transport::endpoint::{bind, bind_tcp};
@@ -57,12 +57,12 @@ pub async fn launch_or_rejoin<N>(
         cause,
         "the data directory cannot be used; asking the cluster whether other nodes have its data"
     );
-    let mut answer = Box::pin(is_cluster_replicated(&cluster));
-    let is_replicated = match timeout(ANSWER_TIME, &mut answer).await {
+    let mut answer = Box::pin(cluster_can_spare_data(&cluster));
+    let may_set_aside = match timeout(ANSWER_TIME, &mut answer).await {
         Ok(answer) => answer?,
         Err(_elapsed) => Box::pin(report_damage_until(options, cause, answer)).await??,
     };
-    if !is_replicated {
+    if !may_set_aside {
         tracing::error!("some slots have only one replica, so the data directory stays in place");
         return Err(error);
     }
@@ -105,16 +105,17 @@ async fn report_damage_until<T>(
     let listener = probe_address.map(listen).transpose()?;
     let probes = pin!(serve_not_ready(listener, tls.as_ref(), &explanation));
 
-    let (finish, finished) = tokio::sync::oneshot::channel::<()>();
-    let output = async {
-        let _finish = finish;
+    let (stop_serving, stopped) = tokio::sync::oneshot::channel::<()>();
+    let wait_for_event = async {
+        // Dropping it stops the QUIC server.
+        let _stop_serving = stop_serving;
         tokio::select! {
             output = event => output,
             never = probes => match never {},
         }
     };
-    let serving = serve_uninitialized(endpoint, Standby::Damaged(&status), finished);
-    let (output, ()) = join(output, serving).await;
+    let serving = serve_uninitialized(endpoint, Standby::Damaged(&status), stopped);
+    let (output, ()) = join(wait_for_event, serving).await;
     wait_for_release(options.listen).await;
     Ok(output)
 }

@@ -20,7 +20,7 @@ use super::pending::{PendingRequest, PendingResponses};
 use crate::activity::CheckPolicies;
 use crate::auth::{Caller, Permission};
 use crate::dispatch::{
-    CheckBatch, CheckTerms, Dispatcher, MAX_COUPLING, PartialResults, start_command,
+    CheckBatch, CheckTerms, Dispatcher, MAX_WAIT_FOR_BATCH, PartialResults, start_command,
     start_provisional,
 };
 
@@ -284,7 +284,7 @@ impl RequestBatch<'_> {
                     self.pending.push_provisional(request.id, task);
                 }
             }
-            if dispatcher.now().since(self.read_at()) >= MAX_COUPLING {
+            if dispatcher.now().since(self.read_at()) >= MAX_WAIT_FOR_BATCH {
                 self.pending.encode_early(self.output);
             }
         }

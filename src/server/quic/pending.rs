@@ -24,7 +24,7 @@ use super::framing::{ResponseEncoder, encode_error};
 use super::long_requests::LongRequests;
 use crate::activity::{CheckOutcome, CheckPolicies};
 use crate::admission::Permit;
-use crate::dispatch::{Dispatcher, LateTask, MAX_COUPLING, contain_command, poll_once};
+use crate::dispatch::{Dispatcher, LateTask, MAX_WAIT_FOR_BATCH, contain_command, poll_once};
 
 /// Long polls per stream. Clients use one, and each can produce a large response at any time.
 const MAX_LONG_POLLS: usize = 2;
@@ -108,7 +108,7 @@ pub(super) enum Completion {
     LongRequest(Response),
     /// The provisional response to the request with this id, if it gets one.
     Provisional(u64, Option<ProvisionalDecisions>),
-    /// The results that are ready have waited for [`MAX_COUPLING`].
+    /// The results that are ready have waited for [`MAX_WAIT_FOR_BATCH`].
     SendEarly,
 }
 
@@ -334,7 +334,7 @@ impl PendingResponses {
     fn mark_partly_ready(&mut self, key: CheckKey) {
         if self.partly_ready.is_empty() {
             self.tasks.push(Box::pin(async {
-                sleep(MAX_COUPLING).await;
+                sleep(MAX_WAIT_FOR_BATCH).await;
                 Completion::SendEarly
             }));
         }

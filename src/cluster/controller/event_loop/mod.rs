@@ -226,7 +226,7 @@ impl Controller {
                 Input::Replication(event) => self.coordinator.on_replication_event(event).await,
                 Input::Timer => {
                     self.on_timer().await;
-                    if disk_health::must_step_down(&self.engine, self.coordinator.consensus()) {
+                    if disk_health::must_exit(&self.engine, self.coordinator.consensus()) {
                         return self.coordinator.step_down();
                     }
                 }

@@ -124,7 +124,7 @@ impl Harness {
             is_inline: false,
             absent_at: None,
         };
-        let outcome = match self.table.check_at_home(NOW, &query) {
+        let outcome = match self.table.check_prefetched(NOW, &query) {
             Some(decided) => Ok(decided),
             None => self.table.check(NOW, &query),
         };

@@ -36,7 +36,7 @@ pub(crate) fn check(key: &mut LockedKey<'_>) -> Result<Decided, NoVerdict> {
 /// Decides the check if that touches only the key's home cell. Otherwise prefetches what
 /// [`check`] will need, and returns `None`.
 #[inline]
-pub(crate) fn check_at_home(key: &mut LockedKey<'_>, stripes: &Stripes) -> Option<Decided> {
+pub(crate) fn check_prefetched(key: &mut LockedKey<'_>, stripes: &Stripes) -> Option<Decided> {
     let records = key.stripe.records();
     let Some(index) = records.find_at_home(key.query.id) else {
         stripes.prefetch_probes(key.query.id);

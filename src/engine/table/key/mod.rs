@@ -37,7 +37,7 @@ mod waiters;
 pub(crate) use adjustments::refund_with_current_tag;
 pub(crate) use adjustments::{charge, set_usage, update};
 pub(crate) use blocks::known_block;
-pub(crate) use checks::{check, check_at_home, peek};
+pub(crate) use checks::{check, check_prefetched, peek};
 pub(crate) use leases::lease;
 pub(crate) use locked::LockedKey;
 pub(crate) use overrides::{change_override, lift_inline_pause, overrides_in_force, pause};

@@ -94,7 +94,7 @@ fn an_override_beats_the_file_and_keeps_the_usage() {
         node.limits = limits(file);
         set(&mut node, own("9/hour"));
         let query = query(&node.table, &node.limits, state_id(KEY));
-        assert_eq!(node.table.check_at_home(node.now, &query), None);
+        assert_eq!(node.table.check_prefetched(node.now, &query), None);
         assert!(is_granted(node.check(KEY, 6)), "{file}");
         assert_eq!(usage(&mut node), [(9, 9)]);
 

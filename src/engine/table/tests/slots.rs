@@ -121,7 +121,7 @@ fn a_quarantine_prevents_a_check_at_home_only_for_its_own_keys_and_while_it_last
     let mut node = new_node();
     let is_checked_at_home = |node: &TestNode, key| {
         let query = query(&node.table, &node.limits, state_id(key));
-        node.table.check_at_home(node.now, &query).is_some()
+        node.table.check_prefetched(node.now, &query).is_some()
     };
     assert!(is_granted(node.check(0, 1)));
     node.table.quarantines().add_key(state_id(4), START);
