@@ -7,8 +7,11 @@
 //!
 //! # Architecture
 //!
-//! Keys are hashed into 4,096 slots. Each slot has one owner, chosen by Paxos, which decides all of
-//! its checks.
+//! A *check* asks for permits for a key under a *policy*, which is a named set of limits. An
+//! allowed check is a *grant*. Keys are hashed into 4,096 *slots*. Paxos chooses each slot's
+//! *configuration*: its replicas, and among them the *owner*, which *serves* the slot by deciding
+//! all of its checks. A *commit* stores the changes of many keys at once.
+//! `src/docs/reference/glossary.md` has the other terms.
 //!
 //! This crate re-exports the public API of a workspace. Each member is a directory of `src/`, and
 //! depends only on those below it in the table:
@@ -34,32 +37,40 @@
 //! 1. **Read.** `CheckOnlyServer::serve` in `src/server/http/check_only.rs` reads the request. It
 //!    serves checks itself, and hands a connection to hyper if it sends anything else.
 //! 2. **Parse and authorize.** `check_all_without_hyper` in `src/server/http/api/checks.rs` parses
-//!    the JSON, and asks `Caller::authorize` in `src/server/auth/caller.rs` about each policy.
-//! 3. **Admit.** `Dispatcher::decide` in `src/server/dispatch/mod.rs` is where all frontends meet.
-//!    It refuses the check if the node is overloaded. Otherwise `CheckBatch::start` in
-//!    `src/server/dispatch/checks.rs` passes it to this node's engine.
+//!    the JSON, and `validate` asks `Caller::authorize` in `src/server/auth/caller.rs` about each
+//!    policy. The check then goes to `Dispatcher::check_all`, which passes a single one on to
+//!    `decide`.
+//! 3. **Check the load.** On an overloaded node, `Dispatcher::decide` in
+//!    `src/server/dispatch/mod.rs` waits briefly for room, and then refuses the check. Otherwise it
+//!    calls `CheckBatch::start` in `src/server/dispatch/checks.rs`, where all frontends meet. That
+//!    reaches the engine through `NodeBackend::decide_locally` in `src/server/node/backend.rs`.
 //! 4. **Find the key.** `Engine::check_batch` in `src/engine/engine.rs` looks up the policy and
-//!    hashes the key. `Checker::decide_batch` in `src/engine/request/check.rs` then locks the key's
-//!    stripe of the table.
+//!    hashes the key. `Checker::decide_batch` in `src/engine/request/check.rs` then calls
+//!    `Table::check` in `src/engine/table/key_table.rs`, or its shortcut `check_prefetched`. Both
+//!    lock the key's *stripe*, a part of the table with a lock of its own.
 //! 5. **Decide.** `check_record` in `src/engine/table/key/checks.rs` applies the key's limits. The
 //!    common grant is made by `grant_compact` in `src/algorithm/window_counts/mod.rs`, and
 //!    `src/algorithm/lib.rs` explains the algorithm. The key is marked as dirty, and the grant
-//!    becomes a `PendingDecision`, which names the commit that will contain it.
-//! 6. **Store.** The check waits for that commit. The first waiter runs `Committer::commit` in
-//!    `src/engine/storage/committer.rs`, which appends all dirty keys to the WAL as one record.
-//! 7. **Replicate.** Meanwhile, `LogShipper::ship` in
-//!    `src/cluster/replication/replicator/shipper.rs` sends the same changes to the slot's other
-//!    replicas. `QuorumTracker::on_applied` in `src/cluster/replication/tracker/mod.rs` counts
-//!    their acknowledgements.
+//!    returns to step 3 as a `PendingDecision`, which names the commit that will contain it.
+//! 6. **Store.** `CheckBatch::finish` waits for that commit, through `Engine::wait_durable`. One of
+//!    the waiting tasks runs `Committer::commit` in `src/engine/storage/committer.rs`, which
+//!    appends all dirty keys to the WAL as one record.
+//! 7. **Replicate.** Just before that append, `WalSource::take_commit` in
+//!    `src/engine/state/wal_source.rs` passes the record on to `LogShipper::ship` in
+//!    `src/cluster/replication/replicator/shipper.rs`, so that the other replicas write it at the
+//!    same time. `QuorumTracker::on_applied` in `src/cluster/replication/tracker/mod.rs` records
+//!    each acknowledgement, and the wait ends once a quorum has the commit.
 //! 8. **Respond.** `PendingDecision::release` in `src/engine/response.rs` gives out the decision.
-//!    If the commit has failed or missed its quorum, it replaces the grant with an error, or with a
-//!    degraded decision if the policy fails open. `src/server/http/response.rs` renders the result.
+//!    If the commit has failed or missed its quorum, it replaces the grant with an error, or, if
+//!    the policy fails open, with a grant that is marked as *degraded*.
+//!    `src/server/http/response.rs` renders the result.
 //!
-//! If another node owns the key, step 4 finds that its slot is not served here. `RetryLoop::run` in
-//! `src/cluster/proxy/retry.rs` then forwards the check over QUIC, and retries it until its
-//! deadline. The owner reads it with `RequestBatch::serve` in `src/server/quic/batch.rs`, and
-//! continues with step 3. A forwarding node that is itself a replica responds as soon as it has
-//! stored the commit, which `src/core/protocol/provisional.rs` explains.
+//! If another node owns the key, step 4 returns the check as *deferred*. `RequestRouter::defer` in
+//! `src/cluster/proxy/mod.rs` hands it to `RetryLoop::run` in `src/cluster/proxy/retry.rs`, which
+//! forwards it over QUIC until its deadline. The owner reads it with `RequestBatch::serve` in
+//! `src/server/quic/batch.rs`, and joins this path at `CheckBatch::start`. A forwarding node that
+//! is itself a replica responds as soon as it has stored the commit, which
+//! `src/core/protocol/provisional.rs` explains.
 //!
 //! A check of several keys sends them down this path as one batch, and refunds the grants if any
 //! key is denied. HTTP, Envoy, [`Client`] and [`Limiter`] all use
@@ -88,7 +99,7 @@
 //! | `src/cluster/replication` | A commit is durable only once a quorum of its slot's replicas has it. |
 //! | `src/cluster/consensus` | A slot has one owner at a time, and a new owner starts from every commit that a quorum has. |
 //! | `src/engine/slots.rs` | What consensus decides about a slot is stored before it takes effect. |
-//! | `src/engine/recovery` | After a crash, counts are replayed from the WAL. Those that may be lost are quarantined. |
+//! | `src/engine/recovery` | After a crash, counts are replayed from the WAL. A key whose counts may be lost grants nothing until they have expired. |
 
 #[cfg(doctest)]
 mod docs;

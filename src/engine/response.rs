@@ -4,8 +4,8 @@
 //! replaced with an error, or with a degraded decision if its policy fails open. The permits may
 //! stay counted, which is safe.
 //!
-//! An answer that changes nothing waits in the same way for a commit that confirms it, because the
-//! node may have been replaced as the slot's owner without knowing it.
+//! An answer that changes nothing may have to wait in the same way, because the node may have been
+//! replaced as the slot's owner without knowing it. `table/key/outcomes.rs` says for which commit.
 
 use std::time::Duration;
 
@@ -130,9 +130,9 @@ pub trait GrantTracker: Send + Sync {
 
     fn commit_status(&self, barrier: CommitBarrier) -> CommitStatus;
 
-    /// Returns the commits that `replica` has to store for all of `barriers` to be durable, which are
-    /// none if they are durable already. `None` if its copies would not suffice, or if it must not
-    /// be sent a provisional decision.
+    /// Returns the commits that `replica` has to store for all of `barriers` to be durable, which
+    /// are none if they are durable already. `None` if its copies would not suffice, or if it must
+    /// not be sent a provisional decision.
     fn commits_needed_from(
         &self,
         _replica: NodeId,

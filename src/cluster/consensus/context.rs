@@ -1,4 +1,4 @@
-//! The state that all consensus roles share.
+//! The state that all consensus roles share. Codes such as T5 name the rules in [`super`].
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -173,6 +173,7 @@ impl RoleContext {
             return 0;
         };
         let replicas = chosen.replicas.as_slice();
+        // Forced recovery leaves one replica too, but that slot has lost copies. Its version tells.
         let was_recovered_by_force = chosen.version >= FORCED_JUMP;
         if replicas.len() == 1 && !was_recovered_by_force {
             return 0;
@@ -232,6 +233,7 @@ impl RoleContext {
             .filter(|node| self.synced_peers.contains(node))
             .count();
         let available = synced + usize::from(replicas.contains(&self.me));
+        // A proposal that is already accepted can be finished without data (T4).
         if state.is_complete() || state.accepted.is_some() {
             return available >= quorum;
         }

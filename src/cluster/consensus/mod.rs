@@ -48,10 +48,10 @@
 //! A *position* `(epoch, index)` counts a slot's commits within an epoch. An *incarnation* is one
 //! run of a node's process. Timeouts affect liveness only.
 //!
-//! Only some of the rules are model-checked. `tests/model` checks O3, T5 and the rules that they rely
-//! on, in every order of a few failovers, power losses and damaged disks, for one slot on three
-//! fixed replicas. It is a model of the rules, and does not run this code. It omits changes of the
-//! replica set, refunds, clocks and forced recovery, which only the simulator samples.
+//! Only some of the rules are model-checked. `tests/model` checks O3, T5 and the rules that they
+//! rely on, in every order of a few failovers, power losses and damaged disks, for one slot on
+//! three fixed replicas. It is a model of the rules, and does not run this code. It omits changes
+//! of the replica set, refunds, clocks and forced recovery, which only the simulator samples.
 //!
 //! The rules are also asserted where the state changes, chiefly by `AcceptorState::assert_follows`
 //! and `OwnerRole::assert_may_serve`. An assertion must be out of reach of anything that a peer, a
@@ -74,7 +74,8 @@
 //!   promise.
 //!   Enforced by `QuorumTracker::status`, `QuorumTracker::position_needed_from` and
 //!   `StoredCommitIndex::sync_target`.
-//! - **O4** It stops granting as soon as it promises a higher ballot. Denials need no quorum.
+//! - **O4** It stops granting as soon as it promises a higher ballot. A denial needs no commit of
+//!   its own: a new owner has all acknowledged counts, and would deny the key too.
 //!   Enforced by `OwnerRole::step_down_if_superseded` and `ConsensusDriver::freeze`.
 //! - **O5** After a restart it never resumes an old epoch: it reconfigures all of its slots.
 //!   Enforced by `Consensus::on_start`.

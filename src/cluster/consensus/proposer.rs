@@ -1,7 +1,8 @@
 //! Runs [`SlotProposal`]s in rounds and routes replies to them.
 //!
 //! A round is a batch of slots that share one ballot, and therefore one message and one fsync per
-//! phase. Each slot still succeeds or fails on its own.
+//! phase. Each slot still succeeds or fails on its own. Codes such as T3 name the rules in
+//! [`super`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -254,6 +255,7 @@ impl Proposer {
         unmatched
     }
 
+    /// The fetch `task` has ended. Those of its slots that are not in `slots` have failed.
     pub(super) fn on_fetched(
         &mut self,
         cx: &mut RoleContext,
@@ -266,6 +268,7 @@ impl Proposer {
         }
     }
 
+    /// The fetch `task` has delivered `slots`. Its other slots keep waiting.
     pub(super) fn on_partly_fetched(
         &mut self,
         cx: &mut RoleContext,
@@ -414,14 +417,13 @@ impl ProposerRound {
             }
         }
 
-        let lingering_since = *self.lingering_since.get_or_insert_with(|| cx.now());
+        let lingering_since = self.lingering_since.take().unwrap_or_else(|| cx.now());
         let deadline = lingering_since.plus(cx.config().batch_linger);
         let should_linger = |(_, stage): &(Slot, MoveStage)| waiting_stages.contains(stage);
         if cx.now() < deadline && ready.iter().any(should_linger) {
+            self.lingering_since = Some(lingering_since);
             cx.outbox().wake_at(deadline);
             ready.retain(|entry| !should_linger(entry));
-        } else {
-            self.lingering_since = None;
         }
 
         for (slot, _) in ready {
@@ -521,6 +523,7 @@ impl ProposerRound {
             } else if phase == RoundPhase::Running {
                 proposal.rebase(cx, newer)
             } else {
+                // Until the local promise is synced, the proposal cannot send `Prepare`.
                 Some(ProposalOutcome::Failed)
             }
         });
@@ -533,7 +536,8 @@ impl ProposerRound {
         }
     }
 
-    /// In a hand-off, sends `Prepare` to the other replicas if the owner is late or disconnected.
+    /// In a hand-off, sends `Prepare` to the other replicas if the owner is late or disconnected,
+    /// which [`SlotProposal::send_prepares`] decides.
     fn send_due_hand_off_prepares(&mut self, cx: &mut RoleContext) {
         if self.reason == ProposalReason::HandOff {
             for proposal in self.proposals.values_mut() {

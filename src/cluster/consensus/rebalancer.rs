@@ -1,6 +1,7 @@
-//! Plans hand-offs of the slots that the targets assign to this node.
+//! Plans hand-offs of the slots that this node should own.
 //!
-//! Targets are advisory. The rebalancer only starts proposals, and Paxos decides ownership.
+//! A slot's *targets* are the replicas that placement wants for it, with the owner first. They are
+//! advisory. The rebalancer only starts proposals, and Paxos decides ownership.
 
 use std::collections::BTreeSet;
 
@@ -77,6 +78,7 @@ impl Rebalancer {
             follower.follows_owner(cx, slot).then_some(hand_off)
         };
 
+        // The sets only narrow the search. `follows_owner` also compares the epochs.
         let wanted = &(table.owned_by(owner) & &self.assigned) & table.should_follow();
         (&wanted & follower.following())
             .iter()

@@ -1,7 +1,7 @@
 //! What a replica does when its disk misbehaves.
 //!
-//! These rules apply only to a node that shares slots with other replicas. A node with unreplicated
-//! slots always stays up: nobody could take them over, and it can still report the problem and
+//! These rules apply only to a node that shares slots with other replicas. Any other node
+//! stays up: nobody could take its slots over, and it can still report the problem and
 //! apply `on_failure`.
 
 use ratelimit_engine::Engine;

@@ -20,8 +20,9 @@ impl LossAlert {
                 "slots lost data, including any stored overrides; recover those from your latest \
                  `ratelimitctl backup`, then clear this alert with `ratelimitctl cluster \
                  acknowledge-loss`. Calendar quotas in these slots are unavailable until their period \
-                 ends, unless you set a key's usage with `ratelimitctl usage`, and concurrency limits \
-                 for max_ttl. `acknowledge-loss --resume` serves them at once from what has survived"
+                 ends, or until you set a key's usage with `ratelimitctl usage`. Concurrency limits \
+                 are unavailable for max_ttl. `acknowledge-loss --resume` serves both at once, from \
+                 the counts that have survived"
             );
         }
     }

@@ -57,8 +57,8 @@ pub(super) async fn recover_own_slots(coordinator: &mut Coordinator) {
         return;
     }
 
-    // The roster change has closed any connection that outlived a removed node. Consensus must
-    // learn of that first, because it refuses to force-recover from a connected node.
+    // A removed node may still be listed as connected, although the roster change has closed its
+    // connection. Report that now, because consensus refuses to recover from a connected node.
     let removed = members.roster().removed();
     let connected: Vec<NodeId> = removed.filter(|&node| members.is_connected(node)).collect();
     for node in connected {

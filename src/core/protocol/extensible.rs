@@ -42,8 +42,8 @@ const STACK_BUFFER_BYTES: usize = 128;
 /// The type must derive both with `#[serde(remote = "Self")]`. That turns the derived code into
 /// inherent functions, which these implementations wrap.
 ///
-/// With `extensible!(Type, otherwise VALUE)`, whatever cannot be read becomes `VALUE`, such as a
-/// new variant of the type or of one of its fields.
+/// With `extensible!(Type, otherwise VALUE)`, a value that cannot be read is replaced with `VALUE`.
+/// That happens, for example, if it or one of its fields has an unknown variant.
 macro_rules! extensible {
     ($name:ident $(<$lifetime:lifetime>)? $(, otherwise $unreadable:expr)?) => {
         const _: () = {
@@ -56,6 +56,7 @@ macro_rules! extensible {
             impl<$($lifetime)?> Serialize for Fields<'_, $($lifetime)?> {
                 #[inline]
                 fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                    // This is the inherent function, and no recursion.
                     $name::serialize(self.0, serializer)
                 }
             }
@@ -70,6 +71,7 @@ macro_rules! extensible {
             impl<'de $(: $lifetime, $lifetime)?> Deserialize<'de> for $name<$($lifetime)?> {
                 #[inline]
                 fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                    // `Self::deserialize` is the inherent function, and no recursion.
                     if deserializer.is_human_readable() {
                         return Self::deserialize(deserializer);
                     }
@@ -144,7 +146,7 @@ impl<'de> Deserializer<'de> for Reader<'de> {
         visitor.visit_enum(self)
     }
 
-    /// The outermost value of a frame may be of a type that has a length of its own.
+    /// Called if a frame's outermost type uses `extensible!`, and so is encoded as a byte string.
     fn deserialize_bytes<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Error> {
         visitor.visit_borrowed_bytes(self.read(PhantomData)?)
     }

@@ -139,7 +139,7 @@ impl DecisionContext {
 struct Deferred {
     indices: Vec<usize>,
     keys: Vec<StateId>,
-    /// The slots of `keys`, which spare nearly all searches.
+    /// The slots of `keys`, so that `keys` rarely has to be scanned.
     slots: SlotSet,
 }
 
@@ -196,8 +196,9 @@ impl Checker {
 
     /// Appends one decision per check and returns the indices of the deferred checks.
     ///
-    /// The first pass decides the keys whose state fits in their table record and prefetches the
-    /// others, which the second pass decides.
+    /// Three passes overlap the cache misses. The first prefetches the table cell that each key
+    /// hashes to. The second decides the keys whose whole state is in that cell, and prefetches the
+    /// others, which the third decides.
     ///
     /// The checks of one key take effect in order. Another thread may insert or load a key at any
     /// time, so once a check is set aside or deferred, the later ones of its key are too.

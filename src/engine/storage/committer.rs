@@ -1,12 +1,13 @@
-//! Writes commit records to the journal, syncs them, and releases the tasks that wait for them.
+//! Appends commit records to the WAL, syncs them, and releases the tasks that wait for them.
 //!
 //! A decision reads the sequence number of the open commit under its stripe's lock, and then calls
 //! [`Committer::wait_durable`]. One of the waiting tasks is elected to write the commit for all of
 //! them (see [`super::group_commit`]). Syncs run on a dedicated thread.
 //!
-//! The elected task is the *leader*, and its turn is a *round*. Records replicated from other nodes
-//! are queued, and the next leader appends them before its own commit. So neither local changes nor
-//! replicated records wait for more than one round, and one sync covers both.
+//! The elected task is the *leader* of the group commit, and its turn is a *round*. Neither has to
+//! do with consensus. Records replicated from other nodes are queued, and the next leader appends
+//! them before its own commit. So neither local changes nor replicated records wait for more than
+//! one round, and one sync covers both.
 //!
 //! Invariant: a `process` grant is not released before its record is appended, and an `fsync` grant
 //! not before its record is synced.

@@ -47,7 +47,7 @@ pub(crate) struct CheckTerms {
 /// Results leave only through [`finish`](Self::finish) and [`finish_early`](Self::finish_early), so
 /// no frontend can send a grant that is not durable. The exception is
 /// [`pending_decisions`](Self::pending_decisions), whose copies go only to a forwarder, as
-/// provisional decisions (O3).
+/// [provisional decisions](ratelimit_core::protocol::provisional).
 pub(crate) struct CheckBatch {
     /// One per check. Those in `late` are `Unavailable`, so that a lost task grants nothing.
     decisions: Vec<PendingDecision>,

@@ -273,8 +273,8 @@ impl CheckOnlyServer {
 
             let start = pin!(self.start(&request, body, remote));
             let response = match Contained::new(start).await {
-                Ok(Ok(Some(response))) => response,
-                Ok(Ok(None)) => break Next::HandOver,
+                Ok(Ok(Started::Here(response))) => response,
+                Ok(Ok(Started::NeedsHyper)) => break Next::HandOver,
                 Ok(Err(error)) => Pipelined::Ready(error.into_http()),
                 Err(panicked) => Pipelined::Ready(internal_error(panicked)),
             };
@@ -289,14 +289,12 @@ impl CheckOnlyServer {
     }
 
     /// Starts a request. A `POST` is also finished, because its checks borrow from `body`.
-    ///
-    /// Returns `None` for a waiter, since only hyper's path notices that one hangs up.
     async fn start(
         &self,
         request: &SimpleRequest<'_>,
         body: &[u8],
         remote: IpAddr,
-    ) -> Result<Option<Pipelined<'_>>, ApiError> {
+    ) -> Result<Started<'_>, ApiError> {
         let caller = self.api.authenticate(request.headers)?;
         let context = CheckContext {
             api: &self.api,
@@ -309,19 +307,22 @@ impl CheckOnlyServer {
                 let params = QueryParams::parse(Some(request.query), SingleCheck::PARAMS)?;
                 let check = SingleCheck::new(&context, request.policy, params)?;
                 if check.is_waiter() {
-                    return Ok(None);
+                    return Ok(Started::NeedsHyper);
                 }
                 let decide: BoxFuture<'_, _> = Box::pin(check.decide(&self.api));
-                Ok(Some(Pipelined::Pending(Contained::new(decide))))
+                Ok(Started::Here(Pipelined::Pending(Contained::new(decide))))
             }
             Endpoint::PostCheck => {
                 let response =
                     checks::check_all_without_hyper(&context, request.query, body).await?;
-                Ok(response.map(Pipelined::Ready))
+                Ok(match response {
+                    Some(response) => Started::Here(Pipelined::Ready(response)),
+                    None => Started::NeedsHyper,
+                })
             }
             Endpoint::PostBatch => {
                 let response = checks::batch_without_hyper(&context, request.query, body).await?;
-                Ok(Some(Pipelined::Ready(response)))
+                Ok(Started::Here(Pipelined::Ready(response)))
             }
         }
     }
@@ -329,6 +330,12 @@ impl CheckOnlyServer {
 
 fn internal_error(panicked: Panicked) -> BufferedResponse {
     ApiError::from(panicked).into_http()
+}
+
+enum Started<'a> {
+    Here(Pipelined<'a>),
+    /// The request is a waiter. Only hyper's path notices that its caller hangs up.
+    NeedsHyper,
 }
 
 /// The requests of a connection whose responses have not been sent, oldest first.

@@ -76,8 +76,8 @@ impl Route {
         Self { allowed, handlers }
     }
 
-    /// Returns the handlers, with 405 for all other methods. That includes `HEAD`, which axum would
-    /// derive from `GET`.
+    /// Returns the handlers, with 405 for all other methods. Unless it is listed, that includes
+    /// `HEAD`, which axum would derive from `GET`.
     pub(super) fn reject_other_methods(self) -> MethodRouter {
         let names: Vec<_> = self.allowed.iter().map(Method::as_str).collect();
         let allowed = names.join(", ");

@@ -33,8 +33,8 @@ pub(crate) fn check(key: &mut LockedKey<'_>) -> Result<Decided, NoVerdict> {
     check_record(key, index, effective.limits(), effective.context)
 }
 
-/// Decides the check if that touches only the key's home cell. Otherwise prefetches what
-/// [`check`] will need, and returns `None`.
+/// Decides the check if that touches only the table cell that the key hashes to. Otherwise
+/// prefetches what [`check`] will need, and returns `None`.
 #[inline]
 pub(crate) fn check_prefetched(key: &mut LockedKey<'_>, stripes: &Stripes) -> Option<Decided> {
     let records = key.stripe.records();
