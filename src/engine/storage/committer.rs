@@ -1,4 +1,5 @@
-//! Appends commit records to the WAL, syncs them, and releases the tasks that wait for them.
+//! Appends commit records to the journal, syncs them, and releases the tasks that wait for them.
+//! The journal is the node's WAL. This module calls it so because RocksDB has a WAL of its own.
 //!
 //! A decision reads the sequence number of the open commit under its stripe's lock, and then calls
 //! [`Committer::wait_durable`]. One of the waiting tasks is elected to write the commit for all of
