@@ -242,6 +242,11 @@ impl Catalog {
         self.head.cluster_version
     }
 
+    /// Whether this is the cluster's catalog, and not a joining node's own policy file.
+    pub const fn is_fetched(&self) -> bool {
+        self.version() > 0
+    }
+
     /// The version of the active policies. A joining node uses its own file as version 0, and takes
     /// no slots, until it has fetched a copy.
     pub const fn version(&self) -> u64 {

@@ -189,7 +189,7 @@ impl CatalogOwner {
         }
         self.check_no_newer_copy(latest.revision(), has_lost_data)?;
 
-        if latest.version() == 0 {
+        if !latest.is_fetched() {
             // All nodes with a copy were lost before any other had fetched one.
             let author = Author::File(self.engine.info().node);
             latest = latest.with_policies(latest.policies().clone(), author);

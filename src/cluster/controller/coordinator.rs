@@ -374,7 +374,7 @@ impl Coordinator {
     /// So it infers nothing until it has a copy of the catalog, which arrives after the roster.
     fn inherited_positions(&self, entries: &[RosterEntry]) -> RosterHistory {
         let mut inherited = RosterHistory::default();
-        if self.handle.catalog.current().version() == 0 {
+        if !self.has_fetched_catalog() {
             return inherited;
         }
         let local = self.members.local_node();
@@ -398,6 +398,11 @@ impl Coordinator {
         if !is_recorded && has_replicated_slots(self.consensus()) {
             self.on_roster_history(&RosterHistory::replicated()).await;
         }
+    }
+
+    /// False on a node that has only just joined.
+    pub(super) fn has_fetched_catalog(&self) -> bool {
+        self.handle.catalog.current().is_fetched()
     }
 
     /// The targets follow at the next housekeeping.
@@ -566,7 +571,7 @@ impl Coordinator {
         let consensus = self.driver.consensus();
         // A new node must not take slots before it has the cluster's policies: it would grant by
         // its own policy file.
-        if catalog.version() == 0 && !holds_slots(consensus, self.members.local_node()) {
+        if !catalog.is_fetched() && !holds_slots(consensus, self.members.local_node()) {
             return;
         }
 

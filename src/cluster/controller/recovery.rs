@@ -56,6 +56,10 @@ pub(super) async fn recover_own_slots(coordinator: &mut Coordinator) {
     if !is_up_to_date || coordinator.is_removed() {
         return;
     }
+    // A node that has only just joined would serve the slots under its own policy file.
+    if !coordinator.has_fetched_catalog() {
+        return;
+    }
 
     // A removed node may still be listed as connected, although the roster change has closed its
     // connection. Report that now, because consensus refuses to recover from a connected node.
