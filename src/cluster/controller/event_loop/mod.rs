@@ -554,7 +554,7 @@ fn local_roster_entry(identity: &MemberId, options: &ClusterOptions<'_>) -> Rost
         status: MemberStatus::default(),
         weight: options.config.weight.clamp(1, MAX_WEIGHT),
         addresses: vec![identity.address.clone()],
-        certificate: options.credentials.name(),
+        certificate: options.credentials.name().filter(|name| !name.is_empty()),
         zone: Some(options.config.zone.clone()).filter(|zone| !zone.is_empty()),
     }
 }
