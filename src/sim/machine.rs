@@ -348,9 +348,13 @@ impl Host for Machine {
         if !self.is_up() {
             return;
         }
-        // The replication checker reads rows itself, so this event must not reach it.
         if let Some(event) = event.downcast_ref::<EncodingEvent>() {
-            return versions::check_encoding(self.id, &self.disk.borrow(), event);
+            // The replication checker encodes and decodes rows too, which is not the node's doing.
+            let is_checker_running = self.environment.replication.try_borrow().is_err();
+            if !is_checker_running {
+                versions::check_encoding(self.id, &self.disk.borrow(), event);
+            }
+            return;
         }
 
         self.observe_drains(event);
