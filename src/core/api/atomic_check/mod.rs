@@ -456,7 +456,9 @@ impl<E: BackendError> AtomicCheck<E> {
     /// share their counts, as two addresses of one IPv6 prefix do.
     fn into_reservation(mut self, ttl: Duration, id: Option<&str>) -> Self {
         let idempotency_key = id.map(|id| {
-            let checks: Vec<_> = self.parts.iter().map(Part::request).collect();
+            // Not the whole `CheckRequest`: the key must stay the same when that gains a field.
+            let requests = self.parts.iter().map(Part::request);
+            let checks: Vec<_> = requests.map(|check| (check.target, check.cost)).collect();
             let request = postcard::to_stdvec(&(id, checks)).expect("a vector grows as needed");
             SipHasher13::new().hash(&request)
         });
