@@ -126,7 +126,7 @@ impl From<Error> for CliError {
         }
         let exit = match &error {
             Error::InvalidKey(_) => Exit::Usage,
-            Error::Refused(WireError::Internal) => Exit::Internal,
+            Error::Refused(WireError::Internal | WireError::Unknown) => Exit::Internal,
             _ if error.is_counting_failure() => Exit::Unreachable,
             Error::Refused(WireError::CatalogUnavailable { .. }) => Exit::Unreachable,
             Error::Refused(_) | Error::QueueFull { .. } => Exit::Rejected,
