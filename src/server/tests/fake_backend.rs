@@ -321,7 +321,8 @@ impl Backend for FakeBackend {
             RequestBody::Cancel { .. } if hop == Hop::Client => {
                 CommandResponse::Deferred(task("cancel", ResponseBody::Done))
             }
-            RequestBody::Refund { target, cost, .. } => {
+            RequestBody::Refund { target, cost, .. }
+            | RequestBody::RefundOldest { target, cost } => {
                 let done = ResponseBody::Refunded { permits: *cost };
                 if target.policy == PolicyRef::Named("deferred") {
                     return CommandResponse::Deferred(task("refund", done));

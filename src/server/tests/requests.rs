@@ -303,7 +303,6 @@ async fn only_nodes_may_refund_a_configured_policy_without_naming_the_grant() {
     let node = TestNode::start(ServerLimits::default());
     let refund = RequestBody::RefundOldest {
         target: single_check("free", "k").target,
-
         cost: 1,
     };
     for role in Role::ALL {
