@@ -191,7 +191,8 @@ async fn an_invalid_frame_causes_a_reconnect_and_a_resend() {
     let invalid_frames: [&[u8]; 3] = [
         &[0xff; 8],
         &[3, 0, 0, 0, 0xff, 0xff, 0xff],
-        &[5, 0, 0, 0, 1, 3, 0, 0, 0],
+        // It announces one decision, and ends.
+        &[3, 0, 0, 0, 1, 0, 1],
     ];
     let node = FakeNode::start();
     let (client, mut stream) = node.connected(node.client()).await;
