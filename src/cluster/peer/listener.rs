@@ -71,8 +71,8 @@ impl PeerAcceptor for PeerListener {
             ),
             HandshakeProblem::UnknownProtocol => (
                 LogTopic::Version,
-                "it offers no protocol (ALPN) that this node speaks; if it is a client, \
-                 ratelimitctl or a node, replace it with one of this node's release",
+                "it offers no protocol (ALPN) that this node speaks; if it is a node, a client \
+                 or `ratelimitctl`, replace it with one of this node's release",
             ),
         };
         self.admission.counters().record(topic, &address, reason);

@@ -147,7 +147,7 @@ pub(crate) fn recover_node<Q: CommitQuorum>(
     tracing::info!(
         node = %info.node,
         cluster = format!("{:032x}", info.cluster),
-        boot = info.boot_counter,
+        boot_counter = info.boot_counter,
         keys = table.counters().keys,
         rows = report.rows,
         records = report.records,
