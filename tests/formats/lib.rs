@@ -5,6 +5,7 @@ mod coverage;
 #[cfg(test)]
 mod tests;
 
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
@@ -45,6 +46,7 @@ impl Vector {
     fn rewrite(&self, digits: &str) -> io::Result<()> {
         let old_line = format!("{} {}", hex::encode(&self.bytes), self.meaning);
         let new_line = format!("{digits} {}", self.meaning);
+        let _lock = lock_files()?;
         let text = fs::read_to_string(&self.file)?;
         let lines: Vec<&str> = text
             .lines()
@@ -62,6 +64,13 @@ fn versions() -> impl Iterator<Item = PathBuf> {
         .take_while(|directory| directory.exists())
 }
 
+/// Tests run in parallel processes, and several of them may rewrite one file.
+fn lock_files() -> io::Result<File> {
+    let directory = File::open(env!("CARGO_MANIFEST_DIR"))?;
+    directory.lock()?;
+    Ok(directory)
+}
+
 fn read(path: &Path) -> Vec<Vector> {
     let parse = |line: &str| {
         let (digits, meaning) = line.split_once(' ')?;
@@ -71,6 +80,7 @@ fn read(path: &Path) -> Vec<Vector> {
             file: path.to_owned(),
         })
     };
+    let _lock = lock_files().expect("the golden files can be locked");
     let text = fs::read_to_string(path).expect("a golden file is text");
     text.lines()
         .map(|line| parse(line).unwrap_or_else(|| panic!("not `HEX MEANING`: {line}")))
