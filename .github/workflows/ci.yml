@@ -36,7 +36,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [mutations, model, chaos, backup, throttled-join, seeds, scale, fuzz, otlp, client, java, kubernetes, upgrade]
+        stage: [mutations, model, chaos, backup, throttled-join, seeds, scale, fuzz, otlp, client, java, upgrade, systemd, container, kubernetes, power-cut, arm64, soak]
     runs-on: ubuntu-latest
     timeout-minutes: 60
     container: *container
