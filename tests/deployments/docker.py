@@ -17,6 +17,7 @@ from support import (
     ROOT,
     SCRATCH,
     eventually,
+    manual_blocks,
     run,
     start_daemon,
     succeeds,
@@ -58,6 +59,12 @@ def start_engine():
     )
     eventually("Docker answers", lambda: succeeds(["docker", "info"]))
     _create_base_images(directory / "stand-ins")
+
+
+def build_image():
+    """Builds the image `ratelimit` with the manual's command. Returns the builder's output."""
+    command = manual_blocks("operations/installing.md", "Container image")[0]
+    return run(command, cwd=ROOT)
 
 
 def _create_base_images(context):
