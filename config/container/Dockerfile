@@ -40,7 +40,7 @@ RUN find src -name '*.rs' -exec touch {} + \
  && tar -xzf target/packages/ratelimit-*.tar.gz -C /release --strip-components=1
 
 FROM debian:bookworm-20260918-slim
-RUN useradd --system --uid 10001 --home-dir /var/lib/ratelimit --shell /usr/sbin/nologin ratelimit \
+RUN useradd --uid 10001 --user-group --home-dir /var/lib/ratelimit --shell /usr/sbin/nologin ratelimit \
  && install -d -o ratelimit -g ratelimit -m 0700 /var/lib/ratelimit \
  && install -d /etc/ratelimit
 COPY --from=build /release/bin/ /usr/local/bin/
@@ -51,7 +51,7 @@ VOLUME /var/lib/ratelimit
 EXPOSE 7480/tcp 7400/udp
 # For `docker exec CONTAINER ratelimitctl`.
 ENV RATELIMIT_CERTS=/var/lib/ratelimit/data/certs
-# The node hands off its slots before it exits. Allow 60 s for that: docker stop -t 60.
+# A node of a cluster hands off its slots before it exits. Allow 60 s for that: docker stop -t 60.
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["ratelimitd"]
 # A published port does not reach the container's loopback address.
