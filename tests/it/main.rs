@@ -26,6 +26,7 @@ mod idle_connections;
 mod layout;
 mod mutations;
 mod packaging;
+mod permissions;
 mod reload;
 mod resp;
 mod shutdown;

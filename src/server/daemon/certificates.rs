@@ -2,6 +2,7 @@
 //! one, because the other nodes would not trust its CA.
 
 use std::fs::{self, DirBuilder, File};
+use std::io::ErrorKind;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
@@ -75,7 +76,7 @@ pub(crate) fn load_or_generate(config: &NodeConfig) -> anyhow::Result<Credential
 
     let dir = config.certs_dir();
     let joins = !config.cluster.join.is_empty();
-    let no_certificates = !dir.join("ca.pem").exists() && !dir.join("node.pem").exists();
+    let no_certificates = is_missing(&dir.join("ca.pem")) && is_missing(&dir.join("node.pem"));
     if config.create && !joins && no_certificates {
         let advertised = config
             .cluster
@@ -114,4 +115,10 @@ pub(crate) fn load_or_generate(config: &NodeConfig) -> anyhow::Result<Credential
         loaded => loaded,
     };
     loaded.with_context(|| format!("cannot use the certificates in {dir_name}"))
+}
+
+/// A file in a directory that we may not enter is not missing. Reading it reports the real cause.
+fn is_missing(file: &Path) -> bool {
+    file.metadata()
+        .is_err_and(|error| error.kind() != ErrorKind::PermissionDenied)
 }

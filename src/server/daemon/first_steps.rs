@@ -2,7 +2,7 @@
 
 use std::io::{self, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The hourly limit of the sample policy `demo`. An hour leaves time to try the banner's commands.
 pub(crate) const DEMO_PERMITS: u64 = 10;
@@ -58,6 +58,11 @@ pub(crate) fn connect_address(address: SocketAddr) -> SocketAddr {
 /// Quotes a path for a POSIX shell.
 pub(crate) fn quote(path: &Path) -> String {
     format!("'{}'", path.display().to_string().replace('\'', r"'\''"))
+}
+
+/// Makes a path absolute, so that a printed command works in any directory.
+pub(crate) fn absolute(path: &Path) -> PathBuf {
+    std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }
 
 /// Ignores errors, because a closed pipe, as with `| head`, must not stop a node.

@@ -10,6 +10,7 @@ mod files;
 mod first_steps;
 mod memory;
 pub(crate) mod panic_hook;
+mod permissions;
 mod serve;
 mod signals;
 mod start;
@@ -23,7 +24,7 @@ use std::process::ExitCode;
 use anyhow::Context as _;
 use arguments::{Arguments, Command, Start};
 use clap::{CommandFactory as _, Parser as _};
-use ratelimit_config::LogFormat;
+use ratelimit_config::{LogFormat, NodeFlags};
 use ratelimit_core::types::ClusterVersion;
 use toml::de::{DeTable, DeValue};
 
@@ -53,6 +54,7 @@ fn main_supporting(supported_version: ClusterVersion) -> ExitCode {
     memory::configure_allocator();
     let arguments = Arguments::parse();
     let code = run(&arguments, supported_version).unwrap_or_else(|error| {
+        let error = permissions::explain(error, &permissions::Need::of_command(&arguments.command));
         report_error(&error, &arguments.command);
         match arguments.command {
             Command::Demo(_) => ExitCode::from(demo::NO_VERDICT),
@@ -87,14 +89,19 @@ fn log_format(command: &Command) -> LogFormat {
     let format = match command {
         Command::Serve(node) | Command::Start(Start { node, .. }) => {
             let from_env = || env::var("RATELIMITD_LOG_FORMAT").ok()?.parse().ok();
-            let file_in_env = || env::var_os("RATELIMITD_CONFIG").map(PathBuf::from);
-            let from_file = || log_format_in_file(&node.config.clone().or_else(file_in_env)?);
+            let from_file = || log_format_in_file(&config_file(node)?);
             node.log_format.or_else(from_env).or_else(from_file)
         }
         Command::Dev(dev) => dev.log_format,
         Command::Demo(_) | Command::Completions(_) | Command::Man(_) => None,
     };
     format.unwrap_or_default()
+}
+
+/// The path of the node's configuration file, if it has one.
+fn config_file(flags: &NodeFlags) -> Option<PathBuf> {
+    let in_environment = || env::var_os("RATELIMITD_CONFIG").map(PathBuf::from);
+    flags.config.clone().or_else(in_environment)
 }
 
 /// Reads `log.format` from a config file, ignoring any other errors in it. A pipe is skipped: it

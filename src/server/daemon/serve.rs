@@ -1,5 +1,6 @@
 //! `ratelimitd serve`: runs a node until it receives a signal to stop.
 
+use std::ffi::OsString;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -14,6 +15,7 @@ use ratelimit_engine::storage::data_dir::check_magic_number;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
+use crate::daemon::permissions::{Need, describe_policy_error, explain};
 use crate::daemon::signals::{SignalAction, SignalListener};
 use crate::daemon::{advertise, certificates, files, memory};
 use crate::node::{Node, NodeOptions, StartError};
@@ -41,10 +43,19 @@ pub(crate) fn run(arguments: &NodeFlags, supported_version: ClusterVersion) -> a
     let settings = NodeConfig::load_with_env(arguments.clone(), &variables)?;
     let tokens = TokenSource {
         has_config_file: NodeConfig::has_file(arguments, &variables),
-        reread: &|| Ok(NodeConfig::reread(arguments.clone(), &variables)?.http),
+        reread: &|| Ok(reread(arguments, &variables)?.http),
         on_applied: &|_| {},
     };
     run_node(settings, supported_version, &tokens, |_, _| {})
+}
+
+/// Reads the settings of a running node again.
+pub(crate) fn reread(
+    flags: &NodeFlags,
+    variables: &[(OsString, OsString)],
+) -> anyhow::Result<NodeConfig> {
+    NodeConfig::reread(flags.clone(), variables)
+        .map_err(|error| explain(error, &Need::of_flags(flags)))
 }
 
 /// Runs a node with these settings until it is stopped. Calls `on_serving` once it takes requests.
@@ -54,6 +65,8 @@ pub(crate) fn run_node(
     token_source: &TokenSource<'_>,
     on_serving: impl Fn(&Node, &NodeConfig),
 ) -> anyhow::Result<()> {
+    let needs = Need::of_node(&settings.value);
+    let explain = |error| explain(error, &needs);
     let mut config = settings.value;
     let log = &config.log;
 
@@ -66,7 +79,7 @@ pub(crate) fn run_node(
     let mut watcher = PolicyFileWatcher::start(PolicyFile::new(&config.policies));
     let mut policies = match watcher.load() {
         // With no stored policies to fall back on, fail before creating any files.
-        Err(error) if !is_initialized(&config.data_dir) => return Err(error.into()),
+        Err(error) if !is_initialized(&config.data_dir) => return Err(explain(error.into())),
         loaded => loaded,
     };
 
@@ -77,10 +90,10 @@ pub(crate) fn run_node(
     };
     let mut inherited_tokens = None;
     loop {
-        let mut options = options(&config)?;
+        let mut options = options(&config).map_err(explain)?;
         options.supported_version = supported_version;
         options.inherited_tokens = inherited_tokens;
-        let node = match start_interruptible(options, policies, &mut listener)? {
+        let node = match start_interruptible(options, policies, &mut listener).map_err(explain)? {
             Startup::Serving(node) => node,
             Startup::Interrupted(Some(node)) => return stop(node, Duration::ZERO, listener),
             Startup::Interrupted(None) => return Ok(()),
@@ -89,8 +102,10 @@ pub(crate) fn run_node(
         (token_source.on_applied)(&tokens.current);
         log_serving(&node, &config);
         on_serving(&node, &config);
-        match run_until_stopped(&node, &mut tokens, &mut watcher, &mut listener) {
-            Next::Exit => return stop(node, config.server.drain_timeout, listener),
+        match run_until_stopped(&node, &config, &mut tokens, &mut watcher, &mut listener) {
+            Next::Exit => {
+                return stop(node, config.server.drain_timeout, listener).map_err(explain);
+            }
             Next::Restart => node
                 .stop(Duration::ZERO)
                 .context("the node did not stop cleanly")?,
@@ -180,7 +195,7 @@ fn start(
         }
         Err(error) => error,
     };
-    match Node::start_with_stored_policies(options, &error.to_string()) {
+    match Node::start_with_stored_policies(options, &describe_policy_error(&error)) {
         Err(StartError::NoStoredPolicies) => Err(error.into()),
         started => Ok(started?),
     }
@@ -239,6 +254,7 @@ fn warn(warnings: &[Diagnostic]) {
 /// secrets, and warns about expiring certificates.
 fn run_until_stopped(
     node: &Node,
+    config: &NodeConfig,
     tokens: &mut TokenReloader<'_>,
     watcher: &mut PolicyFileWatcher,
     listener: &mut SignalListener,
@@ -251,7 +267,7 @@ fn run_until_stopped(
             let loaded = tokio::select! {
                 action = signals.next() => match action {
                     SignalAction::Reload => {
-                        reload_secrets(node, tokens);
+                        reload_secrets(node, config, tokens);
                         watcher.load()
                     }
                     SignalAction::Stop(signal) => {
@@ -274,9 +290,17 @@ fn run_until_stopped(
 }
 
 /// Reloads certificates and tokens. Whatever fails to load stays as it was.
-fn reload_secrets(node: &Node, tokens: &mut TokenReloader<'_>) {
-    log_reload("the node certificate", node.reload_certificate());
-    log_reload("the HTTPS certificate", node.reload_http_certificate());
+fn reload_secrets(node: &Node, config: &NodeConfig, tokens: &mut TokenReloader<'_>) {
+    let node_certificate = node
+        .reload_certificate()
+        .map_err(|error| explain(error, &[Need::Certificates(config.certs_dir())]));
+    log_reload("the node certificate", node_certificate);
+
+    let https_certificate = node
+        .reload_http_certificate()
+        .map_err(|error| explain(error, &Need::of_http(&config.http)));
+    log_reload("the HTTPS certificate", https_certificate);
+
     log_reload("the bearer tokens", tokens.reload(node));
     node.log_certificate_warnings();
 }
@@ -300,9 +324,13 @@ impl TokenReloader<'_> {
         // This comes first, because `start` puts a new file in the place of a deleted one.
         node.tokens().revoke_deleted();
 
+        let reload = |config: &HttpConfig| {
+            node.reload_tokens(config)
+                .map_err(|error| explain(error, &Need::of_http(config)))
+        };
         match (self.source.reread)() {
             Ok(config) => {
-                let are_tokens_used = node.reload_tokens(&config)?;
+                let are_tokens_used = reload(&config)?;
                 (self.source.on_applied)(&config);
                 self.current = config;
                 let has_read_files = has_config_file || !node.tokens().is_empty();
@@ -310,15 +338,15 @@ impl TokenReloader<'_> {
             }
             // A typo elsewhere in node.toml must not keep a leaked token valid.
             Err(error) => {
-                node.reload_tokens(&self.current)?;
+                reload(&self.current)?;
                 Err(error.context("only the files of the old entries were read again"))
             }
         }
     }
 }
 
-fn log_reload(secret: &str, result: Result<bool, impl Into<anyhow::Error>>) {
-    match result.map_err(Into::into) {
+fn log_reload(secret: &str, result: anyhow::Result<bool>) {
+    match result {
         Ok(true) => tracing::info!("reloaded {secret}"),
         // Not configured, or unchanged.
         Ok(false) => {}
@@ -332,7 +360,7 @@ fn apply_policies(node: &Node, loaded: Result<Validated<PolicySet>, ConfigError>
         Ok(policies) => policies,
         Err(error) => {
             // The node logs the error.
-            node.report_policy_file_error(&error.to_string());
+            node.report_policy_file_error(&describe_policy_error(&error));
             return;
         }
     };

@@ -14,7 +14,10 @@ use ratelimit_engine::storage::data_dir::{
 };
 
 use crate::daemon::arguments::Start;
-use crate::daemon::first_steps::{connect_address, new_token, print, quote, sample_policies};
+use crate::daemon::first_steps::{
+    absolute, connect_address, new_token, print, quote, sample_policies,
+};
+use crate::daemon::permissions::{Need, explain};
 use crate::daemon::serve::TokenSource;
 use crate::daemon::{certificates, serve};
 use crate::node::Node;
@@ -32,16 +35,17 @@ pub(crate) fn run(arguments: &Start, supported_version: ClusterVersion) -> anyho
     let mut settings = NodeConfig::load_for_start(flags, &variables, arguments.require_token)?;
 
     let is_first_run = is_new(&settings.value.data_dir);
-    create_files(&settings.value, is_first_run)?;
+    create_files(&settings.value, is_first_run)
+        .map_err(|error| explain(error, &Need::of_node(&settings.value)))?;
     settings.value.create = is_first_run;
 
     let data_dir = settings.value.data_dir.clone();
     let reread = || {
-        let mut config = NodeConfig::reread((*arguments.node).clone(), &variables)?;
+        let mut config = serve::reread(&arguments.node, &variables)?;
         // The running node keeps its directory, whatever the file says by now.
         config.data_dir.clone_from(&data_dir);
         config.add_start_tokens(arguments.require_token);
-        create_tokens(&config)?;
+        create_tokens(&config).map_err(|error| explain(error, &Need::of_node(&config)))?;
         Ok(config.http)
     };
     let tokens = TokenSource {
@@ -198,9 +202,4 @@ fn banner(node: &Node, config: &NodeConfig, is_first_run: bool) -> String {
     }
     lines.push("\nCtrl-C stops the node and keeps its data.".to_owned());
     lines.join("\n")
-}
-
-/// Makes a path absolute, so that the banner's commands work in any directory.
-fn absolute(path: &Path) -> PathBuf {
-    std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }
