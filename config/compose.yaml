@@ -1,6 +1,7 @@
 # A cluster of three nodes on one machine. From the repository root:
 #
 #   docker compose -f config/compose.yaml up --detach
+#   docker logs --follow ratelimit-init-1    # ends once the cluster exists
 #   docker compose -f config/compose.yaml exec node-1 ratelimitctl status
 #   docker compose -f config/compose.yaml exec node-1 cat /etc/ratelimit/certs/admin.token
 #
@@ -53,18 +54,19 @@ services:
       - test -f /var/lib/ratelimit/ca.pem || ratelimitctl certs init --dir /var/lib/ratelimit --force
     volumes: ["ca:/var/lib/ratelimit"]
 
-  # Issues the certificates and the admin token, once.
+  # Issues the certificates and the admin token, once. If RENEW is set, it issues the certificates
+  # again.
   certs:
     <<: *container
     entrypoint: [/bin/sh, -ec]
     command:
       - |
         cd /var/lib/ratelimit
-        test -s admin.token && exit
+        if test -s admin.token && ! printenv RENEW >/dev/null; then exit; fi
         ratelimitctl certs node ratelimit --ca /etc/ratelimit/ca --dir . --force \
             --host node-1 --host node-2 --host node-3
         ratelimitctl certs admin operator --ca /etc/ratelimit/ca --dir . --force
-        od -An -N32 -tx1 /dev/urandom | tr -d ' \n' >admin.token
+        test -s admin.token || od -An -N32 -tx1 /dev/urandom | tr -d ' \n' >admin.token
     volumes: ["certs:/var/lib/ratelimit", "ca:/etc/ratelimit/ca:ro"]
     depends_on:
       ca: {condition: service_completed_successfully}
