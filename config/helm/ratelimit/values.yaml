@@ -61,7 +61,7 @@ tls:
     duration: 8760h
     # More than 30 days, which is when nodes start to warn.
     renewBefore: 1440h
-  # Secrets with the keys `ca.crt`, `tls.crt` and `tls.key`.
+  # Secrets with the keys `ca.crt`, `tls.crt` and `tls.key`. The manual shows how to create them.
   existing:
     # Shared by all nodes. Issue it with
     #   ratelimitctl certs node NAME --host '*.NAME-headless.NAMESPACE.svc.cluster.local' \
@@ -118,7 +118,7 @@ initResources:
 # A pod's termination grace period is the sum of these.
 termination:
   # How long a node keeps running while slots would have no quorum without it. Allow for the time
-  # that another node needs to catch up after a restart.
+  # that another node needs to catch up after a restart. If all pods are deleted, none of them waits.
   waitSeconds: 600
   # It then spends up to `drain_timeout` (30 s) handing off its slots, and finishes its requests.
   stopSeconds: 60

@@ -17,6 +17,21 @@ spec:
     - {name: quic, port: 7400, targetPort: quic, protocol: UDP}
     - {name: probes, port: 7481, targetPort: probes, protocol: TCP}
 ---
+# Resolves for as long as some pod is ready and has not been deleted. The preStop hook looks it up,
+# and so needs no access to the API server.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}-ready
+  namespace: {{ $.Release.Namespace | quote }}
+  labels:
+    {{- include "ratelimit.labels" $ | nindent 4 }}
+spec:
+  clusterIP: None
+  selector: {{- include "ratelimit.nodeLabels" . | nindent 4 }}
+  ports:
+    - {name: http, port: 7480, targetPort: http, protocol: TCP}
+---
 apiVersion: v1
 kind: Service
 metadata:

@@ -133,10 +133,33 @@ spec:
             failureThreshold: 6
           # A rollout or an eviction moves on as soon as the previous pod is ready. This keeps the
           # node running until that pod has also caught up.
+          #
+          # The wait is for the sake of the pods that stay in service, so it ends when there are
+          # none. After `helm uninstall`, the pod that stopped first would never return.
           lifecycle:
             preStop:
               exec:
-                command: [ratelimitctl, node, ok-to-stop, --wait, {{ int .Values.termination.waitSeconds }}s]
+                command:
+                  - /bin/sh
+                  - -c
+                  - |
+                    # Unlike getent, Perl tells a name that does not exist from an outage of DNS.
+                    no_pod_is_in_service() {
+                      perl -MSocket=:addrinfo -e '
+                        my ($error) = getaddrinfo($ARGV[0], "");
+                        exit($error == EAI_NONAME ? 0 : 1);
+                      ' {{ $name }}-ready.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}.
+                    }
+                    ratelimitctl node ok-to-stop --wait {{ int .Values.termination.waitSeconds }}s &
+                    ok_to_stop=$!
+                    while kill -0 $ok_to_stop 2>/dev/null; do
+                      if no_pod_is_in_service; then
+                        kill $ok_to_stop
+                        exit 0
+                      fi
+                      sleep 1
+                    done
+                    wait $ok_to_stop
           resources: {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
             - {name: state, mountPath: /var/lib/ratelimit}
