@@ -4,7 +4,7 @@ use distributed_rate_limiter::client::{Check, Client, Error};
 use distributed_rate_limiter::{KeyRefusal, WireError};
 
 use crate::support::http::get;
-use crate::support::{Cluster, HANG_TIMEOUT, eventually};
+use crate::support::{Cluster, HANG_TIMEOUT, Storage, eventually};
 
 const POLICIES: &str = "\
 [policy.quota]
@@ -41,7 +41,7 @@ async fn send_new_keys(client: &Client, policy: &str, batch: usize, cause: KeyRe
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root"]
 async fn a_flood_of_keys_is_refused_before_it_fills_the_disks() {
-    let cluster = Cluster::launch(3, 3, 64, POLICIES, HTTP).await;
+    let cluster = Cluster::launch(3, 3, Storage::Tmpfs { mib: 64 }, POLICIES, HTTP).await;
     cluster.wait_in_sync().await;
     let client = cluster.client().timeout(HANG_TIMEOUT);
     let client = client.connect().await.unwrap();

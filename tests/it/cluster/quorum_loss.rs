@@ -7,7 +7,7 @@ use distributed_rate_limiter::policy::Limits;
 use distributed_rate_limiter::{Error, KeyOverride, Limit, Outage, WireError};
 use tokio::time::{sleep, timeout};
 
-use crate::support::{Cluster, HANG_TIMEOUT, Machine, connected, eventually, until_available};
+use crate::support::{Cluster, HANG_TIMEOUT, Storage, connected, eventually, until_available};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn after_a_total_outage_the_first_node_back_applies_on_failure() {
@@ -41,13 +41,7 @@ async fn after_a_total_outage_the_first_node_back_applies_on_failure() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn after_a_power_cut_at_all_nodes_what_was_synced_still_counts() {
     let policy = "[policy.synced]\nlimit = \"2/hour\"\ndurability = \"fsync\"\n";
-    let mut cluster = Cluster::start_replicated(3, 3, policy).await;
-    let mut machines = [(); 3].map(|()| Machine::new());
-    for (index, machine) in machines.iter().enumerate() {
-        cluster.wait_in_sync().await;
-        cluster.kill(index);
-        cluster.restart_on(index, machine);
-    }
+    let mut cluster = Cluster::launch(3, 3, Storage::Simulated, policy, "").await;
     cluster.wait_in_sync().await;
     // Enough keys that every node owns some.
     let used_up: Vec<String> = (0..36).map(|n| format!("used-up-{n}")).collect();
@@ -57,11 +51,9 @@ async fn after_a_power_cut_at_all_nodes_what_was_synced_still_counts() {
         assert!(decision.allowed && !decision.is_degraded(), "{decision:?}");
     }
     drop(client);
-    for (index, machine) in machines.iter_mut().enumerate() {
-        cluster.cut_power(index, machine);
-    }
-    for (index, machine) in machines.iter().enumerate() {
-        cluster.restart_on(index, machine);
+    cluster.cut_power(&[0, 1, 2]);
+    for index in 0..3 {
+        cluster.restart(index);
         assert!(cluster.node(index).log().contains("possible power loss"));
     }
     cluster.wait_in_sync().await;

@@ -47,11 +47,23 @@ pub(crate) struct Cluster {
     authority: CertificateAuthority,
     members: Vec<Member>,
     replicas: u8,
-    /// Size of each node's own disk in MiB, or 0 if the nodes use the temporary directory.
-    disk_mib: u32,
+    storage: Storage,
     /// The join list of all nodes. If empty, the first node creates the cluster and the others join.
     join_list: Vec<usize>,
     binaries: Binaries,
+}
+
+/// Where the nodes keep their data.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Storage {
+    /// The temporary directory.
+    Shared,
+    /// The temporary directory, with a [`Machine`] for each node, which simulates power cuts.
+    Simulated,
+    /// A tmpfs for each node, which needs root.
+    Tmpfs { mib: u32 },
+    /// An ext4 file system and a [`Machine`] for each node, which needs root.
+    Ext4 { mib: u32 },
 }
 
 /// The programs of one release.
@@ -87,6 +99,8 @@ struct Member {
     node: Option<Node>,
     /// Declared after `node`, so that it is unmounted after the process has exited.
     disk: Option<Disk>,
+    /// Only a node that has a machine of its own can lose power.
+    machine: Option<Machine>,
 }
 
 impl Cluster {
@@ -97,7 +111,7 @@ impl Cluster {
 
     /// Like [`Cluster::start`], with the given number of replicas per slot.
     pub(crate) async fn start_replicated(nodes: usize, replicas: u8, policies: &str) -> Self {
-        Self::launch(nodes, replicas, 0, policies, "").await
+        Self::launch(nodes, replicas, Storage::Shared, policies, "").await
     }
 
     /// Like [`Cluster::start_replicated`], with a separate disk for each node, which needs root.
@@ -108,7 +122,8 @@ impl Cluster {
         disk_mib: u32,
         policies: &str,
     ) -> Self {
-        Self::launch(nodes, replicas, disk_mib, policies, NO_WATERMARK).await
+        let storage = Storage::Tmpfs { mib: disk_mib };
+        Self::launch(nodes, replicas, storage, policies, NO_WATERMARK).await
     }
 
     /// Like [`Cluster::start_replicated`], with extra `node.toml` settings for all nodes.
@@ -118,18 +133,18 @@ impl Cluster {
         policies: &str,
         settings: &str,
     ) -> Self {
-        Self::launch(nodes, replicas, 0, policies, settings).await
+        Self::launch(nodes, replicas, Storage::Shared, policies, settings).await
     }
 
-    /// Starts a cluster whose nodes have disks of `disk_mib`, unless that is 0, and `settings`.
+    /// Starts a cluster whose nodes have the given `storage` and `settings`.
     pub(crate) async fn launch(
         nodes: usize,
         replicas: u8,
-        disk_mib: u32,
+        storage: Storage,
         policies: &str,
         settings: &str,
     ) -> Self {
-        let mut cluster = Self::empty(replicas, disk_mib, policies, settings);
+        let mut cluster = Self::empty(replicas, storage, policies, settings);
         for _ in 0..nodes {
             cluster.add();
         }
@@ -139,7 +154,7 @@ impl Cluster {
 
     /// Sets up nodes that all have the same join list, without starting them.
     pub(crate) fn prepare(nodes: usize, policies: &str) -> Self {
-        let mut cluster = Self::empty(3, 0, policies, "");
+        let mut cluster = Self::empty(3, Storage::Shared, policies, "");
         cluster.join_list = (0..nodes).map(|_| cluster.add_member()).collect();
         cluster
     }
@@ -154,7 +169,7 @@ impl Cluster {
         self.binaries = binaries.clone();
     }
 
-    fn empty(replicas: u8, disk_mib: u32, policies: &str, settings: &str) -> Self {
+    fn empty(replicas: u8, storage: Storage, policies: &str, settings: &str) -> Self {
         let dir = TempDir::new().unwrap();
         std::fs::write(dir.path().join("limits.toml"), policies).unwrap();
         std::fs::write(dir.path().join("node.toml"), node_toml(settings)).unwrap();
@@ -171,7 +186,7 @@ impl Cluster {
             authority,
             members: Vec::new(),
             replicas,
-            disk_mib,
+            storage,
             join_list: Vec::new(),
             binaries: Binaries::current(),
         }
@@ -198,13 +213,19 @@ impl Cluster {
             .unwrap();
         issued.save(&certs, IfExists::Refuse).unwrap();
 
-        let disk = (self.disk_mib > 0).then(|| Disk::mount(self.disk_mib));
+        let (disk, machine) = match self.storage {
+            Storage::Shared => (None, None),
+            Storage::Simulated => (None, Some(Machine::new())),
+            Storage::Tmpfs { mib } => (Some(Disk::mount(mib)), None),
+            Storage::Ext4 { mib } => (Some(Disk::mount_ext4(mib)), Some(Machine::new())),
+        };
         self.members.push(Member {
             number,
             listen,
             relay: Relay::bind(ip, listen),
             node: None,
             disk,
+            machine,
         });
         self.members.len() - 1
     }
@@ -250,6 +271,9 @@ impl Cluster {
             command.arg("--join").arg(seeds.join(","));
         }
 
+        if let Some(machine) = &member.machine {
+            machine.attach(&mut command);
+        }
         command.env_remove("RUST_LOG").stdin(Stdio::null());
         command
     }
@@ -276,11 +300,31 @@ impl Cluster {
         self.node_mut(index).wait_serving();
     }
 
-    /// Cuts the power of a node's machine and reboots the machine. The node stays down.
-    pub(crate) fn cut_power(&mut self, index: usize, machine: &mut Machine) {
-        let data = self.data(index);
-        machine.fail(self.node_mut(index), &data);
-        self.kill(index);
+    /// Cuts the power of some nodes at the same moment, and reboots their machines. The nodes stay
+    /// down. The storage must be [`Storage::Simulated`] or [`Storage::Ext4`].
+    pub(crate) fn cut_power(&mut self, indices: &[usize]) {
+        // A node that ran on could react to the errors of its disk or to the loss of a peer, and
+        // sync what the cut should have taken.
+        let nodes: Vec<&Node> = indices.iter().map(|&index| self.node(index)).collect();
+        Node::signal_all(&nodes, "STOP");
+        // This comes before the kill, because ext4 writes some files when they are closed.
+        for disk in indices.iter().filter_map(|&index| self.disk(index)) {
+            disk.shut_down();
+        }
+
+        for &index in indices {
+            let data = self.data(index);
+            let member = &mut self.members[index];
+            let mut node = member.node.take().unwrap();
+            let machine = member.machine.as_mut().unwrap();
+            if let Some(disk) = &member.disk {
+                node.kill();
+                disk.recover();
+                machine.boot();
+            } else {
+                machine.fail(&mut node, &data);
+            }
+        }
     }
 
     /// Kills a node with SIGKILL. It is left out of [`Cluster::running`] until it is restarted.

@@ -2,7 +2,8 @@
 //!
 //! On a power failure the node is killed, each file is truncated to its last synced size, and the
 //! boot ID changes. Directory entries survive, as they do for synced files on a journaling file
-//! system.
+//! system. A node that has an ext4 [`Disk`](super::Disk) needs only the new boot ID, because a real
+//! file system decides what it loses.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
@@ -137,7 +138,8 @@ impl Machine {
         sizes
     }
 
-    fn boot(&mut self) {
+    /// Changes the boot ID, by which a node tells a reboot from a restart of its process.
+    pub(crate) fn boot(&mut self) {
         self.boots += 1;
         fs::write(self.boot_id(), format!("{:032x}\n", self.boots)).unwrap();
     }

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 pub(crate) use cgroup::Cgroup;
 pub(crate) use checker::{Granted, fullest_window, violations};
-pub(crate) use cluster::{Binaries, Cluster, NO_WATERMARK};
+pub(crate) use cluster::{Binaries, Cluster, NO_WATERMARK, Storage};
 pub(crate) use data_files::{rows_file, set_format};
 pub(crate) use dev::DevCluster;
 pub(crate) use disk::Disk;
@@ -38,7 +38,7 @@ use rand::rngs::StdRng;
 use ratelimit_engine::clock::mono_now;
 pub(crate) use relay::{Cut, Relay};
 pub(crate) use sandbox::Sandbox;
-pub(crate) use views::{are_in_sync, is_balanced, is_served};
+pub(crate) use views::{CONVERGENCE_TIMEOUT, are_in_sync, is_balanced, is_served};
 
 /// The monotonic clock that all histories use, in nanoseconds.
 pub(crate) fn now_ns() -> u64 {

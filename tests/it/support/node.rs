@@ -98,18 +98,24 @@ impl Node {
 
     /// Sends a signal by name, such as `TERM`.
     pub(crate) fn signal(&self, name: &str) {
-        let pid = self.child.id();
+        Self::signal_all(&[self], name);
+    }
+
+    /// Sends a signal to several nodes at the same moment.
+    pub(crate) fn signal_all(nodes: &[&Self], name: &str) {
+        let pids: Vec<String> = nodes.iter().map(|node| node.id().to_string()).collect();
         let sent = Command::new("sh")
             .arg("-c")
-            .arg(format!("kill -{name} {pid}"))
+            .arg(format!("kill -{name} {}", pids.join(" ")))
             .status();
         assert!(sent.unwrap().success());
         if name == "STOP" {
-            // On a busy machine, its other threads run on until one has received the signal.
-            eventually("the node is stopped", || {
+            // On a busy machine, a node's other threads run on until one has received the signal.
+            let is_stopped = |pid: &String| {
                 let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"));
                 stat.unwrap().contains(") T ")
-            });
+            };
+            eventually("the nodes are stopped", || pids.iter().all(is_stopped));
         }
     }
 

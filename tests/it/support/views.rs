@@ -8,7 +8,7 @@ use super::cluster::Cluster;
 use super::now_ns;
 
 /// Far longer than moving all slots takes, even on a busy machine.
-const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(180);
+pub(crate) const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(180);
 
 const SLOTS: usize = 4096;
 
