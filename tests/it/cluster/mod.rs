@@ -22,6 +22,7 @@ mod outages;
 mod overrides;
 mod partitions;
 mod policy_changes;
+mod power_cut;
 mod quorum_loss;
 mod replacement;
 mod reservations;

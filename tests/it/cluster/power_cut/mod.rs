@@ -1,0 +1,195 @@
+//! Nodes on ext4 lose power under load. `tools/test --slow power-cut` runs these tests, and
+//! installs the programs that they need.
+
+mod in_sync;
+mod tally;
+
+use std::time::Duration;
+
+use distributed_rate_limiter::client::Client;
+use rand::Rng;
+use rand::rngs::StdRng;
+use tokio::time::sleep;
+
+use self::tally::Tally;
+use super::{random, wait_for_decisions};
+use crate::support::{Cluster, History, Load, Storage, Workload, connected};
+
+/// Each policy is named after its durability. No key reaches its limit, and no grant expires.
+const POLICIES: &str = "\
+[policy.fsync]
+limit = \"1000/day\"
+durability = \"fsync\"
+[policy.process]
+limit = \"1000/day\"
+durability = \"process\"
+[policy.none]
+limit = \"1000/day\"
+durability = \"none\"
+";
+
+const ALL_POLICIES: &[&str] = &["fsync", "process", "none"];
+
+/// A sync for one `fsync` grant also saves all earlier grants. Only a load without that policy
+/// leaves much for a power cut to take.
+const UNSYNCED_POLICIES: &[&str] = &["process", "none"];
+
+/// The periodic sync is as rare as it can be, so that it does not make up for a missing one.
+/// Checkpoints are frequent, so that a cut may interrupt one.
+const SETTINGS: &str = "\
+[storage]
+sync_interval = \"1min\"
+checkpoint_interval = \"1s\"
+";
+
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
+
+const NODES: [usize; 3] = [0, 1, 2];
+
+/// How often all nodes lose power in a test.
+const CUTS: usize = 3;
+
+/// Three nodes with three replicas, each on its own ext4 file system.
+struct Rack {
+    cluster: Cluster,
+    random: StdRng,
+}
+
+impl Rack {
+    async fn start(test: &str) -> Self {
+        let storage = Storage::Ext4 { mib: 1024 };
+        let rack = Self {
+            cluster: Cluster::launch(NODES.len(), 3, storage, POLICIES, SETTINGS).await,
+            random: random(test),
+        };
+        rack.wait_until_recovered().await;
+        rack
+    }
+
+    async fn client(&self) -> Client {
+        let builder = self.cluster.client_with_endpoints(&self.cluster.running());
+        connected(async || builder.clone().connect().await).await
+    }
+
+    /// Starts a load, and waits until it is under way.
+    async fn start_load(&mut self, policies: &'static [&'static str]) -> Load {
+        let workload = Workload {
+            policies,
+            // In effect, each check has a key of its own. See `Tally` for the reason.
+            keys: u32::MAX,
+            hot: 0,
+            tasks: 8,
+            pause: Duration::from_millis(30),
+        };
+        let load = Load::start(&self.client().await, &workload, self.random.random());
+        wait_for_decisions(&load, 1_000).await;
+        load
+    }
+
+    /// Cuts the power of `nodes` under load, at a random point between two checkpoints.
+    async fn cut_power(&mut self, nodes: &[usize], policies: &'static [&'static str]) -> History {
+        let load = self.start_load(policies).await;
+        sleep(CHECKPOINT_INTERVAL.mul_f64(self.random.random())).await;
+        self.cluster.cut_power(nodes);
+        if nodes.len() == 1 {
+            // The others fail over, and go on granting.
+            wait_for_decisions(&load, 500).await;
+        }
+        load.stop().await
+    }
+
+    /// Starts `nodes` with their usual command, and asserts that they use the data that they have.
+    async fn restore_power(&mut self, nodes: &[usize]) {
+        for &index in nodes {
+            self.cluster.spawn(index);
+        }
+        for &index in nodes {
+            self.cluster.node_mut(index).wait_serving();
+            let log = self.cluster.node(index).log();
+            assert!(log.contains("possible power loss"), "node {index}");
+
+            // A node that finds damage starts afresh and copies from its peers, which would hide it.
+            let status = self.cluster.admin(index).await.status().await.unwrap();
+            assert!(status.boot_counter > 1, "node {index} set its data aside");
+        }
+    }
+
+    /// Waits until each node has its share of the slots, and all replicas are in sync.
+    async fn wait_until_recovered(&self) {
+        self.cluster.wait_balanced().await;
+        self.cluster.wait_in_sync().await;
+        for (index, status) in self.cluster.statuses().await {
+            assert_eq!(status.lost_slots, 0, "node {index}");
+            assert_eq!(status.quarantined_slots, 0, "node {index}");
+            assert_eq!(status.quarantined_keys, 0, "node {index}");
+        }
+    }
+
+    /// Counts the grants of `histories` that the running nodes have lost, and prints the result.
+    async fn tally(&self, when: &str, histories: &[&History]) -> Tally {
+        let tally = Tally::count(&self.client().await, histories).await;
+        println!("{when}: {tally}");
+        tally
+    }
+
+    /// Cuts the power of all nodes under load, and restores it.
+    async fn black_out(&mut self, policies: &'static [&'static str]) -> Tally {
+        let history = self.cut_power(&NODES, policies).await;
+        self.restore_power(&NODES).await;
+        self.wait_until_recovered().await;
+        self.tally("all nodes lost power", &[&history]).await
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
+async fn when_one_node_loses_power_no_grant_is_lost() {
+    let mut rack = Rack::start("when_one_node_loses_power").await;
+    for (index, policies) in [
+        (0, UNSYNCED_POLICIES),
+        (1, ALL_POLICIES),
+        (2, UNSYNCED_POLICIES),
+    ] {
+        let cut = rack.cut_power(&[index], policies).await;
+        let when = format!("node {index} has no power");
+        rack.tally(&when, &[&cut]).await.assert_nothing_lost();
+
+        // The node takes its slots back, and its truncated copies must not replace complete ones.
+        let load = rack.start_load(policies).await;
+        rack.restore_power(&[index]).await;
+        rack.wait_until_recovered().await;
+        let recovery = load.stop().await;
+        let when = format!("node {index} is back");
+        let tally = rack.tally(&when, &[&cut, &recovery]).await;
+        tally.assert_nothing_lost();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
+async fn when_all_nodes_lose_power_no_fsync_grant_is_lost() {
+    let mut rack = Rack::start("when_all_nodes_lose_power_no_fsync").await;
+    for _ in 0..CUTS {
+        let tally = rack.black_out(ALL_POLICIES).await;
+        assert_eq!(tally.lost("fsync"), 0, "{tally}");
+    }
+}
+
+/// Shows that the other tests can fail: the same cuts take what was not synced, and it is noticed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
+async fn when_all_nodes_lose_power_grants_without_fsync_are_lost() {
+    // A cut takes nothing if it comes right after some node's checkpoint. It is then repeated.
+    const MAX_CUTS: usize = 4 * CUTS;
+
+    let mut rack = Rack::start("when_all_nodes_lose_power_grants_without").await;
+    let mut cuts_with_losses = 0;
+    for _ in 0..MAX_CUTS {
+        let tally = rack.black_out(UNSYNCED_POLICIES).await;
+        cuts_with_losses += usize::from(tally.lost("process") > 0);
+        if cuts_with_losses == CUTS {
+            break;
+        }
+    }
+    assert_eq!(cuts_with_losses, CUTS, "the cuts spare unsynced writes");
+}
