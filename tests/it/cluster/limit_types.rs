@@ -1,9 +1,8 @@
 //! Token buckets, calendar quotas and concurrency limits keep their guarantees through crashes.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use distributed_rate_limiter::{Client, KeyOverride, Limit, Reservation};
 use futures_util::future::join_all;
@@ -12,7 +11,10 @@ use rand::{Rng, SeedableRng};
 use tokio::time::sleep;
 
 use super::{random, wait_for_decisions, workload};
-use crate::support::{Cluster, Granted, HANG_TIMEOUT, Load, Workload, now_ns, until_available};
+use crate::support::{
+    Cluster, HANG_TIMEOUT, Hold, Load, SECOND_NS, Workload, assert_within_bucket,
+    assert_within_quota, most_held, now_ns, ns, until_available,
+};
 
 /// The bucket refills slowly, so that a lost state would show as a second burst.
 const RATE_PER_SECOND: u64 = 5;
@@ -21,54 +23,7 @@ const QUOTA_PER_MINUTE: u64 = 100;
 const CONCURRENT: usize = 2;
 const KEYS: u32 = 8;
 
-const SECOND_NS: u64 = 1_000_000_000;
 const TTL: Duration = Duration::from_secs(3);
-
-fn ns(duration: Duration) -> u64 {
-    u64::try_from(duration.as_nanos()).unwrap()
-}
-
-/// Asserts that no interval has more grants than the bucket's burst and refill.
-fn assert_within_bucket(key: &str, granted: &[Granted]) {
-    let mut granted = granted.to_vec();
-    granted.sort_by_key(|grant| grant.received_ns);
-    for first in &granted {
-        let mut permits = 0;
-        for last in granted.iter().filter(|last| last.sent_ns >= first.sent_ns) {
-            permits += last.cost;
-            let span_ns = last.received_ns - first.sent_ns;
-            let refill = RATE_PER_SECOND * (span_ns + 1_000_000) / SECOND_NS;
-            assert!(
-                permits <= BURST + refill,
-                "{key}: {permits} in {span_ns} ns"
-            );
-        }
-    }
-}
-
-/// Asserts that no minute of the wall clock has more grants than the quota. A call that is close to
-/// a boundary could belong to either minute, and is left out.
-fn assert_within_quota(key: &str, granted: &[Granted]) {
-    let wall_ns = ns(UNIX_EPOCH.elapsed().unwrap());
-    let mono_ns = now_ns();
-    let minute = |at_ns: u64| (wall_ns + at_ns - mono_ns) / (60 * SECOND_NS);
-    let mut minutes = BTreeMap::<u64, u64>::new();
-    for grant in granted {
-        let earliest = minute(grant.sent_ns.saturating_sub(SECOND_NS));
-        if earliest == minute(grant.received_ns + SECOND_NS) {
-            *minutes.entry(earliest).or_default() += grant.cost;
-        }
-    }
-    let is_within = minutes.values().all(|&used| used <= QUOTA_PER_MINUTE);
-    assert!(is_within, "{key}: {minutes:?}");
-}
-
-/// An interval in which a caller relied on a concurrency permit.
-struct Hold {
-    key: u32,
-    from_ns: u64,
-    until_ns: u64,
-}
 
 /// Keeps taking permits of `key`, and holds each for about as long as a failover takes.
 async fn hold_permits(client: Client, key: u32, seed: u64, stop: Arc<AtomicBool>) -> Vec<Hold> {
@@ -93,16 +48,6 @@ async fn hold_permits(client: Client, key: u32, seed: u64, stop: Arc<AtomicBool>
         sleep(Duration::from_millis(50)).await;
     }
     holds
-}
-
-/// Returns the most permits of one key that were held at the same moment.
-fn most_held(holds: &[Hold]) -> usize {
-    let held_at_start = |new: &Hold| {
-        let same_key = holds.iter().filter(|hold| hold.key == new.key);
-        let held = same_key.filter(|hold| (hold.from_ns..hold.until_ns).contains(&new.from_ns));
-        held.count()
-    };
-    holds.iter().map(held_at_start).max().unwrap_or(0)
 }
 
 /// Keeps setting overrides for new keys, and returns those that were acknowledged.
@@ -184,8 +129,8 @@ async fn no_limit_is_exceeded_and_no_override_is_lost_while_nodes_are_killed() {
     assert_eq!(history.granted.len(), 2 * KEYS as usize);
     for ((policy, key), granted) in &history.granted {
         match *policy {
-            "bucket" => assert_within_bucket(key, granted),
-            _ => assert_within_quota(key, granted),
+            "bucket" => assert_within_bucket(key, granted, RATE_PER_SECOND, BURST),
+            _ => assert_within_quota(key, granted, QUOTA_PER_MINUTE),
         }
     }
     let holds = join_all(holders).await.into_iter().flat_map(Result::unwrap);

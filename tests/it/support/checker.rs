@@ -5,6 +5,9 @@
 //! sum must not exceed the limit. The check has no false positives.
 
 use std::collections::BTreeMap;
+use std::time::UNIX_EPOCH;
+
+use super::{SECOND_NS, now_ns, ns};
 
 /// One granted check of one key under one policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -91,6 +94,64 @@ impl PrefixSums {
         }
         sum
     }
+}
+
+/// Asserts that no interval has more grants than the bucket's burst and refill.
+pub(crate) fn assert_within_bucket(
+    key: &str,
+    granted: &[Granted],
+    rate_per_second: u64,
+    burst: u64,
+) {
+    let mut granted = granted.to_vec();
+    granted.sort_by_key(|grant| grant.received_ns);
+    for first in &granted {
+        let mut permits = 0;
+        for last in granted.iter().filter(|last| last.sent_ns >= first.sent_ns) {
+            permits += last.cost;
+            let span_ns = last.received_ns - first.sent_ns;
+            let refill = rate_per_second * (span_ns + 1_000_000) / SECOND_NS;
+            assert!(
+                permits <= burst + refill,
+                "{key}: {permits} in {span_ns} ns"
+            );
+        }
+    }
+}
+
+/// Asserts that no minute of the wall clock has more grants than the quota. A call that is close to
+/// a boundary could belong to either minute, and is left out.
+pub(crate) fn assert_within_quota(key: &str, granted: &[Granted], quota_per_minute: u64) {
+    let wall_ns = ns(UNIX_EPOCH.elapsed().unwrap());
+    let mono_ns = now_ns();
+    let minute = |at_ns: u64| (wall_ns + at_ns - mono_ns) / (60 * SECOND_NS);
+    let mut minutes = BTreeMap::<u64, u64>::new();
+    for grant in granted {
+        let earliest = minute(grant.sent_ns.saturating_sub(SECOND_NS));
+        if earliest == minute(grant.received_ns + SECOND_NS) {
+            *minutes.entry(earliest).or_default() += grant.cost;
+        }
+    }
+    let is_within = minutes.values().all(|&used| used <= quota_per_minute);
+    assert!(is_within, "{key}: {minutes:?}");
+}
+
+/// An interval in which a caller relied on a concurrency permit.
+#[derive(Debug)]
+pub(crate) struct Hold {
+    pub(crate) key: u32,
+    pub(crate) from_ns: u64,
+    pub(crate) until_ns: u64,
+}
+
+/// Returns the most permits of one key that were held at the same moment.
+pub(crate) fn most_held(holds: &[Hold]) -> usize {
+    let held_at_start = |new: &Hold| {
+        let same_key = holds.iter().filter(|hold| hold.key == new.key);
+        let held = same_key.filter(|hold| (hold.from_ns..hold.until_ns).contains(&new.from_ns));
+        held.count()
+    };
+    holds.iter().map(held_at_start).max().unwrap_or(0)
 }
 
 #[cfg(test)]

@@ -21,7 +21,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 pub(crate) use cgroup::Cgroup;
-pub(crate) use checker::{Granted, fullest_window, violations};
+pub(crate) use checker::{
+    Granted, Hold, assert_within_bucket, assert_within_quota, fullest_window, most_held, violations,
+};
 pub(crate) use cluster::{Binaries, Cluster, NO_WATERMARK, Storage};
 pub(crate) use data_files::{rows_file, set_format};
 pub(crate) use dev::DevCluster;
@@ -43,6 +45,13 @@ pub(crate) use views::{CONVERGENCE_TIMEOUT, are_in_sync, is_balanced, is_served}
 /// The monotonic clock that all histories use, in nanoseconds.
 pub(crate) fn now_ns() -> u64 {
     mono_now().as_ns()
+}
+
+pub(crate) const SECOND_NS: u64 = 1_000_000_000;
+
+/// A duration in the unit of histories.
+pub(crate) fn ns(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos()).unwrap()
 }
 
 /// Far longer than any step should take. A test that waits this long has found a hang.
