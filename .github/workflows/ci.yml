@@ -38,7 +38,7 @@ jobs:
       matrix:
         stage: [mutations, model, chaos, backup, throttled-join, seeds, scale, fuzz, otlp, client, java, upgrade, systemd, container, kubernetes, power-cut, arm64, soak]
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    timeout-minutes: 90
     container: *container
     steps:
       - uses: actions/checkout@v4
@@ -52,3 +52,9 @@ jobs:
         with:
           name: fuzz-failures
           path: target/fuzz/*-*
+      - name: Keep the samples and their plot
+        if: always() && matrix.stage == 'soak'
+        uses: actions/upload-artifact@v4
+        with:
+          name: soak
+          path: target/test-logs/soak.*

@@ -26,6 +26,7 @@ mod power_cut;
 mod quorum_loss;
 mod replacement;
 mod reservations;
+mod soak;
 mod steady_state;
 mod throttled_join;
 mod upgrade;

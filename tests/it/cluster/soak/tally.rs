@@ -1,0 +1,93 @@
+//! Counts what the callers were told, and how long they waited.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use parking_lot::Mutex;
+
+use super::callers::Caller;
+
+/// The share of a caller's calls that may fail, because of restarts or a busy machine.
+const MAX_FAILED_PERCENT: u64 = 5;
+
+/// The share of a caller's calls that must be granted, and also the share that must be denied.
+const MIN_DECIDED_PERCENT: u64 = 1;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Outcome {
+    Granted,
+    Denied,
+    Failed,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Counts {
+    pub(super) granted: u64,
+    pub(super) denied: u64,
+    pub(super) failed: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Tally {
+    counts: Mutex<BTreeMap<Caller, Counts>>,
+    latencies_us: Mutex<Vec<u64>>,
+}
+
+impl Tally {
+    pub(super) fn count(&self, caller: Caller, outcome: Outcome) {
+        let mut counts = self.counts.lock();
+        let counts = counts.entry(caller).or_default();
+        match outcome {
+            Outcome::Granted => counts.granted += 1,
+            Outcome::Denied => counts.denied += 1,
+            Outcome::Failed => counts.failed += 1,
+        }
+    }
+
+    pub(super) fn add_latency(&self, latency_ns: u64) {
+        self.latencies_us.lock().push(latency_ns / 1000);
+    }
+
+    /// Returns the latencies since the last call.
+    pub(super) fn take_latencies_us(&self) -> Vec<u64> {
+        std::mem::take(&mut self.latencies_us.lock())
+    }
+
+    /// The counts of all callers together.
+    pub(super) fn total(&self) -> Counts {
+        let mut total = Counts::default();
+        for counts in self.counts.lock().values() {
+            total.granted += counts.granted;
+            total.denied += counts.denied;
+            total.failed += counts.failed;
+        }
+        total
+    }
+
+    /// Asserts that every caller was served and has reached its limit. Otherwise, a cluster that
+    /// grants nothing would pass.
+    pub(super) fn assert_conclusive(&self) {
+        let all = self.counts.lock();
+        for caller in Caller::ALL {
+            let counts = all.get(&caller).copied().unwrap_or_default();
+            let calls = counts.granted + counts.denied + counts.failed;
+            assert!(
+                100 * counts.granted.min(counts.denied) > MIN_DECIDED_PERCENT * calls,
+                "{caller:?} had too few grants or denials to prove anything: {counts:?}"
+            );
+            assert!(
+                100 * counts.failed <= MAX_FAILED_PERCENT * calls,
+                "{caller:?} had too many errors: {counts:?}"
+            );
+        }
+    }
+}
+
+impl fmt::Display for Tally {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (caller, counts) in self.counts.lock().iter() {
+            writeln!(f, "{caller:?}: {counts:?}")?;
+        }
+        Ok(())
+    }
+}
