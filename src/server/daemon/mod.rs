@@ -17,7 +17,7 @@ mod start;
 
 use std::env;
 use std::fs::File;
-use std::io::{self, Read as _};
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -122,29 +122,10 @@ fn log_format_in_file(path: &Path) -> Option<LogFormat> {
 }
 
 /// Logs a fatal error, or prints it and its causes to stderr if logging is not initialized.
-#[expect(
-    clippy::print_stderr,
-    reason = "a fatal error must be visible even without a logger"
-)]
 fn report_error(error: &anyhow::Error, command: &Command) {
-    let log = || tracing::error!("{error:#}");
     if tracing::event_enabled!(tracing::Level::ERROR) {
-        log();
-        return;
-    }
-    if log_format(command) == LogFormat::Json {
-        // Whatever parses the log expects every line to be JSON.
-        let subscriber = tracing_subscriber::fmt()
-            .json()
-            .flatten_event(true)
-            .with_writer(io::stderr)
-            .finish();
-        tracing::subscriber::with_default(subscriber, log);
-        return;
-    }
-
-    eprintln!("ratelimitd: {error}");
-    for cause in error.chain().skip(1) {
-        eprintln!("  because: {cause}");
+        tracing::error!("{error:#}");
+    } else {
+        telemetry::print_fatal_error(log_format(command), error);
     }
 }

@@ -8,7 +8,7 @@
 
 use std::env;
 use std::ffi::OsStr;
-use std::io::{self, IsTerminal};
+use std::io::{self, IsTerminal, Write as _};
 
 use ratelimit_cluster::audit;
 use ratelimit_config::{LogError, LogFormat, parse_level};
@@ -20,6 +20,7 @@ use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _};
 
+use super::journal::WithPriority;
 use super::writer::{self, LogQueue};
 
 /// Keeps the trace exporter running, if there is one. Dropping it exports the remaining spans.
@@ -83,6 +84,23 @@ pub(crate) fn init_with_traces(
     )?;
     writer::keep_until_flush(vec![audit_worker, general_worker]);
     Ok(guard)
+}
+
+/// Writes an error and its causes directly to stderr, for when logging is not set up or is off.
+pub(crate) fn print_fatal_error(format: LogFormat, error: &anyhow::Error) {
+    match format {
+        // Whatever parses the log expects every line to be JSON.
+        LogFormat::Json => {
+            let lines = subscriber(format, EnvFilter::new("error"), false, io::stderr);
+            tracing::subscriber::with_default(lines, || tracing::error!("{error:#}"));
+        }
+        LogFormat::Human => {
+            let messages: Vec<_> = error.chain().map(ToString::to_string).collect();
+            let text = format!("ratelimitd: {}\n", messages.join("\n  because: "));
+            let stderr = WithPriority::new(io::stderr);
+            stderr.make_writer().write_all(text.as_bytes()).ok();
+        }
+    }
 }
 
 #[cfg(feature = "otlp")]
@@ -154,7 +172,7 @@ fn subscriber(
     writer: impl for<'w> MakeWriter<'w> + Send + Sync + 'static,
 ) -> impl Subscriber + for<'a> LookupSpan<'a> + Send + Sync {
     let lines = tracing_subscriber::fmt::layer()
-        .with_writer(writer)
+        .with_writer(WithPriority::new(writer))
         // Internal errors are printed to stderr, which panics if stderr is what has failed.
         .log_internal_errors(false)
         .with_ansi(colour);
