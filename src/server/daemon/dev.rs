@@ -1,5 +1,6 @@
 //! `ratelimitd dev`: supervises a throwaway cluster, and prints what to try with it.
 
+use std::path::Path;
 use std::{env, io, thread};
 
 use anyhow::Context as _;
@@ -13,23 +14,27 @@ use crate::daemon::dev_cluster::{DevCluster, DevNode};
 use crate::daemon::first_steps::{
     DEMO_PERMITS, connect_address, development_policies, print, quote,
 };
-use crate::daemon::signals::{self, SignalAction, SignalListener, Signals};
+use crate::daemon::signals::{self, SignalAction, SignalListener, Signals, Step};
 use crate::telemetry;
 
 /// Runs the nodes until a signal stops them, or with `--json` until stdin closes.
 pub(crate) fn run(arguments: &Dev) -> anyhow::Result<()> {
+    let mut listener = SignalListener::start(signals::on_closed_terminal())?;
     let format = arguments.log_format.unwrap_or_default();
     telemetry::init(format, &arguments.log_level)?;
-    let SignalListener {
-        runtime,
-        mut signals,
-    } = SignalListener::start(signals::on_closed_terminal())?;
+
+    let policy_file = arguments.policies.clone();
+    let read_example = move || ExampleCheck::new(policy_file.as_deref());
+    let Step::Done(example) = listener.run_step(read_example)? else {
+        return Ok(());
+    };
     let mut supervisor = Supervisor {
         arguments,
-        example: ExampleCheck::new(arguments)?,
+        example,
         cluster: DevCluster::new(arguments, &development_policies())?,
     };
-    runtime.block_on(supervisor.run(&mut signals))
+    let supervise = supervisor.run(&mut listener.signals);
+    listener.runtime.block_on(supervise)
 }
 
 /// Sends each line of stdin to `lines`. It takes a thread of its own, because the runtime would
@@ -56,8 +61,8 @@ struct ExampleCheck {
 }
 
 impl ExampleCheck {
-    fn new(arguments: &Dev) -> anyhow::Result<Self> {
-        let Some(file) = &arguments.policies else {
+    fn new(policy_file: Option<&Path>) -> anyhow::Result<Self> {
+        let Some(file) = policy_file else {
             return Ok(Self {
                 policy: "demo".to_owned(),
                 cost: DEMO_PERMITS,

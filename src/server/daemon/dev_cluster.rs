@@ -21,8 +21,8 @@ use tokio::time::sleep;
 use toml_writer::ToTomlValue as _;
 
 use crate::daemon::arguments::Dev;
-use crate::daemon::certificates;
 use crate::daemon::first_steps::{connect_address, new_token};
+use crate::daemon::{certificates, systemd};
 
 /// The default HTTP port is the QUIC port plus this.
 const HTTP_PORT_OFFSET: u16 = 80;
@@ -311,6 +311,8 @@ impl DevNode {
         command.arg(&self.config).stdin(Stdio::piped());
         // In a process group of its own, the node does not receive the terminal's Ctrl-C.
         command.process_group(0);
+        // If the supervisor is part of a service, the node must not speak for that.
+        command.env_remove(systemd::NOTIFY_SOCKET);
         for (name, _) in env::vars_os() {
             if name.as_encoded_bytes().starts_with(b"RATELIMITD_") {
                 command.env_remove(name);

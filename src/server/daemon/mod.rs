@@ -14,6 +14,7 @@ mod permissions;
 mod serve;
 mod signals;
 mod start;
+mod systemd;
 
 use std::env;
 use std::fs::File;
@@ -28,6 +29,8 @@ use ratelimit_config::{LogFormat, NodeFlags};
 use ratelimit_core::types::ClusterVersion;
 use toml::de::{DeTable, DeValue};
 
+use crate::daemon::signals::{SignalAction, SignalListener};
+use crate::daemon::systemd::ServiceState;
 use crate::telemetry;
 
 /// How much of the config file is searched for the log format.
@@ -67,12 +70,14 @@ fn main_supporting(supported_version: ClusterVersion) -> ExitCode {
 
 fn run(arguments: &Arguments, supported_version: ClusterVersion) -> anyhow::Result<ExitCode> {
     match &arguments.command {
-        Command::Start(start) => start::run(start, supported_version)?,
+        Command::Start(start) => {
+            run_as_service(|listener| start::run(start, supported_version, listener))?;
+        }
         Command::Serve(serve) => {
             if arguments.supervised {
                 dev_cluster::exit_with_supervisor()?;
             }
-            serve::run(serve, supported_version)?;
+            run_as_service(|listener| serve::run(serve, supported_version, listener))?;
         }
         Command::Dev(dev) => dev::run(dev)?,
         Command::Demo(demo) => return demo::run(demo),
@@ -82,6 +87,15 @@ fn run(arguments: &Arguments, supported_version: ClusterVersion) -> anyhow::Resu
         Command::Man(man) => man.write(Arguments::command())?,
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Runs a node, after setting up what must be in place before anything can block: the signal
+/// handlers, without which a reload would kill the process, and systemd's watchdog.
+fn run_as_service(node: impl FnOnce(SignalListener) -> anyhow::Result<()>) -> anyhow::Result<()> {
+    let listener = SignalListener::start(SignalAction::Reload)?;
+    systemd::start_watchdog()?;
+    ServiceState::Starting.report();
+    node(listener).inspect_err(|error| ServiceState::Failed(format!("{error:#}")).report())
 }
 
 /// The configured log format, for when logging could not be initialized.

@@ -1,6 +1,8 @@
 //! `ratelimitd serve`: runs a node until it receives a signal to stop.
 
+use std::convert::Infallible;
 use std::ffi::OsString;
+use std::pin::pin;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -9,23 +11,26 @@ use ratelimit_config::{
     Validated,
 };
 use ratelimit_core::policy::PolicySet;
+use ratelimit_core::protocol::admin::NodeState;
 use ratelimit_core::types::ClusterVersion;
 use ratelimit_engine::recovery::verify::is_initialized;
 use ratelimit_engine::storage::data_dir::check_magic_number;
-use tokio::sync::oneshot;
-use tokio::time::timeout;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
 
 use crate::daemon::permissions::{Need, describe_policy_error, explain};
-use crate::daemon::signals::{SignalAction, SignalListener};
+use crate::daemon::signals::{SignalAction, SignalListener, Step};
+use crate::daemon::systemd::ServiceState;
 use crate::daemon::{advertise, certificates, files, memory};
-use crate::node::{Node, NodeOptions, StartError};
+use crate::node::{Node, NodeOptions, StartError, StartPhase, Tokens};
 use crate::telemetry;
 
-/// After a stop signal during startup, the node gets this long to finish starting so that it can
-/// close its storage cleanly. Otherwise the next start could mistake a reboot for a power loss.
-const STARTUP_GRACE: Duration = Duration::from_secs(3);
+/// How often a recovery is reported to systemd, and a running node's state is looked at.
+const STATE_INTERVAL: Duration = Duration::from_secs(1);
 
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(86_400);
+
+type LoadedPolicies = Result<Validated<PolicySet>, ConfigError>;
 
 /// What `serve` and `start` do differently about tokens.
 pub(crate) struct TokenSource<'a> {
@@ -38,15 +43,27 @@ pub(crate) struct TokenSource<'a> {
 }
 
 /// Runs the node until it is stopped.
-pub(crate) fn run(arguments: &NodeFlags, supported_version: ClusterVersion) -> anyhow::Result<()> {
+pub(crate) fn run(
+    arguments: &NodeFlags,
+    supported_version: ClusterVersion,
+    mut listener: SignalListener,
+) -> anyhow::Result<()> {
     let variables: Vec<_> = std::env::vars_os().collect();
-    let settings = NodeConfig::load_with_env(arguments.clone(), &variables)?;
+    let load = {
+        let flags = arguments.clone();
+        let variables = variables.clone();
+        move || Ok(NodeConfig::load_with_env(flags, &variables)?)
+    };
+    let Step::Done(settings) = listener.run_step(load)? else {
+        return Ok(());
+    };
+
     let tokens = TokenSource {
         has_config_file: NodeConfig::has_file(arguments, &variables),
         reread: &|| Ok(reread(arguments, &variables)?.http),
         on_applied: &|_| {},
     };
-    run_node(settings, supported_version, &tokens, |_, _| {})
+    run_node(settings, supported_version, &tokens, listener, |_, _| {})
 }
 
 /// Reads the settings of a running node again.
@@ -63,40 +80,43 @@ pub(crate) fn run_node(
     settings: Validated<NodeConfig>,
     supported_version: ClusterVersion,
     token_source: &TokenSource<'_>,
+    mut listener: SignalListener,
     on_serving: impl Fn(&Node, &NodeConfig),
 ) -> anyhow::Result<()> {
-    let needs = Need::of_node(&settings.value);
-    let explain = |error| explain(error, &needs);
-    let mut config = settings.value;
-    let log = &config.log;
+    let log = &settings.value.log;
 
     // Flushes pending traces when dropped.
     let _traces = telemetry::init_with_traces(log.format, &log.level, log.otlp.as_deref())?;
     warn(&settings.warnings);
-    // Certificates may be generated in the directory before its store is opened.
-    check_magic_number(&config.data_dir)?;
-    advertise::infer(&mut config)?;
-    let mut watcher = PolicyFileWatcher::start(PolicyFile::new(&config.policies));
-    let mut policies = match watcher.load() {
-        // With no stored policies to fall back on, fail before creating any files.
-        Err(error) if !is_initialized(&config.data_dir) => return Err(explain(error.into())),
-        loaded => loaded,
+    let Step::Done(prepared) = listener.run_step(move || prepare(settings.value))? else {
+        return Ok(());
     };
+    let Prepared {
+        config,
+        mut watcher,
+        mut policies,
+        needs,
+    } = prepared;
+    let explain = |error| explain(error, &needs);
 
-    let mut listener = SignalListener::start(SignalAction::Reload)?;
     let mut tokens = TokenReloader {
         source: token_source,
         current: config.http.clone(),
     };
     let mut inherited_tokens = None;
     loop {
-        let mut options = options(&config).map_err(explain)?;
-        options.supported_version = supported_version;
-        options.inherited_tokens = inherited_tokens;
-        let node = match start_interruptible(options, policies, &mut listener).map_err(explain)? {
-            Startup::Serving(node) => node,
-            Startup::Interrupted(Some(node)) => return stop(node, Duration::ZERO, listener),
-            Startup::Interrupted(None) => return Ok(()),
+        let started = start_node(
+            &config,
+            policies,
+            inherited_tokens,
+            supported_version,
+            &mut listener,
+        );
+        let node = match started.map_err(explain)? {
+            Step::Done(node) => node,
+            Step::Interrupted(Some(node)) => return stop(node, Duration::ZERO, listener),
+            // The node has granted nothing, and can simply end with the process.
+            Step::Interrupted(None) => return Ok(()),
         };
         inherited_tokens = Some(node.tokens().clone());
         (token_source.on_applied)(&tokens.current);
@@ -112,6 +132,34 @@ pub(crate) fn run_node(
         }
         policies = watcher.load();
     }
+}
+
+/// What a node is started from.
+struct Prepared {
+    config: NodeConfig,
+    watcher: PolicyFileWatcher,
+    policies: LoadedPolicies,
+    needs: Vec<Need>,
+}
+
+/// Completes the settings, which may resolve names, and reads the policy file.
+fn prepare(mut config: NodeConfig) -> anyhow::Result<Prepared> {
+    let needs = Need::of_node(&config);
+    // Certificates may be generated in the directory before its store is opened.
+    check_magic_number(&config.data_dir)?;
+    advertise::infer(&mut config)?;
+    let mut watcher = PolicyFileWatcher::start(PolicyFile::new(&config.policies));
+    let policies = match watcher.load() {
+        // With no stored policies to fall back on, fail before creating any files.
+        Err(error) if !is_initialized(&config.data_dir) => return Err(explain(error, &needs)),
+        loaded => loaded,
+    };
+    Ok(Prepared {
+        config,
+        watcher,
+        policies,
+        needs,
+    })
 }
 
 fn log_serving(node: &Node, config: &NodeConfig) {
@@ -146,48 +194,48 @@ enum Next {
     Restart,
 }
 
-/// The outcome of [`start_interruptible`].
-enum Startup {
-    Serving(Node),
-    /// A stop signal arrived first. If the node did not finish starting either, it has granted
-    /// nothing and can simply end with the process.
-    Interrupted(Option<Node>),
+/// Starts a node, unless a stop signal arrives first. Joining or recovery can take a long time, so
+/// systemd is kept informed.
+fn start_node(
+    config: &NodeConfig,
+    policies: LoadedPolicies,
+    inherited_tokens: Option<Tokens>,
+    supported_version: ClusterVersion,
+    listener: &mut SignalListener,
+) -> anyhow::Result<Step<Node>> {
+    let config = config.clone();
+    let (phase, phases) = watch::channel(StartPhase::Preparing);
+    let reporter = listener.runtime.spawn(report_phases(phases));
+    let started = listener.run_step(move || {
+        let mut options = options(&config)?;
+        options.supported_version = supported_version;
+        options.inherited_tokens = inherited_tokens;
+        options.start_phase = phase;
+        start(&options, policies)
+    });
+    // The runtime has only this thread, so no report can follow.
+    reporter.abort();
+    started
 }
 
-/// Starts a node while listening for stop signals, since joining or recovery can take a long time.
-fn start_interruptible(
-    options: NodeOptions,
-    policies: Result<Validated<PolicySet>, ConfigError>,
-    listener: &mut SignalListener,
-) -> anyhow::Result<Startup> {
-    let (sender, mut receiver) = oneshot::channel();
-    std::thread::Builder::new()
-        .name("start".to_owned())
-        .spawn(move || drop(sender.send(start(&options, policies))))?;
-    let SignalListener { runtime, signals } = listener;
-    runtime.block_on(async {
-        tokio::select! {
-            biased;
-            started = &mut receiver => {
-                let node = started.context("the startup thread panicked")??;
-                Ok(Startup::Serving(node))
-            }
-            signal = signals.next_stop() => {
-                tracing::info!(signal, "startup interrupted");
-                match timeout(STARTUP_GRACE, receiver).await {
-                    Ok(Ok(started)) => Ok(Startup::Interrupted(started.ok())),
-                    _ => Ok(Startup::Interrupted(None)),
-                }
-            }
+/// Reports each phase of a start to systemd, and repeats that for as long as it lasts.
+async fn report_phases(mut phases: watch::Receiver<StartPhase>) {
+    loop {
+        let state = match *phases.borrow_and_update() {
+            StartPhase::Preparing => ServiceState::Starting,
+            StartPhase::WaitingToJoin => ServiceState::WaitingToJoin,
+            StartPhase::WaitingToRebuild => ServiceState::WaitingToRebuild,
+            StartPhase::Recovering => ServiceState::Recovering,
+        };
+        state.report();
+        if let Ok(Err(_start_has_ended)) = timeout(STATE_INTERVAL, phases.changed()).await {
+            return;
         }
-    })
+    }
 }
 
 /// Starts the node, falling back to its stored policies if the policy file is unusable.
-fn start(
-    options: &NodeOptions,
-    policies: Result<Validated<PolicySet>, ConfigError>,
-) -> anyhow::Result<Node> {
+fn start(options: &NodeOptions, policies: LoadedPolicies) -> anyhow::Result<Node> {
     let error = match policies {
         Ok(policies) => {
             warn(&policies.warnings);
@@ -251,7 +299,7 @@ fn warn(warnings: &[Diagnostic]) {
 }
 
 /// Blocks until a stop signal arrives or the node steps down. Meanwhile reloads policies and
-/// secrets, and warns about expiring certificates.
+/// secrets, warns about expiring certificates, and reports the node's state to systemd.
 fn run_until_stopped(
     node: &Node,
     config: &NodeConfig,
@@ -261,6 +309,7 @@ fn run_until_stopped(
 ) -> Next {
     let SignalListener { runtime, signals } = listener;
     runtime.block_on(async {
+        let mut reporter = pin!(report_running(node));
         // The first tick fires immediately.
         let mut certificate_checks = tokio::time::interval(CERTIFICATE_CHECK_INTERVAL);
         loop {
@@ -279,6 +328,7 @@ fn run_until_stopped(
                 // The node logs the reason.
                 () = node.stepped_down() => return Next::Exit,
                 () = node.must_rejoin() => return Next::Restart,
+                never = &mut reporter => match never {},
                 _now = certificate_checks.tick() => {
                     node.log_certificate_warnings();
                     continue;
@@ -287,6 +337,25 @@ fn run_until_stopped(
             apply_policies(node, loaded);
         }
     })
+}
+
+/// Reports the state of a node that has started to systemd, whenever it changes.
+async fn report_running(node: &Node) -> Infallible {
+    let mut reported = None;
+    loop {
+        let state = match node.state() {
+            state @ (NodeState::Draining | NodeState::Left | NodeState::Removed) => {
+                ServiceState::Withdrawn(state)
+            }
+            _ if node.is_waiting_for_peers() => ServiceState::WaitingForPeers,
+            _ => ServiceState::Serving(node.address()),
+        };
+        if reported.as_ref() != Some(&state) {
+            state.report();
+            reported = Some(state);
+        }
+        sleep(STATE_INTERVAL).await;
+    }
 }
 
 /// Reloads certificates and tokens. Whatever fails to load stays as it was.
@@ -355,7 +424,7 @@ fn log_reload(secret: &str, result: anyhow::Result<bool>) {
 }
 
 /// Passes a reloaded policy file to the node. If it is invalid, the old policies stay active.
-fn apply_policies(node: &Node, loaded: Result<Validated<PolicySet>, ConfigError>) {
+fn apply_policies(node: &Node, loaded: LoadedPolicies) {
     let policies = match loaded {
         Ok(policies) => policies,
         Err(error) => {
@@ -380,6 +449,7 @@ fn apply_policies(node: &Node, loaded: Result<Validated<PolicySet>, ConfigError>
 
 /// Stops the node. A second signal exits the process immediately.
 fn stop(node: Node, drain: Duration, listener: SignalListener) -> anyhow::Result<()> {
+    ServiceState::Stopping.report();
     let SignalListener {
         runtime,
         mut signals,

@@ -1,8 +1,17 @@
 //! Unix signal handling.
 
+use std::thread;
+use std::time::Duration;
+
 use anyhow::Context as _;
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+/// After a stop signal, a step of the startup gets this long to finish. A node that has started can
+/// close its storage cleanly. Otherwise the next start could mistake a reboot for a power loss.
+const STARTUP_GRACE: Duration = Duration::from_secs(3);
 
 /// What the process does on a signal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,12 +53,50 @@ pub(crate) struct SignalListener {
     pub(crate) signals: Signals,
 }
 
+/// The outcome of [`SignalListener::run_step`].
+#[derive(Debug)]
+pub(crate) enum Step<T> {
+    Done(T),
+    /// A stop signal arrived first. Has the step's result if it succeeded within the grace period.
+    Interrupted(Option<T>),
+}
+
 impl SignalListener {
-    /// Installs the signal handlers.
+    /// Installs the signal handlers. From then on, a signal has no effect until it is received here,
+    /// so whatever can block during startup belongs in [`Self::run_step`].
     pub(crate) fn start(on_hangup: SignalAction) -> anyhow::Result<Self> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let signals = runtime.block_on(async { Signals::listen(on_hangup) })?;
         Ok(Self { runtime, signals })
+    }
+
+    /// Runs a step of the startup while listening for stop signals. It gets a thread of its own,
+    /// which can be left to end with the process if it hangs on a file, a name or a seed.
+    pub(crate) fn run_step<T: Send + 'static>(
+        &mut self,
+        step: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
+    ) -> anyhow::Result<Step<T>> {
+        let (sender, mut receiver) = oneshot::channel();
+        thread::Builder::new()
+            .name("start".to_owned())
+            .spawn(move || drop(sender.send(step())))
+            .context("cannot start a thread")?;
+        self.runtime.block_on(async {
+            tokio::select! {
+                biased;
+                result = &mut receiver => {
+                    let output = result.context("the startup thread panicked")??;
+                    Ok(Step::Done(output))
+                }
+                signal = self.signals.next_stop() => {
+                    tracing::info!(signal, "startup interrupted");
+                    match timeout(STARTUP_GRACE, receiver).await {
+                        Ok(Ok(result)) => Ok(Step::Interrupted(result.ok())),
+                        _ => Ok(Step::Interrupted(None)),
+                    }
+                }
+            }
+        })
     }
 }
 
@@ -74,9 +121,11 @@ impl Signals {
         }
     }
 
-    /// Waits for SIGINT or SIGTERM and returns its name. A SIGHUP stays buffered. Cancel safe.
+    /// Waits for a signal to stop, and returns its name. A SIGHUP that means a reload stays
+    /// buffered. Cancel safe.
     pub(crate) async fn next_stop(&mut self) -> &'static str {
         tokio::select! {
+            _ = self.hangup.recv(), if self.on_hangup != SignalAction::Reload => "SIGHUP",
             _ = self.interrupt.recv() => "SIGINT",
             _ = self.terminate.recv() => "SIGTERM",
         }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use ratelimit_config::file_names::{ADMIN_TOKEN_FILE, CLIENT_TOKEN_FILE, POLICY_FILE};
-use ratelimit_config::{HttpConfig, NodeConfig, PolicyFile, TokenRole};
+use ratelimit_config::{HttpConfig, NodeConfig, NodeFlags, PolicyFile, TokenRole, Validated};
 use ratelimit_core::types::ClusterVersion;
 use ratelimit_engine::storage::data_dir::{
     PARTIAL_FILE_PREFIX, check_magic_number, is_foreign, is_new,
@@ -19,6 +19,7 @@ use crate::daemon::first_steps::{
 };
 use crate::daemon::permissions::{Need, explain};
 use crate::daemon::serve::TokenSource;
+use crate::daemon::signals::{SignalListener, Step};
 use crate::daemon::{certificates, serve};
 use crate::node::Node;
 
@@ -29,16 +30,19 @@ const TOKEN_FILES: [(TokenRole, &str); 2] = [
 ];
 
 /// Runs the node until it is stopped.
-pub(crate) fn run(arguments: &Start, supported_version: ClusterVersion) -> anyhow::Result<()> {
-    let variables: Vec<_> = std::env::vars_os().collect();
+pub(crate) fn run(
+    arguments: &Start,
+    supported_version: ClusterVersion,
+    mut listener: SignalListener,
+) -> anyhow::Result<()> {
     let flags = (*arguments.node).clone();
-    let mut settings = NodeConfig::load_for_start(flags, &variables, arguments.require_token)?;
+    let require_token = arguments.require_token;
+    let Step::Done(settings) = listener.run_step(move || set_up(flags, require_token))? else {
+        return Ok(());
+    };
 
-    let is_first_run = is_new(&settings.value.data_dir);
-    create_files(&settings.value, is_first_run)
-        .map_err(|error| explain(error, &Need::of_node(&settings.value)))?;
-    settings.value.create = is_first_run;
-
+    let variables: Vec<_> = std::env::vars_os().collect();
+    let is_first_run = settings.value.create;
     let data_dir = settings.value.data_dir.clone();
     let reread = || {
         let mut config = serve::reread(&arguments.node, &variables)?;
@@ -53,9 +57,21 @@ pub(crate) fn run(arguments: &Start, supported_version: ClusterVersion) -> anyho
         reread: &reread,
         on_applied: &|http| delete_retired_tokens(&data_dir, http),
     };
-    serve::run_node(settings, supported_version, &tokens, |node, config| {
-        print(&banner(node, config, is_first_run));
-    })
+    let print_banner =
+        |node: &Node, config: &NodeConfig| print(&banner(node, config, is_first_run));
+    serve::run_node(settings, supported_version, &tokens, listener, print_banner)
+}
+
+/// Loads the settings, and creates the files that they need. `create` is set on the first run.
+fn set_up(flags: NodeFlags, require_token: bool) -> anyhow::Result<Validated<NodeConfig>> {
+    let variables: Vec<_> = std::env::vars_os().collect();
+    let mut settings = NodeConfig::load_for_start(flags, &variables, require_token)?;
+
+    let is_first_run = is_new(&settings.value.data_dir);
+    create_files(&settings.value, is_first_run)
+        .map_err(|error| explain(error, &Need::of_node(&settings.value)))?;
+    settings.value.create = is_first_run;
+    Ok(settings)
 }
 
 /// Creates the certificates, and those files in the data directory that `config` uses.

@@ -30,4 +30,6 @@ pub use self::error::StartError;
 #[doc(hidden)]
 pub use self::http::check_frontend_files;
 pub use self::options::NodeOptions;
+pub(crate) use self::options::StartPhase;
 pub use self::run::Node;
+pub(crate) use self::tokens::Tokens;

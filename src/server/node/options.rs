@@ -13,10 +13,24 @@ use ratelimit_core::types::ClusterVersion;
 use ratelimit_engine::{EngineOptions, NodeRole};
 use ratelimit_transport::endpoint::{ServerEndpointConfig, UdpOptions};
 use ratelimit_transport::tls::{ClientAuth, Credentials};
+use tokio::sync::watch;
 
 use super::error::StartError;
 use super::tokens::Tokens;
 use crate::ServerLimits;
+
+/// What a node is busy with while it starts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StartPhase {
+    /// It loads its certificates and tokens, and binds its QUIC port.
+    Preparing,
+    /// It has no data, and waits until a seed admits it or it is told to create the cluster.
+    WaitingToJoin,
+    /// Its data directory is unusable, and it waits until the cluster can do without the data.
+    WaitingToRebuild,
+    /// It opens its data directory, and loads the counts.
+    Recovering,
+}
 
 /// Options for starting a [`Node`](super::Node). `ratelimitd serve` fills them in from `node.toml`.
 #[derive(Debug, Clone)]
@@ -71,6 +85,8 @@ pub struct NodeOptions {
     /// The tokens of this process's previous node. They replace those of `http`, so that rebuilding
     /// a node does not undo a reload.
     pub(crate) inherited_tokens: Option<Tokens>,
+    /// Where the node publishes how far its start has come.
+    pub(crate) start_phase: watch::Sender<StartPhase>,
     /// Lets a test imitate another release.
     #[doc(hidden)]
     pub supported_version: ClusterVersion,
@@ -103,6 +119,7 @@ impl NodeOptions {
             http: HttpConfig::default(),
             resp: RespConfig::default(),
             inherited_tokens: None,
+            start_phase: watch::Sender::new(StartPhase::Preparing),
             supported_version: ClusterVersion::NEWEST,
         }
     }

@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 
 use super::certificates::load_https;
 use super::error::StartError;
-use super::options::NodeOptions;
+use super::options::{NodeOptions, StartPhase};
 use crate::{Standby, serve_not_ready, serve_uninitialized};
 
 /// A cluster that can do without the node's data says so within this time.
@@ -104,6 +104,9 @@ async fn report_damage_until<T>(
     };
     let listener = probe_address.map(listen).transpose()?;
     let probes = pin!(serve_not_ready(listener, tls.as_ref(), &explanation));
+    options
+        .start_phase
+        .send_replace(StartPhase::WaitingToRebuild);
 
     let (stop_serving, stopped) = tokio::sync::oneshot::channel::<()>();
     let wait_for_event = async {

@@ -11,7 +11,7 @@ use ratelimit_cluster::proxy::RequestRouter;
 use ratelimit_cluster::upload::BackupUpload;
 use ratelimit_config::HttpConfig;
 use ratelimit_core::policy::PolicySet;
-use ratelimit_core::protocol::admin::PolicyFileState;
+use ratelimit_core::protocol::admin::{NodeState, PolicyFileState};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::runtime::block_on;
 use ratelimit_engine::maintenance::MaintenanceThread;
@@ -28,7 +28,7 @@ use super::fallback_worker::FallbackWorker;
 use super::first_start::wait_for_cluster;
 use super::http::{HttpHandle, NodeMetricsSource};
 use super::listener::Listeners;
-use super::options::NodeOptions;
+use super::options::{NodeOptions, StartPhase};
 use super::rejoin::launch_or_rejoin;
 use super::tokens::Tokens;
 use super::workers::Workers;
@@ -128,6 +128,7 @@ impl Node {
 
         let cluster_options = options.cluster_options(address);
         let role = if is_new && !options.cluster.join.is_empty() {
+            options.start_phase.send_replace(StartPhase::WaitingToJoin);
             Box::pin(wait_for_cluster(
                 &cluster_options,
                 options.admin_builder(),
@@ -155,6 +156,7 @@ impl Node {
         let no_policies = PolicySet::default();
         let policies = policy_file.unwrap_or(&no_policies);
         let engine_options = options.engine_options(role, is_new);
+        options.start_phase.send_replace(StartPhase::Recovering);
         let store = open_store(&engine_options)?;
         let (engine, replicator) = open_engine(store, &engine_options, policies)?;
         options.check_cluster(Some(engine.info().cluster))?;
@@ -249,6 +251,19 @@ impl Node {
     /// The number of active policies.
     pub fn policy_count(&self) -> usize {
         self.engine.policies().current().all().len()
+    }
+
+    /// The node's state as a member of its cluster.
+    pub(crate) fn state(&self) -> NodeState {
+        let id = self.engine.info().node.0;
+        let view = self.controller.cluster.view();
+        let own_entry = view.nodes.iter().find(|entry| entry.node == id);
+        own_entry.map_or(NodeState::Alive, |entry| entry.state)
+    }
+
+    /// Whether the node cannot serve until it hears from another member.
+    pub(crate) fn is_waiting_for_peers(&self) -> bool {
+        !self.controller.cluster.view().knows_owners
     }
 
     /// Reports in the log and the status that the policy file is unusable. The active policies

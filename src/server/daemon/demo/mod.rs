@@ -19,7 +19,7 @@ use self::history::{Call, Fault, FaultKind, History, Outcome};
 use crate::daemon::arguments::{Demo, Dev};
 use crate::daemon::dev_cluster::{DevCluster, DevNode};
 use crate::daemon::first_steps::print;
-use crate::daemon::signals::{self, SignalAction, SignalListener, Signals};
+use crate::daemon::signals::{self, SignalListener};
 use crate::output_file::{FileKind, OutputFile};
 
 /// The exit code if the demo has failed or was interrupted. 1 means that a window was over.
@@ -87,7 +87,7 @@ pub(crate) fn run(arguments: &Demo) -> anyhow::Result<ExitCode> {
     let history = runtime.block_on(async {
         tokio::select! {
             history = record(&setup) => history,
-            signal = stopped(&mut signals) => anyhow::bail!("stopped by {signal}, without a verdict"),
+            signal = signals.next_stop() => anyhow::bail!("stopped by {signal}, without a verdict"),
         }
     })?;
 
@@ -108,15 +108,6 @@ pub(crate) fn run(arguments: &Demo) -> anyhow::Result<ExitCode> {
         picture.write(svg::timeline(&history, setup.window_text).as_bytes())?;
     }
     Ok(code)
-}
-
-/// Waits for a signal to stop, which includes SIGHUP unless the demo runs under `nohup`.
-async fn stopped(signals: &mut Signals) -> &'static str {
-    loop {
-        if let SignalAction::Stop(signal) = signals.next().await {
-            return signal;
-        }
-    }
 }
 
 /// Starts a cluster, and records what callers see during the faults. The nodes and their files are
