@@ -32,6 +32,7 @@ mod resp;
 mod shutdown;
 mod start;
 mod support;
+mod systemd;
 mod third_party;
 mod tokens;
 #[cfg(feature = "otlp")]

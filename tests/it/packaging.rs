@@ -58,6 +58,14 @@ fn the_unit_restarts_a_node_indefinitely() {
 }
 
 #[test]
+fn the_unit_waits_for_a_node_to_start_and_restarts_one_that_is_frozen() {
+    let unit = config("systemd/ratelimitd.service");
+    for setting in ["Type=notify", "WatchdogSec=60", "Restart=on-failure"] {
+        assert!(unit.lines().any(|line| line == setting), "{setting}");
+    }
+}
+
+#[test]
 fn the_unit_starts_a_node_once_the_clock_is_set() {
     let unit = config("systemd/ratelimitd.service");
     let (unit_section, _) = unit.split_once("[Service]").unwrap();

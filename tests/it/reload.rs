@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use distributed_rate_limiter::client::{Client, PolicyFileState};
 
-use crate::support::{HANG_TIMEOUT, Node, Sandbox, field, now_ns};
+use crate::support::{Fifo, HANG_TIMEOUT, Node, Sandbox, field, now_ns};
 
 async fn client(sandbox: &Sandbox, node: &Node) -> Client {
     sandbox
@@ -267,10 +267,7 @@ fn errors_before_logging_starts_use_the_configured_log_format() {
 #[test]
 fn invalid_settings_from_a_pipe_do_not_hang_the_start() {
     let sandbox = Sandbox::new("");
-    let settings = sandbox.policies().with_file_name("node.toml");
-    std::fs::remove_file(&settings).unwrap();
-    let made = Command::new("mkfifo").arg(&settings).status().unwrap();
-    assert!(made.success());
+    let _settings = Fifo::replace(&sandbox.settings());
     let mut node = sandbox.spawn(SocketAddr::from(([127, 0, 0, 1], 0)));
     sandbox.write_settings("[log]\nlevl = \"info\"\n");
     assert_eq!(node.wait(), Some(1));

@@ -1,14 +1,15 @@
 //! Shutdown keeps every acknowledged grant and finishes promptly.
 
 use std::io::ErrorKind;
-use std::net::{Ipv4Addr, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 use distributed_rate_limiter::policy::Limit;
 
 use crate::support::{
-    HANG_TIMEOUT, Load, Node, Sandbox, Workload, eventually, field, free_address, violations,
+    Fifo, HANG_TIMEOUT, Load, Node, Sandbox, Workload, eventually, field, free_address, violations,
     wrap_command,
 };
 
@@ -106,17 +107,63 @@ fn a_hung_client_does_not_delay_shutdown() {
     node.stop();
 }
 
+/// Returns the command line of `serve`, `start` or `dev` for the files of `sandbox`.
+fn daemon(subcommand: &str, sandbox: &Sandbox) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_ratelimitd"));
+    command.arg(subcommand).env_remove("RUST_LOG");
+    command.args(["--listen", "127.0.0.1:0", "--http", "127.0.0.1:0"]);
+    command.arg("--policies").arg(sandbox.policies());
+    if subcommand != "dev" {
+        command.arg("--config").arg(sandbox.settings());
+        command.arg("--data-dir").arg(sandbox.data());
+    }
+    if subcommand == "serve" {
+        command.arg("--create");
+    }
+    command
+}
+
+/// Spawns a process, and returns once it is blocked reading `file`.
+fn spawn_blocked(command: Command, file: &Path) -> (Node, Fifo) {
+    let mut fifo = Fifo::replace(file);
+    let node = Node::spawn(command, SocketAddr::from(([127, 0, 0, 1], 0)));
+    fifo.wait_for_reader();
+    (node, fifo)
+}
+
 #[test]
 fn sighup_during_start_up_reloads_once_the_node_serves() {
-    let sandbox = Sandbox::new(POLICIES);
-    sandbox.start().stop();
-    let mut node = sandbox.spawn(([127, 0, 0, 1], 0).into());
-    // Signal handlers are installed before recovery.
-    assert!(node.log().wait_for("counts recovered").is_some());
-    node.signal("HUP");
-    node.wait_serving();
-    assert!(node.log().wait_for("policies reloaded").is_some());
-    node.stop();
+    for subcommand in ["serve", "start"] {
+        let sandbox = Sandbox::new(POLICIES);
+        // This is the first file that a node reads.
+        let (mut node, settings) = spawn_blocked(daemon(subcommand, &sandbox), &sandbox.settings());
+        node.signal("HUP");
+        settings.release();
+        node.wait_serving();
+        assert!(node.log().wait_for("policies reloaded").is_some());
+    }
+}
+
+#[test]
+fn a_start_that_is_blocked_can_be_stopped() {
+    let settings: fn(&Sandbox) -> PathBuf = Sandbox::settings;
+    let policies: fn(&Sandbox) -> PathBuf = Sandbox::policies;
+    let cases = [
+        ("serve", settings, "TERM"),
+        ("serve", policies, "INT"),
+        ("start", settings, "TERM"),
+        ("dev", policies, "TERM"),
+    ];
+    // Each process gives its start some seconds to finish, so they all run at once.
+    let signalled = cases.map(|(subcommand, file, signal)| {
+        let sandbox = Sandbox::new(POLICIES);
+        let (node, fifo) = spawn_blocked(daemon(subcommand, &sandbox), &file(&sandbox));
+        node.signal(signal);
+        (subcommand, node, fifo, sandbox)
+    });
+    for (subcommand, mut node, _fifo, _sandbox) in signalled {
+        assert_eq!(node.wait(), Some(0), "{subcommand}");
+    }
 }
 
 /// Starts a node that waits for an unreachable seed.

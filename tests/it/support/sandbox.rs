@@ -58,7 +58,7 @@ impl Sandbox {
     }
 
     /// The path of `node.toml`.
-    fn settings(&self) -> PathBuf {
+    pub(crate) fn settings(&self) -> PathBuf {
         self.dir.path().join("node.toml")
     }
 
