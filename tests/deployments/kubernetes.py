@@ -76,15 +76,28 @@ def is_ready(pod):
     return conditions.get("Ready") == "True" and not is_deleted
 
 
+def is_in_sync(pod):
+    probe = f"http://{pod['status']['podIP']}:7481/readyz?in_sync=1"
+    try:
+        with urllib.request.urlopen(probe, timeout=15):
+            return True
+    except OSError:
+        return False
+
+
 def wait_until_settled(count=3):
     """Waits until `count` pods are the only members, all in sync. Returns their node IDs."""
 
-    def members():
+    def ready_pods():
         pods = items("pods", NODES)
-        if len(pods) != count or not all(map(is_ready, pods)):
-            return None
-        probes = [f"http://{pod['status']['podIP']}:7481/readyz?in_sync=1" for pod in pods]
-        if not all(succeeds(["curl", "--fail", "--max-time", "10", probe]) for probe in probes):
+        is_complete = len(pods) == count and all(map(is_ready, pods))
+        return pods if is_complete else None
+
+    pods = eventually(f"{count} pods are ready", ready_pods)
+
+    def members():
+        # The probes come first, because kubectl takes CPU time from nodes that are catching up.
+        if not all(map(is_in_sync, pods)):
             return None
         status = attempt(in_pod(0, "ratelimitctl", "status", "--output", "json"))
         if status.returncode != 0:
