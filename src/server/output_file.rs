@@ -4,13 +4,14 @@
 //! refused, and so is a backup over that of another cluster, unless `--force` is given.
 
 use std::fs::File;
-use std::io::{self, ErrorKind, Read as _};
+use std::io::{self, ErrorKind, Read as _, Seek as _};
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 
 use ratelimit_engine::backup::{BackupFileError, cluster_of_backup};
+use ratelimit_transport::atomic_file::{AtomicFile, Readers};
+use ratelimit_transport::certs::IfExists;
 use serde_json::Value;
-use tempfile::NamedTempFile;
 
 /// How much of a file is read to recognise it. This holds the longest line of an export.
 const HEAD_BYTES: u64 = 16 << 10;
@@ -137,18 +138,20 @@ impl OutputFile {
         std::fs::write(&self.path, contents).map_err(|error| self.write_error(error))
     }
 
-    /// Begins a file that takes this one's place only once it is complete.
+    /// Begins a file that takes this one's place only once it is complete. If there was none, only
+    /// its owner can read it.
     ///
     /// # Errors
     /// [`OutputError::NotAFile`], because renaming would replace a device or a link instead of
     /// writing to it, and [`OutputError::Write`].
-    pub fn create_atomic(self) -> Result<AtomicFile, OutputError> {
-        if self.path.symlink_metadata().is_ok_and(|it| !it.is_file()) {
+    pub fn create_atomic(self) -> Result<PendingOutput, OutputError> {
+        let names_directory = self.path.as_os_str().as_encoded_bytes().ends_with(b"/");
+        if names_directory || self.path.symlink_metadata().is_ok_and(|it| !it.is_file()) {
             return Err(OutputError::NotAFile(self.path));
         }
         let temporary =
-            NamedTempFile::new_in(self.directory()).map_err(|error| self.write_error(error))?;
-        Ok(AtomicFile {
+            AtomicFile::new(&self.path, Readers::Owner).map_err(|error| self.write_error(error))?;
+        Ok(PendingOutput {
             destination: self,
             temporary,
         })
@@ -172,7 +175,8 @@ impl OutputFile {
             return Ok(None);
         }
 
-        let head = read_head(&self.path)
+        let head = File::open(&self.path)
+            .and_then(|file| read_head(&file))
             .map_err(|error| self.refusal(format!("exists, and cannot be read ({error})")))?;
         if head.is_empty() {
             Ok(None)
@@ -206,11 +210,6 @@ impl OutputFile {
         }
     }
 
-    fn directory(&self) -> &Path {
-        let parent = self.path.parent().filter(|dir| !dir.as_os_str().is_empty());
-        parent.unwrap_or_else(|| Path::new("."))
-    }
-
     fn refusal(&self, reason: impl Into<String>) -> OutputError {
         OutputError::Refused {
             path: self.path.clone(),
@@ -224,22 +223,23 @@ impl OutputFile {
     }
 }
 
-fn read_head(path: &Path) -> io::Result<Vec<u8>> {
+fn read_head(mut file: &File) -> io::Result<Vec<u8>> {
     let mut head = Vec::new();
-    File::open(path)?.take(HEAD_BYTES).read_to_end(&mut head)?;
+    file.rewind()?;
+    file.take(HEAD_BYTES).read_to_end(&mut head)?;
     Ok(head)
 }
 
-/// A temporary file beside its destination, which only its owner can read. Dropping it deletes it.
+/// Output that has not replaced its destination yet. Dropping it discards it.
 #[derive(Debug)]
-pub struct AtomicFile {
+pub struct PendingOutput {
     destination: OutputFile,
-    temporary: NamedTempFile,
+    temporary: AtomicFile,
 }
 
-impl AtomicFile {
+impl PendingOutput {
     /// The file to write to.
-    pub fn as_file(&self) -> &File {
+    pub const fn as_file(&self) -> &File {
         self.temporary.as_file()
     }
 
@@ -259,14 +259,8 @@ impl AtomicFile {
             temporary,
         } = self;
         let write_error = |error| destination.write_error(error);
-        let head = read_head(temporary.path()).map_err(write_error)?;
+        let head = read_head(temporary.as_file()).map_err(write_error)?;
         destination.check_successor(&head)?;
-
-        let replace = || {
-            temporary.as_file().sync_all()?;
-            temporary.persist(&destination.path)?;
-            File::open(destination.directory())?.sync_all()
-        };
-        replace().map_err(write_error)
+        temporary.commit(IfExists::Replace).map_err(write_error)
     }
 }

@@ -11,11 +11,13 @@
 //! | `node.pem`, `node.key` | a node's certificate and key | 0644, 0600 |
 //! | `client.pem`, `client.key` | a client's | 0644, 0600 |
 //! | `admin.pem`, `admin.key` | an admin's, for `ratelimitctl` | 0644, 0600 |
+//!
+//! A file that is replaced keeps its owner, group and mode. What root creates in another user's
+//! directory belongs to that user.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs;
 use std::io::{self, Write as _};
 use std::net::IpAddr;
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -29,6 +31,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use x509_parser::extensions::GeneralName;
 
+use super::atomic_file::{self, AtomicFile, Readers};
 use super::files::{self, CA_CERT};
 use super::subject::is_valid_name;
 
@@ -362,42 +365,25 @@ fn check_clock(unix_time: Duration) -> Result<Duration, CertError> {
 struct PemFile<'a> {
     name: &'static str,
     pem: &'a str,
-    mode: u32,
+    readers: Readers,
 }
 
 impl<'a> PemFile<'a> {
     fn public(name: &'static str, pem: &'a str) -> Self {
-        let mode = 0o644;
-        Self { name, pem, mode }
+        let readers = Readers::Everybody;
+        Self { name, pem, readers }
     }
 
     fn secret(name: &'static str, pem: &'a str) -> Self {
-        let mode = 0o600;
-        Self { name, pem, mode }
+        let readers = Readers::Owner;
+        Self { name, pem, readers }
     }
 
-    /// Writes a temporary file and moves it to `path`, so that a crash leaves no partial file.
-    fn save(&self, path: &Path, if_exists: IfExists) -> io::Result<()> {
-        // The name is random, because the process id is 1 in every container.
-        let temp = path.with_extension(format!("{:016x}.new", rand::random::<u64>()));
-        let result = self
-            .write_new(&temp)
-            .and_then(|()| move_into_place(&temp, path, if_exists));
-        if result.is_err() {
-            // Otherwise each start on a full disk would leave another one behind.
-            fs::remove_file(&temp).ok();
-        }
-        result
-    }
-
-    fn write_new(&self, path: &Path) -> io::Result<()> {
-        let mut file = File::options()
-            .write(true)
-            .create_new(true)
-            .mode(self.mode)
-            .open(path)?;
-        file.write_all(self.pem.as_bytes())?;
-        file.sync_all()
+    /// Writes the file under a temporary name.
+    fn stage(&self, path: &Path) -> io::Result<AtomicFile> {
+        let file = AtomicFile::new(path, self.readers)?;
+        file.as_file().write_all(self.pem.as_bytes())?;
+        Ok(file)
     }
 }
 
@@ -413,34 +399,30 @@ fn save_all(
         return Err(CertError::Exists { path: path.clone() });
     }
 
-    let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
-    created.map_err(|source| CertError::Write {
+    atomic_file::create_private_dir(dir).map_err(|source| CertError::Write {
         path: dir.to_owned(),
         source,
     })?;
+
+    // All are written before any is replaced, so that a full disk or a missing permission cannot
+    // leave a new key beside the old certificate.
+    let mut staged = Vec::new();
     for (file, path) in files.iter().zip(&paths) {
-        file.save(path, if_exists).map_err(|source| {
-            let path = path.clone();
-            match source.kind() {
-                io::ErrorKind::AlreadyExists => CertError::Exists { path },
-                _ => CertError::Write { path, source },
-            }
-        })?;
+        staged.push(file.stage(path).map_err(|error| save_error(path, error))?);
+    }
+    for (file, path) in staged.into_iter().zip(&paths) {
+        file.commit(if_exists)
+            .map_err(|error| save_error(path, error))?;
     }
     Ok(paths)
 }
 
-fn move_into_place(temp: &Path, path: &Path, if_exists: IfExists) -> io::Result<()> {
-    if if_exists == IfExists::Refuse {
-        // Unlike a rename, a link fails if another process has created the file since we checked.
-        match fs::hard_link(temp, path) {
-            Ok(()) => return fs::remove_file(temp),
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Err(error),
-            // The file system does not support hard links, e.g. FAT on a USB stick.
-            Err(_) => {}
-        }
+fn save_error(path: &Path, source: io::Error) -> CertError {
+    let path = path.to_owned();
+    match source.kind() {
+        io::ErrorKind::AlreadyExists => CertError::Exists { path },
+        _ => CertError::Write { path, source },
     }
-    fs::rename(temp, path)
 }
 
 #[cfg(test)]
@@ -534,7 +516,7 @@ mod tests {
             ("second", IfExists::Refuse, already_exists, "first"),
             ("third", IfExists::Replace, Ok(()), "third"),
         ] {
-            let result = PemFile::secret(CA_KEY, pem).save(&path, if_exists);
+            let result = atomic_file::write(&path, pem, Readers::Owner, if_exists);
             assert_eq!(result.map_err(|error| error.kind()), expected);
             assert_eq!(fs::read_to_string(&path).unwrap(), content);
             let file_count = fs::read_dir(dir.path()).unwrap().count();

@@ -14,6 +14,7 @@
     reason = "internal to the workspace, except for the modules that turn these lints on again"
 )]
 
+pub mod atomic_file;
 #[warn(missing_docs, unnameable_types, clippy::missing_errors_doc)]
 pub mod certs;
 mod close;

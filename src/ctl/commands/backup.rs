@@ -12,7 +12,7 @@ use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::{MonoTime, SLOT_COUNT};
 use ratelimit_engine::backup::{BackupCollector, BackupSummary, PageError};
 use ratelimit_engine::clock::mono_now;
-use ratelimit_server::output_file::{AtomicFile, FileKind, OutputFile, ReplaceArgs};
+use ratelimit_server::output_file::{FileKind, OutputFile, PendingOutput, ReplaceArgs};
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
@@ -31,7 +31,8 @@ address. An earlier backup of the same cluster is replaced once the new one is c
 file is replaced only with --force.
 
 The file contains the cluster's hash secret and the keys that have overrides, so only its owner can
-read it. Restore it with `cluster init --restore`, or for a single node with `restore`.
+read it, unless it replaces a file with another mode. Restore it with `cluster init --restore`, or
+for a single node with `restore`.
 
 Examples:
   ratelimitctl backup limits.backup
@@ -83,7 +84,7 @@ impl BackupArgs {
         &self,
         connector: &Connector,
         cluster: &mut ClusterClient<'_>,
-        file: &AtomicFile,
+        file: &PendingOutput,
     ) -> Result<BackupSummary, CliError> {
         let header = connector.with_admin(Admin::backup_header).await?;
         let mut backup = Backup::begin(file, header)?;
@@ -119,13 +120,13 @@ fn incomplete(missing_slots: usize, failures: &[String]) -> CliError {
 
 /// A backup in progress.
 struct Backup<'a> {
-    file: &'a AtomicFile,
+    file: &'a PendingOutput,
     collector: BackupCollector<BufWriter<&'a File>>,
     last_progress: MonoTime,
 }
 
 impl<'a> Backup<'a> {
-    fn begin(file: &'a AtomicFile, header: BackupHeader) -> Result<Self, CliError> {
+    fn begin(file: &'a PendingOutput, header: BackupHeader) -> Result<Self, CliError> {
         let collector = BackupCollector::new(BufWriter::new(file.as_file()), header);
         Ok(Self {
             file,

@@ -1,7 +1,7 @@
 //! `ratelimitd start`: runs a durable single node, and creates the files that it needs.
 
 use std::fs::{self, DirBuilder, File};
-use std::io::{self, Write as _};
+use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
@@ -9,9 +9,9 @@ use anyhow::Context as _;
 use ratelimit_config::file_names::{ADMIN_TOKEN_FILE, CLIENT_TOKEN_FILE, POLICY_FILE};
 use ratelimit_config::{HttpConfig, NodeConfig, NodeFlags, PolicyFile, TokenRole, Validated};
 use ratelimit_core::types::ClusterVersion;
-use ratelimit_engine::storage::data_dir::{
-    PARTIAL_FILE_PREFIX, check_magic_number, is_foreign, is_new,
-};
+use ratelimit_engine::storage::data_dir::{check_magic_number, is_foreign, is_new};
+use ratelimit_transport::atomic_file::{self, Readers};
+use ratelimit_transport::certs::IfExists;
 
 use crate::daemon::arguments::Start;
 use crate::daemon::first_steps::{
@@ -153,11 +153,7 @@ fn create_if_missing(dir: &Path, name: &str, text: &str) -> io::Result<()> {
     }
 
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    let mut file = tempfile::NamedTempFile::with_prefix_in(PARTIAL_FILE_PREFIX, dir)?;
-    file.write_all(text.as_bytes())?;
-    file.as_file().sync_all()?;
-    file.persist_noclobber(path)?;
-    File::open(dir)?.sync_all()
+    atomic_file::write(&path, text, Readers::Owner, IfExists::Refuse)
 }
 
 /// The file of the first token that has `role`.
@@ -218,4 +214,19 @@ fn banner(node: &Node, config: &NodeConfig, is_first_run: bool) -> String {
     }
     lines.push("\nCtrl-C stops the node and keeps its data.".to_owned());
     lines.join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use ratelimit_transport::atomic_file::AtomicFile;
+
+    use super::*;
+
+    #[test]
+    fn a_file_that_a_crash_left_incomplete_does_not_spoil_a_new_data_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(ADMIN_TOKEN_FILE);
+        let _incomplete = AtomicFile::new(&path, Readers::Owner).unwrap();
+        assert!(is_new(dir.path()));
+    }
 }

@@ -5,13 +5,13 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Write as _};
+use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use ratelimit_config::file_names::{REVOKED_TOKENS_FILE, TOKEN_REQUIRED_FILE};
 use ratelimit_config::has_required_token;
-use ratelimit_engine::storage::data_dir::PARTIAL_FILE_PREFIX;
-use tempfile::NamedTempFile;
+use ratelimit_transport::atomic_file::{self, Readers};
+use ratelimit_transport::certs::IfExists;
 
 /// For whoever comes across the file. Only its existence matters.
 const TOKEN_REQUIRED_TEXT: &str =
@@ -86,9 +86,5 @@ fn write_or_remove(dir: &Path, name: &str, text: Option<&str>) -> io::Result<()>
             result => result,
         };
     };
-    let mut file = NamedTempFile::with_prefix_in(PARTIAL_FILE_PREFIX, dir)?;
-    file.write_all(text.as_bytes())?;
-    file.as_file().sync_all()?;
-    file.persist(path)?;
-    Ok(())
+    atomic_file::write(&path, text, Readers::Owner, IfExists::Replace)
 }

@@ -1,10 +1,11 @@
 //! The comment in which a policy file records the version that it was edited from.
 
-use std::io::{self, Write as _};
-use std::os::unix::fs::{MetadataExt as _, fchown};
+use std::io;
 use std::path::Path;
 
 use ratelimit_client::ActivePolicies;
+use ratelimit_transport::atomic_file::{self, Readers};
+use ratelimit_transport::certs::IfExists;
 
 /// Some editors put this in front of the first line.
 const BYTE_ORDER_MARK: char = '\u{feff}';
@@ -38,19 +39,14 @@ pub(super) fn update_file(path: &Path, active: &ActivePolicies) -> io::Result<()
     let path = path.canonicalize()?;
     let metadata = path.metadata()?;
     let is_writable = metadata.is_file() && !metadata.permissions().readonly();
-    let Some(directory) = path.parent().filter(|_| is_writable) else {
+    if !is_writable {
         return Err(io::Error::other("it is not a writable file"));
-    };
+    }
 
     // Read again, because the file may have been edited during the prompt.
     let text = insert(active, &std::fs::read_to_string(&path)?);
-    let mut file = tempfile::NamedTempFile::new_in(directory)?;
-    file.write_all(text.as_bytes())?;
-    // Under `sudo` the file would otherwise pass to root, and could be unreadable for its node.
-    fchown(file.as_file(), Some(metadata.uid()), Some(metadata.gid()))?;
-    file.as_file().set_permissions(metadata.permissions())?;
-    file.persist(&path)?;
-    Ok(())
+    // The file keeps its mode, and gains no secret.
+    atomic_file::write(&path, &text, Readers::Everybody, IfExists::Replace)
 }
 
 #[cfg(test)]
@@ -78,16 +74,5 @@ mod tests {
         );
         assert_eq!(remove(&text), "# Ours\r\nmax_policies = 9\r\n");
         assert_eq!(find(&remove(&text)), None);
-    }
-
-    #[test]
-    fn an_updated_file_keeps_its_owner() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        // Only root can give the file away. Any other user tests with a file of its own.
-        fchown(file.as_file(), Some(1234), Some(5678)).ok();
-        let before = file.path().metadata().unwrap();
-        update_file(file.path(), &ActivePolicies::default()).unwrap();
-        let after = file.path().metadata().unwrap();
-        assert_eq!((after.uid(), after.gid()), (before.uid(), before.gid()));
     }
 }
