@@ -29,6 +29,7 @@ mod admission;
 mod auth;
 mod backend;
 pub mod daemon;
+pub mod data_dir_owner;
 mod dispatch;
 mod grpc;
 mod http;

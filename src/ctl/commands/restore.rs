@@ -16,6 +16,7 @@ use ratelimit_engine::backup::{
     BackupDecoder, BackupSummary, Restore, RestoreError, RestoreOptions,
 };
 use ratelimit_engine::clock::wall_now_ms;
+use ratelimit_server::data_dir_owner;
 use serde::Serialize;
 
 use crate::connect::Connector;
@@ -59,6 +60,7 @@ impl RestoreArgs {
     }
 
     fn restore(self) -> Result<RestoreOutput, CliError> {
+        data_dir_owner::check(&self.data_dir).map_err(CliError::usage)?;
         let backup = BackupFile::open(&self.file)?;
         let mut restore = Restore::new(RestoreOptions {
             data_dir: self.data_dir,

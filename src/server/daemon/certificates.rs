@@ -15,6 +15,8 @@ use ratelimit_engine::storage::data_dir::PARTIAL_FILE_PREFIX;
 use ratelimit_transport::certs::{CertificateAuthority, IfExists};
 use ratelimit_transport::tls::Credentials;
 
+use crate::data_dir_owner;
+
 /// Generates a CA and one certificate per role in `dir`, valid for `hosts` and loopback.
 pub(crate) fn generate(dir: &Path, hosts: &[String]) -> anyhow::Result<()> {
     let context = || format!("cannot generate certificates in {}", dir.display());
@@ -73,6 +75,9 @@ pub(crate) fn load_or_generate(config: &NodeConfig) -> anyhow::Result<Credential
             link.display()
         );
     }
+
+    // This is the first step of every start that can write to the data directory.
+    data_dir_owner::check(&config.data_dir)?;
 
     let dir = config.certs_dir();
     let joins = !config.cluster.join.is_empty();

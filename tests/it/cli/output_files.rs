@@ -1,8 +1,10 @@
 //! No command replaces a file that it could not have written itself, unless it is forced to.
+//! And no command that root runs takes a file away from its owner.
 
 use std::any::TypeId;
 use std::collections::BTreeSet;
-use std::fs;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
@@ -13,6 +15,10 @@ use super::ctl::text;
 use super::online::InProcessNode;
 
 const POLICIES: &str = "[policy.api]\nlimit = \"5/hour\"\n";
+
+/// The user and group of a service. They differ, so that neither can pass for the other.
+const SERVICE: (u32, u32) = (1234, 5678);
+const ROOT: (u32, u32) = (0, 0);
 
 /// The arguments that name something to write. Each has a command that runs in a directory with a
 /// CA in `ca` and a backup in `good`, and the file that it writes there.
@@ -164,4 +170,128 @@ fn a_cluster_that_was_created_again_does_not_replace_the_copies_of_the_lost_one(
         assert_ne!(fs::read(dir.join("copy")).unwrap(), good, "{line}");
         succeed(&created_again, dir, line);
     }
+}
+
+fn give_to_service(path: &Path, mode: u32) {
+    let (user, group) = SERVICE;
+    chown(path, Some(user), Some(group)).unwrap();
+    fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
+}
+
+fn owner_and_mode(path: &Path) -> ((u32, u32), u32) {
+    let metadata = path.symlink_metadata().unwrap();
+    ((metadata.uid(), metadata.gid()), metadata.mode() & 0o7777)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_replaced_file_keeps_its_owner_group_and_mode() {
+    let node = InProcessNode::from_toml(POLICIES);
+    let dir = TempDir::new().unwrap();
+    let dir = dir.path();
+    succeed(&node, dir, "block api k");
+    succeed(&node, dir, "certs init --dir ca");
+
+    // A data directory is never replaced, and the demo takes many seconds.
+    let is_tested = |argument: &str| !argument.ends_with("DATA_DIR") && !argument.contains("demo");
+    for &(argument, line, target) in WRITTEN.iter().filter(|row| is_tested(row.0)) {
+        let target = dir.join(target);
+        let old_contents = format!("# policy-version: 0-0\n{POLICIES}");
+        fs::create_dir(dir.join("out")).unwrap();
+        fs::write(&target, &old_contents).unwrap();
+        give_to_service(&target, 0o640);
+
+        succeed(&node, dir, &format!("{line} --force"));
+        assert_ne!(
+            fs::read(&target).unwrap(),
+            old_contents.as_bytes(),
+            "{argument}"
+        );
+        assert_eq!(owner_and_mode(&target), (SERVICE, 0o640), "{argument}");
+        fs::remove_dir_all(dir.join("out")).unwrap();
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn what_root_creates_in_the_directory_of_a_service_belongs_to_the_service() {
+    let node = InProcessNode::from_toml(POLICIES);
+    let dir = TempDir::new().unwrap();
+    let dir = dir.path();
+    give_to_service(dir, 0o700);
+
+    succeed(&node, dir, "certs init --dir new/certs");
+    succeed(&node, dir, "backup copy");
+    for (name, mode) in [
+        ("new", 0o700),
+        ("new/certs", 0o700),
+        ("new/certs/ca.key", 0o600),
+        ("copy", 0o600),
+    ] {
+        assert_eq!(owner_and_mode(&dir.join(name)), (SERVICE, mode), "{name}");
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn another_user_gains_nothing_by_planting_a_link_or_a_file() {
+    let node = InProcessNode::from_toml(POLICIES);
+    let dir = TempDir::new().unwrap();
+    let dir = dir.path();
+    let secret = dir.join("secret");
+    fs::write(&secret, "root's").unwrap();
+    let secret_before = owner_and_mode(&secret);
+
+    succeed(&node, dir, "certs init --dir certs");
+    give_to_service(&dir.join("certs"), 0o700);
+    let key = dir.join("certs/node.key");
+    symlink(&secret, &key).unwrap();
+    succeed(&node, dir, "certs node n --dir certs --force");
+    assert_eq!(fs::read_to_string(&secret).unwrap(), "root's");
+    assert_eq!(owner_and_mode(&secret), secret_before);
+    assert_eq!(owner_and_mode(&key), (SERVICE, 0o600));
+
+    fs::create_dir(dir.join("tmp")).unwrap();
+    fs::set_permissions(dir.join("tmp"), Permissions::from_mode(0o1777)).unwrap();
+    let planted = dir.join("tmp/copy");
+    fs::write(&planted, "").unwrap();
+    give_to_service(&planted, 0o666);
+    succeed(&node, dir, "backup tmp/copy");
+    assert_eq!(owner_and_mode(&planted), (ROOT, 0o600));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn root_leaves_no_file_in_the_data_directory_of_a_service() {
+    let node = InProcessNode::from_toml(POLICIES);
+    let dir = TempDir::new().unwrap();
+    let dir = dir.path();
+    fs::write(dir.join("limits.toml"), POLICIES).unwrap();
+    succeed(&node, dir, "backup good");
+    succeed(&node, dir, "restore good --data-dir used");
+    fs::create_dir(dir.join("empty")).unwrap();
+    let tool = |line: &str| {
+        let output = Command::new("sh")
+            .args(["-ec", line])
+            .current_dir(dir)
+            .output();
+        text(&output.unwrap().stdout).to_owned()
+    };
+    tool(&format!("chown -R {} empty used", SERVICE.0));
+
+    // If a node did start, it would fail to listen on this address, and not run forever.
+    for line in [
+        "restore good --data-dir empty",
+        "ratelimitd start --data-dir empty --http 203.0.113.1:1 --listen 127.0.0.1:0",
+        "ratelimitd serve --data-dir used --create --http 203.0.113.1:1 --listen 127.0.0.1:0",
+    ] {
+        let output = run(&node, dir, line);
+        assert!(!output.status.success(), "{line}");
+        assert!(
+            text(&output.stderr).contains("sudo -u '#1234'"),
+            "{output:?}"
+        );
+    }
+    succeed(&node, dir, "debug wal verify used");
+    assert_eq!(tool("find empty used -user root"), "");
 }

@@ -1,0 +1,38 @@
+//! Keeps root out of a data directory that belongs to a service.
+//!
+//! The database creates files all the time. One run under `sudo` would leave some that the service
+//! cannot open, and its next start would fail. PostgreSQL refuses in the same way.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use rustix::process::geteuid;
+
+/// Root was about to write to another user's data directory.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "data directory {} belongs to user {owner}, who could not use the files that root writes; run \
+     this with `sudo -u '#{owner}'`, or if it belongs to the service, use `systemctl start ratelimitd`",
+    path.display()
+)]
+pub struct OwnedByOtherUser {
+    path: PathBuf,
+    owner: u32,
+}
+
+/// Call this before anything is written to the data directory at `path`, which need not exist.
+///
+/// # Errors
+/// If this process runs as root, and the directory belongs to another user.
+pub fn check(path: &Path) -> Result<(), OwnedByOtherUser> {
+    // Whatever makes the directory unreadable is reported when it is opened.
+    let Ok(directory) = path.metadata() else {
+        return Ok(());
+    };
+    let owner = directory.uid();
+    if geteuid().is_root() && owner != 0 {
+        let path = path.to_owned();
+        return Err(OwnedByOtherUser { path, owner });
+    }
+    Ok(())
+}
