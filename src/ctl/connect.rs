@@ -2,6 +2,7 @@
 //!
 //! Close a connection before its runtime shuts down, or the node keeps it until its idle timeout.
 
+use std::io::ErrorKind;
 use std::path::{self, PathBuf};
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use ratelimit_core::protocol::{MAX_MTU, MIN_MTU};
 use tokio::runtime::Runtime;
 
 use crate::error::{CliError, Exit};
+use crate::format::join;
 use crate::interrupt::interruptible;
 
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -19,6 +21,9 @@ pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(20);
 
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
+
+/// Where the service keeps its certificates: as a member of a cluster, and as a single node.
+const SERVICE_CERTS_DIRS: [&str; 2] = ["/etc/ratelimit/certs", "/var/lib/ratelimit/certs"];
 
 /// The global connection flags.
 #[derive(Debug, clap::Args)]
@@ -34,8 +39,8 @@ pub(crate) struct Connector {
         value_delimiter = ','
     )]
     endpoints: Vec<String>,
-    /// Directory containing ca.pem and an admin or client certificate with its key (default:
-    /// ./data/certs, which `ratelimitd start` creates)
+    /// Directory containing ca.pem and an admin or client certificate with its key (default: the
+    /// first of ./data/certs, /etc/ratelimit/certs and /var/lib/ratelimit/certs that exists)
     #[arg(
         long,
         global = true,
@@ -187,7 +192,7 @@ impl Connector {
     }
 
     pub(crate) fn admin_credentials(&self) -> Result<Credentials, CliError> {
-        Credentials::load(self.certs_dir()?, Role::Admin).map_err(CliError::usage)
+        Credentials::load(self.certs_dir()?, Role::Admin).map_err(explain_load_error)
     }
 
     /// Loads the client certificate, or else the admin certificate, which also permits checks.
@@ -203,7 +208,7 @@ impl Connector {
             }
             client => client,
         };
-        credentials.map_err(CliError::usage)
+        credentials.map_err(explain_load_error)
     }
 
     /// Never falls back from a directory that was specified, whatever is wrong with it.
@@ -211,17 +216,16 @@ impl Connector {
         if let Some(dir) = &self.certs {
             return Ok(dir.clone());
         }
-        let dir = default_certs_dir();
-        // Any other problem, such as a missing permission, is reported when a file is read.
-        if matches!(dir.try_exists(), Ok(false)) {
-            let dir = dir.display();
-            let message = format!("no certificate directory specified, and {dir} does not exist");
-            return Err(CliError::message(Exit::Usage, message).hint(
-                "run this where you ran `ratelimitd start`, or pass --certs DIR or set \
-                 RATELIMIT_CERTS; `ratelimitd start` and `dev` print the value",
-            ));
-        }
-        Ok(dir)
+        find_default_certs_dir().ok_or_else(|| {
+            let dirs = default_certs_dirs().map(|dir| dir.display().to_string());
+            let dirs = join(dirs, ", ");
+            let message =
+                format!("no certificate directory specified, and none of these exists: {dirs}");
+            CliError::message(Exit::Usage, message).hint(
+                "run this on a node's machine or where you ran `ratelimitd start`, or pass --certs \
+                 DIR or set RATELIMIT_CERTS; `ratelimitd start` and `dev` print the value",
+            )
+        })
     }
 
     /// Says which certificates did not match the node's, if the user has not chosen them.
@@ -229,21 +233,43 @@ impl Connector {
         if self.certs.is_some() || !error.is_certificate_mismatch() {
             return error;
         }
+        let Some(dir) = find_default_certs_dir() else {
+            return error;
+        };
         error.hint(format!(
             "the certificates in {} were used by default; for another cluster, pass --certs DIR \
              or set RATELIMIT_CERTS",
-            default_certs_dir().display()
+            dir.display()
         ))
     }
 }
 
-/// Where `ratelimitd start` keeps its certificates if it is run in the current directory.
+/// Where a node on this machine keeps its certificates, in order of preference. The first is that of
+/// `ratelimitd start`, if it is run in the current directory.
 ///
-/// They cannot lead a command to the wrong cluster: client and node verify each other against the
-/// same CA, and `start` creates a new one for each data directory.
-fn default_certs_dir() -> PathBuf {
-    let dir = NodeConfig::default().certs_dir();
-    path::absolute(&dir).unwrap_or(dir)
+/// They cannot lead a command to another cluster than that node's, because client and node verify
+/// each other against the same CA.
+fn default_certs_dirs() -> impl Iterator<Item = PathBuf> {
+    let of_start = NodeConfig::default().certs_dir();
+    let of_start = path::absolute(&of_start).unwrap_or(of_start);
+    std::iter::once(of_start).chain(SERVICE_CERTS_DIRS.map(PathBuf::from))
+}
+
+/// Returns the first default directory that exists, or else one that this user may not look for.
+/// Reading from that one reports the missing permission.
+fn find_default_certs_dir() -> Option<PathBuf> {
+    let existing = default_certs_dirs().find(|dir| dir.exists());
+    existing.or_else(|| default_certs_dirs().find(|dir| dir.try_exists().is_err()))
+}
+
+fn explain_load_error(error: CertError) -> CliError {
+    match &error {
+        CertError::Read { source, .. } if source.kind() == ErrorKind::PermissionDenied => {
+            let hint = "run this with sudo, or pass --certs DIR with certificates of your own";
+            CliError::usage(error).hint(hint)
+        }
+        _ => CliError::usage(error),
+    }
 }
 
 async fn connect_and_close<T, E: Into<CliError>>(

@@ -293,7 +293,7 @@ fn ratelimitctl_uses_the_certificates_of_start_unless_told_otherwise() {
     let elsewhere = home.join("elsewhere");
     fs::create_dir(&elsewhere).unwrap();
     let certs = elsewhere.join("data/certs");
-    let missing = format!("{} does not exist", certs.display());
+    let missing = format!("none of these exists: {}", certs.display());
     assert_fails(&mut command(&elsewhere, "status"), &missing);
 
     // Another node's certificates are of no use here, and the error says which were tried.
