@@ -407,7 +407,7 @@ def lose_all_volumes():
         eventually("the pods run", lambda number=number: succeeds(in_pod(number, "true")))
     restore, _ = manual("Lost volumes")
     run(restore)
-    assert "7/day" in run(in_pod(0, "ratelimitctl", "override", "list", "daily"))
+    assert "7/day" in run(in_pod(0, "ratelimitctl", "override", "list"))
 
 
 def delete_everything():
