@@ -99,6 +99,13 @@ impl Health {
             let fault = Fault::passing("replicas are catching up", Recovery::ReplicasInSync);
             faults.insert(0, fault);
         }
+        // A replicated cluster is not called healthy until a node may stop.
+        let obstacle = cluster
+            .redundancy
+            .describe_obstacle(|node| cluster.name(node));
+        if faults.is_empty() && cluster.redundancy.possible > 1 {
+            faults.extend(obstacle.map(|cause| Fault::passing(cause, Recovery::ReplicasInSync)));
+        }
 
         // The summary names the first fault, and the others become warnings.
         let (state, summary) = match faults.first() {

@@ -4,7 +4,7 @@
 //! [`ClusterPoller`] discovers the nodes and collects a [`NodeReport`] from each.
 //! [`ClusterSnapshot`] merges the reports, taking the most common opinion where they differ.
 //! [`Health`] is the verdict on a snapshot, with a [`NextStep`] for each fault, and [`warnings()`]
-//! describes the differences.
+//! describes the differences. An [`Obstacle`] says why it is not yet safe to stop a node.
 
 mod advice;
 #[cfg(any(test, feature = "test-util"))]
@@ -16,6 +16,7 @@ mod advice;
 pub mod fixtures;
 pub mod format;
 mod health;
+mod obstacle;
 mod poller;
 mod redundancy;
 mod report;
@@ -30,6 +31,7 @@ mod warnings;
 pub use self::advice::{Finding, NextStep, NodeRef, Recovery};
 pub use self::format::NodeId;
 pub use self::health::{Health, HealthState, unavailable_slots};
+pub use self::obstacle::{Candidate, Obstacle};
 pub use self::poller::{ClusterPoller, PollError};
 pub use self::redundancy::Redundancy;
 pub use self::report::{

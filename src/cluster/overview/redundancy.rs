@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ratelimit_client::{ReplicaGroup, RingReplicas};
 
 use super::format::{NodeId, join, plural};
+use super::obstacle::{Candidate, Obstacle, critical_replicas, in_sync_replicas};
 use super::report::{NodeReply, NodeReport, has_departed};
 use super::slots::{SlotAssignment, most_common};
 
@@ -38,6 +39,8 @@ pub struct Redundancy {
     pub without_quorum: u64,
     /// For each node, the number of slots that its loss would stop, if any.
     pub critical_slots: BTreeMap<NodeId, u64>,
+    /// The main reason why it is not yet safe to stop a node, and the member that reports it.
+    obstacle: Option<(Obstacle, NodeId)>,
     served_by_node: BTreeMap<NodeId, u64>,
     unserved_by_owner: BTreeMap<Option<NodeId>, u64>,
     has_unreachable_nodes: bool,
@@ -62,6 +65,7 @@ impl Redundancy {
             without_quorum: statuses.map(|status| status.without_quorum).sum(),
             has_unreachable_nodes: reports.len() < replies.len(),
             disconnected: disconnected_pairs(&reports),
+            obstacle: find_obstacle(&reports, Candidate::Any),
             ..Self::default()
         };
 
@@ -104,29 +108,29 @@ impl Redundancy {
     }
 
     fn add_served_slot(&mut self, group: &ReplicaGroup) {
-        let in_sync: Vec<NodeId> = (0..u8::BITS)
-            .zip(&group.replicas)
-            .filter(|(bit, _)| group.in_sync & (1 << bit) != 0)
-            .map(|(_, node)| NodeId(*node))
-            .collect();
-        if in_sync.len() < usize::from(self.possible) {
+        if in_sync_replicas(group).len() < usize::from(self.possible) {
             self.under_replicated += 1;
         }
         self.has_replicated_slots |= group.replicas.len() > 1;
-        let quorum = group.replicas.len() / 2 + 1;
-        if in_sync.len() <= quorum {
-            for node in in_sync {
-                *self.critical_slots.entry(node).or_default() += 1;
-            }
+        for node in critical_replicas(group) {
+            *self.critical_slots.entry(node).or_default() += 1;
         }
     }
 
-    /// Returns whether every slot would survive the loss of any one node.
+    /// Returns whether every slot would survive the loss of any one node, and no node reports an
+    /// [`Obstacle`].
     pub fn tolerates_node_loss(&self) -> bool {
         self.wanted.is_some_and(|wanted| wanted > 1)
             && self.unserved == 0
             && self.without_quorum == 0
             && self.critical_slots.is_empty()
+            && self.obstacle.is_none()
+    }
+
+    /// Describes why it is not yet safe to stop a node, if some node reports an [`Obstacle`].
+    pub fn describe_obstacle(&self, name: impl Fn(NodeId) -> String) -> Option<String> {
+        let (obstacle, reporter) = self.obstacle?;
+        Some(obstacle.describe(&name(reporter)))
     }
 
     /// Describes the fault tolerance in one line, calling each node by `name`.
@@ -216,7 +220,10 @@ impl Redundancy {
 
     fn describe_node_loss(&self, name: impl Fn(NodeId) -> String) -> String {
         if self.critical_slots.is_empty() {
-            return "the cluster tolerates the loss of any one node".to_owned();
+            return match self.describe_obstacle(name) {
+                Some(obstacle) => format!("do not stop a node yet, because {obstacle}"),
+                None => "the cluster tolerates the loss of any one node".to_owned(),
+            };
         }
         let mut nodes: Vec<_> = self.critical_slots.iter().collect();
         nodes.sort_by_key(|&(_, slots)| Reverse(*slots));
@@ -232,15 +239,34 @@ pub(super) fn abbreviate(items: impl ExactSizeIterator<Item = String>) -> String
     join(items.take(MAX_LISTED).chain(more), ", ")
 }
 
-/// Ignores nodes that have departed: they may still be running, but nothing depends on them.
-fn disconnected_pairs(reports: &[&NodeReport]) -> BTreeSet<(NodeId, NodeId)> {
+/// Leaves out nodes that have departed: they may still be running, but nothing depends on them.
+fn responding_members(reports: &[&NodeReport]) -> BTreeSet<NodeId> {
     let mut members: BTreeSet<NodeId> = reports.iter().map(|report| report.node()).collect();
     for entry in reports.iter().flat_map(|report| &report.ring.nodes) {
         if has_departed(entry.state) {
             members.remove(&NodeId(entry.node));
         }
     }
+    members
+}
 
+/// Returns the most telling obstacle that another member reports against stopping `candidate`, and
+/// that member.
+pub(super) fn find_obstacle(
+    reports: &[&NodeReport],
+    candidate: Candidate,
+) -> Option<(Obstacle, NodeId)> {
+    let members = responding_members(reports);
+    let has_a_say = |node| members.contains(&node) && candidate != Candidate::Node(node);
+    reports
+        .iter()
+        .filter(|report| has_a_say(report.node()))
+        .filter_map(|report| Some((Obstacle::find(&report.ring, candidate)?, report.node())))
+        .min()
+}
+
+fn disconnected_pairs(reports: &[&NodeReport]) -> BTreeSet<(NodeId, NodeId)> {
+    let members = responding_members(reports);
     let mut pairs = BTreeSet::new();
     for report in reports {
         for link in report.status.iter().flat_map(|s| &s.replica_links) {

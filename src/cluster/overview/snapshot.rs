@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ratelimit_client::{Bottleneck, HandOff, MemberStatus, NodeState};
 
-use super::format::{NodeId, PolicyHash, escape};
-use super::redundancy::Redundancy;
+use super::format::{NodeId, PolicyHash, escape, plural};
+use super::obstacle::Candidate;
+use super::redundancy::{Redundancy, find_obstacle};
 use super::report::{NodeReply, NodeReport, UnreachableNode, find_member, has_departed};
 use super::slots::{SlotAssignment, most_common};
 
@@ -60,6 +61,29 @@ impl<'a> ClusterSnapshot<'a> {
     pub fn name(&self, id: NodeId) -> String {
         let node = self.nodes.iter().find(|node| node.id == id);
         node.map_or_else(|| id.to_string(), NodeSummary::name)
+    }
+
+    /// Explains why `node` has to keep running, unless it may stop.
+    pub fn why_not_stop(&self, node: NodeId) -> Option<String> {
+        let redundancy = &self.redundancy;
+        let has_left = self.nodes.iter().all(|member| member.id != node);
+        // Without replication there is nothing to wait for: a stopping node hands off its slots.
+        let is_unreplicated = redundancy.possible == 1 && !redundancy.has_replicated_slots;
+        if has_left || is_unreplicated {
+            return None;
+        }
+
+        if let Some(&slots) = redundancy.critical_slots.get(&node) {
+            let slots = plural(slots, "slot");
+            return Some(format!("{slots} would have no quorum without it"));
+        }
+        if let Some((obstacle, reporter)) = find_obstacle(&self.reports, Candidate::Node(node)) {
+            return Some(obstacle.describe(&self.name(reporter)));
+        }
+
+        // Only the node that serves a slot knows which of its replicas are in sync.
+        let is_unknown = redundancy.wanted.is_none() || redundancy.unserved > 0;
+        is_unknown.then(|| "some slots are not being served, and may need it to recover".to_owned())
     }
 
     /// Returns whether all nodes responded and agree on the owner of every slot.

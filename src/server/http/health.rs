@@ -12,6 +12,7 @@ use axum::extract::State;
 use axum::response::Response;
 use http::{Method, StatusCode, Uri};
 use ratelimit_cluster::TransferStats;
+use ratelimit_cluster::overview::{Candidate, Obstacle};
 use ratelimit_core::protocol::admin::{NodeState, NodeStatus, RingNode, RingStatus, StorageHealth};
 use ratelimit_core::protocol::call;
 use ratelimit_engine::{CommitLatencies, PolicyMetrics, WaitMetrics};
@@ -219,14 +220,15 @@ pub(super) async fn healthz() -> Response {
     probe_response(ProbeStatus::Alive)
 }
 
-/// `GET /readyz`: 200, or 503 with the reasons. With `in_sync=1`, all of the node's replicas must
-/// also be in sync.
+/// `GET /readyz`: 200, or 503 with the reasons. With `in_sync=1`, the node must also know of no
+/// [`Obstacle`] to stopping any one node.
 async fn readyz(State(readiness): State<Readiness>, uri: Uri) -> Result<Response, ApiError> {
     let query = QueryParams::parse(uri.query(), &[Param::InSync])?;
     let mut reasons = readiness.reasons_not_ready().await;
     if query.in_sync {
         let snapshot = readiness.probe.snapshot().await.unwrap_or_default();
-        reasons.extend(out_of_sync(&snapshot.ring));
+        let obstacle = Obstacle::find(&snapshot.ring, Candidate::Any);
+        reasons.extend(obstacle.map(|obstacle| obstacle.describe("the node")));
     }
     if reasons.is_empty() {
         Ok(probe_response(ProbeStatus::Ready))
@@ -286,16 +288,6 @@ fn isolated(ring: &RingStatus) -> Option<String> {
     let serves_nothing = is_alone && ring.load.slots == 0;
     (is_partitioned || serves_nothing)
         .then(|| format!("the node cannot reach {down} of its {peer_count} peers"))
-}
-
-/// While a replica is behind, losing another node may leave its slot without a quorum.
-fn out_of_sync(ring: &RingStatus) -> Option<String> {
-    let Some(replicas) = &ring.replicas else {
-        return Some("the node's replication status is unknown".to_owned());
-    };
-    let behind = replicas.behind;
-    let held = replicas.held;
-    (behind > 0).then(|| format!("{behind} of {held} replica slots are behind"))
 }
 
 /// Returns the other nodes that are still members.
@@ -440,21 +432,6 @@ mod tests {
             ring.replicas.get_or_insert_default().possible = replicas;
             let is_ready = isolated(&ring).is_none();
             assert_eq!(is_ready, ready, "{peers:?} {replicas} {has_moved}");
-        }
-    }
-
-    #[test]
-    fn node_is_in_sync_if_it_reports_no_slots_behind() {
-        for (behind, in_sync) in [(None, false), (Some(7), false), (Some(0), true)] {
-            let replicas = behind.map(|behind| RingReplicas {
-                behind,
-                ..RingReplicas::default()
-            });
-            let ring = RingStatus {
-                replicas,
-                ..RingStatus::default()
-            };
-            assert_eq!(out_of_sync(&ring).is_none(), in_sync, "{behind:?}");
         }
     }
 }

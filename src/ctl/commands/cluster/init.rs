@@ -131,11 +131,14 @@ async fn wait_until_formed(
             });
         }
 
+        let missing = redundancy.under_replicated + redundancy.unserved;
+        let obstacle = redundancy.describe_obstacle(|node| snapshot.name(node));
         let progress = if nodes < seeds {
             format!("{nodes} of {seeds} nodes have joined")
+        } else if let Some(obstacle) = obstacle.filter(|_| missing == 0) {
+            obstacle
         } else {
-            let slots = plural(redundancy.under_replicated + redundancy.unserved, "slot");
-            format!("{slots} still to be replicated")
+            format!("{} still to be replicated", plural(missing, "slot"))
         };
         output::eprint_status(&progress);
         if stall_detector.is_stalled(progress.clone(), mono_now()) {

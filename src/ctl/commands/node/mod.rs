@@ -66,6 +66,8 @@ enum NodeSubcommand {
     ///
     /// Exits with 0 if so, or if slots are not replicated, and otherwise with 1. It reserves
     /// nothing, so stop one node at a time.
+    ///
+    /// It also exits with 1 while another node catches up, takes slots over or shuts down.
     OkToStop {
         #[command(flatten)]
         target: TargetNode,

@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
-use ratelimit_client::OwnerEligibility;
 use ratelimit_engine::clock::mono_now;
 use tokio::time::sleep;
 
-use crate::cluster::{ClusterClient, ClusterSnapshot, NodeSummary};
+use crate::cluster::{ClusterClient, ClusterSnapshot};
 use crate::error::CliError;
-use crate::format::{NodeId, plural};
+use crate::format::NodeId;
 use crate::output;
 use crate::stall::POLL_INTERVAL;
 
@@ -40,7 +39,7 @@ pub(super) async fn wait(
     let started = mono_now();
     loop {
         let polled = cluster.poll().await;
-        let outcome = polled.map(|replies| obstacle(&ClusterSnapshot::new(&replies), node));
+        let outcome = polled.map(|replies| ClusterSnapshot::new(&replies).why_not_stop(node));
         let reason = match &outcome {
             Ok(None) => return outcome,
             Ok(Some(reason)) => reason.clone(),
@@ -55,50 +54,11 @@ pub(super) async fn wait(
     }
 }
 
-fn obstacle(cluster: &ClusterSnapshot<'_>, node: NodeId) -> Option<String> {
-    let redundancy = &cluster.redundancy;
-    let has_left = cluster.nodes.iter().all(|member| member.id != node);
-    // Without replication there is nothing to wait for: a stopping node hands off its slots.
-    let is_unreplicated = redundancy.possible == 1 && !redundancy.has_replicated_slots;
-    if has_left || is_unreplicated {
-        return None;
-    }
-
-    let mut others = cluster.nodes.iter().filter(|other| other.id != node);
-    if let Some(reason) = others.find_map(unreliable_replica) {
-        return Some(reason);
-    }
-
-    if let Some(&slots) = redundancy.critical_slots.get(&node) {
-        let slots = plural(slots, "slot");
-        return Some(format!("{slots} would have no quorum without it"));
-    }
-
-    // Only the node that serves a slot knows which of its replicas are in sync.
-    let is_unknown = redundancy.wanted.is_none() || redundancy.unserved > 0;
-    is_unknown.then(|| "some slots are not being served, and may need it to recover".to_owned())
-}
-
-/// Why no quorum should depend on `node`, although its replicas are in sync.
-fn unreliable_replica(node: &NodeSummary<'_>) -> Option<String> {
-    let replicas = node.report?.ring.replicas.as_ref();
-    let held = replicas.map_or(0, |replicas| replicas.held);
-    if held == 0 && node.slots == 0 && node.status.is_draining() {
-        return None;
-    }
-    let problem = match node.status.owner {
-        OwnerEligibility::Eligible => return None,
-        OwnerEligibility::Stopping => "is shutting down",
-        OwnerEligibility::LosingPackets => {
-            "loses packets, and quorums would depend on it; repair its link first"
-        }
-    };
-    Some(format!("{} {problem}", node.name()))
-}
-
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
+
+    use ratelimit_client::OwnerEligibility;
 
     use super::*;
     use crate::cluster::NodeReply;
@@ -106,7 +66,7 @@ mod tests {
     use crate::error::Exit;
 
     fn obstacle_for(index: usize, replies: &[NodeReply]) -> Option<String> {
-        obstacle(&ClusterSnapshot::new(replies), replies[index].node)
+        ClusterSnapshot::new(replies).why_not_stop(replies[index].node)
     }
 
     #[test]

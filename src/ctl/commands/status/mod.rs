@@ -23,7 +23,7 @@ Examples:
 
 The first line gives the verdict, and what to do next. A single node exits with 0 if it is healthy.
 A cluster exits with 0 if all keys are available and it can lose a node: every slot would keep a
-quorum of in-sync replicas. Otherwise the exit code is 1.
+quorum of in-sync replicas, and no slot is waiting for a hand-off. Otherwise the exit code is 1.
 
 With --node, it shows the health of one node and its counters since it started, even if all other
 nodes are unreachable. It then exits with 0 whenever the node responds, which does not mean that
@@ -69,7 +69,7 @@ impl StatusArgs {
 #[derive(Debug, Serialize)]
 pub(super) struct FaultTolerance {
     health: Health,
-    /// Whether every slot survives the loss of any one node.
+    /// Whether any one node may be stopped or lost.
     may_lose_one: bool,
     summary: String,
     /// Names the nodes between which replication is down, if any.
