@@ -1,7 +1,7 @@
 //! Scripted faults in a cluster with three replicas, and bounds on what callers notice. The bounds
 //! are in simulated time, so they do not depend on the machine that runs the test.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use super::recorder::{has_violation, measurement, violation};
 use super::time::{Millis, SECOND, now, sleep};
 use super::world::{CALL_TIMEOUT, CLIENT_MACHINE, World};
 
-const POLICIES: &str = "[policy.probe]\nlimit = \"1000000/min\"\n";
+pub(crate) const POLICIES: &str = "[policy.probe]\nlimit = \"1000000/min\"\n";
 
 const KEYS: usize = 48;
 
@@ -375,11 +375,13 @@ struct Waits {
 }
 
 /// Clients that check every key at a fixed interval.
-struct Probes {
+pub(crate) struct Probes {
     /// Each key's slot configuration before the fault.
     slots: Vec<SlotConfig>,
     /// By client and key.
     stats: Rc<RefCell<BTreeMap<(&'static str, usize), KeyStats>>>,
+    /// Checks that began before this time are not recorded.
+    recorded_from: Rc<Cell<Millis>>,
 }
 
 impl Probes {
@@ -387,7 +389,7 @@ impl Probes {
 
     /// Starts one client that routes to owners, and one that sends everything to a node which is
     /// not among `victims`. Returns once they are warmed up.
-    fn start(world: &mut World, interval: Millis, victims: &[MachineId]) -> Self {
+    pub(crate) fn start(world: &mut World, interval: Millis, victims: &[MachineId]) -> Self {
         Self::with_timeout(world, interval, victims, CALL_TIMEOUT)
     }
 
@@ -398,6 +400,7 @@ impl Probes {
         timeout: Duration,
     ) -> Self {
         let stats = Rc::<RefCell<BTreeMap<_, KeyStats>>>::default();
+        let recorded_from = Rc::<Cell<Millis>>::default();
         let proxy = world
             .machines()
             .into_iter()
@@ -407,15 +410,20 @@ impl Probes {
         for (name, builder) in Self::CLIENTS.into_iter().zip(builders) {
             let builder = builder.timeout(timeout);
             let stats = Rc::clone(&stats);
+            let recorded_from = Rc::clone(&recorded_from);
             world.spawn(async move {
                 let client = builder.connect_lazy().expect("the options are valid");
                 loop {
                     for key in 0..KEYS {
                         let client = client.clone();
                         let stats = Rc::clone(&stats);
+                        let recorded_from = Rc::clone(&recorded_from);
                         tokio::task::spawn_local(async move {
                             let started = now();
                             let result = client.check("probe", &key.to_string()).await;
+                            if started < recorded_from.get() {
+                                return;
+                            }
                             let mut stats = stats.borrow_mut();
                             let stats = stats.entry((name, key)).or_default();
                             stats.max_latency = stats.max_latency.max(now() - started);
@@ -436,15 +444,20 @@ impl Probes {
         let slot = |key: usize| world.chosen(world.slot_of(&key.to_string()));
         let slots = (0..KEYS).filter_map(slot).collect();
         tracing::info!("the probes are warmed up");
-        Self { slots, stats }
+        Self {
+            slots,
+            stats,
+            recorded_from,
+        }
     }
 
-    /// Forgets the checks that have ended so far.
-    fn reset(&self) {
+    /// Forgets the checks that have begun so far.
+    pub(crate) fn reset(&self) {
+        self.recorded_from.set(now());
         self.stats.borrow_mut().clear();
     }
 
-    fn expect_failover(&self, group: &str, is_member: impl Fn(&SlotConfig) -> bool) {
+    pub(crate) fn expect_failover(&self, group: &str, is_member: impl Fn(&SlotConfig) -> bool) {
         for Waits { median, .. } in self.summarize(group, is_member) {
             if median >= MAX_FAILOVER_PAUSE {
                 violation("availability", format!("{group} paused for {median} ms"));
@@ -452,7 +465,7 @@ impl Probes {
         }
     }
 
-    fn expect_undisturbed(&self, group: &str, is_member: impl Fn(&SlotConfig) -> bool) {
+    pub(crate) fn expect_undisturbed(&self, group: &str, is_member: impl Fn(&SlotConfig) -> bool) {
         for Waits { max, .. } in self.summarize(group, is_member) {
             if max > MAX_UNDISTURBED_LATENCY {
                 violation("availability", format!("{group} paused for up to {max} ms"));

@@ -23,6 +23,7 @@
 //! | [`operator`] | repairs permanent faults by following the advice of `ratelimitctl status` |
 //! | [`burst`] | more checks than a node's queues hold |
 //! | [`availability`] | scripted faults, with bounds on what callers notice |
+//! | [`rolling_restart`] | the next node stops once all report that they are in sync |
 //! | [`catch_up`] | the bytes transferred to a replica that was briefly away |
 //! | [`control_plane`] | how nodes that are not neighbours learn of failures and changes |
 //! | [`waiters`] | long wait queues: their order, their use of the limit, and failovers |
@@ -63,6 +64,7 @@ mod operator;
 mod policy_files;
 mod policy_workload;
 mod recorder;
+mod rolling_restart;
 mod run;
 mod scaling;
 mod scripts;

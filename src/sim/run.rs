@@ -18,7 +18,7 @@ use super::scripts::Script;
 use super::time::now;
 use super::{
     atomic_waiters, backup, catch_up, control_plane, large_cluster, machine, new_policy,
-    policy_files, scaling, upgrade, waiters, world, zones,
+    policy_files, rolling_restart, scaling, upgrade, waiters, world, zones,
 };
 
 /// What happens in a run.
@@ -34,6 +34,8 @@ enum Scenario {
     SendOnly,
     /// One of three nodes returns after its slots have failed over
     Return,
+    /// A node returns from a power loss, and the next one stops once all are in sync
+    InSync,
     /// One of nine nodes is killed, as seen from a node that shares no slot with it
     Bystander,
     /// One of three nodes is away for five seconds, and gets only what it has missed
@@ -176,6 +178,7 @@ impl Plan {
             Scenario::Pause => availability::node_failure(NodeFailure::Paused),
             Scenario::SendOnly => availability::node_failure(NodeFailure::SendOnly),
             Scenario::Return => availability::node_return(),
+            Scenario::InSync => rolling_restart::after_power_loss(self.nodes.unwrap_or(3)),
             Scenario::Bystander => availability::bystander(),
             Scenario::CatchUp => catch_up::run(),
             Scenario::TwoOfFive => availability::two_of_five(),

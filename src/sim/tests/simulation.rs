@@ -93,6 +93,20 @@ mod returning_node {
     }
 }
 
+/// Once all nodes report that they are in sync, the next one may stop.
+mod in_sync {
+    seeds! {
+        "--scenario in-sync --slots 256";
+        seed_0: 0,
+        seed_1: 1,
+        seed_2: 2,
+    }
+
+    runs! {
+        five_nodes: "--scenario in-sync --slots 256 --nodes 5",
+    }
+}
+
 mod availability {
     runs! {
         kill: "--scenario kill",
