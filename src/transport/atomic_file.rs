@@ -30,10 +30,15 @@ use crate::certs::IfExists;
 /// A data directory that holds only files with this prefix still counts as empty.
 const TEMPORARY_PREFIX: &str = ".partial-";
 
-/// Who may read a file that does not exist yet.
+/// Who may read a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Readers {
+    /// Only this process's user, whoever owned the old file. This is for a node's own state: the
+    /// service may not change a file's owner, and systemd kills it if it tries.
+    Writer,
+    /// Only the owner of a new file, and whoever could read a file that is replaced.
     Owner,
+    /// Everybody if the file is new, and otherwise whoever could read the old one.
     Everybody,
 }
 
@@ -41,7 +46,7 @@ impl Readers {
     fn mode(self) -> Mode {
         let private = Mode::RUSR | Mode::WUSR;
         match self {
-            Self::Owner => private,
+            Self::Writer | Self::Owner => private,
             Self::Everybody => private | Mode::RGRP | Mode::ROTH,
         }
     }
@@ -166,8 +171,14 @@ fn replaced_file(directory: &File, name: &OsStr, readers: Readers) -> io::Result
     let is_regular = FileType::from_raw_mode(old.st_mode) == FileType::RegularFile;
     // Anybody can create /tmp/limits.backup, in the hope of reading what root writes there.
     let may_be_planted = is_shared(&fstat(directory)?) && old.st_uid != geteuid().as_raw();
-    let would_leak = may_be_planted && readers == Readers::Owner;
-    Ok((is_regular && !would_leak).then_some(old))
+    // Whoever runs `touch limits.backup` has not decided that everybody may read the backup.
+    let is_placeholder = old.st_size == 0;
+    let is_inherited = match readers {
+        Readers::Writer => false,
+        Readers::Owner => !may_be_planted && !is_placeholder,
+        Readers::Everybody => true,
+    };
+    Ok((is_regular && is_inherited).then_some(old))
 }
 
 /// Whether a directory has the sticky bit, which marks those that all users write to.
@@ -209,4 +220,31 @@ fn give_to_owner_of(directory: &File, entry: &File) -> io::Result<()> {
         fchown(entry, Some(directory.st_uid), Some(directory.st_gid)).ok();
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::{self, Permissions};
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+
+    #[test]
+    fn a_secret_takes_over_the_mode_only_of_a_file_that_an_operator_has_filled() {
+        for (readers, old_text, expected_mode) in [
+            (Readers::Owner, "old", 0o644),
+            (Readers::Owner, "", 0o600),
+            (Readers::Writer, "old", 0o600),
+            (Readers::Everybody, "", 0o644),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().join("file");
+            fs::write(&path, old_text).unwrap();
+            fs::set_permissions(&path, Permissions::from_mode(0o644)).unwrap();
+
+            write(&path, "new", readers, IfExists::Replace).unwrap();
+            let mode = path.metadata().unwrap().permissions().mode() & 0o777;
+            assert_eq!(mode, expected_mode, "{readers:?} replaces {old_text:?}");
+        }
+    }
 }

@@ -153,7 +153,7 @@ fn create_if_missing(dir: &Path, name: &str, text: &str) -> io::Result<()> {
     }
 
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    atomic_file::write(&path, text, Readers::Owner, IfExists::Refuse)
+    atomic_file::write(&path, text, Readers::Writer, IfExists::Refuse)
 }
 
 /// The file of the first token that has `role`.

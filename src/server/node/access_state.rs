@@ -86,5 +86,5 @@ fn write_or_remove(dir: &Path, name: &str, text: Option<&str>) -> io::Result<()>
             result => result,
         };
     };
-    atomic_file::write(&path, text, Readers::Owner, IfExists::Replace)
+    atomic_file::write(&path, text, Readers::Writer, IfExists::Replace)
 }
