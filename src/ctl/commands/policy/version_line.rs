@@ -44,7 +44,13 @@ pub(super) fn update_file(path: &Path, active: &ActivePolicies) -> io::Result<()
     }
 
     // Read again, because the file may have been edited during the prompt.
-    let text = insert(active, &std::fs::read_to_string(&path)?);
+    let text = std::fs::read_to_string(&path)?;
+    // Under sudo, the directory's owner may have put a link to one of root's files in its place.
+    if find(&text).is_none() {
+        return Err(io::Error::other("it no longer has a version line"));
+    }
+
+    let text = insert(active, &text);
     // The file keeps its mode, and gains no secret.
     atomic_file::write(&path, &text, Readers::Everybody, IfExists::Replace)
 }
@@ -54,6 +60,18 @@ mod tests {
     use ratelimit_client::PolicyTag;
 
     use super::*;
+
+    #[test]
+    fn a_link_that_has_taken_the_place_of_the_file_changes_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        let secret = dir.path().join("secret");
+        let link = dir.path().join("limits.toml");
+        std::fs::write(&secret, "root's").unwrap();
+        std::os::unix::fs::symlink(&secret, &link).unwrap();
+
+        update_file(&link, &ActivePolicies::default()).unwrap_err();
+        assert_eq!(std::fs::read_to_string(&secret).unwrap(), "root's");
+    }
 
     #[test]
     fn a_file_records_exactly_one_version() {
