@@ -19,6 +19,7 @@ use rustix::process::{getegid, geteuid};
 use crate::daemon::arguments::{Command, Start};
 use crate::daemon::config_file;
 use crate::daemon::first_steps::{absolute, quote};
+use crate::data_dir_owner::describe_user;
 
 /// What a node reads from its certificate directory.
 const CERTIFICATE_FILES: [&str; 3] = ["ca.pem", "node.pem", "node.key"];
@@ -83,15 +84,15 @@ impl Need {
         files.cloned().map(Self::Secret).collect()
     }
 
-    fn obstacle(&self) -> Option<Obstacle> {
+    fn missing_permission(&self) -> Option<MissingPermission> {
         match self {
-            Self::Writable(dir) => writable_obstacle(dir),
+            Self::Writable(dir) => missing_to_write(dir),
             Self::Certificates(dir) => closed_parent(dir).or_else(|| {
                 let files = CERTIFICATE_FILES.map(|name| dir.join(name));
                 let unreadable = files.iter().find(|file| is_denied(file, Access::READ_OK))?;
-                Obstacle::of_tree("read", unreadable, dir)
+                MissingPermission::of_tree("read", unreadable, dir)
             }),
-            Self::Secret(file) => file_obstacle(file, |owner| {
+            Self::Secret(file) => missing_to_read(file, |owner| {
                 let user = geteuid().as_raw();
                 let file = quote(&absolute(file));
                 if owner == user {
@@ -101,7 +102,7 @@ impl Need {
                 }
             }),
             Self::Policies(file) => {
-                file_obstacle(file, |_| format!("chmod a+r {}", quote(&absolute(file))))
+                missing_to_read(file, |_| format!("chmod a+r {}", quote(&absolute(file))))
             }
         }
     }
@@ -132,12 +133,12 @@ fn advice(message: &str, needs: &[Need]) -> Option<String> {
     if !message.contains("Permission denied") {
         return None;
     }
-    let Obstacle {
+    let MissingPermission {
         action,
         path,
         owner,
         command,
-    } = needs.iter().find_map(Need::obstacle)?;
+    } = needs.iter().find_map(Need::missing_permission)?;
     Some(format!(
         "this process runs as {user} and may not {action} {path}, which belongs to {owner}; run \
          `{command}` as root (for a container: on the host, with the path that is mounted)",
@@ -148,7 +149,7 @@ fn advice(message: &str, needs: &[Need]) -> Option<String> {
 }
 
 /// A path on which this process lacks a permission.
-struct Obstacle {
+struct MissingPermission {
     /// What the process may not do with `path`, such as "read".
     action: &'static str,
     path: PathBuf,
@@ -157,7 +158,7 @@ struct Obstacle {
     command: String,
 }
 
-impl Obstacle {
+impl MissingPermission {
     /// `command` is given the owner of `path`.
     fn new(action: &'static str, path: &Path, command: impl FnOnce(u32) -> String) -> Option<Self> {
         // If we cannot even see the owner, it is the directory that is closed to us.
@@ -178,7 +179,7 @@ impl Obstacle {
         Self::new(action, dir, |_| format!("chmod a+rx {}", quote(dir)))
     }
 
-    /// An obstacle in `tree`, a directory that should belong to the node as a whole.
+    /// A permission in `tree`, a directory that should belong to the node as a whole.
     fn of_tree(action: &'static str, path: &Path, tree: &Path) -> Option<Self> {
         // A recursive command does not follow a symlink.
         let tree = quote(&tree.canonicalize().ok()?);
@@ -193,26 +194,26 @@ impl Obstacle {
     }
 }
 
-fn file_obstacle(file: &Path, command: impl FnOnce(u32) -> String) -> Option<Obstacle> {
+fn missing_to_read(file: &Path, command: impl FnOnce(u32) -> String) -> Option<MissingPermission> {
     if !is_denied(file, Access::READ_OK) {
         return None;
     }
-    closed_parent(file).or_else(|| Obstacle::new("read", file, command))
+    closed_parent(file).or_else(|| MissingPermission::new("read", file, command))
 }
 
-fn writable_obstacle(dir: &Path) -> Option<Obstacle> {
+fn missing_to_write(dir: &Path) -> Option<MissingPermission> {
     // A mistyped setting must not lead to the advice to give all of /var/lib to the node.
     if is_foreign(dir) {
         return None;
     }
-    if let Some(obstacle) = closed_parent(dir) {
-        return Some(obstacle);
+    if let Some(missing) = closed_parent(dir) {
+        return Some(missing);
     }
 
     let dir = absolute(dir);
     let existing = dir.ancestors().find(|path| path.exists())?;
     if existing == dir {
-        return existing_directory_obstacle(&dir);
+        return missing_in_existing_directory(&dir);
     }
     if !is_denied(existing, Access::WRITE_OK) {
         return None;
@@ -221,27 +222,27 @@ fn writable_obstacle(dir: &Path) -> Option<Obstacle> {
     let user = geteuid().as_raw();
     let group = getegid().as_raw();
     let command = format!("install -d -o {user} -g {group} -m 0700 {}", quote(&dir));
-    Obstacle::new("write", existing, |_| command)
+    MissingPermission::new("write", existing, |_| command)
 }
 
-fn existing_directory_obstacle(dir: &Path) -> Option<Obstacle> {
+fn missing_in_existing_directory(dir: &Path) -> Option<MissingPermission> {
     if is_unwritable(dir) {
-        return Obstacle::of_tree("write", dir, dir);
+        return MissingPermission::of_tree("write", dir, dir);
     }
     let entries = STORAGE_ENTRIES.map(|name| dir.join(name));
     if let Some(unwritable) = entries.iter().find_map(|entry| find_unwritable(entry)) {
-        return Obstacle::of_tree("write", &unwritable, dir);
+        return MissingPermission::of_tree("write", &unwritable, dir);
     }
     // The parent is opened to sync it.
     let parent = dir.parent()?;
     if is_denied(parent, Access::READ_OK) {
-        return Obstacle::of_shared_directory("read", parent);
+        return MissingPermission::of_shared_directory("read", parent);
     }
     None
 }
 
 /// Finds a directory on the way to `path` that this process may not enter.
-fn closed_parent(path: &Path) -> Option<Obstacle> {
+fn closed_parent(path: &Path) -> Option<MissingPermission> {
     if !is_denied(path, Access::EXISTS) {
         return None;
     }
@@ -250,7 +251,7 @@ fn closed_parent(path: &Path) -> Option<Obstacle> {
         .ancestors()
         .find(|path| path.symlink_metadata().is_ok())?;
     if last_visible.exists() {
-        return Obstacle::of_shared_directory("enter", last_visible);
+        return MissingPermission::of_shared_directory("enter", last_visible);
     }
     // This is a symlink into a closed directory, as from certbot's `live` to its `archive`.
     let target = last_visible.read_link().ok()?;
@@ -277,20 +278,4 @@ fn is_unwritable(path: &Path) -> bool {
 
 fn is_denied(path: &Path, access: Access) -> bool {
     rustix::fs::access(path, access) == Err(Errno::ACCESS)
-}
-
-/// For example, "user 10001 (ratelimit)". The number comes first, because a container's host knows
-/// the user by another name, or by none.
-fn describe_user(id: u32) -> String {
-    let id = id.to_string();
-    let accounts = fs::read_to_string("/etc/passwd").unwrap_or_default();
-    let name = accounts.lines().find_map(|account| {
-        let mut fields = account.split(':');
-        let name = fields.next()?;
-        (fields.nth(1)? == id).then_some(name)
-    });
-    match name {
-        Some(name) => format!("user {id} ({name})"),
-        None => format!("user {id}"),
-    }
 }

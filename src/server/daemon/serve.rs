@@ -204,7 +204,7 @@ fn start_node(
     listener: &mut SignalListener,
 ) -> anyhow::Result<Step<Node>> {
     let config = config.clone();
-    let (phase, phases) = watch::channel(StartPhase::Preparing);
+    let (phase, phases) = watch::channel(StartPhase::Starting);
     let reporter = listener.runtime.spawn(report_phases(phases));
     let started = listener.run_step(move || {
         let mut options = options(&config)?;
@@ -222,7 +222,7 @@ fn start_node(
 async fn report_phases(mut phases: watch::Receiver<StartPhase>) {
     loop {
         let state = match *phases.borrow_and_update() {
-            StartPhase::Preparing => ServiceState::Starting,
+            StartPhase::Starting => ServiceState::Starting,
             StartPhase::WaitingToJoin => ServiceState::WaitingToJoin,
             StartPhase::WaitingToRebuild => ServiceState::WaitingToRebuild,
             StartPhase::Recovering => ServiceState::Recovering,

@@ -23,7 +23,7 @@ use crate::ServerLimits;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StartPhase {
     /// It loads its certificates and tokens, and binds its QUIC port.
-    Preparing,
+    Starting,
     /// It has no data, and waits until a seed admits it or it is told to create the cluster.
     WaitingToJoin,
     /// Its data directory is unusable, and it waits until the cluster can do without the data.
@@ -119,7 +119,7 @@ impl NodeOptions {
             http: HttpConfig::default(),
             resp: RespConfig::default(),
             inherited_tokens: None,
-            start_phase: watch::Sender::new(StartPhase::Preparing),
+            start_phase: watch::Sender::new(StartPhase::Starting),
             supported_version: ClusterVersion::NEWEST,
         }
     }
