@@ -188,7 +188,8 @@ fn stderr_lines(sandbox: &Sandbox, format: &str, journal: Journal) -> Vec<String
 
 fn find<'a>(lines: &'a [String], text: &str) -> &'a str {
     let line = lines.iter().find(|line| line.contains(text));
-    line.unwrap_or_else(|| panic!("no line contains `{text}`: {lines:#?}"))
+    assert!(line.is_some(), "no line contains `{text}`: {lines:#?}");
+    line.unwrap()
 }
 
 #[test]

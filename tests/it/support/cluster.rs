@@ -66,6 +66,14 @@ pub(crate) enum Storage {
     Ext4 { mib: u32 },
 }
 
+/// How a node is stopped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Stop {
+    /// With SIGTERM, after which it must exit cleanly.
+    Graceful,
+    Kill,
+}
+
 /// The programs of one release.
 #[derive(Debug, Clone)]
 pub(crate) struct Binaries {
@@ -330,6 +338,14 @@ impl Cluster {
     /// Kills a node with SIGKILL. It is left out of [`Cluster::running`] until it is restarted.
     pub(crate) fn kill(&mut self, index: usize) {
         self.members[index].node = None;
+    }
+
+    /// Stops a node in either way, and leaves it out of [`Cluster::running`] likewise.
+    pub(crate) fn stop(&mut self, index: usize, how: Stop) {
+        if how == Stop::Graceful {
+            self.node_mut(index).stop();
+        }
+        self.kill(index);
     }
 
     /// Returns a running node.

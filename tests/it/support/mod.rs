@@ -26,7 +26,7 @@ pub(crate) use cgroup::Cgroup;
 pub(crate) use checker::{
     Granted, Hold, assert_within_bucket, assert_within_quota, fullest_window, most_held, violations,
 };
-pub(crate) use cluster::{Binaries, Cluster, NO_WATERMARK, Storage};
+pub(crate) use cluster::{Binaries, Cluster, NO_WATERMARK, Stop, Storage};
 pub(crate) use data_files::{rows_file, set_format};
 pub(crate) use dev::DevCluster;
 pub(crate) use disk::Disk;

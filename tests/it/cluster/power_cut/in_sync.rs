@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 use super::{NODES, Rack, UNSYNCED_POLICIES};
 use crate::cluster::{assert_no_errors, wait_for_decisions};
 use crate::support::http::{Reply, get};
-use crate::support::{CONVERGENCE_TIMEOUT, Cluster, History, Load, is_balanced};
+use crate::support::{CONVERGENCE_TIMEOUT, Cluster, History, Load, Stop, is_balanced};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -120,13 +120,6 @@ enum Moment {
     FirstHandOff,
 }
 
-/// How the next node stops.
-#[derive(Debug, Clone, Copy)]
-enum Stop {
-    Graceful,
-    Kill,
-}
-
 async fn wait_until_serving_slots(admin: Admin) {
     while admin.ring().await.unwrap().load.slots == 0 {
         sleep(POLL_INTERVAL).await;
@@ -147,10 +140,7 @@ async fn once_all_nodes_are_in_sync_stopping_the_next_loses_nothing() {
             let hand_off = wait_until_serving_slots(rack.cluster.admin(returning).await);
             timeout(CONVERGENCE_TIMEOUT, hand_off).await.unwrap();
         }
-        if matches!(stop, Stop::Graceful) {
-            rack.cluster.node_mut(next).stop();
-        }
-        rack.cluster.kill(next);
+        rack.cluster.stop(next, stop);
         wait_for_decisions(&load, 1_000).await;
         let recovery = load.stop().await;
 
@@ -160,9 +150,9 @@ async fn once_all_nodes_are_in_sync_stopping_the_next_loses_nothing() {
             recovery.failed,
             recovery.slowest_ns / 1_000_000
         );
-        let tally = rack.tally(&when, &[&cut, &recovery]).await;
-        tally.assert_nothing_lost();
-        if matches!(stop, Stop::Graceful) {
+        let losses = rack.count_losses(&when, &[&cut, &recovery]).await;
+        losses.assert_nothing_lost();
+        if stop == Stop::Graceful {
             assert_no_errors(&recovery);
         }
 

@@ -2,7 +2,7 @@
 //! installs the programs that they need.
 
 mod in_sync;
-mod tally;
+mod losses;
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use tokio::time::sleep;
 
-use self::tally::Tally;
+use self::losses::Losses;
 use super::{random, wait_for_decisions};
 use crate::support::{Cluster, History, Load, Storage, Workload, connected};
 
@@ -77,7 +77,7 @@ impl Rack {
     async fn start_load(&mut self, policies: &'static [&'static str]) -> Load {
         let workload = Workload {
             policies,
-            // In effect, each check has a key of its own. See `Tally` for the reason.
+            // In effect, each check has a key of its own. See `Losses` for the reason.
             keys: u32::MAX,
             hot: 0,
             tasks: 8,
@@ -128,18 +128,18 @@ impl Rack {
     }
 
     /// Counts the grants of `histories` that the running nodes have lost, and prints the result.
-    async fn tally(&self, when: &str, histories: &[&History]) -> Tally {
-        let tally = Tally::count(&self.client().await, histories).await;
-        println!("{when}: {tally}");
-        tally
+    async fn count_losses(&self, when: &str, histories: &[&History]) -> Losses {
+        let losses = Losses::count(&self.client().await, histories).await;
+        println!("{when}: {losses}");
+        losses
     }
 
     /// Cuts the power of all nodes under load, and restores it.
-    async fn black_out(&mut self, policies: &'static [&'static str]) -> Tally {
+    async fn black_out(&mut self, policies: &'static [&'static str]) -> Losses {
         let history = self.cut_power(&NODES, policies).await;
         self.restore_power(&NODES).await;
         self.wait_until_recovered().await;
-        self.tally("all nodes lost power", &[&history]).await
+        self.count_losses("all nodes lost power", &[&history]).await
     }
 }
 
@@ -154,7 +154,9 @@ async fn when_one_node_loses_power_no_grant_is_lost() {
     ] {
         let cut = rack.cut_power(&[index], policies).await;
         let when = format!("node {index} has no power");
-        rack.tally(&when, &[&cut]).await.assert_nothing_lost();
+        rack.count_losses(&when, &[&cut])
+            .await
+            .assert_nothing_lost();
 
         // The node takes its slots back, and its truncated copies must not replace complete ones.
         let load = rack.start_load(policies).await;
@@ -162,8 +164,8 @@ async fn when_one_node_loses_power_no_grant_is_lost() {
         rack.wait_until_recovered().await;
         let recovery = load.stop().await;
         let when = format!("node {index} is back");
-        let tally = rack.tally(&when, &[&cut, &recovery]).await;
-        tally.assert_nothing_lost();
+        let losses = rack.count_losses(&when, &[&cut, &recovery]).await;
+        losses.assert_nothing_lost();
     }
 }
 
@@ -172,8 +174,8 @@ async fn when_one_node_loses_power_no_grant_is_lost() {
 async fn when_all_nodes_lose_power_no_fsync_grant_is_lost() {
     let mut rack = Rack::start("when_all_nodes_lose_power_no_fsync").await;
     for _ in 0..CUTS {
-        let tally = rack.black_out(ALL_POLICIES).await;
-        assert_eq!(tally.lost("fsync"), 0, "{tally}");
+        let losses = rack.black_out(ALL_POLICIES).await;
+        assert_eq!(losses.lost("fsync"), 0, "{losses}");
     }
 }
 
@@ -186,8 +188,8 @@ async fn when_all_nodes_lose_power_grants_without_fsync_are_lost() {
     let mut rack = Rack::start("when_all_nodes_lose_power_grants_without").await;
     let mut lost = 0;
     for cut in 1..=MAX_CUTS {
-        let tally = rack.black_out(UNSYNCED_POLICIES).await;
-        lost += tally.lost("process");
+        let losses = rack.black_out(UNSYNCED_POLICIES).await;
+        lost += losses.lost("process");
         if lost > 0 && cut >= CUTS {
             break;
         }

@@ -16,11 +16,12 @@ use std::time::Duration;
 
 use callers::Callers;
 use parking_lot::Mutex;
+use ratelimit_engine::clock::mono_now;
 use samples::{Resource, Sample};
 use tally::Tally;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::sleep;
 
-use crate::support::Cluster;
+use crate::support::{Cluster, Stop};
 
 const NODES: usize = 3;
 
@@ -37,20 +38,14 @@ const DOWNTIME: Duration = Duration::from_secs(5);
 
 /// The restarts, which repeat in this order.
 const RESTARTS: [(usize, Stop); 4] = [
-    (1, Stop::Gracefully),
+    (1, Stop::Graceful),
     (2, Stop::Kill),
     (1, Stop::Kill),
-    (2, Stop::Gracefully),
+    (2, Stop::Graceful),
 ];
 
 /// An empty table selects the defaults of production instead of those of the tests.
 const SETTINGS: &str = "[storage]\n";
-
-#[derive(Debug, Clone, Copy)]
-enum Stop {
-    Gracefully,
-    Kill,
-}
 
 /// Where to find a node that is running.
 #[derive(Debug, Clone)]
@@ -115,7 +110,8 @@ async fn limits_hold_and_resources_level_off() {
 
 /// Restarts a node now and then. Blocks its thread, so the callers must run on others.
 async fn restart_nodes(cluster: &mut Cluster, processes: &Processes, duration: Duration) {
-    let started = Instant::now();
+    let started = mono_now();
+    let elapsed = || mono_now().saturating_duration_since(started);
     let intervals = u32::try_from(RESTARTS.len() + 1).unwrap();
     let interval = RESTART_INTERVAL.min(duration / intervals);
     let mut due = interval;
@@ -123,16 +119,13 @@ async fn restart_nodes(cluster: &mut Cluster, processes: &Processes, duration: D
         if due >= duration {
             break;
         }
-        sleep_until(started + due).await;
+        sleep(due.saturating_sub(elapsed())).await;
         due += interval;
 
         cluster.wait_in_sync().await;
-        println!("{:.0?}: stopping node {node}: {stop:?}", started.elapsed());
+        println!("{:.0?}: stopping node {node}: {stop:?}", elapsed());
         processes.lock()[node] = None;
-        match stop {
-            Stop::Gracefully => cluster.node_mut(node).stop(),
-            Stop::Kill => cluster.kill(node),
-        }
+        cluster.stop(node, stop);
         sleep(DOWNTIME).await;
         cluster.restart(node);
         let process = Process::of(cluster, node);

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use ratelimit_engine::clock::mono_now;
+use tokio::time::sleep;
 
 use super::growth::percentile;
 use super::tally::{Counts, Tally};
@@ -141,10 +142,11 @@ pub(super) async fn record(
 ) -> Vec<Sample> {
     let mut csv = File::create(csv).unwrap();
     let mut samples = Vec::new();
-    let started = Instant::now();
-    while started.elapsed() < duration {
+    let started = mono_now();
+    let elapsed = || mono_now().saturating_duration_since(started);
+    while elapsed() < duration {
         sleep(SAMPLE_INTERVAL).await;
-        let sample = Sample::take(started.elapsed(), &processes, &tally);
+        let sample = Sample::take(elapsed(), &processes, &tally);
         let (names, values): (Vec<_>, Vec<_>) = sample.columns().into_iter().unzip();
         if samples.is_empty() {
             writeln!(csv, "{}", names.join(",")).unwrap();

@@ -17,7 +17,7 @@ const CONCURRENCY: usize = 200;
 /// key, such a count would make up for a lost grant. So each check must have a key of its own, and
 /// each key is compared by itself.
 #[derive(Debug, Default)]
-pub(super) struct Tally(BTreeMap<&'static str, Grants>);
+pub(super) struct Losses(BTreeMap<&'static str, Grants>);
 
 #[derive(Debug, Default)]
 struct Grants {
@@ -25,7 +25,7 @@ struct Grants {
     lost: usize,
 }
 
-impl Tally {
+impl Losses {
     /// Reads the key of every grant in `histories`. Panics if one of them stays unavailable.
     pub(super) async fn count(client: &Client, histories: &[&History]) -> Self {
         let unused = counted_permits(client, "process", "unused").await;
@@ -35,7 +35,7 @@ impl Tally {
             .iter()
             .flat_map(|history| &history.granted)
             .collect();
-        let mut tally = Self::default();
+        let mut losses = Self::default();
         for chunk in keys.chunks(CONCURRENCY) {
             let reads = chunk
                 .iter()
@@ -43,12 +43,12 @@ impl Tally {
             let counts = join_all(reads).await;
             for (((policy, _), granted), counted) in chunk.iter().zip(counts) {
                 let permits: u64 = granted.iter().map(|grant| grant.cost).sum();
-                let grants = tally.0.entry(*policy).or_default();
+                let grants = losses.0.entry(*policy).or_default();
                 grants.acknowledged += granted.len();
                 grants.lost += usize::from(counted < permits);
             }
         }
-        tally
+        losses
     }
 
     /// The number of lost grants of `policy`. Panics if it had no grants to lose.
@@ -62,7 +62,7 @@ impl Tally {
     }
 }
 
-impl fmt::Display for Tally {
+impl fmt::Display for Losses {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let describe = |(policy, grants): (&&str, &Grants)| {
             format!("{} of {} `{policy}`", grants.lost, grants.acknowledged)
