@@ -14,6 +14,9 @@ use crate::support::{CONVERGENCE_TIMEOUT, Cluster, History, Load, Stop, is_balan
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// With the pauses between them, this many looks at the cluster last for at least six seconds.
+const MIN_LOOKS: u32 = 300;
+
 /// Cuts a node's power and restores it, and returns as soon as all nodes report that they are in
 /// sync. The history is that of the cut, and the load has run since before the node's return.
 async fn cut_and_return(rack: &mut Rack, index: usize) -> (History, Load) {
@@ -57,11 +60,13 @@ fn objections(cluster: &Cluster, next: usize) -> Vec<String> {
     objections
 }
 
-/// Watches until every node has its share of the slots. Returns the largest number of slots that
-/// were under-replicated meanwhile.
+/// Watches for a while, and until every node has its share of the slots. Returns the largest number
+/// of slots that were under-replicated meanwhile.
 async fn most_under_replicated(admins: Vec<Admin>) -> u64 {
     let mut most = 0;
+    let mut looks = 0;
     loop {
+        looks += 1;
         let mut views: Vec<RingStatus> = Vec::new();
         for admin in &admins {
             views.push(admin.ring().await.unwrap());
@@ -73,7 +78,7 @@ async fn most_under_replicated(admins: Vec<Admin>) -> u64 {
         most = u64::max(most, under_replicated);
 
         let all_serve = views.iter().all(|view| view.load.slots > 0);
-        if all_serve && is_balanced(&views) {
+        if looks >= MIN_LOOKS && all_serve && is_balanced(&views) {
             return most;
         }
         sleep(POLL_INTERVAL).await;

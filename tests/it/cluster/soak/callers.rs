@@ -27,7 +27,7 @@ const RATE_PER_SECOND: u64 = 1;
 const BURST: u64 = 10;
 const QUOTA_PER_MINUTE: u64 = 15;
 const CONCURRENT: usize = 2;
-const PACED_LIMIT: &str = "2/s";
+const PACED_PER_SECOND: u64 = 2;
 const OVERRIDE_LIMIT: &str = "5/5s";
 
 /// Of three checks with this cost, a window grants two.
@@ -65,7 +65,7 @@ pub(super) fn policies(version: u64) -> String {
          [policy.bucket]\nlimit = \"{RATE_PER_SECOND}/s burst {BURST}\"\nstore_keys = true\n\
          [policy.quota]\nlimit = \"{QUOTA_PER_MINUTE}/calendar-minute\"\nstore_keys = true\n\
          [policy.held]\nlimit = \"{CONCURRENT} concurrent\"\n\
-         [policy.paced]\nlimit = \"{PACED_LIMIT}\"\ndurability = \"fsync\"\n\
+         [policy.paced]\nlimit = \"{PACED_PER_SECOND}/s\"\ndurability = \"fsync\"\n\
          [policy.temporary-{version}]\nlimit = \"{WINDOW_LIMIT}\"\n"
     )
 }
@@ -311,7 +311,7 @@ impl Round<'_> {
         };
         let (granted, ()) = tokio::join!(waiters, impatient);
         let granted: Vec<Granted> = granted.into_iter().flatten().collect();
-        assert_within_limit("paced", &self.key, PACED_LIMIT, &granted);
+        assert_paced(&self.key, &granted);
     }
 
     async fn wait_for_permit(&self) -> Option<Granted> {
@@ -411,5 +411,22 @@ fn outcome_of(result: &Result<Decision, Error>) -> Outcome {
         Ok(decision) if decision.allowed => Outcome::Granted,
         Ok(decision) if !decision.is_degraded() => Outcome::Denied,
         _ => Outcome::Failed,
+    }
+}
+
+/// Waiters begin together, so those that are woken later fit into no window with their request.
+/// Instead, all grants up to each response are counted: at 2/s, the third takes a second.
+fn assert_paced(key: &str, granted: &[Granted]) {
+    let Some(first_sent_ns) = granted.iter().map(|grant| grant.sent_ns).min() else {
+        return;
+    };
+    let mut received_ns: Vec<u64> = granted.iter().map(|grant| grant.received_ns).collect();
+    received_ns.sort_unstable();
+    for (earlier_grants, received_ns) in (0..).zip(received_ns) {
+        let full_windows = earlier_grants / PACED_PER_SECOND;
+        assert!(
+            received_ns - first_sent_ns >= full_windows * SECOND_NS,
+            "the waiters of {key} were woken too early: {granted:?}"
+        );
     }
 }
