@@ -12,7 +12,6 @@ import shutil
 from pathlib import Path
 
 from support import (
-    PACKAGES,
     PROGRAMS,
     ROOT,
     SCRATCH,
@@ -21,6 +20,7 @@ from support import (
     run,
     start_daemon,
     succeeds,
+    unpack_tarball,
     use_programs,
 )
 
@@ -70,9 +70,7 @@ def build_image():
 def _create_base_images(context):
     print("The base images are stand-ins, and the image gets prebuilt binaries.", flush=True)
     rust, debian = re.findall(r"^FROM (\S+:\S+)", DOCKERFILE.read_text(), re.MULTILINE)
-    (tarball,) = PACKAGES.glob("ratelimit-*.tar.gz")
-    context.mkdir()
-    run(["tar", "-xzf", tarball, "-C", context, "--strip-components=1"])
+    unpack_tarball(context)
     # The real build links RocksDB statically. Ours may need it as a shared library.
     (context / "lib/ratelimit").mkdir(exist_ok=True)
 

@@ -14,9 +14,9 @@ import docker
 import kubernetes_cluster
 from kubernetes_cluster import MACHINE, create, items, kubectl
 from support import (
-    PACKAGES,
     ROOT,
     SCRATCH,
+    assert_fails,
     attempt,
     eventually,
     manual_blocks,
@@ -25,6 +25,7 @@ from support import (
     start_daemon,
     step,
     succeeds,
+    unpack_tarball,
 )
 
 # Stands for the reader's clone of the repository, so that the commands leave no files in ours.
@@ -49,12 +50,6 @@ def upgrade_command(*options):
 
 def install_command():
     return manual("Install")[1]
-
-
-def assert_fails(command, message, **options):
-    result = attempt(command, **options)
-    assert result.returncode != 0, f"{command} succeeded:\n{result.stdout}"
-    assert message in result.stdout, f"{command} did not say `{message}`:\n{result.stdout}"
 
 
 def in_pod(number, *command):
@@ -189,10 +184,8 @@ def set_up():
 
 def enter_clone():
     """Gives the manual's commands their working directory, and `ratelimitctl`."""
-    (tarball,) = PACKAGES.glob("ratelimit-*.tar.gz")
     release = SCRATCH / "release"
-    release.mkdir()
-    run(["tar", "-xzf", tarball, "-C", release, "--strip-components=1"])
+    unpack_tarball(release)
     os.environ["PATH"] = f"{release}/bin:{os.environ['PATH']}"
 
     CLONE.mkdir()

@@ -55,6 +55,19 @@ def run(command, **options):
     return result.stdout
 
 
+def assert_fails(command, message, **options):
+    result = attempt(command, **options)
+    assert result.returncode != 0, f"{command} succeeded:\n{result.stdout}"
+    assert message in result.stdout, f"{command} did not say `{message}`:\n{result.stdout}"
+
+
+def unpack_tarball(directory):
+    """Creates `directory`, with the `bin` and `lib` of this build."""
+    (tarball,) = PACKAGES.glob("ratelimit-*.tar.gz")
+    directory.mkdir()
+    run(["tar", "-xzf", tarball, "-C", directory, "--strip-components=1"])
+
+
 def start_daemon(name, arguments, **options):
     """Starts a program that runs until the sandbox ends, with its output in LOGS/NAME.log."""
     with open(LOGS / f"{name}.log", "ab") as log:
