@@ -1,7 +1,7 @@
 """A private Docker engine, which builds the shipped Dockerfile without a registry.
 
-The sandbox has no route out, so both base images are stand-ins. Each is a minimal Debian 12, and the
-one for Rust has a `cargo` that only copies the binaries of this build. Everything else in the
+The sandbox has no route out, so both base images are stand-ins. Each is a minimal Debian 12, and
+the one for Rust has a `cargo` that only copies the binaries of this build. Everything else in the
 Dockerfile runs as written.
 """
 

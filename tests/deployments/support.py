@@ -31,7 +31,7 @@ def use_programs(part):
 
 
 def attempt(command, **options):
-    """Runs a list of arguments, or a script for bash. Both output streams go to the result's `stdout`."""
+    """Runs a list of arguments, or a script for bash. The result's `stdout` has both streams."""
     arguments = ["bash", "-ec", command] if isinstance(command, str) else command
     return subprocess.run(
         arguments,
@@ -117,7 +117,7 @@ def step(description):
 
 
 def run_test(test):
-    """Runs the one test of a script. Its steps build on each other, so the first failure ends it."""
+    """Runs a script's one test. Its steps build on each other, so the first failure ends it."""
     assert os.getppid() == 1, "run this in tests/deployments/sandbox, or with tools/test --slow"
     SCRATCH.mkdir()
     shutil.rmtree(LOGS, ignore_errors=True)

@@ -111,7 +111,7 @@ async fn limits_hold_and_resources_level_off() {
 /// Restarts a node now and then. Blocks its thread, so the callers must run on others.
 async fn restart_nodes(cluster: &mut Cluster, processes: &Processes, duration: Duration) {
     let started = mono_now();
-    let elapsed = || mono_now().saturating_duration_since(started);
+    let elapsed = || mono_now().since(started);
     let intervals = u32::try_from(RESTARTS.len() + 1).unwrap();
     let interval = RESTART_INTERVAL.min(duration / intervals);
     let mut due = interval;

@@ -143,7 +143,7 @@ pub(super) async fn record(
     let mut csv = File::create(csv).unwrap();
     let mut samples = Vec::new();
     let started = mono_now();
-    let elapsed = || mono_now().saturating_duration_since(started);
+    let elapsed = || mono_now().since(started);
     while elapsed() < duration {
         sleep(SAMPLE_INTERVAL).await;
         let sample = Sample::take(elapsed(), &processes, &tally);
