@@ -118,7 +118,7 @@ initResources:
 # A pod's termination grace period is the sum of these.
 termination:
   # How long a node keeps running while slots would have no quorum without it. Allow for the time
-  # that another node needs to catch up after a restart. If all pods are deleted, none of them waits.
+  # that another node needs to catch up after a restart. If all pods are deleted, they wait 10 s.
   waitSeconds: 600
   # It then spends up to `drain_timeout` (30 s) handing off its slots, and finishes its requests.
   stopSeconds: 60

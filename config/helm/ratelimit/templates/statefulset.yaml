@@ -152,8 +152,11 @@ spec:
                     }
                     ratelimitctl node ok-to-stop --wait {{ int .Values.termination.waitSeconds }}s &
                     ok_to_stop=$!
+                    # Busy pods can miss a few probes, so one look-up does not end the wait.
+                    misses=0
                     while kill -0 $ok_to_stop 2>/dev/null; do
-                      if no_pod_is_in_service; then
+                      if no_pod_is_in_service; then misses=$((misses + 1)); else misses=0; fi
+                      if [ $misses -ge 10 ]; then
                         kill $ok_to_stop
                         exit 0
                       fi
