@@ -7,6 +7,7 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
+use super::eventually;
 use super::log::Log;
 
 /// The watchdog's timeout. It is short, so that no test waits for a ping. Nothing enforces it.
@@ -38,13 +39,24 @@ impl NotifySocket {
 
     /// Waits for the first message that contains `pattern`.
     pub(crate) fn wait_for(&self, pattern: &str) -> String {
-        self.messages.wait_for(pattern).unwrap()
+        self.wait_for_after(0, pattern)
     }
 
     /// Waits for a further message that contains `pattern`.
     pub(crate) fn wait_for_next(&self, pattern: &str) {
-        let received = self.messages.len();
-        self.messages.wait_for_after(received, pattern).unwrap();
+        self.wait_for_after(self.messages.len(), pattern);
+    }
+
+    /// A [`Log`] gives up only after a silence, which the watchdog's pings would prevent.
+    fn wait_for_after(&self, from: usize, pattern: &str) -> String {
+        let mut found = None;
+        eventually(&format!("a message contains `{pattern}`"), || {
+            let received = self.messages.snapshot();
+            let mut messages = received.lines().skip(from);
+            found = messages.find(|it| it.contains(pattern)).map(str::to_owned);
+            found.is_some()
+        });
+        found.unwrap()
     }
 
     /// Returns all messages that have been sent so far.
