@@ -338,7 +338,6 @@ pub(super) fn add_routes(routes: &mut Routes, readiness: &Readiness) {
 mod tests {
     use NodeState::{Alive, Down, Draining, Left, Removed};
     use ratelimit_core::protocol::admin::OwnerRun;
-    use ratelimit_core::protocol::replicas::RingReplicas;
 
     use super::*;
 
