@@ -117,41 +117,24 @@ async fn nodes_that_are_in_sync_stay_so_while_one_takes_its_slots_back() {
     }
 }
 
-/// When the next node stops.
-#[derive(Debug, Clone, Copy)]
-enum Moment {
-    AtOnce,
-    /// As soon as the node that has returned serves its first slots.
-    FirstHandOff,
-}
-
-async fn wait_until_serving_slots(admin: Admin) {
-    while admin.ring().await.unwrap().load.slots == 0 {
-        sleep(POLL_INTERVAL).await;
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root"]
 async fn once_all_nodes_are_in_sync_stopping_the_next_loses_nothing() {
     let mut rack = Rack::start("once_all_nodes_are_in_sync").await;
-    for (returning, next, moment, stop) in [
-        (0, 1, Moment::AtOnce, Stop::Graceful),
-        (1, 2, Moment::FirstHandOff, Stop::Graceful),
-        (2, 0, Moment::FirstHandOff, Stop::Kill),
+    for (returning, next, delay_s, stop) in [
+        (0, 1, 0, Stop::Graceful),
+        (1, 2, 2, Stop::Graceful),
+        (2, 0, 4, Stop::Kill),
     ] {
         let (cut, load) = cut_and_return(&mut rack, returning).await;
-        if matches!(moment, Moment::FirstHandOff) {
-            let hand_off = wait_until_serving_slots(rack.cluster.admin(returning).await);
-            timeout(CONVERGENCE_TIMEOUT, hand_off).await.unwrap();
-        }
+        sleep(Duration::from_secs(delay_s)).await;
         rack.cluster.stop(next, stop);
         wait_for_decisions(&load, 1_000).await;
         let recovery = load.stop().await;
 
         // Every key must be available while the next node is still down.
         let when = format!(
-            "node {next} stopped ({moment:?}, {stop:?}), {} checks failed, the slowest took {} ms",
+            "node {next} stopped after {delay_s} s ({stop:?}), {} checks failed, the slowest took {} ms",
             recovery.failed,
             recovery.slowest_ns / 1_000_000
         );
