@@ -196,9 +196,10 @@ fn a_replaced_file_keeps_its_owner_group_and_mode() {
     let is_tested = |argument: &str| !argument.ends_with("DATA_DIR") && !argument.contains("demo");
     for &(argument, line, target) in WRITTEN.iter().filter(|row| is_tested(row.0)) {
         let target = dir.join(target);
-        let old_contents = format!("# policy-version: 0-0\n{POLICIES}");
+        // `policy apply` rewrites its file only if the policies change.
+        let old_contents = "# policy-version: 0-0\n[policy.api]\nlimit = \"6/hour\"\n";
         fs::create_dir(dir.join("out")).unwrap();
-        fs::write(&target, &old_contents).unwrap();
+        fs::write(&target, old_contents).unwrap();
         give_to_service(&target, 0o640);
 
         succeed(&node, dir, &format!("{line} --force"));
