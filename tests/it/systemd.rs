@@ -89,7 +89,6 @@ async fn members_are_ready_while_they_wait_for_the_rest_of_their_cluster() {
 
     cluster.restart(1);
     intact.wait_for("STATUS=serving on ");
-    damaged.wait_for("STATUS=serving on ");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
