@@ -302,6 +302,7 @@ mod tests {
             retry_after_ms: 1000,
             source: WireSource::Owner,
             receipt: None,
+            cause: None,
             limits: None,
         };
         let barrier = CommitBarrier {

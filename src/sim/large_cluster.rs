@@ -62,6 +62,7 @@ const GRANTED: WireDecision = WireDecision {
         at_ms: 0,
         tag: RefundTag([0; 4]),
     }),
+    cause: None,
     limits: None,
 };
 

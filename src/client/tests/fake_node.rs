@@ -366,6 +366,7 @@ pub(super) fn granted(remaining: u64) -> WireDecision {
         retry_after_ms: 0,
         source: WireSource::Owner,
         receipt: Some(Receipt { at_ms: 5, tag: TAG }),
+        cause: None,
         limits: None,
     }
 }

@@ -6,6 +6,7 @@
 
 pub mod address;
 mod calendar;
+mod denial_cause;
 pub mod descriptors;
 mod key_override;
 mod limit;
@@ -19,6 +20,7 @@ use std::time::Duration;
 
 use address::{AddressRange, Ipv6Prefix, longest_range};
 pub use calendar::{CalendarPeriod, TimeZone, UnknownTimeZone};
+pub use denial_cause::DenialCause;
 use descriptors::DescriptorRules;
 pub use key_override::{
     KeyOverride, OverrideEntry, OverrideLayer, OverrideLimits, ParseLayerError,

@@ -22,7 +22,8 @@ use super::routes::ReplicaRoutes;
 pub use super::usage::{WireBlock, WireUsage};
 use super::{applied_limits, bounded};
 use crate::policy::{
-    KeyOverride, Limits, OverrideChange, OverrideEntry, OverrideLayer, OverridePatch, RawLimit,
+    DenialCause, KeyOverride, Limits, OverrideChange, OverrideEntry, OverrideLayer, OverridePatch,
+    RawLimit,
 };
 use crate::types::{Decision, Grant, RefundTag, SlotTime, Source};
 
@@ -733,6 +734,9 @@ pub struct WireDecision {
     pub source: WireSource,
     /// `None` if nothing was counted.
     pub receipt: Option<Receipt>,
+    /// What has denied the request or, with `shadow_denied`, would have. A degraded decision has
+    /// no cause.
+    pub cause: Option<DenialCause>,
     /// The limits that the owner applied, if an HTTP response needs more than `limit` and
     /// `window_ms` to describe them. Only nodes are sent them.
     ///
@@ -828,6 +832,7 @@ impl From<&Decision> for WireDecision {
             receipt: decision
                 .grant
                 .map(|grant| Receipt::new(grant.at, grant.tag)),
+            cause: None,
             limits: None,
         }
     }

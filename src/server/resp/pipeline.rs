@@ -426,6 +426,7 @@ mod tests {
             retry_after_ms: slot_to_real_ms(verdict.retry_after_ms),
             source: WireSource::Owner,
             receipt: None,
+            cause: None,
             limits: None,
         };
 

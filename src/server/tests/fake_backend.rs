@@ -111,6 +111,7 @@ pub(super) fn decision(allowed: bool, limit: u64) -> WireDecision {
             at_ms: 1,
             tag: RefundTag([0; 4]),
         }),
+        cause: None,
         limits: None,
     }
 }

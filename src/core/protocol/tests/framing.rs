@@ -110,6 +110,7 @@ fn the_largest_batch_of_the_largest_decisions_fits_in_a_frame() {
             at_ms: u64::MAX,
             tag: RefundTag([u8::MAX; 4]),
         }),
+        cause: None,
         limits: None,
     };
     let denial = WireDecision {

@@ -68,6 +68,7 @@ fn headers_and_body_name_the_limit_that_decided() {
             retry_after_ms,
             source: WireSource::Owner,
             receipt: None,
+            cause: None,
             limits: Some(Box::new(limits.clone())),
         };
         let response = renderer.check(DecisionView {

@@ -98,6 +98,7 @@ pub(super) fn decision(allowed: bool, key: &str) -> WireDecision {
         retry_after_ms: 0,
         source: WireSource::Owner,
         receipt: None,
+        cause: None,
         limits: None,
     }
 }

@@ -1,0 +1,108 @@
+//! Why a check was denied.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::Limit;
+
+/// What has denied a check, or would have if it were enforced.
+///
+/// In JSON it is `{"type": "limit", "limit": "100/min"}`, or for example `{"type": "pause"}`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[non_exhaustive]
+pub enum DenialCause {
+    /// The cost did not fit into this limit.
+    Limit(Limit),
+    /// An admin has blocked the key.
+    AdminBlock,
+    /// The policy file blocks the key, or the key's tier.
+    PolicyBlock,
+    /// The key has exceeded a limit earlier, and the policy's `block_for` blocks it for a while.
+    BlockFor,
+    /// The key is paused.
+    Pause,
+}
+
+impl DenialCause {
+    /// The `type` in JSON.
+    pub const fn type_name(self) -> &'static str {
+        match self {
+            Self::Limit(_) => "limit",
+            Self::AdminBlock => "admin_block",
+            Self::PolicyBlock => "policy_block",
+            Self::BlockFor => "block_for",
+            Self::Pause => "pause",
+        }
+    }
+}
+
+/// Describes the cause to an operator, as in `limit 100/min` or `block by an admin`.
+impl fmt::Display for DenialCause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Limit(limit) => write!(f, "limit {limit}"),
+            Self::AdminBlock => f.write_str("block by an admin"),
+            Self::PolicyBlock => f.write_str("block in the policy file"),
+            Self::BlockFor => f.write_str("automatic block (block_for)"),
+            Self::Pause => f.write_str("pause"),
+        }
+    }
+}
+
+/// The form of a cause in JSON.
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "DenialCause", rename_all = "snake_case")]
+#[serde(tag = "type", content = "limit")]
+enum Readable {
+    Limit(Limit),
+    AdminBlock,
+    PolicyBlock,
+    BlockFor,
+    Pause,
+}
+
+/// The form of a cause on the wire. A limit's text is too slow to write and parse for every denial.
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "DenialCause")]
+enum Compact {
+    Limit(#[serde(with = "as_numbers")] Limit),
+    AdminBlock,
+    PolicyBlock,
+    BlockFor,
+    Pause,
+}
+
+impl Serialize for DenialCause {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if serializer.is_human_readable() {
+            Readable::serialize(self, serializer)
+        } else {
+            Compact::serialize(self, serializer)
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for DenialCause {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        if deserializer.is_human_readable() {
+            Readable::deserialize(deserializer)
+        } else {
+            Compact::deserialize(deserializer)
+        }
+    }
+}
+
+mod as_numbers {
+    use serde::{Deserialize as _, Deserializer, Serialize as _, Serializer, de};
+
+    use crate::policy::{Limit, RawLimit};
+
+    pub(super) fn serialize<S: Serializer>(limit: &Limit, to: S) -> Result<S::Ok, S::Error> {
+        RawLimit::from(*limit).serialize(to)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Limit, D::Error> {
+        Limit::try_from(RawLimit::deserialize(from)?).map_err(de::Error::custom)
+    }
+}
