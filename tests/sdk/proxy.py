@@ -92,6 +92,8 @@ def kind_of(request):
             return "probe"
         case ["v1", "check" | "batch", *_]:
             return "check"
+        case ["v1", "charge"]:
+            return "charge"
         case ["v1", "reservations"]:
             return "reserve"
         case ["v1", "reservations", _]:
@@ -104,7 +106,7 @@ def kind_of(request):
 
 def keys_of(request):
     """Returns the first key of each call in a request, or None for a call without keys."""
-    if kind_of(request) not in ("check", "reserve"):
+    if kind_of(request) not in ("check", "charge", "reserve"):
         return [None]
     if not request.body:
         return parse_qs(request.url.query).get("key", [None])
@@ -122,7 +124,7 @@ def problem_response(request, fault):
         "status": STATUSES.get(code, 503),
         "detail": "injected by the faulty proxy",
         "code": code,
-        "may_have_counted": code in MAY_HAVE_COUNTED,
+        "may_have_counted": fault.get("may_have_counted", code in MAY_HAVE_COUNTED),
     }
     if "retry_after_ms" in fault:
         problem["retry_after_ms"] = fault["retry_after_ms"]
