@@ -9,12 +9,13 @@ use ratelimit_core::api::{
     KeyBackend, KeyCall, Operation, Outcome, OverrideFilter, Page, RateLimiter, Reservation,
     ReserveCall, Stopwatch, UsageEntry, UsageFilter, UsageReport, WaitAllCall, WaitCall,
 };
+use ratelimit_core::decision::Decision;
 use ratelimit_core::policy::{
     KeyOverride, OverrideChange, OverrideEntry, OverrideLayer, OverridePatch,
 };
 use ratelimit_core::protocol::batch::CheckKind;
 use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision};
-use ratelimit_core::types::{Decision, Grant};
+use ratelimit_core::types::Grant;
 
 use crate::builder::ClientBuilder;
 use crate::driver::CallDriver;

@@ -15,7 +15,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quick_cache::sync::Cache;
-use ratelimit_core::types::{Decision, Source};
+use ratelimit_core::decision::Decision;
+use ratelimit_core::types::Source;
 
 /// The longest time for which a denial is served without contacting the node, and so the longest
 /// that the cache can hide a raised limit, a lifted block or a refund.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use ratelimit_core::api::{Check, DenialHints, Error, coop_yield};
+use ratelimit_core::decision::Decision;
 use ratelimit_core::protocol::batch::CheckKind;
 use ratelimit_core::protocol::call;
 use ratelimit_core::protocol::client::{
@@ -15,7 +16,7 @@ use ratelimit_core::protocol::client::{
     WireDecision,
 };
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_core::types::{Decision, Slot};
+use ratelimit_core::types::Slot;
 use tokio::sync::oneshot;
 
 use super::conn::{

@@ -11,10 +11,10 @@ use http::header::{CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER};
 use http::request::Parts;
 use http::{HeaderMap, Request, Response, StatusCode};
 use ratelimit_core::api::{BoxFuture, Check, CheckOptions, Error, RateLimiter};
+use ratelimit_core::decision::Decision;
 use ratelimit_core::policy::Limits;
 use ratelimit_core::types::{
-    Decision, HeaderStyle, KeyError, Quota, QuotaUsage, Source, ceil_seconds, header_key,
-    render_quotas,
+    HeaderStyle, KeyError, Quota, QuotaUsage, Source, ceil_seconds, header_key, render_quotas,
 };
 use tower_layer::Layer;
 use tower_service::Service;

@@ -18,8 +18,9 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use crossbeam::utils::CachePadded;
 use parking_lot::Mutex;
 use ratelimit_core::api::Check;
+use ratelimit_core::decision::Decision;
 use ratelimit_core::runtime::lease_clock;
-use ratelimit_core::types::{Backoff, Decision, Grant, Source};
+use ratelimit_core::types::{Backoff, Grant, Source};
 use tokio::sync::watch;
 
 use super::denial_cache::DenialId;

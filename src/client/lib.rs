@@ -81,6 +81,7 @@ pub use ratelimit_core::api::{
     ParseCursorError, RateLimiter, Reservation, ReserveCall, Reserved, SettleError, Usage,
     UsageEntry, UsageFilter, UsageReport, WaitAllCall, WaitCall, retry_after,
 };
+pub use ratelimit_core::decision::{Allowed, Decision, Denied};
 pub use ratelimit_core::policy::address::{
     AddressRange, InvalidIpv6Prefix, Ipv6Prefix, RangeError,
 };
@@ -105,8 +106,6 @@ pub use ratelimit_core::protocol::replicas::{
     SlotData, SlotEpoch, SlotView,
 };
 pub use ratelimit_core::protocol::vitals::{Bottleneck, LinkLoss, NodeVitals};
-pub use ratelimit_core::types::{
-    Allowed, ClusterVersion, Decision, Denied, Grant, KeyError, MAX_KEY_BYTES, Role, Source,
-};
+pub use ratelimit_core::types::{ClusterVersion, Grant, KeyError, MAX_KEY_BYTES, Role, Source};
 pub use ratelimit_transport::certs::{CertificateAuthority, IfExists, IssuedCert};
 pub use ratelimit_transport::tls::Credentials;

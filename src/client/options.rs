@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use ratelimit_core::api::{DEFAULT_TIMEOUT, Error};
-use ratelimit_core::types::{Decision, Source};
+use ratelimit_core::decision::Decision;
+use ratelimit_core::types::Source;
 
 use super::conn::MAX_RECONNECT_DELAY;
 

@@ -8,9 +8,10 @@ use std::{fmt, slice};
 
 use parking_lot::Mutex;
 use ratelimit_core::api::{Check, Error, Operation, Outcome, Stopwatch};
+use ratelimit_core::decision::Decision;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::telemetry::{LogThrottle, error_chain};
-use ratelimit_core::types::{Decision, Source};
+use ratelimit_core::types::Source;
 
 /// The shortest time from a warning or a recovery to the next warning.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | [`api`] | the traits and errors of the public API; atomic checks and reservations |
 //! | [`protocol`] | wire messages |
+//! | [`decision`] | the result of a check |
 //! | [`policy`] | limits, rules and address ranges |
 //! | [`routing`] | key hash, placement and slot map |
 //! | [`telemetry`] | histograms and log throttling |
@@ -12,6 +13,7 @@
 //! | [`types`] | shared value types |
 
 pub mod api;
+pub mod decision;
 pub mod policy;
 #[expect(missing_docs, clippy::missing_errors_doc, reason = "internal")]
 pub mod protocol;

@@ -12,6 +12,7 @@ use ratelimit_core::api::{
     KeyBackend, KeyCall, OverrideFilter, Page, RateLimiter, ReserveCall, UsageEntry, UsageFilter,
     UsageReport, WaitAllCall, WaitCall,
 };
+use ratelimit_core::decision::Decision;
 use ratelimit_core::policy::{
     KeyOverride, OverrideChange, OverrideEntry, OverrideLayer, OverridePatch, PolicySet,
 };
@@ -20,7 +21,7 @@ use ratelimit_core::protocol::client::{
     CheckRequest, RequestBody, ResponseBody, WaitContext, WaitRequest, WireDecision,
 };
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_core::types::{ClusterVersion, Decision, Grant};
+use ratelimit_core::types::{ClusterVersion, Grant};
 use tokio::sync::OnceCell;
 
 use crate::engine::Engine;

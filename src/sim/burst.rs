@@ -3,7 +3,7 @@
 use futures_util::future::{join, join_all};
 use ratelimit_client::Routing;
 use ratelimit_core::api::Check;
-use ratelimit_core::types::Decision;
+use ratelimit_core::decision::Decision;
 
 use super::recorder;
 use super::world::World;

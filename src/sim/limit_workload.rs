@@ -11,8 +11,9 @@ use rand::seq::IndexedRandom;
 use rand::{random_bool, random_range};
 use ratelimit_client::{Client, ClientBuilder, Routing};
 use ratelimit_core::api::{Error, Reservation};
+use ratelimit_core::decision::Decision;
 use ratelimit_core::policy::{KeyOverride, OverrideLayer, OverrideLimits, OverridePatch};
-use ratelimit_core::types::{Decision, Grant, Source};
+use ratelimit_core::types::{Grant, Source};
 
 use super::invariants::{Guarantee, KeyHistory, LimitSpec};
 use super::machine::Environment;

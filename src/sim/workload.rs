@@ -9,9 +9,10 @@ use rand::seq::IndexedRandom;
 use rand::{random_bool, random_range};
 use ratelimit_client::{Client, Routing};
 use ratelimit_core::api::{AtomicDecision, Check, Error, Reservation};
+use ratelimit_core::decision::Decision;
 use ratelimit_core::policy::{Durability, Limit};
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_core::types::{Decision, Source};
+use ratelimit_core::types::Source;
 
 use super::invariants::{GrantId, GrantRecord, PolicySpec};
 use super::machine::{Environment, variant_name};

@@ -10,8 +10,8 @@ use super::call_outcome::{Operation, Outcome};
 use super::check::Check;
 use super::error::Error;
 use super::outcome::{AtomicError, AtomicOutcome};
+use crate::decision::{Decision, Denied};
 use crate::protocol::client::CheckRequest;
-use crate::types::{Decision, Denied};
 
 /// The result of a `check_all`.
 #[derive(Debug, Clone, PartialEq, Eq)]

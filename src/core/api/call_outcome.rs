@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::check::Check;
 use super::error::Error;
-use crate::types::Decision;
+use crate::decision::Decision;
 
 /// The kind of call that an [`Outcome`] describes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

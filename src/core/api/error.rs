@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::api::{CERT_EXPIRED_HINT, CertError};
+use crate::decision::Decision;
 use crate::protocol::call::CallError;
 use crate::protocol::error::{QueueScope, WireError};
-use crate::types::{DEFAULT_HTTP_PORT, DEFAULT_QUIC_PORT, Decision, HumanDuration, KeyError};
+use crate::types::{DEFAULT_HTTP_PORT, DEFAULT_QUIC_PORT, HumanDuration, KeyError};
 
 /// The reason why a call failed. A denial is an error only for a call that waits, and otherwise a
 /// [`Decision`].
@@ -418,8 +419,8 @@ fn timeout_advice(mut address: SocketAddr) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::decision::Denied;
     use crate::protocol::error::Outage;
-    use crate::types::Denied;
 
     #[test]
     fn long_durations_are_readable() {

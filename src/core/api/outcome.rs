@@ -1,8 +1,9 @@
 //! The result of an atomic check, and which of its parts takes precedence.
 
 use super::backend::BackendError;
+use crate::decision::Decision;
 use crate::protocol::client::WireDecision;
-use crate::types::{Decision, Source};
+use crate::types::Source;
 
 /// What became of each check of an atomic check. Unless all were allowed, the grants were rolled
 /// back.

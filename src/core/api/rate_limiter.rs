@@ -12,9 +12,10 @@ use super::check::Check;
 use super::error::Error;
 use super::usage::UsageReport;
 use super::waiting::Granted;
+use crate::decision::Decision;
 use crate::policy::Limits;
 use crate::protocol::error::WireError;
-use crate::types::{Decision, Grant};
+use crate::types::Grant;
 
 /// A rate limiter: a `Client`, an embedded `Limiter`, or your own mock.
 ///
@@ -24,7 +25,8 @@ use crate::types::{Decision, Grant};
 /// ```
 /// use std::time::Duration;
 /// # use ratelimit_core::api::*;
-/// # use ratelimit_core::types::{Decision, Grant};
+/// # use ratelimit_core::decision::Decision;
+/// # use ratelimit_core::types::Grant;
 ///
 /// async fn may_upload(limiter: &impl RateLimiter, user: &str) -> Result<bool, Error> {
 ///     Ok(limiter.check("uploads", user).cost(5).await?.allowed)

@@ -154,10 +154,10 @@ mod tests {
 
     use super::*;
     use crate::api::{BoxFuture, Check, DenialHints, Reservation, ReserveCall};
+    use crate::decision::Decision;
     use crate::protocol::batch::CheckKind;
     use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision};
     use crate::protocol::error::WireError;
-    use crate::types::Decision;
 
     const SECOND: Duration = Duration::from_secs(1);
     const TTL: Duration = Duration::from_secs(60);

@@ -18,9 +18,9 @@ use super::error::Error;
 use super::handle::ReservationHandle;
 use super::renewal::{Renewal, renewal_interval};
 use super::{BoxFuture, Stopwatch};
+use crate::decision::Decision;
 use crate::policy::Limits;
 use crate::protocol::error::WireError;
-use crate::types::Decision;
 
 /// The default of [`ReserveCall::ttl`].
 pub const DEFAULT_RESERVATION_TTL: Duration = Duration::from_secs(60);

@@ -14,6 +14,7 @@ use super::backend::{KeyBackend, SharedBackend};
 use super::handle::ReservationHandle;
 use super::outcome::{AtomicError, AtomicOutcome, WireAtomicDecision};
 use super::{BoxFuture, DenialHints, coop_yield};
+use crate::decision::Decision;
 use crate::policy::RawLimit;
 use crate::protocol::batch::CheckKind;
 use crate::protocol::client::{
@@ -21,7 +22,7 @@ use crate::protocol::client::{
     WireDecision, WireSource,
 };
 use crate::protocol::error::WireError;
-use crate::types::{Decision, RefundTag};
+use crate::types::RefundTag;
 
 const TIMEOUT: Duration = Duration::from_secs(600);
 

@@ -11,9 +11,9 @@ use super::backend::{KeyBackend, SharedBackend, send};
 use super::call_outcome::Operation;
 use super::check::Check;
 use super::error::Error;
+use crate::decision::Decision;
 use crate::protocol::call;
 use crate::protocol::client::{WaitContext, WaitRequest};
-use crate::types::Decision;
 
 /// The result of a call whose turn has come. Unlike a [`Decision`], it need not be looked at.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -21,11 +21,12 @@ use super::provisional::ProvisionalDecisions;
 use super::routes::ReplicaRoutes;
 pub use super::usage::{WireBlock, WireUsage};
 use super::{applied_limits, bounded};
+use crate::decision::Decision;
 use crate::policy::{
     DenialCause, KeyOverride, Limits, OverrideChange, OverrideEntry, OverrideLayer, OverridePatch,
     RawLimit,
 };
-use crate::types::{Decision, Grant, RefundTag, SlotTime, Source};
+use crate::types::{Grant, RefundTag, SlotTime, Source};
 
 /// The maximum number of checks in one request.
 pub const MAX_BATCH_SIZE: usize = 1024;

@@ -1,4 +1,4 @@
-//! Basic types shared by all crates: ids, slots, times and decisions. This module depends on no
+//! Basic types shared by all crates: ids, slots, times and grants. This module depends on no
 //! other.
 
 mod address;
@@ -6,9 +6,9 @@ mod atomic_slot_set;
 mod backoff;
 mod byte_reader;
 mod credential;
-#[warn(missing_docs, reason = "part of the public API")]
-mod decision;
 mod durability;
+#[warn(missing_docs, reason = "part of the public API")]
+mod grant;
 mod hash;
 #[warn(missing_docs, reason = "part of the public API")]
 mod header_style;
@@ -24,6 +24,8 @@ mod rate_limit_headers;
 mod role;
 mod slot;
 mod slot_array;
+#[warn(missing_docs, reason = "part of the public API")]
+mod source;
 mod time;
 #[warn(missing_docs, reason = "part of the public API")]
 mod version;
@@ -35,10 +37,8 @@ pub use backoff::Backoff;
 pub use byte_reader::{ByteReader, MalformedBytes, put_varint};
 pub(crate) use credential::standard_spelling;
 pub use credential::{AmbiguousCredential, header_key};
-pub use decision::{
-    Allowed, Decision, Denied, Grant, GrantedPermits, RefundTag, ReservationId, Source,
-};
 pub use durability::DurabilityLevel;
+pub use grant::{Grant, GrantedPermits, RefundTag, ReservationId};
 pub use hash::{KeyHash, StateId, policy_tag};
 pub use header_style::HeaderStyle;
 pub use http::{BearerToken, InvalidToken, KeyFrom, TokenRole};
@@ -54,5 +54,6 @@ pub use slot::{
     SlotPosition, SlotRecord, SlotSet,
 };
 pub use slot_array::SlotArray;
+pub use source::Source;
 pub use time::{MonoTime, SlotTime};
 pub use version::{ClusterVersion, VersionRange};

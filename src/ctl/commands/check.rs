@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use ratelimit_config::parse_duration;
 use ratelimit_core::api::{AtomicDecision, Check, CheckOptions, Error, RateLimiter};
+use ratelimit_core::decision::Decision;
 use ratelimit_core::policy::{Limits, MAX_LIMITS};
-use ratelimit_core::types::{Decision, Source};
+use ratelimit_core::types::Source;
 use serde::Serialize;
 
 use crate::connect::Connector;

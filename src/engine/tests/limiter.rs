@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use ratelimit_core::api::{Check, Error, RateLimiter};
+use ratelimit_core::decision::Decision;
 use ratelimit_core::policy::{Durability, Limit, Policy, PolicySet};
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_core::types::Decision;
 
 use crate::{Limiter, LimiterOptions};
 

@@ -188,9 +188,9 @@ fn without_text(error: &WireError) -> WireError {
 
 #[cfg(test)]
 mod tests {
+    use ratelimit_core::decision::Decision;
     use ratelimit_core::policy::MAX_LIMITS;
     use ratelimit_core::protocol::client::MAX_BATCH_SIZE;
-    use ratelimit_core::types::Decision;
 
     use super::*;
 

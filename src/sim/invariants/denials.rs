@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 
+use ratelimit_core::decision::Decision;
 use ratelimit_core::routing::KeyHasher;
 use ratelimit_core::runtime::simulation::VerdictEvent;
-use ratelimit_core::types::{Decision, SlotTime, Source, StateId};
+use ratelimit_core::types::{SlotTime, Source, StateId};
 
 use super::PolicySpec;
 use crate::recorder::violation;

@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
+use ratelimit_core::decision::Decision;
 use ratelimit_core::policy::{Durability, MAX_LEASE_MS, OverrideLayer};
 use ratelimit_core::runtime::simulation::{LeaseChange, LeaseEvent};
-use ratelimit_core::types::{Decision, Source};
+use ratelimit_core::types::Source;
 
 use super::History;
 use crate::recorder;

@@ -16,12 +16,13 @@ use super::waiter::{WaitTimes, check_waiting, reserve_waiting};
 use super::{check_atomic_batch, reserve_atomic};
 use crate::api::target::OwnedTarget;
 use crate::api::{AtomicOutcome, BoxFuture, DenialHints, KeyBackend, ReservationHandle, Stopwatch};
+use crate::decision::Decision;
 use crate::protocol::batch::CheckKind;
 use crate::protocol::client::{
     CheckRequest, Receipt, RequestBody, ResponseBody, WaiterKind, WireDecision, WireSource,
 };
 use crate::protocol::error::WireError;
-use crate::types::{Decision, RefundTag, Source};
+use crate::types::{RefundTag, Source};
 
 const KEYS: [&str; 4] = ["a", "b", "c", "d"];
 

@@ -453,11 +453,12 @@ mod tests {
 
     use super::*;
     use crate::api::{BoxFuture, DenialHints, KeyBackend};
+    use crate::decision::Decision;
     use crate::protocol::batch::CheckKind;
     use crate::protocol::client::{Receipt, RequestBody, ResponseBody, WireDecision};
     use crate::protocol::error::WireError;
     use crate::types::RefundTag;
-    use crate::types::{Decision, Source};
+    use crate::types::Source;
 
     const MINUTE: Duration = Duration::from_secs(60);
 

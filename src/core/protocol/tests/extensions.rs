@@ -2,6 +2,7 @@
 
 use serde::Serialize;
 
+use crate::decision::Decision;
 use crate::protocol::batch::{BatchedBody, read_request};
 use crate::protocol::client::{
     CheckRequest, PolicyKey, Request, RequestBody, Response, ResponseBody, WireDecision,
@@ -9,7 +10,6 @@ use crate::protocol::client::{
 use crate::protocol::error::{Outage, WireError};
 use crate::protocol::frame::decode_extensible;
 use crate::protocol::hello::{Hello, HelloResponse, Welcome};
-use crate::types::Decision;
 
 /// A field that this release does not know.
 const NEW_FIELD: Option<&str> = Some("new");

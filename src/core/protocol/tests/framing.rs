@@ -5,6 +5,7 @@ use std::time::Duration;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
+use crate::decision::Decision;
 use crate::policy::{CalendarPeriod, KeyOverride, OverrideLayer, RawLimit};
 use crate::protocol::admin::{AdminRequest, AdminResponse};
 use crate::protocol::batch::{
@@ -20,7 +21,7 @@ use crate::protocol::frame::{
 };
 use crate::protocol::hello::{Hello, HelloResponse};
 use crate::protocol::listing::{Cursor, ListFilter, ListRequest, UsageFilter};
-use crate::types::{Decision, Grant, RefundTag, SlotTime, Source};
+use crate::types::{Grant, RefundTag, SlotTime, Source};
 use crate::types::{Slot, StateId};
 
 fn check(id: u64, keys: &[&'static str]) -> Request<'static> {

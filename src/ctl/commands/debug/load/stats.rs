@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use hdrhistogram::Histogram;
 use ratelimit_core::api::Error;
+use ratelimit_core::decision::Decision;
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_core::types::{Decision, Source};
+use ratelimit_core::types::Source;
 use serde::Serialize;
 
 use crate::error::Exit;

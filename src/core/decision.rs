@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{HumanDuration, SlotTime};
+use crate::types::{Grant, HumanDuration, Source};
 
 /// The result of a check: whether the request is allowed, and the state of the deciding limit.
 ///
@@ -139,117 +139,10 @@ impl fmt::Display for Denied {
 
 impl std::error::Error for Denied {}
 
-/// Where a [`Decision`] came from.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-#[non_exhaustive]
-pub enum Source {
-    /// The key's owner, contacted directly.
-    Owner,
-    /// The key's owner, reached through another node.
-    Forwarded,
-    /// The client's cache of denials that are still valid.
-    Cached,
-    /// A fallback, because the key's counts were unavailable: the policy's `on_failure` or the
-    /// client's `OnUnavailable`.
-    Degraded,
-    /// The policy or an override exempts the key, and nothing was counted. `limit` and `remaining`
-    /// are 2<sup>53</sup> - 1, the largest integer that every JSON parser can hold.
-    Unlimited,
-    /// The policy or an override blocks the key, and `limit` is 0. `retry_after` is the time until
-    /// the override expires, or a minute if the block has no expiry. A `block_for` block is
-    /// reported as an ordinary denial instead.
-    Blocked,
-    /// The client's lease: permits that the owner counted in
-    /// advance. `remaining` is what the owner had left at that time, plus the rest of the lease.
-    Leased,
-}
-
-impl Source {
-    /// Returns the name used in command output and metrics.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Owner => "owner",
-            Self::Forwarded => "forwarded",
-            Self::Cached => "cached",
-            Self::Degraded => "degraded",
-            Self::Unlimited => "unlimited",
-            Self::Blocked => "blocked",
-            Self::Leased => "leased",
-        }
-    }
-}
-
-impl fmt::Display for Source {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
-    }
-}
-
-/// An opaque receipt for granted permits, needed to refund them.
-///
-/// Refund a grant at most once. Refunds are not idempotent: a second one can cancel out other
-/// grants of the same key, which lets the key exceed its limit.
-///
-/// The refund is ignored if the key's slot has since moved or its owner has restarted, or if the
-/// key's sliding windows have changed. The permits then stay counted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Grant {
-    /// The slot time of the grant, which identifies its bucket.
-    #[doc(hidden)]
-    pub at: SlotTime,
-    #[doc(hidden)]
-    pub cost: u64,
-    #[doc(hidden)]
-    pub tag: RefundTag,
-}
-
-impl Grant {
-    /// Returns the number of permits that were granted.
-    pub const fn permits(&self) -> u64 {
-        self.cost
-    }
-}
-
-/// Permits that were counted together, as the algorithms know them: a [`Grant`] whose tag has been
-/// verified, or the estimate of a reservation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct GrantedPermits {
-    /// The slot time of the grant, which identifies its bucket.
-    pub at: SlotTime,
-    /// The number of permits.
-    pub cost: u64,
-}
-
-impl GrantedPermits {
-    /// `cost` permits that were granted at slot time `at`.
-    pub const fn new(at: SlotTime, cost: u64) -> Self {
-        Self { at, cost }
-    }
-
-    /// Permits whose time is unknown. Their refund takes the oldest ones that still count.
-    pub const fn oldest(cost: u64) -> Self {
-        Self::new(SlotTime::MAX, cost)
-    }
-}
-
-/// Identifies the counts to which a grant was added, so that its refund is taken from no others.
-///
-/// Nodes store counts, not single grants. Suppose that an owner restarts and loses a grant of 400,
-/// and then grants 1,000 more. Without the tag, a late refund of the 400 would leave only 600
-/// counted.
-///
-/// It is an array because its bits are random, so a varint would nearly always take a fifth byte.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct RefundTag(pub [u8; 4]);
-
-/// Identifies an open reservation among those of one key.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ReservationId(pub u64);
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::types::{RefundTag, SlotTime};
 
     #[test]
     fn into_result_turns_only_denials_into_errors() {
