@@ -4,7 +4,7 @@ use ratelimit_core::policy::Limit;
 use ratelimit_core::types::{GrantedPermits, SlotTime};
 
 use super::context::LimitContext;
-use super::verdict::Verdict;
+use super::verdict::{Blocking, Verdict};
 
 /// One key's usage of one limit.
 ///
@@ -72,7 +72,7 @@ pub(super) trait Counter {
             } else {
                 self.wait_ms(permits - demand, context)
             },
-            starts_block: false,
+            blocking: Blocking::None,
         }
     }
 }

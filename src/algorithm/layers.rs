@@ -4,7 +4,8 @@
 //! happens when a layer expires: every read skips it from then on.
 
 use ratelimit_core::policy::{
-    KeyOverride, Limits, MAX_POLICY_NAME_BYTES, OverrideLayer, OverrideLimits, Policy, TimeZone,
+    DenialCause, KeyOverride, Limits, MAX_POLICY_NAME_BYTES, OverrideLayer, OverrideLimits, Policy,
+    TimeZone,
 };
 use ratelimit_core::protocol::client::WireBlock;
 use ratelimit_core::types::{GrantedPermits, SlotTime};
@@ -38,6 +39,14 @@ pub struct KeySettings<'layers, 'policy> {
     pub tier: Option<(&'policy String, &'policy Limits)>,
     pub zone: &'policy TimeZone,
     pub reset_day: u8,
+}
+
+/// The block of a key that ends last.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LastBlock {
+    pub cause: DenialCause,
+    /// `None` if it does not expire.
+    pub expires_in_ms: Option<u64>,
 }
 
 impl Layers {
@@ -83,14 +92,14 @@ impl Layers {
     }
 
     /// A copy without the blocks that do not apply: the pause of a key that has since become
-    /// `unlimited`, and a block by a `block_for` that the policy no longer has.
+    /// `unlimited`, and a block by a `block_for` that the policy does not enforce.
     #[must_use]
     pub fn in_force(&self, policy: &Policy, file_limits: &Limits, now: SlotTime) -> Self {
         let mut layers = self.clone();
         if self.is_unlimited(policy, file_limits, now) {
             layers.lift_pause();
         }
-        if policy.block_for.is_none() {
+        if !enforces_block_for(policy) {
             layers.lift_denial_block();
         }
         layers
@@ -115,13 +124,33 @@ impl Layers {
             .map_or(0, |until| until.ms_since(now))
     }
 
-    /// The time until the layer that gives the key its limits expires, if it does.
-    pub fn limits_expire_in_ms(&self, now: SlotTime) -> Option<u64> {
-        if self.is_blocked_by_admin(now) {
-            return left_ms(self.blocks.admin_until()?, now);
-        }
-        let temporary = self.temporary.as_ref()?;
-        left_ms(temporary.expiry.time(), now).filter(|&ms| ms > 0 && temporary.limits.is_some())
+    /// Of all that blocks the key, the block that ends last. `file_limits` are those that `policy`
+    /// has for it.
+    pub fn last_block(
+        &self,
+        policy: &Policy,
+        file_limits: &Limits,
+        now: SlotTime,
+    ) -> Option<LastBlock> {
+        let blocks = self.blocks.live(now);
+        let after_denial = blocks.denial.filter(|_| enforces_block_for(policy));
+        let pause_until = blocks
+            .pause_until
+            .filter(|_| !self.is_unlimited(policy, file_limits, now));
+        let limits_until = self.blocked_limits_until(policy, file_limits, now);
+
+        // A tie goes to the later entry.
+        let ends = [
+            (DenialCause::BlockFor, after_denial.map(|block| block.until)),
+            (DenialCause::Pause, pause_until),
+            (DenialCause::PolicyBlock, limits_until),
+            (DenialCause::AdminBlock, blocks.admin_until()),
+        ];
+        let &(cause, until) = ends.iter().max_by_key(|(_, until)| *until)?;
+        Some(LastBlock {
+            cause,
+            expires_in_ms: left_ms(until?, now),
+        })
     }
 
     /// Sums up all that blocks the key. `file_limits` are those that `policy` has for it.
@@ -131,20 +160,27 @@ impl Layers {
         file_limits: &Limits,
         now: SlotTime,
     ) -> Option<WireBlock> {
-        let in_force = self.in_force(policy, file_limits, now);
-        let by_layer = in_force.blocks.live(now).until();
+        let last = self.last_block(policy, file_limits, now)?;
+        let has_blocked_limits = *self.limits(policy, file_limits, now) == Limits::BLOCKED;
+        Some(WireBlock {
+            expires_in_ms: last.expires_in_ms,
+            automatic: !has_blocked_limits && !self.is_blocked_by_admin(now),
+        })
+    }
 
-        // The limits themselves can be `blocked`, by the policy file or by a tier.
+    /// If the policy file or a tier makes the key's limits `blocked`, returns when that ends.
+    fn blocked_limits_until(
+        &self,
+        policy: &Policy,
+        file_limits: &Limits,
+        now: SlotTime,
+    ) -> Option<SlotTime> {
         let has_blocked_limits = |at| *self.limits(policy, file_limits, at) == Limits::BLOCKED;
-        let by_limits = has_blocked_limits(now).then(|| match &self.temporary {
-            Some(temporary) if !has_blocked_limits(temporary.expiry.time()) => {
+        has_blocked_limits(now).then(|| match &self.temporary {
+            Some(temporary) if !has_blocked_limits(temporary.expiry.time().max(now)) => {
                 temporary.expiry.time()
             }
             _ => SlotTime::MAX,
-        });
-        Some(WireBlock {
-            expires_in_ms: left_ms(by_layer.max(by_limits)?, now),
-            automatic: by_limits.is_none() && !self.is_blocked_by_admin(now),
         })
     }
 
@@ -355,6 +391,11 @@ impl StoredOverride {
         };
         size_of::<Self>() + limits + self.timezone.as_ref().map_or(0, String::len)
     }
+}
+
+/// In shadow mode, `block_for` only reports what it would have blocked.
+const fn enforces_block_for(policy: &Policy) -> bool {
+    policy.block_for.is_some() && !policy.shadow
 }
 
 /// Returns `None` for something that does not expire.

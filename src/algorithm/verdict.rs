@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use ratelimit_core::policy::{Limit, LimitKind, Limits};
+use ratelimit_core::policy::{DenialCause, Limit, LimitKind, Limits};
 use ratelimit_core::protocol::client::WireUsage;
 
 use super::slot_clock::slot_to_real_ms;
@@ -29,8 +29,19 @@ pub struct Verdict {
     /// Milliseconds until the same request would be granted, assuming no other grants. Zero if it
     /// was granted.
     pub retry_after_ms: u64,
-    /// Whether this denial has blocked the key, because its policy has `block_for`.
-    pub starts_block: bool,
+    /// The part that the policy's `block_for` has in a denial.
+    pub blocking: Blocking,
+}
+
+/// Whether `block_for` blocks a key, and since when.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Blocking {
+    /// The key's counts alone have decided.
+    None,
+    /// This denial has blocked the key.
+    Starts,
+    /// An earlier denial has blocked the key.
+    Continues,
 }
 
 impl Verdict {
@@ -65,6 +76,24 @@ impl Verdict {
         }
     }
 
+    /// What has denied the request. `limits` must include the deciding limit, unless that is a
+    /// sliding window, which follows from the verdict's numbers.
+    pub fn denial_cause(&self, limits: Option<&Limits>) -> Option<DenialCause> {
+        if self.blocking == Blocking::Continues {
+            return Some(DenialCause::BlockFor);
+        }
+        let is_deciding = |limit: &Limit| {
+            limit.kind() == self.kind
+                && limit.permits() == self.limit
+                && limit.window_ms() == self.window_ms
+        };
+        let deciding = match limits {
+            Some(limits) => limits.as_slice().iter().copied().find(is_deciding),
+            None => Limit::from_millis(self.limit, self.window_ms),
+        };
+        deciding.map(DenialCause::Limit)
+    }
+
     /// Turns the verdict into a denial for a key that is blocked for `blocked_ms`.
     #[must_use]
     pub fn blocked_for(self, blocked_ms: u64) -> Self {
@@ -79,6 +108,7 @@ impl Verdict {
             reset_after_ms: self.reset_after_ms.max(blocked_ms),
             replenish_after_ms,
             retry_after_ms: self.retry_after_ms.max(blocked_ms),
+            blocking: Blocking::Continues,
             ..self
         }
     }

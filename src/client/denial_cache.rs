@@ -16,6 +16,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 use ratelimit_core::decision::Decision;
+use ratelimit_core::policy::DenialCause;
 use ratelimit_core::types::Source;
 
 /// The longest time for which a denial is served without contacting the node, and so the longest
@@ -42,6 +43,7 @@ struct CachedDenial {
     limit: u64,
     window: Duration,
     remaining: u64,
+    cause: Option<DenialCause>,
 }
 
 #[derive(Debug)]
@@ -103,6 +105,7 @@ impl DenialCache {
         }
         let mut decision = Decision::new(false, denial.limit, denial.remaining, Source::Cached);
         decision.window = denial.window;
+        decision.cause = denial.cause;
         decision.reset_after = denial.reset_at.saturating_sub(now);
         decision.replenish_after = denial.replenish_at.saturating_sub(now);
         decision.retry_after = denial.retry_at.saturating_sub(now);
@@ -149,6 +152,7 @@ impl DenialCache {
             limit: decision.limit,
             window: decision.window,
             remaining: decision.remaining,
+            cause: decision.cause,
         };
         entries.insert(id, denial);
     }
@@ -210,6 +214,7 @@ mod tests {
     fn denial(retry_ms: u32) -> Decision {
         let mut decision = Decision::new(false, 100, 3, Source::Owner);
         decision.window = MS * 60_000;
+        decision.cause = Some(DenialCause::BlockFor);
         decision.retry_after = MS * retry_ms;
         decision.reset_after = MS * (retry_ms + 5);
         decision

@@ -86,9 +86,9 @@ pub use ratelimit_core::policy::address::{
     AddressRange, InvalidIpv6Prefix, Ipv6Prefix, RangeError,
 };
 pub use ratelimit_core::policy::{
-    CalendarPeriod, Durability, KeyOverride, Limit, LimitError, LimitKind, Limits, OnFailure,
-    OverrideChange, OverrideEntry, OverrideField, OverrideLayer, OverrideLimits, OverridePatch,
-    ParseLayerError,
+    CalendarPeriod, DenialCause, Durability, KeyOverride, Limit, LimitError, LimitKind, Limits,
+    OnFailure, OverrideChange, OverrideEntry, OverrideField, OverrideLayer, OverrideLimits,
+    OverridePatch, ParseLayerError,
 };
 pub use ratelimit_core::protocol::admin::{
     ActivePolicies, ActivitySample, BucketInspection, CheckCounts, ClockHealth, DiskSpace,

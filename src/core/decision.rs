@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::policy::DenialCause;
 use crate::types::{Grant, HumanDuration, Source};
 
 /// The result of a check: whether the request is allowed, and the state of the deciding limit.
@@ -41,6 +42,12 @@ pub struct Decision {
     pub source: Source,
     /// The policy is in shadow mode and would have denied the request. `allowed` is still true.
     pub shadow_denied: bool,
+    /// What has denied the request or, with `shadow_denied`, would have. `None` for any other
+    /// grant, and for a degraded decision.
+    ///
+    /// The denial that starts a `block_for` block is caused by its limit, and later ones by the
+    /// block. Of several blocks, this is the one that ends last.
+    pub cause: Option<DenialCause>,
     /// The receipt needed to refund the permits. `None` if nothing was counted: for denials
     /// (including shadow denials), peeks, checks with a cost of 0, and degraded decisions. It is not
     /// serialized.
@@ -61,6 +68,7 @@ impl Decision {
             retry_after: Duration::ZERO,
             source,
             shadow_denied: false,
+            cause: None,
             grant: None,
         }
     }
@@ -72,7 +80,7 @@ impl Decision {
     }
 
     /// Creates a decision that denies the request, for use in a mock
-    /// [`RateLimiter`](crate::api::RateLimiter).
+    /// [`RateLimiter`](crate::api::RateLimiter). It has no [`cause`](Self::cause) until you set one.
     pub const fn deny(limit: u64, retry_after: Duration) -> Self {
         Self {
             reset_after: retry_after,
@@ -85,6 +93,11 @@ impl Decision {
     /// Returns whether the decision was made without the key's counts. See [`Source::Degraded`].
     pub fn is_degraded(&self) -> bool {
         self.source == Source::Degraded
+    }
+
+    /// Returns whether a block or a pause has denied the request.
+    pub fn is_blocked(&self) -> bool {
+        !self.allowed && self.cause.is_some_and(DenialCause::is_block)
     }
 
     /// Converts a denial into an error, so that it can be propagated with `?`.
@@ -101,6 +114,7 @@ impl Decision {
             Err(Denied {
                 retry_after: self.retry_after,
                 degraded: self.is_degraded(),
+                cause: self.cause,
             })
         }
     }
@@ -124,16 +138,20 @@ pub struct Denied {
     pub retry_after: Duration,
     /// The denial was caused by an outage, not by the key's counts. See [`Source::Degraded`].
     pub degraded: bool,
+    /// See [`Decision::cause`]. Of several denied checks, that of the one with the longest wait.
+    pub cause: Option<DenialCause>,
 }
 
 impl fmt::Display for Denied {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let reason = if self.degraded {
-            "denied because the rate limiter is degraded"
-        } else {
-            "rate limit exceeded"
-        };
-        write!(f, "{reason}; retry in {}", HumanDuration(self.retry_after))
+        match self.cause {
+            Some(DenialCause::Limit(limit)) => write!(f, "rate limit exceeded: {limit}"),
+            Some(DenialCause::Pause) => f.write_str("access is paused"),
+            Some(_) => f.write_str("access is blocked"),
+            None if self.degraded => f.write_str("denied because the rate limiter is degraded"),
+            None => f.write_str("rate limit exceeded"),
+        }?;
+        write!(f, "; retry in {}", HumanDuration(self.retry_after))
     }
 }
 
@@ -152,6 +170,20 @@ mod tests {
         assert_eq!(error.to_string(), "rate limit exceeded; retry in 2 s");
         denial.source = Source::Degraded;
         assert!(denial.into_result().unwrap_err().degraded);
+    }
+
+    #[test]
+    fn the_error_of_a_denial_gives_its_cause() {
+        let limit = DenialCause::Limit("10/min".parse().unwrap());
+        for (cause, expected) in [
+            (limit, "rate limit exceeded: 10/min; retry in 2 s"),
+            (DenialCause::BlockFor, "access is blocked; retry in 2 s"),
+            (DenialCause::Pause, "access is paused; retry in 2 s"),
+        ] {
+            let mut denial = Decision::deny(10, Duration::from_secs(2));
+            denial.cause = Some(cause);
+            assert_eq!(denial.into_result().unwrap_err().to_string(), expected);
+        }
     }
 
     #[test]

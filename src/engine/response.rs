@@ -213,6 +213,7 @@ impl PendingDecision {
                 remaining: 0,
                 source: WireSource::Degraded,
                 receipt: None,
+                cause: None,
                 limits: None,
                 ..*decision
             })

@@ -429,6 +429,7 @@ mod tests {
         let denied = Denied {
             retry_after: duration,
             degraded: false,
+            cause: None,
         };
         let errors = [
             Error::Timeout {

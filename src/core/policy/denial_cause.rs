@@ -25,6 +25,11 @@ pub enum DenialCause {
 }
 
 impl DenialCause {
+    /// Whether this is a block or a pause, which denies every check however many permits remain.
+    pub const fn is_block(self) -> bool {
+        !matches!(self, Self::Limit(_))
+    }
+
     /// The `type` in JSON.
     pub const fn type_name(self) -> &'static str {
         match self {

@@ -783,6 +783,17 @@ impl Limits {
         self.all.into_iter().min_by_key(rank).unwrap_or(self.all[0])
     }
 
+    /// A limit under which a plain check of `cost` can never be granted: the smallest if the cost
+    /// exceeds it, or else a concurrency limit.
+    #[doc(hidden)]
+    pub fn never_granting(&self, cost: u64) -> Option<Limit> {
+        if cost > self.min_permits {
+            return Some(self.smallest());
+        }
+        let mut limits = self.as_slice().iter().copied();
+        limits.find(|limit| limit.algorithm == Algorithm::Concurrency)
+    }
+
     /// The longest time for which a grant counts towards any of the limits, in milliseconds. For
     /// calendar quotas and concurrency limits this is an upper bound.
     pub fn longest_window_ms(&self) -> u64 {

@@ -786,6 +786,12 @@ impl WireDecision {
         self.source != WireSource::Degraded && (self.allowed || is_hopeless)
     }
 
+    /// See [`Decision::is_blocked`].
+    #[inline]
+    pub fn is_blocked(&self) -> bool {
+        !self.allowed && self.cause.is_some_and(DenialCause::is_block)
+    }
+
     /// Whether the decision has counted its cost.
     pub const fn is_counted(&self) -> bool {
         self.receipt.is_some()
@@ -812,6 +818,7 @@ impl WireDecision {
             replenish_after: Duration::from_millis(self.replenish_after_ms),
             retry_after: Duration::from_millis(self.retry_after_ms),
             shadow_denied: self.shadow_denied,
+            cause: self.cause,
             grant: self.grant(cost),
             ..Decision::new(self.allowed, self.limit, self.remaining, self.source.into())
         }
@@ -833,7 +840,7 @@ impl From<&Decision> for WireDecision {
             receipt: decision
                 .grant
                 .map(|grant| Receipt::new(grant.at, grant.tag)),
-            cause: None,
+            cause: decision.cause,
             limits: None,
         }
     }

@@ -5,8 +5,8 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 use ratelimit_algorithm::reservation::MAX_RESERVATIONS;
-use ratelimit_algorithm::{LeaseTerms, Verdict, slot_to_real_ms, to_real_ms};
-use ratelimit_core::policy::{Limits, OnFailure};
+use ratelimit_algorithm::{Blocking, LeaseTerms, Verdict, slot_to_real_ms, to_real_ms};
+use ratelimit_core::policy::{DenialCause, Limits, OnFailure};
 use ratelimit_core::protocol::client::{Receipt, WireDecision, WireSource};
 use ratelimit_core::protocol::error::{Outage, WireError};
 use ratelimit_core::runtime::simulation::VerdictEvent;
@@ -299,6 +299,7 @@ impl Checker {
         match outcome {
             Err(NoVerdict::Blocked {
                 expires_in_ms: Some(retry_ms),
+                ..
             }) if waiter.can_wait(retry_ms) => Attempt::NotYet { retry_ms },
             Err(NoVerdict::Unusable(Unusable::Quarantined { .. } | Unusable::UntrustedClock))
                 if waiter.left_ms > 0 =>
@@ -374,15 +375,16 @@ impl Checker {
         load.await.unwrap_or(Err(StateUnavailable::StorageFailed))
     }
 
-    /// Decides for a key that is blocked for `blocked_ms`, or with `None` for one that is
-    /// unlimited.
+    /// Decides for a key that has a `block`, given as its cause and its milliseconds, or with
+    /// `None` for one that is unlimited.
     #[inline(never)]
     fn decide_uncounted(
         &self,
         policy: &ActivePolicy,
-        blocked_ms: Option<u64>,
+        block: Option<(DenialCause, u64)>,
         mode: CheckMode,
     ) -> PendingDecision {
+        let (cause, blocked_ms) = block.unzip();
         let shadow_denied = blocked_ms.is_some() && policy.policy.shadow;
         let allowed = blocked_ms.is_none() || shadow_denied;
         if mode == CheckMode::Consume {
@@ -404,7 +406,7 @@ impl Checker {
                 retry_after_ms: if allowed { 0 } else { reset_after_ms },
                 source,
                 receipt: None,
-                cause: None,
+                cause,
                 limits: None,
             }),
             barrier: None,
@@ -421,8 +423,9 @@ impl Checker {
         if limits.is_counted() {
             return None;
         }
-        let blocked_ms = (*limits == Limits::BLOCKED).then_some(BLOCKED_RETRY_MS);
-        Some(self.decide_uncounted(policy, blocked_ms, CheckMode::Consume))
+        let is_blocked = *limits == Limits::BLOCKED;
+        let block = is_blocked.then_some((DenialCause::PolicyBlock, BLOCKED_RETRY_MS));
+        Some(self.decide_uncounted(policy, block, CheckMode::Consume))
     }
 
     /// Without a quorum nothing can be counted. A key whose acknowledged counts fill its limit is
@@ -486,9 +489,12 @@ impl Checker {
                 barrier: commit_seq.map(|seq| check.confirmation(seq)),
                 ..self.decide_uncounted(check.policy, None, context.mode)
             },
-            NoVerdict::Blocked { expires_in_ms } => {
+            NoVerdict::Blocked {
+                cause,
+                expires_in_ms,
+            } => {
                 let blocked_ms = expires_in_ms.map_or(BLOCKED_RETRY_MS, slot_to_real_ms);
-                self.decide_uncounted(check.policy, Some(blocked_ms), context.mode)
+                self.decide_uncounted(check.policy, Some((cause, blocked_ms)), context.mode)
             }
             NoVerdict::Unusable(Unusable::UntrustedClock) => {
                 let reason = DegradedReason::UntrustedClock;
@@ -628,10 +634,17 @@ impl Checker {
                 reset_after_ms: 0,
                 replenish_after_ms: 0,
                 retry_after_ms: 0,
-                starts_block: false,
+                blocking: Blocking::None,
             }
         };
-        from_verdict(check, mode, Decided::new(verdict, &limits, now))
+        let mut pending = from_verdict(check, mode, Decided::new(verdict, &limits, now));
+        // The verdict is that of a free check, which another limit may have decided.
+        if let Ok(decision) = &mut pending.decision
+            && let Some(limit) = limits.never_granting(check.query.cost)
+        {
+            decision.cause = Some(DenialCause::Limit(limit));
+        }
+        pending
     }
 
     /// [`Self::degraded`] for a key of this node, whose override may be known.
@@ -783,7 +796,8 @@ fn from_verdict(check: &ResolvedCheck<'_>, mode: CheckMode, decided: Decided) ->
         commit_seq,
         limits,
     } = decided;
-    if verdict.starts_block {
+    let starts_block = verdict.blocking == Blocking::Starts;
+    if starts_block {
         check.policy.counters.record_block_started();
     }
     let shadow_denied = check.policy.policy.shadow && !verdict.granted;
@@ -801,7 +815,7 @@ fn from_verdict(check: &ResolvedCheck<'_>, mode: CheckMode, decided: Decided) ->
         to_real_ms(verdict.kind, verdict.retry_after_ms)
     };
 
-    let has_changed = counted || verdict.starts_block;
+    let has_changed = counted || starts_block;
     let barrier = commit_seq.map(|seq| {
         if has_changed {
             check.policy.barrier(seq, check.query.id.slot())
@@ -821,7 +835,11 @@ fn from_verdict(check: &ResolvedCheck<'_>, mode: CheckMode, decided: Decided) ->
             retry_after_ms,
             source: WireSource::Owner,
             receipt: tag.map(|tag| Receipt::new(at, tag)),
-            cause: None,
+            cause: if verdict.granted {
+                None
+            } else {
+                verdict.denial_cause(limits.as_deref())
+            },
             limits,
         }),
         barrier,

@@ -4,7 +4,7 @@ use ratelimit_algorithm::layout::LayoutId;
 use ratelimit_algorithm::reservation::{ReservationEntry, ReservationRequest, UnknownReservation};
 use ratelimit_algorithm::window::Bucket;
 use ratelimit_algorithm::{CostAboveLimit, KeyNameRef, LimitUsage, Verdict};
-use ratelimit_core::policy::{KeyOverride, Limits, OverrideLayer, Policy};
+use ratelimit_core::policy::{DenialCause, KeyOverride, Limits, OverrideLayer, Policy};
 use ratelimit_core::protocol::client::Cleared;
 use ratelimit_core::protocol::client::WireBlock;
 use ratelimit_core::protocol::error::KeyRefusal;
@@ -59,7 +59,7 @@ impl Decided {
     /// A verdict under `limits` that has counted nothing, and waits for no commit.
     #[inline]
     pub(crate) fn new(verdict: Verdict, limits: &Limits, at: SlotTime) -> Self {
-        // An HTTP response lists several limits by name, and spells out the one that has denied.
+        // An HTTP response lists several limits by name, and a denial has its limit as its cause.
         // `100/min` follows from the verdict's numbers, but `10/s burst 50` does not.
         let has_several = limits.as_slice().len() > 1;
         let needs_spelling = !verdict.granted && !limits.is_windows_only();
@@ -114,9 +114,11 @@ pub enum NoVerdict {
         /// The commit that confirms the key's stored override, if one is needed.
         commit_seq: Option<u64>,
     },
-    /// The key's limits deny everything.
+    /// A block or a pause denies everything.
     Blocked {
-        /// The time until the override that blocks it expires, if it does.
+        /// The block that ends last.
+        cause: DenialCause,
+        /// The time until that block expires, if it does.
         expires_in_ms: Option<u64>,
     },
     CostAboveLimit(CostAboveLimit),

@@ -65,8 +65,8 @@ fn an_unknown_field_of_a_decision_is_ignored() {
 #[test]
 fn a_decision_may_lack_its_optional_field() {
     let whole = decision(4, Some("5/min, 900/day"));
-    // `allowed`, `shadow_denied`, six numbers below 128, `source` and `receipt` have a byte each.
-    let required_fields = fields_of(&whole)[..10].to_vec();
+    // Two flags, six numbers below 128, `source`, `receipt` and `cause` have a byte each.
+    let required_fields = fields_of(&whole)[..11].to_vec();
     let sent = [Ok(required_fields), Ok(fields_of(&whole))];
     let expected = vec![Ok(decision(4, None)), Ok(whole)];
     assert_eq!(decode_results(&sent), ResponseBody::Decisions(expected));

@@ -6,7 +6,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use crate::decision::Decision;
-use crate::policy::{CalendarPeriod, KeyOverride, OverrideLayer, RawLimit};
+use crate::policy::{CalendarPeriod, DenialCause, KeyOverride, OverrideLayer, RawLimit};
 use crate::protocol::admin::{AdminRequest, AdminResponse};
 use crate::protocol::batch::{
     BadRequest, BatchedBody, CheckKind, Decisions, encode_checks, read_request,
@@ -188,6 +188,7 @@ fn a_decision_round_trips() {
         replenish_after: Duration::from_millis(1),
         retry_after: Duration::from_nanos(1),
         shadow_denied: true,
+        cause: Some(DenialCause::BlockFor),
         grant: Some(Grant {
             at: SlotTime::from_ms(77),
             cost: 5,

@@ -1,6 +1,6 @@
 //! Whether a key is blocked, and for how long: by its limits, a pause or `block_for`.
 
-use ratelimit_core::policy::Limits;
+use ratelimit_core::policy::{DenialCause, Limits};
 
 use super::effective_limits::EffectiveLimits;
 use super::locked::LockedKey;
@@ -11,7 +11,7 @@ use crate::table::record_map::RecordIndex;
 pub(crate) fn known_block(key: &mut LockedKey<'_>) -> Option<NoVerdict> {
     let found = Some(key.stripe.records().find(key.query.id)?);
     if *EffectiveLimits::of(key, found).limits() == Limits::BLOCKED {
-        return Some(blocked_by_limits(key, found));
+        return Some(last_block(key, found));
     }
     require_no_automatic_block(key, found).err()
 }
@@ -44,12 +44,17 @@ pub(super) fn is_unlimited(key: &LockedKey<'_>, index: Option<RecordIndex>) -> b
         .is_unlimited(key.query.policy, key.query.limits, key.now)
 }
 
-/// Reports that the key's limits are `blocked`. An automatic block may last longer than they.
-pub(super) fn blocked_by_limits(key: &LockedKey<'_>, index: Option<RecordIndex>) -> NoVerdict {
-    let automatic_ms = pause_ms(key, index).max(blocked_ms(key, index));
-    let limits_ms = key.layers(index).limits_expire_in_ms(key.now);
-    let expires_in_ms = limits_ms.map(|ms| ms.max(automatic_ms));
-    NoVerdict::Blocked { expires_in_ms }
+/// Reports a key that is paused, or whose limits are `blocked`. Another block may last longer.
+#[inline(never)]
+pub(super) fn last_block(key: &LockedKey<'_>, index: Option<RecordIndex>) -> NoVerdict {
+    let last = key
+        .layers(index)
+        .last_block(key.query.policy, key.query.limits, key.now)
+        .expect("the key is blocked or paused");
+    NoVerdict::Blocked {
+        cause: last.cause,
+        expires_in_ms: last.expires_in_ms,
+    }
 }
 
 /// Fails if the key is paused.
@@ -63,8 +68,7 @@ pub(super) fn require_not_paused(
         && pause_ms > 0
     {
         key.stripe.mark_recent(index);
-        let expires_in_ms = Some(pause_ms.max(blocked_ms(key, found)));
-        return Err(NoVerdict::Blocked { expires_in_ms });
+        return Err(last_block(key, found));
     }
     Ok(())
 }
@@ -77,8 +81,10 @@ pub(super) fn require_no_automatic_block(
     require_not_paused(key, found)?;
     let blocked_ms = blocked_ms(key, found);
     if blocked_ms > 0 {
-        let expires_in_ms = Some(blocked_ms);
-        return Err(NoVerdict::Blocked { expires_in_ms });
+        return Err(NoVerdict::Blocked {
+            cause: DenialCause::BlockFor,
+            expires_in_ms: Some(blocked_ms),
+        });
     }
     Ok(())
 }

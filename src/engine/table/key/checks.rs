@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ratelimit_algorithm::{Block, CostAboveLimit, LimitContext, Quarantine, Verdict};
+use ratelimit_algorithm::{Block, Blocking, CostAboveLimit, LimitContext, Quarantine, Verdict};
 use ratelimit_core::policy::Limits;
 use ratelimit_core::types::StateId;
 
@@ -150,7 +150,7 @@ fn require_counted(
         return Err(NoVerdict::Unlimited { commit_seq });
     }
 
-    Err(blocks::blocked_by_limits(key, found))
+    Err(blocks::last_block(key, found))
 }
 
 /// Like [`quarantine::require_usable`], but a block comes first. It does not depend on the counts,
@@ -244,7 +244,7 @@ fn start_block(
     overrides::change_layers(key, index, |layers| layers.impose(block, now));
     let commit_seq = key.record_change(index, StateFlags::NEEDS_FULL_COMMIT);
     let verdict = Verdict {
-        starts_block: true,
+        blocking: Blocking::Starts,
         ..verdict.blocked_for(blocked_ms)
     };
     outcomes::decided(key, verdict, limits, commit_seq)

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ratelimit_core::policy::{KeyOverride, MAX_LEASE_MS};
+use ratelimit_core::policy::{DenialCause, KeyOverride, MAX_LEASE_MS};
 use ratelimit_core::types::{GrantedPermits, NodeId, ReservationId};
 
 use super::harness::{
@@ -133,11 +133,11 @@ fn an_override_lasts_until_it_expires_however_idle_its_key_is() {
 
     node.now = ms(HOUR - 1);
     assert_eq!(node.table.evictor().sweep(node.now), 0);
-    let expires_in_ms = Some(1);
-    assert_eq!(
-        node.check(KEY, 1),
-        Err(NoVerdict::Blocked { expires_in_ms })
-    );
+    let blocked = NoVerdict::Blocked {
+        cause: DenialCause::AdminBlock,
+        expires_in_ms: Some(1),
+    };
+    assert_eq!(node.check(KEY, 1), Err(blocked));
     assert_eq!(get(&mut node), Some(block(1)));
     node.now = ms(HOUR);
     assert_eq!((usage(&mut node), get(&mut node)), (vec![(0, 5)], None));

@@ -303,6 +303,7 @@ impl EnvoyService {
             Ok(peeked) if fails_open => Ok(WireDecision {
                 source: WireSource::Degraded,
                 remaining: 0,
+                cause: None,
                 ..peeked
             }),
             _ => Err(outage),
