@@ -156,6 +156,13 @@ impl CalendarQuota {
         self.previous.iter_mut().chain([&mut self.current])
     }
 
+    /// The period at whose end the whole quota is available again.
+    fn reported_period(&self, context: &LimitContext<'_>) -> Period {
+        let state = self.advanced(context);
+        let previous = state.previous.filter(|_| state.current.used == 0);
+        previous.unwrap_or(state.current)
+    }
+
     /// The time until `period` has certainly ended.
     fn ms_until_end(&self, period: Period, context: &LimitContext<'_>) -> u64 {
         match context.calendar {
@@ -179,9 +186,12 @@ impl Counter for CalendarQuota {
 
     /// The time until the period ends, even if nothing was used in it.
     fn reset_after_ms(&self, context: &LimitContext<'_>) -> u64 {
-        let state = self.advanced(context);
-        let previous = state.previous.filter(|_| state.current.used == 0);
-        self.ms_until_end(previous.unwrap_or(state.current), context)
+        self.ms_until_end(self.reported_period(context), context)
+    }
+
+    fn resets_at_ms(&self, context: &LimitContext<'_>) -> Option<u64> {
+        let has_calendar = context.calendar.is_some();
+        has_calendar.then(|| self.reported_period(context).end_ms)
     }
 
     fn count(&mut self, cost: u64, context: &LimitContext<'_>) {

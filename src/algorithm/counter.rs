@@ -23,6 +23,11 @@ pub(super) trait Counter {
         self.expires_at().ms_since(context.now)
     }
 
+    /// The Unix time at which the usage returns to zero, if the calendar decides that.
+    fn resets_at_ms(&self, _context: &LimitContext<'_>) -> Option<u64> {
+        None
+    }
+
     /// The time until more than `remaining` of the limit's `permits` are available, or 0 if all
     /// are.
     fn replenish_after_ms(&self, permits: u64, remaining: u64, context: &LimitContext<'_>) -> u64 {

@@ -234,6 +234,7 @@ impl ExtendedState {
             limit,
             used: counter.get().used(context),
             reset_after_ms: counter.get().reset_after_ms(context),
+            resets_at_ms: counter.get().resets_at_ms(context),
         };
         let pairs = self.counters.iter().zip(limits.as_slice());
         pairs.map(usage).collect()

@@ -131,6 +131,8 @@ pub struct LimitUsage {
     pub used: u64,
     /// Milliseconds until everything counted under the limit has expired.
     pub reset_after_ms: u64,
+    /// For a calendar quota, the Unix time at which the current period ends.
+    pub resets_at_ms: Option<u64>,
 }
 
 impl From<LimitUsage> for WireUsage {
@@ -142,6 +144,7 @@ impl From<LimitUsage> for WireUsage {
             used: usage.used,
             remaining: usage.limit.permits().saturating_sub(usage.used),
             reset_after_ms: to_real_ms(usage.limit.kind(), usage.reset_after_ms),
+            resets_at_ms: usage.resets_at_ms,
         }
     }
 }

@@ -159,6 +159,7 @@ fn sample() -> Key {
         limit: "1/s burst 2".parse().unwrap(),
         used: 2,
         reset_after_ms: 0,
+        resets_at_ms: None,
     };
     let temporary = KeyOverride {
         expires_in_ms: Some(9),

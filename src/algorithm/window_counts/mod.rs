@@ -144,6 +144,7 @@ impl WindowCounts {
             limit,
             used: self.used(list, limit, now),
             reset_after_ms: self.reset_after_ms(list, limit, now),
+            resets_at_ms: None,
         };
         limits.as_slice().iter().enumerate().map(usage).collect()
     }

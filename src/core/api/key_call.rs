@@ -35,10 +35,11 @@ impl<'a> KeyCall<'a, UsageReport> {
             is_literal: false,
             operation: Box::new(move |check, _| {
                 Box::pin(async move {
-                    let (limits, block) = read_usage(backend, check.target()?, timeout).await?;
+                    let usage = read_usage(backend, check.target()?, timeout).await?;
                     Ok(UsageReport {
-                        limits: limits.iter().map(Usage::from_wire).collect(),
-                        block: block.map(Block::from_wire),
+                        limits: usage.limits.iter().map(Usage::from_wire).collect(),
+                        block: usage.block.map(Block::from_wire),
+                        tier: usage.tier,
                     })
                 })
             }),

@@ -1,13 +1,14 @@
 //! How much of its limits a key has used.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use super::backend::{BackendError, KeyBackend, send};
 use crate::policy::LimitKind;
 use crate::protocol::call;
+use crate::protocol::call::key::KeyUsage;
 use crate::protocol::client::{PolicyKey, WireBlock, WireUsage};
 
-/// A key's usage of its limits, and its block. See `Client::usage`.
+/// A key's usage of its limits, its tier and its block. See `Client::usage`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UsageReport {
@@ -16,6 +17,8 @@ pub struct UsageReport {
     pub limits: Vec<Usage>,
     /// If set, the key's checks are denied, however many permits remain.
     pub block: Option<Block>,
+    /// The tier from which the key has its limits. `None` if they are the policy's, or its own.
+    pub tier: Option<String>,
 }
 
 /// What denies all checks of a key: an admin, the policy file, `block_for` or a pause.
@@ -54,10 +57,14 @@ pub struct Usage {
     pub reset_after: Duration,
     /// The type of the limit.
     pub kind: LimitKind,
+    /// For a calendar quota, when the current period ends, even if nothing is used. `None` for the
+    /// other types.
+    pub resets_at: Option<SystemTime>,
 }
 
 impl Usage {
-    pub(super) const fn from_wire(usage: &WireUsage) -> Self {
+    pub(super) fn from_wire(usage: &WireUsage) -> Self {
+        let since_epoch = usage.resets_at_ms.map(Duration::from_millis);
         Self {
             limit: usage.limit,
             window: Duration::from_millis(usage.window_ms),
@@ -65,16 +72,17 @@ impl Usage {
             remaining: usage.remaining,
             reset_after: Duration::from_millis(usage.reset_after_ms),
             kind: usage.kind,
+            resets_at: since_epoch.and_then(|time| SystemTime::UNIX_EPOCH.checked_add(time)),
         }
     }
 }
 
-/// Reads the usage of each limit of `target`, and its block.
+/// Reads the usage of each limit of `target`, its tier and its block.
 #[doc(hidden)]
 pub async fn read_usage<E: BackendError>(
     backend: &dyn KeyBackend<E>,
     target: PolicyKey<'_>,
     timeout: Duration,
-) -> Result<(Vec<WireUsage>, Option<WireBlock>), E> {
+) -> Result<KeyUsage, E> {
     send(backend, call::key::usage(target), timeout).await
 }

@@ -583,6 +583,8 @@ pub enum ResponseBody {
         #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")]
         limits: Vec<WireUsage>,
         block: Option<WireBlock>,
+        /// The tier from which the key has its limits.
+        tier: Option<String>,
     },
     /// The usage of each limit before a `SetUsage`, in the policy's order.
     ReplacedUsage(#[serde(deserialize_with = "bounded::at_most::<_, _, MAX_BATCH_SIZE>")] Vec<u64>),

@@ -19,6 +19,8 @@ pub struct WireUsage {
     /// `type` in the HTTP API.
     #[serde(rename = "type")]
     pub kind: LimitKind,
+    /// For a calendar quota, the Unix time at which the current period ends.
+    pub resets_at_ms: Option<u64>,
 }
 extensible!(WireUsage);
 

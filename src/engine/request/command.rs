@@ -581,9 +581,11 @@ impl CommandHandler<'_> {
 }
 
 fn usage_response(usage: KeyUsage) -> ResponseBody {
-    let limits = usage.limits.into_iter().map(WireUsage::from).collect();
-    let block = usage.block;
-    ResponseBody::Usage { limits, block }
+    ResponseBody::Usage {
+        limits: usage.limits.into_iter().map(WireUsage::from).collect(),
+        block: usage.block,
+        tier: usage.tier,
+    }
 }
 
 /// The name of a policy that can have overrides. Fails for an inline policy.

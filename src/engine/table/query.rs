@@ -261,6 +261,8 @@ pub(crate) struct KeyUsage {
     /// Those beneath any block. Empty if they are `unlimited` or `blocked`.
     pub(crate) limits: Vec<LimitUsage>,
     pub(crate) block: Option<WireBlock>,
+    /// The tier from which the key has its limits.
+    pub(crate) tier: Option<String>,
 }
 
 /// A key's state, as shown to operators.

@@ -46,8 +46,9 @@ async fn charge(engine: &Engine, cost: u64) -> Result<WireDecision, WireError> {
 fn usage(engine: &Engine) -> (Vec<u64>, Option<WireBlock>) {
     let call = call::key::usage(TARGET);
     let (response, _) = execute(engine, call.request());
-    let (limits, block) = call.result(response).unwrap();
-    (limits.iter().map(|limit| limit.used).collect(), block)
+    let usage = call.result(response).unwrap();
+    let used = usage.limits.iter().map(|limit| limit.used).collect();
+    (used, usage.block)
 }
 
 #[tokio::test]

@@ -213,7 +213,11 @@ fn unlimited_and_blocked_keys_store_nothing() {
             automatic: false,
         };
         let block = (!expected).then_some(block);
-        let usage = ResponseBody::Usage { limits, block };
+        let usage = ResponseBody::Usage {
+            limits,
+            block,
+            tier: None,
+        };
         assert_eq!(response, Some((usage, None)));
     }
 }

@@ -22,6 +22,14 @@ pub struct Leased {
     pub valid_for_ms: u64,
 }
 
+/// The fields of [`ResponseBody::Usage`].
+#[derive(Debug, Clone)]
+pub struct KeyUsage {
+    pub limits: Vec<WireUsage>,
+    pub block: Option<WireBlock>,
+    pub tier: Option<String>,
+}
+
 /// The result includes the reservation's id, if any permits are counted for it.
 pub fn reserve(
     check: CheckRequest<'_>,
@@ -137,11 +145,10 @@ pub fn pause(target: PolicyKey<'_>, duration_ms: u64, literal: bool) -> ClientCa
     }
 }
 
-/// The result is the usage of each limit, and the key's block.
-pub fn usage(target: PolicyKey<'_>) -> ClientCall<'_, (Vec<WireUsage>, Option<WireBlock>)> {
+pub fn usage(target: PolicyKey<'_>) -> ClientCall<'_, KeyUsage> {
     call! {
         RequestBody::Usage { target },
-        ResponseBody::Usage { limits, block } => (limits, block),
+        ResponseBody::Usage { limits, block, tier } => KeyUsage { limits, block, tier },
     }
 }
 

@@ -1,6 +1,6 @@
 //! The usage of one limit, as both forms of `usage` print it.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use ratelimit_core::api::Usage;
 use ratelimit_core::policy::{CalendarPeriod, Limit, LimitKind};
@@ -17,6 +17,7 @@ pub(super) struct LimitUsage {
     pub(super) used: u64,
     pub(super) remaining: u64,
     pub(super) reset_after_ms: u64,
+    pub(super) resets_at_ms: Option<u64>,
 }
 
 impl LimitUsage {
@@ -37,6 +38,7 @@ impl LimitUsage {
 
 impl From<Usage> for LimitUsage {
     fn from(usage: Usage) -> Self {
+        let since_epoch = |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).ok();
         Self {
             kind: usage.kind,
             limit: usage.limit,
@@ -44,6 +46,7 @@ impl From<Usage> for LimitUsage {
             used: usage.used,
             remaining: usage.remaining,
             reset_after_ms: millis(usage.reset_after),
+            resets_at_ms: usage.resets_at.and_then(since_epoch).map(millis),
         }
     }
 }

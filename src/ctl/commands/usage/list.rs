@@ -13,7 +13,7 @@ use crate::format::{duration, escape, number, percent};
 use crate::output::{Column, Output, Page, Render};
 use crate::retry::retry;
 
-const CSV_HEADER: [&str; 10] = [
+const CSV_HEADER: [&str; 11] = [
     "policy",
     "key",
     "tier",
@@ -24,6 +24,7 @@ const CSV_HEADER: [&str; 10] = [
     "remaining",
     "share",
     "reset_after_ms",
+    "resets_at_ms",
 ];
 
 #[derive(Debug, clap::Args)]
@@ -196,6 +197,9 @@ impl Render for ListOutput {
                     usage.remaining.to_string(),
                     (usage.used as f64 / usage.limit as f64).to_string(),
                     usage.reset_after_ms.to_string(),
+                    usage
+                        .resets_at_ms
+                        .map_or_else(String::new, |ms| ms.to_string()),
                 ]
             }));
         }

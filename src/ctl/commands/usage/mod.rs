@@ -15,7 +15,7 @@ use super::check::InlineLimits;
 use super::inspect::{KeyExceptions, inspect_key};
 use crate::connect::{Connector, REQUEST_TIMEOUT};
 use crate::error::{CliError, Exit};
-use crate::format::{duration, number};
+use crate::format::{duration, escape, format_utc, number};
 use crate::output::{self, Column, Output, Page, Render};
 
 const HELP: &str = "\
@@ -146,6 +146,7 @@ impl UsageArgs {
         }
 
         output.print(&UsageOutput {
+            tier: usage.tier,
             limits,
             block,
             exceptions,
@@ -169,6 +170,7 @@ impl UsageArgs {
 
 #[derive(Debug, Serialize)]
 struct UsageOutput {
+    tier: Option<String>,
     limits: Vec<LimitUsage>,
     #[serde(skip_serializing_if = "Option::is_none")]
     block: Option<KeyBlock>,
@@ -182,6 +184,12 @@ impl Render for UsageOutput {
         if let Some(exceptions) = &self.exceptions {
             exceptions.render(page);
         }
+        if let Some(tier) = &self.tier {
+            page.line(&format!(
+                "the limits are those of the tier {}",
+                escape(tier)
+            ));
+        }
         if let Some(block) = &self.block {
             page.line(&format!("{}: every request is denied", block.describe()));
         } else if self.limits.is_empty() {
@@ -193,15 +201,23 @@ impl Render for UsageOutput {
 
         let mut columns = vec![Column::left("TYPE")];
         columns.extend(["LIMIT", "WINDOW", "USED", "REMAINING", "RESET AFTER"].map(Column::right));
+        let has_quota = self.limits.iter().any(|usage| usage.resets_at_ms.is_some());
+        if has_quota {
+            columns.push(Column::left("RESETS AT").optional(1));
+        }
         let rows = self.limits.iter().map(|usage| {
-            vec![
+            let mut row = vec![
                 usage.kind.as_str().replace('_', " "),
                 number(usage.limit),
                 usage.describe_window(),
                 number(usage.used),
                 number(usage.remaining),
                 duration(usage.reset_after_ms),
-            ]
+            ];
+            if has_quota {
+                row.push(usage.resets_at_ms.map(format_utc).unwrap_or_default());
+            }
+            row
         });
         page.table(&columns, rows);
     }

@@ -30,12 +30,14 @@ fn key_usage(
 ) -> KeyUsage {
     let limits = effective.limits();
     let layers = key.layers(found);
+    let tier = layers.settings(key.query.policy, key.now).tier;
     KeyUsage {
         limits: match limits.as_slice() {
             [] => Vec::new(),
             _ => records::state(key, found, effective).usage(limits, &effective.context),
         },
         block: layers.describe_block(key.query.policy, key.query.limits, key.now),
+        tier: tier.map(|(name, _)| name.clone()),
     }
 }
 

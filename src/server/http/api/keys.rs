@@ -86,10 +86,13 @@ async fn usage(request: ApiRequest) -> ApiResult {
         Permission::Check(policy)
     })?;
     let dispatcher = &request.api.dispatcher;
-    let (usage, block) = read_usage(dispatcher, key.target(), key.timeout).await?;
-    let limits = usage.into_iter().map(LimitUsage::from).collect();
-    let block = block.map(BlockBody::from);
-    Ok(json(StatusCode::OK, &UsageBody { limits, block }).map(Body::from))
+    let usage = read_usage(dispatcher, key.target(), key.timeout).await?;
+    let body = UsageBody {
+        tier: usage.tier,
+        limits: usage.limits.into_iter().map(LimitUsage::from).collect(),
+        block: usage.block.map(BlockBody::from),
+    };
+    Ok(json(StatusCode::OK, &body).map(Body::from))
 }
 
 /// `PUT /v1/keys/{policy}/{key}`.

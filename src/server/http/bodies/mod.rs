@@ -409,6 +409,8 @@ pub(crate) enum BatchResult<'a> {
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "Usage")]
 pub(crate) struct UsageBody {
+    /// The tier from which the key has its limits, or `null`.
+    pub(crate) tier: Option<String>,
     /// One for each limit, even while a block lies on top of them. Empty if the key's limits are
     /// `unlimited` or `blocked`.
     pub(crate) limits: Vec<LimitUsage>,
@@ -451,6 +453,9 @@ pub(crate) struct LimitUsage {
     remaining: u64,
     /// Time until the whole limit is available again, if nothing more is granted.
     reset_after_ms: u64,
+    /// For a calendar quota, when the current period ends, in milliseconds since the Unix epoch.
+    /// `null` for the other types.
+    resets_at_ms: Option<u64>,
     #[serde(rename = "type")]
     #[schemars(with = "String", extend("enum" = LimitKind::ALL))]
     kind: LimitKind,
@@ -464,6 +469,7 @@ impl From<WireUsage> for LimitUsage {
             used: usage.used,
             remaining: usage.remaining,
             reset_after_ms: usage.reset_after_ms,
+            resets_at_ms: usage.resets_at_ms,
             kind: usage.kind,
         }
     }

@@ -248,11 +248,11 @@ async fn usage_lists_every_limit_and_reaches_any_key() {
     for limit in usage["limits"].as_array_mut().unwrap() {
         assert!(limit["reset_after_ms"].take().as_u64().unwrap() > 0);
     }
-    let expected = json!({"limits": [
+    let expected = json!({"tier": null, "limits": [
         {"limit": 5, "window_ms": 3_600_000, "used": 2, "remaining": 3, "reset_after_ms": null,
-         "type": "sliding_window"},
+         "resets_at_ms": null, "type": "sliding_window"},
         {"limit": 8, "window_ms": 86_400_000, "used": 2, "remaining": 6, "reset_after_ms": null,
-         "type": "sliding_window"},
+         "resets_at_ms": null, "type": "sliding_window"},
     ]});
     assert_eq!(usage, expected);
     for (start, code) in [
