@@ -4,8 +4,8 @@
 //! happens when a layer expires: every read skips it from then on.
 
 use ratelimit_core::policy::{
-    DenialCause, KeyOverride, Limits, MAX_POLICY_NAME_BYTES, OverrideLayer, OverrideLimits, Policy,
-    TimeZone,
+    DenialCause, KeyOverride, Limits, MAX_NOTE_BYTES, MAX_POLICY_NAME_BYTES, OverrideLayer,
+    OverrideLimits, Policy, TimeZone,
 };
 use ratelimit_core::protocol::client::WireBlock;
 use ratelimit_core::types::{GrantedPermits, SlotTime};
@@ -19,6 +19,8 @@ pub struct Layers {
     blocks: Blocks,
     temporary: Option<Box<StoredOverride>>,
     permanent: Option<Box<StoredOverride>>,
+    /// The note of the admin's block. It is dropped with that block.
+    note: Option<Box<str>>,
 }
 
 /// The stored form of a [`KeyOverride`], which does not change when that message does.
@@ -55,6 +57,7 @@ impl Layers {
         blocks: Blocks::NONE,
         temporary: None,
         permanent: None,
+        note: None,
     };
 
     /// Takes each setting from the topmost layer that has it. A tier or a zone that no longer
@@ -208,8 +211,10 @@ impl Layers {
             OverrideLayer::Block => {
                 let blocks = self.blocks.live(now);
                 let until = blocks.admin_until().or_else(|| blocks.until())?;
+                let note = self.note.as_deref().filter(|_| blocks.admin.is_some());
                 Some(KeyOverride {
                     expires_in_ms: left_ms(until, now),
+                    note: note.map(str::to_owned),
                     automatic: blocks.admin.is_none(),
                     ..KeyOverride::blocked()
                 })
@@ -240,7 +245,10 @@ impl Layers {
             expiry,
         };
         match layer {
-            OverrideLayer::Block => self.blocks.admin = Some(expiry),
+            OverrideLayer::Block => {
+                self.blocks.admin = Some(expiry);
+                self.note = value.note.map(String::into_boxed_str);
+            }
             OverrideLayer::Temporary => self.temporary = Some(Box::new(stored)),
             OverrideLayer::Permanent => self.permanent = Some(Box::new(stored)),
         }
@@ -301,6 +309,9 @@ impl Layers {
 
     pub(super) fn drop_expired(&mut self, now: SlotTime) {
         self.blocks = self.blocks.live(now);
+        if self.blocks.admin.is_none() {
+            self.note = None;
+        }
         self.temporary.take_if(|stored| stored.expiry.time() <= now);
     }
 
@@ -323,11 +334,15 @@ impl Layers {
     /// The approximate memory of the layers, including this struct.
     pub(super) fn heap_bytes(&self) -> usize {
         let stored = self.bottom_up().map(StoredOverride::heap_bytes);
-        size_of::<Self>() + stored.sum::<usize>()
+        size_of::<Self>() + stored.sum::<usize>() + self.note_bytes()
     }
 
     pub(super) fn is_storable(&self) -> bool {
-        self.bottom_up().all(StoredOverride::is_storable)
+        self.note_bytes() <= MAX_NOTE_BYTES && self.bottom_up().all(StoredOverride::is_storable)
+    }
+
+    fn note_bytes(&self) -> usize {
+        self.note.as_deref().map_or(0, str::len)
     }
 }
 
@@ -370,6 +385,7 @@ impl StoredOverride {
             reset_day: self.reset_day,
             timezone: self.timezone.clone(),
             automatic: false,
+            note: None,
         })
     }
 

@@ -445,13 +445,17 @@ impl Client {
     ///
     /// ```no_run
     /// # use std::time::Duration;
-    /// # use ratelimit_client::{Client, Error, KeyOverride};
+    /// # use ratelimit_client::{Client, Error, KeyOverride, OverrideField, OverridePatch};
     /// # async fn example(admin: Client) -> Result<(), Error> {
     /// admin.set_override("api", "user-7", KeyOverride::tier("pro")).await?;
     ///
     /// // After an hour, the key is in its tier again.
     /// let block = KeyOverride::blocked().expires_in(Duration::from_secs(3600));
-    /// admin.set_override("api", "user-7", block).await?;
+    /// admin.set_override("api", "user-7", block.note("card declined")).await?;
+    ///
+    /// // A downgrade: without a tier, the key has the policy's own limits.
+    /// let no_tier = OverridePatch::default().clear(OverrideField::Tier);
+    /// admin.set_override("api", "user-7", no_tier).await?;
     /// # Ok(()) }
     /// ```
     ///

@@ -87,8 +87,8 @@ pub use ratelimit_core::policy::address::{
 };
 pub use ratelimit_core::policy::{
     CalendarPeriod, DenialCause, Durability, KeyOverride, Limit, LimitError, LimitKind, Limits,
-    OnFailure, OverrideChange, OverrideEntry, OverrideField, OverrideLayer, OverrideLimits,
-    OverridePatch, ParseLayerError,
+    MAX_NOTE_BYTES, OnFailure, OverrideChange, OverrideEntry, OverrideField, OverrideLayer,
+    OverrideLimits, OverridePatch, ParseLayerError,
 };
 pub use ratelimit_core::protocol::admin::{
     ActivePolicies, ActivitySample, BucketInspection, CheckCounts, ClockHealth, DiskSpace,

@@ -12,6 +12,9 @@ use super::limit::{Limit, LimitKind, Limits};
 use crate::protocol::extensible::extensible;
 use crate::types::HumanDuration;
 
+/// The longest [note](field@KeyOverride::note) of a block, in bytes of UTF-8.
+pub const MAX_NOTE_BYTES: usize = 200;
+
 pub(super) const EMPTY_OVERRIDE: &str =
     "the override is empty; give it limits, a tier, a reset_day or a timezone";
 
@@ -78,7 +81,7 @@ pub struct ParseLayerError;
 ///
 /// let plan = KeyOverride::tier("pro").reset_day(15);
 /// let trial = KeyOverride::limits("1000/min".parse()?).expires_in(Duration::from_secs(86_400));
-/// let block = KeyOverride::blocked();
+/// let block = KeyOverride::blocked().note("chargeback, ticket 4711");
 /// let local_midnight = KeyOverride::default().timezone("Asia/Tokyo");
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
@@ -97,6 +100,9 @@ pub struct KeyOverride {
     /// Whether this is a block that the policy's `block_for` or a pause has imposed. Such a block
     /// can be read and lifted, but not set.
     pub automatic: bool,
+    /// Why an admin has blocked the key: up to [`MAX_NOTE_BYTES`] without control characters. Only
+    /// a block can have one, and blocking the key again replaces it. Callers never see it.
+    pub note: Option<String>,
 }
 extensible!(KeyOverride);
 
@@ -155,6 +161,13 @@ impl KeyOverride {
         self
     }
 
+    /// Sets the [note of a block](field@Self::note).
+    #[must_use]
+    pub fn note(mut self, text: impl Into<String>) -> Self {
+        self.note = Some(text.into());
+        self
+    }
+
     /// Returns whether the override denies every request.
     pub fn is_block(&self) -> bool {
         matches!(&self.limits, Some(OverrideLimits::Limits(limits)) if **limits == Limits::BLOCKED)
@@ -198,6 +211,30 @@ impl KeyOverride {
         }
         if self.is_block() {
             self.require_calendar_quota(&Limits::BLOCKED)?;
+        }
+        self.validate_note()
+    }
+
+    /// Returns why the note is invalid, without quoting it.
+    #[doc(hidden)]
+    pub fn validate_note(&self) -> Result<(), String> {
+        let Some(note) = &self.note else {
+            return Ok(());
+        };
+        if !self.is_block() {
+            let reason = "only a block can have a note; send it together with the limit \
+                          `blocked`, or remove it";
+            return Err(reason.to_owned());
+        }
+        if note.len() > MAX_NOTE_BYTES {
+            return Err(format!(
+                "the note has {} bytes; shorten it to at most {MAX_NOTE_BYTES}",
+                note.len()
+            ));
+        }
+        if note.contains(char::is_control) {
+            let reason = "the note has a line break or another control character; remove it";
+            return Err(reason.to_owned());
         }
         Ok(())
     }
@@ -251,6 +288,7 @@ impl fmt::Display for KeyOverride {
                 .map(|name| format!("time zone {name}")),
             self.expires_in_ms
                 .map(|ms| format!("expires in {}", HumanDuration::from_ms(ms))),
+            self.note.as_ref().map(|note| format!("note: {note}")),
         ];
         let parts: Vec<_> = parts.into_iter().flatten().collect();
         f.write_str(&parts.join("; "))

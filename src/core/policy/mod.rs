@@ -23,7 +23,7 @@ pub use calendar::{CalendarPeriod, TimeZone, UnknownTimeZone};
 pub use denial_cause::DenialCause;
 use descriptors::DescriptorRules;
 pub use key_override::{
-    KeyOverride, OverrideEntry, OverrideLayer, OverrideLimits, ParseLayerError,
+    KeyOverride, MAX_NOTE_BYTES, OverrideEntry, OverrideLayer, OverrideLimits, ParseLayerError,
 };
 pub use limit::{
     Algorithm, BUCKETS_PER_WINDOW, Limit, LimitError, LimitKind, Limits, MAX_CONCURRENT,

@@ -17,7 +17,7 @@ use crate::pattern_key::Removal;
 
 const BLOCK_HELP: &str = "\
 Examples:
-  ratelimitctl block api user-666
+  ratelimitctl block api user-666 --note 'chargeback, ticket 4711'
   ratelimitctl block login 203.0.113.9 --for 1hour
 
 A block lies on top of the key's other overrides, and replaces only an admin's block. When it
@@ -43,6 +43,9 @@ pub(crate) struct BlockArgs {
     /// Lift the block after this time, such as 10min [default: never]
     #[arg(long = "for", value_name = "DURATION", value_parser = parse_expiry)]
     expires_in: Option<Duration>,
+    /// Say why, in up to 200 bytes; admins see the note, and callers never do
+    #[arg(long, value_name = "TEXT")]
+    note: Option<String>,
     /// Allow a key that looks like a range or a prefix; it is still one key
     #[arg(long)]
     literal: bool,
@@ -54,6 +57,7 @@ impl BlockArgs {
         let Target { policy, key } = &self.target;
         let block = KeyOverride {
             expires_in_ms,
+            note: self.note.clone(),
             ..KeyOverride::blocked()
         };
         let patch = OverridePatch::from(block).literal(self.literal);
@@ -73,6 +77,7 @@ impl BlockArgs {
                 ..self.target
             },
             expires_in_ms,
+            note: self.note,
         })?;
         Ok(Exit::Success)
     }
@@ -83,6 +88,8 @@ struct BlockOutput {
     #[serde(flatten)]
     target: Target,
     expires_in_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    note: Option<String>,
 }
 
 impl Render for BlockOutput {

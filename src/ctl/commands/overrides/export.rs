@@ -118,7 +118,7 @@ impl Render for ListOutput {
         if self.overrides.is_empty() && !self.truncated {
             return page.line("no stored overrides");
         }
-        let columns = [
+        let mut columns = vec![
             Column::left("POLICY"),
             Column::left("KEY"),
             Column::left("LAYER"),
@@ -127,8 +127,12 @@ impl Render for ListOutput {
             Column::left("TIME ZONE").optional(1),
             Column::right("EXPIRES IN"),
         ];
+        let has_notes = self.overrides.iter().any(|object| object.note.is_some());
+        if has_notes {
+            columns.push(Column::left("NOTE"));
+        }
         let rows = self.overrides.iter().map(|object| {
-            vec![
+            let mut row = vec![
                 object.policy.clone(),
                 escape(&object.key),
                 object.layer_name().to_owned(),
@@ -138,7 +142,11 @@ impl Render for ListOutput {
                     .map_or_else(String::new, |day| day.to_string()),
                 object.timezone.clone().unwrap_or_default(),
                 object.expires_in_ms.map_or_else(String::new, duration),
-            ]
+            ];
+            if has_notes {
+                row.push(object.note.as_deref().map(escape).unwrap_or_default());
+            }
+            row
         });
         page.table(&columns, rows);
         if self.truncated {

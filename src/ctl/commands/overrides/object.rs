@@ -26,6 +26,8 @@ pub(crate) struct OverrideObject {
     pub(super) timezone: Option<String>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) automatic: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) note: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,6 +68,7 @@ impl OverrideObject {
             reset_day: value.reset_day,
             timezone: value.timezone.clone(),
             automatic: value.automatic,
+            note: value.note.clone(),
         }
     }
 
@@ -86,6 +89,7 @@ impl OverrideObject {
         value.reset_day = self.reset_day;
         value.timezone.clone_from(&self.timezone);
         value.automatic = self.automatic;
+        value.note.clone_from(&self.note);
 
         let actual = value.layer();
         match self.layer {
@@ -121,6 +125,9 @@ impl OverrideObject {
         }
         if let Some(ms) = self.expires_in_ms {
             parts.push(format!("expires in {}", duration(ms)));
+        }
+        if let Some(note) = &self.note {
+            parts.push(format!("note: {}", escape(note)));
         }
         parts.retain(|part| !part.is_empty());
         parts.join("; ")
@@ -160,6 +167,10 @@ mod tests {
             (
                 KeyOverride::blocked(),
                 r#""layer":"block","limits":["blocked"]"#,
+            ),
+            (
+                KeyOverride::blocked().note("fraud"),
+                r#""layer":"block","limits":["blocked"],"note":"fraud""#,
             ),
             (
                 tier.expires_in(Duration::from_secs(2)),

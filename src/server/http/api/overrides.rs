@@ -146,12 +146,17 @@ fn to_override(body: &SetOverrideBody) -> Result<KeyOverride, ApiError> {
     {
         return invalid("`timezone` is too long to be the name of a time zone");
     }
-    Ok(KeyOverride {
+    let value = KeyOverride {
         expires_in_ms: body.expires_in_ms,
         reset_day: body.reset_day.value().copied(),
         timezone: body.timezone.value().cloned(),
+        note: body.note.clone(),
         ..value
-    })
+    };
+    match value.validate_note() {
+        Ok(()) => Ok(value),
+        Err(reason) => invalid(&reason),
+    }
 }
 
 /// Declares this module's operations.

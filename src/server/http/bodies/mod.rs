@@ -6,7 +6,9 @@ mod write_json;
 use std::borrow::Cow;
 
 use ratelimit_core::api::{DEFAULT_RESERVATION_TTL, MAX_ATOMIC_CHECKS};
-use ratelimit_core::policy::{LimitKind, MAX_LIMITS, OverrideEntry, OverrideLayer, OverrideLimits};
+use ratelimit_core::policy::{
+    LimitKind, MAX_LIMITS, MAX_NOTE_BYTES, OverrideEntry, OverrideLayer, OverrideLimits,
+};
 use ratelimit_core::protocol::client::{
     MAX_BATCH_SIZE, MAX_WAIT_MS, WireBlock, WireDecision, WireUsage,
 };
@@ -259,6 +261,10 @@ pub(crate) struct SetOverrideBody {
     #[serde(default)]
     #[schemars(with = "Option<String>")]
     pub(crate) timezone: PatchField<String>,
+    /// Why the key is blocked: up to 200 bytes without control characters, which callers never see.
+    /// Only a block can have it, and blocking the key again replaces it.
+    #[schemars(length(max = MAX_NOTE_BYTES))]
+    pub(crate) note: Option<String>,
     /// Allows a key that looks like a range or a prefix. It is still one key.
     pub(crate) literal: Option<bool>,
 }
@@ -503,6 +509,10 @@ pub(crate) struct OverrideBody {
     /// Present, and true, for a block that the policy's `block_for` or a pause has imposed.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     automatic: bool,
+    /// Why an admin has blocked the key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    note: Option<String>,
 }
 
 impl From<OverrideEntry> for OverrideBody {
@@ -523,6 +533,7 @@ impl From<OverrideEntry> for OverrideBody {
             reset_day: value.reset_day,
             timezone: value.timezone,
             automatic: value.automatic,
+            note: value.note,
         }
     }
 }
