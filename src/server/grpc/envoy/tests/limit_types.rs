@@ -42,7 +42,7 @@ async fn used(node: &TestNode, policy: &str, key: &str) -> Vec<u64> {
     let response = node
         .dispatcher()
         .command(call.request(), Duration::from_secs(60));
-    let (limits, _) = call.result(response.await).unwrap();
+    let limits = call.result(response.await).unwrap().limits;
     limits.iter().map(|limit| limit.used).collect()
 }
 
