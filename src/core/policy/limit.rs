@@ -648,6 +648,20 @@ impl fmt::Display for Limit {
     }
 }
 
+/// A limit is serialized as its text.
+impl Serialize for Limit {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&self.to_string())
+    }
+}
+
+impl<'de> Deserialize<'de> for Limit {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        text.parse().map_err(de::Error::custom)
+    }
+}
+
 fn write_rate(f: &mut fmt::Formatter<'_>, permits: u64, window_ms: u64) -> fmt::Result {
     let (unit, unit_ms) = UNITS
         .iter()
