@@ -339,7 +339,7 @@ impl Dialer {
             tracing::debug!(%error, %address, "cannot send the handshake");
         }
 
-        let mut frames = FrameBuffer::default();
+        let mut frames = FrameBuffer::with_max(frame::MAX_RESPONSE_BYTES);
         let response = read_frame(&mut recv, &mut frames, self.handshake.decode_reply)
             .await
             .map_err(|error| match (error, quic.close_reason()) {

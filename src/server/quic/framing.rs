@@ -5,7 +5,9 @@ use ratelimit_cluster::proxy::Hop;
 use ratelimit_core::protocol::batch::Decisions;
 use ratelimit_core::protocol::client::{Response, ResponseBody, WireDecision};
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_core::protocol::frame::{FrameBuffer, FrameError, encode};
+use ratelimit_core::protocol::frame::{
+    FrameBuffer, FrameError, MAX_FRAME_BYTES, MAX_RESPONSE_BYTES, encode, encode_within,
+};
 use ratelimit_core::runtime::containment::contain_append;
 use ratelimit_core::runtime::{FailPoint, fail_point};
 use ratelimit_engine::CheckResult;
@@ -55,11 +57,19 @@ enum Detail {
     Limits,
     /// The texts of errors.
     ErrorTexts,
-    /// Neither. Any batch then fits in a frame.
+    /// Neither. Any batch then fits in [`MAX_RESPONSE_BYTES`].
     Minimal,
 }
 
 impl Detail {
+    /// Only the results themselves may take more than an ordinary frame.
+    const fn max_bytes(self) -> usize {
+        match self {
+            Self::Limits | Self::ErrorTexts => MAX_FRAME_BYTES,
+            Self::Minimal => MAX_RESPONSE_BYTES,
+        }
+    }
+
     const fn reduced(self) -> Option<Self> {
         match self {
             Self::Limits => Some(Self::ErrorTexts),
@@ -86,7 +96,8 @@ impl ResponseEncoder {
             let mut detail = self.detail;
             loop {
                 let items = DecisionList { decisions, detail };
-                match (encode(&Decisions { id, items }, out), detail.reduced()) {
+                let encoded = encode_within(detail.max_bytes(), &Decisions { id, items }, out);
+                match (encoded, detail.reduced()) {
                     (Err(FrameError::TooLarge { .. }), Some(reduced)) => detail = reduced,
                     (encoded, _) => return log_failure(encoded),
                 }
@@ -112,7 +123,7 @@ impl ResponseEncoder {
             return Ok(());
         }
         response.body.remove_limits();
-        encode(&response, out)
+        encode_within(MAX_RESPONSE_BYTES, &response, out)
     }
 }
 
@@ -188,8 +199,10 @@ fn without_text(error: &WireError) -> WireError {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use ratelimit_core::decision::Decision;
-    use ratelimit_core::policy::MAX_LIMITS;
+    use ratelimit_core::policy::{DenialCause, MAX_LIMITS};
     use ratelimit_core::protocol::client::MAX_BATCH_SIZE;
 
     use super::*;
@@ -226,6 +239,20 @@ mod tests {
             let expected = ResponseBody::Decisions(decisions(2, expected));
             assert_eq!(received(hop, decisions(2, limits)), expected);
         }
+    }
+
+    #[test]
+    fn a_full_batch_of_denials_by_a_huge_limit_arrives_with_its_causes() {
+        let limit = format!("{0}/day burst {0}", u64::MAX).parse().unwrap();
+        let denial = WireDecision {
+            remaining: u64::MAX - 1,
+            window_ms: 86_400_000,
+            cause: Some(DenialCause::Limit(limit)),
+            ..WireDecision::from(&Decision::deny(u64::MAX, Duration::from_secs(3600)))
+        };
+        let sent = vec![Ok(denial); MAX_BATCH_SIZE];
+        let expected = ResponseBody::Decisions(sent.clone());
+        assert_eq!(received(Hop::Client, sent), expected);
     }
 
     #[test]

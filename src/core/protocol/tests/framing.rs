@@ -17,7 +17,8 @@ use crate::protocol::client::{
 };
 use crate::protocol::error::WireError;
 use crate::protocol::frame::{
-    FrameBuffer, FrameError, MAX_FRAME_BYTES, decode, decode_extensible, encode, encode_within,
+    FrameBuffer, FrameError, MAX_FRAME_BYTES, MAX_RESPONSE_BYTES, decode, decode_extensible,
+    encode, encode_within,
 };
 use crate::protocol::hello::{Hello, HelloResponse};
 use crate::protocol::listing::{Cursor, ListFilter, ListRequest, UsageFilter};
@@ -96,6 +97,7 @@ fn an_empty_buffer_frees_the_memory_of_a_large_frame() {
 
 #[test]
 fn the_largest_batch_of_the_largest_decisions_fits_in_a_frame() {
+    let longest_limit = format!("{0}/366day burst {0}", u64::MAX).parse().unwrap();
     let grant = WireDecision {
         allowed: true,
         shadow_denied: true,
@@ -111,7 +113,7 @@ fn the_largest_batch_of_the_largest_decisions_fits_in_a_frame() {
             at_ms: u64::MAX,
             tag: RefundTag([u8::MAX; 4]),
         }),
-        cause: None,
+        cause: Some(DenialCause::Limit(longest_limit)),
         limits: None,
     };
     let denial = WireDecision {
@@ -126,7 +128,8 @@ fn the_largest_batch_of_the_largest_decisions_fits_in_a_frame() {
             id: u64::MAX,
             body: ResponseBody::Decisions(vec![Ok(decision); MAX_BATCH_SIZE]),
         };
-        assert_eq!(encode(&response, &mut Vec::new()), Ok(()));
+        let encoded = encode_within(MAX_RESPONSE_BYTES, &response, &mut Vec::new());
+        assert_eq!(encoded, Ok(()));
     }
 }
 
