@@ -487,7 +487,7 @@ fn strictest(decisions: &[Decision]) -> Option<Decision> {
     decisions.iter().copied().max_by_key(rank)
 }
 
-/// Adds `Retry-After` for a denial, and the `RateLimit` headers of the decisions that have counts.
+/// Adds `Retry-After` for a denial, and the `RateLimit` headers of the decisions that have a quota.
 fn add_decision_headers<'a>(
     headers: &mut HeaderMap,
     policies: impl IntoIterator<Item = &'a str>,
@@ -501,7 +501,7 @@ fn add_decision_headers<'a>(
     let quotas: Vec<_> = policies
         .into_iter()
         .zip(decisions)
-        .filter(|(_, decision)| has_counts(decision))
+        .filter(|(_, decision)| has_quota(decision))
         .map(|(name, decision)| Quota {
             name,
             permits: decision.limit,
@@ -513,6 +513,7 @@ fn add_decision_headers<'a>(
                 reset_after_ms: ceil_millis(decision.reset_after),
                 replenish_after_ms: ceil_millis(decision.replenish_after),
                 retry_after_ms: retry_after(decision).map(ceil_millis),
+                is_blocked: decision.is_blocked(),
             }),
         })
         .collect();
@@ -524,11 +525,12 @@ fn add_decision_headers<'a>(
     });
 }
 
-const fn has_counts(decision: &Decision) -> bool {
-    !matches!(
-        decision.source,
-        Source::Degraded | Source::Unlimited | Source::Blocked
-    )
+const fn has_quota(decision: &Decision) -> bool {
+    match decision.source {
+        Source::Degraded | Source::Unlimited => false,
+        Source::Blocked => !decision.allowed,
+        _ => true,
+    }
 }
 
 fn add_retry_after(headers: &mut HeaderMap, retry_after: Duration) {

@@ -39,16 +39,22 @@ pub struct QuotaUsage {
     pub replenish_after_ms: u64,
     /// Set if the request was denied.
     pub retry_after_ms: Option<u64>,
+    /// Whether a block or a pause has denied it.
+    pub is_blocked: bool,
 }
 
 impl<N> Quota<N> {
-    /// Sorts the quota that constrains the client most first: the denial with the longest wait, or
-    /// else the one with the fewest permits remaining.
+    fn is_blocked(&self) -> bool {
+        self.usage.is_some_and(|usage| usage.is_blocked)
+    }
+
+    /// Sorts the quota that constrains the client most first: a block, then the denial with the
+    /// longest wait, or else the one with the fewest permits remaining.
     fn slack(&self) -> impl Ord {
         let usage = self
             .usage
             .map(|usage| (Reverse(usage.retry_after_ms), usage.remaining));
-        (usage.is_none(), usage, self.permits)
+        (!self.is_blocked(), usage.is_none(), usage, self.permits)
     }
 }
 
@@ -56,6 +62,9 @@ impl<N> Quota<N> {
 ///
 /// The IETF headers list all `quotas`, but only the tightest of those that share a name. The
 /// `X-RateLimit` headers describe the tightest of all.
+///
+/// If any quota is blocked, the usage of the others is left out, because the client cannot spend
+/// their permits.
 pub fn render_quotas<N: Display + PartialEq>(
     quotas: &[Quota<N>],
     style: HeaderStyle,
@@ -90,6 +99,7 @@ fn ietf_values<N: Display + PartialEq>(
     let mut policies = String::with_capacity(VALUE_CAPACITY);
     let mut usages = String::with_capacity(VALUE_CAPACITY);
     let separator = |list: &str| if list.is_empty() { "" } else { ", " };
+    let has_block = quotas.iter().any(Quota::is_blocked);
     for (index, quota) in quotas.iter().enumerate() {
         // Of the quotas that share a name, list only the tightest. A tie goes to the first.
         let is_superseded = quotas.iter().enumerate().any(|(other_index, other)| {
@@ -107,7 +117,7 @@ fn ietf_values<N: Display + PartialEq>(
         } else if quota.window_ms > 0 && quota.window_ms.is_multiple_of(1000) {
             write!(policies, ";w={}", quota.window_ms / 1000)?;
         }
-        if let Some(usage) = quota.usage {
+        if let Some(usage) = quota.usage.filter(|usage| usage.is_blocked || !has_block) {
             let remaining = usage.remaining.min(MAX_INTEGER);
             // The draft says that `Retry-After` should not be earlier than `t`.
             let seconds = ceil_seconds(usage.retry_after_ms.unwrap_or(usage.replenish_after_ms));
@@ -140,6 +150,7 @@ mod tests {
                 reset_after_ms: 59_001,
                 replenish_after_ms: 5001,
                 retry_after_ms,
+                is_blocked: false,
             }),
         }
     }
@@ -200,6 +211,30 @@ mod tests {
         );
         assert!(render(HeaderStyle::None, &denied).is_empty());
         assert!(render(HeaderStyle::Both, &[]).is_empty());
+    }
+
+    #[test]
+    fn a_block_hides_the_permits_of_other_quotas() {
+        let mut blocked = quota("user", 0, Some(2000));
+        blocked.permits = 0;
+        blocked.window_ms = 0;
+        blocked.usage.as_mut().unwrap().is_blocked = true;
+        let quotas = [
+            quota("address", 4, None),
+            quota("team", 2, Some(7000)),
+            quota("user", 3, Some(9000)),
+            blocked,
+        ];
+        assert_eq!(
+            render(HeaderStyle::Both, &quotas),
+            [
+                "ratelimit-policy: \"address\";q=5;w=60, \"team\";q=5;w=60, \"user\";q=0",
+                "ratelimit: \"user\";r=0;t=2",
+                "x-ratelimit-limit: 0",
+                "x-ratelimit-remaining: 0",
+                "x-ratelimit-reset: 60",
+            ]
+        );
     }
 
     #[test]

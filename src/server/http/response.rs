@@ -7,7 +7,7 @@ use bytes::Bytes;
 use http::StatusCode;
 use http::header::{HeaderName, HeaderValue};
 use ratelimit_core::api::WireAtomicDecision;
-use ratelimit_core::policy::{Limit, LimitKind, Limits};
+use ratelimit_core::policy::{DenialCause, Limit, LimitKind, Limits};
 use ratelimit_core::protocol::client::{CheckRequest, WireDecision, WireSource};
 use ratelimit_core::types::{
     HeaderStyle, HumanDuration, Quota, QuotaUsage, ceil_seconds, render_quotas,
@@ -119,20 +119,14 @@ fn denial<'a, T>(
     let mut detail = String::new();
     let mut violated_policies = Vec::new();
     for view in views.filter(|view| !view.decision.allowed) {
-        let policy = view.policy;
-        let limit = view.deciding_limit();
-        let name = view.quota_name(limit).to_string();
-        if violated_policies.contains(&name) {
-            continue;
+        let name = view.quota_name(view.deciding_limit()).to_string();
+        if !violated_policies.contains(&name) {
+            violated_policies.push(name);
         }
-        violated_policies.push(name);
-        let as_window = Limit::from_millis(view.decision.limit, view.decision.window_ms);
-        match (limit.or(as_window), view.decision.limit) {
-            (Some(limit), _) => write!(detail, "policy `{policy}` allows {limit}; "),
-            (None, 0) => write!(detail, "policy `{policy}` blocks this key; "),
-            (None, permits) => write!(detail, "policy `{policy}` limits this key to {permits}; "),
+        let reason = view.denial_reason();
+        if !detail.contains(&reason) {
+            detail.push_str(&reason);
         }
-        .expect("writing to a string cannot fail");
     }
 
     let retry_after = Duration::from_secs(ceil_seconds(retry_after_ms));
@@ -194,6 +188,17 @@ impl<'policy, 'decision> DecisionView<'policy, 'decision> {
         DecisionBody::new(self.policy, self.decision, limits)
     }
 
+    /// One clause of a denial's `detail`. It shows neither the key nor a note.
+    fn denial_reason(self) -> String {
+        let policy = self.policy;
+        match self.decision.cause {
+            Some(DenialCause::Limit(limit)) => format!("policy `{policy}` allows {limit}; "),
+            Some(DenialCause::Pause) => format!("this key is paused under policy `{policy}`; "),
+            Some(_) => format!("this key is blocked under policy `{policy}`; "),
+            None => format!("policy `{policy}` denies this request; "),
+        }
+    }
+
     /// The key's limits, if the owner has listed them.
     fn listed_limits(self) -> &'decision [Limit] {
         self.decision
@@ -225,6 +230,7 @@ impl<'policy, 'decision> DecisionView<'policy, 'decision> {
             reset_after_ms: decision.reset_after_ms,
             replenish_after_ms: decision.replenish_after_ms,
             retry_after_ms: (!decision.allowed).then_some(decision.retry_after_ms),
+            is_blocked: decision.is_blocked(),
         };
 
         let listed = self.listed_limits().iter().map(move |&limit| Quota {
@@ -236,16 +242,16 @@ impl<'policy, 'decision> DecisionView<'policy, 'decision> {
         });
 
         // If the deciding limit is not listed, describe it by the decision's numbers.
-        let is_counted = !matches!(
-            decision.source,
-            WireSource::Degraded | WireSource::Unlimited | WireSource::Blocked
-        );
-
-        let unlisted = (is_counted && deciding.is_none()).then(|| Quota {
+        let has_quota = match decision.source {
+            WireSource::Degraded | WireSource::Unlimited => false,
+            WireSource::Blocked => !decision.allowed,
+            WireSource::Owner | WireSource::Forwarded | WireSource::Cached => true,
+        };
+        let unlisted = (has_quota && deciding.is_none()).then(|| Quota {
             name: self.quota_name(None),
             permits: decision.limit,
             window_ms: decision.window_ms,
-            is_concurrency: decision.window_ms == 0,
+            is_concurrency: decision.window_ms == 0 && decision.limit > 0,
             usage: Some(usage),
         });
         listed.chain(unlisted)

@@ -109,7 +109,7 @@ async fn summary(service: &mut impl TestService, key: Option<&str>) -> [String; 
 }
 
 #[tokio::test]
-async fn unlimited_and_blocked_keys_get_no_rate_limit_headers() {
+async fn an_unlimited_key_has_no_quota_and_a_blocked_one_has_no_permits() {
     let mut policy = Policy::new(Limits::BLOCKED);
     policy.exact.insert("partner".into(), Limits::UNLIMITED);
     let server = Server::start([("api", policy)]).unwrap();
@@ -122,7 +122,7 @@ async fn unlimited_and_blocked_keys_get_no_rate_limit_headers() {
     );
     assert_eq!(
         summary(&mut service, Some("other")).await,
-        ["429", "", "", "_"]
+        ["429", "\"api\";r=0;t=_", "\"api\";q=0", "_"]
     );
 }
 

@@ -253,7 +253,7 @@ impl EnvoyService {
             let (check, result, was_peek) = match action {
                 DescriptorAction::Unmatched => return DescriptorOutcome::allowed(),
                 DescriptorAction::Unlimited => return DescriptorOutcome::unlimited(),
-                DescriptorAction::Blocked => return DescriptorOutcome::blocked(None),
+                DescriptorAction::Blocked => return DescriptorOutcome::blocked("blocked", None),
                 DescriptorAction::Report(check) => (check, reported.next(), false),
                 DescriptorAction::Consume(check) => (check, decided.next(), denied_early),
                 DescriptorAction::Refund(check) => (check, after_refunds.next(), true),

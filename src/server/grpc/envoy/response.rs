@@ -30,6 +30,8 @@ struct DecidingLimit {
     window_ms: u64,
     /// The key's counts were unavailable, so its usage is unknown.
     degraded: bool,
+    /// A block or a pause has denied the descriptor.
+    is_blocked: bool,
     reset_after_ms: u64,
     replenish_after_ms: u64,
     /// Set if the descriptor is denied and can be retried.
@@ -57,15 +59,16 @@ impl DescriptorOutcome {
 
     /// Reports a limit of zero, like Envoy's reference service. Without `retry_after_ms` it resets
     /// in a day, because a client that gets no reset time retries immediately.
-    pub(super) fn blocked(retry_after_ms: Option<u64>) -> Self {
+    pub(super) fn blocked(policy: &str, retry_after_ms: Option<u64>) -> Self {
         Self {
             over_limit: true,
             remaining: 0,
             limit: Some(DecidingLimit {
-                policy: "blocked".to_owned(),
+                policy: policy.to_owned(),
                 permits: 0,
                 window_ms: DAY_MS,
                 degraded: false,
+                is_blocked: true,
                 reset_after_ms: retry_after_ms.unwrap_or(DAY_MS),
                 replenish_after_ms: retry_after_ms.unwrap_or(DAY_MS),
                 retry_after_ms,
@@ -81,7 +84,7 @@ impl DescriptorOutcome {
                 return if decision.allowed {
                     Self::allowed()
                 } else {
-                    Self::blocked(Some(decision.retry_after_ms))
+                    Self::blocked(policy, Some(decision.retry_after_ms))
                 };
             }
             Ok(decision) => Some(DecidingLimit::new(policy, decision)),
@@ -90,6 +93,7 @@ impl DescriptorOutcome {
                 permits: 0,
                 window_ms: 0,
                 degraded: true,
+                is_blocked: false,
                 reset_after_ms: 0,
                 replenish_after_ms: 0,
                 retry_after_ms: error.retry_after_ms(),
@@ -140,6 +144,7 @@ impl DecidingLimit {
             permits: decision.limit,
             window_ms: decision.window_ms,
             degraded: decision.source == WireSource::Degraded,
+            is_blocked: decision.is_blocked(),
             reset_after_ms,
             replenish_after_ms: decision.replenish_after_ms,
             retry_after_ms: Some(decision.retry_after_ms).filter(|&ms| ms > 0),
@@ -235,7 +240,12 @@ fn response_headers(outcomes: &[DescriptorOutcome], style: HeaderStyle) -> Vec<H
         .map(|(outcome, limit)| Quota {
             name: limit.policy.as_str(),
             permits: limit.permits,
-            window_ms: limit.window_ms,
+            // A limit of zero has a window only because Envoy's status needs a unit.
+            window_ms: if limit.permits == 0 {
+                0
+            } else {
+                limit.window_ms
+            },
             is_concurrency: limit.window_ms == 0,
             usage: Some(QuotaUsage {
                 remaining: outcome.remaining,
@@ -244,6 +254,7 @@ fn response_headers(outcomes: &[DescriptorOutcome], style: HeaderStyle) -> Vec<H
                 retry_after_ms: outcome
                     .over_limit
                     .then(|| limit.retry_after_ms.unwrap_or(limit.reset_after_ms)),
+                is_blocked: limit.is_blocked,
             }),
         })
         .collect();
@@ -313,6 +324,7 @@ mod tests {
                 permits: 5,
                 window_ms: 60_000,
                 degraded: false,
+                is_blocked: false,
                 reset_after_ms,
                 replenish_after_ms: 1000,
                 retry_after_ms,

@@ -7,7 +7,8 @@ use std::borrow::Cow;
 
 use ratelimit_core::api::{DEFAULT_RESERVATION_TTL, MAX_ATOMIC_CHECKS};
 use ratelimit_core::policy::{
-    LimitKind, MAX_LIMITS, MAX_NOTE_BYTES, OverrideEntry, OverrideLayer, OverrideLimits,
+    DenialCause, LimitKind, MAX_LIMITS, MAX_NOTE_BYTES, OverrideEntry, OverrideLayer,
+    OverrideLimits,
 };
 use ratelimit_core::protocol::client::{
     MAX_BATCH_SIZE, MAX_WAIT_MS, WireBlock, WireDecision, WireUsage,
@@ -322,7 +323,7 @@ pub(crate) struct DecisionBody<'a> {
     limit: u64,
     /// The window of that limit, the time that an empty token bucket takes to refill, or the
     /// longest length of a calendar period. 0 for a concurrency limit, and for an unlimited or
-    /// blocked key, which the headers omit.
+    /// blocked key.
     window_ms: u64,
     /// Permits remaining under that limit.
     remaining: u64,
@@ -340,6 +341,11 @@ pub(crate) struct DecisionBody<'a> {
     source: Source,
     /// The policy is in shadow mode and would have denied.
     shadow_denied: bool,
+    /// What has denied the check or, with `shadow_denied`, would have. Absent for any other grant,
+    /// and for a degraded decision.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "CauseSchema")]
+    cause: Option<DenialCause>,
     /// The items of `RateLimit-Policy`, if the key has several limits: those of its override, its
     /// tier or the policy file. Otherwise the only item is the deciding limit, named after its
     /// policy.
@@ -360,8 +366,36 @@ impl<'a> DecisionBody<'a> {
             retry_after_ms: decision.retry_after_ms,
             source: decision.source.into(),
             shadow_denied: decision.shadow_denied,
+            cause: decision.cause,
             limits,
         }
+    }
+}
+
+/// Describes how a [`DenialCause`] is serialized.
+pub(crate) enum CauseSchema {}
+
+impl JsonSchema for CauseSchema {
+    fn schema_name() -> Cow<'static, str> {
+        "Cause".into()
+    }
+
+    fn json_schema(_: &mut SchemaGenerator) -> Schema {
+        json_schema!({
+            "type": "object",
+            "description": "What has denied a check. Treat an unknown type like a block.",
+            "properties": {
+                "type": {
+                    "type": "string",
+                    "enum": ["limit", "admin_block", "policy_block", "block_for", "pause"],
+                },
+                "limit": {
+                    "type": "string",
+                    "description": "For the type `limit`, the limit, such as 100/min.",
+                },
+            },
+            "required": ["type"],
+        })
     }
 }
 

@@ -22,6 +22,9 @@ impl WriteJson for DecisionBody<'_> {
         write_after(out, r#","retry_after_ms":"#, &self.retry_after_ms);
         write_after(out, r#","source":"#, &self.source);
         write_after(out, r#","shadow_denied":"#, &self.shadow_denied);
+        if let Some(cause) = &self.cause {
+            write_after(out, r#","cause":"#, cause);
+        }
         if !self.limits.is_empty() {
             write_after(out, r#","limits":"#, &self.limits);
         }
@@ -78,6 +81,7 @@ fn write_after(out: &mut Vec<u8>, prefix: &str, value: &impl Serialize) {
 
 #[cfg(test)]
 mod tests {
+    use ratelimit_core::policy::DenialCause;
     use ratelimit_core::types::Source;
 
     use super::*;
@@ -86,7 +90,7 @@ mod tests {
 
     #[test]
     fn output_equals_that_of_serde() {
-        let decision = |limits| DecisionBody {
+        let decision = |cause, limits| DecisionBody {
             policy: "a \"quoted\" name",
             allowed: true,
             limit: u64::MAX,
@@ -97,6 +101,7 @@ mod tests {
             retry_after_ms: 5,
             source: Source::Forwarded,
             shadow_denied: false,
+            cause,
             limits,
         };
         let limit = NamedLimit {
@@ -107,7 +112,10 @@ mod tests {
         let decided = BatchResult::Decided(DecisionsBody {
             allowed: false,
             retry_after_ms: 7,
-            decisions: vec![decision(Vec::new()), decision(vec![limit])],
+            decisions: vec![
+                decision(None, Vec::new()),
+                decision(Some(DenialCause::Pause), vec![limit]),
+            ],
         });
         let failed = BatchResult::Failed(bad_request("why").into_body(()));
         let batch = BatchResults {

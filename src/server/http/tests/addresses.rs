@@ -75,7 +75,7 @@ async fn addresses_in_the_query_the_body_and_the_path_are_grouped_alike() {
 }
 
 #[tokio::test]
-async fn unlimited_and_blocked_keys_have_no_quota() {
+async fn unlimited_and_blocked_keys_have_no_limits() {
     let node = start(POLICIES);
     for (key, status, source, retry_after, is_blocked) in [
         ("partner", 200, "unlimited", None, false),
@@ -86,8 +86,9 @@ async fn unlimited_and_blocked_keys_have_no_quota() {
             assert_eq!(reply.status, status);
             assert_eq!(reply.header("retry-after"), retry_after);
             assert_eq!(reply.json()["source"], source);
-            let mut names = reply.headers.keys();
-            assert!(!names.any(|name| name.contains("ratelimit")), "{reply:?}");
+            let quota = is_blocked.then_some("\"api\";q=0");
+            assert_eq!(reply.header("ratelimit-policy"), quota);
+            assert_eq!(reply.header("ratelimit").is_some(), is_blocked);
         }
         let usage = node
             .send(&format!("GET /v1/keys/api/{key}"), &[])

@@ -266,17 +266,25 @@ async fn usage_lists_every_limit_and_reaches_any_key() {
 }
 
 #[tokio::test]
-async fn unlimited_and_blocked_keys_are_left_out_of_the_headers() {
+async fn an_unlimited_key_is_left_out_of_the_headers_and_a_blocked_one_has_no_permits() {
     let overrides = r#"override = { friend = "unlimited", foe = "blocked" }"#;
     let policies = format!("{POLICIES}policy.listed = {{ limit = \"1/day\", {overrides} }}");
     let node = TestNode::start(&policies);
-    for (key, source, status) in [("friend", "unlimited", 200), ("foe", "blocked", 429)] {
+    for (key, source, status, expected) in [
+        ("friend", "unlimited", 200, r#""user";q=100;w=86400"#),
+        (
+            "foe",
+            "blocked",
+            429,
+            r#""user";q=100;w=86400, "listed";q=0"#,
+        ),
+    ] {
         let request = json!({"checks": [check("user", "u", 1), check("listed", key, 5)]});
         let reply = node.post("/v1/check", &request).await;
         assert_eq!(reply.status, status);
         assert_eq!(reply.json()["decisions"][1]["source"], source);
         let policies = reply.header("ratelimit-policy");
-        assert_eq!(policies, Some("\"user\";q=100;w=86400"));
+        assert_eq!(policies, Some(expected));
     }
     assert_eq!(node.used("user/u").await, [1]);
 }

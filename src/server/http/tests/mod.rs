@@ -4,6 +4,7 @@ mod access;
 mod addresses;
 mod atomic_checks;
 mod bad_input;
+mod causes;
 mod checks;
 mod cluster;
 mod connections;

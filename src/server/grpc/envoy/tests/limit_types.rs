@@ -17,6 +17,7 @@ const LIMITS: &str = r#"
     policy.tokens.limits = ["1000/hour", "20000/30day"]
     [[envoy]]
     domain = "edge"
+    headers = "ietf"
     rule = [
         { match = [{ key = "user" }], policy = "api" },
         { match = [{ key = "bucket" }], policy = "bucket" },
@@ -125,6 +126,17 @@ async fn stored_overrides_apply() {
     let blocked = call(&node, &["user=foe"], 1).await.unwrap();
     let reset = blocked.statuses[0].duration_until_reset.as_ref().unwrap();
     assert!((1..=3700).contains(&reset.seconds), "{reset:?}");
+}
+
+#[tokio::test]
+async fn the_headers_of_a_blocked_key_name_its_policy_and_show_no_permits() {
+    let node = TestNode::start(LIMITS).await;
+    set_override(&node, "foe", KeyOverride::blocked()).await;
+    let response = call(&node, &["bucket=a", "user=foe"], 1).await.unwrap();
+    let headers = response.response_headers_to_add.iter();
+    let values: Vec<_> = headers.map(|header| header.value.as_str()).collect();
+    let policies = r#""bucket";q=24;w=86400, "api";q=0"#;
+    assert_eq!(values, [policies, r#""api";r=0;t=60"#, "60"]);
 }
 
 #[tokio::test]

@@ -452,14 +452,14 @@ async fn headers_list_every_policy_and_describe_the_tightest_limit() {
     let above = headers_of(&call(&node, &["remote_address=3"], 11).await.unwrap());
     assert_eq!(above[3], ("x-ratelimit-remaining".into(), "10".into()));
     assert_eq!(above[4], ("x-ratelimit-reset".into(), "86400".into()));
-    // A block is tighter than the other descriptor's remaining permits.
+    // A block hides the other descriptor's remaining permits.
     let blocked = headers_of(
         &call(&node, &["remote_address=2", "bot=1"], 0)
             .await
             .unwrap(),
     );
-    assert!(blocked[0].1.ends_with(", \"blocked\";q=0;w=86400"));
-    assert!(blocked[1].1.ends_with(", \"blocked\";r=0;t=86400"));
+    assert!(blocked[0].1.ends_with(", \"blocked\";q=0"));
+    assert_eq!(blocked[1].1, "\"blocked\";r=0;t=86400");
     assert_eq!(blocked[3], ("x-ratelimit-remaining".into(), "0".into()));
     let none = call(&node, &["generic_key=other"], 0).await.unwrap();
     assert_eq!(headers_of(&none), []);
