@@ -12,7 +12,7 @@ use http::request::Parts;
 use http::{HeaderMap, Request, Response, StatusCode};
 use ratelimit_core::api::{BoxFuture, Check, CheckOptions, Error, RateLimiter};
 use ratelimit_core::decision::Decision;
-use ratelimit_core::policy::Limits;
+use ratelimit_core::policy::{DenialCause, Limits};
 use ratelimit_core::types::{
     HeaderStyle, KeyError, Quota, QuotaUsage, Source, ceil_seconds, header_key, render_quotas,
 };
@@ -23,6 +23,8 @@ use crate::reporter::FailureLog;
 
 /// The shortest `Retry-After`, which is also used when no retry time is known.
 const MIN_RETRY_AFTER: Duration = Duration::from_secs(1);
+
+const GRPC_STATUS: &str = "grpc-status";
 
 /// Finds the rate limit key of a request.
 ///
@@ -76,41 +78,117 @@ impl KeyExtractor for GlobalKey {
     }
 }
 
-/// Builds the response to a denied request, with body type `B`. It is implemented by closures of
-/// the form `|decision: &Decision| -> Response<B>`. See [`RateLimitLayer::on_denied`].
-pub trait DenialResponse<B>: Send + Sync + 'static {
-    /// Returns the response, or `None` for the default one.
-    fn respond(&self, decision: &Decision) -> Option<Response<B>>;
+/// A denied request, as [`RateLimitLayer::on_denied`] gets it.
+///
+/// It displays as the message for the caller, which never has the key: `Rate limit exceeded:
+/// 100/min. Retry in 30 seconds.`, `Access is blocked. Retry in 5 minutes.` or `Access is paused.
+/// Retry in 1 second.`
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub struct Denial<'a> {
+    /// The request that was denied.
+    pub request: &'a Parts,
+    /// The policy that has denied it. Of several, this is the one with the longest wait.
+    pub policy: &'a str,
+    /// The request's key under that policy.
+    pub key: &'a str,
+    /// The decision of that policy.
+    pub decision: &'a Decision,
 }
 
-impl<B, F: Fn(&Decision) -> Response<B> + Send + Sync + 'static> DenialResponse<B> for F {
-    fn respond(&self, decision: &Decision) -> Option<Response<B>> {
-        Some(self(decision))
+impl Denial<'_> {
+    /// Builds the default response: 429 with the message as plain text. A gRPC request gets it as
+    /// the message of its status.
+    pub fn response<B: Default + From<String>>(&self) -> Response<B> {
+        let mut response = self.empty_response();
+        if response.status() == StatusCode::TOO_MANY_REQUESTS {
+            let plain_text = HeaderValue::from_static("text/plain; charset=utf-8");
+            response.headers_mut().insert(CONTENT_TYPE, plain_text);
+            *response.body_mut() = self.to_string().into();
+        }
+        response
+    }
+
+    /// Like [`Self::response`], for a type of body that cannot be made from a string, such as
+    /// tonic's. Only a gRPC request then gets the message.
+    pub fn empty_response<B: Default>(&self) -> Response<B> {
+        let mut response = Rejection::Denied.respond(self.request);
+        // The message is printable ASCII without `%`, so it needs no percent-encoding.
+        if response.headers().contains_key(GRPC_STATUS)
+            && let Ok(message) = HeaderValue::try_from(self.to_string())
+        {
+            response.headers_mut().insert("grpc-message", message);
+        }
+        response
     }
 }
 
-/// The [`DenialResponse`] that keeps the default: 429 with an empty body.
+impl fmt::Display for Denial<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.decision.cause {
+            Some(DenialCause::Limit(limit)) => write!(f, "Rate limit exceeded: {limit}."),
+            Some(DenialCause::Pause) => f.write_str("Access is paused."),
+            Some(_) => f.write_str("Access is blocked."),
+            None => f.write_str("Rate limit exceeded."),
+        }?;
+        let (count, unit) = round_up(self.decision.retry_after.max(MIN_RETRY_AFTER));
+        let plural = if count == 1 { "" } else { "s" };
+        write!(f, " Retry in {count} {unit}{plural}.")
+    }
+}
+
+/// Rounds up to the largest unit of which `wait` has at least two: 90 s stay 90 seconds, and 121 s
+/// become 3 minutes.
+fn round_up(wait: Duration) -> (u64, &'static str) {
+    const UNITS: [(u64, &str); 3] = [(86_400, "day"), (3600, "hour"), (60, "minute")];
+    let seconds = ceil_seconds(ceil_millis(wait));
+    let largest = UNITS.into_iter().find(|(length, _)| seconds >= 2 * length);
+    let (length, unit) = largest.unwrap_or((1, "second"));
+    (seconds.div_ceil(length), unit)
+}
+
+/// Builds the response to a denied request, with body type `B`. It is implemented by closures of
+/// the form `|denial: &Denial| -> Response<B>`. See [`RateLimitLayer::on_denied`].
+pub trait DenialResponse<B>: Send + Sync + 'static {
+    /// Returns the response.
+    fn respond(&self, denial: &Denial<'_>) -> Response<B>;
+}
+
+impl<B, F: Fn(&Denial<'_>) -> Response<B> + Send + Sync + 'static> DenialResponse<B> for F {
+    fn respond(&self, denial: &Denial<'_>) -> Response<B> {
+        self(denial)
+    }
+}
+
+/// The default [`DenialResponse`], which is [`Denial::response`].
 #[derive(Debug, Clone, Copy, Default)]
 pub struct DefaultDenial;
 
-impl<B> DenialResponse<B> for DefaultDenial {
-    fn respond(&self, _decision: &Decision) -> Option<Response<B>> {
-        None
+impl<B: Default + From<String>> DenialResponse<B> for DefaultDenial {
+    fn respond(&self, denial: &Denial<'_>) -> Response<B> {
+        denial.response()
     }
 }
+
+/// Marks the response to a blocked request, so that outer layers show no permits either.
+#[derive(Debug, Clone, Copy)]
+struct BlockedRequest;
 
 /// A tower layer that rate limits the requests of an HTTP or gRPC service (axum, tonic, hyper).
 ///
 /// An allowed request is passed to the inner service, and its response gets the headers `RateLimit`
-/// and `RateLimit-Policy` (IETF draft 10), in addition to those of other layers. Other requests get
-/// an empty response:
+/// and `RateLimit-Policy` (IETF draft 10), in addition to those of other layers. The layer responds
+/// to other requests itself:
 ///
 /// | result | HTTP | gRPC |
 /// |---|---|---|
-/// | denied | 429, with the same headers and `Retry-After` | `RESOURCE_EXHAUSTED` |
+/// | denied | 429, with a [message](Denial), the same headers and `Retry-After` | `RESOURCE_EXHAUSTED` |
 /// | the key is missing, empty or longer than 256 bytes | 400 | `INVALID_ARGUMENT` |
 /// | the cost exceeds the limit | 400 | `INVALID_ARGUMENT` |
 /// | an outage, or any other error such as an unknown policy | 503, with `Retry-After` | `UNAVAILABLE` |
+///
+/// The default 429 needs a type of body that can be made from a string, as axum's can. With another,
+/// such as tonic's, add `.on_denied(|denial| denial.empty_response())`.
 ///
 /// **To fail open**, set both the policy's `on_failure` and the client's
 /// [`on_unavailable`](crate::ClientBuilder::on_unavailable) to allow. Degraded decisions get no
@@ -266,12 +344,12 @@ impl<D> RateLimitLayer<D> {
     }
 
     /// Builds the response to a denied request, including its status. The layer adds the
-    /// `RateLimit` headers, and `Retry-After` unless the response has one. If several policies
-    /// deny the request, `respond` gets the decision with the longest retry time.
+    /// `RateLimit` headers, and `Retry-After` unless the response has one. To only log a denial,
+    /// return [`Denial::response`].
     #[must_use]
     pub fn on_denied<B, F>(self, respond: F) -> RateLimitLayer<F>
     where
-        F: Fn(&Decision) -> Response<B> + Send + Sync + 'static,
+        F: Fn(&Denial<'_>) -> Response<B> + Send + Sync + 'static,
     {
         RateLimitLayer {
             config: self.config,
@@ -329,6 +407,21 @@ impl LayerConfig {
             .map(|(policy, key)| Check::new(policy, key).cost(cost));
         let checks = std::iter::once(first).chain(others).collect();
         Ok(self.limiter.check_all(checks).await?.decisions)
+    }
+
+    /// The policy and the key of the decision that [`Self::check`] has returned at `index`.
+    fn target<'a>(
+        &'a self,
+        index: usize,
+        first_policy: &'a str,
+        request: &'a Parts,
+    ) -> (&'a str, Cow<'a, str>) {
+        let further = index.checked_sub(1).and_then(|index| self.also.get(index));
+        let (policy, key) = match further {
+            Some((policy, key)) => (policy.as_str(), key),
+            None => (first_policy, &self.key),
+        };
+        (policy, key.extract(request).unwrap_or_default())
     }
 }
 
@@ -392,8 +485,10 @@ where
             }
 
             // A degraded denial is an outage, and must not look like an exceeded limit.
-            let decision = match result {
-                Ok(decision) if decision.allowed || !decision.is_degraded() => decision,
+            let (index, decision) = match result {
+                Ok((index, decision)) if decision.allowed || !decision.is_degraded() => {
+                    (index, decision)
+                }
                 Err(error) if error.is_invalid_input() => {
                     return Ok(Rejection::InvalidInput.respond(&head));
                 }
@@ -410,13 +505,21 @@ where
             let mut response = if decision.allowed {
                 inner.call(Request::from_parts(head, body)).await?
             } else {
-                let custom = on_denied.respond(&decision);
-                custom.unwrap_or_else(|| Rejection::Denied.respond(&head))
+                let (policy, key) = config.target(index, policy, &head);
+                on_denied.respond(&Denial {
+                    request: &head,
+                    policy,
+                    key: &key,
+                    decision: &decision,
+                })
             };
+            if decisions.iter().any(Decision::is_blocked) {
+                response.extensions_mut().insert(BlockedRequest);
+            }
             if config.sends_headers {
                 let also = config.also.iter().map(|(policy, _)| policy.as_str());
                 let policies = std::iter::once(policy).chain(also);
-                add_decision_headers(response.headers_mut(), policies, &decisions);
+                add_decision_headers(&mut response, policies, &decisions);
             } else if !decision.allowed {
                 let retry_after = decision.retry_after.max(MIN_RETRY_AFTER);
                 add_retry_after(response.headers_mut(), retry_after);
@@ -466,7 +569,7 @@ impl Rejection {
             Some(content_type) => {
                 let headers = response.headers_mut();
                 headers.insert(CONTENT_TYPE, content_type.clone());
-                headers.insert("grpc-status", HeaderValue::from(grpc_status));
+                headers.insert(GRPC_STATUS, HeaderValue::from(grpc_status));
             }
             None => *response.status_mut() = http_status,
         }
@@ -474,25 +577,27 @@ impl Rejection {
     }
 }
 
-/// Returns the decision that determines the response: a denial if there is one, preferably one that
-/// was not caused by an outage, and of those the one with the longest retry time.
-fn strictest(decisions: &[Decision]) -> Option<Decision> {
-    let rank = |decision: &Decision| {
+/// Returns the decision that determines the response, and its index: a denial if there is one,
+/// preferably one that was not caused by an outage, and of those the first with the longest wait.
+fn strictest(decisions: &[Decision]) -> Option<(usize, Decision)> {
+    let rank = |(_, decision): &(usize, Decision)| {
         (
             !decision.allowed,
             !decision.is_degraded(),
             decision.retry_after,
         )
     };
-    decisions.iter().copied().max_by_key(rank)
+    decisions.iter().copied().enumerate().rev().max_by_key(rank)
 }
 
 /// Adds `Retry-After` for a denial, and the `RateLimit` headers of the decisions that have a quota.
-fn add_decision_headers<'a>(
-    headers: &mut HeaderMap,
+fn add_decision_headers<'a, B>(
+    response: &mut Response<B>,
     policies: impl IntoIterator<Item = &'a str>,
     decisions: &[Decision],
 ) {
+    let is_blocked = response.extensions().get::<BlockedRequest>().is_some();
+    let headers = response.headers_mut();
     let retry_after = |d: &Decision| (!d.allowed).then(|| d.retry_after.max(MIN_RETRY_AFTER));
     if let Some(longest) = decisions.iter().filter_map(retry_after).max() {
         add_retry_after(headers, longest);
@@ -508,7 +613,7 @@ fn add_decision_headers<'a>(
             window_ms: ceil_millis(decision.window),
             // The layer makes no reservations, so it cannot pass a concurrency limit.
             is_concurrency: false,
-            usage: Some(QuotaUsage {
+            usage: (decision.is_blocked() || !is_blocked).then(|| QuotaUsage {
                 remaining: decision.remaining,
                 reset_after_ms: ceil_millis(decision.reset_after),
                 replenish_after_ms: ceil_millis(decision.replenish_after),
@@ -554,8 +659,56 @@ mod tests {
         let mut outage = denied(60);
         outage.source = Source::Degraded;
         let decisions = [denied(1), denied(9), outage, Decision::allow(1, 0)];
-        assert_eq!(strictest(&decisions), Some(denied(9)));
-        assert_eq!(strictest(&decisions[2..]), Some(outage));
+        assert_eq!(strictest(&decisions), Some((1, denied(9))));
+        assert_eq!(strictest(&decisions[2..]), Some((0, outage)));
+    }
+
+    #[test]
+    fn the_message_gives_the_cause_and_the_wait_rounded_up() {
+        let limit = DenialCause::Limit("100/min".parse().unwrap());
+        let (request, ()) = Request::new(()).into_parts();
+        for (cause, wait_ms, expected) in [
+            (
+                limit,
+                29_001,
+                "Rate limit exceeded: 100/min. Retry in 30 seconds.",
+            ),
+            (
+                DenialCause::Pause,
+                0,
+                "Access is paused. Retry in 1 second.",
+            ),
+            (
+                DenialCause::Pause,
+                119_000,
+                "Access is paused. Retry in 119 seconds.",
+            ),
+            (
+                DenialCause::BlockFor,
+                120_000,
+                "Access is blocked. Retry in 2 minutes.",
+            ),
+            (
+                DenialCause::AdminBlock,
+                7_200_001,
+                "Access is blocked. Retry in 3 hours.",
+            ),
+            (
+                DenialCause::PolicyBlock,
+                172_800_000,
+                "Access is blocked. Retry in 2 days.",
+            ),
+        ] {
+            let mut decision = Decision::deny(100, Duration::from_millis(wait_ms));
+            decision.cause = Some(cause);
+            let denial = Denial {
+                request: &request,
+                policy: "api",
+                key: "secret",
+                decision: &decision,
+            };
+            assert_eq!(denial.response::<String>().body(), expected);
+        }
     }
 
     #[test]
@@ -563,8 +716,9 @@ mod tests {
         for (retry_after_ms, expected) in [(0, "1"), (1000, "1"), (1001, "2"), (13_500, "14")] {
             let mut decision = Decision::deny(100, Duration::from_millis(retry_after_ms));
             decision.reset_after = Duration::from_secs(60);
-            let mut headers = HeaderMap::new();
-            add_decision_headers(&mut headers, ["api"], &[decision]);
+            let mut response = Response::new(());
+            add_decision_headers(&mut response, ["api"], &[decision]);
+            let headers = response.headers();
             assert_eq!(headers["ratelimit"], format!("\"api\";r=0;t={expected}"));
             assert_eq!(headers["retry-after"], expected);
         }

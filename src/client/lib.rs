@@ -70,8 +70,8 @@ pub use conn::Endpoint;
 #[doc(hidden)] // For the cluster crate.
 pub use conn::{EncodedChecks, EncodedRequest, Handshake, deadline_slack, response_margin};
 pub use layer::{
-    DefaultDenial, DenialResponse, GlobalKey, HeaderKey, KeyExtractor, RateLimit, RateLimitFuture,
-    RateLimitLayer,
+    DefaultDenial, Denial, DenialResponse, GlobalKey, HeaderKey, KeyExtractor, RateLimit,
+    RateLimitFuture, RateLimitLayer,
 };
 pub use options::{OnUnavailable, RetryPolicy, Routing};
 pub use ratelimit_core::api::{

@@ -214,8 +214,8 @@ async fn cost_policy_and_exemption_can_depend_on_the_request() {
 async fn on_denied_replaces_the_response_but_keeps_the_headers() {
     let (_server, client) = start().await;
     let mut service = RateLimitLayer::new(client, "other", GlobalKey)
-        .on_denied(|decision| {
-            let body = format!("limit is {}", decision.limit);
+        .on_denied(|denial| {
+            let body = format!("limit is {}", denial.decision.limit);
             Response::builder().status(403).body(body).unwrap()
         })
         .layer(CountingService::default());
@@ -225,6 +225,48 @@ async fn on_denied_replaces_the_response_but_keeps_the_headers() {
     assert_eq!(response.body(), "limit is 1");
     assert!(response.headers().contains_key("ratelimit"));
     assert!(response.headers().contains_key("retry-after"));
+}
+
+#[tokio::test]
+async fn a_denial_names_its_limit_and_the_hook_gets_its_policy_and_key() {
+    let (_server, client) = start().await;
+    let layer = RateLimitLayer::new(client, "api", GlobalKey).also("other", API_KEY);
+    let mut service = layer.layer(CountingService::default());
+    let alice = [("x-api-key", "alice")];
+    assert_eq!(send(&mut service, &alice).await.status(), 200);
+    let response = send(&mut service, &alice).await;
+    let message = response.body();
+    assert!(
+        message.starts_with("Rate limit exceeded: 1/min. Retry in "),
+        "{message}"
+    );
+    assert_eq!(
+        response.headers()["content-type"],
+        "text/plain; charset=utf-8"
+    );
+
+    let mut service = layer
+        .on_denied(|denial| Response::new(format!("{}/{}", denial.policy, denial.key)))
+        .layer(CountingService::default());
+    assert_eq!(send(&mut service, &alice).await.body(), "other/alice");
+}
+
+#[tokio::test]
+async fn a_blocked_request_is_shown_no_permits_of_any_policy_or_layer() {
+    let open = Policy::new("9/min".parse::<Limits>().unwrap());
+    let closed = Policy::new(Limits::BLOCKED);
+    let server =
+        Server::start([("outer", open.clone()), ("team", open), ("user", closed)]).unwrap();
+    let builder = server.client().timeout(Duration::from_secs(60));
+    let client = builder.connect().await.unwrap();
+    let inner = RateLimitLayer::new(client.clone(), "team", GlobalKey).also("user", GlobalKey);
+    let mut service = RateLimitLayer::new(client, "outer", GlobalKey)
+        .layer(inner.layer(CountingService::default()));
+
+    let response = send(&mut service, &[]).await;
+    assert_eq!(response.body(), "Access is blocked. Retry in 60 seconds.");
+    let usages: Vec<_> = response.headers().get_all("ratelimit").iter().collect();
+    assert_eq!(usages, ["\"user\";r=0;t=60"]);
 }
 
 #[tokio::test]
@@ -243,6 +285,8 @@ async fn grpc_requests_are_rejected_with_a_grpc_status() {
         assert_eq!(response.status(), 200);
         let status = response.headers().get("grpc-status");
         assert_eq!(status.map(|value| value.to_str().unwrap()), expected);
+        let has_message = response.headers().contains_key("grpc-message");
+        assert_eq!(has_message, expected == Some("8"));
     }
 }
 
