@@ -5,7 +5,7 @@ use std::time::Duration;
 use ratelimit_config::parse_duration;
 use ratelimit_core::api::{AtomicDecision, Check, CheckOptions, Error, RateLimiter};
 use ratelimit_core::decision::Decision;
-use ratelimit_core::policy::{Limits, MAX_LIMITS};
+use ratelimit_core::policy::{DenialCause, Limits, MAX_LIMITS};
 use ratelimit_core::types::Source;
 use serde::Serialize;
 
@@ -169,9 +169,16 @@ struct CheckOutput {
     retry_after_ms: u64,
     source: &'static str,
     shadow_denied: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cause: Option<DenialCause>,
 }
 
 impl CheckOutput {
+    fn describe_cause(&self) -> Option<String> {
+        let remark = if self.allowed { " (not enforced)" } else { "" };
+        self.cause.map(|cause| format!("{cause}{remark}"))
+    }
+
     /// Formats one of this decision's numbers of permits.
     fn permits(&self, count: u64) -> String {
         if self.source == Source::Unlimited.as_str() {
@@ -194,6 +201,7 @@ impl From<Decision> for CheckOutput {
             retry_after_ms: millis(decision.retry_after),
             source: decision.source.as_str(),
             shadow_denied: decision.shadow_denied,
+            cause: decision.cause,
         }
     }
 }
@@ -209,6 +217,7 @@ impl Render for CheckOutput {
         if self.retry_after_ms > 0 {
             fields.push(("retry after", duration(self.retry_after_ms)));
         }
+        fields.extend(self.describe_cause().map(|cause| ("cause", cause)));
         fields.push(("source", self.source.to_owned()));
         page.fields(&fields);
     }
@@ -263,6 +272,7 @@ impl Render for AtomicOutput {
             Column::right("LIMIT"),
             Column::right("REMAINING"),
             Column::left("SOURCE"),
+            Column::left("CAUSE"),
         ];
         let rows = self.decisions.iter().map(|row| {
             vec![
@@ -272,6 +282,7 @@ impl Render for AtomicOutput {
                 row.decision.permits(row.decision.limit),
                 row.decision.permits(row.decision.remaining),
                 row.decision.source.to_owned(),
+                row.decision.describe_cause().unwrap_or_default(),
             ]
         });
         page.table(&columns, rows);

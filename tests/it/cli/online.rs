@@ -127,6 +127,8 @@ fn check_prints_the_decision_and_exits_accordingly() {
         for time in ["retry_after_ms", "replenish_after_ms", "reset_after_ms"] {
             assert!(times.remove(time).is_some(), "{time}");
         }
+        let cause = json!({"type": "limit", "limit": "2/hour"});
+        assert_eq!(times.remove("cause"), (exit == 1).then_some(cause));
         let expected = json!({
             "allowed": exit == 0, "limit": 2, "remaining": remaining, "source": "owner",
             "shadow_denied": false, "window_ms": 3_600_000,

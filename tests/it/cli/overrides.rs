@@ -74,6 +74,49 @@ fn an_override_is_set_shown_exported_imported_and_deleted() {
 }
 
 #[test]
+fn the_note_of_a_block_is_shown_to_admins_and_survives_an_export() {
+    let old = InProcessNode::from_toml(POLICIES);
+    run(&old, "block api acme --note chargeback");
+    let printed = |command: &str| {
+        let arguments: Vec<_> = command.split(' ').collect();
+        text(&old.ctl(&arguments).stdout).to_owned()
+    };
+    for command in ["inspect api acme", "override get api acme", "override list"] {
+        assert!(printed(command).contains("chargeback"), "{command}");
+    }
+    let denial = printed("check api acme");
+    assert!(denial.contains("block by an admin"), "{denial}");
+    assert!(!denial.contains("chargeback"), "{denial}");
+
+    let dir = TempDir::new().unwrap();
+    let path = dir.path().join("overrides.jsonl");
+    let path = path.to_str().unwrap();
+    old.json(&["override", "export", path]);
+    let new = InProcessNode::from_toml(POLICIES);
+    new.json(&["override", "import", path]);
+    assert_eq!(run(&new, "override get api acme")["note"], "chargeback");
+}
+
+#[test]
+fn usage_shows_the_tier_and_when_its_quota_resets_until_a_downgrade() {
+    let server = InProcessNode::from_toml(POLICIES);
+    run(&server, "override set api acme --tier pro");
+    let usage = run(&server, "usage api acme");
+    assert_eq!(usage["tier"], "pro");
+    assert!(usage["limits"][1]["resets_at_ms"].is_u64(), "{usage}");
+    let table = server.ctl(&["usage", "api", "acme"]);
+    assert!(
+        text(&table.stdout).contains("-01 00:00:00 UTC"),
+        "{table:?}"
+    );
+
+    run(&server, "override set api acme --clear tier");
+    let usage = run(&server, "usage api acme");
+    assert_eq!(usage["tier"], Value::Null);
+    assert_eq!(usage["limits"][0]["limit"], 2);
+}
+
+#[test]
 fn an_import_with_an_invalid_line_sets_nothing_unless_told_to_skip_it() {
     let server = InProcessNode::from_toml(POLICIES);
     let line = |n| {

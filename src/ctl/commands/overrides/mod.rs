@@ -25,7 +25,7 @@ Examples:
   ratelimitctl override set api user-7 --tier pro --reset-day 15
   ratelimitctl override set api user-8 --limit 5000/min --limit '20 concurrent' --for 7day
   ratelimitctl override set api user-9 --timezone Asia/Tokyo
-  ratelimitctl override set api user-9 --clear timezone
+  ratelimitctl override set api user-7 --clear tier
   ratelimitctl override delete api user-8 --layer temporary
   ratelimitctl override list --policy api
   ratelimitctl override export overrides.jsonl
@@ -36,7 +36,8 @@ lies on top of the permanent one. Beneath them is limits.toml. Limits, reset day
 come from the topmost layer that has them.
 
 `set` changes only the named fields of one layer, and `delete` lifts one. The key keeps its other
-layers and its usage. `inspect` shows all layers of a key.
+layers and its usage. `--clear tier` downgrades a key to its policy's own limits. `inspect` shows all
+layers of a key.
 
 Requires an admin certificate.";
 
