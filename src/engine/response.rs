@@ -271,6 +271,9 @@ pub fn release_command_response(
 
 #[cfg(test)]
 mod tests {
+    use ratelimit_core::decision::Decision;
+    use ratelimit_core::policy::DenialCause;
+
     use super::*;
 
     /// Every commit has this status.
@@ -288,6 +291,24 @@ mod tests {
         }
 
         fn record_replaced_grant(&self, _: bool) {}
+    }
+
+    #[test]
+    fn a_denial_that_fails_open_loses_its_cause() {
+        let denial = WireDecision {
+            cause: Some(DenialCause::BlockFor),
+            ..WireDecision::from(&Decision::deny(1, Duration::from_secs(1)))
+        };
+        let barrier = CommitBarrier {
+            fails_open: true,
+            ..CommitBarrier::confirmation(1, Slot::new(0).unwrap())
+        };
+        let pending = PendingDecision {
+            decision: Ok(denial),
+            barrier: Some(barrier),
+        };
+        let released = pending.release(&CommitStatus::InDoubt).unwrap();
+        assert_eq!((released.allowed, released.cause), (true, None));
     }
 
     #[test]

@@ -244,6 +244,7 @@ fn random_parts(will_wait: bool) -> Vec<Part> {
 
 /// M1. Whether a recorded grant was really counted shows in the key's later grants (I2).
 fn check_allowed_part(part: &Part, decision: &Decision) {
+    check_cause(decision);
     if decision.is_degraded() {
         recorder::count("atomic check: failed open");
     }
@@ -253,6 +254,15 @@ fn check_allowed_part(part: &Part, decision: &Decision) {
     if !decision.allowed || (decision.is_degraded() && !part.policy.may_fail_open()) {
         let details = format!("{part:?} got {decision:?}");
         recorder::violation("M1: an allowed call has every key", details);
+    }
+}
+
+/// H3.
+fn check_cause(decision: &Decision) {
+    let is_denial = !decision.allowed || decision.shadow_denied;
+    if decision.cause.is_some() != (is_denial && !decision.is_degraded()) {
+        let details = format!("{decision:?}");
+        recorder::violation("H3: exactly the denials have a cause", details);
     }
 }
 
@@ -475,6 +485,7 @@ impl Caller {
         }
 
         let decision = result.ok()?;
+        check_cause(decision);
         if !decision.allowed || decision.source == Source::Degraded {
             return None;
         }

@@ -183,7 +183,10 @@ async fn every_change_writes_one_line_with_its_actor_and_both_values() {
     http("PUT /v1/overrides/api/acme", r#"{"tier": "pro"}"#);
     http("PUT /v1/overrides/api/acme", r#"{"tier": "gold"}"#);
     http("PUT /v1/keys/api/acme", r#"{"used": [null, 500]}"#);
-    http("PUT /v1/overrides/api/acme", r#"{"limits": "blocked"}"#);
+    http(
+        "PUT /v1/overrides/api/acme",
+        r#"{"limits": "blocked", "note": "fraud"}"#,
+    );
     http("GET /v1/overrides/api/acme", "");
     quic.unblock("api", "acme").await.unwrap();
     quic.reset("api", "acme").await.unwrap();
@@ -213,8 +216,8 @@ async fn every_change_writes_one_line_with_its_actor_and_both_values() {
             "billing | http | override.set | api | acme | permanent | none | tier pro | ok",
             "billing | http | override.set | api | acme | permanent | tier gold | failed",
             "billing | http | usage.set | api | acme | 7,7 | -,500 | ok",
-            "billing | http | override.set | api | acme | block | none | blocked | ok",
-            "admin | quic | override.delete | api | acme | block | blocked | none | ok",
+            "billing | http | override.set | api | acme | block | none | blocked; note: fraud | ok",
+            "admin | quic | override.delete | api | acme | block | blocked; note: fraud | none | ok",
             "admin | quic | usage.reset | api | acme | 500 | 0 | ok",
             "admin | quic | override.set | api | acme | permanent | tier pro | 5/min | ok",
             "admin | quic | node.set-weight | 1 | 7 | ok",

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 use proptest::sample::Index;
-use ratelimit_core::policy::{CalendarPeriod, KeyOverride};
+use ratelimit_core::policy::{CalendarPeriod, KeyOverride, OverrideLayer};
 use ratelimit_core::types::{GrantedPermits, SlotTime};
 use ratelimit_golden::SerdeFormats;
 
@@ -179,6 +179,20 @@ fn sample() -> Key {
         SlotTime::from_ms(7),
     );
     key
+}
+
+#[test]
+fn a_note_counts_as_memory_until_its_block_is_lifted() {
+    let now = SlotTime::from_ms(1);
+    let mut state = ExtendedState::default();
+    state.change_layers(now, |layers| layers.set(KeyOverride::tier("pro"), now));
+    let without_note = state.heap_bytes();
+
+    let block = KeyOverride::blocked().note("x".repeat(200));
+    state.change_layers(now, |layers| layers.set(block, now));
+    assert_eq!(state.heap_bytes(), without_note + 200);
+    state.change_layers(now, |layers| layers.lift(OverrideLayer::Block));
+    assert_eq!(state.heap_bytes(), without_note);
 }
 
 #[test]

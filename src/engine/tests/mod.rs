@@ -1,4 +1,5 @@
 mod blocks;
+mod causes;
 mod charges;
 mod damage;
 mod decide;

@@ -15,6 +15,8 @@
 //! - **H1** A key is denied only if its grants fill its limit, counting those in doubt as used.
 //! - **H2** An open reservation is never reported as unknown. Reading an override gives what L4
 //!   allows, so a stored one is never reported as missing.
+//! - **H3** A decision has a cause if and only if it is a denial or a would-be denial, and is not
+//!   degraded.
 //! - **L1** In any interval, a token bucket grants at most its burst and what refills meanwhile.
 //! - **L2** A calendar quota grants at most its limit in each period of real time.
 //! - **L3** No more clients than a concurrency limit allows rely on a permit at once. A client does

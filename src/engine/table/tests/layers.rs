@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use proptest::{option, sample};
-use ratelimit_core::policy::{KeyOverride, Limits, OverrideLayer, OverrideLimits};
+use ratelimit_core::policy::{DenialCause, KeyOverride, Limits, OverrideLayer, OverrideLimits};
 use ratelimit_core::types::GrantedPermits;
 
 use super::harness::{TestNode, capacity, is_granted, limits, ms};
-use crate::table::{Decided, KeyUpdate, LayerChange, NoVerdict, key};
+use crate::table::{CheckOutcome, Decided, KeyUpdate, LayerChange, NoVerdict, key};
 
 const KEY: u8 = 2;
 const HOUR: u64 = 3_600_000;
@@ -185,6 +185,24 @@ impl Model {
         layers
     }
 
+    /// The block that ends last.
+    fn last_block(&self) -> Option<DenialCause> {
+        let admin = self.layers.get(&OverrideLayer::Block);
+        let admin_ms = admin.map_or(0, |block| block.expires_in_ms.unwrap_or(u64::MAX));
+        let pause_ms = if self.is_unlimited() {
+            0
+        } else {
+            self.pause_ms
+        };
+        let blocks = [
+            (DenialCause::BlockFor, self.block_for_ms),
+            (DenialCause::Pause, pause_ms),
+            (DenialCause::AdminBlock, admin_ms),
+        ];
+        let (cause, left_ms) = blocks.into_iter().max_by_key(|&(_, left_ms)| left_ms)?;
+        (left_ms > 0).then_some(cause)
+    }
+
     fn pause(&mut self, duration_ms: u64) -> u64 {
         if self.is_unlimited() {
             return 0;
@@ -259,6 +277,7 @@ enum Step {
 fn any_step(limits_of: fn(u64) -> Limits) -> impl Strategy<Value = Step> {
     let value = prop_oneof![
         Just(KeyOverride::blocked()),
+        Just(KeyOverride::blocked().note("fraud")),
         Just(KeyOverride::limits(Limits::UNLIMITED)),
         Just(KeyOverride::tier("pro")),
         (1..12u64).prop_map(move |permits| KeyOverride::limits(limits_of(permits))),
@@ -285,6 +304,16 @@ fn any_step(limits_of: fn(u64) -> Limits) -> impl Strategy<Value = Step> {
 fn any_calendar() -> impl Strategy<Value = KeyOverride> {
     let zones = sample::select(&["UTC", "Asia/Tokyo", "Pacific/Honolulu"][..]);
     (1..=31u8, zones).prop_map(|(day, zone)| KeyOverride::default().reset_day(day).timezone(zone))
+}
+
+fn cause_of(outcome: &CheckOutcome) -> Option<DenialCause> {
+    match outcome {
+        Ok(Decided {
+            verdict, limits, ..
+        }) if !verdict.granted => verdict.denial_cause(limits.as_deref()),
+        Err(NoVerdict::Blocked { cause, .. }) => Some(*cause),
+        _ => None,
+    }
 }
 
 /// Runs one step in each millisecond.
@@ -317,7 +346,11 @@ fn compare_with_model(limits_of: fn(u64) -> Limits, steps: Vec<Step>) {
             Step::Check => {
                 let outcome = node.check(KEY, 1);
                 let is_unlimited = matches!(outcome, Err(NoVerdict::Unlimited { .. }));
-                assert_eq!(is_unlimited || is_granted(outcome), model.check(now_ms));
+                let cause = cause_of(&outcome);
+                assert_eq!(cause.filter(|cause| cause.is_block()), model.last_block());
+                let is_allowed = model.check(now_ms);
+                assert_eq!(is_unlimited || is_granted(outcome), is_allowed);
+                assert_eq!(cause.is_none(), is_allowed);
             }
             Step::Refund => {
                 if let Some(&at_ms) = model.grants.last() {
