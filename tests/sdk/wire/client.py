@@ -17,6 +17,9 @@ from cryptography.x509 import NameOID
 CHECK, REPLICA_ROUTES = 0, 22
 FAILED = 4
 SOURCES = ["Owner", "Forwarded", "Cached", "Degraded", "Unlimited", "Blocked"]
+CAUSES = ["Limit", "AdminBlock", "PolicyBlock", "BlockFor", "Pause"]
+# The name of each variant of `RawLimit`, and how many numbers it has.
+LIMITS = [("SlidingWindow", 2), ("TokenBucket", 3), ("CalendarQuota", 2), ("Concurrency", 1)]
 IPV4_IN_IPV6 = [ipaddress.ip_network(n) for n in ("::ffff:0:0/96", "64:ff9b::/96")]
 GROUPED = [ipaddress.ip_network(n) for n in ("2000::/3", "fc00::/7", "fe80::/10")]
 IPV6_KEY = re.compile(r"(\[)?([\da-fA-F:.]+)(?:%[\w.-]*)?(?(1)\])(/\d+)?", re.ASCII)
@@ -66,6 +69,15 @@ class Reader(io.BytesIO):
     def raise_if(self, failed):
         if failed:
             raise NodeError(with_length(self.extensible().read()))
+
+
+def read_cause(reader):
+    """A `DenialCause` as a tuple, such as `("Pause",)` or `("Limit", "Concurrency", 8)`."""
+    cause = CAUSES[reader.varint()]
+    if cause != "Limit":
+        return (cause,)
+    kind, numbers = LIMITS[reader.varint()]
+    return (cause, kind, *(reader.varint() for _ in range(numbers)))
 
 
 def siphash13(secret, data):
@@ -151,7 +163,10 @@ class Connection:
         )
         decision = reply.extensible()
         numbers = {field: decision.varint() for field in fields.split()}
-        return numbers | {"source": SOURCES[decision.varint()]}
+        source = SOURCES[decision.varint()]
+        _receipt = decision.option(lambda: (decision.varint(), decision.read(4)))
+        cause = decision.option(lambda: read_cause(decision))
+        return numbers | {"source": source, "cause": cause}
 
 
 class Client(contextlib.AsyncExitStack):

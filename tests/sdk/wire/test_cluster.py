@@ -63,6 +63,8 @@ async def test_checks_go_to_their_owners_and_exactly_the_limit_passes(client, cl
         assert {decision["source"] for decision in decisions} == {"Owner"}
         assert sorted(d["remaining"] for d in decisions if d["allowed"]) == [0, 1, 2, 3, 4]
         assert all(d["retry_after_ms"] > 0 for d in decisions if not d["allowed"])
+        causes = {(d["allowed"], d["cause"]) for d in decisions}
+        assert causes == {(True, None), (False, ("Limit", "SlidingWindow", 5, 3_600_000))}
 
 
 async def test_other_nodes_forward_a_check_to_the_owner(client, cluster):

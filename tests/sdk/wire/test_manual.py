@@ -18,6 +18,7 @@ def rust(*paths):
     """Rust source without comments, attributes, lifetimes, visibility and the prefix `Wire`."""
     text = "".join((SRC / path).read_text() for path in paths)
     text = text.replace("Option<Box<Limits>>", "Option<Vec<RawLimit>>")  # see applied_limits.rs
+    text = text.replace('#[serde(with = "as_numbers")] Limit', "RawLimit")  # see denial_cause.rs
     return re.sub(r"//.*|#\[\w+(?s:\(.*?\))?\]|<'a>|&'a |pub(\(crate\))? |\bWire", "", text)
 
 
@@ -70,6 +71,7 @@ RUST_TYPES = rust_types(SOURCE) | {
     name: OTHER_TYPES[name]
     for name in ("RawLimit", "LimitKind", "CalendarPeriod", "Position", "Epoch")
 }
+RUST_TYPES["DenialCause"] = rust_types(rust("core/policy/denial_cause.rs"))["Compact"]
 
 
 def test_the_manual_has_every_type():
