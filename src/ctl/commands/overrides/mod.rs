@@ -36,8 +36,8 @@ lies on top of the permanent one. Beneath them is limits.toml. Limits, reset day
 come from the topmost layer that has them.
 
 `set` changes only the named fields of one layer, and `delete` lifts one. The key keeps its other
-layers and its usage. `--clear tier` downgrades a key to its policy's own limits. `inspect` shows all
-layers of a key.
+layers and its usage. `--clear tier` downgrades a key to its policy's own limits. `inspect` shows
+all layers of a key.
 
 Requires an admin certificate.";
 
