@@ -73,9 +73,11 @@ impl CheckOutcome {
 
     pub(crate) const fn of_reservation(response: &ResponseBody) -> Self {
         match response {
-            ResponseBody::Reserved { decision, .. }
-            | ResponseBody::Leased { decision, .. }
-            | ResponseBody::Charged { decision } => Self::of_decision(decision),
+            ResponseBody::Reserved { decision, .. } | ResponseBody::Leased { decision, .. } => {
+                Self::of_decision(decision)
+            }
+            // A charge is never denied, even if it does not fit.
+            ResponseBody::Charged { .. } => Self::Allowed,
             ResponseBody::Failed(error) => Self::of_error(error),
             _ => Self::Invalid,
         }

@@ -330,7 +330,7 @@ impl CommandHandler<'_> {
         self.hot_keys.record(1, denials, now, describe);
     }
 
-    /// See [`RequestBody::Charge`]. The metrics count it like a check that gets the same decision.
+    /// See [`RequestBody::Charge`]. It is never denied, so the statistics count it as allowed.
     fn charge(
         &self,
         request: &CheckRequest<'_>,
@@ -345,12 +345,13 @@ impl CommandHandler<'_> {
         self.waiters.wake(query.id);
 
         let check = ResolvedCheck { query, policy };
-        let context = self.checker.context(CheckMode::Consume, on_evicted);
+        // The cost has been counted, so the rest only reports.
+        let context = self.checker.context(CheckMode::Peek, on_evicted);
         let pending = self
             .checker
             .decide_from_outcome(&check, &context, applied.outcome)
             .ok_or(NotExecuted::Deferred)?;
-        self.record_decision(&check, &pending, context.now());
+        self.record_decision(&check, &as_allowed(pending.clone()), context.now());
 
         let response = match pending.decision {
             Ok(decision) => ResponseBody::Charged {
@@ -578,6 +579,16 @@ impl CommandHandler<'_> {
         self.keys
             .check_slot_available(self.resolver.slot_of(target.key))
     }
+}
+
+/// Removes all that would make the statistics take a decision for a denial, or a would-be denial.
+const fn as_allowed(mut pending: PendingDecision) -> PendingDecision {
+    if let Ok(decision) = &mut pending.decision {
+        decision.allowed = true;
+        decision.shadow_denied = false;
+        decision.cause = None;
+    }
+    pending
 }
 
 fn usage_response(usage: KeyUsage) -> ResponseBody {

@@ -105,6 +105,24 @@ async fn in_shadow_mode_a_charge_counts_the_same_and_only_reports_the_excess() {
 }
 
 #[tokio::test]
+async fn a_charge_that_does_not_fit_is_no_denial_in_the_metrics() {
+    let block = RequestBody::SetOverride {
+        target: TARGET,
+        value: KeyOverride::blocked(),
+    };
+    for shadow in [false, true] {
+        let engine = open(|policy| policy.shadow = shadow);
+        charge(&engine, 1001).await.unwrap();
+        execute(&engine, &block).0.into_result().unwrap();
+        charge(&engine, 1).await.unwrap();
+
+        let policies = engine.policies().metrics();
+        let api = policies.iter().find(|it| it.policy == "api").unwrap();
+        assert_eq!((api.allowed, api.denied, api.shadow_denied), (2, 0, 0));
+    }
+}
+
+#[tokio::test]
 async fn a_charge_to_an_unlimited_key_is_allowed() {
     let engine = open(|policy| policy.limits = Limits::UNLIMITED);
     let decision = charge(&engine, u64::MAX).await.unwrap();

@@ -108,6 +108,17 @@ async fn checks_count_by_their_final_result_on_every_frontend() {
 }
 
 #[tokio::test]
+async fn a_charge_is_allowed_or_unavailable_but_never_denied() {
+    let node = TestNode::start(ServerLimits::default());
+    let dispatcher = node.server.dispatcher();
+    for policy in ["deny", "failed-open"] {
+        let charge = RequestBody::Charge(single_check(policy, "k"));
+        dispatcher.command(&charge, LONG).await;
+    }
+    assert_eq!(take(dispatcher).0, ["deny 1/0/0", "failed-open 0/0/1"]);
+}
+
+#[tokio::test]
 async fn shed_and_expired_checks_are_unavailable_and_have_no_latency() {
     let node = TestNode::start(ServerLimits {
         max_total_in_flight: 1,

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use ratelimit_algorithm::layout::WindowSpec;
 use ratelimit_algorithm::reservation::{Reservations, UnknownReservation};
-use ratelimit_algorithm::{KeyState, Layers};
+use ratelimit_algorithm::{KeyState, Layers, Verdict};
 use ratelimit_core::policy::Limits;
 use ratelimit_core::protocol::client::Cleared;
 use ratelimit_core::types::{Grant, GrantedPermits, RefundTag};
@@ -14,7 +14,7 @@ use super::locked::LockedKey;
 use super::quarantine::{self, QuarantineLeft};
 use super::{blocks, checks, outcomes, overrides, records};
 use crate::table::query::{
-    AppliedCharge, AppliedUpdate, KeyUpdate, NoVerdict, Unusable, UpdateError,
+    AppliedCharge, AppliedUpdate, CheckOutcome, KeyUpdate, NoVerdict, Unusable, UpdateError,
 };
 use crate::table::record_map::{RecordIndex, StateFlags};
 
@@ -67,11 +67,19 @@ pub(crate) fn charge(key: &mut LockedKey<'_>) -> Result<AppliedCharge, UpdateErr
     let limits = effective.limits();
     let cost = key.query.cost;
     quarantine::require_usable(key, found, &effective)?;
-    if cost == 0 || !limits.is_counted() {
+    if !limits.is_counted() {
         return match checks::peek(key) {
             Err(NoVerdict::Unusable(cause)) => Err(cause.into()),
             outcome => Ok(AppliedCharge::uncounted(outcome)),
         };
+    }
+    if cost == 0 {
+        // This changes nothing, so a copy will do. A peek would ask for a concurrency permit.
+        records::follow_policy_change(key, found, &effective);
+        let mut copy = records::state(key, found, &effective).into_owned();
+        let verdict = copy.charge(limits, 0, effective.context);
+        let outcome = charge_outcome(key, verdict, limits);
+        return Ok(AppliedCharge::uncounted(outcome));
     }
 
     let index = match records::adopt_or_admit(key, found, &effective) {
@@ -96,16 +104,19 @@ pub(crate) fn charge(key: &mut LockedKey<'_>) -> Result<AppliedCharge, UpdateErr
     };
     let commit_seq = key.record_change(index, flags);
 
-    let outcome = if let Some(block) = blocks::known_block(key) {
-        Err(block)
-    } else {
-        key.stripe.count_decision(verdict.granted);
-        Ok(outcomes::decided(key, verdict, limits, None))
-    };
+    key.stripe.count_decision(true);
     Ok(AppliedCharge {
-        outcome,
+        outcome: charge_outcome(key, verdict, limits),
         commit_seq,
     })
+}
+
+/// Whether a charge has fitted, unless its key is blocked.
+fn charge_outcome(key: &mut LockedKey<'_>, verdict: Verdict, limits: &Limits) -> CheckOutcome {
+    match blocks::known_block(key) {
+        Some(block) => Err(block),
+        None => Ok(outcomes::decided(key, verdict, limits, None)),
+    }
 }
 
 fn refund_grant(

@@ -346,6 +346,7 @@ fn a_charge_takes_no_concurrency_permit_and_needs_none() {
     assert!(is_granted(node.charge(KEY, 10).unwrap()));
     assert!(is_granted(reserve(&mut node, 1, 1)));
     assert!(is_granted(node.charge(KEY, 20).unwrap()));
+    assert!(is_granted(node.charge(KEY, 0).unwrap()));
     assert_eq!(usage(&mut node), [(1, 1), (31, 100)]);
 }
 
