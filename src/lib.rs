@@ -107,15 +107,15 @@ mod docs;
 #[doc(inline)]
 pub use ratelimit_client as client;
 pub use ratelimit_client::{
-    Allowed, AtomicDecision, Block, BoxFuture, Check, CheckCall, CheckFuture, CheckOptions, Client,
-    ClientBuilder, ConnectError, Credentials, Cursor, DEFAULT_MAX_HOLD, DEFAULT_RESERVATION_TTL,
-    DEFAULT_TIMEOUT, Decision, DenialCause, Denied, Error, Grant, Granted, KeyCall, KeyError,
-    KeyOverride, KeyRefusal, Limit, LimitKind, Limits, MAX_ATOMIC_CHECKS, MAX_KEY_BYTES,
-    OnUnavailable, Outage, OverrideChange, OverrideEntry, OverrideField, OverrideFilter,
-    OverrideLayer, OverrideLimits, OverridePatch, Page, ParseCursorError, ParseLayerError,
-    QueueScope, RateLimiter, Reservation, ReserveCall, Reserved, RetryPolicy, Role, SettleError,
-    Source, Usage, UsageEntry, UsageFilter, UsageReport, WaitAllCall, WaitCall, WireError,
-    retry_after,
+    Allowed, AtomicDecision, Block, BoxFuture, Charge, Check, CheckCall, CheckFuture, CheckOptions,
+    Client, ClientBuilder, ConnectError, Credentials, Cursor, DEFAULT_MAX_HOLD,
+    DEFAULT_RESERVATION_TTL, DEFAULT_TIMEOUT, Decision, DenialCause, Denied, Error, Grant, Granted,
+    KeyCall, KeyError, KeyOverride, KeyRefusal, Limit, LimitKind, Limits, MAX_ATOMIC_CHECKS,
+    MAX_KEY_BYTES, OnUnavailable, Outage, OverrideChange, OverrideEntry, OverrideField,
+    OverrideFilter, OverrideLayer, OverrideLimits, OverridePatch, Page, ParseCursorError,
+    ParseLayerError, QueueScope, RateLimiter, Reservation, ReserveCall, Reserved, RetryPolicy,
+    Role, SettleError, Source, Usage, UsageEntry, UsageFilter, UsageReport, WaitAllCall, WaitCall,
+    WireError, retry_after,
 };
 #[doc(inline)]
 pub use ratelimit_config as config;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ratelimit_core::api::{
-    self, AtomicDecision, BoxFuture, Check, CheckCall, CheckOptions, Cursor, DenialHints, Error,
-    KeyBackend, KeyCall, Operation, Outcome, OverrideFilter, Page, RateLimiter, Reservation,
+    self, AtomicDecision, BoxFuture, Charge, Check, CheckCall, CheckOptions, Cursor, DenialHints,
+    Error, KeyBackend, KeyCall, Operation, Outcome, OverrideFilter, Page, RateLimiter, Reservation,
     ReserveCall, Stopwatch, UsageEntry, UsageFilter, UsageReport, WaitAllCall, WaitCall,
 };
 use ratelimit_core::decision::Decision;
@@ -353,6 +353,52 @@ impl Client {
             checks,
             |all| all,
         )
+    }
+
+    /// Counts the cost of work that has already been done, in full and even beyond the limit. Later
+    /// checks are denied until the key is back under its limit. Only a token bucket caps its debt.
+    ///
+    /// A charge is never denied, takes no concurrency permit, and starts no `block_for` block. It
+    /// does not keep concurrent calls from overshooting the limit; [`Client::reserve`] does.
+    ///
+    /// ```no_run
+    /// # use ratelimit_client::{Client, Error};
+    /// # async fn send_file() -> u64 { 1_234 }
+    /// # async fn example(client: Client) -> Result<(), Error> {
+    /// if client.check("bytes", "user-7").await?.allowed {
+    ///     let bytes_sent = send_file().await;
+    ///     client.charge("bytes", "user-7").cost(bytes_sent).await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// The call fails if the request is invalid or the key's counts are unavailable. Neither
+    /// [`OnUnavailable`] nor the policy's `on_failure` applies.
+    ///
+    /// A charge that may have been counted is never resent, whatever the [`RetryPolicy`]. Repeat it
+    /// only if [`Error::may_have_counted`] is false.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped after its first poll, the charge completes in the background.
+    pub fn charge<'a>(&self, policy: &'a str, key: &'a str) -> KeyCall<'a, Charge> {
+        let check = Check::new(policy, key);
+        KeyCall::charge(Arc::new(self.clone()), self.options.timeout, check)
+    }
+
+    /// Like [`Client::charge`], for up to
+    /// [`MAX_ATOMIC_CHECKS`](ratelimit_core::api::MAX_ATOMIC_CHECKS) keys. Returns one result for
+    /// each, in order. The charges are independent: each is counted whatever becomes of the others.
+    ///
+    /// # Errors
+    /// Those of [`Client::charge`], and [`Error::PartlyCharged`] if one charge fails while others
+    /// may have been counted. Nothing is counted if a key is invalid.
+    pub async fn charge_all<'a>(
+        &self,
+        checks: impl IntoIterator<Item = impl Into<Check<'a>>>,
+    ) -> Result<Vec<Charge>, Error> {
+        let checks = checks.into_iter().map(Into::into).collect();
+        api::charge_all(Arc::new(self.clone()), checks, self.options.timeout).await
     }
 
     /// Leaves a reservation open and returns its token, for `ratelimitctl`. Returns `None` if the

@@ -306,6 +306,11 @@ impl CallDriver {
                 self.command(RequestClass::Repeatable, slot, body, options)
                     .await
             }
+            // A second copy would count in full too, so this ignores the retry policy.
+            RequestBody::Charge(_) => {
+                self.command(RequestClass::Refund, slot, body, options)
+                    .await
+            }
             RequestBody::List(request) => {
                 let slot = Some(request.slot());
                 self.command(RequestClass::Repeatable, slot, body, options)

@@ -22,7 +22,7 @@
 //!
 //! | to | use |
 //! |---|---|
-//! | check, reserve and refund permits | [`Client`] |
+//! | check, reserve, charge and refund permits | [`Client`] |
 //! | limit the requests of an axum, tonic or hyper service | [`RateLimitLayer`] |
 //! | replace the limiter in tests | [`RateLimiter`] |
 //! | inspect and control a node | [`Admin`] |
@@ -75,10 +75,10 @@ pub use layer::{
 };
 pub use options::{OnUnavailable, RetryPolicy, Routing};
 pub use ratelimit_core::api::{
-    AtomicDecision, Block, BoxFuture, CertError, Check, CheckCall, CheckFuture, CheckOptions,
-    ConnectError, Cursor, DEFAULT_MAX_HOLD, DEFAULT_RESERVATION_TTL, DEFAULT_TIMEOUT, Error,
-    Granted, KeyCall, MAX_ATOMIC_CHECKS, Operation, Outcome, OutcomeResult, OverrideFilter, Page,
-    ParseCursorError, RateLimiter, Reservation, ReserveCall, Reserved, SettleError, Usage,
+    AtomicDecision, Block, BoxFuture, CertError, Charge, Check, CheckCall, CheckFuture,
+    CheckOptions, ConnectError, Cursor, DEFAULT_MAX_HOLD, DEFAULT_RESERVATION_TTL, DEFAULT_TIMEOUT,
+    Error, Granted, KeyCall, MAX_ATOMIC_CHECKS, Operation, Outcome, OutcomeResult, OverrideFilter,
+    Page, ParseCursorError, RateLimiter, Reservation, ReserveCall, Reserved, SettleError, Usage,
     UsageEntry, UsageFilter, UsageReport, WaitAllCall, WaitCall, retry_after,
 };
 pub use ratelimit_core::decision::{Allowed, Decision, Denied};

@@ -57,9 +57,9 @@ impl OnUnavailable {
 
 /// Whether a check or peek is resent when it may already have been counted.
 ///
-/// Resending can charge a key more than once, but never lets it exceed its limit. A reservation
-/// request is resent too, but counted only once. Refunds, resets, and changes of an override or of
-/// a key's usage are always sent at most once.
+/// Resending can count a check more than once, but never lets its key exceed the limit. A
+/// reservation request is resent too, but counted only once. Charges, refunds, resets, and changes
+/// of an override or of a key's usage are always sent at most once.
 ///
 /// Under either policy, a request that certainly had no effect is retried within its timeout: one
 /// that was never sent, was redirected to another owner, or was rejected by a node that was

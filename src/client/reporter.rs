@@ -72,7 +72,11 @@ impl Reporter {
     }
 
     pub(crate) fn report(&self, outcome: &Outcome<'_>) {
-        self.log.record(outcome.decisions(), outcome.error);
+        if outcome.operation == Operation::Charge && outcome.error.is_none() {
+            self.log.record_response();
+        } else {
+            self.log.record(outcome.decisions(), outcome.error);
+        }
         if let Some(OutcomeCallback(callback)) = &self.callback {
             // The panic hook has already reported a panic.
             _ = catch_unwind(AssertUnwindSafe(|| callback(outcome)));
@@ -107,7 +111,14 @@ impl FailureLog {
             |decision: &Decision| !matches!(decision.source, Source::Cached | Source::Leased);
         if error.is_some() || decisions.iter().any(Decision::is_degraded) {
             self.record_failure(error);
-        } else if self.has_warned.load(Ordering::Relaxed) && decisions.iter().any(is_from_node) {
+        } else if decisions.iter().any(is_from_node) {
+            self.record_response();
+        }
+    }
+
+    /// Records that a node has served a call.
+    fn record_response(&self) {
+        if self.has_warned.load(Ordering::Relaxed) {
             self.record_recovery();
         }
     }

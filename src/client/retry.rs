@@ -10,8 +10,9 @@
 //! | `ResponseLost`, `StorageFailed`, `Internal` | maybe | after a backoff, if repeatable |
 //!
 //! A call sends at most five requests, of which at most two follow one that may have been counted.
-//! Nothing is retried after the deadline. Resending a check can charge its key twice, which is
-//! safe. Resending a refund could let the key exceed its limit, so refunds are not repeatable.
+//! Nothing is retried after the deadline. Resending a check can count it twice, which is safe.
+//! Resending a refund could let the key exceed its limit, and resending a charge could put the key
+//! far beyond it, so neither is repeatable.
 //!
 //! A waiter [outlasts an outage](RetryState::on_waiter_failure): while it has time left, it backs
 //! off where another call would give up.
@@ -44,7 +45,8 @@ pub(crate) enum RequestClass {
     Repeatable,
     /// Resent only if it certainly had no effect.
     AtMostOnce,
-    /// Like `AtMostOnce`, and not shed when the owner's connections are full.
+    /// Like `AtMostOnce`, and not shed when the owner's connections are full. Charges are in this
+    /// class too, because their work has been done.
     Refund,
     /// Closes a reservation or pauses a key. Not shed either, but a repeat does no harm.
     Close,

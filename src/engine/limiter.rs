@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use ratelimit_config::{AfterPowerLoss, StorageConfig, WaitersConfig};
 use ratelimit_core::api;
 use ratelimit_core::api::{
-    AtomicDecision, BoxFuture, Check, CheckCall, CheckOptions, Cursor, DenialHints, Error,
+    AtomicDecision, BoxFuture, Charge, Check, CheckCall, CheckOptions, Cursor, DenialHints, Error,
     KeyBackend, KeyCall, OverrideFilter, Page, RateLimiter, ReserveCall, UsageEntry, UsageFilter,
     UsageReport, WaitAllCall, WaitCall,
 };
@@ -284,6 +284,24 @@ impl Limiter {
     ) -> ReserveCall<'a, AtomicDecision> {
         let checks = checks.into_iter().map(Into::into).collect();
         ReserveCall::new(Arc::new(self.clone()), NO_TIMEOUT, checks, |all| all)
+    }
+
+    /// Counts the cost of work that has already been done, even beyond the limit. See
+    /// `Client::charge`.
+    pub fn charge<'a>(&self, policy: &'a str, key: &'a str) -> KeyCall<'a, Charge> {
+        KeyCall::charge(Arc::new(self.clone()), NO_TIMEOUT, Check::new(policy, key))
+    }
+
+    /// Like [`Limiter::charge`], for several keys. See `Client::charge_all`.
+    ///
+    /// # Errors
+    /// If a charge fails, or there are too many.
+    pub async fn charge_all<'a>(
+        &self,
+        checks: impl IntoIterator<Item = impl Into<Check<'a>>>,
+    ) -> Result<Vec<Charge>, Error> {
+        let checks = checks.into_iter().map(Into::into).collect();
+        api::charge_all(Arc::new(self.clone()), checks, NO_TIMEOUT).await
     }
 
     /// Returns the key's usage of each of the policy's limits, and counts nothing. See

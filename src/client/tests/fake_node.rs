@@ -375,6 +375,7 @@ pub(super) fn granted(remaining: u64) -> WireDecision {
 pub(super) fn describe(frame: &Frame) -> (&'static str, String, u64) {
     match frame.request().body {
         RequestBody::Reserve { check, .. } => ("reserve", check.target.key.to_owned(), check.cost),
+        RequestBody::Charge(check) => ("charge", check.target.key.to_owned(), check.cost),
         RequestBody::Cancel {
             target,
             reservation,

@@ -5,6 +5,7 @@ mod atomic;
 mod backoff;
 mod cached_denials;
 mod calls;
+mod charges;
 mod cluster_restart;
 mod clusters;
 mod connecting;

@@ -29,7 +29,7 @@ pub trait KeyBackend<E>: Send + Sync + 'static {
     ) -> BoxFuture<'a, Vec<Result<WireDecision, E>>>;
 
     /// Executes a command on one key, and resolves once its effect is durable.
-    /// [`ResponseBody::Failed`] is returned as an error. A refund is sent at most once.
+    /// [`ResponseBody::Failed`] is returned as an error. A refund or charge is sent at most once.
     fn execute<'a>(
         &'a self,
         command: &'a RequestBody<'a>,
@@ -52,7 +52,7 @@ pub trait KeyBackend<E>: Send + Sync + 'static {
         Err(error)
     }
 
-    /// Receives the outcome of each atomic check and reservation request of an application.
+    /// Receives the outcome of each atomic check, reservation request and charge of an application.
     fn report(&self, _outcome: &Outcome<'_>) {}
 
     /// Returns the backend for requests that no caller waits for, if it treats those differently.

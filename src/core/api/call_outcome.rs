@@ -21,6 +21,8 @@ pub enum Operation {
     /// A `wait`, a `wait_all`, or a reservation with `max_wait`. Its duration is waiting time, not
     /// latency.
     Wait,
+    /// A `charge` or a `charge_all`. It has no decisions, and is allowed unless it fails.
+    Charge,
 }
 
 /// What the caller got.
@@ -34,7 +36,7 @@ pub enum OutcomeResult {
     Error,
 }
 
-/// A finished check, atomic check or reservation request. See `ClientBuilder::on_outcome`.
+/// A finished check, atomic check, reservation request or charge. See `ClientBuilder::on_outcome`.
 #[derive(Debug, Clone, Copy)]
 pub struct Outcome<'a> {
     /// The kind of call.

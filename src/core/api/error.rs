@@ -83,6 +83,16 @@ pub enum Error {
         #[source]
         source: Arc<Self>,
     },
+    /// One charge of a `charge_all` failed, and others have or may have been counted. Repeating the
+    /// call would count those twice.
+    #[error(
+        "one of several charges failed, and the others may have been counted; do not repeat them"
+    )]
+    PartlyCharged {
+        /// The error of the first charge that failed.
+        #[source]
+        source: Arc<Self>,
+    },
     /// A reservation is no longer renewed, because it has been open for its
     /// [`max_hold`](crate::api::ReserveCall::max_hold).
     #[error(
@@ -106,6 +116,7 @@ impl Error {
             Self::ConnectionLost
             | Self::UnexpectedResponse
             | Self::RollbackIncomplete { .. }
+            | Self::PartlyCharged { .. }
             | Self::Closed => true,
             Self::Refused(error) => {
                 matches!(
@@ -136,7 +147,9 @@ impl Error {
             | Self::ConnectionLost
             | Self::UnexpectedResponse
             | Self::Closed => true,
-            Self::RollbackIncomplete { source, .. } => source.is_unavailable(),
+            Self::RollbackIncomplete { source, .. } | Self::PartlyCharged { source } => {
+                source.is_unavailable()
+            }
             Self::Unreachable(cause) => !cause.is_misconfiguration(),
             Self::InvalidKey(_)
             | Self::RateLimitExceeded { .. }
@@ -181,7 +194,9 @@ impl Error {
     pub fn is_counting_failure(&self) -> bool {
         match self {
             Self::Refused(error) => error.is_counting_failure(),
-            Self::RollbackIncomplete { source, .. } => source.is_counting_failure(),
+            Self::RollbackIncomplete { source, .. } | Self::PartlyCharged { source } => {
+                source.is_counting_failure()
+            }
             _ => false,
         }
     }
@@ -191,7 +206,9 @@ impl Error {
     pub fn is_invalid_input(&self) -> bool {
         match self {
             Self::InvalidKey(_) | Self::Refused(WireError::CostAboveLimit { .. }) => true,
-            Self::RollbackIncomplete { source, .. } => source.is_invalid_input(),
+            Self::RollbackIncomplete { source, .. } | Self::PartlyCharged { source } => {
+                source.is_invalid_input()
+            }
             _ => false,
         }
     }

@@ -1,10 +1,11 @@
-//! Requests that read, lower or set the counts of one key, or pause it.
+//! Requests that read, charge, lower or set the counts of one key, or pause it.
 
 use std::fmt;
 use std::time::Duration;
 
 use super::BoxFuture;
-use super::backend::{KeyBackend, send};
+use super::backend::{KeyBackend, SharedBackend, send};
+use super::charge::{Charge, charge_all};
 use super::check::Check;
 use super::error::Error;
 use super::overrides::MIN_DISK_TIMEOUT;
@@ -19,7 +20,7 @@ use crate::types::Grant;
 type Operation<'a, T> =
     Box<dyn FnOnce(Check<'a>, bool) -> BoxFuture<'a, Result<T, Error>> + Send + Sync + 'a>;
 
-/// A `usage`, `refund`, `reset`, `set_usage` or `pause` request that runs when awaited.
+/// A `usage`, `charge`, `refund`, `reset`, `set_usage` or `pause` request that runs when awaited.
 #[must_use = "the request does nothing unless awaited"]
 pub struct KeyCall<'a, T> {
     check: Check<'a>,
@@ -44,6 +45,28 @@ impl<'a> KeyCall<'a, UsageReport> {
                 })
             }),
         }
+    }
+}
+
+impl<'a> KeyCall<'a, Charge> {
+    #[doc(hidden)]
+    pub fn charge(backend: SharedBackend<Error>, timeout: Duration, check: Check<'a>) -> Self {
+        Self {
+            check,
+            is_literal: false,
+            operation: Box::new(move |check, _| {
+                Box::pin(async move {
+                    let mut charges = charge_all(backend, vec![check], timeout).await?;
+                    Ok(charges.swap_remove(0))
+                })
+            }),
+        }
+    }
+
+    /// Sets the number of permits to count. The default is 1.
+    pub const fn cost(mut self, cost: u64) -> Self {
+        self.check = self.check.cost(cost);
+        self
     }
 }
 

@@ -10,6 +10,7 @@ mod atomic_decision;
 mod backend;
 mod call_outcome;
 mod cert_error;
+mod charge;
 mod check;
 mod error;
 #[expect(missing_docs, clippy::missing_errors_doc, reason = "internal")]
@@ -43,6 +44,7 @@ pub use atomic_decision::{AtomicDecision, check_all};
 pub use backend::{BackendError, KeyBackend};
 pub use call_outcome::{Operation, Outcome, OutcomeResult};
 pub use cert_error::{CERT_EXPIRED_HINT, CertError};
+pub use charge::{Charge, charge_all, charge_each};
 pub use check::Check;
 pub use error::{ConnectError, Error};
 pub use hints::DenialHints;

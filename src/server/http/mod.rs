@@ -43,7 +43,7 @@ use ratelimit_transport::tls::web::WebTls;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, split};
 use tokio::net::TcpStream;
 
-use self::api::{RestApi, checks, keys, listings, overrides, policies, reservations};
+use self::api::{RestApi, charges, checks, keys, listings, overrides, policies, reservations};
 use self::check_only::CheckOnlyServer;
 use self::cluster::ClusterMonitor;
 use self::connection::HyperServer;
@@ -277,6 +277,7 @@ impl HttpFrontend {
         let mut routes = Routes::new();
         checks::add_routes(&mut routes, api);
         reservations::add_routes(&mut routes, api);
+        charges::add_routes(&mut routes, api);
         keys::add_routes(&mut routes, api);
         listings::add_routes(&mut routes, api);
         overrides::add_routes(&mut routes, api);

@@ -25,8 +25,8 @@ const API_DESCRIPTION: &str = "\
     (method-not-allowed), both as application/problem+json.";
 
 const TOKEN_DESCRIPTION: &str = "\
-    A token from [http] of node.toml. Checks, reservations, usage and resets of inline keys need \
-    one once any client token is configured; everything else needs an admin token.";
+    A token from [http] of node.toml. Checks, reservations, charges, usage and resets of inline \
+    keys need one once any client token is configured; everything else needs an admin token.";
 
 pub(super) const ATOMIC_DENIAL: &str =
     "At least one check was denied, and the others were rolled back";

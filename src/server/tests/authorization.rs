@@ -115,6 +115,7 @@ fn operations() -> Vec<(Level, Vec<Call>)> {
             Quic(Body::Charge(check())),
             Http("GET /v1/check/api?key=k", ""),
             Http("POST /v1/check", CHECKS),
+            Http("POST /v1/charge", CHECKS),
             Envoy,
             Redis("RATELIMIT api k"),
         ]),

@@ -201,6 +201,53 @@ pub(crate) struct SettleBody {
     pub(crate) costs: Vec<u64>,
 }
 
+/// The body of `POST /v1/charge`.
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(rename = "ChargeRequest", example = example_checks())]
+pub(crate) struct ChargeRequestBody<'a> {
+    /// Each is counted whatever becomes of the others.
+    #[serde(borrow, deserialize_with = "objects")]
+    #[schemars(length(min = 1, max = MAX_ATOMIC_CHECKS))]
+    pub(crate) checks: Vec<CheckBody<'a>>,
+}
+
+/// The response to `POST /v1/charge`.
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Charges")]
+pub(crate) struct ChargesBody<'a> {
+    /// One for each check, in order.
+    pub(crate) charges: Vec<ChargeBody<'a>>,
+}
+
+/// A key's state after a charge. The numbers are those of its strictest limit, as in a decision.
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Charge")]
+pub(crate) struct ChargeBody<'a> {
+    policy: &'a str,
+    /// False if the cost did not fit or the key is blocked. It was counted all the same.
+    within_limit: bool,
+    limit: u64,
+    window_ms: u64,
+    /// The permits that remain after the charge; 0 beyond the limit.
+    remaining: u64,
+    /// Time until the whole limit is available again, if nothing more is counted.
+    reset_after_ms: u64,
+}
+
+impl<'a> ChargeBody<'a> {
+    pub(crate) const fn new(policy: &'a str, decision: &WireDecision) -> Self {
+        Self {
+            policy,
+            within_limit: decision.allowed,
+            limit: decision.limit,
+            window_ms: decision.window_ms,
+            remaining: decision.remaining,
+            reset_after_ms: decision.reset_after_ms,
+        }
+    }
+}
+
 /// The body of `PUT /v1/keys/{policy}/{key}`.
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]

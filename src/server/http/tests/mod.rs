@@ -5,6 +5,7 @@ mod addresses;
 mod atomic_checks;
 mod bad_input;
 mod causes;
+mod charges;
 mod checks;
 mod cluster;
 mod connections;

@@ -20,6 +20,7 @@ pub(super) enum QuicCall {
     Wait,
     WaitAll,
     ReserveAll,
+    ChargeAll,
     Usage,
     SetUsage,
     Reset,
@@ -32,7 +33,7 @@ pub(super) enum QuicCall {
 }
 
 impl QuicCall {
-    pub(super) const ALL: [Self; 17] = [
+    pub(super) const ALL: [Self; 18] = [
         Self::CheckAndRefund,
         Self::InlineCheck,
         Self::Peek,
@@ -41,6 +42,7 @@ impl QuicCall {
         Self::Wait,
         Self::WaitAll,
         Self::ReserveAll,
+        Self::ChargeAll,
         Self::Usage,
         Self::SetUsage,
         Self::Reset,
@@ -112,6 +114,7 @@ impl QuicCall {
                     None => Ok(()),
                 }
             }
+            Self::ChargeAll => client.charge_all(checks).await.map(drop),
             Self::Usage => client.usage(policy, key).await.map(drop),
             Self::SetUsage => client.set_usage(policy, key, &[Some(cost)]).await,
             Self::Reset => client.reset(policy, key).await,

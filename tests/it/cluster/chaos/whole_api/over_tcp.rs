@@ -44,6 +44,7 @@ pub(super) enum TcpCall {
     WaitAll,
     Batch,
     ReserveAll,
+    ChargeAll,
     Usage,
     SetUsage,
     Reset,
@@ -58,13 +59,14 @@ pub(super) enum TcpCall {
 }
 
 impl TcpCall {
-    pub(super) const ALL: [Self; 17] = [
+    pub(super) const ALL: [Self; 18] = [
         Self::Check,
         Self::Wait,
         Self::CheckAll,
         Self::WaitAll,
         Self::Batch,
         Self::ReserveAll,
+        Self::ChargeAll,
         Self::Usage,
         Self::SetUsage,
         Self::Reset,
@@ -110,6 +112,7 @@ impl TcpCall {
                 post("/v1/batch", json!({"requests": requests}))
             }
             Self::ReserveAll => return reserve_and_close(node.http, input).await,
+            Self::ChargeAll => post("/v1/charge", atomic_check(input)),
             Self::Usage => (format!("GET {key_path}"), None),
             Self::SetUsage => (format!("PUT {key_path}"), Some(json!({"used": [cost]}))),
             Self::Reset => (format!("DELETE {key_path}"), None),

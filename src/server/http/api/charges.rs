@@ -1,0 +1,67 @@
+//! Charges: the cost of work that has been done, counted in full and even beyond the limit.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use http::{Method, StatusCode};
+use ratelimit_core::api::charge_each;
+
+use super::checks::ValidChecks;
+use super::{ApiRequest, ApiResult, RestApi};
+use crate::http::bodies::{ChargeBody, ChargeRequestBody, ChargesBody, DEFAULT_COST};
+use crate::http::openapi::{OUTAGE, RestOperation as _};
+use crate::http::problem::{Problem, json_response};
+use crate::http::request::{Param, parse_json};
+use crate::http::routes::Routes;
+use crate::openapi::JSON;
+
+/// `POST /v1/charge`.
+async fn charge(request: ApiRequest, body: Body) -> ApiResult {
+    let timeout = request.timeout()?;
+    let body = request.read_json(body).await?;
+    let ChargeRequestBody { mut checks } = parse_json(body.bytes())?;
+
+    // No cost is too high for a charge, so the checks are validated without theirs.
+    let costs: Vec<_> = checks.iter_mut().map(|it| it.cost.replace(0)).collect();
+    let ValidChecks { mut checks } = ValidChecks::new(&request.context(), &mut checks)?;
+    for (check, cost) in checks.iter_mut().zip(costs) {
+        check.cost = cost.unwrap_or(DEFAULT_COST);
+    }
+
+    let dispatcher = Arc::new(request.api.dispatcher.clone());
+    let decisions = charge_each(dispatcher, &checks, timeout).await?;
+    let charges = checks
+        .iter()
+        .zip(&decisions)
+        .map(|(check, decision)| ChargeBody::new(check.target.policy.name(), decision))
+        .collect();
+    let response = json_response(StatusCode::OK, JSON, &ChargesBody { charges });
+    Ok(response.map(Body::from))
+}
+
+/// Declares this module's operations.
+pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
+    routes
+        .add(Method::POST, "/v1/charge", charge, api)
+        .id("charge")
+        .summary("Count the cost of work that has been done, even beyond the limit")
+        .description(
+            "A charge is never denied, and never fails open. After an error with \
+             may_have_counted, do not send it again: it would count twice.",
+        )
+        .client_token()
+        .query(&[Param::TimeoutMs])
+        .json_body::<ChargeRequestBody<'_>>()
+        .json_response::<ChargesBody<'_>>(200, "All costs were counted")
+        .problems(&[
+            Problem::BadRequest,
+            Problem::KeyEmpty,
+            Problem::KeyTooLong,
+            Problem::InlineLimitsDisabled,
+            Problem::InvalidLimit,
+            Problem::BatchTooLarge,
+            Problem::UnknownPolicy,
+            Problem::NewKeyRefused,
+        ])
+        .problems(OUTAGE);
+}
