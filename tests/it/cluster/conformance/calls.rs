@@ -1,16 +1,16 @@
 //! Runs the steps that are calls of the client, and verifies their results.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use distributed_rate_limiter::policy::{Limits, OverrideLayer, OverrideLimits};
 use distributed_rate_limiter::{
-    AtomicDecision, Check, Client, Decision, Error, KeyCall, KeyError, KeyOverride, OverrideFilter,
-    OverridePatch, Reservation, WireError, retry_after,
+    AtomicDecision, Charge, Check, Client, Decision, Error, KeyCall, KeyError, KeyOverride,
+    OverrideField, OverrideFilter, OverridePatch, Reservation, UsageReport, WireError, retry_after,
 };
 use serde_json::{Value, json};
 
-use super::{items, text};
+use super::{items, middleware, text};
 
 /// The open reservations of a case, by name.
 pub(super) type Reservations = BTreeMap<String, Reservation>;
@@ -32,16 +32,20 @@ fn with_inline_limits<'a, T>(call: KeyCall<'a, T>, step: &Value) -> KeyCall<'a, 
 }
 
 fn to_patch(step: &Value) -> OverridePatch {
-    let mut value = match (step.get("limits"), step.get("tier")) {
+    let mut value = match (step.get("limits"), step["tier"].as_str()) {
         (Some(limits), _) => KeyOverride::limits(to_limits(limits)),
-        (None, Some(tier)) => KeyOverride::tier(text(tier)),
+        (None, Some(tier)) => KeyOverride::tier(tier),
         (None, None) if step["op"] == "block" => KeyOverride::blocked(),
         (None, None) => KeyOverride::default(),
     };
     value.expires_in_ms = step["expires_in_ms"].as_u64();
     value.reset_day = serde_json::from_value(step["reset_day"].clone()).unwrap();
     value.timezone = step["timezone"].as_str().map(str::to_owned);
+    value.note = step["note"].as_str().map(str::to_owned);
     let mut patch = OverridePatch::from(value).literal(step["literal"] == true);
+    if step.get("tier").is_some_and(Value::is_null) {
+        patch = patch.clear(OverrideField::Tier);
+    }
     for field in step["clear"].as_array().into_iter().flatten() {
         patch = patch.clear(serde_json::from_value(field.clone()).unwrap());
     }
@@ -71,7 +75,39 @@ fn decision_json(decision: &Decision) -> Value {
         "replenish_after_ms": decision.replenish_after.as_millis(),
         "source": decision.source,
         "shadow_denied": decision.shadow_denied,
+        "cause": decision.cause,
     })
+}
+
+fn charge_json(charge: &Charge) -> Value {
+    json!({
+        "within_limit": charge.within_limit,
+        "limit": charge.limit,
+        "window_ms": charge.window.as_millis(),
+        "remaining": charge.remaining,
+        "reset_after_ms": charge.reset_after.as_millis(),
+    })
+}
+
+fn usage_json(report: &UsageReport) -> Value {
+    let block = report.block.map(|block| {
+        let expires_in_ms = block.expires_in.map(|left| left.as_millis());
+        json!({"expires_in_ms": expires_in_ms, "automatic": block.automatic})
+    });
+    let limits = report.limits.iter().map(|usage| {
+        let resets_at = usage
+            .resets_at
+            .map(|at| at.duration_since(UNIX_EPOCH).unwrap());
+        json!({
+            "type": usage.kind,
+            "limit": usage.limit,
+            "window_ms": usage.window.as_millis(),
+            "used": usage.used,
+            "remaining": usage.remaining,
+            "resets_at_ms": resets_at.map(|at| at.as_millis()),
+        })
+    });
+    json!({"limits": limits.collect::<Value>(), "block": block, "tier": report.tier})
 }
 
 fn atomic_json(atomic: &AtomicDecision) -> Value {
@@ -95,6 +131,7 @@ fn override_json(policy: &str, key: &str, value: &KeyOverride) -> Value {
         "timezone": value.timezone,
         "layer": value.layer(),
         "automatic": value.automatic,
+        "note": value.note,
     })
 }
 
@@ -117,7 +154,7 @@ async fn list_overrides(client: &Client, step: &Value) -> Result<Value, Error> {
 }
 
 /// Returns the code with which the HTTP API reports the same error.
-pub(super) const fn problem_code(error: &Error) -> &'static str {
+pub(super) fn problem_code(error: &Error) -> &'static str {
     match error {
         Error::InvalidKey(KeyError::Empty) => "key-empty",
         Error::InvalidKey(KeyError::TooLong { .. }) => "key-too-long",
@@ -134,6 +171,7 @@ pub(super) const fn problem_code(error: &Error) -> &'static str {
         Error::Refused(WireError::Internal) => "internal",
         Error::QueueFull { .. } => "queue-full",
         Error::RateLimitExceeded { .. } => "denied",
+        Error::PartlyCharged { source } => problem_code(source),
         Error::Closed => "closed",
         _ => "unexpected",
     }
@@ -168,26 +206,20 @@ pub(super) async fn run(
             return Ok(atomic_json(&granted.decision));
         }
         "check_all" => return Ok(atomic_json(&client.check_all(checks()).await?)),
+        "charge" => {
+            let check = to_check(step);
+            let call = client.charge(check.policy(), check.key());
+            let call = with_inline_limits(call, step).cost(check.permits());
+            return Ok(charge_json(&call.await?));
+        }
+        "charge_all" => {
+            let charges = client.charge_all(checks()).await?;
+            return Ok(json!({"charges": charges.iter().map(charge_json).collect::<Value>()}));
+        }
+        "request" => return Ok(middleware::request(client, step).await),
         "usage" => {
-            let mut call = client.usage(text(&step["policy"]), text(&step["key"]));
-            if let Some(limits) = inline_limits(step) {
-                call = call.limits(limits);
-            }
-            let report = call.await?;
-            let block = report.block.map(|block| {
-                let expires_in_ms = block.expires_in.map(|left| left.as_millis());
-                json!({"expires_in_ms": expires_in_ms, "automatic": block.automatic})
-            });
-            let limits = report.limits.into_iter().map(|usage| {
-                json!({
-                    "type": usage.kind,
-                    "limit": usage.limit,
-                    "window_ms": usage.window.as_millis(),
-                    "used": usage.used,
-                    "remaining": usage.remaining,
-                })
-            });
-            return Ok(json!({"limits": limits.collect::<Value>(), "block": block}));
+            let call = client.usage(text(&step["policy"]), text(&step["key"]));
+            return Ok(usage_json(&with_inline_limits(call, step).await?));
         }
         "reserve" => {
             let mut call = client.reserve_all(checks());

@@ -69,7 +69,11 @@ fn to_builder(case: &Value, proxy: &Proxy) -> ClientBuilder {
         Some("deny") => OnUnavailable::Deny,
         _ => OnUnavailable::Error,
     };
-    Client::builder()
+    let mut builder = Client::builder();
+    if let Some(size) = options["denial_cache_size"].as_u64() {
+        builder = builder.denial_cache_size(size.try_into().unwrap());
+    }
+    builder
         .endpoints(proxy.addresses.clone())
         .routing(Routing::Endpoints)
         .tls(tls)
@@ -84,6 +88,7 @@ fn outcome_json(outcome: &Outcome<'_>) -> Value {
         Operation::CheckAll => "check_all",
         Operation::Reserve => "reserve",
         Operation::Wait => "wait",
+        Operation::Charge => "charge",
         _ => "other",
     };
     let result = match outcome.result() {

@@ -2,13 +2,14 @@
 
 mod calls;
 mod faults;
+mod middleware;
 mod proxy;
 
-use distributed_rate_limiter::Client;
+use distributed_rate_limiter::{Client, Role};
 use futures_util::stream::{self, StreamExt};
 use serde_json::Value;
 
-use crate::support::{Cluster, HANG_TIMEOUT};
+use crate::support::{Cluster, HANG_TIMEOUT, connected};
 
 const POLICIES: &str = include_str!("../../../sdk/limits.toml");
 const CASES: &str = include_str!("../../../sdk/conformance.json");
@@ -68,7 +69,12 @@ async fn the_client_passes_the_conformance_table() {
 
     // With one replica, a busy machine causes no failover, which would change the counts.
     let cluster = Cluster::start(3, POLICIES).await;
-    let client = cluster.client_as_admin().await.with_timeout(HANG_TIMEOUT);
+    let builder = cluster
+        .client()
+        .tls(cluster.credentials(Role::Admin))
+        .timeout(HANG_TIMEOUT)
+        .denial_cache_size(1000);
+    let client = connected(async || builder.clone().connect().await).await;
     assert_pass(&cluster, &client, ordinary, 1).await;
     assert_pass(&cluster, &client, with_faults, CONCURRENT_FAULT_CASES).await;
     drop(cluster);

@@ -225,6 +225,7 @@ impl Listener {
             RequestBody::Wait { request, .. } if request.reservation.is_some() => "reserve",
             RequestBody::Check(_) | RequestBody::Wait { .. } => "check",
             RequestBody::Reserve { .. } => "reserve",
+            RequestBody::Charge(_) => "charge",
             RequestBody::Settle { .. } => "settle",
             RequestBody::Renew { .. } => "renew",
             RequestBody::Cancel { .. } | RequestBody::Rollback { .. } => "cancel",
