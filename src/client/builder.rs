@@ -34,9 +34,6 @@ pub const MAX_CONNECTIONS: usize = 1024;
 /// and takes a few megabytes at most.
 pub const DEFAULT_MAX_PENDING: usize = 16_384;
 
-/// The default of [`ClientBuilder::denial_cache_size`], which takes about a megabyte when full.
-pub const DEFAULT_DENIAL_CACHE_SIZE: usize = 10_000;
-
 /// The maximum of [`ClientBuilder::denial_cache_size`].
 pub const MAX_DENIAL_CACHE_SIZE: usize = 1 << 20;
 
@@ -71,7 +68,7 @@ impl Default for ClientBuilder {
             options: CallOptions::default(),
             connections: DEFAULT_CONNECTIONS,
             max_pending: DEFAULT_MAX_PENDING,
-            denial_cache_size: DEFAULT_DENIAL_CACHE_SIZE,
+            denial_cache_size: 0,
             leases: false,
             routing: Routing::default(),
             rebalance_interval: DEFAULT_REBALANCE_INTERVAL,
@@ -164,8 +161,13 @@ impl ClientBuilder {
         self
     }
 
-    /// Sets the approximate number of denials to cache, up to [`MAX_DENIAL_CACHE_SIZE`]; 0 disables
-    /// the cache. The default is [`DEFAULT_DENIAL_CACHE_SIZE`].
+    /// Sets the approximate number of denials to cache, up to [`MAX_DENIAL_CACHE_SIZE`]. The
+    /// default is 0, which disables the cache; 10,000 entries take about a megabyte.
+    ///
+    /// The cache saves a round trip and the node's work for each repeated denial, which helps
+    /// against a caller that floods one key. But no node sees those checks, so they are missing
+    /// from the metrics, the console and the key's recent denials. Only
+    /// [`on_outcome`](Self::on_outcome) still gets them.
     ///
     /// For a second after a denial, or until its `retry_after` if that is sooner, checks and
     /// reservations of that key with the same cost are denied locally, with

@@ -31,7 +31,7 @@ use crate::options::{CallOptions, OnUnavailable, RetryPolicy};
 ///
 /// The client learns the slot map from an endpoint and follows its changes. It connects to a node
 /// when one of that node's keys is first used. While an owner is unreachable, requests go through
-/// another node ([`Source::Forwarded`](ratelimit_core::types::Source::Forwarded)). Denials are
+/// another node ([`Source::Forwarded`](ratelimit_core::types::Source::Forwarded)). Denials can be
 /// cached; see [`ClientBuilder::denial_cache_size`]. Hot keys can be granted locally; see
 /// [`ClientBuilder::leases`].
 ///

@@ -1,4 +1,5 @@
-//! A cache of denials, so that a key that is over its limit does not reach the server.
+//! A cache of denials, so that a key that is over its limit does not reach the server. It is off
+//! by default, because it hides those denials from the nodes' statistics.
 //!
 //! A denial answers only checks of the same cost: a higher one has a later retry time, or can never
 //! be granted. It holds until its `retry_after` has passed, but for at most [`MAX_TTL`]. Both are

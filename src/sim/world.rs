@@ -483,6 +483,7 @@ impl World {
         self.client_of(&self.machines())
     }
 
+    /// It has a denial cache, so that the invariants cover cached denials too.
     pub(crate) fn client_of(&self, endpoints: &[MachineId]) -> ClientBuilder {
         let endpoints = endpoints.iter().map(|&id| address(id).to_string());
         let credentials = self.admin_credentials.clone();
@@ -491,6 +492,7 @@ impl World {
             .tls(credentials)
             .timeout(CALL_TIMEOUT)
             .connections(1)
+            .denial_cache_size(10_000)
     }
 
     /// Connects to one node as `ratelimitctl` does, and runs `work` in the background. Failures are

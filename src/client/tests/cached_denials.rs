@@ -29,7 +29,7 @@ impl DeniedClient {
 
     async fn start_with(configure: impl FnOnce(ClientBuilder) -> ClientBuilder) -> Self {
         let node = FakeNode::start();
-        let builder = configure(node.client());
+        let builder = configure(node.client().denial_cache_size(100));
         let (client, stream) = node.connected(builder).await;
         client.driver.denials().disable_max_ttl();
         let mut watch = stream.watch().await;
@@ -271,7 +271,8 @@ async fn nothing_is_cached_if_the_cache_is_disabled_or_no_routes_are_known() {
     off.assert_sent(5).await;
 
     let node = FakeNode::start();
-    let (client, mut stream) = node.connected(node.client()).await;
+    let builder = node.client().denial_cache_size(100);
+    let (client, mut stream) = node.connected(builder).await;
     for _ in 0..2 {
         let (decision, ()) = tokio::join!(async { client.check("api", "user").await }, async {
             let frame = stream.frame().await;

@@ -9,8 +9,10 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use distributed_rate_limiter::client::{GlobalKey, HeaderKey, KeyExtractor, RateLimitLayer};
+use distributed_rate_limiter::policy::OnFailure;
 use distributed_rate_limiter::testing::Server;
 use distributed_rate_limiter::{Client, Limits, OnUnavailable, Policy, PolicySet};
+use futures_util::future::join_all;
 use http::request::Parts;
 use http::{HeaderName, Request, Response};
 use tower_layer::Layer;
@@ -466,4 +468,35 @@ async fn the_layer_is_not_ready_until_the_inner_service_is() {
     let mut service = RateLimitLayer::new(client, "api", GlobalKey).layer(inner);
     let readiness = poll_fn(|cx| Poll::Ready(Service::<Request<()>>::poll_ready(&mut service, cx)));
     assert!(readiness.await.is_pending());
+}
+
+#[tokio::test]
+async fn a_flood_of_one_denied_key_is_counted_by_the_node_and_never_fails_open() {
+    const CALLERS: u64 = 100;
+    const REQUESTS_PER_CALLER: u64 = 20;
+
+    for block_for in [None, Some(Duration::from_secs(3600))] {
+        let mut policy = Policy::new("2/hour".parse::<Limits>().unwrap());
+        policy.on_failure = OnFailure::Allow;
+        policy.block_for = block_for;
+        let server = Server::start([("api", policy)]).unwrap();
+        let builder = server.client().timeout(Duration::from_secs(60));
+        let builder = builder.on_unavailable(OnUnavailable::Allow);
+        let layer = RateLimitLayer::new(builder.connect().await.unwrap(), "api", GlobalKey);
+
+        let inner = CountingService::default();
+        let callers = (0..CALLERS).map(async |_| {
+            let mut service = layer.layer(inner.clone());
+            for _ in 0..REQUESTS_PER_CALLER {
+                send(&mut service, &[]).await;
+            }
+        });
+        join_all(callers).await;
+
+        assert_eq!(inner.calls.load(Ordering::Relaxed), 2, "{block_for:?}");
+        let policies = server.node().engine().policies().metrics();
+        let api = policies.iter().find(|it| it.policy == "api").unwrap();
+        let denied = CALLERS * REQUESTS_PER_CALLER - 2;
+        assert_eq!((api.allowed, api.denied), (2, denied), "{block_for:?}");
+    }
 }

@@ -31,7 +31,7 @@ async fn a_repeated_id_gets_its_reservation_even_after_a_cached_denial() {
     let limit: Limit = "10/hour".parse().unwrap();
     let server = Server::start([("api", Policy::new(limit))]).unwrap();
     let client = server.client().timeout(Duration::from_secs(60));
-    let client = client.connect().await.unwrap();
+    let client = client.denial_cache_size(100).connect().await.unwrap();
     let reserve = async || {
         let reserved = client.reserve("api", "user", 8).id("job-1").await.unwrap();
         client

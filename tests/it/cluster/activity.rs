@@ -20,15 +20,15 @@ limit = \"5/hour\"
 on_failure = \"allow\"
 ";
 
-async fn uncached_client(cluster: &Cluster) -> Client {
-    let builder = cluster.client_with_endpoints(&[0]).denial_cache_size(0);
+async fn client_of_first_node(cluster: &Cluster) -> Client {
+    let builder = cluster.client_with_endpoints(&[0]);
     connected(async || builder.clone().connect().await).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hot_finds_fifty_denied_logins_among_other_denied_traffic() {
     let cluster = Cluster::start(2, POLICIES).await;
-    let client = uncached_client(&cluster).await;
+    let client = client_of_first_node(&cluster).await;
     let mut http = Connection::open(cluster.http(0)).await;
     // More keys than the list holds, each denied more often than the login.
     let keys: Vec<String> = (0..60).map(|n| format!("key-{}", n % 30)).collect();
@@ -103,7 +103,7 @@ async fn each_check_counts_once_as_its_caller_saw_it_while_an_owner_is_dead() {
     assert!(seen.iter().all(|count| *count > 0), "{seen:?}");
 
     // A routing client sends the dead owner's keys to a survivor.
-    let client = uncached_client(&cluster).await;
+    let client = client_of_first_node(&cluster).await;
     let checks = keys.iter().map(async |key| client.check("open", key).await);
     let degraded_before = seen[2];
     for decision in join_all(checks).await {

@@ -27,12 +27,7 @@ const KEYS: u32 = 96;
 async fn five_nodes_and_their_clients_agree_after_every_planned_change() {
     let mut random = random("five_nodes_and_their_clients_agree");
     let mut cluster = Cluster::start(4, &policies()).await;
-    let client = cluster
-        .client()
-        .denial_cache_size(0)
-        .connect()
-        .await
-        .unwrap();
+    let client = cluster.client().connect().await.unwrap();
     let load = load(&client, &mut random);
     wait_for_decisions(&load, 1_000).await;
     let fifth = cluster.add();

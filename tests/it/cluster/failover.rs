@@ -135,7 +135,7 @@ async fn a_client_that_cannot_reach_an_owner_is_served_by_it_through_the_replica
 async fn a_partitioned_node_redirects_its_clients() {
     let cluster = replicated(4).await;
     // The client gets its slot map from this node only.
-    let client = cluster.client_with_endpoints(&[2]).denial_cache_size(0);
+    let client = cluster.client_with_endpoints(&[2]);
     let client = client.connect().await.unwrap();
     let keys: Vec<String> = (0..60).map(|n| format!("key-{n}")).collect();
     for key in &keys {
@@ -154,12 +154,7 @@ async fn a_node_that_starts_partitioned_does_not_attract_clients_to_its_old_slot
     let keys: Vec<String> = (0..12).map(|n| format!("key-{n}")).collect();
     // Some of these clients get their first slot map from the partitioned node.
     for _ in 0..8 {
-        let client = cluster
-            .client()
-            .denial_cache_size(0)
-            .connect()
-            .await
-            .unwrap();
+        let client = cluster.client().connect().await.unwrap();
         decided_by_owners(&client, &keys).await;
     }
 }

@@ -92,12 +92,7 @@ async fn no_limit_is_exceeded_and_no_override_is_lost_while_nodes_are_killed() {
         tasks: 6,
         ..workload()
     };
-    let client = cluster
-        .client()
-        .denial_cache_size(0)
-        .connect()
-        .await
-        .unwrap();
+    let client = cluster.client().connect().await.unwrap();
     let load = Load::start(&client, &workload, random.random());
     let stop = Arc::new(AtomicBool::new(false));
     let holders: Vec<_> = (0..4 * KEYS)

@@ -33,7 +33,7 @@ async fn a_removed_node_stops_granting_once_it_learns_of_the_removal() {
     // operator must make sure that it is stopped.
     cluster.isolate(2);
     cluster.restart(2);
-    let client = cluster.client_with_endpoints(&[2]).denial_cache_size(0);
+    let client = cluster.client_with_endpoints(&[2]);
     // Send every check to the removed node.
     let client = client.routing(Routing::Endpoints).connect().await.unwrap();
     let keys: Vec<String> = (0..60).map(|n| format!("key-{n}")).collect();

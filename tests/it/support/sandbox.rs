@@ -128,8 +128,6 @@ impl Sandbox {
         Client::builder()
             .endpoints([address])
             .tls(self.credentials(Role::Client))
-            // These tests are about the node, so every check must reach it.
-            .denial_cache_size(0)
     }
 
     /// Connects a client that has an admin certificate.

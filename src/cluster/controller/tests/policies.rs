@@ -163,6 +163,7 @@ async fn all_nodes_and_clients_group_addresses_by_the_clusters_prefix() {
     let client = Client::builder()
         .endpoints([second.address()])
         .tls(credentials(&authority, Role::Client, "someone"))
+        .denial_cache_size(100)
         .timeout(Duration::from_secs(60));
     let client = client.connect().await.unwrap();
     for network in 0..16 {

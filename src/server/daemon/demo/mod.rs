@@ -139,8 +139,6 @@ async fn record(setup: &Setup) -> anyhow::Result<History> {
     let client = Client::builder()
         .endpoints(cluster.nodes().iter().map(DevNode::endpoint))
         .tls(Credentials::load(cluster.certs(), Role::Client)?)
-        // Every answer must come from a node.
-        .denial_cache_size(0)
         .connect()
         .await?;
     print(&format!(

@@ -118,7 +118,7 @@ async fn assert_survives(faults: &[Fault]) {
     cluster.wait_in_sync().await;
     let mut clients: Vec<Client> = Vec::new();
     for _ in 0..CLIENTS {
-        let client = cluster.client().denial_cache_size(0);
+        let client = cluster.client();
         clients.push(client.connect().await.unwrap());
     }
 

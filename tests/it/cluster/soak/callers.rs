@@ -132,8 +132,7 @@ impl Callers {
         processes: &Processes,
         tally: &Arc<Tally>,
     ) -> Self {
-        // Every check must reach a node.
-        let builder = cluster.client().denial_cache_size(0);
+        let builder = cluster.client();
         let shared = Arc::new(Shared {
             client: connected(async || builder.clone().connect().await).await,
             builder,

@@ -184,7 +184,10 @@ impl Traffic {
             .timeout(Duration::from_secs(1));
         let builders = [
             admin.clone().leases(true),
-            admin.clone().on_unavailable(OnUnavailable::Allow),
+            admin
+                .clone()
+                .on_unavailable(OnUnavailable::Allow)
+                .denial_cache_size(100),
             admin.routing(Routing::Endpoints),
         ];
         let mut clients = Vec::new();
