@@ -13,7 +13,7 @@
 //! | [`network`], [`disk`], [`cpu`], [`machine`] | the simulated hardware, and the process that runs on it |
 //! | [`world`] | the cluster: starts, stops and steps the machines |
 //! | [`workload`] | clients that check, refund and reserve, and record a history |
-//! | [`limit_workload`] | the same for the other types of limit, overrides and blocks |
+//! | [`limit_workload`] | the same for the other types of limit, overrides, blocks and charges |
 //! | [`lease_workload`] | clients that spend leases, on machines that drift, pause and suspend |
 //! | [`policy_workload`] | admins that change the policies concurrently |
 //! | [`policy_files`] | files that reach the nodes late, amid rollbacks, restarts and removals |

@@ -13,7 +13,7 @@ use ratelimit_core::protocol::admin::NodeCommand;
 
 use super::invariants::{Guarantee, LimitSpec};
 use super::limit_workload::{
-    self, BUCKET, CONCURRENT, LOGIN, LimitCaller, MIXED, MORPHING, MORPHS, PLAN, QUOTA,
+    self, BUCKET, CHARGED, CONCURRENT, LOGIN, LimitCaller, MIXED, MORPHING, MORPHS, PLAN, QUOTA,
     override_with, per_calendar_minute,
 };
 use super::machine::{Crash, MAX_CLOCK_ERROR};
@@ -103,6 +103,8 @@ pub(crate) enum LimitScript {
     LateRefund,
     /// An atomic check waits for a paused node, and is rolled back after its grant was lost
     LateRollback,
+    /// Charges take a key beyond its limit, and then its owner is killed and its slot moves
+    Charges,
 }
 
 impl LimitScript {
@@ -133,6 +135,7 @@ impl LimitScript {
             Self::StoredOverride => stored_override(world),
             Self::LateRefund => late_refund(world),
             Self::LateRollback => late_rollback(world),
+            Self::Charges => charges(world),
         }
     }
 }
@@ -436,6 +439,31 @@ fn late_rollback(world: &mut World) {
     with_client(world, async |caller| {
         caller.check(WIDE_BUCKETS, KEY, 400).await;
     });
+}
+
+fn charges(world: &mut World) {
+    with_client(world, async |caller| {
+        for cost in [4, 200] {
+            if !caller.charge(CHARGED, KEY, cost).await {
+                violation("script", "a charge has failed");
+            }
+        }
+        // The history takes the order of requests from their times.
+        sleep(2).await;
+        try_for_more(caller, CHARGED).await;
+    });
+    let expect_charges = async |caller: &LimitCaller| {
+        // The response is lost if a proxy still uses its connection to the previous process.
+        while !caller.read_usage(CHARGED, KEY).await {
+            sleep(10).await;
+        }
+        try_for_more(caller, CHARGED).await;
+    };
+    restart_owner(world, Crash::Kill);
+    with_client(world, expect_charges);
+    world.settle();
+    drain_owner(world);
+    with_client(world, expect_charges);
 }
 
 fn lose_grants_and_use_up(world: &mut World) {

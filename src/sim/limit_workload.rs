@@ -1,5 +1,5 @@
-//! A client that uses token buckets, calendar quotas, concurrency limits, overrides, blocks and
-//! wait queues, and records what it sees.
+//! A client that uses token buckets, calendar quotas, concurrency limits, overrides, blocks,
+//! wait queues and charges, and records what it sees.
 
 use std::cell::{Cell, RefMut};
 use std::fmt::Write as _;
@@ -99,8 +99,22 @@ pub(crate) const LOGIN: LimitSpec = LimitSpec {
     ],
 };
 
-pub(crate) const POLICIES: [LimitSpec; 7] =
-    [BUCKET, MORPHING, QUOTA, CONCURRENT, MIXED, PLAN, LOGIN];
+/// Charges take its keys beyond the window about half of the time, and beyond the quota in the end.
+pub(crate) const CHARGED: LimitSpec = LimitSpec {
+    name: "charged",
+    fields: r#"limits = ["10/2s", "120/calendar-minute"]"#,
+    guarantees: &[
+        Guarantee::Window {
+            limit: 10,
+            window: 2 * SECOND,
+        },
+        per_calendar_minute(120),
+    ],
+};
+
+pub(crate) const POLICIES: [LimitSpec; 8] = [
+    BUCKET, MORPHING, QUOTA, CONCURRENT, MIXED, PLAN, LOGIN, CHARGED,
+];
 
 /// The longest that a key takes to recover: the time to refill the slowest of [`MORPHS`].
 const MAX_RECOVERY: Millis = 8 * SECOND;
@@ -145,6 +159,10 @@ pub(crate) fn start(world: &World) -> Rc<Cell<bool>> {
                     caller.clone()
                 };
                 tokio::task::spawn_local(async move { caller.random_request().await });
+            }
+            if random_bool(if is_in_burst { 0.1 } else { 0.02 }) {
+                let caller = caller.clone();
+                tokio::task::spawn_local(async move { caller.random_charged_request().await });
             }
             sleep(2).await;
         }
@@ -247,6 +265,24 @@ impl LimitCaller {
         }
     }
 
+    /// Charges a key, or makes a request that reveals whether its charges still count.
+    async fn random_charged_request(&self) {
+        let key = &key(random_range(0..KEYS));
+        match random_range(0..10) {
+            0..3 => {
+                // The highest cost exceeds the window's whole limit.
+                let cost = choose(&[0, 1, 2, 3, 5, 12]);
+                self.charge(CHARGED, key, cost).await;
+            }
+            3..7 => {
+                self.check(CHARGED, key, random_range(1..=2)).await;
+            }
+            _ => {
+                self.read_usage(CHARGED, key).await;
+            }
+        }
+    }
+
     /// Blocks are lifted more often than set, so that the layers beneath them mostly decide.
     async fn change_plan(&self, key: &str) {
         match random_range(0..10) {
@@ -333,6 +369,35 @@ impl LimitCaller {
         let index = self.record(policy, key, cost, requested, result.as_ref())?;
         let grant = result.ok()?.grant?;
         Some(RecordedGrant { grant, index })
+    }
+
+    /// Returns whether the charge was acknowledged.
+    pub(crate) async fn charge(&self, policy: LimitSpec, key: &str, cost: u64) -> bool {
+        let requested = now();
+        let result = self.client.charge(policy.name, key).cost(cost).await;
+        count_result("charge", &result);
+        let Ok(charge) = result else {
+            return false;
+        };
+        if !charge.within_limit {
+            recorder::count("charge: beyond the limit");
+        }
+        self.history(policy, key).record_charge(requested, cost);
+        true
+    }
+
+    /// Checks the key's usage against its history. Returns whether it could be read.
+    pub(crate) async fn read_usage(&self, policy: LimitSpec, key: &str) -> bool {
+        let requested = now();
+        let result = self.client.usage(policy.name, key).await;
+        count_result("read usage", &result);
+        let Ok(report) = result else {
+            return false;
+        };
+        let faults = self.environment.history.borrow();
+        self.history(policy, key)
+            .check_usage(requested, &report.limits, &faults);
+        true
     }
 
     /// A check that may be decided from a lease.

@@ -32,7 +32,7 @@ const MAX_NODES: usize = 7;
 
 /// What a set of runs must have exercised, besides every [`Fault`]. A fault that never happened
 /// proves nothing.
-const REQUIRED_COVERAGE: [&str; 44] = [
+const REQUIRED_COVERAGE: [&str; 47] = [
     "packet: lost",
     "packet: duplicated",
     "node: stepped down",
@@ -56,6 +56,9 @@ const REQUIRED_COVERAGE: [&str; 44] = [
     "quota: granted",
     "mixed: granted",
     "login: denied",
+    "charge: beyond the limit",
+    "charged: granted",
+    "read usage: done",
     "holder: abandoned",
     "holder: lost",
     "override: done",

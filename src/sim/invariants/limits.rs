@@ -1,4 +1,5 @@
-//! Checks what clients see of each type of limit, and of overrides, blocks and leases (L1 to L8).
+//! Checks what clients see of each type of limit, and of overrides, blocks, leases and charges
+//! (L1 to L10).
 //!
 //! As in [`super::history`], a grant counts towards an interval only if the whole time from its
 //! request to its response lies within it. A leased permit counts when it is spent.
@@ -6,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
+use ratelimit_core::api::Usage;
 use ratelimit_core::decision::Decision;
 use ratelimit_core::policy::{Durability, MAX_LEASE_MS, OverrideLayer};
 use ratelimit_core::runtime::simulation::{LeaseChange, LeaseEvent};
@@ -53,6 +55,33 @@ pub(crate) enum Guarantee {
     Block { duration: Millis },
 }
 
+impl Guarantee {
+    /// For a window or a quota: the time since which whatever was counted still counts now, and the
+    /// limit. A quota promises nothing once a clock has been wrong.
+    fn current_span(self, faults: &History) -> Option<(Millis, u64)> {
+        match self {
+            Self::Window { limit, window } => Some((window_start(window), limit)),
+            Self::Quota {
+                limit,
+                period,
+                utc_offset,
+            } if !faults.has_wrong_clock() => Some((period_start(period, utc_offset), limit)),
+            _ => None,
+        }
+    }
+}
+
+/// The start of the window that ends now. Times are rounded down to the millisecond.
+fn window_start(window: Millis) -> Millis {
+    (now() + 2).saturating_sub(window)
+}
+
+/// The start of the current period, in a zone that is `utc_offset` ahead of UTC.
+fn period_start(period: Millis, utc_offset: Millis) -> Millis {
+    let elapsed = (now() + utc_offset + period - MIDNIGHT) % period;
+    now().saturating_sub(elapsed)
+}
+
 /// The history of each key of the [`LimitSpec`]s.
 #[derive(Debug, Default)]
 pub(crate) struct LimitHistory {
@@ -83,6 +112,8 @@ pub(crate) struct KeyHistory {
     name: String,
     guarantees: &'static [Guarantee],
     grants: Vec<Grant>,
+    /// Only those that were acknowledged. The others can only add to the key's usage.
+    charges: Vec<Charge>,
     overrides: Vec<OverrideChange>,
     /// From the arrival of each denial to the end of the block that it has announced.
     blocks: Vec<RangeInclusive<Millis>>,
@@ -112,6 +143,13 @@ impl Grant {
     fn is_within(&self, interval: &RangeInclusive<Millis>) -> bool {
         interval.contains(&self.requested) && interval.contains(&self.acknowledged)
     }
+}
+
+#[derive(Debug)]
+struct Charge {
+    /// From its request to its response.
+    counted: RangeInclusive<Millis>,
+    cost: u64,
 }
 
 #[derive(Debug)]
@@ -179,9 +217,76 @@ impl KeyHistory {
             }
             if !self.was_lowered {
                 self.check_grant(guarantee, decision.limit, faults);
+                self.check_grant_after_charges(guarantee, decided_since, cost, faults);
             }
         }
         Some(self.grants.len() - 1)
+    }
+
+    /// Call this when a charge has been acknowledged.
+    pub(crate) fn record_charge(&mut self, requested: Millis, cost: u64) {
+        tracing::debug!("{cost} charged to {} at {requested} ms", self.name);
+        let counted = requested..=now();
+        self.charges.push(Charge { counted, cost });
+    }
+
+    /// L9. Checks the `usage` that has just arrived, of a policy with one guarantee for each limit.
+    pub(crate) fn check_usage(&self, requested: Millis, usage: &[Usage], faults: &History) {
+        assert_eq!(usage.len(), self.guarantees.len(), "{usage:?}");
+        if self.was_lowered {
+            return;
+        }
+        for (guarantee, usage) in self.guarantees.iter().zip(usage) {
+            let Some((start, _)) = guarantee.current_span(faults) else {
+                continue;
+            };
+            let counted = self.counted_between(start, requested, faults);
+            if usage.used < counted {
+                let details = format!("{}: {usage:?}, but {counted} since {start} ms", self.name);
+                violation("L9: a charge stays counted", details);
+            }
+        }
+    }
+
+    /// L10. Checks a grant of `cost` that was decided at `decided_since` or later. Charges that
+    /// overlap it may have come after it, so only earlier ones must have left room for it.
+    fn check_grant_after_charges(
+        &self,
+        guarantee: Guarantee,
+        decided_since: Millis,
+        cost: u64,
+        faults: &History,
+    ) {
+        if self.charges.is_empty() {
+            return;
+        }
+        let Some((start, limit)) = guarantee.current_span(faults) else {
+            return;
+        };
+        let counted = self.counted_between(start, decided_since, faults);
+        if counted + cost > limit {
+            let details = format!(
+                "{}: {cost} granted after {counted} of {limit} since {start} ms",
+                self.name
+            );
+            violation("L10: a key over its limit is granted nothing", details);
+        }
+    }
+
+    /// The least that grants and charges have counted from `start` until before `end`.
+    fn counted_between(&self, start: Millis, end: Millis, faults: &History) -> u64 {
+        let interval = start..=end.saturating_sub(1);
+        let is_within = |charge: &&Charge| {
+            interval.contains(charge.counted.start()) && interval.contains(charge.counted.end())
+        };
+        let charged: u64 = self
+            .charges
+            .iter()
+            .filter(is_within)
+            .filter(|charge| !faults.may_have_lost(Durability::Process, charge.counted.clone()))
+            .map(|charge| charge.cost)
+            .sum();
+        charged + self.permits_during(&interval, faults)
     }
 
     fn record_lease_change(&mut self, change: LeaseChange) {
@@ -325,8 +430,6 @@ impl KeyHistory {
     /// Checks the newest grant, which was made under a limit of `stated_limit`.
     fn check_grant(&self, guarantee: Guarantee, stated_limit: u64, faults: &History) {
         let grant = self.grants.last().expect("it has just been added");
-        // Times are rounded down to the millisecond.
-        let window_start = |window: Millis| (now() + 2).saturating_sub(window);
         let check = |invariant, during: RangeInclusive<Millis>, limit| {
             let permits = self.permits_during(&during, faults);
             if permits > limit {
@@ -350,8 +453,7 @@ impl KeyHistory {
                 period,
                 utc_offset,
             } => {
-                let elapsed = (now() + utc_offset + period - MIDNIGHT) % period;
-                let start = now().saturating_sub(elapsed);
+                let start = period_start(period, utc_offset);
                 check("L2: a calendar quota holds", start..=now(), limit);
             }
             Guarantee::Concurrency { limit } => self.check_holders(limit, faults),

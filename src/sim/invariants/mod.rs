@@ -29,6 +29,9 @@
 //! - **L7** A lease takes at most half of what its check leaves.
 //! - **L8** Clients spend and refund no more permits than they have leased. For I1, a leased permit
 //!   counts at the time when it is spent; for L4, it may be one second behind.
+//! - **L9** The usage of a window or a quota includes every acknowledged charge that is still
+//!   inside it, unless an admin has lowered it or the durability mode allows the loss.
+//! - **L10** A grant fits beside all those charges, so a key over its limit is granted nothing.
 //! - **W1** A waiter is answered within its waiting time plus the client's timeout.
 //! - **W2** Without faults, waiters are granted in order of arrival; see [`crate::waiters`].
 //! - **W3** Calls that wait for several keys keep every limit, judged by when they are released.

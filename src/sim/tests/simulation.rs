@@ -267,6 +267,7 @@ mod limit_scripts {
         stored_override: "--limit-script stored-override",
         late_refund: "--limit-script late-refund",
         late_rollback: "--limit-script late-rollback",
+        charges: "--limit-script charges",
     }
 }
 
