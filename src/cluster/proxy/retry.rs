@@ -399,6 +399,7 @@ impl RetryLoop {
                 Destination::Nowhere => Outcome::Hopeless,
             };
 
+            waiter.end_attempt();
             job.deadline = waiter.attempt_deadline();
             let time_left = waiter.time_left();
             let max_delay = if time_left.is_zero() {

@@ -38,6 +38,8 @@ pub(super) struct Waiter {
     /// The request's ordinary timeout, which comes on top of the wait.
     timeout: Duration,
     admission: Admission,
+    /// `false` in shadow mode, where only a block or a pause may delay a request.
+    waits_out_outages: bool,
 }
 
 impl Waiter {
@@ -55,10 +57,13 @@ impl Waiter {
             return Err(WireError::InvalidArgument { reason });
         }
 
-        let admission = if limiter.is_enforced(&request.check)? && wait_ms > 0 {
+        let is_enforced = limiter.is_enforced(&request.check)?;
+        let admission = if wait_ms > 0 {
             match limiter.admit_waiter(request.caller) {
                 Ok(permit) => Admission::Admitted { _permit: permit },
-                Err(no_room) => Admission::Refused(no_room),
+                Err(no_room) if is_enforced => Admission::Refused(no_room),
+                // A full queue must not fail a request in shadow mode.
+                Err(_) => Admission::NotNeeded,
             }
         } else {
             Admission::NotNeeded
@@ -77,11 +82,19 @@ impl Waiter {
             waits_until: arrived_at.plus(wait),
             timeout: with_margin(timeout),
             admission,
+            waits_out_outages: is_enforced,
         })
     }
 
     pub(super) const fn may_queue(&self) -> bool {
         matches!(self.admission, Admission::Admitted { .. })
+    }
+
+    /// Notes that an attempt is over. Any further one is due to an outage.
+    pub(super) fn end_attempt(&mut self) {
+        if !self.waits_out_outages {
+            self.waits_until = self.waits_until.min(clock::mono_now());
+        }
     }
 
     /// Updates the time that it has waited, before another attempt.
@@ -132,15 +145,15 @@ impl Waiter {
         // renews it and counts nothing more. A check waits as long as it can, because its next
         // attempt would be counted again.
         let commit_timeout = match request.reservation {
-            Some(_) => self.time_to_respond().min(self.timeout),
-            None => self.time_to_respond(),
+            None if self.waits_out_outages => self.time_to_respond(),
+            _ => self.time_to_respond().min(self.timeout),
         };
         let durable = limiter.wait_durable(barrier.as_slice(), None);
         timeout(commit_timeout, durable).await.ok();
 
         if let Some(barrier) = &mut barrier {
             // While there is time left, a failed commit leads to another attempt instead.
-            barrier.fails_open &= self.time_left().is_zero();
+            barrier.fails_open &= self.time_left().is_zero() || !self.waits_out_outages;
         }
         Some(release_command_response(response, barrier, limiter))
     }

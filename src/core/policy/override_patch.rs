@@ -167,11 +167,6 @@ impl OverridePatch {
         if self.set.is_block() && !self.clear.is_empty() {
             return Err("a block has no fields to clear; clear them separately".to_owned());
         }
-        if self.set.is_block() && policy.shadow {
-            let reason = "the policy is in shadow mode, so a block would deny nothing; remove \
-                          `shadow` from it, or block the key under another policy";
-            return Err(reason.to_owned());
-        }
         if self.set == KeyOverride::default() && self.clear.is_empty() {
             return Err(EMPTY_OVERRIDE.to_owned());
         }

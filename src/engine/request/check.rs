@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use ratelimit_algorithm::reservation::MAX_RESERVATIONS;
 use ratelimit_algorithm::{Blocking, LeaseTerms, Verdict, slot_to_real_ms, to_real_ms};
-use ratelimit_core::policy::{DenialCause, Limits, OnFailure};
+use ratelimit_core::policy::{DenialCause, Limits, OnFailure, Policy};
 use ratelimit_core::protocol::client::{Receipt, WireDecision, WireSource};
 use ratelimit_core::protocol::error::{Outage, WireError};
 use ratelimit_core::runtime::simulation::VerdictEvent;
@@ -281,9 +281,17 @@ impl Checker {
     }
 
     /// Makes one attempt for a waiter. While it has time left, it waits through blocks and outages.
+    /// In shadow mode, it waits only through the blocks that deny.
     pub(crate) fn attempt(&self, check: &ResolvedCheck<'_>, waiter: &WaiterQuery) -> Attempt {
         let _guard = self.states.fail_stop().trip_on_panic(StoreOp::Request);
         let context = self.context(CheckMode::Consume, OnEvicted::Defer);
+        let policy = &check.policy.policy;
+        let waits_for_block = |cause, ms| is_enforced(policy, cause) && waiter.can_wait(ms);
+        let waiter = &if policy.shadow {
+            waiter.at_once()
+        } else {
+            *waiter
+        };
         if let Some(attempt) = self.attempt_in_outage(check, waiter, &context) {
             return attempt;
         }
@@ -299,8 +307,8 @@ impl Checker {
         match outcome {
             Err(NoVerdict::Blocked {
                 expires_in_ms: Some(retry_ms),
-                ..
-            }) if waiter.can_wait(retry_ms) => Attempt::NotYet { retry_ms },
+                cause,
+            }) if waits_for_block(cause, retry_ms) => Attempt::NotYet { retry_ms },
             Err(NoVerdict::Unusable(Unusable::Quarantined { .. } | Unusable::UntrustedClock))
                 if waiter.left_ms > 0 =>
             {
@@ -385,7 +393,7 @@ impl Checker {
         mode: CheckMode,
     ) -> PendingDecision {
         let (cause, blocked_ms) = block.unzip();
-        let shadow_denied = blocked_ms.is_some() && policy.policy.shadow;
+        let shadow_denied = cause.is_some_and(|cause| !is_enforced(&policy.policy, cause));
         let allowed = blocked_ms.is_none() || shadow_denied;
         if mode == CheckMode::Consume {
             self.counters.record_uncounted(blocked_ms.is_none());
@@ -505,7 +513,7 @@ impl Checker {
             | NoVerdict::Unusable(Unusable::NewKeyRefused(_))
                 if check.policy.policy.shadow =>
             {
-                self.shadow_rejection(check, context.mode)
+                return self.shadow_rejection(check, context);
             }
             NoVerdict::ReservationRequired => self.reject(WireError::ReservationRequired),
             // Not `reject`: the metrics count this as a denial, not as an error.
@@ -607,9 +615,13 @@ impl Checker {
     }
 
     /// In shadow mode, a check that can never be granted is reported like any other would-be
-    /// denial.
+    /// denial. It must not get past a pause that way.
     #[cold]
-    fn shadow_rejection(&self, check: &ResolvedCheck<'_>, mode: CheckMode) -> PendingDecision {
+    fn shadow_rejection(
+        &self,
+        check: &ResolvedCheck<'_>,
+        context: &DecisionContext,
+    ) -> Option<PendingDecision> {
         let now = self.states.now();
         let query = KeyQuery {
             cost: 0,
@@ -617,6 +629,9 @@ impl Checker {
         };
         let limits = self.known_limits(&query);
         let peeked = self.states.table().peek(now, &query);
+        if let Err(NoVerdict::Blocked { .. }) = peeked {
+            return self.decide_from_outcome(check, context, peeked);
+        }
         let verdict = if let Ok(Decided { verdict, .. }) = peeked {
             Verdict {
                 granted: false,
@@ -637,14 +652,14 @@ impl Checker {
                 blocking: Blocking::None,
             }
         };
-        let mut pending = from_verdict(check, mode, Decided::new(verdict, &limits, now));
+        let mut pending = from_verdict(check, context.mode, Decided::new(verdict, &limits, now));
         // The verdict is that of a free check, which another limit may have decided.
         if let Ok(decision) = &mut pending.decision
             && let Some(limit) = limits.never_granting(check.query.cost)
         {
             decision.cause = Some(DenialCause::Limit(limit));
         }
-        pending
+        Some(pending)
     }
 
     /// [`Self::degraded`] for a key of this node, whose override may be known.
@@ -782,6 +797,11 @@ impl Checker {
     }
 }
 
+/// Whether `cause` denies a request. In shadow mode, limits and `block_for` only report.
+const fn is_enforced(policy: &Policy, cause: DenialCause) -> bool {
+    !policy.shadow || !matches!(cause, DenialCause::Limit(_) | DenialCause::BlockFor)
+}
+
 const fn needs_disk(outcome: &CheckOutcome) -> bool {
     matches!(outcome, Err(NoVerdict::Unusable(cause)) if cause.needs_disk())
 }
@@ -846,7 +866,7 @@ fn from_verdict(check: &ResolvedCheck<'_>, mode: CheckMode, decided: Decided) ->
     }
 }
 
-/// Whether a check was denied by its counts or a block, or would have been without shadow mode.
+/// Whether a check was denied by its counts or a block, or is a would-be denial.
 #[inline]
 pub(crate) fn is_denial(pending: &PendingDecision) -> bool {
     match &pending.decision {

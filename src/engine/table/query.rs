@@ -148,6 +148,15 @@ pub(crate) struct WaiterQuery {
 }
 
 impl WaiterQuery {
+    /// The attempt of a waiter that is next in turn, and has no time left.
+    pub(crate) const fn at_once(self) -> Self {
+        Self {
+            cost_ahead: None,
+            left_ms: 0,
+            ..self
+        }
+    }
+
     pub(crate) const fn is_head(&self) -> bool {
         self.cost_ahead.is_none()
     }

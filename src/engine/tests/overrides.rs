@@ -154,7 +154,11 @@ fn unlimited_and_blocked_keys_store_nothing() {
                 "203.0.113.9",
                 (WireSource::Blocked, false, false, 60_000),
             ),
-            ("trial", "anyone", (WireSource::Blocked, true, true, 0)),
+            (
+                "trial",
+                "anyone",
+                (WireSource::Blocked, false, false, 60_000),
+            ),
         ] {
             let d = decide(&engine, policy, key, mode).unwrap();
             assert_eq!(
@@ -172,7 +176,7 @@ fn unlimited_and_blocked_keys_store_nothing() {
             metrics[n].shadow_denied,
         )
     };
-    assert_eq!([counts(0), counts(1)], [(1, 1, 0), (0, 0, 1)]);
+    assert_eq!([counts(0), counts(1)], [(1, 1, 0), (0, 1, 0)]);
     let status = engine.status();
     assert_eq!((status.grants, status.denials, status.keys), (1, 2, 0));
 

@@ -155,7 +155,8 @@ impl<'a> Waiter<'a> {
 
     /// Stands in the queue until the time is up, without ever looking at the key.
     fn keep_place(&mut self, policy: &Policy, key: StateId) -> Result<Step, WireError> {
-        if self.left_ms(policy) == 0 {
+        // In shadow mode nobody waits for permits, so there is no place to keep.
+        if self.left_ms() == 0 || policy.shadow {
             return Ok(Step::Answer((ResponseBody::Done, None)));
         }
         if self.place.is_none() {
@@ -193,7 +194,7 @@ impl<'a> Waiter<'a> {
         Ok(WaiterQuery {
             reservation,
             cost_ahead,
-            left_ms: self.left_ms(policy),
+            left_ms: self.left_ms(),
             has_tentative_grant: self
                 .commands
                 .waiters
@@ -203,9 +204,8 @@ impl<'a> Waiter<'a> {
     }
 
     /// Returns how much longer it may wait.
-    fn left_ms(&self, policy: &Policy) -> u64 {
-        // A policy in shadow mode must not delay anybody.
-        if self.is_time_up || policy.shadow {
+    fn left_ms(&self) -> u64 {
+        if self.is_time_up {
             return 0;
         }
         let waited_ms = u64::try_from(self.waited().as_millis()).unwrap_or(u64::MAX);

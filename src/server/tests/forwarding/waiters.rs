@@ -108,6 +108,18 @@ async fn the_owner_charges_the_original_caller() {
 }
 
 #[tokio::test]
+async fn a_waiter_in_shadow_mode_brings_its_time_to_the_owner_in_case_its_key_is_paused() {
+    let cluster = Cluster::with_owners(2, ProxyOptions::default());
+    let owner = &cluster.node(2).limiter;
+    owner.grant_waiters();
+    let response = cluster
+        .node(1)
+        .execute(waiter("shadow", HOUR_MS), LONG, Hop::Client);
+    assert_eq!(response.await, grant(WireSource::Forwarded));
+    assert!(owner.arrivals()[0].wait_ms > 0);
+}
+
+#[tokio::test]
 async fn a_waiter_whose_caller_has_gone_leaves_the_owners_queue() {
     let cluster = Cluster::with_owners(2, ProxyOptions::default());
     let mut client = send_waiters(&cluster, 2).await;

@@ -188,7 +188,8 @@ async fn unlimited_and_blocked_overrides_are_reported_like_such_rules() {
         &[
             (&["remote_address=192.0.2.9"], 3, "OK: ok unlimited"),
             (&["remote_address=2001:db8:bad::1"], 1, "OVER: over 0/0 DAY"),
-            (&["login=a"], 1, "OK: ok"),
+            // The policy file blocks a key in shadow mode too.
+            (&["login=a"], 1, "OVER: over 0/0 DAY"),
         ],
     )
     .await;

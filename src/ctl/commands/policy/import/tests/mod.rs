@@ -270,6 +270,20 @@ fn multibyte_characters_do_not_shift_other_values() {
     assert_eq!(set, import(ENVOY_FILE).0);
 }
 
+#[test]
+fn a_limit_of_zero_blocks_unless_it_is_in_shadow_mode() {
+    let (set, _) = import(
+        "\
+domain: edge
+descriptors:
+  - { key: a, rate_limit: { unit: day, requests_per_unit: 0 } }
+  - { key: b, rate_limit: { unit: day, requests_per_unit: 0 }, shadow_mode: true }
+",
+    );
+    assert_eq!(resolve(&set, "edge", "a=1"), "blocked");
+    assert_eq!(resolve(&set, "edge", "b=1"), "unlimited");
+}
+
 const MERGE_KEYS: &str = "\
 domain: edge
 descriptors:
