@@ -95,7 +95,7 @@ pub use ratelimit_core::protocol::admin::{
     DurabilityCounts, HandOff, HandOffStep, HotKey, HotKeys, InitOutcome, KeyInspection, KeyOwner,
     LatencyBucket, LimitInspection, NodeActivity, NodeCommand, NodeLoad, NodeState, NodeStatus,
     OwnerRun, PolicyActivity, PolicyFileState, PolicySummary, PolicyTag, PolicyVersion,
-    ReservationInspection, RingNode, RingStatus, SlotOwner, StorageHealth,
+    ReservationInspection, RingNode, RingStatus, SlotOwner, StorageHealth, TierSummary,
 };
 pub use ratelimit_core::protocol::error::{KeyRefusal, Outage, QueueScope, WireError};
 pub use ratelimit_core::protocol::member_status::{

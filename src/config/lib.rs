@@ -28,6 +28,8 @@ pub use node::{
 };
 #[doc(hidden)]
 pub use node::{NodeFlags, has_required_token};
+#[doc(hidden)]
+pub use policies::implies as limit_implies;
 pub use policies::{PolicyFile, render_policies};
 pub use ratelimit_core::types::{BearerToken, HeaderStyle, InvalidToken, KeyFrom, TokenRole};
 #[doc(hidden)]

@@ -40,7 +40,8 @@ pub struct Decision {
     pub retry_after: Duration,
     /// Where the decision came from.
     pub source: Source,
-    /// The policy is in shadow mode and would have denied the request. `allowed` is still true.
+    /// A shadow limit, or a policy in shadow mode, would have denied the request. `allowed` is still
+    /// true.
     pub shadow_denied: bool,
     /// What has denied the request or, with `shadow_denied`, would have. `None` for any other
     /// grant, and for a degraded decision.
@@ -49,7 +50,7 @@ pub struct Decision {
     /// block. Of several blocks, this is the one that ends last.
     pub cause: Option<DenialCause>,
     /// The receipt needed to refund the permits. `None` if nothing was counted: for denials
-    /// (including shadow denials), peeks, checks with a cost of 0, and degraded decisions. It is not
+    /// (including those of shadow mode), peeks, checks with a cost of 0, and degraded decisions. It is not
     /// serialized.
     #[serde(skip)]
     pub grant: Option<Grant>,

@@ -27,6 +27,7 @@ use crate::request::check::{Checker, OnEvicted, ResolvedCheck, is_denial, key_sa
 use crate::request::command::CommandHandler;
 use crate::request::key_access::{KeyAccess, NotExecuted};
 use crate::request::listing::Listing;
+use crate::request::shadow::try_shadow_limits;
 use crate::request::status;
 use crate::request::wait::{WaitQueues, Waiter};
 use crate::response::{
@@ -192,6 +193,15 @@ impl Engine {
         let start = decisions.len();
         let deferred = self.checker.decide_batch(&checks, &context, decisions);
 
+        // A pass of its own, so that checks cost nothing more while no limit is on trial.
+        if snapshot.has_shadow_limits() {
+            for (check, pending) in checks.iter().zip(&mut decisions[start..]) {
+                if let Ok(check) = check {
+                    try_shadow_limits(self.table(), context.now(), check, mode.into(), pending);
+                }
+            }
+        }
+
         if mode == CheckMode::Consume {
             let decisions = &decisions[start..];
             record_policy_metrics(&checks, decisions, &deferred);
@@ -217,7 +227,15 @@ impl Engine {
             let context = self.checker.context(mode, OnEvicted::Load);
             let check = ResolvedCheck { query, policy };
             let decision = self.checker.decide(&check, &context);
-            Ok(decision.unwrap_or(PendingDecision::PLACEHOLDER))
+            let mut pending = decision.unwrap_or(PendingDecision::PLACEHOLDER);
+            try_shadow_limits(
+                self.table(),
+                context.now(),
+                &check,
+                mode.into(),
+                &mut pending,
+            );
+            Ok(pending)
         };
         // Not `find_policy`: cloning the `Arc` would make all threads contend on its count.
         let decision = match &request.target.policy {

@@ -42,7 +42,7 @@ const SCRATCH_POLICIES: &str = r#"
 allow_inline_limits = true
 
 [policy.scratch]
-limits = ["20/s", "300/min"]
+limits = ["20/s", "300/min", "5/s shadow"]
 
 [policy.lenient]
 limit = "3/s"

@@ -54,6 +54,7 @@ async fn each_admin_request_uses_its_own_stream() {
         .map(|n| PolicySummary {
             name: format!("policy-{n}"),
             limits: vec!["100/min".to_owned()],
+            shadow_limits: Vec::new(),
             on_failure: OnFailure::Deny,
             durability: Durability::Process,
             shadow: false,

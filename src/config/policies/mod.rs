@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 
 pub(super) use parse::{TOP_LEVEL_KEYS, parse};
 use ratelimit_core::policy::PolicySet;
+pub use redundancy::implies;
 pub use render::render_policies;
 
 use super::diagnostic::{ConfigError, Validated};

@@ -10,7 +10,7 @@ use ratelimit_core::policy::descriptors::{
     RuleAction, ValueMatch,
 };
 use ratelimit_core::policy::{
-    CalendarPeriod, Durability, Limit, LimitError, LimitKind, Limits, MAX_LIMITS,
+    CalendarPeriod, Durability, LimitError, LimitKind, LimitList, Limits, ListedLimit, MAX_LIMITS,
     MAX_POLICY_NAME_BYTES, MAX_RESERVATION_TTL, MAX_WINDOW_MS, OnFailure, Policy, PolicySet,
     TimeZone, UNITS, is_policy_name,
 };
@@ -203,7 +203,9 @@ impl<'a> PolicyParser<'a> {
             .map_or_else(BTreeMap::new, |table| self.file_overrides(&table));
 
         // Return for invalid limits only now, so that the policy's other errors are reported too.
-        let mut policy = Policy::new(limits?);
+        let limits = limits?;
+        let mut policy = Policy::new(limits.enforced);
+        policy.shadow_limits = limits.shadow;
         policy.on_failure = on_failure.unwrap_or_default();
         policy.durability = durability.unwrap_or_default();
         policy.shadow = shadow;
@@ -213,7 +215,12 @@ impl<'a> PolicyParser<'a> {
         policy.max_ttl = max_ttl;
         policy.max_keys = max_keys.map(|max| max as u64);
         policy.store_keys = store_keys;
-        policy.tiers = tiers;
+        for (name, limits) in tiers {
+            if let Some(shadow) = limits.shadow {
+                policy.tier_shadow_limits.insert(name.clone(), shadow);
+            }
+            policy.tiers.insert(name, limits.enforced);
+        }
         for (target, limits) in file_overrides {
             match target {
                 FileOverrideTarget::Key(key) => policy.exact.insert(key, limits),
@@ -225,7 +232,7 @@ impl<'a> PolicyParser<'a> {
     }
 
     /// Reads `limit` or `limits`. Exactly one of them must be present.
-    fn policy_limits(&mut self, table: &TomlTable<'a>) -> Option<Limits> {
+    fn policy_limits(&mut self, table: &TomlTable<'a>) -> Option<LimitList> {
         let Some(list) = table.get("limits") else {
             let single = table.require(&mut self.reporter, "limit", "\"100/min\"")?;
             if single.value.is_array() {
@@ -272,7 +279,7 @@ impl<'a> PolicyParser<'a> {
         None
     }
 
-    fn tiers(&mut self, table: &TomlTable<'a>) -> BTreeMap<String, Limits> {
+    fn tiers(&mut self, table: &TomlTable<'a>) -> BTreeMap<String, LimitList> {
         let mut tiers = BTreeMap::new();
         for (index, (key, field)) in table.entries().into_iter().enumerate() {
             let name = field.key;
@@ -311,7 +318,7 @@ impl<'a> PolicyParser<'a> {
             if let Some(hint) = mistake_hint {
                 let expected = "a limit or an array of limits";
                 field.wrong_type(&mut self.reporter, expected, Some(&hint));
-            } else if let Some(limits) = self.limits(&field)
+            } else if let Some(limits) = self.enforced_limits(&field)
                 && let Some(target) = target
                 && file_overrides.insert(target, limits).is_some()
             {
@@ -323,8 +330,19 @@ impl<'a> PolicyParser<'a> {
         file_overrides
     }
 
+    /// Like [`Self::limits`], where there can be no shadow limit.
+    fn enforced_limits(&mut self, field: &TomlField<'a>) -> Option<Limits> {
+        let limits = self.limits(field)?;
+        if let Some(entry) = limits.entries().iter().find(|entry| entry.is_shadow) {
+            let text = entry.to_string();
+            self.reporter
+                .error(&field.span, LimitError::Shadow { text }, None);
+        }
+        Some(limits.enforced)
+    }
+
     /// Reads a string of limits, or an array with one limit per element.
-    fn limits(&mut self, field: &TomlField<'a>) -> Option<Limits> {
+    fn limits(&mut self, field: &TomlField<'a>) -> Option<LimitList> {
         let Some(elements) = field.elements() else {
             return self.limits_in_string(field, "a limit or an array of limits");
         };
@@ -332,30 +350,40 @@ impl<'a> PolicyParser<'a> {
             return self.limits_in_string(only, "an array of strings");
         }
 
-        let limits: Vec<Limit> = elements
+        let entries: Vec<ListedLimit> = elements
             .iter()
             .filter_map(|element| self.parse_limit(element, "an array of strings"))
             .collect();
-        let count = elements.len();
-        if !(1..=MAX_LIMITS).contains(&count) {
+        let shadow_count = entries.iter().filter(|entry| entry.is_shadow).count();
+        let count = elements.len() - shadow_count;
+        if elements.is_empty() || count > MAX_LIMITS {
             let key = field.key;
             let message = format!("`{key}` must have 1 to {MAX_LIMITS} limits, not {count}");
             self.reporter.error(&field.span, message, None);
         }
-        if limits.len() < count {
+        if shadow_count > MAX_LIMITS {
+            let count = shadow_count;
+            self.reporter
+                .error(&field.span, LimitError::ShadowCount { count }, None);
+        }
+        if entries.len() < elements.len() {
             return None;
         }
-        self.warn_about_redundant(&limits, |index| &elements[index].span);
-        Limits::new(limits)
+        self.warn_about_redundant(&entries, |index| &elements[index].span);
+        LimitList::new(&entries).ok()
     }
 
-    fn limits_in_string(&mut self, field: &TomlField<'a>, expected: &str) -> Option<Limits> {
-        let limits: Limits = self.parse_limit(field, expected)?;
-        self.warn_about_redundant(limits.as_slice(), |_| &field.span);
+    fn limits_in_string(&mut self, field: &TomlField<'a>, expected: &str) -> Option<LimitList> {
+        let limits: LimitList = self.parse_limit(field, expected)?;
+        self.warn_about_redundant(&limits.entries(), |_| &field.span);
         Some(limits)
     }
 
-    fn warn_about_redundant<'s>(&mut self, limits: &[Limit], span_of: impl Fn(usize) -> &'s Span) {
+    fn warn_about_redundant<'s>(
+        &mut self,
+        limits: &[ListedLimit],
+        span_of: impl Fn(usize) -> &'s Span,
+    ) {
         for (index, stricter) in redundant_limits(limits) {
             let limit = limits[index];
             let stricter = limits[stricter];

@@ -2,17 +2,21 @@
 //!
 //! The rules are conservative: they miss some combinations, but never report a limit that matters.
 
-use ratelimit_core::policy::{Algorithm, CalendarPeriod, Limit};
+use ratelimit_core::policy::{Algorithm, CalendarPeriod, Limit, ListedLimit};
 
 /// Returns the index of each redundant limit, with the index of the stricter limit that implies it.
 /// Of two equivalent limits, the later one is redundant.
-pub(super) fn redundant_limits(limits: &[Limit]) -> Vec<(usize, usize)> {
+pub(super) fn redundant_limits(limits: &[ListedLimit]) -> Vec<(usize, usize)> {
+    // A shadow limit denies nothing, so it cannot make an enforced limit redundant.
+    let hides = |stricter: ListedLimit, entry: ListedLimit| {
+        (entry.is_shadow || !stricter.is_shadow) && implies(stricter.limit, entry.limit)
+    };
     let implied_by = |index: usize| {
         (0..limits.len()).find(|&other| {
             // Of two limits that imply each other, only the earlier counts. This also rules out
             // `other == index`.
-            let is_candidate = other < index || !implies(limits[index], limits[other]);
-            is_candidate && implies(limits[other], limits[index])
+            let is_candidate = other < index || !hides(limits[index], limits[other]);
+            is_candidate && hides(limits[other], limits[index])
         })
     };
     (0..limits.len())
@@ -21,7 +25,7 @@ pub(super) fn redundant_limits(limits: &[Limit]) -> Vec<(usize, usize)> {
 }
 
 /// Returns whether traffic that respects `stricter` always respects `limit`.
-fn implies(stricter: Limit, limit: Limit) -> bool {
+pub fn implies(stricter: Limit, limit: Limit) -> bool {
     let is_lower = stricter.permits() <= limit.permits();
     let fits_in = |ms| max_permits_in(stricter, ms).is_some_and(|n| n <= limit.permits().into());
     match (stricter.algorithm(), limit.algorithm()) {
@@ -70,6 +74,10 @@ mod tests {
             (["10/min", "10/min"], Some((1, 0))),
             (["10/s", "600/min"], Some((1, 0))),
             (["10/s", "599/min"], None),
+            (["100/min", "30/min shadow"], None),
+            (["200/min shadow", "100/min"], Some((0, 1))),
+            (["100/min shadow", "100/min"], Some((0, 1))),
+            (["30/min shadow", "40/min shadow"], Some((1, 0))),
             (["10/s", "5/min"], Some((0, 1))),
             (["2/3s", "8/10s"], Some((1, 0))),
             (["2/3s", "7/10s"], None),
@@ -90,7 +98,7 @@ mod tests {
             (["10/day", "10/calendar-day"], None),
             (["10/hour", "500/calendar-day"], Some((1, 0))),
         ] {
-            let limits: [Limit; 2] = texts.map(|text| text.parse().unwrap());
+            let limits: [ListedLimit; 2] = texts.map(|text| text.parse().unwrap());
             assert_eq!(redundant_limits(&limits), expected.as_slice(), "{texts:?}");
         }
     }

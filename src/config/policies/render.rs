@@ -46,11 +46,9 @@ impl Display for LimitsToml<'_> {
 
 fn write_policy(f: &mut Formatter<'_>, name: &str, policy: &Policy) -> fmt::Result {
     writeln!(f, "\n[policy.{name}]")?;
-    let key = match policy.limits.as_slice() {
-        [] | [_] => "limit",
-        _ => "limits",
-    };
-    writeln!(f, "{key} = {}", limits_value(&policy.limits))?;
+    let limits = policy.limit_list().to_strings();
+    let key = if limits.len() == 1 { "limit" } else { "limits" };
+    writeln!(f, "{key} = {}", list_value(&limits))?;
     writeln!(f, "on_failure = {}", quote(policy.on_failure.as_str()))?;
     writeln!(f, "durability = {}", quote(policy.durability.as_str()))?;
     writeln!(f, "shadow = {}", policy.shadow)?;
@@ -75,8 +73,9 @@ fn write_policy(f: &mut Formatter<'_>, name: &str, policy: &Policy) -> fmt::Resu
     if !policy.tiers.is_empty() {
         writeln!(f, "\n[policy.{name}.tier]")?;
     }
-    for (tier, limits) in &policy.tiers {
-        writeln!(f, "{} = {}", tier.to_toml_key(), limits_value(limits))?;
+    for (tier, limits) in policy.tier_lists() {
+        let value = list_value(&limits.to_strings());
+        writeln!(f, "{} = {value}", tier.to_toml_key())?;
     }
     if policy.overrides().next().is_some() {
         writeln!(f, "\n[policy.{name}.override]")?;
@@ -136,8 +135,12 @@ fn entry_value(entry: &EntryMatch) -> String {
 }
 
 fn limits_value(limits: &Limits) -> String {
-    match limits.as_slice() {
-        [] | [_] => quote(limits),
+    list_value(&limits.to_strings())
+}
+
+fn list_value(limits: &[String]) -> String {
+    match limits {
+        [only] => quote(only),
         limits => {
             let quoted: Vec<_> = limits.iter().map(quote).collect();
             format!("[{}]", quoted.join(", "))

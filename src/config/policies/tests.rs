@@ -119,6 +119,53 @@ fn the_sample_has_no_warnings_and_shows_the_defaults() {
     assert_eq!(set.policies["login"].limits.to_string(), "5/min, 20/hour");
     assert_eq!(set.policies["per-address"].on_failure, OnFailure::Allow);
     assert!(set.policies["search-trial"].shadow);
+    assert_eq!(set.policies["export"].shadow_limits, Some(limits("30/min")));
+}
+
+#[test]
+fn a_policy_and_its_tiers_can_have_shadow_limits() {
+    let parsed = parse_text(
+        r#"
+        [policy.api]
+        limits = ["30/min shadow", "9/s", "100/min", "2000/hour", "9000/day"]
+        tier.free = "10/min; 500/calendar-month shadow"
+        tier.staff = "50/s burst 90 shadow"
+        tier.pro = "600/min"
+        "#,
+    )
+    .unwrap();
+    let mut api = Policy::new(limits("9/s,100/min,2000/hour,9000/day"));
+    api.shadow_limits = Some(limits("30/min"));
+    api.tiers = [
+        ("free".into(), limits("10/min")),
+        ("staff".into(), Limits::UNLIMITED),
+        ("pro".into(), limits("600/min")),
+    ]
+    .into();
+    api.tier_shadow_limits = [
+        ("free".into(), limits("500/calendar-month")),
+        ("staff".into(), limits("50/s burst 90")),
+    ]
+    .into();
+    assert_eq!(parsed.value.policies["api"], api);
+    assert_eq!(parsed.warnings, []);
+}
+
+#[test]
+#[rustfmt::skip]
+fn reports_misplaced_and_useless_shadow_limits() {
+    assert_diagnostics("[policy.a]\nlimit = '1/s'\noverride.k = ['9/s', '20/min shadow']", &[
+        "3:14: error: `20/min shadow` is a shadow limit, which only the limits of a policy or of a tier...",
+    ]);
+    assert_diagnostics("[policy.a]\nlimits = ['1/s', '8 concurrent shadow']", &[
+        "2:18: error: `8 concurrent` cannot be a shadow limit...",
+    ]);
+    assert_diagnostics("[policy.a]\nlimits = ['1/s shadow', '2/min shadow', '3/hour shadow', '4/day shadow', '5/week shadow']", &[
+        "2:10: error: expected at most 4 shadow limits, not 5",
+    ]);
+    assert_diagnostics("[policy.a]\nlimits = ['1/s', '2/s shadow']", &[
+        "2:18: warning: `2/s shadow` has no effect because `1/s` is always reached first...",
+    ]);
 }
 
 #[test]
@@ -546,9 +593,18 @@ fn any_limits() -> impl Strategy<Value = Limits> {
     ]
 }
 
+/// Enforced limits, and the shadow limits that are listed with them.
+fn any_limit_list() -> impl Strategy<Value = (Limits, Option<Limits>)> {
+    (any_limits(), any_limits()).prop_map(|(enforced, shadow)| {
+        let can_be_on_trial = shadow.is_counted() && !shadow.needs_reservation();
+        let is_listed = can_be_on_trial && enforced != Limits::BLOCKED;
+        (enforced, is_listed.then_some(shadow))
+    })
+}
+
 prop_compose! {
     fn any_policy()(
-        limits in any_limits(),
+        (limits, shadow_limits) in any_limit_list(),
         exact in btree_map("[^\u{0}]{1,8}|[ab\\\\*\"]{1,5}", any_limits(), 0..3),
         prefixes in btree_map("[ab\\\\*\"\n]{1,5}", any_limits(), 0..3),
         ranges in btree_map(
@@ -559,7 +615,7 @@ prop_compose! {
         on_failure in select(vec![OnFailure::Deny, OnFailure::Allow]),
         durability in select(vec![Durability::None, Durability::Process, Durability::Fsync]),
         shadow: bool,
-        tiers in btree_map("[a-zA-Z0-9_.:-]{1,10}", any_limits(), 0..3),
+        tier_lists in btree_map("[a-zA-Z0-9_.:-]{1,10}", any_limit_list(), 0..3),
         zone in select(vec!["UTC", "Etc/UTC", "Europe/Berlin", "Etc/GMT+5"]),
         (block_for, max_pause, max_ttl, max_keys, store_keys) in (
             prop::option::of(any_duration(MAX_WINDOW_MS)),
@@ -570,9 +626,14 @@ prop_compose! {
         ),
     ) -> Policy {
         let timezone = zone.parse().unwrap();
+        let tier_shadow_limits = tier_lists
+            .iter()
+            .filter_map(|(name, (_, shadow))| Some((name.clone(), shadow.clone()?)))
+            .collect();
+        let tiers = tier_lists.into_iter().map(|(name, (enforced, _))| (name, enforced)).collect();
         Policy {
-            limits, on_failure, durability, shadow, exact, ranges, prefixes, tiers, timezone,
-            block_for, max_pause, max_ttl, max_keys, store_keys,
+            limits, shadow_limits, on_failure, durability, shadow, exact, ranges, prefixes, tiers,
+            tier_shadow_limits, timezone, block_for, max_pause, max_ttl, max_keys, store_keys,
         }
     }
 }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use super::calendar::CalendarPeriod;
 use crate::types::HumanDuration;
 
-/// Maximum number of limits in one policy.
+/// Maximum number of enforced limits in one policy or tier. It may have as many shadow limits.
 pub const MAX_LIMITS: usize = 4;
 
 /// The number of buckets per window, for limits above 64 permits.
@@ -276,6 +276,29 @@ pub enum LimitError {
         /// The word.
         text: String,
     },
+    /// A shadow limit is used where only enforced limits can be.
+    #[error(
+        "`{text}` is a shadow limit, which only the limits of a policy or of a tier in limits.toml \
+         can have; move it there, or remove `shadow` to enforce it"
+    )]
+    Shadow {
+        /// The limit, with the word `shadow`.
+        text: String,
+    },
+    /// A concurrency limit is marked as a shadow limit.
+    #[error(
+        "`{text}` cannot be a shadow limit; try it in a policy of its own, with `shadow = true`"
+    )]
+    ShadowConcurrency {
+        /// The limit.
+        text: String,
+    },
+    /// There are more than [`MAX_LIMITS`] shadow limits.
+    #[error("expected at most {MAX_LIMITS} shadow limits, not {count}")]
+    ShadowCount {
+        /// The number of shadow limits.
+        count: usize,
+    },
     /// The window is zero or longer than [`MAX_WINDOW_MS`].
     #[error("the window `{text}` is out of bounds; it must be from 1 ms to 366 days")]
     Window {
@@ -535,6 +558,10 @@ fn parse_limit(text: &str) -> Result<Limit, LimitError> {
         let text = limits.to_string();
         return Err(LimitError::NotAlone { text });
     }
+    if strip_shadow(text).is_some() {
+        let text = text.to_owned();
+        return Err(LimitError::Shadow { text });
+    }
     let syntax_error = || LimitError::Syntax {
         text: text.to_owned(),
     };
@@ -550,6 +577,12 @@ fn parse_limit(text: &str) -> Result<Limit, LimitError> {
         return Err(LimitError::Burst { text });
     }
     Limit::token_bucket(rate.permits(), rate.window(), parse_permits(burst)?)
+}
+
+/// Returns the text before the last word, if that is `shadow`.
+pub(super) fn strip_shadow(text: &str) -> Option<&str> {
+    let (rest, word) = text.trim().rsplit_once(char::is_whitespace)?;
+    word.eq_ignore_ascii_case("shadow").then(|| rest.trim_end())
 }
 
 /// Returns `Ok(None)` if `text` does not have the form of a limit.
@@ -712,7 +745,7 @@ impl Limits {
         }
     }
 
-    fn from_word(text: &str) -> Option<Self> {
+    pub(super) fn from_word(text: &str) -> Option<Self> {
         match text.trim().to_ascii_lowercase().as_str() {
             "unlimited" => Some(Self::UNLIMITED),
             "blocked" => Some(Self::BLOCKED),
@@ -852,19 +885,25 @@ impl FromStr for Limits {
             return Ok(limits);
         }
 
-        let mut limits: Vec<Limit> = Vec::new();
-        let mut start = 0;
-        for (at, separator) in text.match_indices(SEPARATORS) {
-            if separator != "," || !is_inside_number(&text[..at], &text[at + 1..]) {
-                limits.push(text[start..at].trim().parse()?);
-                start = at + 1;
-            }
-        }
-        limits.push(text[start..].trim().parse()?);
-
+        let limits = split_list(text).into_iter().map(str::parse);
+        let limits = limits.collect::<Result<Vec<Limit>, _>>()?;
         let count = limits.len();
         Self::new(limits).ok_or(LimitError::Count { count })
     }
+}
+
+/// Returns the trimmed text of each limit of a list.
+pub(super) fn split_list(text: &str) -> Vec<&str> {
+    let mut parts = Vec::new();
+    let mut start = 0;
+    for (at, separator) in text.match_indices(SEPARATORS) {
+        if separator != "," || !is_inside_number(&text[..at], &text[at + 1..]) {
+            parts.push(text[start..at].trim());
+            start = at + 1;
+        }
+    }
+    parts.push(text[start..].trim());
+    parts
 }
 
 /// Returns whether the comma between `before` and `after` belongs to a number, as in `1,000/day`.

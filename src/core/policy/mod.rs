@@ -10,6 +10,7 @@ mod denial_cause;
 pub mod descriptors;
 mod key_override;
 mod limit;
+mod limit_list;
 #[doc(hidden)]
 pub mod longest_prefix;
 mod override_patch;
@@ -29,6 +30,8 @@ pub use limit::{
     Algorithm, BUCKETS_PER_WINDOW, Limit, LimitError, LimitKind, Limits, MAX_CONCURRENT,
     MAX_LEASE_MS, MAX_LIMITS, MAX_RESERVATION_TTL, MAX_WINDOW_MS, RawLimit, RefillRate, UNITS,
 };
+#[doc(hidden)]
+pub use limit_list::{LimitList, ListedLimit};
 use longest_prefix::longest_prefix;
 pub use override_patch::{OverrideChange, OverrideField, OverridePatch};
 use serde::{Deserialize, Serialize};
@@ -117,11 +120,16 @@ pub fn is_policy_name(name: &str) -> bool {
 pub struct Policy {
     /// The limits for keys without an override.
     pub limits: Limits,
+    /// Limits on trial beside [`Self::limits`], for the same keys. They are counted apart, in
+    /// memory only, and mark a grant that they would have denied as `shadow_denied`. Concurrency
+    /// limits among them have no effect.
+    pub shadow_limits: Option<Limits>,
     /// How to respond when a key's counts are unavailable.
     pub on_failure: OnFailure,
     /// Which failures a grant survives.
     pub durability: Durability,
-    /// Count and report as usual, but allow requests that are over the limit.
+    /// Count and report as usual, but allow requests that are over a limit, or that
+    /// [`Self::block_for`] would block. Other blocks, and pauses, still deny.
     pub shadow: bool,
     /// File overrides for individual keys, which must be [grouped](Ipv6Prefix::group) already.
     pub exact: BTreeMap<String, Limits>,
@@ -132,6 +140,8 @@ pub struct Policy {
     pub prefixes: BTreeMap<String, Limits>,
     /// Named sets of limits, which a [`KeyOverride`] can refer to.
     pub tiers: BTreeMap<String, Limits>,
+    /// Like [`Self::shadow_limits`], for the keys in the tier of each name.
+    pub tier_shadow_limits: BTreeMap<String, Limits>,
     /// The zone in which the periods of calendar quotas start, unless a key has its own.
     pub timezone: TimeZone,
     /// If set, a denial blocks its key for this long. Further denials do not extend the block.
@@ -156,6 +166,7 @@ impl Policy {
     pub fn new(limits: impl Into<Limits>) -> Self {
         Self {
             limits: limits.into(),
+            shadow_limits: None,
             on_failure: OnFailure::default(),
             durability: Durability::default(),
             shadow: false,
@@ -163,6 +174,7 @@ impl Policy {
             ranges: BTreeMap::new(),
             prefixes: BTreeMap::new(),
             tiers: BTreeMap::new(),
+            tier_shadow_limits: BTreeMap::new(),
             timezone: TimeZone::UTC,
             block_for: None,
             max_pause: None,
@@ -183,7 +195,29 @@ impl Policy {
         self.exact.values().chain(by_pattern)
     }
 
-    /// The policy's own limits, and those of its file overrides and tiers.
+    /// The policy's own limits, with their shadow limits.
+    #[doc(hidden)]
+    pub fn limit_list(&self) -> LimitList {
+        LimitList {
+            enforced: self.limits.clone(),
+            shadow: self.shadow_limits.clone(),
+        }
+    }
+
+    /// The limits of each tier, with their shadow limits.
+    #[doc(hidden)]
+    pub fn tier_lists(&self) -> BTreeMap<&str, LimitList> {
+        let lists = self.tiers.iter().map(|(name, limits)| {
+            let list = LimitList {
+                enforced: limits.clone(),
+                shadow: self.tier_shadow_limits.get(name).cloned(),
+            };
+            (name.as_str(), list)
+        });
+        lists.collect()
+    }
+
+    /// The policy's own enforced limits, and those of its file overrides and tiers.
     pub fn all_limits(&self) -> impl Iterator<Item = &Limits> {
         let others = self.overrides().chain(self.tiers.values());
         std::iter::once(&self.limits).chain(others)
@@ -233,11 +267,21 @@ impl Policy {
     /// Returns the limits for a [grouped](Ipv6Prefix::group) `key`: its exact file override, else
     /// that of its longest range, else that of its longest prefix, else the policy's own.
     pub fn limits_for(&self, key: &str) -> &Limits {
+        self.file_override_for(key).unwrap_or(&self.limits)
+    }
+
+    /// Returns the policy's own shadow limits, unless a file override replaces the limits of the
+    /// [grouped](Ipv6Prefix::group) `key`.
+    pub fn shadow_limits_for(&self, key: &str) -> Option<&Limits> {
+        let limits = self.shadow_limits.as_ref()?;
+        self.file_override_for(key).is_none().then_some(limits)
+    }
+
+    fn file_override_for(&self, key: &str) -> Option<&Limits> {
         self.exact
             .get(key)
             .or_else(|| longest_range(&self.ranges, key))
             .or_else(|| longest_prefix(&self.prefixes, key))
-            .unwrap_or(&self.limits)
     }
 }
 

@@ -721,7 +721,7 @@ impl ResponseBody {
 #[serde(remote = "Self")]
 pub struct WireDecision {
     pub allowed: bool,
-    /// The policy is in shadow mode and would otherwise have denied the request.
+    /// A shadow limit, or a policy in shadow mode, would have denied the request.
     pub shadow_denied: bool,
     /// The permits of the deciding limit; for a token bucket, its burst.
     pub limit: u64,

@@ -73,8 +73,15 @@ impl CheckArgs {
             decision
         };
 
-        if decision.allowed && decision.decisions.iter().any(|one| one.shadow_denied) {
-            output::eprint_line("note: this would be denied, but the policy is in shadow mode");
+        if decision.allowed {
+            for would_be in decision.decisions.iter().filter(|one| one.shadow_denied) {
+                // A degraded decision has no cause.
+                let cause = would_be.cause.map(|cause| cause.to_string());
+                let cause = cause.as_deref().unwrap_or("on_failure");
+                output::eprint_line(&format!(
+                    "note: {cause} would deny this if it were enforced"
+                ));
+            }
         }
         Ok(Exit::success_if(decision.allowed))
     }

@@ -98,6 +98,7 @@ async fn run(engine: &Engine, config: &StorageConfig) {
             swept_tick = tick;
             table.evictor().sweep(states.now());
             table.quarantines().purge_expired(states.now());
+            table.purge_expired_shadow_counts(states.now());
         }
         if is_release_due {
             engine.release_unused_layouts();

@@ -19,10 +19,11 @@ use crate::request::check::{
     Checker, Claim, Claimed, OnEvicted, ResolvedCheck, is_denial, key_sample,
 };
 use crate::request::key_access::{KeyAccess, NotExecuted};
+use crate::request::shadow::try_shadow_limits;
 use crate::request::wait::WaitQueues;
 use crate::response::{CheckMode, CommitBarrier, PendingDecision};
 use crate::table::{
-    AppliedUpdate, KeyUpdate, KeyUsage, LayerChange, ReservationRequest, Table, key,
+    AppliedUpdate, Demand, KeyUpdate, KeyUsage, LayerChange, ReservationRequest, Table, key,
 };
 use crate::telemetry::hot_keys::HotKeyTracker;
 use crate::telemetry::metrics::{CounterBatch, EngineCounters};
@@ -285,18 +286,27 @@ impl CommandHandler<'_> {
         let query = self
             .resolver
             .key_query(policy, request.target.key, request.cost)?;
+        let claim = claim(policy)?;
         let context = self
             .checker
             .context(CheckMode::Consume, on_evicted)
-            .with_claim(claim(policy)?);
+            .with_claim(claim);
         let check = ResolvedCheck { query, policy };
-        let pending = self
+        let mut pending = self
             .checker
             .decide(&check, &context)
             .ok_or(NotExecuted::Deferred)?;
 
+        let claimed = context.claimed();
+        let demand = match claim {
+            Claim::Reservation(request) => Demand::reserving(request, claimed.reservation),
+            Claim::Lease(_) => Demand::Lease {
+                extra: claimed.lease.extra,
+            },
+        };
+        try_shadow_limits(self.table, context.now(), &check, demand, &mut pending);
         self.record_decision(&check, &pending, context.now());
-        Ok((pending, context.claimed()))
+        Ok((pending, claimed))
     }
 
     /// Finds the policy of a key whose slot is served here.
@@ -347,11 +357,13 @@ impl CommandHandler<'_> {
         let check = ResolvedCheck { query, policy };
         // The cost has been counted, so the rest only reports.
         let context = self.checker.context(CheckMode::Peek, on_evicted);
-        let pending = self
+        let mut pending = self
             .checker
             .decide_from_outcome(&check, &context, applied.outcome)
             .ok_or(NotExecuted::Deferred)?;
-        self.record_decision(&check, &as_allowed(pending.clone()), context.now());
+        let now = context.now();
+        try_shadow_limits(self.table, now, &check, Demand::Charge, &mut pending);
+        self.record_decision(&check, &as_allowed(pending.clone()), now);
 
         let response = match pending.decision {
             Ok(decision) => ResponseBody::Charged {
@@ -407,6 +419,11 @@ impl CommandHandler<'_> {
         let applied = self
             .keys
             .with_loaded_key(query, on_evicted, |key| key::update(key, update))?;
+        if policy.has_shadow_limits
+            && let Ok(mut key) = self.table.lock_key(self.checker.now(), &query)
+        {
+            key::update_shadow(&mut key, update);
+        }
         self.waiters.wake(query.id);
 
         if let KeyUpdate::Settle(..) = update {

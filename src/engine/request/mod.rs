@@ -12,5 +12,6 @@ pub(crate) mod check;
 pub(crate) mod command;
 pub(crate) mod key_access;
 pub(crate) mod listing;
+pub(crate) mod shadow;
 pub(crate) mod status;
 pub(crate) mod wait;

@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use ratelimit_algorithm::to_real_ms;
-use ratelimit_core::policy::{Durability, LimitKind};
+use ratelimit_core::policy::{Durability, LimitKind, Limits};
 use ratelimit_core::protocol::admin::{
     BucketInspection, ClockHealth, DurabilityCounts, KeyInspection, LimitInspection, NodeStatus,
-    PolicySummary, ReservationInspection, StorageHealth,
+    PolicySummary, ReservationInspection, StorageHealth, TierSummary,
 };
 use ratelimit_core::telemetry::error_chain;
+use ratelimit_core::types::SlotTime;
 
 use crate::clock;
 use crate::options::NodeInfo;
@@ -17,7 +18,7 @@ use crate::state::disk_space::DiskSpaceMonitor;
 use crate::state::quarantine::QuarantineManager;
 use crate::state::state_store::StateStore;
 use crate::table;
-use crate::table::KeyQuery;
+use crate::table::{KeyQuery, LimitDetails};
 use crate::telemetry::metrics::EngineCounters;
 
 pub(crate) fn key_inspection(
@@ -26,31 +27,12 @@ pub(crate) fn key_inspection(
     state: table::KeyDetails,
 ) -> KeyInspection {
     let now = state.at;
-    let limits = state
-        .usage
-        .limits
-        .iter()
-        .zip(state.buckets)
-        .map(|(usage, buckets)| LimitInspection {
-            limit: usage.limit.to_string(),
-            kind: usage.limit.kind(),
-            permits: usage.limit.permits(),
-            window_ms: usage.limit.window_ms(),
-            used: usage.used,
-            reset_after_ms: to_real_ms(usage.limit.kind(), usage.reset_after_ms),
-            bucket_ms: (usage.limit.kind() == LimitKind::SlidingWindow)
-                .then(|| usage.limit.bucket_ms()),
-            buckets: buckets
-                .iter()
-                .map(|bucket| BucketInspection {
-                    age_ms: now.ms_since(bucket.start),
-                    permits: bucket.permits,
-                })
-                .collect(),
-        });
+    let describe = |details| limit_inspection(details, now);
+    let limits = state.usage.limits.iter().copied().zip(state.buckets);
     KeyInspection {
         slot: query.id.slot().number(),
-        limits: limits.collect(),
+        limits: limits.map(describe).collect(),
+        shadow_limits: state.shadow_limits.into_iter().map(describe).collect(),
         reservations: state
             .reservations
             .iter()
@@ -67,18 +49,45 @@ pub(crate) fn key_inspection(
     }
 }
 
+fn limit_inspection((usage, buckets): LimitDetails, now: SlotTime) -> LimitInspection {
+    LimitInspection {
+        limit: usage.limit.to_string(),
+        kind: usage.limit.kind(),
+        permits: usage.limit.permits(),
+        window_ms: usage.limit.window_ms(),
+        used: usage.used,
+        reset_after_ms: to_real_ms(usage.limit.kind(), usage.reset_after_ms),
+        bucket_ms: (usage.limit.kind() == LimitKind::SlidingWindow)
+            .then(|| usage.limit.bucket_ms()),
+        buckets: buckets
+            .iter()
+            .map(|bucket| BucketInspection {
+                age_ms: now.ms_since(bucket.start),
+                permits: bucket.permits,
+            })
+            .collect(),
+    }
+}
+
 pub(crate) fn policy_summary(active: &ActivePolicy) -> PolicySummary {
     let policy = &active.policy;
     let overrides = policy.overrides().count();
     let to_ms = |duration: Duration| duration.as_millis().try_into().ok();
+    let texts = |limits: Option<&Limits>| limits.map_or_else(Vec::new, Limits::to_strings);
+    let tiers = policy.tiers.iter().map(|(name, limits)| TierSummary {
+        name: name.clone(),
+        limits: limits.to_strings(),
+        shadow_limits: texts(policy.tier_shadow_limits.get(name)),
+    });
     PolicySummary {
         name: active.name.clone(),
         limits: policy.limits.to_strings(),
+        shadow_limits: texts(policy.shadow_limits.as_ref()),
         on_failure: policy.on_failure,
         durability: policy.durability,
         shadow: policy.shadow,
         overrides: u32::try_from(overrides).unwrap_or(u32::MAX),
-        tiers: policy.tiers.keys().cloned().collect(),
+        tiers: tiers.collect(),
         timezone: policy.timezone.to_string(),
         block_for_ms: policy.block_for.and_then(to_ms),
         max_pause_ms: policy.max_pause.and_then(to_ms),

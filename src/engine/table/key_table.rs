@@ -131,6 +131,12 @@ impl Table {
         self.layouts.release(now, ids_per_stripe);
     }
 
+    pub(crate) fn purge_expired_shadow_counts(&self, now: SlotTime) {
+        for mut stripe in self.stripes.lock_each() {
+            stripe.purge_expired_shadow_counts(now);
+        }
+    }
+
     // The parts
 
     pub fn slots(&self) -> Slots<'_> {

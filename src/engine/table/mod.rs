@@ -11,6 +11,7 @@
 //! | [`stripes`], [`stripe`], [`record_map`] | the locks, one stripe's data, and its hash table |
 //! | [`slots`], [`slot_states`], [`slot_clocks`] | whether each slot is served, its clock and its log position |
 //! | [`quarantines`], [`quarantine_map`] | keys and slots that get no grants because their counts were lost |
+//! | [`shadow_counts`] | the counts of shadow limits, which are kept apart from all of the above |
 //! | [`tenure`] | the tags that keep a refund from taking the permits of another grant |
 //! | [`system_rows`], [`system_row_map`] | the cluster's own rows, which hold its policies |
 //! | [`evictor`], [`memory`] | expiry, eviction to the store, and memory accounting |
@@ -56,6 +57,7 @@ mod quarantines;
 mod query;
 mod record_map;
 mod row_store;
+mod shadow_counts;
 pub(crate) mod slot_clocks;
 mod slot_reader;
 mod slot_states;
@@ -85,9 +87,10 @@ pub(crate) use load::{PreparedSlot, ReloadOutcome, TableLoadError};
 pub(crate) use prefetch::prefetch_str;
 pub(crate) use query::{
     AppliedUpdate, CheckOutcome, Decided, KeyDetails, KeyQuery, KeyUpdate, KeyUsage, LayerChange,
-    NoVerdict, Turn, Unusable, UpdateError, WaiterQuery,
+    LimitDetails, NoVerdict, Turn, Unusable, UpdateError, WaiterQuery,
 };
 pub(crate) use row_store::RowStore;
+pub(crate) use shadow_counts::Demand;
 pub(crate) use slot_reader::{KeyCopy, SlotReader};
 pub(crate) use slot_states::NotInstalled;
 pub(crate) use tenure::Tenure;

@@ -274,6 +274,9 @@ pub(crate) struct KeyUsage {
     pub(crate) tier: Option<String>,
 }
 
+/// A key's usage of one limit, and its live buckets.
+pub(crate) type LimitDetails = (LimitUsage, Vec<Bucket>);
+
 /// A key's state, as shown to operators.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct KeyDetails {
@@ -282,6 +285,7 @@ pub(crate) struct KeyDetails {
     pub(crate) usage: KeyUsage,
     /// The live buckets of each limit.
     pub(crate) buckets: Vec<Vec<Bucket>>,
+    pub(crate) shadow_limits: Vec<LimitDetails>,
     pub(crate) reservations: Vec<ReservationEntry>,
     /// From the top layer down.
     pub(crate) overrides: Vec<KeyOverride>,

@@ -18,6 +18,7 @@ use super::key_index::KeyIndex;
 use super::memory::TableMemory;
 use super::quarantine_map::QuarantineMap;
 use super::record_map::{RecordIndex, RecordMap, StateFlags, StateRecord};
+use super::shadow_counts::ShadowCounts;
 use super::slot_clocks::SlotClocks;
 use super::slot_states::SlotStates;
 use super::system_row_map::SystemRowMap;
@@ -48,6 +49,7 @@ pub(super) struct Stripe {
     /// The number of records flagged [`StateFlags::UNSAVED`].
     unsaved: u64,
     quarantine: QuarantineMap,
+    shadow_counts: ShadowCounts,
     system_rows: SystemRowMap,
     slots: SlotStates,
     /// The latest node time seen. It never decreases.
@@ -88,6 +90,7 @@ impl Stripe {
             heartbeats: Vec::new(),
             unsaved: 0,
             quarantine: QuarantineMap::default(),
+            shadow_counts: ShadowCounts::default(),
             system_rows: SystemRowMap::default(),
             slots: SlotStates::new(clocks),
             node_time: SlotTime::ZERO,
@@ -140,6 +143,14 @@ impl Stripe {
 
     pub(super) const fn quarantine_mut(&mut self) -> &mut QuarantineMap {
         &mut self.quarantine
+    }
+
+    pub(super) const fn shadow_counts(&self) -> &ShadowCounts {
+        &self.shadow_counts
+    }
+
+    pub(super) const fn shadow_counts_mut(&mut self) -> &mut ShadowCounts {
+        &mut self.shadow_counts
     }
 
     pub(super) const fn system_rows(&self) -> &SystemRowMap {
@@ -639,6 +650,12 @@ impl Stripe {
             .purge_expired(|slot| self.slots.time(slot, node_now));
     }
 
+    pub(super) fn purge_expired_shadow_counts(&mut self, node_now: SlotTime) {
+        let node_now = self.advance(node_now);
+        self.shadow_counts
+            .purge_expired(|slot| self.slots.time(slot, node_now));
+    }
+
     /// Removes everything about a slot except its records, and returns their ids so that the caller
     /// can remove them in batches.
     pub(super) fn detach_slot(&mut self, slot: Slot) -> Vec<StateId> {
@@ -646,6 +663,7 @@ impl Stripe {
         self.dirty.retain(|dirty| dirty.id.slot() != slot);
         self.heartbeats.retain(|&other| other != slot);
         self.quarantine.remove_slot(slot);
+        self.shadow_counts.remove_slot(slot);
         self.system_rows.retain(|id| id.slot() != slot);
         self.key_index.clear_slot(slot);
         self.invalidate_pending_loads();

@@ -52,7 +52,8 @@ pub struct PolicyMetrics {
     pub denied: u64,
     /// The part of `denied` whose keys are blocked.
     pub blocked: u64,
-    /// Allowed only because the policy is in shadow mode.
+    /// Would-be denials: allowed, but only because a limit or its policy is not enforced. They are
+    /// not part of `allowed`.
     pub shadow_denied: u64,
     /// Answered by `on_failure`.
     pub degraded: u64,

@@ -12,6 +12,7 @@ mod overrides;
 mod pauses;
 mod refunds;
 mod reservations;
+mod shadow;
 mod slots;
 mod stored_overrides;
 mod waiters;

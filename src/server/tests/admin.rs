@@ -31,6 +31,7 @@ fn policy_summary(name: String) -> PolicySummary {
     PolicySummary {
         name,
         limits: vec!["100/min".to_owned()],
+        shadow_limits: Vec::new(),
         on_failure: OnFailure::Deny,
         durability: Durability::Process,
         shadow: false,

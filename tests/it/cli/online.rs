@@ -153,6 +153,33 @@ fn check_reports_a_shadow_denial() {
 }
 
 #[test]
+fn a_limit_on_trial_is_shown_beside_the_enforced_ones() {
+    let server = InProcessNode::start(&[]);
+    let file = "[policy.api]
+                limits = ['5/hour', '1/hour shadow']
+                tier.free = ['3/hour', '2/hour shadow']";
+    let set = PolicyFile::parse("limits.toml", file).unwrap().value;
+    assert!(server.node.set_policies(&set).unwrap());
+
+    server.json(&["check", "api", "user-7"]);
+    let reported = server.ctl(&["check", "api", "user-7"]);
+    assert_eq!(reported.status.code(), Some(0));
+    let note = text(&reported.stderr);
+    assert!(note.contains("1/hour"), "{note}");
+    for (arguments, expected) in [
+        (&["inspect", "api", "user-7"][..], "5/hour: 2 of 5 used"),
+        (&["inspect", "api", "user-7"], "1/hour shadow: 1 of 1 used"),
+        (&["policy", "list"], "5/hour, 1/hour shadow"),
+        (&["policy", "list"], "free (2/hour shadow)"),
+        (&["policy", "show"], r#"free = ["3/hour", "2/hour shadow"]"#),
+    ] {
+        let output = server.ctl(arguments);
+        let shown = text(&output.stdout);
+        assert!(shown.contains(expected), "{shown}");
+    }
+}
+
+#[test]
 fn check_accepts_inline_limits() {
     let server = InProcessNode::start(&[]);
     let arguments = [
@@ -340,7 +367,7 @@ fn policies_and_status_describe_the_node() {
     );
     let policies = server.json(&["policy", "list"]);
     let expected = json!({
-        "name": "api", "limits": ["10/min", "1000/hour"], "on_failure": "deny",
+        "name": "api", "limits": ["10/min", "1000/hour"], "shadow_limits": [], "on_failure": "deny",
         "durability": "process", "shadow": false, "overrides": 0, "tiers": [], "timezone": "UTC",
         "block_for_ms": null, "max_pause_ms": null, "max_ttl_ms": null, "store_keys": false,
     });

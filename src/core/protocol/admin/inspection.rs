@@ -26,6 +26,8 @@ pub struct KeyInspection {
     pub limits: Vec<LimitInspection>,
     /// The open reservations.
     pub reservations: Vec<ReservationInspection>,
+    /// One entry per shadow limit, which is written without the word `shadow`.
+    pub shadow_limits: Vec<LimitInspection>,
 }
 extensible!(KeyInspection);
 

@@ -23,7 +23,7 @@ pub use self::commands::{InitOutcome, InitStep, NodeCommand};
 pub use self::inspection::{
     BucketInspection, KeyInspection, LimitInspection, ReservationInspection,
 };
-pub use self::policies::{ActivePolicies, PolicySummary, PolicyTag, PolicyVersion};
+pub use self::policies::{ActivePolicies, PolicySummary, PolicyTag, PolicyVersion, TierSummary};
 pub use self::ring::{
     HandOff, HandOffStep, KeyOwner, NodeLoad, NodeState, OwnerRun, RingNode, RingStatus, SlotOwner,
 };

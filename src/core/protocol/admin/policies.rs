@@ -89,18 +89,20 @@ impl fmt::Display for PolicyTag {
 pub struct PolicySummary {
     /// The policy's name.
     pub name: String,
-    /// Its limits, in the syntax of `limits.toml`.
+    /// Its enforced limits, in the syntax of `limits.toml`.
     pub limits: Vec<String>,
+    /// Its shadow limits, without the word `shadow`.
+    pub shadow_limits: Vec<String>,
     /// How a node responds when it cannot reach a key's counts.
     pub on_failure: OnFailure,
     /// Which failures its grants survive.
     pub durability: Durability,
-    /// Whether the policy only reports denials instead of enforcing them.
+    /// Whether the policy is in shadow mode, so that its limits only report what they would deny.
     pub shadow: bool,
     /// The number of file overrides in `limits.toml`.
     pub overrides: u32,
-    /// The names of its tiers.
-    pub tiers: Vec<String>,
+    /// Its tiers, sorted by name.
+    pub tiers: Vec<TierSummary>,
     /// The time zone of its calendar quotas.
     pub timezone: String,
     /// How long a denial blocks its key.
@@ -113,3 +115,16 @@ pub struct PolicySummary {
     pub store_keys: bool,
 }
 extensible!(PolicySummary);
+
+/// One tier of a policy.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
+pub struct TierSummary {
+    /// The tier's name.
+    pub name: String,
+    /// Its enforced limits, in the syntax of `limits.toml`.
+    pub limits: Vec<String>,
+    /// Its shadow limits, without the word `shadow`.
+    pub shadow_limits: Vec<String>,
+}
+extensible!(TierSummary);

@@ -272,6 +272,7 @@ struct KeyState {
     exceptions: KeyExceptions,
     quarantine_ms: Option<u64>,
     limits: Vec<LimitInspection>,
+    shadow_limits: Vec<LimitInspection>,
     reservations: Vec<ReservationInspection>,
 }
 
@@ -282,6 +283,7 @@ impl KeyState {
             blocked: state.blocked,
             quarantine_ms: state.quarantine_ms,
             limits: state.limits,
+            shadow_limits: state.shadow_limits,
             reservations: state.reservations,
         }
     }
@@ -293,11 +295,14 @@ impl KeyState {
         self.exceptions.render(page);
         if self.blocked {
             page.styled_line(RED, "blocked: every request is denied");
-        } else if self.limits.is_empty() {
+        } else if self.limits.is_empty() && self.shadow_limits.is_empty() {
             page.line("unlimited: nothing is counted");
         }
         for limit in &self.limits {
-            render_limit(limit, page);
+            render_limit(&limit.limit, limit, page);
+        }
+        for limit in &self.shadow_limits {
+            render_limit(&format!("{} shadow", limit.limit), limit, page);
         }
         if self.reservations.is_empty() {
             return;
@@ -333,10 +338,10 @@ fn histogram(limit: &LimitInspection) -> [u64; CHART_ROWS] {
     rows
 }
 
-fn render_limit(limit: &LimitInspection, page: &mut Page) {
+fn render_limit(name: &str, limit: &LimitInspection, page: &mut Page) {
     let used = number(limit.used);
     let permits = number(limit.permits);
-    page.heading(&format!("{}: {used} of {permits} used", limit.limit));
+    page.heading(&format!("{name}: {used} of {permits} used"));
 
     let event = match limit.kind {
         LimitKind::TokenBucket => Some("full again"),

@@ -1,6 +1,6 @@
 //! `policy list`: lists a node's active policies.
 
-use ratelimit_client::PolicySummary;
+use ratelimit_client::{PolicySummary, TierSummary};
 use serde::Serialize;
 
 use crate::connect::Connector;
@@ -48,16 +48,37 @@ impl Render for PoliciesOutput {
         let rows = self.policies.iter().map(|policy| {
             vec![
                 policy.name.clone(),
-                policy.limits.join(", "),
+                describe_limits(policy),
                 policy.durability.as_str().to_owned(),
                 policy.on_failure.as_str().to_owned(),
                 number(policy.overrides),
-                policy.tiers.join(", "),
+                join(policy.tiers.iter().map(describe_tier), ", "),
                 notes(policy),
             ]
         });
         page.table(&columns, rows);
     }
+}
+
+fn describe_limits(policy: &PolicySummary) -> String {
+    let enforced = policy.limits.iter().cloned();
+    join(
+        enforced.chain(marked_as_shadow(&policy.shadow_limits)),
+        ", ",
+    )
+}
+
+/// Names a tier, and any limits that are on trial in it: `free (30/min shadow)`.
+fn describe_tier(tier: &TierSummary) -> String {
+    if tier.shadow_limits.is_empty() {
+        return tier.name.clone();
+    }
+    let shadow_limits = join(marked_as_shadow(&tier.shadow_limits), ", ");
+    format!("{} ({shadow_limits})", tier.name)
+}
+
+fn marked_as_shadow(limits: &[String]) -> impl Iterator<Item = String> {
+    limits.iter().map(|limit| format!("{limit} shadow"))
 }
 
 /// Lists the settings that most policies do not have.

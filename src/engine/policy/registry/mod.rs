@@ -37,6 +37,8 @@ pub struct ActivePolicy {
     pub(crate) policy: Policy,
     /// Whether a request defined this policy.
     pub(crate) is_inline: bool,
+    /// Whether the policy or any of its tiers has a shadow limit.
+    pub(crate) has_shadow_limits: bool,
     /// All inline policies share one set of counters.
     pub(crate) counters: Arc<PolicyCounters>,
     default_limits: ResolvedLimits,
@@ -91,6 +93,8 @@ impl ActivePolicy {
             name: name.to_owned(),
             hash: hasher.policy(name),
             default_limits: resolve(&policy.limits),
+            has_shadow_limits: policy.shadow_limits.is_some()
+                || !policy.tier_shadow_limits.is_empty(),
             policy,
             is_inline,
             counters: Arc::default(),
@@ -140,6 +144,7 @@ pub struct PolicySnapshot {
     allow_inline_limits: bool,
     max_inline_pause: Option<Duration>,
     descriptors: Arc<DescriptorRules>,
+    has_shadow_limits: bool,
     /// Whether the cluster may have newer policies.
     is_stale: AtomicBool,
 }
@@ -172,6 +177,11 @@ impl PolicySnapshot {
 
     pub(crate) const fn max_inline_pause(&self) -> Option<Duration> {
         self.max_inline_pause
+    }
+
+    /// Whether any policy or tier has a shadow limit.
+    pub(crate) const fn has_shadow_limits(&self) -> bool {
+        self.has_shadow_limits
     }
 
     /// All policies, sorted by name.
@@ -257,6 +267,7 @@ impl PolicyRegistry {
             by_name.insert(name.clone(), Arc::new(active));
         }
         self.current.store(Arc::new(PolicySnapshot {
+            has_shadow_limits: by_name.values().any(|policy| policy.has_shadow_limits),
             by_name,
             max_policies: set.max_policies,
             allow_inline_limits: set.allow_inline_limits,

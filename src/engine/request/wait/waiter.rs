@@ -16,9 +16,10 @@ use crate::clock::mono_now;
 use crate::request::check::{Attempt, MAX_LOAD_ATTEMPTS, ResolvedCheck};
 use crate::request::command::{CommandHandler, PendingResponse, validate_ttl};
 use crate::request::key_access::NotExecuted;
+use crate::request::shadow::try_shadow_limits;
 use crate::response::PendingDecision;
 use crate::state::state_store::StateUnavailable;
-use crate::table::{ReservationRequest, WaiterQuery};
+use crate::table::{Demand, ReservationRequest, WaiterQuery};
 
 /// The longest time between the attempts of a head. This is how it notices what sends no wake-up,
 /// such as a lost quorum, a step of the wall clock, or a quarantine that an admin has ended.
@@ -121,7 +122,13 @@ impl<'a> Waiter<'a> {
             let waiter = self.query(&policy.policy, key)?;
             match checker.attempt(&check, &waiter) {
                 Attempt::NotServed => return Err(NotExecuted::Deferred),
-                Attempt::Decided(pending, reservation) => {
+                Attempt::Decided(mut pending, reservation) => {
+                    let demand = match waiter.reservation {
+                        Some(request) => Demand::reserving(request, reservation),
+                        None => Demand::Check,
+                    };
+                    let table = self.commands.table;
+                    try_shadow_limits(table, checker.now(), &check, demand, &mut pending);
                     return Ok(self.answer(&check, pending, reservation));
                 }
                 // It tries again after joining: room that appeared just before would not wake it.

@@ -8,6 +8,7 @@
 //! | `adjustments.rs` | charges, refunds, settlements, resets, and setting the usage |
 //! | `overrides.rs` | overrides and pauses |
 //! | `reads.rs` | usage and inspection |
+//! | `shadow.rs` | counting under shadow limits, once one of the above is done |
 //!
 //! They share these steps:
 //!
@@ -31,6 +32,7 @@ mod quarantine;
 mod reads;
 mod records;
 mod reservations;
+mod shadow;
 mod waiters;
 
 #[cfg(test)]
@@ -44,4 +46,5 @@ pub(crate) use overrides::{change_override, lift_inline_pause, overrides_in_forc
 pub(crate) use quarantine::may_be_quarantined;
 pub(crate) use reads::{inspect, limits, usage};
 pub(crate) use reservations::reserve;
+pub(crate) use shadow::{decide_shadow, update_shadow};
 pub(crate) use waiters::take_turn;

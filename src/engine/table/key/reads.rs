@@ -5,7 +5,7 @@ use ratelimit_core::policy::Limits;
 use super::effective_limits::EffectiveLimits;
 use super::locked::LockedKey;
 use super::quarantine::{self, QuarantineLeft};
-use super::{overrides, records};
+use super::{overrides, records, shadow};
 use crate::table::query::{KeyDetails, KeyUsage, UpdateError};
 use crate::table::record_map::RecordIndex;
 
@@ -53,6 +53,7 @@ pub(crate) fn inspect(key: &mut LockedKey<'_>) -> Result<KeyDetails, UpdateError
         at: key.now,
         usage: key_usage(key, found, &effective),
         buckets: state.live_buckets(limits, &effective.context),
+        shadow_limits: shadow::inspect(key),
         reservations: reservations.open_at(key.now).copied().collect(),
         overrides: overrides::overrides_in_force(key)?,
         quarantine_ms: quarantine.longest_ms(),

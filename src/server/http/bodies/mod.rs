@@ -386,7 +386,7 @@ pub(crate) struct DecisionBody<'a> {
     /// nothing was counted.
     #[schemars(with = "String", extend("enum" = SOURCES))]
     source: Source,
-    /// The policy is in shadow mode and would have denied.
+    /// A shadow limit, or a policy in shadow mode, would have denied.
     shadow_denied: bool,
     /// What has denied the check or, with `shadow_denied`, would have. Absent for any other grant,
     /// and for a degraded decision.

@@ -288,3 +288,26 @@ async fn an_unlimited_key_is_left_out_of_the_headers_and_a_blocked_one_has_no_pe
     }
     assert_eq!(node.used("user/u").await, [1]);
 }
+
+#[tokio::test]
+async fn a_shadow_limit_shows_in_no_header_and_cannot_be_sent_inline() {
+    let node = TestNode::start(
+        "allow_inline_limits = true
+         policy.api.limits = ['100/day', '1/day shadow']",
+    );
+    let request = json!({"checks": [check("api", "u", 2)]});
+    let reply = node.post("/v1/check", &request).await;
+    assert_eq!(reply.status, 200);
+    assert_eq!(reply.json()["decisions"][0]["shadow_denied"], true);
+    let policies = reply.header("ratelimit-policy");
+    assert_eq!(policies, Some("\"api\";q=100;w=86400"));
+    let usage = reply.header("ratelimit").unwrap();
+    assert!(usage.starts_with("\"api\";r=98;"), "{usage}");
+    assert_eq!(node.used("api/u").await, [2]);
+
+    let inline = json!({"checks": [{"policy": "own", "key": "u", "limit": "1/day shadow"}]});
+    let refused = node.post("/v1/check", &inline).await;
+    assert_eq!(refused.status, 400);
+    let problem = refused.json().to_string();
+    assert!(problem.contains("is a shadow limit"), "{problem}");
+}

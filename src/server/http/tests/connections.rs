@@ -206,6 +206,7 @@ fn inflate_cluster_view(server: &TestServer) {
     server.backend.policies.lock().push(PolicySummary {
         name: "p".repeat(16 << 20),
         limits: Vec::new(),
+        shadow_limits: Vec::new(),
         on_failure: OnFailure::Deny,
         durability: Durability::Process,
         shadow: false,

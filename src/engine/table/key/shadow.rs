@@ -1,0 +1,61 @@
+//! A key's shadow limits. Nothing here changes its record, or takes part in a decision.
+
+use ratelimit_algorithm::{CalendarTime, LimitContext};
+use ratelimit_core::policy::{DenialCause, Limits};
+
+use super::locked::LockedKey;
+use crate::table::query::{KeyUpdate, LimitDetails};
+use crate::table::shadow_counts::Demand;
+
+/// Counts a request under the key's shadow limits. Returns the one that would have denied it.
+pub(crate) fn decide_shadow(key: &mut LockedKey<'_>, demand: Demand) -> Option<DenialCause> {
+    let (limits, context) = shadow_limits(key)?;
+    let counts = key.stripe.shadow_counts_mut();
+    counts.decide(key.query.id, limits, key.query.cost, demand, context)
+}
+
+/// Repeats an update of the key's enforced counts on its shadow counts.
+pub(crate) fn update_shadow(key: &mut LockedKey<'_>, update: KeyUpdate) {
+    if let Some((limits, context)) = shadow_limits(key) {
+        let counts = key.stripe.shadow_counts_mut();
+        counts.update(key.query.id, limits, update, context);
+    }
+}
+
+pub(super) fn inspect(key: &LockedKey<'_>) -> Vec<LimitDetails> {
+    let Some((limits, context)) = shadow_limits(key) else {
+        return Vec::new();
+    };
+    let counts = key.stripe.shadow_counts().counts(key.query.id);
+    let usage = counts.usage(limits, &context).into_iter();
+    usage.zip(counts.live_buckets(limits, &context)).collect()
+}
+
+/// The shadow limits that are listed with the key's enforced limits: its tier's, or its policy's.
+/// An override with limits of its own has none.
+///
+/// Returns `None` as well if they cannot be decided, because the wall clock is not trusted.
+fn shadow_limits<'a>(key: &LockedKey<'a>) -> Option<(&'a Limits, LimitContext<'a>)> {
+    let policy = key.query.policy;
+    let found = key.stripe.records().find(key.query.id);
+    let settings = key.layers(found).settings(policy, key.now);
+    let limits = match (settings.limits, settings.tier) {
+        (Some(_), _) => None,
+        (None, Some((tier, _))) => policy.tier_shadow_limits.get(tier),
+        (None, None) => {
+            let name = key.query.name;
+            policy.shadow_limits_for(&name.ipv6_prefix.group(name.key))
+        }
+    };
+    let limits = limits.filter(|limits| limits.is_counted())?;
+
+    let mut context = LimitContext::from(key.now);
+    if limits.needs_wall_time() {
+        context.calendar = Some(CalendarTime {
+            wall: key.wall_time()?,
+            zone: settings.zone,
+            reset_day: settings.reset_day,
+        });
+    }
+    Some((limits, context))
+}

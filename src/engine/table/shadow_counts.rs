@@ -1,0 +1,290 @@
+//! The counts of shadow limits, which report what they would deny but deny nothing.
+//!
+//! They are statistics, and no guarantee rests on them. So they are kept beside the keys' records,
+//! with a memory budget of their own, and are never stored, replicated or handed to another owner.
+//! They use the same algorithms as enforced limits.
+
+use quick_cache::Weighter;
+use quick_cache::unsync::Cache;
+use ratelimit_algorithm::layout::WindowLayout;
+use ratelimit_algorithm::reservation::{ReservationRequest, Reservations};
+use ratelimit_algorithm::{KeyState, LimitContext, Verdict};
+use ratelimit_core::policy::{DenialCause, Limits};
+use ratelimit_core::types::{GrantedPermits, ReservationId, Slot, SlotTime, StateId};
+
+use super::query::KeyUpdate;
+use super::stripes::STRIPE_COUNT;
+
+/// The memory of one stripe's shadow counts. In all, that is room for about 100,000 keys.
+const BUDGET_BYTES: u64 = (64 << 20) / STRIPE_COUNT as u64;
+
+/// How many keys typically fit in [`BUDGET_BYTES`].
+const EXPECTED_KEYS: usize = 400;
+
+/// What the cache itself needs for a key, at most.
+const ENTRY_OVERHEAD_BYTES: usize = 64;
+
+/// The kind of request that the enforced limits have answered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Demand {
+    Peek,
+    Check,
+    /// A check that has opened or repeated this reservation.
+    Reservation(ReservationRequest),
+    /// A check that has leased `extra` further permits.
+    Lease {
+        extra: u64,
+    },
+    Charge,
+}
+
+impl Demand {
+    /// The demand of a request for a reservation. It has `opened` none if the key is unlimited, and
+    /// is then never settled.
+    pub(crate) const fn reserving(
+        request: ReservationRequest,
+        opened: Option<ReservationId>,
+    ) -> Self {
+        match opened {
+            Some(_) => Self::Reservation(request),
+            None => Self::Check,
+        }
+    }
+}
+
+/// The shadow counts of one stripe.
+///
+/// When they exceed their budget, the keys that are used least are forgotten. Those are also the
+/// least likely to reach a limit, so a flood of new keys does not hide the would-be denials.
+#[derive(Debug, Default)]
+pub(super) struct ShadowCounts {
+    /// `None` while there are no counts, as on most nodes.
+    states: Option<Box<Cache<StateId, ShadowState, ByMemory>>>,
+}
+
+impl ShadowCounts {
+    /// Counts a request as `limits` would if they were enforced. Returns the limit that would have
+    /// denied it, if any.
+    pub(super) fn decide(
+        &mut self,
+        id: StateId,
+        limits: &Limits,
+        cost: u64,
+        demand: Demand,
+        context: LimitContext<'_>,
+    ) -> Option<DenialCause> {
+        let verdict = if demand == Demand::Peek {
+            self.counts(id).peek(limits, cost, context).ok()
+        } else {
+            let states = self.states.get_or_insert_with(|| {
+                Box::new(Cache::with_weighter(EXPECTED_KEYS, BUDGET_BYTES, ByMemory))
+            });
+            if !states.contains_key(&id) {
+                states.insert(id, ShadowState::default());
+            }
+            self.modify(id, limits, &context, |state| {
+                state.count(limits, cost, demand, context)
+            })?
+        };
+        match verdict {
+            Some(verdict) if verdict.granted => None,
+            Some(verdict) => verdict.denial_cause(Some(limits)),
+            // The cost can never be granted.
+            None => Some(DenialCause::Limit(limits.smallest())),
+        }
+    }
+
+    /// Repeats an update that has succeeded on the key's enforced counts.
+    pub(super) fn update(
+        &mut self,
+        id: StateId,
+        limits: &Limits,
+        update: KeyUpdate,
+        context: LimitContext<'_>,
+    ) {
+        self.modify(id, limits, &context, |state| {
+            state.update(limits, update, context);
+        });
+    }
+
+    /// The key's counts, which are empty if it has none.
+    pub(super) fn counts(&self, id: StateId) -> &KeyState {
+        static EMPTY: KeyState = KeyState::new();
+        let state = self.states.as_ref().and_then(|states| states.peek(&id));
+        state.map_or(&EMPTY, |state| &state.counts)
+    }
+
+    pub(super) fn remove_slot(&mut self, slot: Slot) {
+        self.retain(|id, _| id.slot() != slot);
+    }
+
+    pub(super) fn purge_expired(&mut self, slot_time: impl Fn(Slot) -> SlotTime) {
+        self.retain(|id, state| state.expires_at() > slot_time(id.slot()));
+    }
+
+    fn retain(&mut self, keep: impl Fn(&StateId, &ShadowState) -> bool) {
+        self.states.take_if(|states| {
+            states.retain(keep);
+            states.is_empty()
+        });
+    }
+
+    /// Runs `change` on the key's state, if it has one, after converting that to `limits`.
+    fn modify<R>(
+        &mut self,
+        id: StateId,
+        limits: &Limits,
+        context: &LimitContext<'_>,
+        change: impl FnOnce(&mut ShadowState) -> R,
+    ) -> Option<R> {
+        let states = self.states.as_mut()?;
+        let mut state = states.get_mut(&id)?;
+        let no_layout = WindowLayout::default();
+        state.counts.adopt_extended(&no_layout, limits, context);
+        let result = change(&mut state);
+        drop(state);
+
+        // By itself, the cache makes room only for a new key, and not for one that has grown.
+        if states.weight() > BUDGET_BYTES {
+            states.set_capacity(BUDGET_BYTES);
+        }
+        Some(result)
+    }
+}
+
+/// What a key would have counted and reserved if its shadow limits were enforced.
+#[derive(Debug, Default)]
+struct ShadowState {
+    /// Always in the extended form, which needs no layout.
+    counts: KeyState,
+    reservations: Reservations,
+}
+
+impl ShadowState {
+    /// Returns `None` if the cost can never be granted.
+    fn count(
+        &mut self,
+        limits: &Limits,
+        cost: u64,
+        demand: Demand,
+        context: LimitContext<'_>,
+    ) -> Option<Verdict> {
+        let Self {
+            counts,
+            reservations,
+        } = self;
+        if demand == Demand::Charge {
+            return Some(counts.charge(limits, cost, context));
+        }
+        if let Demand::Reservation(request) = demand
+            && reservations.repeat(request, context.now).is_some()
+        {
+            return counts.peek(limits, 0, context).ok();
+        }
+
+        let verdict = counts.check(limits, cost, context).ok()?;
+        match demand {
+            Demand::Reservation(request) if verdict.granted => {
+                reservations.open(counts, request, GrantedPermits::new(context.now, cost));
+            }
+            // An enforced limit would have leased no more than it has left.
+            Demand::Lease { extra } if verdict.granted => {
+                counts.count(limits, extra.min(verdict.remaining), context);
+            }
+            _ => {}
+        }
+        Some(verdict)
+    }
+
+    fn update(&mut self, limits: &Limits, update: KeyUpdate, context: LimitContext<'_>) {
+        let Self {
+            counts,
+            reservations,
+        } = self;
+        // A reservation that would have been denied is unknown here, and has nothing to settle.
+        match update {
+            KeyUpdate::Settle(id, cost) => {
+                _ = reservations.settle(counts, limits, id, cost, context);
+            }
+            KeyUpdate::Rollback(id) => _ = reservations.roll_back(counts, limits, id, context),
+            KeyUpdate::Renew(id) => _ = reservations.renew(id, context.now),
+            KeyUpdate::Reset => *self = Self::default(),
+            // A receipt does not say whether its grant was counted here. If it was not, a refund
+            // would take the permits of other grants, and hide would-be denials.
+            KeyUpdate::Refund(_) | KeyUpdate::RefundOldest(_) => {}
+        }
+    }
+
+    fn expires_at(&self) -> SlotTime {
+        let counts = self.counts.expires_at(&WindowLayout::default());
+        counts.max(self.reservations.expires_at())
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+struct ByMemory;
+
+impl Weighter<StateId, ShadowState> for ByMemory {
+    fn weight(&self, _: &StateId, state: &ShadowState) -> u64 {
+        let heap_bytes = state.counts.heap_bytes() + state.reservations.heap_bytes();
+        (ENTRY_OVERHEAD_BYTES + size_of::<ShadowState>() + heap_bytes) as u64
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: SlotTime = SlotTime::from_ms(100_000);
+
+    fn is_denied(counts: &mut ShadowCounts, key: u128, demand: Demand) -> bool {
+        let limits = "2/min".parse().unwrap();
+        let cause = counts.decide(StateId(key), &limits, 1, demand, NOW.into());
+        cause.is_some()
+    }
+
+    fn bytes(counts: &ShadowCounts) -> u64 {
+        counts.states.as_ref().map_or(0, |states| states.weight())
+    }
+
+    #[test]
+    fn a_flood_of_new_keys_stays_within_the_budget_and_does_not_hide_a_busy_key() {
+        let mut counts = ShadowCounts::default();
+        for round in 0..100 {
+            assert_eq!(is_denied(&mut counts, 0, Demand::Check), round >= 2);
+            for key in 1..=50 {
+                assert!(!is_denied(&mut counts, round * 50 + key, Demand::Check));
+                assert!(bytes(&counts) <= BUDGET_BYTES);
+            }
+        }
+        assert!(bytes(&counts) > BUDGET_BYTES / 2);
+    }
+
+    #[test]
+    fn a_key_that_keeps_growing_stays_within_the_budget() {
+        let mut counts = ShadowCounts::default();
+        let limits = "9000/min".parse().unwrap();
+        for id in 0..3000 {
+            let demand = Demand::Reservation(ReservationRequest {
+                id: ReservationId(id),
+                idempotency_key: None,
+                ttl_ms: 1000,
+            });
+            counts.decide(StateId(0), &limits, 1, demand, NOW.into());
+            assert!(bytes(&counts) <= BUDGET_BYTES);
+        }
+    }
+
+    #[test]
+    fn a_peek_takes_no_memory_and_counts_are_freed_once_they_have_expired() {
+        let mut counts = ShadowCounts::default();
+        is_denied(&mut counts, 0, Demand::Peek);
+        assert!(counts.states.is_none());
+
+        is_denied(&mut counts, 0, Demand::Check);
+        counts.purge_expired(|_| NOW.plus_ms(59_000));
+        assert!(counts.states.is_some());
+        counts.purge_expired(|_| NOW.plus_ms(61_000));
+        assert!(counts.states.is_none());
+    }
+}
