@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::time::Duration;
 
-use ratelimit_config::format_duration;
+use ratelimit_config::{format_duration, limit_implies};
 use ratelimit_core::policy::descriptors::{
     DescriptorRule, DescriptorRules, DomainRules, EntryMatch, Hits, RuleAction, ValueMatch,
 };
 use ratelimit_core::policy::{
-    Durability, LimitKind, Limits, OnFailure, Policy, PolicySet, TimeZone,
+    Algorithm, Durability, Limit, LimitKind, LimitList, Limits, OnFailure, Policy, PolicySet,
+    TimeZone,
 };
 use serde::Serialize;
 
@@ -186,7 +187,7 @@ fn describe_rule(rule: &DescriptorRule) -> String {
 
 /// Lists the limits of a policy and the settings that differ from their defaults.
 fn describe_policy(policy: &Policy) -> Vec<String> {
-    let mut details = vec![format!("limit {}", policy.limits)];
+    let mut details = vec![format!("limit {}", policy.limit_list())];
     if policy.on_failure != OnFailure::default() {
         details.push(format!("on_failure {}", policy.on_failure.as_str()));
     }
@@ -215,7 +216,7 @@ fn describe_policy(policy: &Policy) -> Vec<String> {
         details.push("store_keys true".to_owned());
     }
 
-    for (name, limits) in &policy.tiers {
+    for (name, limits) in policy.tier_lists() {
         details.push(format!("tier {name}: {limits}"));
     }
     let overrides = policy.overrides().count();
@@ -227,19 +228,65 @@ fn describe_policy(policy: &Policy) -> Vec<String> {
 
 const fn describe_shadow(policy: &Policy) -> &'static str {
     if policy.shadow {
-        "true (never denies)"
+        "true (no limit denies)"
     } else {
         "false"
     }
 }
 
 fn diff_policy(old: &Policy, new: &Policy) -> Vec<String> {
-    let mut details = Vec::from_iter(diff_value("limit", &old.limits, &new.limits));
+    let old_limits = old.limit_list();
+    let new_limits = new.limit_list();
+    let mut details = Vec::from_iter(diff_value("limit", &old_limits, &new_limits));
     details.extend(consequences(&old.limits, &new.limits));
     details.extend(diff_policy_settings(old, new));
     details.extend(diff_tiers(old, new));
     details.extend(diff_file_overrides(old, new));
+    details.extend(enforcement_warnings(old, new));
     details
+}
+
+/// Warns of the limits that deny requests now, and will not after the change.
+fn enforcement_warnings(old: &Policy, new: &Policy) -> Vec<String> {
+    if old.shadow {
+        return Vec::new();
+    }
+    if new.shadow {
+        let warning = "warning: none of the policy's limits is enforced any more; to try one more \
+                       limit, keep `shadow = false` and add one like \"30/min shadow\"";
+        return vec![warning.to_owned()];
+    }
+
+    let warn = |limit| format!("warning: {limit} is no longer enforced");
+    let new_limits = new.limit_list();
+    let mut warnings: Vec<_> = dropped_limits(&old.limits, &new_limits).map(warn).collect();
+    for (name, new_limits) in new.tier_lists() {
+        if let Some(old_limits) = old.tiers.get(name) {
+            let dropped = dropped_limits(old_limits, &new_limits);
+            warnings.extend(dropped.map(|limit| format!("tier {name}: {}", warn(limit))));
+        }
+    }
+    warnings
+}
+
+/// Returns the limits of `old` that have become shadow limits, or that nothing replaces.
+///
+/// `100/min` is replaced by any stricter limit, such as `1/s`. It is also replaced by a new limit
+/// per minute, such as `200/min`, since whoever edits that number knows what it does.
+fn dropped_limits(old: &Limits, new: &LimitList) -> impl Iterator<Item = Limit> {
+    let period_ms = |limit: Limit| match limit.algorithm() {
+        Algorithm::TokenBucket(rate) => rate.period_ms.get(),
+        _ => limit.window_ms(),
+    };
+    old.as_slice().iter().copied().filter(move |&limit| {
+        let is_on_trial = new.shadow.iter().any(|it| it.as_slice().contains(&limit));
+        let replaces = |&other: &Limit| {
+            let is_edited =
+                !old.as_slice().contains(&other) && period_ms(other) == period_ms(limit);
+            other == limit || limit_implies(other, limit) || (is_edited && !is_on_trial)
+        };
+        new.enforced != Limits::BLOCKED && !new.enforced.as_slice().iter().any(replaces)
+    })
 }
 
 fn diff_policy_settings(old: &Policy, new: &Policy) -> Vec<String> {
@@ -273,7 +320,9 @@ fn diff_policy_settings(old: &Policy, new: &Policy) -> Vec<String> {
 }
 
 fn diff_tiers(old: &Policy, new: &Policy) -> Vec<String> {
-    let mut details = diff_map(&old.tiers, &new.tiers, |name| format!("tier {name}"));
+    let mut details = diff_map(&old.tier_lists(), &new.tier_lists(), |name| {
+        format!("tier {name}")
+    });
     for (name, old_limits) in &old.tiers {
         match new.tiers.get(name) {
             Some(limits) => details.extend(
@@ -374,7 +423,7 @@ mod tests {
         assert_eq!(changes("", api), ["Added api: limit 100/min"]);
         assert_eq!(
             changes("", "[policy.b]\nlimit = \"1/s\"\ndurability = \"fsync\"\nshadow = true\noverride.x = \"2/s\""),
-            ["Added b: limit 1/s; durability fsync; shadow true (never denies); 1 override"]
+            ["Added b: limit 1/s; durability fsync; shadow true (no limit denies); 1 override"]
         );
         assert_eq!(
             changes(api, ""),
@@ -415,6 +464,50 @@ mod tests {
         assert_eq!(changes("", new), [
             "Added a: limit 1/s burst 9; timezone Asia/Tokyo; max_ttl 5min; tier pro: 9/s, 4 concurrent",
         ]);
+    }
+
+    #[test]
+    #[rustfmt::skip]
+    fn warns_when_a_limit_is_no_longer_enforced() {
+        for (old, new, dropped) in [
+            ("100/min", "100/min, 30/min shadow", None),
+            ("100/min, 30/min shadow", "30/min", None),
+            ("100/min, 30/min shadow", "100/min", None),
+            ("100/min", "200/min", None),
+            ("100/min", "1/s", None),
+            ("100/min", "blocked", None),
+            ("100/min", "30/min shadow", Some("100/min")),
+            ("100/min", "unlimited", Some("100/min")),
+            ("30/min", "100/min, 30/min shadow", Some("30/min")),
+            ("9/s, 500/calendar-month", "9/s, 400/calendar-month shadow", Some("500/calendar-month")),
+            ("9/s, 500/calendar-month", "9/s, 20/min", Some("500/calendar-month")),
+            ("9/s, 2 concurrent", "9/s", Some("2 concurrent")),
+        ] {
+            let [old, new] = [old, new].map(|limits| {
+                let text = format!("policy.a = {{ limit = '{limits}', tier.pro = '{limits}' }}");
+                PolicyFile::parse("f", &text).unwrap().value
+            });
+            let mut warnings = diff(&old, &new).remove(0).details;
+            warnings.retain(|detail| detail.contains("no longer enforced"));
+            let expected = dropped.into_iter().flat_map(|limit| {
+                ["", "tier pro: "].map(|place| format!("{place}warning: {limit} is no longer enforced"))
+            });
+            assert_eq!(warnings, expected.collect::<Vec<_>>(), "{old:?} to {new:?}");
+        }
+    }
+
+    #[test]
+    fn shows_shadow_limits_and_warns_only_when_shadow_mode_begins() {
+        let enforced = "policy.a.limit = '100/min'";
+        let on_trial = "policy.a.limits = ['100/min', '30/min shadow']";
+        let in_shadow_mode = "policy.a = { limit = '30/hour', shadow = true }";
+        assert_eq!(
+            changes(enforced, on_trial),
+            ["Changed a: limit 100/min → 100/min, 30/min shadow"]
+        );
+        let warning = "none of the policy's limits is enforced any more";
+        assert!(changes(enforced, in_shadow_mode)[0].contains(warning));
+        assert!(!changes(in_shadow_mode, enforced)[0].contains("enforced"));
     }
 
     #[test]

@@ -54,7 +54,7 @@ const MAX_FILE_BYTES: usize = 1024 * 1024 - 1024;
 const PROPAGATION_POLLS: usize = 10;
 const PROPAGATION_POLL_INTERVAL: Duration = Duration::from_millis(300);
 
-/// The text output lists at most this many details per policy.
+/// The text output lists this many details per policy, and of the others only the warnings.
 const MAX_DETAILS: usize = 20;
 
 #[derive(Debug, clap::Args)]
@@ -486,10 +486,14 @@ fn render_change(change: &PolicyChange, page: &mut Page) {
     };
     let name = change.policy.as_deref().unwrap_or("global settings");
     page.styled_line(style, &format!("{sign} {name}"));
-    for detail in change.details.iter().take(MAX_DETAILS) {
-        page.line(&format!("    {detail}"));
+    let mut omitted = 0;
+    for (index, detail) in change.details.iter().enumerate() {
+        if index < MAX_DETAILS || detail.contains("warning: ") {
+            page.line(&format!("    {detail}"));
+        } else {
+            omitted += 1;
+        }
     }
-    let omitted = change.details.len().saturating_sub(MAX_DETAILS);
     if omitted > 0 {
         page.line(&format!(
             "    … and {omitted} more; `policy diff -o json` lists all"
@@ -554,8 +558,10 @@ mod tests {
         diff.changes_already_shown = false;
         diff.applied = false;
         diff.changes[2].details = vec!["one".to_owned(); MAX_DETAILS + 3];
+        diff.changes[2].details.push("warning: two".to_owned());
         let text = diff.to_plain_text(None);
-        let truncated = "    one\n    … and 3 more; `policy diff -o json` lists all\n";
+        let truncated =
+            "    one\n    warning: two\n    … and 3 more; `policy diff -o json` lists all\n";
         assert!(text.ends_with(truncated), "{text}");
 
         diff.changes.clear();
