@@ -27,8 +27,9 @@ fn replay_sums_up_as_json() {
     assert_eq!(output.status.code(), Some(0));
     let expected = json!({
         "formats": {"combined": 4},
-        "requests": 4, "keys": 2, "allowed": 3, "denied": 1, "skipped_lines": 1,
-        "top": [{"key": "a", "requests": 3, "allowed": 2, "denied": 1}],
+        "requests": 4, "keys": 2, "allowed": 3, "denied": 1, "shadow_denied": null,
+        "skipped_lines": 1,
+        "top": [{"key": "a", "requests": 3, "allowed": 2, "denied": 1, "shadow_denied": 0}],
     });
     assert_eq!(json_of(&output), expected);
     let stderr = text(&output.stderr);

@@ -13,12 +13,11 @@ use std::path::PathBuf;
 
 use access_log::{LineParser, LogOptions};
 use ratelimit_algorithm::{KeyState, LimitContext};
-use ratelimit_core::policy::{LimitKind, Limits, TimeZone};
+use ratelimit_core::policy::{LimitKind, LimitList, Limits, TimeZone};
 use ratelimit_core::types::SlotTime;
 use serde::Serialize;
 use traffic::Traffic;
 
-use crate::commands::check::limits_from_flags;
 use crate::error::{CliError, Exit};
 use crate::format::{escape_truncated, format_utc, number, with_percent};
 use crate::output::{Column, GREEN, Output, Page, RED, Render};
@@ -26,6 +25,7 @@ use crate::output::{Column, GREEN, Output, Page, RED, Render};
 const HELP: &str = r#"Examples:
   ratelimitctl policy replay access.log.gz --limit 30/hour
   ratelimitctl policy replay access.log --limit 10/s --limit 1000/hour --by user
+  ratelimitctl policy replay access.log --limit 100/min --limit '30/min shadow'
   ratelimitctl policy replay access.log --limit 5000/calendar-day --timezone Europe/Berlin
   zcat *.gz | ratelimitctl policy replay - --limit 5/min --by 'regex:"POST /login.* "([^"]*)"$'
   kubectl logs deploy/caddy | ratelimitctl policy replay - --limit 100/min --by field:request.host
@@ -42,7 +42,10 @@ code is 2. The log is held in memory and may have up to 134 million requests.
 As in a policy, a request must pass all limits, and a denied request counts against none. The
 result is an estimate: a real client might have backed off after its first denial. If the
 timestamps are whole seconds, short windows appear stricter than they are: a one-second limit up
-to twice as strict."#;
+to twice as strict.
+
+A shadow limit sees only the requests that the other limits allow. Those that it would deny are
+reported apart, so they are what it would change."#;
 
 /// Longer keys are truncated in the table, but not in JSON.
 const MAX_KEY_CHARS: usize = 60;
@@ -54,7 +57,7 @@ pub(crate) struct ReplayArgs {
     log: PathBuf,
     /// Limit to evaluate, such as 30/hour, "10/s burst 50" or 5000/calendar-day; may be repeated
     #[arg(short, long, required = true, value_name = "LIMIT")]
-    limit: Vec<Limits>,
+    limit: Vec<LimitList>,
     /// IANA time zone in which the periods of calendar quotas start
     #[arg(long, default_value = "UTC", value_name = "ZONE")]
     timezone: TimeZone,
@@ -67,13 +70,14 @@ pub(crate) struct ReplayArgs {
 
 impl ReplayArgs {
     pub(crate) fn run(self, output: Output) -> Result<Exit, CliError> {
-        let limits = limits_from_flags(&self.limit)?;
-        if limits.contains(LimitKind::Concurrency) {
+        let limits = self.limits()?;
+        let contains = |kind| limits.entries().iter().any(|it| it.limit.kind() == kind);
+        if contains(LimitKind::Concurrency) {
             let message = "cannot replay a concurrency limit, because only the time of each \
                            request is read from the log, not its duration";
             return Err(CliError::message(Exit::Usage, message).hint("omit that limit"));
         }
-        if self.timezone != TimeZone::UTC && !limits.contains(LimitKind::CalendarQuota) {
+        if self.timezone != TimeZone::UTC && !contains(LimitKind::CalendarQuota) {
             let message = "--timezone affects only calendar quotas, and no --limit is one";
             let hint = "write a limit that resets at midnight as 5000/calendar-day";
             return Err(CliError::message(Exit::Usage, message).hint(hint));
@@ -92,6 +96,16 @@ impl ReplayArgs {
         output.print(&ReplayOutput::new(&self, &limits, &traffic, &counts))?;
         Ok(Exit::Success)
     }
+
+    /// Combines the values of `--limit`.
+    fn limits(&self) -> Result<LimitList, CliError> {
+        if let Some(word) = self.limit.iter().find(|list| list.entries().is_empty()) {
+            let message = format!("--limit needs a number of permits, such as 5/min, not `{word}`");
+            return Err(CliError::message(Exit::Usage, message));
+        }
+        let entries: Vec<_> = self.limit.iter().flat_map(LimitList::entries).collect();
+        LimitList::new(&entries).map_err(CliError::usage)
+    }
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
@@ -99,6 +113,8 @@ struct RequestCounts {
     requests: u64,
     allowed: u64,
     denied: u64,
+    /// The part of `allowed` that a shadow limit would have denied.
+    shadow_denied: u64,
 }
 
 impl RequestCounts {
@@ -111,27 +127,33 @@ impl RequestCounts {
 
 /// Decides all requests in order, and returns the counts of each key in [`Traffic::keys`].
 fn replay(
-    limits: &Limits,
+    limits: &LimitList,
     zone: &TimeZone,
     traffic: &Traffic,
 ) -> Result<Vec<RequestCounts>, CliError> {
     let mut states = vec![KeyState::new(); traffic.keys().len()];
+    let shadow_keys = limits.shadow.as_ref().map_or(0, |_| states.len());
+    let mut shadow_states = vec![KeyState::new(); shadow_keys];
     let mut counts = vec![RequestCounts::default(); traffic.keys().len()];
     let first_ms = traffic.requests().first().map_or(0, |r| r.unix_ms);
     // Start one window after zero, so that no bucket is clamped to the start of the clock.
-    let start = SlotTime::from_ms(limits.longest_window_ms());
+    let shadow_window_ms = limits.shadow.as_ref().map_or(0, Limits::longest_window_ms);
+    let start = SlotTime::from_ms(limits.enforced.longest_window_ms().max(shadow_window_ms));
 
     for request in traffic.requests() {
         let now = start.plus_ms(request.unix_ms - first_ms);
         let key = request.key_index as usize;
-        let verdict = states[key]
-            .check(
-                limits,
-                1,
-                LimitContext::with_wall_time(now, request.unix_ms, zone),
-            )
-            .map_err(CliError::internal)?;
-        counts[key].record(verdict.granted);
+        let context = LimitContext::with_wall_time(now, request.unix_ms, zone);
+        let grants = |state: &mut KeyState, limits: &Limits| {
+            let verdict = state.check(limits, 1, context);
+            verdict.map(|it| it.granted).map_err(CliError::internal)
+        };
+
+        let allowed = !limits.enforced.is_counted() || grants(&mut states[key], &limits.enforced)?;
+        counts[key].record(allowed);
+        if allowed && let Some(shadow) = &limits.shadow {
+            counts[key].shadow_denied += u64::from(!grants(&mut shadow_states[key], shadow)?);
+        }
     }
     Ok(counts)
 }
@@ -150,8 +172,10 @@ struct ReplayOutput {
     keys: u64,
     allowed: u64,
     denied: u64,
+    /// `None` without a shadow limit.
+    shadow_denied: Option<u64>,
     skipped_lines: u64,
-    /// The keys with the most denied requests.
+    /// The keys with the most denials and would-be denials.
     top: Vec<DeniedKey>,
 }
 
@@ -165,13 +189,15 @@ struct DeniedKey {
 impl ReplayOutput {
     fn new(
         args: &ReplayArgs,
-        limits: &Limits,
+        limits: &LimitList,
         traffic: &Traffic,
         counts: &[RequestCounts],
     ) -> Self {
         let keys = traffic.keys().iter().zip(counts);
-        let mut denied_keys: Vec<_> = keys.filter(|(_, counts)| counts.denied > 0).collect();
-        denied_keys.sort_by_key(|&(key, counts)| (Reverse((counts.denied, counts.requests)), key));
+        let denials = |counts: &RequestCounts| counts.denied + counts.shadow_denied;
+        let mut denied_keys: Vec<_> = keys.filter(|(_, counts)| denials(counts) > 0).collect();
+        denied_keys
+            .sort_by_key(|&(key, counts)| (Reverse((denials(counts), counts.requests)), key));
         let top = denied_keys
             .into_iter()
             .take(args.top)
@@ -182,6 +208,7 @@ impl ReplayOutput {
             .collect();
 
         let requests = traffic.requests();
+        let shadow_denied = counts.iter().map(|counts| counts.shadow_denied).sum();
         let ends = requests.first().zip(requests.last());
         Self {
             description: format!("{limits} by {}", args.log_options.by),
@@ -191,6 +218,7 @@ impl ReplayOutput {
             keys: traffic.keys().len() as u64,
             allowed: counts.iter().map(|counts| counts.allowed).sum(),
             denied: counts.iter().map(|counts| counts.denied).sum(),
+            shadow_denied: limits.shadow.is_some().then_some(shadow_denied),
             skipped_lines: traffic.skipped_lines(),
             top,
         }
@@ -217,27 +245,34 @@ impl Render for ReplayOutput {
             ("keys", number(self.keys)),
             ("allowed", page.paint(GREEN, &share(self.allowed))),
             ("denied", page.paint(RED, &share(self.denied))),
-            ("skipped lines", number(self.skipped_lines)),
         ]);
+        fields.extend(
+            self.shadow_denied
+                .map(|count| ("would be denied", share(count))),
+        );
+        fields.push(("skipped lines", number(self.skipped_lines)));
         page.fields(&fields);
         if self.top.is_empty() {
             return;
         }
 
         page.heading("most denied keys");
-        let columns = [
+        let mut columns = vec![
             Column::left("KEY"),
             Column::right("REQUESTS"),
             Column::right("ALLOWED"),
             Column::right("DENIED"),
         ];
+        columns.extend(self.shadow_denied.map(|_| Column::right("WOULD BE DENIED")));
         let rows = self.top.iter().map(|DeniedKey { key, counts }| {
-            vec![
+            let mut row = vec![
                 escape_truncated(key, MAX_KEY_CHARS),
                 number(counts.requests),
                 number(counts.allowed),
                 number(counts.denied),
-            ]
+            ];
+            row.extend(self.shadow_denied.map(|_| number(counts.shadow_denied)));
+            row
         });
         page.table(&columns, rows);
     }
@@ -291,6 +326,19 @@ mod tests {
     }
 
     #[test]
+    fn a_shadow_limit_reports_only_what_the_other_limits_allow() {
+        let traffic = Traffic::from_requests(&[(0, "a"); 5]);
+        for (limits, expected) in [
+            ("3/min, 1/min shadow", [3, 2, 2]),
+            ("1/min shadow", [5, 0, 4]),
+        ] {
+            let counts = replay(&limits.parse().unwrap(), &TimeZone::UTC, &traffic).unwrap()[0];
+            let actual = [counts.allowed, counts.denied, counts.shadow_denied];
+            assert_eq!(actual, expected, "{limits}");
+        }
+    }
+
+    #[test]
     fn a_token_bucket_allows_a_burst_and_then_its_rate() {
         let requests = [0, 0, 0, 0, 11, 11].map(|second| (second, "a"));
         assert_eq!(allowed_and_denied(&["1/10s burst 3"], &requests), [(4, 2)]);
@@ -315,7 +363,7 @@ mod tests {
             let limit = |(permits, seconds): (u64, u64)| format!("{permits}/{seconds}s").parse::<Limit>().unwrap();
             let limits = Limits::new(limits.into_iter().map(limit).collect()).unwrap();
             let traffic = Traffic::from_requests(&requests);
-            prop_assert_eq!(replay(&limits, &TimeZone::UTC, &traffic).unwrap(), replay_with_exact_log(&limits, &traffic));
+            prop_assert_eq!(replay(&limits.clone().into(), &TimeZone::UTC, &traffic).unwrap(), replay_with_exact_log(&limits, &traffic));
         }
     }
 }
