@@ -93,8 +93,11 @@ struct NodeHistory {
     is_responding: bool,
     boot_counter: u64,
     polled_ms: Option<i64>,
-    /// Samples before this time may have been lost before they were fetched.
-    incomplete_until_ms: Option<i64>,
+    /// A restart has lost samples from before this time, which had not been fetched.
+    lost_until_ms: Option<i64>,
+    /// The node has samples from before this time that were not fetched, and has not answered
+    /// since. They are lost only if it turns out to have restarted.
+    unfetched_until_ms: Option<i64>,
 }
 
 impl History {
@@ -118,15 +121,19 @@ impl History {
         let Some(traffic) = traffic else {
             node.is_responding = false;
             if !was_watched {
-                node.incomplete_until_ms = Some(now_ms);
+                node.unfetched_until_ms = Some(now_ms);
             }
             return;
         };
 
         // A restart loses the node's samples. That leaves a gap unless they had been fetched.
         let has_restarted = traffic.boot_counter > node.boot_counter.max(1);
+        let started_ms = now_ms - clamp(traffic.uptime_ms);
+        let unfetched_until_ms = node.unfetched_until_ms.take();
         if has_restarted && !was_watched {
-            node.incomplete_until_ms = Some(now_ms - clamp(traffic.uptime_ms));
+            node.lost_until_ms = Some(started_ms);
+        } else if has_restarted && let Some(until_ms) = unfetched_until_ms {
+            node.lost_until_ms = Some(until_ms.min(started_ms));
         }
 
         node.boot_counter = traffic.boot_counter;
@@ -147,7 +154,6 @@ impl History {
         let oldest = now_ms - WINDOW_MS;
         self.0.retain(|_, node| {
             node.samples.retain(|(end, _)| *end > oldest);
-            node.incomplete_until_ms.take_if(|until| *until <= oldest);
             // The node has left the cluster.
             if node.polled_ms < Some(now_ms - MAX_SAMPLE_AGE_MS) {
                 node.is_responding = false;
@@ -156,10 +162,23 @@ impl History {
         });
     }
 
-    /// Returns whether some of the node's traffic is not in [`Self::points`].
-    pub(super) fn is_incomplete(&self, node: NodeId) -> bool {
-        let node = self.0.get(&node);
-        node.is_none_or(|node| node.incomplete_until_ms.is_some())
+    /// Returns the age beyond which `points` lack the node's traffic, if any of them is that old.
+    ///
+    /// Suppose that three nodes restart a minute apart, while nobody watches. The points then begin
+    /// when the first one started, so they lack nothing of that node, the first minute of the
+    /// second, and the first two minutes of the third.
+    pub(super) fn missing_before_age_ms(
+        &self,
+        node: NodeId,
+        points: &[Point],
+        now_ms: i64,
+    ) -> Option<i64> {
+        let node = self.0.get(&node)?;
+        let until_ms = node.unfetched_until_ms.or(node.lost_until_ms)?;
+        let age_ms = now_ms - until_ms;
+        // The first point can be slightly older than the first sample; see `sample_at`.
+        let oldest_age_ms = points.first()?.age_ms - INTERVAL_MS;
+        (age_ms < oldest_age_ms).then_some(age_ms)
     }
 
     /// Returns the points since the first sample, oldest first. The last one is always at `now_ms`.
@@ -314,6 +333,10 @@ mod tests {
         points.iter().map(|point| point.rates.allowed).collect()
     }
 
+    fn missing(history: &History, node: NodeId, now_ms: i64) -> Option<i64> {
+        history.missing_before_age_ms(node, &history.points(now_ms), now_ms)
+    }
+
     #[test]
     fn nodes_that_sample_at_different_times_add_up_to_a_steady_rate() {
         for (age_a, age_b) in [(0, 4999), (100, 2500), (4900, 4900)] {
@@ -366,7 +389,7 @@ mod tests {
         history.record(A, 20_000, Some(traffic(2, 2500, &[7])));
         let expected = [1.0, 2.0, 0.0, 0.0, 0.0, 7.0, 7.0];
         assert_eq!(allowed(&history, 20_000), expected);
-        assert!(!history.is_incomplete(A));
+        assert_eq!(missing(&history, A, 20_000), None);
 
         history.expire(WINDOW_MS);
         assert_eq!(history.0[&A].samples.len(), 1);
@@ -376,18 +399,54 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_died_or_restarted_while_nobody_asked_is_incomplete() {
-        for (later, is_incomplete) in [
-            (None, true),
-            (Some(traffic(2, 0, &[1])), true),
-            (Some(traffic(1, 0, &[1])), false),
+    fn a_node_that_died_or_restarted_while_nobody_asked_is_missing_until_then() {
+        for (report, expected) in [
+            (None, Some(0)),
+            (Some(traffic(2, 0, &[1])), Some(5000)),
+            (Some(traffic(1, 0, &[1])), None),
             // It restarted too long ago to matter.
-            (Some(traffic(2, 0, &[1; 181])), false),
+            (Some(traffic(2, 0, &[1; 181])), None),
         ] {
             let mut history = History::default();
-            history.record(A, 0, later);
+            history.record(A, 0, Some(traffic(1, 0, &[1; 180])));
+            history.record(B, 0, report);
             history.expire(0);
-            assert_eq!(history.is_incomplete(A), is_incomplete);
+            assert_eq!(missing(&history, B, 0), expected);
+        }
+    }
+
+    #[test]
+    fn after_a_rolling_restart_only_the_time_before_a_later_restart_is_missing() {
+        for age_ms in [0, 1, 2500, 4999] {
+            let mut history = History::default();
+            history.record(A, 0, Some(traffic(2, age_ms, &[1; 24])));
+            history.record(B, 0, Some(traffic(2, 0, &[1; 12])));
+            assert_eq!(missing(&history, A, 0), None, "{age_ms}");
+            assert_eq!(missing(&history, B, 0), Some(60_000), "{age_ms}");
+        }
+    }
+
+    #[test]
+    fn nothing_is_missing_after_all_nodes_have_restarted_together() {
+        let mut history = History::default();
+        history.record(A, 0, Some(traffic(2, 4000, &[1; 12])));
+        history.record(B, 0, Some(traffic(5, 3000, &[1; 12])));
+        assert_eq!([A, B].map(|node| missing(&history, node, 0)), [None; 2]);
+    }
+
+    #[test]
+    fn a_node_that_missed_the_first_poll_stays_missing_only_if_it_has_restarted() {
+        for (report, expected) in [
+            (traffic(1, 0, &[1; 14]), None),
+            // It was down at the first poll, and had no traffic from then until it started.
+            (traffic(2, 0, &[1]), Some(10_000)),
+            (traffic(2, 0, &[1; 6]), Some(30_000)),
+        ] {
+            let mut history = History::default();
+            history.record(A, 0, Some(traffic(1, 0, &[1; 12])));
+            history.record(B, 0, None);
+            history.record(B, 10_000, Some(report));
+            assert_eq!(missing(&history, B, 10_000), expected);
         }
     }
 

@@ -115,10 +115,19 @@ struct HandOffView {
 #[schemars(rename = "TrafficHistory")]
 struct HistoryView<'a> {
     interval_ms: i64,
-    /// The addresses of nodes whose past traffic is missing.
-    missing_nodes: Vec<&'a str>,
+    /// The nodes whose traffic the older points lack.
+    missing_nodes: Vec<MissingNodeView<'a>>,
     /// Up to 15 minutes, oldest first. The last is the current rate.
     points: Vec<Point>,
+}
+
+/// A node that died or restarted before its past traffic was fetched.
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "MissingTraffic")]
+struct MissingNodeView<'a> {
+    address: &'a str,
+    /// The points that are older than this lack the node's traffic.
+    age_ms: i64,
 }
 
 #[derive(Debug, Serialize, JsonSchema)]
@@ -142,10 +151,13 @@ impl<'a> ClusterView<'a> {
         policies: &'a [PolicySummary],
         now_ms: i64,
     ) -> Self {
-        let missing = cluster
-            .nodes
-            .iter()
-            .filter(|node| history.is_incomplete(node.id));
+        let points = history.points(now_ms);
+        let missing = cluster.nodes.iter().filter_map(|node| {
+            Some(MissingNodeView {
+                address: &node.address,
+                age_ms: history.missing_before_age_ms(node.id, &points, now_ms)?,
+            })
+        });
         let hand_offs = cluster.hand_offs.iter().map(|hand_off| HandOffView {
             from: hex_id(hand_off.from),
             to: hex_id(hand_off.to),
@@ -165,8 +177,8 @@ impl<'a> ClusterView<'a> {
             hand_offs: hand_offs.collect(),
             history: HistoryView {
                 interval_ms: INTERVAL_MS,
-                missing_nodes: missing.map(|node| node.address.as_str()).collect(),
-                points: history.points(now_ms),
+                missing_nodes: missing.collect(),
+                points,
             },
             policy_count: policies.len(),
             policies: busiest_policies(history, policies),

@@ -15,6 +15,9 @@ export const compact = formatter({ notation: "compact", maximumSignificantDigits
 export const plural = (number, noun, nouns = `${noun}s`) =>
   `${whole(number)} ${number === 1 ? noun : nouns}`;
 
+/** Joins words, as in `a, b and c`. */
+export const list = (words) => new Intl.ListFormat("en-GB").format(words);
+
 /** Only a rate of exactly zero is shown as 0. */
 export const rate = orNone((value) => (value >= 10 ? whole(value) : twoDigits(value)));
 

@@ -47,16 +47,23 @@ export function showTraffic({ history, policies, policy_count }, receivedAt) {
   showNumbers(history.points.at(-1));
   const points = withTimes(history.points, receivedAt);
   for (const chart of charts) chart.show(points);
-  const missing = history.missing_nodes.join(", ");
-  for (const note of document.querySelectorAll(".history-note")) {
-    update(note, missing !== "" && `The graphs lack the traffic of ${missing}.`);
-  }
+  const missing = describeMissing(history.missing_nodes, receivedAt);
+  for (const note of document.querySelectorAll(".history-note")) update(note, missing);
 
   update(byId("policy-rows"), policies.map(policyRow));
   const shown = policies.length < policy_count ? `the busiest ${policies.length} of ${policy_count}, ` : "";
   update(byId("policies-caption"), `${shown}checks per second`);
   const names = policies.map(({ name }) => name).sort();
   update(byId("policy-names"), names.map((value) => html("option", { value })));
+}
+
+/** Says which part of the graphs is too low, or returns `null` if none is. */
+function describeMissing(nodes, receivedAt) {
+  if (nodes.length === 0) return null;
+  const addresses = format.list(nodes.map(({ address }) => address));
+  const completeSince = receivedAt - Math.min(...nodes.map(({ age_ms }) => age_ms));
+  const reason = `${addresses} ${nodes.length === 1 ? "has" : "have"} stopped or restarted`;
+  return `The graphs are complete since ${format.time(completeSince)}. Before that they can be too low, because ${reason}.`;
 }
 
 function showNumbers(now) {
