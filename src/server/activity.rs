@@ -56,6 +56,8 @@ type PolicyName = SmallVec<[u8; 32]>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CheckOutcome {
     Allowed,
+    /// Allowed, but a would-be denial.
+    ShadowDenied,
     Denied,
     Unavailable,
     /// The caller is at fault, so it is not counted.
@@ -93,8 +95,9 @@ impl CheckOutcome {
     const fn of_decision(decision: &WireDecision) -> Self {
         match decision.source {
             WireSource::Degraded => Self::Unavailable,
-            _ if decision.allowed => Self::Allowed,
-            _ => Self::Denied,
+            _ if !decision.allowed => Self::Denied,
+            _ if decision.shadow_denied => Self::ShadowDenied,
+            _ => Self::Allowed,
         }
     }
 
@@ -226,6 +229,10 @@ impl ActivityStripe {
             for outcome in outcomes.by_ref().take(*checks) {
                 match outcome {
                     CheckOutcome::Allowed => counts.allowed += 1,
+                    CheckOutcome::ShadowDenied => {
+                        counts.allowed += 1;
+                        counts.shadow_denied += 1;
+                    }
                     CheckOutcome::Denied => counts.denied += 1,
                     CheckOutcome::Unavailable => counts.unavailable += 1,
                     CheckOutcome::Invalid => {}

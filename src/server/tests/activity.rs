@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use ratelimit_core::protocol::admin::{CheckCounts, LatencyBucket};
-use ratelimit_core::protocol::client::ReservationTerms;
+use ratelimit_core::protocol::client::{ReservationTerms, WireDecision, WireSource};
 use ratelimit_engine::CheckMode;
 
 use super::*;
 use crate::Dispatcher;
-use crate::activity::ActivityRecorder;
+use crate::activity::{ActivityRecorder, CheckOutcome, CheckPolicies};
 use crate::dispatch::poll_once;
 
 const LONG: Duration = Duration::from_secs(3600);
@@ -57,6 +57,38 @@ fn a_latency_is_reported_at_most_a_tenth_too_high() {
         assert!((us..=us + us / 10).contains(&bound), "{bound} for {us}");
         us = bound + 1;
     }
+}
+
+#[test]
+fn a_would_be_denial_is_also_allowed_unless_it_is_degraded() {
+    let grant = fake_backend::decision(true, 1);
+    let would_be_denial = WireDecision {
+        shadow_denied: true,
+        ..grant.clone()
+    };
+    let degraded = WireDecision {
+        source: WireSource::Degraded,
+        ..would_be_denial.clone()
+    };
+    let results = [grant, would_be_denial, degraded].map(Ok);
+    let checks = ["a", "b", "c"].map(|key| single_check("api", key));
+
+    let recorder = ActivityRecorder::default();
+    let outcomes = results.iter().map(CheckOutcome::of);
+    recorder
+        .stripe()
+        .record(&CheckPolicies::of(&checks), outcomes);
+
+    let expected = CheckCounts {
+        allowed: 2,
+        denied: 0,
+        unavailable: 1,
+        shadow_denied: 1,
+    };
+    let sample = recorder.take();
+    assert_eq!(sample.checks, expected);
+    assert_eq!(sample.policies[0].checks, expected);
+    assert_eq!(expected.total(), 3);
 }
 
 fn reserve(policy: &'static str) -> RequestBody<'static> {

@@ -60,12 +60,14 @@ extensible!(PolicyActivity);
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub struct CheckCounts {
-    /// Allowed by the key's counts, or by shadow mode.
+    /// Allowed by the key's counts, or by shadow mode. It includes `shadow_denied`.
     pub allowed: u64,
     /// Denied by the key's counts, or because the key is blocked.
     pub denied: u64,
     /// Not decided by the key's counts: failed, or answered by the policy's `on_failure`.
     pub unavailable: u64,
+    /// The would-be denials: allowed only because a limit or the policy is not enforced.
+    pub shadow_denied: u64,
 }
 extensible!(CheckCounts);
 
@@ -82,6 +84,7 @@ impl AddAssign for CheckCounts {
         self.allowed = self.allowed.saturating_add(other.allowed);
         self.denied = self.denied.saturating_add(other.denied);
         self.unavailable = self.unavailable.saturating_add(other.unavailable);
+        self.shadow_denied = self.shadow_denied.saturating_add(other.shadow_denied);
     }
 }
 

@@ -43,6 +43,8 @@ pub(super) struct Rates {
     denied: f64,
     /// Checks per second that failed or that `on_failure` decided.
     unavailable: f64,
+    /// Would-be denials per second. They are part of `allowed`.
+    shadow_denied: f64,
 }
 
 impl Rates {
@@ -52,6 +54,7 @@ impl Rates {
         self.allowed += rate(checks.allowed);
         self.denied += rate(checks.denied);
         self.unavailable += rate(checks.unavailable);
+        self.shadow_denied += rate(checks.shadow_denied);
     }
 
     pub(super) fn total(self) -> f64 {
@@ -365,6 +368,18 @@ mod tests {
         };
         assert_eq!(rates("api"), [1.0, 22.0, 22.0]);
         assert_eq!(rates("login"), [10.0, 0.0, 0.0]);
+    }
+
+    #[test]
+    fn would_be_denials_add_up_over_the_nodes_and_are_no_further_checks() {
+        let mut history = History::default();
+        for node in [A, B] {
+            let mut report = traffic(1, 0, &[10]);
+            report.activity.samples[0].policies[0].checks.shadow_denied = 15;
+            history.record(node, 0, Some(report));
+        }
+        let newest = history.policy_points("api", 0).pop().unwrap().rates;
+        assert_eq!((newest.shadow_denied, newest.total()), (6.0, 20.0));
     }
 
     #[test]
