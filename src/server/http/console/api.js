@@ -14,6 +14,9 @@ export const token = {
  * Sends a request, and never throws. Returns `{ ok, status, body }`, and after a failure also the
  * problem's `code` and a `message`. The status is 0 if there was no usable response. `parse` turns
  * the text of a successful GET into the `body`.
+ *
+ * After `isRefused`, polling should stop: asking again would not help, and the node logs every
+ * refused token.
  */
 export async function request(path, { method = "GET", body, bearer = token.get(), parse = JSON.parse } = {}) {
   const headers = {};
@@ -33,11 +36,14 @@ export async function request(path, { method = "GET", body, bearer = token.get()
     // A proxy in front of the node does not answer with problem details.
     const isProblem = text && response.headers.get("Content-Type")?.includes("json");
     const { code, detail = `the response has status ${status}` } = isProblem ? JSON.parse(text) : {};
-    return { ok, status, code, message: `${detail[0].toUpperCase()}${detail.slice(1)}.` };
+    const isRefused = status >= 400 && status < 500;
+    return { ok, status, code, isRefused, message: `${detail[0].toUpperCase()}${detail.slice(1)}.` };
   } catch {
     return { ok: false, status: 0, message: "The node did not answer." };
   }
 }
+
+export const policyPath = (policy) => `v1/cluster/policies/${encodeURIComponent(policy)}`;
 
 /** The key goes in the query, because browsers remove the path segments `.` and `..`. */
 export function keyPath(resource, { policy, key }, layer) {

@@ -1,17 +1,17 @@
-// The console's entry point: pages, polling, the health banner, signing in, and the most denied keys.
+// The console's entry point: pages, polling, the health banner, and signing in.
 
 import { request, token } from "./console/api.js";
+import { setDeniedKeysRole, showMostDeniedKeys } from "./console/denied-keys.js";
 import { closeDialog, openDialog } from "./console/dialog.js";
-import { bar, byId, html, sentence, svg, update } from "./console/dom.js";
+import { byId, html, sentence, svg, update } from "./console/dom.js";
 import * as format from "./console/format.js";
-import { lookUp, lookupPage } from "./console/lookup.js";
+import { lookupPage } from "./console/lookup.js";
 import { showNodes } from "./console/nodes.js";
 import { overridesPage } from "./console/overrides.js";
 import { policyPage } from "./console/policy.js";
-import { currentRoute, navigate } from "./console/router.js";
+import { currentRoute } from "./console/router.js";
 import { showTraffic } from "./console/traffic.js";
 import { usagePage } from "./console/usage.js";
-import { accessNotice, column, keyLink, placeholder, table } from "./console/widgets.js";
 
 const POLL_INTERVAL_MS = 2000;
 
@@ -157,24 +157,7 @@ async function refreshHotKeys() {
   const found = roleOf(response);
   if (found === "anonymous") return signOut();
   if (found !== "unknown" && found !== role) setRole(found);
-  if (response.ok) showHotKeys(response.body);
-  // If the node does not answer at all, the banner says so and the keys are greyed out.
-  else if (found === "unknown" && response.status) update(byId("hot-keys-body"), placeholder(response.message));
-}
-
-function showHotKeys({ denied, span_ms }) {
-  update(byId("hot-keys-caption"), `last ${format.duration(span_ms)}`);
-  const max = Math.max(...denied.map(({ denials }) => denials));
-  const row = ({ policy, key, denials }) =>
-    html(
-      "tr",
-      { "data-id": JSON.stringify([policy, key]) },
-      html("th", { scope: "row" }, keyLink({ policy, key })),
-      html("td", {}, policy),
-      html("td", { class: "number" }, format.count(denials), bar(denials / max, "denied")),
-    );
-  const columns = [column("Key"), column("Policy"), column("Denials", "number")];
-  update(byId("hot-keys-body"), denied.length > 0 ? table(columns, denied.map(row)) : placeholder("No key was denied."));
+  if (found !== "client") showMostDeniedKeys(response);
 }
 
 function setRole(value) {
@@ -185,8 +168,7 @@ function setRole(value) {
   byId("session").hidden = role === "probe";
   byId("session").textContent = token.get() ? "Sign out" : "Sign in";
 
-  update(byId("hot-keys-caption"));
-  update(byId("hot-keys-body"), accessNotice(role, "Keys"));
+  setDeniedKeysRole(role);
   for (const page of Object.values(PAGES)) page.setRole?.(role);
   openPage();
 }
@@ -206,7 +188,7 @@ function signIn() {
       if (found !== "admin" && found !== "client") return response.message;
       token.set(bearer);
       setRole(found);
-      if (response.ok) showHotKeys(response.body);
+      if (response.ok) showMostDeniedKeys(response);
       if (isLocked) refreshCluster();
       return null;
     },
@@ -232,10 +214,6 @@ byId("session").addEventListener("click", () => (token.get() ? signOut() : signI
 
 document.addEventListener("click", ({ target: { dataset } }) => {
   if (dataset.signIn) signIn();
-  if (dataset.key) {
-    navigate("lookup");
-    lookUp(dataset.policy, dataset.key);
-  }
 });
 
 addEventListener("hashchange", () => {

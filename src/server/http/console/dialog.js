@@ -11,17 +11,22 @@ let onSubmit = null;
 let container = null;
 
 /**
- * Opens the dialog. `fields` has the ids of templates, and `values` has initial values by name.
+ * Opens the dialog. `fields` has the ids of templates. By the name of a field, `choices` has
+ * `{ value, label }`s to put at the top of a list, and `values` has initial values.
+ *
  * `submit` receives the entered values. It resolves to an error message, which keeps the dialog
  * open, or to nothing.
  */
-export function openDialog({ title, text, fields = [], values = {}, button, isDestructive, submit }) {
+export function openDialog({ title, text, fields = [], choices = {}, values = {}, button, isDestructive, submit }) {
   byId("dialog-title").textContent = title;
   byId("dialog-text").replaceChildren(...text);
   byId("dialog-fields").replaceChildren(...fields.map((id) => byId(id).content.cloneNode(true)));
   byId("dialog-error").replaceChildren();
   byId("dialog-submit").textContent = button;
   byId("dialog-submit").className = isDestructive ? "primary danger" : "primary";
+  for (const [name, list] of Object.entries(choices)) {
+    form.elements[name].prepend(...list.map(({ value, label }) => new Option(label, value)));
+  }
   for (const [name, value] of Object.entries(values)) form.elements[name].value = value ?? "";
   onSubmit = submit;
   container = document.activeElement.closest("[tabindex]");

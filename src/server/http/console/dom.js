@@ -38,6 +38,21 @@ export function bar(share, className) {
   );
 }
 
+/** Puts `text` on the clipboard, and returns whether the browser allowed that. */
+export async function copyText(text) {
+  if (navigator.clipboard) return navigator.clipboard.writeText(text).then(() => true, () => false);
+
+  // Over plain HTTP, browsers offer only this older way.
+  const supply = (event) => {
+    event.clipboardData.setData("text/plain", text);
+    event.preventDefault();
+  };
+  addEventListener("copy", supply);
+  const isCopied = document.execCommand("copy");
+  removeEventListener("copy", supply);
+  return isCopied;
+}
+
 /**
  * Makes the content of `parent` equal to `children`, and touches only what differs. A poll
  * therefore keeps the focus and the selection, and a live region announces only real changes.

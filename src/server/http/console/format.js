@@ -10,6 +10,9 @@ const orNone = (format) => (value) => (value === null || value === undefined ? N
 
 export const count = orNone(whole);
 
+/** A count, with a mark if it is only an estimate. */
+export const estimate = (value, isEstimate) => (isEstimate ? `about ${whole(value)}` : whole(value));
+
 export const compact = formatter({ notation: "compact", maximumSignificantDigits: 3 });
 
 export const plural = (number, noun, nouns = `${noun}s`) =>
@@ -64,3 +67,27 @@ export const time = (ms) => new Date(ms).toLocaleTimeString("en-GB");
 
 /** The local date and time, such as `3 Mar 2026, 14:05:09`. */
 export const dateTime = (ms) => new Date(ms).toLocaleString("en-GB", { dateStyle: "medium", timeStyle: "medium" });
+
+const MINUTE_FIELDS = { day: "numeric", month: "short", hour: "2-digit", minute: "2-digit" };
+const localMinute = new Intl.DateTimeFormat("en-GB", MINUTE_FIELDS).format;
+const localSecond = new Intl.DateTimeFormat("en-GB", { ...MINUTE_FIELDS, second: "2-digit" }).format;
+const utcMinute = new Intl.DateTimeFormat("en-GB", { ...MINUTE_FIELDS, timeZone: "UTC" }).format;
+
+/** The local minute with its offset, such as `3 Mar, 14:05 UTC+5:30`. */
+export const minute = (ms) => `${localMinute(ms)} UTC${utcOffset(ms)}`;
+
+/** Like `minute`, with the second. */
+export const second = (ms) => `${localSecond(ms)} UTC${utcOffset(ms)}`;
+
+/** Such as `3 Mar, 08:35 UTC`. */
+export const minuteInUtc = (ms) => `${utcMinute(ms)} UTC`;
+
+/** Such as `+1` or `-3:30`, and empty for UTC itself. It depends on the time, because clocks change. */
+function utcOffset(ms) {
+  const minutesAhead = -new Date(ms).getTimezoneOffset();
+  if (minutesAhead === 0) return "";
+  const sign = minutesAhead > 0 ? "+" : "-";
+  const hours = Math.floor(Math.abs(minutesAhead) / 60);
+  const minutes = Math.abs(minutesAhead) % 60;
+  return minutes > 0 ? `${sign}${hours}:${minutes}` : `${sign}${hours}`;
+}

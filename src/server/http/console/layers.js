@@ -1,5 +1,6 @@
 // Describes the layers of a key's settings.
 
+import { html } from "./dom.js";
 import * as format from "./format.js";
 
 /** The name of each layer, from the top down. */
@@ -18,6 +19,12 @@ export function describeSettings({ layer, automatic, limits, tier, reset_day, ti
     timezone && `time zone ${timezone}`,
   ];
   return parts.filter(Boolean).join("; ");
+}
+
+/** The note of a block as an element, or `null` if there is no such block or note. */
+export function describeNote(override) {
+  if (!override?.note) return null;
+  return html("p", { class: "block-note" }, html("b", {}, "Note:"), " ", html("bdi", {}, override.note));
 }
 
 export function describeExpiry({ expires_in_ms }) {

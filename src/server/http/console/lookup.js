@@ -1,90 +1,117 @@
-// The page of one key: its usage, its layers, and the admin actions on it.
+// The page of one key: its usage, its recent denials, its layers, and the admin actions on it.
 
 import { RESET, confirmAction, liftLayer, setLayer } from "./actions.js";
-import { keyPath, request } from "./api.js";
-import { byId, html, sentence, update } from "./dom.js";
-import { LAYERS, describeExpiry, describeSettings } from "./layers.js";
+import { keyPath, policyPath, request } from "./api.js";
+import { openDenials, refreshDenials } from "./denials.js";
+import { byId, copyText, html, sentence, update } from "./dom.js";
+import { LAYERS, describeExpiry, describeNote, describeSettings } from "./layers.js";
 import { meter } from "./meter.js";
-import { accessNotice, errorMessage, keyHeading, policyLink } from "./widgets.js";
+import { navigate } from "./router.js";
+import { SHADOW_MODE, accessNotice, errorMessage, keyHeading, placeholder, policyLink, tag } from "./widgets.js";
 
 const form = byId("lookup-form");
 const result = byId("key");
+const settings = byId("key-settings");
 
 let isAdmin = false;
-/** The key that is shown: `{ policy, key }`, and once they are loaded its `layers`, top first. */
+/**
+ * The key that is shown: `{ policy, key }`. Once they are loaded, it also has its `layers`, top
+ * first, and the `policyDetail` with the tiers.
+ */
 let current = null;
 /** Numbers the loads, so that a slow response cannot replace a newer one. */
 let lastLoad = 0;
 
-export const lookupPage = { setRole, refresh };
+export const lookupPage = { setRole, open, refresh };
 
-/** Enables the lookup for the role `admin` or `client`. For any other, it clears the key. */
+/** Enables the lookup for the role `admin` or `client`. */
 function setRole(role) {
   isAdmin = role === "admin";
   form.hidden = !isAdmin && role !== "client";
   update(byId("lookup-locked"), form.hidden && accessNotice(role, "Keys"));
-  if (!form.hidden) return;
-  current = null;
-  lastLoad += 1;
   form.reset();
-  update(result);
-  say(null);
+  select(null);
 }
 
-export async function lookUp(policy, key) {
+async function open({ policy = "", key = "" }) {
+  if (form.hidden) return;
   form.elements.policy.value = policy;
   form.elements.key.value = key;
-  current = { policy, key };
-  update(result, keyHeading(current), html("p", { class: "muted" }, "Loading…"));
-  say(null);
+  select(policy && key ? { policy, key } : null);
+  if (!current) return;
   result.focus({ preventScroll: true });
-  await load();
-  if (document.activeElement === result) result.scrollIntoView({ block: "nearest" });
+  await refresh();
+}
+
+/** Removes everything about the previous key. `target` may be `null`. */
+function select(target) {
+  current = target;
+  lastLoad += 1;
+  update(result, target && [keyHeading(target), html("p", { class: "muted" }, "Loading…")]);
+  update(settings, target && placeholder("Loading…"));
+  openDenials(isAdmin ? target : null);
+  byId("key-details").hidden = !target || !isAdmin;
+  byId("copy-link").hidden = !target;
+  update(byId("copy-result"));
+  say(null);
 }
 
 async function refresh() {
-  if (current && !current.isRefused) await load();
+  if (current && !current.isRefused) await Promise.all([load(), refreshDenials()]);
 }
 
 async function load() {
   const target = current;
   const thisLoad = ++lastLoad;
   const readableLayers = isAdmin ? Object.keys(LAYERS) : [];
-  const [usage, ...layers] = await Promise.all([
+  const [usage, policy, ...layers] = await Promise.all([
     request(keyPath("keys", target)),
+    request(policyPath(target.policy)),
     ...readableLayers.map((layer) => request(keyPath("overrides", target, layer))),
   ]);
   if (thisLoad !== lastLoad) return;
-  // Asking again would not help, and the node logs every refused token.
-  target.isRefused = usage.status >= 400 && usage.status < 500;
-  const failure = layers.find(({ ok, code }) => !ok && code !== "no-override");
-  if (isAdmin && !failure) target.layers = layers.filter(({ ok }) => ok).map(({ body }) => body);
+
+  target.isRefused = usage.isRefused;
+  if (target.isRefused) byId("key-details").hidden = true;
+  const failure = [policy, ...layers].find(({ ok, code }) => !ok && code !== "no-override");
+  if (!failure) {
+    target.policyDetail = policy.body;
+    target.layers = layers.filter(({ ok }) => ok).map(({ body }) => body);
+  }
+
   update(
     result,
-    keyHeading(target, usage.ok && verdict(usage.body)),
-    usage.ok ? meters(usage.body) : errorMessage(usage.message),
+    keyHeading(target, usage.ok && [tierTag(usage.body, target), verdict(usage.body)]),
+    usage.ok ? describeUsage(usage.body, target) : errorMessage(usage.message),
     usage.ok && failure && errorMessage(failure.message),
-    usage.ok && !isAdmin && html("p", { class: "muted" }, "Overrides and actions need an admin token."),
-    // The buttons stay through an outage, because one of them may have the focus.
-    !target.isRefused && target.layers && [layerList(target), resetButton()],
+    usage.ok && !isAdmin && html("p", { class: "muted" }, "Recent denials, overrides and actions need an admin token."),
   );
+  // The buttons stay through an outage, because one of them may have the focus.
+  if (isAdmin) update(settings, target.layers ? [layerList(target), resetButton()] : placeholder(failure.message));
 }
 
 const say = (message) => update(byId("key-message"), message);
 
 const findLayer = ({ layers }, layer) => layers?.find((override) => override.layer === layer);
 
-function verdict({ limits, block }) {
-  const tag = (tone, text) => html("span", { id: "verdict", class: `tag ${tone}` }, text);
-  if (block) return tag("bad", "blocked");
-  if (limits.length === 0) return tag("good", "unlimited");
-  return limits.some((limit) => limit.remaining === 0) && tag("warn", "limit reached");
+function tierTag({ tier }, { policyDetail }) {
+  if (tier) return tag(`tier ${tier}`);
+  return policyDetail?.tiers.length > 0 && tag("no tier");
 }
 
-function meters({ limits, block }) {
+function verdict({ limits, block }) {
+  const verdictTag = (tone, text) => html("span", { id: "verdict", class: `tag ${tone}` }, text);
+  if (block) return verdictTag("bad", "blocked");
+  if (limits.length === 0) return verdictTag("good", "unlimited");
+  return limits.some((limit) => limit.remaining === 0) && verdictTag("warn", "limit reached");
+}
+
+function describeUsage({ limits, block }, target) {
   if (!block && limits.length === 0) return html("p", {}, "Every check of this key is allowed.");
   return [
     block && html("p", {}, `Every check of this key is denied. The block ${describeExpiry(block)}.`),
+    block && describeNote(findLayer(target, "block")),
+    target.policyDetail?.shadow && html("p", { class: "muted" }, SHADOW_MODE),
     limits.length > 0 && html("div", { class: "meters" }, limits.map(meter)),
   ];
 }
@@ -96,7 +123,7 @@ function layerList(target) {
     html(
       "li",
       { "data-id": id, class: id === source && "source" },
-      html("div", {}, html("b", {}, name), id === source && html("div", { class: "caption" }, "sets the limits now")),
+      html("div", {}, html("b", {}, name), id === source && html("div", { class: "caption" }, "Active")),
       description,
       html("div", { class: "actions" }, buttons),
     );
@@ -110,7 +137,8 @@ function layerList(target) {
 
 function describeLayer(override) {
   if (!override) return html("div", { class: "muted" }, "none");
-  return html("div", {}, describeSettings(override), html("div", { class: "caption" }, describeExpiry(override)));
+  const expiry = html("div", { class: "caption" }, describeExpiry(override));
+  return html("div", {}, describeSettings(override), expiry);
 }
 
 function layerButtons(layer, override) {
@@ -128,15 +156,21 @@ function resetButton() {
 function chooseAction({ action, layer }) {
   if (action === "reset") return RESET;
   const override = findLayer(current, layer);
-  return action === "lift" ? liftLayer(override) : setLayer(layer, override);
+  return action === "lift" ? liftLayer(override) : setLayer(layer, override, current.policyDetail);
 }
 
 form.addEventListener("submit", (event) => {
   event.preventDefault();
-  lookUp(form.elements.policy.value.trim(), form.elements.key.value);
+  // A key may begin or end with a space.
+  navigate("lookup", { policy: form.elements.policy.value.trim(), key: form.elements.key.value });
 });
 
-result.addEventListener("click", ({ target: { dataset } }) => {
+byId("copy-link").addEventListener("click", async () => {
+  const isCopied = await copyText(location.href);
+  update(byId("copy-result"), isCopied ? "The link was copied." : "Copy the link from the address bar.");
+});
+
+settings.addEventListener("click", ({ target: { dataset } }) => {
   if (!dataset.action) return;
   const target = current;
   say(null);

@@ -26,9 +26,11 @@ export function compactMeter(usage) {
 }
 
 export function meter(usage) {
-  const { limit, used, remaining } = usage;
+  const { limit, used, remaining, resets_at_ms } = usage;
   const [type, size, reset] = describeLimit(usage);
   const amount = `${format.count(used)} of ${format.count(limit)} used`;
+  // A quota resets at a fixed time, even if nothing is used.
+  const renewal = resets_at_ms ? `resets on ${format.minute(resets_at_ms)}` : used > 0 && reset;
   return html(
     "div",
     { class: "meter" },
@@ -39,7 +41,7 @@ export function meter(usage) {
       "div",
       { class: "caption" },
       html("span", {}, `${format.count(remaining)} remaining`),
-      used > 0 && reset && html("span", {}, reset),
+      renewal && html("span", {}, renewal),
     ),
   );
 }

@@ -18,6 +18,8 @@ const FILES: &[(&str, &str, &str)] = &[
     ("/console/actions.js", JS, include_str!("actions.js")),
     ("/console/api.js", JS, include_str!("api.js")),
     ("/console/chart.js", JS, include_str!("chart.js")),
+    ("/console/denials.js", JS, include_str!("denials.js")),
+    ("/console/denied-keys.js", JS, include_str!("denied-keys.js")),
     ("/console/dialog.js", JS, include_str!("dialog.js")),
     ("/console/dom.js", JS, include_str!("dom.js")),
     ("/console/format.js", JS, include_str!("format.js")),

@@ -2,7 +2,7 @@
 
 import { confirmAction, liftLayer } from "./actions.js";
 import { byId, html, sentence, update } from "./dom.js";
-import { LAYERS, describeExpiry, describeSettings } from "./layers.js";
+import { LAYERS, describeExpiry, describeNote, describeSettings } from "./layers.js";
 import { Listing } from "./listing.js";
 import { navigateOnSubmit } from "./router.js";
 import { accessNotice, column, keyLink, policyLink, tag } from "./widgets.js";
@@ -48,7 +48,7 @@ function row(override) {
     html("th", { scope: "row" }, keyLink(override)),
     html("td", {}, policyLink(policy)),
     html("td", {}, tag(layer, TONES[layer])),
-    html("td", {}, describeSettings(override)),
+    html("td", {}, describeSettings(override), describeNote(override)),
     html("td", { class: "muted" }, describeExpiry(override)),
     html("td", {}, html("button", { type: "button", "aria-label": label, "data-lift": idOf(override) }, "Lift…")),
   );

@@ -1,18 +1,28 @@
-// The page of one policy: its limits, its traffic and its history.
+// The page of one policy: its limits, its traffic, the keys that it denies, and its history.
 
-import { request } from "./api.js";
-import { byId, html, update } from "./dom.js";
+import { policyPath, request } from "./api.js";
+import { openDeniedKeys, refreshDeniedKeys } from "./denied-keys.js";
+import { byId, html, sentence, update } from "./dom.js";
 import { openHistory, refreshHistory, setHistoryRole } from "./policy-history.js";
 import { navigateOnSubmit, pageUrl } from "./router.js";
 import { checksChart, withTimes } from "./traffic.js";
-import { errorMessage, placeholder, shadowTag } from "./widgets.js";
+import { SHADOW_MODE, column, errorMessage, placeholder, shadowTag, table } from "./widgets.js";
 
 /** Stands for all inline policies, which have traffic but no settings or listed keys. */
 const INLINE = "(inline)";
 
+const WOULD_BE_DENIALS = { field: "shadow_denied", label: "Would-be denials", className: "shadow-denied" };
+
+/** The next step of trying a limit. */
+const TRIAL_ADVICE = {
+  tryLimit: 'No limit is on trial. To try one, add it to the list of `limits` in the policy file, as in `"30/min shadow"`.',
+  enforceLimit: "These checks were allowed. To enforce a shadow limit, remove the word `shadow` after it in the policy file.",
+  enforcePolicy: "These checks were allowed. To enforce the policy, remove `shadow = true` from the policy file.",
+};
+
 const form = byId("policy-form");
 const figure = byId("policy-chart");
-const chart = checksChart(figure);
+const chart = checksChart(figure, [WOULD_BE_DENIALS]);
 
 /** The name of the policy that is shown. */
 let current;
@@ -25,35 +35,65 @@ export const policyPage = {
     form.elements.policy.value = current ?? "";
     figure.hidden = true;
     update(byId("policy-summary"), placeholder(current ? "Loading…" : "Enter the name of a policy."));
-    const hasHistory = current && current !== INLINE;
-    byId("policy-file").hidden = !hasHistory;
-    openHistory(hasHistory ? current : null);
+    update(byId("trial-advice"));
+
+    const configured = current && current !== INLINE ? current : null;
+    for (const id of ["policy-keys", "policy-file"]) byId(id).hidden = !configured;
+    openDeniedKeys(configured);
+    openHistory(configured);
     this.refresh();
   },
 
   async refresh() {
-    if (current) await Promise.all([refreshTraffic(current), refreshHistory()]);
+    if (current) await Promise.all([refreshTraffic(current), refreshDeniedKeys(), refreshHistory()]);
   },
 };
 
 async function refreshTraffic(policy) {
-  const response = await request(`v1/cluster/policies/${encodeURIComponent(policy)}`);
+  const response = await request(policyPath(policy));
   if (policy !== current) return;
   figure.hidden = !response.ok;
   if (!response.ok) return update(byId("policy-summary"), errorMessage(response.message));
 
-  const { limits, shadow, points } = response.body;
+  const detail = response.body;
   const link = (page, label) => html("a", { href: pageUrl(page, { policy }) }, label);
   const header = html(
     "header",
     {},
     html("h3", {}, policy),
-    shadow && shadowTag(),
-    html("span", { class: "muted" }, limits.join(", ")),
+    detail.shadow && shadowTag(),
     policy !== INLINE && html("div", { class: "links" }, link("overrides", "Its overrides"), link("usage", "Its usage")),
   );
-  update(byId("policy-summary"), header);
-  chart.show(withTimes(points, Date.now()));
+  update(byId("policy-summary"), header, policy !== INLINE && limitTable(detail), detail.shadow && html("p", {}, SHADOW_MODE));
+  update(byId("trial-advice"), sentence(trialAdvice(detail)));
+  chart.show(withTimes(detail.points, Date.now()));
+}
+
+const hasShadowLimits = (detail) => [detail, ...detail.tiers].some(({ shadow_limits }) => shadow_limits.length > 0);
+
+/** The limits of the policy itself, and of each tier. */
+function limitTable(detail) {
+  const showsTrial = hasShadowLimits(detail);
+  const row = (name, { limits, shadow_limits }) =>
+    html(
+      "tr",
+      {},
+      html("th", { scope: "row" }, name),
+      html("td", {}, limits.join(", ")),
+      showsTrial && html("td", { class: "trial" }, shadow_limits.join(", ") || "–"),
+    );
+  const columns = [
+    column("Keys"),
+    column(detail.shadow ? "Limits, not enforced" : "Enforced limits"),
+    showsTrial && column("Shadow limits, on trial"),
+  ];
+  const own = row(detail.tiers.length > 0 ? "No tier" : "All", detail);
+  return table(columns, [own, ...detail.tiers.map((tier) => row(`Tier ${tier.name}`, tier))]);
+}
+
+function trialAdvice(detail) {
+  if (detail.shadow) return TRIAL_ADVICE.enforcePolicy;
+  return hasShadowLimits(detail) ? TRIAL_ADVICE.enforceLimit : TRIAL_ADVICE.tryLimit;
 }
 
 navigateOnSubmit(form, "policy");

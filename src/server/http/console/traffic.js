@@ -3,7 +3,7 @@
 import { Chart } from "./chart.js";
 import { byId, html, update } from "./dom.js";
 import * as format from "./format.js";
-import { policyLink, shadowTag } from "./widgets.js";
+import { describeLimits, policyLink, shadowTag } from "./widgets.js";
 
 const OUTCOMES = [
   { field: "allowed", label: "Allowed", className: "allowed", isFilled: true },
@@ -16,12 +16,13 @@ const PERCENTILES = [
   { field: "p99_us", label: "p99", className: "p99", detail: "99th percentile" },
 ];
 
-export function checksChart(figure) {
+/** `extraSeries` are drawn besides the outcomes. */
+export function checksChart(figure, extraSeries = []) {
   return new Chart(figure, {
     title: "Checks",
     unit: "per second",
     emptyText: "No checks",
-    series: OUTCOMES,
+    series: [...OUTCOMES, ...extraSeries],
     formatTick: format.compact,
     formatValue: format.rate,
   });
@@ -101,7 +102,7 @@ function policyRow(policy) {
     html("b", {}, policyLink(policy.name)),
     " ",
     policy.shadow && shadowTag(),
-    html("div", { class: "caption" }, policy.limits.join(", ")),
+    html("div", { class: "caption" }, describeLimits(policy)),
   );
   return html("tr", { "data-id": policy.name }, name, OUTCOMES.map(cell));
 }

@@ -6,7 +6,14 @@ import { pageUrl } from "./router.js";
 /** `tone` is `good`, `warn`, `bad` or empty. */
 export const tag = (text, tone = "") => html("span", { class: `tag ${tone}` }, text);
 
-export const shadowTag = () => html("span", { class: "tag", title: "Denials are not enforced" }, "shadow");
+export const SHADOW_MODE = "The policy is in shadow mode, so its limits deny nothing. A block by an admin or by the policy file, and a pause, still deny.";
+
+export const shadowTag = () => html("span", { class: "tag", title: SHADOW_MODE }, "shadow");
+
+/** The limits of a policy or a tier as in the policy file, such as `100/min, 30/min shadow`. */
+export function describeLimits({ limits, shadow_limits }) {
+  return [...limits, ...shadow_limits.map((limit) => `${limit} shadow`)].join(", ");
+}
 
 /** Stands in for content that is absent, and says why. */
 export function placeholder(text, button) {
@@ -31,20 +38,19 @@ export function accessNotice(role, subject) {
   }
 }
 
-/** Opens the key lookup. It is a button, because a link would put the key in the browser's history. */
 export function keyLink({ policy, key }) {
-  return html("button", { type: "button", class: "link key", title: key, "data-policy": policy, "data-key": key }, key);
+  return html("a", { href: pageUrl("lookup", { policy, key }), class: "key", title: key }, key);
 }
 
 export const policyLink = (policy) => html("a", { href: pageUrl("policy", { policy }) }, policy);
 
-export function keyHeading({ policy, key }, verdict) {
+export function keyHeading({ policy, key }, tags) {
   return html(
     "header",
     {},
     html("h3", {}, html("bdi", { class: "key" }, key)),
     html("span", { class: "caption" }, `policy ${policy}`),
-    verdict,
+    tags,
   );
 }
 

@@ -1,0 +1,96 @@
+// The recent denials of one key, by minute and cause.
+
+import { keyPath, request } from "./api.js";
+import { byId, html, sentence, update } from "./dom.js";
+import * as format from "./format.js";
+import { column, errorMessage, placeholder, table } from "./widgets.js";
+
+const body = byId("denials-body");
+
+/** The key that is shown, as `{ policy, key, isRefused }`, or `null`. */
+let current = null;
+
+export function describeCause({ type, limit }) {
+  switch (type) {
+    case "limit":
+      return `Over the limit ${limit}`;
+    case "admin_block":
+      return "Blocked by an admin";
+    case "policy_block":
+      return "Blocked by the policy file";
+    case "block_for":
+      return "Blocked automatically after exceeding a limit";
+    case "pause":
+      return "Paused";
+    default:
+      return "Blocked";
+  }
+}
+
+/** Shows the denials of `target` from the next refresh on, or none if it is `null`. */
+export function openDenials(target) {
+  current = target && { policy: target.policy, key: target.key };
+  update(body, current && placeholder("Loading…"));
+}
+
+export async function refreshDenials() {
+  const target = current;
+  if (!target || target.isRefused) return;
+  const response = await request(keyPath("denials", target));
+  if (target !== current) return;
+  target.isRefused = response.isRefused;
+  if (response.ok) update(body, describeRecord(response.body));
+  else update(body, html("div", { class: "placeholder" }, errorMessage(response.message)));
+}
+
+function describeRecord(record) {
+  const { denials, shadow_denials, complete_since_ms, estimated } = record;
+  const none = complete_since_ms === null ? "No denial is on record." : `No denials since ${format.second(complete_since_ms)}.`;
+  const leftOut = "Denials by `on_failure` during an outage, and those from a client's denial cache, are not recorded.";
+  return [
+    warnings(record),
+    denials.length > 0 ? minutes("denied", "Denials", denials, estimated) : html("p", { class: "remark" }, none),
+    shadow_denials.length > 0 && [
+      html("h3", {}, "Would-be denials"),
+      html("p", { class: "remark" }, "These checks were allowed, because their cause is only on trial."),
+      minutes("shadow-denied", "Would-be denials", shadow_denials, estimated),
+    ],
+    html("p", { "data-id": "coverage", class: "note" }, describeCoverage(complete_since_ms), " ", sentence(leftOut)),
+  ].flat();
+}
+
+function describeCoverage(completeSince) {
+  if (completeSince === null) return "The record is not known to be complete for any period.";
+  return `The record is complete since ${format.second(completeSince)}. Earlier denials may be missing.`;
+}
+
+function warnings({ missing_nodes, estimated }) {
+  const texts = [
+    missing_nodes.length > 0 && `${format.list(missing_nodes)} did not answer, so some denials may be missing.`,
+    estimated && "Many checks were denied at once, so the numbers are estimates.",
+  ].filter(Boolean);
+  const paragraphs = texts.map((text) => html("p", {}, text));
+  return texts.length > 0 && html("div", { "data-id": "warnings", class: "notice warn" }, html("div", {}, paragraphs));
+}
+
+/** A day has many minutes, so the table scrolls. */
+function minutes(id, label, entries, isEstimate) {
+  const row = ({ minute_ms, cause, count }) =>
+    html(
+      "tr",
+      { "data-id": JSON.stringify([minute_ms, cause]) },
+      html("th", { scope: "row" }, minuteInBothZones(minute_ms)),
+      html("td", {}, describeCause(cause)),
+      html("td", { class: "number" }, format.estimate(count, isEstimate)),
+    );
+  const columns = [column("Minute"), column("Cause"), column("Checks", "number")];
+  const attributes = { "data-id": id, class: "scroll", tabindex: 0, role: "group", "aria-label": label };
+  return html("div", attributes, table(columns, entries.map(row)));
+}
+
+/** The customer who reports a denial may be in another time zone, and logs are often in UTC. */
+function minuteInBothZones(ms) {
+  const local = format.minute(ms);
+  const utc = format.minuteInUtc(ms);
+  return [html("time", {}, local), utc !== local && html("div", { class: "caption" }, utc)];
+}

@@ -1,0 +1,75 @@
+// The lists of the keys with the most denials, and with the most would-be denials.
+
+import { request } from "./api.js";
+import { describeCause } from "./denials.js";
+import { bar, byId, html, update } from "./dom.js";
+import * as format from "./format.js";
+import { withQuery } from "./router.js";
+import { accessNotice, column, keyLink, placeholder, table } from "./widgets.js";
+
+/** The two lists on a policy's page, by their field in the response. */
+const POLICY_LISTS = {
+  denied: { id: "policy-denied", className: "denied", emptyText: "No key was denied." },
+  shadow_denied: { id: "policy-shadow-denied", className: "shadow-denied", emptyText: "No key would have been denied." },
+};
+
+const OVERVIEW_LIST = { ...POLICY_LISTS.denied, id: "hot-keys", showsPolicy: true };
+
+let role = "unknown";
+/** The policy whose lists are shown, as `{ policy, isRefused }`, or `null`. */
+let current = null;
+
+export function setDeniedKeysRole(value) {
+  role = value;
+  showNotice(OVERVIEW_LIST, accessNotice(role, "Keys"));
+  openDeniedKeys(null);
+}
+
+/** Shows a response of `/v1/hot-keys` in the overview. */
+export function showMostDeniedKeys(response) {
+  show(OVERVIEW_LIST, "denied", response);
+}
+
+export function openDeniedKeys(policy) {
+  current = policy && role === "admin" ? { policy } : null;
+  for (const list of Object.values(POLICY_LISTS)) showNotice(list, accessNotice(role, "Keys"));
+}
+
+export async function refreshDeniedKeys() {
+  const target = current;
+  if (!target || target.isRefused) return;
+  const response = await request(withQuery("v1/hot-keys", { policy: target.policy }));
+  if (target !== current) return;
+  target.isRefused = response.isRefused;
+  for (const [field, list] of Object.entries(POLICY_LISTS)) show(list, field, response);
+}
+
+function showNotice({ id }, notice) {
+  update(byId(`${id}-caption`));
+  update(byId(`${id}-body`), notice);
+}
+
+function show(list, field, response) {
+  if (response.ok) {
+    const entries = response.body[field];
+    update(byId(`${list.id}-caption`), `last ${format.duration(response.body.denied_span_ms)}`);
+    update(byId(`${list.id}-body`), entries.length > 0 ? keyTable(list, entries) : placeholder(list.emptyText));
+  } else if (response.status) {
+    // If the node does not answer at all, the banner says so and the keys are greyed out.
+    showNotice(list, placeholder(response.message));
+  }
+}
+
+function keyTable({ className, showsPolicy = false }, entries) {
+  const max = Math.max(...entries.map(({ count }) => count));
+  const row = ({ policy, key, count, cause, estimated }) =>
+    html(
+      "tr",
+      { "data-id": JSON.stringify([policy, key]) },
+      html("th", { scope: "row" }, keyLink({ policy, key }), html("div", { class: "caption" }, describeCause(cause))),
+      showsPolicy && html("td", {}, policy),
+      html("td", { class: "number" }, format.estimate(count, estimated), bar(count / max, className)),
+    );
+  const columns = [column("Key and main cause"), showsPolicy && column("Policy"), column("Checks", "number")];
+  return table(columns, entries.map(row));
+}
