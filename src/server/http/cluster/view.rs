@@ -134,12 +134,31 @@ struct MissingNodeView<'a> {
 #[schemars(rename = "PolicyTraffic")]
 struct PolicyView<'a> {
     name: &'a str,
-    limits: &'a [String],
+    #[serde(flatten)]
+    limits: LimitsView<'a>,
     shadow: bool,
     /// Whether `GET /v1/usage` can list its keys.
     store_keys: bool,
     #[serde(flatten)]
     rates: Rates,
+}
+
+/// The limits of a policy or a tier.
+#[derive(Debug, Default, Serialize, JsonSchema)]
+struct LimitsView<'a> {
+    /// In the syntax of `limits.toml`. The shadow limits are not among them.
+    limits: &'a [String],
+    /// The limits on trial, without the word `shadow`.
+    shadow_limits: &'a [String],
+}
+
+impl<'a> LimitsView<'a> {
+    fn of_policy(policy: &'a PolicySummary) -> Self {
+        Self {
+            limits: &policy.limits,
+            shadow_limits: &policy.shadow_limits,
+        }
+    }
 }
 
 impl<'a> ClusterView<'a> {
@@ -226,7 +245,7 @@ fn busiest_policies<'a>(
         let policy = find_policy(policies, name);
         PolicyView {
             name,
-            limits: policy.map(|p| p.limits.as_slice()).unwrap_or_default(),
+            limits: policy.map(LimitsView::of_policy).unwrap_or_default(),
             shadow: policy.is_some_and(|policy| policy.shadow),
             store_keys: policy.is_some_and(|policy| policy.store_keys),
             rates,
@@ -248,11 +267,22 @@ fn hex_id(node: u128) -> String {
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "PolicyDetail")]
 pub(super) struct PolicyDetailView<'a> {
-    limits: &'a [String],
+    #[serde(flatten)]
+    limits: LimitsView<'a>,
     shadow: bool,
+    /// Sorted by name.
+    tiers: Vec<TierView<'a>>,
     /// Up to 15 minutes, oldest first. A past point lacks the checks at nodes where the policy was
     /// not among the 64 busiest.
     points: Vec<PolicyPoint>,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "Tier")]
+struct TierView<'a> {
+    name: &'a str,
+    #[serde(flatten)]
+    limits: LimitsView<'a>,
 }
 
 impl<'a> PolicyDetailView<'a> {
@@ -267,9 +297,18 @@ impl<'a> PolicyDetailView<'a> {
         if policy.is_none() && name != INLINE_POLICIES_LABEL {
             return None;
         }
+        let tiers = policy.into_iter().flat_map(|policy| &policy.tiers);
+        let tiers = tiers.map(|tier| TierView {
+            name: &tier.name,
+            limits: LimitsView {
+                limits: &tier.limits,
+                shadow_limits: &tier.shadow_limits,
+            },
+        });
         Some(Self {
-            limits: policy.map(|p| p.limits.as_slice()).unwrap_or_default(),
+            limits: policy.map(LimitsView::of_policy).unwrap_or_default(),
             shadow: policy.is_some_and(|policy| policy.shadow),
+            tiers: tiers.collect(),
             points: history.policy_points(name, now_ms),
         })
     }

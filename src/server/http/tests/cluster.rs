@@ -49,6 +49,30 @@ async fn a_single_node_describes_itself_and_its_policies() {
 }
 
 #[tokio::test]
+async fn a_policy_lists_its_tiers_and_keeps_shadow_limits_apart() {
+    let node = TestNode::start(
+        r#"
+        [policy.api]
+        limits = ["100/min", "30/min shadow"]
+        tier.pro = ["600/min", "200/min shadow"]
+        tier.free = "10/min"
+        "#,
+    );
+    let detail = node.send("GET /v1/cluster/policies/api", &[]).await.json();
+    assert_eq!(detail["limits"], json!(["100/min"]));
+    assert_eq!(detail["shadow_limits"], json!(["30/min"]));
+    let tiers = json!([
+        {"name": "free", "limits": ["10/min"], "shadow_limits": []},
+        {"name": "pro", "limits": ["600/min"], "shadow_limits": ["200/min"]},
+    ]);
+    assert_eq!(detail["tiers"], tiers);
+    assert_eq!(detail["points"][0]["shadow_denied"], json!(0.0));
+
+    let view = node.send("GET /v1/cluster", &[]).await.json();
+    assert_eq!(view["policies"][0]["shadow_limits"], json!(["30/min"]));
+}
+
+#[tokio::test]
 async fn a_flood_of_requests_shares_its_polls() {
     let server = TestServer::start().await;
     let permits = &server.backend.status_permits;
