@@ -7,7 +7,8 @@ use ratelimit_core::api::{Check, Error};
 use ratelimit_core::policy::Limits;
 use ratelimit_core::protocol::admin::{
     ActivePolicies, AdminRequest, AdminResponse, HotKeys, InitOutcome, InitStep, KeyInspection,
-    KeyOwner, NodeActivity, NodeCommand, NodeStatus, PolicySummary, PolicyVersion, RingStatus,
+    KeyOwner, NodeActivity, NodeCommand, NodeDenials, NodeStatus, PolicySummary, PolicyVersion,
+    RingStatus,
 };
 use ratelimit_core::protocol::backup::{BackupHeader, BackupPage, BackupPageRequest};
 use ratelimit_core::protocol::call::{self, AdminCall};
@@ -94,9 +95,17 @@ impl Admin {
         self.call(call::admin::node_status()).await
     }
 
-    /// Returns the most frequently checked of the keys that the node owns.
-    pub async fn hot_keys(&self) -> Result<HotKeys, Error> {
-        self.call(call::admin::hot_keys()).await
+    /// Returns the most requested and the most denied keys among the checks that the node has
+    /// decided. With `policy`, it returns only the keys of that one.
+    pub async fn hot_keys(&self, policy: Option<&str>) -> Result<HotKeys, Error> {
+        self.call(call::admin::hot_keys(policy)).await
+    }
+
+    /// Returns the recent denials of `key` that this node has decided. An inline `policy` needs its
+    /// full name, such as `redis/throttle`.
+    pub async fn denials(&self, policy: &str, key: &str) -> Result<NodeDenials, Error> {
+        validate_key(key)?;
+        self.call(call::admin::denials(policy, key)).await
     }
 
     /// Returns the node's recent traffic, with at most `max_samples` samples.
@@ -230,7 +239,9 @@ impl Admin {
         self.session.connection.quic.stats().udp_rx.datagrams
     }
 
-    async fn call<T>(&self, call: AdminCall<'_, T>) -> Result<T, Error> {
+    /// Sends any admin request, for a node that asks its peers what it also asks itself.
+    #[doc(hidden)]
+    pub async fn call<T>(&self, call: AdminCall<'_, T>) -> Result<T, Error> {
         self.call_within(self.timeout, call).await
     }
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use ratelimit_core::protocol::admin::{
-    ActivePolicies, AdminRequest, AdminResponse, InitOutcome, NodeCommand, NodeState, NodeStatus,
-    PolicyFileState,
+    ActivePolicies, AdminRequest, AdminResponse, InitOutcome, NodeCommand, NodeDenials, NodeState,
+    NodeStatus, PolicyFileState,
 };
 use ratelimit_core::protocol::backup::{BackupPage, BackupPageRequest, BackupPolicies};
 use ratelimit_core::protocol::error::WireError;
@@ -106,7 +106,14 @@ impl AdminApi {
             AdminRequest::NodeStatus => {
                 AdminResponse::NodeStatus(self.run_blocking(Self::status).await?.into())
             }
-            AdminRequest::HotKeys => AdminResponse::HotKeys(engine.hot_keys().into()),
+            AdminRequest::HotKeys { policy } => {
+                let policy = policy.map(str::to_owned);
+                let keys = self.run_blocking(move |api| api.engine.hot_keys(policy.as_deref()));
+                AdminResponse::HotKeys(keys.await??.into())
+            }
+            AdminRequest::Denials { policy, key } => {
+                AdminResponse::Denials(self.denials(policy, key)?)
+            }
             AdminRequest::Activity { max_samples } => {
                 let max_samples = usize::from(*max_samples);
                 AdminResponse::Activity(self.activity.report(clock::mono_now(), max_samples).into())
@@ -149,6 +156,20 @@ impl AdminApi {
                 AdminResponse::PolicyText(cluster.catalog.text(*version).await?)
             }
         })
+    }
+
+    /// Adds what the engine does not know: a node that has left or was removed has taken its record
+    /// with it, and nobody will ask it any more.
+    fn denials(&self, policy: &str, key: &str) -> Result<NodeDenials, WireError> {
+        let mut denials = self.engine.denials(policy, key)?;
+        let view = self.cluster.view();
+        denials.members = (view.nodes.len() - view.departed_nodes()) as u64;
+        if let Some(departed_at) = view.last_departure {
+            let since_departure = clock::mono_now().since(departed_at);
+            let since_departure_ms = u64::try_from(since_departure.as_millis()).unwrap_or(u64::MAX);
+            denials.complete_for_ms = denials.complete_for_ms.min(Some(since_departure_ms));
+        }
+        Ok(denials)
     }
 
     async fn backup_page(&self, request: &BackupPageRequest) -> Result<BackupPage, WireError> {

@@ -17,6 +17,13 @@ pub(crate) fn format_utc(unix_ms: u64) -> String {
     format!("{} {hour:02}:{minute:02}:{second:02} UTC", time.date())
 }
 
+/// Formats a Unix time as `2015-05-17 10:05 UTC`.
+pub(crate) fn format_utc_minute(unix_ms: u64) -> String {
+    let time = OffsetDateTime::UNIX_EPOCH + Duration::from_millis(unix_ms);
+    let (hour, minute, _) = time.to_hms();
+    format!("{} {hour:02}:{minute:02} UTC", time.date())
+}
+
 /// Formats `part / total` with one decimal, or returns an empty string if `total` is zero.
 pub(crate) fn percent(part: u64, total: u64) -> String {
     if total == 0 {

@@ -7,15 +7,18 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use ratelimit_algorithm::slot_to_real_ms;
 use ratelimit_core::policy::{Durability, LimitKind, Policy, PolicySet};
-use ratelimit_core::protocol::admin::{HotKeys, KeyInspection, NodeStatus, PolicySummary};
+use ratelimit_core::protocol::admin::{
+    HotKeys, KeyInspection, NodeDenials, NodeStatus, PolicySummary,
+};
 use ratelimit_core::protocol::client::{
-    CheckRequest, PolicyKey, PolicyRef, ResponseBody, WaitContext, WaitRequest,
+    CheckRequest, Namespace, PolicyKey, PolicyRef, ResponseBody, WaitContext, WaitRequest,
 };
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::listing::ListRequest;
 use ratelimit_core::protocol::provisional::NeededCommit;
-use ratelimit_core::types::{DurabilityLevel, NodeId, Slot, SlotTime};
+use ratelimit_core::types::{DurabilityLevel, NodeId, Slot, SlotTime, validate_key};
 
+use crate::clock::boot_now_ms;
 use crate::clock::wall::WallClockMonitor;
 use crate::error::EngineError;
 use crate::options::{EngineOptions, NodeInfo, NodeRole};
@@ -46,6 +49,7 @@ use crate::storage::committer::Committer;
 use crate::storage::fail_stop::{FailStop, StorageFailed};
 use crate::storage::store::Store;
 use crate::table::{Table, key};
+use crate::telemetry::denials::RecordKey;
 use crate::telemetry::hot_keys::HotKeyTracker;
 use crate::telemetry::metrics::{CommitLatencies, CounterBatch, DegradedReason, EngineCounters};
 
@@ -205,15 +209,34 @@ impl Engine {
         if mode == CheckMode::Consume {
             let decisions = &decisions[start..];
             record_policy_metrics(&checks, decisions, &deferred);
-            let denials = (0..decisions.len()).filter(|&index| is_denial(&decisions[index]));
+            self.record_denials(&checks, decisions);
             let describe = |index: usize| {
                 let check = checks[index].as_ref().ok()?;
                 key_sample(requests[index].target.key, check, &decisions[index])
             };
             self.hot_keys
-                .record(decisions.len(), denials, context.now(), describe);
+                .record(decisions.len(), context.now(), describe);
         }
         deferred
+    }
+
+    /// Adds the denials of a batch to the recent denials. A batch without any reads no clock.
+    fn record_denials(
+        &self,
+        checks: &[Result<ResolvedCheck<'_>, WireError>],
+        decisions: &[PendingDecision],
+    ) {
+        let Some(first) = decisions.iter().position(is_denial) else {
+            return;
+        };
+        let now_ms = boot_now_ms();
+        for (check, pending) in checks[first..].iter().zip(&decisions[first..]) {
+            if is_denial(pending)
+                && let Ok(check) = check
+            {
+                self.checker.record_denial(check, pending, now_ms);
+            }
+        }
     }
 
     /// Decides one request, blocking on the disk if its key was evicted. Unlike
@@ -283,7 +306,12 @@ impl Engine {
         let key = self.resolver.ipv6_prefix().group(request.target.key);
         let limits = &policy.limits_for(&key).limits;
         if let Some(pending) = self.checker.decide_by_policy_alone(&policy, limits) {
-            CounterBatch::default().record(&policy.counters, &pending.decision);
+            if let Ok(query) = self.resolver.key_query(&policy, request.target.key, 0) {
+                let policy = &policy;
+                let check = ResolvedCheck { query, policy };
+                self.commands()
+                    .record_decision(&check, &pending, self.now());
+            }
             return pending.decision;
         }
         policy.counters.record_degraded_check();
@@ -486,14 +514,46 @@ impl Engine {
         snapshot.all().map(|p| status::policy_summary(p)).collect()
     }
 
-    pub fn hot_keys(&self) -> HotKeys {
-        let mut report = self.hot_keys.report(self.now());
+    /// The most requested and the most denied keys, of `policy` or of all. Visits every denied key
+    /// of the last 15 minutes.
+    pub fn hot_keys(&self, policy: Option<&str>) -> Result<HotKeys, WireError> {
+        if let Some(policy) = policy {
+            self.check_full_name(policy)?;
+        }
+        let mut requested = self.hot_keys.report(self.now());
+        requested.retain_policies(|name| policy.is_none_or(|policy| policy == name));
         // A sample of an IPv6 key holds one caller's address. Report the prefix, which is what the
         // limit applies to.
-        for hot in report.requested.iter_mut().chain(&mut report.denied) {
+        for hot in &mut requested.requested {
             hot.key = self.resolver.ipv6_prefix().group(&hot.key).into_owned();
         }
-        report
+        let denied = self.checker.denials().most_denied(policy, boot_now_ms());
+        Ok(HotKeys::merge([&requested, &denied], HotKeys::MAX_KEYS))
+    }
+
+    /// The recent denials of `key` that were decided here. An inline `policy` has its full name.
+    /// What concerns the cluster is left to the caller.
+    pub fn denials(&self, policy: &str, key: &str) -> Result<NodeDenials, WireError> {
+        validate_key(key)?;
+        self.check_full_name(policy)?;
+        let is_inline = Namespace::split(policy).is_some();
+        let key = self.resolver.ipv6_prefix().group(key);
+        let hasher = self.policies().hasher();
+        let id = hasher.key(&key).state_id(hasher.policy(policy));
+        let record = self.checker.denials();
+        Ok(NodeDenials {
+            key: key.into_owned(),
+            ..record.look_up(RecordKey::new(id, is_inline), boot_now_ms())
+        })
+    }
+
+    /// Fails unless `policy` is configured, or is the full name of an inline policy. A misspelt name
+    /// must not be answered with "no denials".
+    fn check_full_name(&self, policy: &str) -> Result<(), WireError> {
+        if Namespace::split(policy).is_none() {
+            self.policies().current().named(policy)?;
+        }
+        Ok(())
     }
 
     pub fn commit_latencies(&self) -> CommitLatencies {

@@ -19,7 +19,7 @@
 //! | [`slots`] | what consensus decides: freeze, install, serve and follow |
 //! | [`maintenance`] | checkpoints, sweeps and key budgets, in the background |
 //! | [`backup`] | copying the rows to a file, and building a data directory from one |
-//! | [`telemetry`] | metrics and hot keys |
+//! | [`telemetry`] | metrics, hot keys and recent denials |
 //! | [`clock`] | the system's clocks, and whether the wall clock can be trusted |
 //!
 //! Applications get [`Limiter`] from the `distributed-rate-limiter` crate.

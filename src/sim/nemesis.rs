@@ -745,7 +745,8 @@ impl<'a> Nemesis<'a> {
         self.world.admin(victim, async |admin| {
             admin.status().await?;
             admin.ring().await?;
-            admin.hot_keys().await?;
+            admin.hot_keys(None).await?;
+            admin.denials("counter", "key-0").await?;
             admin.activity(u16::MAX).await?;
             admin.policies().await?;
             admin.slot(admin.owner("key-0").await?.slot).await?;

@@ -73,7 +73,7 @@ async fn each_admin_request_uses_its_own_stream() {
         assert_eq!(policies, expected);
         let status = admin.status().await.unwrap();
         assert_eq!(status.checks, 7);
-        let error = admin.hot_keys().await.unwrap_err();
+        let error = admin.hot_keys(None).await.unwrap_err();
         let expected = Error::Refused(WireError::StorageFailed);
         assert_eq!(error.to_string(), expected.to_string());
         let error = admin.inspect("api", "user").await.unwrap_err();
@@ -105,7 +105,7 @@ async fn each_admin_request_uses_its_own_stream() {
                     checks: 7,
                     ..NodeStatus::default()
                 })),
-                AdminRequest::HotKeys => AdminResponse::Failed(WireError::StorageFailed),
+                AdminRequest::HotKeys { .. } => AdminResponse::Failed(WireError::StorageFailed),
                 AdminRequest::Inspect(_) => AdminResponse::Done,
                 other => cluster_response(&other),
             };

@@ -80,7 +80,8 @@ fn begin(actor: &Actor, request: &AdminRequest<'_>) -> Option<AuditEntry> {
         | AdminRequest::PolicyHistory
         | AdminRequest::PolicyText(_)
         | AdminRequest::Slot(_)
-        | AdminRequest::HotKeys
+        | AdminRequest::HotKeys { .. }
+        | AdminRequest::Denials { .. }
         | AdminRequest::Init(InitStep::FindFounder)
         | AdminRequest::BackupPage(_)
         | AdminRequest::Activity { .. } => return None,

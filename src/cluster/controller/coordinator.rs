@@ -222,6 +222,7 @@ impl Coordinator {
             .others()
             .filter(|&node| !self.members.is_connected(node));
         self.handle.publish_view(ClusterView {
+            last_departure: None,
             knows_owners,
             nodes: self.members.ring_nodes(&self.network),
             neighbours: self.neighbours.clone(),

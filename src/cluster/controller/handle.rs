@@ -9,7 +9,7 @@ use ratelimit_core::protocol::admin::{HandOff, NodeCommand, RingNode};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::replicas::{RingReplicas, SlotView};
 use ratelimit_core::protocol::vitals::NodeVitals;
-use ratelimit_core::types::{MAX_WEIGHT, NodeId, Replicas, Slot};
+use ratelimit_core::types::{MAX_WEIGHT, MonoTime, NodeId, Replicas, Slot};
 use ratelimit_engine::clock;
 use ratelimit_engine::storage::fail_stop::StorageFailed;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -17,6 +17,7 @@ use tokio::time::{sleep, timeout};
 
 use super::downtime::FreezeStats;
 use crate::catalog::CatalogService;
+use crate::overview::has_departed;
 use crate::proxy::Forwarder;
 use crate::transfer::TransferStats;
 use crate::vitals::VitalsMonitor;
@@ -157,6 +158,9 @@ pub(super) enum RecoveryObstacle {
 pub struct ClusterView {
     /// Every node in the roster, ordered by id.
     pub nodes: Vec<RingNode>,
+    /// When this node last learnt that another has left or was removed. It is set when the view is
+    /// published.
+    pub(crate) last_departure: Option<MonoTime>,
     /// The nodes to which this node keeps replication streams.
     pub neighbours: BTreeSet<NodeId>,
     /// The other members with which it has no control connection.
@@ -176,6 +180,14 @@ pub struct ClusterView {
     pub knows_owners: bool,
     /// The target replicas by slot, with the target owner first. Empty until first computed.
     pub targets: Arc<Vec<Replicas>>,
+}
+
+impl ClusterView {
+    /// How many of `nodes` are no longer members.
+    pub(crate) fn departed_nodes(&self) -> usize {
+        let departed = self.nodes.iter().filter(|node| has_departed(node.state));
+        departed.count()
+    }
 }
 
 /// Shared between the controller and the rest of the node.
@@ -220,7 +232,13 @@ impl ClusterHandle {
         self.vitals.report()
     }
 
-    pub(super) fn publish_view(&self, view: ClusterView) {
+    pub(super) fn publish_view(&self, mut view: ClusterView) {
+        let previous = self.view();
+        view.last_departure = if view.departed_nodes() > previous.departed_nodes() {
+            Some(clock::mono_now())
+        } else {
+            previous.last_departure
+        };
         *self.view.write() = Arc::new(view);
     }
 

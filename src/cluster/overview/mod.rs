@@ -5,8 +5,10 @@
 //! [`ClusterSnapshot`] merges the reports, taking the most common opinion where they differ.
 //! [`Health`] is the verdict on a snapshot, with a [`NextStep`] for each fault, and [`warnings()`]
 //! describes the differences. An [`Obstacle`] says why it is not yet safe to stop a node.
+//! [`RecentDenials`] combines what the nodes remember of one key.
 
 mod advice;
+mod denials;
 #[cfg(any(test, feature = "test-util"))]
 #[expect(
     clippy::unwrap_used,
@@ -29,6 +31,7 @@ mod upgrade;
 mod warnings;
 
 pub use self::advice::{Finding, NextStep, NodeRef, Recovery};
+pub use self::denials::{DenialCount, RecentDenials};
 pub use self::format::NodeId;
 pub use self::health::{Health, HealthState, unavailable_slots};
 pub use self::obstacle::{Candidate, Obstacle};

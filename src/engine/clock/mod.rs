@@ -26,7 +26,7 @@ pub fn mono_now() -> MonoTime {
 }
 
 /// Unix time in milliseconds. It can jump, so it is used only for calendar quotas, to estimate the
-/// downtime of a reboot and to order policy sets.
+/// downtime of a reboot, to order policy sets and to label recent denials.
 #[expect(
     clippy::disallowed_methods,
     reason = "the one place that reads the wall clock"
@@ -43,7 +43,7 @@ pub fn wall_now_ms() -> u64 {
 
 /// Reads `CLOCK_BOOTTIME`, which runs exactly like the wall clock, including slewing and suspend,
 /// except that it never steps.
-fn boot_now_ms() -> u64 {
+pub(crate) fn boot_now_ms() -> u64 {
     if let Some(host) = simulation::host() {
         return host.boot_now_ms();
     }

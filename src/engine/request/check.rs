@@ -7,6 +7,7 @@ use std::sync::Arc;
 use ratelimit_algorithm::reservation::MAX_RESERVATIONS;
 use ratelimit_algorithm::{Blocking, LeaseTerms, Verdict, slot_to_real_ms, to_real_ms};
 use ratelimit_core::policy::{DenialCause, Limits, OnFailure, Policy};
+use ratelimit_core::protocol::admin::DenialKind;
 use ratelimit_core::protocol::client::{Receipt, WireDecision, WireSource};
 use ratelimit_core::protocol::error::{Outage, WireError};
 use ratelimit_core::runtime::simulation::VerdictEvent;
@@ -24,6 +25,7 @@ use crate::table::{
     CheckOutcome, Decided, KeyQuery, NoVerdict, ReservationRequest, Turn, Unusable, WaiterQuery,
     key,
 };
+use crate::telemetry::denials::{Denial, DenialRecord, RecordKey};
 use crate::telemetry::metrics::{DegradedReason, EngineCounters};
 
 /// Attempts to load a key or free capacity for it before the check is rejected. An attempt can fail
@@ -161,6 +163,7 @@ pub(crate) struct Checker {
     states: Arc<StateStore>,
     quorum: Arc<dyn CommitQuorum>,
     counters: Arc<EngineCounters>,
+    denials: Arc<DenialRecord>,
     load_permits: Arc<Semaphore>,
 }
 
@@ -174,12 +177,47 @@ impl Checker {
             states: Arc::clone(states),
             quorum: Arc::clone(quorum),
             counters: Arc::clone(counters),
+            denials: Arc::new(DenialRecord::new()),
             load_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_LOADS)),
         }
     }
 
     pub(crate) fn now(&self) -> SlotTime {
         self.states.now()
+    }
+
+    pub(crate) fn denials(&self) -> &DenialRecord {
+        &self.denials
+    }
+
+    /// Adds a check that [is a denial](is_denial) to the recent denials. `now_ms` is a reading of
+    /// the boot clock.
+    #[inline]
+    pub(crate) fn record_denial(
+        &self,
+        check: &ResolvedCheck<'_>,
+        pending: &PendingDecision,
+        now_ms: u64,
+    ) {
+        let exceeded;
+        let (kind, cause) = match &pending.decision {
+            Ok(decision) if decision.allowed => (DenialKind::Shadow, &decision.cause),
+            Ok(decision) => (DenialKind::Enforced, &decision.cause),
+            // The cost is above the key's smallest limit.
+            Err(_) => {
+                let smallest = self.known_limits(&check.query).smallest();
+                exceeded = Some(DenialCause::Limit(smallest));
+                (DenialKind::Enforced, &exceeded)
+            }
+        };
+        let Some(cause) = cause else { return };
+        let denial = Denial {
+            key: RecordKey::new(check.query.id, check.policy.is_inline),
+            name: &check.query.name,
+            kind,
+            cause,
+        };
+        self.denials.record(&denial, now_ms);
     }
 
     pub(crate) fn context(&self, mode: CheckMode, on_evicted: OnEvicted) -> DecisionContext {
@@ -888,7 +926,6 @@ pub(crate) fn key_sample<'a>(
     (denied || pending.decision.is_ok()).then_some(KeySample {
         id: check.query.id,
         policy: &check.policy.name,
-        policy_hash: check.policy.hash,
         key,
         denied,
     })

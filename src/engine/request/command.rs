@@ -13,6 +13,7 @@ use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::runtime::simulation::{self, LeaseChange, LeaseEvent};
 use ratelimit_core::types::{HumanDuration, ReservationId, SlotTime, validate_key};
 
+use crate::clock::boot_now_ms;
 use crate::policy::registry::ActivePolicy;
 use crate::policy::resolver::Resolver;
 use crate::request::check::{
@@ -326,8 +327,21 @@ impl CommandHandler<'_> {
         Ok(self.resolver.find_policy(&target.policy)?)
     }
 
-    /// Counts one decision in its policy's metrics and among the hot keys.
+    /// Counts one decision in its policy's metrics, among the hot keys and in the recent denials.
     pub(crate) fn record_decision(
+        &self,
+        check: &ResolvedCheck<'_>,
+        pending: &PendingDecision,
+        now: SlotTime,
+    ) {
+        self.record_traffic(check, pending, now);
+        if is_denial(pending) {
+            self.checker.record_denial(check, pending, boot_now_ms());
+        }
+    }
+
+    /// Like [`Self::record_decision`], for a decision that does not make its caller give up.
+    pub(crate) fn record_traffic(
         &self,
         check: &ResolvedCheck<'_>,
         pending: &PendingDecision,
@@ -335,9 +349,8 @@ impl CommandHandler<'_> {
     ) {
         CounterBatch::default().record(&check.policy.counters, &pending.decision);
         // The tracker takes batches, so this is a batch of one check with the index 0.
-        let denials = is_denial(pending).then_some(0).into_iter();
         let describe = |_| key_sample(check.query.name.key, check, pending);
-        self.hot_keys.record(1, denials, now, describe);
+        self.hot_keys.record(1, now, describe);
     }
 
     /// See [`RequestBody::Charge`]. It is never denied, so the statistics count it as allowed.

@@ -47,7 +47,6 @@ impl TopKey {
 pub(crate) struct KeySample<'a> {
     pub(crate) id: StateId,
     pub(crate) policy: &'a str,
-    pub(crate) policy_hash: u64,
     pub(crate) key: &'a str,
     pub(crate) denied: bool,
 }
@@ -105,7 +104,6 @@ mod tests {
         KeySample {
             id: StateId(name.0),
             policy: "p",
-            policy_hash: 0,
             key: &name.1,
             denied: name.0.is_multiple_of(3),
         }

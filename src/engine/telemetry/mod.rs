@@ -1,4 +1,5 @@
-//! What the engine reports: its [`metrics`] and its [`hot_keys`].
+//! What the engine reports: its [`metrics`], its [`hot_keys`] and its recent [`denials`].
 
+pub(crate) mod denials;
 pub(crate) mod hot_keys;
 pub(crate) mod metrics;

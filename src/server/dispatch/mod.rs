@@ -33,7 +33,7 @@ use ratelimit_core::api::{
 };
 use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse};
 use ratelimit_core::protocol::batch::CheckKind;
-use ratelimit_core::protocol::call::AdminCall;
+use ratelimit_core::protocol::call::{AdminCall, CallError};
 use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::hello::{VERSIONS, Welcome};
@@ -322,8 +322,13 @@ impl Dispatcher {
 
     /// Asks this node about itself, as a probe does. Returns `None` if the call fails.
     pub(crate) async fn query_node<T>(&self, call: AdminCall<'_, T>) -> Option<T> {
+        self.call_node(call).await.ok()
+    }
+
+    /// Like [`Self::query_node`], with the reason for a failure.
+    pub(crate) async fn call_node<T>(&self, call: AdminCall<'_, T>) -> Result<T, CallError> {
         let response = self.backend().admin(call.request(), &Actor::THIS_NODE);
-        call.result(response.await).ok()
+        call.result(response.await)
     }
 
     /// Builds the reply to a hello that negotiated protocol `version`.

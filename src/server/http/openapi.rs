@@ -271,6 +271,11 @@ pub(super) fn key_parameter(description: &str) -> Value {
     query_parameter(Param::Key, description)
 }
 
+/// Likewise, the query parameter `policy`.
+pub(super) fn policy_parameter(description: &str) -> Value {
+    query_parameter(Param::Policy, description)
+}
+
 fn query_parameter(param: Param, description: &str) -> Value {
     let schema = match param {
         Param::Key => json!({"type": "string", "minLength": 1, "maxLength": MAX_KEY_BYTES}),

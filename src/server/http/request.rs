@@ -216,6 +216,25 @@ impl<'a> QueryParams<'a> {
     }
 }
 
+/// Finds the key of a request about one key: in the rest of its path if there is any, and otherwise
+/// in its query. `params` are the query parameters that are allowed besides `key`.
+pub(super) fn parse_key<'a>(
+    rest_of_path: Option<&'a str>,
+    query: Option<&'a str>,
+    params: &[Param],
+) -> Result<(Cow<'a, str>, QueryParams<'a>), ApiError> {
+    if let Some(key) = rest_of_path {
+        let query = QueryParams::parse(query, params)?;
+        return Ok((decode_path(key)?, query));
+    }
+    let params_with_key = [&[Param::Key], params].concat();
+    let mut query = QueryParams::parse(query, &params_with_key)?;
+    let key = query.key.take().ok_or_else(|| {
+        Problem::KeyEmpty.with_detail("missing key; append it to the path, or pass `key`")
+    })?;
+    Ok((key, query))
+}
+
 fn parse_share(text: &str) -> Result<f64, ApiError> {
     text.parse()
         .map_err(|_| bad_request("`min_share` must be a number, such as 0.8 for 80 %"))

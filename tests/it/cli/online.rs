@@ -189,6 +189,8 @@ fn check_accepts_inline_limits() {
     assert_eq!(server.ctl(&arguments).status.code(), Some(1));
     let shown = server.json(&["inspect", "native/login", "user-7", "--limit", "5/day"]);
     assert_eq!(shown["limits"][0]["used"], 1, "{shown}");
+    let denial = &shown["recent_denials"]["denials"][0];
+    assert_eq!(denial["cause"]["limit"], "1/hour", "{shown}");
     let without_limit = server.ctl(&["inspect", "native/login", "user-7"]);
     assert_eq!(without_limit.status.code(), Some(2));
     for (policy, exit_code) in [("http/login", 1), ("native/login", 0)] {

@@ -7,6 +7,7 @@ mod chaos;
 mod conformance;
 mod convergence;
 mod corruption;
+mod denials;
 mod disk_failures;
 mod failover;
 mod follow_policies;

@@ -11,6 +11,7 @@
 //! of its interface.
 
 mod commands;
+mod denials;
 mod inspection;
 mod policies;
 mod ring;
@@ -20,6 +21,7 @@ mod traffic;
 use serde::{Deserialize, Serialize};
 
 pub use self::commands::{InitOutcome, InitStep, NodeCommand};
+pub use self::denials::{DenialKind, MinuteDenials, NodeDenials};
 pub use self::inspection::{
     BucketInspection, KeyInspection, LimitInspection, ReservationInspection,
 };
@@ -31,7 +33,8 @@ pub use self::status::{
     ClockHealth, DiskSpace, DurabilityCounts, NodeStatus, PolicyFileState, StorageHealth,
 };
 pub use self::traffic::{
-    ActivitySample, CheckCounts, HotKey, HotKeys, LatencyBucket, NodeActivity, PolicyActivity,
+    ActivitySample, CheckCounts, DeniedKey, HotKey, HotKeys, LatencyBucket, NodeActivity,
+    PolicyActivity,
 };
 use super::backup::{BackupHeader, BackupPage, BackupPageRequest};
 use super::client::PolicyKey;
@@ -64,8 +67,11 @@ pub enum AdminRequest<'a> {
     Inspect(#[serde(borrow)] PolicyKey<'a>),
     /// Reads which nodes hold this key.
     KeyOwner(&'a str),
-    /// Lists the most requested keys.
-    HotKeys,
+    /// Lists the most requested and the most denied keys, of one policy or of all.
+    HotKeys {
+        #[serde(borrow)]
+        policy: Option<&'a str>,
+    },
 
     // Policies.
     /// Lists the policies.
@@ -89,6 +95,11 @@ pub enum AdminRequest<'a> {
     BackupHeader,
     /// Reads rows for a backup.
     BackupPage(BackupPageRequest),
+
+    // Denials.
+    /// Reads a key's recent denials at this node. An inline policy has its full name, such as
+    /// `redis/throttle`.
+    Denials { policy: &'a str, key: &'a str },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -129,6 +140,9 @@ pub enum AdminResponse {
     // Backups.
     BackupHeader(BackupHeader),
     BackupPage(BackupPage),
+
+    // Denials.
+    Denials(NodeDenials),
 }
 
 impl AdminResponse {

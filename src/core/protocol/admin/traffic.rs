@@ -6,6 +6,7 @@ use std::ops::AddAssign;
 
 use serde::{Deserialize, Serialize};
 
+use crate::policy::DenialCause;
 use crate::protocol::extensible::extensible;
 
 /// A node's recent traffic. Summed over all nodes, every check counts exactly once: at the node
@@ -92,48 +93,90 @@ impl AddAssign for CheckCounts {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub struct HotKeys {
-    /// The length of the period: 60 to 90 seconds, unless the node started more recently.
+    /// The period of `requested`: 60 to 90 seconds, unless the node started more recently.
     pub span_ms: u64,
-    /// Up to 64 keys with the most checks, in descending order, estimated from one check in 128.
+    /// The keys with the most checks, in descending order, estimated from one check in 128.
     pub requested: Vec<HotKey>,
-    /// Up to 64 keys with the most denials, in descending order. In this list `checks` counts
-    /// denials, exactly while they are rare. The policies share the list as in [`HotKeys::merge`].
-    pub denied: Vec<HotKey>,
+    /// The period of the other two lists: 15 minutes, unless the node started more recently. The
+    /// minute in which it begins counts in full.
+    pub denied_span_ms: u64,
+    /// The keys with the most denials, in descending order. The policies share the list as in
+    /// [`HotKeys::merge`].
+    pub denied: Vec<DeniedKey>,
+    /// Likewise, the keys with the most would-be denials.
+    pub shadow_denied: Vec<DeniedKey>,
 }
 extensible!(HotKeys);
 
 impl HotKeys {
+    /// The most keys in each list of a node's report.
+    pub const MAX_KEYS: usize = 64;
+
     /// Sums the reports of several nodes, and keeps at most `limit` keys in each list.
     ///
-    /// `denied` is filled round-robin by policy, so that one with many denied keys cannot displace
-    /// the most denied key of another.
+    /// The lists of denied keys are filled round-robin by policy, so that one with many denied keys
+    /// cannot displace the most denied key of another.
     pub fn merge<'a>(reports: impl IntoIterator<Item = &'a Self>, limit: usize) -> Self {
         let reports: Vec<_> = reports.into_iter().collect();
         let mut requested = sum_by_key(reports.iter().flat_map(|report| &report.requested));
         requested.truncate(limit);
 
-        // Rank each key within its policy. Keep all first ranks, then all second ranks and so on,
-        // and finally restore the order by denials.
-        let denied = sum_by_key(reports.iter().flat_map(|report| &report.denied));
-        let mut ranks = BTreeMap::new();
-        let mut turns: Vec<(usize, usize)> = Vec::new();
-        for (index, hot) in denied.iter().enumerate() {
-            let rank = ranks.entry(&hot.policy).or_insert(0);
-            *rank += 1;
-            turns.push((*rank, index));
-        }
-
-        turns.sort_unstable();
-        turns.truncate(limit);
-        turns.sort_unstable_by_key(|&(_, index)| index);
-
+        let denied = sum_denials(reports.iter().flat_map(|report| &report.denied));
+        let shadow_denied = sum_denials(reports.iter().flat_map(|report| &report.shadow_denied));
         let spans = reports.iter().map(|report| report.span_ms);
+        let denied_spans = reports.iter().map(|report| report.denied_span_ms);
         Self {
             span_ms: spans.max().unwrap_or(0),
             requested,
-            denied: turns.iter().map(|&(_, n)| denied[n].clone()).collect(),
+            denied_span_ms: denied_spans.max().unwrap_or(0),
+            denied: share_by_policy(&denied, limit),
+            shadow_denied: share_by_policy(&shadow_denied, limit),
         }
     }
+
+    /// Keeps only the keys of the policies for which `keep` returns `true`.
+    pub fn retain_policies(&mut self, keep: impl Fn(&str) -> bool) {
+        self.requested.retain(|hot| keep(&hot.policy));
+        self.denied.retain(|hot| keep(&hot.policy));
+        self.shadow_denied.retain(|hot| keep(&hot.policy));
+    }
+}
+
+/// Returns one entry per policy and key, in descending order of denials. A key that several nodes
+/// have denied gets the cause from the one that has denied it most.
+fn sum_denials<'a>(keys: impl Iterator<Item = &'a DeniedKey>) -> Vec<DeniedKey> {
+    let mut keys: Vec<_> = keys.collect();
+    keys.sort_by_key(|hot| Reverse(hot.count));
+
+    let mut sums: BTreeMap<_, DeniedKey> = BTreeMap::new();
+    for hot in keys {
+        sums.entry((&hot.policy, &hot.key))
+            .and_modify(|sum| {
+                sum.count = sum.count.saturating_add(hot.count);
+                sum.estimated |= hot.estimated;
+            })
+            .or_insert_with(|| hot.clone());
+    }
+    let mut sums: Vec<_> = sums.into_values().collect();
+    sums.sort_by_key(|hot| Reverse(hot.count));
+    sums
+}
+
+/// Chooses up to `limit` of `keys`, which are in descending order: the first key of each policy,
+/// then the second of each, and so on. The result is in the same order as `keys`.
+fn share_by_policy(keys: &[DeniedKey], limit: usize) -> Vec<DeniedKey> {
+    let mut ranks = BTreeMap::new();
+    let mut turns: Vec<(usize, usize)> = Vec::new();
+    for (index, hot) in keys.iter().enumerate() {
+        let rank = ranks.entry(&hot.policy).or_insert(0);
+        *rank += 1;
+        turns.push((*rank, index));
+    }
+
+    turns.sort_unstable();
+    turns.truncate(limit);
+    turns.sort_unstable_by_key(|&(_, index)| index);
+    turns.iter().map(|&(_, n)| keys[n].clone()).collect()
 }
 
 /// Returns one entry per policy and key, in descending order of checks.
@@ -152,7 +195,7 @@ fn sum_by_key<'a>(keys: impl Iterator<Item = &'a HotKey>) -> Vec<HotKey> {
     sums
 }
 
-/// One entry of [`HotKeys`].
+/// One entry of [`HotKeys::requested`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub struct HotKey {
@@ -162,7 +205,24 @@ pub struct HotKey {
     pub key: String,
     /// The number of checks in the period.
     pub checks: u64,
-    /// How many of the checks were denied, or would have been without shadow mode.
+    /// How many of the checks were denials or would-be denials.
     pub denied: u64,
 }
 extensible!(HotKey);
+
+/// One entry of [`HotKeys::denied`] or [`HotKeys::shadow_denied`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
+pub struct DeniedKey {
+    /// The policy's name.
+    pub policy: String,
+    /// The key.
+    pub key: String,
+    /// The number of denials in the period.
+    pub count: u64,
+    /// The most frequent cause of these denials.
+    pub cause: DenialCause,
+    /// Whether `count` may be too low, because of a flood of denied keys.
+    pub estimated: bool,
+}
+extensible!(DeniedKey);

@@ -3,8 +3,8 @@
 use super::AdminCall;
 use crate::protocol::admin::{
     ActivePolicies, AdminRequest, AdminResponse, HotKeys, InitOutcome, InitStep, KeyInspection,
-    KeyOwner, NodeActivity, NodeCommand, NodeStatus, PolicySummary, PolicyTag, PolicyVersion,
-    RingStatus,
+    KeyOwner, NodeActivity, NodeCommand, NodeDenials, NodeStatus, PolicySummary, PolicyTag,
+    PolicyVersion, RingStatus,
 };
 use crate::protocol::backup::{BackupHeader, BackupPage, BackupPageRequest};
 use crate::protocol::client::PolicyKey;
@@ -31,10 +31,17 @@ pub fn node_status() -> AdminCall<'static, NodeStatus> {
     }
 }
 
-pub fn hot_keys() -> AdminCall<'static, HotKeys> {
+pub fn hot_keys(policy: Option<&str>) -> AdminCall<'_, HotKeys> {
     call! {
-        AdminRequest::HotKeys,
+        AdminRequest::HotKeys { policy },
         AdminResponse::HotKeys(keys) => *keys,
+    }
+}
+
+pub fn denials<'a>(policy: &'a str, key: &'a str) -> AdminCall<'a, NodeDenials> {
+    call! {
+        AdminRequest::Denials { policy, key },
+        AdminResponse::Denials(denials) => denials,
     }
 }
 

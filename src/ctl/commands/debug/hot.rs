@@ -1,6 +1,6 @@
 //! `debug hot`: shows the most requested and most denied keys of the cluster.
 
-use ratelimit_client::{HotKey, HotKeys};
+use ratelimit_client::{Admin, DeniedKey, HotKey, HotKeys};
 use serde::Serialize;
 
 use crate::cluster::{ClusterClient, NodeReply, UnreachableNode};
@@ -13,14 +13,18 @@ use crate::watch::WatchArgs;
 const HELP: &str = "\
 Examples:
   ratelimitctl debug hot
-  ratelimitctl debug hot --limit 5 --watch
+  ratelimitctl debug hot --policy api --limit 5 --watch
   ratelimitctl debug hot -o json | jq -r '.denied[0].key'
 
-Covers the last 60 to 90 seconds. Denials include blocked keys and shadow mode. They are counted
-exactly while they are rare and estimated during a flood, and each policy gets its share of the
-list. The most requested keys are estimated from 1 in 128 checks.
+The most denied keys are those of the last 15 minutes, each with its most frequent cause. Would-be
+denials, by a shadow limit or a policy in shadow mode, have a list of their own. Each policy gets
+its share of both lists. A count with ~ may be too low, because of a flood of denied keys. To see
+when one key was denied, run `inspect POLICY KEY`.
 
-Checks that the Rust client denies from its denial cache never reach a node and are not included.
+The most requested keys are those of the last 60 to 90 seconds, estimated from 1 in 128 checks.
+
+If a client has turned its denial cache on, the checks that it denies from there never reach a
+node and are not included.
 
 Requires an admin certificate.";
 
@@ -30,6 +34,9 @@ const MAX_KEY_CHARS: usize = 48;
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct HotArgs {
+    /// List only the keys of this policy
+    #[arg(short, long, value_name = "POLICY")]
+    policy: Option<String>,
     /// Maximum number of keys in each list
     #[arg(long, value_name = "N", default_value_t = 10)]
     limit: usize,
@@ -39,11 +46,14 @@ pub(crate) struct HotArgs {
 
 impl HotArgs {
     pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
+        let ask = async |admin: &Admin| admin.hot_keys(self.policy.as_deref()).await;
+        if self.policy.is_some() {
+            // An unknown policy is an error of the command, and not of each node.
+            connector.with_admin(&ask).await?;
+        }
         ClusterClient::scope(connector, async |cluster| {
             let fetch = async || {
-                let replies = cluster
-                    .broadcast(async |admin| admin.hot_keys().await)
-                    .await?;
+                let replies = cluster.broadcast(&ask).await?;
                 Ok(HotOutput::new(&replies, self.limit))
             };
             self.watch.print(output, fetch).await
@@ -56,10 +66,13 @@ impl HotArgs {
 struct HotOutput {
     /// The number of nodes that responded.
     nodes: usize,
-    /// The longest period of any node.
+    /// The period of `requested`, at the node where it is longest.
     span_ms: u64,
     requested: Vec<KeyRate>,
-    denied: Vec<KeyRate>,
+    /// Likewise, the period of `denied` and `shadow_denied`.
+    denied_span_ms: u64,
+    denied: Vec<DeniedKey>,
+    shadow_denied: Vec<DeniedKey>,
     unreachable: Vec<UnreachableNode>,
 }
 
@@ -67,7 +80,7 @@ struct HotOutput {
 struct KeyRate {
     policy: String,
     key: String,
-    /// Checks, or denials in the list of denied keys.
+    /// The number of checks.
     count: u64,
     denied: u64,
     /// `count` and `denied`, averaged over the period.
@@ -95,7 +108,9 @@ impl HotOutput {
             nodes,
             span_ms,
             requested: merged.requested.into_iter().map(rate).collect(),
-            denied: merged.denied.into_iter().map(rate).collect(),
+            denied_span_ms: merged.denied_span_ms,
+            denied: merged.denied,
+            shadow_denied: merged.shadow_denied,
             unreachable: replies.iter().filter_map(NodeReply::unreachable).collect(),
         }
     }
@@ -111,6 +126,7 @@ impl KeyRate {
                 0 => "<1".to_owned(),
                 rate => number(rate),
             },
+            percent(self.denied, self.count),
         ]
     }
 }
@@ -122,47 +138,66 @@ impl Render for HotOutput {
         }
 
         let span = duration(self.span_ms);
+        let denied_span = duration(self.denied_span_ms);
         let nodes = plural(self.nodes as u64, "node");
-        if self.requested.is_empty() && self.denied.is_empty() {
+        if self.denied.is_empty() {
             page.line(&format!(
-                "no key was denied or checked often in the last {span} on {nodes}"
+                "no key was denied in the last {denied_span} on {nodes}"
             ));
+        } else {
+            page.line(&format!("denials in the last {denied_span} on {nodes}"));
+            render_denied("MOST DENIED", &self.denied, page);
+        }
+
+        if !self.shadow_denied.is_empty() {
+            page.line("");
+            page.line(&format!("would-be denials in the last {denied_span}"));
+            render_denied("WOULD BE DENIED", &self.shadow_denied, page);
+        }
+
+        page.line("");
+        if self.requested.is_empty() {
+            page.line(&format!("no key was checked often in the last {span}"));
             return;
         }
-        page.line(&format!(
-            "the last {span} on {nodes}; large numbers are estimates"
-        ));
+        page.line(&format!("checks in the last {span}, estimated"));
+        let columns = [
+            Column::left("MOST REQUESTED"),
+            Column::left("POLICY"),
+            Column::right("CHECKS"),
+            Column::right("PER SECOND").optional(1),
+            Column::right("DENIED").optional(2),
+        ];
+        page.table(&columns, self.requested.iter().map(KeyRate::cells));
+    }
+}
 
-        let columns = |title, count| {
-            vec![
-                Column::left(title),
-                Column::left("POLICY"),
-                Column::right(count),
-                Column::right("PER SECOND").optional(1),
-            ]
-        };
-        if !self.denied.is_empty() {
-            page.line("");
-            let rows = self.denied.iter().map(KeyRate::cells);
-            page.table(&columns("MOST DENIED", "DENIALS"), rows);
-        }
-
-        if !self.requested.is_empty() {
-            let mut columns = columns("MOST REQUESTED", "CHECKS");
-            columns.push(Column::right("DENIED").optional(2));
-            let rows = self.requested.iter().map(|rate| {
-                let mut cells = rate.cells();
-                cells.push(percent(rate.denied, rate.count));
-                cells
-            });
-            page.line("");
-            page.table(&columns, rows);
-        }
+fn render_denied(title: &str, keys: &[DeniedKey], page: &mut Page) {
+    let columns = [
+        Column::left(title),
+        Column::left("POLICY"),
+        Column::right("CHECKS"),
+        Column::left("CAUSE"),
+    ];
+    let rows = keys.iter().map(|hot| {
+        let mark = if hot.estimated { "~" } else { "" };
+        vec![
+            escape_truncated(&hot.key, MAX_KEY_CHARS),
+            escape(&hot.policy),
+            format!("{mark}{}", number(hot.count)),
+            hot.cause.to_string(),
+        ]
+    });
+    page.table(&columns, rows);
+    if keys.iter().any(|hot| hot.estimated) {
+        page.line("~ may be too low, because of a flood of denied keys");
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use ratelimit_core::policy::{DenialCause, Limit};
+
     use super::*;
     use crate::cluster::fixtures::failed_reply;
 
@@ -202,27 +237,58 @@ mod tests {
         assert_eq!((hot.nodes, hot.span_ms, hot.denied.len()), (2, 20_000, 0));
     }
 
+    fn denied(policy: &str, key: &str, count: u64, cause: DenialCause) -> DeniedKey {
+        DeniedKey {
+            policy: policy.into(),
+            key: key.into(),
+            count,
+            cause,
+            estimated: policy == "api",
+        }
+    }
+
     #[test]
     fn a_rarely_denied_key_is_shown_next_to_a_flooded_policy() {
-        let flood = [("a", 9000, 9000), ("b", 8000, 8000), ("c", 7000, 7000)];
-        let mut replies = [sample(60_000, &flood), sample(60_000, &[("eve\n", 50, 50)])];
-        for (reply, policy) in replies.iter_mut().zip(["api", "login"]) {
-            let keys = reply.result.as_mut().unwrap();
-            keys.denied = std::mem::take(&mut keys.requested);
-            for hot in &mut keys.denied {
-                hot.policy = policy.into();
-            }
-        }
+        let limit = DenialCause::Limit(Limit::per_minute(5));
+        let first = HotKeys {
+            span_ms: 60_000,
+            denied_span_ms: 900_000,
+            denied: vec![
+                denied("api", "b", 8000, limit),
+                denied("api", "c", 7000, limit),
+                denied("api", "a", 1000, DenialCause::Pause),
+            ],
+            ..HotKeys::default()
+        };
+        let second = HotKeys {
+            denied: vec![
+                denied("api", "a", 8000, limit),
+                denied("login", "eve\n", 50, DenialCause::AdminBlock),
+            ],
+            shadow_denied: vec![denied("login", "bob", 2, limit)],
+            ..HotKeys::default()
+        };
+        let replies = [first, second].map(|keys| NodeReply {
+            result: Ok(keys),
+            ..failed_reply(1)
+        });
+
         let text = HotOutput::new(&replies, 3).to_plain_text(None);
         let words = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
-        let lines: Vec<_> = text.lines().skip(2).map(words).collect();
+        let lines: Vec<_> = text.lines().map(words).collect();
         let expected = [
-            "MOST DENIED POLICY DENIALS PER SECOND",
-            "a api 9,000 150",
-            "b api 8,000 133",
-            "eve\\n login 50 <1",
+            "MOST DENIED POLICY CHECKS CAUSE",
+            "a api ~9,000 limit 5/min",
+            "b api ~8,000 limit 5/min",
+            "eve\\n login 50 block by an admin",
+            "~ may be too low, because of a flood of denied keys",
         ];
-        assert_eq!(lines, expected);
+        assert_eq!(lines[1..6], expected);
+        let expected = [
+            "WOULD BE DENIED POLICY CHECKS CAUSE",
+            "bob login 2 limit 5/min",
+        ];
+        assert_eq!(lines[8..10], expected);
     }
 
     #[test]

@@ -1,5 +1,7 @@
-//! `inspect`: shows a key's owner and replicas, and its counts, override and reservations.
+//! `inspect`: shows a key's owner and replicas, and its counts, override, reservations and recent
+//! denials.
 
+mod denials;
 mod placement;
 
 use std::time::Duration;
@@ -8,11 +10,14 @@ use placement::Placement;
 use ratelimit_client::{
     Admin, Error, KeyInspection, KeyOwner, LimitInspection, ReservationInspection,
 };
+use ratelimit_cluster::overview::RecentDenials;
 use ratelimit_core::policy::{LimitKind, Limits};
+use ratelimit_engine::clock::wall_now_ms;
 use serde::Serialize;
 
 use super::check::limits_from_flags;
 use super::overrides::OverrideObject;
+use crate::cluster::ClusterClient;
 use crate::connect::{Connector, REQUEST_TIMEOUT};
 use crate::error::{CliError, Exit};
 use crate::format::{bar, duration, escape, number};
@@ -24,14 +29,18 @@ Examples:
   ratelimitctl inspect api user-7
   ratelimitctl inspect redis/throttle user-7 --limit '30/min burst 16'
   ratelimitctl inspect api user-7 -o json | jq '.limits[0].used'
+  ratelimitctl inspect api user-7 -o json | jq '.recent_denials.denials'
   ratelimitctl inspect user-7 -o json | jq -r '.owner_address'
 
 A key has the same owner under all policies. The target is the node that the hash ring selects; if
 it differs from the owner, the key is about to move. A replica that is not in sync is still
 catching up with the owner. For more detail, use `debug slot --key KEY`.
 
-Only the owner can report the counts. While it is down, the command still shows the owner and the
-replicas, and exits with 3 if you named a policy.
+Only the owner can report the counts. While it is down, the command still shows everything else, and
+exits with 3 if you named a policy.
+
+The recent denials say how often the key was denied in each minute, and why. They come from all
+nodes, which remember them for up to a day. The output says since when their record is complete.
 
 For a sliding window, a chart shows when permits were granted, from the start of the window down to
 now. Inspecting a key consumes no permits.
@@ -66,13 +75,19 @@ impl InspectArgs {
 
         // Why the last update has no counts. It is reported after the owner and replicas.
         let mut outage = None;
-        let fetch = async || {
-            let run = async |endpoint: &Admin| query.run(connector, endpoint).await;
-            let inspection = connector.with_admin(run).await?;
-            outage = inspection.outage;
-            Ok(inspection.output)
-        };
-        self.watch.print(output, fetch).await?;
+        ClusterClient::scope(connector, async |cluster| {
+            let fetch = async || {
+                let run = async |endpoint: &Admin| query.run(connector, endpoint).await;
+                let inspection = connector.with_admin(run).await?;
+                outage = inspection.outage;
+                Ok(InspectOutput {
+                    recent_denials: query.read_denials(cluster).await?,
+                    ..inspection.output
+                })
+            };
+            self.watch.print(output, fetch).await
+        })
+        .await?;
         outage.map_or(Ok(Exit::Success), Err)
     }
 
@@ -157,8 +172,22 @@ impl Query<'_> {
                 .policy
                 .zip(state)
                 .map(|(policy, state)| KeyState::new(policy, state)),
+            recent_denials: None,
         };
         Ok(Inspection { output, outage })
+    }
+
+    /// Asks every node, since any may have owned the key. Returns `None` if the query has no policy.
+    async fn read_denials(
+        &self,
+        cluster: &mut ClusterClient<'_>,
+    ) -> Result<Option<RecentDenials>, CliError> {
+        let Some(policy) = self.policy else {
+            return Ok(None);
+        };
+        let ask = async |node: &Admin| node.denials(policy, self.key).await;
+        let replies = cluster.broadcast(ask).await?;
+        Ok(Some(RecentDenials::merge(&replies, wall_now_ms())))
     }
 
     /// Returns `None` if the query has no policy.
@@ -244,6 +273,8 @@ struct InspectOutput {
     /// `None` without a policy, or if the owner is unavailable.
     #[serde(flatten)]
     state: Option<KeyState>,
+    /// `None` without a policy.
+    recent_denials: Option<RecentDenials>,
 }
 
 impl Render for InspectOutput {
@@ -260,6 +291,9 @@ impl Render for InspectOutput {
             state.render(page);
         } else if self.policy.is_some() {
             page.styled_line(RED, "the counts are unavailable");
+        }
+        if let Some(recent) = &self.recent_denials {
+            denials::render(recent, page);
         }
     }
 }

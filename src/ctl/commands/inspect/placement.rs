@@ -112,6 +112,7 @@ mod tests {
             key: "user-7".to_owned(),
             placement: Placement::new(owner, ring),
             state: None,
+            recent_denials: None,
         }
     }
 

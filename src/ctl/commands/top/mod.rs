@@ -177,7 +177,8 @@ struct DashboardRow {
 impl Dashboard {
     async fn poll(cluster: &mut ClusterClient<'_>) -> Update {
         let replies = cluster.poll_with_rates().await?;
-        let request = async |admin: &Admin| Ok((admin.activity(1).await?, admin.hot_keys().await?));
+        let request =
+            async |admin: &Admin| Ok((admin.activity(1).await?, admin.hot_keys(None).await?));
         let traffic: Vec<_> = cluster
             .request_each(replies.clone(), request)
             .await?
@@ -424,8 +425,9 @@ mod tests {
     use ratatui::backend::TestBackend;
     use ratatui::buffer::Cell;
     use ratelimit_client::{
-        ActivitySample, HotKey, HotKeys, LatencyBucket, NodeActivity, PolicyActivity,
+        ActivitySample, DeniedKey, HotKey, HotKeys, LatencyBucket, NodeActivity, PolicyActivity,
     };
+    use ratelimit_core::policy::DenialCause;
 
     use super::*;
     use crate::cluster::fixtures::{hand_off, healthy, ring_mut};
@@ -457,10 +459,17 @@ mod tests {
                 key.key = "\x1b[2Jeve".into();
                 key.checks = 25;
             }
-            hot.denied.push(key);
+            hot.denied.push(DeniedKey {
+                policy: key.policy,
+                key: key.key,
+                count: key.checks,
+                cause: DenialCause::Pause,
+                estimated: n == 29,
+            });
         }
         sample.span_ms = 5000;
         hot.span_ms = 75_000;
+        hot.denied_span_ms = 900_000;
         let bucket = |up_to_us, requests| LatencyBucket { up_to_us, requests };
         sample.latencies = vec![bucket(200, 60), bucket(2000, 39), bucket(500_000, 1)];
         activity.samples.push(sample);
@@ -534,8 +543,8 @@ mod tests {
             "policy-26 5,200 0 0",
             "policy-25 5,000 0 0",
             "",
-            "MOST DENIED POLICY LAST 75 s MOST REQUESTED POLICY LAST 75 s",
-            "key-29 api 58,000 key-29 api 58,000",
+            "MOST DENIED POLICY LAST 15 min MOST REQUESTED POLICY LAST 75 s",
+            "key-29 api ~58,000 key-29 api 58,000",
             "key-28 api 56,000 key-28 api 56,000",
             "key-27 api 54,000 key-27 api 54,000",
             "key-26 api 52,000 key-26 api 52,000",

@@ -8,7 +8,7 @@ use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::Stylize;
 use ratatui::text::Line;
 use ratatui::widgets::{Row, Table};
-use ratelimit_client::{CheckCounts, HotKey, HotKeys, NodeActivity};
+use ratelimit_client::{CheckCounts, HotKeys, NodeActivity};
 
 use crate::format::{ellipsize, latency, number};
 
@@ -122,9 +122,18 @@ impl Traffic {
         let [left, right] = Layout::horizontal([Constraint::Fill(1); 2])
             .spacing(2)
             .areas(keys);
-        let span = format!("LAST {} s", hot.span_ms / 1000);
-        draw_keys(frame, left, "MOST DENIED", &span, &hot.denied);
-        draw_keys(frame, right, "MOST REQUESTED", &span, &hot.requested);
+        let denied = hot.denied.iter().map(|hot| {
+            let mark = if hot.estimated { "~" } else { "" };
+            (
+                &hot.key,
+                &hot.policy,
+                format!("{mark}{}", number(hot.count)),
+            )
+        });
+        draw_keys(frame, left, "MOST DENIED", hot.denied_span_ms, denied);
+        let requested = hot.requested.iter();
+        let requested = requested.map(|hot| (&hot.key, &hot.policy, number(hot.checks)));
+        draw_keys(frame, right, "MOST REQUESTED", hot.span_ms, requested);
     }
 
     fn latency_line(&self) -> String {
@@ -167,9 +176,20 @@ impl Traffic {
     }
 }
 
-/// Draws a list of keys. The header of the counts is the period that they cover.
-fn draw_keys(frame: &mut Frame<'_>, area: Rect, title: &str, span: &str, keys: &[HotKey]) {
+/// Draws a list of keys, each with its policy and its count. The header of the counts is the period
+/// that they cover.
+fn draw_keys<'a>(
+    frame: &mut Frame<'_>,
+    area: Rect,
+    title: &str,
+    span_ms: u64,
+    keys: impl Iterator<Item = (&'a String, &'a String, String)>,
+) {
     const COUNT_WIDTH: u16 = 11;
+    let span = match span_ms / 1000 {
+        seconds @ ..120 => format!("LAST {seconds} s"),
+        seconds => format!("LAST {} min", seconds / 60),
+    };
     let names_width = area.width.saturating_sub(COUNT_WIDTH + 2);
     let policy_width = names_width / 3;
     let key_width = names_width - policy_width;
@@ -180,11 +200,9 @@ fn draw_keys(frame: &mut Frame<'_>, area: Rect, title: &str, span: &str, keys: &
             Line::from(ellipsize(count, COUNT_WIDTH)).right_aligned(),
         ])
     };
-    let rows = keys
-        .iter()
-        .map(|hot| row(&hot.key, &hot.policy, &number(hot.checks)));
+    let rows = keys.map(|(key, policy, count)| row(key, policy, &count));
     let table = Table::new(rows, [key_width, policy_width, COUNT_WIDTH]);
-    frame.render_widget(table.header(row(title, "POLICY", span).dim()), area);
+    frame.render_widget(table.header(row(title, "POLICY", &span).dim()), area);
 }
 
 fn line_count(rows: usize) -> u16 {

@@ -19,7 +19,7 @@ use crate::auth::Permission;
 use crate::http::bodies::{BlockBody, LimitUsage, PauseBody, PausedBody, SetUsageBody, UsageBody};
 use crate::http::openapi::{INVALID_CHECK, KeyLocation, OUTAGE, RestOperation as _};
 use crate::http::problem::{ApiError, Problem};
-use crate::http::request::{Param, decode_path};
+use crate::http::request::{Param, decode_path, parse_key};
 use crate::http::response::json;
 use crate::http::routes::Routes;
 
@@ -52,17 +52,7 @@ impl<'a> KeyRequest<'a> {
         let mut segments = path.splitn(2, '/');
         let policy = decode_path(segments.next().unwrap_or_default())?;
         request.caller.authorize(permission(&policy))?;
-        let (key, query) = if let Some(key) = segments.next() {
-            let query = request.query(params)?;
-            (decode_path(key)?, query)
-        } else {
-            let params_with_key = [&[Param::Key], params].concat();
-            let mut query = request.query(&params_with_key)?;
-            let key = query.key.take().ok_or_else(|| {
-                Problem::KeyEmpty.with_detail("missing key; append it to the path, or pass `key`")
-            })?;
-            (key, query)
-        };
+        let (key, query) = parse_key(segments.next(), request.uri.query(), params)?;
         Ok(Self {
             policy,
             key,

@@ -1,7 +1,9 @@
-//! `GET /v1/cluster` and `GET /v1/hot-keys`: the whole cluster, as this node sees it.
+//! `GET /v1/cluster`: the whole cluster, as this node sees it.
 //!
-//! The node polls its peers only when it is asked, at most about once per second.
+//! The node polls its peers only when it is asked, at most about once per second. The look-ups of
+//! [`denials`] use the same connections.
 
+mod denials;
 mod history;
 mod view;
 
@@ -15,19 +17,18 @@ use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use http::header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE};
-use http::{HeaderMap, Method, StatusCode, Uri};
-use ratelimit_client::{Admin, ClientBuilder};
-use ratelimit_cluster::overview::{ClusterPoller, ClusterSnapshot, NodeReport};
-use ratelimit_core::protocol::admin::{HotKeys, NodeActivity, PolicySummary};
-use ratelimit_core::protocol::call;
+use http::{Method, StatusCode, Uri};
+use ratelimit_client::ClientBuilder;
+use ratelimit_cluster::overview::{ClusterPoller, ClusterSnapshot, NodeId, NodeReply, NodeReport};
+use ratelimit_core::protocol::admin::PolicySummary;
+use ratelimit_core::protocol::call::{self, AdminCall};
 use ratelimit_core::types::MonoTime;
 use ratelimit_engine::clock::mono_now;
-use tokio::join;
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
 use self::history::{History, NodeTraffic};
-use self::view::{ClusterView, HotKeysView, PolicyDetailView};
+use self::view::{ClusterView, PolicyDetailView};
 use super::health::StatusProbe;
 use super::openapi::RestOperation as _;
 use super::problem::{ApiError, Problem};
@@ -43,11 +44,8 @@ const CACHE_TTL: Duration = Duration::from_secs(1);
 /// How long the connections to the peers stay open without a poll: at least this, at most twice.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The timeout for the traffic of a peer that has just sent its report.
-const TRAFFIC_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The length of each list of hot keys.
-const MAX_HOT_KEYS: usize = 20;
+/// The timeout of a request to a peer that has just sent its report.
+const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// `GET /v1/cluster`.
 async fn get(State(monitor): State<Arc<ClusterMonitor>>) -> Result<Response, ApiError> {
@@ -75,22 +73,6 @@ async fn policy(
         Problem::UnknownPolicy.with_detail(detail)
     })?;
     Ok(json(StatusCode::OK, &view).map(Body::from))
-}
-
-/// `GET /v1/hot-keys`.
-async fn hot_keys(
-    State(monitor): State<Arc<ClusterMonitor>>,
-    headers: HeaderMap,
-) -> Result<Response, ApiError> {
-    let caller = monitor.auth.authenticate(headers.first(&AUTHORIZATION))?;
-    caller.authorize(Permission::AdministerAny)?;
-    let mut reports = monitor.latest().await?.hot_keys.clone();
-    for report in &mut reports {
-        report.denied.retain(|hot| caller.covers(&hot.policy));
-        report.requested.retain(|hot| caller.covers(&hot.policy));
-    }
-    let merged = HotKeys::merge(&reports, MAX_HOT_KEYS);
-    Ok(json(StatusCode::OK, &HotKeysView::new(&merged)).map(Body::from))
 }
 
 /// Guards `/v1/cluster` on the main listener if monitoring has a listener of its own.
@@ -133,16 +115,11 @@ struct CompletedPoll {
 struct ClusterData {
     /// The encoded [`ClusterView`].
     json: Bytes,
-    hot_keys: Vec<HotKeys>,
+    local_node: NodeId,
+    /// Every member and its address, whether it has responded or not.
+    nodes: Vec<(NodeId, String)>,
     /// Sorted by name.
     policies: Vec<PolicySummary>,
-}
-
-/// What a node reports besides its status. A part is `None` if it could not be fetched.
-#[derive(Debug, Default)]
-struct TrafficReport {
-    activity: Option<NodeActivity>,
-    hot_keys: Option<HotKeys>,
 }
 
 impl ClusterMonitor {
@@ -197,6 +174,35 @@ impl ClusterMonitor {
         })
     }
 
+    /// Sends `call` to every member, and returns a reply for each. It fails if this node refuses
+    /// the call, as it does for an unknown policy.
+    async fn ask_all<'a, T>(
+        self: &Arc<Self>,
+        call: impl Fn() -> AdminCall<'a, T>,
+    ) -> Result<Vec<NodeReply<T>>, ApiError> {
+        let mut own = Some(self.dispatcher.call_node(call()).await?);
+        let data = self.latest().await?;
+        let state = self.state.lock().await;
+
+        let mut requests = Vec::new();
+        for (node, address) in &data.nodes {
+            let own = own.take_if(|_| *node == data.local_node);
+            let request = state.poller.connection(*node).map(|peer| peer.call(call()));
+            requests.push(async move {
+                let response = match request {
+                    Some(request) => within_peer_timeout(request).await,
+                    None => own,
+                };
+                NodeReply {
+                    node: *node,
+                    address: address.clone(),
+                    result: response.ok_or_else(|| "no response".into()),
+                }
+            });
+        }
+        Ok(join_all(requests).await)
+    }
+
     async fn poll(&self, state: &mut MonitorState) -> Option<ClusterData> {
         let MonitorState {
             poller, history, ..
@@ -215,12 +221,13 @@ impl ClusterMonitor {
             let max_samples = history.samples_wanted(reply.node, now_ms());
             let peer = poller.connection(reply.node);
             fetches.push(async move {
-                let report = match peer {
-                    Some(peer) => fetch_from_peer(peer, max_samples).await,
-                    None if reply.node == local_node => self.fetch_local(max_samples).await,
-                    None => TrafficReport::default(),
+                let call = call::admin::activity(max_samples);
+                let activity = match peer {
+                    Some(peer) => within_peer_timeout(peer.call(call)).await,
+                    None if reply.node == local_node => self.dispatcher.query_node(call).await,
+                    None => None,
                 };
-                (report, now_ms())
+                (activity, now_ms())
             });
         }
 
@@ -231,9 +238,7 @@ impl ClusterMonitor {
             .await
             .unwrap_or_default();
 
-        let mut all_hot_keys = Vec::new();
-        for (reply, (report, received_ms)) in replies.iter().zip(fetched) {
-            let TrafficReport { activity, hot_keys } = report;
+        for (reply, (activity, received_ms)) in replies.iter().zip(fetched) {
             let status = reply.response().and_then(|report| report.status.as_ref());
             let traffic = status.zip(activity).map(|(status, activity)| NodeTraffic {
                 boot_counter: status.boot_counter,
@@ -241,39 +246,26 @@ impl ClusterMonitor {
                 activity,
             });
             history.record(reply.node, received_ms, traffic);
-            all_hot_keys.extend(hot_keys);
         }
 
         let now_ms = now_ms();
         history.expire(now_ms);
         let cluster = ClusterSnapshot::new(&replies);
         let view = ClusterView::new(local_node, &cluster, history, &policies, now_ms);
+        let nodes = replies
+            .iter()
+            .map(|reply| (reply.node, reply.address.clone()));
         Some(ClusterData {
             json: serde_json::to_vec(&view).ok()?.into(),
-            hot_keys: all_hot_keys,
+            local_node,
+            nodes: nodes.collect(),
             policies,
         })
     }
-
-    async fn fetch_local(&self, max_samples: u16) -> TrafficReport {
-        let hot_keys = self.dispatcher.query_node(call::admin::hot_keys()).await;
-        let activity = self
-            .dispatcher
-            .query_node(call::admin::activity(max_samples))
-            .await;
-        TrafficReport { activity, hot_keys }
-    }
 }
 
-async fn fetch_from_peer(peer: &Admin, max_samples: u16) -> TrafficReport {
-    let both = async { join!(peer.activity(max_samples), peer.hot_keys()) };
-    match timeout(TRAFFIC_TIMEOUT, both).await {
-        Ok((activity, hot_keys)) => TrafficReport {
-            activity: activity.ok(),
-            hot_keys: hot_keys.ok(),
-        },
-        Err(_) => TrafficReport::default(),
-    }
+async fn within_peer_timeout<T, E>(request: impl Future<Output = Result<T, E>>) -> Option<T> {
+    timeout(PEER_TIMEOUT, request).await.ok()?.ok()
 }
 
 async fn close_when_idle(state: Arc<Mutex<MonitorState>>) {
@@ -328,12 +320,5 @@ pub(super) fn add_routes(routes: &mut Routes, monitor: &Arc<ClusterMonitor>) {
             Problem::Unavailable,
         ]);
 
-    routes
-        .add(Method::GET, "/v1/hot-keys", hot_keys, monitor)
-        .id("getHotKeys")
-        .summary("The most denied and the most requested keys of the whole cluster")
-        .description("A token that is limited to some policies gets only their keys.")
-        .admin_token()
-        .json_response::<HotKeysView<'_>>(200, "Up to 20 keys in each list, in descending order")
-        .problems(&[Problem::Unavailable]);
+    denials::add_routes(routes, monitor);
 }

@@ -3,7 +3,7 @@
 use ratelimit_cluster::overview::{
     ClusterSnapshot, Health, HealthState, NodeId, NodeSummary, unavailable_slots,
 };
-use ratelimit_core::protocol::admin::{HotKeys, NodeState, PolicySummary};
+use ratelimit_core::protocol::admin::{NodeState, PolicySummary};
 use ratelimit_engine::INLINE_POLICIES_LABEL;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -311,50 +311,5 @@ impl<'a> PolicyDetailView<'a> {
             tiers: tiers.collect(),
             points: history.policy_points(name, now_ms),
         })
-    }
-}
-
-/// The body of `GET /v1/hot-keys`.
-#[derive(Debug, Serialize, JsonSchema)]
-#[schemars(rename = "HotKeys")]
-pub(super) struct HotKeysView<'a> {
-    /// The length of the period that the counts cover.
-    span_ms: u64,
-    denied: Vec<DeniedKey<'a>>,
-    requested: Vec<RequestedKey<'a>>,
-}
-
-#[derive(Debug, Serialize, JsonSchema)]
-struct DeniedKey<'a> {
-    policy: &'a str,
-    key: &'a str,
-    denials: u64,
-}
-
-#[derive(Debug, Serialize, JsonSchema)]
-struct RequestedKey<'a> {
-    policy: &'a str,
-    key: &'a str,
-    /// Estimated from a sample.
-    checks: u64,
-}
-
-impl<'a> HotKeysView<'a> {
-    pub(super) fn new(keys: &'a HotKeys) -> Self {
-        let denied = keys.denied.iter().map(|hot| DeniedKey {
-            policy: &hot.policy,
-            key: &hot.key,
-            denials: hot.checks,
-        });
-        let requested = keys.requested.iter().map(|hot| RequestedKey {
-            policy: &hot.policy,
-            key: &hot.key,
-            checks: hot.checks,
-        });
-        Self {
-            span_ms: keys.span_ms,
-            denied: denied.collect(),
-            requested: requested.collect(),
-        }
     }
 }

@@ -358,6 +358,7 @@ async fn the_probe_listener_takes_over_monitoring_and_decides_no_checks() {
         ("GET /console.js", [true, true]),
         ("GET /v1/cluster", [true, true]),
         ("GET /v1/hot-keys", [true, false]),
+        ("GET /v1/denials/billing/k", [true, false]),
         ("GET /v1/check/billing?key=k", [true, false]),
         ("DELETE /v1/keys/billing/k", [true, false]),
         ("POST /json", [true, false]),
@@ -390,7 +391,7 @@ async fn the_cluster_view_needs_a_token_only_where_a_probe_listener_replaces_it(
 }
 
 #[tokio::test]
-async fn hot_keys_are_shown_only_to_an_admin_of_their_policy() {
+async fn denied_keys_are_shown_only_to_an_admin_of_their_policy() {
     let (node, _dir) =
         TestNode::with_tokens_and(|http| http.token = BearerToken::parse(TOKEN).ok());
     for policy in ["search-eu", "billing"].repeat(7) {
@@ -401,11 +402,41 @@ async fn hot_keys_are_shown_only_to_an_admin_of_their_policy() {
     assert_eq!(node.send(start, None, None).await.status, 401);
     assert_eq!(node.send(start, Some(SEARCH), None).await.status, 403);
     let limited = node.send(start, Some(SEARCH_ADMIN), None).await.json();
-    let expected = json!([{"policy": "search-eu", "key": "alice", "denials": 5}]);
+    let expected = json!([{
+        "policy": "search-eu",
+        "key": "alice",
+        "count": 5,
+        "cause": {"type": "limit", "limit": "2/hour"},
+        "estimated": false,
+    }]);
     assert_eq!(limited["denied"], expected);
     assert!(!limited.to_string().contains("billing"), "{limited}");
     let all = node.send(start, Some(TOKEN), None).await.json();
     assert_eq!(all["denied"].as_array().unwrap().len(), 2, "{all}");
+    let start = "GET /v1/hot-keys?policy=search-eu";
+    let filtered = node.send(start, Some(TOKEN), None).await.json();
+    assert_eq!(filtered["denied"], expected);
     let cluster = node.send("GET /v1/cluster", None, None).await.json();
     assert!(!cluster.to_string().contains("alice"), "{cluster}");
+
+    for (path, token, status) in [
+        ("/v1/denials/search-eu/alice", None, 401),
+        ("/v1/denials/search-eu/alice", Some(SEARCH), 403),
+        ("/v1/denials/search-eu/alice", Some(SEARCH_ADMIN), 200),
+        ("/v1/denials/search-eu?key=alice", Some(SEARCH_ADMIN), 200),
+        ("/v1/denials/billing/alice", Some(SEARCH_ADMIN), 403),
+        ("/v1/denials/http%2Fbilling/alice", Some(SEARCH_ADMIN), 403),
+        ("/v1/denials/billing/alice", Some(TOKEN), 200),
+        ("/v1/denials/biling/alice", Some(TOKEN), 404),
+        ("/v1/denials/billing", Some(TOKEN), 400),
+        ("/v1/hot-keys?policy=billing", Some(SEARCH_ADMIN), 403),
+        ("/v1/hot-keys?policy=biling", Some(TOKEN), 404),
+    ] {
+        let reply = node.send(&format!("GET {path}"), token, None).await;
+        assert_eq!(reply.status, status, "{path} with {token:?}");
+        if status == 200 {
+            let denials = &reply.json()["denials"];
+            assert_eq!(denials[0]["cause"]["limit"], "2/hour", "{path}");
+        }
+    }
 }

@@ -271,6 +271,8 @@ async fn statuses_and_problems_of_a_real_node_are_documented() {
         ("/v1/keys/{policy}", "DELETE /v1/keys/api?key=k", 204),
         ("/v1/cluster", "GET /v1/cluster", 200),
         ("/v1/hot-keys", "GET /v1/hot-keys", 200),
+        ("/v1/denials/{policy}/{key}", "GET /v1/denials/api/k", 200),
+        ("/v1/denials/{policy}", "GET /v1/denials/none?key=k", 404),
         ("/v1/policies", "GET /v1/policies", 200),
         ("/v1/policies/history", "GET /v1/policies/history", 200),
         (

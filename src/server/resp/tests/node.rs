@@ -222,14 +222,20 @@ async fn hot_keys_are_reported_to_an_admin() {
         .connect_admin()
         .await
         .unwrap()
-        .hot_keys()
+        .hot_keys(None)
         .await
         .unwrap();
-    for list in [&hot.requested, &hot.denied] {
-        let first = list.first().unwrap();
-        assert_eq!((first.policy.as_str(), first.key.as_str()), ("api", "hot"));
-        assert!((300..=3000).contains(&first.checks), "{first:?} of 1000");
-    }
-    assert!(hot.requested[0].denied > 0);
-    assert!(hot.denied.iter().all(|line| !line.key.starts_with("cold")));
+    let first = hot.requested.first().unwrap();
+    assert_eq!((first.policy.as_str(), first.key.as_str()), ("api", "hot"));
+    assert!((300..=3000).contains(&first.checks), "{first:?} of 1000");
+    assert!(first.denied > 0);
+
+    let [denied] = hot.denied.as_slice() else {
+        panic!("{:?}", hot.denied);
+    };
+    assert_eq!(
+        (denied.policy.as_str(), denied.key.as_str()),
+        ("api", "hot")
+    );
+    assert!((300..1000).contains(&denied.count), "{denied:?} of 1000");
 }
