@@ -381,6 +381,9 @@ pub enum WaiterKind {
     /// It takes nothing, and only keeps younger waiters from passing while its call waits for
     /// another key. It gets [`ResponseBody::Done`] when its time is up.
     Placeholder,
+    /// Like `Atomic`, but its call will wait if it is denied. So that is not recorded as one of the
+    /// key's recent denials.
+    FirstTry,
 }
 
 impl WaitContext {

@@ -3,6 +3,7 @@ mod causes;
 mod charges;
 mod damage;
 mod decide;
+mod denials;
 mod eviction;
 mod follow;
 mod leases;

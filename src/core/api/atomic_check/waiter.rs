@@ -92,9 +92,7 @@ pub async fn check_waiting<E: BackendError>(
         Ok(atomic) => atomic,
         Err(rejected) => return rejected,
     };
-    WaitingCall::new(&backend, &atomic, times)
-        .decide(&mut atomic)
-        .await;
+    WaitingCall::new(&backend, times).decide(&mut atomic).await;
     atomic.outcome()
 }
 
@@ -110,33 +108,26 @@ pub async fn reserve_waiting<E: BackendError>(
         Ok(atomic) => atomic.into_reservation(ttl, id),
         Err(rejected) => return (rejected, None),
     };
-    let waiting = WaitingCall::new(&backend, &atomic, times);
+    let waiting = WaitingCall::new(&backend, times);
     waiting.decide(&mut atomic).await;
     waiting.call.finish_reservation(atomic)
 }
 
 struct WaitingCall<E> {
     call: AtomicCall<E>,
-    /// As it was when `call` started.
+    /// As it was when `call` started. Each request sets its own kind.
     context: WaitContext,
 }
 
 impl<E: BackendError> WaitingCall<E> {
-    fn new(backend: &SharedBackend<E>, atomic: &AtomicCheck<E>, times: WaitTimes) -> Self {
+    fn new(backend: &SharedBackend<E>, times: WaitTimes) -> Self {
         let call = AtomicCall {
             max_wait: times
                 .max_wait
                 .min(Duration::from_millis(MAX_WAIT_MS.into())),
             ..AtomicCall::new(backend, times.timeout)
         };
-        let kind = match atomic.parts.len() {
-            1 => WaiterKind::Single,
-            _ => WaiterKind::Atomic,
-        };
-        let context = WaitContext {
-            kind,
-            ..WaitContext::NEW.after(times.waited)
-        };
+        let context = WaitContext::NEW.after(times.waited);
         Self { call, context }
     }
 
@@ -157,8 +148,13 @@ impl<E: BackendError> WaitingCall<E> {
         };
         match guard.keys.as_mut_slice() {
             [only] => {
-                self.request(only, self.time_left(), self.call.timeout)
-                    .await;
+                self.request(
+                    only,
+                    WaiterKind::Single,
+                    self.time_left(),
+                    self.call.timeout,
+                )
+                .await;
             }
             several => self.wait_for_all(several).await,
         }
@@ -177,9 +173,11 @@ impl<E: BackendError> WaitingCall<E> {
         let mut moves = 0_u32;
         let mut quick_moves = 0;
         loop {
-            self.try_missing(keys, max_age).await;
+            // Settled beforehand, because the owners are told whether a denial is final.
+            let may_wait = !self.time_left().is_zero();
+            self.try_missing(keys, max_age, may_wait).await;
             forget_leftovers(keys);
-            let queue = match next_step(keys, self.time_left()) {
+            let queue = match next_step(keys, may_wait) {
                 Step::Finish => return,
                 Step::Join(queue) => queue,
                 Step::TryAgain => {
@@ -217,7 +215,12 @@ impl<E: BackendError> WaitingCall<E> {
 
     /// Tries the keys that are not granted, all at once and without waiting. Releases each grant
     /// that reaches `max_age` before all have answered.
-    async fn try_missing(&self, keys: &mut [Key<'_, E>], max_age: Duration) {
+    async fn try_missing(&self, keys: &mut [Key<'_, E>], max_age: Duration, may_wait: bool) {
+        let kind = if may_wait {
+            WaiterKind::FirstTry
+        } else {
+            WaiterKind::Atomic
+        };
         // The other half is for asking again for the grants that are released.
         let timeout = self.call.remaining() / 2;
         // Each key keeps this channel open until it has its answer.
@@ -228,7 +231,7 @@ impl<E: BackendError> WaitingCall<E> {
             let is_unanswered = unanswered.subscribe();
             attempts.push(async move {
                 if !key.part.is_granted() {
-                    self.request(key, Duration::ZERO, timeout).await;
+                    self.request(key, kind, Duration::ZERO, timeout).await;
                 }
                 drop(is_unanswered);
 
@@ -296,7 +299,8 @@ impl<E: BackendError> WaitingCall<E> {
         // The other keys need time too. Without any, they would fail open although they are fine.
         let timeout = self.call.remaining() / 2;
         let turn = pin!(async {
-            self.request(key, self.time_left(), timeout).await;
+            self.request(key, WaiterKind::Atomic, self.time_left(), timeout)
+                .await;
             key.fails_open_in_queue |= key.part.has_failed_open();
         });
         if let Either::Right(((), turn)) = select(turn, self.call.backend.sleep(delay)).await {
@@ -305,11 +309,18 @@ impl<E: BackendError> WaitingCall<E> {
     }
 
     /// Asks for the permits of `key`, and stores the result.
-    async fn request(&self, key: &mut Key<'_, E>, max_wait: Duration, timeout: Duration) {
+    async fn request(
+        &self,
+        key: &mut Key<'_, E>,
+        kind: WaiterKind,
+        max_wait: Duration,
+        timeout: Duration,
+    ) {
         let part = &mut *key.part;
         part.begin_request();
         let request = WaitRequest::new(part.request(), part.reservation, max_wait);
-        let call = call::key::wait(request, self.context.after(self.call.clock.now()));
+        let context = self.context.after(self.call.clock.now());
+        let call = call::key::wait(request, WaitContext { kind, ..context });
         let response = send(&*self.call.backend, call, timeout).await;
 
         part.finish_request(self.call.receive(part, response));
@@ -340,13 +351,13 @@ enum Step {
     TryAgain,
 }
 
-fn next_step<E: BackendError>(keys: &[Key<'_, E>], time_left: Duration) -> Step {
+fn next_step<E: BackendError>(keys: &[Key<'_, E>], may_wait: bool) -> Step {
     let parts = || keys.iter().map(|key| &*key.part);
     if parts().any(Part::is_invalid) {
         return Step::Finish;
     }
 
-    if !time_left.is_zero() {
+    if may_wait {
         let worth_waiting = (0..keys.len()).filter(|&index| keys[index].is_worth_waiting_for());
         if let Some(slowest) = worth_waiting.max_by_key(|&index| keys[index].retry_after()) {
             return Step::Join(slowest);
@@ -502,13 +513,17 @@ mod tests {
             _: Duration,
         ) -> BoxFuture<'a, Result<ResponseBody, WireError>> {
             let key = command.command_target().unwrap().key;
-            let Some((request, _)) = command.as_wait() else {
+            let Some((request, context)) = command.as_wait() else {
                 self.log.lock().push(format!("refund {key}"));
                 let response = ResponseBody::Refunded { permits: 1 };
                 return Box::pin(sleep(Duration::from_millis(20)).map(|()| Ok(response)));
             };
 
-            let verb = if request.wait_ms == 0 { "try" } else { "wait" };
+            let verb = match (request.wait_ms, context.kind) {
+                (0, WaiterKind::FirstTry) => "try",
+                (0, _) => "finally try",
+                _ => "wait",
+            };
             self.log.lock().push(format!("{verb} {key}"));
             let scripted = self.script.lock().pop_front_if(|_| key == "b");
             let (delay_ms, decision) = scripted.unwrap_or_else(|| (0, grant()));
@@ -548,10 +563,17 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_grant_that_ages_while_another_key_is_slow_is_taken_again() {
         // The second answer comes after the time is up.
-        for delay_ms in [150, 61_000] {
+        for (delay_ms, again) in [(150, "try a"), (61_000, "finally try a")] {
             let sent = requests(&[(delay_ms, grant())], 2 * MINUTE).await;
-            assert_eq!(sent, "try a, try b, refund a, try a");
+            assert_eq!(sent, format!("try a, try b, refund a, {again}"));
         }
+    }
+
+    /// Otherwise no node would record that the call was denied.
+    #[tokio::test(start_paused = true)]
+    async fn a_first_try_is_not_the_last_even_if_the_time_runs_out_meanwhile() {
+        let sent = requests(&[(61_000, denial()), (0, denial())], 2 * MINUTE).await;
+        assert_eq!(sent, "try a, try b, refund a, finally try b");
     }
 
     #[tokio::test(start_paused = true)]
@@ -564,7 +586,7 @@ mod tests {
             waited: 60 * MINUTE,
             timeout: MINUTE,
         };
-        let call = WaitingCall::new(&backend, &atomic, times);
+        let call = WaitingCall::new(&backend, times);
         let mut keys: Vec<_> = atomic.parts.iter_mut().map(Key::new).collect();
         keys[0].last_queued_for = Some(Duration::from_millis(30));
         keys[1].last_queued_for = Some(MINUTE);

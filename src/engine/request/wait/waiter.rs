@@ -227,14 +227,20 @@ impl<'a> Waiter<'a> {
         reservation: Option<ReservationId>,
     ) -> Step {
         let is_granted = matches!(&pending.decision, Ok(decision) if decision.allowed);
-        if is_granted && self.context.kind == WaiterKind::Atomic {
+        let is_denied = matches!(&pending.decision, Ok(decision) if !decision.allowed);
+        let kind = self.context.kind;
+        if is_granted && matches!(kind, WaiterKind::Atomic | WaiterKind::FirstTry) {
             self.commands
                 .waiters
                 .tentative_grants()
                 .insert(check.query.id, mono_now());
         }
-        self.commands
-            .record_decision(check, &pending, self.commands.checker.now());
+        let now = self.commands.checker.now();
+        if kind == WaiterKind::FirstTry && is_denied {
+            self.commands.record_traffic(check, &pending, now);
+        } else {
+            self.commands.record_decision(check, &pending, now);
+        }
         self.commands.waiters.record_waiting_time(self.waited());
         let response = match pending.decision {
             Ok(decision) if self.request.reservation.is_some() => ResponseBody::Reserved {
