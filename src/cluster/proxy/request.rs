@@ -154,8 +154,13 @@ impl Request for Checks {
 pub(super) struct Command(EncodedRequest);
 
 impl Command {
-    pub(super) fn new(body: &RequestBody<'_>) -> Self {
-        Self(EncodedRequest::command(body).expect("a request body can be encoded"))
+    /// Fails if `body` does not fit in a request to the owner. It may not have been validated yet,
+    /// because that is the owner's task.
+    pub(super) fn new(body: &RequestBody<'_>) -> Result<Self, WireError> {
+        let too_large = |_| WireError::Malformed {
+            reason: "the request is too large to forward; check its key and its policy".to_owned(),
+        };
+        EncodedRequest::command(body).map(Self).map_err(too_large)
     }
 
     pub(super) fn body(&self) -> RequestBody<'_> {

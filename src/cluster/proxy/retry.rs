@@ -294,10 +294,14 @@ impl RetryLoop {
         timeout: Duration,
         hop: Hop,
     ) -> BoxedTask<ResponseBody> {
+        let command = match Command::new(body) {
+            Ok(command) => command,
+            Err(error) => return Box::pin(std::future::ready(ResponseBody::Failed(error))),
+        };
         let deadline = clock::mono_now().plus(with_margin(timeout));
         let parts = vec![Part::new(0, slot)];
         let load = 1;
-        let job = Job::new(Command::new(body), parts, hop, deadline, load);
+        let job = Job::new(command, parts, hop, deadline, load);
         let task = Arc::clone(self).run(job);
         Box::pin(async move { only_response(task.await) })
     }

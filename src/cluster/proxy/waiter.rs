@@ -128,7 +128,7 @@ impl Waiter {
     pub(super) fn to_command(&self) -> Command {
         let context = self.context.after(self.waited_here);
         let request = self.request();
-        Command::new(&RequestBody::Wait { request, context })
+        Command::new(&RequestBody::Wait { request, context }).expect("`admit` has validated it")
     }
 
     /// Waits in this node's queue, and then until a grant is durable. Returns `None` if the slot is

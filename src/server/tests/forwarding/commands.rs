@@ -131,3 +131,20 @@ async fn inspecting_a_key_of_another_node_names_the_owner() {
     assert_eq!(inspect(20), Err(expected));
     assert_eq!(inspect(10), Ok(()));
 }
+
+#[tokio::test]
+async fn a_command_that_is_too_large_to_forward_fails_alone() {
+    let cluster = Cluster::with_owners(2, ProxyOptions::default());
+    let one = cluster.node(1);
+    let long_text = "a".repeat(65_530);
+    let long_key = format!("20:{long_text}");
+    let long_policy = RequestBody::Reset {
+        target: PolicyKey::named(&long_text, "20:a"),
+    };
+    for command in [refund(&long_key), long_policy] {
+        let error = one.execute(command, LONG, Hop::Client).await.into_error();
+        assert!(matches!(error, Some(WireError::Malformed { .. })));
+    }
+    let done = one.execute(refund("20:a"), LONG, Hop::Client).await;
+    assert_eq!(done, ResponseBody::Refunded { permits: 3 });
+}
