@@ -69,12 +69,16 @@ async fn hot_keys(
     }
 
     let replies = monitor.ask_all(|| call::admin::hot_keys(policy)).await?;
+    let is_node_missing = replies.iter().any(|reply| reply.result.is_err());
     let answered = replies.into_iter().filter_map(|reply| reply.result.ok());
     let mut reports: Vec<_> = answered.collect();
     for report in &mut reports {
         report.retain_policies(|policy| caller.covers(without_namespace(policy)));
     }
-    let merged = HotKeys::merge(&reports, MAX_HOT_KEYS);
+    let mut merged = HotKeys::merge(&reports, MAX_HOT_KEYS);
+    for key in merged.denied.iter_mut().chain(&mut merged.shadow_denied) {
+        key.estimated |= is_node_missing;
+    }
     Ok(json(StatusCode::OK, &HotKeysView::new(&merged)).map(Body::from))
 }
 
@@ -165,7 +169,8 @@ struct DeniedKeyView<'a> {
     /// The most frequent cause.
     #[schemars(with = "CauseSchema")]
     cause: DenialCause,
-    /// Whether the count may be too low, because of a flood of denied keys.
+    /// Whether the count may be too low, because of a flood of denied keys or a node that did not
+    /// answer.
     estimated: bool,
 }
 

@@ -187,10 +187,11 @@ impl ClusterMonitor {
         let mut requests = Vec::new();
         for (node, address) in &data.nodes {
             let own = own.take_if(|_| *node == data.local_node);
-            let request = state.poller.connection(*node).map(|peer| peer.call(call()));
+            let call = call();
+            let peer = state.poller.connection(*node).cloned();
             requests.push(async move {
-                let response = match request {
-                    Some(request) => within_peer_timeout(request).await,
+                let response = match peer {
+                    Some(peer) => within_peer_timeout(peer.call(call)).await,
                     None => own,
                 };
                 NodeReply {
@@ -200,6 +201,8 @@ impl ClusterMonitor {
                 }
             });
         }
+        // A node that hangs must not hold up the callers of `/v1/cluster`.
+        drop(state);
         Ok(join_all(requests).await)
     }
 
