@@ -12,6 +12,7 @@ use ratelimit_core::protocol::admin::{
 };
 use ratelimit_core::protocol::client::{
     CheckRequest, Namespace, PolicyKey, PolicyRef, ResponseBody, WaitContext, WaitRequest,
+    WireDecision,
 };
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::listing::ListRequest;
@@ -237,6 +238,30 @@ impl Engine {
                 self.checker.record_denial(check, pending, now_ms);
             }
         }
+    }
+
+    /// Adds `decision` to the recent denials if it is a denial or a would-be denial. The key may
+    /// belong to any node, because a look-up asks all of them.
+    pub fn record_denial(&self, request: &CheckRequest<'_>, decision: &WireDecision) {
+        if decision.cause.is_none() {
+            return;
+        }
+        let Ok(policy) = self.resolver.find_policy(&request.target.policy) else {
+            return;
+        };
+        let policy = &*policy;
+        let Ok(query) = self
+            .resolver
+            .key_query(policy, request.target.key, request.cost)
+        else {
+            return;
+        };
+        let pending = PendingDecision {
+            decision: Ok(decision.clone()),
+            barrier: None,
+        };
+        let check = ResolvedCheck { query, policy };
+        self.checker.record_denial(&check, &pending, boot_now_ms());
     }
 
     /// Decides one request, blocking on the disk if its key was evicted. Unlike

@@ -10,7 +10,7 @@ use ratelimit_cluster::proxy::{BoxedTask, CommandResponse, DeferredCheck, Deferr
 use ratelimit_core::policy::address::Ipv6Prefix;
 use ratelimit_core::policy::descriptors::DescriptorRules;
 use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse};
-use ratelimit_core::protocol::client::{CheckRequest, PolicyRef, RequestBody};
+use ratelimit_core::protocol::client::{CheckRequest, PolicyRef, RequestBody, WireDecision};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::hello::Welcome;
 use ratelimit_engine::{CheckMode, GrantTracker, PendingDecision};
@@ -56,6 +56,10 @@ pub(crate) trait Backend: PolicyLookup + Debug + Send + Sync + 'static {
 
     /// Counts a request or connection that was rejected because a limit was reached.
     fn record_overload(&self);
+
+    /// Adds to this node's recent denials what a frontend has denied by a peek or a charge. The
+    /// key's owner records neither.
+    fn record_denial(&self, check: &CheckRequest<'_>, decision: &WireDecision);
 }
 
 /// What a frontend may look up in the active policies.

@@ -9,7 +9,7 @@ use ratelimit_cluster::proxy::{BoxedTask, CommandResponse, DeferredCheck, Deferr
 use ratelimit_core::policy::address::Ipv6Prefix;
 use ratelimit_core::policy::descriptors::DescriptorRules;
 use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse};
-use ratelimit_core::protocol::client::{CheckRequest, PolicyRef, RequestBody};
+use ratelimit_core::protocol::client::{CheckRequest, PolicyRef, RequestBody, WireDecision};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::hello::Welcome;
 use ratelimit_core::protocol::provisional::NeededCommit;
@@ -77,6 +77,10 @@ impl Backend for CriticalBackend {
 
     fn record_overload(&self) {
         critical(|| self.0.record_overload());
+    }
+
+    fn record_denial(&self, check: &CheckRequest<'_>, decision: &WireDecision) {
+        critical(|| self.0.record_denial(check, decision));
     }
 }
 

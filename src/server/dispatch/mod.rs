@@ -34,7 +34,7 @@ use ratelimit_core::api::{
 use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse};
 use ratelimit_core::protocol::batch::CheckKind;
 use ratelimit_core::protocol::call::{AdminCall, CallError};
-use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody};
+use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::hello::{VERSIONS, Welcome};
 use ratelimit_core::runtime::containment::{Contained, Mutex};
@@ -173,6 +173,11 @@ impl Dispatcher {
 
     pub(crate) fn policies(&self) -> &dyn PolicyLookup {
         self.backend()
+    }
+
+    /// See [`Backend::record_denial`].
+    pub(crate) fn record_denial(&self, check: &CheckRequest<'_>, decision: &WireDecision) {
+        self.backend().record_denial(check, decision);
     }
 
     pub(crate) fn admission(&self) -> &Admission {

@@ -12,7 +12,7 @@ use ratelimit_cluster::proxy::{
 use ratelimit_core::policy::address::Ipv6Prefix;
 use ratelimit_core::policy::descriptors::DescriptorRules;
 use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse};
-use ratelimit_core::protocol::client::{CheckRequest, PolicyRef, RequestBody};
+use ratelimit_core::protocol::client::{CheckRequest, PolicyRef, RequestBody, WireDecision};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::hello::Welcome;
 use ratelimit_core::types::SLOT_COUNT;
@@ -125,5 +125,9 @@ impl Backend for NodeBackend {
 
     fn record_overload(&self) {
         self.engine.counters().record_overload();
+    }
+
+    fn record_denial(&self, check: &CheckRequest<'_>, decision: &WireDecision) {
+        self.engine.record_denial(check, decision);
     }
 }

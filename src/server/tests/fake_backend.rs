@@ -404,6 +404,8 @@ impl Backend for FakeBackend {
     fn record_overload(&self) {
         *self.overloads.lock() += 1;
     }
+
+    fn record_denial(&self, _: &CheckRequest<'_>, _: &WireDecision) {}
 }
 
 impl GrantTracker for FakeBackend {

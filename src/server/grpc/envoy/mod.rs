@@ -198,6 +198,11 @@ impl EnvoyService {
 
         // Step 1: descriptors with their own hits.
         let reported = join_all(reports.iter().map(|check| self.report(check, deadline))).await;
+        for (check, result) in reports.iter().zip(&reported) {
+            if let Ok(decision) = result {
+                self.dispatcher.record_denial(&check.request(), decision);
+            }
+        }
         let denied_early =
             actions.contains(&DescriptorAction::Blocked) || reported.iter().any(is_over_limit);
 

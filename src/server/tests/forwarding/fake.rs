@@ -375,6 +375,8 @@ impl Backend for RouterBackend {
     fn set_open_connections(&self, _open: usize) {}
 
     fn record_overload(&self) {}
+
+    fn record_denial(&self, _: &CheckRequest<'_>, _: &WireDecision) {}
 }
 
 impl GrantTracker for FakeLimiter {

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use ratelimit_core::policy::KeyOverride;
-use ratelimit_core::protocol::call::key;
+use ratelimit_core::policy::{DenialCause, KeyOverride};
+use ratelimit_core::protocol::call::{admin, key};
 use ratelimit_core::protocol::client::{PolicyKey, RequestBody};
 
 use super::{assert_steps, call};
@@ -87,6 +87,28 @@ async fn reported_hits_count_in_full_in_every_limit_but_a_token_bucket_caps_its_
     assert_eq!(used(&node, "tokens", "a").await, [50_000, 50_000]);
     assert_eq!(used(&node, "tokens", "b").await, [2400, 2400]);
     assert_eq!(used(&node, "bucket", "a").await, [4 * 24]);
+}
+
+#[tokio::test]
+async fn a_descriptor_with_its_own_hits_that_is_over_the_limit_is_a_recent_denial() {
+    let node = TestNode::start(LIMITS).await;
+    assert_steps(
+        &node,
+        &[
+            (&["tokens=a hits:800"], 0, "OK: ok 200/1000 HOUR"),
+            (&["tokens=a hits:0"], 0, "OK: ok 200/1000 HOUR"),
+            (&["tokens=a hits:800"], 0, "OVER: over 0/1000 HOUR"),
+            (&["tokens=a hits:0"], 0, "OVER: over 0/1000 HOUR"),
+        ],
+    )
+    .await;
+
+    let dispatcher = node.dispatcher();
+    let record = dispatcher.call_node(admin::denials("tokens", "a")).await;
+    let minutes = record.unwrap().minutes;
+    let cause = DenialCause::Limit("1000/hour".parse().unwrap());
+    assert!(minutes.iter().all(|minute| minute.cause == cause));
+    assert_eq!(minutes.iter().map(|minute| minute.count).sum::<u64>(), 2);
 }
 
 #[tokio::test]
