@@ -187,11 +187,10 @@ impl ClusterMonitor {
         let mut requests = Vec::new();
         for (node, address) in &data.nodes {
             let own = own.take_if(|_| *node == data.local_node);
-            let call = call();
-            let peer = state.poller.connection(*node).cloned();
+            let request = state.poller.connection(*node).map(|peer| peer.call(call()));
             requests.push(async move {
-                let response = match peer {
-                    Some(peer) => within_peer_timeout(peer.call(call)).await,
+                let response = match request {
+                    Some(request) => within_peer_timeout(request).await,
                     None => own,
                 };
                 NodeReply {
@@ -201,8 +200,6 @@ impl ClusterMonitor {
                 }
             });
         }
-        // A node that hangs must not hold up the callers of `/v1/cluster`.
-        drop(state);
         Ok(join_all(requests).await)
     }
 
