@@ -81,19 +81,19 @@ func TestDenialCache(t *testing.T) {
 		return d.Allowed
 	})
 
-	disabled := newClient(t, cluster.Endpoints, ratelimit.WithDenialCacheSize(0))
+	disabled := newClient(t, cluster.Endpoints)
 	for range 4 {
 		deny(client, newKey())
 		deny(disabled, key)
 		equal(t, "source", deny(client, "abuser").Source, ratelimit.SourceBlocked)
 	}
 	equal(t, "entries", client.CachedDenials(), 2)
-	equal(t, "entries when disabled", disabled.CachedDenials(), 0)
+	equal(t, "entries by default", disabled.CachedDenials(), 0)
 }
 
 func TestWait(t *testing.T) {
 	relay := newRelay(t)
-	client, key := newClient(t, relay.endpoints, ratelimit.WithDenialCacheSize(0)), newKey()
+	client, key := newClient(t, relay.endpoints), newKey()
 	ctx, cancel := context.WithTimeout(t.Context(), longTimeout)
 	defer cancel()
 	for range 2 {

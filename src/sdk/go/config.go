@@ -65,7 +65,10 @@ func WithRebalanceInterval(interval time.Duration) Option {
 func OnUnavailable(fallback Fallback) Option { return func(c *config) { c.fallback = fallback } }
 
 // WithDenialCacheSize sets how many denials the client remembers, each for at most a second.
-// The default is 10,000, and 0 disables the cache.
+// The default is 0, which disables the cache.
+//
+// The cache saves requests while a denied key keeps trying. But no node sees the denials that it
+// answers, so they are missing from the metrics, the console and the key's recent denials.
 func WithDenialCacheSize(size int) Option { return func(c *config) { c.cacheSize = size } }
 
 // WithLogger sets where failed checks and recoveries are logged. The default is [slog.Default].
@@ -78,7 +81,7 @@ func OnOutcome(callback func(Outcome)) Option { return func(c *config) { c.onOut
 
 // newConfig applies the defaults, the environment and the options, and validates the result.
 func newConfig(endpoints []string, options []Option) (config, error) {
-	cfg := config{timeout: 3 * time.Second, rebalanceInterval: time.Minute, cacheSize: 10_000}
+	cfg := config{timeout: 3 * time.Second, rebalanceInterval: time.Minute}
 	for _, option := range options {
 		option(&cfg)
 	}

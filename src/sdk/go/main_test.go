@@ -9,6 +9,7 @@ import (
 	"log"
 	"net"
 	"os"
+	"path/filepath"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -17,6 +18,7 @@ import (
 
 	"distributed-rate-limiter/ratelimit"
 	"distributed-rate-limiter/ratelimit/internal/testcluster"
+	"distributed-rate-limiter/ratelimit/ratelimittest"
 )
 
 // longTimeout is the timeout of whatever is expected to succeed, even on a busy machine.
@@ -43,6 +45,14 @@ func startCluster(t *testing.T, args ...string) *testcluster.Cluster {
 	check(t, err)
 	t.Cleanup(c.Stop)
 	return c
+}
+
+// startNode starts a node of the test's own, with the given policy file.
+func startNode(t *testing.T, policies string) *ratelimittest.Node {
+	t.Helper()
+	path := filepath.Join(t.TempDir(), "limits.toml")
+	check(t, os.WriteFile(path, []byte(policies), 0o600))
+	return ratelimittest.New(t, ratelimittest.Config{Policies: path})
 }
 
 func newClient(t *testing.T, endpoints []string, options ...ratelimit.Option) *ratelimit.Client {
@@ -101,7 +111,8 @@ func used(t *testing.T, policy, key string) uint64 {
 // newRefusedClient returns a client of endpoints on which nothing listens.
 func newRefusedClient(t *testing.T, fallback ratelimit.Fallback) *ratelimit.Client {
 	endpoints := []string{"http://127.0.0.1:1", "http://127.0.0.1:2"}
-	return newClient(t, endpoints, ratelimit.WithTimeout(10*time.Millisecond), ratelimit.OnUnavailable(fallback))
+	return newClient(t, endpoints,
+		ratelimit.WithTimeout(10*time.Millisecond), ratelimit.OnUnavailable(fallback), ratelimit.WithDenialCacheSize(1))
 }
 
 // listen serves raw connections and returns the endpoint.

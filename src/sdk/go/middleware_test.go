@@ -34,6 +34,18 @@ func get(t *testing.T, app *httptest.Server, user string) *http.Response {
 	return resp
 }
 
+// limitBy returns middleware that makes the same checks for every request.
+func limitBy(limiter ratelimit.Limiter, checks ...ratelimit.Check) ratelimit.Middleware {
+	return ratelimit.Middleware{Client: limiter, Checks: func(*http.Request) []ratelimit.Check { return checks }}
+}
+
+// call passes a request to app, without a connection.
+func call(app http.Handler) *httptest.ResponseRecorder {
+	response := httptest.NewRecorder()
+	app.ServeHTTP(response, httptest.NewRequest(http.MethodGet, "/", nil))
+	return response
+}
+
 func perUser(r *http.Request) []ratelimit.Check {
 	return []ratelimit.Check{ratelimit.NewCheck("five", r.URL.Query().Get("user"))}
 }

@@ -134,7 +134,7 @@ func TestReservationIsRenewedUntilMaxHold(t *testing.T) {
 
 func TestDenialIsCachedForASecondAndKeepsItsRetryTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		client := stubClient(t, stubDenial(time.Minute))
+		client := stubClient(t, stubDenial(time.Minute), WithDenialCacheSize(1))
 		for i, want := range []int64{30_000, 29_500, 30_000} {
 			if d, err := client.Check(t.Context(), "p", "k"); d.RetryAfter.Milliseconds() != want {
 				t.Errorf("check %d: got %+v, %v; want a retry after %d ms", i, d, err, want)
@@ -145,7 +145,7 @@ func TestDenialIsCachedForASecondAndKeepsItsRetryTime(t *testing.T) {
 }
 
 func TestConcurrencyDenialHasNoWindowAndIsNotCached(t *testing.T) {
-	client, header := stubClient(t, stubDenial(0)), http.Header{}
+	client, header := stubClient(t, stubDenial(0), WithDenialCacheSize(1)), http.Header{}
 	result, err := client.CheckAll(t.Context(), NewCheck("p", "k"))
 	result.SetHeaders(header)
 	if err != nil || header.Get("RateLimit-Policy") != `"p";q=2;qu="concurrent-requests"` || len(client.denials.entries) > 0 {

@@ -17,7 +17,7 @@ var binary = filepath.Join(testcluster.BinDir(), "ratelimitd")
 
 func TestResetClearsCountsAndCachedDenials(t *testing.T) {
 	node := ratelimittest.New(t, ratelimittest.Config{Binary: binary})
-	client := node.Client(t)
+	client := node.Client(t, ratelimit.WithDenialCacheSize(1))
 	for round := range 3 {
 		node.Reset(t)
 		for _, want := range []bool{true, false} {
