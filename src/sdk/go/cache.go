@@ -23,10 +23,10 @@ type denialCache struct {
 	keyChanges [4096]atomic.Uint64
 
 	mu      sync.Mutex
-	entries map[string]denial
+	entries map[string]cachedDenial
 }
 
-type denial struct {
+type cachedDenial struct {
 	result            AtomicDecision
 	version           uint64
 	received, expires time.Time
@@ -90,7 +90,7 @@ func (c *denialCache) put(body []byte, version uint64, sent time.Time, result At
 		}
 		delete(c.entries, key)
 	}
-	c.entries[string(body)] = denial{
+	c.entries[string(body)] = cachedDenial{
 		result:   result,
 		version:  version,
 		received: time.Now(),

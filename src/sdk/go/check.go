@@ -68,9 +68,15 @@ type Decision struct {
 	ReplenishAfter time.Duration // until more permits are available; 0 if none are used
 	RetryAfter     time.Duration // until a denied check can succeed
 	Source         Source
-	ShadowDenied   bool // allowed only because the policy is in shadow mode
+	ShadowDenied   bool  // allowed, but a shadow limit or a policy in shadow mode would have denied
+	Cause          Cause // of the denial or the would-be denial
 
 	limits []namedLimit // all of the policy's limits, if it has several
+}
+
+// hasLimit reports whether a limit took part in the decision, so that Limit and Window describe one.
+func (d Decision) hasLimit() bool {
+	return d.Source != SourceUnlimited && d.Source != SourceBlocked && d.Source != SourceDegraded
 }
 
 // An AtomicDecision answers checks that were counted all or not at all.

@@ -47,7 +47,7 @@ func New(endpoints []string, options ...Option) (*Client, error) {
 	open, startClosing := context.WithCancel(context.Background())
 	return &Client{
 		transport:    newTransport(cfg),
-		denials:      denialCache{capacity: cfg.cacheSize, entries: map[string]denial{}},
+		denials:      denialCache{capacity: cfg.cacheSize, entries: map[string]cachedDenial{}},
 		waitQueues:   newWaitQueues(maxOpenFiles()),
 		reporter:     reporter{logger: cfg.logger, onOutcome: cfg.onOutcome},
 		fallback:     cfg.fallback,

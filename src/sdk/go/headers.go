@@ -16,7 +16,7 @@ const maxHeaderInteger = 999_999_999_999_999
 // quota is one item of RateLimit-Policy and, if it decided, of RateLimit.
 type quota struct {
 	namedLimit
-	decision *Decision // nil if another limit of the policy decided
+	decision *Decision // nil if the quota has no item in RateLimit
 }
 
 // compare orders the quota that constrains most first: the denial with the longest wait, or else
@@ -35,21 +35,37 @@ func (q quota) compare(other quota) int {
 	return cmp.Or(order, cmp.Compare(q.Limit, other.Limit))
 }
 
+// quotas lists the limits of the decision's key. A blocked key has one, without permits.
+func (d Decision) quotas() []quota {
+	if d.Source == SourceBlocked && !d.Allowed {
+		return []quota{{namedLimit{Name: d.Policy}, &d}}
+	}
+	if !d.hasLimit() {
+		return nil
+	}
+	limits := d.limits
+	if len(limits) == 0 {
+		limits = []namedLimit{{d.Policy, d.Limit, milliseconds(d.Window.Milliseconds())}}
+	}
+	quotas := make([]quota, len(limits))
+	for i, limit := range limits {
+		quotas[i].namedLimit = limit
+		if limit.Limit == d.Limit && limit.Window.duration() == d.Window {
+			quotas[i].decision = &d
+		}
+	}
+	return quotas
+}
+
 // quotas lists the limits involved, but only the tightest of those that share a name.
 func (r AtomicDecision) quotas() []quota {
+	// A blocked caller cannot use the permits of its other policies, so they are not shown.
+	showsOnlyBlocks := slices.ContainsFunc(r.Decisions, Decision.isBlocked)
 	var quotas []quota
 	for _, d := range r.Decisions {
-		if d.Source == SourceUnlimited || d.Source == SourceBlocked || d.Source == SourceDegraded {
-			continue
-		}
-		limits := d.limits
-		if len(limits) == 0 {
-			limits = []namedLimit{{d.Policy, d.Limit, milliseconds(d.Window.Milliseconds())}}
-		}
-		for _, limit := range limits {
-			q := quota{namedLimit: limit}
-			if limit.Limit == d.Limit && limit.Window.duration() == d.Window {
-				q.decision = &d
+		for _, q := range d.quotas() {
+			if showsOnlyBlocks && !d.isBlocked() {
+				q.decision = nil
 			}
 			if i := slices.IndexFunc(quotas, func(other quota) bool { return other.Name == q.Name }); i >= 0 {
 				if quotas[i].compare(q) <= 0 {
@@ -64,14 +80,15 @@ func (r AtomicDecision) quotas() []quota {
 }
 
 // SetHeaders sets RateLimit-Policy, RateLimit and, for a denial, Retry-After, as a node does
-// (draft-ietf-httpapi-ratelimit-headers-10). Unlimited, blocked and degraded decisions are not listed.
+// (draft-ietf-httpapi-ratelimit-headers-10). Unlimited and degraded decisions are not listed. If a key
+// is blocked or paused, RateLimit lists only the policies that block it, with no permits remaining.
 func (r AtomicDecision) SetHeaders(header http.Header) {
 	var policies, usages []string
 	for _, q := range r.quotas() {
 		policy := fmt.Sprintf("%q;q=%d", q.Name, min(q.Limit, maxHeaderInteger))
-		if q.Window == 0 {
+		if q.Window == 0 && q.Limit > 0 {
 			policy += `;qu="concurrent-requests"`
-		} else if q.Window%1000 == 0 {
+		} else if q.Window > 0 && q.Window%1000 == 0 {
 			policy += fmt.Sprintf(";w=%d", q.Window/1000)
 		}
 		policies = append(policies, policy)
@@ -80,7 +97,11 @@ func (r AtomicDecision) SetHeaders(header http.Header) {
 			if !d.Allowed {
 				wait = d.RetryAfter
 			}
-			usages = append(usages, fmt.Sprintf("%q;r=%d;t=%s", q.Name, min(d.Remaining, maxHeaderInteger), ceilSeconds(wait)))
+			remaining := min(d.Remaining, maxHeaderInteger)
+			if d.isBlocked() {
+				remaining = 0
+			}
+			usages = append(usages, fmt.Sprintf("%q;r=%d;t=%s", q.Name, remaining, ceilSeconds(wait)))
 		}
 	}
 	if policies != nil {
@@ -99,5 +120,5 @@ func (r AtomicDecision) setRetryAfter(header http.Header) {
 }
 
 func ceilSeconds(d time.Duration) string {
-	return strconv.FormatInt(int64((d+time.Second-1)/time.Second), 10)
+	return strconv.FormatInt(ceilUnits(d, time.Second), 10)
 }

@@ -25,8 +25,8 @@ type Middleware struct {
 	OmitHeaders bool
 
 	// OnDenied writes the response to a denied request, whose headers are already set. The default
-	// is 429, or 503 if the result is [AtomicDecision.DeniedByOutage].
-	OnDenied func(http.ResponseWriter, *http.Request, AtomicDecision)
+	// is [WriteDenial], which a hook that only logs should call.
+	OnDenied func(http.ResponseWriter, *http.Request, Denial)
 
 	// OnError writes the response to a request that could not be checked. The default is 503 if
 	// [IsTemporary], 400 if [IsCallerError], and otherwise 500. It is not called if the request's
@@ -37,7 +37,7 @@ type Middleware struct {
 // Wrap returns a handler that passes allowed requests to next.
 func (m Middleware) Wrap(next http.Handler) http.Handler {
 	if m.OnDenied == nil {
-		m.OnDenied = writeDenial
+		m.OnDenied = WriteDenial
 	}
 	if m.OnError == nil {
 		m.OnError = writeError
@@ -71,7 +71,7 @@ func (m Middleware) admit(w http.ResponseWriter, r *http.Request) bool {
 		result.SetHeaders(w.Header())
 	}
 	if !result.Allowed {
-		m.OnDenied(w, r, result)
+		m.OnDenied(w, r, NewDenial(checks, result))
 	}
 	return result.Allowed
 }
@@ -119,12 +119,14 @@ func IsTemporary(err error) bool {
 	return isFull || errors.Is(err, ErrUnavailable)
 }
 
-func writeDenial(w http.ResponseWriter, _ *http.Request, result AtomicDecision) {
+// WriteDenial responds with [Denial.Message] as plain text. The status is 429, or 503 if the result
+// is [AtomicDecision.DeniedByOutage].
+func WriteDenial(w http.ResponseWriter, _ *http.Request, denial Denial) {
 	status := http.StatusTooManyRequests
-	if result.DeniedByOutage() {
+	if denial.Result.DeniedByOutage() {
 		status = http.StatusServiceUnavailable
 	}
-	writeStatus(w, status)
+	http.Error(w, denial.Message(), status)
 }
 
 func writeError(w http.ResponseWriter, _ *http.Request, err error) {

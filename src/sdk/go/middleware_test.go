@@ -150,7 +150,7 @@ func TestApplicationShapesTheResponse(t *testing.T) {
 			}
 			return nil
 		},
-		OnDenied: func(w http.ResponseWriter, _ *http.Request, _ ratelimit.AtomicDecision) {
+		OnDenied: func(w http.ResponseWriter, _ *http.Request, _ ratelimit.Denial) {
 			w.WriteHeader(http.StatusForbidden)
 		},
 		OnError: func(w http.ResponseWriter, _ *http.Request, err error) {

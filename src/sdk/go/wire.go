@@ -88,6 +88,7 @@ type answer struct {
 		ReplenishAfter milliseconds `json:"replenish_after_ms"`
 		Source         Source       `json:"source"`
 		ShadowDenied   bool         `json:"shadow_denied"`
+		Cause          Cause        `json:"cause"`
 		Limits         []namedLimit `json:"limits"`
 	} `json:"decisions"`
 }
@@ -116,6 +117,7 @@ func (a *answer) result(r *response, checks int) (AtomicDecision, *Error) {
 			ReplenishAfter: d.ReplenishAfter.duration(),
 			Source:         d.Source,
 			ShadowDenied:   d.ShadowDenied,
+			Cause:          d.Cause,
 			limits:         d.Limits,
 		}
 	}

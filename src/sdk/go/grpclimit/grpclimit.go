@@ -29,8 +29,8 @@ type Interceptor struct {
 	OmitHeaders bool
 
 	// OnDenied returns the error of a denied call, or nil to let it proceed. The default is
-	// ResourceExhausted, or Unavailable if the result is DeniedByOutage, with a RetryInfo detail.
-	OnDenied func(context.Context, ratelimit.AtomicDecision) error
+	// [DenialError], which a hook that only logs must return.
+	OnDenied func(context.Context, ratelimit.Denial) error
 
 	// OnError returns the error of a call that could not be checked, or nil to let it proceed. The
 	// default is Unavailable if [ratelimit.IsTemporary] and InvalidArgument if
@@ -86,18 +86,22 @@ func (i Interceptor) admit(ctx context.Context, method string, request any) erro
 	case result.Allowed:
 		return nil
 	case i.OnDenied != nil:
-		return i.OnDenied(ctx, result)
+		return i.OnDenied(ctx, ratelimit.NewDenial(checks, result))
 	default:
-		return denialStatus(result)
+		return DenialError(ratelimit.NewDenial(checks, result))
 	}
 }
 
-func denialStatus(result ratelimit.AtomicDecision) error {
-	s := status.New(codes.ResourceExhausted, "rate limit exceeded")
-	if result.DeniedByOutage() {
-		s = status.New(codes.Unavailable, "rate limiter unavailable")
+// DenialError returns a status with [ratelimit.Denial.Message] and a RetryInfo detail. The code is
+// ResourceExhausted, or Unavailable if the result is DeniedByOutage.
+func DenialError(denial ratelimit.Denial) error {
+	code := codes.ResourceExhausted
+	if denial.Result.DeniedByOutage() {
+		code = codes.Unavailable
 	}
-	if detailed, err := s.WithDetails(&errdetails.RetryInfo{RetryDelay: durationpb.New(result.RetryAfter)}); err == nil {
+	s := status.New(code, denial.Message())
+	retryInfo := &errdetails.RetryInfo{RetryDelay: durationpb.New(denial.Result.RetryAfter)}
+	if detailed, err := s.WithDetails(retryInfo); err == nil {
 		s = detailed
 	}
 	return s.Err()

@@ -135,7 +135,7 @@ func (fullLimiter) CheckAll(context.Context, ...ratelimit.Check) (ratelimit.Atom
 
 func TestStatusCodes(t *testing.T) {
 	custom := perUser(t, "three", cluster.Endpoints, ratelimit.Fail)
-	custom.OnDenied = func(context.Context, ratelimit.AtomicDecision) error { return status.Error(codes.PermissionDenied, "") }
+	custom.OnDenied = func(context.Context, ratelimit.Denial) error { return status.Error(codes.PermissionDenied, "") }
 	custom.OnError = func(context.Context, error) error { return status.Error(codes.Unauthenticated, "") }
 	for _, c := range []struct {
 		name  string
@@ -187,6 +187,46 @@ func TestOmitHeaders(t *testing.T) {
 		if header["ratelimit"] != nil || header["ratelimit-policy"] != nil || hasRetryTime != (i == 3) {
 			t.Errorf("call %d: header = %v", i, header)
 		}
+	}
+}
+
+func TestDenialSaysWhy(t *testing.T) {
+	limit := perUser(t, "three", cluster.Endpoints, ratelimit.Fail)
+	keys := make(chan string, 10)
+	limit.OnDenied = func(_ context.Context, denial ratelimit.Denial) error {
+		keys <- denial.Key
+		return grpclimit.DenialError(denial)
+	}
+	app := serve(t, limit)
+	for range 3 {
+		unary(t, app, "eager")
+	}
+	for user, want := range map[string]string{
+		"eager":  "Rate limit exceeded: 3/hour. Retry in ",
+		"abuser": "Access is blocked. Retry in ",
+	} {
+		for kind, call := range kinds {
+			header, err := call(t, app, user)
+			if message := status.Convert(err).Message(); !strings.HasPrefix(message, want) {
+				t.Fatalf("%s, %s: got %v, want the message %q", user, kind, err, want)
+			}
+			if usage := strings.Join(header["ratelimit"], ""); !strings.HasPrefix(usage, `"three";r=0;t=`) {
+				t.Errorf("%s, %s: header = %v, want no permits", user, kind, header)
+			}
+			if key := <-keys; key != user {
+				t.Errorf("%s, %s: the hook got the key %q", user, kind, key)
+			}
+		}
+	}
+}
+
+func TestHandlersErrorHasTheHeaders(t *testing.T) {
+	app := serve(t, perUser(t, "api", cluster.Endpoints, ratelimit.Fail))
+	ctx := metadata.AppendToOutgoingContext(t.Context(), "user", "mistaken")
+	var header metadata.MD
+	_, err := app.Check(ctx, &healthpb.HealthCheckRequest{Service: "missing"}, grpc.Header(&header))
+	if status.Code(err) != codes.NotFound || header["ratelimit"] == nil {
+		t.Errorf("got %v with the header %v", err, header)
 	}
 }
 

@@ -2,10 +2,12 @@
 package main
 
 import (
+	"log/slog"
 	"net"
 	"net/http"
 	"net/http/httptest"
 	"os"
+	"strings"
 	"testing"
 	"time"
 
@@ -47,6 +49,17 @@ func TestFunctions(t *testing.T) {
 		if response.Code != want {
 			t.Errorf("%s got status %d, want %d", user, response.Code, want)
 		}
+	}
+
+	var log strings.Builder
+	limit := ratelimit.Middleware{Client: limiter, Checks: func(*http.Request) []ratelimit.Check {
+		return []ratelimit.Check{ratelimit.NewCheck("api", "blocked")}
+	}}
+	logged := logDenials(limit, slog.New(slog.NewTextHandler(&log, nil))).Wrap(http.NotFoundHandler())
+	response := httptest.NewRecorder()
+	logged.ServeHTTP(response, httptest.NewRequest("GET", "/", nil))
+	if response.Code != 429 || !strings.Contains(log.String(), "policy=api key=blocked cause=admin_block") {
+		t.Errorf("got status %d, and logged %q", response.Code, &log)
 	}
 
 	checks := []ratelimit.Check{ratelimit.NewCheck("llm", "forgetful")}
