@@ -107,8 +107,9 @@ const (
 	Concurrency   LimitType = "concurrency"    // such as "8 concurrent"
 )
 
-// A UsageReport is a key's usage of its limits, and its block.
+// A UsageReport is a key's tier, its usage of its limits, and its block.
 type UsageReport struct {
+	Tier   string  // from which the key has its limits; empty if it has none
 	Limits []Usage // one for each limit, even beneath a block; none if the limits are unlimited or blocked
 	Block  *Block  // if not nil, the key's checks are denied, however many permits remain
 }
@@ -127,4 +128,5 @@ type Usage struct {
 	Used       uint64
 	Remaining  uint64
 	ResetAfter time.Duration // until the whole limit is available again
+	ResetsAt   time.Time     // when a calendar quota's period ends, even if nothing is used; zero for other types
 }

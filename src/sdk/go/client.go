@@ -144,8 +144,8 @@ func degradedDecision(checks []Check, allowed bool) AtomicDecision {
 	return result
 }
 
-// Usage returns how much of each of its limits a key has used, and its block. It counts nothing.
-// To address an inline policy, pass its limits.
+// Usage returns how much of each of its limits a key has used, its tier and its block. It counts
+// nothing. To address an inline policy, pass its limits.
 func (c *Client) Usage(ctx context.Context, policy, key string, limits ...string) (UsageReport, error) {
 	response, err := c.transport.call(ctx, keyRequest(http.MethodGet, policy, key, limits))
 	if err != nil {

@@ -29,7 +29,7 @@ func TestResponseSaysWhyAndShowsOnlyUsablePermits(t *testing.T) {
 		login = { limits = ["1/hour", "5/day"], block_for = "1day" }
 		paused.limit = "1/hour"`)
 	admin := node.Client(t, ratelimit.WithToken(node.AdminToken))
-	check(t, admin.Block(t.Context(), "admin", "alice", time.Hour))
+	check(t, admin.Block(t.Context(), "admin", "alice", time.Hour, ratelimit.Note("a chargeback")))
 	_, err := admin.Pause(t.Context(), "paused", "alice", time.Hour)
 	check(t, err)
 

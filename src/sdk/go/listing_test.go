@@ -4,6 +4,7 @@ package ratelimit_test
 
 import (
 	"testing"
+	"time"
 
 	"distributed-rate-limiter/ratelimit"
 )
@@ -37,4 +38,29 @@ func TestListUsage(t *testing.T) {
 	for _, err = range admin.ListUsage(t.Context(), "api", ratelimit.UsageFilter{}) {
 	}
 	wantError(t, err, ratelimit.ErrInvalidRequest, "store_keys")
+}
+
+func TestUsageFollowsAnUpgradeAndADowngrade(t *testing.T) {
+	admin := newAdmin(t, cluster.Endpoints)
+	customer := newClient(t, cluster.Endpoints)
+	key := newKey()
+	usageAfter := func(change ratelimit.Override) ratelimit.UsageReport {
+		_, err := admin.SetOverride(t.Context(), change)
+		check(t, err)
+		usage, err := customer.Usage(t.Context(), "plans", key)
+		check(t, err)
+		return usage
+	}
+
+	upgraded := usageAfter(ratelimit.Override{Policy: "plans", Key: key, Tier: "monthly"})
+	equal(t, "tier", upgraded.Tier, "monthly")
+	equal(t, "the quota's reset", upgraded.Limits[0].ResetsAt.UTC().Format("02 "+time.TimeOnly), "01 00:00:00")
+	equal(t, "the quota has a reset", upgraded.Limits[0].ResetsAt.IsZero(), false)
+
+	_, err := admin.SetOverride(t.Context(), ratelimit.Override{Policy: "plans", Key: key, Tier: ""})
+	wantError(t, err, ratelimit.ErrInvalidRequest, "set Tier to NoTier")
+
+	downgraded := usageAfter(ratelimit.Override{Policy: "plans", Key: key, Tier: ratelimit.NoTier})
+	equal(t, "tier", downgraded.Tier, "")
+	equal(t, "the window has a reset", !downgraded.Limits[0].ResetsAt.IsZero(), false)
 }

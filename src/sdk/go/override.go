@@ -30,10 +30,11 @@ const AnyLayer OverrideLayer = ""
 type Override struct {
 	Policy, Key string
 	Limits      []string      // such as "600/min"
-	Tier        string        // one of the policy's tiers
+	Tier        string        // one of the policy's tiers, or [NoTier] to clear it
 	ExpiresIn   time.Duration // the time until it is lifted, or 0 to keep it
 	ResetDay    int           // when calendar-month quotas reset: 1 to 31
 	Timezone    string        // the IANA time zone of calendar quotas, such as "Asia/Tokyo"
+	Note        string        // why the key is blocked; only for a block, see [Note]
 
 	Layer     OverrideLayer // follows from Limits and ExpiresIn, so it need not be set
 	Automatic bool          // whether block_for or a pause has set this block; such a block cannot be set
@@ -42,6 +43,10 @@ type Override struct {
 	Clear   []OverrideField // the fields to remove
 	Literal bool            // allows a Key that looks like a range or a prefix; it is still one key
 }
+
+// NoTier, as the Tier of an [Override], downgrades a key: it clears the tier. An empty Tier leaves it
+// as it is. No tier can have this name.
+const NoTier = "(none)"
 
 // An OverrideField is a field of an [Override] that can be cleared.
 type OverrideField string
@@ -85,6 +90,7 @@ type wireOverride struct {
 	ExpiresIn milliseconds  `json:"expires_in_ms"`
 	ResetDay  int           `json:"reset_day"`
 	Timezone  string        `json:"timezone"`
+	Note      string        `json:"note"`
 	Layer     OverrideLayer `json:"layer"`
 	Automatic bool          `json:"automatic"`
 }
@@ -98,6 +104,7 @@ func (o wireOverride) override() Override {
 		ExpiresIn: o.ExpiresIn.duration(),
 		ResetDay:  o.ResetDay,
 		Timezone:  o.Timezone,
+		Note:      o.Note,
 		Layer:     o.Layer,
 		Automatic: o.Automatic,
 	}
@@ -120,7 +127,9 @@ func (o Override) patch() ([]byte, error) {
 	if len(o.Limits) > 0 {
 		fields[FieldLimits] = o.Limits
 	}
-	if o.Tier != "" {
+	if o.Tier == NoTier {
+		fields[FieldTier] = nil
+	} else if o.Tier != "" {
 		fields[FieldTier] = o.Tier
 	}
 	if o.ResetDay != 0 {
@@ -128,6 +137,9 @@ func (o Override) patch() ([]byte, error) {
 	}
 	if o.Timezone != "" {
 		fields[FieldTimezone] = o.Timezone
+	}
+	if o.Note != "" {
+		fields["note"] = o.Note
 	}
 	if o.ExpiresIn > 0 {
 		fields["expires_in_ms"] = max(o.ExpiresIn.Milliseconds(), 1)
@@ -140,6 +152,9 @@ func (o Override) patch() ([]byte, error) {
 			return nil, invalid("invalid-argument", "%s is both set and cleared; do one of them", field)
 		}
 		fields[field] = nil
+	}
+	if len(fields) == 0 {
+		return nil, invalid("invalid-argument", "the override changes nothing; set a field or, to downgrade the key, set Tier to NoTier")
 	}
 	return json.Marshal(fields)
 }
@@ -178,11 +193,22 @@ func (c *Client) SetOverride(ctx context.Context, o Override) (OverrideChange, e
 	return change, nil
 }
 
+// A BlockOption changes a call of [Client.Block].
+type BlockOption func(*Override)
+
+// Note records why a key is blocked, in up to 200 bytes without control characters. It is shown with
+// the key's overrides, and never to the callers that the block denies.
+func Note(note string) BlockOption { return func(o *Override) { o.Note = note } }
+
 // Block denies everything, on top of the key's other layers, for duration or, if that is 0,
 // until [Client.Unblock]. It needs an admin token. A range or a prefix is refused. If that text
 // really is the key, call [Client.SetOverride] with the limit "blocked" and Literal.
-func (c *Client) Block(ctx context.Context, policy, key string, duration time.Duration) error {
-	_, err := c.SetOverride(ctx, Override{Policy: policy, Key: key, Limits: []string{"blocked"}, ExpiresIn: duration})
+func (c *Client) Block(ctx context.Context, policy, key string, duration time.Duration, options ...BlockOption) error {
+	block := Override{Policy: policy, Key: key, Limits: []string{"blocked"}, ExpiresIn: duration}
+	for _, option := range options {
+		option(&block)
+	}
+	_, err := c.SetOverride(ctx, block)
 	return err
 }
 

@@ -140,6 +140,7 @@ type wireUsage struct {
 	Used       uint64       `json:"used"`
 	Remaining  uint64       `json:"remaining"`
 	ResetAfter milliseconds `json:"reset_after_ms"`
+	ResetsAt   *int64       `json:"resets_at_ms"`
 }
 
 type wireBlock struct {
@@ -156,19 +157,30 @@ func blockOf(b *wireBlock) *Block {
 
 func decodeUsage(r *response) (UsageReport, error) {
 	var body struct {
+		Tier   string      `json:"tier"`
 		Limits []wireUsage `json:"limits"`
 		Block  *wireBlock  `json:"block"`
 	}
 	if json.Unmarshal(r.body, &body) != nil || body.Limits == nil {
 		return UsageReport{}, r.garbage()
 	}
-	return UsageReport{Limits: usageOf(body.Limits), Block: blockOf(body.Block)}, nil
+	return UsageReport{Tier: body.Tier, Limits: usageOf(body.Limits), Block: blockOf(body.Block)}, nil
 }
 
 func usageOf(limits []wireUsage) []Usage {
 	usage := make([]Usage, len(limits))
 	for i, l := range limits {
-		usage[i] = Usage{l.Type, l.Limit, l.Window.duration(), l.Used, l.Remaining, l.ResetAfter.duration()}
+		usage[i] = Usage{
+			Type:       l.Type,
+			Limit:      l.Limit,
+			Window:     l.Window.duration(),
+			Used:       l.Used,
+			Remaining:  l.Remaining,
+			ResetAfter: l.ResetAfter.duration(),
+		}
+		if l.ResetsAt != nil {
+			usage[i].ResetsAt = time.UnixMilli(*l.ResetsAt)
+		}
 	}
 	return usage
 }

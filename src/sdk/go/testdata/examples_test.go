@@ -37,6 +37,8 @@ func TestFunctions(t *testing.T) {
 	check(err)
 	defer admin.Close()
 	check(administer(t.Context(), admin))
+	check(downgrade(t.Context(), admin, "customer"))
+	check(printUsage(t.Context(), limiter, "customer"))
 	check(admin.SetUsage(t.Context(), "llm", "heavy", 0, 1_500_000, ratelimit.KeepUsage))
 	check(printHeavyUsers(t.Context(), admin))
 
