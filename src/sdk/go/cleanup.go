@@ -31,6 +31,13 @@ func (c *cleanups) start(work func()) {
 	}()
 }
 
+// run is like start, but waits for work and returns its error.
+func (c *cleanups) run(work func() error) error {
+	done := make(chan error)
+	c.start(func() { done <- work() })
+	return <-done
+}
+
 func (c *cleanups) finish() {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -57,9 +57,9 @@ func New(endpoints []string, options ...Option) (*Client, error) {
 	}, nil
 }
 
-// Close waits for reservations that are being settled or cancelled, for at most 10 s or the client's
-// timeout, whichever is longer. From then on, calls fail with [ErrClosed]. Reservations that are
-// still open expire after their time to live. Waiters fail at once.
+// Close waits for charges, and for reservations that are being settled or cancelled, for at most 10 s
+// or the client's timeout, whichever is longer. From then on, calls fail with [ErrClosed].
+// Reservations that are still open expire after their time to live. Waiters fail at once.
 func (c *Client) Close() {
 	c.startClosing()
 	c.cleanups.wait(c.background.timeout)

@@ -74,8 +74,8 @@ func WithDenialCacheSize(size int) Option { return func(c *config) { c.cacheSize
 // WithLogger sets where failed checks and recoveries are logged. The default is [slog.Default].
 func WithLogger(logger *slog.Logger) Option { return func(c *config) { c.logger = logger } }
 
-// OnOutcome sets a callback for the application's metrics. It runs once for each check, atomic check
-// and reservation, on the caller's goroutine, so it must be quick and safe for concurrent use.
+// OnOutcome sets a callback for the application's metrics. It runs once for each check, atomic check,
+// reservation and charge, on the caller's goroutine, so it must be quick and safe for concurrent use.
 // If it panics, the call still returns its result.
 func OnOutcome(callback func(Outcome)) Option { return func(c *config) { c.onOutcome = callback } }
 

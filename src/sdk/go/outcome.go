@@ -20,6 +20,7 @@ const (
 	OperationCheckAll Operation = "check_all" // CheckAll, which the middleware uses
 	OperationReserve  Operation = "reserve"   // Reserve
 	OperationWait     Operation = "wait"      // Wait, WaitAll, and Reserve with MaxWait
+	OperationCharge   Operation = "charge"    // Charge and ChargeAll, whose result is never ResultDenied
 )
 
 // A Result says what a call returned.
@@ -68,7 +69,7 @@ func (r *reporter) report(operation Operation, checks []Check, start time.Time, 
 		if failure.Code != "cancelled" && !IsCallerError(failure) {
 			r.checkFailed(start, failure, checks)
 		}
-	} else if result.hasSource(SourceOwner) || result.hasSource(SourceForwarded) {
+	} else if operation == OperationCharge || result.hasSource(SourceOwner) || result.hasSource(SourceForwarded) {
 		r.outages.logRecovery(r.log(), start, checks)
 		r.rejections.logRecovery(r.log(), start, checks)
 	}

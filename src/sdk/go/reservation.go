@@ -329,13 +329,11 @@ func (r *Reservation) end(req request) error {
 		return nil
 	}
 	req.ignoreBreakers = true // the last one may open in the meantime
-	done := make(chan error)
-	c.cleanups.start(func() {
+	return c.cleanups.run(func() error {
 		err := c.release(req, r.checks)
 		if errors.Is(err, ErrUnavailable) {
 			c.releaseInBackground(req, r.checks)
 		}
-		done <- err
+		return err
 	})
-	return <-done
 }

@@ -46,3 +46,13 @@ func TestReserveAndSettleSurviveLostResponses(t *testing.T) {
 	equal(t, "requests", relay.count("POST /v1/reservations"), 4)
 	equal(t, "used", used(t, "tokens", key), 7)
 }
+
+func TestChargeWithACancelledContext(t *testing.T) {
+	key := newKey()
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	charge, err := newClient(t, cluster.Endpoints).Charge(ctx, "tokens", key, ratelimit.Cost(1500))
+	check(t, err)
+	equal(t, "within the limit", charge.WithinLimit, false)
+	equal(t, "used", used(t, "tokens", key), 1500)
+}

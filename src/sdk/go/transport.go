@@ -18,7 +18,7 @@ type transport struct {
 }
 
 type callOptions struct {
-	atMostOnce     bool          // repeating the request could undo somebody else's later change
+	atMostOnce     bool          // repeating the request could count twice, or undo somebody else's later change
 	ignoreBreakers bool          // try even if all are open, to keep or release a reservation
 	timeout        time.Duration // 0 for the client's
 	waitUntil      time.Time     // the end of a waiter's wait, on top of which the timeout comes

@@ -31,6 +31,7 @@ func TestFunctions(t *testing.T) {
 	check(err)
 	defer limiter.Close()
 	check(generate(t.Context(), limiter, "customer"))
+	check(upload(t.Context(), limiter, "alice", strings.NewReader("a file")))
 	check(crawl(t.Context(), limiter, "example.com"))
 
 	admin, err := ratelimit.New(nil, ratelimit.WithTimeout(time.Minute), ratelimit.WithToken(os.Getenv("ADMIN_TOKEN")))
