@@ -27,6 +27,7 @@ const defaultRetryAfter = time.Second
 type Client struct {
 	transport  *transport
 	denials    denialCache
+	policies   knownPolicies
 	waitQueues *waitQueues
 	reporter   reporter
 	cleanups   cleanups
@@ -103,11 +104,16 @@ func (c *Client) check(ctx context.Context, checks []Check) (AtomicDecision, err
 	return result, err
 }
 
-// decide calls ask, applies the fallback to its error, and reports the outcome. It turns the denial
-// of a waiter into an error.
+// decide calls ask, and concludes the call with its answer.
 func (c *Client) decide(operation Operation, checks []Check, ask func() (AtomicDecision, error)) (AtomicDecision, error) {
 	start := time.Now()
 	result, cause := ask()
+	return c.conclude(operation, checks, start, result, cause)
+}
+
+// conclude applies the fallback to cause, which is the call's error if any, and reports the outcome.
+// It turns the denial of a waiter into an error.
+func (c *Client) conclude(operation Operation, checks []Check, start time.Time, result AtomicDecision, cause error) (AtomicDecision, error) {
 	err := cause
 	if c.fallbackCovers(cause) {
 		result = degradedDecision(checks, c.fallback == Allow)

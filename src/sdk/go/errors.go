@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"slices"
 	"strings"
 	"time"
 )
@@ -117,6 +118,12 @@ func transportError(code, detail string, wasSent bool) *Error {
 		wasNotSent:         !wasSent,
 		isTransportFailure: true,
 	}
+}
+
+// hasCode reports whether err is an [Error] with one of codes.
+func hasCode(err error, codes ...string) bool {
+	var e *Error
+	return errors.As(err, &e) && slices.Contains(codes, e.Code)
 }
 
 // mayHaveCounted reports whether err is that of a call that may have changed something.

@@ -24,6 +24,7 @@ func TestFloodOfADeniedKeyIsDeniedAndCountedInFull(t *testing.T) {
 		granted int
 	}{
 		"over its limit": {`["3/hour"]`, 3},
+		"reserving":      {`["3/hour", "1000 concurrent"]`, 3},
 		"blocked":        {`["blocked"]`, 0},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -1,19 +1,16 @@
 package ratelimit
 
 import (
-	"context"
 	"errors"
 	"net"
 	"net/http"
 	"strings"
 )
 
-// A Limiter is what middleware needs of a [Client], so that a test can substitute a stub.
-type Limiter interface {
-	CheckAll(ctx context.Context, checks ...Check) (AtomicDecision, error)
-}
-
 // Middleware limits HTTP requests, including WebSocket handshakes, and sets the RateLimit headers.
+//
+// Under a concurrency limit, a request holds a permit until its handler returns or panics, even if
+// the caller hangs up earlier. A WebSocket also holds it until its connection is closed.
 type Middleware struct {
 	Client Limiter
 
@@ -43,28 +40,36 @@ func (m Middleware) Wrap(next http.Handler) http.Handler {
 		m.OnError = writeError
 	}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if m.admit(w, r) {
-			next.ServeHTTP(w, r)
+		admission := m.admit(w, r)
+		if !admission.Allowed {
+			return
 		}
+		if admission.reservation != nil && mayUpgrade(r) {
+			serveUpgrade(next, w, r, admission)
+			return
+		}
+		defer admission.Release()
+		next.ServeHTTP(w, r)
 	})
 }
 
-// admit reports whether r may proceed, and otherwise responds to it.
-func (m Middleware) admit(w http.ResponseWriter, r *http.Request) bool {
+// admit decides r, and responds to it unless it is allowed.
+func (m Middleware) admit(w http.ResponseWriter, r *http.Request) Admission {
 	checks := m.Checks(r)
 	if len(checks) == 0 {
-		return true
+		return Admission{AtomicDecision: AtomicDecision{Allowed: true}}
 	}
-	result, err := m.Client.CheckAll(r.Context(), checks...)
+	admission, err := m.Client.Admit(r.Context(), checks...)
 	if err != nil {
 		if r.Context().Err() != nil {
 			writeStatus(w, http.StatusServiceUnavailable)
 		} else {
 			m.OnError(w, r, err)
 		}
-		return false
+		return Admission{}
 	}
 
+	result := admission.AtomicDecision
 	if m.OmitHeaders {
 		result.setRetryAfter(w.Header())
 	} else {
@@ -73,7 +78,7 @@ func (m Middleware) admit(w http.ResponseWriter, r *http.Request) bool {
 	if !result.Allowed {
 		m.OnDenied(w, r, NewDenial(checks, result))
 	}
-	return result.Allowed
+	return admission
 }
 
 // RemoteIP returns the address of the request's peer, for use as a key. Behind a proxy, that is
@@ -107,15 +112,13 @@ func withoutPort(address string) string {
 // IsCallerError reports whether err is due to a key or a cost. These usually come from the
 // incoming request, unlike policy names and credentials.
 func IsCallerError(err error) bool {
-	var e *Error
-	return errors.As(err, &e) && (e.Code == "key-empty" || e.Code == "key-too-long" || e.Code == "key-not-utf8" || e.Code == "cost-above-limit")
+	return hasCode(err, "key-empty", "key-too-long", "key-not-utf8", "cost-above-limit")
 }
 
 // IsTemporary reports whether the same call may succeed later: err is an outage, or the nodes have
 // no room for a new key or another waiter.
 func IsTemporary(err error) bool {
-	var e *Error
-	isFull := errors.As(err, &e) && (e.Code == "new-key-refused" || e.Code == "queue-full")
+	isFull := hasCode(err, "new-key-refused", "queue-full")
 	return isFull || errors.Is(err, ErrUnavailable)
 }
 

@@ -213,8 +213,9 @@ func TestLimitPerRequestWithoutHeaders(t *testing.T) {
 // A fixedLimiter always gives the same decision.
 type fixedLimiter ratelimit.Decision
 
-func (f fixedLimiter) CheckAll(context.Context, ...ratelimit.Check) (ratelimit.AtomicDecision, error) {
-	return ratelimit.AtomicDecision{Allowed: f.Allowed, Decisions: []ratelimit.Decision{ratelimit.Decision(f)}}, nil
+func (f fixedLimiter) Admit(context.Context, ...ratelimit.Check) (ratelimit.Admission, error) {
+	result := ratelimit.AtomicDecision{Allowed: f.Allowed, Decisions: []ratelimit.Decision{ratelimit.Decision(f)}}
+	return ratelimit.Admission{AtomicDecision: result}, nil
 }
 
 func TestHeaderHasTheTimeUntilMorePermits(t *testing.T) {
@@ -236,8 +237,8 @@ func TestForwardedIPCountsFromTheRight(t *testing.T) {
 // A fullLimiter has no room for any key.
 type fullLimiter struct{}
 
-func (fullLimiter) CheckAll(context.Context, ...ratelimit.Check) (ratelimit.AtomicDecision, error) {
-	return ratelimit.AtomicDecision{}, &ratelimit.Error{Code: "new-key-refused"}
+func (fullLimiter) Admit(context.Context, ...ratelimit.Check) (ratelimit.Admission, error) {
+	return ratelimit.Admission{}, &ratelimit.Error{Code: "new-key-refused"}
 }
 
 func TestRefusedNewKeyGets503(t *testing.T) {

@@ -17,8 +17,8 @@ type Operation string
 
 const (
 	OperationCheck    Operation = "check"     // Check
-	OperationCheckAll Operation = "check_all" // CheckAll, which the middleware uses
-	OperationReserve  Operation = "reserve"   // Reserve
+	OperationCheckAll Operation = "check_all" // CheckAll, and Admit if it checks
+	OperationReserve  Operation = "reserve"   // Reserve, and Admit if it reserves
 	OperationWait     Operation = "wait"      // Wait, WaitAll, and Reserve with MaxWait
 	OperationCharge   Operation = "charge"    // Charge and ChargeAll, whose result is never ResultDenied
 )
@@ -121,6 +121,15 @@ func (r *reporter) cleanupFinished(start time.Time, err error, checks []Check) {
 		r.outages.logFailure(r.log(), "rate limiter check failed: "+problem, start, failure, checks)
 	} else {
 		r.reservations.logFailure(r.log(), "rate limiter "+problem, start, failure, checks)
+	}
+}
+
+// permitLost logs that a request of the middleware continues without its concurrency permits.
+func (r *reporter) permitLost(err error, checks []Check) {
+	var failure *Error
+	if errors.As(err, &failure) {
+		const message = "rate limiter lost the concurrency permit of a running request"
+		r.reservations.logFailure(r.log(), message, time.Now(), failure, checks)
 	}
 }
 

@@ -3,7 +3,6 @@ package ratelimit
 import (
 	"context"
 	"encoding/json"
-	"errors"
 	"iter"
 	"net/http"
 	"net/url"
@@ -221,8 +220,7 @@ func (c *Client) Unblock(ctx context.Context, policy, key string) error {
 // It needs an admin token.
 func (c *Client) Override(ctx context.Context, policy, key string, layer OverrideLayer) (Override, bool, error) {
 	response, err := c.transport.call(ctx, overrideRequest(http.MethodGet, policy, key, layer))
-	var e *Error
-	if errors.As(err, &e) && e.Code == "no-override" {
+	if hasCode(err, "no-override") {
 		return Override{}, false, nil
 	}
 	if err != nil {

@@ -13,11 +13,16 @@ import (
 	"time"
 )
 
+// defaultTTL is the time to live that a reservation asks for, unless it is given another.
+const defaultTTL = time.Minute
+
 type reserveConfig struct {
 	ttl     time.Duration
 	maxHold time.Duration
 	id      string
 	maxWait *time.Duration // nil unless the call is a waiter
+
+	logsLoss bool // nobody reads RenewalErrors
 }
 
 // A ReserveOption changes a call of [Client.Reserve].
@@ -74,33 +79,47 @@ type Reservation struct {
 // If ctx ends or the call times out while the request is in flight, the client finishes it in the
 // background and cancels the reservation.
 func (c *Client) Reserve(ctx context.Context, checks []Check, options ...ReserveOption) (*Reservation, error) {
-	cfg := reserveConfig{ttl: time.Minute, maxHold: time.Hour}
+	cfg := reserveConfig{ttl: defaultTTL, maxHold: time.Hour}
 	for _, option := range options {
 		option(&cfg)
 	}
-	r := &Reservation{client: c, checks: slices.Clone(checks)}
 	operation := OperationReserve
 	if cfg.maxWait != nil {
 		operation = OperationWait
 	}
-	ttlStart := time.Now()
-	result, err := c.decide(operation, checks, func() (AtomicDecision, error) {
-		reply := c.reserve(ctx, r.checks, cfg)
-		if !reply.renewedAt.IsZero() {
-			ttlStart = reply.renewedAt
-		}
-		r.path = reply.path
-		return reply.result, reply.err
-	})
+	start := time.Now()
+	r, cause := c.openReservation(ctx, checks, cfg)
+	result, err := c.conclude(operation, checks, start, r.AtomicDecision, cause)
 	if err != nil {
 		return nil, err
 	}
-
 	r.AtomicDecision = result
+	return r, nil
+}
+
+// openReservation reserves and starts renewing. With an error, it returns a reservation that holds nothing.
+func (c *Client) openReservation(ctx context.Context, checks []Check, cfg reserveConfig) (*Reservation, error) {
+	r := &Reservation{client: c, checks: slices.Clone(checks)}
+	ttlStart := time.Now()
+	reply := c.reserve(ctx, r.checks, cfg)
+	if reply.err != nil {
+		return r, reply.err
+	}
+	if !reply.renewedAt.IsZero() {
+		ttlStart = reply.renewedAt
+	}
+
+	r.AtomicDecision = reply.result
+	r.path = reply.path
 	if r.path != "" {
 		r.renewalErrors = make(chan error, 1)
 		ctx, r.stopRenewing = context.WithTimeout(context.Background(), cfg.maxHold)
-		go r.keepOpen(ctx, ttlStart, cfg.ttl.Truncate(time.Millisecond))
+		go func() {
+			loss := r.keepOpen(ctx, ttlStart, cfg.ttl.Truncate(time.Millisecond))
+			if loss != nil && cfg.logsLoss {
+				c.reporter.permitLost(loss, r.checks)
+			}
+		}()
 	}
 	return r, nil
 }
@@ -236,8 +255,10 @@ func (c *Client) release(req request, checks []Check) error {
 }
 
 // keepOpen renews until the reservation is lost or ctx ends, whose deadline is that of [MaxHold].
+// It returns the loss, or nil if the application has ended the reservation.
+//
 // The time to live counts from before a request was sent, so the holder gives up before the node does.
-func (r *Reservation) keepOpen(ctx context.Context, sent time.Time, ttl time.Duration) {
+func (r *Reservation) keepOpen(ctx context.Context, sent time.Time, ttl time.Duration) error {
 	lifetime := ttl - ttl/10 // the rest allows for a late timer
 	deadline := sent.Add(lifetime)
 	for {
@@ -248,7 +269,7 @@ func (r *Reservation) keepOpen(ctx context.Context, sent time.Time, ttl time.Dur
 		cancel()
 		switch {
 		case r.ended.Load():
-			return
+			return nil
 		case ctx.Err() != nil:
 			err = expiredError("the reservation has reached its MaxHold and is no longer renewed; stop its work")
 		case err == nil:
@@ -263,7 +284,7 @@ func (r *Reservation) keepOpen(ctx context.Context, sent time.Time, ttl time.Dur
 		}
 		r.renewalErrors <- err
 		if errors.Is(err, ErrUnknownReservation) {
-			return
+			return err
 		}
 	}
 }

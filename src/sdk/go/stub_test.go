@@ -8,11 +8,13 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"net/http"
 	"net/http/httptrace"
 	"reflect"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -195,5 +197,67 @@ func TestShortBlockDoesNotBecomePermanent(t *testing.T) {
 	}
 	if err := client.Block(t.Context(), "p", "k", time.Microsecond); string(body) != `{"expires_in_ms":1,"limits":["blocked"]}` {
 		t.Errorf("sent %s, and got %v", body, err)
+	}
+}
+
+// stubPermits grants every reservation a concurrency permit, and answers renewals with renew.
+func stubPermits(renew func() string) stub {
+	return func(r *http.Request) string {
+		switch r.URL.Path {
+		case "/v1/check", "/v1/reservations":
+			return `{"allowed": true, "reservation": "token", "decisions": [{"policy": "p", "source": "owner", "limit": 2}]}`
+		case "/v1/reservations/token/renew":
+			return renew()
+		default:
+			return ""
+		}
+	}
+}
+
+func TestAdmissionIsRenewedForAsLongAsItsRequestRuns(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var renewals atomic.Int64
+		client := stubClient(t, stubPermits(func() string {
+			renewals.Add(1)
+			return ""
+		}))
+		admission, err := client.Admit(t.Context(), NewCheck("p", "k"))
+		if err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(2*time.Hour + time.Second)
+		admission.Release()
+		time.Sleep(time.Hour)
+		if got := renewals.Load(); got != 360 {
+			t.Errorf("got %d renewals, want one every 20 s for two hours", got)
+		}
+	})
+}
+
+func TestAdmissionLogsTheLossOfItsPermit(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var log strings.Builder
+		logger := slog.New(slog.NewTextHandler(&log, nil))
+		client := stubClient(t, stubPermits(func() string { return unknownReservation }), WithLogger(logger))
+		admission, err := client.Admit(t.Context(), NewCheck("p", "k"))
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer admission.Release()
+		time.Sleep(defaultTTL)
+		synctest.Wait()
+		if !strings.Contains(log.String(), "lost the concurrency permit") {
+			t.Errorf("logged %q", &log)
+		}
+	})
+}
+
+func TestKnownPoliciesAreBounded(t *testing.T) {
+	var policies knownPolicies
+	for i := range maxKnownPolicies + 1 {
+		policies.learn([]Decision{{Policy: fmt.Sprint(i), Source: SourceOwner, Limit: 1}}, defaultTTL)
+	}
+	if size := len(policies.entries); size == 0 || size > maxKnownPolicies {
+		t.Errorf("%d policies are known", size)
 	}
 }

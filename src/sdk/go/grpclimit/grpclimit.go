@@ -18,6 +18,9 @@ import (
 )
 
 // An Interceptor limits calls, and sends the RateLimit headers as header metadata.
+//
+// Under a concurrency limit, a call holds a permit until its handler returns or panics, even if the
+// caller cancels it earlier.
 type Interceptor struct {
 	Client ratelimit.Limiter
 
@@ -41,26 +44,35 @@ type Interceptor struct {
 
 // Unary is a [grpc.UnaryServerInterceptor].
 func (i Interceptor) Unary(ctx context.Context, request any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
-	if err := i.admit(ctx, info.FullMethod, request); err != nil {
-		return nil, err
-	}
-	return handler(ctx, request)
+	var response any
+	err := i.limit(ctx, info.FullMethod, request, func() (err error) {
+		response, err = handler(ctx, request)
+		return err
+	})
+	return response, err
 }
 
 // Stream is a [grpc.StreamServerInterceptor]. It counts the start of a stream, not its messages.
 func (i Interceptor) Stream(server any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
-	if err := i.admit(stream.Context(), info.FullMethod, nil); err != nil {
-		return err
-	}
-	return handler(server, stream)
+	return i.limit(stream.Context(), info.FullMethod, nil, func() error { return handler(server, stream) })
 }
 
-func (i Interceptor) admit(ctx context.Context, method string, request any) error {
+// limit runs handler if the call may proceed, and holds the call's permits meanwhile.
+func (i Interceptor) limit(ctx context.Context, method string, request any, handler func() error) error {
 	checks := i.Checks(ctx, method, request)
 	if len(checks) == 0 {
-		return nil
+		return handler()
 	}
-	result, err := i.Client.CheckAll(ctx, checks...)
+	admission, err := i.Client.Admit(ctx, checks...)
+	defer admission.Release()
+	if refusal := i.refusal(ctx, checks, admission.AtomicDecision, err); refusal != nil {
+		return refusal
+	}
+	return handler()
+}
+
+// refusal sets the headers for the limiter's answer, and returns the call's error, or nil to proceed.
+func (i Interceptor) refusal(ctx context.Context, checks []ratelimit.Check, result ratelimit.AtomicDecision, err error) error {
 	if ctx.Err() != nil {
 		return status.FromContextError(ctx.Err()).Err()
 	}

@@ -129,8 +129,8 @@ func TestTwoServersPassExactlyTheLimit(t *testing.T) {
 // A fullLimiter has no room for any key.
 type fullLimiter struct{}
 
-func (fullLimiter) CheckAll(context.Context, ...ratelimit.Check) (ratelimit.AtomicDecision, error) {
-	return ratelimit.AtomicDecision{}, &ratelimit.Error{Code: "new-key-refused"}
+func (fullLimiter) Admit(context.Context, ...ratelimit.Check) (ratelimit.Admission, error) {
+	return ratelimit.Admission{}, &ratelimit.Error{Code: "new-key-refused"}
 }
 
 func TestStatusCodes(t *testing.T) {
@@ -227,6 +227,71 @@ func TestHandlersErrorHasTheHeaders(t *testing.T) {
 	_, err := app.Check(ctx, &healthpb.HealthCheckRequest{Service: "missing"}, grpc.Header(&header))
 	if status.Code(err) != codes.NotFound || header["ratelimit"] == nil {
 		t.Errorf("got %v with the header %v", err, header)
+	}
+}
+
+// usedPermits returns how many permits a key of the policy "one-at-a-time" holds.
+func usedPermits(t *testing.T, limit grpclimit.Interceptor, user string) uint64 {
+	usage, err := limit.Client.(*ratelimit.Client).Usage(t.Context(), "one-at-a-time", user)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return usage.Limits[0].Used
+}
+
+func TestOpenStreamHoldsItsPermitUntilItIsCancelled(t *testing.T) {
+	limit := perUser(t, "one-at-a-time", cluster.Endpoints, ratelimit.Fail)
+	app := serve(t, limit)
+	ctx, hangUp := context.WithCancel(metadata.AppendToOutgoingContext(t.Context(), "user", "watcher"))
+	defer hangUp()
+	watch, err := app.Watch(ctx, &healthpb.HealthCheckRequest{})
+	if err == nil {
+		_, err = watch.Recv()
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	for kind, call := range kinds {
+		_, err := call(t, app, "watcher")
+		if status.Convert(err).Message() != "Rate limit exceeded: 1 concurrent. Retry in 1 second." {
+			t.Errorf("%s: got %v while the stream is open", kind, err)
+		}
+	}
+
+	hangUp()
+	// This is shorter than the time to live, which would free the permit too.
+	for deadline := time.Now().Add(30 * time.Second); usedPermits(t, limit, "watcher") > 0; time.Sleep(5 * time.Millisecond) {
+		if time.Now().After(deadline) {
+			t.Fatal("the permit was not released")
+		}
+	}
+}
+
+func TestCallHoldsItsPermitUntilItsHandlerEnds(t *testing.T) {
+	limit := perUser(t, "one-at-a-time", cluster.Endpoints, ratelimit.Fail)
+	for ending, end := range map[string]func() error{
+		"success": func() error { return nil },
+		"error":   func() error { return status.Error(codes.NotFound, "") },
+		"panic":   func() error { panic("the handler fails") },
+	} {
+		limit.Checks = func(context.Context, string, any) []ratelimit.Check {
+			return []ratelimit.Check{ratelimit.NewCheck("one-at-a-time", ending)}
+		}
+		var during uint64
+		func() {
+			defer func() { recover() }()
+			ctx, hangUp := context.WithCancel(t.Context())
+			defer hangUp()
+			limit.Unary(ctx, nil, &grpc.UnaryServerInfo{}, func(context.Context, any) (any, error) {
+				hangUp()
+				during = usedPermits(t, limit, ending)
+				return nil, end()
+			})
+		}()
+		if after := usedPermits(t, limit, ending); during != 1 || after != 0 {
+			t.Errorf("%s: %d permits were held during the call, and %d after it", ending, during, after)
+		}
 	}
 }
 
