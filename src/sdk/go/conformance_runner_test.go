@@ -30,6 +30,7 @@ type tableCase struct {
 		OnUnavailable     string `json:"on_unavailable"`
 		Timeout           millis `json:"timeout_ms"`
 		RebalanceInterval millis `json:"rebalance_interval_ms"`
+		DenialCacheSize   *int   `json:"denial_cache_size"`
 		CallbackFails     bool   `json:"callback_fails"`
 	}
 }
@@ -37,7 +38,7 @@ type tableCase struct {
 func TestConformance(t *testing.T) {
 	var cases []json.RawMessage
 	check(t, json.Unmarshal([]byte(readFile(t, testcluster.RepoPath("tests/sdk/conformance.json"))), &cases))
-	direct := newAdmin(t, cluster.Endpoints)
+	direct := newClient(t, cluster.Endpoints, ratelimit.WithToken(cluster.AdminToken), ratelimit.WithDenialCacheSize(1000))
 	for _, raw := range cases {
 		var c tableCase
 		check(t, json.Unmarshal(raw, &c))
@@ -48,6 +49,7 @@ func TestConformance(t *testing.T) {
 				client:       direct,
 				reservations: map[string]*ratelimit.Reservation{},
 				started:      map[string]startedCall{},
+				held:         map[string]func() object{},
 			}
 			if c.Client != nil {
 				t.Parallel()
@@ -67,6 +69,7 @@ type runner struct {
 	proxy        string
 	reservations map[string]*ratelimit.Reservation
 	started      map[string]startedCall
+	held         map[string]func() object // each lets a request's handler return, and yields the response
 
 	mu       sync.Mutex
 	log      string
@@ -91,22 +94,25 @@ func (r *runner) useProxy(c tableCase, raw json.RawMessage) []json.RawMessage {
 	check(r.t, json.Unmarshal(body, &setup))
 
 	fallbacks := map[string]ratelimit.Fallback{"allow": ratelimit.Allow, "deny": ratelimit.Deny}
-	r.newClient = func() *ratelimit.Client {
-		return newClient(r.t, setup.Endpoints,
-			ratelimit.WithToken(setup.Token),
-			ratelimit.WithTimeout(cmp.Or(c.Client.Timeout.duration(), longTimeout)),
-			ratelimit.WithRebalanceInterval(cmp.Or(c.Client.RebalanceInterval.duration(), time.Minute)),
-			ratelimit.WithLogger(slog.New(slog.NewTextHandler(r, nil))),
-			ratelimit.OnUnavailable(fallbacks[c.Client.OnUnavailable]),
-			ratelimit.OnOutcome(func(outcome ratelimit.Outcome) {
-				if c.Client.CallbackFails {
-					panic("the callback fails")
-				}
-				r.mu.Lock()
-				defer r.mu.Unlock()
-				r.outcomes = append(r.outcomes, outcomeObject(outcome))
-			}))
+	options := []ratelimit.Option{
+		ratelimit.WithToken(setup.Token),
+		ratelimit.WithTimeout(cmp.Or(c.Client.Timeout.duration(), longTimeout)),
+		ratelimit.WithRebalanceInterval(cmp.Or(c.Client.RebalanceInterval.duration(), time.Minute)),
+		ratelimit.WithLogger(slog.New(slog.NewTextHandler(r, nil))),
+		ratelimit.OnUnavailable(fallbacks[c.Client.OnUnavailable]),
+		ratelimit.OnOutcome(func(outcome ratelimit.Outcome) {
+			if c.Client.CallbackFails {
+				panic("the callback fails")
+			}
+			r.mu.Lock()
+			defer r.mu.Unlock()
+			r.outcomes = append(r.outcomes, outcomeObject(outcome))
+		}),
 	}
+	if size := c.Client.DenialCacheSize; size != nil {
+		options = append(options, ratelimit.WithDenialCacheSize(*size))
+	}
+	r.newClient = func() *ratelimit.Client { return newClient(r.t, setup.Endpoints, options...) }
 	r.client = r.newClient()
 	r.proxy = setup.Proxy
 	return setup.Steps
@@ -152,6 +158,10 @@ func (r *runner) run(s step, raw json.RawMessage) (result object, err error) {
 		if call.op != "settle" && call.op != "cancel" {
 			call.join()
 		}
+	case "request":
+		return r.request(s)
+	case "finish":
+		return r.held[s.Request](), nil
 	case "close":
 		r.client.Close()
 	case "reopen":
@@ -176,6 +186,33 @@ func (r *runner) start(s step) {
 	join := sync.OnceValues(func() (object, error) { return s.call(ctx, client, r.reservations) })
 	go join()
 	r.started[s.Start] = startedCall{op: s.Op, cancel: cancel, join: join}
+}
+
+// request passes a request through the middleware, whose memory of policies is in the client.
+func (r *runner) request(s step) (object, error) {
+	limit := limitBy(r.client, s.checks()...)
+	if s.Hold == "" {
+		return responseObject(call(limit.Wrap(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {})))), nil
+	}
+
+	running := make(chan struct{})
+	holding, finish := context.WithCancel(r.t.Context())
+	app := limit.Wrap(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
+		close(running)
+		<-holding.Done()
+	}))
+	responses := make(chan object, 1)
+	go func() { responses <- responseObject(call(app)) }()
+	r.held[s.Hold] = func() object {
+		finish()
+		return <-responses
+	}
+	select {
+	case <-running:
+		return nil, nil
+	case response := <-responses:
+		return nil, fmt.Errorf("the handler did not run: %v", response)
+	}
 }
 
 func (r *runner) observe(op string) (object, error) {

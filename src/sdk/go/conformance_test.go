@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"net/http/httptest"
 	"slices"
 	"strconv"
 	"strings"
@@ -39,6 +40,14 @@ func (c tableCheck) key() string {
 	return c.Key
 }
 
+// A tableTier tells null from an absent tier.
+type tableTier string
+
+func (tier *tableTier) UnmarshalJSON(data []byte) error {
+	*tier = ratelimit.NoTier // null leaves this as it is
+	return json.Unmarshal(data, (*string)(tier))
+}
+
 type millis int64
 
 func (ms millis) duration() time.Duration { return time.Duration(ms) * time.Millisecond }
@@ -52,7 +61,8 @@ type step struct {
 	Checks              []tableCheck
 	Costs               []uint64
 	Limits              []string
-	Tier, Timezone      string
+	Tier                tableTier
+	Timezone, Note      string
 	Layer               ratelimit.OverrideLayer
 	Clear               []ratelimit.OverrideField
 	Literal             bool
@@ -66,10 +76,11 @@ type step struct {
 	ResetDay            int     `json:"reset_day"`
 
 	// Control flow.
-	Start, Call string
-	Steps       []json.RawMessage
-	Times       int
-	MS          millis
+	Start, Call   string
+	Hold, Request string
+	Steps         []json.RawMessage
+	Times         int
+	MS            millis
 
 	Expect         object
 	Error          any   // a code, or true for any
@@ -95,11 +106,16 @@ func (s step) verify(got object, err error) error {
 	return nil
 }
 
-func (s step) call(ctx context.Context, client *ratelimit.Client, reservations map[string]*ratelimit.Reservation) (object, error) {
+func (s step) checks() []ratelimit.Check {
 	var checks []ratelimit.Check
 	for _, c := range s.Checks {
 		checks = append(checks, ratelimit.NewCheck(c.Policy, c.key(), c.options()...))
 	}
+	return checks
+}
+
+func (s step) call(ctx context.Context, client *ratelimit.Client, reservations map[string]*ratelimit.Reservation) (object, error) {
+	checks := s.checks()
 	expiresIn := s.ExpiresIn.duration()
 	switch s.Op {
 	case "check":
@@ -126,13 +142,27 @@ func (s step) call(ctx context.Context, client *ratelimit.Client, reservations m
 	case "check_all":
 		result, err := client.CheckAll(ctx, checks...)
 		return resultObject(result), err
+	case "charge":
+		charge, err := client.Charge(ctx, s.Policy, s.key(), s.options()...)
+		return chargeObject(charge), err
+	case "charge_all":
+		charges, err := client.ChargeAll(ctx, checks...)
+		var objects []any
+		for _, charge := range charges {
+			objects = append(objects, chargeObject(charge))
+		}
+		return object{"charges": objects}, err
 	case "usage":
 		usage, err := client.Usage(ctx, s.Policy, s.Key, s.Limit...)
 		var limits []any
 		for _, u := range usage.Limits {
-			limits = append(limits, object{"type": u.Type, "limit": u.Limit, "window_ms": u.Window.Milliseconds(), "used": u.Used, "remaining": u.Remaining})
+			limit := object{"type": u.Type, "limit": u.Limit, "window_ms": u.Window.Milliseconds(), "used": u.Used, "remaining": u.Remaining}
+			if !u.ResetsAt.IsZero() {
+				limit["resets_at_ms"] = u.ResetsAt.UnixMilli()
+			}
+			limits = append(limits, limit)
 		}
-		report := object{"limits": limits}
+		report := object{"limits": limits, "tier": nullIfEmpty(usage.Tier)}
 		if usage.Block != nil {
 			block := object{"automatic": usage.Block.Automatic}
 			if usage.Block.ExpiresIn > 0 {
@@ -181,13 +211,13 @@ func (s step) call(ctx context.Context, client *ratelimit.Client, reservations m
 		return nil, client.SetUsage(ctx, s.Policy, s.Key, used...)
 	case "set_override":
 		change, err := client.SetOverride(ctx, ratelimit.Override{
-			Policy: s.Policy, Key: s.Key, Limits: s.Limits, Tier: s.Tier,
+			Policy: s.Policy, Key: s.Key, Limits: s.Limits, Tier: string(s.Tier),
 			ExpiresIn: expiresIn, ResetDay: s.ResetDay, Timezone: s.Timezone,
 			Clear: s.Clear, Literal: s.Literal,
 		})
 		return changeObject(change), err
 	case "block":
-		return nil, client.Block(ctx, s.Policy, s.Key, expiresIn)
+		return nil, client.Block(ctx, s.Policy, s.Key, expiresIn, ratelimit.Note(s.Note))
 	case "unblock":
 		return nil, client.Unblock(ctx, s.Policy, s.Key)
 	case "get_override":
@@ -233,12 +263,9 @@ func overrideObject(o ratelimit.Override) object {
 	if o.Limits != nil {
 		fields["limits"] = o.Limits
 	}
-	if o.Tier != "" {
-		fields["tier"] = o.Tier
-	}
-	if o.Timezone != "" {
-		fields["timezone"] = o.Timezone
-	}
+	fields["tier"] = nullIfEmpty(o.Tier)
+	fields["timezone"] = nullIfEmpty(o.Timezone)
+	fields["note"] = nullIfEmpty(o.Note)
 	if o.ResetDay != 0 {
 		fields["reset_day"] = o.ResetDay
 	}
@@ -268,8 +295,37 @@ func decisionObject(d ratelimit.Decision) object {
 		"policy": d.Policy, "allowed": d.Allowed, "limit": d.Limit, "window_ms": d.Window.Milliseconds(),
 		"remaining": d.Remaining, "retry_after_ms": d.RetryAfter.Milliseconds(),
 		"replenish_after_ms": d.ReplenishAfter.Milliseconds(), "reset_after_ms": d.ResetAfter.Milliseconds(),
-		"source": d.Source, "shadow_denied": d.ShadowDenied,
+		"source": d.Source, "shadow_denied": d.ShadowDenied, "cause": causeObject(d.Cause),
 	}
+}
+
+func causeObject(cause ratelimit.Cause) any {
+	if cause == (ratelimit.Cause{}) {
+		return nil
+	}
+	return object{"type": cause.Type, "limit": nullIfEmpty(cause.Limit)}
+}
+
+func chargeObject(c ratelimit.Charge) object {
+	return object{
+		"policy": c.Policy, "within_limit": c.WithinLimit, "limit": c.Limit, "window_ms": c.Window.Milliseconds(),
+		"remaining": c.Remaining, "reset_after_ms": c.ResetAfter.Milliseconds(),
+	}
+}
+
+func responseObject(response *httptest.ResponseRecorder) object {
+	headers := object{}
+	for name, values := range response.Result().Header {
+		headers[strings.ToLower(name)] = strings.Join(values, ", ")
+	}
+	return object{"status": response.Code, "message": strings.TrimSuffix(response.Body.String(), "\n"), "headers": headers}
+}
+
+func nullIfEmpty(text string) any {
+	if text == "" {
+		return nil
+	}
+	return text
 }
 
 func outcomeObject(o ratelimit.Outcome) object {
