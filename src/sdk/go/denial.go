@@ -81,6 +81,7 @@ func (d Denial) Message() string {
 // and 121 s is "3 minutes".
 func describeWait(wait time.Duration) string {
 	const day = 24 * time.Hour
+	wait = (wait + time.Second - 1).Truncate(time.Second) // as in Retry-After
 	switch {
 	case wait <= time.Second:
 		return "1 second"

@@ -66,6 +66,7 @@ func TestMessageRoundsTheWaitUp(t *testing.T) {
 		time.Millisecond:           "1 second",
 		1001 * time.Millisecond:    "2 seconds",
 		119 * time.Second:          "119 seconds",
+		119500 * time.Millisecond:  "2 minutes",
 		2 * time.Minute:            "2 minutes",
 		121 * time.Second:          "3 minutes",
 		119 * time.Minute:          "119 minutes",
