@@ -116,9 +116,9 @@ func IsCallerError(err error) bool {
 }
 
 // IsTemporary reports whether the same call may succeed later: err is an outage, or the nodes have
-// no room for a new key or another waiter.
+// no room for a new key, another waiter or another reservation.
 func IsTemporary(err error) bool {
-	isFull := hasCode(err, "new-key-refused", "queue-full")
+	isFull := hasCode(err, "new-key-refused", "queue-full", "too-many-reservations")
 	return isFull || errors.Is(err, ErrUnavailable)
 }
 

@@ -234,16 +234,18 @@ func TestForwardedIPCountsFromTheRight(t *testing.T) {
 	}
 }
 
-// A fullLimiter has no room for any key.
-type fullLimiter struct{}
+// A fullLimiter refuses every request with this code.
+type fullLimiter string
 
-func (fullLimiter) Admit(context.Context, ...ratelimit.Check) (ratelimit.Admission, error) {
-	return ratelimit.Admission{}, &ratelimit.Error{Code: "new-key-refused"}
+func (code fullLimiter) Admit(context.Context, ...ratelimit.Check) (ratelimit.Admission, error) {
+	return ratelimit.Admission{}, &ratelimit.Error{Code: string(code)}
 }
 
-func TestRefusedNewKeyGets503(t *testing.T) {
-	app := serve(t, ratelimit.Middleware{Client: fullLimiter{}, Checks: perUser})
-	response := get(t, app, "alice")
-	equal(t, "status", response.StatusCode, http.StatusServiceUnavailable)
-	equal(t, "Retry-After", response.Header.Get("Retry-After"), "1")
+func TestLackOfRoomGets503(t *testing.T) {
+	for _, code := range []string{"new-key-refused", "too-many-reservations"} {
+		app := serve(t, ratelimit.Middleware{Client: fullLimiter(code), Checks: perUser})
+		response := get(t, app, "alice")
+		equal(t, "status for "+code, response.StatusCode, http.StatusServiceUnavailable)
+		equal(t, "Retry-After", response.Header.Get("Retry-After"), "1")
+	}
 }
