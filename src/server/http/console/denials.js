@@ -83,7 +83,7 @@ function minutes(id, label, entries, isEstimate) {
       html("td", {}, describeCause(cause)),
       html("td", { class: "number" }, format.estimate(count, isEstimate)),
     );
-  const columns = [column("Minute"), column("Cause"), column("Checks", "number")];
+  const columns = [column("Minute"), column("Cause"), column("Count", "number")];
   const attributes = { "data-id": id, class: "scroll", tabindex: 0, role: "group", "aria-label": label };
   return html("div", attributes, table(columns, entries.map(row)));
 }

@@ -70,6 +70,6 @@ function keyTable({ className, showsPolicy = false }, entries) {
       showsPolicy && html("td", {}, policy),
       html("td", { class: "number" }, format.estimate(count, estimated), bar(count / max, className)),
     );
-  const columns = [column("Key and main cause"), showsPolicy && column("Policy"), column("Checks", "number")];
+  const columns = [column("Key and main cause"), showsPolicy && column("Policy"), column("Count", "number")];
   return table(columns, entries.map(row));
 }

@@ -4,6 +4,7 @@ import { RESET, confirmAction, liftLayer, setLayer } from "./actions.js";
 import { keyPath, policyPath, request } from "./api.js";
 import { openDenials, refreshDenials } from "./denials.js";
 import { byId, copyText, html, sentence, update } from "./dom.js";
+import { clearSearch, searchPolicies } from "./key-search.js";
 import { LAYERS, describeExpiry, describeNote, describeSettings } from "./layers.js";
 import { meter } from "./meter.js";
 import { navigate } from "./router.js";
@@ -30,14 +31,18 @@ function setRole(role) {
   form.hidden = !isAdmin && role !== "client";
   update(byId("lookup-locked"), form.hidden && accessNotice(role, "Keys"));
   form.reset();
+  // Only an admin may read denials, and so search all policies for them.
+  form.elements.policy.required = !isAdmin;
+  form.elements.policy.placeholder = isAdmin ? "Any" : "";
   select(null);
 }
 
-async function open({ policy = "", key = "" }) {
+async function open({ policy = "", key = "" }, policies) {
   if (form.hidden) return;
   form.elements.policy.value = policy;
   form.elements.key.value = key;
   select(policy && key ? { policy, key } : null);
+  if (isAdmin && key && !policy) return searchPolicies(key, policies);
   if (!current) return;
   result.focus({ preventScroll: true });
   await refresh();
@@ -49,6 +54,7 @@ function select(target) {
   lastLoad += 1;
   update(result, target && [keyHeading(target), html("p", { class: "muted" }, "Loading…")]);
   update(settings, target && placeholder("Loading…"));
+  clearSearch();
   openDenials(isAdmin ? target : null);
   byId("key-details").hidden = !target || !isAdmin;
   byId("copy-link").hidden = !target;

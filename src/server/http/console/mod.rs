@@ -23,6 +23,7 @@ const FILES: &[(&str, &str, &str)] = &[
     ("/console/dialog.js", JS, include_str!("dialog.js")),
     ("/console/dom.js", JS, include_str!("dom.js")),
     ("/console/format.js", JS, include_str!("format.js")),
+    ("/console/key-search.js", JS, include_str!("key-search.js")),
     ("/console/layers.js", JS, include_str!("layers.js")),
     ("/console/listing.js", JS, include_str!("listing.js")),
     ("/console/lookup.js", JS, include_str!("lookup.js")),

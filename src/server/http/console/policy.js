@@ -6,10 +6,7 @@ import { byId, html, sentence, update } from "./dom.js";
 import { openHistory, refreshHistory, setHistoryRole } from "./policy-history.js";
 import { navigateOnSubmit, pageUrl } from "./router.js";
 import { checksChart, withTimes } from "./traffic.js";
-import { SHADOW_MODE, column, errorMessage, placeholder, shadowTag, table } from "./widgets.js";
-
-/** Stands for all inline policies, which have traffic but no settings or listed keys. */
-const INLINE = "(inline)";
+import { INLINE_POLICIES, SHADOW_MODE, column, errorMessage, placeholder, shadowTag, table } from "./widgets.js";
 
 const WOULD_BE_DENIALS = { field: "shadow_denied", label: "Would-be denials", className: "shadow-denied" };
 
@@ -37,7 +34,7 @@ export const policyPage = {
     update(byId("policy-summary"), placeholder(current ? "Loading…" : "Enter the name of a policy."));
     update(byId("trial-advice"));
 
-    const configured = current && current !== INLINE ? current : null;
+    const configured = current && current !== INLINE_POLICIES ? current : null;
     for (const id of ["policy-keys", "policy-file"]) byId(id).hidden = !configured;
     openDeniedKeys(configured);
     openHistory(configured);
@@ -56,15 +53,16 @@ async function refreshTraffic(policy) {
   if (!response.ok) return update(byId("policy-summary"), errorMessage(response.message));
 
   const detail = response.body;
+  const isConfigured = policy !== INLINE_POLICIES;
   const link = (page, label) => html("a", { href: pageUrl(page, { policy }) }, label);
   const header = html(
     "header",
     {},
     html("h3", {}, policy),
     detail.shadow && shadowTag(),
-    policy !== INLINE && html("div", { class: "links" }, link("overrides", "Its overrides"), link("usage", "Its usage")),
+    isConfigured && html("div", { class: "links" }, link("overrides", "Its overrides"), link("usage", "Its usage")),
   );
-  update(byId("policy-summary"), header, policy !== INLINE && limitTable(detail), detail.shadow && html("p", {}, SHADOW_MODE));
+  update(byId("policy-summary"), header, isConfigured && limitTable(detail), detail.shadow && html("p", {}, SHADOW_MODE));
   update(byId("trial-advice"), sentence(trialAdvice(detail)));
   chart.show(withTimes(detail.points, Date.now()));
 }

@@ -3,6 +3,9 @@
 import { html, sentence } from "./dom.js";
 import { pageUrl } from "./router.js";
 
+/** Stands for all inline policies, which have traffic but no settings or listed keys. */
+export const INLINE_POLICIES = "(inline)";
+
 /** `tone` is `good`, `warn`, `bad` or empty. */
 export const tag = (text, tone = "") => html("span", { class: `tag ${tone}` }, text);
 

@@ -1,0 +1,60 @@
+// Finds the policies that have denied a key, for somebody who knows only the key.
+
+import { keyPath, request } from "./api.js";
+import { describeCause } from "./denials.js";
+import { byId, html, update } from "./dom.js";
+import * as format from "./format.js";
+import { pageUrl } from "./router.js";
+import { INLINE_POLICIES, column, table } from "./widgets.js";
+
+const container = byId("key-search");
+
+/** Numbers the searches, so that a newer one stops the one before. */
+let lastSearch = 0;
+
+export function clearSearch() {
+  lastSearch += 1;
+  update(container);
+}
+
+/** Each request involves every node, so this sends one at a time, and does not poll. */
+export async function searchPolicies(key, policies) {
+  const thisSearch = ++lastSearch;
+  const names = policies.map(({ name }) => name).filter((name) => name !== INLINE_POLICIES);
+  const results = [];
+  show(key, results, "Searching…");
+  for (const policy of names) {
+    const response = await request(keyPath("denials", { policy, key }));
+    if (thisSearch !== lastSearch) return;
+    results.push({ policy, response });
+    show(key, results, "Searching…");
+  }
+  const extent = `These are the ${format.plural(names.length, "busiest policy", "busiest policies")}.`;
+  show(key, results, `${extent} Click one to see all of the key's denials, and since when the record is complete.`);
+}
+
+const latestMinute = ({ response }) => response.body?.denials[0]?.minute_ms ?? 0;
+
+function show(key, results, status) {
+  const row = (result) =>
+    html(
+      "tr",
+      { "data-id": result.policy },
+      html("th", { scope: "row" }, html("a", { href: pageUrl("lookup", { policy: result.policy, key }) }, result.policy)),
+      describeResult(result),
+    );
+  const rows = results.toSorted((a, b) => latestMinute(b) - latestMinute(a)).map(row);
+  const columns = [column("Policy"), column("The key's latest denials")];
+  update(container, table(columns, rows), html("p", { class: "note" }, status));
+}
+
+function describeResult(result) {
+  const { ok, body, message } = result.response;
+  if (!ok) return html("td", { class: "error" }, message);
+  if (body.denials.length === 0) return html("td", { class: "muted" }, "None on record");
+
+  const minute = latestMinute(result);
+  const latest = body.denials.filter(({ minute_ms }) => minute_ms === minute);
+  const causes = latest.map(({ cause }) => html("div", {}, describeCause(cause)));
+  return html("td", {}, causes, html("div", { class: "caption" }, format.minute(minute)));
+}
