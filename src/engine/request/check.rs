@@ -922,7 +922,9 @@ pub(crate) fn key_sample<'a>(
     check: &ResolvedCheck<'a>,
     pending: &PendingDecision,
 ) -> Option<KeySample<'a>> {
-    let denied = is_denial(pending);
+    // A would-be denial was allowed.
+    let is_allowed = pending.decision.as_ref().is_ok_and(|it| it.allowed);
+    let denied = !is_allowed && is_denial(pending);
     (denied || pending.decision.is_ok()).then_some(KeySample {
         id: check.query.id,
         policy: &check.policy.name,

@@ -86,6 +86,17 @@ async fn each_denial_is_recorded_with_its_cause() {
 }
 
 #[tokio::test]
+async fn the_most_requested_keys_count_no_would_be_denial_as_denied() {
+    let engine = open();
+    for (policy, has_denials) in [("api", true), ("new", false)] {
+        // Enough for the sampling to see the key.
+        check(&engine, policy, "alice", 5000);
+        let requested = engine.hot_keys(Some(policy)).unwrap().requested;
+        assert_eq!(requested[0].denied > 0, has_denials, "{policy}");
+    }
+}
+
+#[tokio::test]
 async fn a_block_in_the_policy_file_is_recorded_even_without_the_owner() {
     let engine = open();
     check(&engine, "api", "mallory", 1);

@@ -205,7 +205,7 @@ pub struct HotKey {
     pub key: String,
     /// The number of checks in the period.
     pub checks: u64,
-    /// How many of the checks were denials or would-be denials.
+    /// How many of the checks were denied. Would-be denials are not included.
     pub denied: u64,
 }
 extensible!(HotKey);
