@@ -1,4 +1,4 @@
-//! One policy's denials in one shard, minute by minute.
+//! One policy's denials, or its would-be denials, in one shard, minute by minute.
 //!
 //! The first keys of a minute all get an entry. Beyond them the policy counts as *flooded*, and a
 //! denial of a further key gets an entry only by chance, which shrinks as the minute fills. A key
@@ -47,7 +47,6 @@ struct Minute {
 #[derive(Debug)]
 struct Entry {
     id: u64,
-    kind: DenialKind,
     cause: DenialCause,
     count: u32,
     /// The policy and the key, with a space between them. No policy's name has a space.
@@ -120,15 +119,15 @@ impl PolicyLog {
         }
     }
 
-    /// The denials of the key `id`, oldest first.
-    pub(super) fn denials_of(&self, id: u64, now_ms: u64) -> Vec<MinuteDenials> {
+    /// The denials of the key `id`, oldest first. `kind` is what this log holds.
+    pub(super) fn denials_of(&self, id: u64, kind: DenialKind, now_ms: u64) -> Vec<MinuteDenials> {
         let mut denials = Vec::new();
         for minute in &self.minutes {
             let from_key = &minute.entries[minute.position_of(id)..];
             for entry in from_key.iter().take_while(|entry| entry.id == id) {
                 denials.push(MinuteDenials {
                     age_ms: (now_ms + MINUTE_MS).saturating_sub(minute.end_ms),
-                    kind: entry.kind,
+                    kind,
                     cause: entry.cause,
                     count: entry.count.into(),
                 });
@@ -137,18 +136,12 @@ impl PolicyLog {
         denials
     }
 
-    /// The keys with the most denials of `kind`, in the minutes that end after `since_ms`.
-    pub(super) fn most_denied(
-        &self,
-        policy: Option<&str>,
-        kind: DenialKind,
-        since_ms: u64,
-    ) -> Vec<DeniedKey> {
+    /// The keys with the most denials in the minutes that end after `since_ms`.
+    pub(super) fn most_denied(&self, policy: Option<&str>, since_ms: u64) -> Vec<DeniedKey> {
         let newest_first = self.minutes.iter().rev();
         let mut entries: Vec<&Entry> = newest_first
             .take_while(|minute| minute.end_ms > since_ms)
             .flat_map(|minute| &minute.entries)
-            .filter(|entry| entry.kind == kind)
             .filter(|entry| policy.is_none_or(|policy| entry.policy_and_key().0 == policy))
             .collect();
         entries.sort_by_key(|entry| (entry.id, entry.cause));
@@ -197,7 +190,7 @@ impl Minute {
         let position = self.position_of(id);
         let from_key = self.entries[position..].iter_mut();
         for entry in from_key.take_while(|entry| entry.id == id) {
-            if entry.kind == denial.kind && entry.cause == *denial.cause {
+            if entry.cause == *denial.cause {
                 entry.count = entry.count.saturating_add(1);
                 return Some(0);
             }
@@ -238,7 +231,6 @@ impl Entry {
         let key = name.ipv6_prefix.group(name.key);
         Self {
             id: denial.key.id,
-            kind: denial.kind,
             cause: *denial.cause,
             count: 1,
             name: [name.policy, &key].join(" ").into(),

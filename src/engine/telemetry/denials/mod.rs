@@ -9,6 +9,9 @@
 //!
 //! Whatever is left out moves the time from which that policy's record is complete.
 //!
+//! A policy's would-be denials have a log of their own, to which these rules apply separately. So a
+//! trial that would deny very many keys does not cause real denials to be sampled.
+//!
 //! Times are readings of the boot clock, which runs like the wall clock but never steps. The wall
 //! clock only says where a minute ends, so that a minute here is one on an operator's watch.
 
@@ -16,6 +19,7 @@ mod log;
 #[cfg(test)]
 mod tests;
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
 use crossbeam::utils::CachePadded;
@@ -131,14 +135,21 @@ impl DenialRecord {
         let mut shard = self.shards[key.shard()].lock();
         shard.expire(now_ms);
         let empty = PolicyLog::new(shard.complete_since_ms);
-        let log = shard.logs.get(&key.log).unwrap_or(&empty);
+        let log_of = |kind| shard.logs.get(&(key.log, kind)).unwrap_or(&empty);
+        let enforced = log_of(DenialKind::Enforced);
+        let shadow = log_of(DenialKind::Shadow);
 
-        let complete_since_ms = log.complete_since_ms().max(self.started_ms);
+        let mut minutes = enforced.denials_of(key.id, DenialKind::Enforced, now_ms);
+        minutes.extend(shadow.denials_of(key.id, DenialKind::Shadow, now_ms));
+        minutes.sort_by_key(|minute| Reverse(minute.age_ms));
+
+        // Completeness serves to rule out a denial, so missing would-be denials do not affect it.
+        let complete_since_ms = enforced.complete_since_ms().max(self.started_ms);
         let complete_for_ms = now_ms.checked_sub(complete_since_ms);
         NodeDenials {
             complete_for_ms: complete_for_ms.map(|ms| ms.min(RETENTION_MS)),
-            estimated: log.has_gaps(),
-            minutes: log.denials_of(key.id, now_ms),
+            estimated: enforced.has_gaps() || shadow.has_gaps(),
+            minutes,
             ..NodeDenials::default()
         }
     }
@@ -153,10 +164,12 @@ impl DenialRecord {
         };
         for shard in &self.shards {
             let shard = shard.lock();
-            for log in shard.logs.values() {
-                let most_denied = |kind| log.most_denied(policy, kind, since_ms);
-                keys.denied.extend(most_denied(DenialKind::Enforced));
-                keys.shadow_denied.extend(most_denied(DenialKind::Shadow));
+            for (&(_, kind), log) in &shard.logs {
+                let list = match kind {
+                    DenialKind::Enforced => &mut keys.denied,
+                    DenialKind::Shadow => &mut keys.shadow_denied,
+                };
+                list.extend(log.most_denied(policy, since_ms));
             }
         }
         keys
@@ -166,7 +179,7 @@ impl DenialRecord {
 /// The logs of all policies, for a part of their keys.
 #[derive(Debug, Default)]
 struct Shard {
-    logs: BTreeMap<u32, PolicyLog>,
+    logs: BTreeMap<(u32, DenialKind), PolicyLog>,
     /// The memory that `logs` take.
     bytes: usize,
     budget_bytes: usize,
@@ -196,7 +209,8 @@ impl Shard {
 
     #[inline]
     fn record(&mut self, denial: &Denial<'_>) {
-        let log = self.logs.entry(denial.key.log).or_insert_with(|| {
+        let log_id = (denial.key.log, denial.kind);
+        let log = self.logs.entry(log_id).or_insert_with(|| {
             let log = PolicyLog::new(self.complete_since_ms);
             self.bytes += log.bytes();
             log
@@ -215,22 +229,22 @@ impl Shard {
             let has_past = log.oldest_end_ms().is_some_and(|end| end < minute_end_ms);
             (log.has_gaps() && has_past, log.bytes())
         };
-        let ranked = self.logs.iter().map(|(&tag, log)| (rank(log), tag));
+        let ranked = self.logs.iter().map(|(&log_id, log)| (rank(log), log_id));
         let mut victims: BinaryHeap<_> = ranked.collect();
 
         let goal_bytes = self.budget_bytes - self.budget_bytes / DISPLACED_PART;
         while self.bytes > goal_bytes
-            && let Some((_, tag)) = victims.pop()
-            && let Some(log) = self.logs.get_mut(&tag)
+            && let Some((_, log_id)) = victims.pop()
+            && let Some(log) = self.logs.get_mut(&log_id)
         {
             self.bytes -= log.bytes();
             if log.oldest_end_ms().is_some() {
                 log.drop_oldest_minute();
                 self.bytes += log.bytes();
-                victims.push((rank(log), tag));
+                victims.push((rank(log), log_id));
             } else {
                 self.complete_since_ms = self.complete_since_ms.max(log.complete_since_ms());
-                self.logs.remove(&tag);
+                self.logs.remove(&log_id);
             }
         }
     }

@@ -206,6 +206,25 @@ fn a_flood_displaces_nothing_of_another_policy_and_shows_who_floods() {
 }
 
 #[test]
+fn a_flood_of_would_be_denials_leaves_the_real_ones_complete() {
+    let mut node = Node::new(BUDGET_BYTES);
+    node.has_one_shard = true;
+    for n in 0..20 * EXACT_ENTRIES {
+        node.record("api", &format!("trial-{n}"), DenialKind::Shadow, LIMIT);
+    }
+    for n in 0..20 {
+        let key = format!("user-{n}");
+        node.deny("api", &key);
+        let denials = node.look_up("api", &key);
+        assert_eq!(minutes(&denials), [(20_000, 1)]);
+        assert_eq!(denials.complete_for_ms, Some(node.uptime_ms()));
+    }
+    let hot = node.most_denied(None);
+    assert!(!hot.denied[0].estimated);
+    assert!(hot.shadow_denied[0].estimated);
+}
+
+#[test]
 fn inventing_inline_policies_claims_no_more_of_the_budget() {
     let mut node = Node::new(4 << 20);
     for _ in 0..20 {
@@ -273,13 +292,16 @@ fn assert_honest(denials: &NodeDenials, truth: &[(u64, Subject)]) {
             ages.contains(age_ms) && (subject.kind, subject.cause) == (minute.kind, minute.cause)
         });
         let actual = matching.count() as u64;
-        let is_certain = denials.complete_for_ms >= Some(minute.age_ms) || !denials.estimated;
+        let is_complete =
+            minute.kind == DenialKind::Enforced && denials.complete_for_ms >= Some(minute.age_ms);
+        let is_certain = is_complete || !denials.estimated;
         assert!(minute.count <= actual, "{minute:?}");
         assert!(minute.count == actual || !is_certain, "{minute:?}");
     }
 
     let complete = truth
         .iter()
+        .filter(|(_, subject)| subject.kind == DenialKind::Enforced)
         .filter(|(age_ms, _)| Some(*age_ms) <= denials.complete_for_ms);
     for (age_ms, subject) in complete {
         let is_recorded = denials.minutes.iter().any(|minute| {
