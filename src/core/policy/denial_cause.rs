@@ -42,15 +42,15 @@ impl DenialCause {
     }
 }
 
-/// Describes the cause to an operator, as in `limit 100/min` or `block by an admin`.
+/// Describes the cause to an operator in the console's words, as in `over the limit 100/min`.
 impl fmt::Display for DenialCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Limit(limit) => write!(f, "limit {limit}"),
-            Self::AdminBlock => f.write_str("block by an admin"),
-            Self::PolicyBlock => f.write_str("block in the policy file"),
-            Self::BlockFor => f.write_str("automatic block (block_for)"),
-            Self::Pause => f.write_str("pause"),
+            Self::Limit(limit) => write!(f, "over the limit {limit}"),
+            Self::AdminBlock => f.write_str("blocked by an admin"),
+            Self::PolicyBlock => f.write_str("blocked by the policy file"),
+            Self::BlockFor => f.write_str("blocked automatically after exceeding a limit"),
+            Self::Pause => f.write_str("paused"),
         }
     }
 }

@@ -75,12 +75,14 @@ impl CheckArgs {
 
         if decision.allowed {
             for would_be in decision.decisions.iter().filter(|one| one.shadow_denied) {
-                // A degraded decision has no cause.
-                let cause = would_be.cause.map(|cause| cause.to_string());
-                let cause = cause.as_deref().unwrap_or("on_failure");
-                output::eprint_line(&format!(
-                    "note: {cause} would deny this if it were enforced"
-                ));
+                let note = match would_be.cause {
+                    Some(cause) => format!("this is a would-be denial: {cause}"),
+                    // Only a degraded decision has no cause.
+                    None => {
+                        "the counts are unavailable; without shadow mode this would fail".into()
+                    }
+                };
+                output::eprint_line(&format!("note: {note}"));
             }
         }
         Ok(Exit::success_if(decision.allowed))

@@ -52,7 +52,7 @@ fn execute(engine: &Engine, command: &RequestBody<'_>) {
     response.into_result().unwrap();
 }
 
-/// The key's counts by cause, as in `3 limit 2/hour`. A test may run into another minute.
+/// The key's counts by cause, as in `3 over the limit 2/hour`. A test may run into another minute.
 fn recorded(engine: &Engine, policy: &str, key: &str) -> Vec<String> {
     let mut counts = BTreeMap::new();
     for minute in engine.denials(policy, key).unwrap().minutes {
@@ -73,15 +73,18 @@ async fn each_denial_is_recorded_with_its_cause() {
     let value = KeyOverride::blocked();
     execute(&engine, &RequestBody::SetOverride { target, value });
     check(&engine, "api", "alice", 1);
-    let expected = ["3 limit 2/hour", "1 block by an admin"];
+    let expected = ["3 over the limit 2/hour", "1 blocked by an admin"];
     assert_eq!(recorded(&engine, "api", "alice"), expected);
 
     check(&engine, "login", "alice", 4);
-    let expected = ["1 limit 1/hour", "2 automatic block (block_for)"];
+    let expected = [
+        "1 over the limit 1/hour",
+        "2 blocked automatically after exceeding a limit",
+    ];
     assert_eq!(recorded(&engine, "login", "alice"), expected);
 
     check(&engine, "new", "alice", 3);
-    let expected = ["2 would-be limit 1/hour"];
+    let expected = ["2 would-be over the limit 1/hour"];
     assert_eq!(recorded(&engine, "new", "alice"), expected);
 }
 
@@ -103,7 +106,7 @@ async fn a_block_in_the_policy_file_is_recorded_even_without_the_owner() {
     for key in ["mallory", "alice"] {
         drop(engine.owner_unreachable(&CheckRequest::named("api", key, 1)));
     }
-    let expected = ["2 block in the policy file"];
+    let expected = ["2 blocked by the policy file"];
     assert_eq!(recorded(&engine, "api", "mallory"), expected);
     assert_eq!(recorded(&engine, "api", "alice"), [""; 0]);
 }
@@ -127,7 +130,10 @@ async fn reservations_leases_and_excessive_costs_are_recorded_but_no_peeks_or_ch
     let check = request(1);
     execute(&engine, &RequestBody::Lease { check, want: 2 });
     decide(&engine, &[request(3)], CheckMode::Consume);
-    assert_eq!(recorded(&engine, "api", "alice"), ["3 limit 2/hour"]);
+    assert_eq!(
+        recorded(&engine, "api", "alice"),
+        ["3 over the limit 2/hour"]
+    );
 }
 
 #[tokio::test]
@@ -152,7 +158,10 @@ async fn a_waiter_is_recorded_only_when_its_call_gives_up() {
     for kind in [WaiterKind::Single, WaiterKind::Atomic] {
         assert!(wait(kind, Duration::ZERO).await);
     }
-    assert_eq!(recorded(&engine, "api", "alice"), ["2 limit 2/hour"]);
+    assert_eq!(
+        recorded(&engine, "api", "alice"),
+        ["2 over the limit 2/hour"]
+    );
 }
 
 #[tokio::test]
@@ -161,7 +170,7 @@ async fn the_addresses_of_one_network_share_their_denials() {
     check(&engine, "api", "2001:db8::1", 3);
     check(&engine, "api", "2001:db8::2", 1);
     for key in ["2001:db8::3", "2001:db8::/64"] {
-        assert_eq!(recorded(&engine, "api", key), ["2 limit 2/hour"]);
+        assert_eq!(recorded(&engine, "api", key), ["2 over the limit 2/hour"]);
         assert_eq!(engine.denials("api", key).unwrap().key, "2001:db8::/64");
     }
     let most_denied = engine.hot_keys(None).unwrap().denied;
@@ -179,7 +188,7 @@ async fn an_inline_policy_is_looked_up_by_its_full_name_and_an_unknown_one_is_an
     let target = PolicyKey { policy, key: "bob" };
     let requests = vec![CheckRequest { target, cost: 1 }; 2];
     decide(&engine, &requests, CheckMode::Consume);
-    let expected = ["1 limit 1/hour"];
+    let expected = ["1 over the limit 1/hour"];
     assert_eq!(recorded(&engine, "redis/throttle", "bob"), expected);
     assert_eq!(recorded(&engine, "http/throttle", "bob"), [""; 0]);
 

@@ -85,7 +85,7 @@ fn the_note_of_a_block_is_shown_to_admins_and_survives_an_export() {
         assert!(printed(command).contains("chargeback"), "{command}");
     }
     let denial = printed("check api acme");
-    assert!(denial.contains("block by an admin"), "{denial}");
+    assert!(denial.contains("blocked by an admin"), "{denial}");
     assert!(!denial.contains("chargeback"), "{denial}");
 
     let dir = TempDir::new().unwrap();

@@ -176,7 +176,7 @@ fn render_denied(title: &str, keys: &[DeniedKey], page: &mut Page) {
     let columns = [
         Column::left(title),
         Column::left("POLICY"),
-        Column::right("CHECKS"),
+        Column::right("DENIALS"),
         Column::left("CAUSE"),
     ];
     let rows = keys.iter().map(|hot| {
@@ -277,16 +277,16 @@ mod tests {
         let words = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
         let lines: Vec<_> = text.lines().map(words).collect();
         let expected = [
-            "MOST DENIED POLICY CHECKS CAUSE",
-            "a api ~9,000 limit 5/min",
-            "b api ~8,000 limit 5/min",
-            "eve\\n login 50 block by an admin",
+            "MOST DENIED POLICY DENIALS CAUSE",
+            "a api ~9,000 over the limit 5/min",
+            "b api ~8,000 over the limit 5/min",
+            "eve\\n login 50 blocked by an admin",
             "~ may be too low, because of a flood of denied keys",
         ];
         assert_eq!(lines[1..6], expected);
         let expected = [
-            "WOULD BE DENIED POLICY CHECKS CAUSE",
-            "bob login 2 limit 5/min",
+            "WOULD BE DENIED POLICY DENIALS CAUSE",
+            "bob login 2 over the limit 5/min",
         ];
         assert_eq!(lines[8..10], expected);
     }

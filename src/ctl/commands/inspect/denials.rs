@@ -40,7 +40,7 @@ pub(super) fn render(recent: &RecentDenials, page: &mut Page) {
 fn render_table(counts: &[DenialCount], page: &mut Page) {
     let columns = [
         Column::left("MINUTE"),
-        Column::right("CHECKS"),
+        Column::right("DENIALS"),
         Column::left("CAUSE"),
     ];
     let rows = counts.iter().map(|row| {
@@ -92,12 +92,12 @@ mod tests {
         };
         let expected = [
             "recent denials",
-            "MINUTE CHECKS CAUSE",
-            "1970-01-01 14:03 UTC 1,200 block by an admin",
+            "MINUTE DENIALS CAUSE",
+            "1970-01-01 14:03 UTC 1,200 blocked by an admin",
             "the record is complete since 1970-01-01 00:00:01 UTC",
             "would-be denials, which were allowed",
-            "MINUTE CHECKS CAUSE",
-            "1970-01-01 14:03 UTC 7 limit 30/min",
+            "MINUTE DENIALS CAUSE",
+            "1970-01-01 14:03 UTC 7 over the limit 30/min",
         ];
         assert_eq!(lines(recent), expected);
     }

@@ -67,7 +67,7 @@ function describeCoverage(completeSince) {
 function warnings({ missing_nodes, estimated }) {
   const texts = [
     missing_nodes.length > 0 && `${format.list(missing_nodes)} did not answer, so some denials may be missing.`,
-    estimated && "Many checks were denied at once, so the numbers are estimates.",
+    estimated && "The policy had thousands of different keys with denials or would-be denials in one minute, so the numbers are estimates and may be too low.",
   ].filter(Boolean);
   const paragraphs = texts.map((text) => html("p", {}, text));
   return texts.length > 0 && html("div", { "data-id": "warnings", class: "notice warn" }, html("div", {}, paragraphs));
