@@ -367,7 +367,9 @@ impl Client {
     /// # async fn example(client: Client) -> Result<(), Error> {
     /// if client.check("bytes", "user-7").await?.allowed {
     ///     let bytes_sent = send_file().await;
-    ///     client.charge("bytes", "user-7").cost(bytes_sent).await?;
+    ///     // The check has already counted one permit.
+    ///     let uncounted = bytes_sent.saturating_sub(1);
+    ///     client.charge("bytes", "user-7").cost(uncounted).await?;
     /// }
     /// # Ok(()) }
     /// ```
@@ -388,7 +390,7 @@ impl Client {
 
     /// Like [`Client::charge`], for up to
     /// [`MAX_ATOMIC_CHECKS`](ratelimit_core::api::MAX_ATOMIC_CHECKS) keys. Returns one result for
-    /// each, in order. The charges are independent: each is counted whatever becomes of the others.
+    /// each, in order. If one charge fails, the others are still counted.
     ///
     /// # Errors
     /// Those of [`Client::charge`], and [`Error::PartlyCharged`] if one charge fails while others

@@ -16,7 +16,7 @@ use super::target::OwnedTarget;
 use crate::protocol::call;
 use crate::protocol::client::{CheckRequest, WireDecision};
 
-/// A key's state after a charge. The numbers are those of its strictest limit, and include the
+/// A key's state after a charge. The numbers are those of its deciding limit, and include the
 /// charge. See `Client::charge`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
@@ -77,7 +77,7 @@ fn to_error(failure: AtomicError<Error>) -> Error {
     }
 }
 
-/// Sends each charge to its key's owner, whatever becomes of the others.
+/// Sends each charge to its key's owner. If one charge fails, the others are still counted.
 ///
 /// If the future is dropped, the charges finish in the background. Otherwise an end user could get
 /// work for free by hanging up as soon as it is done.

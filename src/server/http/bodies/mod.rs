@@ -206,7 +206,7 @@ pub(crate) struct SettleBody {
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "ChargeRequest", example = example_checks())]
 pub(crate) struct ChargeRequestBody<'a> {
-    /// Each is counted whatever becomes of the others.
+    /// If one charge fails, the others are still counted.
     #[serde(borrow, deserialize_with = "objects")]
     #[schemars(length(min = 1, max = MAX_ATOMIC_CHECKS))]
     pub(crate) checks: Vec<CheckBody<'a>>,
@@ -220,7 +220,7 @@ pub(crate) struct ChargesBody<'a> {
     pub(crate) charges: Vec<ChargeBody<'a>>,
 }
 
-/// A key's state after a charge. The numbers are those of its strictest limit, as in a decision.
+/// A key's state after a charge. The numbers are those of its deciding limit, as in a decision.
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "Charge")]
 pub(crate) struct ChargeBody<'a> {

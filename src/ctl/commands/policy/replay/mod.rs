@@ -44,8 +44,8 @@ result is an estimate: a real client might have backed off after its first denia
 timestamps are whole seconds, short windows appear stricter than they are: a one-second limit up
 to twice as strict.
 
-A shadow limit sees only the requests that the other limits allow. Those that it would deny are
-reported apart, so they are what it would change."#;
+A shadow limit sees only the requests that the other limits allow. The requests that it would deny
+are reported separately."#;
 
 /// Longer keys are truncated in the table, but not in JSON.
 const MAX_KEY_CHARS: usize = 60;
