@@ -10,7 +10,7 @@ use ratelimit_core::policy::descriptors::{
     RuleAction, ValueMatch,
 };
 use ratelimit_core::policy::{
-    CalendarPeriod, Durability, LimitError, LimitKind, LimitList, Limits, ListedLimit, MAX_LIMITS,
+    CalendarPeriod, Durability, LimitError, LimitKind, LimitList, Limits, ListedLimit,
     MAX_POLICY_NAME_BYTES, MAX_RESERVATION_TTL, MAX_WINDOW_MS, OnFailure, Policy, PolicySet,
     TimeZone, UNITS, is_policy_name,
 };
@@ -354,23 +354,13 @@ impl<'a> PolicyParser<'a> {
             .iter()
             .filter_map(|element| self.parse_limit(element, "an array of strings"))
             .collect();
-        let shadow_count = entries.iter().filter(|entry| entry.is_shadow).count();
-        let count = elements.len() - shadow_count;
-        if elements.is_empty() || count > MAX_LIMITS {
-            let key = field.key;
-            let message = format!("`{key}` must have 1 to {MAX_LIMITS} limits, not {count}");
-            self.reporter.error(&field.span, message, None);
-        }
-        if shadow_count > MAX_LIMITS {
-            let count = shadow_count;
-            self.reporter
-                .error(&field.span, LimitError::ShadowCount { count }, None);
-        }
         if entries.len() < elements.len() {
             return None;
         }
         self.warn_about_redundant(&entries, |index| &elements[index].span);
-        LimitList::new(&entries).ok()
+        LimitList::new(&entries)
+            .map_err(|error| self.reporter.error(&field.span, error, None))
+            .ok()
     }
 
     fn limits_in_string(&mut self, field: &TomlField<'a>, expected: &str) -> Option<LimitList> {

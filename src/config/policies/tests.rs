@@ -238,9 +238,9 @@ fn reports_invalid_and_redundant_limits() {
         "3:10: error: [policy.a] has both `limit` and `limits` | move all limits into `limits`",
         "3:14: error: invalid limit `2/x`: ...",
     ]);
-    assert_diagnostics("policy.a.limits = []", &["1:19: error: `limits` must have 1 to 4 limits, not 0"]);
+    assert_diagnostics("policy.a.limits = []", &["1:19: error: expected 1 to 4 limits, not 0"]);
     assert_diagnostics("policy.a.limits = [\"1/s\", \"2/min\", \"3/hour\", \"4/day\", \"5/30d\"]", &[
-        "1:19: error: `limits` must have 1 to 4 limits, not 5",
+        "1:19: error: expected 1 to 4 limits, not 5",
     ]);
     assert_diagnostics("policy.a.limits = [\"10/min\", \"20/min\"]", &[
         "1:30: warning: `20/min` has no effect because `10/min` is always reached first | remove it, or check the numbers",

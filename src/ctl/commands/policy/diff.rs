@@ -33,6 +33,8 @@ pub(super) struct PolicyChange {
     pub(super) policy: Option<String>,
     pub(super) change: ChangeKind,
     pub(super) details: Vec<String>,
+    /// The effects of the change that are easy to overlook.
+    pub(super) warnings: Vec<String>,
 }
 
 /// Returns the changes to the global settings, then those to each policy by name.
@@ -44,11 +46,13 @@ pub(super) fn diff(old: &PolicySet, new: &PolicySet) -> Vec<PolicyChange> {
             policy: None,
             change: ChangeKind::Changed,
             details,
+            warnings: Vec::new(),
         });
     }
 
     let names: BTreeSet<&String> = old.policies.keys().chain(new.policies.keys()).collect();
     for name in names {
+        let mut warnings = Vec::new();
         let (change, details) = match (old.policies.get(name), new.policies.get(name)) {
             (None, Some(new)) => (ChangeKind::Added, describe_policy(new)),
             (Some(old), None) => {
@@ -56,13 +60,19 @@ pub(super) fn diff(old: &PolicySet, new: &PolicySet) -> Vec<PolicyChange> {
                 details.push("checks against it will fail; its counts expire normally".to_owned());
                 (ChangeKind::Removed, details)
             }
-            (Some(old), Some(new)) if old != new => (ChangeKind::Changed, diff_policy(old, new)),
+            (Some(old), Some(new)) if old != new => {
+                warnings.extend(consequences(&old.limits, &new.limits));
+                warnings.extend(tier_warnings(old, new));
+                warnings.extend(enforcement_warnings(old, new));
+                (ChangeKind::Changed, diff_policy(old, new))
+            }
             _ => continue,
         };
         changes.push(PolicyChange {
             policy: Some(name.clone()),
             change,
             details,
+            warnings,
         });
     }
     changes
@@ -238,11 +248,11 @@ fn diff_policy(old: &Policy, new: &Policy) -> Vec<String> {
     let old_limits = old.limit_list();
     let new_limits = new.limit_list();
     let mut details = Vec::from_iter(diff_value("limit", &old_limits, &new_limits));
-    details.extend(consequences(&old.limits, &new.limits));
     details.extend(diff_policy_settings(old, new));
-    details.extend(diff_tiers(old, new));
+    details.extend(diff_map(&old.tier_lists(), &new.tier_lists(), |name| {
+        format!("tier {name}")
+    }));
     details.extend(diff_file_overrides(old, new));
-    details.extend(enforcement_warnings(old, new));
     details
 }
 
@@ -252,12 +262,12 @@ fn enforcement_warnings(old: &Policy, new: &Policy) -> Vec<String> {
         return Vec::new();
     }
     if new.shadow {
-        let warning = "warning: none of the policy's limits is enforced any more; to try one more \
-                       limit, keep `shadow = false` and add one like \"30/min shadow\"";
+        let warning = "none of the policy's limits is enforced any more; to try one more limit, \
+                       keep `shadow = false` and add one like \"30/min shadow\"";
         return vec![warning.to_owned()];
     }
 
-    let warn = |limit| format!("warning: {limit} is no longer enforced");
+    let warn = |limit| format!("{limit} is no longer enforced");
     let new_limits = new.limit_list();
     let mut warnings: Vec<_> = dropped_limits(&old.limits, &new_limits).map(warn).collect();
     for (name, new_limits) in new.tier_lists() {
@@ -319,22 +329,20 @@ fn diff_policy_settings(old: &Policy, new: &Policy) -> Vec<String> {
     settings.into_iter().flatten().collect()
 }
 
-fn diff_tiers(old: &Policy, new: &Policy) -> Vec<String> {
-    let mut details = diff_map(&old.tier_lists(), &new.tier_lists(), |name| {
-        format!("tier {name}")
-    });
+fn tier_warnings(old: &Policy, new: &Policy) -> Vec<String> {
+    let mut warnings = Vec::new();
     for (name, old_limits) in &old.tiers {
         match new.tiers.get(name) {
-            Some(limits) => details.extend(
+            Some(limits) => warnings.extend(
                 consequences(old_limits, limits).map(|note| format!("tier {name}: {note}")),
             ),
-            None => details.push(format!(
-                "warning: keys in tier {name} fall back to the limits in this file; \
+            None => warnings.push(format!(
+                "keys in tier {name} fall back to the limits in this file; \
                  `override export` shows them"
             )),
         }
     }
-    details
+    warnings
 }
 
 fn diff_file_overrides(old: &Policy, new: &Policy) -> Vec<String> {
@@ -367,10 +375,10 @@ fn consequences(old: &Limits, new: &Limits) -> impl Iterator<Item = String> {
 
     let notes = [
         is_longer.then_some(
-            "warning: the longer window starts with only the shorter window's counts, and forgets \
-             keys that stay idle for the shorter one",
+            "the longer window starts with only the shorter window's counts, and forgets keys \
+             that stay idle for the shorter one",
         ),
-        must_reserve.then_some("warning: plain checks will fail, because callers must now reserve"),
+        must_reserve.then_some("plain checks will fail, because callers must now reserve"),
     ];
     notes.into_iter().flatten().map(str::to_owned)
 }
@@ -401,16 +409,14 @@ mod tests {
 
     use super::*;
 
-    /// Formats each change as `kind name: detail; detail`.
+    /// Formats each change as `kind name: detail; detail; warning: warning`.
     fn changes(old: &str, new: &str) -> Vec<String> {
         let [old, new] = [old, new].map(|text| PolicyFile::parse("f", text).unwrap().value);
         let format = |change: PolicyChange| {
             let policy = change.policy.as_deref().unwrap_or("-");
-            format!(
-                "{:?} {policy}: {}",
-                change.change,
-                change.details.join("; ")
-            )
+            let mut lines = change.details;
+            lines.extend(change.warnings.iter().map(|it| format!("warning: {it}")));
+            format!("{:?} {policy}: {}", change.change, lines.join("; "))
         };
         diff(&old, &new).into_iter().map(format).collect()
     }
@@ -431,9 +437,9 @@ mod tests {
         );
         assert_eq!(
             changes(api, "[policy.api]\nlimits = [\"50/min\", \"900/hour\"]\non_failure = \"allow\""),
-            ["Changed api: limit 100/min → 50/min, 900/hour; warning: the longer window starts with \
-              only the shorter window's counts, and forgets keys that stay idle for the shorter one; \
-              on_failure deny → allow"]
+            ["Changed api: limit 100/min → 50/min, 900/hour; on_failure deny → allow; \
+              warning: the longer window starts with only the shorter window's counts, and forgets \
+              keys that stay idle for the shorter one"]
         );
         let policy = "[policy.a]\nlimit = \"1/s\"\n[policy.a.override]";
         assert_eq!(
@@ -459,7 +465,7 @@ mod tests {
             "Changed a: limit 1/s → 1/s burst 9; timezone UTC → Asia/Tokyo; block_for 1min → none; \
              max_ttl none → 5min; tier free removed: was 2/s; tier pro 9/s → 9/s, 4 concurrent; \
              warning: keys in tier free fall back to the limits in this file; `override export` \
-             shows them; tier pro: warning: plain checks will fail, because callers must now reserve",
+             shows them; warning: tier pro: plain checks will fail, because callers must now reserve",
         ]);
         assert_eq!(changes("", new), [
             "Added a: limit 1/s burst 9; timezone Asia/Tokyo; max_ttl 5min; tier pro: 9/s, 4 concurrent",
@@ -487,10 +493,10 @@ mod tests {
                 let text = format!("policy.a = {{ limit = '{limits}', tier.pro = '{limits}' }}");
                 PolicyFile::parse("f", &text).unwrap().value
             });
-            let mut warnings = diff(&old, &new).remove(0).details;
-            warnings.retain(|detail| detail.contains("no longer enforced"));
+            let mut warnings = diff(&old, &new).remove(0).warnings;
+            warnings.retain(|warning| warning.contains("no longer enforced"));
             let expected = dropped.into_iter().flat_map(|limit| {
-                ["", "tier pro: "].map(|place| format!("{place}warning: {limit} is no longer enforced"))
+                ["", "tier pro: "].map(|place| format!("{place}{limit} is no longer enforced"))
             });
             assert_eq!(warnings, expected.collect::<Vec<_>>(), "{old:?} to {new:?}");
         }

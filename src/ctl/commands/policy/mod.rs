@@ -486,18 +486,17 @@ fn render_change(change: &PolicyChange, page: &mut Page) {
     };
     let name = change.policy.as_deref().unwrap_or("global settings");
     page.styled_line(style, &format!("{sign} {name}"));
-    let mut omitted = 0;
-    for (index, detail) in change.details.iter().enumerate() {
-        if index < MAX_DETAILS || detail.contains("warning: ") {
-            page.line(&format!("    {detail}"));
-        } else {
-            omitted += 1;
-        }
+    for detail in change.details.iter().take(MAX_DETAILS) {
+        page.line(&format!("    {detail}"));
     }
+    let omitted = change.details.len().saturating_sub(MAX_DETAILS);
     if omitted > 0 {
         page.line(&format!(
             "    … and {omitted} more; `policy diff -o json` lists all"
         ));
+    }
+    for warning in &change.warnings {
+        page.line(&format!("    warning: {warning}"));
     }
 }
 
@@ -532,6 +531,7 @@ mod tests {
             policy: policy.map(str::to_owned),
             change,
             details: vec![detail.to_owned()],
+            warnings: Vec::new(),
         };
         let mut diff = DiffOutput {
             version: 4,
@@ -558,10 +558,10 @@ mod tests {
         diff.changes_already_shown = false;
         diff.applied = false;
         diff.changes[2].details = vec!["one".to_owned(); MAX_DETAILS + 3];
-        diff.changes[2].details.push("warning: two".to_owned());
+        diff.changes[2].warnings.push("two".to_owned());
         let text = diff.to_plain_text(None);
         let truncated =
-            "    one\n    warning: two\n    … and 3 more; `policy diff -o json` lists all\n";
+            "    one\n    … and 3 more; `policy diff -o json` lists all\n    warning: two\n";
         assert!(text.ends_with(truncated), "{text}");
 
         diff.changes.clear();
