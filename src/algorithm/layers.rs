@@ -409,9 +409,8 @@ impl StoredOverride {
     }
 }
 
-/// In shadow mode, `block_for` only reports what it would have blocked.
 const fn enforces_block_for(policy: &Policy) -> bool {
-    policy.block_for.is_some() && !policy.shadow
+    policy.block_for.is_some() && policy.enforces(DenialCause::BlockFor)
 }
 
 /// Returns `None` for something that does not expire.

@@ -125,15 +125,12 @@ impl Denial<'_> {
 
 impl fmt::Display for Denial<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.decision.cause {
-            Some(DenialCause::Limit(limit)) => write!(f, "Rate limit exceeded: {limit}."),
-            Some(DenialCause::Pause) => f.write_str("Access is paused."),
-            Some(_) => f.write_str("Access is blocked."),
-            None => f.write_str("Rate limit exceeded."),
-        }?;
+        let message = self.decision.cause.map(DenialCause::message_for_caller);
+        let mut message = message.unwrap_or_else(|| "rate limit exceeded".to_owned());
+        message[..1].make_ascii_uppercase();
         let (count, unit) = round_up(self.decision.retry_after.max(MIN_RETRY_AFTER));
         let plural = if count == 1 { "" } else { "s" };
-        write!(f, " Retry in {count} {unit}{plural}.")
+        write!(f, "{message}. Retry in {count} {unit}{plural}.")
     }
 }
 

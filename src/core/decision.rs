@@ -146,9 +146,7 @@ pub struct Denied {
 impl fmt::Display for Denied {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.cause {
-            Some(DenialCause::Limit(limit)) => write!(f, "rate limit exceeded: {limit}"),
-            Some(DenialCause::Pause) => f.write_str("access is paused"),
-            Some(_) => f.write_str("access is blocked"),
+            Some(cause) => f.write_str(&cause.message_for_caller()),
             None if self.degraded => f.write_str("denied because the rate limiter is degraded"),
             None => f.write_str("rate limit exceeded"),
         }?;

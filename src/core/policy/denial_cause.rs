@@ -30,14 +30,13 @@ impl DenialCause {
         !matches!(self, Self::Limit(_))
     }
 
-    /// The `type` in JSON.
-    pub const fn type_name(self) -> &'static str {
+    /// What the denied caller is told, in lower case. It does not say who has blocked the key.
+    #[doc(hidden)]
+    pub fn message_for_caller(self) -> String {
         match self {
-            Self::Limit(_) => "limit",
-            Self::AdminBlock => "admin_block",
-            Self::PolicyBlock => "policy_block",
-            Self::BlockFor => "block_for",
-            Self::Pause => "pause",
+            Self::Limit(limit) => format!("rate limit exceeded: {limit}"),
+            Self::AdminBlock | Self::PolicyBlock | Self::BlockFor => "access is blocked".to_owned(),
+            Self::Pause => "access is paused".to_owned(),
         }
     }
 }

@@ -189,6 +189,11 @@ impl Policy {
         self.shadow || self.on_failure == OnFailure::Allow
     }
 
+    /// Whether `cause` denies a request. In shadow mode, limits and `block_for` only report.
+    pub const fn enforces(&self, cause: DenialCause) -> bool {
+        !self.shadow || !matches!(cause, DenialCause::Limit(_) | DenialCause::BlockFor)
+    }
+
     /// The limits of all file overrides.
     pub fn overrides(&self) -> impl Iterator<Item = &Limits> {
         let by_pattern = self.ranges.values().chain(self.prefixes.values());

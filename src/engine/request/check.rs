@@ -203,10 +203,12 @@ impl Checker {
         let (kind, cause) = match &pending.decision {
             Ok(decision) if decision.allowed => (DenialKind::Shadow, &decision.cause),
             Ok(decision) => (DenialKind::Enforced, &decision.cause),
-            // The cost is above the key's smallest limit.
+            // The cost is above one of the key's limits.
             Err(_) => {
-                let smallest = self.known_limits(&check.query).smallest();
-                exceeded = Some(DenialCause::Limit(smallest));
+                let limits = self.known_limits(&check.query);
+                exceeded = limits
+                    .never_granting(check.query.cost)
+                    .map(DenialCause::Limit);
                 (DenialKind::Enforced, &exceeded)
             }
         };
@@ -324,18 +326,21 @@ impl Checker {
         let _guard = self.states.fail_stop().trip_on_panic(StoreOp::Request);
         let context = self.context(CheckMode::Consume, OnEvicted::Defer);
         let policy = &check.policy.policy;
-        let waits_for_block = |cause, ms| is_enforced(policy, cause) && waiter.can_wait(ms);
-        let waiter = &if policy.shadow {
+        let waits_for_block = |cause, ms| policy.enforces(cause) && waiter.can_wait(ms);
+        // In shadow mode neither a limit nor an outage denies, so the waiter has no time for them.
+        let for_permits = if policy.shadow {
             waiter.at_once()
         } else {
             *waiter
         };
-        if let Some(attempt) = self.attempt_in_outage(check, waiter, &context) {
+        if let Some(attempt) = self.attempt_in_outage(check, &for_permits, &context) {
             return attempt;
         }
 
         let table = self.states.table();
-        let turn = table.with_key(context.now, &check.query, |key| key::take_turn(key, waiter));
+        let turn = table.with_key(context.now, &check.query, |key| {
+            key::take_turn(key, &for_permits)
+        });
         let (outcome, reservation) = match turn {
             Ok(Turn::NotYet { retry_ms }) => return Attempt::NotYet { retry_ms },
             Ok(Turn::Taken(decided, reservation)) => (Ok(decided), reservation),
@@ -348,7 +353,7 @@ impl Checker {
                 cause,
             }) if waits_for_block(cause, retry_ms) => Attempt::NotYet { retry_ms },
             Err(NoVerdict::Unusable(Unusable::Quarantined { .. } | Unusable::UntrustedClock))
-                if waiter.left_ms > 0 =>
+                if for_permits.left_ms > 0 =>
             {
                 Attempt::NotYet {
                     retry_ms: OUTAGE_RETRY_MS,
@@ -431,7 +436,7 @@ impl Checker {
         mode: CheckMode,
     ) -> PendingDecision {
         let (cause, blocked_ms) = block.unzip();
-        let shadow_denied = cause.is_some_and(|cause| !is_enforced(&policy.policy, cause));
+        let shadow_denied = cause.is_some_and(|cause| !policy.policy.enforces(cause));
         let allowed = blocked_ms.is_none() || shadow_denied;
         if mode == CheckMode::Consume {
             self.counters.record_uncounted(blocked_ms.is_none());
@@ -833,11 +838,6 @@ impl Checker {
             retry_ms: TABLE_FULL_RETRY_MS,
         }
     }
-}
-
-/// Whether `cause` denies a request. In shadow mode, limits and `block_for` only report.
-const fn is_enforced(policy: &Policy, cause: DenialCause) -> bool {
-    !policy.shadow || !matches!(cause, DenialCause::Limit(_) | DenialCause::BlockFor)
 }
 
 const fn needs_disk(outcome: &CheckOutcome) -> bool {

@@ -89,8 +89,7 @@ impl ShadowCounts {
         match verdict {
             Some(verdict) if verdict.granted => None,
             Some(verdict) => verdict.denial_cause(Some(limits)),
-            // The cost can never be granted.
-            None => Some(DenialCause::Limit(limits.smallest())),
+            None => limits.never_granting(cost).map(DenialCause::Limit),
         }
     }
 

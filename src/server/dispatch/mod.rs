@@ -325,12 +325,7 @@ impl Dispatcher {
         }
     }
 
-    /// Asks this node about itself, as a probe does. Returns `None` if the call fails.
-    pub(crate) async fn query_node<T>(&self, call: AdminCall<'_, T>) -> Option<T> {
-        self.call_node(call).await.ok()
-    }
-
-    /// Like [`Self::query_node`], with the reason for a failure.
+    /// Asks this node about itself, as a probe does.
     pub(crate) async fn call_node<T>(&self, call: AdminCall<'_, T>) -> Result<T, CallError> {
         let response = self.backend().admin(call.request(), &Actor::THIS_NODE);
         call.result(response.await)

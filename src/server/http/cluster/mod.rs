@@ -224,7 +224,7 @@ impl ClusterMonitor {
                 let call = call::admin::activity(max_samples);
                 let activity = match peer {
                     Some(peer) => within_peer_timeout(peer.call(call)).await,
-                    None if reply.node == local_node => self.dispatcher.query_node(call).await,
+                    None if reply.node == local_node => self.dispatcher.call_node(call).await.ok(),
                     None => None,
                 };
                 (activity, now_ms())
@@ -234,7 +234,7 @@ impl ClusterMonitor {
         let fetched = join_all(fetches).await;
         let policies = self
             .dispatcher
-            .query_node(call::admin::policies())
+            .call_node(call::admin::policies())
             .await
             .unwrap_or_default();
 
