@@ -11,7 +11,6 @@ use super::backend::{BackendError, FinishOnDrop, SharedBackend, send};
 use super::call_outcome::{Operation, Outcome};
 use super::check::Check;
 use super::error::Error;
-use super::outcome::AtomicError;
 use super::target::OwnedTarget;
 use crate::protocol::call;
 use crate::protocol::client::{CheckRequest, WireDecision};
@@ -46,6 +45,17 @@ impl Charge {
     }
 }
 
+/// The first of several charges that has failed.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct ChargeError<E> {
+    /// The position of the charge.
+    pub index: usize,
+    pub error: E,
+    /// Whether any of the other charges may have counted permits.
+    pub others_may_have_counted: bool,
+}
+
 /// See `Client::charge_all`.
 #[doc(hidden)]
 pub async fn charge_all(
@@ -68,8 +78,8 @@ pub async fn charge_all(
     Ok(result?.iter().map(Charge::from_wire).collect())
 }
 
-fn to_error(failure: AtomicError<Error>) -> Error {
-    if failure.unrefunded == 0 {
+fn to_error(failure: ChargeError<Error>) -> Error {
+    if !failure.others_may_have_counted {
         return failure.error;
     }
     Error::PartlyCharged {
@@ -83,13 +93,13 @@ fn to_error(failure: AtomicError<Error>) -> Error {
 /// work for free by hanging up as soon as it is done.
 ///
 /// # Errors
-/// The first charge that has failed. `unrefunded` is what the others may have counted.
+/// The first charge that has failed.
 #[doc(hidden)]
 pub async fn charge_each<E: BackendError>(
     backend: SharedBackend<E>,
     checks: &[CheckRequest<'_>],
     timeout: Duration,
-) -> Result<Vec<WireDecision>, AtomicError<E>> {
+) -> Result<Vec<WireDecision>, ChargeError<E>> {
     let start = |check: &CheckRequest<'_>| {
         let owners = Arc::clone(&backend);
         let target = OwnedTarget::new(&check.target);
@@ -105,7 +115,7 @@ pub async fn charge_each<E: BackendError>(
 
     let mut decisions = Vec::with_capacity(checks.len());
     let mut first_failure = None;
-    let mut unrefunded = 0_u64;
+    let mut others_may_have_counted = false;
     for (index, (result, check)) in results.into_iter().zip(checks).enumerate() {
         let counts_besides_failure = match result {
             Ok(decision) => {
@@ -118,16 +128,14 @@ pub async fn charge_each<E: BackendError>(
             }
             Err(error) => error.to_error().may_have_counted(),
         };
-        if counts_besides_failure {
-            unrefunded = unrefunded.saturating_add(check.cost);
-        }
+        others_may_have_counted |= counts_besides_failure && check.cost > 0;
     }
     match first_failure {
         None => Ok(decisions),
-        Some((index, error)) => Err(AtomicError {
+        Some((index, error)) => Err(ChargeError {
             index,
             error,
-            unrefunded,
+            others_may_have_counted,
         }),
     }
 }

@@ -44,7 +44,7 @@ pub use atomic_decision::{AtomicDecision, check_all};
 pub use backend::{BackendError, KeyBackend};
 pub use call_outcome::{Operation, Outcome, OutcomeResult};
 pub use cert_error::{CERT_EXPIRED_HINT, CertError};
-pub use charge::{Charge, charge_all, charge_each};
+pub use charge::{Charge, ChargeError, charge_all, charge_each};
 pub use check::Check;
 pub use error::{ConnectError, Error};
 pub use hints::DenialHints;

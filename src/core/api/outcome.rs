@@ -31,7 +31,7 @@ pub struct WireAtomicDecision {
     pub unrefunded: u64,
 }
 
-/// An atomic check that could not be decided, or several charges of which one has failed.
+/// An atomic check that could not be decided.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AtomicError<E> {
     /// The position of the check that failed.

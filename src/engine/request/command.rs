@@ -353,7 +353,18 @@ impl CommandHandler<'_> {
         self.hot_keys.record(1, now, describe);
     }
 
-    /// See [`RequestBody::Charge`]. It is never denied, so the statistics count it as allowed.
+    /// A charge is never denied, so the statistics count it as allowed even if it does not fit.
+    fn record_charge(&self, check: &ResolvedCheck<'_>, pending: &PendingDecision, now: SlotTime) {
+        check.policy.counters.record_charge(&pending.decision);
+        let describe = |_| {
+            let mut sample = key_sample(check.query.name.key, check, pending)?;
+            sample.denied = false;
+            Some(sample)
+        };
+        self.hot_keys.record(1, now, describe);
+    }
+
+    /// See [`RequestBody::Charge`].
     fn charge(
         &self,
         request: &CheckRequest<'_>,
@@ -376,7 +387,7 @@ impl CommandHandler<'_> {
             .ok_or(NotExecuted::Deferred)?;
         let now = context.now();
         try_shadow_limits(self.table, now, &check, Demand::Charge, &mut pending);
-        self.record_decision(&check, &as_allowed(pending.clone()), now);
+        self.record_charge(&check, &pending, now);
 
         let response = match pending.decision {
             Ok(decision) => ResponseBody::Charged {
@@ -609,16 +620,6 @@ impl CommandHandler<'_> {
         self.keys
             .check_slot_available(self.resolver.slot_of(target.key))
     }
-}
-
-/// Removes all that would make the statistics take a decision for a denial, or a would-be denial.
-const fn as_allowed(mut pending: PendingDecision) -> PendingDecision {
-    if let Ok(decision) = &mut pending.decision {
-        decision.allowed = true;
-        decision.shadow_denied = false;
-        decision.cause = None;
-    }
-    pending
 }
 
 fn usage_response(usage: KeyUsage) -> ResponseBody {

@@ -9,7 +9,7 @@ use http::StatusCode;
 use http::header::{
     CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE,
 };
-use ratelimit_core::api::AtomicError;
+use ratelimit_core::api::{AtomicError, ChargeError};
 use ratelimit_core::protocol::call::CallError;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::runtime::containment::Panicked;
@@ -225,6 +225,19 @@ impl ApiError {
         self
     }
 
+    /// Takes back the promise that nothing was counted, if the request's other checks may have.
+    const fn after_other_checks(mut self, may_have_counted: bool) -> Self {
+        let promises_nothing_counted = matches!(
+            self.problem,
+            Problem::Unavailable | Problem::CountsUnavailable
+        );
+        if promises_nothing_counted && may_have_counted {
+            self.problem = Problem::ResponseLost;
+        }
+        self.may_have_counted |= may_have_counted;
+        self
+    }
+
     /// Names the check that caused the error.
     pub(super) fn in_check(mut self, index: usize) -> Self {
         self.detail = format!("checks[{index}]: {}", self.detail);
@@ -319,15 +332,17 @@ impl From<Panicked> for ApiError {
 
 impl From<AtomicError<WireError>> for ApiError {
     fn from(failure: AtomicError<WireError>) -> Self {
-        let mut error = Self::from(failure.error).in_check(failure.index);
-        let promises_nothing_counted = matches!(
-            error.problem,
-            Problem::Unavailable | Problem::CountsUnavailable
-        );
-        if promises_nothing_counted && failure.unrefunded > 0 {
-            error.problem = Problem::ResponseLost;
-        }
-        error.with_unrefunded(failure.unrefunded)
+        Self::from(failure.error)
+            .in_check(failure.index)
+            .after_other_checks(failure.unrefunded > 0)
+    }
+}
+
+impl From<ChargeError<WireError>> for ApiError {
+    fn from(failure: ChargeError<WireError>) -> Self {
+        Self::from(failure.error)
+            .in_check(failure.index)
+            .after_other_checks(failure.others_may_have_counted)
     }
 }
 

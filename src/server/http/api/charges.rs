@@ -6,9 +6,9 @@ use axum::body::Body;
 use http::{Method, StatusCode};
 use ratelimit_core::api::charge_each;
 
-use super::checks::ValidChecks;
+use super::checks::validate_charges;
 use super::{ApiRequest, ApiResult, RestApi};
-use crate::http::bodies::{ChargeBody, ChargeRequestBody, ChargesBody, DEFAULT_COST};
+use crate::http::bodies::{ChargeBody, ChargeRequestBody, ChargesBody};
 use crate::http::openapi::{OUTAGE, RestOperation as _};
 use crate::http::problem::{Problem, json_response};
 use crate::http::request::{Param, parse_json};
@@ -20,13 +20,7 @@ async fn charge(request: ApiRequest, body: Body) -> ApiResult {
     let timeout = request.timeout()?;
     let body = request.read_json(body).await?;
     let ChargeRequestBody { mut checks } = parse_json(body.bytes())?;
-
-    // No cost is too high for a charge, so the checks are validated without theirs.
-    let costs: Vec<_> = checks.iter_mut().map(|it| it.cost.replace(0)).collect();
-    let ValidChecks { mut checks } = ValidChecks::new(&request.context(), &mut checks)?;
-    for (check, cost) in checks.iter_mut().zip(costs) {
-        check.cost = cost.unwrap_or(DEFAULT_COST);
-    }
+    let checks = validate_charges(&request.context(), &mut checks)?;
 
     let dispatcher = Arc::new(request.api.dispatcher.clone());
     let decisions = charge_each(dispatcher, &checks, timeout).await?;

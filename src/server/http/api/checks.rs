@@ -374,7 +374,37 @@ impl<'a> ValidChecks<'a> {
     }
 }
 
+/// Validates the checks of a charge, for which no cost is too high.
+pub(super) fn validate_charges<'a, 'body>(
+    context: &CheckContext<'body, impl HeaderLookup + ?Sized>,
+    checks: &'a mut [CheckBody<'body>],
+) -> Result<Vec<CheckRequest<'a>>, ApiError> {
+    check_count("checks", checks.len(), MAX_ATOMIC_CHECKS)?;
+    let validate_charge = |check| -> Result<_, ApiError> {
+        let charge = authorized_request(context, check)?;
+        let target = charge.target.clone();
+        let free_check = CheckRequest { target, cost: 0 };
+        context.api.dispatcher.policies().validate(&free_check)?;
+        Ok(charge)
+    };
+    let results = checks.iter_mut().map(validate_charge).enumerate();
+    results
+        .map(|(index, result)| result.map_err(|error| error.in_check(index)))
+        .collect()
+}
+
 fn validate<'a, 'body>(
+    context: &CheckContext<'body, impl HeaderLookup + ?Sized>,
+    check: &'a mut CheckBody<'body>,
+) -> Result<CheckRequest<'a>, ApiError> {
+    let check = authorized_request(context, check)?;
+    context.api.dispatcher.policies().validate(&check)?;
+    Ok(check)
+}
+
+/// Turns a check that the caller may make into a request, which is not yet validated.
+#[inline]
+fn authorized_request<'a, 'body>(
     context: &CheckContext<'body, impl HeaderLookup + ?Sized>,
     check: &'a mut CheckBody<'body>,
 ) -> Result<CheckRequest<'a>, ApiError> {
@@ -390,12 +420,10 @@ fn validate<'a, 'body>(
         None => None,
     };
     let policy = policy_ref(&check.policy, inline);
-    let check = CheckRequest {
+    Ok(CheckRequest {
         target: PolicyKey { policy, key },
         cost: check.cost.unwrap_or(DEFAULT_COST),
-    };
-    context.api.dispatcher.policies().validate(&check)?;
-    Ok(check)
+    })
 }
 
 fn check_count(name: &str, count: usize, max: usize) -> Result<(), ApiError> {
