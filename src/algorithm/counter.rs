@@ -4,7 +4,7 @@ use ratelimit_core::policy::Limit;
 use ratelimit_core::types::{GrantedPermits, SlotTime};
 
 use super::context::LimitContext;
-use super::verdict::{Blocking, Verdict};
+use super::verdict::{BlockForEffect, Verdict};
 
 /// One key's usage of one limit.
 ///
@@ -77,7 +77,7 @@ pub(super) trait Counter {
             } else {
                 self.wait_ms(permits - demand, context)
             },
-            blocking: Blocking::None,
+            block_for: BlockForEffect::None,
         }
     }
 }

@@ -104,5 +104,5 @@ pub use lease::LeaseTerms;
 pub use quarantine::Quarantine;
 pub use slot_clock::{ClockStamp, SlotClock, StartupClocks, resume_slot_clock};
 pub use slot_clock::{real_to_slot_ms, slot_to_real_ms};
-pub use verdict::{Blocking, CostAboveLimit, Verdict};
+pub use verdict::{BlockForEffect, CostAboveLimit, Verdict};
 pub use verdict::{LimitUsage, to_real_ms};

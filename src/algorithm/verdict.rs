@@ -30,18 +30,18 @@ pub struct Verdict {
     /// was granted.
     pub retry_after_ms: u64,
     /// The part that the policy's `block_for` has in a denial.
-    pub blocking: Blocking,
+    pub block_for: BlockForEffect,
 }
 
 /// Whether `block_for` blocks a key, and since when.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Blocking {
+pub enum BlockForEffect {
     /// The key's counts alone have decided.
     None,
     /// This denial has blocked the key.
-    Starts,
+    Started,
     /// An earlier denial has blocked the key.
-    Continues,
+    Ongoing,
 }
 
 impl Verdict {
@@ -79,7 +79,7 @@ impl Verdict {
     /// What has denied the request. `limits` must include the deciding limit, unless that is a
     /// sliding window, which follows from the verdict's numbers.
     pub fn denial_cause(&self, limits: Option<&Limits>) -> Option<DenialCause> {
-        if self.blocking == Blocking::Continues {
+        if self.block_for == BlockForEffect::Ongoing {
             return Some(DenialCause::BlockFor);
         }
         let is_deciding = |limit: &Limit| {
@@ -108,7 +108,7 @@ impl Verdict {
             reset_after_ms: self.reset_after_ms.max(blocked_ms),
             replenish_after_ms,
             retry_after_ms: self.retry_after_ms.max(blocked_ms),
-            blocking: Blocking::Continues,
+            block_for: BlockForEffect::Ongoing,
             ..self
         }
     }

@@ -308,7 +308,7 @@ impl CallDriver {
             }
             // A second copy would count in full too, so this ignores the retry policy.
             RequestBody::Charge(_) => {
-                self.command(RequestClass::Refund, slot, body, options)
+                self.command(RequestClass::Adjustment, slot, body, options)
                     .await
             }
             RequestBody::List(request) => {
@@ -323,7 +323,7 @@ impl CallDriver {
                     | RequestBody::Cancel { .. }
                     | RequestBody::Rollback { .. }
                     | RequestBody::Pause { .. } => RequestClass::Close,
-                    _ => RequestClass::Refund,
+                    _ => RequestClass::Adjustment,
                 };
                 let revocation = match body {
                     RequestBody::Reset { .. } | RequestBody::SetUsage { .. } => {

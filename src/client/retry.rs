@@ -45,9 +45,9 @@ pub(crate) enum RequestClass {
     Repeatable,
     /// Resent only if it certainly had no effect.
     AtMostOnce,
-    /// Like `AtMostOnce`, and not shed when the owner's connections are full. Charges are in this
-    /// class too, because their work has been done.
-    Refund,
+    /// A refund or a charge, which adjusts the counts after the fact. Like `AtMostOnce`, and not
+    /// shed when the owner's connections are full.
+    Adjustment,
     /// Closes a reservation or pauses a key. Not shed either, but a repeat does no harm.
     Close,
 }
@@ -83,7 +83,7 @@ impl RetryState {
                 queued_at: now,
                 deadline: now.saturating_add(timeout),
                 prefer_owner: false,
-                is_refund: matches!(class, RequestClass::Refund | RequestClass::Close),
+                is_refund: matches!(class, RequestClass::Adjustment | RequestClass::Close),
                 fail_fast: true,
                 stale_filter: None,
             },
@@ -313,7 +313,7 @@ mod tests {
     fn backoffs_double_with_jitter_and_are_limited() {
         let overloaded = CallFailure::Refused(WireError::Overloaded { retry_ms: 100 });
         for (jitter, expected) in [(0.0, [100, 100, 200, 400]), (1.0, [100, 150, 300, 600])] {
-            let mut state = call(RequestClass::Refund);
+            let mut state = call(RequestClass::Adjustment);
             let mut next = || state.on_failure(overloaded.clone(), START, jitter);
             for delay_ms in expected {
                 assert_eq!(next().unwrap(), MS * delay_ms);
@@ -429,7 +429,7 @@ mod tests {
 
     #[test]
     fn other_requests_are_never_resent_if_they_may_have_taken_effect() {
-        for class in [RequestClass::AtMostOnce, RequestClass::Refund] {
+        for class in [RequestClass::AtMostOnce, RequestClass::Adjustment] {
             let lost = lose(&mut call(class), Duration::ZERO);
             assert!(lost.unwrap_err().may_have_counted());
             let refused = refuse(&mut call(class), WireError::ResponseLost);

@@ -50,7 +50,7 @@ use crate::storage::committer::Committer;
 use crate::storage::fail_stop::{FailStop, StorageFailed};
 use crate::storage::store::Store;
 use crate::table::{Table, key};
-use crate::telemetry::denials::RecordKey;
+use crate::telemetry::denials::DenialKey;
 use crate::telemetry::hot_keys::HotKeyTracker;
 use crate::telemetry::metrics::{CommitLatencies, CounterBatch, DegradedReason, EngineCounters};
 
@@ -543,7 +543,7 @@ impl Engine {
     /// of the last 15 minutes.
     pub fn hot_keys(&self, policy: Option<&str>) -> Result<HotKeys, WireError> {
         if let Some(policy) = policy {
-            self.check_full_name(policy)?;
+            self.require_known_policy(policy)?;
         }
         let mut requested = self.hot_keys.report(self.now());
         requested.retain_policies(|name| policy.is_none_or(|policy| policy == name));
@@ -560,7 +560,7 @@ impl Engine {
     /// What concerns the cluster is left to the caller.
     pub fn denials(&self, policy: &str, key: &str) -> Result<NodeDenials, WireError> {
         validate_key(key)?;
-        self.check_full_name(policy)?;
+        self.require_known_policy(policy)?;
         let is_inline = Namespace::split(policy).is_some();
         let key = self.resolver.ipv6_prefix().group(key);
         let hasher = self.policies().hasher();
@@ -568,13 +568,13 @@ impl Engine {
         let record = self.checker.denials();
         Ok(NodeDenials {
             key: key.into_owned(),
-            ..record.look_up(RecordKey::new(id, is_inline), boot_now_ms())
+            ..record.look_up(DenialKey::new(id, is_inline), boot_now_ms())
         })
     }
 
     /// Fails unless `policy` is configured, or is the full name of an inline policy. A misspelt name
     /// must not be answered with "no denials".
-    fn check_full_name(&self, policy: &str) -> Result<(), WireError> {
+    fn require_known_policy(&self, policy: &str) -> Result<(), WireError> {
         if Namespace::split(policy).is_none() {
             self.policies().current().named(policy)?;
         }

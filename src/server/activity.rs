@@ -73,7 +73,7 @@ impl CheckOutcome {
         }
     }
 
-    pub(crate) const fn of_reservation(response: &ResponseBody) -> Self {
+    pub(crate) const fn of_response(response: &ResponseBody) -> Self {
         match response {
             ResponseBody::Reserved { decision, .. } | ResponseBody::Leased { decision, .. } => {
                 Self::of_decision(decision)
@@ -88,7 +88,7 @@ impl CheckOutcome {
     pub(crate) fn of_waiter(response: &ResponseBody) -> Self {
         match response {
             ResponseBody::Decisions(results) => results.first().map_or(Self::Invalid, Self::of),
-            _ => Self::of_reservation(response),
+            _ => Self::of_response(response),
         }
     }
 

@@ -11,7 +11,7 @@ use ratelimit_core::types::{GrantedPermits, SlotTime};
 
 use super::buckets::{BucketLists, CompactBuckets};
 use super::layout::{WindowLayout, WindowSpec};
-use super::verdict::{Blocking, CostAboveLimit, LimitUsage, Verdict};
+use super::verdict::{BlockForEffect, CostAboveLimit, LimitUsage, Verdict};
 use super::window::{self, Bucket};
 
 /// The sliding-window buckets of one key, with one list per limit.
@@ -86,7 +86,7 @@ impl WindowCounts {
             reset_after_ms: window::bucket_expiry(limit, start).ms_since(now),
             replenish_after_ms: window::bucket_expiry(limit, buckets.oldest_start()).ms_since(now),
             retry_after_ms: 0,
-            blocking: Blocking::None,
+            block_for: BlockForEffect::None,
         })
     }
 
@@ -171,7 +171,7 @@ impl WindowCounts {
             reset_after_ms: self.reset_after_ms(list, limit, now),
             replenish_after_ms: self.replenish_after_ms(list, limit, used, now),
             retry_after_ms,
-            blocking: Blocking::None,
+            block_for: BlockForEffect::None,
         }
     }
 

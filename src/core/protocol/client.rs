@@ -383,7 +383,7 @@ pub enum WaiterKind {
     Placeholder,
     /// Like `Atomic`, but its call will wait if it is denied. So that is not recorded as one of the
     /// key's recent denials.
-    FirstTry,
+    WillRetry,
 }
 
 impl WaitContext {

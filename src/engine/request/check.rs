@@ -5,7 +5,7 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 use ratelimit_algorithm::reservation::MAX_RESERVATIONS;
-use ratelimit_algorithm::{Blocking, LeaseTerms, Verdict, slot_to_real_ms, to_real_ms};
+use ratelimit_algorithm::{BlockForEffect, LeaseTerms, Verdict, slot_to_real_ms, to_real_ms};
 use ratelimit_core::policy::{DenialCause, Limits, OnFailure, Policy};
 use ratelimit_core::protocol::admin::DenialKind;
 use ratelimit_core::protocol::client::{Receipt, WireDecision, WireSource};
@@ -25,7 +25,7 @@ use crate::table::{
     CheckOutcome, Decided, KeyQuery, NoVerdict, ReservationRequest, Turn, Unusable, WaiterQuery,
     key,
 };
-use crate::telemetry::denials::{Denial, DenialRecord, RecordKey};
+use crate::telemetry::denials::{Denial, DenialKey, DenialRecord};
 use crate::telemetry::metrics::{DegradedReason, EngineCounters};
 
 /// Attempts to load a key or free capacity for it before the check is rejected. An attempt can fail
@@ -214,7 +214,7 @@ impl Checker {
         };
         let Some(cause) = cause else { return };
         let denial = Denial {
-            key: RecordKey::new(check.query.id, check.policy.is_inline),
+            key: DenialKey::new(check.query.id, check.policy.is_inline),
             name: &check.query.name,
             kind,
             cause,
@@ -692,7 +692,7 @@ impl Checker {
                 reset_after_ms: 0,
                 replenish_after_ms: 0,
                 retry_after_ms: 0,
-                blocking: Blocking::None,
+                block_for: BlockForEffect::None,
             }
         };
         let mut pending = from_verdict(check, context.mode, Decided::new(verdict, &limits, now));
@@ -854,7 +854,7 @@ fn from_verdict(check: &ResolvedCheck<'_>, mode: CheckMode, decided: Decided) ->
         commit_seq,
         limits,
     } = decided;
-    let starts_block = verdict.blocking == Blocking::Starts;
+    let starts_block = verdict.block_for == BlockForEffect::Started;
     if starts_block {
         check.policy.counters.record_block_started();
     }

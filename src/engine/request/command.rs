@@ -24,7 +24,7 @@ use crate::request::shadow::try_shadow_limits;
 use crate::request::wait::WaitQueues;
 use crate::response::{CheckMode, CommitBarrier, PendingDecision};
 use crate::table::{
-    AppliedUpdate, Demand, KeyUpdate, KeyUsage, LayerChange, ReservationRequest, Table, key,
+    AppliedUpdate, KeyUpdate, KeyUsage, LayerChange, RequestKind, ReservationRequest, Table, key,
 };
 use crate::telemetry::hot_keys::HotKeyTracker;
 use crate::telemetry::metrics::{CounterBatch, EngineCounters};
@@ -299,13 +299,19 @@ impl CommandHandler<'_> {
             .ok_or(NotExecuted::Deferred)?;
 
         let claimed = context.claimed();
-        let demand = match claim {
-            Claim::Reservation(request) => Demand::reserving(request, claimed.reservation),
-            Claim::Lease(_) => Demand::Lease {
+        let request_kind = match claim {
+            Claim::Reservation(request) => RequestKind::reserving(request, claimed.reservation),
+            Claim::Lease(_) => RequestKind::Lease {
                 extra: claimed.lease.extra,
             },
         };
-        try_shadow_limits(self.table, context.now(), &check, demand, &mut pending);
+        try_shadow_limits(
+            self.table,
+            context.now(),
+            &check,
+            request_kind,
+            &mut pending,
+        );
         self.record_decision(&check, &pending, context.now());
         Ok((pending, claimed))
     }
@@ -334,14 +340,14 @@ impl CommandHandler<'_> {
         pending: &PendingDecision,
         now: SlotTime,
     ) {
-        self.record_traffic(check, pending, now);
+        self.record_without_denial(check, pending, now);
         if is_denial(pending) {
             self.checker.record_denial(check, pending, boot_now_ms());
         }
     }
 
     /// Like [`Self::record_decision`], for a decision that does not make its caller give up.
-    pub(crate) fn record_traffic(
+    pub(crate) fn record_without_denial(
         &self,
         check: &ResolvedCheck<'_>,
         pending: &PendingDecision,
@@ -386,7 +392,7 @@ impl CommandHandler<'_> {
             .decide_from_outcome(&check, &context, applied.outcome)
             .ok_or(NotExecuted::Deferred)?;
         let now = context.now();
-        try_shadow_limits(self.table, now, &check, Demand::Charge, &mut pending);
+        try_shadow_limits(self.table, now, &check, RequestKind::Charge, &mut pending);
         self.record_charge(&check, &pending, now);
 
         let response = match pending.decision {

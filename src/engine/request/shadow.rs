@@ -9,9 +9,9 @@ use ratelimit_core::types::SlotTime;
 
 use crate::request::check::ResolvedCheck;
 use crate::response::{CheckMode, PendingDecision};
-use crate::table::{Demand, Table, key};
+use crate::table::{RequestKind, Table, key};
 
-impl From<CheckMode> for Demand {
+impl From<CheckMode> for RequestKind {
     fn from(mode: CheckMode) -> Self {
         match mode {
             CheckMode::Consume => Self::Check,
@@ -27,7 +27,7 @@ pub(crate) fn try_shadow_limits(
     table: &Table,
     now: SlotTime,
     check: &ResolvedCheck<'_>,
-    demand: Demand,
+    kind: RequestKind,
     pending: &mut PendingDecision,
 ) {
     if !check.policy.has_shadow_limits {
@@ -39,13 +39,13 @@ pub(crate) fn try_shadow_limits(
     let is_grant =
         decision.allowed && !decision.shadow_denied && decision.source != WireSource::Degraded;
     // A charge counts whatever its decision, because the work has been done.
-    if !is_grant && demand != Demand::Charge {
+    if !is_grant && kind != RequestKind::Charge {
         return;
     }
     let Ok(mut key) = table.lock_key(now, &check.query) else {
         return;
     };
-    let cause = key::decide_shadow(&mut key, demand);
+    let cause = key::decide_shadow(&mut key, kind);
     if is_grant && cause.is_some() {
         decision.shadow_denied = true;
         decision.cause = cause;

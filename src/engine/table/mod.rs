@@ -90,7 +90,7 @@ pub(crate) use query::{
     LimitDetails, NoVerdict, Turn, Unusable, UpdateError, WaiterQuery,
 };
 pub(crate) use row_store::RowStore;
-pub(crate) use shadow_counts::Demand;
+pub(crate) use shadow_counts::RequestKind;
 pub(crate) use slot_reader::{KeyCopy, SlotReader};
 pub(crate) use slot_states::NotInstalled;
 pub(crate) use tenure::Tenure;

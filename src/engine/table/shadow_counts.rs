@@ -26,7 +26,7 @@ const ENTRY_OVERHEAD_BYTES: usize = 64;
 
 /// The kind of request that the enforced limits have answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Demand {
+pub(crate) enum RequestKind {
     Peek,
     Check,
     /// A check that has opened or repeated this reservation.
@@ -38,8 +38,8 @@ pub(crate) enum Demand {
     Charge,
 }
 
-impl Demand {
-    /// The demand of a request for a reservation. It has `opened` none if the key is unlimited, and
+impl RequestKind {
+    /// The kind of a request for a reservation. It has `opened` none if the key is unlimited, and
     /// is then never settled.
     pub(crate) const fn reserving(
         request: ReservationRequest,
@@ -70,10 +70,10 @@ impl ShadowCounts {
         id: StateId,
         limits: &Limits,
         cost: u64,
-        demand: Demand,
+        kind: RequestKind,
         context: LimitContext<'_>,
     ) -> Option<DenialCause> {
-        let verdict = if demand == Demand::Peek {
+        let verdict = if kind == RequestKind::Peek {
             self.counts(id).peek(limits, cost, context).ok()
         } else {
             let states = self.states.get_or_insert_with(|| {
@@ -83,7 +83,7 @@ impl ShadowCounts {
                 states.insert(id, ShadowState::default());
             }
             self.modify(id, limits, &context, |state| {
-                state.count(limits, cost, demand, context)
+                state.count(limits, cost, kind, context)
             })?
         };
         match verdict {
@@ -165,29 +165,29 @@ impl ShadowState {
         &mut self,
         limits: &Limits,
         cost: u64,
-        demand: Demand,
+        kind: RequestKind,
         context: LimitContext<'_>,
     ) -> Option<Verdict> {
         let Self {
             counts,
             reservations,
         } = self;
-        if demand == Demand::Charge {
+        if kind == RequestKind::Charge {
             return Some(counts.charge(limits, cost, context));
         }
-        if let Demand::Reservation(request) = demand
+        if let RequestKind::Reservation(request) = kind
             && reservations.repeat(request, context.now).is_some()
         {
             return counts.peek(limits, 0, context).ok();
         }
 
         let verdict = counts.check(limits, cost, context).ok()?;
-        match demand {
-            Demand::Reservation(request) if verdict.granted => {
+        match kind {
+            RequestKind::Reservation(request) if verdict.granted => {
                 reservations.open(counts, request, GrantedPermits::new(context.now, cost));
             }
             // An enforced limit would have leased no more than it has left.
-            Demand::Lease { extra } if verdict.granted => {
+            RequestKind::Lease { extra } if verdict.granted => {
                 counts.count(limits, extra.min(verdict.remaining), context);
             }
             _ => {}
@@ -236,9 +236,9 @@ mod tests {
 
     const NOW: SlotTime = SlotTime::from_ms(100_000);
 
-    fn is_denied(counts: &mut ShadowCounts, key: u128, demand: Demand) -> bool {
+    fn is_denied(counts: &mut ShadowCounts, key: u128, kind: RequestKind) -> bool {
         let limits = "2/min".parse().unwrap();
-        let cause = counts.decide(StateId(key), &limits, 1, demand, NOW.into());
+        let cause = counts.decide(StateId(key), &limits, 1, kind, NOW.into());
         cause.is_some()
     }
 
@@ -250,9 +250,13 @@ mod tests {
     fn a_flood_of_new_keys_stays_within_the_budget_and_does_not_hide_a_busy_key() {
         let mut counts = ShadowCounts::default();
         for round in 0..100 {
-            assert_eq!(is_denied(&mut counts, 0, Demand::Check), round >= 2);
+            assert_eq!(is_denied(&mut counts, 0, RequestKind::Check), round >= 2);
             for key in 1..=50 {
-                assert!(!is_denied(&mut counts, round * 50 + key, Demand::Check));
+                assert!(!is_denied(
+                    &mut counts,
+                    round * 50 + key,
+                    RequestKind::Check
+                ));
                 assert!(bytes(&counts) <= BUDGET_BYTES);
             }
         }
@@ -264,12 +268,12 @@ mod tests {
         let mut counts = ShadowCounts::default();
         let limits = "9000/min".parse().unwrap();
         for id in 0..3000 {
-            let demand = Demand::Reservation(ReservationRequest {
+            let kind = RequestKind::Reservation(ReservationRequest {
                 id: ReservationId(id),
                 idempotency_key: None,
                 ttl_ms: 1000,
             });
-            counts.decide(StateId(0), &limits, 1, demand, NOW.into());
+            counts.decide(StateId(0), &limits, 1, kind, NOW.into());
             assert!(bytes(&counts) <= BUDGET_BYTES);
         }
     }
@@ -277,10 +281,10 @@ mod tests {
     #[test]
     fn a_peek_takes_no_memory_and_counts_are_freed_once_they_have_expired() {
         let mut counts = ShadowCounts::default();
-        is_denied(&mut counts, 0, Demand::Peek);
+        is_denied(&mut counts, 0, RequestKind::Peek);
         assert!(counts.states.is_none());
 
-        is_denied(&mut counts, 0, Demand::Check);
+        is_denied(&mut counts, 0, RequestKind::Check);
         counts.purge_expired(|_| NOW.plus_ms(59_000));
         assert!(counts.states.is_some());
         counts.purge_expired(|_| NOW.plus_ms(61_000));

@@ -151,7 +151,7 @@ async fn a_waiter_is_recorded_only_when_its_call_gives_up() {
         answer.is_ok()
     };
 
-    assert!(wait(WaiterKind::FirstTry, Duration::ZERO).await);
+    assert!(wait(WaiterKind::WillRetry, Duration::ZERO).await);
     assert!(!wait(WaiterKind::Single, Duration::from_secs(7200)).await);
     assert_eq!(recorded(&engine, "api", "alice"), [""; 0]);
 

@@ -66,7 +66,7 @@ fn execute(
         let is_rejected = matches!(response, ResponseBody::Failed(WireError::Overloaded { .. }));
         if !is_long_poll && !is_rejected {
             let latency = dispatcher.record_latency(1, arrived);
-            call.finish([CheckOutcome::of_reservation(&response)], latency);
+            call.finish([CheckOutcome::of_response(&response)], latency);
         }
         response
     })

@@ -173,7 +173,7 @@ impl<E: BackendError> WaitingCall<E> {
         let mut moves = 0_u32;
         let mut quick_moves = 0;
         loop {
-            // Settled beforehand, because the owners are told whether a denial is final.
+            // Decided before asking, because the owners are told whether a denial is final.
             let may_wait = !self.time_left().is_zero();
             self.try_missing(keys, max_age, may_wait).await;
             forget_leftovers(keys);
@@ -217,7 +217,7 @@ impl<E: BackendError> WaitingCall<E> {
     /// that reaches `max_age` before all have answered.
     async fn try_missing(&self, keys: &mut [Key<'_, E>], max_age: Duration, may_wait: bool) {
         let kind = if may_wait {
-            WaiterKind::FirstTry
+            WaiterKind::WillRetry
         } else {
             WaiterKind::Atomic
         };
@@ -520,7 +520,7 @@ mod tests {
             };
 
             let verb = match (request.wait_ms, context.kind) {
-                (0, WaiterKind::FirstTry) => "try",
+                (0, WaiterKind::WillRetry) => "try",
                 (0, _) => "finally try",
                 _ => "wait",
             };

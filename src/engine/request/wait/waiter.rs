@@ -19,7 +19,7 @@ use crate::request::key_access::NotExecuted;
 use crate::request::shadow::try_shadow_limits;
 use crate::response::PendingDecision;
 use crate::state::state_store::StateUnavailable;
-use crate::table::{Demand, ReservationRequest, WaiterQuery};
+use crate::table::{RequestKind, ReservationRequest, WaiterQuery};
 
 /// The longest time between the attempts of a head. This is how it notices what sends no wake-up,
 /// such as a lost quorum, a step of the wall clock, or a quarantine that an admin has ended.
@@ -123,12 +123,12 @@ impl<'a> Waiter<'a> {
             match checker.attempt(&check, &waiter) {
                 Attempt::NotServed => return Err(NotExecuted::Deferred),
                 Attempt::Decided(mut pending, reservation) => {
-                    let demand = match waiter.reservation {
-                        Some(request) => Demand::reserving(request, reservation),
-                        None => Demand::Check,
+                    let request_kind = match waiter.reservation {
+                        Some(request) => RequestKind::reserving(request, reservation),
+                        None => RequestKind::Check,
                     };
                     let table = self.commands.table;
-                    try_shadow_limits(table, checker.now(), &check, demand, &mut pending);
+                    try_shadow_limits(table, checker.now(), &check, request_kind, &mut pending);
                     return Ok(self.answer(&check, pending, reservation));
                 }
                 // It tries again after joining: room that appeared just before would not wake it.
@@ -229,15 +229,15 @@ impl<'a> Waiter<'a> {
         let is_granted = matches!(&pending.decision, Ok(decision) if decision.allowed);
         let is_denied = matches!(&pending.decision, Ok(decision) if !decision.allowed);
         let kind = self.context.kind;
-        if is_granted && matches!(kind, WaiterKind::Atomic | WaiterKind::FirstTry) {
+        if is_granted && matches!(kind, WaiterKind::Atomic | WaiterKind::WillRetry) {
             self.commands
                 .waiters
                 .tentative_grants()
                 .insert(check.query.id, mono_now());
         }
         let now = self.commands.checker.now();
-        if kind == WaiterKind::FirstTry && is_denied {
-            self.commands.record_traffic(check, &pending, now);
+        if kind == WaiterKind::WillRetry && is_denied {
+            self.commands.record_without_denial(check, &pending, now);
         } else {
             self.commands.record_decision(check, &pending, now);
         }

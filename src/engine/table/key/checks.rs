@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use ratelimit_algorithm::{Block, Blocking, CostAboveLimit, LimitContext, Quarantine, Verdict};
+use ratelimit_algorithm::{
+    Block, BlockForEffect, CostAboveLimit, LimitContext, Quarantine, Verdict,
+};
 use ratelimit_core::policy::Limits;
 use ratelimit_core::types::StateId;
 
@@ -244,7 +246,7 @@ fn start_block(
     overrides::change_layers(key, index, |layers| layers.impose(block, now));
     let commit_seq = key.record_change(index, StateFlags::NEEDS_FULL_COMMIT);
     let verdict = Verdict {
-        blocking: Blocking::Starts,
+        block_for: BlockForEffect::Started,
         ..verdict.blocked_for(blocked_ms)
     };
     outcomes::decided(key, verdict, limits, commit_seq)

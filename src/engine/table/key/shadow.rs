@@ -5,13 +5,13 @@ use ratelimit_core::policy::{DenialCause, Limits};
 
 use super::locked::LockedKey;
 use crate::table::query::{KeyUpdate, LimitDetails};
-use crate::table::shadow_counts::Demand;
+use crate::table::shadow_counts::RequestKind;
 
 /// Counts a request under the key's shadow limits. Returns the one that would have denied it.
-pub(crate) fn decide_shadow(key: &mut LockedKey<'_>, demand: Demand) -> Option<DenialCause> {
+pub(crate) fn decide_shadow(key: &mut LockedKey<'_>, kind: RequestKind) -> Option<DenialCause> {
     let (limits, context) = shadow_limits(key)?;
     let counts = key.stripe.shadow_counts_mut();
-    counts.decide(key.query.id, limits, key.query.cost, demand, context)
+    counts.decide(key.query.id, limits, key.query.cost, kind, context)
 }
 
 /// Repeats an update of the key's enforced counts on its shadow counts.

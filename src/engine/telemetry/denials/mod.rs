@@ -40,7 +40,7 @@ const SHARDS: usize = 16;
 
 /// A full shard frees one part in this many at once, because choosing what to displace visits all
 /// of its policies.
-const DISPLACED_PART: usize = 32;
+const EVICTION_DIVISOR: usize = 32;
 
 const MINUTE_MS: u64 = 60_000;
 
@@ -52,7 +52,7 @@ const MOST_DENIED_SPAN_MS: u64 = 15 * MINUTE_MS;
 
 /// Where a key's denials are recorded.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct RecordKey {
+pub(crate) struct DenialKey {
     /// All inline policies share one log. Otherwise a caller could claim the whole budget by
     /// inventing names.
     log: u32,
@@ -60,7 +60,7 @@ pub(crate) struct RecordKey {
     id: u64,
 }
 
-impl RecordKey {
+impl DenialKey {
     /// No policy has the tag 0.
     const INLINE_LOG: u32 = 0;
 
@@ -85,7 +85,7 @@ impl RecordKey {
 /// One denied check, or one would-be denial.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Denial<'a> {
-    pub(crate) key: RecordKey,
+    pub(crate) key: DenialKey,
     pub(crate) name: &'a KeyNameRef<'a>,
     pub(crate) kind: DenialKind,
     pub(crate) cause: &'a DenialCause,
@@ -131,7 +131,7 @@ impl DenialRecord {
     }
 
     /// Returns the denials of one key. The caller fills in the key's name and the cluster's size.
-    pub(crate) fn look_up(&self, key: RecordKey, now_ms: u64) -> NodeDenials {
+    pub(crate) fn look_up(&self, key: DenialKey, now_ms: u64) -> NodeDenials {
         let mut shard = self.shards[key.shard()].lock();
         shard.expire(now_ms);
         let empty = PolicyLog::new(shard.complete_since_ms);
@@ -232,7 +232,7 @@ impl Shard {
         let ranked = self.logs.iter().map(|(&log_id, log)| (rank(log), log_id));
         let mut victims: BinaryHeap<_> = ranked.collect();
 
-        let goal_bytes = self.budget_bytes - self.budget_bytes / DISPLACED_PART;
+        let goal_bytes = self.budget_bytes - self.budget_bytes / EVICTION_DIVISOR;
         while self.bytes > goal_bytes
             && let Some((_, log_id)) = victims.pop()
             && let Some(log) = self.logs.get_mut(&log_id)

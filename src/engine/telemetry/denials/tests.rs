@@ -50,12 +50,12 @@ impl Node {
         WALL_MS.set(WALL_MS.get() + ms);
     }
 
-    fn key(&self, policy: &str, key: &str) -> RecordKey {
+    fn key(&self, policy: &str, key: &str) -> DenialKey {
         let mut id = KeyHash(xxh3_128(key.as_bytes())).state_id(xxh3_64(policy.as_bytes()));
         if self.has_one_shard {
             id.0 &= !0xff;
         }
-        RecordKey::new(id, policy.contains('/'))
+        DenialKey::new(id, policy.contains('/'))
     }
 
     fn record(&self, policy: &str, key: &str, kind: DenialKind, cause: DenialCause) {
