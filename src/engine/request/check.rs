@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use ratelimit_algorithm::reservation::MAX_RESERVATIONS;
 use ratelimit_algorithm::{BlockForEffect, LeaseTerms, Verdict, slot_to_real_ms, to_real_ms};
-use ratelimit_core::policy::{DenialCause, Limits, OnFailure, Policy};
+use ratelimit_core::policy::{DenialCause, Limits, OnFailure};
 use ratelimit_core::protocol::admin::DenialKind;
 use ratelimit_core::protocol::client::{Receipt, WireDecision, WireSource};
 use ratelimit_core::protocol::error::{Outage, WireError};
