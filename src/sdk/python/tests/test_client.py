@@ -101,7 +101,7 @@ def test_concurrent_checks_share_requests_and_fail_alone(
             return error.code
 
     with listen(relay(cluster.endpoints[0], record)) as url, ThreadPoolExecutor(200) as pool:
-        client = connect([url], denial_cache_size=0)
+        client = connect([url])
         outcomes = list(pool.map(check, range(200)))
     assert outcomes[::10] == ["unknown-policy"] * 20
     assert (outcomes.count(True), outcomes.count(False)) == (100, 80)
@@ -263,15 +263,15 @@ def test_the_header_tells_when_more_permits_are_available(client: Client, key: s
     assert result.headers()["RateLimit"] in ('"inline";r=0;t=6', '"inline";r=0;t=7')
 
 
-def test_a_cached_denial_expires(
+def test_denials_are_cached_only_on_request_and_expire(
     client: Client, connect: Connect, cluster: Cluster, key: str
 ) -> None:
-    assert client.check("three", key, cost=3)
-    eventually(lambda: client.check("three", key).source == "cached")
-    other = connect(cluster.endpoints, token=cluster.admin_token, denial_cache_size=0)
-    assert "cached" not in {other.check("three", key).source for _ in range(3)}
-    other.reset("three", key)
-    eventually(lambda: client.check("three", key))
+    caching = connect(cluster.endpoints, denial_cache_size=10)
+    assert caching.check("three", key, cost=3)
+    eventually(lambda: caching.check("three", key).source == "cached")
+    assert "cached" not in {client.check("three", key).source for _ in range(3)}
+    client.reset("three", key)
+    eventually(lambda: caching.check("three", key))
 
 
 def test_wait_waits_only_if_that_can_help(client: Client, key: str) -> None:

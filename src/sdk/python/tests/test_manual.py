@@ -293,7 +293,7 @@ def test_the_fixture_resets_the_node_and_the_denial_cache(tmp_path: Path) -> Non
         "limits.toml": POLICIES.read_text(),
         "pyproject.toml": settings,
         "conftest.py": f"{LONG_DEFAULT_TIMEOUT}{lasting_cache}import main",
-        "main.py": application,
+        "main.py": application.replace("AsyncClient()", "AsyncClient(denial_cache_size=10)"),
         "test_first.py": test,
         "test_second.py": test,
     }

@@ -230,7 +230,8 @@ def test_a_loss_is_reported_while_the_renewal_hangs(connect: Connect) -> None:
 
 
 def test_a_denial_is_cached_for_a_second_and_keeps_its_retry_time(clock: Clock) -> None:
-    core, checks = Core("http://node"), [drl.Check("p", "k")]
+    core = Core("http://node", denial_cache_size=10)
+    checks = [drl.Check("p", "k")]
     denial = Response(429, {**result(False, 60_000), "code": "denied"})
     clock.answer(core.check_all(checks), denial, delay=0.25)
     clock.now += 0.5
@@ -242,7 +243,8 @@ def test_a_denial_is_cached_for_a_second_and_keeps_its_retry_time(clock: Clock) 
 
 
 def test_a_concurrency_denial_has_no_window_and_is_not_cached(clock: Clock) -> None:
-    core, denial = Core("http://node"), Response(429, {**result(False), "code": "denied"})
+    core = Core("http://node", denial_cache_size=10)
+    denial = Response(429, {**result(False), "code": "denied"})
     for _ in range(2):
         denied = clock.answer(core.check_all([drl.Check("p", "k")]), denial, delay=0)
         assert denied.headers()["RateLimit-Policy"] == '"p";q=2;qu="concurrent-requests"'

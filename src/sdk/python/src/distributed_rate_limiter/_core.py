@@ -34,7 +34,7 @@ class Core:
         on_unavailable: OnUnavailable = "raise",
         on_outcome: Callable[[Outcome], object] | None = None,
         rebalance_interval: float = 60.0,
-        denial_cache_size: int = 10_000,
+        denial_cache_size: int = 0,
     ) -> None:
         require_duration("timeout", timeout)
         require_duration("rebalance_interval", rebalance_interval)

@@ -32,7 +32,10 @@ class Options(TypedDict, total=False):
     rebalance_interval: float
     """After about this many seconds, the client chooses its endpoint again. The default is 60."""
     denial_cache_size: int
-    """How many denials to remember, each for a second at most. The default is 10,000."""
+    """How many denials to repeat without asking a node, each for a second at most.
+
+    The default is 0, because the nodes' metrics and recent denials leave out the repeated ones.
+    """
 
 
 def resolve_endpoints(urls: Urls, token: str | None, tls: ssl.SSLContext | None) -> list[Endpoint]:

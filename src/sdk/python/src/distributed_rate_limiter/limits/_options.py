@@ -35,8 +35,7 @@ def client_arguments(uri: str, options: dict[str, Any]) -> dict[str, Any]:
             "drl://:TOKEN@host:port, and separate applications with the storage option key_prefix"
         )
 
-    # What a denied hit counts depends on the remaining permits, so those must be current.
-    arguments: dict[str, Any] = {"denial_cache_size": 0}
+    arguments: dict[str, Any] = {}
     scheme = "https" if parts.scheme.endswith("drls") else "http"
     if hosts := parts.netloc.rpartition("@")[2]:
         arguments["endpoints"] = [f"{scheme}://{host.strip()}" for host in hosts.split(",")]
@@ -45,6 +44,7 @@ def client_arguments(uri: str, options: dict[str, Any]) -> dict[str, Any]:
     if parts.password:
         arguments["token"] = unquote(parts.password)
 
+    # What a denied hit counts depends on the remaining permits, so those must be current.
     supported = Options.__annotations__.keys() - {"denial_cache_size"}
     for name, value in options.items():
         if name in _IGNORED or value is None:
