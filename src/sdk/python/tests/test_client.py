@@ -350,11 +350,26 @@ def test_only_safe_requests_are_resent(connect: Connect, cluster: Cluster, key: 
 def test_a_quota_resets_on_the_keys_own_day_in_its_own_zone(client: Client, key: str) -> None:
     client.set_override("monthly", key, reset_day=15, timezone="Asia/Tokyo")
     decision = client.check("monthly", key)
+    [usage] = client.usage("monthly", key).limits
     client.delete_override("monthly", key, layer="permanent")
 
-    now_in_tokyo = datetime.now(timezone(timedelta(hours=9)))
+    tokyo = timezone(timedelta(hours=9))
+    now_in_tokyo = datetime.now(tokyo)
     shortly_after_reset = now_in_tokyo + timedelta(seconds=decision.reset_after, minutes=30)
     assert (shortly_after_reset.day, shortly_after_reset.hour) == (15, 0)
+    assert usage.resets_at
+    assert usage.resets_at.astimezone(tokyo).strftime("%d %T") == "15 00:00:00"
+
+
+@pytest.mark.parametrize("field", ["tier", "reset_day", "timezone"])
+def test_none_clears_one_field_of_an_override(client: Client, key: str, field: str) -> None:
+    plan: dict[str, Any] = {"tier": "monthly", "reset_day": 15, "timezone": "Asia/Tokyo"}
+    cleared: dict[str, Any] = {field: None}
+    client.set_override("plans", key, **plan)
+    change = client.set_override("plans", key, **cleared)
+    client.delete_override("plans", key, layer="permanent")
+
+    assert {name: getattr(change.override, name) for name in plan} == plan | cleared
 
 
 def test_policies_are_replaced_only_if_unchanged(client: Client, key: str) -> None:

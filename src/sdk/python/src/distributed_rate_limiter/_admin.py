@@ -1,6 +1,6 @@
 """Reads and changes usage, overrides and policies."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from math import ceil
 from urllib.parse import quote, urlencode
 
@@ -21,6 +21,7 @@ from ._operation import Operation
 from ._pause import pause_ms
 from ._retry import Channel
 from ._types import (
+    KEEP,
     Check,
     InlineLimit,
     KeyUsage,
@@ -70,24 +71,17 @@ class Admin:
         self,
         policy: str,
         key: str,
-        limits: str | Sequence[str] | None,
-        tier: str | None,
+        changes: Mapping[str, object],
         expires_in: float | None,
-        reset_day: int | None,
-        timezone: str | None,
         clear: OverrideField | Sequence[OverrideField],
         literal: bool,
     ) -> Operation[OverrideChange]:
-        fields = _present(
-            limits=limits,
-            tier=tier,
-            expires_in_ms=None if expires_in is None else ceil(expires_in * 1000),
-            reset_day=reset_day,
-            timezone=timezone,
-            literal=literal,
-        )
-        for name in {clear} if isinstance(clear, str) else set(clear):
-            if name in fields:
+        """Each of the `changes` is a field's new value, None to clear it, or `KEEP`."""
+        fields = {name: value for name, value in changes.items() if value is not KEEP}
+        expires_in_ms = None if expires_in is None else ceil(expires_in * 1000)
+        fields |= _present(expires_in_ms=expires_in_ms, literal=literal)
+        for name in [clear] if isinstance(clear, str) else clear:
+            if fields.get(name) is not None:
                 message = f"{name} is both set and cleared; do one of them"
                 raise InvalidRequestError(message, "invalid-argument")
             fields[name] = None
@@ -97,6 +91,12 @@ class Admin:
             return (yield from self._channel.call(request, parse_override_change))
         finally:
             self._denials.clear()
+
+    def block(
+        self, policy: str, key: str, expires_in: float | None, note: str | None, literal: bool
+    ) -> Operation[OverrideChange]:
+        changes = _present(limits="blocked", note=note)
+        return self.set_override(policy, key, changes, expires_in, (), literal)
 
     def get_override(
         self, policy: str, key: str, layer: OverrideLayer | None

@@ -14,11 +14,13 @@ from ._operation import Operation, T
 from ._options import Options, Urls
 from ._reservation import DEFAULT_MAX_HOLD, DEFAULT_TTL, RenewalErrorHandler, ReservationState
 from ._types import (
+    KEEP,
     AtomicDecision,
     Check,
     CheckLike,
     Decision,
     InlineLimit,
+    Keep,
     KeyUsage,
     LimitType,
     Override,
@@ -114,7 +116,7 @@ class AsyncClient:
         return await self._run(self._admin.pause(policy, key, duration, limit, literal))
 
     async def usage(self, policy: str, key: str, *, limit: InlineLimit = None) -> UsageReport:
-        """Returns the usage of each of the key's limits, and its block. Counts nothing."""
+        """Returns the usage of each of the key's limits, its block and its tier. Counts nothing."""
         return await self._run(self._admin.usage(policy, key, limit))
 
     async def reset(self, policy: str, key: str, *, limit: InlineLimit = None) -> None:
@@ -132,28 +134,30 @@ class AsyncClient:
         policy: str,
         key: str,
         *,
-        limits: str | Sequence[str] | None = None,
-        tier: str | None = None,
+        limits: str | Sequence[str] | Keep | None = KEEP,
+        tier: str | Keep | None = KEEP,
         expires_in: float | None = None,
-        reset_day: int | None = None,
-        timezone: str | None = None,
+        reset_day: int | Keep | None = KEEP,
+        timezone: str | Keep | None = KEEP,
         clear: OverrideField | Sequence[OverrideField] = (),
         literal: bool = False,
     ) -> OverrideChange:
         """Like `Client.set_override`."""
-        return await self._run(
-            self._admin.set_override(
-                policy, key, limits, tier, expires_in, reset_day, timezone, clear, literal
-            )
-        )
+        changes = {"limits": limits, "tier": tier, "reset_day": reset_day, "timezone": timezone}
+        operation = self._admin.set_override(policy, key, changes, expires_in, clear, literal)
+        return await self._run(operation)
 
     async def block(
-        self, policy: str, key: str, *, expires_in: float | None = None, literal: bool = False
+        self,
+        policy: str,
+        key: str,
+        *,
+        expires_in: float | None = None,
+        note: str | None = None,
+        literal: bool = False,
     ) -> None:
-        """Denies everything, on top of the key's other layers. Needs an admin token."""
-        await self.set_override(
-            policy, key, limits="blocked", expires_in=expires_in, literal=literal
-        )
+        """Like `Client.block`."""
+        await self._run(self._admin.block(policy, key, expires_in, note, literal))
 
     async def unblock(self, policy: str, key: str) -> None:
         """Lifts only the key's block, including one set by `block_for`. Needs an admin token."""

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Callable, Sequence
+from datetime import UTC, datetime
 from typing import Any
 
 from ._errors import (
@@ -185,7 +186,7 @@ def _parse_decision(body: Any) -> Decision:
 
 def parse_usage(response: Response) -> UsageReport:
     body = response.json
-    return UsageReport(tuple(_parse_limits(body)), _parse_block(body))
+    return UsageReport(tuple(_parse_limits(body)), _parse_block(body), body["tier"])
 
 
 def parse_key_usage(body: Any) -> KeyUsage:
@@ -211,9 +212,14 @@ def _parse_limits(body: Any) -> list[Usage]:
             item["used"],
             item["remaining"],
             item["reset_after_ms"] / 1000,
+            _parse_time(item["resets_at_ms"]),
         )
         for item in body["limits"]
     ]
+
+
+def _parse_time(unix_ms: int | None) -> datetime | None:
+    return None if unix_ms is None else datetime.fromtimestamp(unix_ms / 1000, UTC)
 
 
 def parse_override(body: Any) -> Override:
@@ -227,6 +233,7 @@ def parse_override(body: Any) -> Override:
         reset_day=body.get("reset_day"),
         timezone=body.get("timezone"),
         automatic=body.get("automatic", False),
+        note=body.get("note"),
     )
 
 

@@ -13,11 +13,13 @@ from ._options import Options, Urls
 from ._reservation import DEFAULT_MAX_HOLD, DEFAULT_TTL, RenewalErrorHandler, ReservationState
 from ._sync_transport import SyncTransport
 from ._types import (
+    KEEP,
     AtomicDecision,
     Check,
     CheckLike,
     Decision,
     InlineLimit,
+    Keep,
     KeyUsage,
     LimitType,
     Override,
@@ -145,7 +147,7 @@ class Client:
         return self._run(self._admin.pause(policy, key, duration, limit, literal))
 
     def usage(self, policy: str, key: str, *, limit: InlineLimit = None) -> UsageReport:
-        """Returns the usage of each of the key's limits, and its block. Counts nothing."""
+        """Returns the usage of each of the key's limits, its block and its tier. Counts nothing."""
         return self._run(self._admin.usage(policy, key, limit))
 
     def reset(self, policy: str, key: str, *, limit: InlineLimit = None) -> None:
@@ -167,11 +169,11 @@ class Client:
         policy: str,
         key: str,
         *,
-        limits: str | Sequence[str] | None = None,
-        tier: str | None = None,
+        limits: str | Sequence[str] | Keep | None = KEEP,
+        tier: str | Keep | None = KEEP,
         expires_in: float | None = None,
-        reset_day: int | None = None,
-        timezone: str | None = None,
+        reset_day: int | Keep | None = KEEP,
+        timezone: str | Keep | None = KEEP,
         clear: OverrideField | Sequence[OverrideField] = (),
         literal: bool = False,
     ) -> OverrideChange:
@@ -185,20 +187,30 @@ class Client:
         - `timezone`, the IANA time zone of its calendar quotas, such as "Asia/Tokyo";
         - `clear`, the fields to remove, such as `["timezone"]`.
 
+        None removes a field too, so `tier=None` downgrades the key to the policy's own limits.
+
         A range or a prefix, such as "10.0.0.0/8" or "trial-*", is refused unless `literal` says
         that it is one key. The result says whether a higher layer hides the change.
         """
-        return self._run(
-            self._admin.set_override(
-                policy, key, limits, tier, expires_in, reset_day, timezone, clear, literal
-            )
-        )
+        changes = {"limits": limits, "tier": tier, "reset_day": reset_day, "timezone": timezone}
+        operation = self._admin.set_override(policy, key, changes, expires_in, clear, literal)
+        return self._run(operation)
 
     def block(
-        self, policy: str, key: str, *, expires_in: float | None = None, literal: bool = False
+        self,
+        policy: str,
+        key: str,
+        *,
+        expires_in: float | None = None,
+        note: str | None = None,
+        literal: bool = False,
     ) -> None:
-        """Denies everything, on top of the key's other layers. Needs an admin token."""
-        self.set_override(policy, key, limits="blocked", expires_in=expires_in, literal=literal)
+        """Denies everything, on top of the key's other layers. Needs an admin token.
+
+        The `note` tells other admins why, in up to 200 bytes without control characters. The key's
+        callers never see it.
+        """
+        self._run(self._admin.block(policy, key, expires_in, note, literal))
 
     def unblock(self, policy: str, key: str) -> None:
         """Lifts only the key's block, including one set by `block_for`. Needs an admin token."""

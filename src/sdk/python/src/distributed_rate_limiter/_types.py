@@ -2,6 +2,8 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from datetime import datetime
+from enum import Enum
 from math import ceil
 from typing import Literal, NamedTuple, TypeAlias
 
@@ -13,6 +15,15 @@ OverrideLayer: TypeAlias = Literal["block", "temporary", "permanent"]
 
 OverrideField: TypeAlias = Literal["limits", "tier", "reset_day", "timezone"]
 """A field that `set_override` can clear."""
+
+
+class Keep(Enum):
+    """The default of `set_override`'s fields. It differs from None, which clears a field."""
+
+    KEEP = "keep"
+
+
+KEEP = Keep.KEEP
 
 # The largest integer in a structured header field (RFC 9651).
 _MAX_INTEGER = 999_999_999_999_999
@@ -108,6 +119,8 @@ class Usage:
     used: int
     remaining: int
     reset_after: float
+    resets_at: datetime | None = None
+    """When a calendar quota's current period ends, in UTC. It is None for other types."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,12 +135,13 @@ class Block:
 
 @dataclass(frozen=True, slots=True)
 class UsageReport:
-    """A key's usage of its limits, and its block."""
+    """A key's usage of its limits, its block and its tier."""
 
     limits: tuple[Usage, ...]
     """One for each limit, even beneath a block. Empty if the limits are unlimited or blocked."""
     block: Block | None = None
     """If set, the key's checks are denied, however many permits remain."""
+    tier: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,6 +172,8 @@ class Override:
     timezone: str | None = None
     automatic: bool = False
     """Whether this is a block that the policy's `block_for` or a pause has set."""
+    note: str | None = None
+    """Why an admin has blocked the key."""
 
 
 @dataclass(frozen=True, slots=True)
