@@ -12,6 +12,7 @@ from datetime import datetime, timedelta, timezone
 from http.client import HTTPConnection
 from typing import Any
 
+import anyio
 import pytest
 from support import (
     TIMEOUT,
@@ -25,7 +26,7 @@ from support import (
 )
 
 import distributed_rate_limiter as drl
-from distributed_rate_limiter import AsyncClient, Check, Client
+from distributed_rate_limiter import AsyncClient, Check, Client, _core
 from distributed_rate_limiter._batch import MAX_CALLS_IN_FLIGHT, Batcher
 
 REFUSING = "http://127.0.0.1:1"
@@ -345,6 +346,36 @@ def test_only_safe_requests_are_resent(connect: Connect, cluster: Cluster, key: 
         with pytest.raises(drl.UnavailableError, match="may have been counted"):
             client.reset("tokens", key)
     assert len(requests) == 7
+
+
+def test_charges_share_a_connection(
+    connect: Connect, cluster: Cluster, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    connections: set[threading.Thread] = set()  # The relay has a thread for each.
+
+    def record(request: bytes) -> bool:
+        connections.add(threading.current_thread())
+        return True
+
+    with listen(relay(cluster.endpoints[0], record)) as url:
+        client = connect([url])
+        for max_idle_time, expected in [(TIMEOUT, 1), (1e-9, 4)]:
+            monkeypatch.setattr(_core, "MAX_IDLE_TIME_FOR_CHARGE", max_idle_time)
+            for _ in range(3):
+                client.charge("tokens", key)
+            assert len(connections) == expected
+
+
+def test_a_cancelled_task_still_charges(cluster: Cluster, key: str) -> None:
+    async def main() -> None:
+        async with AsyncClient(cluster.endpoints, timeout=TIMEOUT) as client:
+            with anyio.CancelScope() as hang_up:
+                hang_up.cancel()
+                await client.charge("tokens", key, cost=1500)
+
+    asyncio.run(main())
+    with Client(cluster.endpoints, timeout=TIMEOUT) as client:
+        assert client.usage("tokens", key).limits[0].used == 1500
 
 
 def test_a_quota_resets_on_the_keys_own_day_in_its_own_zone(client: Client, key: str) -> None:

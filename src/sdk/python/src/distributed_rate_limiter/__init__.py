@@ -18,6 +18,7 @@ from ._sync import Client, Reservation
 from ._types import (
     AtomicDecision,
     Block,
+    Charge,
     Check,
     Decision,
     KeyUsage,
@@ -37,6 +38,7 @@ __all__ = [
     "AsyncReservation",
     "AtomicDecision",
     "Block",
+    "Charge",
     "Check",
     "Client",
     "Decision",

@@ -16,6 +16,7 @@ from ._reservation import DEFAULT_MAX_HOLD, DEFAULT_TTL, RenewalErrorHandler, Re
 from ._types import (
     KEEP,
     AtomicDecision,
+    Charge,
     Check,
     CheckLike,
     Decision,
@@ -54,6 +55,19 @@ class AsyncClient:
     async def check_all(self, checks: Iterable[CheckLike]) -> AtomicDecision:
         """Counts all of up to 16 checks, or none."""
         return await self._run(self._core.check_all([Check(*check) for check in checks]))
+
+    async def charge(
+        self, policy: str, key: str, *, cost: int = 1, limit: InlineLimit = None
+    ) -> Charge:
+        """Like `Client.charge`. It finishes even if the calling task is cancelled."""
+        [charge] = await self.charge_all([Check(policy, key, cost, limit)])
+        return charge
+
+    async def charge_all(self, checks: Iterable[CheckLike]) -> list[Charge]:
+        """Like `Client.charge_all`. It finishes even if the calling task is cancelled."""
+        operation = self._core.charge_all([Check(*check) for check in checks])
+        # Otherwise an end user could avoid the charge by hanging up. A failure is logged already.
+        return await self._transport().run_shielded(operation, if_abandoned=lambda _: None)
 
     async def wait(
         self,

@@ -10,7 +10,6 @@ from typing import TypeAlias
 from ._batch import MAX_IDLE_CONNECTIONS, WATCH_INTERVAL, Attempt, Batcher, merge, split
 from ._errors import ProtocolError
 from ._http import (
-    MAX_IDLE_TIME,
     READ_SIZE,
     AttemptFailed,
     Endpoint,
@@ -34,7 +33,7 @@ class AsyncTransport:
         self._queue_timer: asyncio.TimerHandle | None = None
         self._is_flush_due = False
         self._batches: dict[asyncio.Task[None], list[asyncio.Future[Reply]]] = {}
-        self._shielded: set[asyncio.Task[None]] = set()
+        self._shielded: set[asyncio.Task[object]] = set()
 
     async def run(self, operation: Operation[T]) -> T:
         reply: Reply | None = None
@@ -57,15 +56,15 @@ class AsyncTransport:
                 raise
 
     async def run_shielded(
-        self, operation: Operation[None], if_abandoned: Callable[[BaseException | None], object]
-    ) -> None:
+        self, operation: Operation[T], if_abandoned: Callable[[BaseException | None], object]
+    ) -> T:
         """Finishes `operation` even if the caller is cancelled, and then calls `if_abandoned`.
 
         That function receives the operation's exception, if any. A cancelled caller does not wait,
         because an anyio cancel scope would interrupt every further `await` too.
         """
 
-        def finish(task: asyncio.Task[None]) -> None:
+        def finish(task: asyncio.Task[T]) -> None:
             if not task.cancelled():
                 if_abandoned(task.exception())
 
@@ -80,7 +79,7 @@ class AsyncTransport:
             else:
                 task.add_done_callback(finish)
             raise
-        task.result()
+        return task.result()
 
     async def send(self, attempt: Attempt) -> Reply:
         if not attempt.request.batch_size:
@@ -160,8 +159,8 @@ class AsyncTransport:
 
     async def _exchange(self, attempt: Attempt) -> Response:
         endpoint = attempt.endpoint
-        # A request that cannot be resent must not risk a stale connection.
-        connection = self._take_idle(endpoint) if attempt.request.repeatable else None
+        max_idle_time = attempt.request.max_idle_time
+        connection = self._take_idle(endpoint, max_idle_time) if max_idle_time else None
         response = None
         watcher = None
         try:
@@ -188,7 +187,7 @@ class AsyncTransport:
                 watcher.cancel()
             idle = self._idle[endpoint]
             if connection and response and response.keep_alive and len(idle) < MAX_IDLE_CONNECTIONS:
-                idle.append((connection, monotonic() + MAX_IDLE_TIME))
+                idle.append((connection, monotonic()))
             elif connection:
                 connection[1].transport.abort()
 
@@ -208,18 +207,21 @@ class AsyncTransport:
             finally:
                 timer.cancel()
 
-    def _take_idle(self, endpoint: Endpoint) -> _Connection | None:
+    def _take_idle(self, endpoint: Endpoint, max_idle_time: float) -> _Connection | None:
         idle = self._idle[endpoint]
         while idle:
-            (reader, writer), expiry = idle.pop()
-            if monotonic() < expiry and not reader.at_eof() and not writer.is_closing():
+            (reader, writer), idle_since = idle.pop()
+            is_recent = monotonic() - idle_since < max_idle_time
+            if is_recent and not reader.at_eof() and not writer.is_closing():
                 return reader, writer
             writer.transport.abort()
         return None
 
     def _close_idle(self, endpoint: Endpoint) -> None:
-        while connection := self._take_idle(endpoint):
-            connection[1].transport.abort()
+        idle = self._idle[endpoint]
+        while idle:
+            (_, writer), _ = idle.pop()
+            writer.transport.abort()
 
 
 async def _watch(scope: asyncio.Timeout, should_hang_up: Callable[[], bool]) -> None:

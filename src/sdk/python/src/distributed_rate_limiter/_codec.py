@@ -19,6 +19,7 @@ from ._operation import Reply, T
 from ._types import (
     AtomicDecision,
     Block,
+    Charge,
     Check,
     Decision,
     KeyUsage,
@@ -182,6 +183,23 @@ def _parse_decision(body: Any) -> Decision:
             for item in body["limits"]
         )
     return decision
+
+
+def parse_charges(response: Response, count: int) -> list[Charge]:
+    charges = [
+        Charge(
+            item["policy"],
+            item["within_limit"] is True,
+            item["limit"],
+            item["window_ms"] / 1000,
+            item["remaining"],
+            item["reset_after_ms"] / 1000,
+        )
+        for item in response.json["charges"]
+    ]
+    if len(charges) != count:
+        raise ValueError
+    return charges
 
 
 def parse_usage(response: Response) -> UsageReport:

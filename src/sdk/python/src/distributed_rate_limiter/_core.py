@@ -9,18 +9,20 @@ from time import monotonic
 
 from ._cache import DenialCache
 from ._cleanup import Cleanup
-from ._codec import encode_body, encode_checks, parse_result
+from ._codec import encode_body, encode_checks, parse_charges, parse_result
 from ._errors import RateLimiterError, RateLimitExceededError, UnavailableError, may_fail_open
 from ._fork import PerProcess
 from ._http import JSON, Request
 from ._operation import Operation
 from ._options import OnUnavailable, Urls, require_duration, resolve_endpoints
-from ._report import OperationName, Outcome, Reporter
+from ._report import OperationName, Outcome, Reporter, result_of
 from ._retry import Channel
-from ._types import AtomicDecision, Check, Decision
+from ._types import AtomicDecision, Charge, Check, Decision
 from ._wait_queue import Discard, Send, WaitQueues, end_of_wait
 
 DEGRADED_RETRY_AFTER = 1.0
+MAX_IDLE_TIME_FOR_CHARGE = 1.0
+"""Charges are too frequent for a new connection each, and one that was just used is not stale."""
 
 
 class Core:
@@ -70,6 +72,18 @@ class Core:
             raise RateLimitExceededError(result)
         return result
 
+    def charge_all(self, checks: Sequence[Check]) -> Operation[list[Charge]]:
+        reporter = self.reporter.get()
+        started_at = monotonic()
+        try:
+            charges = yield from self._send_charges(checks)
+        except RateLimiterError as error:
+            reporter.report("charge", checks, started_at, "error", error)
+            raise
+        reporter.node_decided(checks, started_at)
+        reporter.report("charge", checks, started_at, "allowed", None)
+        return charges
+
     def send_waiter(
         self,
         checks: Sequence[Check],
@@ -104,7 +118,7 @@ class Core:
             result = yield from ask
         except RateLimiterError as error:
             fallback = self._fallback(checks, error)
-            reporter.report(name, checks, started_at, fallback, error)
+            reporter.report(name, checks, started_at, result_of(fallback), error)
             if fallback is None:
                 raise
             return fallback
@@ -116,7 +130,7 @@ class Core:
             cause = UnavailableError(message, "counts-unavailable")
         elif "cached" not in sources:
             reporter.node_decided(checks, started_at)
-        reporter.report(name, checks, started_at, result, cause)
+        reporter.report(name, checks, started_at, result_of(result), cause)
         return result
 
     def _ask(self, checks: Sequence[Check]) -> Operation[AtomicDecision]:
@@ -136,6 +150,15 @@ class Core:
         body = encode_body({"checks": encode_checks(checks)})
         request = Request("POST", "/v1/check", body, JSON)
         return (yield from self.send_waiter(checks, request, max_wait, send))
+
+    def _send_charges(self, checks: Sequence[Check]) -> Operation[list[Charge]]:
+        body = encode_body({"checks": encode_checks(checks)})
+        request = Request("POST", "/v1/charge", body, JSON, repeatable=False)
+        request.max_idle_time = MAX_IDLE_TIME_FOR_CHARGE
+        try:
+            return (yield from self.channel.call(request, lambda r: parse_charges(r, len(checks))))
+        finally:
+            self.denials.invalidate(checks)  # Their retry times are now too short.
 
     def _fallback(self, checks: Sequence[Check], error: RateLimiterError) -> AtomicDecision | None:
         allowed = self._on_unavailable == "allow" and may_fail_open(error)

@@ -55,6 +55,8 @@ class Request:
     body: bytes = b""
     headers: str = ""
     repeatable: bool = True
+    max_idle_time: float = field(init=False)
+    """How long a connection may have been idle, and still be used for this request."""
     batch_size: int = 0
     """The number of checks, if the request may be coalesced into a batch."""
     wait_until: float | None = None
@@ -65,6 +67,10 @@ class Request:
     """Is told of an outage that a waiter is sitting out."""
     client_closed: threading.Event | None = None
     """Ends a waiter when it is set."""
+
+    def __post_init__(self) -> None:
+        # A request that cannot be resent must not risk a stale connection.
+        self.max_idle_time = MAX_IDLE_TIME if self.repeatable else 0
 
     def is_closed(self) -> bool:
         return self.client_closed is not None and self.client_closed.is_set()

@@ -28,7 +28,7 @@ class Options(TypedDict, total=False):
     "allow" never overrides a policy that fails closed.
     """
     on_outcome: Callable[[Outcome], object] | None
-    """Called after each check, atomic check and reservation. It must not block or be `async`."""
+    """Called after each check, reservation and charge. It must not block or be `async`."""
     rebalance_interval: float
     """After about this many seconds, the client chooses its endpoint again. The default is 60."""
     denial_cache_size: int

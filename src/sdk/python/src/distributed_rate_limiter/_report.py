@@ -20,7 +20,7 @@ from ._types import AtomicDecision, Check
 
 WARNING_INTERVAL = 60.0
 
-OperationName: TypeAlias = Literal["check", "check_all", "reserve", "wait"]
+OperationName: TypeAlias = Literal["check", "check_all", "reserve", "wait", "charge"]
 Result: TypeAlias = Literal["allowed", "denied", "error"]
 
 logger = logging.getLogger("distributed_rate_limiter")
@@ -28,12 +28,13 @@ logger = logging.getLogger("distributed_rate_limiter")
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """How a check, an atomic check or a reservation ended. `on_outcome` receives it."""
+    """How a check, an atomic check, a reservation or a charge ended. `on_outcome` receives it."""
 
     operation: OperationName
-    """It is "wait" for `wait_all` and a reservation with `max_wait` too."""
+    """It is "wait" for `wait_all` and a reservation with `max_wait`, "charge" for `charge_all`."""
     policies: tuple[str, ...]
     result: Result
+    """A charge is never denied: it is "allowed" if it was counted, even beyond the limit."""
     degraded: bool
     """Whether a fallback decided, in the client or in the node."""
     error: RateLimiterError | None
@@ -57,7 +58,7 @@ class Reporter:
         operation: OperationName,
         checks: Sequence[Check],
         started_at: float,
-        decision: AtomicDecision | None,
+        result: Result,
         error: RateLimiterError | None,
     ) -> None:
         """Reports a decision, an error, or a degraded decision together with its cause."""
@@ -65,10 +66,7 @@ class Reporter:
             self.log_failure(checks, error)
         if not self._on_outcome:
             return
-        result: Result = "error"
-        if decision is not None:
-            result = "allowed" if decision.allowed else "denied"
-        degraded = decision is not None and error is not None
+        degraded = result != "error" and error is not None
         policies = tuple(check.policy for check in checks)
         outcome = Outcome(operation, policies, result, degraded, error, monotonic() - started_at)
         self.call_back("on_outcome", self._on_outcome, outcome)
@@ -139,6 +137,12 @@ class _ThrottledWarning:
                 return
             self._awaits_recovery = False
         logger.info("rate limiter recovered")
+
+
+def result_of(decision: AtomicDecision | None) -> Result:
+    if decision is None:
+        return "error"
+    return "allowed" if decision.allowed else "denied"
 
 
 def _cause(error: RateLimiterError) -> str:

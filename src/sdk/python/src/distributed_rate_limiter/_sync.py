@@ -15,6 +15,7 @@ from ._sync_transport import SyncTransport
 from ._types import (
     KEEP,
     AtomicDecision,
+    Charge,
     Check,
     CheckLike,
     Decision,
@@ -52,6 +53,20 @@ class Client:
     def check_all(self, checks: Iterable[CheckLike]) -> AtomicDecision:
         """Counts all of up to 16 checks, or none."""
         return self._run(self._core.check_all([Check(*check) for check in checks]))
+
+    def charge(self, policy: str, key: str, *, cost: int = 1, limit: InlineLimit = None) -> Charge:
+        """Counts a cost that is known only after the work, in full and even beyond the limit.
+
+        It is never denied, and takes no concurrency permit. An outage raises `UnavailableError`
+        whatever `on_unavailable` says. A charge that may have been counted is not resent, and its
+        error has `may_have_counted`.
+        """
+        [charge] = self.charge_all([Check(policy, key, cost, limit)])
+        return charge
+
+    def charge_all(self, checks: Iterable[CheckLike]) -> list[Charge]:
+        """Like `charge`, for up to 16 keys in one request. The results are in the same order."""
+        return self._run(self._core.charge_all([Check(*check) for check in checks]))
 
     def wait(
         self, policy: str, key: str, *, max_wait: float, cost: int = 1, limit: InlineLimit = None

@@ -11,7 +11,6 @@ from contextlib import suppress
 from ._batch import MAX_IDLE_CONNECTIONS, WATCH_INTERVAL, Attempt, Batcher, merge, split
 from ._errors import ProtocolError
 from ._http import (
-    MAX_IDLE_TIME,
     READ_SIZE,
     AttemptFailed,
     Endpoint,
@@ -132,8 +131,8 @@ class SyncTransport:
         endpoint = attempt.endpoint
         deadline = attempt.deadline
         try:
-            # A request that cannot be resent must not risk a stale connection.
-            connection = self._take_idle(endpoint) if attempt.request.repeatable else None
+            max_idle_time = attempt.request.max_idle_time
+            connection = self._take_idle(endpoint, max_idle_time) if max_idle_time else None
             connection = connection or _connect(endpoint, deadline)
         except OSError as error:
             raise AttemptFailed(error, sent=False) from error
@@ -153,17 +152,17 @@ class SyncTransport:
         finally:
             idle = self._idle[endpoint]
             if response and response.keep_alive and len(idle) < MAX_IDLE_CONNECTIONS:
-                idle.append((connection, time.monotonic() + MAX_IDLE_TIME))
+                idle.append((connection, time.monotonic()))
             else:
                 connection.close()
 
-    def _take_idle(self, endpoint: Endpoint) -> socket.socket | None:
+    def _take_idle(self, endpoint: Endpoint, max_idle_time: float) -> socket.socket | None:
         while True:
             try:
-                connection, expiry = self._idle[endpoint].pop()
+                connection, idle_since = self._idle[endpoint].pop()
             except IndexError:
                 return None
-            if time.monotonic() < expiry and _is_open(connection):
+            if time.monotonic() - idle_since < max_idle_time and _is_open(connection):
                 return connection
             connection.close()
 

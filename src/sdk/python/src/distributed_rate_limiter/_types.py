@@ -110,6 +110,20 @@ class AtomicDecision:
 
 
 @dataclass(frozen=True, slots=True)
+class Charge:
+    """A cost that has been counted in full, and the state of the key's tightest limit after it."""
+
+    policy: str
+    within_limit: bool
+    """False if the cost did not fit, or if the key is blocked."""
+    limit: int
+    window: float
+    remaining: int
+    reset_after: float
+    """The time until the whole limit is available again."""
+
+
+@dataclass(frozen=True, slots=True)
 class Usage:
     """How much of one limit a key has used."""
 
