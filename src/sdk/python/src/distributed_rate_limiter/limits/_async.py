@@ -88,10 +88,8 @@ class AsyncRateLimiterStorage(Storage, MovingWindowSupport, SlidingWindowCounter
 
         window = hit.decided(decision)
         if window.overdraft:
-            # An estimate of 0 always fits, and a settlement counts even if it does not.
             try:
-                reservation = await self.storage.reserve(policy, key, cost=0, limit=limit)
-                await reservation.settle(window.overdraft)
+                await self.storage.charge(policy, key, cost=window.overdraft, limit=limit)
             except RateLimiterError as error:
                 log_lost_overdraft(error)
         return window

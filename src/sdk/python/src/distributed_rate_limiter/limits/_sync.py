@@ -93,10 +93,8 @@ class RateLimiterStorage(Storage, MovingWindowSupport, SlidingWindowCounterSuppo
 
         window = hit.decided(decision)
         if window.overdraft:
-            # An estimate of 0 always fits, and a settlement counts even if it does not.
             try:
-                reservation = self.storage.reserve(policy, key, cost=0, limit=limit)
-                reservation.settle(window.overdraft)
+                self.storage.charge(policy, key, cost=window.overdraft, limit=limit)
             except RateLimiterError as error:
                 log_lost_overdraft(error)
         return window
