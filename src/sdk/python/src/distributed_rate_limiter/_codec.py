@@ -22,6 +22,7 @@ from ._types import (
     Charge,
     Check,
     Decision,
+    DenialCause,
     KeyUsage,
     NamedLimit,
     Override,
@@ -177,6 +178,8 @@ def _parse_decision(body: Any) -> Decision:
         body["shadow_denied"],
         replenish_after=body["replenish_after_ms"] / 1000,
     )
+    if "cause" in body:
+        decision.cause = DenialCause(body["cause"]["type"], body["cause"].get("limit"))
     if "limits" in body:
         decision.limits = tuple(
             NamedLimit(item["name"], item["limit"], item["window_ms"] / 1000)

@@ -50,6 +50,22 @@ class NamedLimit:
     window: float
 
 
+@dataclass(frozen=True, slots=True)
+class DenialCause:
+    """What has denied a check, or would have if it were enforced."""
+
+    type: str
+    """One of "limit", "admin_block", "policy_block", "block_for" and "pause".
+
+    A newer node may send another, which should be treated like a block.
+    """
+    limit: str | None = None
+    """If the type is "limit", the limit that the cost did not fit into, such as "100/min"."""
+
+    def __str__(self) -> str:
+        return self.limit or self.type
+
+
 @dataclass(slots=True)
 class Decision:
     """The answer to one check, for the limit that decided. It is true if allowed."""
@@ -67,11 +83,13 @@ class Decision:
     retry_after: float = 0
     """After a denial, the time until the same check can succeed."""
     shadow_denied: bool = False
-    """Whether a policy in shadow mode would have denied."""
+    """Whether a shadow limit, or a policy in shadow mode, would have denied."""
     limits: tuple[NamedLimit, ...] = ()
     """The key's limits, if it has several."""
     replenish_after: float = 0
     """The time until more permits are available, or 0 if none are used."""
+    cause: DenialCause | None = None
+    """It is set if the check was denied or is `shadow_denied`, unless the decision is degraded."""
 
     def __bool__(self) -> bool:
         return self.allowed
@@ -95,15 +113,17 @@ class AtomicDecision:
 
     def headers(self) -> dict[str, str]:
         """Returns `RateLimit-Policy`, `RateLimit` and `Retry-After` as a node would send them."""
-        quotas = [quota for d in self.decisions if d.has_counts for quota in _quotas(d)]
+        quotas = [quota for decision in self.decisions for quota in _quotas(decision)]
         tightest: dict[str, _Quota] = {}
         for quota in quotas:
             if quota.name not in tightest or quota.slack < tightest[quota.name].slack:
                 tightest.pop(quota.name, None)
                 tightest[quota.name] = quota
+        # The caller cannot use the other policies' permits while one of its keys is blocked.
+        usages = [q for q in tightest.values() if q.is_block] or tightest.values()
         headers = {
             "RateLimit-Policy": ", ".join(q.policy for q in tightest.values()),
-            "RateLimit": ", ".join(q.usage for q in tightest.values() if q.usage),
+            "RateLimit": ", ".join(q.usage for q in usages if q.usage),
             "Retry-After": "" if self.allowed else str(ceil(self.retry_after)),
         }
         return {name: value for name, value in headers.items() if value}
@@ -213,10 +233,22 @@ class _Quota(NamedTuple):
     policy: str
     usage: str
     slack: tuple[float, ...]
-    """Lowest for the denial with the longest wait, or else for the fewest remaining permits."""
+    """Lowest for a block, then for the longest wait, and then for the fewest remaining permits."""
+    is_block: bool = False
 
 
 def _quotas(decision: Decision) -> list[_Quota]:
+    is_block = (
+        not decision.allowed and decision.cause is not None and decision.cause.type != "limit"
+    )
+    seconds = decision.replenish_after if decision.allowed else decision.retry_after
+    if is_block and decision.source == "blocked":
+        name = decision.policy
+        usage = f'"{name}";r=0;t={ceil(seconds)}'
+        return [_Quota(name, f'"{name}";q=0', usage, (-1, -seconds), is_block)]
+    if not decision.has_counts:
+        return []
+
     quotas = []
     for item in decision.limits or [NamedLimit(decision.policy, decision.limit, decision.window)]:
         policy = f'"{item.name}";q={min(item.limit, _MAX_INTEGER)}'
@@ -227,8 +259,8 @@ def _quotas(decision: Decision) -> list[_Quota]:
         if (item.limit, item.window) != (decision.limit, decision.window):
             quotas.append(_Quota(item.name, policy, "", (1, item.limit)))
             continue
-        seconds = decision.replenish_after if decision.allowed else decision.retry_after
         usage = f'"{item.name}";r={min(decision.remaining, _MAX_INTEGER)};t={ceil(seconds)}'
-        slack = (0, 1 if decision.allowed else -seconds, decision.remaining, item.limit)
-        quotas.append(_Quota(item.name, policy, usage, slack))
+        wait_rank = 1 if decision.allowed else -seconds
+        slack = (-1 if is_block else 0, wait_rank, decision.remaining, item.limit)
+        quotas.append(_Quota(item.name, policy, usage, slack, is_block))
     return quotas
