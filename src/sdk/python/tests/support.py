@@ -1,6 +1,8 @@
 import asyncio
 import inspect
 import json
+import os
+import signal
 import socket
 import subprocess
 import sys
@@ -46,6 +48,24 @@ def start_cluster(*arguments: str) -> Iterator[Cluster]:
         yield Cluster(**json.loads(process.stdout.readline()))
 
 
+@contextmanager
+def serve(command: str, cluster: Cluster) -> Iterator[int]:
+    """Runs a web server, whose `command` has a place for `{fd}`, and yields its port."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port, fd = listener.getsockname()[1], listener.fileno()
+        server = subprocess.Popen(
+            [sys.executable, "-m", *command.format(fd=fd).split()],
+            cwd=Path(__file__).parent,
+            env={**os.environ, "ENDPOINTS": ",".join(cluster.endpoints)},
+            pass_fds=[fd],
+        )
+    with server:
+        try:
+            yield port
+        finally:
+            server.send_signal(signal.SIGINT)
+
+
 class Blocking:
     """Makes an asyncio object look like its blocking twin, so that one test covers both."""
 
@@ -53,11 +73,11 @@ class Blocking:
     """If set, it receives a function with which any thread can cancel the next call."""
 
     def __init__(self, target: Any, loop: asyncio.AbstractEventLoop) -> None:
-        self._target = target
-        self._loop = loop
+        self.target = target
+        self.loop = loop
 
     def __getattr__(self, name: str) -> Any:
-        attribute = getattr(self._target, "aclose" if name == "close" else name)
+        attribute = getattr(self.target, "aclose" if name == "close" else name)
         if not inspect.ismethod(attribute):
             return attribute
 
@@ -66,13 +86,13 @@ class Blocking:
                 task = asyncio.current_task()
                 cancellation = self.cancellation.get(None)
                 if task and cancellation and not cancellation.done():
-                    cancellation.set_result(lambda: self._loop.call_soon_threadsafe(task.cancel))
+                    cancellation.set_result(lambda: self.loop.call_soon_threadsafe(task.cancel))
                 if inspect.isasyncgenfunction(attribute):
                     return [item async for item in attribute(*args, **kwargs)]
                 return await attribute(*args, **kwargs)
 
-            result = asyncio.run_coroutine_threadsafe(run(), self._loop).result()
-            return Blocking(result, self._loop) if hasattr(result, "__aenter__") else result
+            result = asyncio.run_coroutine_threadsafe(run(), self.loop).result()
+            return Blocking(result, self.loop) if hasattr(result, "__aenter__") else result
 
         return call
 

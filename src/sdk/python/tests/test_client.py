@@ -259,6 +259,33 @@ def test_headers_equal_those_of_a_node(client: Client, cluster: Cluster, key: st
             assert ("Retry-After" in headers) == (status == 429)
 
 
+@pytest.mark.parametrize("kind", ["block", "pause", "block_for"])
+def test_the_headers_of_a_blocked_key_equal_those_of_a_node(
+    client: Client, cluster: Cluster, key: str, kind: str
+) -> None:
+    if kind == "block":
+        client.block("login", key)
+    elif kind == "pause":
+        client.pause("login", key, 3600)
+    else:
+        assert client.check("login", key, cost=2)
+        assert not client.check("login", key, cost=2)
+    checks = [Check("two-limits", key), Check("login", f"{key}-other"), Check("login", key)]
+
+    ours = client.check_all(checks).headers()
+    body = json.dumps({"checks": [check._asdict() for check in checks]})
+    with closing(HTTPConnection(cluster.quic[0])) as node:
+        node.request(
+            "POST", "/v1/check?timeout_ms=30000", body, {"content-type": "application/json"}
+        )
+        theirs = node.getresponse().headers
+    client.unblock("login", key)
+
+    assert ours["RateLimit-Policy"] == theirs["RateLimit-Policy"]
+    for usage in (ours["RateLimit"], theirs["RateLimit"]):
+        assert re.fullmatch(r'"login";r=0;t=\d+', usage)
+
+
 def test_the_header_tells_when_more_permits_are_available(client: Client, key: str) -> None:
     result = client.check_all([Check("inline", key, 100, "10/min burst 100")])
     assert result.headers()["RateLimit"] in ('"inline";r=0;t=6', '"inline";r=0;t=7')

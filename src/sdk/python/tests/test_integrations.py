@@ -1,43 +1,19 @@
-import os
 import re
-import signal
-import socket
-import subprocess
-import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing
 from http.client import HTTPConnection, HTTPResponse
-from pathlib import Path
 from typing import TypeAlias
 
 import pytest
-from support import TIMEOUT, Cluster
+from support import TIMEOUT, Cluster, serve
 from websockets.exceptions import InvalidStatus
 from websockets.sync.client import connect
 
-HERE = Path(__file__).parent
 UVICORN = "uvicorn --log-level error --fd {fd} "
 GUNICORN = "gunicorn --log-level error --bind fd://{fd} --preload --workers 2 --threads 4 -t 0 "
 NATIVE = ["fastapi", "asgi", "wsgi", "drf"]
 Ports: TypeAlias = dict[str, list[int]]
-
-
-@contextmanager
-def serve(command: str, cluster: Cluster) -> Iterator[int]:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        port, fd = listener.getsockname()[1], listener.fileno()
-        server = subprocess.Popen(
-            [sys.executable, "-m", *command.format(fd=fd).split()],
-            cwd=HERE,
-            env={**os.environ, "ENDPOINTS": ",".join(cluster.endpoints)},
-            pass_fds=[fd],
-        )
-    with server:
-        try:
-            yield port
-        finally:
-            server.send_signal(signal.SIGINT)
 
 
 @pytest.fixture(scope="module")

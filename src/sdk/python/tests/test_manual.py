@@ -54,7 +54,7 @@ with Client().reserve("llm", "forgetful", max_hold=0.001, on_renewal_error=on_er
 """
 
 SEND_REQUESTS = """
-import asyncio, contextlib, os, werkzeug.test
+import asyncio, contextlib, os, unittest, werkzeug.test
 from fastapi.testclient import TestClient
 from starlette.requests import ClientDisconnect
 from examples.fastapi_app import app as example
@@ -71,6 +71,7 @@ site = werkzeug.test.Client(application)
 assert site.get("/", environ_base={"REMOTE_ADDR": "203.0.113.9"}).status_code == 429
 
 assert '"api"' in get_view(throttle_classes=[ApiThrottle]).headers["RateLimit-Policy"]
+assert TestClient(app).post("/translate", headers={"x-user": "bob"}).json() == "bonjour"
 assert TestClient(app).post("/login").json() == "welcome"
 assert TestClient(app).get("/words?customer=bob").text == "hello world"
 
@@ -89,6 +90,13 @@ async def hang_up_after_one_word():
 asyncio.run(hang_up_after_one_word())
 Client(token=os.environ["ADMIN_TOKEN"]).block("llm", "gone")
 assert TestClient(app).get("/chat?customer=gone").status_code == 429
+
+assert TestClient(app).get("/search", headers={"x-user": "eve"}).status_code == 200
+Client(token=os.environ["ADMIN_TOKEN"]).block("api", "eve")
+with unittest.TestCase().assertLogs("denials") as log:
+    denied = TestClient(app).get("/search", headers={"x-user": "eve"})
+assert log.output == ["WARNING:denials:denied policy=api key='eve' cause=admin_block"]
+assert denied.json()["detail"].startswith("Access is blocked.")
 """
 
 # What uses the example in each section of "Replacing Redis".
@@ -207,7 +215,8 @@ class Reader:
 
 def assert_shown(output: str, shown: str) -> None:
     """In `shown`, a line of dots stands for any lines, and a retry time for any time."""
-    pattern = re.escape(shown).replace(re.escape("...\n"), r"(.*\n)*").replace("3600", r"\d+")
+    pattern = re.escape(shown).replace(re.escape("...\n"), r"(.*\n)*")
+    pattern = re.sub(r"(?<=etry\\ in\\ )\d+", r"\\d+", pattern)
     assert re.fullmatch(pattern, output), output
 
 

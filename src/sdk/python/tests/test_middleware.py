@@ -1,15 +1,32 @@
-"""The options of the middleware, with stubs that mypy must accept in place of clients."""
+"""The middleware without a server. Mypy must accept the stubs in place of clients."""
 
 import asyncio
+import gc
+from http import HTTPStatus
 from typing import Any
 
 import flask
 import pytest
 from fastapi import Depends, FastAPI, WebSocket
 from fastapi.testclient import TestClient
+from starlette.responses import Response
+from support import TIMEOUT, Cluster, eventually, listen, relay
 from werkzeug.test import Client as WsgiTestClient
+from werkzeug.test import create_environ
 
-from distributed_rate_limiter import AtomicDecision, Check, Client, Decision, Rule, asgi, wsgi
+from distributed_rate_limiter import (
+    AsyncClient,
+    AtomicDecision,
+    Check,
+    Client,
+    Decision,
+    DenialCause,
+    Outcome,
+    Rule,
+    Verdict,
+    asgi,
+    wsgi,
+)
 from distributed_rate_limiter.fastapi import RateLimit
 
 RULE = Rule("api", key=lambda _: "alice", limit=lambda _: "2/min")
@@ -72,3 +89,137 @@ def test_an_invalid_cost_or_key_is_a_bad_request(rule: Rule) -> None:
     with Client("http://node", on_unavailable="allow") as client:
         app = wsgi.RateLimitMiddleware(flask.Response(), client, [rule])
         assert WsgiTestClient(app).get("/").status_code == 400
+
+
+def message_for(cause: DenialCause, wait: float) -> str:
+    denial = Decision("api", False, "owner", retry_after=wait, cause=cause)
+    result = AtomicDecision(False, wait, (denial,))
+    return Verdict(HTTPStatus.TOO_MANY_REQUESTS, {}, (Check("api", "alice"),), result).message
+
+
+@pytest.mark.parametrize(
+    ("wait", "expected"),
+    [
+        (0.001, "1 second"),
+        (1.001, "2 seconds"),
+        (119, "119 seconds"),
+        (120, "2 minutes"),
+        (121, "3 minutes"),
+        (7140, "119 minutes"),
+        (7200, "2 hours"),
+        (47 * 3600, "47 hours"),
+        (48 * 3600, "2 days"),
+        (48 * 3600 + 1, "3 days"),
+    ],
+)
+def test_the_retry_time_is_rounded_up(wait: float, expected: str) -> None:
+    assert message_for(DenialCause("pause"), wait) == f"Access is paused. Retry in {expected}."
+
+
+def test_an_unknown_cause_is_a_block() -> None:
+    assert message_for(DenialCause("embargo"), 5) == "Access is blocked. Retry in 5 seconds."
+
+
+@pytest.mark.parametrize("name", ["fastapi", "wsgi"])
+def test_a_block_hides_the_permits_of_an_outer_layer(cluster: Cluster, key: str, name: str) -> None:
+    outer = Rule("five", key=lambda _: key)
+    inner = Rule("three", key=lambda _: "abuser")
+    if name == "wsgi":
+        with Client(cluster.endpoints, timeout=TIMEOUT) as client:
+            route = wsgi.RateLimitMiddleware(flask.Response(), client, [inner])
+            site = wsgi.RateLimitMiddleware(route, client, [outer])
+            usages = WsgiTestClient(site).get("/").headers.getlist("RateLimit")
+    else:
+        limiter = AsyncClient(cluster.endpoints, timeout=TIMEOUT)
+        app = FastAPI(dependencies=[Depends(RateLimit(limiter, inner))])
+        app.add_middleware(asgi.RateLimitMiddleware, limiter, [outer])
+        app.get("/")(lambda: "hello")
+        with TestClient(app) as http:
+            usages = http.get("/").headers.get_list("RateLimit")
+            assert http.portal
+            http.portal.call(limiter.aclose)
+    assert usages == ['"three";r=0;t=60']
+
+
+def test_finding_a_concurrency_limit_is_not_a_failure(
+    cluster: Cluster, key: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The policy's max_ttl is 5 minutes, so the node refuses the check and two reservations."""
+    monkeypatch.setattr("distributed_rate_limiter._admission.DEFAULT_TTL", 1000)
+    outcomes: list[Outcome] = []
+    reservations: list[bytes] = []
+
+    def record(request: bytes) -> bool:
+        if request.startswith(b"POST /v1/reservations?"):
+            reservations.append(request)
+        return True
+
+    with (
+        listen(relay(cluster.endpoints[0], record)) as url,
+        Client(url, timeout=TIMEOUT, on_outcome=outcomes.append) as client,
+    ):
+        app = wsgi.RateLimitMiddleware(flask.Response(), client, [Rule("llm", lambda _: key)])
+        for expected_reservations in (3, 4):
+            assert WsgiTestClient(app).get("/", buffered=True).status_code == 200
+            assert len(reservations) == expected_reservations
+    assert [outcome.result for outcome in outcomes] == ["allowed", "allowed"]
+    assert not caplog.messages
+
+
+def test_a_body_that_is_never_closed_releases_its_permit(cluster: Cluster, key: str) -> None:
+    with Client(cluster.endpoints, timeout=TIMEOUT) as client:
+        app = wsgi.RateLimitMiddleware(flask.Response(), client, [Rule("llm", lambda _: key)])
+        body = app(create_environ(), lambda *_: print)
+        assert client.usage("llm", key).limits[-1].used == 1
+        del body
+        gc.collect()
+        eventually(lambda: client.usage("llm", key).limits[-1].used == 0)
+
+
+EVENTS = ["check", "reservations", "handler", "response.start", "response.body", "settle"]
+
+
+@pytest.mark.parametrize("cancel_at", EVENTS)
+@pytest.mark.parametrize("fail_at", [None, "handler", "response.start", "response.body"])
+def test_no_order_of_cancellation_and_failure_leaks_a_permit(
+    cluster: Cluster, key: str, cancel_at: str, fail_at: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # A permit that merely expires must not pass the test.
+    monkeypatch.setattr("distributed_rate_limiter._admission.DEFAULT_TTL", 3600)
+
+    async def main() -> None:
+        loop = asyncio.get_running_loop()
+
+        def on_node_response(message: bytes) -> bool:
+            path = message.split()[1].partition(b"?")[0].decode()
+            if path.endswith(f"/{cancel_at}"):
+                loop.call_soon_threadsafe(request.cancel)
+            return True
+
+        async def reach(event: str) -> None:
+            if event == cancel_at:
+                request.cancel()
+            if event == fail_at:
+                raise OSError
+            await asyncio.sleep(0)
+
+        async def handler(scope: asgi.Scope, receive: asgi.Receive, send: asgi.Send) -> None:
+            await reach("handler")
+            await Response()(scope, receive, send)
+
+        async def send(message: asgi.Message) -> None:
+            await reach(message["type"].removeprefix("http."))
+
+        with listen(relay(cluster.endpoints[0], on_node_response)) as url:
+            async with AsyncClient(url, timeout=TIMEOUT) as client:
+                app = asgi.RateLimitMiddleware(handler, client, [Rule("streams", lambda _: key)])
+                incoming = asyncio.Queue[asgi.Message]()
+                request = asyncio.create_task(app({"type": "http"}, incoming.get, send))
+                [outcome] = await asyncio.gather(request, return_exceptions=True)
+                assert isinstance(outcome, asyncio.CancelledError | OSError)
+
+    asyncio.run(main())
+    with Client(cluster.endpoints, timeout=TIMEOUT) as client:
+        requests, permits = client.usage("streams", key).limits
+    handler_ran = cancel_at not in ("check", "reservations")
+    assert (requests.used, permits.used) == (int(handler_ran), 0)

@@ -16,12 +16,13 @@ import pytest
 from support import TIMEOUT, Connect, eventually, listen, read_message
 
 import distributed_rate_limiter as drl
+from distributed_rate_limiter._admission import Admission
 from distributed_rate_limiter._async_transport import AsyncTransport
 from distributed_rate_limiter._batch import Attempt
 from distributed_rate_limiter._core import Core
 from distributed_rate_limiter._http import AttemptFailed, Endpoint, Request, Response
 from distributed_rate_limiter._operation import Operation, Turn
-from distributed_rate_limiter._reservation import ReservationState
+from distributed_rate_limiter._reservation import DEFAULT_MAX_HOLD, ReservationState
 
 T = TypeVar("T")
 
@@ -193,6 +194,17 @@ def test_reaching_max_hold_is_reported_as_a_loss(clock: Clock) -> None:
     assert [type(error) for error in errors] == [drl.UnknownReservationError]
 
 
+def test_middleware_renews_a_permit_for_as_long_as_it_takes(clock: Clock) -> None:
+    core = Core("http://node")
+    core.concurrency_hints.learn([drl.Decision("p", True, "owner", limit=2, window=0)])
+    admission = Admission(core, [drl.Check("p", "k")])
+    clock.answer(admission.open(), Response(201, RESERVED), delay=0)
+    while clock.now < 2 * DEFAULT_MAX_HOLD:
+        clock.now += admission.time_to_tick()
+        assert admission.tick()
+        clock.answer(admission.keep_alive(), Response(204, None), delay=0)
+
+
 def test_a_lasting_failure_is_logged_once_a_minute(
     clock: Clock, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -217,13 +229,15 @@ def test_a_loss_is_reported_while_the_renewal_hangs(connect: Connect) -> None:
         return RESERVED if request.startswith(b"POST /v1/reservations?") else None
 
     errors: list[drl.RateLimiterError] = []
+    earlier_threads = set(threading.enumerate())
     with listen(stub(respond)) as url:
         client = connect([url], timeout=3600)
         with client.reserve("p", "k", ttl=0.6, on_renewal_error=errors.append) as reservation:
             eventually(lambda: errors)
             assert isinstance(reservation.renewal_error, drl.UnknownReservationError)
             assert [error.code for error in errors] == ["reservation-expired"]
-        renewals = [thread for thread in threading.enumerate() if "renewal" in thread.name]
+        new_threads = set(threading.enumerate()) - earlier_threads
+        renewals = [thread for thread in new_threads if "renewal" in thread.name]
         release.set()
         for thread in renewals:
             thread.join()

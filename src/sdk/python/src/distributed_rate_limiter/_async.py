@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Generator, Iterable, Sequence
 from typing import Any, Self, Unpack
 
 from ._admin import Admin
+from ._admission import Admission
 from ._async_transport import AsyncTransport
 from ._core import Core
 from ._errors import RateLimiterError
@@ -241,6 +242,11 @@ class AsyncClient:
 
     async def __aexit__(self, *_: object) -> None:
         await self.aclose()
+
+    async def _admit(self, checks: Sequence[Check]) -> Admission:
+        admission = Admission(self._core, checks)
+        await _PendingReservation(self, admission)
+        return admission
 
     async def _run(self, operation: Operation[T]) -> T:
         return await self._transport().run(operation)

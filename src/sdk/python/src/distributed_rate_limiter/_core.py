@@ -10,6 +10,7 @@ from time import monotonic
 from ._cache import DenialCache
 from ._cleanup import Cleanup
 from ._codec import encode_body, encode_checks, parse_charges, parse_result
+from ._concurrency import ConcurrencyHints
 from ._errors import RateLimiterError, RateLimitExceededError, UnavailableError, may_fail_open
 from ._fork import PerProcess
 from ._http import JSON, Request
@@ -50,17 +51,18 @@ class Core:
             resolve_endpoints(endpoints, token, tls), timeout, rebalance_interval
         )
         self.denials = DenialCache(denial_cache_size)
+        self.concurrency_hints = ConcurrencyHints()
         self.wait_queues = PerProcess(lambda: WaitQueues(timeout))
         reporter = PerProcess(lambda: Reporter(on_outcome))
         self.reporter = reporter
         self.cleanup = PerProcess(lambda: Cleanup(reporter.get()))
 
     def check(self, check: Check) -> Operation[Decision]:
-        result = yield from self.decide("check", [check], self._ask([check]))
+        result = yield from self.decide("check", [check], self.ask([check]))
         return result.decisions[0]
 
     def check_all(self, checks: Sequence[Check]) -> Operation[AtomicDecision]:
-        return self.decide("check_all", checks, self._ask(checks))
+        return self.decide("check_all", checks, self.ask(checks))
 
     def wait(self, check: Check, max_wait: float) -> Operation[Decision]:
         result = yield from self.wait_all([check], max_wait)
@@ -133,7 +135,8 @@ class Core:
         reporter.report(name, checks, started_at, result_of(result), cause)
         return result
 
-    def _ask(self, checks: Sequence[Check]) -> Operation[AtomicDecision]:
+    def ask(self, checks: Sequence[Check]) -> Operation[AtomicDecision]:
+        """Makes an atomic check. It is meant to be run by `decide`."""
         body = encode_body({"checks": encode_checks(checks)})
         if (cached := self.denials.get(body, checks)) is not None:
             return cached

@@ -80,9 +80,7 @@ class ReservationState:
         return self._max_wait is not None
 
     def open(self) -> Operation[None]:
-        self._opened_at = monotonic()
-        self._confirmed_at = self._opened_at
-        self._attempted_at = self._opened_at
+        self._start_clock()
         name: OperationName = "wait" if self.is_waiter else "reserve"
         self.result = yield from self._core.decide(name, self._checks, self._ask())
         if not self.result.allowed:
@@ -102,8 +100,7 @@ class ReservationState:
         for check, cost in zip(self._checks, costs, strict=True):
             validate_cost(check.policy, cost)
         self._closed = True
-        body = encode_body({"costs": costs})
-        return self._close(Request("POST", f"{self._path}/settle", body, JSON))
+        return self._close(self._settlement(costs))
 
     def cancel(self) -> Operation[None]:
         self._closed = True
@@ -119,6 +116,12 @@ class ReservationState:
         except RateLimiterError as error:
             # Raising would discard the result, or hide the exception, of the scope's body.
             self.log_close_failure(error)
+
+    def leave_scope_in_background(self) -> None:
+        """Like `leave_scope`, for a finalizer, which must not wait for the network."""
+        if self._path and not self._closed:
+            self._closed = True
+            self._close_in_background(self._settlement([check.cost for check in self._checks]))
 
     def log_close_failure(self, error: RateLimiterError) -> None:
         self._core.reporter.get().reservation_failed("close", error)
@@ -168,6 +171,14 @@ class ReservationState:
                 self._report(error)
         else:
             self._failure = None
+
+    def _start_clock(self) -> None:
+        self._opened_at = monotonic()
+        self._confirmed_at = self._opened_at
+        self._attempted_at = self._opened_at
+
+    def _settlement(self, costs: Sequence[int]) -> Request:
+        return Request("POST", f"{self._path}/settle", encode_body({"costs": costs}), JSON)
 
     def _ask(self) -> Operation[AtomicDecision]:
         fields = {

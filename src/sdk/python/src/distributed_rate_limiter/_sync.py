@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Self, Unpack
 
 from ._admin import Admin
+from ._admission import Admission
 from ._core import Core
 from ._errors import RateLimiterError
 from ._fork import PerProcess
@@ -299,6 +300,11 @@ class Client:
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+    def _admit(self, checks: Sequence[Check]) -> Admission:
+        admission = Admission(self._core, checks)
+        self._run(admission.open())
+        return admission
 
     def _run(self, operation: Operation[T]) -> T:
         return self._transport.get().run(operation)

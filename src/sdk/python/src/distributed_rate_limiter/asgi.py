@@ -1,22 +1,24 @@
 """Middleware for any ASGI application."""
 
-from collections.abc import Awaitable, Callable, Iterable, MutableMapping
-from typing import Any, TypeAlias
+import sys
+from collections.abc import Callable, Iterable
 
-from ._middleware import AsyncLimiter, Rule, Verdict, evaluate_async
+from ._asgi_exchange import (
+    App,
+    Message,
+    Receive,
+    Scope,
+    Send,
+    admit,
+    track_response,
+    track_starlette_responses,
+)
+from ._middleware import AsyncLimiter, Rule, Verdict
 
-__all__ = ["RateLimitMiddleware"]
-
-Scope: TypeAlias = MutableMapping[str, Any]
-Message: TypeAlias = MutableMapping[str, Any]
-Receive: TypeAlias = Callable[[], Awaitable[Message]]
-Send: TypeAlias = Callable[[Message], Awaitable[None]]
-App: TypeAlias = Callable[[Scope, Receive, Send], Awaitable[None]]
-
-_RESPONSE_STARTS = ("http.response.start", "websocket.accept", "websocket.http.response.start")
+__all__ = ["App", "Message", "RateLimitMiddleware", "Receive", "Scope", "Send"]
 
 
-def _problem(_scope: Scope, verdict: Verdict) -> App:
+def _problem(verdict: Verdict) -> App:
     async def respond(_scope: Scope, _receive: Receive, send: Send) -> None:
         body = verdict.problem()
         headers = [
@@ -33,11 +35,12 @@ def _problem(_scope: Scope, verdict: Verdict) -> App:
 class RateLimitMiddleware:
     """Counts each HTTP request and WebSocket handshake against all `rules` or none.
 
-    The rules' functions receive the scope. `on_rejected` returns the application that answers a
-    rejected request, such as a Starlette response. A server without the `websocket.http.response`
-    extension answers a rejected handshake with 403 instead.
+    The rules' functions receive the scope. `on_rejected` is called for each rejected request. It
+    returns the application that answers it, such as a Starlette response, or None for the default.
+    A server without the `websocket.http.response` extension answers a handshake with 403 instead.
 
     Every response gets the rate limit headers. With `headers=False`, only `Retry-After` remains.
+    A concurrency permit is held until the response has been sent or the application has stopped.
     """
 
     def __init__(
@@ -45,7 +48,7 @@ class RateLimitMiddleware:
         app: App,
         client: AsyncLimiter,
         rules: Iterable[Rule],
-        on_rejected: Callable[[Scope, Verdict], App] = _problem,
+        on_rejected: Callable[[Scope, Verdict], App | None] | None = None,
         *,
         headers: bool = True,
     ) -> None:
@@ -54,35 +57,35 @@ class RateLimitMiddleware:
         self._rules = tuple(rules)
         self._on_rejected = on_rejected
         self._headers = headers
+        if "starlette" in sys.modules:
+            track_starlette_responses()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] not in ("http", "websocket"):
             return await self.app(scope, receive, send)
-        address = scope["client"][0] if scope.get("client") else None
-        verdict = await evaluate_async(self._client, self._rules, scope, address, self._headers)
-        headers = [(name.lower().encode(), v.encode()) for name, v in verdict.headers.items()]
+        await track_response(self._serve, scope, receive, send)
 
-        async def send_with_headers(message: Message) -> None:
-            if message["type"] in _RESPONSE_STARTS:
-                message = {**message, "headers": [*message.get("headers", ()), *headers]}
-            await send(message)
+    async def _serve(self, scope: Scope, receive: Receive, send: Send) -> None:
+        async with admit(self._client, self._rules, scope, scope, self._headers) as verdict:
+            app = self.app if verdict.allowed else self._rejection(scope, verdict)
+            await app(scope, receive, send)
 
-        if verdict.allowed:
-            await self.app(scope, receive, send_with_headers)
-        elif scope["type"] == "http":
-            await self._on_rejected(scope, verdict)(scope, receive, send_with_headers)
-        else:
-            await self._reject_handshake(verdict, scope, receive, send_with_headers)
+    def _rejection(self, scope: Scope, verdict: Verdict) -> App:
+        custom = self._on_rejected(scope, verdict) if self._on_rejected else None
+        response = _problem(verdict) if custom is None else custom
+        return response if scope["type"] == "http" else _as_handshake_response(response)
 
-    async def _reject_handshake(
-        self, verdict: Verdict, scope: Scope, receive: Receive, send: Send
-    ) -> None:
+
+def _as_handshake_response(response: App) -> App:
+    async def respond(scope: Scope, receive: Receive, send: Send) -> None:
         if "websocket.http.response" not in (scope.get("extensions") or ()):
             return await send({"type": "websocket.close"})
 
-        async def send_as_handshake_response(message: Message) -> None:
+        async def send_to_handshake(message: Message) -> None:
             if message["type"].startswith("http."):
                 message = {**message, "type": "websocket." + message["type"]}
             await send(message)
 
-        await self._on_rejected(scope, verdict)(scope, receive, send_as_handshake_response)
+        await response(scope, receive, send_to_handshake)
+
+    return respond

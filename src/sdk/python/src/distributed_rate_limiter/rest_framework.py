@@ -13,9 +13,10 @@ from django.conf import settings
 from django.core.cache import cache as default_cache
 from django.core.exceptions import ImproperlyConfigured
 from rest_framework import throttling
-from rest_framework.exceptions import APIException
+from rest_framework.exceptions import APIException, Throttled
 from rest_framework.settings import api_settings
 
+from ._django import release_when_finished, send_headers
 from ._errors import UnavailableError
 from ._hosts import node_key, sliding_window
 from ._middleware import Limiter, Rule, Verdict, evaluate
@@ -36,27 +37,31 @@ class RateLimitThrottle(throttling.BaseThrottle):  # type: ignore[misc]  # The b
     """Counts each request against all `rules` or none. Subclass it to set `client` and `rules`.
 
     The rules' functions receive the `Request`. The default key trusts `X-Forwarded-For` only if
-    the `NUM_PROXIES` setting is defined.
+    the `NUM_PROXIES` setting is defined. A concurrency permit is held until the request finishes.
     """
 
     client: ClassVar[Limiter]
     rules: ClassVar[Sequence[Rule]]
     headers: ClassVar[bool] = True
     """Whether to send the `RateLimit` headers."""
-    verdict: Verdict
+
+    def on_rejected(self, request: Any, verdict: Verdict) -> Exception | None:
+        """Is called for each rejected request. Returns what to raise, or None for the default."""
+        return None
 
     def allow_request(self, request: Any, view: Any) -> bool:
         address = request.META.get("REMOTE_ADDR")
         if api_settings.NUM_PROXIES is not None:
             address = self.get_ident(request)
-        self.verdict = evaluate(self.client, self.rules, request, address, headers=self.headers)
-        view.headers.update(self.verdict.headers)
-        if self.verdict.status not in (HTTPStatus.OK, HTTPStatus.TOO_MANY_REQUESTS):
-            raise _api_error(self.verdict.status)
-        return self.verdict.allowed
-
-    def wait(self) -> float | None:
-        return None if self.verdict.result is None else self.verdict.result.retry_after
+        verdict, permits = evaluate(self.client, self.rules, request, address, self.headers)
+        if permits:
+            release_when_finished(request._request, permits)
+        send_headers(request._request, view, verdict)
+        if verdict.allowed:
+            return True
+        # If this returned False, the framework would word the error itself.
+        custom = self.on_rejected(request, verdict)
+        raise _rejection(verdict) if custom is None else custom
 
 
 class SimpleRateThrottle(throttling.SimpleRateThrottle):  # type: ignore[misc]
@@ -128,6 +133,15 @@ class ScopedRateThrottle(throttling.ScopedRateThrottle, SimpleRateThrottle):  # 
 @functools.cache
 def _default_client() -> Client:
     return Client()
+
+
+def _rejection(verdict: Verdict) -> APIException:
+    if verdict.status != HTTPStatus.TOO_MANY_REQUESTS:
+        return _api_error(verdict.status)
+    error = Throttled(detail=verdict.message)
+    # Given to the constructor, the wait would be appended to the message.
+    error.wait = int(verdict.headers["Retry-After"])
+    return error
 
 
 def _api_error(status: HTTPStatus) -> APIException:

@@ -1,15 +1,15 @@
 """Middleware for any WSGI application."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
-from ._middleware import Limiter, Rule, Verdict, evaluate
+from ._middleware import VERDICTS, Limiter, Permits, Rule, Verdict, evaluate, missing_headers
 
 __all__ = ["RateLimitMiddleware"]
 
 
-def _problem(_environ: WSGIEnvironment, verdict: Verdict) -> WSGIApplication:
+def _problem(verdict: Verdict) -> WSGIApplication:
     def respond(_environ: WSGIEnvironment, start_response: StartResponse) -> list[bytes]:
         body = verdict.problem()
         headers = [("Content-Type", "application/problem+json"), ("Content-Length", str(len(body)))]
@@ -22,8 +22,11 @@ def _problem(_environ: WSGIEnvironment, verdict: Verdict) -> WSGIApplication:
 class RateLimitMiddleware:
     """Counts each request against all `rules` or none. Their functions receive the environ.
 
-    `on_rejected` returns the application that answers a rejected request, such as a Flask response.
+    `on_rejected` is called for each rejected request. It returns the application that answers it,
+    such as a Flask response, or None for the default.
+
     Every response gets the rate limit headers. With `headers=False`, only `Retry-After` remains.
+    A concurrency permit is held until the server closes the response or the application fails.
     """
 
     def __init__(
@@ -31,7 +34,7 @@ class RateLimitMiddleware:
         app: WSGIApplication,
         client: Limiter,
         rules: Iterable[Rule],
-        on_rejected: Callable[[WSGIEnvironment, Verdict], WSGIApplication] = _problem,
+        on_rejected: Callable[[WSGIEnvironment, Verdict], WSGIApplication | None] | None = None,
         *,
         headers: bool = True,
     ) -> None:
@@ -42,13 +45,57 @@ class RateLimitMiddleware:
         self._headers = headers
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+        if VERDICTS in environ:  # An outer layer adds the headers.
+            return self._serve(environ, start_response)
+        environ[VERDICTS] = []
+        try:
+            return self._serve(environ, _adding_headers(start_response, environ[VERDICTS]))
+        finally:
+            environ.pop(VERDICTS, None)  # A dispatcher may try another application with it.
+
+    def _serve(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         address = environ.get("REMOTE_ADDR")
-        verdict = evaluate(self._client, self._rules, environ, address, self._headers)
+        verdict, permits = evaluate(self._client, self._rules, environ, address, self._headers)
+        environ[VERDICTS].append(verdict)
 
-        def start_with_headers(
-            status: str, headers: list[tuple[str, str]], exc_info: Any = None
-        ) -> Callable[[bytes], object]:
-            return start_response(status, [*headers, *verdict.headers.items()], exc_info)
+        app = self.app if verdict.allowed else self._rejection(environ, verdict)
+        if permits is None:
+            return app(environ, start_response)
+        try:
+            return _ReleasingBody(app(environ, start_response), permits)
+        except BaseException:
+            permits.release()
+            raise
 
-        app = self.app if verdict.allowed else self._on_rejected(environ, verdict)
-        return app(environ, start_with_headers)
+    def _rejection(self, environ: WSGIEnvironment, verdict: Verdict) -> WSGIApplication:
+        custom = self._on_rejected(environ, verdict) if self._on_rejected else None
+        return _problem(verdict) if custom is None else custom
+
+
+class _ReleasingBody:
+    """A server closes the body however the response ends: sent, failed or hung up (PEP 3333)."""
+
+    def __init__(self, body: Iterable[bytes], permits: Permits) -> None:
+        self._body = body
+        self._permits = permits
+
+    def __iter__(self) -> Iterator[bytes]:
+        # As a generator, this keeps the permits alive for a caller who holds only the iterator.
+        for chunk in self._body:  # noqa: UP028 (`yield from` would close the body a second time)
+            yield chunk
+
+    def close(self) -> None:
+        try:
+            if hasattr(self._body, "close"):
+                self._body.close()
+        finally:
+            self._permits.release()
+
+
+def _adding_headers(start_response: StartResponse, verdicts: list[Verdict]) -> StartResponse:
+    def start_with_headers(
+        status: str, headers: list[tuple[str, str]], exc_info: Any = None
+    ) -> Callable[[bytes], object]:
+        return start_response(status, [*headers, *missing_headers(verdicts, headers)], exc_info)
+
+    return start_with_headers

@@ -1,0 +1,90 @@
+"""What the ASGI middleware and the FastAPI dependency share.
+
+Both decide a request somewhere inside an application. `track_response` runs around all of that,
+where it sees whichever response is sent in the end.
+"""
+
+import functools
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, MutableMapping
+from contextlib import AsyncExitStack, asynccontextmanager
+from typing import Any, TypeAlias
+
+from ._middleware import VERDICTS, AsyncLimiter, Rule, Verdict, evaluate_async, missing_headers
+
+Scope: TypeAlias = MutableMapping[str, Any]
+Message: TypeAlias = MutableMapping[str, Any]
+Receive: TypeAlias = Callable[[], Awaitable[Message]]
+Send: TypeAlias = Callable[[Message], Awaitable[None]]
+App: TypeAlias = Callable[[Scope, Receive, Send], Awaitable[None]]
+
+_PERMITS = "distributed_rate_limiter.permits"
+_RESPONSE_STARTS = ("http.response.start", "websocket.accept", "websocket.http.response.start")
+
+
+@asynccontextmanager
+async def admit(
+    client: AsyncLimiter, rules: Iterable[Rule], request: object, scope: Scope, headers: bool
+) -> AsyncIterator[Verdict]:
+    """Decides a request. Its permits are held until the response or this block has ended."""
+    address = scope["client"][0] if scope.get("client") else None
+    verdict, reservation = await evaluate_async(client, rules, request, address, headers)
+    scope.get(VERDICTS, []).append(verdict)
+    async with AsyncExitStack() as permits:
+        if reservation:
+            await permits.enter_async_context(reservation)
+            scope.get(_PERMITS, []).append(permits)
+        yield verdict
+
+
+async def track_response(app: App, scope: Scope, receive: Receive, send: Send) -> None:
+    """Runs `app`, adds the headers of its verdicts, and releases its permits after the last byte.
+
+    The application may go on after that, with background tasks.
+    """
+    if VERDICTS in scope:  # An outer layer is tracking it.
+        return await app(scope, receive, send)
+    verdicts: list[Verdict] = []
+    held: list[AsyncExitStack] = []
+
+    async def tracking_send(message: Message) -> None:
+        if verdicts and message["type"] in _RESPONSE_STARTS:
+            message = _with_headers(message, verdicts)
+        await send(message)
+        if message["type"] == "http.response.body" and not message.get("more_body"):
+            for permits in held:
+                await permits.aclose()
+
+    scope[VERDICTS] = verdicts
+    scope[_PERMITS] = held
+    try:
+        await app(scope, receive, tracking_send)
+    finally:
+        scope.pop(VERDICTS, None)
+        scope.pop(_PERMITS, None)
+
+
+@functools.cache  # So that it is done once.
+def track_starlette_responses() -> None:
+    """Puts `track_response` around every Starlette and FastAPI application.
+
+    They have no hook for this. A dependency never sees a `Response` that the route returns, and
+    `add_middleware` inserts its middleware beneath the layer that answers unhandled errors. So we
+    wrap that layer. The responses of requests without a verdict are not changed.
+    """
+    from starlette.middleware.errors import ServerErrorMiddleware
+
+    call = ServerErrorMiddleware.__call__
+
+    @functools.wraps(call)
+    async def tracking_call(layer: Any, scope: Scope, receive: Receive, send: Send) -> None:
+        await track_response(functools.partial(call, layer), scope, receive, send)
+
+    ServerErrorMiddleware.__call__ = tracking_call  # type: ignore[assignment]
+
+
+def _with_headers(start: Message, verdicts: list[Verdict]) -> Message:
+    headers = list(start.get("headers") or ())
+    present = ((name.decode("latin-1"), value.decode("latin-1")) for name, value in headers)
+    for name, value in missing_headers(verdicts, present):
+        headers.append((name.lower().encode(), value.encode()))
+    return {**start, "headers": headers}

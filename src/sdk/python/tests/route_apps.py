@@ -1,0 +1,238 @@
+"""The same routes in each framework. A request's headers choose the framework and its rules.
+
+| route      | behaviour                                                                 |
+|------------|---------------------------------------------------------------------------|
+| `/own`     | returns a response object of its own                                      |
+| `/missing` | raises the framework's exception for a 404                                |
+| `/fail`    | raises an unhandled error                                                 |
+| `/slow`    | returns once the file `x-gate` exists                                     |
+| `/stream`  | streams until the file `x-gate` exists, and then fails if that is "fail"  |
+"""
+
+import asyncio
+import os
+import time
+from collections.abc import AsyncIterator, Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+from distributed_rate_limiter import AsyncClient, Client, Rule, Verdict, asgi, wsgi
+
+ENDPOINTS = os.environ["ENDPOINTS"].split(",")
+OPTIONS: Any = {"timeout": 60, "on_unavailable": "allow"}
+POLICIES = ("five", "yearly", "three-fail-open", "llm", "plans", "shadow-jobs")
+
+urlpatterns: list[Any] = []
+
+
+def rules(header: Callable[[Any, str], str]) -> list[Rule]:
+    """Applies the policies in `x-policies` to the key `x-user`, at the cost `x-cost`."""
+
+    def rule(policy: str) -> Rule:
+        def key(request: Any) -> str | None:
+            applies = policy in header(request, "x-policies").split(",")
+            return header(request, "x-user") if applies else None
+
+        return Rule(policy, key, cost=lambda request: int(header(request, "x-cost")))
+
+    return [rule(policy) for policy in POLICIES]
+
+
+def request_header(request: Any, name: str) -> str:
+    return str(request.headers[name])
+
+
+def scope_header(scope: asgi.Scope, name: str) -> str:
+    return str(dict(scope["headers"])[name.encode()].decode())
+
+
+def environ_header(environ: Any, name: str) -> str:
+    return str(environ["HTTP_" + name.upper().replace("-", "_")])
+
+
+def custom_text(verdict: Verdict) -> str | None:
+    """Is what `on_rejected` answers for the policy "plans". The others keep the default."""
+    for check, decision in verdict.denials:
+        if check.policy == "plans" and decision.cause:
+            return f"{check.key} needs more than {decision.cause.limit}"
+    return None
+
+
+def chunks(gate: str) -> Iterator[bytes]:
+    yield b"chunk\n"
+    while not Path(gate).exists():
+        time.sleep(0.02)
+        yield b"chunk\n"
+    if Path(gate).name == "fail":
+        raise RuntimeError("the stream has failed")
+
+
+async def async_chunks(gate: str) -> AsyncIterator[bytes]:
+    source = chunks(gate)
+    while chunk := await asyncio.to_thread(next, source, b""):
+        yield chunk
+
+
+def wait_for(gate: str) -> None:
+    while not Path(gate).exists():
+        time.sleep(0.02)
+
+
+def fastapi_app(client: AsyncClient, *, with_middleware: bool) -> Any:
+    from fastapi import BackgroundTasks, Depends, FastAPI, HTTPException, Request, Response
+    from fastapi.responses import StreamingResponse
+
+    from distributed_rate_limiter.fastapi import RateLimit
+
+    def custom_response(_: object, verdict: Verdict) -> Response | None:
+        return Response(text, 402) if (text := custom_text(verdict)) else None
+
+    def custom_exception(_: object, verdict: Verdict) -> Exception | None:
+        text = custom_text(verdict)
+        return HTTPException(402, text, headers=verdict.headers) if text else None
+
+    if with_middleware:
+        app = FastAPI()
+        app.add_middleware(asgi.RateLimitMiddleware, client, rules(scope_header), custom_response)
+    else:
+        limit = RateLimit(client, *rules(request_header), on_rejected=custom_exception)
+        app = FastAPI(dependencies=[Depends(limit)])
+
+    @app.get("/own")
+    def own() -> Response:
+        return Response("hello")
+
+    @app.get("/missing")
+    def missing() -> None:
+        raise HTTPException(404)
+
+    @app.get("/fail")
+    def fail() -> None:
+        raise RuntimeError("the route has failed")
+
+    @app.get("/slow")
+    def slow(request: Request) -> None:
+        wait_for(request.headers["x-gate"])
+
+    @app.get("/stream")
+    def stream(request: Request) -> Response:
+        return StreamingResponse(async_chunks(request.headers["x-gate"]))
+
+    @app.get("/background")
+    def background(request: Request, tasks: BackgroundTasks) -> None:
+        tasks.add_task(wait_for, request.headers["x-gate"])
+
+    return app
+
+
+def flask_app(client: Client) -> Any:
+    import flask
+
+    app = flask.Flask(__name__)
+
+    @app.get("/<route>")
+    def serve(route: str) -> flask.Response:
+        match route:
+            case "missing":
+                flask.abort(404)
+            case "fail":
+                raise RuntimeError("the route has failed")
+            case "slow":
+                wait_for(flask.request.headers["x-gate"])
+            case "stream":
+                return flask.Response(chunks(flask.request.headers["x-gate"]))
+        return flask.Response("hello")
+
+    def custom_response(_: object, verdict: Verdict) -> flask.Response | None:
+        return flask.Response(text, 402) if (text := custom_text(verdict)) else None
+
+    return wsgi.RateLimitMiddleware(app, client, rules(environ_header), custom_response)
+
+
+class TimeoutPage:
+    """A Django middleware that answers one kind of error itself."""
+
+    def __init__(self, get_response: Any) -> None:
+        self.get_response = get_response
+
+    def __call__(self, request: object) -> Any:
+        return self.get_response(request)
+
+    def process_exception(self, request: object, error: Exception) -> Any:
+        from django.http import HttpResponse
+
+        return HttpResponse(status=504) if isinstance(error, TimeoutError) else None
+
+
+def set_up_django(limiter: Client, body: Callable[[str], object]) -> None:
+    import django
+    from django.conf import settings
+
+    settings.configure(
+        ROOT_URLCONF=__name__,
+        ALLOWED_HOSTS=["*"],
+        MIDDLEWARE=[f"{__name__}.TimeoutPage"],
+        REST_FRAMEWORK={"UNAUTHENTICATED_USER": None, "DEFAULT_AUTHENTICATION_CLASSES": []},
+    )
+    django.setup()
+
+    from django.http import HttpResponse, StreamingHttpResponse
+    from django.urls import path
+    from rest_framework.exceptions import APIException, NotFound
+    from rest_framework.views import APIView
+
+    from distributed_rate_limiter.rest_framework import RateLimitThrottle
+
+    class UpgradeRequired(APIException):  # type: ignore[misc]
+        status_code = 402
+
+    class Throttle(RateLimitThrottle):
+        client = limiter
+        rules = rules(request_header)
+
+        def on_rejected(self, request: Any, verdict: Verdict) -> Exception | None:
+            return UpgradeRequired(text) if (text := custom_text(verdict)) else None
+
+    class View(APIView):  # type: ignore[misc]
+        throttle_classes = (Throttle,)
+
+        def get(self, request: Any, route: str) -> Any:
+            match route:
+                case "missing":
+                    raise NotFound
+                case "fail":
+                    raise RuntimeError("the view has failed")
+                case "timeout":
+                    raise TimeoutError
+                case "slow":
+                    wait_for(request.headers["x-gate"])
+                case "stream":
+                    return StreamingHttpResponse(body(request.headers["x-gate"]))
+            return HttpResponse("hello")
+
+    urlpatterns.append(path("<route>", View.as_view()))
+
+
+def asgi_apps() -> asgi.App:
+    """Dispatches without a framework, which could make up for what an integration fails to do."""
+    from django.core.asgi import get_asgi_application
+
+    set_up_django(Client(ENDPOINTS, **OPTIONS), async_chunks)
+    apps = {
+        "fastapi": fastapi_app(AsyncClient(ENDPOINTS, **OPTIONS), with_middleware=False),
+        "asgi": fastapi_app(AsyncClient(ENDPOINTS, **OPTIONS), with_middleware=True),
+        "drf-asgi": get_asgi_application(),
+    }
+
+    async def dispatch(scope: asgi.Scope, receive: asgi.Receive, send: asgi.Send) -> None:
+        await apps[scope_header(scope, "x-app")](scope, receive, send)
+
+    return dispatch
+
+
+def wsgi_apps() -> Any:
+    from django.core.wsgi import get_wsgi_application
+
+    set_up_django(Client(ENDPOINTS, **OPTIONS), chunks)
+    apps = {"wsgi": flask_app(Client(ENDPOINTS, **OPTIONS)), "drf": get_wsgi_application()}
+    return lambda environ, start_response: apps[environ["HTTP_X_APP"]](environ, start_response)

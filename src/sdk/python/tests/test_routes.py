@@ -1,0 +1,228 @@
+"""Responses and concurrency permits, with each integration on a real server."""
+
+import json
+import re
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+from http.client import HTTPConnection, HTTPMessage, IncompleteRead
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+from support import TIMEOUT, Cluster, eventually, serve
+
+from distributed_rate_limiter import Client
+
+UVICORN = "uvicorn --log-level critical --fd {fd} --lifespan off --factory route_apps:asgi_apps"
+GUNICORN = "gunicorn --log-level critical --bind fd://{fd} --threads 8 -t 0 route_apps:wsgi_apps()"
+
+
+class Answer(NamedTuple):
+    status: int
+    headers: HTTPMessage
+    text: str
+
+    @property
+    def detail(self) -> str:
+        return str(json.loads(self.text)["detail"])
+
+
+@dataclass
+class Caller:
+    """One user of one of the applications in route_apps.py."""
+
+    app: str
+    port: int
+    key: str
+    directory: Path
+    cleanup: ExitStack
+
+    def start(
+        self, route: str, policies: str, *, cost: int = 1, gate: str = "end"
+    ) -> HTTPConnection:
+        headers = {
+            "x-app": self.app,
+            "x-user": self.key,
+            "x-policies": policies,
+            "x-cost": str(cost),
+            "x-gate": str(self.directory / gate),
+        }
+        connection = HTTPConnection("127.0.0.1", self.port, timeout=TIMEOUT)
+        self.cleanup.callback(connection.close)
+        connection.request("GET", route, headers=headers)
+        return connection
+
+    def get(self, route: str, policies: str, *, cost: int = 1) -> Answer:
+        with closing(self.start(route, policies, cost=cost)) as connection:
+            response = connection.getresponse()
+            return Answer(response.status, response.headers, response.read().decode())
+
+    def open_gate(self, gate: str = "end") -> None:
+        (self.directory / gate).touch()
+
+
+@pytest.fixture(scope="module")
+def ports(cluster: Cluster) -> Iterator[dict[str, int]]:
+    with serve(UVICORN, cluster) as asgi, serve(GUNICORN, cluster) as wsgi:
+        yield {"fastapi": asgi, "asgi": asgi, "drf-asgi": asgi, "wsgi": wsgi, "drf": wsgi}
+
+
+@pytest.fixture(params=["fastapi", "asgi", "wsgi", "drf", "drf-asgi"])
+def caller(
+    request: pytest.FixtureRequest, ports: dict[str, int], key: str, tmp_path: Path
+) -> Iterator[Caller]:
+    with ExitStack() as cleanup:
+        caller = Caller(request.param, ports[request.param], key, tmp_path, cleanup)
+        cleanup.callback(caller.open_gate)
+        yield caller
+
+
+@pytest.fixture(scope="module")
+def admin(cluster: Cluster) -> Iterator[Client]:
+    with Client(cluster.endpoints, token=cluster.admin_token, timeout=TIMEOUT) as client:
+        yield client
+
+
+def wait_for_permits(admin: Client, key: str, held: int, policy: str = "llm") -> None:
+    eventually(lambda: admin.usage(policy, key).limits[-1].used == held)
+
+
+def counted_denials(cluster: Cluster, policy: str) -> int:
+    with closing(HTTPConnection(cluster.quic[0], timeout=TIMEOUT)) as node:
+        node.request("GET", "/metrics")
+        metrics = node.getresponse().read().decode()
+    counts = re.findall(rf'^ratelimit_denials_total{{.*policy="{policy}".*}} (\d+)', metrics, re.M)
+    return sum(map(int, counts))
+
+
+def test_every_response_has_the_headers_once(caller: Caller) -> None:
+    caller.open_gate()
+    routes = [("/own", 200), ("/missing", 404), ("/fail", 500), ("/stream", 200), ("/slow", 200)]
+    for remaining, (route, status) in zip([4, 3, 2, 1, 0], routes, strict=True):
+        answer = caller.get(route, "five")
+        assert answer.status == status
+        assert answer.headers.get_all("RateLimit-Policy") == ['"five";q=5;w=3600'], route
+        assert re.fullmatch(rf'"five";r={remaining};t=\d+', answer.headers["RateLimit"])
+
+
+@pytest.mark.parametrize("caller", ["drf", "drf-asgi"], indirect=True)
+def test_an_error_page_from_a_django_middleware_has_the_headers(caller: Caller) -> None:
+    answer = caller.get("/timeout", "five")
+    assert (answer.status, answer.headers["RateLimit-Policy"]) == (504, '"five";q=5;w=3600')
+
+
+def test_a_denial_says_which_limit(caller: Caller) -> None:
+    assert caller.get("/own", "five", cost=5).status == 200
+    rate = caller.get("/own", "five")
+    assert rate.status == 429
+    assert re.fullmatch(r"Rate limit exceeded: 5/hour\. Retry in \d\d minutes\.", rate.detail)
+    assert len(rate.headers.get_all("Retry-After", [])) == 1
+
+    assert caller.get("/own", "yearly", cost=3).status == 200
+    quota = caller.get("/own", "yearly")
+    assert quota.detail.startswith("Rate limit exceeded: 3/calendar-year. Retry in ")
+
+
+def test_a_blocked_key_is_shown_neither_permits_nor_the_note(caller: Caller, admin: Client) -> None:
+    admin.block("five", caller.key, note="fraud")
+    caller.cleanup.callback(admin.unblock, "five", caller.key)
+
+    answer = caller.get("/own", "five,yearly")
+    assert (answer.status, answer.detail) == (429, "Access is blocked. Retry in 60 seconds.")
+    assert answer.headers.get_all("RateLimit") == ['"five";r=0;t=60']
+    assert answer.headers["RateLimit-Policy"].startswith('"five";q=0, "yearly";q=3;')
+    assert "fraud" not in answer.text
+    assert caller.key not in answer.text
+
+
+def test_a_hook_gets_the_key_and_replaces_the_response(caller: Caller) -> None:
+    assert caller.get("/own", "plans", cost=2).status == 200
+    answer = caller.get("/own", "five,plans")
+    assert answer.status == 402
+    assert f"{caller.key} needs more than 2/hour" in answer.text
+    for name in ("Retry-After", "RateLimit", "RateLimit-Policy"):
+        assert len(answer.headers.get_all(name, [])) == 1
+
+
+def test_a_flood_is_denied_and_counted_in_full(caller: Caller, cluster: Cluster) -> None:
+    """Both the client and the policy fail open, so a degraded grant would be a fourth 200."""
+    before = counted_denials(cluster, "three-fail-open")
+    with ThreadPoolExecutor(32) as pool:
+        answers = pool.map(lambda _: caller.get("/own", "three-fail-open"), range(103))
+        statuses = Counter(answer.status for answer in answers)
+    assert statuses == {200: 3, 429: 100}
+    assert counted_denials(cluster, "three-fail-open") - before == 100
+
+
+@pytest.mark.parametrize("cost", [1, 0])
+def test_two_streams_run_and_the_third_is_denied(caller: Caller, admin: Client, cost: int) -> None:
+    # A key without the limit makes the client forget it, and start with a check again.
+    admin.set_override("llm", caller.key, limits="unlimited")
+    assert caller.get("/own", "llm").status == 200
+    admin.delete_override("llm", caller.key, layer="permanent")
+
+    streams = [caller.start("/stream", "five,llm", cost=cost).getresponse() for _ in range(2)]
+    assert [stream.readline() for stream in streams] == [b"chunk\n"] * 2
+    third = caller.get("/own", "five,llm", cost=cost)
+    assert third.status == 429
+    assert third.detail == "Rate limit exceeded: 2 concurrent. Retry in 1 second."
+
+    caller.open_gate()
+    for stream in streams:
+        stream.read()
+    wait_for_permits(admin, caller.key, 0)
+    assert admin.usage("llm", caller.key).limits[0].used == 2 * cost
+    assert admin.usage("five", caller.key).limits[0].used == 2 * cost
+
+
+@pytest.mark.parametrize("route", ["/own", "/missing", "/fail"])
+def test_any_response_releases_the_permit(caller: Caller, admin: Client, route: str) -> None:
+    caller.get(route, "llm")
+    wait_for_permits(admin, caller.key, 0)
+    assert admin.usage("llm", caller.key).limits[0].used == 1
+
+
+def test_a_failed_stream_releases_the_permit(caller: Caller, admin: Client) -> None:
+    caller.cleanup.callback(caller.open_gate, "fail")
+    stream = caller.start("/stream", "llm", gate="fail").getresponse()
+    wait_for_permits(admin, caller.key, 1)
+    caller.open_gate("fail")
+    with pytest.raises(IncompleteRead):
+        stream.read()
+    wait_for_permits(admin, caller.key, 0)
+
+
+def test_hanging_up_on_a_stream_releases_the_permit(caller: Caller, admin: Client) -> None:
+    with closing(caller.start("/stream", "llm")) as connection, connection.getresponse():
+        wait_for_permits(admin, caller.key, 1)
+    wait_for_permits(admin, caller.key, 0)
+
+
+def test_after_a_hang_up_the_handler_keeps_its_permit(caller: Caller, admin: Client) -> None:
+    for held in (1, 2):
+        with closing(caller.start("/slow", "llm")):
+            wait_for_permits(admin, caller.key, held)
+    assert caller.get("/own", "llm").status == 429
+
+    caller.open_gate()
+    wait_for_permits(admin, caller.key, 0)
+
+
+@pytest.mark.parametrize("caller", ["fastapi", "asgi"], indirect=True)
+def test_a_background_task_holds_no_permit(caller: Caller, admin: Client) -> None:
+    assert caller.get("/background", "llm").status == 200
+    wait_for_permits(admin, caller.key, 0)
+
+
+def test_shadow_mode_counts_the_permits_but_denies_nothing(caller: Caller, admin: Client) -> None:
+    stream = caller.start("/stream", "five,shadow-jobs").getresponse()
+    caller.cleanup.callback(stream.close)
+    wait_for_permits(admin, caller.key, 1, "shadow-jobs")
+    assert caller.get("/own", "five,shadow-jobs").status == 200
+    assert admin.usage("five", caller.key).limits[0].used == 2
+
+    caller.open_gate()
+    wait_for_permits(admin, caller.key, 0, "shadow-jobs")
