@@ -3,15 +3,18 @@
 import dataclasses
 import json
 import secrets
+import threading
 import time
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, closing
+from datetime import datetime
 from http.client import HTTPConnection
 from typing import Any
 from urllib.parse import urlsplit
 
 import pytest
-from support import TIMEOUT, Blocking, Cancellation, Cluster, Connect
+from middleware_driver import send_request
+from support import TIMEOUT, Blocking, Cancellation, Cluster, Connect, eventually
 
 from distributed_rate_limiter import (
     Check,
@@ -64,6 +67,8 @@ def assert_subset(expected: Any, actual: Any) -> None:
         fields = actual if isinstance(actual, dict) else dataclasses.asdict(actual)
         for name, value in expected.items():
             field = fields[name.removesuffix("_ms")]
+            if isinstance(field, datetime):
+                field = field.timestamp()
             is_duration = name.endswith("_ms") and field is not None
             assert_subset(value, round(field * 1000) if is_duration else field)
     else:
@@ -78,6 +83,8 @@ class Runner:
         self._direct_client = client
         self._reservations: dict[str, Reservation] = {}
         self._scopes = ExitStack()
+        self._pool = self._scopes.enter_context(ThreadPoolExecutor(128))
+        self._held_requests: dict[str, tuple[threading.Event, Future[Any]]] = {}
 
     def close(self) -> None:
         self._scopes.close()
@@ -103,7 +110,7 @@ class Runner:
         key = secrets.token_hex(8) if step.get("key") == "*" else step.get("key")
         override_fields = ("limits", "tier", "expires_in", "reset_day", "timezone", "layer")
         options = keyword_arguments(step, "cost", "limit", "used", "duration", *override_fields)
-        options |= keyword_arguments(step, "literal")
+        options |= keyword_arguments(step, "literal", "note")
         match step["op"]:
             case "usage":
                 return self._direct_client.usage(step["policy"], key, **options)
@@ -128,6 +135,16 @@ class Runner:
                 self._run_until_passed(step["steps"])
             case "check_all":
                 return client.check_all(Check(**check) for check in step["checks"])
+            case "charge_all":
+                return {"charges": client.charge_all(Check(**check) for check in step["checks"])}
+            case "request" if "hold" in step:
+                self._hold_request(step)
+            case "request":
+                return send_request(client, step["checks"], handler=lambda: None)
+            case "finish":
+                may_return, response = self._held_requests[step["request"]]
+                may_return.set()
+                return response.result(TIMEOUT)
             case "wait":
                 max_wait = step["max_wait_ms"] / 1000
                 return client.wait(step["policy"], key, max_wait=max_wait, **options)
@@ -155,6 +172,20 @@ class Runner:
         self._reservations[step.get("as")] = reservation
         return reservation.result
 
+    def _hold_request(self, step: Any) -> None:
+        is_running = threading.Event()
+        may_return = threading.Event()
+        self._scopes.callback(may_return.set)
+
+        def handler() -> None:
+            is_running.set()
+            may_return.wait()
+
+        response = self._pool.submit(send_request, self.client, step["checks"], handler)
+        self._held_requests[step["hold"]] = (may_return, response)
+        eventually(lambda: is_running.is_set() or response.done())
+        assert is_running.is_set(), response.result()
+
     def _run_until_passed(self, steps: list[Any]) -> None:
         deadline = time.monotonic() + TIMEOUT
         while True:
@@ -178,7 +209,6 @@ class FaultRunner(Runner):
         self._connect = connect
         self._log = log
         self._outcomes: list[Outcome] = []
-        self._pool = self._scopes.enter_context(ThreadPoolExecutor(128))
         self._calls: dict[str, Future[Any]] = {}
         self._cancellations: dict[str, Cancellation] = {}
         self._open()
@@ -209,11 +239,12 @@ class FaultRunner(Runner):
                 return super().execute(step)
 
     def _open(self) -> None:
+        names = ("on_unavailable", "timeout", "rebalance_interval", "denial_cache_size")
         self.client = self._connect(
             self.setup["endpoints"],
             token=self.setup["token"],
             on_outcome=self._record,
-            **keyword_arguments(self._options, "on_unavailable", "timeout", "rebalance_interval"),
+            **keyword_arguments(self._options, *names),
         )
 
     def _record(self, outcome: Outcome) -> None:

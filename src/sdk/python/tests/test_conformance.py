@@ -31,7 +31,8 @@ def case(request: pytest.FixtureRequest, client: Client) -> Iterator[Any]:
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case["name"], indirect=True)
-def test_conformance(client: Client, case: Any) -> None:
+def test_conformance(connect: Connect, cluster: Cluster, case: Any) -> None:
+    client = connect(cluster.endpoints, token=cluster.admin_token, denial_cache_size=1000)
     with closing(Runner(client)) as runner:
         runner.run(case["steps"])
 
