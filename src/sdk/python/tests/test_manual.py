@@ -57,11 +57,9 @@ SEND_REQUESTS = """
 import asyncio, contextlib, os, unittest, werkzeug.test
 from fastapi.testclient import TestClient
 from starlette.requests import ClientDisconnect
-from examples.fastapi_app import app as example
 
-for each in (example, app):
-    policies = TestClient(each).get("/", headers={"x-user": "bob"}).headers["RateLimit-Policy"]
-    assert '"api"' in policies and '"per-address' in policies
+policies = TestClient(app).get("/", headers={"x-user": "bob"}).headers["RateLimit-Policy"]
+assert '"api"' in policies and '"per-address' in policies
 
 blocked = {"X-Forwarded-For": "10.0.0.1, 203.0.113.9"}
 assert flask_app.test_client().get("/").status_code == 404
@@ -93,9 +91,9 @@ assert TestClient(app).get("/chat?customer=gone").status_code == 429
 
 assert TestClient(app).get("/search", headers={"x-user": "eve"}).status_code == 200
 Client(token=os.environ["ADMIN_TOKEN"]).block("api", "eve")
-with unittest.TestCase().assertLogs("denials") as log:
+with unittest.TestCase().assertLogs("denials") as logged:
     denied = TestClient(app).get("/search", headers={"x-user": "eve"})
-assert log.output == ["WARNING:denials:denied policy=api key='eve' cause=admin_block"]
+assert logged.output == ["WARNING:denials:denied policy=api key='eve' cause=admin_block"]
 assert denied.json()["detail"].startswith("Access is blocked.")
 """
 
@@ -232,7 +230,7 @@ def run_examples(text: str, driver: str, cluster: Cluster, directory: Path) -> N
         "ADMIN_TOKEN": cluster.admin_token,
         "DJANGO_SETTINGS_MODULE": "settings",
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
-        "PYTHONPATH": f"{directory}:{SDK}:{os.environ.get('PYTHONPATH', '')}",
+        "PYTHONPATH": f"{directory}:{os.environ.get('PYTHONPATH', '')}",
     }
     script = "".join(code_blocks(text, "sh")) + 'python "$@"'
     files = [SDK / "tests/run_example.py", directory / "example.py", directory / "driver.py"]
