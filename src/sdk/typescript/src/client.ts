@@ -114,7 +114,7 @@ export class Client implements AsyncDisposable {
     const settings = resolveOptions(options);
     this.#endpoints = new Endpoints(settings);
     this.#batcher = new Batcher(this.#endpoints, settings.timeoutMs);
-    this.#denials = new DenialCache(options.denialCacheSize ?? 10_000);
+    this.#denials = new DenialCache(options.denialCacheSize ?? 0);
     this.#reporter = new Reporter(options.logger ?? console, options.onOutcome);
     this.#reserver = new Reserver(
       this.#endpoints,

@@ -21,7 +21,11 @@ export interface ClientOptions {
    * with `failsClosed`, so it never overrides a policy that fails closed.
    */
   onUnavailable?: "throw" | "allow" | "deny";
-  /** The number of denials to remember, each for up to a second. Defaults to 10,000; 0 disables. */
+  /**
+   * The number of denials to remember, each for up to a second. Defaults to 0, which turns the cache
+   * off. A denial from the cache saves a round trip, but is missing from the nodes' metrics and from
+   * the key's recent denials.
+   */
   denialCacheSize?: number;
   /**
    * How often to measure the endpoints and choose one of the nearest at random, so that clients

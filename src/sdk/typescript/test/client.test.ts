@@ -231,10 +231,7 @@ describe("the denial cache", () => {
       "blocked",
       "blocked",
     ]);
-    assert.deepEqual(await sources(connect(node, { denialCacheSize: 0 }), "x", "x"), [
-      "owner",
-      "owner",
-    ]);
+    assert.deepEqual(await sources(connect(), "x", "x"), ["owner", "owner"]);
   });
 });
 
@@ -384,7 +381,7 @@ test("the headers equal those of the node", async (t) => {
   const check = (policy: string, key: string, cost = 1): Check => ({ policy, key, cost });
   // Observing the real exchange gives both renderers the same decision.
   const spy = t.mock.fn(fetch);
-  const observed = connect(node, { fetch: spy, denialCacheSize: 0 });
+  const observed = connect(node, { fetch: spy });
   for (const checks of [
     [check("two-limits", "h1", 3), check("api", "h1")],
     [check("two-limits", "h1"), check("api", "h1")],

@@ -317,6 +317,7 @@ test("resetting a test node also empties the denial cache of a long-lived client
   const client: Client = new (require("distributed-rate-limiter").Client)({
     ...PATIENT,
     endpoints: [node.url],
+    denialCacheSize: 10,
   });
   const check = () => client.check("login", "reset", { cost: 3 });
   await check();

@@ -111,8 +111,10 @@ test("a reservation without renewal reports its expiry", async (t) => {
   assert.ok(signal.aborted);
 });
 
+const CACHING = { denialCacheSize: 10 };
+
 test("a denial is cached for a second, and keeps its retry time", async (t) => {
-  const { client, advanceTo } = stub(t, () => json(429, result(false, 60_000)));
+  const { client, advanceTo } = stub(t, () => json(429, result(false, 60_000)), CACHING);
   await advanceTo(250);
   await client.check("p", "k");
   await advanceTo(1000);
@@ -122,7 +124,7 @@ test("a denial is cached for a second, and keeps its retry time", async (t) => {
 });
 
 test("a concurrency denial has no window, and is not cached", async (t) => {
-  const { client } = stub(t, () => json(429, result(false)));
+  const { client } = stub(t, () => json(429, result(false)), CACHING);
   await client.check("p", "k");
   const decision = await client.check("p", "k");
   assert.equal(decision.source, "owner");
