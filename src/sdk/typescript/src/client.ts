@@ -54,7 +54,7 @@ export type CheckOptions = CallOptions & Pick<Check, "cost" | "limit">;
 export type KeyOptions = CallOptions & Pick<Check, "limit">;
 export type PauseOptions = KeyOptions & Pick<OverridePatch, "literal">;
 export type SetUsageOptions = CallOptions & Pick<OverridePatch, "literal">;
-export type BlockOptions = CallOptions & Pick<OverridePatch, "expiresInMs" | "literal">;
+export type BlockOptions = CallOptions & Pick<OverridePatch, "expiresInMs" | "note" | "literal">;
 
 export interface LayerOptions extends CallOptions {
   /** By default, the topmost layer that the key has. */
@@ -228,7 +228,7 @@ export class Client implements AsyncDisposable {
     return result instanceof Reservation ? result : new Reservation(result);
   }
 
-  /** Returns the usage of each of a key's limits, and its block. Counts nothing. */
+  /** Returns a key's tier, the usage of each of its limits, and its block. Counts nothing. */
   async usage(
     policy: string,
     key: string,

@@ -193,7 +193,8 @@ export function normalizeChecks(checks: readonly Check[]): (Check & { cost: numb
 const READ_ONLY_OVERRIDE_FIELDS = ["policy", "key", "layer", "automatic"];
 
 export function encodeOverride(policy: string, patch: OverridePatch): string {
-  const { limits, tier, expiresInMs, resetDay, timezone, literal, clear = [], ...rest } = patch;
+  const { limits, tier, expiresInMs, resetDay, timezone, note, literal, clear = [], ...rest } =
+    patch;
   const invalid = (message: string) =>
     new InvalidRequestError(message, { code: "invalid-argument" });
   // If a misspelt `expiresInMs` were ignored, a trial would overwrite the permanent plan.
@@ -208,10 +209,12 @@ export function encodeOverride(policy: string, patch: OverridePatch): string {
     expires_in_ms: expiresInMs,
     reset_day: resetDay,
     timezone,
+    note,
     literal,
   };
   for (const name of clear) {
-    if (patch[name] !== undefined) throw invalid(`${name} is both set and cleared; do one of them`);
+    const isSet = patch[name] !== undefined && patch[name] !== null;
+    if (isSet) throw invalid(`${name} is both set and cleared; do one of them`);
     body[name === "resetDay" ? "reset_day" : name] = null;
   }
   return encodeBody(body);
@@ -256,6 +259,7 @@ function decodeDecision(body: Json): Decision {
 
 export function decodeUsage(body: Json): UsageReport {
   return {
+    ...(body.tier !== null && { tier: field(body, "tier", "string") }),
     limits: decodeLimitUsages(body),
     ...(isObject(body.block) && { block: decodeBlock(body.block) }),
   };
@@ -276,6 +280,9 @@ function decodeLimitUsages(body: Json): Usage[] {
     used: field(usage, "used", "number"),
     remaining: field(usage, "remaining", "number"),
     resetAfterMs: field(usage, "reset_after_ms", "number"),
+    ...(usage.resets_at_ms !== null && {
+      resetsAt: new Date(field(usage, "resets_at_ms", "number")),
+    }),
   }));
 }
 
@@ -289,6 +296,7 @@ export function decodeOverride(body: Json): OverrideEntry {
     ...("expires_in_ms" in body && { expiresInMs: field(body, "expires_in_ms", "number") }),
     ...("reset_day" in body && { resetDay: field(body, "reset_day", "number") }),
     ...("timezone" in body && { timezone: field(body, "timezone", "string") }),
+    ...("note" in body && { note: field(body, "note", "string") }),
   };
 }
 
@@ -309,7 +317,6 @@ export function decodeKeyUsage(body: Json): KeyUsage {
   return {
     policy: field(body, "policy", "string"),
     key: field(body, "key", "string"),
-    ...(body.tier !== null && { tier: field(body, "tier", "string") }),
     share: field(body, "share", "number"),
     ...decodeUsage(body),
   };

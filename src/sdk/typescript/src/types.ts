@@ -65,6 +65,8 @@ export interface Usage {
   readonly used: number;
   readonly remaining: number;
   readonly resetAfterMs: number;
+  /** When a calendar quota's current period ends, even if nothing is used. Other types lack it. */
+  readonly resetsAt?: Date;
 }
 
 /** What denies all checks of a key: an admin, the policy file, `block_for` or a pause. */
@@ -77,6 +79,8 @@ export interface Block {
 
 /** A key's usage of its limits, and its block. */
 export interface UsageReport {
+  /** The key's tier, if it is in one. */
+  readonly tier?: string;
   /** One for each limit, even beneath a block. Empty if the limits are unlimited or blocked. */
   readonly limits: readonly Usage[];
   /** If present, the key's checks are denied, however many permits remain. */
@@ -87,7 +91,6 @@ export interface UsageReport {
 export interface KeyUsage extends UsageReport {
   readonly policy: string;
   readonly key: string;
-  readonly tier?: string;
   /** The highest used/limit among the key's limits of the requested type. It can exceed 1. */
   readonly share: number;
 }
@@ -99,9 +102,9 @@ export type OverrideLayer = "block" | "temporary" | "permanent";
  * Settings for one key, which take precedence over the policy file. It needs at least one of
  * `limits` (or a `tier` in their place), `resetDay` and `timezone`.
  */
-export type Override = (
+export type Override<Tier = string> = (
   | { limits?: string | readonly string[]; tier?: never }
-  | { tier: string; limits?: never }
+  | { tier: Tier; limits?: never }
 ) & {
   /** The time until the override is lifted. By default it stays until it is deleted. */
   expiresInMs?: number;
@@ -109,6 +112,11 @@ export type Override = (
   resetDay?: number;
   /** The IANA time zone of the key's calendar quotas, such as `Asia/Tokyo`. */
   timezone?: string;
+  /**
+   * Why the key is blocked, for admins; callers never see it. It needs `limits: "blocked"`, and has
+   * up to 200 bytes of UTF-8 without control characters.
+   */
+  note?: string;
 };
 
 /** One stored layer. Its `expiresInMs` is the time that was left when it was read. */
@@ -124,8 +132,11 @@ export type OverrideEntry = Override & {
 /** A field that `setOverride` can clear. */
 export type OverrideField = "limits" | "tier" | "resetDay" | "timezone";
 
-/** A change to one layer of a key, which keeps the fields that it does not name. */
-export type OverridePatch = Override & {
+/**
+ * A change to one layer of a key, which keeps the fields that it does not name. `tier: null` clears
+ * the tier, which downgrades the key to the limits that it would have without one.
+ */
+export type OverridePatch = Override<string | null> & {
   /** The fields to remove, which then come from the layers beneath. */
   clear?: readonly OverrideField[];
   /** Allows a key that looks like a range or a prefix, such as `trial-*`. It is still one key. */

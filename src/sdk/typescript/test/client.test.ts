@@ -64,6 +64,25 @@ test("usage is listed and filtered", async () => {
   await client.deleteOverride("listed", "a", { layer: "permanent" });
 });
 
+test("usage has the tier and the end of a quota's period, until a downgrade", async () => {
+  const client = connect();
+  await client.setOverride("plans", "downgraded", { tier: "monthly" });
+  const upgraded = await client.usage("plans", "downgraded");
+  assert.equal(upgraded.tier, "monthly");
+  assert.match(upgraded.limits[0]?.resetsAt?.toISOString() ?? "", /-01T00:00:00.000Z$/);
+
+  await client.setOverride("plans", "downgraded", { tier: null });
+  const { tier, limits } = await client.usage("plans", "downgraded");
+  assert.deepEqual([tier, limits[0]?.limit, limits[0]?.resetsAt], [undefined, 2, undefined]);
+});
+
+test("a downgrade keeps the key's other settings", async () => {
+  const client = connect();
+  await client.setOverride("plans", "billed", { tier: "monthly", resetDay: 15 });
+  const { override } = await client.setOverride("plans", "billed", { tier: null });
+  assert.deepEqual([override?.tier, override?.resetDay], [undefined, 15]);
+});
+
 const TLS_FAILED = { name: UnauthorizedError.name, code: "tls-failed", mayHaveCounted: false };
 
 const client = connect();
