@@ -3,18 +3,23 @@ import { type IncomingMessage, type Server, ServerResponse } from "node:http";
 import type { Socket } from "node:net";
 import type { Express, NextFunction, Request, RequestHandler, Response } from "express";
 import { UnavailableError } from "./errors.js";
+import { isBlocked } from "./headers.js";
 import {
   createEvaluator,
+  type Denial,
   type Limiter,
   type MiddlewareOptions,
   type Rejection,
   type Rule,
 } from "./middleware.js";
 
-export type { Limiter, Rejection, Rule };
+export type { Denial, Limiter, Rejection, Rule };
 
 export interface RateLimitOptions extends MiddlewareOptions {
-  /** Sends the response to a rejected request. Its status and headers are already set. */
+  /**
+   * Is called for each rejected request. If it has the parameter `res`, it sends the response, whose
+   * status and headers are already set. Otherwise the default response follows, so it can just log.
+   */
   onRejected?(rejection: Rejection, req: Request, res: Response, next: NextFunction): unknown;
 }
 
@@ -31,15 +36,19 @@ export function rateLimit(
 ): RequestHandler {
   const evaluate = createEvaluator(limiter, rules, options);
   const { onRejected } = options;
+  // Whether the hook has responded cannot be seen when it returns, since `res.render` does so later.
+  const hookResponds = onRejected !== undefined && onRejected.length >= 3;
   return async (req, res, next) => {
     try {
       const { headers, decision, rejection } = await evaluate(req);
+      // An earlier middleware may have listed permits that the caller cannot use.
+      if (decision?.decisions.some(isBlocked)) res.removeHeader("RateLimit");
       for (const [name, value] of Object.entries(headers)) res.append(name, value);
       res.locals.rateLimit = decision;
       if (rejection) {
         res.status(rejection.status);
-        if (onRejected) await onRejected(rejection, req, res, next);
-        else res.type("text").send(rejection.message);
+        await onRejected?.(rejection, req, res, next);
+        if (!hookResponds && !res.headersSent) res.type("text").send(rejection.message);
         return;
       }
     } catch (error) {

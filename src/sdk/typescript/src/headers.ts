@@ -5,15 +5,20 @@ import type { AtomicDecision, Decision, NamedLimit } from "./types.js";
 const MAX_INTEGER = 999_999_999_999_999;
 
 interface Quota extends NamedLimit {
-  /** Set if this limit decided. */
+  /** Set if this limit has an item in `RateLimit`, which needs it to have decided. */
   decision: Decision | undefined;
 }
 
 /** Returns the `RateLimit`, `RateLimit-Policy` and `Retry-After` headers, as a node sends them. */
 export function rateLimitHeaders(result: Decision | AtomicDecision): Record<string, string> {
   const decisions = "decisions" in result ? result.decisions : [result];
+  const blocks = decisions.filter(isBlocked);
   const tightest = new Map<string, Quota>();
-  for (const quota of decisions.filter(isCounted).flatMap(quotasOf)) {
+  for (const quota of decisions.filter(hasQuota).flatMap(quotasOf)) {
+    // A blocked caller cannot use the permits that its other limits have left.
+    if (blocks.length > 0 && !blocks.some((block) => block === quota.decision)) {
+      quota.decision = undefined;
+    }
     const other = tightest.get(quota.name);
     if (other && compareSlack(other, quota) <= 0) continue;
     tightest.delete(quota.name);
@@ -22,7 +27,8 @@ export function rateLimitHeaders(result: Decision | AtomicDecision): Record<stri
   const policies: string[] = [];
   const usages: string[] = [];
   for (const { name, limit, windowMs, decision } of tightest.values()) {
-    policies.push(`"${name}";q=${Math.min(limit, MAX_INTEGER)}${windowParameter(windowMs)}`);
+    const window = decision?.source === "blocked" ? "" : windowParameter(windowMs);
+    policies.push(`"${name}";q=${Math.min(limit, MAX_INTEGER)}${window}`);
     if (decision) {
       const time = seconds(decision.allowed ? decision.replenishAfterMs : decision.retryAfterMs);
       usages.push(`"${name}";r=${Math.min(decision.remaining, MAX_INTEGER)};t=${time}`);
@@ -33,6 +39,15 @@ export function rateLimitHeaders(result: Decision | AtomicDecision): Record<stri
   if (usages.length > 0) headers.RateLimit = usages.join(", ");
   if (!result.allowed) headers["Retry-After"] = String(seconds(result.retryAfterMs));
   return headers;
+}
+
+/** Whether a block or a pause has denied the check, as opposed to a limit. */
+export function isBlocked({ allowed, cause }: Decision): boolean {
+  return !allowed && cause !== undefined && cause.type !== "limit";
+}
+
+function hasQuota(decision: Decision): boolean {
+  return isCounted(decision) || isBlocked(decision);
 }
 
 function windowParameter(windowMs: number): string {

@@ -1,6 +1,8 @@
 import type { Context, Env, MiddlewareHandler } from "hono";
+import { isBlocked } from "./headers.js";
 import {
   createEvaluator,
+  type Denial,
   type Limiter,
   type MiddlewareOptions,
   type Rejection,
@@ -8,7 +10,7 @@ import {
 } from "./middleware.js";
 import type { AtomicDecision } from "./types.js";
 
-export type { Limiter, Rejection, Rule };
+export type { Denial, Limiter, Rejection, Rule };
 
 declare module "hono" {
   interface ContextVariableMap {
@@ -17,8 +19,11 @@ declare module "hono" {
 }
 
 export interface RateLimitOptions<E extends Env = Env> extends MiddlewareOptions {
-  /** Builds the response to a rejected request. The context's status is already set. */
-  onRejected?(rejection: Rejection, c: Context<E>): Response | Promise<Response>;
+  /**
+   * Is called for each rejected request, with the context's status already set. It returns the
+   * response, or nothing to keep the default one.
+   */
+  onRejected?(rejection: Rejection, c: Context<E>): unknown;
 }
 
 /**
@@ -37,15 +42,30 @@ export function rateLimit<E extends Env = Env>(
   return async (c, next) => {
     const { headers, decision, rejection } = await evaluate(c);
     c.set("rateLimit", decision);
-    if (rejection) {
-      c.status(rejection.status);
-      c.res = onRejected ? await onRejected(rejection, c) : c.text(rejection.message);
-    } else {
-      await next();
+    try {
+      if (rejection) {
+        c.status(rejection.status);
+        const response = await onRejected?.(rejection, c);
+        c.res = isResponse(response) ? response : c.text(rejection.message);
+      } else {
+        await next();
+      }
+    } finally {
+      // A later middleware may have found the caller blocked, and so unable to use our permits.
+      if (!rejection && c.get("rateLimit")?.decisions.some(isBlocked)) delete headers.RateLimit;
+      // Headers that are set earlier are lost if the handler returns a `Response` of its own.
+      addHeaders(c, headers);
     }
-    // Adding a header copies the response, which not every runtime can do for a WebSocket's.
-    if (c.res.status === 101) return;
-    // Headers that are set earlier are lost if the handler returns a `Response` of its own.
-    for (const [name, value] of Object.entries(headers)) c.header(name, value, { append: true });
   };
+}
+
+/** `instanceof` is not enough, because Hono's adapter for Node replaces the global `Response`. */
+function isResponse(value: unknown): value is Response {
+  return Object.prototype.toString.call(value) === "[object Response]";
+}
+
+function addHeaders(c: Context, headers: Record<string, string>): void {
+  // Adding a header copies the response, which not every runtime can do for a WebSocket's.
+  if (c.res.status === 101) return;
+  for (const [name, value] of Object.entries(headers)) c.header(name, value, { append: true });
 }

@@ -1,8 +1,9 @@
 // The part of the middleware that does not depend on a framework.
 
+import { denialMessage } from "./denial-message.js";
 import { InvalidRequestError, type RateLimiterError, UnavailableError } from "./errors.js";
 import { rateLimitHeaders } from "./headers.js";
-import type { AtomicDecision, Check } from "./types.js";
+import type { AtomicDecision, Check, Decision } from "./types.js";
 import { type OptionTypes, validateClient, validateOptions } from "./validation.js";
 
 type Computed<Request, T> = (request: Request) => T | Promise<T>;
@@ -36,15 +37,24 @@ export interface MiddlewareOptions {
   headers?: boolean;
 }
 
+/** A denied check's decision, and its key. */
+export interface Denial extends Decision {
+  readonly key: string;
+}
+
 /** Why a request is rejected. */
 export interface Rejection {
   /**
-   * 429 if it is over a limit, 503 during an outage or if there is no room for its key, and 400 if
+   * 429 if it is denied, 503 during an outage or if there is no room for its key, and 400 if
    * its key or cost is invalid.
    */
   status: 400 | 429 | 503;
-  /** The body of the default response. */
+  /** The body of the default response. It never contains a key, or a block's note. */
   message: string;
+  /** For a 429, the denial that `message` names: the one with the longest wait. */
+  denial?: Denial;
+  /** The checks that were sent, with their keys, in the order of `decision.decisions`. */
+  checks?: readonly Check[];
   decision?: AtomicDecision;
   error?: RateLimiterError;
 }
@@ -56,7 +66,6 @@ interface Verdict {
 }
 
 const UNAVAILABLE = { status: 503, message: "Service Unavailable" } as const;
-const DENIED = { status: 429, message: "Too Many Requests" } as const;
 const INVALID = { status: 400, message: "The rate limit key or cost is invalid" } as const;
 /** Keys and costs come from the incoming request, so these are its sender's fault. */
 const SENDER_ERRORS = ["key-empty", "key-too-long", "cost-above-limit"];
@@ -136,20 +145,33 @@ async function decide(limiter: Limiter, checks: readonly Check[]): Promise<Verdi
     const decision = await limiter.checkAll(checks);
     const headers = rateLimitHeaders(decision);
     if (decision.allowed) return { headers, decision };
-    const denials = decision.decisions.filter((each) => !each.allowed);
-    const isOutage = denials.length > 0 && denials.every((each) => each.source === "degraded");
-    return { headers, decision, rejection: { ...(isOutage ? UNAVAILABLE : DENIED), decision } };
+    return { headers, decision, rejection: rejectionOf(checks, decision) };
   } catch (error) {
     if (error instanceof UnavailableError) {
       const retryAfter = String(Math.max(1, Math.ceil(error.retryAfterMs / 1000)));
-      return { headers: { "Retry-After": retryAfter }, rejection: { ...UNAVAILABLE, error } };
+      const rejection = { ...UNAVAILABLE, checks, error };
+      return { headers: { "Retry-After": retryAfter }, rejection };
     }
     if (error instanceof InvalidRequestError && error.code === "new-key-refused") {
-      return { headers: { "Retry-After": "1" }, rejection: { ...UNAVAILABLE, error } };
+      return { headers: { "Retry-After": "1" }, rejection: { ...UNAVAILABLE, checks, error } };
     }
     if (error instanceof InvalidRequestError && SENDER_ERRORS.includes(error.code)) {
-      return { headers: {}, rejection: { ...INVALID, error } };
+      return { headers: {}, rejection: { ...INVALID, checks, error } };
     }
     throw error;
   }
+}
+
+function rejectionOf(checks: readonly Check[], decision: AtomicDecision): Rejection {
+  const denials = decision.decisions
+    .map((each, index): Denial => ({ ...each, key: checks[index]?.key ?? "" }))
+    .filter(({ allowed }) => !allowed);
+  const [denial] = denials
+    .filter(({ source }) => source !== "degraded")
+    .sort((a, b) => b.retryAfterMs - a.retryAfterMs);
+  const isOutage = denials.length > 0 && !denial;
+  if (isOutage) return { ...UNAVAILABLE, checks, decision };
+
+  const message = denialMessage(denial?.cause, (denial ?? decision).retryAfterMs);
+  return { status: 429, message, denial, checks, decision };
 }

@@ -17,6 +17,7 @@ import type {
   Block,
   Check,
   Decision,
+  DenialCause,
   KeyUsage,
   LimitType,
   OverrideChange,
@@ -249,12 +250,18 @@ function decodeDecision(body: Json): Decision {
     retryAfterMs: field(body, "retry_after_ms", "number"),
     source: field(body, "source", "string") as Source,
     shadowDenied: field(body, "shadow_denied", "boolean"),
+    cause: isObject(body.cause) ? decodeCause(body.cause) : undefined,
     limits: (body.limits ? objects(body, "limits") : []).map((limit) => ({
       name: field(limit, "name", "string"),
       limit: field(limit, "limit", "number"),
       windowMs: field(limit, "window_ms", "number"),
     })),
   };
+}
+
+function decodeCause(body: Json): DenialCause {
+  const type = field(body, "type", "string") as DenialCause["type"];
+  return type === "limit" ? { type, limit: field(body, "limit", "string") } : { type };
 }
 
 export function decodeUsage(body: Json): UsageReport {

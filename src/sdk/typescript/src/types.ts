@@ -19,6 +19,23 @@ export interface Check {
  */
 export type Source = "owner" | "forwarded" | "cached" | "degraded" | "unlimited" | "blocked";
 
+/**
+ * What has denied a check:
+ *
+ * - `limit`: the cost did not fit into `limit`, such as `"100/min"`.
+ * - `admin_block`, `policy_block`: an admin, or the policy file, has blocked the key.
+ * - `block_for`: the key has exceeded a limit earlier, and its policy blocks it for a while.
+ * - `pause`: the key is paused.
+ *
+ * A newer node may send another type. Treat that like a block.
+ */
+export type DenialCause =
+  | { readonly type: "limit"; readonly limit: string }
+  | {
+      readonly type: "admin_block" | "policy_block" | "block_for" | "pause";
+      readonly limit?: never;
+    };
+
 /** The outcome of one check. The numbers describe the limit that decided. */
 export interface Decision {
   readonly policy: string;
@@ -34,8 +51,10 @@ export interface Decision {
   /** The time until a retry can succeed, or 0 if the check was allowed. */
   readonly retryAfterMs: number;
   readonly source: Source;
-  /** Whether the check was allowed only because its policy is in shadow mode. */
+  /** Whether a shadow limit, or a policy in shadow mode, would have denied this allowed check. */
   readonly shadowDenied: boolean;
+  /** What has denied the check, or would have. Absent for other grants, and if it is degraded. */
+  readonly cause?: DenialCause;
   /** All limits of the key if it has several, and otherwise empty. */
   readonly limits: readonly NamedLimit[];
 }

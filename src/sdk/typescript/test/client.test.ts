@@ -408,6 +408,10 @@ test("the headers equal those of the node", async (t) => {
     [check("five", "h3", 4), check("five", "h2")],
     [check("three", "vip"), { ...check("inline", "h4"), limit: "5/1500ms" }],
     [check("three", "abuser")],
+    [check("api", "h6"), check("three", "h6"), check("three", "abuser"), check("two-limits", "h1")],
+    [check("login", "h7", 3)],
+    [check("login", "h7"), check("api", "h7")],
+    [check("login", "h7"), check("api", "h7")],
     [check("llm", "h5", 0), check("bucket", "h5"), check("yearly", "h5")],
   ]) {
     const ours = new Headers(rateLimitHeaders(await observed.checkAll(checks)));

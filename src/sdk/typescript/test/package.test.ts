@@ -123,7 +123,7 @@ async function serveAndCall([application = "", start = "", call = ""]: string[],
 
 /** In `shown`, a line of dots stands for any lines, and a retry time for any time. */
 function assertShown(output: string, shown = "") {
-  const pattern = shown.replace("...\n", "(.*\n)*").replace("3600000", "\\d+");
+  const pattern = shown.replace("...\n", "(.*\n)*").replace(/(?<=etry in )\d+/, "\\d+");
   assert.match(output, new RegExp(`^${pattern}$`));
 }
 

@@ -47,8 +47,10 @@ test("concurrent requests share a client on workerd", async (t) => {
   const responses = times(10, () => get("/limited?key=shared"));
   await post(proxy, { op: "requests", kind: "check", min: 10 });
   await post(proxy, { op: "fault", fault: "none" });
-  const expected = [...Array(5).fill("200 owner"), ...Array(5).fill("429 Too Many Requests")];
-  assert.deepEqual((await responses).sort(), expected);
+  const denied = "429 Rate limit exceeded: 5/hour";
+  const expected = [...Array(5).fill("200 owner"), ...Array(5).fill(denied)];
+  const firstSentences = (await responses).map((response) => response.split(".")[0]);
+  assert.deepEqual(firstSentences.sort(), expected);
 });
 
 test("the circuit breaker opens and closes on workerd", async (t) => {
