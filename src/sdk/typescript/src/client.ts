@@ -14,6 +14,7 @@ import { pauseMs } from "./pause.js";
 import {
   decodeAtomicDecision,
   decodeBody,
+  decodeCharges,
   decodeKeyUsage,
   decodeOverride,
   decodeOverrideChange,
@@ -36,6 +37,7 @@ import type { HttpRequest, HttpResponse } from "./transport.js";
 import type {
   AtomicDecision,
   CallOptions,
+  Charge,
   Check,
   Decision,
   KeyUsage,
@@ -49,6 +51,8 @@ import type {
 import { WaitQueues } from "./wait-queues.js";
 
 const DEGRADED_RETRY_AFTER_MS = 1000;
+/** How a successful charge is reported, since it is never denied. */
+const CHARGED: AtomicDecision = { allowed: true, retryAfterMs: 0, decisions: [] };
 
 export type CheckOptions = CallOptions & Pick<Check, "cost" | "limit">;
 export type KeyOptions = CallOptions & Pick<Check, "limit">;
@@ -140,6 +144,36 @@ export class Client implements AsyncDisposable {
   /** Counts all of up to 16 checks, or none if any is denied. */
   checkAll(checks: readonly Check[], { signal }: CallOptions = {}): Promise<AtomicDecision> {
     return this.#decide("check_all", checks, signal, () => this.#check(checks, signal));
+  }
+
+  /**
+   * Counts usage that is known only afterwards, such as tokens or bytes, in full and even beyond the
+   * limit. It is never denied, takes no concurrency permit, and starts no `block_for` block.
+   *
+   * @throws {UnavailableError} During an outage, whatever `onUnavailable` and the policy's
+   *   `on_failure` say. A charge that may have been counted is not resent; see `mayHaveCounted`.
+   */
+  async charge(policy: string, key: string, options: CheckOptions = {}): Promise<Charge> {
+    const { cost, limit } = options;
+    const charges = await this.chargeAll([{ policy, key, cost, limit }], options);
+    return charges[0] as Charge;
+  }
+
+  /** Like `charge`, for up to 16 keys. After an error with `mayHaveCounted`, some may be counted. */
+  async chargeAll(checks: readonly Check[], { signal }: CallOptions = {}): Promise<Charge[]> {
+    const call = { operation: "charge", checks, signal, startedAt: performance.now() } as const;
+    const decode = (response: HttpResponse) =>
+      decodeCharges(decodeBody(response, 200), checks.length);
+    try {
+      const body = encodeBody({ checks: normalizeChecks(checks) });
+      const request: HttpRequest = { method: "POST", path: "/v1/charge", body };
+      const charges = await this.#run(request, { decode, atMostOnce: true, signal });
+      this.#reporter.report(call, CHARGED);
+      return charges;
+    } catch (error) {
+      this.#reporter.report(call, undefined, error);
+      throw error;
+    }
   }
 
   /**

@@ -34,7 +34,7 @@ export interface ClientOptions {
   rebalanceIntervalMs?: number;
   /** Is told when checks begin to fail and when they recover. Defaults to `console`. */
   logger?: Logger;
-  /** Called once for each check, atomic check, wait and reservation. Its errors are ignored. */
+  /** Called once for each check, atomic check, charge, wait or reservation. Errors are ignored. */
   onOutcome?: (outcome: Outcome) => unknown;
   /** Replaces the default transport, which is `node:http` on Node and `fetch` elsewhere. */
   fetch?: typeof fetch;

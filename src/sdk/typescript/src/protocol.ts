@@ -15,6 +15,7 @@ import type { HttpResponse } from "./transport.js";
 import type {
   AtomicDecision,
   Block,
+  Charge,
   Check,
   Decision,
   DenialCause,
@@ -262,6 +263,17 @@ function decodeDecision(body: Json): Decision {
 function decodeCause(body: Json): DenialCause {
   const type = field(body, "type", "string") as DenialCause["type"];
   return type === "limit" ? { type, limit: field(body, "limit", "string") } : { type };
+}
+
+export function decodeCharges(body: Json, checkCount: number): Charge[] {
+  return objects(body, "charges", checkCount).map((charge) => ({
+    policy: field(charge, "policy", "string"),
+    withinLimit: field(charge, "within_limit", "boolean"),
+    limit: field(charge, "limit", "number"),
+    windowMs: field(charge, "window_ms", "number"),
+    remaining: field(charge, "remaining", "number"),
+    resetAfterMs: field(charge, "reset_after_ms", "number"),
+  }));
 }
 
 export function decodeUsage(body: Json): UsageReport {

@@ -12,12 +12,13 @@ export interface Logger {
   info(message: string): void;
 }
 
-/** How a check, an atomic check, a wait or a reservation ended. */
+/** How a check, an atomic check, a charge, a wait or a reservation ended. */
 export interface Outcome {
   /** `wait` stands for every call that waits. Its duration is waiting time, not latency. */
-  readonly operation: "check" | "check_all" | "reserve" | "wait";
+  readonly operation: "check" | "check_all" | "charge" | "reserve" | "wait";
   /** The policy of each check, in order. */
   readonly policies: readonly string[];
+  /** A charge is `allowed` even if it did not fit. */
   readonly result: "allowed" | "denied" | "error";
   /** Whether `onUnavailable` or a policy's `on_failure` decided. */
   readonly degraded: boolean;

@@ -74,6 +74,18 @@ export interface AtomicDecision {
   readonly decisions: readonly Decision[];
 }
 
+/** The state of a key after a charge. The numbers describe its tightest limit. */
+export interface Charge {
+  readonly policy: string;
+  /** False if the cost did not fit, or the key is blocked. That is not an error. */
+  readonly withinLimit: boolean;
+  readonly limit: number;
+  readonly windowMs: number;
+  readonly remaining: number;
+  /** The time until the whole limit is available again. */
+  readonly resetAfterMs: number;
+}
+
 export type LimitType = "sliding_window" | "token_bucket" | "calendar_quota" | "concurrency";
 
 /** How much of one limit a key has used. */
