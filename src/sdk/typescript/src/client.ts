@@ -29,7 +29,7 @@ import {
   normalizeChecks,
   validatePath,
 } from "./protocol.js";
-import { type Outcome, Reporter } from "./reporter.js";
+import { type Outcome, RECOVERS_FROM, type Recovery, Reporter } from "./reporter.js";
 import { Reservation, type ReserveOptions } from "./reservation.js";
 import { Reserver } from "./reserver.js";
 import { resetCount } from "./resets.js";
@@ -137,13 +137,13 @@ export class Client implements AsyncDisposable {
   async check(policy: string, key: string, options: CheckOptions = {}): Promise<Decision> {
     const { cost, limit, signal } = options;
     const checks = [{ policy, key, cost, limit }];
-    const result = await this.#decide("check", checks, signal, () => this.#check(checks, signal));
+    const result = await this.#decide("check", checks, options, () => this.#check(checks, signal));
     return result.decisions[0] as Decision;
   }
 
   /** Counts all of up to 16 checks, or none if any is denied. */
-  checkAll(checks: readonly Check[], { signal }: CallOptions = {}): Promise<AtomicDecision> {
-    return this.#decide("check_all", checks, signal, () => this.#check(checks, signal));
+  checkAll(checks: readonly Check[], options: CallOptions = {}): Promise<AtomicDecision> {
+    return this.#decide("check_all", checks, options, () => this.#check(checks, options.signal));
   }
 
   /**
@@ -199,7 +199,7 @@ export class Client implements AsyncDisposable {
   async waitAll(checks: readonly Check[], options: WaitAllOptions = {}): Promise<AtomicDecision> {
     const { maxWaitMs = MAX_WAIT_MS, signal } = options;
     const wait = () => this.#wait(checks, maxWaitMs, signal);
-    const result = await this.#decide("wait", checks, signal, wait);
+    const result = await this.#decide("wait", checks, options, wait);
     if (!result.allowed) throw new RateLimitExceededError(result);
     return result;
   }
@@ -257,7 +257,7 @@ export class Client implements AsyncDisposable {
   async reserveAll(checks: readonly Check[], options: ReserveOptions = {}): Promise<Reservation> {
     const operation = options.maxWaitMs === undefined ? "reserve" : "wait";
     const reserve = () => this.#reserve(checks, options);
-    const result = await this.#decide(operation, checks, options.signal, reserve);
+    const result = await this.#decide(operation, checks, options, reserve);
     if (operation === "wait" && !result.allowed) throw new RateLimitExceededError(result);
     return result instanceof Reservation ? result : new Reservation(result);
   }
@@ -441,9 +441,10 @@ export class Client implements AsyncDisposable {
   async #decide(
     operation: Outcome["operation"],
     checks: readonly Check[],
-    signal: AbortSignal | undefined,
+    options: CallOptions & Recovery,
     request: () => Promise<AtomicDecision>,
   ): Promise<AtomicDecision> {
+    const { signal } = options;
     const call = { operation, checks, signal, startedAt: performance.now() };
     try {
       this.#beginCall(signal);
@@ -451,6 +452,7 @@ export class Client implements AsyncDisposable {
       this.#reporter.report(call, decision);
       return decision;
     } catch (error) {
+      if (options[RECOVERS_FROM]?.(error)) throw error;
       const decision = signal?.aborted ? undefined : this.#degrade(checks, error);
       this.#reporter.report(call, decision, error);
       if (!decision) throw error;

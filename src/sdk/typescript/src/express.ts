@@ -2,12 +2,13 @@ import type { EventEmitter } from "node:events";
 import { type IncomingMessage, type Server, ServerResponse } from "node:http";
 import type { Socket } from "node:net";
 import type { Express, NextFunction, Request, RequestHandler, Response } from "express";
+import type { Limiter } from "./admitter.js";
 import { UnavailableError } from "./errors.js";
+import { ResponseWatcher } from "./express-watcher.js";
 import { isBlocked } from "./headers.js";
 import {
   createEvaluator,
   type Denial,
-  type Limiter,
   type MiddlewareOptions,
   type Rejection,
   type Rule,
@@ -27,6 +28,9 @@ export interface RateLimitOptions extends MiddlewareOptions {
  * Returns Express middleware that counts a request against all rules, or none if any denies it.
  * The decision is available as `res.locals.rateLimit`.
  *
+ * Under a concurrency limit, a request holds its permit until the response has been sent, or until
+ * the caller has hung up and the handler has stopped.
+ *
  * @throws {TypeError} If a rule or an option is unknown or invalid.
  */
 export function rateLimit(
@@ -40,7 +44,8 @@ export function rateLimit(
   const hookResponds = onRejected !== undefined && onRejected.length >= 3;
   return async (req, res, next) => {
     try {
-      const { headers, decision, rejection } = await evaluate(req);
+      const { headers, decision, rejection, release } = await evaluate(req);
+      if (release) void ResponseWatcher.of(req, res).done.then(release);
       // An earlier middleware may have listed permits that the caller cannot use.
       if (decision?.decisions.some(isBlocked)) res.removeHeader("RateLimit");
       for (const [name, value] of Object.entries(headers)) res.append(name, value);
@@ -116,7 +121,12 @@ async function screenHandshake(
   try {
     await new Promise<void>((resolve, reject) => {
       res.on("close", resolve);
-      const next = (error?: unknown) => (error ? reject(error) : resolve());
+      const next = (error?: unknown) => {
+        // No handler follows, so concurrency permits last exactly as long as the connection.
+        ResponseWatcher.find(res)?.handlerStopped();
+        if (error) reject(error);
+        else resolve();
+      };
       Promise.resolve(middleware(req, res, next)).catch(reject);
     });
   } catch (error) {

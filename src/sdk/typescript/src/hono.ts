@@ -1,9 +1,10 @@
 import type { Context, Env, MiddlewareHandler } from "hono";
+import type { Limiter } from "./admitter.js";
 import { isBlocked } from "./headers.js";
+import { runToCompletion } from "./hono-watcher.js";
 import {
   createEvaluator,
   type Denial,
-  type Limiter,
   type MiddlewareOptions,
   type Rejection,
   type Rule,
@@ -30,6 +31,9 @@ export interface RateLimitOptions<E extends Env = Env> extends MiddlewareOptions
  * Returns Hono middleware that counts a request against all rules, or none if any denies it.
  * The decision is available as `c.get("rateLimit")`.
  *
+ * Under a concurrency limit, a request holds its permit until the response has been sent, or until
+ * the caller has hung up and the handler has stopped.
+ *
  * @throws {TypeError} If a rule or an option is unknown or invalid.
  */
 export function rateLimit<E extends Env = Env>(
@@ -40,13 +44,15 @@ export function rateLimit<E extends Env = Env>(
   const evaluate = createEvaluator(limiter, rules, options);
   const { onRejected } = options;
   return async (c, next) => {
-    const { headers, decision, rejection } = await evaluate(c);
+    const { headers, decision, rejection, release } = await evaluate(c);
     c.set("rateLimit", decision);
     try {
       if (rejection) {
         c.status(rejection.status);
         const response = await onRejected?.(rejection, c);
         c.res = isResponse(response) ? response : c.text(rejection.message);
+      } else if (release) {
+        await runToCompletion(c, next, release);
       } else {
         await next();
       }

@@ -1,3 +1,4 @@
+export type { Limiter } from "./admitter.js";
 export type {
   BlockOptions,
   CheckOptions,
@@ -23,7 +24,6 @@ export {
   UnknownReservationError,
 } from "./errors.js";
 export { rateLimitHeaders } from "./headers.js";
-export type { Limiter } from "./middleware.js";
 export type { ClientOptions } from "./options.js";
 export type { Logger, Outcome } from "./reporter.js";
 export type { Reservation, ReserveOptions } from "./reservation.js";

@@ -1,5 +1,6 @@
 // The part of the middleware that does not depend on a framework.
 
+import { Admitter, type Limiter } from "./admitter.js";
 import { denialMessage } from "./denial-message.js";
 import { InvalidRequestError, type RateLimiterError, UnavailableError } from "./errors.js";
 import { rateLimitHeaders } from "./headers.js";
@@ -7,11 +8,6 @@ import type { AtomicDecision, Check, Decision } from "./types.js";
 import { type OptionTypes, validateClient, validateOptions } from "./validation.js";
 
 type Computed<Request, T> = (request: Request) => T | Promise<T>;
-
-/** What the middleware needs of a `Client`. A test can pass a stub instead. */
-export interface Limiter {
-  checkAll(checks: readonly Check[]): Promise<AtomicDecision>;
-}
 
 /** Describes how to derive a check from a request. */
 export interface Rule<Request> {
@@ -63,12 +59,15 @@ interface Verdict {
   headers: Record<string, string>;
   decision?: AtomicDecision;
   rejection?: Rejection;
+  /** Is set if the request holds concurrency permits, which are renewed until it is called. */
+  release?: () => void;
 }
 
 const UNAVAILABLE = { status: 503, message: "Service Unavailable" } as const;
 const INVALID = { status: 400, message: "The rate limit key or cost is invalid" } as const;
 /** Keys and costs come from the incoming request, so these are its sender's fault. */
 const SENDER_ERRORS = ["key-empty", "key-too-long", "cost-above-limit"];
+const NO_ROOM_ERRORS = ["new-key-refused", "too-many-reservations"];
 
 const RULE_TYPES: OptionTypes<Rule<unknown>> = {
   policy: ["string", "function"],
@@ -90,6 +89,7 @@ export function createEvaluator<Request>(
   validateOptions("rateLimit", options, OPTION_TYPES);
   if (rules.length === 0) throw new TypeError("rateLimit needs at least one rule");
   rules.forEach(validateRule);
+  const admitter = new Admitter(limiter);
 
   return async (request) => {
     const checks: Check[] = [];
@@ -101,7 +101,7 @@ export function createEvaluator<Request>(
     }
     if (checks.length === 0) return { headers: {} };
 
-    const verdict = await decide(limiter, checks);
+    const verdict = await decide(admitter, checks);
     if (options.headers === false) {
       delete verdict.headers.RateLimit;
       delete verdict.headers["RateLimit-Policy"];
@@ -140,11 +140,11 @@ function isValidCost(cost: number): boolean {
   return Number.isSafeInteger(cost) && cost >= 0;
 }
 
-async function decide(limiter: Limiter, checks: readonly Check[]): Promise<Verdict> {
+async function decide(admitter: Admitter, checks: readonly Check[]): Promise<Verdict> {
   try {
-    const decision = await limiter.checkAll(checks);
+    const { decision, release } = await admitter.admit(checks);
     const headers = rateLimitHeaders(decision);
-    if (decision.allowed) return { headers, decision };
+    if (decision.allowed) return { headers, decision, release };
     return { headers, decision, rejection: rejectionOf(checks, decision) };
   } catch (error) {
     if (error instanceof UnavailableError) {
@@ -152,7 +152,7 @@ async function decide(limiter: Limiter, checks: readonly Check[]): Promise<Verdi
       const rejection = { ...UNAVAILABLE, checks, error };
       return { headers: { "Retry-After": retryAfter }, rejection };
     }
-    if (error instanceof InvalidRequestError && error.code === "new-key-refused") {
+    if (error instanceof InvalidRequestError && NO_ROOM_ERRORS.includes(error.code)) {
       return { headers: { "Retry-After": "1" }, rejection: { ...UNAVAILABLE, checks, error } };
     }
     if (error instanceof InvalidRequestError && SENDER_ERRORS.includes(error.code)) {

@@ -195,8 +195,17 @@ export function normalizeChecks(checks: readonly Check[]): (Check & { cost: numb
 const READ_ONLY_OVERRIDE_FIELDS = ["policy", "key", "layer", "automatic"];
 
 export function encodeOverride(policy: string, patch: OverridePatch): string {
-  const { limits, tier, expiresInMs, resetDay, timezone, note, literal, clear = [], ...rest } =
-    patch;
+  const {
+    limits,
+    tier,
+    expiresInMs,
+    resetDay,
+    timezone,
+    note,
+    literal,
+    clear = [],
+    ...rest
+  } = patch;
   const invalid = (message: string) =>
     new InvalidRequestError(message, { code: "invalid-argument" });
   // If a misspelt `expiresInMs` were ignored, a trial would overwrite the permanent plan.

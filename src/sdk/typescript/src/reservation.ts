@@ -5,6 +5,8 @@ import { InvalidRequestError, UnavailableError, UnknownReservationError } from "
 import { backgroundTimer, type Timer } from "./timers.js";
 import type { AtomicDecision, CallOptions, Decision } from "./types.js";
 
+export const DEFAULT_TTL_MS = 60_000;
+export const DEFAULT_MAX_HOLD_MS = 3_600_000;
 /** The part of a time to live that a holder relies on. The rest allows for a late timer. */
 const TTL_SHARE = 0.9;
 

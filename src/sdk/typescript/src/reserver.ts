@@ -12,13 +12,16 @@ import {
   field,
 } from "./protocol.js";
 import type { Reporter } from "./reporter.js";
-import { Reservation, type ReserveOptions } from "./reservation.js";
+import {
+  DEFAULT_MAX_HOLD_MS,
+  DEFAULT_TTL_MS,
+  Reservation,
+  type ReserveOptions,
+} from "./reservation.js";
 import { abortable } from "./timers.js";
 import type { HttpRequest, HttpResponse } from "./transport.js";
 import type { AtomicDecision, Check } from "./types.js";
 
-const DEFAULT_TTL_MS = 60_000;
-const DEFAULT_MAX_HOLD_MS = 3_600_000;
 /** The deadline of a request that no caller waits for, and the longest that `close` waits. */
 const CLEAN_UP_TIMEOUT_MS = 10_000;
 

@@ -3,6 +3,7 @@
 import { Client } from "distributed-rate-limiter";
 import { rateLimit } from "distributed-rate-limiter/hono";
 import { Hono } from "hono";
+import { stream } from "hono/streaming";
 
 const limiter = new Client({
   timeoutMs: 60_000,
@@ -23,6 +24,19 @@ app.get("/abandon", async (c) => {
   controller.abort();
   return c.text(await call.catch((error) => error.name));
 });
+
+const concurrent = rateLimit(limiter, { policy: "llm", key: (c) => c.req.query("key") });
+app.get("/fail", concurrent, () => Promise.reject(new Error("a bug")));
+
+// Streams until the test blocks the key's twin under `api`, whether or not the caller is still there.
+app.get("/stream", concurrent, (c) =>
+  stream(c, async (body) => {
+    while ((await limiter.check("api", `${c.req.query("key")}`, { cost: 0 })).allowed) {
+      await body.write(".");
+      await body.sleep(20);
+    }
+  }),
+);
 
 app.onError((error, c) => c.text(error.name, 500));
 

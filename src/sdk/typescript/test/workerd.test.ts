@@ -27,6 +27,8 @@ async function startWorker(t: TestContext, setup?: string) {
     compatibilityDate: "2025-09-01",
     bindings: { RATELIMIT_ENDPOINTS: endpoints.join() },
     cf: false,
+    // Lets a test hang up on workerd itself, and not on Miniflare's proxy.
+    unsafeDirectSockets: [{ host: "127.0.0.1", port: 0 }],
     // workerd prints a stack trace for each failed connection.
     handleRuntimeStdio(stdout: Readable, stderr: Readable) {
       stdout.resume();
@@ -38,7 +40,7 @@ async function startWorker(t: TestContext, setup?: string) {
     const response = await worker.dispatchFetch(`http://worker${path}`);
     return `${response.status} ${await response.text()}`;
   };
-  return { get, proxy };
+  return { get, proxy, worker };
 }
 
 test("concurrent requests share a client on workerd", async (t) => {
@@ -78,6 +80,33 @@ test("clean-up outlives its request on workerd", async (t) => {
   assert.equal(await get("/abandon"), "200 AbortError");
   await until(async () => (await held()) === 1);
   await post(proxy, { op: "fault", fault: "none" });
+  await until(async () => (await held()) === 0);
+});
+
+test("the middleware holds a permit for as long as a handler runs on workerd", async (t) => {
+  const { get, worker } = await startWorker(t);
+  const admin = new Client({
+    endpoints: cluster.endpoints,
+    token: cluster.admin_token,
+    ...PATIENT,
+  });
+  const held = async () => (await admin.usage("llm", "worker")).limits[2]?.used;
+  const url = new URL("/stream?key=worker", await worker.unsafeGetDirectURL());
+
+  const failed = await fetch(new URL("/fail?key=worker", url));
+  assert.deepEqual([await failed.text(), failed.headers.has("ratelimit")], ["Error", true]);
+  await until(async () => (await held()) === 0);
+
+  const hangUp = new AbortController();
+  const headers = { "accept-encoding": "identity" };
+  const finished = await fetch(url, { headers });
+  await fetch(url, { headers, signal: hangUp.signal });
+  hangUp.abort();
+  const denied = "429 Rate limit exceeded: 2 concurrent. Retry in 1 second.";
+  for (let i = 0; i < 5; i++) assert.equal(await get("/stream?key=worker"), denied);
+
+  await admin.block("api", "worker");
+  assert.match(await finished.text(), /^\.+$/);
   await until(async () => (await held()) === 0);
 });
 
