@@ -1,7 +1,10 @@
 // Runs the table that tests/sdk/README.md describes.
 
 import assert from "node:assert/strict";
+import { EventEmitter, once } from "node:events";
 import { readFileSync } from "node:fs";
+import http from "node:http";
+import type { AddressInfo } from "node:net";
 import { after, describe, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import {
@@ -15,7 +18,10 @@ import {
   RateLimitExceededError,
   RateLimiterError,
   type Reservation,
+  type UsageReport,
 } from "distributed-rate-limiter";
+import { type Rule, rateLimit } from "distributed-rate-limiter/express";
+import express from "express";
 import { PATIENT, post, REPOSITORY, startCluster } from "./support.js";
 
 interface Step extends Check {
@@ -27,7 +33,10 @@ interface Step extends Check {
   id?: string;
   ttl_ms?: number;
   limits?: string[];
-  tier?: string;
+  tier?: string | null;
+  note?: string;
+  hold?: string;
+  request: string;
   expires_in_ms?: number;
   reset_day?: number;
   timezone?: string;
@@ -55,6 +64,7 @@ interface Case {
   client?: {
     on_unavailable?: "allow" | "deny";
     rebalance_interval_ms?: number;
+    denial_cache_size?: number;
     timeout_ms?: number;
     callback_fails?: boolean;
   };
@@ -68,10 +78,16 @@ interface StartedCall {
 
 type Operations = Record<string, () => unknown>;
 
+const MAX_CHECKS = 16;
 const cases: Case[] = JSON.parse(readFileSync(`${REPOSITORY}tests/sdk/conformance.json`, "utf8"));
 
 function describeOverride(entry: OverrideEntry | undefined) {
   return entry && { ...entry, expires: entry.expiresInMs !== undefined };
+}
+
+function describeUsage(usage: UsageReport) {
+  const limits = usage.limits.map((each) => ({ ...each, resetsAtMs: each.resetsAt?.getTime() }));
+  return { ...usage, limits };
 }
 
 function operations(
@@ -96,6 +112,8 @@ function operations(
     }),
     wait_all: () => client.waitAll(step.checks, { maxWaitMs, signal }),
     check_all: () => client.checkAll(step.checks, { signal }),
+    charge: () => client.charge(policy, key, { cost, limit, signal }),
+    charge_all: async () => ({ charges: await client.chargeAll(step.checks, { signal }) }),
     reserve: async () => {
       const options = { id, ttlMs, maxHoldMs, maxWaitMs, signal };
       const reserved = await client.reserveAll(step.checks, options);
@@ -117,7 +135,7 @@ function operations(
         clear: step.clear?.map((name) => (name === "reset_day" ? "resetDay" : name)),
         literal: step.literal,
       } as OverridePatch),
-    block: () => client.block(policy, key, { expiresInMs, literal: step.literal }),
+    block: () => client.block(policy, key, { expiresInMs, note: step.note, literal: step.literal }),
     unblock: () => client.unblock(policy, key),
     get_override: async () => ({
       override: describeOverride(await client.getOverride(policy, key, { layer })),
@@ -164,6 +182,69 @@ async function assertResult(result: Promise<unknown>, step: Step): Promise<void>
     await assert.rejects(result, { mayHaveCounted: step.may_have_counted });
 }
 
+/** An Express application whose one middleware makes the checks that each request lists. */
+class Application {
+  readonly #server: http.Server;
+  readonly #listening: Promise<unknown>;
+  /** Emits a held request's name with its response, once its handler is running. */
+  readonly #handlers = new EventEmitter();
+  readonly #finishers = new Map<string, () => Promise<unknown>>();
+
+  constructor(client: Client) {
+    const rules = Array.from({ length: MAX_CHECKS }, (_, index): Rule<express.Request> => {
+      const checkOf = (req: express.Request): Check => req.body.checks[index];
+      return {
+        skip: (req) => checkOf(req) === undefined,
+        policy: (req) => checkOf(req).policy,
+        key: (req) => checkOf(req).key,
+        cost: (req) => checkOf(req).cost ?? 1,
+        limit: (req) => checkOf(req).limit,
+      };
+    });
+    const app = express().post("/", express.json(), rateLimit(client, rules), (req, res) => {
+      if (req.body.hold) this.#handlers.emit(req.body.hold, res);
+      else res.end();
+    });
+    this.#server = http.createServer({ keepAliveTimeout: 0 }, app).listen(0, "127.0.0.1");
+    this.#listening = once(this.#server, "listening");
+  }
+
+  async request(step: Step): Promise<unknown> {
+    if (!step.hold) return this.#send(step);
+    const running = once(this.#handlers, step.hold);
+    const response = this.#send(step);
+    const rejected = response.then(({ status }) => assert.fail(`the response is ${status}`));
+    const [res] = await Promise.race([running, rejected]);
+    this.#finishers.set(step.hold, () => {
+      res.end();
+      return response;
+    });
+    return {};
+  }
+
+  finish(name: string): Promise<unknown> {
+    const finish = this.#finishers.get(name) ?? assert.fail("no such request");
+    return finish();
+  }
+
+  close(): void {
+    this.#server.close().closeAllConnections();
+  }
+
+  async #send(step: Step) {
+    await this.#listening;
+    const { port } = this.#server.address() as AddressInfo;
+    const response = await fetch(`http://127.0.0.1:${port}`, {
+      method: "POST",
+      headers: { "content-type": "application/json" },
+      body: JSON.stringify(step),
+    });
+    const names = ["ratelimit", "ratelimit-policy", "retry-after"];
+    const headers = Object.fromEntries(names.map((name) => [name, response.headers.get(name)]));
+    return { status: response.status, message: await response.text(), headers };
+  }
+}
+
 /** The state of one case. */
 class Runner implements AsyncDisposable {
   readonly #observer: Client;
@@ -174,6 +255,7 @@ class Runner implements AsyncDisposable {
   readonly #log: string[] = [];
   readonly #outcomes: Outcome[] = [];
   #client: Client;
+  #application: Application | undefined;
 
   constructor(observer: Client, connection: ClientOptions, options: Case["client"], proxy = "") {
     const log = (line: string) => this.#log.push(line);
@@ -184,6 +266,7 @@ class Runner implements AsyncDisposable {
       timeoutMs: options?.timeout_ms ?? PATIENT.timeoutMs,
       onUnavailable: options?.on_unavailable,
       rebalanceIntervalMs: options?.rebalance_interval_ms,
+      denialCacheSize: options?.denial_cache_size,
       logger: { warn: log, info: log },
       onOutcome: (outcome) => {
         this.#outcomes.push({ ...outcome, error: (outcome.error as RateLimiterError)?.code });
@@ -207,6 +290,7 @@ class Runner implements AsyncDisposable {
   }
 
   [Symbol.asyncDispose](): Promise<void> {
+    this.#application?.close();
     return this.#client.close();
   }
 
@@ -214,7 +298,12 @@ class Runner implements AsyncDisposable {
     const call = () => this.#calls.get(step.call) ?? assert.fail("no such call");
     const all: Operations = {
       ...operations(this.#client, this.#reservations, step, signal),
-      usage: () => this.#observer.usage(step.policy, step.key, step),
+      usage: async () => describeUsage(await this.#observer.usage(step.policy, step.key, step)),
+      request: () => {
+        this.#application ??= new Application(this.#client);
+        return this.#application.request(step);
+      },
+      finish: () => this.#application?.finish(step.request),
       fault: () => post(this.#proxy, step),
       requests: () => post(this.#proxy, step),
       repeat: () => this.run(Array(step.times).fill(step.steps).flat()),
@@ -229,6 +318,8 @@ class Runner implements AsyncDisposable {
       reopen: async () => {
         await this.#client.close();
         this.#client = new Client(this.#options);
+        this.#application?.close();
+        this.#application = undefined;
       },
       logs: () => this.#countLogs(),
       clear_logs: () => this.#log.splice(0),
@@ -273,7 +364,7 @@ for (const [transport, options, cluster] of [
     const observer = new Client({ ...connection, ...PATIENT });
     for (const { name, steps } of cases.filter((each) => !each.client)) {
       test(name, async () => {
-        await using runner = new Runner(observer, connection, {});
+        await using runner = new Runner(observer, connection, { denial_cache_size: 1000 });
         await runner.run(steps);
       });
     }

@@ -1,0 +1,196 @@
+// What the middleware tells a caller, with the real frameworks and a real node.
+
+import assert from "node:assert/strict";
+import http from "node:http";
+import { after, describe, type TestContext, test } from "node:test";
+import { getRequestListener } from "@hono/node-server";
+import { Client, type Decision, type DenialCause, type Outcome } from "distributed-rate-limiter";
+import {
+  rateLimit as expressMiddleware,
+  type Limiter,
+  type Rejection,
+} from "distributed-rate-limiter/express";
+import { rateLimit as honoMiddleware } from "distributed-rate-limiter/hono";
+import express from "express";
+import { Hono } from "hono";
+import { HTTPException } from "hono/http-exception";
+import { listen, PATIENT, SILENT, startCluster, times } from "./support.js";
+
+const cluster = await startCluster();
+after(() => cluster.stop());
+const { endpoints, admin_token: token } = cluster;
+const admin = new Client({ endpoints, token, ...PATIENT, ...SILENT });
+
+/** Has one middleware for each policy. A request's key is its `user` header. */
+type Application = (
+  limiter: Limiter,
+  policies: string[],
+  log?: (rejection: Rejection) => unknown,
+) => http.RequestListener;
+
+const withExpress: Application = (limiter, policies, log) => {
+  const app = express().set("env", "test");
+  for (const policy of policies) {
+    const rule = { policy, key: (req: express.Request) => req.get("user") };
+    app.use(expressMiddleware(limiter, rule, { onRejected: log }));
+  }
+  return app
+    .get("/", (_req, res) => res.send("ok"))
+    .get("/own", (_req, res) => res.writeHead(201, { "x-own": "yes" }).end())
+    .get("/redirect", (_req, res) => res.redirect("/"))
+    .get("/forbidden", (_req, _res, next) => next(Object.assign(new Error(), { status: 403 })))
+    .get("/bug", () => Promise.reject(new Error("a bug")));
+};
+
+const withHono: Application = (limiter, policies, log) => {
+  const app = new Hono();
+  for (const policy of policies) {
+    app.use(
+      honoMiddleware(limiter, { policy, key: (c) => c.req.header("user") }, { onRejected: log }),
+    );
+  }
+  app
+    .get("/", (c) => c.text("ok"))
+    .get("/own", () => new Response(null, { status: 201, headers: { "x-own": "yes" } }))
+    // The headers of this response are immutable.
+    .get("/redirect", () => Response.redirect("http://example.com/"))
+    .get("/forbidden", () => Promise.reject(new HTTPException(403)))
+    .get("/bug", () => Promise.reject(new Error("a bug")))
+    .onError((error, c) =>
+      error instanceof HTTPException ? error.getResponse() : c.text("", 500),
+    );
+  return getRequestListener(app.fetch, { overrideGlobalObjects: false });
+};
+
+async function serve(t: TestContext, listener: http.RequestListener) {
+  const { url } = await listen(t, http.createServer(listener));
+  return async (user: string, path = "/") => {
+    const response = await fetch(url + path, { headers: { user }, redirect: "manual" });
+    return { status: response.status, headers: response.headers, body: await response.text() };
+  };
+}
+
+async function deniedAtNode(policy: string): Promise<number> {
+  const metrics = await (await fetch(`${endpoints[0]}/metrics`)).text();
+  const line = metrics
+    .split("\n")
+    .filter((each) => each.startsWith("ratelimit_denials_total{"))
+    .find((each) => each.includes(`"${policy}"`) && each.includes('"over_limit"'));
+  return Number(line?.split(" ").at(-1) ?? 0);
+}
+
+function denying(cause: DenialCause, retryAfterMs: number): Limiter {
+  const decision: Decision = {
+    policy: "stub",
+    allowed: false,
+    limit: 1,
+    windowMs: 1000,
+    remaining: 0,
+    replenishAfterMs: retryAfterMs,
+    resetAfterMs: retryAfterMs,
+    retryAfterMs,
+    source: "owner",
+    shadowDenied: false,
+    cause,
+    limits: [],
+  };
+  return { checkAll: async () => ({ allowed: false, retryAfterMs, decisions: [decision] }) };
+}
+
+for (const [name, application] of Object.entries({ Express: withExpress, Hono: withHono })) {
+  describe(`the ${name} middleware`, () => {
+    test("tells a rate from a spent quota and from a block", async (t) => {
+      const get = await serve(t, application(admin, ["three", "yearly"]));
+      await admin.check("three", `${name}-fast`, { cost: 3 });
+      await admin.check("yearly", `${name}-spent`, { cost: 3 });
+      await admin.block("three", `${name}-blocked`, { note: "Fraud" });
+
+      const bodyOf = async (user: string) => (await get(`${name}-${user}`)).body;
+      assert.match(await bodyOf("fast"), /^Rate limit exceeded: 3\/hour\. Retry in \d+ minutes\.$/);
+      assert.match(await bodyOf("spent"), /^Rate limit exceeded: 3\/calendar-year\. Retry in \d+ /);
+      assert.equal(await bodyOf("blocked"), "Access is blocked. Retry in 60 seconds.");
+    });
+
+    test("rounds the wait up, and takes an unknown cause for a block", async (t) => {
+      const unknown = { type: "invented" } as unknown as DenialCause;
+      for (const [retryAfterMs, wait] of [
+        [1, "1 second"],
+        [1001, "2 seconds"],
+        [119_000, "119 seconds"],
+        [120_000, "2 minutes"],
+        [120_001, "3 minutes"],
+        [7_200_000, "2 hours"],
+        [169_200_000, "47 hours"],
+        [172_800_000, "2 days"],
+      ] as const) {
+        const get = await serve(t, application(denying(unknown, retryAfterMs), ["stub"]));
+        assert.equal((await get("anyone")).body, `Access is blocked. Retry in ${wait}.`);
+      }
+    });
+
+    // Requests under `streams` hold a permit, which takes them down another path.
+    for (const policy of ["api", "streams"]) {
+      test(`puts the headers of ${policy} on errors and on a handler's own responses`, async (t) => {
+        const get = await serve(t, application(admin, [policy]));
+        const statuses = { own: 201, redirect: 302, forbidden: 403, missing: 404, bug: 500 };
+        for (const [path, expected] of Object.entries(statuses)) {
+          const { status, headers } = await get(name, `/${path}`);
+          assert.equal(status, expected);
+          assert.match(headers.get("ratelimit") ?? "", /^"[^,]+";r=\d+;t=\d+$/, path);
+          assert.ok(headers.has("ratelimit-policy"), path);
+        }
+      });
+    }
+
+    test("shows a blocked caller none of an earlier middleware's permits", async (t) => {
+      const get = await serve(t, application(admin, ["api", "three"]));
+      const { headers } = await get("abuser");
+      assert.equal(headers.get("ratelimit"), '"three";r=0;t=60');
+      assert.match(headers.get("ratelimit-policy") ?? "", /"api";q=100;w=60/);
+    });
+
+    test("lets a hook log the key and the cause, and keep the default response", async (t) => {
+      const logged: Rejection[] = [];
+      const log = (rejection: Rejection) => logged.push(rejection);
+      const get = await serve(t, application(admin, ["three"], log));
+      const { status, body } = await get("abuser");
+      assert.deepEqual([status, body], [429, "Access is blocked. Retry in 60 seconds."]);
+      assert.deepEqual(
+        logged.map(({ denial, checks }) => [denial?.key, denial?.cause, checks?.[0]?.key]),
+        [["abuser", { type: "policy_block" }, "abuser"]],
+      );
+    });
+
+    for (const policy of ["three-fail-open", "llm"]) {
+      test(`grants a flood nothing under ${policy}, and the node counts each denial`, async (t) => {
+        const outcomes: Outcome[] = [];
+        const onOutcome = (outcome: Outcome) => outcomes.push(outcome);
+        const client = new Client({ endpoints, ...PATIENT, onUnavailable: "allow", onOutcome });
+        const get = await serve(t, application(client, [policy]));
+        const key = `${name}-flood`;
+        await admin.charge(policy, key, { cost: 1000 });
+        const deniedBefore = await deniedAtNode(policy);
+
+        const callers = 48;
+        const requestsEach = 5;
+        await times(callers, async () => {
+          for (let i = 0; i < requestsEach; i++) assert.equal((await get(key)).status, 429);
+        });
+        const results = outcomes.map(({ result, degraded }) => (degraded ? "degraded" : result));
+        assert.deepEqual(results, Array(callers * requestsEach).fill("denied"));
+        assert.equal((await deniedAtNode(policy)) - deniedBefore, callers * requestsEach);
+      });
+    }
+  });
+}
+
+test("an Express hook that has `res` may respond later", async (t) => {
+  const middleware = expressMiddleware(
+    admin,
+    { policy: "three", key: () => "abuser" },
+    { onRejected: (_rejection, _req, res) => void setImmediate(() => res.send("rendered")) },
+  );
+  const get = await serve(t, express().use(middleware));
+  const { status, body } = await get("anyone");
+  assert.deepEqual([status, body], [429, "rendered"]);
+});
