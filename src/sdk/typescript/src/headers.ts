@@ -5,20 +5,16 @@ import type { AtomicDecision, Decision, NamedLimit } from "./types.js";
 const MAX_INTEGER = 999_999_999_999_999;
 
 interface Quota extends NamedLimit {
-  /** Set if this limit has an item in `RateLimit`, which needs it to have decided. */
+  /** Set if this limit decided. */
   decision: Decision | undefined;
 }
 
 /** Returns the `RateLimit`, `RateLimit-Policy` and `Retry-After` headers, as a node sends them. */
 export function rateLimitHeaders(result: Decision | AtomicDecision): Record<string, string> {
   const decisions = "decisions" in result ? result.decisions : [result];
-  const blocks = decisions.filter(isBlocked);
+  const hasBlock = decisions.some(isBlocked);
   const tightest = new Map<string, Quota>();
   for (const quota of decisions.filter(hasQuota).flatMap(quotasOf)) {
-    // A blocked caller cannot use the permits that its other limits have left.
-    if (blocks.length > 0 && !blocks.some((block) => block === quota.decision)) {
-      quota.decision = undefined;
-    }
     const other = tightest.get(quota.name);
     if (other && compareSlack(other, quota) <= 0) continue;
     tightest.delete(quota.name);
@@ -29,7 +25,8 @@ export function rateLimitHeaders(result: Decision | AtomicDecision): Record<stri
   for (const { name, limit, windowMs, decision } of tightest.values()) {
     const window = decision?.source === "blocked" ? "" : windowParameter(windowMs);
     policies.push(`"${name}";q=${Math.min(limit, MAX_INTEGER)}${window}`);
-    if (decision) {
+    // A blocked caller cannot use the permits that its other limits have left.
+    if (decision && (isBlocked(decision) || !hasBlock)) {
       const time = seconds(decision.allowed ? decision.replenishAfterMs : decision.retryAfterMs);
       usages.push(`"${name}";r=${Math.min(decision.remaining, MAX_INTEGER)};t=${time}`);
     }
@@ -63,12 +60,13 @@ function quotasOf(decision: Decision): Quota[] {
   }));
 }
 
-/** Sorts the denial with the longest wait first, and then the fewest remaining permits. */
+/** Sorts a block first, then the denial with the longest wait, then the fewest remaining permits. */
 function compareSlack(a: Quota, b: Quota): number {
+  const block = ({ decision }: Quota) => (decision && isBlocked(decision) ? 1 : 0);
   const wait = ({ decision }: Quota) =>
     !decision ? -2 : decision.allowed ? -1 : decision.retryAfterMs;
   const remaining = ({ decision }: Quota) => decision?.remaining ?? 0;
-  return wait(b) - wait(a) || remaining(a) - remaining(b) || a.limit - b.limit;
+  return block(b) - block(a) || wait(b) - wait(a) || remaining(a) - remaining(b) || a.limit - b.limit;
 }
 
 /** Rounds up, so that a client that waits this long is not early. */
