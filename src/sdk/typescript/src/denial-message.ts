@@ -1,9 +1,11 @@
 import type { DenialCause } from "./types.js";
 
-const SECOND = 1000;
-const MINUTE = 60 * SECOND;
-const HOUR = 60 * MINUTE;
-const DAY = 24 * HOUR;
+/** Each with its length in seconds. */
+const UNITS = [
+  ["day", 86_400],
+  ["hour", 3600],
+  ["minute", 60],
+] as const;
 
 /** Tells a caller why it was denied: `Rate limit exceeded: 100/min. Retry in 30 seconds.` */
 export function denialMessage(cause: DenialCause | undefined, retryAfterMs: number): string {
@@ -23,15 +25,10 @@ function describeCause(cause: DenialCause | undefined): string {
   }
 }
 
+/** Rounds up to the largest unit of which there are two: 90 s stay 90 seconds, 121 s are 3 minutes. */
 function describeWait(ms: number): string {
-  if (ms < 2 * MINUTE) return quantity(ms / SECOND, "second");
-  if (ms < 2 * HOUR) return quantity(ms / MINUTE, "minute");
-  if (ms < 2 * DAY) return quantity(ms / HOUR, "hour");
-  return quantity(ms / DAY, "day");
-}
-
-/** Rounds up, so that a caller who waits this long is not early. */
-function quantity(amount: number, unit: string): string {
-  const whole = Math.max(1, Math.ceil(amount));
-  return whole === 1 ? `1 ${unit}` : `${whole} ${unit}s`;
+  const seconds = Math.max(1, Math.ceil(ms / 1000));
+  const [unit, length] = UNITS.find(([, length]) => seconds >= 2 * length) ?? ["second", 1];
+  const count = Math.ceil(seconds / length);
+  return count === 1 ? `1 ${unit}` : `${count} ${unit}s`;
 }

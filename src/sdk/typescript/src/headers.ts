@@ -66,7 +66,9 @@ function compareSlack(a: Quota, b: Quota): number {
   const wait = ({ decision }: Quota) =>
     !decision ? -2 : decision.allowed ? -1 : decision.retryAfterMs;
   const remaining = ({ decision }: Quota) => decision?.remaining ?? 0;
-  return block(b) - block(a) || wait(b) - wait(a) || remaining(a) - remaining(b) || a.limit - b.limit;
+  return (
+    block(b) - block(a) || wait(b) - wait(a) || remaining(a) - remaining(b) || a.limit - b.limit
+  );
 }
 
 /** Rounds up, so that a client that waits this long is not early. */

@@ -117,7 +117,7 @@ for (const [name, application] of Object.entries({ Express: withExpress, Hono: w
         [1, "1 second"],
         [1001, "2 seconds"],
         [119_000, "119 seconds"],
-        [120_000, "2 minutes"],
+        [119_001, "2 minutes"],
         [120_001, "3 minutes"],
         [7_200_000, "2 hours"],
         [169_200_000, "47 hours"],
