@@ -5,9 +5,10 @@
 // does not say when a handler has stopped, so after a hang-up this waits for the first of:
 //
 // - The handler ends the response, or fails.
-// - The route's handler is an async function, and returns.
-// - A stream that callbacks or a pipe were feeding has been quiet for `QUIET_STREAM_MS`.
+// - A stream has been quiet for `QUIET_STREAM_MS`, and no async handler of the route is running.
 // - The handler has written nothing for `DEFAULT_MAX_HOLD_MS`, and so has forgotten the response.
+//
+// It is not enough that a handler returns, since it may have left its work to callbacks.
 
 import type { IRoute, NextFunction, Request, RequestHandler, Response } from "express";
 import { DEFAULT_MAX_HOLD_MS } from "./reservation.js";
@@ -58,6 +59,10 @@ export class ResponseWatcher {
     });
   }
 
+  get isClosed(): boolean {
+    return this.#isClosed;
+  }
+
   handlerStopped(): void {
     this.#handler = "stopped";
     this.#update();
@@ -77,8 +82,7 @@ export class ResponseWatcher {
     this.#setHandler("awaited");
     return result.then(
       () => {
-        // If it returns while its caller still waits, it has left the response to callbacks.
-        if (!hasPassedOn) this.#setHandler(this.#isClosed ? "stopped" : "unknown");
+        if (!hasPassedOn) this.#setHandler("unknown");
       },
       (error) => {
         this.handlerStopped();

@@ -60,6 +60,9 @@ export function rateLimit(
       // Express 4 does not handle rejected promises.
       return next(error);
     }
+    // A handler that starts after a hang-up gets no event for it, and might hold its permit for good.
+    const watcher = ResponseWatcher.find(res);
+    if (watcher?.isClosed) return watcher.handlerStopped();
     next();
   };
 }

@@ -176,48 +176,56 @@ describe("after a hang-up, Express", { concurrency: true }, () => {
         return: returning.open,
         end: () => response?.end(),
       };
-      // A handler that returns while its caller still waits has left the response to callbacks.
-      const stopsByReturning = order.indexOf("hang up") < order.indexOf("return");
       for (const event of order) {
         await permits.assertHeld(`before "${event}" in ${order}`);
         await actions[event]();
-        if (event === "end" || (event === "return" && stopsByReturning)) break;
+        if (event === "end") break;
       }
       await permits.untilReleased();
     }
   });
 
-  test("does not take a route that passes the request on for its handler", async (t) => {
+  test("starts no handler for a caller who has left while the middleware decided", async (t) => {
     const permits = new Permits();
-    const passOn = gate();
-    let response: express.Response | undefined;
-    const app = express()
-      .get("/", expressMiddleware(permits, permits.rule), async (_req, res, next) => {
-        response = res;
-        await passOn.opened;
-        next();
-      })
-      .use(() => {});
+    const [deciding, callerLeft] = [gate(), gate()];
+    const skip = async () => {
+      deciding.open();
+      await callerLeft.opened;
+      return false;
+    };
+    const handler = t.mock.fn();
+    const app = express().use(expressMiddleware(permits, { ...permits.rule, skip }), handler);
     const hangUp = await call(t, app);
-    await until(() => response !== undefined);
+    await deciding.opened;
     await hangUp();
-    passOn.open();
-    await permits.assertHeld();
-    response?.end();
+    callerLeft.open();
     await permits.untilReleased();
+    assert.equal(handler.mock.callCount(), 0);
   });
 
-  test("releases the permit of a pipe, which never ends the response", async (t) => {
-    const permits = new Permits();
-    let source: PassThrough | undefined;
-    const application = expressApp(permits, (_req, res) => {
-      source = new PassThrough();
-      source.pipe(res);
+  test("releases the permit of a quiet stream, unless its async handler is running", async (t) => {
+    const [awaited, piped] = [new Permits(), new Permits()];
+    const [writing, piping] = [gate(), gate()];
+    let response: express.Response | undefined;
+    const thinking = expressApp(awaited, async (_req, res) => {
+      response = res;
+      res.write("chunk");
+      writing.open();
+      await gate().opened;
     });
-    const hangUp = await call(t, application);
-    await until(() => source !== undefined);
-    await hangUp();
-    await permits.untilReleased();
+    // A pipe never ends a response whose caller is gone.
+    const pipe = expressApp(piped, (_req, res) => {
+      new PassThrough().pipe(res);
+      piping.open();
+    });
+    const hangUps = [await call(t, thinking), await call(t, pipe)];
+    await Promise.all([writing.opened, piping.opened]);
+    for (const hangUp of hangUps) await hangUp();
+
+    await piped.untilReleased();
+    await awaited.assertHeld();
+    response?.end();
+    await awaited.untilReleased();
   });
 
   test("releases the permits of pipelined requests", async (t) => {
