@@ -81,7 +81,8 @@ export class Reservation implements AtomicDecision, AsyncDisposable {
     this.#confirmedAt = handle?.confirmedAt ?? 0;
     if (handle?.autoRenew) {
       this.#scheduleRenewal(handle, handle.confirmedAt);
-      this.#watchDeadline();
+      // Unless somebody reads `signal`, a late renewal is still worth trying: the node may accept it.
+      if (handle.maxHoldMs !== Infinity) this.#watchDeadline();
     }
   }
 

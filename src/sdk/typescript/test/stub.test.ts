@@ -104,6 +104,16 @@ test("a failed renewal is no loss if the next one succeeds, and nor is settling"
   assert.ok(!reservation.signal.aborted);
 });
 
+test("a reservation that nobody watches is renewed even if its grant came late", async (t) => {
+  const lostReservation = { ...problem("unknown-reservation", 0), status: 404 };
+  const { client, sentAt, advanceTo } = stub(t, ({ pathname }, _body, signal) =>
+    pathname.endsWith("/renew") ? json(404, lostReservation) : delayed(3000, reserved(), signal),
+  );
+  void client.reserve("p", "k", { ttlMs: 3000, maxHoldMs: Infinity });
+  await advanceTo(10_000);
+  assert.deepEqual(sentAt, [0, 3250]);
+});
+
 test("a reservation without renewal reports its expiry", async (t) => {
   const { client, advanceTo } = stub(t, reserved);
   const { signal } = await client.reserve("p", "k", { ttlMs: 3000, autoRenew: false });
