@@ -55,6 +55,7 @@ const DEGRADED_RETRY_AFTER_MS = 1000;
 const CHARGED: AtomicDecision = { allowed: true, retryAfterMs: 0, decisions: [] };
 
 export type CheckOptions = CallOptions & Pick<Check, "cost" | "limit">;
+export type ChargeOptions = Pick<Check, "cost" | "limit">;
 export type KeyOptions = CallOptions & Pick<Check, "limit">;
 export type PauseOptions = KeyOptions & Pick<OverridePatch, "literal">;
 export type SetUsageOptions = CallOptions & Pick<OverridePatch, "literal">;
@@ -150,24 +151,26 @@ export class Client implements AsyncDisposable {
    * Counts usage that is known only afterwards, such as tokens or bytes, in full and even beyond the
    * limit. It is never denied, takes no concurrency permit, and starts no `block_for` block.
    *
+   * Like a settlement, it takes no signal, since it must also be counted after the caller has left.
+   *
    * @throws {UnavailableError} During an outage, whatever `onUnavailable` and the policy's
    *   `on_failure` say. A charge that may have been counted is not resent; see `mayHaveCounted`.
    */
-  async charge(policy: string, key: string, options: CheckOptions = {}): Promise<Charge> {
+  async charge(policy: string, key: string, options: ChargeOptions = {}): Promise<Charge> {
     const { cost, limit } = options;
-    const charges = await this.chargeAll([{ policy, key, cost, limit }], options);
+    const charges = await this.chargeAll([{ policy, key, cost, limit }]);
     return charges[0] as Charge;
   }
 
   /** Like `charge`, for up to 16 keys. After an error with `mayHaveCounted`, some may be counted. */
-  async chargeAll(checks: readonly Check[], { signal }: CallOptions = {}): Promise<Charge[]> {
-    const call = { operation: "charge", checks, signal, startedAt: performance.now() } as const;
+  async chargeAll(checks: readonly Check[]): Promise<Charge[]> {
+    const call = { operation: "charge", checks, startedAt: performance.now() } as const;
     const decode = (response: HttpResponse) =>
       decodeCharges(decodeBody(response, 200), checks.length);
     try {
       const body = encodeBody({ checks: normalizeChecks(checks) });
       const request: HttpRequest = { method: "POST", path: "/v1/charge", body };
-      const charges = await this.#run(request, { decode, atMostOnce: true, signal });
+      const charges = await this.#reserver.track(this.#run(request, { decode, atMostOnce: true }));
       this.#reporter.report(call, CHARGED);
       return charges;
     } catch (error) {
@@ -413,8 +416,8 @@ export class Client implements AsyncDisposable {
   }
 
   /**
-   * Waits up to ten seconds for reservations that are being settled or cancelled, and closes the
-   * connections. Waiters and further calls fail. Idle connections do not keep a process alive.
+   * Waits up to ten seconds for charges, settlements and cancellations, and closes the connections.
+   * Waiters and further calls fail. Idle connections do not keep a process alive.
    */
   async close(): Promise<void> {
     this.#isClosed = true;

@@ -1,6 +1,7 @@
 export type { Limiter } from "./admitter.js";
 export type {
   BlockOptions,
+  ChargeOptions,
   CheckOptions,
   KeyOptions,
   LayerOptions,

@@ -42,7 +42,7 @@ interface Call {
   readonly checks: readonly Check[];
   /** A `performance.now()` time. */
   readonly startedAt: number;
-  readonly signal: AbortSignal | undefined;
+  readonly signal?: AbortSignal;
 }
 
 /** Tells the application about its calls: all of them by a callback, and failures in its log. */

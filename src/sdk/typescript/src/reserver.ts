@@ -67,7 +67,7 @@ export class Reserver {
     // An application that chose the id may repeat the call, and expects the reservation to be open.
     const sentAt = performance.now();
     const { decision, path, renewedAt } = await (id === undefined
-      ? this.#track(this.#openOrUndo(request, signal))
+      ? this.track(this.#openOrUndo(request, signal))
       : abortable(this.#openAndConfirm(request, signal), signal));
     if (path === undefined) return new Reservation(decision);
 
@@ -80,11 +80,20 @@ export class Reserver {
       autoRenew,
       settle: (costs) => {
         const body = JSON.stringify({ costs });
-        return this.#track(this.#finish(checks, { method: "POST", path: `${path}/settle`, body }));
+        return this.track(this.#finish(checks, { method: "POST", path: `${path}/settle`, body }));
       },
-      cancel: () => this.#track(this.#finish(checks, { method: "DELETE", path })),
+      cancel: () => this.track(this.#finish(checks, { method: "DELETE", path })),
       renew: (signal) => this.#renew(path, signal),
     });
+  }
+
+  /** Lets `task` finish before the client closes, or before the runtime ends the request. */
+  track<T>(task: Promise<T>): Promise<T> {
+    const forget = () => this.#tasks.delete(done);
+    const done: Promise<unknown> = task.then(forget, forget);
+    if (IS_REQUEST_SCOPED) waitUntil(done);
+    else this.#tasks.add(done);
+    return task;
   }
 
   /** Waits for the work in progress, for a bounded time. */
@@ -197,18 +206,9 @@ export class Reserver {
 
   /** Tracks clean-up that no caller waits for, and logs it if the reservation may still be open. */
   #inBackground(cleanUp: Promise<void>): void {
-    this.#track(cleanUp).catch((error) => {
+    this.track(cleanUp).catch((error) => {
       if (!(error instanceof UnknownReservationError)) this.#reporter.cleanUpFailed(error);
     });
-  }
-
-  /** Lets `task` finish before the client closes, or before the runtime ends the request. */
-  #track<T>(task: Promise<T>): Promise<T> {
-    const forget = () => this.#tasks.delete(done);
-    const done: Promise<unknown> = task.then(forget, forget);
-    if (IS_REQUEST_SCOPED) waitUntil(done);
-    else this.#tasks.add(done);
-    return task;
   }
 }
 

@@ -254,6 +254,13 @@ describe("the denial cache", () => {
   });
 });
 
+test("a charge is counted although its caller has left and its client is closing", async () => {
+  const closing = connect();
+  const optionsOfCheck = { cost: 7, signal: AbortSignal.abort() };
+  await Promise.all([closing.charge("tokens", "charged", optionsOfCheck), closing.close()]);
+  assert.equal(await used("tokens", "charged"), 7);
+});
+
 describe("a reservation", () => {
   test("is settled although the signal of its call has aborted", async () => {
     const controller = new AbortController();

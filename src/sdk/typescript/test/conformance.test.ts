@@ -112,8 +112,8 @@ function operations(
     }),
     wait_all: () => client.waitAll(step.checks, { maxWaitMs, signal }),
     check_all: () => client.checkAll(step.checks, { signal }),
-    charge: () => client.charge(policy, key, { cost, limit, signal }),
-    charge_all: async () => ({ charges: await client.chargeAll(step.checks, { signal }) }),
+    charge: () => client.charge(policy, key, { cost, limit }),
+    charge_all: async () => ({ charges: await client.chargeAll(step.checks) }),
     reserve: async () => {
       const options = { id, ttlMs, maxHoldMs, maxWaitMs, signal };
       const reserved = await client.reserveAll(step.checks, options);
