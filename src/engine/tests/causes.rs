@@ -44,7 +44,9 @@ fn open(shadow: bool) -> Arc<Engine> {
     for policy in set.policies.values_mut() {
         policy.shadow = shadow;
     }
-    open_on(&Arc::new(MemoryStore::new()), &set)
+    let engine = open_on(&Arc::new(MemoryStore::new()), &set);
+    engine.wall_clock().confirm();
+    engine
 }
 
 fn limit(text: &str) -> DenialCause {
