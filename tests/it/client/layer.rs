@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use distributed_rate_limiter::client::{GlobalKey, HeaderKey, KeyExtractor, RateLimitLayer};
+use distributed_rate_limiter::client::{GlobalKey, HeaderKey, KeyExtractor, RateLimitLayer, Role};
 use distributed_rate_limiter::policy::OnFailure;
 use distributed_rate_limiter::testing::Server;
 use distributed_rate_limiter::{Client, Limits, OnUnavailable, Policy, PolicySet};
@@ -494,9 +494,12 @@ async fn a_flood_of_one_denied_key_is_counted_by_the_node_and_never_fails_open()
         join_all(callers).await;
 
         assert_eq!(inner.calls.load(Ordering::Relaxed), 2, "{block_for:?}");
-        let policies = server.node().engine().policies().metrics();
-        let api = policies.iter().find(|it| it.policy == "api").unwrap();
-        let denied = CALLERS * REQUESTS_PER_CALLER - 2;
-        assert_eq!((api.allowed, api.denied), (2, denied), "{block_for:?}");
+        let builder = server
+            .client()
+            .tls(server.credentials(Role::Admin).unwrap());
+        let admin = builder.connect_admin().await.unwrap();
+        let hot_keys = admin.hot_keys(Some("api")).await.unwrap();
+        let denials: u64 = hot_keys.denied.iter().map(|key| key.count).sum();
+        assert_eq!(denials, CALLERS * REQUESTS_PER_CALLER - 2, "{block_for:?}");
     }
 }
