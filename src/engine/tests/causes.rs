@@ -10,10 +10,9 @@ use ratelimit_core::protocol::client::{
     WireDecision,
 };
 
-use crate::storage::memory::MemoryStore;
 use crate::storage::store::StoreError;
-use crate::test_util::open_on;
-use crate::{CheckMode, Engine, OnEvicted};
+use crate::test_util::{open_engine, options};
+use crate::{CheckMode, Engine, EngineOptions, NodeRole, OnEvicted};
 
 const POLICIES: &str = r#"
 policy.window.limit = "2/hour"
@@ -44,9 +43,11 @@ fn open(shadow: bool) -> Arc<Engine> {
     for policy in set.policies.values_mut() {
         policy.shadow = shadow;
     }
-    let engine = open_on(&Arc::new(MemoryStore::new()), &set);
-    engine.wall_clock().confirm();
-    engine
+    let options = EngineOptions {
+        max_clock_error: Some(Duration::from_secs(5)),
+        ..options(None, NodeRole::Standalone)
+    };
+    open_engine(&options, &set).unwrap()
 }
 
 fn limit(text: &str) -> DenialCause {
