@@ -52,7 +52,7 @@ function describeRecord(record) {
     denials.length > 0 ? minutes("denied", "Denials", denials, estimated) : html("p", { class: "remark" }, none),
     shadow_denials.length > 0 && [
       html("h3", {}, "Would-be denials"),
-      html("p", { class: "remark" }, "These checks were allowed, because their cause is only on trial."),
+      html("p", { class: "remark" }, "These checks were allowed, because their cause was only on trial at the time."),
       minutes("shadow-denied", "Would-be denials", shadow_denials, estimated),
     ],
     html("p", { "data-id": "coverage", class: "note" }, describeCoverage(complete_since_ms), " ", sentence(leftOut)),

@@ -4,6 +4,7 @@ import { RESET, confirmAction, liftLayer, setLayer } from "./actions.js";
 import { keyPath, policyPath, request } from "./api.js";
 import { openDenials, refreshDenials } from "./denials.js";
 import { byId, copyText, html, sentence, update } from "./dom.js";
+import * as format from "./format.js";
 import { clearSearch, searchPolicies } from "./key-search.js";
 import { LAYERS, describeExpiry, describeNote, describeSettings } from "./layers.js";
 import { meter } from "./meter.js";
@@ -117,9 +118,18 @@ function describeUsage({ limits, block }, target) {
   return [
     block && html("p", {}, `Every check of this key is denied. The block ${describeExpiry(block)}.`),
     block && describeNote(findLayer(target, "block")),
-    target.policyDetail?.shadow && html("p", { class: "muted" }, SHADOW_MODE),
+    target.policyDetail?.shadow ? html("p", { class: "muted" }, SHADOW_MODE) : describeSpentQuota(limits),
+    limits.some(({ used, limit }) => used > limit) &&
+      html("p", { class: "muted" }, "Usage can exceed a limit that was lowered, or after a charge."),
     limits.length > 0 && html("div", { class: "meters" }, limits.map(meter)),
   ];
+}
+
+function describeSpentQuota(limits) {
+  const spent = limits.filter(({ remaining, resets_at_ms }) => remaining === 0 && resets_at_ms);
+  if (spent.length === 0) return null;
+  const resetsAt = Math.max(...spent.map(({ resets_at_ms }) => resets_at_ms));
+  return html("p", {}, `The key has spent its quota, and is denied until ${format.minute(resetsAt)}.`);
 }
 
 /** All layers from the top down, including those that are not set, and the policy file below them. */

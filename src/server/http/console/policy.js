@@ -13,7 +13,7 @@ const WOULD_BE_DENIALS = { field: "shadow_denied", label: "Would-be denials", cl
 /** The next step of trying a limit. */
 const TRIAL_ADVICE = {
   tryLimit: 'No limit is on trial. To try one, add it to the list of `limits` in the policy file, as in `"30/min shadow"`.',
-  enforceLimit: "These checks were allowed. To enforce a shadow limit, remove the word `shadow` after it in the policy file.",
+  enforceLimit: "These checks were allowed. To enforce a shadow limit, remove the word `shadow` after it in the policy file, and delete the limit that it replaces.",
   enforcePolicy: "These checks were allowed. To enforce the policy, remove `shadow = true` from the policy file.",
 };
 
