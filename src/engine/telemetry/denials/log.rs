@@ -218,8 +218,11 @@ impl Minute {
     fn insert(&mut self, position: usize, denial: &Denial<'_>) -> usize {
         let entry = Entry::new(denial);
         let bytes = entry.bytes();
-        // Spare capacity would stay for a day, and a minute has few insertions.
-        self.entries.reserve_exact(1);
+        // Spare capacity stays for a day, so doubling would waste too much. Growing by single
+        // entries would fragment the heap, because the names take up parts of each freed block.
+        if self.entries.len() == self.entries.capacity() {
+            self.entries.reserve_exact(self.entries.len() / 4 + 1);
+        }
         self.entries.insert(position, entry);
         bytes
     }
