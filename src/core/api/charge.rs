@@ -20,8 +20,9 @@ use crate::protocol::client::{CheckRequest, WireDecision};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Charge {
-    /// `false` if the cost did not fit or the key is blocked. It was counted all the same. A limit
-    /// that is not enforced has no say in this.
+    /// `false` if the cost did not fit or the key is blocked. It was counted all the same,
+    /// unless the policy file blocks the key, which then has no counts. A limit that is not enforced
+    /// does not affect this field.
     pub within_limit: bool,
     /// The limit's [permits](crate::policy::Limit::permits), or 0 if the key is blocked.
     pub limit: u64,
