@@ -45,6 +45,9 @@ pub enum OwnerFrame<'a> {
     /// The owner does not accept that these slots are in sync on this stream. The replica must
     /// catch up.
     Behind { slots: SlotSet },
+    /// The slots of the last [`Clocks`](Self::Clocks) are in the same epochs, and each of their
+    /// clocks has advanced by `ms` since it was last sent.
+    ClocksAdvanced { ms: u64 },
 }
 
 /// The time that a slot has reached on its owner.

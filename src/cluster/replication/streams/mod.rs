@@ -10,6 +10,7 @@
 //!
 //! - [`sender`]: the owner's end.
 //! - [`receiver`]: the replica's end. [`inbound`] is the state that it shares with the controller.
+//! - [`clocks`]: the slot clocks, as both ends remember them.
 //! - [`events`]: what both ends report to the controller.
 //!
 //! A panic in any of these tasks trips the fail-stop latch. `ratelimitd` aborts before that, but in
@@ -17,6 +18,7 @@
 //!
 //! This module only does I/O. The tracker, the sequencer and the table make the decisions.
 
+mod clocks;
 mod events;
 mod inbound;
 mod receiver;

@@ -26,6 +26,7 @@ use ratelimit_transport::{CloseCode, with_ping_replies};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
+use super::clocks::StreamClocks;
 use super::events::StreamEvents;
 use super::inbound::{InboundStream, InboundStreams, PendingAppend, ReceiverExit};
 use crate::peer::{Link, LinkHandler, RejectionCounters};
@@ -321,6 +322,7 @@ impl ReplicationReceiver<'_> {
 struct FrameInput {
     buffer: FrameBuffer,
     commits: CommitOrder,
+    clocks: StreamClocks,
     /// The commit up to which the owner has requested a sync.
     sync_request: Option<u64>,
     /// The groups that were applied since the last WAL append.
@@ -360,7 +362,14 @@ impl FrameInput {
                     let through = through.min(self.commits.last_complete);
                     self.sync_request = self.sync_request.max(Some(through));
                 }
-                OwnerFrame::Clocks { slots } => advance_clocks(engine, inbound.owner(), &slots),
+                OwnerFrame::Clocks { slots } => {
+                    self.clocks.replace(slots);
+                    advance_clocks(engine, inbound.owner(), self.clocks.as_slice());
+                }
+                OwnerFrame::ClocksAdvanced { ms } => {
+                    self.clocks.advance(ms);
+                    advance_clocks(engine, inbound.owner(), self.clocks.as_slice());
+                }
                 OwnerFrame::Behind { slots } => {
                     // If this stream was replaced, the new one may have caught up already.
                     if inbound.begin_catch_up(&slots) {

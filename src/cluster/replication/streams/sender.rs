@@ -23,6 +23,7 @@ use ratelimit_transport::{CloseCode, PING_INTERVAL, PingOutcome, Pinger};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
+use super::clocks::StreamClocks;
 use super::events::StreamEvents;
 use crate::gossip::identity::MemberId;
 use crate::peer::{Link, PeerDialer, RejectionCounters, keep_connected};
@@ -298,6 +299,7 @@ impl ReplicationSender {
     async fn send_clocks(&self, stream_id: u64) -> Infallible {
         let committer = self.shared.engine.committer();
         let peer = self.peer.node;
+        let mut sent = StreamClocks::default();
         loop {
             let slots = self.slot_clocks(stream_id);
             if !slots.is_empty() {
@@ -306,7 +308,7 @@ impl ReplicationSender {
                 // their commit.
                 let flush = committer.wait_durable(committer.committed() + 1, Durability::Process);
                 if matches!(timeout(CLOCK_INTERVAL, flush).await, Ok(Ok(()))) {
-                    let frame = OwnerFrame::Clocks { slots };
+                    let frame = sent.next_frame(slots);
                     self.shared
                         .replicator
                         .send_queues()
