@@ -280,6 +280,11 @@ impl Controller {
 
     async fn on_timer(&mut self) {
         self.timers.on_tick();
+        // Routine heartbeats do not wake this thread, and the tick looks for silent peers.
+        while let Some(heartbeat) = self.streams.take_heartbeat() {
+            self.coordinator.on_replication_event(heartbeat).await;
+        }
+
         let now = clock::mono_now();
         self.coordinator.tick().await;
 

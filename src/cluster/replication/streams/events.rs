@@ -66,15 +66,24 @@ impl StreamEvents {
         self.heartbeat_ready.notify_one();
     }
 
+    /// Reports that `peer` is still responsive. That is no news, so it does not wake the controller.
+    pub(super) fn routine_heartbeat(&self, peer: NodeId) {
+        self.heartbeats.lock().insert(peer, true);
+    }
+
+    pub(super) fn take_heartbeat(&self) -> Option<ConsensusEvent> {
+        let (peer, is_responsive) = self.heartbeats.lock().pop_first()?;
+        Some(ConsensusEvent::Heartbeat {
+            peer,
+            is_responsive,
+        })
+    }
+
     /// Waits for the result of the next ping. Supports a single consumer. Cancel safe.
     pub(super) async fn next_heartbeat(&self) -> ConsensusEvent {
         loop {
-            let next = self.heartbeats.lock().pop_first();
-            if let Some((peer, is_responsive)) = next {
-                return ConsensusEvent::Heartbeat {
-                    peer,
-                    is_responsive,
-                };
+            if let Some(heartbeat) = self.take_heartbeat() {
+                return heartbeat;
             }
             self.heartbeat_ready.notified().await;
         }

@@ -234,7 +234,13 @@ impl ReplicationStreams {
         }
     }
 
-    /// Waits for the next [`ConsensusEvent::Heartbeat`]. Cancel safe.
+    /// Takes a [`ConsensusEvent::Heartbeat`] that has arrived.
+    pub(crate) fn take_heartbeat(&self) -> Option<ConsensusEvent> {
+        self.events.take_heartbeat()
+    }
+
+    /// Waits for the next [`ConsensusEvent::Heartbeat`]. One that only confirms that a peer is
+    /// responsive does not end the wait. Cancel safe.
     pub(crate) async fn next_heartbeat(&self) -> ConsensusEvent {
         self.events.next_heartbeat().await
     }

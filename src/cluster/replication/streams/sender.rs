@@ -16,7 +16,7 @@ use ratelimit_core::protocol::replication::{
     MAX_REPLICATION_FRAME_BYTES, OwnerFrame, ReplicaFrame, SlotClock,
 };
 use ratelimit_core::telemetry::Lateness;
-use ratelimit_core::types::NodeId;
+use ratelimit_core::types::{MonoTime, NodeId};
 use ratelimit_engine::storage::store::StoreOp;
 use ratelimit_engine::{CommitQuorum, Engine, clock};
 use ratelimit_transport::{CloseCode, PING_INTERVAL, PingOutcome, Pinger};
@@ -55,6 +55,7 @@ pub(super) struct Senders {
     vitals: Arc<VitalsMonitor>,
     /// Serializes [`Senders::forward_reports`].
     report_lock: Mutex<()>,
+    started_at: MonoTime,
 }
 
 impl Senders {
@@ -72,7 +73,17 @@ impl Senders {
             events,
             vitals,
             report_lock: Mutex::default(),
+            started_at: clock::mono_now(),
         }
+    }
+
+    /// Sleeps until the next multiple of `interval`, so that the timers of all streams fire
+    /// together. Most of an idle node's CPU time goes into waking up.
+    async fn sleep_until_next(&self, interval: Duration) {
+        let uptime = clock::mono_now().since(self.started_at);
+        let left_ns = interval.as_nanos() - uptime.as_nanos() % interval.as_nanos();
+        let left = u64::try_from(left_ns).map_or(interval, Duration::from_nanos);
+        tokio::time::sleep(left).await;
     }
 
     /// Maintains the stream to one incarnation of one peer, until the task is aborted.
@@ -219,18 +230,27 @@ impl ReplicationSender {
     /// Pings the peer and reports each result. Returns once the peer is considered dead.
     async fn ping_until_dead(&self, connection: &Connection) {
         let vitals = &self.shared.vitals;
+        let events = &self.shared.events;
         let mut pinger = Pinger::new(connection);
+        let mut was_responsive = false;
         while !pinger.is_dead() {
             let outcome = pinger.ping(vitals.lateness().multiplier()).await;
             if let PingOutcome::Echoed { was_lost } = outcome {
                 vitals.on_echo(self.peer.node, was_lost);
             }
             let is_responsive = outcome.is_responsive();
-            self.shared.events.heartbeat(self.peer.node, is_responsive);
+            if is_responsive && was_responsive {
+                events.routine_heartbeat(self.peer.node);
+            } else {
+                events.heartbeat(self.peer.node, is_responsive);
+            }
+            was_responsive = is_responsive;
+
             if is_responsive {
                 let peers = u32::try_from(self.shared.replicator.send_queues().count());
                 let interval = PING_SPACING.saturating_mul(peers.unwrap_or(u32::MAX));
-                tokio::time::sleep(interval.clamp(PING_INTERVAL, MAX_PING_INTERVAL)).await;
+                let interval = interval.clamp(PING_INTERVAL, MAX_PING_INTERVAL);
+                self.shared.sleep_until_next(interval).await;
             }
         }
     }
@@ -315,7 +335,7 @@ impl ReplicationSender {
                         .send(peer, stream_id, &frame);
                 }
             }
-            tokio::time::sleep(CLOCK_INTERVAL).await;
+            self.shared.sleep_until_next(CLOCK_INTERVAL).await;
         }
     }
 
