@@ -171,6 +171,15 @@ impl PendingDecision {
         self.decision
     }
 
+    /// [Releases](Self::release) each of `decisions`. That is done in place, because a decision is
+    /// so large that moving it shows in a profile.
+    pub fn release_all(mut decisions: Vec<Self>, tracker: &dyn GrantTracker) -> Vec<CheckResult> {
+        for pending in &mut decisions {
+            pending.try_release(tracker, true);
+        }
+        decisions.into_iter().map(|it| it.decision).collect()
+    }
+
     /// Makes the decision final and removes its barrier, unless that is still pending and `expired`
     /// is false. Returns whether it is final.
     #[inline]

@@ -152,8 +152,7 @@ impl CheckBatch {
         }
 
         let grants = dispatcher.backend().grants();
-        let decisions = self.decisions.into_iter();
-        decisions.map(|decision| decision.release(grants)).collect()
+        PendingDecision::release_all(self.decisions, grants)
     }
 
     /// Waits only for the local commit, so that a QUIC stream can go on reading. The other results
@@ -192,8 +191,9 @@ impl CheckBatch {
     }
 
     fn barriers(&self) -> SmallVec<[CommitBarrier; 4]> {
-        let decisions = self.decisions.iter();
-        decisions.filter_map(|decision| decision.barrier).collect()
+        let mut barriers = SmallVec::with_capacity(self.decisions.len());
+        barriers.extend(self.decisions.iter().filter_map(|it| it.barrier));
+        barriers
     }
 
     /// Runs the tasks to completion, and stores their results.

@@ -20,6 +20,12 @@ use crate::auth::Caller;
 /// were split over two frames, the checks of one key could overtake each other.
 const MAX_PIPELINE_BYTES: usize = MAX_FRAME_BYTES * 3 / 4;
 
+/// The approximate size of one check command, by which a pipeline is allocated in one step.
+const TYPICAL_CHECK_BYTES: usize = 32;
+
+/// Limits that allocation, since the input may hold other commands.
+const MAX_INITIAL_CHECKS: usize = 64;
+
 /// The largest `CL.THROTTLE` parameter. It keeps the limit within a RESP integer.
 const MAX_THROTTLE_PARAM: u64 = 1_000_000_000_000_000;
 
@@ -99,6 +105,10 @@ impl<'a> Pipeline<'a> {
         max_replies: usize,
     ) -> (usize, NextStep) {
         session.refresh_caller();
+        let expected_checks = (input.len() / TYPICAL_CHECK_BYTES).min(MAX_INITIAL_CHECKS);
+        self.checks.reserve(expected_checks);
+        self.replies.reserve(expected_checks);
+
         let mut consumed = 0;
         let next = loop {
             let is_full = self.replies.len() >= max_replies || consumed >= MAX_PIPELINE_BYTES;
