@@ -147,6 +147,16 @@ impl PeerClient {
         self.connection.health() == Health::Closed
     }
 
+    /// Returns whether the peer is connected, and is not known to be unresponsive.
+    pub fn is_up(&self) -> bool {
+        self.connection.health() == Health::Up
+    }
+
+    /// Resolves when the peer is unresponsive or disconnected. Cancel safe.
+    pub async fn wait_until_not_up(&self) {
+        self.connection.wait_until_not_up().await;
+    }
+
     /// Reports that the peer is alive. If there is no connection, an attempt is made at once and
     /// requests wait for it.
     pub fn reconnect_now(&self) {

@@ -207,6 +207,18 @@ impl Consensus {
         self.cx.slots().owned().len()
     }
 
+    /// Whether `node` owns any slot, as far as this node knows.
+    pub(crate) fn owns_slots(&self, node: NodeId) -> bool {
+        !self.cx.slots().owned_by(node).is_empty()
+    }
+
+    /// The slots of `owner` for which this node is a replica, and is not behind.
+    pub(crate) fn replicated_for(&self, owner: NodeId) -> SlotSet {
+        let table = self.cx.slots();
+        let voting = table.owned_by(owner) & table.voting();
+        &voting & self.follower.following()
+    }
+
     /// Whether the last [`ConsensusEvent::DiskHealthChanged`] reported a slow disk.
     pub(crate) const fn is_disk_slow(&self) -> bool {
         self.pacer.is_disk_slow()

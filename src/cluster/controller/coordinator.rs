@@ -197,6 +197,10 @@ impl Coordinator {
             .forwarder
             .set_partitioned(replicator.is_partitioned() || is_isolated);
 
+        let mut unresponsive = self.neighbours.clone();
+        unresponsive.retain(|&peer| self.is_unresponsive(peer));
+        self.handle.forwarder.set_unresponsive(unresponsive);
+
         self.members.record_down_nodes(clock::mono_now());
         self.update_placement().await;
     }

@@ -200,6 +200,12 @@ impl Members {
             .any(|entry| entry.status.may_own_slots() && self.is_connected(entry.node))
     }
 
+    /// Whether `peer` is in this node's zone. A node without a zone shares it with nobody.
+    pub(super) fn is_in_local_zone(&self, peer: NodeId) -> bool {
+        let zone = self.entry(peer).and_then(|entry| entry.zone.as_ref());
+        zone.is_some() && zone == self.local.zone.as_ref()
+    }
+
     fn entry(&self, node: NodeId) -> Option<&RosterEntry> {
         self.roster.get(node)
     }

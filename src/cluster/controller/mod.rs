@@ -22,6 +22,7 @@
 //! | [`replacement`] | retires the member that had this node's address |
 //! | [`disk_health`], [`loss_alert`] | reactions to a bad disk and to lost data |
 //! | [`packet_loss`] | hands off the slots of a node that loses packets |
+//! | [`relay_offers`] | lets checks go through the replica in this node's zone |
 //! | [`handle`] | the interface for other threads |
 //! | [`status`], [`quorums`] | admin views, and questions about all slots |
 
@@ -47,6 +48,7 @@ mod packet_loss;
 mod placement;
 mod quorums;
 mod recovery;
+mod relay_offers;
 mod replacement;
 mod startup;
 mod status;

@@ -16,7 +16,7 @@ pub type BoxedTask<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 pub enum Hop {
     /// Directly from a client. It may be forwarded or relayed.
     Client,
-    /// From a node that cannot reach the owner. It may be forwarded to the owner only.
+    /// From a node that uses this one as a relay. It may be forwarded to the owner only.
     Relayed,
     /// From a node that believes this node is the owner. It is never forwarded again.
     Forwarded,

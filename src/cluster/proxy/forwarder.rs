@@ -6,14 +6,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use ratelimit_client::EncodedRequest;
-use ratelimit_client::peer::{ForwardBudget, ForwardError, ForwardPermit, PeerClientConfig};
+use ratelimit_client::peer::{
+    ForwardBudget, ForwardError, ForwardPermit, PeerClient, PeerClientConfig,
+};
 use ratelimit_core::policy::address::Ipv6Prefix;
 use ratelimit_core::protocol::client::ResponseBody;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::routes::{ReplicaRoutes, RouteNode, SlotRun};
 use ratelimit_core::routing::slot_map::{SlotMap, SlotRoute};
+use ratelimit_core::runtime::simulation;
 use ratelimit_core::telemetry::NodeLogThrottle;
 use ratelimit_core::types::{Epoch, MonoTime, NodeId, Slot, SlotRecord, SlotSet};
 use ratelimit_engine::clock;
@@ -100,6 +103,10 @@ pub struct Forwarder {
     peers: PeerPool,
     /// Connections to replicas that forward requests to the owner on this node's behalf.
     relays: PeerPool,
+    /// By peer in this node's zone, the slots whose checks it has offered to relay.
+    relay_offers: RwLock<BTreeMap<NodeId, SlotSet>>,
+    /// The neighbours that do not echo this node's pings.
+    unresponsive: RwLock<BTreeSet<NodeId>>,
     /// Tells when an owner's provisional decisions may be released.
     stored: Arc<StoredCommitIndex>,
     /// The cluster has removed this node, so it can neither grant nor forward.
@@ -133,6 +140,8 @@ impl Forwarder {
             retrying: Mutex::default(),
             peers: PeerPool::new(peer_config, options.max_checks_per_owner),
             relays: PeerPool::new(relay_config, options.max_checks_per_owner),
+            relay_offers: RwLock::default(),
+            unresponsive: RwLock::default(),
             stored: Arc::default(),
             removed: AtomicBool::new(false),
             partitioned: AtomicBool::new(false),
@@ -189,6 +198,22 @@ impl Forwarder {
             retrying.retain(|&node, _| self.map.address(node).is_some());
             self.notify_changed();
         }
+    }
+
+    /// Sets the peers in this node's zone that are fit to relay checks, each with its slots.
+    pub fn set_relay_offers(&self, offers: BTreeMap<NodeId, SlotSet>) {
+        if *self.relay_offers.read() != offers {
+            *self.relay_offers.write() = offers;
+            self.notify_changed();
+        }
+    }
+
+    pub(crate) fn set_unresponsive(&self, neighbours: BTreeSet<NodeId>) {
+        *self.unresponsive.write() = neighbours;
+    }
+
+    pub(super) fn is_unresponsive(&self, node: NodeId) -> bool {
+        self.unresponsive.read().contains(&node)
     }
 
     /// Closes the connections that were not used since the last call, except to `neighbours`.
@@ -250,6 +275,21 @@ impl Forwarder {
     pub(super) fn replica_group(&self, slot: Slot) -> Option<u128> {
         let replicas = self.map.owner_info(slot)?.replicas;
         Some(replicas.as_slice().iter().fold(0, |all, node| all ^ node.0))
+    }
+
+    /// The replica in this node's zone through which to relay the checks of `slot`, if that saves a
+    /// round trip.
+    pub(super) fn zone_relay(&self, slot: Slot) -> Option<NodeId> {
+        let offers = self.relay_offers.read();
+        if offers.is_empty() {
+            return None;
+        }
+        let replicas = self.map.owner_info(slot)?.replicas;
+        if replicas.contains(self.local_node) {
+            return None;
+        }
+        let has_offered = |node: &NodeId| offers.get(node).is_some_and(|it| it.contains(slot));
+        replicas.as_slice().iter().copied().find(has_offered)
     }
 
     pub(super) fn subscribe(&self) -> watch::Receiver<()> {
@@ -335,9 +375,46 @@ impl Forwarder {
         self.send(&self.peers, owner, request, moved).await
     }
 
+    /// Sends `request` through the [replica in this node's zone](Self::zone_relay). Returns `None`
+    /// if that has not accepted it, so that it can go to the owner at once.
+    pub(super) async fn send_via_zone_relay(
+        &self,
+        relay: NodeId,
+        request: &ForwardRequest,
+    ) -> Option<Result<ResponseBody, ForwardError>> {
+        // No check waits for this connection. Until it is up, the owner is the quicker way.
+        let client = self.relays.client(relay, self.map.address(relay)?);
+        if !client.is_up() {
+            return None;
+        }
+
+        simulation::observe(&"zone relay");
+
+        // If the slot moves, the relay follows it, so there is no need to resend. Resending could
+        // count a check twice, so it waits until the cluster has given up on the relay, and the
+        // relay has stopped responding.
+        let relay_lost = async {
+            self.out_of_service(relay).await;
+            client.wait_until_not_up().await;
+        };
+        match self.send_on(&client, request, relay_lost).await {
+            Ok(ResponseBody::Failed(WireError::Unavailable | WireError::Overloaded { .. }))
+            | Err(ForwardError::NotSent { .. } | ForwardError::Overloaded) => None,
+            result => Some(result),
+        }
+    }
+
+    /// Resolves when `relay` is out of service. An empty offer does not count.
+    async fn out_of_service(&self, relay: NodeId) {
+        let mut changes = self.subscribe();
+        while self.relay_offers.read().contains_key(&relay) {
+            changes.changed().await.expect("the forwarder is alive");
+        }
+    }
+
     /// Sends `request` through one of the slot's other replicas, because a single broken link does
     /// not trigger a failover. Returns `None` if none of them has accepted it.
-    pub(super) async fn relay<F: Future<Output = ()>>(
+    pub(super) async fn send_via_any_replica<F: Future<Output = ()>>(
         &self,
         owner: NodeId,
         request: &ForwardRequest,
@@ -349,7 +426,7 @@ impl Forwarder {
             if has_moved || self.is_partitioned() || request.remaining().is_zero() {
                 break;
             }
-            if relay == owner || relay == self.local_node {
+            if relay == owner || relay == self.local_node || self.is_unresponsive(relay) {
                 continue;
             }
             match self.send(&self.relays, relay, request, moved()).await {
@@ -373,8 +450,16 @@ impl Forwarder {
                 down_for: Some(Duration::ZERO),
             });
         };
-        let client = pool.client(node, address);
+        self.send_on(&pool.client(node, address), request, moved)
+            .await
+    }
 
+    async fn send_on(
+        &self,
+        client: &PeerClient,
+        request: &ForwardRequest,
+        moved: impl Future<Output = ()>,
+    ) -> Result<ResponseBody, ForwardError> {
         let encoded = &request.encoded;
         let timeout = request.remaining();
         let stored = &*self.stored;

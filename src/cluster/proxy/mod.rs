@@ -8,8 +8,12 @@
 //! - **The key was evicted to disk.** It is decided on a blocking thread ([`local`]).
 //!
 //! A forwarded request is never forwarded again: the receiver decides it, waits for the slot, or
-//! names the owner. If only this node cannot reach the owner, it can relay the request through
-//! another replica, which forwards it to the owner and nowhere else. So there are no loops.
+//! names the owner. A node can also send a request through a *relay*: another replica, which
+//! forwards it to the owner and nowhere else. So there are no loops. It does that in two cases:
+//!
+//! - It has no replica of a check's slot, and another node of its zone has. That saves a round trip
+//!   between zones.
+//! - It cannot reach the owner itself.
 //!
 //! One loop ([`retry`]) moves checks and commands between these paths until their deadline, and
 //! then applies the policy's `on_failure`. Each owner gets its own tasks and its own bounded

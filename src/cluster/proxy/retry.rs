@@ -12,9 +12,12 @@
 //! waiting cannot help: this node is removed, the slot is [unavailable], or its owner is
 //! unreachable and [will not be replaced].
 //!
+//! Only the first attempt of a check goes through [its zone's replica].
+//!
 //! A waiter is retried through any outage while it has time left. Then the rules above apply.
 //!
 //! [at most once]: SideEffect::AtMostOnce
+//! [its zone's replica]: Forwarder::zone_relay
 //! [unavailable]: Forwarder::set_unavailable_slots
 //! [will not be replaced]: Forwarder::can_fail_over
 
@@ -27,8 +30,9 @@ use ratelimit_client::peer::{ForwardError, ForwardPermit};
 use ratelimit_core::protocol::client::{RequestBody, ResponseBody};
 use ratelimit_core::protocol::error::{Outage, WireError};
 use ratelimit_core::routing::slot_map::SlotRoute;
+use ratelimit_core::runtime::simulation;
 use ratelimit_core::types::{Backoff, MonoTime, NodeId, Slot, max_queue_wait};
-use ratelimit_engine::{OnEvicted, clock};
+use ratelimit_engine::{CheckMode, OnEvicted, clock};
 
 use super::deferred::{BoxedTask, DeferredCheck, DeferredResults, Hop, with_margin};
 use super::forwarder::{ForwardRequest, Forwarder};
@@ -94,6 +98,15 @@ impl Part {
             is_retry: false,
         }
     }
+
+    /// Returns `not_executed`, unless an earlier attempt may have taken effect.
+    fn error(self, not_executed: WireError) -> WireError {
+        if self.in_doubt {
+            WireError::ResponseLost
+        } else {
+            not_executed
+        }
+    }
 }
 
 /// What an attempt did to one part.
@@ -131,6 +144,8 @@ struct Job<R> {
     request: R,
     parts: Vec<Part>,
     hop: Hop,
+    /// The replica through which the next attempt goes, instead of straight to the owner.
+    zone_relay: Option<NodeId>,
     /// A little before the caller's deadline, so that the result still reaches it.
     deadline: MonoTime,
     /// When the job stops waiting for room in a full queue. Set when it first meets one.
@@ -146,6 +161,7 @@ impl<R: Request> Job<R> {
             request,
             parts,
             hop,
+            zone_relay: None,
             deadline,
             queue_deadline: None,
             load,
@@ -230,7 +246,8 @@ impl RetryLoop {
     /// without a quorum must not delay others.
     ///
     /// The tasks run concurrently. So a check joins the earlier ones of its slot, even if the slot
-    /// has moved since, and the checks of one key keep their order.
+    /// has moved since. If their batch is full, it starts another that uses the same relay. The
+    /// checks of one key thus keep their order, unless one is refused and sent again.
     pub(super) fn start_checks(
         self: &Arc<Self>,
         checks: &[DeferredCheck<'_>],
@@ -244,7 +261,8 @@ impl RetryLoop {
             let slot = self.local.limiter().slot_of(check.request.target.key);
             let part = Part::new(index, slot);
             let deadline = now.plus(with_margin(check.timeout));
-            if let Some(&earlier) = batch_of_slot.get(&slot)
+            let earlier = batch_of_slot.get(&slot).copied();
+            if let Some(earlier) = earlier
                 && batches[earlier].try_add(check, part, deadline)
             {
                 continue;
@@ -253,9 +271,14 @@ impl RetryLoop {
             // Join the newest batch of the same kind if possible, or else start another.
             let destination = self.destination(slot);
             let replicas = self.forwarder.replica_group(slot);
+            let zone_relay = match earlier {
+                Some(earlier) => batches[earlier].job.zone_relay,
+                None => self.zone_relay_for_check(slot, check.mode, hop),
+            };
             let newest = batches.iter().rposition(|batch| {
                 batch.destination == destination
                     && batch.replicas == replicas
+                    && batch.job.zone_relay == zone_relay
                     && batch.job.request.mode() == check.mode
             });
             if let Some(newest) = newest
@@ -267,7 +290,10 @@ impl RetryLoop {
             }
             let mut request = Checks::new(check.mode);
             if request.push(check.request) {
-                let job = Job::new(request, vec![part], hop, deadline, check.load);
+                let job = Job {
+                    zone_relay,
+                    ..Job::new(request, vec![part], hop, deadline, check.load)
+                };
                 batch_of_slot.insert(slot, batches.len());
                 batches.push(Batch {
                     destination,
@@ -284,6 +310,14 @@ impl RetryLoop {
 
         tasks.extend(batches.into_iter().map(|batch| self.task(batch.job)));
         tasks
+    }
+
+    /// A peek needs no quorum, and so would gain nothing. Relaying another node's check could loop.
+    fn zone_relay_for_check(&self, slot: Slot, mode: CheckMode, hop: Hop) -> Option<NodeId> {
+        if mode == CheckMode::Peek || hop != Hop::Client {
+            return None;
+        }
+        self.forwarder.zone_relay(slot)
     }
 
     /// Returns the task that executes `body`, a command for a key in `slot`.
@@ -341,6 +375,7 @@ impl RetryLoop {
                 Destination::Unserved => job.all(|| Outcome::NotExecuted),
                 Destination::Nowhere => job.all(|| Outcome::Hopeless),
             };
+            job.zone_relay = None;
             let is_overloaded = outcomes.iter().any(Outcome::is_overloaded);
             if let Some(results) = self.conclude(&mut job, outcomes) {
                 return results;
@@ -541,14 +576,7 @@ impl RetryLoop {
     /// Fails a job that has found no room in a queue.
     fn shed<R: Request>(&self, job: &Job<R>) -> Vec<(usize, Result<R::Response, WireError>)> {
         self.local.limiter().record_overload();
-        let result = |part: &Part| {
-            let error = if part.in_doubt {
-                WireError::ResponseLost
-            } else {
-                OVERLOADED
-            };
-            (part.index, Err(error))
-        };
+        let result = |part: &Part| (part.index, Err(part.error(OVERLOADED)));
         job.parts.iter().map(result).collect()
     }
 
@@ -557,14 +585,12 @@ impl RetryLoop {
         job.parts
             .iter()
             .zip(results)
-            .map(|(part, result)| match result {
-                Err(_) if part.in_doubt => (part.index, Err(WireError::ResponseLost)),
-                result => (part.index, result),
-            })
+            .map(|(part, result)| (part.index, result.map_err(|error| part.error(error))))
             .collect()
     }
 
-    /// Sends `job` to `owner`, or through another replica if this node cannot reach it.
+    /// Sends `job` to `owner` through the replica in this node's zone, or else directly. If this
+    /// node cannot reach the owner, it goes through any other replica.
     async fn forward<R: Request>(
         &self,
         job: &Job<R>,
@@ -578,13 +604,39 @@ impl RetryLoop {
             return parts.iter().map(redirect).collect();
         }
 
+        if job.hop == Hop::Relayed {
+            simulation::observe(&"relay");
+            // The sender may well reach the owner, so a relay does not keep trying a broken link.
+            if parts[0].is_retry && forwarder.is_unresponsive(owner) {
+                let hand_back =
+                    |part: &Part| Outcome::Final(Err(part.error(WireError::Unavailable)));
+                return parts.iter().map(hand_back).collect();
+            }
+        }
+
         let request = ForwardRequest {
             encoded: job.request.encode(),
             slot: parts[0].slot,
             deadline: job.deadline,
             load: job.load,
         };
+        if let Some(relay) = job.zone_relay
+            && let Some(response) = forwarder.send_via_zone_relay(relay, &request).await
+        {
+            return self.outcomes_of(response, job, owner);
+        }
+
         let moved = || self.moved(parts, Destination::Remote(owner));
+        // Relaying another node's request could loop.
+        let may_relay = job.hop == Hop::Client;
+        // The pings reveal a broken link seconds before the connection to the owner fails.
+        if may_relay
+            && forwarder.is_unresponsive(owner)
+            && let Some(response) = forwarder.send_via_any_replica(owner, &request, moved).await
+        {
+            return self.outcomes_of(response, job, owner);
+        }
+
         let mut response = forwarder.forward(owner, &request, moved()).await;
         if let Err(ForwardError::NotSent { down_for }) = response {
             *permit = forwarder.admit_retry(Some(owner), request.encoded.checks(), job.load);
@@ -596,9 +648,8 @@ impl RetryLoop {
                 forwarder.log_unreachable(owner, parts.len());
                 return job.all(|| Outcome::Hopeless);
             }
-            // Relaying another node's request could loop.
-            if job.hop == Hop::Client {
-                let relayed = forwarder.relay(owner, &request, moved).await;
+            if may_relay {
+                let relayed = forwarder.send_via_any_replica(owner, &request, moved).await;
                 response = relayed.unwrap_or(response);
             }
         }

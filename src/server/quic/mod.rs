@@ -219,8 +219,7 @@ impl QuicFrontend {
             return Some(CloseCode::Full);
         };
 
-        // A node uses the client protocol to relay requests when it cannot reach their owner
-        // itself.
+        // A node uses the client protocol if this one is its relay.
         let hop = match caller.role() {
             Role::Node => Hop::Relayed,
             Role::Client | Role::Admin => Hop::Client,

@@ -28,6 +28,7 @@ use super::operator::CommandTarget;
 use super::packet_loss::PacketLoss;
 use super::placement::{Placement, holds_slots};
 use super::recovery;
+use super::relay_offers::RelayOffers;
 use super::replacement::Replacement;
 use super::timers::{TICK_INTERVAL, Timers};
 use super::{disk_health, generation, quorums, startup, status};
@@ -85,6 +86,7 @@ pub(super) struct Controller {
     replacement: Replacement,
     loss_alert: LossAlert,
     packet_loss: PacketLoss,
+    relay_offers: RelayOffers,
     outgoing: OutgoingTransfers,
 
     timers: Timers,
@@ -176,6 +178,7 @@ impl Controller {
         Ok(Self {
             engine: Arc::clone(engine),
             replicator: Arc::clone(replicator),
+            relay_offers: RelayOffers::new(Arc::clone(&handle)),
             handle,
             streams,
             can_rejoin: options.has_other_seeds(),
@@ -290,6 +293,7 @@ impl Controller {
 
         if self.timers.take_housekeeping(now) {
             self.coordinator.housekeeping(&self.replicator, now).await;
+            self.relay_offers.update(&mut self.coordinator);
             self.drain.advance(&mut self.coordinator).await;
             self.generation
                 .advance(&self.engine, &mut self.coordinator, now);
@@ -357,7 +361,10 @@ impl Controller {
     async fn on_peer_event(&mut self, event: PeerEvent) {
         match event {
             PeerEvent::Connected { peer } => self.on_connected(peer).await,
-            PeerEvent::Disconnected { peer } => self.coordinator.on_disconnected(peer).await,
+            PeerEvent::Disconnected { peer } => {
+                self.relay_offers.on_disconnected(peer);
+                self.coordinator.on_disconnected(peer).await;
+            }
             PeerEvent::Frame { from, frame } => self.on_frame(from, frame).await,
             PeerEvent::Datagram { from, bytes } => self.coordinator.on_gossip_packet(from, bytes),
             PeerEvent::SnapshotRequested {
@@ -393,6 +400,7 @@ impl Controller {
         self.clocks.send(peer, coordinator);
         coordinator.on_connected(member);
         generation::send_all(peer, coordinator);
+        self.relay_offers.on_connected(peer);
         coordinator.send(peer, &self.catalog.announcement());
 
         coordinator
@@ -424,6 +432,7 @@ impl Controller {
             }
             PeerFrame::Down { node, for_ms } => coordinator.on_down_report(node, for_ms),
             PeerFrame::HearsPeersWell(is_well) => self.packet_loss.on_report(from, is_well),
+            PeerFrame::RelayOffer(slots) => self.relay_offers.on_offer(from, &slots),
             PeerFrame::Generations(entries) => generation::merge_received(entries, coordinator),
             PeerFrame::Clock(report) => self.clocks.on_report(from, report, coordinator),
             #[cfg(any(test, feature = "test-util"))]

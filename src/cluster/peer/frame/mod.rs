@@ -2,7 +2,7 @@
 
 use ratelimit_core::protocol::bounded;
 use ratelimit_core::protocol::peer::Generation;
-use ratelimit_core::types::NodeId;
+use ratelimit_core::types::{NodeId, SlotSet};
 use ratelimit_engine::ClockReport;
 use serde::{Deserialize, Serialize};
 
@@ -59,6 +59,9 @@ pub(crate) enum PeerFrame {
     /// Whether at least half of the sender's links to its neighbours lose next to no packets. It
     /// travels with the digests.
     HearsPeersWell(bool),
+    /// The slots whose checks the sender would relay quickly. It goes to the peers in the sender's
+    /// zone, on each new connection and whenever it changes.
+    RelayOffer(SlotSet),
     /// The message that `ClusterVersion::INVENTED` adds. It says nothing, and travels with the
     /// digests. It must stay the last variant, so that the others are encoded as they are shipped.
     #[cfg(any(test, feature = "test-util"))]

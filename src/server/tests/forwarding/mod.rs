@@ -7,6 +7,7 @@ mod fake;
 mod frozen;
 mod unreachable;
 mod waiters;
+mod zone_relay;
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,0 +1,105 @@
+//! Tells the nodes of one zone for which slots they can use each other as relays.
+//!
+//! A replica that forwards a check answers after [one round trip] to the owner. Any other node
+//! needs two: its own to the owner, and the owner's to a replica. So each node offers the other
+//! nodes of its zone the slots that it replicates for owners in other zones.
+//!
+//! A slot is offered only while relaying it is quick:
+//!
+//! | the replica | who notices | effect |
+//! |---|---|---|
+//! | is behind, or has a bad link to the owner | the replica | it withdraws those slots |
+//! | is short of CPU, or has a slow disk | the replica | it withdraws all slots |
+//! | is down, is stopping, or loses packets | its peers | they disregard its offer |
+//!
+//! Like the slot map, an offer only affects routing. A stale one costs time, and never a permit.
+//!
+//! [one round trip]: ratelimit_core::protocol::provisional
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use ratelimit_core::types::{NodeId, SlotSet};
+
+use super::coordinator::Coordinator;
+use super::handle::ClusterHandle;
+use crate::gossip::swim::Liveness;
+use crate::peer::frame::PeerFrame;
+
+/// The latest offer to and from each peer in this node's zone.
+#[derive(Debug)]
+pub(super) struct RelayOffers {
+    handle: Arc<ClusterHandle>,
+    /// What was sent on each peer's current connection.
+    sent: BTreeMap<NodeId, SlotSet>,
+    received: BTreeMap<NodeId, SlotSet>,
+}
+
+impl RelayOffers {
+    pub(super) const fn new(handle: Arc<ClusterHandle>) -> Self {
+        Self {
+            handle,
+            sent: BTreeMap::new(),
+            received: BTreeMap::new(),
+        }
+    }
+
+    /// A connection can replace another one without a disconnection in between.
+    pub(super) fn on_connected(&mut self, peer: NodeId) {
+        self.sent.remove(&peer);
+    }
+
+    pub(super) fn on_disconnected(&mut self, peer: NodeId) {
+        self.sent.remove(&peer);
+        self.received.remove(&peer);
+    }
+
+    pub(super) fn on_offer(&mut self, from: NodeId, slots: &SlotSet) {
+        self.received.insert(from, slots.clone());
+    }
+
+    /// Sends this node's offer if it has changed, and gives the forwarder those of the peers.
+    pub(super) fn update(&mut self, coordinator: &mut Coordinator) {
+        let members = coordinator.members();
+        let mut zone_peers = members.connected().clone();
+        zone_peers.retain(|&peer| members.is_in_local_zone(peer));
+
+        let offer = self.own_offer(coordinator);
+        for peer in zone_peers {
+            if self.sent.get(&peer) != Some(&offer) {
+                coordinator.send(peer, &PeerFrame::RelayOffer(offer.clone()));
+                self.sent.insert(peer, offer.clone());
+            }
+        }
+
+        let mut usable = self.received.clone();
+        usable.retain(|&peer, _| is_in_service(peer, coordinator));
+        self.handle.forwarder.set_relay_offers(usable);
+    }
+
+    fn own_offer(&self, coordinator: &Coordinator) -> SlotSet {
+        let mut offer = SlotSet::EMPTY;
+        if self.handle.vitals.report().bottleneck().is_some() {
+            return offer;
+        }
+
+        let consensus = coordinator.consensus();
+        for owner in coordinator.responsive_neighbours() {
+            let is_remote = !coordinator.members().is_in_local_zone(owner);
+            if is_remote && !self.handle.vitals.is_link_lossy(owner) {
+                offer = &offer | &consensus.replicated_for(owner);
+            }
+        }
+        offer
+    }
+}
+
+/// Whether `peer` is up and owns slots.
+///
+/// Nodes of one zone share no slots, so they do not ping each other, and SWIM takes seconds to
+/// notice a failure. A failover is much quicker, and leaves the node without slots of its own. So
+/// does the hand-off of a node that is stopping or loses packets.
+fn is_in_service(peer: NodeId, coordinator: &Coordinator) -> bool {
+    let is_up = coordinator.members().liveness(peer) == Some(Liveness::Up);
+    is_up && coordinator.consensus().owns_slots(peer)
+}
