@@ -23,7 +23,7 @@
 //! | `server` | the QUIC, HTTP, gRPC and Redis frontends, and the node that composes everything |
 //! | `cluster` | forwarding, consensus, replication, slot transfer and gossip |
 //! | `engine` | one node's limiter: the table of keys and the write-ahead log (WAL) |
-//! | `client` | the client that sends each request to the owner of its key |
+//! | `client` | the client that sends each request to the owner of its key, or to a nearer replica |
 //! | `transport` | QUIC endpoints, TLS and certificates, for the client and the nodes alike |
 //! | `config` | `node.toml` and `limits.toml`, with their diagnostics |
 //! | `algorithm` | the sliding window and the other types of limit, without I/O |

@@ -145,7 +145,7 @@ impl ClientBuilder {
         self
     }
 
-    /// Sets which node a request is sent to. The default is the key's owner.
+    /// Sets which node a request is sent to. The default is [`Routing::Nearest`].
     pub const fn routing(mut self, routing: Routing) -> Self {
         self.routing = routing;
         self
@@ -307,6 +307,7 @@ impl ClientBuilder {
         let context = Arc::new(PoolContext {
             connections: self.connections,
             max_pending: self.max_pending,
+            routing: self.routing,
             dialer,
             tasks: ClientTasks::on_current_runtime(),
             clock: Stopwatch::start(),
@@ -315,7 +316,7 @@ impl ClientBuilder {
             lost_slot_at: parking_lot::Mutex::default(),
         });
         let denials = Arc::new(DenialCache::new(self.denial_cache_size));
-        let router = ClientRouter::new(Arc::clone(&context), self.routing, Arc::clone(&denials));
+        let router = ClientRouter::new(Arc::clone(&context), Arc::clone(&denials));
         router.start(session);
         context.tasks.spawn(watch_routes(Arc::clone(&router)));
         if self.routing == Routing::Endpoints {

@@ -29,9 +29,10 @@ use crate::options::{CallOptions, OnUnavailable, RetryPolicy};
 /// that purpose. Every call ends within its timeout, plus any time that it asks to wait, with a
 /// decision or with an [`Error`] that says whether it may have been counted.
 ///
-/// The client learns the slot map from an endpoint and follows its changes. It connects to a node
-/// when one of that node's keys is first used. While an owner is unreachable, requests go through
-/// another node ([`Source::Forwarded`](ratelimit_core::types::Source::Forwarded)). Denials can be
+/// The client learns the slot map from an endpoint and follows its changes. When a key is first
+/// used, it connects to the key's owner, and then to its other replicas. A check goes through
+/// another node ([`Source::Forwarded`](ratelimit_core::types::Source::Forwarded)) if that is
+/// [clearly nearer](crate::Routing::Nearest), or while the owner is unreachable. Denials can be
 /// cached; see [`ClientBuilder::denial_cache_size`]. Hot keys can be granted locally; see
 /// [`ClientBuilder::leases`].
 ///

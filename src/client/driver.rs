@@ -145,7 +145,7 @@ impl CallDriver {
 
         let slot = route.map(|route| route.slot);
         let retry = RetryState::new(check_class(options), slot, now, options.timeout);
-        let reply = self.send(retry, |params| {
+        let reply = self.send(retry.prefer_nearest(), |params| {
             let mut buffer = [0; MAX_CHECK_BYTES];
             let encoded = encode_check(&check.to_request()?, &mut buffer)?;
             self.router.enqueue(Payload::Check(encoded), params)
@@ -502,6 +502,9 @@ impl CallDriver {
         if let CallFailure::Refused(error) = &failure {
             self.router.apply_redirect(error);
         }
+        if self.router.topology().nearer_pool(retry.params()).is_none() {
+            retry.on_no_nearer_replica();
+        }
         retry.on_failure(failure, self.now(), jitter)
     }
 
@@ -538,10 +541,12 @@ impl CallDriver {
             }
             sent[index] = (id, request.cost);
             let slot = route.map(|route| route.slot);
+            let retry = RetryState::new(check_class(options), slot, now, options.timeout);
             entries.push(BatchEntry {
                 index,
                 request,
-                retry: RetryState::new(check_class(options), slot, now, options.timeout),
+                // A peek needs no quorum, so it takes one round trip anyway.
+                retry: if peek { retry } else { retry.prefer_nearest() },
             });
         }
 
@@ -566,10 +571,15 @@ impl CallDriver {
     ) -> impl Iterator<Item = Vec<BatchEntry<'a>>> + use<'a> {
         let topology = self.router.topology();
         let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        // Distances can change during this loop, so choose once per replica set. That keeps a key's
+        // checks in one group, and in order.
+        let mut pool_by_replicas = BTreeMap::new();
         for entry in entries {
             let params = entry.retry.params();
-            let pool = topology.likely_pool(params.slot);
-            let key = (pool, params.prefer_owner, params.stale_filter.is_some());
+            let pool = *pool_by_replicas
+                .entry(topology.replicas(params.slot))
+                .or_insert_with(|| topology.likely_pool(params));
+            let key = (pool, params.preference, params.stale_filter.is_some());
             groups.entry(key).or_default().push(entry);
         }
         groups.into_values()

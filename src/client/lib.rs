@@ -1,5 +1,5 @@
 //! The Rust client of `distributed-rate-limiter`. It sends each request over QUIC to the node that
-//! owns its key.
+//! owns its key, or through a replica that is [clearly nearer](Routing::Nearest).
 //!
 //! An application needs only this crate, which builds without RocksDB.
 //!

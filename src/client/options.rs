@@ -85,8 +85,18 @@ pub enum RetryPolicy {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 #[non_exhaustive]
 pub enum Routing {
-    /// The key's owner. This is the default.
+    /// The key's owner, except that a check goes through a replica that is clearly nearer. This is
+    /// the default.
+    ///
+    /// Across zones, a grant then takes one round trip instead of two, because the replica and the
+    /// owner are a quorum. A replica is clearly nearer if the round trip to the owner takes more
+    /// than 1.5 times as long, plus 0.25 ms. The client knows that about a second after it has
+    /// first used the owner.
+    ///
+    /// Retries go to the owner, and so do checks under [`RetryPolicy::AtMostOnce`].
     #[default]
+    Nearest,
+    /// Always the key's owner, which costs the nodes the least CPU time.
     Owners,
     /// An endpoint, which forwards the request to the owner.
     Endpoints,

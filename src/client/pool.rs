@@ -10,7 +10,10 @@ use ratelimit_core::api::{ConnectError, Stopwatch};
 use ratelimit_core::types::NodeId;
 use tokio::sync::{Notify, watch};
 
-use super::conn::{Connector, Dialer, Endpoint, EstablishedSession, Health, ManagedConnection};
+use super::conn::{
+    Connector, Dialer, Distance, Endpoint, EstablishedSession, Health, ManagedConnection,
+};
+use super::options::Routing;
 use super::tasks::ClientTasks;
 
 /// What all pools of a client have in common.
@@ -20,6 +23,7 @@ pub(crate) struct PoolContext {
     pub(crate) connections: usize,
     /// The maximum number of pending calls on each connection.
     pub(crate) max_pending: usize,
+    pub(crate) routing: Routing,
     /// Connects to the endpoints.
     pub(crate) dialer: Dialer,
     pub(crate) tasks: ClientTasks,
@@ -94,6 +98,13 @@ impl NodePool {
             .any(|connection| connection.health() == health)
     }
 
+    /// Returns the node's distance, unless no connection is both up and measured.
+    pub(crate) fn distance(&self) -> Option<Distance> {
+        let connections = self.connections.iter();
+        let distances = connections.filter_map(|connection| connection.distance());
+        distances.reduce(Distance::min)
+    }
+
     pub(crate) fn is_started(&self) -> bool {
         self.started.load(Ordering::Relaxed)
     }
@@ -151,5 +162,9 @@ impl Connector for NodeConnector {
 
     fn is_replaced(&self, node: NodeId, silent_since: Duration) -> bool {
         self.context.has_lost_slot(node, silent_since)
+    }
+
+    fn needs_distance(&self) -> bool {
+        self.context.routing == Routing::Nearest
     }
 }

@@ -9,6 +9,8 @@
 //! | connection lost | maybe | at once, if repeatable |
 //! | `ResponseLost`, `StorageFailed`, `Internal` | maybe | after a backoff, if repeatable |
 //!
+//! If the first attempt went through a nearer replica, the second goes to the owner, and at once.
+//!
 //! A call sends at most five requests, of which at most two follow one that may have been counted.
 //! Nothing is retried after the deadline. Resending a check can count it twice, which is safe.
 //! Resending a refund could let the key exceed its limit, and resending a charge could put the key
@@ -24,7 +26,7 @@ use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::{Backoff, NodeId, Slot};
 
 use super::conn::{CallFailure, StaleFilter};
-use super::topology::SendParams;
+use super::topology::{Preference, SendParams};
 
 /// The maximum number of requests that one call sends.
 const MAX_REQUESTS: u32 = 5;
@@ -82,7 +84,7 @@ impl RetryState {
                 slot,
                 queued_at: now,
                 deadline: now.saturating_add(timeout),
-                prefer_owner: false,
+                preference: Preference::Owner,
                 is_refund: matches!(class, RequestClass::Adjustment | RequestClass::Close),
                 fail_fast: true,
                 stale_filter: None,
@@ -103,6 +105,21 @@ impl RetryState {
     pub(crate) const fn without_fail_fast(mut self) -> Self {
         self.params.fail_fast = false;
         self
+    }
+
+    /// Lets the first attempt of a check go through a replica that is nearer than the owner.
+    ///
+    /// It does nothing under `AtMostOnce`, because a replica resends a check whose response is lost.
+    pub(crate) const fn prefer_nearest(mut self) -> Self {
+        if let RequestClass::Repeatable = self.class {
+            self.params.preference = Preference::Nearest;
+        }
+        self
+    }
+
+    /// Records that the last attempt has found no nearer replica, and so went to the owner.
+    pub(crate) const fn on_no_nearer_replica(&mut self) {
+        self.params.preference = Preference::Owner;
     }
 
     /// Like [`on_failure`](Self::on_failure), for a waiter whose time is up at `waits_until`.
@@ -159,7 +176,7 @@ impl RetryState {
         now: Duration,
         jitter: f64,
     ) -> Result<Duration, Error> {
-        self.params.prefer_owner = false;
+        let preference = std::mem::replace(&mut self.params.preference, Preference::Owner);
         let is_new_call = std::mem::take(&mut self.params.fail_fast);
         let delay = match &failure {
             CallFailure::NotSent | CallFailure::Unreachable(_) => Some(Duration::ZERO),
@@ -179,13 +196,19 @@ impl RetryState {
             CallFailure::TimedOut { .. } | CallFailure::Fatal(_) => None,
         };
 
+        // That a replica has refused the check is no reason to keep it from the owner.
+        let delay = match preference {
+            Preference::Nearest => delay.and(Some(Duration::ZERO)),
+            Preference::Owner | Preference::WaitForOwner => delay,
+        };
+
         match delay.filter(|_| self.requests < MAX_REQUESTS) {
             Some(delay) if now.saturating_add(delay) < self.params.deadline => {
                 self.params.queued_at = now;
                 Ok(delay)
             }
             // A redirect that comes too late to follow is reported as a timeout.
-            Some(_) if self.params.prefer_owner => {
+            Some(_) if self.params.preference == Preference::WaitForOwner => {
                 Err(self.final_error(CallFailure::TimedOut { sent: false }))
             }
             _ => Err(self.final_error(failure)),
@@ -209,7 +232,7 @@ impl RetryState {
         match error {
             WireError::NotOwner { .. } if !self.redirected => {
                 self.redirected = true;
-                self.params.prefer_owner = true;
+                self.params.preference = Preference::WaitForOwner;
                 Some(Duration::ZERO)
             }
             WireError::Overloaded { .. }
@@ -307,6 +330,19 @@ mod tests {
     fn lose(state: &mut RetryState, last_heard: Duration) -> Result<Duration, Error> {
         let node = NodeId(1);
         state.on_failure(CallFailure::ConnectionLost { node, last_heard }, START, 0.0)
+    }
+
+    #[test]
+    fn a_check_that_a_nearer_replica_refuses_goes_to_the_owner_at_once() {
+        let mut state = call(RequestClass::Repeatable).prefer_nearest();
+        assert_eq!(state.params().preference, Preference::Nearest);
+        let overloaded = WireError::Overloaded { retry_ms: 100 };
+        assert!(refuse(&mut state, overloaded.clone()).unwrap().is_zero());
+        assert_eq!(state.params().preference, Preference::Owner);
+        assert_eq!(refuse(&mut state, overloaded).unwrap(), MS * 100);
+
+        let at_most_once = call(RequestClass::AtMostOnce).prefer_nearest();
+        assert_eq!(at_most_once.params().preference, Preference::Owner);
     }
 
     #[test]

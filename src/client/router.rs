@@ -29,7 +29,6 @@ use super::topology::{ENDPOINT_POOL, SendParams, Topology};
 
 pub(crate) struct ClientRouter {
     context: Arc<PoolContext>,
-    routing: Routing,
     /// Replaced under the `state` lock, when the client rebalances.
     endpoints: ArcSwap<NodePool>,
     topology: ArcSwap<Topology>,
@@ -71,15 +70,10 @@ struct RouterState {
 }
 
 impl ClientRouter {
-    pub(crate) fn new(
-        context: Arc<PoolContext>,
-        routing: Routing,
-        denials: Arc<DenialCache>,
-    ) -> Arc<Self> {
+    pub(crate) fn new(context: Arc<PoolContext>, denials: Arc<DenialCache>) -> Arc<Self> {
         let endpoints = NodePool::for_endpoints(&context);
         Arc::new(Self {
             context,
-            routing,
             topology: ArcSwap::from_pointee(Topology::endpoints_only(None, Arc::clone(&endpoints))),
             endpoints: ArcSwap::new(endpoints),
             state: Mutex::default(),
@@ -244,7 +238,7 @@ impl ClientRouter {
 
     /// Returns the addresses of all known nodes, which serve as additional endpoints.
     pub(crate) fn known_addresses(&self) -> Vec<Endpoint> {
-        if self.routing == Routing::Endpoints {
+        if self.context.routing == Routing::Endpoints {
             return Vec::new();
         }
         let state = self.state.lock();
@@ -355,7 +349,7 @@ impl ClientRouter {
                 state.routes.ipv6_prefix(),
             )
         });
-        if self.routing == Routing::Endpoints {
+        if self.context.routing == Routing::Endpoints {
             // Keys are hashed only for the denial cache.
             let topology = Topology::endpoints_only(hasher, self.endpoints.load_full());
             return self.topology.store(Arc::new(topology));
@@ -389,7 +383,7 @@ impl ClientRouter {
             .iter()
             .map(|node| pool_indices.get(&node.id).copied())
             .collect();
-        if self.routing == Routing::NonOwners && !node_pools.is_empty() {
+        if self.context.routing == Routing::NonOwners && !node_pools.is_empty() {
             // Send each node's keys to the next node.
             node_pools.rotate_left(1);
         }
@@ -406,7 +400,7 @@ impl ClientRouter {
 impl fmt::Debug for ClientRouter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ClientRouter")
-            .field("routing", &self.routing)
+            .field("routing", &self.context.routing)
             .field("topology", &self.topology)
             .finish_non_exhaustive()
     }
@@ -467,6 +461,10 @@ impl Connector for EndpointConnector {
     fn fan_out(&self) -> FanOut {
         self.router.topology().fan_out()
     }
+
+    fn needs_distance(&self) -> bool {
+        self.router.context.routing == Routing::Nearest && self.fan_out() == FanOut::ManyNodes
+    }
 }
 
 #[cfg(test)]
@@ -476,12 +474,12 @@ mod tests {
     use ratelimit_core::types::SLOT_COUNT;
 
     use super::*;
-    use crate::tests::fake_node::pool_context;
+    use crate::tests::fake_node::{params_for, pool_context};
 
     /// Returns a router for cluster 1 that has not started connecting.
     fn router() -> Arc<ClientRouter> {
         let denials = Arc::new(DenialCache::new(0));
-        let router = ClientRouter::new(pool_context(2, 1), Routing::Owners, denials);
+        let router = ClientRouter::new(pool_context(2, 1), denials);
         router.state.lock().cluster = Some(ClusterIdentity {
             id: 1,
             key_secret: [0; 16],
@@ -515,7 +513,7 @@ mod tests {
 
     fn pool_of_slot(router: &ClientRouter, slot: u16) -> Arc<NodePool> {
         let topology = router.topology();
-        Arc::clone(&topology.pools()[topology.likely_pool(Slot::new(slot))])
+        Arc::clone(&topology.pools()[topology.likely_pool(&params_for(slot))])
     }
 
     async fn assert_retired(pool: &NodePool) {
@@ -557,7 +555,7 @@ mod tests {
         let owners: Vec<_> = (0..256).map(|node| (node, "a:1")).collect();
         set_owners(&router, &owners);
         assert_eq!(router.topology().pools().len(), 1 + 256);
-        assert_eq!(router.topology().likely_pool(Slot::new(255)), 256);
+        assert_eq!(router.topology().likely_pool(&params_for(255)), 256);
     }
 
     #[tokio::test]

@@ -27,6 +27,17 @@ pub(crate) struct KeyRoute {
     pub(crate) denial_id: DenialId,
 }
 
+/// Which node a request should go to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Preference {
+    /// A replica if it is clearly nearer, and otherwise the owner. For a check's first attempt.
+    Nearest,
+    /// The owner if it is connected, and otherwise a proxy.
+    Owner,
+    /// The owner, even if it is still connecting. For the attempt after a redirect.
+    WaitForOwner,
+}
+
 /// Everything about a request that affects the choice of its connection and frame.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SendParams {
@@ -34,8 +45,7 @@ pub(crate) struct SendParams {
     pub(crate) slot: Option<Slot>,
     pub(crate) queued_at: Duration,
     pub(crate) deadline: Duration,
-    /// Wait for a connection to the owner rather than use a proxy. Set after a redirect.
-    pub(crate) prefer_owner: bool,
+    pub(crate) preference: Preference,
     /// The request returns permits, which would stay counted if it were shed.
     pub(crate) is_refund: bool,
     /// Skip connections whose circuit breaker is open. Set for the first attempt of a call.
@@ -53,6 +63,8 @@ pub(crate) struct Topology {
     /// Indexed by slot, or a single entry if all slots have the same replicas. In a process with
     /// many clients of a single node, cache misses on the full table cost a tenth of the CPU.
     slots: Vec<SlotReplicas>,
+    /// For each node of the route table, whether it owns any slot.
+    owns_slots: Vec<bool>,
 }
 
 impl Topology {
@@ -64,9 +76,14 @@ impl Topology {
     ) -> Self {
         let is_uniform = slots.iter().all(|replicas| *replicas == slots[0]);
         let slots = if is_uniform { &slots[..1] } else { slots };
+        let mut owns_slots = vec![false; node_pools.len()];
+        for owner in slots.iter().filter_map(|[owner, ..]| *owner) {
+            owns_slots[usize::from(owner)] = true;
+        }
         Self {
             hasher,
             pools,
+            owns_slots,
             node_pools,
             slots: slots.to_vec(),
         }
@@ -109,21 +126,54 @@ impl Topology {
         })
     }
 
-    /// Returns the pool of the slot's owner, and those of its other replicas in failover order.
-    fn replica_pools(&self, slot: Option<Slot>) -> (Option<usize>, impl Iterator<Item = usize>) {
-        let replicas = match (slot, self.slots.as_slice()) {
+    pub(crate) fn replicas(&self, slot: Option<Slot>) -> SlotReplicas {
+        match (slot, self.slots.as_slice()) {
             (None, _) => SlotReplicas::default(),
             (Some(_), [uniform]) => *uniform,
             (Some(slot), slots) => slots[slot.index()],
-        };
+        }
+    }
+
+    /// Returns the pool of the slot's owner, and those of its other replicas in failover order.
+    fn replica_pools(&self, slot: Option<Slot>) -> (Option<usize>, impl Iterator<Item = usize>) {
+        let replicas = self.replicas(slot);
         let [owner, others @ ..] = replicas.map(|node| self.node_pools[usize::from(node?)]);
         (owner, others.into_iter().flatten())
     }
 
-    /// Returns the index of the pool that requests for `slot` will most likely use: the owner's, or
-    /// the next replica's while the owner is not up.
-    pub(crate) fn likely_pool(&self, slot: Option<Slot>) -> usize {
-        let (owner, replicas) = self.replica_pools(slot);
+    /// Returns the pool of the first replica that is clearly nearer than the owner, if the request
+    /// may use one. Connects to the replicas, whose distances are unknown until then.
+    ///
+    /// A replica that owns no slots is passed over. It is about to stop, loses packets, or is cut off
+    /// from its cluster.
+    pub(crate) fn nearer_pool(&self, params: &SendParams) -> Option<usize> {
+        if params.preference != Preference::Nearest {
+            return None;
+        }
+        let [owner, others @ ..] = self.replicas(params.slot);
+        let owner_pool = self.node_pools[usize::from(owner?)]?;
+        let to_owner = self.pools[owner_pool].distance()?;
+
+        let is_nearer = |&index: &usize| {
+            let pool = &self.pools[index];
+            pool.start();
+            pool.distance()
+                .is_some_and(|to_replica| to_replica.is_clearly_nearer_than(to_owner))
+        };
+        let replicas = others.into_iter().flatten().map(usize::from);
+        replicas
+            .filter(|&node| self.owns_slots[node])
+            .filter_map(|node| self.node_pools[node])
+            .find(is_nearer)
+    }
+
+    /// Returns the index of the pool that a request will most likely use: a nearer replica's, the
+    /// owner's, or the next replica's while the owner is not up.
+    pub(crate) fn likely_pool(&self, params: &SendParams) -> usize {
+        if let Some(nearer) = self.nearer_pool(params) {
+            return nearer;
+        }
+        let (owner, replicas) = self.replica_pools(params.slot);
         let first = owner.unwrap_or(ENDPOINT_POOL);
         let mut candidates = std::iter::once(first).chain(replicas);
         let up = candidates.find(|index| self.pools[*index].has_connection(Health::Up));
@@ -132,9 +182,10 @@ impl Topology {
 
     /// Queues a request on the best connection. `rotation` spreads requests over each pool.
     ///
-    /// The order of preference is: a healthy connection to the owner; to a replica, which is the
-    /// first to learn of a new owner; to any other node; then unresponsive connections, those still
-    /// connecting, and finally those that the stale filter had excluded.
+    /// The order of preference is: a healthy connection to a clearly nearer replica; to the owner;
+    /// to another replica, which is the first to learn of a new owner; to any other node; then
+    /// unresponsive connections, those still connecting, and finally those that the stale filter had
+    /// excluded.
     pub(crate) fn enqueue(
         &self,
         payload: Payload<'_>,
@@ -151,6 +202,14 @@ impl Topology {
             error: EnqueueError::Closed,
         };
 
+        if let Some(nearer) = self.nearer_pool(params) {
+            if let Some(pending) = search.try_proxy(nearer, Health::Up) {
+                return Ok(pending);
+            }
+            // A full replica must not be taken for a saturated owner below.
+            search.error = EnqueueError::Closed;
+        }
+
         if let Some(pending) = search.try_owner(Health::Up) {
             return Ok(pending);
         }
@@ -160,7 +219,7 @@ impl Topology {
             return search.try_owner(Health::Connecting).ok_or(search.error);
         }
 
-        if params.prefer_owner
+        if params.preference == Preference::WaitForOwner
             && let Some(pending) = search.try_owner(Health::Connecting)
         {
             return Ok(pending);
@@ -284,8 +343,9 @@ fn rank(error: &EnqueueError) -> u8 {
 mod tests {
     use ratelimit_core::types::NodeId;
 
+    use super::Preference::{Nearest, Owner};
     use super::*;
-    use crate::tests::fake_node::pool_context;
+    use crate::tests::fake_node::{params_for, pool_context};
 
     const ENDPOINT: NodeId = NodeId(10);
     const OWNER: NodeId = NodeId(11);
@@ -322,13 +382,8 @@ mod tests {
             (1, false, Some(REPLICA)),
         ] {
             let params = SendParams {
-                slot: Slot::new(slot),
-                queued_at: Duration::ZERO,
-                deadline: Duration::from_secs(60),
-                prefer_owner: false,
                 is_refund,
-                fail_fast: true,
-                stale_filter: None,
+                ..params_for(slot)
             };
             let pending = topology.enqueue(Payload::Check(&[]), &params, 0).ok();
             assert_eq!(pending.as_ref().map(PendingResponse::node), expected);
@@ -336,12 +391,70 @@ mod tests {
         }
     }
 
+    /// Slot 0 is owned by a node that is 1 ms away, and its replica is `replica_us` away.
+    fn with_distances(slots: &[SlotReplicas], replica_us: u64) -> Topology {
+        let topology = topology(slots);
+        for (pool, micros) in [(1, 1000), (2, replica_us)] {
+            for connection in topology.pools[pool].connections() {
+                connection.simulate_distance(Duration::from_micros(micros));
+            }
+        }
+        topology
+    }
+
+    const BOTH_OWN_SLOTS: [SlotReplicas; 2] = [[Some(0), Some(1), None], [Some(1), Some(0), None]];
+
+    fn enqueue_check(topology: &Topology, preference: Preference) -> PendingResponse {
+        let params = SendParams {
+            preference,
+            ..params_for(0)
+        };
+        topology.enqueue(Payload::Check(&[]), &params, 0).unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_check_goes_through_a_replica_only_if_that_is_clearly_nearer_and_owns_slots() {
+        for (slots, replica_us, preference, expected) in [
+            (&BOTH_OWN_SLOTS[..], 200, Nearest, REPLICA),
+            (&BOTH_OWN_SLOTS[..], 900, Nearest, OWNER),
+            (&BOTH_OWN_SLOTS[..], 200, Owner, OWNER),
+            (&BOTH_OWN_SLOTS[..1], 200, Nearest, OWNER),
+        ] {
+            let topology = with_distances(slots, replica_us);
+            assert_eq!(enqueue_check(&topology, preference).node(), expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_check_goes_to_the_owner_if_the_nearer_replica_is_full_or_down() {
+        let topology = with_distances(&BOTH_OWN_SLOTS, 200);
+        let queued = [(); 3].map(|()| enqueue_check(&topology, Nearest));
+        let nodes = queued.each_ref().map(PendingResponse::node);
+        assert_eq!(nodes, [REPLICA, REPLICA, OWNER]);
+        drop(queued);
+
+        for connection in topology.pools[2].connections() {
+            connection.simulate_disconnected();
+        }
+        assert_eq!(enqueue_check(&topology, Nearest).node(), OWNER);
+    }
+
+    #[tokio::test]
+    async fn a_full_replica_is_not_taken_for_a_saturated_owner() {
+        let topology = with_distances(&BOTH_OWN_SLOTS, 200);
+        // The owner's connections are up, but are being drained.
+        topology.pools[1].retire();
+        let queued = [(); 3].map(|()| enqueue_check(&topology, Nearest));
+        let nodes = queued.each_ref().map(PendingResponse::node);
+        assert_eq!(nodes, [REPLICA, REPLICA, ENDPOINT]);
+    }
+
     #[tokio::test]
     async fn uniform_and_mixed_slot_maps_both_resolve_every_slot() {
         let mut slots = vec![[Some(0), None, None]; 4096];
         let pools = |slots: &[_]| {
             let topology = topology(slots);
-            [0, 1, 4095].map(|slot| topology.likely_pool(Slot::new(slot)))
+            [0, 1, 4095].map(|slot| topology.likely_pool(&params_for(slot)))
         };
         assert_eq!(pools(&slots), [1, 1, 1]);
         slots[4095] = [Some(1), None, None];

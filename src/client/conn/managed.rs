@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crossbeam::atomic::AtomicCell;
 use parking_lot::Mutex;
 use ratelimit_core::api::{ConnectError, Stopwatch};
 use ratelimit_core::protocol::error::WireError;
@@ -15,6 +16,7 @@ use tokio::time::{sleep, timeout};
 
 use super::connection_log::ConnectionLog;
 use super::dial::{EstablishedSession, NodeConnection};
+use super::distance::{Distance, DistanceSamples};
 use super::multiplexer::{
     EnqueueError, Health, Multiplexer, Payload, PendingResponse, StaleFilter,
 };
@@ -65,6 +67,12 @@ pub(crate) trait Connector: Send + Sync + 'static {
     fn fan_out(&self) -> FanOut {
         FanOut::ManyNodes
     }
+
+    /// Whether the node's [`Distance`] is measured, which takes some pings even while no request
+    /// is outstanding.
+    fn needs_distance(&self) -> bool {
+        false
+    }
 }
 
 /// The reason why a session ended.
@@ -85,6 +93,8 @@ enum SessionEnd {
 pub(crate) struct ManagedConnection {
     multiplexer: Arc<Multiplexer>,
     current: Mutex<Option<NodeConnection>>,
+    /// `None` until the current QUIC connection has been measured.
+    distance: AtomicCell<Option<Distance>>,
     /// Cuts the reconnect backoff short.
     reconnect_hint: Notify,
     retired: Latch,
@@ -97,6 +107,7 @@ impl ManagedConnection {
         Arc::new(Self {
             multiplexer: Arc::new(Multiplexer::new(max_pending, clock)),
             current: Mutex::new(None),
+            distance: AtomicCell::new(None),
             reconnect_hint: Notify::new(),
             retired: Latch::default(),
             stopped: Latch::default(),
@@ -105,6 +116,11 @@ impl ManagedConnection {
 
     pub(crate) fn health(&self) -> Health {
         self.multiplexer.health()
+    }
+
+    /// Returns the node's distance, if the connection is up and has been measured.
+    pub(crate) fn distance(&self) -> Option<Distance> {
+        self.distance.load().filter(|_| self.health() == Health::Up)
     }
 
     /// See [`Multiplexer::is_breaker_open`].
@@ -281,6 +297,7 @@ impl ManagedConnection {
         };
 
         *self.current.lock() = None;
+        self.distance.store(None);
         connection.close();
         // The old tasks must not touch the multiplexer once it has a new stream.
         tasks.shutdown().await;
@@ -299,6 +316,12 @@ impl ManagedConnection {
     #[cfg(test)]
     pub(crate) fn simulate_connected(&self, node: NodeId) {
         self.multiplexer.set_connected(node, 1);
+    }
+
+    #[cfg(test)]
+    pub(crate) fn simulate_distance(&self, round_trip: Duration) {
+        let distance = Distance::new(round_trip, round_trip);
+        self.distance.store(Some(distance));
     }
 
     /// Undoes [`ManagedConnection::simulate_connected`].
@@ -326,13 +349,20 @@ impl ManagedConnection {
     /// early only if the cluster has given up on the node too.
     async fn wait_until_dead(&self, connector: &impl Connector, connection: &NodeConnection) {
         let mut pinger = Pinger::new(&connection.quic);
+        let mut samples = DistanceSamples::new();
         let multiplier = || connector.local_health_multiplier();
         loop {
             let since = self.multiplexer.now();
             sleep(PING_INTERVAL).await;
-            if !self.multiplexer.awaits_response()
-                || pinger.ping(multiplier()).await.is_responsive()
-            {
+            let sent_at = self.multiplexer.now();
+            let needs_sample = samples.is_due(sent_at) && connector.needs_distance();
+            if !needs_sample && !self.multiplexer.awaits_response() {
+                continue;
+            }
+            if pinger.ping(multiplier()).await.is_responsive() {
+                if connector.needs_distance() {
+                    self.record_echo(&mut samples, sent_at, connection);
+                }
                 continue;
             }
 
@@ -362,6 +392,19 @@ impl ManagedConnection {
             }
             self.multiplexer.set_unresponsive(false);
         }
+    }
+
+    fn record_echo(
+        &self,
+        samples: &mut DistanceSamples,
+        sent_at: Duration,
+        connection: &NodeConnection,
+    ) {
+        let now = self.multiplexer.now();
+        let recent = samples.record(now, now.saturating_sub(sent_at));
+        let shortest = connection.quic.stats().path.min_rtt;
+        let distance = recent.map(|recent| Distance::new(shortest, recent));
+        self.distance.store(distance);
     }
 
     /// Resolves when the node is unresponsive or disconnected.

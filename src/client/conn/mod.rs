@@ -10,10 +10,12 @@
 //! other calls: the node bounds its waiters. If its caller goes away, the node is told to drop it.
 //!
 //! A [`ManagedConnection`] runs these tasks, detects a dead node and reconnects with a [`Dialer`].
+//! Its pings also measure the node's [`distance`].
 
 mod calls;
 mod connection_log;
 mod dial;
+mod distance;
 mod in_flight;
 mod managed;
 mod multiplexer;
@@ -24,6 +26,7 @@ mod stream;
 pub(crate) use calls::{AttemptResult, CallFailure, Reply, check_results};
 pub(crate) use dial::{Dialer, EstablishedSession, NodeConnection};
 pub use dial::{Endpoint, Handshake};
+pub(crate) use distance::Distance;
 pub(crate) use managed::{Connector, MAX_RECONNECT_DELAY, ManagedConnection};
 pub(crate) use multiplexer::{EnqueueError, Health, Payload, PendingResponse, StaleFilter};
 pub use request::{EncodedChecks, EncodedRequest};

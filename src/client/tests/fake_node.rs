@@ -25,8 +25,10 @@ use tokio::task::JoinSet;
 
 use crate::conn::{Dialer, Health};
 use crate::pool::PoolContext;
+use crate::retry::{RequestClass, RetryState};
 use crate::tasks::ClientTasks;
-use crate::{Client, ClientBuilder};
+use crate::topology::SendParams;
+use crate::{Client, ClientBuilder, Routing};
 
 /// An outage that ends a call at once, because its retry time is after every deadline.
 pub(super) const LONG_OVERLOAD: WireError = WireError::Overloaded { retry_ms: u32::MAX };
@@ -302,6 +304,13 @@ pub(super) fn slot_of(key: &str) -> Slot {
     KeyHasher::new(&[0; 16]).key(key).state_id(0).slot()
 }
 
+/// Returns the parameters of the first attempt of a request for `slot`.
+pub(crate) fn params_for(slot: u16) -> SendParams {
+    let now = std::time::Duration::ZERO;
+    let timeout = std::time::Duration::from_secs(60);
+    *RetryState::new(RequestClass::Repeatable, Slot::new(slot), now, timeout).params()
+}
+
 /// Returns the first key from `key-{n}` on whose slot is in `slots`.
 pub(super) fn key_in(n: u32, slots: std::ops::Range<u16>) -> String {
     let mut keys = (n..).map(|n| format!("key-{n}"));
@@ -435,6 +444,7 @@ pub(crate) fn pool_context(connections: usize, max_pending: usize) -> Arc<PoolCo
     Arc::new(PoolContext {
         connections,
         max_pending,
+        routing: Routing::default(),
         dialer: unconnected_dialer(),
         tasks: ClientTasks::on_current_runtime(),
         clock: Stopwatch::start(),

@@ -131,8 +131,10 @@ impl LoadArgs {
 
 #[derive(Debug, Clone, Copy, Default, clap::ValueEnum)]
 pub(super) enum RouteArg {
-    /// The owner of the key
+    /// The owner of the key, or a replica that is clearly nearer, as the Rust client does
     #[default]
+    Nearest,
+    /// Always the owner of the key
     Owners,
     /// One of the endpoints, regardless of the key's owner
     Endpoints,
@@ -143,6 +145,7 @@ pub(super) enum RouteArg {
 impl From<RouteArg> for Routing {
     fn from(route: RouteArg) -> Self {
         match route {
+            RouteArg::Nearest => Self::Nearest,
             RouteArg::Owners => Self::Owners,
             RouteArg::Endpoints => Self::Endpoints,
             RouteArg::Others => Self::NonOwners,
