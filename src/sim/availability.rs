@@ -15,7 +15,8 @@ use super::machine::Crash;
 use super::network::{LinkQuality, MachineId, MachineLoss};
 use super::recorder::{has_violation, measurement, violation};
 use super::time::{Millis, SECOND, now, sleep};
-use super::world::{CALL_TIMEOUT, CLIENT_MACHINE, World};
+use super::world::{CALL_TIMEOUT, CLIENT_MACHINE, World, disconnect};
+use super::zones::{self, ENTRY, RELAY, ZONES};
 
 pub(crate) const POLICIES: &str = "[policy.probe]\nlimit = \"1000000/min\"\n";
 
@@ -45,25 +46,86 @@ pub(crate) enum NodeFailure {
     SendOnly,
 }
 
+impl NodeFailure {
+    pub(crate) const ALL: [Self; 3] = [Self::Killed, Self::Paused, Self::SendOnly];
+
+    fn inject(self, world: &mut World, victim: MachineId) {
+        match self {
+            Self::Killed => world.crash(victim, Crash::Kill),
+            Self::Paused => world.pause(victim),
+            Self::SendOnly => {
+                for from in world.machines().into_iter().chain([CLIENT_MACHINE]) {
+                    world.network().cut(from, victim);
+                }
+            }
+        }
+    }
+}
+
 /// One of three nodes fails. Its keys pause briefly, no other key does, and no check fails.
 pub(crate) fn node_failure(failure: NodeFailure) {
     let mut world = start(3, LinkQuality::default());
     let probes = Probes::start(&mut world, 20, &[VICTIM]);
     let victim = world.node_id(VICTIM);
-    match failure {
-        NodeFailure::Killed => world.crash(VICTIM, Crash::Kill),
-        NodeFailure::Paused => world.pause(VICTIM),
-        NodeFailure::SendOnly => {
-            for from in world.machines().into_iter().chain([CLIENT_MACHINE]) {
-                world.network().cut(from, VICTIM);
-            }
-        }
-    }
+    failure.inject(&mut world, VICTIM);
 
     // Long enough for connections to time out and for gossip to react.
     world.run_for(12 * SECOND);
     probes.expect_failover("the failed node's keys", |slot| Some(slot.owner) == victim);
     probes.expect_undisturbed("other keys", |slot| Some(slot.owner) != victim);
+}
+
+/// One of six nodes in three zones fails, while the callers in its zone send checks through it. No
+/// check fails, and once its slots have failed over, none waits for it.
+pub(crate) fn relay_failure(failure: NodeFailure) {
+    let (mut world, probes) = start_relaying(CALL_TIMEOUT);
+
+    let relay = world.node_id(RELAY).expect("the node has started");
+    let is_relayed = |slot: &SlotConfig| slot.replicas.contains(relay) && slot.owner != relay;
+    failure.inject(&mut world, RELAY);
+    world.run_for(2 * SECOND);
+    probes.summarize("relayed keys", is_relayed);
+    probes.expect_failover("the failed node's keys", |slot| slot.owner == relay);
+    probes.expect_undisturbed("other keys", |slot| !slot.replicas.contains(relay));
+
+    probes.reset();
+    world.run_for(4 * SECOND);
+    probes.expect_undisturbed("all keys after the failover", |_| true);
+}
+
+/// A link of that relay breaks, which causes no failover: the one to the other node of its zone, or
+/// one to an owner. No check with the default timeout fails, and later ones do not wait.
+pub(crate) fn broken_relay_link(is_within_zone: bool) {
+    let (mut world, probes) = start_relaying(DEFAULT_TIMEOUT);
+    let owner = world.neighbours(RELAY).pop_first();
+    let other_end = owner.filter(|_| !is_within_zone).unwrap_or(ENTRY);
+    disconnect(&world, RELAY, &[other_end]);
+
+    world.run_for(SECOND);
+    let later_probes = Probes::start(&mut world, 20, &[RELAY]);
+    world.run_for(4 * SECOND);
+    // The relay's own keys are not relayed. They have a script of their own, `broken-link`.
+    let relay = world.node_id(RELAY);
+    let has_other_owner = |slot: &SlotConfig| Some(slot.owner) != relay;
+    probes.summarize("the other nodes' keys", has_other_owner);
+    later_probes.expect_undisturbed("the same for later callers", has_other_owner);
+}
+
+/// Starts six nodes in three zones, and callers whose checks go through [`RELAY`].
+fn start_relaying(timeout: Duration) -> (World, Probes) {
+    let mut world = World::start(2 * ZONES, POLICIES, |options| {
+        options.cluster.replicas = 3;
+        zones::assign_zone(options);
+    });
+    zones::delay_between_zones(&world, 2, ENTRY);
+    world.run_for(rand::random_range(0..SECOND));
+    let probes = Probes::with_timeout(&mut world, 20, &[RELAY], timeout);
+
+    let relay = world.node(RELAY).expect("the node is running");
+    if relay.cluster.forwarder.counts().forwarded == 0 {
+        violation("round trips between zones", "no check was relayed");
+    }
+    (world, probes)
 }
 
 /// One of nine nodes is killed. Callers at a node that shares no slot with it see the same failover
@@ -387,8 +449,8 @@ pub(crate) struct Probes {
 impl Probes {
     const CLIENTS: [&str; 2] = ["routed", "forwarded"];
 
-    /// Starts one client that routes to owners, and one that sends everything to a node which is
-    /// not among `victims`. Returns once they are warmed up.
+    /// Starts one client with the default routing, and one that sends everything to a node which
+    /// is not among `victims`. Returns once they are warmed up.
     pub(crate) fn start(world: &mut World, interval: Millis, victims: &[MachineId]) -> Self {
         Self::with_timeout(world, interval, victims, CALL_TIMEOUT)
     }

@@ -144,7 +144,7 @@ pub(crate) fn policy_file(policies: &[LimitSpec]) -> String {
 /// Starts a client that runs until the returned flag is cleared.
 pub(crate) fn start(world: &World) -> Rc<Cell<bool>> {
     let is_running = Rc::new(Cell::new(true));
-    let routing = choose(&[Routing::Owners, Routing::NonOwners]);
+    let routing = choose(&[Routing::Nearest, Routing::NonOwners]);
     let builder = world.client().routing(routing);
     let environment = Rc::clone(world.environment());
     let keeps_running = Rc::clone(&is_running);

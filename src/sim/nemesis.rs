@@ -20,7 +20,7 @@ use super::policy_workload::PolicyWriters;
 use super::recorder::{self, Coverage};
 use super::time::{Millis, SECOND, now, sleep};
 use super::world::{CLIENT_MACHINE, RunningNode, World};
-use super::{burst, lease_workload, limit_workload, upgrade, workload};
+use super::{burst, lease_workload, limit_workload, upgrade, workload, zones};
 
 /// How long faults are injected.
 const FAULT_PERIOD: Millis = 15 * SECOND;
@@ -32,7 +32,7 @@ const MAX_NODES: usize = 7;
 
 /// What a set of runs must have exercised, besides every [`Fault`]. A fault that never happened
 /// proves nothing.
-const REQUIRED_COVERAGE: [&str; 47] = [
+const REQUIRED_COVERAGE: [&str; 49] = [
     "packet: lost",
     "packet: duplicated",
     "node: stepped down",
@@ -40,6 +40,8 @@ const REQUIRED_COVERAGE: [&str; 47] = [
     "check: allowed by forwarded",
     "point provisional decision",
     "provisional decision: released",
+    "point relay",
+    "point zone relay",
     "check: denied by cached",
     "check: Timeout",
     "refund: done",
@@ -179,7 +181,13 @@ pub(crate) fn missing_coverage(coverage: &Coverage) -> Vec<String> {
 }
 
 /// Runs a cluster under `faults`. If there are none, the seed selects some.
-pub(crate) fn run(nodes: u8, replicas: u8, faults: &[Fault], workloads: Workloads) {
+pub(crate) fn run(
+    nodes: u8,
+    replicas: u8,
+    has_zones: bool,
+    faults: &[Fault],
+    workloads: Workloads,
+) {
     let quarantines = random_bool(0.3);
     let is_short_of_memory = random_bool(0.3);
     let checkpoint_interval = Duration::from_secs(random_range(1..=8));
@@ -213,6 +221,9 @@ pub(crate) fn run(nodes: u8, replicas: u8, faults: &[Fault], workloads: Workload
     let policies = policy_file(workloads);
     let mut world = World::start_at(version, nodes, &policies, move |options| {
         options.cluster.replicas = replicas;
+        if has_zones {
+            zones::assign_zone(options);
+        }
         options.cluster.repair_after = Duration::from_secs(10);
         options.drain_timeout = Duration::from_secs(5);
         options.max_keys = max_keys;
@@ -238,10 +249,14 @@ pub(crate) fn run(nodes: u8, replicas: u8, faults: &[Fault], workloads: Workload
         ..LinkQuality::default()
     };
     world.network().set_quality(quality);
+    if has_zones {
+        zones::delay_between_zones(&world, choose(&[1, 5, 20]), choose(&world.machines()));
+    }
 
     tracing::info!(
         nodes,
         replicas,
+        has_zones,
         quarantines,
         max_keys,
         ?quality,

@@ -66,8 +66,14 @@ enum Scenario {
     LossyCluster,
     /// Most keys must be read from disks that take up to 40 ms
     SlowDisks,
-    /// A grant through any of three nodes takes one round trip between zones
+    /// A grant takes one round trip between zones, through any node and from the Rust client
     Zones,
+    /// The replica that relays a zone's checks is killed, paused or cannot receive, by seed
+    RelayFailure,
+    /// That relay loses its link to an owner or, with odd seeds, to the other node of its zone
+    BrokenRelayLink,
+    /// Checks go around a relay for as long as it is behind
+    RelayFallsBehind,
     /// The messages and packets of 30 nodes, against those of 12
     FlatCost,
     /// Sixty nodes with a lost zone, joins and random faults
@@ -101,7 +107,7 @@ pub struct Plan {
     #[arg(long, value_enum, default_value = "random")]
     scenario: Scenario,
     /// Initial number of nodes [default: 3 to 7, by seed]
-    #[arg(long, value_parser = clap::value_parser!(u8).range(3..=7))]
+    #[arg(long, value_parser = clap::value_parser!(u8).range(3..=12))]
     nodes: Option<u8>,
     /// Initial replicas per slot, 1 or 3 [default: by seed]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=3))]
@@ -109,6 +115,9 @@ pub struct Plan {
     /// Number of slots, a power of two [default: 16 with random faults, otherwise 4096]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=i64::from(SLOT_COUNT)))]
     slots: Option<u16>,
+    /// Spread the nodes over three zones, so that they relay checks [default: by seed]
+    #[arg(long)]
+    zones: Option<bool>,
     /// Inject only these faults [default: some of them, by seed]
     #[arg(long, value_enum, value_delimiter = ',')]
     faults: Vec<Fault>,
@@ -166,6 +175,7 @@ impl Plan {
                 nemesis::run(
                     nodes,
                     self.replicas.unwrap_or(default_replicas),
+                    self.zones.unwrap_or(seed / 5 % 2 == 1),
                     &self.faults,
                     Workloads {
                         limit_types: self.limit_types.unwrap_or(seed % 2 == 1),
@@ -203,7 +213,12 @@ impl Plan {
             }),
             Scenario::LossyCluster => availability::lossy_cluster(),
             Scenario::SlowDisks => availability::slow_disks(),
-            Scenario::Zones => zones::one_round_trip(),
+            Scenario::Zones => zones::one_round_trip(self.nodes.unwrap_or(3)),
+            Scenario::RelayFailure => {
+                availability::relay_failure(NodeFailure::ALL[(seed % 3) as usize]);
+            }
+            Scenario::BrokenRelayLink => availability::broken_relay_link(seed % 2 == 1),
+            Scenario::RelayFallsBehind => zones::relay_falls_behind(),
             Scenario::FlatCost => scaling::flat_cost(),
             Scenario::SixtyNodes => scaling::sixty_nodes(),
             Scenario::LargeCluster => large_cluster::run(),

@@ -10,13 +10,12 @@ use ratelimit_core::types::Slot;
 
 use super::machine::Crash;
 use super::nemesis::{self, Fault};
-use super::network::{MachineId, machine_at};
+use super::network::MachineId;
 use super::recorder::{measurement, violation};
 use super::time::{Millis, SECOND, now, sleep};
 use super::workload;
 use super::world::World;
-
-const ZONES: u8 = 3;
+use super::zones::{self, ZONES, zone_of};
 
 const POLICIES: &str = "[policy.load]\nlimit = \"1000000/min\"\n";
 
@@ -120,12 +119,8 @@ fn lose_zone(world: &mut World) {
 fn start(nodes: u8, policies: &str) -> World {
     World::start(nodes, policies, |options| {
         options.cluster.replicas = 3;
-        options.cluster.zone = format!("zone-{}", zone_of(machine_at(options.listen)));
+        zones::assign_zone(options);
     })
-}
-
-const fn zone_of(id: MachineId) -> u8 {
-    id % ZONES
 }
 
 fn measure(world: &mut World) -> Cost {

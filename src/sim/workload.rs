@@ -102,11 +102,11 @@ pub(crate) fn policy_file() -> String {
     text
 }
 
-/// Starts a client that routes to owners and one whose requests are forwarded. They run until the
-/// returned flag is cleared.
+/// Starts a client with the default routing and one whose requests are all forwarded. They run
+/// until the returned flag is cleared.
 pub(crate) fn start(world: &World) -> Rc<Cell<bool>> {
     let is_running = Rc::new(Cell::new(true));
-    for routing in [Routing::Owners, Routing::NonOwners] {
+    for routing in [Routing::Nearest, Routing::NonOwners] {
         let builder = world.client().routing(routing);
         let environment = Rc::clone(world.environment());
         let is_running = Rc::clone(&is_running);

@@ -146,7 +146,23 @@ mod scaling {
 
 mod zones {
     runs! {
-        one_round_trip: "--scenario zones --slots 64",
+        three_nodes: "--scenario zones --slots 64",
+        six_nodes: "--scenario zones --slots 64 --nodes 6",
+        twelve_nodes: "--scenario zones --slots 128 --nodes 12",
+        relay_falls_behind: "--scenario relay-falls-behind --slots 64",
+    }
+
+    seeds! {
+        "--scenario relay-failure --slots 64";
+        relay_is_killed: 0,
+        relay_is_paused: 1,
+        relay_cannot_receive: 2,
+    }
+
+    seeds! {
+        "--scenario broken-relay-link --slots 64";
+        relay_loses_an_owner: 0,
+        relay_loses_its_zone: 1,
     }
 }
 
