@@ -190,7 +190,7 @@ class Cluster(Server):
     def __init__(self, binaries, nodes=1, replicas=1, limit="100/min", options=(), settings=""):
         self.binaries = Path(binaries)
         self.replicas = replicas
-        self.limit = limit
+        self.policy = f'limit = "{limit}"'
         self.options = options
         self.settings = settings
         hosts = [self.hosts[index % len(self.hosts)] for index in range(nodes)]
@@ -202,7 +202,7 @@ class Cluster(Server):
     def start(self):
         is_new = not (self.directory / "certs").exists()
         if is_new:
-            (self.directory / "limits.toml").write_text(f'[policy.load]\nlimit = "{self.limit}"\n')
+            (self.directory / "limits.toml").write_text(f"[policy.load]\n{self.policy}\n")
             (self.directory / "node.toml").write_text(self.settings)
             self.run_ctl("certs", "init", "--dir", "certs")
             host_options = [f"--host={host}" for host in self.hosts]

@@ -43,6 +43,22 @@ COMMIT_LOADS = [
 ]
 # A key count gets one long run instead of several short ones, so that it includes checkpoints.
 KEY_RUN_FACTOR = 5
+# The fields of each policy whose memory is measured. No key expires during a run.
+MEMORY_POLICIES = {
+    "a sliding window": 'limit = "1000/day"',
+    "two sliding windows": 'limits = ["100/h", "1000/day"]',
+    "a token bucket": 'limit = "1/day burst 100"',
+    "a calendar quota": 'limit = "1000/calendar-month"',
+    "a window and a quota": 'limits = ["100/h", "1000/calendar-month"]',
+    "a window and a quota, with `store_keys`": (
+        'limits = ["100/h", "1000/calendar-month"]\nstore_keys = true'
+    ),
+}
+# The difference between these leaves out what a node needs anyway. The table doubles as it grows,
+# so it is equally full at both.
+MEMORY_KEYS = (1_000_000, 4_000_000)
+# An idle node uses so little CPU time that a short run would amount to a few clock ticks.
+IDLE_RUN_FACTOR = 5
 # How many threads can encode one commit: RANGE_COUNT in src/engine/table/commit.rs.
 MAX_ENCODERS = 8
 
@@ -53,11 +69,16 @@ class Node(Cluster):
     def __init__(self, binaries, keys):
         self.keys = keys
         options = ("--workers", 1)
-        settings = f'[table]\nmax_keys = {max(2 * keys, KEYS)}\nmax_memory = "4GiB"\n'
+        settings = f'[table]\nmax_keys = {max(8 * keys, KEYS)}\nmax_memory = "4GiB"\n'
         super().__init__(binaries, limit=LIMIT, options=options, settings=settings)
 
     def start(self):
         super().start()
+        self.fill(self.keys)
+
+    def fill(self, keys):
+        """Checks each of the first `keys` keys once."""
+        self.keys = keys
         # `debug load` draws keys at random, and would take much longer to reach them all.
         address = self.resp_addresses[0]
         with ThreadPoolExecutor() as pool, connect_tcp(address, timeout=60) as connection:
@@ -121,14 +142,18 @@ def measure_grants(generate, *arguments):
 
 def measure_idle(cluster, seconds):
     """Returns what one node sends and spends in a second without checks."""
-    packets_before = loopback_traffic().packets
+    before = loopback_traffic()
     cpu_before = harness.cpu_seconds(cluster.pids)
     time.sleep(seconds)
-    packets = loopback_traffic().packets - packets_before
+    after = loopback_traffic()
     cpu_seconds = harness.cpu_seconds(cluster.pids) - cpu_before
 
     node_seconds = len(cluster.pids) * seconds
-    return {"idle_packets": packets / node_seconds, "idle_cpu_ms": 1000 * cpu_seconds / node_seconds}
+    return {
+        "idle_packets": (after.packets - before.packets) / node_seconds,
+        "idle_bytes": (after.bytes - before.bytes) / node_seconds,
+        "idle_cpu_ms": 1000 * cpu_seconds / node_seconds,
+    }
 
 
 def measure_cluster_size(binaries, nodes, args):
@@ -142,7 +167,7 @@ def measure_cluster_size(binaries, nodes, args):
         load(cluster, SETTLE_SECONDS, *options)
         for _ in range(args.rounds):
             report = load(cluster, LIGHT_RUN_FACTOR * args.seconds, *options)
-            runs.append(report | measure_idle(cluster, args.seconds))
+            runs.append(report | measure_idle(cluster, IDLE_RUN_FACTOR * args.seconds))
     return {"nodes": nodes, "runs": runs}
 
 
@@ -222,6 +247,25 @@ def measure_keys(binaries, args):
     return [measure_key_count(binaries, keys, args) for keys in args.keys]
 
 
+def measure_policy_memory(binaries, name):
+    print(f"memory: {name}", file=sys.stderr)
+    few, many = MEMORY_KEYS
+    node = Node(binaries, few)
+    node.policy = MEMORY_POLICIES[name]
+    with node:
+        rss_before = harness.rss_bytes(node.pids)
+        node.fill(many)
+        return {
+            "policy": name,
+            "table_bytes": node.resident_metrics()["table_bytes"] / many,
+            "process_bytes": (harness.rss_bytes(node.pids) - rss_before) / (many - few),
+        }
+
+
+def measure_memory(binaries, _args):
+    return [measure_policy_memory(binaries, name) for name in MEMORY_POLICIES]
+
+
 def measure_commits(binaries, args):
     print("commits", file=sys.stderr)
     rows = [{"load": " ".join(map(str, options)), "runs": []} for options in COMMIT_LOADS]
@@ -284,11 +328,12 @@ def table(header, rows):
 def render_nodes(results):
     nodes = table(
         ["nodes", "checks/s per node", "server CPU, ns", "packets", "network bytes"]
-        + ["idle packets/s per node", "idle CPU per node, ms/s"],
+        + ["idle packets/s per node", "idle bytes/s per node", "idle CPU per node, ms/s"],
         (
             [row["nodes"], median(row, "checks_per_second") / row["nodes"]]
             + [format_summary(values(row, "server_cpu_ns")), f"{median(row, 'packets'):.2f}"]
-            + [median(row, field) for field in ("network_bytes", "idle_packets", "idle_cpu_ms")]
+            + [median(row, "network_bytes")]
+            + [median(row, field) for field in ("idle_packets", "idle_bytes", "idle_cpu_ms")]
             for row in results["nodes"]
             if "runs" in row
         ),
@@ -366,6 +411,21 @@ keys, so that it includes checkpoints. All keys are in memory before and after i
 """
 
 
+def render_memory(results):
+    few, many = MEMORY_KEYS
+    policies = table(
+        ["policy", "table, bytes per key", "process, bytes per further key"],
+        ([row["policy"], row["table_bytes"], row["process_bytes"]] for row in results["memory"]),
+    )
+    return f"""## Memory
+
+One node grows from {few:,} keys to {many:,}. Each has about 11 bytes, and was granted once or twice.
+The table's figure is what counts towards `max_memory`.
+
+{policies}
+"""
+
+
 def render_commits(results):
     ceiling = derive_ceiling(results["commits"])
     commits = table(
@@ -410,6 +470,7 @@ SECTIONS = {
     "replicas": (measure_replicas, render_replicas),
     "http": (measure_http, render_http),
     "keys": (measure_keys, render_keys),
+    "memory": (measure_memory, render_memory),
     "commits": (measure_commits, render_commits),
 }
 

@@ -1,6 +1,6 @@
 """Measures the latency of a replicated check across three zones, beside Redis with `WAIT 1`.
 
-Writes zones.md, and the raw data to target/bench/zones.json. Takes about three minutes, and needs
+Writes zones.md, and the raw data to target/bench/zones.json. Takes about four minutes, and needs
 root for its network namespaces. See src/docs/reference/benchmarks.md for the method.
 """
 
@@ -27,10 +27,8 @@ LOADS = {
     "Idle: one check at a time": Load(connections=1, in_flight=1),
     "Busy: open loop, 250 checks/s from one client": Load(connections=1, in_flight=64, rate=250),
 }
-# An SDK looks for its nearest node only after its first second.
-SDK_WARM_UP_SECONDS = 1.5
-# Long enough to connect to every node.
-RUST_WARM_UP_SECONDS = 0.5
+# A client needs about a second to find its nearest nodes.
+WARM_UP_SECONDS = 1.5
 # `WAIT` blocks its connection, so concurrent checks need a pool. With this many connections, a
 # check does not wait for another.
 REDIS_POOL_SIZE = 32
@@ -42,16 +40,17 @@ def require_all_granted(report):
 
 
 class Nodes(ReplicatedRedisPort):
-    """One of our nodes in each zone. The `measure_` methods return a mean latency in ms."""
+    """Our nodes, spread over the zones. The `measure_` methods return a mean latency in ms."""
 
     hosts = ZONES
 
-    def __init__(self, programs, network):
+    def __init__(self, programs, network, nodes):
+        self.nodes = nodes
         super().__init__(programs, Load.limit)
         self.network = network
 
     def spawn_node(self, index, *options):
-        zone = ZONES[index]
+        zone = ZONES[index % len(ZONES)]
         with self.network.enter(zone):
             # Without `--insecure`, the Redis port would need a token beyond loopback.
             super().spawn_node(index, *options, "--zone", zone, "--insecure")
@@ -64,25 +63,26 @@ class Nodes(ReplicatedRedisPort):
     def measure_sdk(self, generator, client, _zone, load, seconds):
         urls = [f"http://{address}" for address in self.http_addresses]
         program = self.programs[generator]
-        _, report = sdks.run_generator(program, client, urls, load, SDK_WARM_UP_SECONDS, seconds)
+        _, report = sdks.run_generator(program, client, urls, load, WARM_UP_SECONDS, seconds)
         require_all_granted(report)
         return 1000 * report["total_latency_seconds"] / report["checks"]
 
     def measure_rust_client(self, route, zone, load, seconds):
-        endpoints = self.addresses if route == "owners" else [self.addresses[ZONES.index(zone)]]
+        endpoints = [self.addresses[ZONES.index(zone)]] if route == "endpoints" else self.addresses
         # The report has no mean and includes the warm-up, so use the history.
         history = self.directory / "history.jsonl"
         report = self.run_ctl(
             *("debug", "load", "--policy", "load", "--certs", "certs", "-o", "json"),
-            *("--endpoints", ",".join(endpoints), "--route", route, "--history", history),
+            *("--endpoints", ",".join(endpoints), "--history", history),
+            *(("--route", route) if route else ()),
             *("--connections", 1, "--concurrency", load.in_flight, "--keys", load.keys),
-            *("--duration", f"{round((RUST_WARM_UP_SECONDS + seconds) * 1000)}ms"),
+            *("--duration", f"{round((WARM_UP_SECONDS + seconds) * 1000)}ms"),
             *(("--rate", load.rate) if load.rate else ()),
         )
         require_all_granted(json.loads(report))
 
         checks = [json.loads(line) for line in history.read_text().splitlines()]
-        warm_from_ns = min(check["sent_ns"] for check in checks) + RUST_WARM_UP_SECONDS * 1e9
+        warm_from_ns = min(check["sent_ns"] for check in checks) + WARM_UP_SECONDS * 1e9
         measured = [check for check in checks if check["sent_ns"] >= warm_from_ns]
         if not measured:
             raise BenchError("no check was decided after the warm-up")
@@ -122,9 +122,10 @@ def list_clients(nodes, redis):
         "Python SDK, asyncio": partial(nodes.measure_sdk, "python", "async-sdk"),
         "TypeScript SDK": partial(nodes.measure_sdk, "typescript", "sdk"),
         "Go SDK": partial(nodes.measure_sdk, "go", "sdk"),
-        "Rust client, to each key's owner": partial(nodes.measure_rust_client, "owners"),
-        "Rust client, through its zone's node": partial(nodes.measure_rust_client, "endpoints"),
-        "Redis port of its zone's node, one connection": nodes.measure_redis_port,
+        "Rust client, with its defaults": partial(nodes.measure_rust_client, None),
+        "Rust client, always to the owner": partial(nodes.measure_rust_client, "owners"),
+        "Rust client, through one node of its zone": partial(nodes.measure_rust_client, "endpoints"),
+        "Redis port of a node in its zone, one connection": nodes.measure_redis_port,
         Redis.name: redis.measure_pool,
     }
 
@@ -138,7 +139,7 @@ def run_round(network, clients, seconds, results):
                 with network.enter(zone):
                     by_zone.append(measure(zone, load, seconds))
             results["latency_ms"][title].setdefault(name, []).append(by_zone)
-            print(f"{title:46} {name:46} {mean(by_zone):5.1f} ms", file=sys.stderr)
+            print(f"{title:46} {name:48} {mean(by_zone):5.1f} ms", file=sys.stderr)
 
 
 def render_load(title, rounds_by_client, link_ms):
@@ -159,7 +160,7 @@ def render_load(title, rounds_by_client, link_ms):
 
 def render(results):
     link_ms = mean(results["link_ms"])
-    heading = f"""# Three replicas in three zones
+    heading = f"""# {results["nodes"]} nodes with three replicas in three zones
 
 Written by `tools/bench zones` on {results["date"]}. See the [method](../../src/docs/reference/benchmarks.md).
 
@@ -190,6 +191,7 @@ def parse_arguments():
     add("--binaries", metavar="DIR", help="use ratelimitd and ratelimitctl from DIR; do not build")
     add("--sdks", **path, metavar="DIR", help="use the SDKs in DIR, the src/sdk of another commit")
     add("--redis", **path, metavar="PATH", help="use this Redis server")
+    add("--nodes", type=int, choices=[3, 6, 9, 12], default=6, help="default: 6")
     add("--round-trip", type=positive(float), default=8, metavar="MS", help="default: 8")
     add("--rounds", type=positive(int), default=1, metavar="N", help="default: 1")
     add("--seconds", type=positive(float), metavar="S", help="time in each zone; default: 2")
@@ -223,6 +225,7 @@ def main():
             "machine": harness.describe_machine(),
             "ratelimitd": version(programs["ratelimitd"]),
             "redis": version(programs["redis"]),
+            "nodes": args.nodes,
             "round_trip_ms": args.round_trip,
             "rounds": args.rounds,
             "seconds": args.seconds,
@@ -231,7 +234,7 @@ def main():
             "latency_ms": {title: {} for title in LOADS},
         }
         # All clients share one cluster, because forming one across zones takes several seconds.
-        with network.enter(ZONES[0]), Nodes(programs, network) as nodes:
+        with network.enter(ZONES[0]), Nodes(programs, network, args.nodes) as nodes:
             with Redis(programs, network) as redis:
                 for _ in range(args.rounds):
                     run_round(network, list_clients(nodes, redis), args.seconds, results)
