@@ -226,10 +226,13 @@ fn lost_counts(world: &mut World) {
         while client.set_usage(TWO_QUOTAS.name, KEY, &used).await.is_err() {
             sleep(10).await;
         }
-        for policy in COUNTED {
-            try_for_more(caller, policy).await;
-        }
-        caller.reserve(EXCLUSIVE, KEY, 1, SECOND).await;
+        let check_counted = async {
+            for policy in COUNTED {
+                try_for_more(caller, policy).await;
+            }
+        };
+        // A check may wait out its quarantine, and by then the holder knows that its permit is gone.
+        tokio::join!(check_counted, caller.reserve(EXCLUSIVE, KEY, 1, SECOND));
     });
 }
 
