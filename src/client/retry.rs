@@ -109,7 +109,8 @@ impl RetryState {
 
     /// Lets the first attempt of a check go through a replica that is nearer than the owner.
     ///
-    /// It does nothing under `AtMostOnce`, because a replica resends a check whose response is lost.
+    /// It does nothing under `AtMostOnce`, because a replica resends a check whose response is
+    /// lost.
     pub(crate) const fn prefer_nearest(mut self) -> Self {
         if let RequestClass::Repeatable = self.class {
             self.params.preference = Preference::Nearest;

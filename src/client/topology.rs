@@ -144,8 +144,8 @@ impl Topology {
     /// Returns the pool of the first replica that is clearly nearer than the owner, if the request
     /// may use one. Connects to the replicas, whose distances are unknown until then.
     ///
-    /// A replica that owns no slots is passed over. It is about to stop, loses packets, or is cut off
-    /// from its cluster.
+    /// A replica that owns no slots is passed over. It is about to stop, loses packets, or is cut
+    /// off from its cluster.
     pub(crate) fn nearer_pool(&self, params: &SendParams) -> Option<usize> {
         if params.preference != Preference::Nearest {
             return None;
@@ -184,8 +184,8 @@ impl Topology {
     ///
     /// The order of preference is: a healthy connection to a clearly nearer replica; to the owner;
     /// to another replica, which is the first to learn of a new owner; to any other node; then
-    /// unresponsive connections, those still connecting, and finally those that the stale filter had
-    /// excluded.
+    /// unresponsive connections, those still connecting, and finally those that the stale filter
+    /// had excluded.
     pub(crate) fn enqueue(
         &self,
         payload: Payload<'_>,

@@ -231,7 +231,8 @@ fn lost_counts(world: &mut World) {
                 try_for_more(caller, policy).await;
             }
         };
-        // A check may wait out its quarantine, and by then the holder knows that its permit is gone.
+        // A check may wait out its quarantine, and by then the holder knows that its permit is
+        // gone.
         tokio::join!(check_counted, caller.reserve(EXCLUSIVE, KEY, 1, SECOND));
     });
 }

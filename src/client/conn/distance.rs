@@ -52,9 +52,9 @@ impl Distance {
 
     /// Whether this node now responds clearly faster than `other` has ever done.
     ///
-    /// Comparing with the best time of `other` means that load never makes it look far away. If both
-    /// nodes are 0.1 ms away, and `other` takes 5 ms because it is busy, going through this one
-    /// would only add to the load.
+    /// Comparing with the best time of `other` means that load never makes it look far away. If
+    /// both nodes are 0.1 ms away, and `other` takes 5 ms because it is busy, going through this
+    /// one would only add to the load.
     pub(crate) fn is_clearly_nearer_than(self, other: Self) -> bool {
         let near_limit_us = NEAR_FACTOR * f64::from(self.recent_us.get()) + NEAR_MARGIN_US;
         f64::from(other.shortest_us.get()) > near_limit_us

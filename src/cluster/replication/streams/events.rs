@@ -66,7 +66,8 @@ impl StreamEvents {
         self.heartbeat_ready.notify_one();
     }
 
-    /// Reports that `peer` is still responsive. That is no news, so it does not wake the controller.
+    /// Reports that `peer` is still responsive. That is no news, so it does not wake the
+    /// controller.
     pub(super) fn routine_heartbeat(&self, peer: NodeId) {
         self.heartbeats.lock().insert(peer, true);
     }

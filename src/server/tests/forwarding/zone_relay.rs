@@ -7,7 +7,8 @@ use ratelimit_core::types::SlotSet;
 use super::commands::reserve;
 use super::*;
 
-/// Node 1 has no replica of slots 20 and 21, which node 2 owns. Node 3 has offered to relay slot 20.
+/// Node 1 has no replica of slots 20 and 21, which node 2 owns. Node 3 has offered to relay slot
+/// 20.
 async fn with_relay() -> Cluster {
     let cluster = Cluster::with_owners(3, ProxyOptions::default());
     let [one, two, three] = [1, 2, 3].map(|id| cluster.node(id));
