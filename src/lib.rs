@@ -11,7 +11,7 @@
 //! allowed check is a *grant*. Keys are hashed into 4,096 *slots*. Paxos chooses each slot's
 //! *configuration*: its replicas, and among them the *owner*, which *serves* the slot by deciding
 //! all of its checks. A *commit* stores the changes of many keys at once.
-//! `src/docs/reference/glossary.md` has the other terms.
+//! `src/docs/reference/glossary.md` and `src/docs/internals/glossary.md` have the other terms.
 //!
 //! This crate re-exports the public API of a workspace. Each member is a directory of `src/`, and
 //! depends only on those below it in the table:
