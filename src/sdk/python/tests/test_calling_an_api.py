@@ -55,7 +55,7 @@ def test_the_commands_print_what_the_guide_shows(
 
     # The example's margin holds for any delay, and so on a machine of any speed.
     for block in blocks("console"):
-        command, output = block.removeprefix("$ ").split("\n", 1)
+        command, output = block.removeprefix("$ ").replace("\\\n", "").split("\n", 1)
         assert run("sh", "-ec", command.replace("http://127.0.0.1:7480", endpoint)) == output
     assert run("sh", "-ec", SCRIPT).count("fetching") == 20
 

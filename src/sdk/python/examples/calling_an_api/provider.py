@@ -1,7 +1,11 @@
-"""A stand-in for OpenAI's chat completions, which enforces its limits by itself."""
+"""A stand-in for OpenAI's chat completions, which enforces its limits by itself.
+
+`python provider.py RETRY_AFTER` prints its URL, and serves until its standard input is closed.
+"""
 
 import json
 import random
+import sys
 import threading
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -81,3 +85,10 @@ class Handler(BaseHTTPRequestHandler):
             self.send_header(name, value)
         self.end_headers()
         self.wfile.write(body.encode())
+
+
+if __name__ == "__main__":
+    provider = Provider(retry_after=sys.argv[1])
+    threading.Thread(target=provider.serve_forever, daemon=True).start()
+    print(provider.url, flush=True)
+    sys.stdin.read()
