@@ -73,7 +73,7 @@ per_address = Rule("address")
 per_user = Rule("user", key=lambda request: request.state.user.name)
 per_customer = Rule("plan", key=lambda request: request.state.user.customer)
 
-# A request counts against all of a dependency's rules or none, so a denial uses up no quota.
+# A request counts against both rules or neither, so a denial uses up no quota.
 metered = [
     Depends(authenticate),
     Depends(RateLimit(limiter, per_user, per_customer, on_rejected=log_denials)),
