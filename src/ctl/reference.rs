@@ -14,13 +14,16 @@ const MARKER: &str =
     "<!-- The rest is generated from the help texts by src/ctl/reference.rs. -->\n";
 const UPDATE_VARIABLE: &str = "UPDATE_CLI_REFERENCE";
 
+/// The number of columns that a code block of the manual shows without scrolling.
+const PAGE_WIDTH: usize = 88;
+
 /// Appends a section for `command`, which is invoked as `name`, and one for each subcommand.
 fn write_sections(page: &mut String, name: &str, command: &Command) {
     // Rendered apart from its parent, a subcommand does not repeat the global options.
     let mut standalone = command
         .clone()
         .bin_name(name)
-        .term_width(100)
+        .term_width(PAGE_WIDTH)
         .disable_help_flag(true)
         .disable_help_subcommand(true)
         .mut_args(|arg| {
