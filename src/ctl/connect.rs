@@ -29,7 +29,7 @@ const SERVICE_CERTS_DIRS: [&str; 2] = ["/etc/ratelimit/certs", "/var/lib/ratelim
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Connection")]
 pub(crate) struct Connector {
-    /// Nodes to try in turn, as host:port (default: 127.0.0.1:7400)
+    /// Nodes to try in turn, each as host:port (default: 127.0.0.1:7400)
     #[arg(
         long,
         global = true,
@@ -39,8 +39,8 @@ pub(crate) struct Connector {
         value_delimiter = ','
     )]
     endpoints: Vec<String>,
-    /// Directory containing ca.pem and an admin or client certificate with its key (default: the
-    /// first of ./data/certs, /etc/ratelimit/certs and /var/lib/ratelimit/certs that exists)
+    /// Directory with ca.pem and your certificate and key (default: the first of ./data/certs,
+    /// /etc/ratelimit/certs and /var/lib/ratelimit/certs that exists)
     #[arg(
         long,
         global = true,
@@ -49,7 +49,7 @@ pub(crate) struct Connector {
         value_name = "DIR"
     )]
     certs: Option<PathBuf>,
-    /// Send packets without segmentation offload, which some virtual networks break
+    /// Turn off UDP segmentation offload, for networks that drop such packets
     #[arg(
         long,
         global = true,
@@ -58,7 +58,7 @@ pub(crate) struct Connector {
         value_parser = clap::builder::BoolishValueParser::new()
     )]
     disable_gso: bool,
-    /// Upper limit on the size of the IP packets sent, 1280 to 9000
+    /// Size of the largest IP packet to send, from 1280 to 9000
     #[arg(
         long,
         global = true,

@@ -10,8 +10,8 @@ use ratelimit_server::output_file::OutputError;
 use crate::output::{self, StdoutError};
 
 pub(crate) const EXIT_CODES_HELP: &str = "\
-Exit codes: 0 success or allowed; 1 denied, unhealthy, invalid or different; 2 usage error;
-3 unreachable or unavailable; 4 rejected by the node; 5 internal error";
+Exit codes: 0 success or allowed; 1 denied, unhealthy, invalid or different;
+2 usage error; 3 unreachable or unavailable; 4 rejected by the node; 5 internal error";
 
 /// The exit code of the process. Scripts depend on the numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

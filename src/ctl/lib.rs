@@ -46,7 +46,7 @@ use crate::output::{Output, OutputFormat, StdoutError};
     max_term_width = 100
 )]
 struct Cli {
-    /// Output format: table, json, or csv for `usage POLICY`
+    /// Output format: table, json, or csv for a `usage` list
     #[arg(
         short,
         long,
@@ -66,11 +66,11 @@ struct Cli {
 // `help::SECTIONS` puts these under headings.
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Show if the node or cluster is healthy, and what to do if not
+    /// Show whether the node or cluster is healthy, and what to do if not
     Status(commands::status::StatusArgs),
-    /// Show a live dashboard of nodes, policies and hot keys
+    /// Show a live dashboard of the nodes, the policies and the busiest keys
     Top(commands::top::TopArgs),
-    /// Count a request against a key's limits, and show if it is allowed
+    /// Count a request against a key's limits, and show whether it is allowed
     Check(commands::check::CheckArgs),
     /// Show or set how much a key has used, or list a policy's keys
     Usage(commands::usage::UsageArgs),
@@ -83,18 +83,18 @@ enum Command {
     Reset(commands::reset::ResetArgs),
     /// Give a key its own limits, or list, export or import overrides
     Override(commands::overrides::OverrideArgs),
-    /// Deny all requests of a key
+    /// Deny all of a key's checks
     Block(commands::block::BlockArgs),
     /// Lift a key's block
     Unblock(commands::block::UnblockArgs),
-    /// Hold back all callers of a key for a while
+    /// Deny a key's checks for a short time, to slow its callers down
     Pause(commands::pause::PauseArgs),
     /// Reserve an estimated cost, then settle, renew or cancel it
     Reservation(commands::reservation::ReservationArgs),
 
-    /// List the nodes, with their slots and their load
+    /// List the nodes, with their share of the keys and their load
     Ring(commands::ring::RingArgs),
-    /// Drain, resume, reweight or remove a node
+    /// Drain, resume or remove a node, or change its weight
     Node(commands::node::NodeArgs),
     /// Create, change or recover a cluster, or finalize an upgrade
     Cluster(commands::cluster::ClusterArgs),
@@ -102,7 +102,7 @@ enum Command {
     Backup(commands::backup::BackupArgs),
     /// Create a single node's data directory from a backup
     Restore(commands::restore::RestoreArgs),
-    /// Examine hot keys, a slot or a data directory, or generate load
+    /// Examine busy keys, replication or a data directory, or generate load
     #[command(subcommand)]
     Debug(commands::debug::DebugCommand),
 

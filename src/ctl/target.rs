@@ -10,8 +10,10 @@ use crate::format::{NodeId, join};
 /// The `--node` option of the commands that otherwise query every node.
 #[derive(Debug, clap::Args)]
 pub(crate) struct OneNodeArgs {
-    /// Ask only this node: its host:port, or a prefix of its ID (if omitted, the first endpoint
-    /// that responds)
+    /// Ask only one node
+    ///
+    /// NODE is the node's host:port, or the first characters of its ID. If you pass --node without
+    /// a value, the command asks the first endpoint that responds.
     #[arg(long, value_name = "NODE")]
     #[expect(clippy::option_option, reason = "clap's type for an optional value")]
     node: Option<Option<String>>,

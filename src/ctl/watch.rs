@@ -11,7 +11,7 @@ use crate::output::{self, Output, Render};
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct WatchArgs {
-    /// Refresh every SECONDS (2 if omitted) until Ctrl-C
+    /// Refresh the output until you press Ctrl-C, every 2 seconds or every SECONDS
     #[arg(
         long,
         value_name = "SECONDS",

@@ -38,9 +38,10 @@ impl Completions {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  ratelimitctl man /usr/local/share/man/man1")]
+  ratelimitctl man /usr/local/share/man/man1
+  ratelimitd man /usr/local/share/man/man1")]
 pub struct Man {
-    /// Output directory; created if it does not exist
+    /// Directory to write the pages to. It is created if it does not exist
     #[arg(value_name = "DIR", value_hint = ValueHint::DirPath)]
     dir: PathBuf,
     #[command(flatten)]

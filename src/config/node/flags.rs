@@ -10,75 +10,90 @@ use crate::{LogFormat, parse_listen_address};
 /// Command-line flags that override the keys of `node.toml`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
 pub struct NodeFlags {
-    /// Read settings from this node.toml
+    /// Read the node's settings from this file, which is usually called node.toml
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Directory for the write-ahead log and the database [default: data]
+    /// Directory in which the node stores its counts and other data [default: data]
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// UDP address for QUIC; port 0 picks a free port [default: 127.0.0.1:7400]
+    /// UDP address for QUIC, which `ratelimitctl`, the Rust client and other nodes use. Port 0
+    /// picks a free port [default: 127.0.0.1:7400]
     #[arg(long, value_name = "ADDR", value_parser = parse_listen_address)]
     pub listen: Option<SocketAddr>,
-    /// Policy file [default: limits.toml]
+    /// File that defines the policies [default: limits.toml]
     #[arg(long, value_name = "FILE")]
     pub policies: Option<PathBuf>,
-    /// Apply changes of the policy file, which otherwise only initializes a new cluster
+    /// Apply the policy file whenever it changes
+    ///
+    /// Without this option, the file only gives a new cluster or single node its first policies.
+    /// You then change them with `ratelimitctl policy apply`.
     #[arg(long)]
     pub follow_policies: bool,
-    /// Certificate directory [default: certs in the data directory]
+    /// Directory with the node's certificates [default: certs in the data directory]
     #[arg(long, value_name = "DIR")]
     pub certs: Option<PathBuf>,
-    /// Start a single node on a missing or empty data directory, and generate certificates if there
-    /// are none
+    /// Create a new single node if the data directory is missing or empty
+    ///
+    /// This also generates certificates if there are none. Pass it only on the first start, so that
+    /// a wrong path or an unmounted disk is an error later on.
     #[arg(long)]
     pub create: bool,
-    /// The cluster's first nodes, at least three; the same list on every node. A node with an empty
-    /// data directory waits until it can join one of them, or for `ratelimitctl cluster init`
+    /// Addresses of the cluster's first nodes, of which there must be at least three
+    ///
+    /// Give every node the same list.
     #[arg(long, value_name = "ADDR,…", value_delimiter = ',')]
     pub join: Option<Vec<String>>,
-    /// The host:port at which clients and other nodes reach this node [default: --listen, or if
-    /// that is a wildcard, this machine's address in --join]
+    /// The host:port at which clients and other nodes reach this node [default: the --listen
+    /// address, or this machine's entry in --join if --listen is a wildcard address]
     #[arg(long, value_name = "ADDR")]
     pub advertise: Option<String>,
-    /// This node's share of the slots relative to other nodes, 1 to 16 [default: 1]
+    /// How many keys this node owns relative to other nodes, from 1 to 16 [default: 1]
     #[arg(long, value_name = "N")]
     pub weight: Option<u32>,
-    /// Replicas per slot in a new cluster, 1 or 3; takes effect once there are three nodes
-    /// [default: 3]
+    /// Number of nodes that store each key in a new cluster, 1 or 3 [default: 3]
+    ///
+    /// Until the cluster has three nodes, each key is stored on only one.
     #[arg(long, value_name = "N")]
     pub replicas: Option<u8>,
-    /// Failure domain of this node; replicas are spread across zones where possible
+    /// Rack or availability zone in which this node runs
+    ///
+    /// Where possible, the cluster stores the copies of a key in different zones.
     #[arg(long, value_name = "NAME")]
     pub zone: Option<String>,
-    /// Accept clients that have no certificate
+    /// Accept QUIC clients that have no certificate
     #[arg(long)]
     pub insecure: bool,
     /// Serve the Redis protocol (RATELIMIT, CL.THROTTLE) on this address [default: off]
     #[arg(long, value_name = "ADDR", value_parser = parse_listen_address)]
     pub resp: Option<SocketAddr>,
-    /// Number of worker threads [default: number of cores minus one]
+    /// Number of worker threads [default: the number of cores minus one]
     #[arg(long, value_name = "N")]
     pub workers: Option<usize>,
-    /// Format of the log on stderr: human or json [default: human]
+    /// Format of the log, which goes to stderr: human or json [default: human]
     #[arg(long, value_name = "FORMAT")]
     pub log_format: Option<LogFormat>,
-    /// Log level or filter, such as debug; `RUST_LOG` takes precedence [default: info]
+    /// Log level or filter, such as debug. `RUST_LOG` takes precedence [default: info]
     #[arg(long, value_name = "LEVEL")]
     pub log_level: Option<String>,
-    /// Serve HTTP, gRPC and metrics on this address; port 0 picks a free port [default: off]
+    /// Serve HTTP, gRPC, the console and the metrics on this address. Port 0 picks a free port
+    /// [default: off]
     #[arg(long, value_name = "ADDR", value_parser = parse_listen_address)]
     pub http: Option<SocketAddr>,
-    /// Move metrics to this address, and serve the probes and the console there too, always
-    /// over plain HTTP [default: off]
+    /// Serve health checks and metrics on this second address [default: off]
+    ///
+    /// This address always uses plain HTTP. The metrics are then no longer served at the --http
+    /// address. The health checks and the console are served at both addresses.
     #[arg(long, value_name = "ADDR", value_parser = parse_listen_address)]
     pub probes: Option<SocketAddr>,
-    /// Serve HTTPS with this certificate chain (PEM); reloaded on SIGHUP
+    /// Serve HTTPS with the certificate chain in this PEM file, which SIGHUP reloads
     #[arg(long, value_name = "FILE")]
     pub http_cert: Option<PathBuf>,
-    /// Private key (PEM) for --http-cert
+    /// PEM file with the private key for --http-cert
     #[arg(long, value_name = "FILE")]
     pub http_key: Option<PathBuf>,
-    /// With --http-cert: require client certificates signed by a CA in this PEM file
+    /// Require HTTPS clients to present a certificate from a CA in this PEM file
+    ///
+    /// This option requires --http-cert.
     #[arg(long, value_name = "FILE")]
     pub http_client_ca: Option<PathBuf>,
 }

@@ -26,16 +26,20 @@ use crate::stall::POLL_INTERVAL;
 use crate::transfer::{TRANSFER_TIMEOUT, show_progress};
 
 const HELP: &str = "\
-Checks continue during the backup. Every node that owns slots must be reachable at its advertised
-address. An earlier backup of the same cluster is replaced once the new one is complete. Any other
-file is replaced only with --force.
-
-The file contains the cluster's hash secret and the keys that have overrides, so only its owner can
-read it, unless it replaces a file with another mode. Restore it with `cluster init --restore`, or
-for a single node with `restore`.
-
 Examples:
   ratelimitctl backup limits.backup
+
+The cluster keeps deciding checks during the backup. The command reads from every node that owns \
+keys, so it must be able to reach each of them at its advertised address.
+
+If FILE is an earlier backup of the same cluster, the command replaces it once the new backup is \
+complete. To replace any other file, pass --force.
+
+Keep the backup secret. It contains the secret with which the cluster hashes keys, and the keys \
+that have overrides. A new file can be read only by the user who created it. If the backup \
+replaces a file, it keeps that file's permissions.
+
+To restore a cluster, use `cluster init --restore`. To restore a single node, use `restore`.
 
 Requires an admin certificate.";
 
@@ -44,7 +48,7 @@ Requires an admin certificate.";
 pub(crate) struct BackupArgs {
     /// File to write
     file: PathBuf,
-    /// How long to wait for slots that are unavailable
+    /// How long to wait if some keys are unavailable
     #[arg(long, value_name = "DURATION", default_value = "1min", value_parser = parse_duration)]
     wait: Duration,
     #[command(flatten)]

@@ -20,8 +20,15 @@ Examples:
   ratelimitctl block api user-666 --note 'chargeback, ticket 4711'
   ratelimitctl block login 203.0.113.9 --for 1hour
 
-A block lies on top of the key's other overrides, and replaces only an admin's block. When it
-ends, the key has its plan and its usage again. Ranges and prefixes are blocked in limits.toml.
+The key keeps its usage and its overrides while it is blocked. They apply again when the block \
+ends.
+
+If you block the same key again, the new block replaces the earlier one. It does not replace a \
+pause, or an automatic block from the policy's `block_for` setting. The key is denied until all of \
+these have ended.
+
+This command blocks one key. To block an address range or all keys with a prefix, add an override \
+to limits.toml.
 
 Requires an admin certificate.";
 
@@ -29,9 +36,15 @@ const UNBLOCK_HELP: &str = "\
 Examples:
   ratelimitctl unblock api user-666
 
-Lifts a block by `ratelimitctl block` or by `block_for`, or a pause. The key keeps its usage and
-any other override, so its next denial may block it again; `reset` clears the usage too. Exits
-with 1 if limits.toml still blocks the key.
+This command lifts a block that an admin has set, and it ends a pause. It also lifts an automatic \
+block, which a policy with the setting `block_for` imposes when it denies a key.
+
+The key keeps its usage and its overrides. If it is still over its limit, a policy with \
+`block_for` can therefore block it again on its next check. To clear the usage as well, use \
+`reset`.
+
+A block in limits.toml can be lifted only by changing that file. The command exits with 1 if such \
+a block still applies to the key.
 
 Requires an admin certificate.";
 
@@ -43,10 +56,10 @@ pub(crate) struct BlockArgs {
     /// Lift the block after this time, such as 10min [default: never]
     #[arg(long = "for", value_name = "DURATION", value_parser = parse_expiry)]
     expires_in: Option<Duration>,
-    /// Say why, in up to 200 bytes; admins see the note, and callers never do
+    /// Reason for the block, in up to 200 bytes. Only admins can see it
     #[arg(long, value_name = "TEXT")]
     note: Option<String>,
-    /// Allow a key that looks like a range or a prefix; it is still one key
+    /// Accept a KEY that looks like an address range or a prefix, and treat it as one key
     #[arg(long)]
     literal: bool,
 }

@@ -20,14 +20,15 @@ Examples:
   ratelimitctl certs admin ops --dir certs
   ratelimitctl certs node node-2 --ca certs --dir node-2 --host limits-2.example.org
 
-`init` creates ca.pem and ca.key, which the other commands use for signing. For a cluster, use --ca
-to write each node's files to a separate directory that you can copy to its machine.
+Run `init` first. It creates the files ca.pem and ca.key, with which the other commands sign \
+certificates. For a cluster, give each node its own --dir, as in the last example, and copy that \
+directory to the node's machine.
 
   A node needs        ca.pem, node.pem and node.key
   A client needs      ca.pem, client.pem and client.key
   ratelimitctl needs  ca.pem, admin.pem and admin.key
 
-Anyone who has ca.key can issue a certificate for any role. Keep it off the nodes.";
+Do not copy ca.key to the nodes. Anyone who has that file can issue a certificate for any role.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
@@ -40,23 +41,25 @@ pub(crate) struct CertsArgs {
 enum CertsCommand {
     /// Create a certificate authority (CA)
     Init(Destination),
-    /// Issue a node certificate
+    /// Issue a certificate for a node
     Node {
         #[command(flatten)]
         issue: IssueArgs,
-        /// DNS name or IP address of the node, in addition to loopback; may be repeated
+        /// DNS name or IP address of the node; may be repeated
+        ///
+        /// The certificate is always valid for the loopback addresses too.
         #[arg(long, value_name = "HOST")]
         host: Vec<String>,
     },
-    /// Issue a client certificate, which permits checks, refunds and reservations
+    /// Issue a client certificate, for checks, refunds and reservations
     Client(IssueArgs),
-    /// Issue an admin certificate, which permits client requests and all admin commands
+    /// Issue an admin certificate, for all commands and requests
     Admin(IssueArgs),
 }
 
 #[derive(Debug, clap::Args)]
 struct Destination {
-    /// Output directory; created if it does not exist
+    /// Directory to write the files to. It is created if it does not exist
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
     /// Overwrite existing files
@@ -76,9 +79,11 @@ impl Destination {
 
 #[derive(Debug, clap::Args)]
 struct IssueArgs {
-    /// Descriptive name for the certificate, at most 64 bytes
+    /// Name that describes the certificate's holder, in at most 64 bytes
     name: String,
-    /// Directory of the CA; its ca.pem is copied to the output directory [default: same as --dir]
+    /// Directory that holds the certificate authority [default: the same as --dir]
+    ///
+    /// The command copies ca.pem from this directory to --dir.
     #[arg(long, value_name = "DIR")]
     ca: Option<PathBuf>,
     #[command(flatten)]

@@ -24,17 +24,19 @@ Examples:
   if ratelimitctl check api nightly; then run-backup; fi
   ratelimitctl check crawler example.com --wait 1min && curl https://example.com
 
-An allowed check consumes permits unless you pass --peek. Several keys are counted together or not
-at all. A key with a concurrency limit needs `reservation reserve` instead.
+An allowed check takes permits, unless you pass --peek. If you name several keys, either all of \
+them are counted or none is. For a key that has a concurrency limit, use `reservation reserve` \
+instead.
 
-Exits with 0 if allowed, 1 if denied, and 3 during an outage.";
+The command exits with 0 if the check is allowed, and with 1 if it is denied. It exits with 3 if \
+no node is reachable or the key's counts are unavailable.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct CheckArgs {
     #[command(flatten)]
     checks: CheckList,
-    /// Show the decision for one key without consuming permits
+    /// Show what the decision for one key would be, without taking any permits
     #[arg(long, conflicts_with = "wait")]
     peek: bool,
 }
@@ -92,13 +94,18 @@ impl CheckArgs {
 // The arguments of `check` and `reservation reserve` that say what to count.
 #[derive(Debug, clap::Args)]
 pub(super) struct CheckList {
-    /// Policy name and key, such as a user ID; may be repeated
+    /// Name of a policy, followed by a key such as a user ID. You can give several pairs
     #[arg(required = true, value_name = "POLICY KEY")]
     pairs: Vec<String>,
-    /// Number of permits to request, for all keys or one per key; 0 consumes nothing
+    /// Number of permits to take
+    ///
+    /// Give one number for all keys, or a comma-separated list with a number for each key. A cost
+    /// of 0 takes nothing.
     #[arg(long, default_value = "1", value_name = "N,…", value_delimiter = ',')]
     cost: Vec<u64>,
-    /// Wait up to this long, in order of arrival, for the permits of all keys; capped at a day
+    /// Wait up to this long for the permits instead of being denied at once
+    ///
+    /// Callers that wait get their permits in order of arrival. The longest wait is one day.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(super) wait: Option<Duration>,
     #[command(flatten)]
@@ -139,8 +146,11 @@ impl CheckList {
 
 #[derive(Debug, clap::Args)]
 pub(super) struct InlineLimits {
-    /// Define POLICY inline with this limit, such as 5/min; may be repeated. Requires
-    /// `allow_inline_limits`. It shares no counts with a configured policy of the same name
+    /// Use this limit, such as 5/min, instead of a configured policy; may be repeated
+    ///
+    /// This is called an inline limit, and requires `allow_inline_limits = true` in limits.toml.
+    /// POLICY can then be any name. Its keys are counted separately from those of a configured
+    /// policy with the same name.
     #[arg(short, long, value_name = "LIMIT")]
     limit: Vec<Limits>,
 }

@@ -21,11 +21,14 @@ Examples:
   ratelimitctl config validate limits.toml
   ratelimitctl config validate /etc/ratelimit/node.toml && systemctl restart ratelimitd
 
-Reads the file as ratelimitd would, without changing anything. The kind of file is detected from
-its keys. For a node.toml, the certificates and other files that it refers to are also checked,
-with the permissions of the current user. Pass --no-files if you are not on the node's machine.
+The command reads the file as ratelimitd would, and changes nothing. It tells from the file's \
+contents whether it is a limits.toml or a node.toml.
 
-Exits with 1 if the file is invalid. Warnings do not affect the exit code.";
+For a node.toml, the command also checks the certificates and other files that the settings refer \
+to. It reads them with your own permissions, which may differ from the node's. Pass --no-files if \
+you are not on the node's machine.
+
+The command exits with 1 if the file is invalid. Warnings do not affect the exit code.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]

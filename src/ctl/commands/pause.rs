@@ -15,23 +15,26 @@ const HELP: &str = "\
 Examples:
   ratelimitctl pause crawler example.com 30s
 
-Checks of the key are denied during the pause, and waiters keep their places. A pause never shortens
-a block or another pause. `unblock` ends it early. An `unlimited` key is not paused, and the
-command then exits with 1.
+Use a pause when the API that the key stands for has asked you to slow down. The key's checks are \
+denied during the pause, and callers that are waiting for permits keep their places in line.
 
-Without an admin certificate, the policy must set `max_pause`, which caps the duration.";
+A pause never shortens a block or an earlier pause. To end a pause early, use `unblock`. You \
+cannot pause a key that is `unlimited`, and the command exits with 1 if you try.
+
+With an admin certificate, you can pause a key under any policy. With a client certificate, the \
+policy must set `max_pause`, and a longer pause is shortened to that time.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct PauseArgs {
-    /// Policy name
+    /// Name of the policy
     policy: String,
     /// Key to pause
     key: String,
     /// How long the pause lasts, such as 30s
     #[arg(value_parser = parse_duration)]
     duration: Duration,
-    /// Allow a key that looks like a range or a prefix; it is still one key
+    /// Accept a KEY that looks like an address range or a prefix, and treat it as one key
     #[arg(long)]
     literal: bool,
 }

@@ -17,16 +17,23 @@ use crate::output::{Output, Page, Render};
 const HELP: &str = "\
 Examples:
   token=$(ratelimitctl reservation reserve tokens team-3 --cost 4000) &&
-    ratelimitctl reservation settle \"$token\" 2750";
+    ratelimitctl reservation settle \"$token\" 2750
+
+Use a reservation for work whose cost you learn only afterwards. Reserve an estimate before the \
+work starts, and settle the reservation with the real cost when the work is done.";
 
 const RESERVE_HELP: &str = "\
 Examples:
   ratelimitctl reservation reserve tokens team-3 --cost 4000
-  ratelimitctl reservation reserve requests user-7 tokens team-3 --cost 1,4000 --id job-17
+  ratelimitctl reservation reserve requests user-7 tokens team-3 \\
+      --cost 1,4000 --id job-17
   ratelimitctl reservation reserve deployments production --ttl 10min --wait 1hour
 
-Prints a token for `settle`, `renew` and `cancel`, which the HTTP API accepts too. A reservation
-that expires stays counted in full. Exits with 0 if allowed and 1 if denied.";
+The command prints a token that identifies the reservation. Pass this token to `settle`, `renew` \
+or `cancel`. You can also use it with the HTTP API. If the reservation expires before you settle \
+or cancel it, its whole estimate stays counted.
+
+The command exits with 0 if the reservation is allowed, and with 1 if it is denied.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
@@ -37,13 +44,13 @@ pub(crate) struct ReservationArgs {
 
 #[derive(Debug, Subcommand)]
 enum ReservationCommand {
-    /// Count an estimated cost and print a reservation token
+    /// Take permits for an estimated cost, and print a reservation token
     Reserve(ReserveArgs),
-    /// Replace a reservation's estimate with the actual cost
+    /// Close a reservation, and replace its estimate with the real cost
     Settle(SettleArgs),
-    /// Restart a reservation's time to live
+    /// Keep a reservation open for longer, by restarting its time to live
     Renew(TokenArgs),
-    /// Refund a reservation
+    /// Close a reservation, and give back its permits
     Cancel(TokenArgs),
 }
 
@@ -63,12 +70,15 @@ impl ReservationArgs {
 struct ReserveArgs {
     #[command(flatten)]
     checks: CheckList,
-    /// How long the reservation stays open unless it is renewed; at most a day, or the policy's
-    /// `max_ttl` [default: 1min]
+    /// How long the reservation stays open unless you renew it [default: 1min]
+    ///
+    /// The maximum is the policy's `max_ttl`, or one day if the policy does not set it.
     #[arg(long, value_name = "DURATION", value_parser = parse_ttl)]
     ttl: Option<Duration>,
-    /// Make the command idempotent: while the reservation is open, a repeat prints the same token
-    /// and counts nothing more
+    /// Identifier that makes it safe to run the command again
+    ///
+    /// While the reservation is open, running the command with the same ID prints the same token
+    /// and takes no more permits.
     // An empty id is probably an unset variable, which would merge unrelated reservations.
     #[arg(long, value_parser = NonEmptyStringValueParser::new())]
     id: Option<String>,
@@ -135,7 +145,7 @@ impl Render for ReserveOutput {
 
 #[derive(Debug, clap::Args)]
 struct TokenArgs {
-    /// The token that `reserve` printed
+    /// Token that `reserve` has printed
     #[arg(allow_hyphen_values = true)]
     token: String,
 }
@@ -177,7 +187,9 @@ impl TokenArgs {
 struct SettleArgs {
     #[command(flatten)]
     token: TokenArgs,
-    /// The actual cost of each reserved key, in order; it may exceed the estimate
+    /// Real cost for each key, in the order in which you reserved the keys
+    ///
+    /// A cost may be higher than its estimate.
     #[arg(required = true, value_name = "COST", value_delimiter = ',')]
     costs: Vec<u64>,
 }

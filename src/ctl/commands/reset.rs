@@ -18,21 +18,31 @@ Examples:
   ratelimitctl reset api user-7
   ratelimitctl reset redis/throttle user-7
 
-The key can use its full limit again at once, so it may exceed the limit in a window that spans the
-reset. Its open reservations are dropped too, and a pause or a block by `block_for` is lifted.
-Its override stays.
+The key can use its full limit again at once. Together with what it used before the reset, it can \
+therefore get more than its limit within one window.
 
-The full name of an inline policy starts with the frontend that received its requests: native/NAME,
-http/NAME, envoy/UNIT or redis/throttle. A client certificate can reset only native/NAME; every
-other policy requires an admin certificate.
+A reset also drops the key's open reservations. It lifts an automatic block, which a policy with \
+the setting `block_for` imposes when it denies a key. It ends a pause too, unless the key has an \
+inline limit. The key keeps its overrides, and a block that an admin has set.
 
-A reset cannot lift the quarantine of a whole slot, or of an inline policy's key.
-See `usage --set` and `cluster end-quarantine`.";
+An inline limit is one that callers send with their checks. To reset such a key, give the full \
+name as POLICY. That name depends on how the checks arrived:
+
+  native/NAME     From the Rust client or from `check --limit`
+  http/NAME       Over HTTP
+  envoy/UNIT      From Envoy, for example envoy/minute
+  redis/throttle  From the Redis command CL.THROTTLE
+
+A key whose counts were lost is quarantined, which means that it is unavailable for a while. A \
+reset ends the quarantine only if the loss was confined to this key, and the key has a configured \
+policy. For other cases, see `usage --set` and `cluster end-quarantine`.
+
+Requires an admin certificate, except that a client certificate is enough for native/NAME.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct ResetArgs {
-    /// Policy name, or NAMESPACE/NAME for an inline policy
+    /// Name of the policy, or the full name of an inline limit, such as http/signup
     policy: String,
     /// Key to reset
     key: String,

@@ -29,24 +29,37 @@ use crate::transfer::{TRANSFER_TIMEOUT, show_progress};
 const CHUNK_BYTES: usize = MAX_ADMIN_REQUEST_BYTES / 2;
 
 const HELP: &str = "\
-Stop the old node or cluster first. Run this on the new node's machine, as the user that the node
-runs as, and then start the node. For a cluster, use `cluster init --restore` instead.
-
 Examples:
-  ratelimitctl restore limits.backup --data-dir /var/lib/ratelimit";
+  ratelimitctl restore limits.backup --data-dir /var/lib/ratelimit
+
+First stop the old node or cluster. Then run this command on the new node's machine, as the user \
+that the node runs as. Finally, start the node.
+
+To restore a backup into a cluster, use `cluster init --restore` instead.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct RestoreArgs {
     /// File that `backup` has written
     file: PathBuf,
-    /// Data directory to create; it must be missing, or empty except for `certs`
+    /// Data directory to create
+    ///
+    /// The directory must not exist yet, or must contain nothing but `certs`.
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
-    /// Skip the quarantine; keys can exceed their limits by what was granted since the backup
+    /// Use the counts in the backup at once, although they may be out of date
+    ///
+    /// The backup lacks the permits that were granted after it was taken. By default, the restored
+    /// keys are therefore quarantined: they stay unavailable until those permits would have
+    /// expired. With this option there is no quarantine, and a key can exceed its limit by the
+    /// permits that are missing.
     #[arg(long)]
     accept_stale_usage: bool,
-    /// Maximum error of this machine's wall clock, which tells the age of the backup
+    /// How far this machine's clock may be from the true time
+    ///
+    /// The command uses the clock to work out how old the backup is, and so how much time its
+    /// counts, blocks and temporary overrides have left. It allows for this error, so that nothing
+    /// expires too early.
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration)]
     max_clock_error: Duration,
 }

@@ -9,7 +9,7 @@ use ratelimit_config::{LogFormat, NodeFlags, parse_listen_address};
 use crate::output_file::ReplaceArgs;
 use crate::pages::{Completions, Man};
 
-/// A node of the distributed rate limiter.
+/// Run a node of the distributed rate limiter
 #[derive(Debug, Parser)]
 #[command(name = "ratelimitd", version, max_term_width = 100)]
 pub(crate) struct Arguments {
@@ -22,16 +22,16 @@ pub(crate) struct Arguments {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run a durable single node, and create the files that it needs
+    /// Run a single node that keeps its data, without any setup
     #[command(after_help = START_HELP)]
     Start(Start),
-    /// Run a node of a cluster, or a single node that creates nothing unless told to
+    /// Run a node of a cluster, or a single node that you configure yourself
     #[command(after_help = SERVE_HELP)]
     Serve(Box<NodeFlags>),
     /// Run a throwaway node or cluster for development
     #[command(after_help = DEV_HELP)]
     Dev(Dev),
-    /// Check in half a minute that a limit holds while nodes are killed and frozen
+    /// Show in half a minute that a limit holds while nodes crash and freeze
     #[command(after_help = DEMO_HELP)]
     Demo(Demo),
     /// Print a shell completion script
@@ -41,84 +41,106 @@ pub(crate) enum Command {
 }
 
 const START_HELP: &str = "\
-The first run creates the data directory, with certificates, an admin token and sample policies.
-Later runs resume with the same counts. When the node is ready, this prints the console's address
-and commands to try.
-
-This is `ratelimitd serve` with other defaults, and has the same settings, environment variables and
-signals. In another working directory, or if its disk is not mounted, it starts without counts;
-`serve` refuses to.
-
 Examples:
   ratelimitd start
   ratelimitd start --data-dir /var/lib/ratelimit --policies limits.toml
-  ratelimitd start --http :7480 --require-token";
+  ratelimitd start --http :7480 --require-token
+
+The first run creates the data directory, with certificates, an admin token and sample policies. \
+Later runs continue with the same counts. When the node is ready, the command prints the address \
+of the console and some commands to try.
+
+Whenever the data directory is missing, `start` creates a new one without any counts. That also \
+happens if you run it in another working directory, or while its disk is not mounted. If you would \
+rather get an error in those cases, use `ratelimitd serve`.
+
+Apart from its defaults, `start` has the same settings, environment variables and signals as \
+`serve`. See `ratelimitd serve --help`.";
 
 const SERVE_HELP: &str = "\
-Every option except --config is also a key in node.toml (see config/node.toml). Every key is also
-an environment variable: RATELIMITD_DATA_DIR sets data_dir, and RATELIMITD_HTTP_LISTEN sets listen
-in [http]. Lists are comma-separated. RATELIMITD_CONFIG names the file. An option takes precedence
-over a variable, and a variable over the file.
-
-SIGHUP reloads the policy file, the certificates and the tokens. Changes to the policy file are
-also picked up automatically, but applied only with --follow-policies. SIGTERM or SIGINT shuts the
-node down gracefully: it hands its slots off (for at most `drain_timeout`, 30 s by default),
-finishes requests in flight, syncs all counts and exits with status 0. A second signal makes it exit
-immediately.
-
-For a cluster, start every node with the same --join list, and run `ratelimitctl cluster init` once.
-A node with an empty data directory never creates a cluster by itself: it waits until it can join
-one. For a single node, pass --create on the first start. An initialized data directory remembers
-its cluster.
-
 Examples:
-  ratelimitd serve --create --follow-policies --data-dir /var/lib/ratelimit --http 127.0.0.1:7480
+  ratelimitd serve --create --follow-policies --data-dir /var/lib/ratelimit \\
+      --http 127.0.0.1:7480
   ratelimitd serve --config /etc/ratelimit/node.toml
-  ratelimitd serve --listen 0.0.0.0:7400 --join limits-1:7400,limits-2:7400,limits-3:7400 \\
-      --data-dir /var/lib/ratelimit --certs /etc/ratelimit/certs --http 0.0.0.0:7480";
+  ratelimitd serve --listen 0.0.0.0:7400 --http 0.0.0.0:7480 \\
+      --join limits-1:7400,limits-2:7400,limits-3:7400 \\
+      --data-dir /var/lib/ratelimit --certs /etc/ratelimit/certs
+
+To create a single node, pass --create on the first start. To create a cluster, start every node \
+with the same --join list, and then run `ratelimitctl cluster init` once. A node with an empty \
+data directory never creates a cluster by itself, but waits until it can join one. From then on, \
+the data directory records which cluster the node belongs to.
+
+Every option except --config is also a setting in node.toml. The sample file config/node.toml \
+describes all settings. Each setting can also be given as an environment variable. For example, \
+RATELIMITD_DATA_DIR sets `data_dir`, and RATELIMITD_HTTP_LISTEN sets `listen` in the table [http]. \
+Separate the items of a list with commas. RATELIMITD_CONFIG names the file, like --config. An \
+option takes precedence over a variable, and a variable takes precedence over the file.
+
+SIGHUP makes the node read its certificates, its access tokens and its policy file again. The node \
+also notices by itself when the policy file changes. In both cases, it applies the changed \
+policies only if it runs with --follow-policies.
+
+SIGTERM or SIGINT shuts the node down gracefully. The node first hands its keys to other nodes, \
+for at most `drain_timeout`, which is 30 s by default. It then finishes the requests in flight, \
+syncs all counts to disk and exits with 0. A second signal makes it exit at once.";
 
 const DEV_HELP: &str = "\
-Each node is a separate `ratelimitd serve` process. Settings, certificates, an admin token and
-counts live in a temporary directory that is deleted on exit. When the cluster is ready, this prints
-the console's address and commands to paste into another terminal. With --nodes 3, they kill a node
-and show that its counts survive.
-
-If a node stops, the others keep running. SIGUSR1 restarts the nodes that have stopped. Ctrl-C or
-SIGTERM stops all nodes. After SIGKILL the nodes stop too, but the directory remains.
-
-The nodes apply changes of the policy file, and ignore RATELIMITD_* environment variables.
-
-With --json, this prints one line when the cluster is ready: an object with `endpoints` (HTTP URLs),
-`quic` (addresses), `certs` (a directory) and `admin_token`. The line `reset` on stdin discards all
-counts, overrides and reservations, closes all connections, and prints the same line again when the
-cluster is ready. Closing stdin stops all nodes. Port 0 in --listen picks free ports.
-
 Examples:
   ratelimitd dev --policies my-limits.toml
   ratelimitd dev --nodes 3
-  ratelimitd dev --policies my-limits.toml --listen 127.0.0.1:0 --json";
+  ratelimitd dev --policies my-limits.toml --listen 127.0.0.1:0 --json
+
+When the nodes are ready, the command prints the address of the console, and some commands to \
+paste into another terminal. With --nodes 3, these include commands that kill a node and show that \
+its counts survive.
+
+Each node is a separate `ratelimitd serve` process. The settings, certificates, admin token and \
+counts are kept in a temporary directory, which is deleted when the command exits. The nodes apply \
+the policy file whenever it changes. They ignore the environment variables that start with \
+RATELIMITD_.
+
+If a node stops, the others keep running. To restart the nodes that have stopped, send SIGUSR1 to \
+this command. Ctrl-C or SIGTERM stops all nodes. SIGKILL stops them too, but leaves the temporary \
+directory behind.
+
+With --json, the command prints one line of JSON when the nodes are ready, with these fields:
+
+  endpoints    The HTTP URLs of the nodes
+  quic         The QUIC addresses of the nodes
+  certs        The directory with the certificates
+  admin_token  The access token of an admin
+
+A test suite can then write the line `reset` to the command's stdin. This discards all counts, \
+overrides and reservations, and closes all connections. When the nodes are ready again, the \
+command prints the same line of JSON. Closing stdin stops all nodes.";
 
 const DEMO_HELP: &str = "\
-This starts three nodes on free ports, and asks for one key 500 times a second. Its limit is 100 in
-5 s. Meanwhile the key's owner is killed three times and frozen three times, for 1.5 s each.
-
-The verdict comes from the callers' own record. A grant counts in a window if both its request and
-its response lie in it. The longest pause is the longest that any call has taken.
-
-The exit status is 0 if no window was over the limit, 1 if one was, and 2 if the run failed or was
-interrupted. The nodes and their files are gone afterwards. Only SIGKILL and SIGQUIT leave files.
-
 Examples:
   ratelimitd demo
   ratelimitd demo --unsafe
-  ratelimitd demo --svg timeline.svg";
+  ratelimitd demo --svg timeline.svg
+
+The demo starts three nodes on free ports, and checks one key 500 times a second. The key's limit \
+is 100 permits in 5 seconds. Meanwhile, the demo kills the node that owns the key three times, and \
+freezes it three times. Each of these faults lasts 1.5 seconds.
+
+The result is based on the responses that the callers received, and not on what the nodes report. \
+In the summary, \"fullest window\" is the largest number of checks that were both sent and allowed \
+within one window. \"longest pause\" is the longest time that any caller waited for a response.
+
+The command exits with 0 if the limit held, and with 1 if it was exceeded. It exits with 2 if the \
+demo was interrupted or could not finish. It stops the nodes and deletes their files when it ends, \
+except that SIGKILL and SIGQUIT leave the files behind.";
 
 /// Options of `start`: those of `serve`, without the ones that concern only a cluster.
 #[derive(Debug, Args)]
 #[command(mut_args = describe_for_start)]
 pub(crate) struct Start {
-    /// Create client.token in the data directory; from then on, checks over HTTP, gRPC and Redis
-    /// need a token, even without this option
+    /// Require an access token for checks over HTTP, gRPC and Redis
+    ///
+    /// This creates the file client.token in the data directory. The node keeps requiring a token
+    /// on later runs, even without this option.
     #[arg(long)]
     pub(crate) require_token: bool,
     #[command(flatten)]
@@ -128,8 +150,8 @@ pub(crate) struct Start {
 /// Adapts the help for an option of `serve` to `start`.
 fn describe_for_start(option: Arg) -> Arg {
     let help = match option.get_id().as_str() {
-        "policies" => "Policy file [default: limits.toml in the data directory]",
-        "http" => "Address for HTTP, gRPC, the console and metrics [default: 127.0.0.1:7480]",
+        "policies" => "File that defines the policies [default: limits.toml in the data directory]",
+        "http" => "Address for HTTP, gRPC, the console and the metrics [default: 127.0.0.1:7480]",
         "advertise" => "The host:port at which QUIC clients reach this node [default: --listen]",
         "create" | "join" | "follow_policies" | "weight" | "replicas" | "zone" => {
             return option.hide(true);
@@ -142,10 +164,12 @@ fn describe_for_start(option: Arg) -> Arg {
 /// Options of `demo`.
 #[derive(Debug, Args)]
 pub(crate) struct Demo {
-    /// Use one replica, no durability and a window of an hour; this run must fail
+    /// Run without the safeguards, to show that the limit is then exceeded
+    ///
+    /// This run uses one replica, keeps the counts only in memory, and has a window of an hour.
     #[arg(long = "unsafe")]
     pub(crate) is_unsafe: bool,
-    /// Write the timeline to this file as a picture
+    /// Draw a timeline of the run, and save it in this SVG file
     #[arg(long, value_name = "FILE", value_parser = parse_output_file)]
     pub(crate) svg: Option<PathBuf>,
     #[command(flatten)]
@@ -164,7 +188,7 @@ fn parse_output_file(text: &str) -> Result<PathBuf, String> {
 /// Options of `dev`.
 #[derive(Debug, Args)]
 pub(crate) struct Dev {
-    /// Number of nodes, 1 to 9
+    /// Number of nodes, from 1 to 9
     #[arg(
         long,
         value_name = "N",
@@ -173,10 +197,14 @@ pub(crate) struct Dev {
         overrides_with = "nodes"
     )]
     pub(crate) nodes: u16,
-    /// Replicas per slot, 1 or 3; until the cluster first has three nodes, each slot has one
+    /// Number of nodes that store each key, 1 or 3
+    ///
+    /// Until the cluster has three nodes, each key is stored on only one.
     #[arg(long, value_name = "N", default_value_t = 3)]
     pub(crate) replicas: u8,
-    /// Listen address of the first node; further nodes use the following ports
+    /// QUIC address of the first node
+    ///
+    /// Each further node uses the next port. Port 0 picks free ports.
     #[arg(
         long,
         value_name = "ADDR",
@@ -184,27 +212,30 @@ pub(crate) struct Dev {
         value_parser = parse_listen_address
     )]
     pub(crate) listen: SocketAddr,
-    /// Read policies from this file instead of the sample policies
+    /// Read the policies from this file instead of using the sample policies
     #[arg(long, value_name = "FILE")]
     pub(crate) policies: Option<PathBuf>,
-    /// Worker threads per node [default: number of cores minus one, or 1 with several nodes or
-    /// --json]
+    /// Number of worker threads for each node
+    ///
+    /// The default is the number of cores minus one. With several nodes or with --json, it is 1.
     #[arg(long, value_name = "N")]
     pub(crate) workers: Option<usize>,
-    /// Serve the Redis protocol on this address; further nodes use the following ports
+    /// Serve the Redis protocol on this address. Each further node uses the next port
     #[arg(long, value_name = "ADDR", value_parser = parse_listen_address)]
     pub(crate) resp: Option<SocketAddr>,
-    /// Log format: human or json
+    /// Format of the log: human or json
     #[arg(long, value_name = "FORMAT")]
     pub(crate) log_format: Option<LogFormat>,
-    /// Log level, such as info or debug; `RUST_LOG` takes precedence
+    /// Log level, such as info or debug. `RUST_LOG` takes precedence
     #[arg(long, value_name = "LEVEL", default_value = "warn")]
     pub(crate) log_level: String,
-    /// HTTP address of the first node; further nodes use the following ports [default: 127.0.0.1 on
-    /// the --listen port plus 80, skipping the --resp ports]
+    /// HTTP address of the first node
+    ///
+    /// Each further node uses the next port. The default is 127.0.0.1, with a port that is 80
+    /// higher than that of --listen. Ports that --resp uses are skipped.
     #[arg(long, value_name = "ADDR", value_parser = parse_listen_address)]
     pub(crate) http: Option<SocketAddr>,
-    /// For test suites: print the addresses as JSON, and take commands from stdin
+    /// Print the addresses as JSON and read commands from stdin, for use in test suites
     #[arg(long)]
     pub(crate) json: bool,
 }

@@ -25,10 +25,10 @@ const MAY_BE_MISSING: &str = "A surviving copy or a restored backup lacks the gr
 
 #[derive(Debug, clap::Args)]
 pub(super) struct AcknowledgeLossArgs {
-    /// Also end all quarantines now, and serve from the surviving copies
+    /// Also end all quarantines now, and continue with the counts that are left
     #[arg(long)]
     resume: bool,
-    /// Do not prompt before resuming
+    /// Do not ask for confirmation of --resume
     #[arg(long, requires = "resume")]
     yes: bool,
 }

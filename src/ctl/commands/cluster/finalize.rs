@@ -11,7 +11,7 @@ use crate::prompt::confirm;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct FinalizeArgs {
-    /// Do not prompt before ruling out a rollback
+    /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
 }

@@ -25,10 +25,17 @@ pub(super) struct InitArgs {
     /// How long to wait for the nodes to start
     #[arg(long, value_name = "DURATION", default_value = "1min", value_parser = parse_duration)]
     wait: Duration,
-    /// Start from this backup; the cluster that it was taken from must be stopped
+    /// Create the cluster from this backup
+    ///
+    /// First stop the cluster from which the backup was taken.
     #[arg(long, value_name = "FILE")]
     restore: Option<PathBuf>,
-    /// Skip the quarantine; keys can exceed their limits by what was granted since the backup
+    /// Use the counts in the backup at once, although they may be out of date
+    ///
+    /// The backup lacks the permits that were granted after it was taken. By default, the restored
+    /// keys are therefore quarantined: they stay unavailable until those permits would have
+    /// expired. With this option there is no quarantine, and a key can exceed its limit by the
+    /// permits that are missing.
     #[arg(long, requires = "restore")]
     accept_stale_usage: bool,
 }

@@ -41,71 +41,96 @@ pub(crate) struct ClusterArgs {
 
 #[derive(Debug, Subcommand)]
 enum ClusterCommand {
-    /// Create a cluster from nodes that were started with the same --join list
+    /// Create a cluster from nodes that have the same --join list
     ///
-    /// Run this once, at any of the nodes. Every node in the list must be running with an empty
-    /// data directory. The command returns when all of them have joined and the replicas are in
-    /// sync.
+    /// Run this command once, against any of the nodes. Every node in the list must be running with
+    /// an empty data directory. The command returns when all of the nodes have joined and their
+    /// replicas are in sync.
     ///
-    /// If the cluster already exists, it changes nothing and exits with 0, or with --restore with 4.
+    /// If the cluster already exists, the command changes nothing and exits with 0. If you passed
+    /// --restore, it exits with 4 instead, because the backup was not restored.
     Init(InitArgs),
-    /// Change a cluster-wide setting
+    /// Change a setting of the whole cluster
     #[command(subcommand)]
     Set(ClusterSetting),
-    /// Complete an upgrade, so that the cluster uses the formats of the new release
+    /// Complete an upgrade by switching to the new release's formats
     ///
-    /// Until then, nodes keep to the formats and the policy syntax of the previous release, which
-    /// can be put back. Afterwards it refuses to start.
+    /// Until you run this command, upgraded nodes keep using the data formats and the policy syntax
+    /// of the previous release, so you can still downgrade. After you have run it, a node that runs
+    /// the previous release refuses to start.
     ///
-    /// Every member must be up and run the new release. If not, the command names those that do
-    /// not, and changes nothing. It is safe to repeat, and exits with 0 if there is nothing to do.
+    /// Every node must be up and run the new release. Otherwise the command names the nodes that
+    /// are not ready, and changes nothing. It is safe to run the command again, and it exits with 0
+    /// if there is nothing to do.
     Finalize(FinalizeArgs),
-    /// Make all nodes leave the cluster, except the listed ones
+    /// Make all nodes leave the cluster, except those that you list
     ///
-    /// This is `node leave` for each of the other nodes in turn, so no counts are lost. Nothing
-    /// changes if a node is unreachable, or if too few would remain for the number of replicas.
+    /// The command runs `node leave` for each of the other nodes in turn, so no counts are lost. It
+    /// changes nothing if a node is unreachable, or if fewer nodes would remain than the number of
+    /// replicas requires.
     ///
-    /// Exits with 0 once the cluster has no other nodes. It is safe to repeat.
+    /// The command exits with 0 once only the listed nodes are left. It is safe to run it again.
     Shrink(ShrinkArgs),
-    /// End quarantines that have lasted at least WINDOW plus one second
+    /// End quarantines that have already lasted long enough
     ///
-    /// When a slot's counts are lost, for example because its only replica was removed, its keys
-    /// are denied until one window of their policy has passed since the loss. For a token bucket
-    /// that is the time to refill it, for a concurrency limit `max_ttl`, and for a calendar quota
-    /// the rest of its period. This includes limits added or lengthened later, because the cluster
-    /// does not know which were active then.
+    /// When counts are lost, the affected keys are quarantined: they stay unavailable until the
+    /// lost counts would have expired. The cluster does not know which limits were active at the
+    /// time of the loss. So if you add a limit with a longer window afterwards, the quarantine
+    /// lasts for that longer window. Use this command to end such a quarantine early.
     ///
-    /// Pass the longest of these times at the moment of the loss, including those of stored
-    /// overrides, and every node ends the quarantines that are older. This never exceeds a limit,
-    /// unless WINDOW is too short: calendar quotas would then start again from zero. To restore a
-    /// key before its period ends, set its usage with `usage --set` instead.
+    /// As WINDOW, pass the longest window of any limit that was active at the time of the loss,
+    /// including the limits of overrides. For example, suppose that your longest limit was
+    /// 1000/hour, and that you have since added 5000/day. Wait until an hour and a second have
+    /// passed since the loss, and then pass 1h.
     ///
-    /// The command adds a second to WINDOW, because clients can spend leased permits for that long
-    /// after the loss. It exits with 1 if any keys are still quarantined.
+    /// The other types of limit have no window. For a token bucket, use the time that it takes to
+    /// refill. For a concurrency limit, use the policy's `max_ttl`. For a calendar quota, use the
+    /// time from the loss to the end of the quota's period.
+    ///
+    /// If WINDOW is too short, keys can exceed their limits. A calendar quota, for example, would
+    /// start again from zero. To make a key available before its quota's period ends, set its usage
+    /// with `usage --set` instead.
+    ///
+    /// Every node ends the quarantines that are older than WINDOW plus one second. The extra second
+    /// covers permits that Rust clients had taken in advance. The command exits with 1 if any keys
+    /// are still quarantined.
     EndQuarantine {
-        /// The longest window that was active when the counts were lost, such as 1h or 30d
+        /// Longest window that was active when the counts were lost, such as 1h or 30d
         #[arg(value_parser = parse_duration)]
         window: Duration,
     },
-    /// Clear the alert about slots that lost their stored overrides
+    /// Clear the alert that the cluster raises after it has lost data
     ///
-    /// A slot that loses data may lose overrides and blocks of its keys. Recover them from a backup
-    /// first. Without --resume, this only clears the alert. Stored `unlimited` overrides then apply
-    /// again. After a restore, --resume accepts the backup's stale usage.
+    /// When the cluster loses data, keys may lose their overrides and blocks as well as their
+    /// counts. Recover the overrides and blocks from a backup, and then run this command.
     ///
-    /// Exits with 1 if any node or slot could not be reached.
+    /// After a loss, the cluster does not apply `unlimited` overrides to the affected keys, because
+    /// the lost data may have revoked them. Those overrides apply again once you acknowledge the
+    /// loss.
+    ///
+    /// Acknowledging the loss does not end the quarantine, which keeps the other affected keys
+    /// unavailable until their lost counts would have expired. To make them available at once, pass
+    /// --resume. A key can then exceed its limit by the permits that were lost.
+    ///
+    /// Restoring a backup also quarantines the keys. In that case, --resume makes the cluster
+    /// continue with the counts in the backup.
+    ///
+    /// The command exits with 1 if it could not reach every node, or if it had to skip keys that
+    /// were moving or had no owner.
     AcknowledgeLoss(AcknowledgeLossArgs),
 }
 
 #[derive(Debug, Subcommand)]
 enum ClusterSetting {
-    /// Set the number of replicas per slot; the cluster keeps serving during the change
+    /// Set the number of nodes that store each key
     ///
-    /// With 3 replicas, losing any one node loses no counts, and its keys fail over to another
-    /// node. This needs three active nodes. With fewer, each slot has a single replica.
+    /// With 3 replicas, the cluster can lose any one node without losing counts, and other nodes
+    /// take over that node's keys. This requires three active nodes. In a smaller cluster, each key
+    /// is stored on only one node.
     ///
-    /// The command waits until every slot has 3 in-sync replicas. It exits with 1 if there are too
-    /// few nodes, or after a minute without progress. The setting stays in effect either way.
+    /// The cluster keeps deciding checks during the change. When you set 3 replicas, the command
+    /// waits until all of them are in sync. It exits with 1 if there are too few nodes, or if there
+    /// is no progress for a minute. The new setting stays in effect even then.
     Replicas(ReplicasArgs),
 }
 

@@ -16,13 +16,13 @@ use crate::stall::{POLL_INTERVAL, StallDetector};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct ReplicasArgs {
-    /// Replicas per slot, 1 or 3
+    /// Number of replicas, 1 or 3
     #[arg(value_name = "N", value_parser = parse_replicas)]
     replicas: u8,
     /// Return without waiting for the new replicas
     #[arg(long)]
     no_wait: bool,
-    /// Do not prompt before dropping replicas
+    /// Do not ask for confirmation before reducing the number of replicas
     #[arg(long)]
     yes: bool,
 }

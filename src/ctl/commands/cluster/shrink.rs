@@ -14,10 +14,10 @@ use crate::target::with_member;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct ShrinkArgs {
-    /// Advertised addresses of the nodes that stay, as shown by `ring`
+    /// Addresses of the nodes that stay, exactly as `ring` shows them
     #[arg(long, value_name = "ADDR,…", value_delimiter = ',', required = true)]
     keep: Vec<String>,
-    /// Do not prompt for confirmation
+    /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
 }

@@ -16,15 +16,21 @@ Examples:
   ratelimitctl debug hot --policy api --limit 5 --watch
   ratelimitctl debug hot -o json | jq -r '.denied[0].key'
 
-The most denied keys are those of the last 15 minutes, each with its most frequent cause. Would-be
-denials, by a shadow limit or a policy in shadow mode, have a list of their own. Each policy gets
-its share of both lists. A count with ~ may be too low, because of a flood of denied keys. To see
-when one key was denied, run `inspect POLICY KEY`.
+The command shows up to three lists.
 
-The most requested keys are those of the last 60 to 90 seconds, estimated from 1 in 128 checks.
+The list of the most denied keys covers the last 15 minutes, and gives the most frequent cause for \
+each key. It takes keys from each policy in turn, so that one busy policy cannot fill the list. \
+When very many keys are denied, a count may be too low, and is then marked with ~. To see when a \
+key was denied, run `inspect POLICY KEY`.
 
-If a client has turned its denial cache on, the checks that it denies from there never reach a
-node and are not included.
+The list of would-be denials works in the same way. It counts the requests that were allowed, but \
+that a limit on trial (a shadow limit) or a policy in shadow mode would have denied.
+
+The list of the most requested keys covers the last 60 to 90 seconds. Its numbers are estimated \
+from a sample of 1 in 128 checks.
+
+A client that has its denial cache turned on repeats recent denials without asking a node. The \
+lists do not include those checks.
 
 Requires an admin certificate.";
 

@@ -15,11 +15,11 @@ use crate::output::Output;
 pub(crate) enum DebugCommand {
     /// Show the most requested and most denied keys
     Hot(hot::HotArgs),
-    /// Compare the state of a slot across its replicas
+    /// Compare what the nodes know about one slot (a group of keys)
     Slot(slot::SlotArgs),
-    /// Inspect or verify a data directory
+    /// Summarize a node's data directory, or check it for damage
     Wal(wal::WalArgs),
-    /// Generate load and measure throughput and latency
+    /// Generate load, and measure throughput and latency
     Load(load::LoadArgs),
 }
 

@@ -19,18 +19,26 @@ Examples:
   ratelimitctl debug slot 1234 --all
   ratelimitctl debug slot 1234 -o json | jq '.nodes[] | {node, data, followed}'
 
-Queries every node and shows one column for each node that holds the slot or is about to. A slot's
-owner and replicas are chosen by Paxos. Epochs are written as COUNTER/NODE.
+The cluster divides its keys into groups called slots. Use this command to investigate a slot that \
+is unavailable or does not finish moving. The command asks every node, and shows a column for each \
+node that stores the slot or is about to. In a healthy slot, all columns name the same owner and \
+replicas.
+
+The replicas of a slot elect its owner. Each election has a number, called an epoch, which the \
+output shows as COUNTER/NODE.
 
 Rows:
-  promised  the node rejects anything from a lower epoch
-  chosen    the newest configuration that the node knows to be chosen, and its owner and replicas
-  accepted  a configuration that the node has accepted, but does not know to be chosen
-  complete  \"no\" if the node has lost unsynced commits and has not been repaired yet
-  position  the number of commits that the node has from the given epoch
-  clock     the slot clock
-  follows   the epoch whose commits the node is replicating
-  in sync   the replicas that have caught up; only the owner knows this
+  role      Whether the node is the owner, a replica, or about to be one (\"target\")
+  promised  The lowest epoch from which the node still accepts messages
+  chosen    The latest election whose result the node knows
+  owner     The owner according to that election
+  replicas  The replicas according to that election
+  accepted  A proposal that the node has voted for, without knowing the result yet
+  complete  \"no\" if the node has lost recent writes and has not been repaired yet
+  position  How many writes the node has stored, and from which epoch
+  clock     The slot's own time, by which its counts expire
+  follows   The epoch of the owner from which the node is receiving writes
+  in sync   The replicas that have caught up, which only the owner knows
 
 Requires an admin certificate.";
 
@@ -45,13 +53,13 @@ const ROW_LABELS: [&str; 12] = [
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct SlotArgs {
-    /// Slot number, 0 to 4095
+    /// Number of the slot, from 0 to 4095
     #[arg(value_parser = clap::value_parser!(u16).range(0..4096), required_unless_present = "key")]
     slot: Option<u16>,
-    /// Show the slot of this key
+    /// Show the slot to which this key belongs
     #[arg(long, conflicts_with = "slot")]
     key: Option<String>,
-    /// Include nodes that do not hold the slot
+    /// Also show the nodes that do not store the slot
     #[arg(long)]
     all: bool,
     #[command(flatten)]

@@ -16,11 +16,11 @@ Examples:
   ratelimitctl debug wal verify /var/lib/ratelimit
   ratelimitctl debug wal verify backup -o json | jq '.damage'
 
-Both commands read every record and print the same report. `verify` also exits with 1 if any
-acknowledged data is missing or corrupt.
+Both commands read every record in the directory and print the same report. The difference is that \
+`verify` exits with 1 if any data that the node had confirmed as stored is missing or corrupt.
 
-The directory is never modified, and a node may be running on it. A damaged log is read from a
-temporary copy.";
+The commands never modify the directory, so you can use them while the node is running. If the \
+write-ahead log is damaged, they read it from a temporary copy.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
@@ -34,13 +34,13 @@ enum WalCommand {
     /// Summarize the contents of a data directory
     #[command(after_help = HELP)]
     Status {
-        /// Data directory
+        /// The node's data directory
         dir: PathBuf,
     },
-    /// Check every record of a data directory and fail if any is damaged
+    /// Check every record in a data directory, and fail if any is damaged
     #[command(after_help = HELP)]
     Verify {
-        /// Data directory
+        /// The node's data directory
         dir: PathBuf,
     },
 }

@@ -32,18 +32,19 @@ Examples:
   ratelimitctl inspect api user-7 -o json | jq '.recent_denials.denials'
   ratelimitctl inspect user-7 -o json | jq -r '.owner_address'
 
-A key has the same owner under all policies. The target is the node that the hash ring selects; if
-it differs from the owner, the key is about to move. A replica that is not in sync is still
-catching up with the owner. For more detail, use `debug slot --key KEY`.
+Inspecting a key takes no permits. For a sliding window, the output includes a chart of when the \
+permits were granted, with the oldest at the top.
 
-Only the owner can report the counts. While it is down, the command still shows everything else, and
-exits with 3 if you named a policy.
+The recent denials show how often the key was denied in each minute, and why. The nodes remember \
+denials for up to a day, and the output says how far back its list is complete.
 
-The recent denials say how often the key was denied in each minute, and why. They come from all
-nodes, which remember them for up to a day. The output says since when their record is complete.
+In the output, `owner` is the node that decides the key's checks. A key has the same owner under \
+every policy. `target` is the node that should own the key, so if the two differ, the key is about \
+to move. A replica that is not in sync is still catching up with the owner. For more detail, use \
+`debug slot --key KEY`.
 
-For a sliding window, a chart shows when permits were granted, from the start of the window down to
-now. Inspecting a key consumes no permits.
+Only the owner can report the key's counts. If the owner is down, the command shows everything \
+else. It then exits with 3 if you named a policy.
 
 Requires an admin certificate.";
 
@@ -57,12 +58,16 @@ const SYNC_STATE_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP, override_usage = "ratelimitctl inspect [OPTIONS] [POLICY] <KEY>")]
 pub(crate) struct InspectArgs {
-    /// Policy name, or NAMESPACE/NAME for an inline policy; omit it to see only the owner and
-    /// replicas
+    /// Name of the policy. Omit it to see only which nodes store the key
+    ///
+    /// For an inline limit, which callers send with their checks, give the full name: native/NAME,
+    /// http/NAME, envoy/UNIT or redis/throttle.
     policy: Option<String>,
     /// Key to inspect
     key: Option<String>,
-    /// The limit that requests send for an inline policy, such as 5/min; may be repeated
+    /// Inline limit that callers send for this key, such as 5/min; may be repeated
+    ///
+    /// Nodes do not store inline limits, so you have to say which limit to show.
     #[arg(short, long, value_name = "LIMIT", requires = "key")]
     limit: Vec<Limits>,
     #[command(flatten)]

@@ -31,7 +31,7 @@ Examples:
   ratelimitctl node leave --node 3f2a
   ratelimitctl node remove 3f2a
 
-Specify a node by its address or by a prefix of its ID, as shown by `ring`.
+Name a node by its address or by the first characters of its ID. `ring` shows both.
 
 Requires an admin certificate.";
 
@@ -44,79 +44,98 @@ pub(crate) struct NodeArgs {
 
 #[derive(Debug, Subcommand)]
 enum NodeSubcommand {
-    /// Hand off all slots of a node, for example before maintenance
+    /// Move a node's keys to other nodes, for example before maintenance
     ///
-    /// No counts are lost. The node keeps forwarding checks, and takes no slots until it is resumed
-    /// or restarted. The command waits until the node owns no slots.
+    /// No counts are lost. The drained node still accepts checks, and forwards them to the other
+    /// nodes. It owns no keys until you resume or restart it. The command waits until all of the
+    /// keys have moved.
     Drain {
         #[command(flatten)]
         target: TargetNode,
-        /// Return without waiting for the hand-offs
+        /// Return without waiting for the keys to move
         #[arg(long)]
         no_wait: bool,
     },
-    /// Let a drained node take slots again
+    /// Let a drained node own keys again
     Resume(TargetNode),
-    /// Tell a node that its wall clock is right, if it has no peers to confirm that
+    /// Tell a node that its clock is right
     ///
-    /// Calendar quotas that were counted while the clock was ahead then reset with the real period.
-    /// Check the clock first: one that is behind would reset quotas early.
+    /// A node stops trusting its clock when the time jumps, and its calendar quotas are then
+    /// unavailable. In a cluster, the other nodes confirm the new time. Use this command for a node
+    /// that has no other nodes to ask.
+    ///
+    /// If the clock was ahead before you corrected it, the node may have counted permits towards a
+    /// future period. After this command, those permits count towards the current period instead.
+    ///
+    /// Check the clock before you confirm it. If you confirm a clock that is behind, quotas reset
+    /// too early.
     ConfirmClock(TargetNode),
-    /// Check that every slot keeps its quorum if a running node stops
+    /// Check whether a running node can be stopped safely
     ///
-    /// Exits with 0 if so, or if slots are not replicated, and otherwise with 1. It reserves
-    /// nothing, so stop one node at a time.
+    /// The command exits with 0 if every key would still have a majority of its replicas without
+    /// this node. It also exits with 0 if the cluster does not replicate its keys. Otherwise it
+    /// exits with 1. That includes the times when another node is catching up, taking over keys or
+    /// shutting down.
     ///
-    /// It also exits with 1 while another node catches up, takes slots over or shuts down.
+    /// The answer assumes that all other nodes keep running, and the command does not prevent
+    /// anyone from stopping them. So check and stop one node at a time.
     OkToStop {
         #[command(flatten)]
         target: TargetNode,
-        /// How long to wait for other nodes to return and catch up
+        /// How long to wait for other nodes to come back and catch up
         #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = parse_duration)]
         wait: Duration,
     },
-    /// Hand off all slots of a running node and take it out of the cluster
+    /// Take a running node out of the cluster
     ///
-    /// No counts are lost. The command waits until other nodes hold all of its data. Then shut the
-    /// node down permanently: if it is restarted, it rejoins the cluster.
+    /// No counts are lost, because the node first hands all of its data to other nodes. The command
+    /// waits until they have it. Then shut the node down for good. If you restart it, it joins the
+    /// cluster again.
     Leave {
         #[command(flatten)]
         target: TargetNode,
-        /// Return without waiting for the hand-offs
+        /// Return without waiting for the data to move
         #[arg(long)]
         no_wait: bool,
-        /// Do not prompt for confirmation
+        /// Do not ask for confirmation
         #[arg(long)]
         yes: bool,
     },
-    /// Change a node's share of the slots, until it restarts
+    /// Change how many keys a node owns, until it restarts
     Weight {
-        /// New weight, 1 to 16; a node of weight 2 owns twice as many slots as one of weight 1
+        /// New weight, from 1 to 16
+        ///
+        /// A node of weight 2 owns about twice as many keys as a node of weight 1.
         #[arg(value_name = "N", value_parser = clap::value_parser!(u32).range(1..=16))]
         weight: u32,
         #[command(flatten)]
         target: TargetNode,
     },
-    /// Remove a node that has failed permanently, giving up any counts that only it had
+    /// Remove a node that has failed for good, even if that loses counts
     ///
-    /// Slots that keep a quorum lose nothing. The others restart from the copy that is left. If
-    /// there is none, they restart empty, and their stored overrides are lost. To avoid exceeding a
-    /// limit, their keys are quarantined for one window, and calendar quotas until their period
-    /// ends: they are denied, or decided by the policy's `on_failure`.
+    /// Use this command only for a node that will never return. To take out a running node, use
+    /// `leave`. The command refuses to remove a node that responds, or that another node can still
+    /// reach. If a removed node does return, it stops granting permits as soon as it learns that it
+    /// was removed.
     ///
-    /// The command waits until the slots that have lost their quorum have restarted, which needs all
-    /// other nodes to be up. If that fails, it says what is left.
+    /// Keys are stored in groups called slots. A slot that still has a majority of its replicas
+    /// loses nothing. Any other slot restarts from the copy that is left. If no copy is left, the
+    /// slot restarts empty, and its keys lose their overrides too.
     ///
-    /// Use this only for a node that will never return; for a running node, use `leave`. A node
-    /// that responds, or that another node sees as alive, is not removed. If a removed node does
-    /// return, it stops granting permits as soon as it learns of its removal.
+    /// The keys of every restarted slot are quarantined, so that the lost counts cannot let them
+    /// exceed a limit. The quarantine lasts for one window of the limit, or until the end of the
+    /// period for a calendar quota. During that time, the policy's `on_failure` setting decides
+    /// whether checks fail or are allowed.
+    ///
+    /// The command waits until those slots have restarted, which requires all other nodes to be up.
+    /// If it cannot finish, it says what is left to do.
     Remove {
-        /// Address or ID prefix of the failed node
+        /// Address of the failed node, or the first characters of its ID
         node: String,
-        /// Do not prompt for confirmation
+        /// Do not ask for confirmation
         #[arg(long)]
         yes: bool,
-        /// Remove the node even if it responds or another node sees it as alive; implies --yes
+        /// Remove the node even if it still seems to be running. This implies --yes
         #[arg(long)]
         force: bool,
     },
@@ -286,7 +305,11 @@ async fn remove(
 
 #[derive(Debug, clap::Args)]
 struct TargetNode {
-    /// Address or ID prefix of the node [default: the endpoint, if that identifies a single node]
+    /// Address of the node, or the first characters of its ID
+    ///
+    /// By default, the command applies to the endpoint that it connects to. That endpoint must be
+    /// an IP address, localhost or the node's advertised address, because any other name could
+    /// stand for several nodes.
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
 }

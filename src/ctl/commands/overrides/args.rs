@@ -10,7 +10,7 @@ use crate::format::escape;
 // The arguments that name a key.
 #[derive(Debug, clap::Args, Serialize)]
 pub(crate) struct Target {
-    /// Policy name
+    /// Name of the policy
     pub(crate) policy: String,
     /// Key, such as a user ID
     pub(crate) key: String,

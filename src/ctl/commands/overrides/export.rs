@@ -16,24 +16,26 @@ use crate::format::{duration, escape, plural};
 use crate::output::{Column, Output, Page, Render, StdoutError};
 use crate::retry::retry;
 
-const EXPORT_HELP: &str = r#"Each line is an override object of the HTTP API, with the time that is left until it expires:
-  {"policy":"api","key":"user-7","layer":"temporary","tier":"pro","expires_in_ms":86400000}
+const EXPORT_HELP: &str = r#"Each line of the output is one override, in the format of the HTTP API:
+  {"policy":"api","key":"user-7","layer":"temporary","tier":"pro","expires_in_ms":60000}
   {"policy":"api","key":"user-666","layer":"block","limits":["blocked"]}
 
-A key has one line per layer. Pauses and the blocks of `block_for` are left out.
+A key has a line for each of its layers: block, temporary and permanent.
+`expires_in_ms` is the time that the override has left. The export leaves out
+pauses, and the automatic blocks that a policy's `block_for` setting imposes. An
+override that is set or deleted during the export may or may not be included.
 
-An earlier export is replaced once the new one is complete, unless the new one is empty. Any other
-file is replaced only with --force.
-
-An override that is set or deleted during the export may or may not be in it."#;
+If FILE holds an earlier export, the command replaces it once the new export is
+complete. If the new export is empty, or FILE holds anything else, the command
+fails and leaves the file as it is. Pass --force to replace the file anyway."#;
 
 // The arguments that select overrides.
 #[derive(Debug, clap::Args)]
 struct Selection {
-    /// Only the overrides of this policy
+    /// Include only the overrides of this policy
     #[arg(long, value_name = "NAME")]
     policy: Option<String>,
-    /// Only this layer: block, temporary or permanent
+    /// Include only the overrides in this layer: block, temporary or permanent
     #[arg(long, value_name = "LAYER")]
     layer: Option<OverrideLayer>,
 }
@@ -83,7 +85,7 @@ impl Selection {
 pub(super) struct ListArgs {
     #[command(flatten)]
     selection: Selection,
-    /// Maximum number of overrides to show; `export` writes all
+    /// Maximum number of overrides to show. To get all of them, use `export`
     #[arg(long, default_value_t = 100, value_name = "N")]
     max: usize,
 }
@@ -158,7 +160,7 @@ impl Render for ListOutput {
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXPORT_HELP)]
 pub(super) struct ExportArgs {
-    /// File to write; `-` is stdout
+    /// File to write, or `-` for stdout
     #[arg(default_value = "-")]
     file: PathBuf,
     #[command(flatten)]

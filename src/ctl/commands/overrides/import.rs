@@ -22,14 +22,16 @@ use crate::output::{self, Output, Page, Render};
 use crate::retry::retry;
 
 const HELP: &str = "\
-The whole file is checked against the active policies first, and nothing is set if a line is
-invalid or repeats a key's layer. This needs about 160 MB of memory per million lines.
+The command first checks the whole file against the active policies, which takes about 160 MB of \
+memory per million lines. It imports nothing if a line is invalid, or if two lines set the same \
+layer of the same key.
 
-Each line replaces one whole layer, and other layers stay as they are. An expiry starts again at
-the import.
+Each line replaces the key's override in one layer (block, temporary or permanent), and leaves the \
+other layers as they are. The time until an override expires is counted from the import.
 
-Requests are retried during an outage. If the import fails all the same, it is safe to repeat it.
-Do not change the same keys meanwhile: the import may undo that.";
+The command retries its requests during an outage. If the import still fails, it is safe to run it \
+again. Do not change the overrides of the same keys while an import is running, because it may \
+undo your changes.";
 
 /// Each request waits for a sync, which concurrent requests share.
 const MAX_IN_FLIGHT: usize = 256;
@@ -47,9 +49,11 @@ const MAX_FAILURES: usize = 100;
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(super) struct ImportArgs {
-    /// File with one override per line, plain or gzip; `-` reads stdin
+    /// File with one override per line, or `-` for stdin. It may be compressed with gzip
     file: PathBuf,
-    /// Import the valid lines even if others are invalid, for example for a removed policy
+    /// Import the valid lines even if other lines are invalid
+    ///
+    /// A line is invalid, for example, if its policy no longer exists.
     #[arg(long)]
     skip_invalid: bool,
 }

@@ -23,7 +23,8 @@ use crate::pattern_key::Removal;
 const HELP: &str = "\
 Examples:
   ratelimitctl override set api user-7 --tier pro --reset-day 15
-  ratelimitctl override set api user-8 --limit 5000/min --limit '20 concurrent' --for 7day
+  ratelimitctl override set api user-8 --limit 5000/min --limit '20 concurrent' \\
+      --for 7day
   ratelimitctl override set api user-9 --timezone Asia/Tokyo
   ratelimitctl override set api user-7 --clear tier
   ratelimitctl override delete api user-8 --layer temporary
@@ -31,13 +32,20 @@ Examples:
   ratelimitctl override export overrides.jsonl
   ratelimitctl override import overrides.jsonl
 
-A key has three layers: a block lies on top of a temporary override (one set with --for), which
-lies on top of the permanent one. Beneath them is limits.toml. Limits, reset day and time zone each
-come from the topmost layer that has them.
+An override changes the limits of one key. A key can have up to three overrides at once, one in \
+each of these layers:
 
-`set` changes only the named fields of one layer, and `delete` lifts one. The key keeps its other
-layers and its usage. `--clear tier` downgrades a key to its policy's own limits. `inspect` shows
-all layers of a key.
+  block      A block, which denies all of the key's checks
+  temporary  An override that you set with --for, and that expires by itself
+  permanent  An override that you set without --for
+
+A higher layer in this list takes precedence over a lower one, and all three take precedence over \
+limits.toml. This rule applies separately to the limits, the reset day and the time zone. For \
+example, a key can have temporary limits and keep the time zone of its permanent override.
+
+Changing or deleting one override leaves the key's usage and its other overrides as they are. To \
+downgrade a key from a tier to the policy's own limits, use `set --clear tier`. To see all \
+overrides of a key, use `inspect`.
 
 Requires an admin certificate.";
 
@@ -51,16 +59,21 @@ pub(crate) struct OverrideArgs {
 #[derive(Debug, Subcommand)]
 enum OverrideCommand {
     /// Give a key its own limits, tier, reset day or time zone
+    ///
+    /// The command changes the key's permanent override, or its temporary override if you pass
+    /// --for. The fields that you do not name keep their values.
     Set(SetArgs),
-    /// Show one layer of a key; exits with 1 if it has none
+    /// Show one of a key's overrides
+    ///
+    /// The command exits with 1 if the key has no override, or none in the layer that you name.
     Get(GetArgs),
-    /// Lift one layer of a key
+    /// Delete one of a key's overrides
     Delete(DeleteArgs),
-    /// List stored overrides
+    /// List the overrides, except those in limits.toml
     List(export::ListArgs),
-    /// Write all overrides as JSON Lines
+    /// Write the overrides to a file, as JSON Lines
     Export(export::ExportArgs),
-    /// Set the overrides in a file that `export` wrote
+    /// Set the overrides from a file that `export` has written
     Import(import::ImportArgs),
 }
 
@@ -68,7 +81,8 @@ enum OverrideCommand {
 struct GetArgs {
     #[command(flatten)]
     target: Target,
-    /// `block`, `temporary` or `permanent` [default: the key's top layer]
+    /// Override to show: `block`, `temporary` or `permanent` [default: the first of these that the
+    /// key has]
     #[arg(long)]
     layer: Option<OverrideLayer>,
 }
@@ -98,7 +112,7 @@ impl GetArgs {
 struct DeleteArgs {
     #[command(flatten)]
     target: Target,
-    /// `block`, `temporary` or `permanent`
+    /// Override to delete: `block`, `temporary` or `permanent`
     #[arg(long)]
     layer: OverrideLayer,
 }
@@ -121,26 +135,27 @@ impl DeleteArgs {
 struct SetArgs {
     #[command(flatten)]
     target: Target,
-    /// A limit such as 600/min, or `unlimited`; may be repeated
+    /// Limit for the key, such as 600/min or `unlimited`; may be repeated
     #[arg(short, long, value_name = "LIMIT")]
     #[arg(required_unless_present_any = ["tier", "reset_day", "timezone", "clear", "expires_in"])]
     limit: Vec<Limits>,
-    /// Use the limits of this tier of the policy
+    /// Give the key the limits of this tier, which the policy must define
     #[arg(long, value_name = "NAME", conflicts_with = "limit")]
     tier: Option<String>,
-    /// Change the temporary layer, and remove it after this time, such as 30day
+    /// Make the override temporary, and let it expire after this time, such as 30day
     #[arg(long = "for", value_name = "DURATION", value_parser = parse_expiry)]
     expires_in: Option<Duration>,
-    /// Day on which calendar-month quotas reset
+    /// Day of the month on which the key's calendar-month quotas reset
     #[arg(long, value_name = "DAY", value_parser = clap::value_parser!(u8).range(1..=31))]
     reset_day: Option<u8>,
-    /// Time zone of calendar quotas, such as Europe/Berlin
+    /// Time zone for the key's calendar quotas, such as Europe/Berlin
     #[arg(long, value_name = "ZONE")]
     timezone: Option<String>,
-    /// Remove `limit`, `tier`, `reset-day` or `timezone`; may be repeated
+    /// Field to remove from the override: `limit`, `tier`, `reset-day` or `timezone`; may be
+    /// repeated
     #[arg(long, value_name = "FIELD", value_parser = parse_field)]
     clear: Vec<OverrideField>,
-    /// Allow a key that looks like a range or a prefix; it is still one key
+    /// Accept a KEY that looks like an address range or a prefix, and treat it as one key
     #[arg(long)]
     literal: bool,
 }

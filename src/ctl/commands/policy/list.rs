@@ -13,7 +13,8 @@ Examples:
   ratelimitctl policy list
   ratelimitctl policy list -o json | jq -r '.policies[].name'
 
-OVERRIDES counts the file overrides. `override list` shows those that are stored with keys.
+The column OVERRIDES shows how many overrides the policy has in limits.toml. It does not count the \
+overrides that were set with a command or through the API. To see those, use `override list`.
 
 Requires an admin certificate.";
 

@@ -40,13 +40,14 @@ Examples:
   ratelimitctl policy rollback 6
   ratelimitctl policy replay access.log --limit 30/hour
 
-The first line from `show` records the active version. `apply` refuses a file with that line if the
-policies have changed since, and updates the line after it has applied the file.
+To change the policies, save them to a file with `show`, edit the file, and `apply` it. Each \
+change creates a new version, which stays active when the nodes restart.
 
-Applied policies outlast restarts. If a node follows its policy file, the next change of that file
-replaces them, so make the same change there.
+A node that runs with `follow_policies` applies its own policy file whenever that file changes, \
+which replaces what you have applied. `ratelimitd start` and `ratelimitd dev` work this way. If \
+you have such nodes, make the same change in their policy file.
 
-`replay` and `import` work offline. The others require an admin certificate.";
+`replay` and `import` do not contact a node. The other commands require an admin certificate.";
 
 /// An admin request is limited to 1 MiB, including its envelope.
 const MAX_FILE_BYTES: usize = 1024 * 1024 - 1024;
@@ -69,31 +70,41 @@ enum PolicyCommand {
     /// List the active policies
     #[command(after_help = list::HELP)]
     List,
-    /// Print the active policies as a limits.toml
+    /// Print the active policies in the format of limits.toml
     Show {
-        /// Print this version from `history` instead
+        /// Print this version instead of the active one. `history` lists the versions
         #[arg(id = "number", value_name = "VERSION")]
         version: Option<u64>,
     },
     /// List the last 20 versions, with who applied them and when
     History,
-    /// Show what applying a file or a version would change; exits with 1 if anything would
+    /// Show what would change if you applied a file or a version
+    ///
+    /// The command exits with 1 if there are differences.
     Diff {
-        /// Policy file (limits.toml), or a version from `history`
+        /// Policy file, or the number of a version from `history`
         #[arg(value_name = "FILE|VERSION")]
         first: PathBuf,
-        /// Show the changes from the first argument to this one instead
+        /// Second file or version
+        ///
+        /// If you give one, the command shows the changes from the first argument to the second,
+        /// and ignores the active policies.
         #[arg(value_name = "FILE|VERSION")]
         second: Option<PathBuf>,
     },
     /// Replace the policies of the whole cluster with those in a file
+    ///
+    /// If the file came from `policy show`, its first line records the version that was active
+    /// then. The command refuses the file if someone has changed the policies since, because
+    /// applying it would undo their change. After a successful change, the command updates that
+    /// line, so that you can keep editing the file.
     Apply(ApplyArgs),
     /// Apply an earlier version again, as a new version
     Rollback {
-        /// A version from `history` [default: the one before the active one]
+        /// Number of a version from `history` [default: the version before the active one]
         #[arg(id = "number", value_name = "VERSION")]
         version: Option<u64>,
-        /// Do not prompt for confirmation
+        /// Do not ask for confirmation
         #[arg(long)]
         yes: bool,
     },
@@ -105,12 +116,12 @@ enum PolicyCommand {
 
 #[derive(Debug, clap::Args)]
 struct ApplyArgs {
-    /// Policy file (limits.toml)
+    /// Policy file, in the format of limits.toml
     file: PathBuf,
-    /// Do not prompt for confirmation
+    /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
-    /// Apply a file from `policy show` even if the policies have changed since
+    /// Apply the file even if the policies have changed since `policy show` printed it
     #[arg(long)]
     force: bool,
 }

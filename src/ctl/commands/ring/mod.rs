@@ -26,21 +26,27 @@ Examples:
   ratelimitctl ring --diff
   ratelimitctl ring -o json | jq -e '.agreed'
   ratelimitctl ring --node limits-2.example:7400
-  ratelimitctl ring --node -o json | jq -r '.members[] | select(.state == \"down\") | .address'
+  ratelimitctl ring --node -o json |
+    jq -r '.members[] | select(.state == \"down\") | .address'
 
-Queries the endpoints and every node that they know. For each slot, the table uses the owner that
-most nodes report. Disagreements are listed below it.
+The cluster divides its keys into 4,096 groups called slots. Each slot has one owner, which is the \
+node that decides the checks for its keys.
+
+The command asks the endpoints, and every other node that they know of. If the nodes disagree \
+about the owner of a slot, the table follows the most common answer, and the disagreement is \
+listed below the table.
 
 Columns:
-  OWNS       the node's share of the slots; the bar is relative to the largest share
-  REPLICAS   slots that the node replicates for other owners
-  BEHIND     replicated slots that have not caught up
-  FORWARDED  share of the node's checks that it forwarded to their owners
-  UNSYNCED   commits that are not yet fsynced, which a power loss would lose
+  OWNS       The share of the slots that the node owns. The largest has a full bar
+  REPLICAS   The number of slots that the node stores for other owners
+  BEHIND     How many of those replicas have not caught up with their owners
+  FORWARDED  The share of the node's checks that it has passed on to other nodes
+  UNSYNCED   Writes that are not yet synced to disk, and that a power loss would lose
 
-With --node, lists the members as that node sees them, including former ones:
-  BOOTS     how many times the member has started
-  POLICIES  hash of the member's policies, as also shown by `policy diff` and in the log
+With --node, the command lists the cluster's current and former members as that one node sees \
+them. That table has two other columns:
+  BOOTS      How many times the member has started
+  POLICIES   The hash of the member's policies, which `policy diff` also shows
 
 Requires an admin certificate.";
 
@@ -52,7 +58,7 @@ const MAX_LISTED_HAND_OFFS: usize = 20;
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct RingArgs {
-    /// List the slot ranges and their owners
+    /// List the ranges of slots, with the node that owns each range
     #[arg(long, conflicts_with = "diff")]
     slots: bool,
     /// Show how many slots still have to move between each pair of nodes

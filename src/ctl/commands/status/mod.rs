@@ -21,13 +21,16 @@ Examples:
   ratelimitctl status --node limits-2.example:7400
   ratelimitctl status --node -o json | jq -e '.storage == \"ok\"'
 
-The first line gives the verdict, and what to do next. A single node exits with 0 if it is healthy.
-A cluster exits with 0 if all keys are available and it can lose a node: every slot would keep a
-quorum of in-sync replicas, and no slot is waiting for a hand-off. Otherwise the exit code is 1.
+The first line of the output says whether anything is wrong, and what to do about it.
 
-With --node, it shows the health of one node and its counters since it started, even if all other
-nodes are unreachable. It then exits with 0 whenever the node responds, which does not mean that
-the node can be stopped safely.
+For a single node, the command exits with 0 if the node is healthy. For a cluster, it exits with 0 \
+if all keys are available and the cluster would survive the loss of any one node. This requires \
+that every key would still have a majority of its replicas in sync, and that no keys are waiting \
+to move to another node. In all other cases, the command exits with 1.
+
+With --node, the command shows the health of one node, and its counters since it started. This \
+works even if all other nodes are unreachable. The exit code is then 0 whenever the node responds. \
+To find out whether it is safe to stop the node, use `node ok-to-stop`.
 
 Requires an admin certificate.";
 

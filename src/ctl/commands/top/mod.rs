@@ -33,11 +33,13 @@ Examples:
   ratelimitctl top
   ratelimitctl top --endpoints limits-1.example:7400,limits-2.example:7400
 
-Polls every node once a second. Latency and the rates of policies are those of the latest 5
-seconds, and the keys are those that `debug hot` lists. Unavailable checks have failed or were
-answered by their policy's on_failure.
+The dashboard asks every node for its figures once a second. The latency and the rates of each \
+policy cover the last 5 seconds. The keys are the same ones that `debug hot` lists.
 
-Scroll through the nodes with the arrow keys, PageUp, PageDown, Home and End. Quit with q, Esc or
+The column UNAVAILABLE/S counts the checks that could not be decided, for example during an \
+outage. It includes those that a policy with `on_failure = \"allow\"` let through.
+
+Scroll through the nodes with the arrow keys, PageUp, PageDown, Home and End. Quit with q, Esc or \
 Ctrl-C. In scripts, use `ring --watch -o json` and `debug hot -o json` instead.
 
 Requires an admin certificate.";

@@ -29,10 +29,10 @@ const CSV_HEADER: [&str; 11] = [
 
 #[derive(Debug, clap::Args)]
 pub(super) struct ListArgs {
-    /// List only keys that have used at least this share of a limit, such as 80%
+    /// List only the keys that have used at least this much of a limit, such as 80%
     #[arg(long, value_name = "PERCENT", value_parser = parse_percent, conflicts_with = "key")]
     above: Option<f64>,
-    /// List only limits of this type
+    /// List only the limits of this type
     #[arg(
         long = "type",
         value_name = "TYPE",

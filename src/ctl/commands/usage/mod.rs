@@ -27,28 +27,34 @@ Examples:
   ratelimitctl usage llm --above 80% --type calendar_quota
   ratelimitctl usage llm -o csv > usage.csv
 
-Counts nothing. Unlike `inspect`, it needs only a client certificate. With an admin certificate it
-also shows the key's overrides. A blocked key is shown with the usage beneath its block.
+Showing a key's usage takes no permits. Unlike `inspect`, it needs only a client certificate. With \
+an admin certificate, the output also includes the key's overrides. For a blocked key, the command \
+shows both the block and the usage.
 
-Without KEY, lists the policy's keys, the fullest first. That requires an admin certificate, and
-`store_keys = true` in the policy.
+If you omit KEY, the command lists the policy's keys, starting with those that are closest to a \
+limit. This requires an admin certificate, and the policy must have `store_keys = true`.
 
---set requires an admin certificate. It also ends the quarantine of the limits that you set; the
-key is available again once no limit is quarantined.";
+--set also requires an admin certificate. You can use it for a key that is quarantined, which \
+means that the key is unavailable because its counts were lost. Setting the usage of a limit ends \
+the quarantine of that limit, and the key is available again once none of its limits is \
+quarantined.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct UsageArgs {
-    /// Policy name
+    /// Name of the policy
     policy: String,
-    /// Key to show; omit it to list keys
+    /// Key to show. Omit it to list the policy's keys
     key: Option<String>,
     #[command(flatten)]
     inline: InlineLimits,
-    /// First set the usage of a limit, named by its text or by its position from 1; may be repeated
+    /// Set how much the key has used of one limit; may be repeated
+    ///
+    /// LIMIT is either the limit itself, as in 100/min=40, or its position among the key's limits,
+    /// as in 1=40 for the first limit.
     #[arg(long, value_name = "LIMIT=USED", conflicts_with = "limit")]
     set: Vec<Assignment>,
-    /// Let --set change a key that looks like a range or a prefix; it is still one key
+    /// Let --set accept a KEY that looks like an address range or a prefix, and treat it as one key
     #[arg(long, requires = "set")]
     literal: bool,
     #[command(flatten)]

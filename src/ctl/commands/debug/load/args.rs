@@ -24,35 +24,36 @@ Examples:
   ratelimitctl debug load --policy api --dist zipf --batch 64 --duration 1m -o json
   ratelimitctl debug load --policy api --rate 5000 --history checks.jsonl
 
-Runs --concurrency workers in a closed loop: each sends its next request when the previous one has
-completed, or 10 ms after an error. Latency is measured per request, so a batch counts once, and
-includes requests that time out.
+The command runs as many workers as --concurrency says. Each worker sends its next request as soon \
+as the previous one has completed, or 10 ms after an error. Latency is measured for each request, \
+so a batch counts once. Requests that time out are included.
 
-With --rate, requests follow a schedule. A request that is late because of a slow predecessor is
-timed from its scheduled start, which avoids coordinated omission. Checks that are still overdue at
-the end are reported as not sent.
+With --rate, the workers send their requests on a schedule. If a slow response delays the next \
+request, the latency of that next request is measured from the time at which it was due. A stall \
+therefore shows in the results in full. Checks that are still overdue when the run ends are \
+reported as not sent.
 
-With --leases, the checks that a lease grants are reported as `leased`. Reading the clock would
-take as long as such a check, so only one request in 17 is timed, unless --rate or --history is
-given.
+With --leases, the checks that the client allows by itself are reported as `leased`. Timing every \
+one of these very fast checks would distort the result, so the command times only a sample of the \
+requests. With --rate or --history, it times all of them.
 
---history writes one JSON line per check, with these fields:
+With --history, the command writes one line of JSON for each check, with these fields:
   policy, key, cost, sent_ns, received_ns, allowed, source, error
-The times are from a monotonic clock that all processes on the machine share.";
+The times come from a monotonic clock that all processes on the machine share.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct LoadArgs {
-    /// Policy to check against
+    /// Policy that the checks use
     #[arg(short, long, value_name = "POLICY")]
     pub(super) policy: String,
-    /// Number of distinct keys, named key-0, key-1, …
+    /// Number of different keys, which are named key-0, key-1 and so on
     #[arg(short, long, default_value = "100000", value_name = "N")]
     pub(super) keys: NonZeroU64,
-    /// Distribution of requests over the keys
+    /// How the checks are distributed over the keys
     #[arg(long, value_enum, default_value_t, value_name = "DIST")]
     pub(super) dist: KeyDistribution,
-    /// Number of requests in flight, over all connections
+    /// Total number of requests in flight at a time
     #[arg(short, long, default_value_t = 64, value_name = "N", value_parser = one_to(MAX_CONCURRENCY))]
     pub(super) concurrency: usize,
     /// Number of connections [default: one per thread]
@@ -64,13 +65,13 @@ pub(crate) struct LoadArgs {
     /// How long to run, such as 10s or 5min
     #[arg(short, long, default_value = "10s", value_name = "TIME", value_parser = parse_time)]
     pub(super) duration: Duration,
-    /// Number of checks per request
+    /// Number of checks in each request
     #[arg(short, long, default_value_t = 1, value_name = "N", value_parser = one_to(MAX_BATCH))]
     pub(super) batch: usize,
     /// Cost of each check
     #[arg(long, default_value_t = 1, value_name = "N")]
     pub(super) cost: u64,
-    /// Target number of checks per second, over all connections [default: unlimited]
+    /// Total number of checks to send per second [default: unlimited]
     #[arg(long, value_name = "N")]
     rate: Option<NonZeroU32>,
     /// Timeout of each request
@@ -79,18 +80,23 @@ pub(crate) struct LoadArgs {
     /// Which node receives each check
     #[arg(long, value_enum, default_value_t, value_name = "ROUTE")]
     pub(super) route: RouteArg,
-    /// Size of each connection's denial cache; with 0, every check reaches a node
+    /// Number of recent denials that each connection caches
+    ///
+    /// The client repeats a cached denial without asking a node. With 0, every check reaches a
+    /// node.
     #[arg(long, default_value_t = 0, value_name = "N")]
     pub(super) denial_cache: usize,
-    /// Grant checks of hot keys locally, from leased permits
+    /// Take permits for busy keys in advance, and allow their checks in the client
     #[arg(long, conflicts_with = "batch")]
     pub(super) leases: bool,
-    /// Record every check in this file, in place of an earlier history
+    /// Record every check in this file
+    ///
+    /// If the file holds the record of an earlier run, it is overwritten.
     #[arg(long, value_name = "FILE")]
     pub(super) history: Option<PathBuf>,
     #[command(flatten)]
     pub(super) replace: ReplaceArgs,
-    /// Random seed for key selection
+    /// Seed for the random choice of keys
     #[arg(long, default_value_t = 1, value_name = "N")]
     pub(super) seed: u64,
 }
@@ -131,14 +137,15 @@ impl LoadArgs {
 
 #[derive(Debug, Clone, Copy, Default, clap::ValueEnum)]
 pub(super) enum RouteArg {
-    /// The owner of the key, or a replica that is clearly nearer, as the Rust client does
+    /// The node that owns the key, or a replica that is clearly nearer. The Rust client does the
+    /// same
     #[default]
     Nearest,
-    /// Always the owner of the key
+    /// Always the node that owns the key
     Owners,
-    /// One of the endpoints, regardless of the key's owner
+    /// One of the endpoints, whichever node owns the key
     Endpoints,
-    /// Any node but the owner, so that every check is forwarded
+    /// Any node except the key's owner, so that every check is forwarded
     Others,
 }
 

@@ -13,7 +13,7 @@ pub(super) enum KeyDistribution {
     /// All keys are equally likely
     #[default]
     Uniform,
-    /// A few keys dominate: the probability of the n-th key is proportional to 1/n
+    /// A few keys get most checks. The n-th key is chosen with a probability proportional to 1/n
     Zipf,
 }
 

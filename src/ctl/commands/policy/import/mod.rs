@@ -30,9 +30,12 @@ Examples:
   kubectl get configmap ratelimit -o yaml |
     ratelimitctl policy import envoy /dev/stdin > limits.toml
 
-Prints a complete limits.toml that behaves like the input, except that its windows slide and denied
-requests are not counted. If the input is invalid or cannot be converted exactly, it prints the
-reasons on stderr instead and exits with 1. Files inside ConfigMaps and Helm values are found too.";
+The command prints a complete limits.toml that behaves like the input, with two differences: the \
+windows slide instead of being fixed, and denied requests are not counted. The input can also be a \
+Kubernetes ConfigMap or a file of Helm values that contains the configuration.
+
+If the input is invalid or cannot be converted exactly, the command prints the reasons on stderr \
+instead, and exits with 1.";
 
 const MAX_FILE_BYTES: usize = 16 << 20;
 
@@ -41,7 +44,7 @@ const MAX_FILE_BYTES: usize = 16 << 20;
 pub(super) struct ImportArgs {
     #[command(subcommand)]
     command: ImportCommand,
-    /// Print the result even if it behaves differently from the input
+    /// Print the result even if the input cannot be converted exactly
     #[arg(long, global = true)]
     allow_lossy: bool,
 }

@@ -68,22 +68,29 @@ impl fmt::Display for KeySource {
 /// The options that say how to read a line.
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct LogOptions {
-    /// The rate limit key: ip, user, path (without the query), field:NAME (a JSON field such as
-    /// request.host, or a named group of --pattern), or regex:PATTERN (its first capture group, or
-    /// else the whole match)
+    /// Part of each line to use as the key: ip, user, path, field:NAME or regex:PATTERN
+    ///
+    /// `path` is the request's path without the query string. `field:NAME` is a JSON field such as
+    /// request.host, or a named group of --pattern. `regex:PATTERN` is the first capture group of
+    /// that regular expression, or the whole match if it has no group.
     #[arg(short, long, default_value = "ip", value_name = "KEY")]
     pub(super) by: KeySource,
-    /// IPv6 addresses with the same first BITS share a key, as with `ipv6_prefix` in limits.toml
+    /// Count IPv6 addresses as one key if they share this many leading bits
+    ///
+    /// This corresponds to `ipv6_prefix` in limits.toml.
     #[arg(long, default_value_t, value_name = "BITS")]
     ipv6_prefix: Ipv6Prefix,
-    /// Regular expression for the lines of a custom text format, with a group named `time` and one
-    /// named after --by
+    /// Regular expression that parses the lines of a custom text format
+    ///
+    /// It needs a group named `time` for the timestamp, and a group for the key. For example, `--by
+    /// ip` needs a group named `ip`.
     #[arg(long, value_name = "REGEX", value_parser = parse_pattern)]
     pattern: Option<Regex>,
-    /// JSON field that holds the timestamp [default: the usual names]
+    /// JSON field that holds the timestamp [default: any of the commonly used fields]
     #[arg(long, value_name = "NAME", conflicts_with = "pattern")]
     time_field: Option<String>,
-    /// strftime format of the timestamp [default: common log format, ISO 8601 or Unix time]
+    /// Format of the timestamp, in strftime syntax [default: common log format, ISO 8601 or Unix
+    /// time]
     #[arg(long, value_name = "FORMAT")]
     time_format: Option<TimeFormat>,
 }

@@ -26,26 +26,36 @@ const HELP: &str = r#"Examples:
   ratelimitctl policy replay access.log.gz --limit 30/hour
   ratelimitctl policy replay access.log --limit 10/s --limit 1000/hour --by user
   ratelimitctl policy replay access.log --limit 100/min --limit '30/min shadow'
-  ratelimitctl policy replay access.log --limit 5000/calendar-day --timezone Europe/Berlin
-  zcat *.gz | ratelimitctl policy replay - --limit 5/min --by 'regex:"POST /login.* "([^"]*)"$'
-  kubectl logs deploy/caddy | ratelimitctl policy replay - --limit 100/min --by field:request.host
-  ratelimitctl policy replay app.log --limit 100/min --pattern '^(?<time>\S+) \S+ (?<ip>\S+)'
+  ratelimitctl policy replay access.log --limit 5000/calendar-day \
+      --timezone Europe/Berlin
+  zcat *.gz |
+    ratelimitctl policy replay - --limit 5/min --by 'regex:"POST /login.* "([^"]*)"$'
+  kubectl logs deploy/caddy |
+    ratelimitctl policy replay - --limit 100/min --by field:request.host
+  ratelimitctl policy replay app.log --limit 100/min \
+      --pattern '^(?<time>\S+) \S+ (?<ip>\S+)'
 
-Recognized formats: the common and combined formats of Apache and nginx; the defaults of Envoy,
-Istio, HAProxy, AWS load balancers and CloudFront; and JSON lines with the usual field names. A
-line may have a prefix (syslog, Docker Compose, Kubernetes) or be wrapped in a JSON field (Docker,
-journald).
+The command recognizes these log formats:
+  - the common and combined formats of Apache and nginx
+  - the default formats of Envoy, Istio, HAProxy, AWS load balancers and CloudFront
+  - JSON lines with commonly used field names
 
-Other lines, and those without the selected key, are skipped and reported. If all are, the exit
-code is 2. The log is held in memory and may have up to 134 million requests.
+A line may have a prefix from syslog, Docker Compose or Kubernetes. It may also
+be wrapped in JSON by Docker or journald.
 
-As in a policy, a request must pass all limits, and a denied request counts against none. The
-result is an estimate: a real client might have backed off after its first denial. If the
-timestamps are whole seconds, short windows appear stricter than they are: a one-second limit up
-to twice as strict.
+The command skips and reports the lines that it cannot parse, and those that
+lack the key. If it has to skip every line, it exits with 2. It holds the log in
+memory, and accepts up to 134 million requests.
 
-A shadow limit sees only the requests that the other limits allow. The requests that it would deny
-are reported separately."#;
+As in a policy, a request must pass all of the limits, and a denied request
+counts against none of them. A limit that ends in `shadow` is on trial and
+denies nothing. It sees only the requests that the other limits allow, and the
+report lists separately what it would have denied.
+
+The result is an estimate, because a real client might have slowed down after
+its first denial. If the log's timestamps are whole seconds, limits with short
+windows also appear stricter than they are. A limit per second can appear up to
+twice as strict."#;
 
 /// Longer keys are truncated in the table, but not in JSON.
 const MAX_KEY_CHARS: usize = 60;
@@ -53,17 +63,17 @@ const MAX_KEY_CHARS: usize = 60;
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct ReplayArgs {
-    /// Access log, plain or gzip; `-` reads stdin
+    /// Access log to read, or `-` for stdin. It may be compressed with gzip
     log: PathBuf,
-    /// Limit to evaluate, such as 30/hour, "10/s burst 50" or 5000/calendar-day; may be repeated
+    /// Limit to try, such as 30/hour, "10/s burst 50" or 5000/calendar-day; may be repeated
     #[arg(short, long, required = true, value_name = "LIMIT")]
     limit: Vec<LimitList>,
-    /// IANA time zone in which the periods of calendar quotas start
+    /// Time zone in which the periods of calendar quotas start, such as Europe/Berlin
     #[arg(long, default_value = "UTC", value_name = "ZONE")]
     timezone: TimeZone,
     #[command(flatten)]
     log_options: LogOptions,
-    /// Number of most denied keys to list
+    /// How many of the most denied keys to list
     #[arg(long, default_value_t = 10, value_name = "N")]
     top: usize,
 }
