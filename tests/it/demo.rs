@@ -68,6 +68,7 @@ fn the_limit_holds_while_the_owner_is_killed_and_frozen() {
     assert_eq!(files, ["timeline.svg"]);
 
     let svg = fs::read_to_string(demo.dir.path().join("timeline.svg")).unwrap();
+    assert!(svg.contains("held through 6 node failures"), "{svg}");
     assert!(svg.contains(verdict(&output)), "{svg}");
     assert_eq!(svg.matches(r#"class="fault""#).count(), 6);
 }

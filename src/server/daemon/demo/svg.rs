@@ -9,24 +9,52 @@ const STEP: Duration = Duration::from_millis(100);
 
 /// The edges of the charts, in pixels. Each chart rises from its baseline.
 const LEFT: f64 = 44.0;
-const RIGHT: f64 = 780.0;
-const RESPONSES_BASELINE: f64 = 190.0;
-const WINDOW_BASELINE: f64 = 330.0;
+const RIGHT: f64 = 776.0;
+const RESPONSES_BASELINE: f64 = 228.0;
+const WINDOW_BASELINE: f64 = 382.0;
 const CHART_HEIGHT: f64 = 100.0;
 
+/// A fault is shaded in each chart from this height down, which keeps the headings clear.
+const RESPONSES_TOP: f64 = 104.0;
+const WINDOW_TOP: f64 = 274.0;
+
+/// The colours are those of the web console.
 const STYLE: &str = "<style>
-svg { font: 13px system-ui, sans-serif; --page: #fff; --text: #1f2328; --denied: #c4cbd3 }
-@media (prefers-color-scheme: dark) { svg { --page: #0d1117; --text: #e6edf3; --denied: #484f58 } }
-text { fill: var(--text) }
-.page { fill: var(--page) }
-.title { font-size: 16px; font-weight: 600 }
-.granted { fill: #2da44e }
-.denied { fill: var(--denied) }
-.failed { fill: #e5534b }
-.fault { fill: #e5901a; opacity: 0.22 }
-.window { fill: #2da44e; fill-opacity: 0.25; stroke: #2da44e; stroke-width: 1.5 }
+svg {
+  font: 13px system-ui, sans-serif;
+  --card: #ffffff; --rule: #e1e5ec; --text: #1b2433; --muted: #596578;
+  --accent: #2563c9; --denied: #c9790a; --bad: #bb2230;
+}
+@media (prefers-color-scheme: dark) {
+  svg {
+    --card: #171e29; --rule: #2a3444; --text: #e4e9f1; --muted: #9aa7ba;
+    --accent: #74a9fa; --denied: #eeab45; --bad: #ff8791;
+  }
+}
+text { fill: var(--muted) }
+.page { fill: var(--card); stroke: var(--rule) }
+.title, .heading { fill: var(--text); font-weight: 600 }
+.title { font-size: 18px }
+.granted, .denied, .failed { shape-rendering: crispEdges }
+.granted { fill: var(--accent) }
+.denied { fill: var(--denied); fill-opacity: 0.55 }
+.failed { fill: var(--bad) }
+.fault { fill: var(--muted); fill-opacity: 0.2 }
+.window { fill: var(--accent); fill-opacity: 0.15; stroke: var(--accent); stroke-width: 1.5 }
 .limit { stroke: var(--text); stroke-dasharray: 5 4 }
 </style>";
+
+/// The legends, which are to the right of each chart's heading.
+const LEGENDS: &str = r#"<path class="legend granted" d="M388 83h12v12h-12z"/>
+<text x="405" y="94">Allowed</text>
+<path class="legend denied" d="M474 83h12v12h-12z"/>
+<text x="491" y="94">Denied</text>
+<path class="legend failed" d="M554 83h12v12h-12z"/>
+<text x="571" y="94">Error</text>
+<path class="legend fault" d="M620 83h12v12h-12z"/>
+<text x="637" y="94">The key's node fails</text>
+<path class="legend limit" d="M609 259.5h23"/>
+<text x="637" y="264">Limit</text>"#;
 
 /// The outcomes with their CSS classes, as they are stacked from the bottom.
 const OUTCOMES: [(Outcome, &str); 3] = [
@@ -39,19 +67,20 @@ const OUTCOMES: [(Outcome, &str); 3] = [
 pub(super) fn timeline(history: &History, window: &str) -> String {
     let end = history.calls.last().map_or(STEP, |call| call.received);
     let chart = Chart { history, end };
-    let limit = history.limit;
+    let title = title(history, window);
     let verdict = history.verdict();
     format!(
-        r#"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 800 360" width="800" role="img">
-<title>{verdict}</title>
+        r#"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 800 416" width="800" role="img">
+<title>{title}</title>
 {STYLE}
-<rect class="page" width="800" height="360" rx="6"/>
-<text class="title" x="{LEFT}" y="28">{verdict}</text>
+<rect class="page" x="0.5" y="0.5" width="799" height="415" rx="8"/>
+<text class="title" x="{LEFT}" y="36">{title}</text>
+<text x="{LEFT}" y="58">{verdict}</text>
+{LEGENDS}
 {faults}
-<text x="{LEFT}" y="82">Responses for one key: <tspan class="granted">■</tspan> granted
-<tspan class="denied">■</tspan> denied <tspan class="failed">■</tspan> error</text>
+<text class="heading" x="{LEFT}" y="94">Responses for one key</text>
 {responses}
-<text x="{LEFT}" y="220">Grants in the sliding window, for a limit of {limit}/{window}</text>
+<text class="heading" x="{LEFT}" y="264">Requests allowed in the last {window}</text>
 {grants}
 {seconds}
 </svg>
@@ -61,6 +90,18 @@ pub(super) fn timeline(history: &History, window: &str) -> String {
         grants = chart.grants_in_window(),
         seconds = chart.seconds(),
     )
+}
+
+/// Says what the run has shown.
+fn title(history: &History, window: &str) -> String {
+    let limit = history.limit;
+    let faults = history.faults.len();
+    let result = if history.is_over_limit() {
+        "was exceeded during"
+    } else {
+        "held through"
+    };
+    format!("A limit of {limit} requests per {window} {result} {faults} node failures")
 }
 
 struct Chart<'a> {
@@ -80,15 +121,18 @@ impl Chart<'_> {
     }
 
     fn faults(&self) -> String {
-        let height = WINDOW_BASELINE - 42.0;
         let mut shapes = Vec::new();
         for fault in &self.history.faults {
-            let x = self.x(fault.period.start);
-            let width = self.x(fault.period.end) - x;
-            shapes.push(format!(
-                r#"<rect class="fault" x="{x:.1}" y="42" width="{width:.1}" height="{height}"/>"#
-            ));
-            shapes.push(label(x + width / 2.0, 57.0, &fault.kind.to_string()));
+            let start = self.x(fault.period.start);
+            let end = self.x(fault.period.end);
+            let band =
+                |top: f64, bottom: f64| format!("M{start:.1} {top}H{end:.1}V{bottom}H{start:.1}z");
+            let upper = band(RESPONSES_TOP, RESPONSES_BASELINE);
+            let lower = band(WINDOW_TOP, WINDOW_BASELINE);
+            shapes.push(format!(r#"<path class="fault" d="{upper}{lower}"/>"#));
+
+            let middle = f64::midpoint(start, end);
+            shapes.push(label(middle, RESPONSES_TOP + 16.0, &fault.kind.to_string()));
         }
         shapes.join("\n")
     }
@@ -99,11 +143,11 @@ impl Chart<'_> {
             |time| OUTCOMES.map(|(outcome, _)| self.history.responses(outcome, time..time + STEP));
         let totals = self.times(STEP).map(|time| counts(time).iter().sum());
         let tallest = totals.max().unwrap_or(0);
-        let width = self.x(STEP) - LEFT;
 
         let mut bars = Vec::new();
         for time in self.times(STEP) {
-            let x = self.x(time);
+            let left = self.x(time);
+            let right = self.x(time + STEP);
             let mut y = RESPONSES_BASELINE;
             for ((_, class), count) in OUTCOMES.into_iter().zip(counts(time)) {
                 if count == 0 {
@@ -112,7 +156,7 @@ impl Chart<'_> {
                 let height = height(count, tallest);
                 y -= height;
                 bars.push(format!(
-                    r#"<path class="{class}" d="M{x:.1} {y:.1}h{width:.1}v{height:.1}H{x:.1}z"/>"#
+                    r#"<path class="{class}" d="M{left:.1} {y:.1}H{right:.1}v{height:.1}H{left:.1}z"/>"#
                 ));
             }
         }
