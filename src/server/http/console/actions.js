@@ -11,12 +11,12 @@ import { describeLimits, keyHeading } from "./widgets.js";
 const numberOrNull = (text) => (text ? Number(text) : null);
 
 export const RESET = {
-  title: "Reset this key's counts?",
-  effect: "It gets all its permits back, its open reservations are dropped, and a block by `block_for` ends. This cannot be undone.",
+  title: "Reset this key's usage?",
+  effect: "The key gets all its permits back, and its open reservations are dropped. A pause or an automatic block also ends. You cannot undo this.",
   button: "Reset",
   isDestructive: true,
   send: () => ({ method: "DELETE", resource: "keys" }),
-  done: "The counts were reset.",
+  done: "The key's usage was reset.",
 };
 
 /** `existing` is the override that the layer has now, if any. `policy` has the tiers. */
@@ -30,7 +30,7 @@ function setBlock(existing) {
   const expiry = keepExpiry(existing);
   return {
     title: "Block this key?",
-    effect: "All its checks will be denied. It keeps its overrides and its usage for when the block ends.",
+    effect: "All checks for this key will be denied. Its overrides and usage are kept, and apply again when the block ends.",
     fields: ["block-fields"],
     choices: expiry.choices,
     values: { ...expiry.values, note: existing?.note },
@@ -47,11 +47,12 @@ function setBlock(existing) {
 
 function setOverride(layer, existing, policy) {
   const name = LAYERS[layer].toLowerCase();
-  const replaced = existing ? `This replaces the current one (${describeSettings(existing)}). ` : "";
+  const replaced = existing ? `This replaces the current ${name} (${describeSettings(existing)}). ` : "";
+  const fallback = layer === "temporary" ? "the permanent override or the policy file" : "the policy file";
   const expiry = keepExpiry(layer === "temporary" ? existing : undefined);
   return {
     title: `Set the ${name}`,
-    effect: `${replaced}What you leave empty comes from the layers below. The key keeps its usage.`,
+    effect: `${replaced}If you leave a field empty, its value comes from ${fallback}. The key keeps its usage.`,
     fields: layer === "temporary" ? ["override-fields", "expiry-fields"] : ["override-fields"],
     choices: { ...expiry.choices, tier: tierChoices(policy, existing?.tier) },
     values: {
@@ -72,7 +73,7 @@ function setOverride(layer, existing, policy) {
       };
       // Going back to no tier can leave nothing to override.
       const isEmpty = Object.values(settings).every((value) => value === null);
-      if (isEmpty) return { method: "DELETE", resource: "overrides", layer, done: `The key has no ${name} now.` };
+      if (isEmpty) return { method: "DELETE", resource: "overrides", layer, done: `All fields were empty, so the key now has no ${name}.` };
       return { method: "PUT", resource: "overrides", body: { ...settings, expires_in_ms: numberOrNull(duration) } };
     },
     done: "The override was set.",
@@ -83,7 +84,7 @@ function setOverride(layer, existing, policy) {
 function keepExpiry(existing) {
   if (!existing) return { choices: {}, values: {} };
   const timeLeft = existing.expires_in_ms;
-  const choices = timeLeft ? [{ value: timeLeft, label: `The time left (${format.duration(timeLeft)})` }] : [];
+  const choices = timeLeft ? [{ value: timeLeft, label: `Unchanged (${format.duration(timeLeft)} left)` }] : [];
   return { choices: { duration: choices }, values: { duration: timeLeft } };
 }
 
@@ -94,22 +95,22 @@ function tierChoices({ tiers }, currentTier) {
   return [{ value: "", label: "No tier" }, ...choices];
 }
 
-/** The request names the layer, so that repeating it cannot lift the one below. */
-export function liftLayer(override) {
+/** The request names the layer, so that repeating it cannot remove the one below. */
+export function removeLayer(override) {
   const { layer } = override;
   const name = LAYERS[layer].toLowerCase();
   return {
-    title: `Lift this key's ${name}?`,
-    effect: `Only this layer (${describeSettings(override)}) is lifted. The key keeps its other layers and its usage.`,
-    button: "Lift",
+    title: `Remove this key's ${name}?`,
+    effect: `This removes the ${name} (${describeSettings(override)}). The key keeps its usage and its other settings.`,
+    button: "Remove",
     isDestructive: layer !== "block",
     send: () => ({ method: "DELETE", resource: "overrides", layer }),
-    done: `The ${name} was lifted.`,
+    done: `The ${name} was removed.`,
   };
 }
 
 function describeHiding(override) {
-  return `The ${LAYERS[override.layer].toLowerCase()} hides the change, and ${describeExpiry(override)}.`;
+  return `The key also has a ${LAYERS[override.layer].toLowerCase()}, which takes priority and ${describeExpiry(override)}.`;
 }
 
 /** Asks before it acts on `target`. If the key may have changed, it awaits `onChange(message)`. */
@@ -125,7 +126,7 @@ export function confirmAction(target, { effect, send, done, ...dialog }, onChang
     // A change whose response was lost may still have been made.
     const isInDoubt = response.status === 0 || response.status >= 500;
     if (!isInDoubt) return response.message;
-    const error = `${response.message} The change may have been made.`;
+    const error = `${response.message} The change may still have been applied.`;
     await onChange(error);
     return error;
   };

@@ -35,11 +35,11 @@ export async function request(path, { method = "GET", body, bearer = token.get()
     if (ok) return { ok, status, body: method === "GET" ? parse(text) : null };
     // A proxy in front of the node does not answer with problem details.
     const isProblem = text && response.headers.get("Content-Type")?.includes("json");
-    const { code, detail = `the response has status ${status}` } = isProblem ? JSON.parse(text) : {};
+    const { code, detail = `the request failed with HTTP status ${status}` } = isProblem ? JSON.parse(text) : {};
     const isRefused = status >= 400 && status < 500;
     return { ok, status, code, isRefused, message: `${detail[0].toUpperCase()}${detail.slice(1)}.` };
   } catch {
-    return { ok: false, status: 0, message: "The node did not answer." };
+    return { ok: false, status: 0, message: "The node did not respond." };
   }
 }
 

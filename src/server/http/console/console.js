@@ -97,7 +97,7 @@ function showBanner({ state, summary, action, warnings = [] }) {
 /** `data` is `live`, `stale` or `none`. The style sheet greys out or hides the numbers by it. */
 function showFreshness(data) {
   document.body.dataset.numbers = data;
-  const text = { live: "Live", stale: `Stale since ${format.time(updatedAt)}`, none: null };
+  const text = { live: "Live", stale: `Last updated ${format.time(updatedAt)}`, none: null };
   update(byId("freshness"), text[data]);
 }
 
@@ -125,17 +125,17 @@ async function refreshCluster() {
     showFreshness("none");
     showBanner({
       state: "locked",
-      summary: "This address shows the cluster only with a token.",
-      action: "Sign in, or open the console at the node's `probe_listen` address.",
+      summary: "Sign in to see the cluster.",
+      action: "If you have no token, open the console at the node's `probe_listen` address instead.",
     });
   } else {
     showFreshness(updatedAt ? "stale" : "none");
-    const problem = response.status ? "cannot report on the cluster" : "is not answering";
+    const problem = response.status ? "could not report the cluster's status" : "is not responding";
     const age = updatedAt ? ` The numbers below are from ${format.time(updatedAt)}.` : "";
     showBanner({
       state: "disconnected",
       summary: `The node at ${location.host} ${problem}.${age}`,
-      action: "Open the console on another node, or run `ratelimitctl status`. This page keeps trying.",
+      action: "Open the console on another node, or run `ratelimitctl status`. This page reconnects automatically.",
       warnings: response.status ? [response.message] : [],
     });
   }
@@ -174,7 +174,7 @@ function setRole(value) {
 }
 
 function signIn() {
-  const text = "An admin token can see and change keys. A client token can read their usage. The token is kept in this tab only.";
+  const text = "With an admin token, you can view and change keys. With a client token, you can only look up a key's usage. The token is stored only in this browser tab.";
   openDialog({
     title: "Sign in",
     text: [html("p", {}, text)],
@@ -183,7 +183,7 @@ function signIn() {
     submit: async (values) => {
       const bearer = values.token.trim();
       const response = await request("v1/hot-keys", { bearer });
-      if (response.status === 401) return "This is not one of the node's tokens.";
+      if (response.status === 401) return "This token is not valid.";
       const found = roleOf(response);
       if (found !== "admin" && found !== "client") return response.message;
       token.set(bearer);

@@ -45,14 +45,14 @@ export async function refreshDenials() {
 
 function describeRecord(record) {
   const { denials, shadow_denials, complete_since_ms, estimated } = record;
-  const none = complete_since_ms === null ? "No denial is on record." : `No denials since ${format.second(complete_since_ms)}.`;
-  const leftOut = "Denials by `on_failure` during an outage, and those from a client's denial cache, are not recorded.";
+  const none = complete_since_ms === null ? "No denials were recorded." : `No denials since ${format.second(complete_since_ms)}.`;
+  const leftOut = "Requests that were rejected because of an outage, or by a client's denial cache, are never listed.";
   return [
     warnings(record),
     denials.length > 0 ? minutes("denied", "Denials", denials, estimated) : html("p", { class: "remark" }, none),
     shadow_denials.length > 0 && [
       html("h3", {}, "Would-be denials"),
-      html("p", { class: "remark" }, "These checks were allowed, because their cause was only on trial at the time."),
+      html("p", { class: "remark" }, "These checks were allowed. A shadow limit, or a policy in shadow mode, would have denied them."),
       minutes("shadow-denied", "Would-be denials", shadow_denials, estimated),
     ],
     html("p", { "data-id": "coverage", class: "note" }, describeCoverage(complete_since_ms), " ", sentence(leftOut)),
@@ -60,14 +60,14 @@ function describeRecord(record) {
 }
 
 function describeCoverage(completeSince) {
-  if (completeSince === null) return "The record is not known to be complete for any period.";
-  return `The record is complete since ${format.second(completeSince)}. Earlier denials may be missing.`;
+  if (completeSince === null) return "This list may be incomplete.";
+  return `This list is complete from ${format.second(completeSince)} onwards. Earlier denials may be missing.`;
 }
 
 function warnings({ missing_nodes, estimated }) {
   const texts = [
-    missing_nodes.length > 0 && `${format.list(missing_nodes)} did not answer, so some denials may be missing.`,
-    estimated && "The policy had thousands of different keys with denials or would-be denials in one minute, so the numbers are estimates and may be too low.",
+    missing_nodes.length > 0 && `${format.list(missing_nodes)} did not respond, so some denials may be missing.`,
+    estimated && "These counts are estimates and may be too low, because thousands of this policy's keys had denials or would-be denials within one minute.",
   ].filter(Boolean);
   const paragraphs = texts.map((text) => html("p", {}, text));
   return texts.length > 0 && html("div", { "data-id": "warnings", class: "notice warn" }, html("div", {}, paragraphs));
@@ -83,7 +83,7 @@ function minutes(id, label, entries, isEstimate) {
       html("td", {}, describeCause(cause)),
       html("td", { class: "number" }, format.estimate(count, isEstimate)),
     );
-  const columns = [column("Minute"), column("Cause"), column("Count", "number")];
+  const columns = [column("Time"), column("Cause"), column("Count", "number")];
   const attributes = { "data-id": id, class: "scroll", tabindex: 0, role: "group", "aria-label": label };
   return html("div", attributes, table(columns, entries.map(row)));
 }

@@ -9,8 +9,8 @@ import { accessNotice, column, keyLink, placeholder, table } from "./widgets.js"
 
 /** The two lists on a policy's page, by their field in the response. */
 const POLICY_LISTS = {
-  denied: { id: "policy-denied", className: "denied", emptyText: "No key was denied." },
-  shadow_denied: { id: "policy-shadow-denied", className: "shadow-denied", emptyText: "No key would have been denied." },
+  denied: { id: "policy-denied", className: "denied", emptyText: "No keys were denied." },
+  shadow_denied: { id: "policy-shadow-denied", className: "shadow-denied", emptyText: "No keys would have been denied." },
 };
 
 const OVERVIEW_LIST = { ...POLICY_LISTS.denied, id: "hot-keys", showsPolicy: true };
@@ -21,7 +21,7 @@ let current = null;
 
 export function setDeniedKeysRole(value) {
   role = value;
-  showNotice(OVERVIEW_LIST, accessNotice(role, "Keys"));
+  showNotice(OVERVIEW_LIST, accessNotice(role, "these keys"));
   openDeniedKeys(null);
 }
 
@@ -32,7 +32,7 @@ export function showMostDeniedKeys(response) {
 
 export function openDeniedKeys(policy) {
   current = policy && role === "admin" ? { policy } : null;
-  for (const list of Object.values(POLICY_LISTS)) showNotice(list, accessNotice(role, "Keys"));
+  for (const list of Object.values(POLICY_LISTS)) showNotice(list, accessNotice(role, "these keys"));
 }
 
 export async function refreshDeniedKeys() {

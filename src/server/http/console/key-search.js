@@ -29,8 +29,8 @@ export async function searchPolicies(key, policies) {
     results.push({ policy, response });
     show(key, results, "Searching…");
   }
-  const extent = `These are the ${format.plural(names.length, "busiest policy", "busiest policies")}.`;
-  show(key, results, `${extent} Click one to see all of the key's denials, and since when the record is complete.`);
+  const extent = `The search covered the ${format.plural(names.length, "busiest policy", "busiest policies")}.`;
+  show(key, results, `${extent} Click a policy to see all of the key's recent denials.`);
 }
 
 const latestMinute = ({ response }) => response.body?.denials[0]?.minute_ms ?? 0;
@@ -44,14 +44,14 @@ function show(key, results, status) {
       describeResult(result),
     );
   const rows = results.toSorted((a, b) => latestMinute(b) - latestMinute(a)).map(row);
-  const columns = [column("Policy"), column("The key's latest denials")];
+  const columns = [column("Policy"), column("Latest denial")];
   update(container, table(columns, rows), html("p", { class: "note" }, status));
 }
 
 function describeResult(result) {
   const { ok, body, message } = result.response;
   if (!ok) return html("td", { class: "error" }, message);
-  if (body.denials.length === 0) return html("td", { class: "muted" }, "None on record");
+  if (body.denials.length === 0) return html("td", { class: "muted" }, "None recorded");
 
   const minute = latestMinute(result);
   const latest = body.denials.filter(({ minute_ms }) => minute_ms === minute);

@@ -12,7 +12,7 @@ export const LAYERS = {
 
 /** What one layer sets, such as `tier pro; monthly reset on day 15`. */
 export function describeSettings({ layer, automatic, limits, tier, reset_day, timezone }) {
-  if (layer === "block") return automatic ? "blocked automatically, by block_for or a pause" : "blocked by an admin";
+  if (layer === "block") return automatic ? "blocked automatically or paused" : "blocked by an admin";
   const parts = [
     tier ? `tier ${tier}` : limits?.join(", "),
     reset_day && `monthly reset on day ${reset_day}`,

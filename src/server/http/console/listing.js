@@ -107,7 +107,7 @@ export class Listing {
     const matches = scan.entries.filter(({ key }) => key.toLowerCase().includes(needle));
     const notice = scan.state !== "complete" && incompleteNotice(scan);
     if (scan.entries.length === 0) return update(this.#body, notice || placeholder(scan.emptyText));
-    if (matches.length === 0) return update(this.#body, notice, placeholder("No listed key contains this text."));
+    if (matches.length === 0) return update(this.#body, notice, placeholder("No keys match your search."));
 
     const pageCount = Math.ceil(matches.length / ROWS_PER_PAGE);
     const pageIndex = Math.min(this.#pageIndex, pageCount - 1);
@@ -134,11 +134,11 @@ function pageButton(label, pageIndex, pageCount) {
 function incompleteNotice({ state, error, entries }) {
   const hasFailed = state === "failed";
   const count = format.plural(entries.length, "entry", "entries");
-  const extent = `This list is incomplete: its order and the search cover only the ${count} read so far.`;
+  const extent = `This list is incomplete. Sorting and searching apply only to the ${count} loaded so far.`;
   return html(
     "div",
     { class: `notice ${hasFailed ? "bad" : "warn"}` },
     html("div", {}, hasFailed && errorMessage(error), (!hasFailed || entries.length > 0) && html("p", {}, extent)),
-    html("button", { type: "button", "data-read-more": true }, hasFailed ? "Try again" : "Read more"),
+    html("button", { type: "button", "data-read-more": true }, hasFailed ? "Try again" : "Load more"),
   );
 }

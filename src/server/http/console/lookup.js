@@ -1,6 +1,6 @@
 // The page of one key: its usage, its recent denials, its layers, and the admin actions on it.
 
-import { RESET, confirmAction, liftLayer, setLayer } from "./actions.js";
+import { RESET, confirmAction, removeLayer, setLayer } from "./actions.js";
 import { keyPath, policyPath, request } from "./api.js";
 import { openDenials, refreshDenials } from "./denials.js";
 import { byId, copyText, html, sentence, update } from "./dom.js";
@@ -30,7 +30,7 @@ export const lookupPage = { setRole, open, refresh };
 function setRole(role) {
   isAdmin = role === "admin";
   form.hidden = !isAdmin && role !== "client";
-  update(byId("lookup-locked"), form.hidden && accessNotice(role, "Keys"));
+  update(byId("lookup-locked"), form.hidden && accessNotice(role, "a key's usage"));
   form.reset();
   // Only an admin may read denials, and so search all policies for them.
   form.elements.policy.required = !isAdmin;
@@ -91,7 +91,7 @@ async function load() {
     keyHeading(target, usage.ok && [tierTag(usage.body, target), verdict(usage.body)]),
     usage.ok ? describeUsage(usage.body, target) : errorMessage(usage.message),
     usage.ok && failure && errorMessage(failure.message),
-    usage.ok && !isAdmin && html("p", { class: "muted" }, "Recent denials, overrides and actions need an admin token."),
+    usage.ok && !isAdmin && html("p", { class: "muted" }, "You need an admin token to see this key's denials and overrides, or to change the key."),
   );
   // The buttons stay through an outage, because one of them may have the focus.
   if (isAdmin) update(settings, target.layers ? [layerList(target), resetButton()] : placeholder(failure.message));
@@ -101,8 +101,11 @@ const say = (message) => update(byId("key-message"), message);
 
 const findLayer = ({ layers }, layer) => layers?.find((override) => override.layer === layer);
 
-function tierTag({ tier }, { policyDetail }) {
+function tierTag({ tier }, { policyDetail, layers }) {
   if (tier) return tag(`tier ${tier}`);
+  // Custom limits hide a tier that is set below them, so "no tier" could be untrue.
+  const source = layers?.find((override) => override.layer !== "block" && (override.limits || override.tier));
+  if (source?.limits) return tag("custom limits");
   return policyDetail?.tiers.length > 0 && tag("no tier");
 }
 
@@ -114,13 +117,13 @@ function verdict({ limits, block }) {
 }
 
 function describeUsage({ limits, block }, target) {
-  if (!block && limits.length === 0) return html("p", {}, "Every check of this key is allowed.");
+  if (!block && limits.length === 0) return html("p", {}, "All checks for this key are allowed.");
   return [
-    block && html("p", {}, `Every check of this key is denied. The block ${describeExpiry(block)}.`),
+    block && html("p", {}, `All checks for this key are denied. The block ${describeExpiry(block)}.`),
     block && describeNote(findLayer(target, "block")),
     target.policyDetail?.shadow ? html("p", { class: "muted" }, SHADOW_MODE) : describeSpentQuota(limits),
     limits.some(({ used, limit }) => used > limit) &&
-      html("p", { class: "muted" }, "Usage can exceed a limit that was lowered, or after a charge."),
+      html("p", { class: "muted" }, "This key has used more than its limit. That can happen if the limit was lowered, or if a cost was charged after the work was done."),
     limits.length > 0 && html("div", { class: "meters" }, limits.map(meter)),
   ];
 }
@@ -129,7 +132,7 @@ function describeSpentQuota(limits) {
   const spent = limits.filter(({ remaining, resets_at_ms }) => remaining === 0 && resets_at_ms);
   if (spent.length === 0) return null;
   const resetsAt = Math.max(...spent.map(({ resets_at_ms }) => resets_at_ms));
-  return html("p", {}, `The key has spent its quota, and is denied until ${format.minute(resetsAt)}.`);
+  return html("p", {}, `This key has used up its quota, and is denied until ${format.minute(resetsAt)}.`);
 }
 
 /** All layers from the top down, including those that are not set, and the policy file below them. */
@@ -139,7 +142,7 @@ function layerList(target) {
     html(
       "li",
       { "data-id": id, class: id === source && "source" },
-      html("div", {}, html("b", {}, name), id === source && html("div", { class: "caption" }, "Active")),
+      html("div", {}, html("b", {}, name), " ", id === source && tag("Active", "good")),
       description,
       html("div", { class: "actions" }, buttons),
     );
@@ -148,11 +151,11 @@ function layerList(target) {
     return item(layer, name, describeLayer(override), layerButtons(layer, override));
   });
   const file = item("file", "Policy file", html("div", {}, policyLink(target.policy)));
-  return html("ol", { id: "layers", "data-id": "layers", "aria-label": "Layers, from the top down" }, items, file);
+  return html("ol", { id: "layers", "data-id": "layers", "aria-label": "Overrides and blocks, highest priority first" }, items, file);
 }
 
 function describeLayer(override) {
-  if (!override) return html("div", { class: "muted" }, "none");
+  if (!override) return html("div", { class: "muted" }, "not set");
   const expiry = html("div", { class: "caption" }, describeExpiry(override));
   return html("div", {}, describeSettings(override), expiry);
 }
@@ -162,17 +165,17 @@ function layerButtons(layer, override) {
     const label = `${verb} the ${LAYERS[layer].toLowerCase()}`;
     return html("button", { type: "button", "aria-label": label, "data-action": action, "data-layer": layer }, `${verb}…`);
   };
-  return override ? [button("set", "Change"), button("lift", "Lift")] : [button("set", "Set")];
+  return override ? [button("set", "Change"), button("remove", "Remove")] : [button("set", "Set")];
 }
 
 function resetButton() {
-  return html("div", { "data-id": "reset" }, html("button", { type: "button", "data-action": "reset" }, "Reset counts…"));
+  return html("div", { "data-id": "reset" }, html("button", { type: "button", "data-action": "reset" }, "Reset usage…"));
 }
 
 function chooseAction({ action, layer }) {
   if (action === "reset") return RESET;
   const override = findLayer(current, layer);
-  return action === "lift" ? liftLayer(override) : setLayer(layer, override, current.policyDetail);
+  return action === "remove" ? removeLayer(override) : setLayer(layer, override, current.policyDetail);
 }
 
 form.addEventListener("submit", (event) => {
@@ -183,7 +186,7 @@ form.addEventListener("submit", (event) => {
 
 byId("copy-link").addEventListener("click", async () => {
   const isCopied = await copyText(location.href);
-  update(byId("copy-result"), isCopied ? "The link was copied." : "Copy the link from the address bar.");
+  update(byId("copy-result"), isCopied ? "Link copied." : "Copy the link from the address bar.");
 });
 
 settings.addEventListener("click", ({ target: { dataset } }) => {

@@ -53,13 +53,13 @@ function describeLimit({ type, limit, window_ms, reset_after_ms }) {
   const wait = format.duration(reset_after_ms);
   switch (type) {
     case "token_bucket":
-      return ["Token bucket", `burst of ${permits}, refills in ${window}`, `full in ${wait}`];
+      return ["Token bucket", `burst of ${permits}, refill time ${window}`, `full again in ${wait}`];
     case "calendar_quota":
       return ["Calendar quota", `${permits} per ${calendarPeriod(window_ms)}`, `resets in ${wait}`];
     case "concurrency":
       return ["Concurrency", `${permits} at a time`, null];
     default:
-      return ["Sliding window", `${permits} in ${window}`, `clear in ${wait}`];
+      return ["Sliding window", `${permits} in ${window}`, `fully resets in ${wait}`];
   }
 }
 

@@ -103,8 +103,8 @@ function arc({ number, address, share, colour, problem }, start, end, isLabelled
 function restrictions(node) {
   const caption = (text) => html("div", { class: "caption" }, text);
   return [
-    node.no_replicas_reason && caption(`No replicas: ${node.no_replicas_reason}`),
-    node.no_slots_reason && caption(`No slots: ${node.no_slots_reason}`),
+    node.no_replicas_reason && caption(`Cannot hold replicas: ${node.no_replicas_reason}`),
+    node.no_slots_reason && caption(`Cannot own slots: ${node.no_slots_reason}`),
   ].filter(Boolean);
 }
 
@@ -114,7 +114,7 @@ function row(node, servingNode) {
   const isWell = state === "alive" && node.unavailable_slots === 0 && !node.no_slots_reason;
   const tone = node.isDown ? "bad" : isWell ? "good" : "warn";
   const cell = (label, ...content) => html("td", { class: "number", "data-label": label }, ...content);
-  const slots = `${format.plural(node.slots, "slot")}; the target is ${format.count(node.target_slots)}`;
+  const slots = `${format.plural(node.slots, "slot")} (target: ${format.count(node.target_slots)})`;
   return html(
     "tr",
     { "data-id": node.id },
@@ -127,7 +127,7 @@ function row(node, servingNode) {
       node.id === servingNode && html("span", { class: "caption" }, "this node"),
     ),
     html("td", { "data-label": "State" }, html("span", { class: `tag ${tone}` }, state), ...restrictions(node)),
-    cell("Share", html("span", { title: slots }, format.percent(node.share))),
+    cell("Slots", html("span", { title: slots }, format.percent(node.share))),
     cell("Checks/s", format.rate(node.checks_per_second)),
     cell("Keys", format.count(node.keys)),
     cell("Memory", format.bytes(node.memory_bytes)),

@@ -1,6 +1,6 @@
 // The page that lists overrides and blocks, with one row for each layer of a key.
 
-import { confirmAction, liftLayer } from "./actions.js";
+import { confirmAction, removeLayer } from "./actions.js";
 import { byId, html, sentence, update } from "./dom.js";
 import { LAYERS, describeExpiry, describeNote, describeSettings } from "./layers.js";
 import { Listing } from "./listing.js";
@@ -20,28 +20,28 @@ const listing = new Listing(card, {
   path: "v1/overrides",
   field: "overrides",
   compare: (a, b) => compareText(a.policy, b.policy) || compareText(a.key, b.key) || depth(a) - depth(b),
-  columns: () => ["Key", "Policy", "Layer", "Settings", "Expiry", "Action"].map((name) => column(name)),
+  columns: () => ["Key", "Policy", "Type", "Settings", "Expiry", "Action"].map((name) => column(name)),
   row,
 });
 
 export const overridesPage = {
   setRole(role) {
     form.hidden = role !== "admin";
-    listing.clear(accessNotice(role, "Overrides and blocks"));
+    listing.clear(accessNotice(role, "overrides and blocks"));
   },
 
   open({ policy = "", layer = "" }) {
     update(byId("override-message"));
     if (form.hidden) return;
-    const keys = policy ? `No key of ${policy}` : "No key";
+    const keys = policy ? `No key in the policy ${policy}` : "No key";
     const what = Object.hasOwn(LAYERS, layer) ? `a ${LAYERS[layer].toLowerCase()}` : "an override or a block";
-    listing.load({ policy, layer }, `${keys} has ${what}. To set one, look the key up.`);
+    listing.load({ policy, layer }, `${keys} has ${what}. You can add one on the Key lookup page.`);
   },
 };
 
 function row(override) {
   const { policy, key, layer } = override;
-  const label = `Lift the ${LAYERS[layer].toLowerCase()} of ${key}`;
+  const label = `Remove the ${LAYERS[layer].toLowerCase()} of ${key}`;
   return html(
     "tr",
     { "data-id": idOf(override) },
@@ -50,17 +50,17 @@ function row(override) {
     html("td", {}, tag(layer, TONES[layer])),
     html("td", {}, describeSettings(override), describeNote(override)),
     html("td", { class: "muted" }, describeExpiry(override)),
-    html("td", {}, html("button", { type: "button", "aria-label": label, "data-lift": idOf(override) }, "Lift…")),
+    html("td", {}, html("button", { type: "button", "aria-label": label, "data-remove": idOf(override) }, "Remove…")),
   );
 }
 
 navigateOnSubmit(form, "overrides");
 
 card.addEventListener("click", ({ target: { dataset } }) => {
-  if (!dataset.lift) return;
-  const override = listing.find((entry) => idOf(entry) === dataset.lift);
+  if (!dataset.remove) return;
+  const override = listing.find((entry) => idOf(entry) === dataset.remove);
   update(byId("override-message"));
-  confirmAction(override, liftLayer(override), async (message) => {
+  confirmAction(override, removeLayer(override), async (message) => {
     await listing.reload();
     update(byId("override-message"), sentence(message));
   });

@@ -24,8 +24,8 @@ export function setHistoryRole(value) {
 
 export function openHistory(policy) {
   current = policy && role === "admin" ? { policy } : null;
-  update(byId("policy-settings"), accessNotice(role, "Settings"));
-  update(byId("policy-history"), accessNotice(role, "Changes"));
+  update(byId("policy-settings"), accessNotice(role, "the policy's settings"));
+  update(byId("policy-history"), accessNotice(role, "the policy's history"));
 }
 
 export async function refreshHistory() {
@@ -40,7 +40,7 @@ export async function refreshHistory() {
     update(byId("policy-settings"), placeholder("The policy file could not be read."));
     update(byId("policy-history"), html("div", { class: "placeholder" }, errorMessage(failure.message)));
   } else if (versions.length === 0) {
-    for (const id of ["policy-settings", "policy-history"]) update(byId(id), placeholder("No version is stored yet."));
+    for (const id of ["policy-settings", "policy-history"]) update(byId(id), placeholder("No policy file has been applied yet."));
   } else if (versions[0].etag !== target.etag) {
     target.etag = versions[0].etag;
     cache = new Map(versions.map(({ etag, settings }) => [etag, settings]));
@@ -69,7 +69,7 @@ const ofPolicy = (settings, policy) => settings.filter((setting) => setting.poli
 
 function show(policy, versions) {
   const active = ofPolicy(versions[0].settings, policy);
-  update(byId("policy-settings"), active.length > 0 ? lines(active) : placeholder("It is not in the policy file."));
+  update(byId("policy-settings"), active.length > 0 ? lines(active) : placeholder("This policy is not in the policy file."));
 
   const item = ({ version, applied_at_ms, applied_by, settings }, index) => {
     const previous = versions[index + 1];
@@ -78,7 +78,7 @@ function show(policy, versions) {
       {},
       html("b", {}, `Version ${version}`),
       html("span", {}, "by ", html("bdi", {}, applied_by)),
-      index === 0 && tag("active", "good"),
+      index === 0 && tag("Active", "good"),
       html("time", { class: "caption" }, format.dateTime(applied_at_ms)),
     );
     return html("li", { "data-id": version }, header, describeVersion(policy, previous?.settings, settings));
@@ -89,24 +89,24 @@ function show(policy, versions) {
 const remark = (text) => html("p", { class: "muted" }, text);
 
 function describeVersion(policy, before, after) {
-  if (!after) return remark("The text of this version is no longer kept.");
+  if (!after) return remark("The text of this version is no longer available.");
   if (before) return describeChanges(policy, before, after);
   const own = ofPolicy(after, policy);
-  if (own.length === 0) return remark("This version does not have the policy.");
+  if (own.length === 0) return remark("This policy is not in this version.");
   return [remark("There is no earlier version to compare with."), lines(own)];
 }
 
 function describeChanges(policy, before, after) {
   const changes = compareSettings(before, after);
-  if (changes.length === 0) return remark("No setting changed.");
+  if (changes.length === 0) return remark("No settings changed.");
 
   const own = ofPolicy(changes, policy);
   const names = new Set(changes.map((setting) => setting.policy ?? setting.name.split(".")[0]));
   if (own.length > 0) names.delete(policy);
   const rest = names.size > MAX_NAMES ? ` and ${format.count(names.size - MAX_NAMES)} more` : "";
   const others = [...names].slice(0, MAX_NAMES).join(", ") + rest;
-  if (own.length === 0) return remark(`Changed only ${others}.`);
-  return [lines(own), names.size > 0 && remark(`Also changed ${others}.`)];
+  if (own.length === 0) return remark(`This policy did not change. Other changes: ${others}.`);
+  return [lines(own), names.size > 0 && remark(`Other changes: ${others}.`)];
 }
 
 function lines(settings) {

@@ -12,8 +12,8 @@ const WOULD_BE_DENIALS = { field: "shadow_denied", label: "Would-be denials", cl
 
 /** The next step of trying a limit. */
 const TRIAL_ADVICE = {
-  tryLimit: 'No limit is on trial. To try one, add it to the list of `limits` in the policy file, as in `"30/min shadow"`.',
-  enforceLimit: "These checks were allowed. To enforce a shadow limit, remove the word `shadow` after it in the policy file, and delete the limit that it replaces.",
+  tryLimit: 'This policy has no shadow limits. To try a limit without enforcing it, add an entry such as `"30/min shadow"` to `limits` in the policy file.',
+  enforceLimit: "These checks were allowed. To enforce a shadow limit, remove the word `shadow` from it in the policy file. If it replaces another limit, delete the old limit.",
   enforcePolicy: "These checks were allowed. To enforce the policy, remove `shadow = true` from the policy file.",
 };
 
@@ -60,7 +60,7 @@ async function refreshTraffic(policy) {
     {},
     html("h3", {}, policy),
     detail.shadow && shadowTag(),
-    isConfigured && html("div", { class: "links" }, link("overrides", "Its overrides"), link("usage", "Its usage")),
+    isConfigured && html("div", { class: "links" }, link("overrides", "View overrides"), link("usage", "View usage")),
   );
   update(byId("policy-summary"), header, isConfigured && limitTable(detail), detail.shadow && html("p", {}, SHADOW_MODE));
   update(byId("trial-advice"), sentence(trialAdvice(detail)));
@@ -81,11 +81,11 @@ function limitTable(detail) {
       showsTrial && html("td", { class: "trial" }, shadow_limits.join(", ") || "–"),
     );
   const columns = [
-    column("Keys"),
-    column(detail.shadow ? "Limits, not enforced" : "Enforced limits"),
-    showsTrial && column("Shadow limits, on trial"),
+    column("Applies to"),
+    column(detail.shadow ? "Limits (not enforced)" : "Enforced limits"),
+    showsTrial && column("Shadow limits (not enforced)"),
   ];
-  const own = row(detail.tiers.length > 0 ? "No tier" : "All", detail);
+  const own = row(detail.tiers.length > 0 ? "Keys without a tier" : "All keys", detail);
   return table(columns, [own, ...detail.tiers.map((tier) => row(`Tier ${tier.name}`, tier))]);
 }
 

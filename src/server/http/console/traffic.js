@@ -52,8 +52,8 @@ export function showTraffic({ history, policies, policy_count }, receivedAt) {
   for (const note of document.querySelectorAll(".history-note")) update(note, missing);
 
   update(byId("policy-rows"), policies.map(policyRow));
-  const shown = policies.length < policy_count ? `the busiest ${policies.length} of ${policy_count}, ` : "";
-  update(byId("policies-caption"), `${shown}checks per second`);
+  const shown = policies.length < policy_count ? ` (${policies.length} busiest of ${policy_count} policies)` : "";
+  update(byId("policies-caption"), `checks per second${shown}`);
   const names = policies.map(({ name }) => name).sort();
   update(byId("policy-names"), names.map((value) => html("option", { value })));
 }
@@ -64,7 +64,7 @@ function describeMissing(nodes, receivedAt) {
   const addresses = format.list(nodes.map(({ address }) => address));
   const completeSince = receivedAt - Math.min(...nodes.map(({ age_ms }) => age_ms));
   const reason = `${addresses} ${nodes.length === 1 ? "has" : "have"} stopped or restarted`;
-  return `The graphs are complete since ${format.time(completeSince)}. Before that they can be too low, because ${reason}.`;
+  return `Values before ${format.time(completeSince)} may be too low, because ${reason}.`;
 }
 
 function showNumbers(now) {

@@ -14,14 +14,14 @@ const listing = new Listing(card, {
   path: "v1/usage",
   field: "keys",
   compare: (a, b) => b.share - a.share || a.key.localeCompare(b.key),
-  columns: () => [column("Key"), column("Used", "number"), column("Limits")],
+  columns: () => [column("Key"), column("Usage", "number"), column("Limits")],
   row,
 });
 
 export const usagePage = {
   setRole(role) {
     form.hidden = role !== "admin";
-    listing.clear(accessNotice(role, "Keys and their usage"));
+    listing.clear(accessNotice(role, "usage by key"));
   },
 
   open(params, policies) {
@@ -32,12 +32,10 @@ export const usagePage = {
 
     const { policy = names[0], min_share = String(NEAR_SHARE), type = "" } = params;
     if (!policy) {
-      listing.clear(placeholder("Enter a policy that has `store_keys = true`. Only such a policy can list its keys."));
+      listing.clear(placeholder("Enter the name of a policy. Keys can be listed only if their policy has `store_keys = true`."));
       return;
     }
-    const amount = Number(min_share) > 0 ? `${format.percent(Number(min_share))} or more` : "any";
-    const limit = type ? "a limit of this type" : "a limit";
-    listing.load({ policy, min_share, type }, `No key of ${policy} has used ${amount} of ${limit}.`);
+    listing.load({ policy, min_share, type }, "No keys match these filters.");
   },
 };
 

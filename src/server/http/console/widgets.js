@@ -9,9 +9,9 @@ export const INLINE_POLICIES = "(inline)";
 /** `tone` is `good`, `warn`, `bad` or empty. */
 export const tag = (text, tone = "") => html("span", { class: `tag ${tone}` }, text);
 
-export const SHADOW_MODE = "The policy is in shadow mode, so its limits deny nothing. A block by an admin or by the policy file, and a pause, still deny.";
+export const SHADOW_MODE = "This policy is in shadow mode, so its limits are not enforced. A key is still denied if it is paused, or if an admin or the policy file blocks it.";
 
-export const shadowTag = () => html("span", { class: "tag", title: SHADOW_MODE }, "shadow");
+export const shadowTag = () => html("span", { class: "tag", title: SHADOW_MODE }, "shadow mode");
 
 /** The limits of a policy or a tier as in the policy file, such as `100/min, 30/min shadow`. */
 export function describeLimits({ limits, shadow_limits }) {
@@ -25,17 +25,17 @@ export function placeholder(text, button) {
 
 export const errorMessage = (text) => html("p", { class: "error", role: "alert" }, sentence(text));
 
-/** Says why a user with this role cannot see `subject`, which is a plural such as "Keys". */
+/** Says why a user with this role cannot see `subject`, such as "these keys". */
 export function accessNotice(role, subject) {
   switch (role) {
     case "probe":
-      return placeholder(`${subject} are available in the console at the node's main HTTP address.`);
+      return placeholder(`To see ${subject}, open the console at the node's main HTTP address.`);
     case "anonymous": {
       const signIn = html("button", { type: "button", "data-sign-in": true }, "Sign in");
-      return placeholder(`${subject} are shown only with a token.`, signIn);
+      return placeholder(`Sign in to see ${subject}.`, signIn);
     }
     case "client":
-      return placeholder("This list needs an admin token.");
+      return placeholder(`You need an admin token to see ${subject}.`);
     default:
       return placeholder("Loading…");
   }
