@@ -101,7 +101,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }} loses packets to {{ $value }} of its neighbours.'
+          summary: '{{ $labels.instance }} loses packets to {{ $value }} of the other nodes.'
           runbook: src/docs/runbooks/node-down.md
 
       - alert: RatelimitNodeNotScraped

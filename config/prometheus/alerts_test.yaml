@@ -308,7 +308,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: a, instance: a1 }
             exp_annotations:
-              summary: a1 loses packets to 2 of its neighbours.
+              summary: a1 loses packets to 2 of the other nodes.
               runbook: src/docs/runbooks/node-down.md
 
   - name: A disk fills up, and new keys are refused
