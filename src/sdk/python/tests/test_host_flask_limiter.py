@@ -214,7 +214,8 @@ CASES = [
         Case(
             "deduct_when default_limits_deduct_when application_limits_deduct_when",
             late_cost(strategy, estimate=1),
-            "A cost that no longer fits is counted. Redis does that only with `fixed-window`.",
+            "A cost that is deducted after the response is counted even if it exceeds the "
+            "remaining permits. Redis counts such a cost only with `fixed-window`.",
         )
         for strategy in ("moving-window", "sliding-window-counter")
     ),

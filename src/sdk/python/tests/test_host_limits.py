@@ -134,24 +134,24 @@ CASES = [
     Case("cost", costs(0, 3, 3, 1)),
     Case("cost", costs(6, 1)),
     Case("cost", costs(5, 0), FULL_KEY),
-    Case("cost", costs(4, -2, 3), "A negative cost is denied, and refunds nothing."),
+    Case("cost", costs(4, -2, 3), "A negative cost is denied, and gives no permits back."),
     Case("amount", costs(1, item=limits.parse("0/hour"))),
     Case("multiples namespace", everywhere(namespaces)),
     Case(
         "multiples",
         costs(1, item=limits.parse("5/2 years")),
-        "A window above 366 days denies everything, and logs `invalid-limit`.",
+        "If the window exceeds 366 days, every request is denied, and `invalid-limit` is logged.",
     ),
     Case("clear clear_sliding_window", everywhere(clear)),
-    Case("reset", everywhere(reset), "Raises `NotImplementedError`."),
+    Case("reset", everywhere(reset), "The method raises `NotImplementedError`."),
     Case("check", everywhere(lambda limiter: [Answer(limiter.storage.check())])),
     Case(
         "wrap_exceptions base_exceptions",
         lambda store: everywhere(outage, wrap_exceptions=True)(store.unreachable()),
     ),
     Case(" ".join(CONNECTION_OPTIONS), partial(with_options, **CONNECTION_OPTIONS)),
-    Case("connection_pool", with_pool, "The client has its own pool."),
-    Case("db", partial(with_options, db=1), "Use `key_prefix`."),
+    Case("connection_pool", with_pool, "The client manages its own connections."),
+    Case("db", partial(with_options, db=1), "Use `key_prefix` to keep applications apart."),
 ]
 
 

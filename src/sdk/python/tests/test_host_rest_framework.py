@@ -147,12 +147,12 @@ CASES = [
     subclass_case(throttle_success=refuse_bob),
     subclass_case(throttle_failure=lambda _: True),
     subclass_case(wait=lambda _: None),
-    subclass_case("Set `client` instead.", cache=cache),
-    subclass_case("The cluster keeps the time.", timer=time.monotonic),
+    subclass_case("Set the attribute `client` instead.", cache=cache),
+    subclass_case("The cluster uses its own clock.", timer=time.monotonic),
     Case(
         "history",
         throttle("UserRateThrottle", wait=lambda self: len(self.history)),
-        "A request that reads it fails.",
+        "If your subclass reads this attribute, it gets `ImproperlyConfigured`.",
     ),
 ]
 
