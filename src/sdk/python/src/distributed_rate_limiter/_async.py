@@ -35,14 +35,18 @@ from ._types import (
 
 
 class AsyncClient:
-    """Like `Client`, for asyncio.
+    """A client for asyncio, with the same methods, arguments and errors as `Client`.
 
-    It may be created before the event loop starts, and shared by the loops of several threads.
-    Every call can be cancelled, also by an anyio cancel scope. A check that was already sent may
-    still be counted, and a reservation is cancelled in the background.
+    You can create the client before the event loop starts, and share it between the event loops of
+    several threads. You can also use it in an `async with` statement, which calls `aclose` at the
+    end.
+
+    Every call can be cancelled, either by asyncio or by an anyio cancel scope. If a check has
+    already been sent when it is cancelled, it may still be counted.
     """
 
     def __init__(self, endpoints: Urls = None, **options: Unpack[Options]) -> None:
+        """Creates a client. See `Client` for the arguments, and `Options` for the settings."""
         self._core = Core(endpoints, **options)
         self._admin = Admin(self._core.channel, self._core.denials)
         self._per_thread = threading.local()
@@ -50,22 +54,28 @@ class AsyncClient:
     async def check(
         self, policy: str, key: str, *, cost: int = 1, limit: InlineLimit = None
     ) -> Decision:
-        """Counts `cost` permits for `key` if its limits allow it. A denial counts nothing."""
+        """Takes permits for a key, if the key's limits allow it. See `Client.check`."""
         return await self._run(self._core.check(Check(policy, key, cost, limit)))
 
     async def check_all(self, checks: Iterable[CheckLike]) -> AtomicDecision:
-        """Counts all of up to 16 checks, or none."""
+        """Makes several checks, and counts either all of them or none. See `Client.check_all`."""
         return await self._run(self._core.check_all([Check(*check) for check in checks]))
 
     async def charge(
         self, policy: str, key: str, *, cost: int = 1, limit: InlineLimit = None
     ) -> Charge:
-        """Like `Client.charge`. It finishes even if the calling task is cancelled."""
+        """Counts the cost of work that has already been done. See `Client.charge`.
+
+        The charge is completed even if the calling task is cancelled.
+        """
         [charge] = await self.charge_all([Check(policy, key, cost, limit)])
         return charge
 
     async def charge_all(self, checks: Iterable[CheckLike]) -> list[Charge]:
-        """Like `Client.charge_all`. It finishes even if the calling task is cancelled."""
+        """Makes several charges in one request. See `Client.charge_all`.
+
+        The charges are completed even if the calling task is cancelled.
+        """
         operation = self._core.charge_all([Check(*check) for check in checks])
         # Otherwise an end user could avoid the charge by hanging up. A failure is logged already.
         return await self._transport().run_shielded(operation, if_abandoned=lambda _: None)
@@ -79,11 +89,17 @@ class AsyncClient:
         cost: int = 1,
         limit: InlineLimit = None,
     ) -> Decision:
-        """Like `Client.wait`. A cancelled waiter leaves the queue."""
+        """Waits until a key has enough permits, and then takes them. See `Client.wait`.
+
+        If the calling task is cancelled, it leaves the queue.
+        """
         return await self._run(self._core.wait(Check(policy, key, cost, limit), max_wait))
 
     async def wait_all(self, checks: Iterable[CheckLike], *, max_wait: float) -> AtomicDecision:
-        """Like `Client.wait_all`. A cancelled waiter leaves the queue."""
+        """Waits until several checks can all be allowed. See `Client.wait_all`.
+
+        If the calling task is cancelled, it leaves the queue.
+        """
         return await self._run(self._core.wait_all([Check(*check) for check in checks], max_wait))
 
     def reserve(
@@ -98,11 +114,19 @@ class AsyncClient:
         max_hold: float = DEFAULT_MAX_HOLD,
         id: str | None = None,
         on_renewal_error: RenewalErrorHandler | None = None,
-    ) -> "_PendingReservation":
-        """Like `Client.reserve`. Use the result with `async with` or `await`."""
+    ) -> "PendingReservation":
+        """Takes permits for an estimated cost. See `Client.reserve`.
+
+        If the calling task is cancelled while it is making the reservation, the client cancels the
+        reservation in the background, unless you have passed an `id`. `on_renewal_error` is called
+        in the event loop, and must be a plain function that does not block.
+
+        Returns:
+            An object that makes the reservation when you use it with `async with` or `await`.
+        """
         checks = [Check(policy, key, cost, limit)]
         state = ReservationState(self._core, checks, ttl, max_hold, id, on_renewal_error, max_wait)
-        return _PendingReservation(self, state)
+        return PendingReservation(self, state)
 
     def reserve_all(
         self,
@@ -113,10 +137,14 @@ class AsyncClient:
         max_hold: float = DEFAULT_MAX_HOLD,
         id: str | None = None,
         on_renewal_error: RenewalErrorHandler | None = None,
-    ) -> "_PendingReservation":
-        """Like `reserve`, for several checks that are counted all or not at all."""
+    ) -> "PendingReservation":
+        """Makes one reservation for several checks. See `Client.reserve_all` and `reserve`.
+
+        Returns:
+            An object that makes the reservation when you use it with `async with` or `await`.
+        """
         state = ReservationState(self._core, checks, ttl, max_hold, id, on_renewal_error, max_wait)
-        return _PendingReservation(self, state)
+        return PendingReservation(self, state)
 
     async def pause(
         self,
@@ -127,21 +155,21 @@ class AsyncClient:
         limit: InlineLimit = None,
         literal: bool = False,
     ) -> float:
-        """Like `Client.pause`."""
+        """Denies all checks of a key for a while. See `Client.pause`."""
         return await self._run(self._admin.pause(policy, key, duration, limit, literal))
 
     async def usage(self, policy: str, key: str, *, limit: InlineLimit = None) -> UsageReport:
-        """Returns the usage of each of the key's limits, its block and its tier. Counts nothing."""
+        """Reads how much of each limit a key has used. See `Client.usage`."""
         return await self._run(self._admin.usage(policy, key, limit))
 
     async def reset(self, policy: str, key: str, *, limit: InlineLimit = None) -> None:
-        """Clears the key's counts. Needs an admin token, unless `limit` is given."""
+        """Deletes a key's counts and drops its open reservations. See `Client.reset`."""
         await self._run(self._admin.reset(policy, key, limit))
 
     async def set_usage(
         self, policy: str, key: str, used: Sequence[int | None], *, literal: bool = False
     ) -> None:
-        """Like `Client.set_usage`."""
+        """Sets how many permits a key has used. See `Client.set_usage`."""
         await self._run(self._admin.set_usage(policy, key, used, literal))
 
     async def set_override(
@@ -157,7 +185,7 @@ class AsyncClient:
         clear: OverrideField | Sequence[OverrideField] = (),
         literal: bool = False,
     ) -> OverrideChange:
-        """Like `Client.set_override`."""
+        """Gives one key a tier, limits or a calendar of its own. See `Client.set_override`."""
         changes = {"limits": limits, "tier": tier, "reset_day": reset_day, "timezone": timezone}
         operation = self._admin.set_override(policy, key, changes, expires_in, clear, literal)
         return await self._run(operation)
@@ -171,30 +199,27 @@ class AsyncClient:
         note: str | None = None,
         literal: bool = False,
     ) -> None:
-        """Like `Client.block`."""
+        """Denies all checks of a key. See `Client.block`."""
         await self._run(self._admin.block(policy, key, expires_in, note, literal))
 
     async def unblock(self, policy: str, key: str) -> None:
-        """Lifts only the key's block, including one set by `block_for`. Needs an admin token."""
+        """Ends a key's block. See `Client.unblock`."""
         await self.delete_override(policy, key, layer="block")
 
     async def get_override(
         self, policy: str, key: str, *, layer: OverrideLayer | None = None
     ) -> Override | None:
-        """Returns the key's top layer, or `layer`, if it has one. Needs an admin token."""
+        """Reads one of a key's overrides. See `Client.get_override`."""
         return await self._run(self._admin.get_override(policy, key, layer))
 
     async def delete_override(self, policy: str, key: str, *, layer: OverrideLayer) -> None:
-        """Lifts one layer of the key, if it has that layer. Needs an admin token."""
+        """Deletes one of a key's overrides. See `Client.delete_override`."""
         await self._run(self._admin.delete_override(policy, key, layer))
 
     async def list_overrides(
         self, policy: str | None = None, *, layer: OverrideLayer | None = None
     ) -> AsyncIterator[Override]:
-        """Yields each layer of each key, in no order. Needs an admin token.
-
-        `policy` and `layer` narrow the listing.
-        """
+        """Lists the overrides of all keys. Use `async for`, and see `Client.list_overrides`."""
         cursor = None
         while True:
             page, cursor = await self._run(self._admin.list_overrides(policy, layer, cursor))
@@ -206,7 +231,7 @@ class AsyncClient:
     async def list_usage(
         self, policy: str, *, min_share: float | None = None, type: LimitType | None = None
     ) -> AsyncIterator[KeyUsage]:
-        """Like `Client.list_usage`."""
+        """Lists the usage of a policy's keys. Use `async for`, and see `Client.list_usage`."""
         cursor = None
         while True:
             page, cursor = await self._run(self._admin.list_usage(policy, min_share, type, cursor))
@@ -216,17 +241,18 @@ class AsyncClient:
                 return
 
     async def get_policies(self) -> PolicyFile:
-        """Returns the policy file. Needs an admin token."""
+        """Downloads the cluster's policy file. See `Client.get_policies`."""
         return await self._run(self._admin.get_policies())
 
     async def put_policies(self, toml: str, *, etag: str) -> str:
-        """Like `Client.put_policies`."""
+        """Replaces the cluster's policy file. See `Client.put_policies`."""
         return await self._run(self._admin.put_policies(toml, etag))
 
     async def aclose(self) -> None:
-        """Waits for the batches and reservations in flight, and then acts like `Client.close`.
+        """Finishes the client's background work and closes its connections. See `Client.close`.
 
-        It ends the waiters of all event loops.
+        This method also waits for the checks and reservations that are in flight. It ends the calls
+        that are waiting for permits in every event loop that uses the client.
         """
         queues = self._core.end_waiters()
         if not queues.is_empty():
@@ -245,7 +271,7 @@ class AsyncClient:
 
     async def _admit(self, checks: Sequence[Check]) -> Admission:
         admission = Admission(self._core, checks)
-        await _PendingReservation(self, admission)
+        await PendingReservation(self, admission)
         return admission
 
     async def _run(self, operation: Operation[T]) -> T:
@@ -261,12 +287,17 @@ class AsyncClient:
 
 
 class AsyncReservation:
-    """Like `Reservation`. Inside an `async with` block, a task renews it.
+    """The asyncio version of `Reservation`.
 
-    Settling, cancelling and leaving the block finish even if the calling task is cancelled.
+    You get one from `AsyncClient.reserve` or `AsyncClient.reserve_all`. While its `async with`
+    block runs, a task renews it.
+
+    Settling, cancelling and leaving the block are completed even if the calling task is cancelled,
+    so you do not need to shield them.
     """
 
     def __init__(self, client: AsyncClient, state: ReservationState) -> None:
+        """Only the client creates reservations, so the reference omits this (@private)."""
         self._run = client._run
         self._transport = client._transport
         self._state = state
@@ -278,22 +309,19 @@ class AsyncReservation:
 
     @property
     def renewal_error(self) -> RateLimiterError | None:
-        """Why the latest automatic renewal failed, if it did.
-
-        An `UnknownReservationError` is final: the reservation and its concurrency permits are lost.
-        """
+        """The error of the latest automatic renewal. See `Reservation.renewal_error`."""
         return self._state.renewal_error
 
     async def settle(self, *costs: int) -> None:
-        """Replaces each check's estimate with its real cost, lower or higher."""
+        """Closes the reservation with the real costs. See `Reservation.settle`."""
         await self._close(self._state.settle(costs))
 
     async def cancel(self) -> None:
-        """Refunds the estimates."""
+        """Closes the reservation, and gives back its permits. See `Reservation.cancel`."""
         await self._close(self._state.cancel())
 
     async def renew(self) -> None:
-        """Restarts the time to live."""
+        """Keeps the reservation open for another `ttl`. See `Reservation.renew`."""
         await self._run(self._state.renew())
 
     async def __aenter__(self) -> Self:
@@ -336,8 +364,16 @@ class AsyncReservation:
                 renewals.create_task(self._run(self._state.keep_alive()))
 
 
-class _PendingReservation:
+class PendingReservation:
+    """A reservation that has not been requested yet, as returned by `AsyncClient.reserve`.
+
+    Use it in an `async with` statement, which requests the `AsyncReservation`, renews it while the
+    block runs, and closes it at the end. You can also `await` it, and enter the `AsyncReservation`
+    with `async with` later. Both ways raise `RateLimitExceededError` if the reservation is denied.
+    """
+
     def __init__(self, client: AsyncClient, state: ReservationState) -> None:
+        """Only the client creates reservations, so the reference omits this (@private)."""
         self._client = client
         self._state = state
 

@@ -19,20 +19,26 @@ def _human_duration(seconds: float) -> str:
 
 
 class RateLimiterError(Exception):
-    """The base class of this package's errors.
-
-    `code` is the HTTP API's name for the problem, such as "unknown-policy", or one of the client's
-    own, such as "unreachable" or "closed". If `may_have_counted` is false, repeating the call
-    cannot count twice. `retry_after` is the seconds that the node asked to wait before that, or 0.
-    """
+    """The base class of the errors that a call to the limiter can raise."""
 
     def __init__(
         self, message: str, code: str = "", may_have_counted: bool = False, retry_after: float = 0
     ) -> None:
         super().__init__(message)
         self.code = code
+        """A short name for the problem, such as `unknown-policy`.
+
+        Most codes come from a node, and the manual lists them with the errors of the HTTP API. The
+        client adds codes of its own, which the subclasses describe. A client that has been closed
+        reports the code `closed`.
+        """
         self.may_have_counted = may_have_counted
+        """Whether the call may have taken effect although it failed.
+
+        If this is false, you can repeat the call without the risk of counting it twice.
+        """
         self.retry_after = retry_after
+        """How many seconds to wait before you repeat the call, or 0 if the node did not say."""
 
     def __str__(self) -> str:
         note = " (the request may have been counted)" if self.may_have_counted else ""
@@ -40,35 +46,68 @@ class RateLimiterError(Exception):
 
 
 class UnavailableError(RateLimiterError):
-    """No node answered in time, or the key's counts are unavailable."""
+    """There is an outage: no node answered in time, or a node could not decide.
+
+    These are the most common codes:
+
+    - `unreachable` or `unavailable` means that no node could be reached or was in service.
+    - `deadline-exceeded` means that the call has timed out.
+    - `overloaded` means that the nodes were still too busy after the client's retries.
+    - `counts-unavailable` means that a node answered, but could not get the key's counts.
+    - `too-many-open-files` means that your process has no file descriptor left for a connection.
+
+    `Options.on_unavailable` can turn this error into a decision.
+    """
 
 
 class InvalidRequestError(RateLimiterError):
-    """The request cannot succeed: an unknown policy, an oversized key, too high a cost.
+    """The request was refused, for a reason other than a rate limit or an outage.
 
-    The code "reservation-required" means that the key has a concurrency limit, and
-    "invalid-argument" that an override, a usage or a time to live does not suit the policy.
+    These are the most common codes:
+
+    - `unknown-policy` means that no policy has this name.
+    - `key-empty`, `key-too-long` and `key-not-utf8` mean that the key is not 1 to 256 bytes of
+      UTF-8.
+    - `cost-negative` and `cost-above-limit` mean that the cost could never be allowed.
+    - `reservation-required` means that the key has a concurrency limit, so you must reserve.
+    - `inline-limits-disabled` means that the policy file does not have `allow_inline_limits`.
+    - `invalid-limit` means that an inline limit or the limit of an override is invalid.
+    - `invalid-argument` means that an override, a usage or a `ttl` does not suit the policy.
+    - `new-key-refused` means that the cluster accepts no new keys, because the policy has reached
+      its `max_keys` or a disk is nearly full.
     """
 
 
 class UnauthorizedError(RateLimiterError):
-    """The token is missing, wrong or insufficient, or either side rejected the TLS handshake."""
+    """The token is missing or wrong, or it does not permit the request.
+
+    This error is also raised, with the code `tls-failed`, if the client or the node rejects the
+    other's certificate. That does not count as an outage, so `Options.on_unavailable` does not
+    apply.
+    """
 
 
 class UnknownReservationError(RateLimiterError):
-    """The reservation was already settled or cancelled, or has expired.
+    """The reservation is no longer open, and so it holds no concurrency permits.
 
-    The code is "reservation-expired" if the client gave it up: no renewal succeeded in time, it
-    has reached `max_hold`, or its task was cancelled without leaving the `async with` block.
+    With the code `unknown-reservation`, a node reports that the reservation has been settled or
+    cancelled, or that it has expired.
+
+    With the code `reservation-expired`, the client reports that it has stopped renewing the
+    reservation. This happens if no renewal succeeds in time, if the reservation reaches its
+    `max_hold`, or if its task is cancelled without leaving the `async with` block.
     """
 
 
 class PoliciesChangedError(RateLimiterError):
-    """Somebody else changed the policies since they were read."""
+    """`Client.put_policies` failed, because the policies have changed since you read them.
+
+    Read the policies again, and repeat your edit.
+    """
 
 
 class ProtocolError(RateLimiterError):
-    """The endpoint's response was not that of a rate limiter node."""
+    """The endpoint did not answer like a node. Check the scheme, host and port of its URL."""
 
 
 class AbandonedError(RateLimiterError):
@@ -80,13 +119,18 @@ class ClosedError(RateLimiterError):
 
 
 class RateLimitExceededError(RateLimiterError):
-    """A waiter or a reservation was denied. `result` has the decisions and the retry time."""
+    """A reservation or a call that waits for permits was denied.
+
+    Its code is `denied`. A plain check returns its denial instead of raising this error.
+    """
 
     def __init__(self, result: AtomicDecision) -> None:
         policies = ", ".join(d.policy for d in result.decisions if not d.allowed)
         retry_after = _human_duration(result.retry_after)
+        """The number of seconds until the same call can be allowed."""
         super().__init__(f"denied by {policies}; retry in {retry_after}", "denied")
         self.result = result
+        """The denial, with the decision on each check."""
         self.retry_after = result.retry_after
 
     def __reduce__(self) -> tuple[type["RateLimitExceededError"], tuple[AtomicDecision]]:

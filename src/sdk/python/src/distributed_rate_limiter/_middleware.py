@@ -25,49 +25,94 @@ _TIME_UNITS = (("day", 86_400), ("hour", 3600), ("minute", 60))
 
 
 class Limiter(Protocol):
-    """A `Client`, or a test's stub. Only a real client can hold a concurrency permit."""
+    """What the blocking middleware needs from its client.
 
-    def check_all(self, checks: list[Check], /) -> AtomicDecision: ...
+    `Client` implements this protocol, and so can a stub in your tests. With a stub, the middleware
+    does not hold concurrency permits.
+    """
+
+    def check_all(self, checks: list[Check], /) -> AtomicDecision:
+        """Decides an incoming request, given one check for each rule that applies to it."""
+        ...
 
 
 class AsyncLimiter(Protocol):
-    """An `AsyncClient`, or a test's stub. Only a real client can hold a concurrency permit."""
+    """What the asyncio middleware needs from its client.
 
-    async def check_all(self, checks: list[Check], /) -> AtomicDecision: ...
+    `AsyncClient` implements this protocol, and so can a stub in your tests. With a stub, the
+    middleware does not hold concurrency permits.
+    """
+
+    async def check_all(self, checks: list[Check], /) -> AtomicDecision:
+        """Decides an incoming request, given one check for each rule that applies to it."""
+        ...
 
 
 @dataclass(frozen=True)
 class Rule:
-    """Applies a policy to incoming requests. Its functions receive the framework's request."""
+    """Tells the middleware how to count an incoming request under one policy.
+
+    `key`, `cost` and `limit` can be plain functions that receive the request. What they receive
+    depends on the integration:
+
+    - With FastAPI, it is the `Request` or the `WebSocket`.
+    - With the ASGI middleware, it is the scope.
+    - With the WSGI middleware, it is the environ.
+    - With Django REST framework, it is the `Request`.
+    """
 
     policy: str
+    """The name of the policy."""
     key: Callable[[Any], str | None] | None = None
-    """Returns the key, or None to skip this rule. The default is the client's address."""
+    """A function that returns the request's key, or `None` to skip this rule for the request.
+
+    By default, the key is the caller's IP address. Callers without an address, as on a Unix socket,
+    share the key `"unknown"`.
+    """
     cost: int | Callable[[Any], int] = 1
+    """The number of permits that a request takes, or a function that returns this number."""
     limit: InlineLimit | Callable[[Any], InlineLimit] = None
-    """An inline limit such as "100/min". With None, `policy` must be in the policy file."""
+    """An `InlineLimit`, such as `"100/min"`, or a function that returns one.
+
+    By default, the limits are those that the policy file defines for `policy`.
+    """
 
 
 @dataclass(frozen=True)
 class Verdict:
-    """How to answer an incoming request."""
+    """What the middleware has decided about an incoming request.
+
+    The hook `on_rejected` receives a verdict for each request that the middleware turns away.
+    """
 
     status: HTTPStatus
-    """200 to serve it, 429 if denied, 503 in an outage, 400 if its key or cost is invalid."""
+    """The status of the default response.
+
+    - 200 means that the request is allowed.
+    - 429 means that a limit, a block or a pause has denied the request.
+    - 400 means that the key is empty, too long or not valid Unicode, or that the cost is negative
+      or above the limit.
+    - 503 means that there is an outage, or that the cluster cannot store another key or
+      reservation.
+    """
     headers: dict[str, str]
-    """The middleware adds these to the response, even to one from `on_rejected`."""
+    """The headers that the middleware adds to the response, even if `on_rejected` replaces it."""
     checks: tuple[Check, ...] = ()
-    """The policy, key and cost of each rule that applied."""
+    """The policy, key and cost of each rule that applied to the request."""
     result: AtomicDecision | None = None
-    """Has a decision for each of the `checks`. It is None if the call failed or was not needed."""
+    """The decisions on the `checks`. It is `None` if the call failed, or if no rule applied."""
 
     @property
     def allowed(self) -> bool:
+        """Whether the request may be served."""
         return self.status == HTTPStatus.OK
 
     @property
     def denials(self) -> list[tuple[Check, Decision]]:
-        """The checks that a limit, a block or a pause has denied. Only a 429 has any."""
+        """Each check that a limit, a block or a pause has denied, together with its decision.
+
+        The list is empty unless `status` is 429.
+        """
         if self.result is None:
             return []
         pairs = zip(self.checks, self.result.decisions, strict=True)
@@ -75,7 +120,11 @@ class Verdict:
 
     @property
     def message(self) -> str:
-        """What to tell the caller, such as "Rate limit exceeded: 100/min. Retry in 30 seconds."."""
+        """The explanation in the default response, which never contains the key.
+
+        For a 429, it is a text such as `Rate limit exceeded: 100/min. Retry in 30 seconds.`
+        Otherwise it is the name of the status, such as `Service Unavailable`.
+        """
         denials = [decision for _, decision in self.denials]
         if not denials:
             return self.status.phrase
@@ -83,7 +132,11 @@ class Verdict:
         return f"{_reason(longest)}. Retry in {_rounded_up(longest.retry_after)}."
 
     def problem(self) -> bytes:
-        """Returns the default body of a rejection (RFC 9457)."""
+        """Builds the body with which the ASGI and WSGI middleware reject a request.
+
+        Returns:
+            A JSON object with the fields `title`, `status` and `detail`, as defined in RFC 9457.
+        """
         fields = {"title": self.status.phrase, "status": self.status, "detail": self.message}
         return json.dumps(fields).encode()
 

@@ -14,27 +14,62 @@ Urls: TypeAlias = str | Iterable[str] | None
 
 
 class Options(TypedDict, total=False):
-    """The keyword arguments of `Client` and `AsyncClient`."""
+    """The keyword arguments of `Client` and `AsyncClient`. All of them are optional."""
 
     token: str | None
-    """The bearer token. The default is `$RATELIMIT_TOKEN`, and "" sends none."""
-    tls: ssl.SSLContext | None
-    """The CA and client certificate for https endpoints. The default trusts the system's CAs."""
-    timeout: float
-    """The seconds that a call may take, including retries. The default is 3."""
-    on_unavailable: OnUnavailable
-    """What checks and reservations do in an outage: "raise" (the default), "allow" or "deny".
+    """The access token that the client sends with each request.
 
-    "allow" never overrides a policy that fails closed.
+    The default is the environment variable `RATELIMIT_TOKEN`. Pass an empty string to send no token
+    even though that variable is set.
+    """
+    tls: ssl.SSLContext | None
+    """The TLS settings for `https` endpoints, such as your own CA or a client certificate.
+
+    By default, the client trusts the system's CAs and presents no certificate.
+    """
+    timeout: float
+    """How many seconds a call may take, including its retries. The default is 3.
+
+    The value must be positive and finite. A call with `max_wait` gets this time in addition to
+    `max_wait`. `Client` cannot interrupt a DNS lookup, so a slow lookup can make a call take
+    longer.
+    """
+    on_unavailable: OnUnavailable
+    """What a check, a wait or a reservation does during an outage.
+
+    - `"raise"`, the default, raises `UnavailableError`.
+    - `"allow"` allows the request if no node answers in time, or if the nodes are overloaded. The
+      call still raises an error if a node answers that the key's counts are unavailable and the
+      policy fails closed.
+    - `"deny"` turns every `UnavailableError` into a denial, with a `retry_after` of at least one
+      second.
+
+    A decision that is made in this way has the `source` `"degraded"`. The option does not apply to
+    charges, or to errors such as a wrong token or an unknown policy.
     """
     on_outcome: Callable[[Outcome], object] | None
-    """Called after each check, reservation and charge. It must not block or be `async`."""
-    rebalance_interval: float
-    """After about this many seconds, the client chooses its endpoint again. The default is 60."""
-    denial_cache_size: int
-    """How many denials to repeat without asking a node, each for a second at most.
+    """A function that receives the `Outcome` of each check, wait, reservation and charge.
 
-    The default is 0, because the nodes' metrics and recent denials leave out the repeated ones.
+    Use it to record metrics. The call does not return until the function has, so the function must
+    not block. It cannot be `async`. If it raises an exception, the client logs the exception and
+    carries on. By default, there is no such function.
+    """
+    rebalance_interval: float
+    """How often the client chooses which endpoint to use, in seconds. The default is 60.
+
+    The client sends all requests to one endpoint at a time. At about this interval, it measures the
+    round trip to each endpoint, and picks one of the nearest at random. This spreads your clients
+    over the nodes. The value must be positive and finite.
+    """
+    denial_cache_size: int
+    """How many denials the client remembers. The default is 0, which turns the cache off.
+
+    When a check has been denied, the client answers identical checks from its cache for up to a
+    second, with the `source` `"cached"`. A denial by a concurrency limit is never cached.
+
+    The nodes do not see the cached denials, so these are missing from the nodes' metrics and from
+    the console. If another client raises a key's limit or resets the key, this client can take up
+    to a second to notice.
     """
 
 

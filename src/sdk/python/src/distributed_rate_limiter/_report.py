@@ -28,19 +28,35 @@ logger = logging.getLogger("distributed_rate_limiter")
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """How a check, an atomic check, a reservation or a charge ended. `on_outcome` receives it."""
+    """How a call ended. The function `Options.on_outcome` receives one for each call."""
 
     operation: OperationName
-    """It is "wait" for `wait_all` and a reservation with `max_wait`, "charge" for `charge_all`."""
+    """The kind of call.
+
+    `wait_all` and a reservation with `max_wait` are reported as `"wait"`. Any other `reserve_all`
+    is reported as `"reserve"`, and `charge_all` as `"charge"`. The middleware's calls are reported
+    as `"check_all"` or `"reserve"`.
+    """
     policies: tuple[str, ...]
+    """The policy of each of the call's checks."""
     result: Result
-    """A charge is never denied: it is "allowed" if it was counted, even beyond the limit."""
+    """Whether the call was allowed, was denied or failed.
+
+    A charge that was counted is `"allowed"`, even if it went beyond the limit.
+    """
     degraded: bool
-    """Whether a fallback decided, in the client or in the node."""
+    """Whether the call was decided during an outage, by `on_failure` or `on_unavailable`."""
     error: RateLimiterError | None
-    """Why the call failed or was degraded. Its code is "cancelled" if the caller gave up."""
+    """Why the call failed or was degraded, or `None` if it was neither.
+
+    If the caller was cancelled or interrupted, the error has the code `cancelled`.
+    """
     duration: float
-    """In seconds, including retries. For "wait" this is waiting time, not latency."""
+    """How many seconds the call took, including its retries.
+
+    For the operation `"wait"`, this includes the time in the queue, so leave that operation out
+    when you measure latency.
+    """
 
 
 class Reporter:

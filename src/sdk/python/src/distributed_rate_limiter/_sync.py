@@ -34,59 +34,156 @@ from ._types import (
 
 
 class Client:
-    """A client for the nodes at `endpoints`, such as "http://127.0.0.1:7480".
+    """A blocking client for the rate limiter.
 
-    Without `endpoints`, it reads comma-separated URLs from `$RATELIMIT_ENDPOINTS`.
+    Create one client and share it throughout your process, because checks that are made at the same
+    moment then travel in one request. The client is thread-safe, and you can create or use it
+    before a fork. You can also use it in a `with` statement, which calls `close` at the end.
 
-    It connects on first use, is thread-safe, and may be created or used before a fork. Share one
-    client in a process, so that concurrent checks share requests. See `Options` for the settings.
+    Any method that contacts a node can raise these errors, in addition to those that it lists:
+
+    - `UnavailableError` during an outage, unless `Options.on_unavailable` applies;
+    - `InvalidRequestError` if, for example, the policy is unknown or the key is empty;
+    - `UnauthorizedError` if the token or a certificate is rejected;
+    - `ProtocolError` if an endpoint is not a rate limiter.
     """
 
     def __init__(self, endpoints: Urls = None, **options: Unpack[Options]) -> None:
+        """Creates a client. It does not connect until its first call.
+
+        Args:
+            endpoints: The URLs of the nodes or of a load balancer, such as
+                `"http://127.0.0.1:7480"`. Pass a list, or one string with commas between the URLs.
+                By default, the client reads the environment variable `RATELIMIT_ENDPOINTS`, and
+                ignores any entries in it that are not URLs.
+            options: The settings that `Options` describes.
+
+        Raises:
+            ValueError: There are no endpoints, or an endpoint or an option is invalid.
+            TypeError: An option is unknown, or `on_outcome` is an `async` function.
+        """
         self._core = Core(endpoints, **options)
         self._admin = Admin(self._core.channel, self._core.denials)
         self._transport = PerProcess(SyncTransport)
 
     def check(self, policy: str, key: str, *, cost: int = 1, limit: InlineLimit = None) -> Decision:
-        """Counts `cost` permits for `key` if its limits allow it. A denial counts nothing."""
+        """Takes permits for a key, if the key's limits allow it.
+
+        A denial is a result, not an exception, and it takes no permits.
+
+        Args:
+            policy: The name of the policy.
+            key: The key, which has 1 to 256 bytes of UTF-8.
+            cost: The number of permits to take. It must be 0 or more.
+            limit: An `InlineLimit`, such as `"100/min"`, for a policy that is not in the policy
+                file.
+
+        Returns:
+            The decision, which is true in an `if` statement if the check was allowed.
+
+        Raises:
+            InvalidRequestError: The cost is higher than one of the limits (`cost-above-limit`), or
+                the key has a concurrency limit and so needs `reserve` (`reservation-required`).
+        """
         return self._run(self._core.check(Check(policy, key, cost, limit)))
 
     def check_all(self, checks: Iterable[CheckLike]) -> AtomicDecision:
-        """Counts all of up to 16 checks, or none."""
+        """Makes several checks together, and counts either all of them or none.
+
+        Args:
+            checks: Up to 16 checks. Each is a `Check`, or a tuple of a policy, a key and an
+                optional cost.
+
+        Returns:
+            The overall decision, together with the decision on each check.
+        """
         return self._run(self._core.check_all([Check(*check) for check in checks]))
 
     def charge(self, policy: str, key: str, *, cost: int = 1, limit: InlineLimit = None) -> Charge:
-        """Counts a cost that is known only after the work, in full and even beyond the limit.
+        """Counts the cost of work that has already been done, even beyond the key's limit.
 
-        It is never denied, and takes no concurrency permit. An outage raises `UnavailableError`
-        whatever `on_unavailable` says. A charge that may have been counted is not resent, and its
-        error has `may_have_counted`.
+        A charge is never denied. If it takes the key beyond a limit, the key's checks are denied
+        until enough permits are available again. A charge takes no permit from a concurrency limit.
+
+        Args:
+            policy: The name of the policy.
+            key: The key, which has 1 to 256 bytes of UTF-8.
+            cost: The number of permits to count. It must be 0 or more.
+            limit: An `InlineLimit`, such as `"100/min"`, for a policy that is not in the policy
+                file.
+
+        Returns:
+            Whether the cost was within the key's limits, and how many permits remain.
+
+        Raises:
+            UnavailableError: There is an outage. `Options.on_unavailable` does not apply. The
+                client does not resend a charge that may have been counted. You can safely repeat
+                the call if the error's `may_have_counted` is false.
         """
         [charge] = self.charge_all([Check(policy, key, cost, limit)])
         return charge
 
     def charge_all(self, checks: Iterable[CheckLike]) -> list[Charge]:
-        """Like `charge`, for up to 16 keys in one request. The results are in the same order."""
+        """Makes several charges in one request. See `charge`.
+
+        The charges are independent of each other, so an outage can leave only some of them counted.
+        The error's `may_have_counted` is then true.
+
+        Args:
+            checks: Up to 16 checks. Each is a `Check`, or a tuple of a policy, a key and an
+                optional cost.
+
+        Returns:
+            The result of each charge, in the order of `checks`.
+        """
         return self._run(self._core.charge_all([Check(*check) for check in checks]))
 
     def wait(
         self, policy: str, key: str, *, max_wait: float, cost: int = 1, limit: InlineLimit = None
     ) -> Decision:
-        """Like `check`, but waits for its turn in the key's wait queue, which all clients share.
+        """Waits until a key has enough permits, and then takes them.
 
-        It returns only if the call may go ahead. It raises `RateLimitExceededError` after
-        `max_wait` seconds (a day at most), or as soon as the node knows that this is too short.
-        It keeps trying during an outage, and `on_unavailable` applies only when its time is up.
+        The call joins a queue that all clients of the cluster share, in which the call that has
+        waited longest goes first. A plain `check` does not join the queue, and so it can take
+        permits ahead of the waiting calls. Any number of threads can wait at once.
 
-        The client's `timeout` comes on top. Checks that do not wait may pass the queue. Any number
-        of threads may wait: the client holds back those that a node has no room for.
+        During an outage, the call keeps trying. `Options.on_unavailable` applies only after
+        `max_wait` has passed.
+
+        Args:
+            policy: The name of the policy.
+            key: The key, which has 1 to 256 bytes of UTF-8.
+            max_wait: How many seconds to wait at most. A value above one day counts as one day. The
+                call can take `Options.timeout` in addition to this time.
+            cost: The number of permits to take. It must be 0 or more.
+            limit: An `InlineLimit`, such as `"100/min"`, for a policy that is not in the policy
+                file.
+
+        Returns:
+            The decision, which is always an allowed one.
+
+        Raises:
+            RateLimitExceededError: The permits did not become available within `max_wait`. The
+                error is raised early if the node can already tell that they will not.
         """
         return self._run(self._core.wait(Check(policy, key, cost, limit), max_wait))
 
     def wait_all(self, checks: Iterable[CheckLike], *, max_wait: float) -> AtomicDecision:
-        """Like `wait`, until all of up to 16 checks can be counted at the same moment.
+        """Waits until several checks can all be allowed at the same moment, and counts them.
 
-        It holds no permits while it waits.
+        The call holds no permits while it waits. In other respects it works like `wait`.
+
+        Args:
+            checks: Up to 16 checks. Each is a `Check`, or a tuple of a policy, a key and an
+                optional cost.
+            max_wait: How many seconds to wait at most. A value above one day counts as one day.
+
+        Returns:
+            The overall decision, which is always an allowed one.
+
+        Raises:
+            RateLimitExceededError: The permits did not become available within `max_wait`, or the
+                node can already tell that they will not.
         """
         return self._run(self._core.wait_all([Check(*check) for check in checks], max_wait))
 
@@ -103,20 +200,43 @@ class Client:
         id: str | None = None,
         on_renewal_error: RenewalErrorHandler | None = None,
     ) -> "Reservation":
-        """Counts an estimated cost, or raises `RateLimitExceededError`.
+        """Takes permits for an estimated cost, which you correct when you know the real cost.
 
-        With `max_wait`, it waits for its turn for up to that many seconds, as `wait` does. `ttl`
-        and `max_hold` then start at the grant.
+        Use the result in a `with` statement, which keeps the reservation open while your work runs.
+        An open reservation also holds one permit of each of the key's concurrency limits.
 
-        The reservation stays open for `ttl` seconds after its last renewal. While it is open, a
-        call with the same `id` returns it again. It holds one permit of each concurrency limit.
+        If this call times out or is interrupted, a node may already have granted the reservation.
+        The client then cancels it in the background, unless you have passed an `id`.
 
-        Inside a `with` block, `on_renewal_error` is called from another thread for each failed
-        renewal. It gets an `UnknownReservationError` if the reservation is lost, and before the
-        time to live runs out. Renewal stops after `max_hold` seconds, which is reported as a loss.
+        Args:
+            policy: The name of the policy.
+            key: The key, which has 1 to 256 bytes of UTF-8.
+            cost: The estimated number of permits. It must be 0 or more.
+            limit: An `InlineLimit`, such as `"100/min"`, for a policy that is not in the policy
+                file.
+            max_wait: How many seconds to wait for the permits, in the same way as `wait`. `ttl` and
+                `max_hold` start when the wait has ended. By default, the call does not wait.
+            ttl: The time to live, which is how many seconds the reservation stays open unless it is
+                renewed. It can be from 1 ms up to the policy's `max_ttl`, which is at most one day.
+                If the reservation expires, its estimate stays counted.
+            max_hold: After how many seconds the `with` block stops renewing the reservation, and
+                reports it as lost. The value must be positive.
+            id: A name for the reservation, of 1 to 256 bytes, that makes it safe to repeat this
+                call. While the reservation is open, a call with the same `id` and the same checks
+                returns it again, and counts nothing more.
+            on_renewal_error: A function that receives the `RateLimiterError` each time that the
+                `with` block fails to renew the reservation. It is called from another thread. An
+                `UnknownReservationError` means that the reservation is lost, and that the work must
+                stop. After any other error, the client keeps trying.
 
-        If this call times out or is interrupted, the reservation is cancelled in the background,
-        unless you chose its `id`.
+        Returns:
+            The open reservation.
+
+        Raises:
+            RateLimitExceededError: The reservation was denied.
+            InvalidRequestError: `ttl` is above the policy's `max_ttl` (`invalid-argument`), or the
+                key already has 16,384 open reservations (`too-many-reservations`).
+            ValueError: `max_hold` is not positive.
         """
         checks = [Check(policy, key, cost, limit)]
         state = ReservationState(self._core, checks, ttl, max_hold, id, on_renewal_error, max_wait)
@@ -133,7 +253,20 @@ class Client:
         id: str | None = None,
         on_renewal_error: RenewalErrorHandler | None = None,
     ) -> "Reservation":
-        """Like `reserve`, for several checks that are counted all or not at all."""
+        """Makes one reservation for several checks, and counts either all of them or none.
+
+        The keyword arguments have the same meaning as in `reserve`.
+
+        Args:
+            checks: Up to 16 checks. Each is a `Check`, or a tuple of a policy, a key and an
+                optional cost. The costs are your estimates.
+
+        Returns:
+            The open reservation. To settle it, pass one cost for each check.
+
+        Raises:
+            RateLimitExceededError: The reservation was denied.
+        """
         state = ReservationState(self._core, checks, ttl, max_hold, id, on_renewal_error, max_wait)
         self._run(state.open())
         return Reservation(self, state)
@@ -147,36 +280,80 @@ class Client:
         limit: InlineLimit = None,
         literal: bool = False,
     ) -> float:
-        """Denies the key to all clients for a while. Waiters keep their places.
+        """Denies all checks of a key for a while, whichever client makes them.
 
-        Call it when the API that the key stands for answers 429. `duration` is in seconds, or is
-        the `Retry-After` header as it came, or a duration such as "6m0s". A header that is missing
-        pauses for 1 s. So does one that is unreadable, which is logged as a warning. Zero and dates
-        in the past do nothing, and a longer pause or block stays.
+        Call this method when the API that the key stands for has answered with a 429. Calls that
+        are waiting for the key keep their places in the queue. A pause never shortens an earlier
+        pause or a block.
 
-        Returns how long this pause lasts, which is 0 for an `unlimited` key. Without an admin
-        token, it is at most the policy's `max_pause`, or `max_inline_pause` if `limit` is given.
-        If that is not set, the call raises `UnauthorizedError`.
+        Without an admin token, the policy must have the setting `max_pause`, and a longer pause is
+        cut to that length. If you pass `limit`, the setting `max_inline_pause` at the top of the
+        policy file applies instead. With an admin token, a pause can last up to 366 days.
 
-        A range or a prefix is refused as the key, unless it is `literal`.
+        Args:
+            policy: The name of the policy.
+            key: The key, which has 1 to 256 bytes of UTF-8.
+            duration: A number of seconds, the value of a `Retry-After` header, or a duration such
+                as `"6m0s"`. `None` pauses for one second. So does a value that the client cannot
+                read, and the client logs a warning about it. Zero or a date in the past does
+                nothing.
+            limit: The `InlineLimit` with which the key is checked, if it is checked with one.
+            literal: Whether to accept a key that looks like an address range or a prefix, such as
+                `"10.0.0.0/8"` or `"trial-*"`. Such a key is refused by default, because the call
+                affects only the key with exactly that text.
+
+        Returns:
+            The length of this pause in seconds. It is 0 for an `unlimited` key, which is never
+            paused.
+
+        Raises:
+            UnauthorizedError: The policy file does not allow clients to pause the key.
         """
         return self._run(self._admin.pause(policy, key, duration, limit, literal))
 
     def usage(self, policy: str, key: str, *, limit: InlineLimit = None) -> UsageReport:
-        """Returns the usage of each of the key's limits, its block and its tier. Counts nothing."""
+        """Reads how much of each limit a key has used, without taking any permits.
+
+        This method does not need an admin token.
+
+        Args:
+            policy: The name of the policy.
+            key: The key, which has 1 to 256 bytes of UTF-8.
+            limit: The `InlineLimit` with which the key is checked, if it is checked with one.
+
+        Returns:
+            The key's usage, its tier, and its block if it has one.
+        """
         return self._run(self._admin.usage(policy, key, limit))
 
     def reset(self, policy: str, key: str, *, limit: InlineLimit = None) -> None:
-        """Clears the key's counts. Needs an admin token, unless `limit` is given."""
+        """Deletes a key's counts and drops its open reservations.
+
+        The overrides and blocks that an admin has set stay in place. This method needs an admin
+        token, unless you pass `limit`.
+
+        Args:
+            policy: The name of the policy.
+            key: The key, which has 1 to 256 bytes of UTF-8.
+            limit: The `InlineLimit` with which the key is checked, if it is checked with one.
+        """
         self._run(self._admin.reset(policy, key, limit))
 
     def set_usage(
         self, policy: str, key: str, used: Sequence[int | None], *, literal: bool = False
     ) -> None:
-        """Replaces the usage of each of the key's limits. Needs an admin token.
+        """Sets how many permits a key has used, for example to import counts from another system.
 
-        `None` leaves a limit as it is, and is required for a concurrency limit. A range or a prefix
-        is refused as the key, unless it is `literal`.
+        This method needs an admin token.
+
+        Args:
+            policy: The name of the policy.
+            key: The key, which has 1 to 256 bytes of UTF-8.
+            used: One count for each of the key's limits, in the order in which `usage` lists them.
+                `None` leaves a count unchanged. For a concurrency limit, you must pass `None`.
+            literal: Whether to accept a key that looks like an address range or a prefix, such as
+                `"10.0.0.0/8"` or `"trial-*"`. Such a key is refused by default, because the call
+                affects only the key with exactly that text.
         """
         self._run(self._admin.set_usage(policy, key, used, literal))
 
@@ -193,20 +370,38 @@ class Client:
         clear: OverrideField | Sequence[OverrideField] = (),
         literal: bool = False,
     ) -> OverrideChange:
-        """Changes the named fields of one layer of the key, and nothing else. Needs an admin token.
+        """Gives one key a tier, limits or a calendar of its own.
 
-        With `expires_in`, in seconds, that is the temporary layer, and otherwise the permanent one.
-        `limits="blocked"` sets the block instead. Give at least one of these:
+        With `expires_in`, the call changes the key's temporary override. Otherwise it changes the
+        permanent one. `OverrideLayer` explains how the two combine.
 
-        - `limits`, or a `tier` of the policy;
-        - `reset_day`, the day from 1 to 31 on which the key's calendar-month quotas reset;
-        - `timezone`, the IANA time zone of its calendar quotas, such as "Asia/Tokyo";
-        - `clear`, the fields to remove, such as `["timezone"]`.
+        Only the fields that you pass are changed, and passing `None` removes a field. For example,
+        `tier=None` returns the key to the policy's own limits, and keeps its `reset_day`. If you
+        remove the last field, the override is deleted.
 
-        None removes a field too, so `tier=None` downgrades the key to the policy's own limits.
+        This method needs an admin token.
 
-        A range or a prefix, such as "10.0.0.0/8" or "trial-*", is refused unless `literal` says
-        that it is one key. The result says whether a higher layer hides the change.
+        Args:
+            policy: The name of the policy.
+            key: The key, which has 1 to 256 bytes of UTF-8.
+            limits: One limit, such as `"600/min"`, a list of up to four, or `"unlimited"`. Setting
+                this field removes `tier`. The value `"blocked"` does the same as `block`.
+            tier: The name of one of the policy's tiers. Setting this field removes `limits`.
+            expires_in: After how many seconds the temporary override expires, with all its fields.
+            reset_day: The day of the month, from 1 to 31, on which the key's monthly quotas reset.
+                In a shorter month, they reset on the last day.
+            timezone: The IANA time zone of the key's calendar quotas, such as `"Asia/Tokyo"`.
+            clear: The names of fields to remove. This is an alternative to passing `None`.
+            literal: Whether to accept a key that looks like an address range or a prefix, such as
+                `"10.0.0.0/8"` or `"trial-*"`. Such a key is refused by default, because the call
+                affects only the key with exactly that text.
+
+        Returns:
+            The override as it is now, and any other overrides that hide the change.
+
+        Raises:
+            InvalidRequestError: A limit is invalid (`invalid-limit`), or the override does not suit
+                the policy, for example because the tier is unknown (`invalid-argument`).
         """
         changes = {"limits": limits, "tier": tier, "reset_day": reset_day, "timezone": timezone}
         operation = self._admin.set_override(policy, key, changes, expires_in, clear, literal)
@@ -221,33 +416,81 @@ class Client:
         note: str | None = None,
         literal: bool = False,
     ) -> None:
-        """Denies everything, on top of the key's other layers. Needs an admin token.
+        """Denies all checks of a key until the block expires or you call `unblock`.
 
-        The `note` tells other admins why, in up to 200 bytes without control characters. The key's
-        callers never see it.
+        The key keeps its other overrides, which apply again afterwards. This method needs an admin
+        token.
+
+        Args:
+            policy: The name of the policy.
+            key: The key, which has 1 to 256 bytes of UTF-8.
+            expires_in: After how many seconds the block ends. By default, it does not expire.
+            note: The reason for the block, in up to 200 bytes without control characters. Only
+                admins can see it.
+            literal: Whether to accept a key that looks like an address range or a prefix, such as
+                `"10.0.0.0/8"` or `"trial-*"`. Such a key is refused by default, because the call
+                affects only the key with exactly that text.
         """
         self._run(self._admin.block(policy, key, expires_in, note, literal))
 
     def unblock(self, policy: str, key: str) -> None:
-        """Lifts only the key's block, including one set by `block_for`. Needs an admin token."""
+        """Ends a key's block, and leaves its other overrides in place.
+
+        This also ends a pause, and a block that the policy's `block_for` has started. It does not
+        affect a key that the policy file lists as `blocked`. This method needs an admin token.
+
+        Args:
+            policy: The name of the policy.
+            key: The key, which has 1 to 256 bytes of UTF-8.
+        """
         self.delete_override(policy, key, layer="block")
 
     def get_override(
         self, policy: str, key: str, *, layer: OverrideLayer | None = None
     ) -> Override | None:
-        """Returns the key's top layer, or `layer`, if it has one. Needs an admin token."""
+        """Reads one of a key's overrides.
+
+        This method needs an admin token.
+
+        Args:
+            policy: The name of the policy.
+            key: The key, which has 1 to 256 bytes of UTF-8.
+            layer: Which override to read. By default, this is the block if the key has one, or else
+                the temporary override, or else the permanent one.
+
+        Returns:
+            The override, or `None` if the key has no such override.
+        """
         return self._run(self._admin.get_override(policy, key, layer))
 
     def delete_override(self, policy: str, key: str, *, layer: OverrideLayer) -> None:
-        """Lifts one layer of the key, if it has that layer. Needs an admin token."""
+        """Deletes one of a key's overrides. It is not an error if the override does not exist.
+
+        This method needs an admin token.
+
+        Args:
+            policy: The name of the policy.
+            key: The key, which has 1 to 256 bytes of UTF-8.
+            layer: Which override to delete.
+        """
         self._run(self._admin.delete_override(policy, key, layer))
 
     def list_overrides(
         self, policy: str | None = None, *, layer: OverrideLayer | None = None
     ) -> Iterator[Override]:
-        """Yields each layer of each key, in no order. Needs an admin token.
+        """Lists the overrides of all keys.
 
-        `policy` and `layer` narrow the listing.
+        The client fetches the list page by page as you iterate, and `Options.timeout` applies to
+        each page. This method needs an admin token.
+
+        Args:
+            policy: The policy whose overrides to list. By default, all policies are included. If
+                your token is limited to certain policies, you must name one.
+            layer: The kind of override to list. By default, all kinds are included.
+
+        Yields:
+            Each override, in no particular order. A key with several overrides appears several
+            times.
         """
         cursor = None
         while True:
@@ -259,10 +502,20 @@ class Client:
     def list_usage(
         self, policy: str, *, min_share: float | None = None, type: LimitType | None = None
     ) -> Iterator[KeyUsage]:
-        """Yields the keys of a policy that has `store_keys`, in no order. Needs an admin token.
+        """Lists the keys of a policy with their usage.
 
-        With `min_share=0.8`, it yields those that have used at least 80 % of a limit. With `type`,
-        it considers only limits of that type. The timeout applies to each page.
+        The client fetches the list page by page as you iterate, and `Options.timeout` applies to
+        each page. This method needs an admin token.
+
+        Args:
+            policy: The name of a policy that has `store_keys = true`.
+            min_share: Lists only the keys that have used at least this fraction of one of their
+                limits. For example, 0.8 stands for 80%.
+            type: Lists only the keys that have a limit of this type, and compares only those limits
+                with `min_share`.
+
+        Yields:
+            The usage of each key, in no particular order.
         """
         cursor = None
         while True:
@@ -272,23 +525,44 @@ class Client:
                 return
 
     def get_policies(self) -> PolicyFile:
-        """Returns the policy file. Needs an admin token."""
+        """Downloads the cluster's policy file.
+
+        This method needs an admin token.
+
+        Returns:
+            The text of the file, and the `etag` that you need for `put_policies`.
+        """
         return self._run(self._admin.get_policies())
 
     def put_policies(self, toml: str, *, etag: str) -> str:
-        """Replaces version `etag` of the policy file, and returns the new version's tag.
+        """Replaces the cluster's policy file.
 
-        Needs an admin token. Raises `PoliciesChangedError` if `etag` is out of date. The new
-        policies can be used as soon as this returns.
+        You can use the new policies as soon as the call returns. This method needs an admin token.
+
+        Args:
+            toml: The whole text of the new policy file.
+            etag: The `PolicyFile.etag` of the version that you have edited.
+
+        Returns:
+            The `etag` of the new version.
+
+        Raises:
+            PoliciesChangedError: Somebody else has changed the policies since you read them.
+            InvalidRequestError: The file is invalid (`invalid-policies`). The message lists the
+                errors with their line numbers.
         """
         return self._run(self._admin.put_policies(toml, etag))
 
     def close(self) -> None:
-        """Waits for the clean-up of reservations, stops probing and closes the idle connections.
+        """Finishes the client's background work and closes its connections.
 
-        First it ends the waiters, which takes about a second. They raise a `RateLimiterError` with
-        the code "closed". Each of the two steps takes at most `timeout`, or 10 seconds if that is
-        more. Later calls raise the same error, and reservations that are still open expire.
+        First, the client ends all calls that are waiting for permits, which takes about a second.
+        Those calls raise a `RateLimiterError` with the code `closed`, and so does every later call.
+        Then the client waits for the reservations that it is settling or cancelling in the
+        background. Each of these two steps takes at most 10 seconds, or `Options.timeout` if that
+        is longer.
+
+        Reservations that you have left open are not closed. They expire after their `ttl`.
         """
         self._core.end_waiters().wait_until_empty(self._core.channel.background_timeout)
         self._core.cleanup.get().wait(self._core.channel.background_timeout)
@@ -311,14 +585,24 @@ class Client:
 
 
 class Reservation:
-    """Permits that are counted at an estimate until the real cost is known.
+    """Permits that are counted at an estimate until you know the real cost.
 
-    Inside a `with` block, a thread renews it. Leaving the block without `settle` or `cancel`
-    settles it at the estimate. While no endpoint is responding, `settle` and `cancel` return at
-    once and are attempted in the background.
+    You get a reservation from `Client.reserve` or `Client.reserve_all`. Use it in a `with`
+    statement, and call `settle` or `cancel` inside the block. If you leave the block without
+    calling either, the estimate stays counted.
+
+    While the block runs, a thread renews the reservation after each third of its `ttl`. If no
+    renewal has succeeded for 90% of the `ttl`, the client reports the reservation as lost. This
+    gives your work time to stop before a node hands its concurrency permits to somebody else. The
+    client also reports a loss after `max_hold`. In both cases, it sets `renewal_error` and calls
+    `on_renewal_error`.
+
+    If the client already knows that no endpoint is responding, `settle` and `cancel` return at
+    once, and the client keeps trying in the background.
     """
 
     def __init__(self, client: Client, state: ReservationState) -> None:
+        """Only the client creates reservations, so the reference omits this (@private)."""
         self._run = client._run
         self._state = state
         self._left_scope = threading.Event()
@@ -330,22 +614,44 @@ class Reservation:
 
     @property
     def renewal_error(self) -> RateLimiterError | None:
-        """Why the latest automatic renewal failed, if it did.
+        """The error of the latest automatic renewal, or `None` if it did not fail.
 
-        An `UnknownReservationError` is final: the reservation and its concurrency permits are lost.
+        An `UnknownReservationError` is final. It means that the reservation and its concurrency
+        permits are lost.
         """
         return self._state.renewal_error
 
     def settle(self, *costs: int) -> None:
-        """Replaces each check's estimate with its real cost, lower or higher."""
+        """Closes the reservation, and replaces its estimates with the real costs.
+
+        Args:
+            costs: The real cost of each check, in the order in which you reserved them. A cost must
+                be 0 or more, and it may be higher than its estimate.
+
+        Raises:
+            ValueError: The number of costs differs from the number of checks.
+            UnknownReservationError: The reservation is no longer open.
+            UnavailableError: There is an outage. The client tries again in the background.
+        """
         self._run(self._state.settle(costs))
 
     def cancel(self) -> None:
-        """Refunds the estimates."""
+        """Closes the reservation, and gives back the permits that it has taken.
+
+        Raises:
+            UnknownReservationError: The reservation is no longer open.
+            UnavailableError: There is an outage. The client tries again in the background.
+        """
         self._run(self._state.cancel())
 
     def renew(self) -> None:
-        """Restarts the time to live."""
+        """Keeps the reservation open for another `ttl`, counted from now.
+
+        You need this method only if you do not use a `with` statement.
+
+        Raises:
+            UnknownReservationError: The reservation is no longer open.
+        """
         self._run(self._state.renew())
 
     def __enter__(self) -> Self:

@@ -11,16 +11,14 @@ Source: TypeAlias = Literal["owner", "forwarded", "cached", "degraded", "unlimit
 LimitType: TypeAlias = Literal["sliding_window", "token_bucket", "calendar_quota", "concurrency"]
 InlineLimit: TypeAlias = str | Sequence[str] | None
 OverrideLayer: TypeAlias = Literal["block", "temporary", "permanent"]
-"""A key's layers from the top down. Each setting comes from the topmost layer that has it."""
-
 OverrideField: TypeAlias = Literal["limits", "tier", "reset_day", "timezone"]
-"""A field that `set_override` can clear."""
 
 
 class Keep(Enum):
-    """The default of `set_override`'s fields. It differs from None, which clears a field."""
+    """The default value of the fields of `Client.set_override`. You do not need to pass it."""
 
     KEEP = "keep"
+    """Leaves the field unchanged, whereas `None` removes it."""
 
 
 KEEP = Keep.KEEP
@@ -30,12 +28,16 @@ _MAX_INTEGER = 999_999_999_999_999
 
 
 class Check(NamedTuple):
-    """Asks for `cost` permits for a key. `limit` is inline, such as "100/min", or a list."""
+    """One of several checks that you pass to a method such as `Client.check_all`."""
 
     policy: str
+    """The name of the policy."""
     key: str
+    """The key, which has 1 to 256 bytes of UTF-8."""
     cost: int = 1
+    """The number of permits to take. It must be 0 or more, and the default is 1."""
     limit: InlineLimit = None
+    """An `InlineLimit`, such as `"100/min"`, for a policy that is not in the policy file."""
 
 
 CheckLike: TypeAlias = Check | tuple[str, str] | tuple[str, str, int]
@@ -43,24 +45,37 @@ CheckLike: TypeAlias = Check | tuple[str, str] | tuple[str, str, int]
 
 @dataclass(frozen=True, slots=True)
 class NamedLimit:
-    """One of a policy's several limits, with its name in the RateLimit headers."""
+    """One of the limits in `Decision.limits`."""
 
     name: str
+    """The name of the limit in the `RateLimit` headers, such as `"api:100/min"`."""
     limit: int
+    """The number of permits that the limit allows. For a token bucket, this is the burst."""
     window: float
+    """The length of the limit's window in seconds, as in `Decision.window`."""
 
 
 @dataclass(frozen=True, slots=True)
 class DenialCause:
-    """What has denied a check, or would have if it were enforced."""
+    """The reason why a check was denied, or why a limit on trial would have denied it.
+
+    Converting it to a string gives `limit` if that is set, and otherwise `type`.
+    """
 
     type: str
-    """One of "limit", "admin_block", "policy_block", "block_for" and "pause".
+    """The kind of cause.
 
-    A newer node may send another, which should be treated like a block.
+    - `"limit"` means that one of the key's limits did not have enough permits left.
+    - `"admin_block"` means that an admin has blocked the key.
+    - `"policy_block"` means that the policy file blocks the key or its tier.
+    - `"block_for"` means that the key exceeded a limit earlier, and that the policy's `block_for`
+      setting blocks it for a while.
+    - `"pause"` means that the key has been paused, as by `Client.pause`.
+
+    A newer node may send other values. Treat those like a block.
     """
     limit: str | None = None
-    """If the type is "limit", the limit that the cost did not fit into, such as "100/min"."""
+    """The limit that was exceeded, such as `"100/min"`. It is `None` unless `type` is `"limit"`."""
 
     def __str__(self) -> str:
         return self.limit or self.type
@@ -68,51 +83,93 @@ class DenialCause:
 
 @dataclass(slots=True)
 class Decision:
-    """The answer to one check, for the limit that decided. It is true if allowed."""
+    """The answer to one check. It is true in an `if` statement if the check was allowed.
+
+    If the key has several limits, the numbers describe one of them. After a denial, that is the
+    limit with the longest wait. Otherwise it is the limit with the fewest permits left.
+    """
 
     policy: str
+    """The name of the policy."""
     allowed: bool
+    """Whether the request may go ahead."""
     source: Source
-    """"degraded" means that the counts were unavailable and a fallback decided."""
+    """How the decision was made.
+
+    - `"owner"` means that the node that the client contacted has made the decision.
+    - `"forwarded"` means that this node has passed the check on to the node that owns the key.
+    - `"cached"` means that the client has repeated a recent denial from its denial cache.
+    - `"degraded"` means that there was an outage, and that the policy's `on_failure` or the
+      client's `on_unavailable` has decided without the key's counts.
+    - `"unlimited"` means that the key has no limit, so nothing was counted.
+    - `"blocked"` means that the key is blocked or paused, so nothing was counted.
+    """
     limit: int = 0
+    """The number of permits that the limit allows. For a token bucket, this is the burst."""
     window: float = 0
-    """For a token bucket, the time to refill it. For a concurrency limit, 0."""
+    """The length of the limit's window in seconds.
+
+    For a token bucket, this is the time that an empty bucket takes to refill. For a calendar quota,
+    it is the length of the period, where a month counts as 31 days and a year as 366. For a
+    concurrency limit, it is 0.
+    """
     remaining: int = 0
+    """The number of permits that are left."""
     reset_after: float = 0
-    """The time until the whole limit is available again."""
+    """The number of seconds until all of the limit's permits are available again."""
     retry_after: float = 0
-    """After a denial, the time until the same check can succeed."""
+    """The number of seconds until the same check can be allowed, or 0 if it was allowed."""
     shadow_denied: bool = False
-    """Whether a shadow limit, or a policy in shadow mode, would have denied."""
+    """Whether the check was allowed, but a limit on trial would have denied it.
+
+    A limit is on trial if it is marked `shadow`, or if its policy has `shadow = true`.
+    """
     limits: tuple[NamedLimit, ...] = ()
-    """The key's limits, if it has several."""
+    """All of the key's limits if it has several. Otherwise this is empty."""
     replenish_after: float = 0
-    """The time until more permits are available, or 0 if none are used."""
+    """The number of seconds until more permits become available, or 0 if none are in use."""
     cause: DenialCause | None = None
-    """It is set if the check was denied or is `shadow_denied`, unless the decision is degraded."""
+    """Why the check was denied, or why it is `shadow_denied`.
+
+    It is `None` for any other allowed check, and for a degraded decision.
+    """
 
     def __bool__(self) -> bool:
         return self.allowed
 
     @property
     def has_counts(self) -> bool:
-        """Whether `limit`, `window`, `remaining` and `reset_after` describe a real limit."""
+        """Whether `limit`, `window`, `remaining` and `reset_after` describe a real limit.
+
+        They do not if `source` is `"degraded"`, `"unlimited"` or `"blocked"`.
+        """
         return self.source not in ("degraded", "unlimited", "blocked")
 
 
 @dataclass(slots=True)
 class AtomicDecision:
-    """The answer to checks that are counted all or not at all. It is true if allowed."""
+    """The answer to several checks, of which either all or none were counted.
+
+    It is true in an `if` statement if the checks were allowed.
+    """
 
     allowed: bool
+    """Whether all of the checks were allowed."""
     retry_after: float
+    """The longest `retry_after` among the denied checks, in seconds, or 0 if all were allowed."""
     decisions: tuple[Decision, ...]
+    """The decision on each check, in the order of the checks."""
 
     def __bool__(self) -> bool:
         return self.allowed
 
     def headers(self) -> dict[str, str]:
-        """Returns `RateLimit-Policy`, `RateLimit` and `Retry-After` as a node would send them."""
+        """Builds the rate limit headers for your own HTTP response.
+
+        Returns:
+            The headers `RateLimit-Policy`, `RateLimit` and, after a denial, `Retry-After`, as a
+            node would send them. A header that would be empty is left out.
+        """
         quotas = [quota for decision in self.decisions for quota in _quotas(decision)]
         tightest: dict[str, _Quota] = {}
         for quota in quotas:
@@ -131,16 +188,26 @@ class AtomicDecision:
 
 @dataclass(frozen=True, slots=True)
 class Charge:
-    """A cost that has been counted in full, and the state of the key's tightest limit after it."""
+    """The result of `Client.charge`.
+
+    If the key has several limits, the numbers describe the tightest one after the charge.
+    """
 
     policy: str
+    """The name of the policy."""
     within_limit: bool
-    """False if the cost did not fit, or if the key is blocked."""
+    """False if the cost exceeded the remaining permits, or if the key is blocked or paused.
+
+    The cost has been counted either way.
+    """
     limit: int
+    """The number of permits that the limit allows. For a token bucket, this is the burst."""
     window: float
+    """The length of the limit's window in seconds, as in `Decision.window`."""
     remaining: int
+    """The number of permits that are left."""
     reset_after: float
-    """The time until the whole limit is available again."""
+    """The number of seconds until all of the limit's permits are available again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,84 +215,121 @@ class Usage:
     """How much of one limit a key has used."""
 
     type: LimitType
+    """The type of the limit. See `LimitType`."""
     limit: int
+    """The number of permits that the limit allows. For a token bucket, this is the burst."""
     window: float
+    """The length of the limit's window in seconds, as in `Decision.window`."""
     used: int
+    """The number of permits that currently count towards the limit."""
     remaining: int
+    """The number of permits that are left."""
     reset_after: float
+    """The number of seconds until all of the limit's permits are available again."""
     resets_at: datetime | None = None
-    """When a calendar quota's current period ends, in UTC. It is None for other types."""
+    """When the current period of a calendar quota ends, in UTC. For other types, it is `None`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Block:
-    """What denies all checks of a key: an admin, the policy file, `block_for` or a pause."""
+    """A block or a pause, during which all checks of a key are denied."""
 
     expires_in: float | None
-    """The seconds until the key is no longer blocked, or None if the block does not expire."""
+    """The number of seconds until the block ends, or `None` if it does not expire."""
     automatic: bool
-    """Whether only `block_for` or a pause blocks the key."""
+    """Whether the key is blocked only by a pause or by the policy's `block_for` setting.
+
+    It is false if an admin or the policy file blocks the key.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class UsageReport:
-    """A key's usage of its limits, its block and its tier."""
+    """The result of `Client.usage`."""
 
     limits: tuple[Usage, ...]
-    """One for each limit, even beneath a block. Empty if the limits are unlimited or blocked."""
+    """The usage of each of the key's limits, which is listed even while the key has a `block`.
+
+    It is empty if the key is `unlimited`, or if it has no limits other than `blocked`.
+    """
     block: Block | None = None
-    """If set, the key's checks are denied, however many permits remain."""
+    """The key's block or pause, if any. It denies all checks, however many permits remain."""
     tier: str | None = None
+    """The tier that gives the key its limits, or `None` if they do not come from a tier."""
 
 
 @dataclass(frozen=True, slots=True)
 class KeyUsage:
-    """One key of `Client.list_usage`."""
+    """The usage of one key, as listed by `Client.list_usage`."""
 
     policy: str
+    """The name of the policy."""
     key: str
+    """The key."""
     tier: str | None
+    """The tier that gives the key its limits, or `None` if they do not come from a tier."""
     share: float
-    """The highest used/limit among the key's limits of the requested type. It can exceed 1."""
+    """The largest fraction that the key has used of any of its limits, such as 0.8 for 80%.
+
+    It can exceed 1. If you have passed a `type`, only limits of that type are considered.
+    """
     limits: tuple[Usage, ...]
+    """The usage of each of the key's limits."""
     block: Block | None = None
+    """The key's block or pause, if any. It denies all checks, however many permits remain."""
 
 
 @dataclass(frozen=True, slots=True)
 class Override:
-    """One layer of a key's overrides. A setting that is None is left to the layers below."""
+    """Settings for one key that replace what its policy says.
+
+    If a setting is `None`, this override does not change it. See `OverrideLayer` for how a key's
+    overrides combine.
+    """
 
     policy: str
+    """The name of the policy."""
     key: str
+    """The key to which the override applies."""
     layer: OverrideLayer
+    """Whether this is the key's block, its temporary override or its permanent override."""
     limits: tuple[str, ...] | None = None
+    """The key's own limits, such as `("600/min",)`."""
     tier: str | None = None
+    """The name of the tier that the key is in."""
     expires_in: float | None = None
-    """The time that was left when it was read, if it expires."""
+    """How many seconds were left when the override was read, or `None` if it does not expire."""
     reset_day: int | None = None
+    """The day of the month, from 1 to 31, on which the key's monthly quotas reset."""
     timezone: str | None = None
+    """The IANA time zone of the key's calendar quotas, such as `"Asia/Tokyo"`."""
     automatic: bool = False
-    """Whether this is a block that the policy's `block_for` or a pause has set."""
+    """Whether this is a pause, or a block that the policy's `block_for` setting has started."""
     note: str | None = None
-    """Why an admin has blocked the key."""
+    """The reason that an admin has given for a block."""
 
 
 @dataclass(frozen=True, slots=True)
 class OverrideChange:
-    """What `set_override` has done."""
+    """The result of `Client.set_override`."""
 
     override: Override | None
-    """What the layer holds now, or None if its last field was cleared."""
+    """The override after the change, or `None` if you have removed its last field."""
     hidden_by: tuple[Override, ...]
-    """The higher layers that hide all or part of the change until they expire or are lifted."""
+    """The key's other overrides that take precedence over all or part of the change.
+
+    For example, a new permanent tier has no effect while the key has a temporary limit.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class PolicyFile:
-    """The cluster's policy file as TOML, and the version that `put_policies` needs."""
+    """The cluster's policy file, as returned by `Client.get_policies`."""
 
     toml: str
+    """The text of the file."""
     etag: str
+    """Identifies this version of the file. Pass it to `Client.put_policies`."""
 
 
 class _Quota(NamedTuple):

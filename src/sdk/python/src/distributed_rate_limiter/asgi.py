@@ -1,21 +1,44 @@
-"""Middleware for any ASGI application."""
+"""Middleware for any ASGI application.
+
+This example limits every request to a Starlette or FastAPI application by the caller's address:
+
+```python
+from distributed_rate_limiter import AsyncClient, Rule, asgi
+
+app.add_middleware(
+    asgi.RateLimitMiddleware, client=AsyncClient(), rules=[Rule("per-address")]
+)
+```
+"""
 
 import sys
 from collections.abc import Callable, Iterable
+from typing import TypeAlias
 
-from ._asgi_exchange import (
-    App,
-    Message,
-    Receive,
-    Scope,
-    Send,
-    admit,
-    track_response,
-    track_starlette_responses,
-)
+from . import _asgi_exchange
+from ._asgi_exchange import admit, track_response, track_starlette_responses
 from ._middleware import AsyncLimiter, Rule, Verdict
 
-__all__ = ["App", "Message", "RateLimitMiddleware", "Receive", "Scope", "Send"]
+__all__ = [  # noqa: RUF022 (the API reference has this order)
+    "RateLimitMiddleware",
+    "App",
+    "Scope",
+    "Receive",
+    "Send",
+    "Message",
+]
+
+# pdoc reads the docstring of an alias only from the module that exports it.
+App: TypeAlias = _asgi_exchange.App
+"""An ASGI application. A Starlette `Response` is one too."""
+Scope: TypeAlias = _asgi_exchange.Scope
+"""The description of an ASGI connection, with its path, headers and client address."""
+Receive: TypeAlias = _asgi_exchange.Receive
+"""The function with which an ASGI application receives events."""
+Send: TypeAlias = _asgi_exchange.Send
+"""The function with which an ASGI application sends events."""
+Message: TypeAlias = _asgi_exchange.Message
+"""An ASGI event."""
 
 
 def _problem(verdict: Verdict) -> App:
@@ -33,14 +56,17 @@ def _problem(verdict: Verdict) -> App:
 
 
 class RateLimitMiddleware:
-    """Counts each HTTP request and WebSocket handshake against all `rules` or none.
+    """Limits the HTTP requests and WebSocket handshakes of an ASGI application.
 
-    The rules' functions receive the scope. `on_rejected` is called for each rejected request. It
-    returns the application that answers it, such as a Starlette response, or None for the default.
-    A server without the `websocket.http.response` extension answers a handshake with 403 instead.
+    The middleware answers a rejected request itself, with one of the statuses that
+    `distributed_rate_limiter.Verdict.status` lists. If the server lacks the ASGI extension
+    `websocket.http.response`, a rejected handshake gets 403 instead.
 
-    Every response gets the rate limit headers. With `headers=False`, only `Retry-After` remains.
-    A concurrency permit is held until the response has been sent or the application has stopped.
+    If a policy has a concurrency limit, the request holds a permit until its response has been sent
+    or the application has stopped handling it.
+
+    If Starlette has been imported, the middleware wraps Starlette's `ServerErrorMiddleware`, so
+    that the page for an unhandled error gets the rate limit headers too.
     """
 
     def __init__(
@@ -52,7 +78,22 @@ class RateLimitMiddleware:
         *,
         headers: bool = True,
     ) -> None:
+        """Wraps an application.
+
+        Args:
+            app: The application to protect.
+            client: The `distributed_rate_limiter.AsyncClient` that makes the checks.
+            rules: The `distributed_rate_limiter.Rule` objects to apply. A request is counted under
+                all of them or under none. Their functions receive the ASGI scope.
+            on_rejected: A plain function that is called for each rejected request, with the scope
+                and a `distributed_rate_limiter.Verdict`. It returns `None` for the default
+                response, or an ASGI application that answers instead, such as a Starlette
+                `Response`.
+            headers: Whether to add the `RateLimit` and `RateLimit-Policy` headers to every
+                response. `Retry-After` is sent either way.
+        """
         self.app = app
+        """The application that the middleware protects."""
         self._client = client
         self._rules = tuple(rules)
         self._on_rejected = on_rejected

@@ -1,4 +1,24 @@
-"""A FastAPI dependency."""
+"""A FastAPI dependency that limits a route or a whole application.
+
+```python
+from distributed_rate_limiter import AsyncClient, Rule
+from distributed_rate_limiter.fastapi import RateLimit
+from fastapi import Depends, FastAPI
+
+limiter = AsyncClient(["http://127.0.0.1:7480"])
+per_user = Rule("demo", key=lambda request: request.headers.get("x-user", ""))
+app = FastAPI()
+
+
+@app.get("/", dependencies=[Depends(RateLimit(limiter, per_user))])
+async def hello():
+    return "hello"
+```
+
+Importing this module wraps Starlette's `ServerErrorMiddleware`, so that every response gets the
+rate limit headers, including the page for an unhandled error. Responses to requests that are not
+rate limited are not changed.
+"""
 
 from collections.abc import AsyncIterator, Callable
 
@@ -22,13 +42,17 @@ def _rejection(request: HTTPConnection, verdict: Verdict) -> Exception:
 
 
 class RateLimit:
-    """Counts each HTTP request and WebSocket handshake against all `rules` or none.
+    """Limits HTTP requests and WebSocket handshakes. Pass an instance to `Depends`.
 
-    The rules' functions receive the `Request` or the `WebSocket`. `on_rejected` is called for each
-    rejected request. It returns the exception to raise, or None for the default.
+    For a rejected request, the dependency raises an `HTTPException` with one of the statuses that
+    `distributed_rate_limiter.Verdict.status` lists. If the server lacks the ASGI extension
+    `websocket.http.response`, a rejected handshake gets 403 instead.
 
-    Every response gets the rate limit headers. With `headers=False`, only `Retry-After` remains.
-    A concurrency permit is held until the response has been sent or the route has stopped.
+    For an allowed request, the value of the dependency is the
+    `distributed_rate_limiter.AtomicDecision`, or `None` if no rule applied.
+
+    If a policy has a concurrency limit, the request holds a permit until its response has been sent
+    or the route has stopped handling it.
     """
 
     def __init__(
@@ -38,6 +62,18 @@ class RateLimit:
         on_rejected: Callable[[HTTPConnection, Verdict], Exception | None] | None = None,
         headers: bool = True,
     ) -> None:
+        """Creates the dependency.
+
+        Args:
+            client: The `distributed_rate_limiter.AsyncClient` that makes the checks.
+            rules: The `distributed_rate_limiter.Rule` objects to apply. A request is counted under
+                all of them or under none. Their functions receive the `Request` or the `WebSocket`.
+            on_rejected: A plain function that is called for each rejected request, with the request
+                and a `distributed_rate_limiter.Verdict`. It returns `None` for the default
+                response, or an exception to raise instead, such as an `HTTPException`.
+            headers: Whether to add the `RateLimit` and `RateLimit-Policy` headers to every
+                response. `Retry-After` is sent either way.
+        """
         self._client = client
         self._rules = rules
         self._on_rejected = on_rejected

@@ -1,7 +1,22 @@
-"""Django REST framework throttles.
+"""Throttles for Django REST framework.
 
-`RateLimitThrottle` applies the cluster's policies. The others replace the classes of the same names
-in `rest_framework.throttling`, and keep their rates and keys.
+To apply policies from the policy file, subclass `RateLimitThrottle`:
+
+```python
+from distributed_rate_limiter import Client, Rule
+from distributed_rate_limiter.rest_framework import RateLimitThrottle
+
+
+class ApiThrottle(RateLimitThrottle):
+    client = Client()
+    rules = (
+        Rule("api", key=lambda request: request.user.username or None),
+        Rule("per-address"),
+    )
+```
+
+The other classes replace those of the same names in `rest_framework.throttling`. They keep the
+rates and keys that you have configured, but count in the cluster.
 """
 
 import functools
@@ -22,34 +37,54 @@ from ._hosts import node_key, sliding_window
 from ._middleware import Limiter, Rule, Verdict, evaluate
 from ._sync import Client
 
-__all__ = [
-    "AnonRateThrottle",
+__all__ = [  # noqa: RUF022 (the API reference has this order)
     "RateLimitThrottle",
-    "ScopedRateThrottle",
     "SimpleRateThrottle",
+    "AnonRateThrottle",
     "UserRateThrottle",
+    "ScopedRateThrottle",
 ]
 
 _POLICY = "rest-framework"
 
 
 class RateLimitThrottle(throttling.BaseThrottle):  # type: ignore[misc]  # The base class is untyped.
-    """Counts each request against all `rules` or none. Subclass it to set `client` and `rules`.
+    """A throttle that applies the cluster's policies. Subclass it, and set `client` and `rules`.
 
-    The rules' functions receive the `Request`. The default key trusts `X-Forwarded-For` only if
-    the `NUM_PROXIES` setting is defined. A concurrency permit is held until the request finishes.
+    A rejected request gets one of the statuses that `distributed_rate_limiter.Verdict.status`
+    lists. If a policy has a concurrency limit, the request holds a permit until Django has finished
+    it.
+
+    The throttle wraps the two functions with which Django answers an exception, so that error pages
+    get the rate limit headers too. Responses to requests that are not rate limited are not changed.
     """
 
     client: ClassVar[Limiter]
+    """The `distributed_rate_limiter.Client` that makes the checks."""
     rules: ClassVar[Sequence[Rule]]
+    """The rules to apply. A request is counted under all of them or under none.
+
+    The functions of a rule receive the framework's `Request`. A rule without a `key` counts the
+    caller's address, which it takes from `X-Forwarded-For` only if `NUM_PROXIES` is set.
+    """
     headers: ClassVar[bool] = True
-    """Whether to send the `RateLimit` headers."""
+    """Whether to add the `RateLimit` and `RateLimit-Policy` headers to every response."""
 
     def on_rejected(self, request: Any, verdict: Verdict) -> Exception | None:
-        """Is called for each rejected request. Returns what to raise, or None for the default."""
+        """Is called for each rejected request. Override it to log or to change the response.
+
+        Args:
+            request: The framework's `Request`.
+            verdict: Why the request was rejected.
+
+        Returns:
+            `None` for the default response, or an exception to raise instead, such as an
+            `APIException`.
+        """
         return None
 
     def allow_request(self, request: Any, view: Any) -> bool:
+        """Counts the request for the framework, and raises an exception if it is rejected."""
         address = request.META.get("REMOTE_ADDR")
         if api_settings.NUM_PROXIES is not None:
             address = self.get_ident(request)
@@ -65,14 +100,21 @@ class RateLimitThrottle(throttling.BaseThrottle):  # type: ignore[misc]  # The b
 
 
 class SimpleRateThrottle(throttling.SimpleRateThrottle):  # type: ignore[misc]
-    """Replaces the framework's class of this name, and counts in the cluster, not in a cache.
+    """Replaces the framework's class of the same name, and counts in the cluster.
 
-    The cluster needs `allow_inline_limits`. An outage is answered with 503, unless the client's
-    `on_unavailable` is "allow". Using `cache`, `history` or `timer` raises `ImproperlyConfigured`.
+    The policy file must have `allow_inline_limits = true`. During an outage, requests get 503,
+    unless the client has `on_unavailable="allow"`.
+
+    A subclass that sets or reads `cache`, `history` or `timer` raises `ImproperlyConfigured`,
+    because the cluster keeps the counts and the time.
     """
 
     client: ClassVar[Client | None] = None
-    """By default the setting `RATELIMIT_CLIENT`, or else a client for `$RATELIMIT_ENDPOINTS`."""
+    """The client that makes the checks.
+
+    By default, this is the Django setting `RATELIMIT_CLIENT`. Without that setting, the throttle
+    creates a client for the environment variable `RATELIMIT_ENDPOINTS`.
+    """
     _retry_after: float | None = None
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
@@ -82,10 +124,14 @@ class SimpleRateThrottle(throttling.SimpleRateThrottle):  # type: ignore[misc]
                 _refuse(cls, name)
 
     cache = property(lambda self: _refuse(type(self), "cache"))
+    """Not supported. Set `client` instead."""
     history = property(lambda self: _refuse(type(self), "history"))
+    """Not supported, because the cluster keeps the counts."""
     timer = property(lambda self: _refuse(type(self), "timer"))
+    """Not supported, because the cluster keeps the time."""
 
     def allow_request(self, request: Any, view: Any) -> bool:
+        """Counts the request, and returns whether it is allowed. The framework calls this."""
         self.key = None if self.rate is None else self.get_cache_key(request, view)
         if self.key is None:
             return True
@@ -93,10 +139,11 @@ class SimpleRateThrottle(throttling.SimpleRateThrottle):  # type: ignore[misc]
         return allowed
 
     def throttle_success(self) -> bool:
-        """Is called for a request that has been counted."""
+        """Is called for each request that is within the limit, and returns true to allow it."""
         return True
 
     def wait(self) -> float | None:
+        """Returns how many seconds a denied caller should wait before it tries again."""
         return self._retry_after
 
     def _count(self) -> bool:
@@ -119,15 +166,18 @@ class SimpleRateThrottle(throttling.SimpleRateThrottle):  # type: ignore[misc]
 
 
 class AnonRateThrottle(throttling.AnonRateThrottle, SimpleRateThrottle):  # type: ignore[misc]
-    """Limits anonymous callers by address, at the rate of the scope "anon"."""
+    """Limits anonymous callers by their address, at the rate of the scope `anon`."""
 
 
 class UserRateThrottle(throttling.UserRateThrottle, SimpleRateThrottle):  # type: ignore[misc]
-    """Limits each user, or else each address, at the rate of the scope "user"."""
+    """Limits each user at the rate of the scope `user`. Anonymous callers count by address."""
 
 
 class ScopedRateThrottle(throttling.ScopedRateThrottle, SimpleRateThrottle):  # type: ignore[misc]
-    """Limits each user, or else each address, at the rate of the view's `throttle_scope`."""
+    """Limits each user at the rate of the view's `throttle_scope`.
+
+    Anonymous callers are counted by their address.
+    """
 
 
 @functools.cache

@@ -1,4 +1,16 @@
-"""A real node for an application's tests. With pytest, use the fixture `ratelimit_node`."""
+"""A real node for your application's tests.
+
+With pytest, you do not need to start a `Node` yourself. The SDK includes a plugin, which reads two
+settings from pytest's configuration. Both are paths relative to pytest's root directory.
+
+- `ratelimit_policies` is your policy file. The plugin does nothing without this setting.
+- `ratelimit_binary` is the `ratelimitd` program. By default, the plugin searches as `Node` does.
+
+The plugin starts one node before your application is imported. It points the environment variable
+`RATELIMIT_ENDPOINTS` at that node, and empties `RATELIMIT_TOKEN`.
+
+The fixture `ratelimit_node` calls `Node.reset` before the test, and gives the test the `Node`.
+"""
 
 import json
 import os
@@ -19,21 +31,33 @@ _SERVER_PACKAGE = "distributed-rate-limiter-server"
 
 
 class Node:
-    """Starts a throwaway node on free ports, which ends with this process at the latest.
+    """A throwaway node that listens on free ports.
 
-    `policies` is the application's policy file. `binary` is the path of `ratelimitd`, by default in
-    `$RATELIMIT_BIN_DIR`, or else from the server's wheel, or else on the PATH. Raises
-    `FileNotFoundError` if it is not there, and `RuntimeError` with the node's output if the node
-    does not start.
+    Use it in a `with` statement, or call `close`. At the latest, it stops when your process ends.
     """
 
     endpoints: list[str]
-    """The HTTP URLs to give to a client. Checks need no token."""
+    """The HTTP URLs to pass to a client. Checks need no token."""
     admin_token: str
+    """The token for methods that need an admin token."""
 
     def __init__(
         self, policies: str | os.PathLike[str], *, binary: str | os.PathLike[str] | None = None
     ) -> None:
+        """Starts the node, and waits until it is ready.
+
+        Args:
+            policies: The path of your policy file.
+            binary: The path of the `ratelimitd` program. By default, it is taken from the directory
+                in the environment variable `RATELIMIT_BIN_DIR` if that is set. Otherwise it comes
+                from the Python package `distributed-rate-limiter-server` if that is installed, or
+                else from the `PATH`.
+
+        Raises:
+            FileNotFoundError: The program was not found.
+            RuntimeError: The node did not start, for example because the policy file is invalid.
+                The message includes the node's output.
+        """
         command = [_find_binary(binary), "dev", "--json", "--listen", "127.0.0.1:0"]
         command += ["--policies", os.fspath(policies)]
         self._log = tempfile.TemporaryFile()  # noqa: SIM115 (it lives as long as the node)
@@ -49,9 +73,10 @@ class Node:
         self.admin_token = description["admin_token"]
 
     def reset(self) -> None:
-        """Discards all counts, overrides and reservations, and this process's cached denials.
+        """Discards all counts, overrides and reservations.
 
-        A client in another process may repeat a cached denial for up to a second.
+        This also empties the denial cache of every client in this process. A client in another
+        process may repeat a cached denial for up to a second.
         """
         assert self._process.stdin
         with suppress(BrokenPipeError):  # Waiting reports why the node has stopped.

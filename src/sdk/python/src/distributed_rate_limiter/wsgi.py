@@ -1,4 +1,17 @@
-"""Middleware for any WSGI application."""
+"""Middleware for Flask, Django and any other WSGI application.
+
+This example limits every request to a Flask application by the caller's address:
+
+```python
+from flask import Flask
+from distributed_rate_limiter import Client, Rule, wsgi
+
+flask_app = Flask(__name__)
+flask_app.wsgi_app = wsgi.RateLimitMiddleware(
+    flask_app.wsgi_app, Client(), [Rule("per-address")]
+)
+```
+"""
 
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
@@ -20,13 +33,13 @@ def _problem(verdict: Verdict) -> WSGIApplication:
 
 
 class RateLimitMiddleware:
-    """Counts each request against all `rules` or none. Their functions receive the environ.
+    """Limits the requests of a WSGI application.
 
-    `on_rejected` is called for each rejected request. It returns the application that answers it,
-    such as a Flask response, or None for the default.
+    The middleware answers a rejected request itself, with one of the statuses that
+    `distributed_rate_limiter.Verdict.status` lists.
 
-    Every response gets the rate limit headers. With `headers=False`, only `Retry-After` remains.
-    A concurrency permit is held until the server closes the response or the application fails.
+    If a policy has a concurrency limit, the request holds a permit until the server closes the
+    response or the application raises an exception.
     """
 
     def __init__(
@@ -38,7 +51,21 @@ class RateLimitMiddleware:
         *,
         headers: bool = True,
     ) -> None:
+        """Wraps an application.
+
+        Args:
+            app: The application to protect.
+            client: The `distributed_rate_limiter.Client` that makes the checks.
+            rules: The `distributed_rate_limiter.Rule` objects to apply. A request is counted under
+                all of them or under none. Their functions receive the WSGI environ.
+            on_rejected: A function that is called for each rejected request, with the environ and a
+                `distributed_rate_limiter.Verdict`. It returns `None` for the default response, or a
+                WSGI application that answers instead, such as a Flask `Response`.
+            headers: Whether to add the `RateLimit` and `RateLimit-Policy` headers to every
+                response. `Retry-After` is sent either way.
+        """
         self.app = app
+        """The application that the middleware protects."""
         self._client = client
         self._rules = tuple(rules)
         self._on_rejected = on_rejected
