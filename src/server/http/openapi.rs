@@ -25,11 +25,12 @@ const API_DESCRIPTION: &str = "\
     (method-not-allowed), both as application/problem+json.";
 
 const TOKEN_DESCRIPTION: &str = "\
-    A token from [http] of node.toml. Checks, reservations, charges, usage and resets of inline \
-    keys need one once any client token is configured; everything else needs an admin token.";
+    An access token from the [http] section of node.toml. Checks, reservations, charges, pauses, \
+    reading a key's usage and resetting an inline key need a token only if the node has client \
+    tokens. The other operations on keys and on the policy file need an admin token.";
 
 pub(super) const ATOMIC_DENIAL: &str =
-    "At least one check was denied, and the others were rolled back";
+    "At least one check was denied, and the others were refunded";
 
 /// What can be wrong with a request that names a policy and a key.
 pub(super) const INVALID_CHECK: &[Problem] = &[
@@ -241,11 +242,14 @@ impl RestOperation for Operation<'_> {
         )
         .header::<String>(
             "RateLimit",
-            "Remaining quota of each policy's deciding limit: \"name\";r=permits;t=seconds",
+            "The permits that are left under each policy: \"name\";r=permits;t=seconds",
         )
-        .header::<i64>("X-RateLimit-Limit", "The permits of the deciding limit.")
+        .header::<i64>("X-RateLimit-Limit", "The permits of the tightest limit.")
         .header::<i64>("X-RateLimit-Remaining", "Permits remaining.")
-        .header::<i64>("X-RateLimit-Reset", "Seconds from now.")
+        .header::<i64>(
+            "X-RateLimit-Reset",
+            "When the limit resets, in seconds from now.",
+        )
     }
 
     fn denial<T: JsonSchema>(&mut self, description: &str) -> &mut Self {
@@ -253,7 +257,7 @@ impl RestOperation for Operation<'_> {
             .content::<ProblemBody<()>>(PROBLEM_JSON)
             .extend_content::<DenialBody<T>>(PROBLEM_JSON)
             .quota_headers()
-            .header::<i64>("Retry-After", "Whole seconds, rounded up.")
+            .header::<i64>("Retry-After", "The seconds until a retry can succeed.")
     }
 
     fn problems(&mut self, problems: &[Problem]) -> &mut Self {
@@ -328,23 +332,29 @@ const fn param_description(param: Param) -> &'static str {
         }
         Param::Cost => "Permits to consume; 0 consumes nothing.",
         Param::Limit => {
-            "An inline limit such as 100/min, 10/s burst 50, 1000/calendar-day or 8 concurrent; \
-             repeat it for several. It needs allow_inline_limits, and makes the policy a name \
-             for counts that no configured policy shares."
+            "An inline limit such as 100/min, 10/s burst 50, 1000/calendar-day or 8 concurrent. \
+             Repeat the parameter for several limits. The policy file must set \
+             allow_inline_limits. The counts are separate from those of a configured policy with \
+             the same name."
         }
         Param::TimeoutMs => "How long to wait for the decision, in milliseconds.",
-        Param::WaitMs => "How long to wait for a turn, in milliseconds. The timeout comes on top.",
-        Param::WaitedMs => {
-            "How long the call has waited before, in milliseconds, so that a retry keeps its rank. \
-             It needs `wait_ms`."
+        Param::WaitMs => {
+            "The longest time that the request may wait for its permits, in milliseconds. The \
+             response can take this long plus the timeout."
         }
-        Param::Layer => "Only this layer, even if another lies on top of it.",
-        Param::DeletedLayer => "The layer to lift.",
+        Param::WaitedMs => {
+            "When you send a waiting request again, the milliseconds that it has already waited. \
+             It then keeps its place in the queue. This parameter requires `wait_ms`."
+        }
+        Param::Layer => "Return only overrides in this layer, even if a higher layer has one.",
+        Param::DeletedLayer => "The layer whose override to delete.",
         Param::InSync => "Also require all of the node's replicas to be in sync.",
-        Param::Canonical => "Drop comments and use one spelling and order, for comparing versions.",
+        Param::Canonical => "Remove comments and standardize the text, for comparing versions.",
         Param::UsagePolicy => "The policy whose keys to list. It must have store_keys.",
-        Param::MinShare => "List only keys whose share is at least this; 0.8 means 80 %.",
-        Param::Type => "List only keys with a limit of this type, and take their share from those.",
+        Param::MinShare => "List only keys that have used at least this fraction of a limit.",
+        Param::Type => {
+            "List only keys with a limit of this type, and compute share from such limits alone."
+        }
         Param::Cursor => "The next_cursor of the previous page. It is valid at any node.",
         Param::Policy => {
             "List only the overrides of this policy. Required if the token is limited to some \

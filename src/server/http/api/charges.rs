@@ -40,8 +40,8 @@ pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
         .id("charge")
         .summary("Count the cost of work that has been done, even beyond the limit")
         .description(
-            "A charge is never denied, and never fails open. After an error with \
-             may_have_counted, do not send it again: it would count twice.",
+            "A charge is never denied, and never fails open. If an error has \
+             may_have_counted set, do not send the charge again, because it could count twice.",
         )
         .client_token()
         .query(&[Param::TimeoutMs])

@@ -498,9 +498,9 @@ pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
         .id("batch")
         .summary("Decide unrelated requests in one round trip")
         .description(
-            "Each request is treated like a body of POST /v1/check. One that is invalid in any \
-             way, even by this schema, has a problem as its result and does not affect the \
-             others.",
+            "Each request is treated like a body of POST /v1/check. If a request is invalid, \
+             even if it does not match this schema, its result is an error. The other requests are \
+             not affected.",
         )
         .optional_token()
         .query(&[Param::TimeoutMs])

@@ -169,7 +169,7 @@ pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
         routes
             .add(Method::GET, &path, usage, api)
             .id("usage")
-            .summary("Read a key's usage of each of its limits and its block, without counting")
+            .summary("Read how much of its limits a key has used, and whether it is blocked")
             .key_in(location)
             .client_token()
             .query(PARAMS)
@@ -208,9 +208,9 @@ pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
             .summary("Deny all checks of a key for a while")
             .key_in(location)
             .description(
-                "A client may do this if the policy has max_pause or, with `limit`, if \
-                 max_inline_pause is set. Waiters keep their places, other blocks keep their ends, \
-                 and an unlimited key is not paused.",
+                "A client may pause a key if the policy sets max_pause. With an inline limit, the \
+                 policy file must set max_inline_pause instead. Waiting requests keep their \
+                 places, and other blocks are not shortened. An unlimited key is not paused.",
             )
             .client_token()
             .query(PARAMS)

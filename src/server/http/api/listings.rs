@@ -138,8 +138,8 @@ fn parse_cursor(text: &str) -> Result<Cursor, ApiError> {
 
 /// Declares this module's operations.
 pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
-    const PAGING: &str = "Repeat the request with next_cursor as cursor until that is null. A \
-        page can be empty even if it is not the last.";
+    const PAGING: &str = "To get the next page, pass the response's next_cursor as cursor. The \
+        list ends when next_cursor is null. A page can be empty even if it is not the last.";
 
     routes
         .add(Method::GET, "/v1/overrides", overrides, api)

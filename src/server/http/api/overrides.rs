@@ -174,7 +174,7 @@ pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
         routes
             .add(Method::GET, &path, get, api)
             .id("getOverride")
-            .summary("Read a key's top layer, or the one named")
+            .summary("Read a key's highest override, or the override in a given layer")
             .key_in(location)
             .admin_token()
             .query(PARAMS)
@@ -186,12 +186,13 @@ pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
         routes
             .add(Method::PUT, &path, put, api)
             .id("replaceOverride")
-            .summary("Replace one layer of a key")
+            .summary("Replace one of a key's overrides")
             .key_in(location)
             .description(
-                "The limit `blocked` sets the block. Any other override sets the temporary layer \
-                 if it has expires_in_ms, and otherwise the permanent one. The key keeps its other \
-                 layers and its usage.",
+                "A key can have one override in each of three layers. An override with the limit \
+                 `blocked` goes into the block layer. Any other override is temporary if it has \
+                 expires_in_ms, and permanent otherwise. The key keeps its other overrides and its \
+                 usage.",
             )
             .admin_token()
             .query(SET_PARAMS)
@@ -203,11 +204,11 @@ pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
         routes
             .add(Method::PATCH, &path, patch, api)
             .id("setOverride")
-            .summary("Change some fields of one layer of a key")
+            .summary("Change some fields of one of a key's overrides")
             .key_in(location)
             .description(
-                "The body selects the layer as for PUT. Only the named fields change, atomically. \
-                 Clearing a layer's last field lifts it.",
+                "The body selects the layer as for PUT. The fields that you send are changed \
+                 atomically. If this removes the override's last field, the override is deleted.",
             )
             .admin_token()
             .query(SET_PARAMS)
@@ -220,11 +221,11 @@ pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
         routes
             .add(Method::DELETE, &path, delete, api)
             .id("deleteOverride")
-            .summary("Lift one layer of a key")
+            .summary("Delete one of a key's overrides")
             .key_in(location)
             .admin_token()
             .query(DELETE_PARAMS)
-            .response(204, "The layer is empty")
+            .response(204, "The key no longer has an override in this layer")
             .problems(&invalid)
             .problems(OUTAGE);
     }

@@ -122,7 +122,7 @@ pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
     routes
         .add(Method::POST, "/v1/reservations", reserve, api)
         .id("reserve")
-        .summary("Count estimates, all or none, to be settled later")
+        .summary("Reserve estimated costs, to be settled later")
         .client_token()
         .query(ATOMIC_PARAMS)
         .json_body::<ReserveBody<'_>>()
@@ -167,7 +167,7 @@ pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
     routes
         .add(Method::DELETE, "/v1/reservations/{token}", cancel, api)
         .id("cancel")
-        .summary("Refund a reservation's estimates")
+        .summary("Cancel a reservation, and refund its estimates")
         .client_token()
         .path_parameter("token", token)
         .query(&[Param::TimeoutMs])

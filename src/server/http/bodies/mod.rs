@@ -96,13 +96,14 @@ pub(crate) struct SingleCheckBody<'a> {
     pub(crate) key: Option<KeyField<'a>>,
     #[schemars(extend("default" = DEFAULT_COST))]
     pub(crate) cost: Option<u64>,
-    /// Limits such as 100/min, 10/s burst 50, 1000/calendar-day (in UTC) or 8 concurrent that
-    /// replace a configured policy. They need `allow_inline_limits`.
+    /// Inline limits to apply instead of a configured policy, such as 100/min, 10/s burst 50,
+    /// 1000/calendar-day (in UTC) or 8 concurrent. The policy file must set `allow_inline_limits`.
     pub(crate) limit: Option<LimitField>,
-    /// How long to wait for a turn in the key's wait queue.
+    /// The longest time that the request may wait in the key's queue for its permits.
     #[schemars(range(max = MAX_WAIT_MS))]
     pub(crate) wait_ms: Option<u64>,
-    /// How long the call has waited before, so that a retry keeps its rank. It needs `wait_ms`.
+    /// When you send a waiting request again, the time that it has already waited. It then keeps
+    /// its place in the queue. This field requires `wait_ms`.
     #[schemars(range(max = MAX_WAIT_MS))]
     pub(crate) waited_ms: Option<u64>,
 }
@@ -119,12 +120,12 @@ pub(crate) struct CheckBody<'a> {
     pub(crate) key: Option<KeyField<'a>>,
     #[schemars(extend("default" = DEFAULT_COST))]
     pub(crate) cost: Option<u64>,
-    /// Limits such as 100/min, 10/s burst 50, 1000/calendar-day (in UTC) or 8 concurrent that
-    /// replace a configured policy. They need `allow_inline_limits`.
+    /// Inline limits to apply instead of a configured policy, such as 100/min, 10/s burst 50,
+    /// 1000/calendar-day (in UTC) or 8 concurrent. The policy file must set `allow_inline_limits`.
     pub(crate) limit: Option<LimitField>,
 }
 
-/// The body of `POST /v1/check`: checks that are counted all or not at all.
+/// The body of `POST /v1/check`. Either all of its checks are counted, or none is.
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "Checks", example = example_checks())]
@@ -132,10 +133,12 @@ pub(crate) struct ChecksBody<'a> {
     #[serde(borrow, deserialize_with = "objects")]
     #[schemars(length(min = 1, max = MAX_ATOMIC_CHECKS))]
     pub(crate) checks: Vec<CheckBody<'a>>,
-    /// How long to wait for a turn at all keys. It is refused in a batch.
+    /// The longest time that the request may wait until all of its checks can be allowed. A request
+    /// in a batch cannot wait.
     #[schemars(range(max = MAX_WAIT_MS))]
     pub(crate) wait_ms: Option<u64>,
-    /// How long the call has waited before, so that a retry keeps its rank. It needs `wait_ms`.
+    /// When you send a waiting request again, the time that it has already waited. It then keeps
+    /// its place in the queue. This field requires `wait_ms`.
     #[schemars(range(max = MAX_WAIT_MS))]
     pub(crate) waited_ms: Option<u64>,
 }
@@ -147,7 +150,7 @@ fn example_checks() -> Value {
     ]})
 }
 
-/// The body of `POST /v1/batch`. Each request is parsed by itself, so an invalid one fails alone.
+/// The body of `POST /v1/batch`. An invalid request does not affect the other requests.
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "Batch")]
@@ -174,8 +177,8 @@ pub(crate) struct ReserveBody<'a> {
     #[serde(borrow, deserialize_with = "objects")]
     #[schemars(length(min = 1, max = MAX_ATOMIC_CHECKS))]
     pub(crate) checks: Vec<CheckBody<'a>>,
-    /// How long the reservation stays open. After that, its estimates stay counted. It must not
-    /// exceed the `max_ttl` of any of its policies.
+    /// How long the reservation stays open. If it expires, its estimates stay counted. This time
+    /// must not exceed the `max_ttl` of any of the reservation's policies.
     #[schemars(range(min = 1, max = MAX_TTL_MS))]
     #[schemars(extend("default" = DEFAULT_RESERVATION_TTL.as_millis()))]
     pub(crate) ttl_ms: Option<u64>,
@@ -183,10 +186,11 @@ pub(crate) struct ReserveBody<'a> {
     /// checks returns it again and counts nothing more.
     #[schemars(length(min = 1, max = MAX_ID_BYTES))]
     pub(crate) id: Option<String>,
-    /// How long to wait for a turn at all keys.
+    /// The longest time that the request may wait until all of its checks can be allowed.
     #[schemars(range(max = MAX_WAIT_MS))]
     pub(crate) wait_ms: Option<u64>,
-    /// How long the call has waited before, so that a retry keeps its rank. It needs `wait_ms`.
+    /// When you send a waiting request again, the time that it has already waited. It then keeps
+    /// its place in the queue. This field requires `wait_ms`.
     #[schemars(range(max = MAX_WAIT_MS))]
     pub(crate) waited_ms: Option<u64>,
 }
@@ -196,7 +200,8 @@ pub(crate) struct ReserveBody<'a> {
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "Settle")]
 pub(crate) struct SettleBody {
-    /// One for each check, in order. A cost above the estimate is counted even beyond the limit.
+    /// The real cost of each check, in order. A cost above the estimate is counted even if it
+    /// exceeds the limit.
     #[schemars(length(min = 1, max = MAX_ATOMIC_CHECKS))]
     pub(crate) costs: Vec<u64>,
 }
@@ -220,16 +225,18 @@ pub(crate) struct ChargesBody<'a> {
     pub(crate) charges: Vec<ChargeBody<'a>>,
 }
 
-/// A key's state after a charge. The numbers are those of its deciding limit, as in a decision.
+/// A key's state after a charge. If the key has several limits, the numbers describe one of them,
+/// as in a decision.
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "Charge")]
 pub(crate) struct ChargeBody<'a> {
     policy: &'a str,
-    /// False if the cost did not fit or the key is blocked. It was counted all the same.
+    /// False if the cost did not fit, or if the key is blocked or paused. The cost is still
+    /// counted, unless the policy file blocks the key.
     within_limit: bool,
     limit: u64,
     window_ms: u64,
-    /// The permits that remain after the charge; 0 beyond the limit.
+    /// The permits that remain after the charge, or 0 if the key is beyond its limit.
     remaining: u64,
     /// Time until the whole limit is available again, if nothing more is counted.
     reset_after_ms: u64,
@@ -253,11 +260,12 @@ impl<'a> ChargeBody<'a> {
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "SetUsage", example = json!({"used": [40]}))]
 pub(crate) struct SetUsageBody {
-    /// One for each of the key's limits, in order. `null` leaves a limit as it is, and does not end
-    /// its quarantine. A concurrency limit must have `null`.
+    /// The new usage of each of the key's limits, in order. `null` leaves a limit as it is, and
+    /// does not end its quarantine. The entry for a concurrency limit must be `null`.
     #[schemars(length(min = 1, max = MAX_LIMITS))]
     pub(crate) used: Vec<Option<u64>>,
-    /// Allows a key that looks like a range or a prefix. It is still one key.
+    /// Set this if the key only looks like an address range or a prefix. The request still applies
+    /// to that one key.
     pub(crate) literal: Option<bool>,
 }
 
@@ -266,10 +274,11 @@ pub(crate) struct SetUsageBody {
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "Pause", example = json!({"duration_ms": 2000}))]
 pub(crate) struct PauseBody {
-    /// It is cut to the policy's `max_pause` or to `max_inline_pause` for a client, and to 366 days
-    /// for an admin. Zero or less does nothing.
+    /// How long to pause the key. A client's pause is shortened to the policy's `max_pause` or to
+    /// `max_inline_pause`, and an admin's to 366 days. A duration of 0 or less does nothing.
     pub(crate) duration_ms: i64,
-    /// Allows a key that looks like a range or a prefix. It is still one key.
+    /// Set this if the key only looks like an address range or a prefix. The request still applies
+    /// to that one key.
     pub(crate) literal: Option<bool>,
 }
 
@@ -277,31 +286,34 @@ pub(crate) struct PauseBody {
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "Paused")]
 pub(crate) struct PausedBody {
-    /// How long this pause lasts: 0 if the key is unlimited, and so was not paused. An earlier
-    /// pause or block may last longer.
+    /// How long this pause lasts, or 0 if the key was not paused, for example because it is
+    /// unlimited. An earlier pause or block may last longer.
     pub(crate) paused_for_ms: u64,
 }
 
-/// The body of `PATCH` and `PUT /v1/overrides/{policy}/{key}`. `null` clears a field, which then
-/// comes from the layers beneath. `PATCH` keeps the fields that are left out, and `PUT` clears them.
+/// The body of `PATCH` and `PUT /v1/overrides/{policy}/{key}`. `null` clears a field, whose value
+/// then comes from a lower layer or from the policy file. `PATCH` keeps the fields that you leave
+/// out, and `PUT` clears them.
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "SetOverride")]
 #[schemars(example = json!({"limits": ["600/min", "100000/calendar-month"], "reset_day": 15}))]
 pub(crate) struct SetOverrideBody {
-    /// Limits of any type, or only `unlimited` or `blocked`. They take the place of a tier.
+    /// The key's own limits, or the single value `unlimited` or `blocked`. Setting this field
+    /// removes the override's tier.
     #[serde(default)]
     #[schemars(with = "Option<LimitField>")]
     pub(crate) limits: PatchField<LimitField>,
-    /// The name of one of the policy's tiers. It takes the place of `limits`.
+    /// The name of one of the policy's tiers. Setting this field removes the override's `limits`.
     #[serde(default)]
     #[schemars(with = "Option<String>")]
     pub(crate) tier: PatchField<String>,
-    /// Time until the whole layer is removed. Without it, the request is for the permanent layer,
-    /// or for a block that stays until it is deleted.
+    /// The time until the whole override expires. Without this field, the request changes the
+    /// permanent override, or sets a block that stays until it is deleted.
     #[schemars(range(min = 1))]
     pub(crate) expires_in_ms: Option<u64>,
-    /// The day on which calendar-month quotas reset, or the last day of a shorter month.
+    /// The day of the month on which calendar-month quotas reset. In a month that is too short,
+    /// they reset on the last day.
     #[serde(default)]
     #[schemars(with = "Option<u8>", range(min = 1, max = 31))]
     pub(crate) reset_day: PatchField<u8>,
@@ -309,11 +321,12 @@ pub(crate) struct SetOverrideBody {
     #[serde(default)]
     #[schemars(with = "Option<String>")]
     pub(crate) timezone: PatchField<String>,
-    /// Why the key is blocked: up to 200 bytes without control characters, which callers never see.
-    /// Only a block can have it, and blocking the key again replaces it.
+    /// The reason for a block, in up to 200 bytes without control characters. Callers never see it.
+    /// Only a block can have a note, and blocking the key again replaces the note.
     #[schemars(length(max = MAX_NOTE_BYTES))]
     pub(crate) note: Option<String>,
-    /// Allows a key that looks like a range or a prefix. It is still one key.
+    /// Set this if the key only looks like an address range or a prefix. The request still applies
+    /// to that one key.
     pub(crate) literal: Option<bool>,
 }
 
@@ -350,12 +363,12 @@ impl<T> PatchField<T> {
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "OverrideChange")]
 pub(crate) struct OverrideChangeBody {
-    /// What the layer holds now. Absent if its last field was cleared.
+    /// The override after the change. It is absent if the change cleared its last field.
     #[serde(rename = "override", skip_serializing_if = "Option::is_none")]
     #[schemars(with = "OverrideBody")]
     pub(crate) new: Option<OverrideBody>,
-    /// The higher layers that hide all or part of the change, from the top down. That part applies
-    /// only once they have expired or been lifted.
+    /// The overrides in higher layers that keep all or part of the change from taking effect,
+    /// highest first. The change applies fully once they have expired or been deleted.
     pub(crate) hidden_by: Vec<OverrideBody>,
 }
 
@@ -365,8 +378,9 @@ pub(crate) struct OverrideChangeBody {
 pub(crate) struct DecisionBody<'a> {
     policy: &'a str,
     allowed: bool,
-    /// The permits of the deciding limit: the key's limit with the fewest remaining, or with the
-    /// longest wait. For a token bucket, its burst.
+    /// The permits of the limit, or the burst of a token bucket. If the key has several limits, the
+    /// decision describes the one with the longest wait after a denial, and otherwise the one with
+    /// the fewest permits left.
     limit: u64,
     /// The window of that limit, the time that an empty token bucket takes to refill, or the
     /// longest length of a calendar period. 0 for a concurrency limit, and for an unlimited or
@@ -376,8 +390,8 @@ pub(crate) struct DecisionBody<'a> {
     remaining: u64,
     /// Time until the whole limit is available again, if nothing more is granted.
     reset_after_ms: u64,
-    /// Time until more permits are available; 0 if none are in use. After a grant, at most the
-    /// window. For a concurrency limit, a hint of at most 1 s.
+    /// Time until more permits are available, or 0 if none are in use. After an allowed check, it
+    /// is at most the window. For a concurrency limit, it is only a hint of at most 1 s.
     replenish_after_ms: u64,
     /// 0 if allowed. Otherwise, the time until the same check would be allowed, assuming no other
     /// traffic.
@@ -386,16 +400,16 @@ pub(crate) struct DecisionBody<'a> {
     /// nothing was counted.
     #[schemars(with = "String", extend("enum" = SOURCES))]
     source: Source,
-    /// A shadow limit, or a policy in shadow mode, would have denied.
+    /// True if the check was allowed, but a shadow limit or a policy in shadow mode would have
+    /// denied it.
     shadow_denied: bool,
-    /// What has denied the check or, with `shadow_denied`, would have. Absent for any other grant,
-    /// and for a degraded decision.
+    /// Why the check was denied or, with `shadow_denied`, why it would have been. It is absent for
+    /// other allowed checks, and for degraded decisions.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "CauseSchema")]
     cause: Option<DenialCause>,
-    /// The items of `RateLimit-Policy`, if the key has several limits: those of its override, its
-    /// tier or the policy file. Otherwise the only item is the deciding limit, named after its
-    /// policy.
+    /// The key's limits, as the `RateLimit-Policy` header lists them. This field is absent if the
+    /// key has only one limit, which the header then names after the policy.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     limits: Vec<NamedLimit>,
 }
@@ -430,7 +444,7 @@ impl JsonSchema for CauseSchema {
     fn json_schema(_: &mut SchemaGenerator) -> Schema {
         json_schema!({
             "type": "object",
-            "description": "What has denied a check. Treat an unknown type like a block.",
+            "description": "Why a check was denied. Treat an unknown type like a block.",
             "properties": {
                 "type": {
                     "type": "string",
@@ -438,7 +452,7 @@ impl JsonSchema for CauseSchema {
                 },
                 "limit": {
                     "type": "string",
-                    "description": "For the type `limit`, the limit, such as 100/min.",
+                    "description": "If the type is `limit`, the exceeded limit, such as 100/min.",
                 },
             },
             "required": ["type"],
@@ -455,14 +469,14 @@ pub(crate) struct NamedLimit {
     pub(crate) window_ms: u64,
 }
 
-/// The decisions of checks that were counted all or not at all.
+/// The decisions of an atomic check, which counts either all of its checks or none.
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "Decisions")]
 pub(crate) struct DecisionsBody<'a> {
-    /// Whether all checks were allowed. If not, they were rolled back, unless an owner failed
-    /// meanwhile.
+    /// Whether all checks were allowed. If not, the permits of the allowed checks were refunded,
+    /// unless a node failed in the meantime.
     pub(crate) allowed: bool,
-    /// The longest retry time of the decisions.
+    /// The longest `retry_after_ms` of the decisions.
     pub(crate) retry_after_ms: u64,
     /// One for each check, in order.
     pub(crate) decisions: Vec<DecisionBody<'a>>,
@@ -496,10 +510,10 @@ pub(crate) enum BatchResult<'a> {
 #[derive(Debug, Serialize, JsonSchema)]
 #[schemars(rename = "Usage")]
 pub(crate) struct UsageBody {
-    /// The tier from which the key has its limits, or `null`.
+    /// The tier that gives the key its limits, or `null`.
     pub(crate) tier: Option<String>,
-    /// One for each limit, even while a block lies on top of them. Empty if the key's limits are
-    /// `unlimited` or `blocked`.
+    /// One entry for each limit, even while the key is blocked. The list is empty if the key has
+    /// `unlimited` or `blocked` in place of limits.
     pub(crate) limits: Vec<LimitUsage>,
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "BlockBody")]
@@ -514,7 +528,8 @@ pub(crate) struct BlockBody {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "u64")]
     expires_in_ms: Option<u64>,
-    /// Whether only `block_for` or a pause blocks the key, and neither an admin nor the policy file.
+    /// True if the block comes only from a pause or from the policy's `block_for`, and not from an
+    /// admin or from the policy file.
     automatic: bool,
 }
 
@@ -530,11 +545,11 @@ impl From<WireBlock> for BlockBody {
 /// How much of one limit a key has used.
 #[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct LimitUsage {
-    /// As in a decision.
+    /// The permits of the limit, or the burst of a token bucket.
     limit: u64,
-    /// As in a decision.
+    /// The window of the limit, as in a decision.
     window_ms: u64,
-    /// Permits in use. Settling can raise it above the limit.
+    /// Permits in use. A charge or a settled reservation can raise this number above the limit.
     used: u64,
     /// Permits remaining.
     remaining: u64,
@@ -567,7 +582,7 @@ impl From<WireUsage> for LimitUsage {
 #[schemars(rename = "KeyOverride")]
 pub(crate) struct OverrideBody {
     policy: String,
-    /// For an IPv6 address, its network.
+    /// The key. For an IPv6 address, this is its network.
     key: String,
     #[schemars(with = "String", extend("enum" = OverrideLayer::ALL))]
     layer: OverrideLayer,
@@ -577,7 +592,7 @@ pub(crate) struct OverrideBody {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "String")]
     tier: Option<String>,
-    /// The time left.
+    /// The time until the override expires.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "u64", range(min = 1))]
     expires_in_ms: Option<u64>,
@@ -644,11 +659,12 @@ pub(crate) struct UsagePageBody {
 pub(crate) struct KeyUsageBody {
     pub(crate) policy: String,
     pub(crate) key: String,
-    /// The tier from which the key has its limits, or `null`.
+    /// The tier that gives the key its limits, or `null`.
     pub(crate) tier: Option<String>,
-    /// The highest used/limit among the key's limits of the requested type. It can exceed 1.
+    /// The fraction that the key has used of its fullest limit, which can exceed 1. If the request
+    /// has a `type`, only limits of that type are considered.
     pub(crate) share: f64,
-    /// One for each limit, even while a block lies on top of them.
+    /// One entry for each limit, even while the key is blocked.
     pub(crate) limits: Vec<LimitUsage>,
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "BlockBody")]
@@ -666,7 +682,7 @@ pub(crate) struct ProblemBody<T> {
     pub(crate) status: u16,
     /// What happened in this instance, and what to do about it.
     pub(crate) detail: String,
-    /// A key of x-problems in this document.
+    /// The kind of error. `x-problems` in this document lists all codes.
     pub(crate) code: &'static str,
     /// Whether the request may have changed counts in spite of the problem.
     pub(crate) may_have_counted: bool,
@@ -708,7 +724,8 @@ pub(crate) struct PolicyVersionBody {
     pub(crate) etag: String,
     /// In milliseconds since the Unix epoch.
     pub(crate) applied_at_ms: u64,
-    /// The name of the admin's token or certificate, or `policy file`, or `restore`.
+    /// Who applied this version: the name of an admin's token or certificate, `policy file` or
+    /// `restore`.
     pub(crate) applied_by: String,
 }
 

@@ -212,8 +212,8 @@ pub(super) fn add_routes(routes: &mut Routes, monitor: &Arc<ClusterMonitor>) {
             .summary("Read how often a key was denied in each minute, and why")
             .key_in(location)
             .description(
-                "The node asks all nodes, which remember denials for up to a day. An inline \
-                 policy needs its full name, percent-encoded, such as http%2Flogin.",
+                "The node asks all nodes, which remember denials for up to a day. For an inline \
+                 limit, put the protocol before the name: login over HTTP is http%2Flogin.",
             )
             .admin_token()
             .json_response::<DenialsView<'_>>(200, "The key's recent denials")

@@ -292,8 +292,8 @@ pub(super) fn add_routes(routes: &mut Routes, monitor: &Arc<ClusterMonitor>) {
         .summary("The health, nodes and recent traffic of the whole cluster")
         .description(
             "The node polls the others, and caches the result for a second. The response \
-             contains no keys. It needs no token, except on the main listener if probe_listen \
-             is set.",
+             contains no keys. No token is needed, unless probe_listen is set and the request \
+             goes to the node's main address.",
         )
         .json_response::<ClusterView<'_>>(200, "The cluster as this node sees it")
         .problems(&[Problem::Unauthorized, Problem::Unavailable]);
@@ -307,7 +307,7 @@ pub(super) fn add_routes(routes: &mut Routes, monitor: &Arc<ClusterMonitor>) {
         )
         .id("getPolicyTraffic")
         .summary("The limits and recent traffic of one policy")
-        .description("It needs a token only where /v1/cluster does.")
+        .description("This endpoint needs a token only if /v1/cluster does.")
         .path_parameter(
             "policy",
             "A policy's name, or (inline) for all inline policies.",

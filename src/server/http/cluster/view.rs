@@ -41,9 +41,9 @@ struct HealthView {
     summary: String,
     /// What to do, or `null` if healthy. Backticks mark commands.
     action: Option<String>,
-    /// The share of the keys, from 0 to 1.
+    /// The fraction of the keys that are unavailable, from 0 to 1.
     unavailable_share: f64,
-    /// The share of the keys, from 0 to 1.
+    /// The fraction of the keys that lack an up-to-date replica, from 0 to 1.
     under_replicated_share: f64,
     /// Further problems.
     warnings: Vec<String>,
@@ -83,11 +83,14 @@ struct NodeView<'a> {
     address: &'a str,
     #[schemars(extend("enum" = node_state_names()))]
     state: &'static str,
-    /// Why it may hold no replicas: `drained`, `leaving`, `left` or `removed`. `null` if it may.
+    /// Why the node may not store any keys: `drained`, `leaving`, `left` or `removed`. It is
+    /// normally `null`.
     no_replicas_reason: Option<&'static str>,
-    /// Why it may own no slots: `stopping`, `losing packets`, or the reason above. `null` if it may.
+    /// Why the node may not decide checks for any keys: `stopping`, `losing packets`, or the value
+    /// of `no_replicas_reason`. It is normally `null`.
     no_slots_reason: Option<&'static str>,
-    /// If false, the members below that can be `null` are `null`.
+    /// If this is false, `version`, `uptime_ms`, `keys`, `memory_bytes` and `checks_per_second` are
+    /// `null`.
     reachable: bool,
     slots: u64,
     /// How many of its slots cannot decide checks.
@@ -95,11 +98,11 @@ struct NodeView<'a> {
     target_slots: u64,
     version: Option<&'a str>,
     uptime_ms: Option<u64>,
-    /// Key states in memory, including replicas.
+    /// The number of keys in the node's memory, including replicas.
     keys: Option<u64>,
     memory_bytes: Option<u64>,
-    /// The checks that it decided, whichever node received them. The average since this resource
-    /// was last read, or else since the node started.
+    /// The rate of the checks that this node decided, whichever node received them. It is the
+    /// average since this endpoint was last read, or else since the node started.
     checks_per_second: Option<u64>,
 }
 
@@ -115,7 +118,7 @@ struct HandOffView {
 #[schemars(rename = "TrafficHistory")]
 struct HistoryView<'a> {
     interval_ms: i64,
-    /// The nodes whose traffic the older points lack.
+    /// The nodes whose traffic is missing from the older points.
     missing_nodes: Vec<MissingNodeView<'a>>,
     /// Up to 15 minutes, oldest first. The last is the current rate.
     points: Vec<Point>,
@@ -126,7 +129,7 @@ struct HistoryView<'a> {
 #[schemars(rename = "MissingTraffic")]
 struct MissingNodeView<'a> {
     address: &'a str,
-    /// The points that are older than this lack the node's traffic.
+    /// The points that are older than this do not include the node's traffic.
     age_ms: i64,
 }
 
@@ -148,7 +151,7 @@ struct PolicyView<'a> {
 struct LimitsView<'a> {
     /// In the syntax of `limits.toml`. The shadow limits are not among them.
     limits: &'a [String],
-    /// The limits on trial, without the word `shadow`.
+    /// The limits on trial. `30/min shadow` appears here as `30/min`.
     shadow_limits: &'a [String],
 }
 
