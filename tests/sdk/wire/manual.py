@@ -21,10 +21,10 @@ def table(heading):
 def read_type(name):
     """A record as [(field, type)], or an enum as {number: (variant, [(field, type)])}."""
     rows = table(f"`{name}`")
-    if "field" in rows[0]:
-        return [(row["field"], row["type"]) for row in rows]
+    if "Field" in rows[0]:
+        return [(row["Field"], row["Type"]) for row in rows]
     return {
-        int(row["number"]): (row["name"], re.findall(r"(\w+): ([^`]+)", row.get("fields", "")))
+        int(row["Number"]): (row["Name"], re.findall(r"(\w+): ([^`]+)", row.get("Fields", "")))
         for row in rows
     }
 
@@ -33,10 +33,10 @@ TYPES = {name: read_type(name) for name in re.findall(r"^### `(\w+)`$", TEXT, re
 HELLO_RESPONSE = re.search(r"`HelloResponse`, is a `(.*?)`", TEXT)[1]
 EXTENSIBLE = set(re.findall(r"\w+", re.search(r"as a varint:\n\n(.*?)\n\n", TEXT, re.DOTALL)[1]))
 OPTIONAL = {
-    (name, row["field"])
+    (name, row["Field"])
     for name in TYPES
     for row in table(f"`{name}`")
-    if row.get("meaning", "").startswith("Optional")
+    if row.get("Meaning", "").startswith("Optional")
 }
 
 

@@ -79,8 +79,8 @@ async def test_other_nodes_forward_a_check_to_the_owner(client, cluster):
 
 
 async def test_nodes_group_and_hash_the_keys_in_the_manual_as_it_says(client, cluster):
-    vectors = [(row["key"], row["grouped"]) for row in table("IPv6 keys")]
-    for key, grouped in vectors + [(row["key"], row["key"]) for row in table("Routing")]:
+    vectors = [(row["Key"], row["Grouped key"]) for row in table("IPv6 keys")]
+    for key, grouped in vectors + [(row["Key"], row["Key"]) for row in table("Routing")]:
         command = [BIN_DIR / "ratelimitctl", "inspect", "api", key, "-o", "json"]
         command += ["--endpoints", client.endpoint, "--certs", cluster["certs"]]
         inspected = json.loads(await asyncio.to_thread(subprocess.check_output, command))
@@ -89,7 +89,7 @@ async def test_nodes_group_and_hash_the_keys_in_the_manual_as_it_says(client, cl
 
 async def test_each_example_request_gets_the_documented_response(client):
     connection = await client.connection(client.endpoint)
-    responses = {row["name"]: row["response"] for row in table("`RequestBody`")}
+    responses = {row["Name"]: row["Response"] for row in table("`RequestBody`")}
     requests = {re.search(r"[A-Z]\w+", e.value)[0]: e for e in EXAMPLES if e.kind == "Request"}
 
     async def send(name):
@@ -118,7 +118,7 @@ async def test_each_example_request_gets_the_documented_response(client):
 
 async def test_a_refund_needs_the_tag_of_its_grant(client):
     connection = await client.connection(client.endpoint)
-    numbers = {row["name"]: int(row["number"]) for row in table("`RequestBody`")}
+    numbers = {row["Name"]: int(row["Number"]) for row in table("`RequestBody`")}
 
     async def send(name, fields):
         reply = await connection.exchange(

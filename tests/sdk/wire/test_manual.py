@@ -118,11 +118,11 @@ def test_every_request_response_and_error_has_an_example(kind, enum):
 def test_the_hash_vectors_are_right_and_include_one_from_the_source():
     rows = table("Routing")
     for row in rows:
-        digest = siphash13(bytes(range(16)), row["key"].encode())
-        assert (row["hash, as an integer"], row["slot"]) == (f"{digest:032x}", str(digest >> 116))
-    assert rows[0]["hash, as an integer"] in golden("derived")
+        digest = siphash13(bytes(range(16)), row["Key"].encode())
+        assert (row["Hash, as an integer"], row["Slot"]) == (f"{digest:032x}", str(digest >> 116))
+    assert rows[0]["Hash, as an integer"] in golden("derived")
 
 
 def test_the_client_groups_addresses_as_in_the_table():
     for row in table("IPv6 keys"):
-        assert group(row["key"], 64) == row["grouped"]
+        assert group(row["Key"], 64) == row["Grouped key"]
