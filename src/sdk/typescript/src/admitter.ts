@@ -1,21 +1,29 @@
 import { isCounted } from "./denial-cache.js";
 import { InvalidRequestError } from "./errors.js";
 import { RECOVERS_FROM, type Recovery } from "./reporter.js";
-import { DEFAULT_TTL_MS, type ReserveOptions } from "./reservation.js";
+import { DEFAULT_TTL_MS, type Reservation, type ReserveOptions } from "./reservation.js";
 import type { AtomicDecision, CallOptions, Check, Decision } from "./types.js";
 
 /** A rule can compute its policy's name from the request, so the number of names needs a bound. */
 const MAX_REMEMBERED_POLICIES = 1024;
 const CHECK_OPTIONS: CallOptions & Recovery = { [RECOVERS_FROM]: requiresReservation };
 
-/** What the middleware needs of a `Client`. A test can pass a stub instead. */
+/**
+ * The methods of a {@link Client} that the middleware uses. A test can give the middleware a stub
+ * with these methods in place of a client.
+ */
 export interface Limiter {
+  /** Decides the checks of one request, like {@link Client.checkAll}. */
   checkAll(checks: readonly Check[], options?: CallOptions): Promise<AtomicDecision>;
-  /** Is only needed for concurrency limits. */
-  reserveAll?(checks: readonly Check[], options?: ReserveOptions): Promise<Reserved>;
+  /**
+   * Reserves the checks of one request, like {@link Client.reserveAll}. The middleware calls this
+   * only if a key has a concurrency limit.
+   */
+  reserveAll?(
+    checks: readonly Check[],
+    options?: ReserveOptions,
+  ): Promise<AtomicDecision & Pick<Reservation, "close">>;
 }
-
-type Reserved = AtomicDecision & { close(): Promise<void> };
 
 export interface Admission {
   decision: AtomicDecision;

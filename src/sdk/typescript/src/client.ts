@@ -54,50 +54,107 @@ const DEGRADED_RETRY_AFTER_MS = 1000;
 /** How a successful charge is reported, since it is never denied. */
 const CHARGED: AtomicDecision = { allowed: true, retryAfterMs: 0, decisions: [] };
 
-export type CheckOptions = CallOptions & Pick<Check, "cost" | "limit">;
-export type ChargeOptions = Pick<Check, "cost" | "limit">;
-export type KeyOptions = CallOptions & Pick<Check, "limit">;
-export type PauseOptions = KeyOptions & Pick<OverridePatch, "literal">;
-export type SetUsageOptions = CallOptions & Pick<OverridePatch, "literal">;
-export type BlockOptions = CallOptions & Pick<OverridePatch, "expiresInMs" | "note" | "literal">;
+/** The options of {@link Client.check}. */
+export interface CheckOptions extends CallOptions, Pick<Check, "cost" | "limit"> {}
 
+/** The options of {@link Client.charge}. */
+export interface ChargeOptions extends Pick<Check, "cost" | "limit"> {}
+
+/** The options of {@link Client.usage} and {@link Client.reset}. */
+export interface KeyOptions extends CallOptions {
+  /** If you check the key with inline limits, pass the same limits here. */
+  limit?: string | readonly string[];
+}
+
+/** The options of {@link Client.pause}. */
+export interface PauseOptions extends KeyOptions, Pick<OverridePatch, "literal"> {}
+
+/** The options of {@link Client.setUsage}. */
+export interface SetUsageOptions extends CallOptions, Pick<OverridePatch, "literal"> {}
+
+/** The options of {@link Client.block}. */
+export interface BlockOptions extends CallOptions, Pick<OverridePatch, "note" | "literal"> {
+  /** The milliseconds until the block ends. By default, it stays until you unblock the key. */
+  expiresInMs?: number;
+}
+
+/** The options of {@link Client.getOverride}. */
 export interface LayerOptions extends CallOptions {
-  /** By default, the topmost layer that the key has. */
+  /** Which of the key's overrides to read. The default is the topmost one that the key has. */
   layer?: OverrideLayer;
 }
 
+/** The options of {@link Client.deleteOverride}. */
+export interface DeleteOverrideOptions extends CallOptions {
+  /** Which of the key's overrides to delete. */
+  layer: OverrideLayer;
+}
+
+/** The options of {@link Client.listUsage}. */
 export interface ListUsageOptions extends CallOptions {
-  /** With 0.8, lists only the keys that have used at least 80 % of a limit. */
+  /**
+   * Lists only the keys that have used at least this fraction of a limit, where 0.8 means 80%. By
+   * default, all keys are listed.
+   */
   minShare?: number;
-  /** Considers only limits of this type. */
+  /**
+   * Lists only the keys that have a limit of this type, and applies `minShare` only to such limits.
+   */
   type?: LimitType;
 }
 
+/** The options of {@link Client.listOverrides}. */
 export interface ListOptions extends CallOptions {
-  /** Lists only the overrides of this policy. */
+  /**
+   * Lists only the overrides of this policy. It is required if your token is limited to some
+   * policies.
+   */
   policy?: string;
-  /** Lists only this layer. */
+  /** Lists only blocks, only temporary overrides or only permanent overrides. */
   layer?: OverrideLayer;
 }
 
-export type WaitOptions = CheckOptions & WaitAllOptions;
+/** The options of {@link Client.wait}. */
+export interface WaitOptions extends CheckOptions, WaitAllOptions {}
 
+/** The options of {@link Client.waitAll}. */
 export interface WaitAllOptions extends CallOptions {
   /**
-   * The longest time to wait: by default and at most a day. The client's `timeoutMs` comes on top.
-   * With 0 the call does not wait, but still overtakes no other waiter.
+   * The longest time to wait, in milliseconds. The default is a day, which is also the maximum. The
+   * call can take the client's `timeoutMs` longer than this.
+   *
+   * With 0, the call does not wait. Unlike a check, it still does not overtake calls that are
+   * waiting.
    */
   maxWaitMs?: number;
 }
 
-/** The cluster's policy file. */
+/** A version of the cluster's policy file. */
 export interface PolicyFile {
+  /** The text of the file. */
   toml: string;
-  /** Identifies the version that was read. */
+  /**
+   * Identifies the version that was read, so that {@link Client.putPolicies} can detect a
+   * concurrent change.
+   */
   etag: string;
 }
 
-/** A client of a rate limiter cluster. Create one and share it, so that a heavy load is batched. */
+/**
+ * A client of a rate limiter cluster.
+ *
+ * Create one client and share it in your process. It sends the checks of one turn of the event loop
+ * together, and remembers which endpoints have failed.
+ *
+ * Every method that contacts a node can reject with these errors:
+ *
+ * - {@link UnavailableError} during an outage. For checks, waits and reservations, the option
+ *   {@link ClientOptions.onUnavailable} can replace this error with a decision.
+ * - {@link InvalidRequestError} if the request is refused, for example because its policy is
+ *   unknown.
+ * - {@link UnauthorizedError} if the access token or a certificate is not accepted.
+ * - {@link ProtocolError} if the response does not come from a node.
+ */
 export class Client implements AsyncDisposable {
   readonly #endpoints: Endpoints;
   readonly #batcher: Batcher;
@@ -111,9 +168,9 @@ export class Client implements AsyncDisposable {
   #isClosed = false;
 
   /**
-   * Connects on first use.
+   * Creates a client. It does not connect until you first use it.
    *
-   * @throws {TypeError | RangeError} If there are no endpoints, or an option is invalid.
+   * @throws A `TypeError` or a `RangeError` if there are no endpoints, or if an option is invalid.
    */
   constructor(options: ClientOptions = {}) {
     const settings = resolveOptions(options);
@@ -134,7 +191,13 @@ export class Client implements AsyncDisposable {
     this.#onUnavailable = settings.onUnavailable;
   }
 
-  /** Counts a request against a policy if it is within the limit. A denial is not an error. */
+  /**
+   * Takes permits for a key if its limits have room for them. A denial is not an error, so test the
+   * decision's `allowed`.
+   *
+   * @param policy The name of the policy, which sets the limits.
+   * @param key The thing that you limit, such as a user ID. It must have 1 to 256 bytes of UTF-8.
+   */
   async check(policy: string, key: string, options: CheckOptions = {}): Promise<Decision> {
     const { cost, limit, signal } = options;
     const checks = [{ policy, key, cost, limit }];
@@ -142,19 +205,21 @@ export class Client implements AsyncDisposable {
     return result.decisions[0] as Decision;
   }
 
-  /** Counts all of up to 16 checks, or none if any is denied. */
+  /** Makes up to 16 checks together. If any of them is denied, none is counted. */
   checkAll(checks: readonly Check[], options: CallOptions = {}): Promise<AtomicDecision> {
     return this.#decide("check_all", checks, options, () => this.#check(checks, options.signal));
   }
 
   /**
-   * Counts usage that is known only afterwards, such as tokens or bytes, in full and even beyond the
-   * limit. It is never denied, takes no concurrency permit, and starts no `block_for` block.
+   * Counts the cost of work that has already been done, such as the bytes of an upload. The cost is
+   * counted in full, even if that takes the key beyond its limit. A charge is never denied, takes
+   * no permit of a concurrency limit, and does not trigger the policy's `block_for`.
    *
-   * Like a settlement, it takes no signal, since it must also be counted after the caller has left.
+   * This method takes no signal, so that your caller cannot avoid the charge by hanging up.
    *
-   * @throws {UnavailableError} During an outage, whatever `onUnavailable` and the policy's
-   *   `on_failure` say. A charge that may have been counted is not resent; see `mayHaveCounted`.
+   * @throws {@link UnavailableError} during an outage, whatever `onUnavailable` and the policy's
+   *   `on_failure` say. The client never resends a charge that may have been counted. Repeat it
+   *   yourself only if the error's `mayHaveCounted` is false.
    */
   async charge(policy: string, key: string, options: ChargeOptions = {}): Promise<Charge> {
     const { cost, limit } = options;
@@ -162,7 +227,11 @@ export class Client implements AsyncDisposable {
     return charges[0] as Charge;
   }
 
-  /** Like `charge`, for up to 16 keys. After an error with `mayHaveCounted`, some may be counted. */
+  /**
+   * Charges up to 16 keys like {@link charge}, and returns a result for each. The charges are
+   * independent of each other. After an error with `mayHaveCounted`, some of them may have been
+   * counted and others not.
+   */
   async chargeAll(checks: readonly Check[]): Promise<Charge[]> {
     const call = { operation: "charge", checks, startedAt: performance.now() } as const;
     const decode = (response: HttpResponse) =>
@@ -180,14 +249,19 @@ export class Client implements AsyncDisposable {
   }
 
   /**
-   * Like `check`, but waits for its turn in the key's wait queue, which all clients share. Checks
-   * that do not wait may pass the queue. If the signal aborts, the waiter leaves the queue.
+   * Waits until a key's limits have room, and then takes the permits. The method returns only if
+   * you may go ahead.
    *
-   * It returns only if the call may go ahead. It keeps trying during an outage, and `onUnavailable`
-   * applies only when its time is up. Any number of calls may wait: the client holds back those that
-   * a node has no room for.
+   * The calls of all clients wait in one queue for each key, and the oldest call goes first. A
+   * plain {@link check} does not queue, so it can overtake them. Any number of calls may wait at
+   * once. If a node has no room for more, the client queues them itself. A call leaves the queue
+   * when its `signal` aborts.
    *
-   * @throws {RateLimitExceededError} When `maxWaitMs` is up, or is known to be too short.
+   * During an outage, the call keeps trying. `onUnavailable` applies only once `maxWaitMs` has
+   * passed.
+   *
+   * @throws {@link RateLimitExceededError} when `maxWaitMs` has passed, or as soon as it is clear
+   *   that the turn cannot come in time.
    */
   async wait(policy: string, key: string, options: WaitOptions = {}): Promise<Decision> {
     const { cost, limit } = options;
@@ -196,8 +270,11 @@ export class Client implements AsyncDisposable {
   }
 
   /**
-   * Like `wait`, until all of up to 16 checks can be counted at the same moment. It holds no permits
-   * while it waits.
+   * Waits like {@link wait}, until all of up to 16 checks can be counted at the same moment. The
+   * call holds no permits while it waits.
+   *
+   * @throws {@link RateLimitExceededError} when `maxWaitMs` has passed, or as soon as it is clear
+   *   that the turn cannot come in time.
    */
   async waitAll(checks: readonly Check[], options: WaitAllOptions = {}): Promise<AtomicDecision> {
     const { maxWaitMs = MAX_WAIT_MS, signal } = options;
@@ -208,26 +285,30 @@ export class Client implements AsyncDisposable {
   }
 
   /**
-   * Denies a key to all clients for a while. Call it when the API that the key stands for answers
-   * 429. Waiters keep their places, and a longer pause or block stays.
+   * Denies a key to all clients for a while. Call this when the API that you are calling answers
+   * with a 429. Calls that are waiting keep their places in the queue. A pause never shortens an
+   * earlier pause or a block.
    *
-   * `duration` is a number of milliseconds, the `Retry-After` header as it came, or a duration such
-   * as `"6m0s"`. A header that is missing pauses for 1 s. So does one that is unreadable, which is
-   * logged as a warning. Zero and dates in the past do nothing.
+   * Without an admin token, the policy must have the setting `max_pause`, and a longer pause is cut
+   * to that length. If you pass the option `limit`, the policy file's `max_inline_pause` applies
+   * instead.
    *
-   * Returns the milliseconds that this pause lasts, which is 0 for an `unlimited` key. Without an
-   * admin token, it is at most the policy's `max_pause`, or `max_inline_pause` if `limit` is given.
-   *
-   * A range or a prefix is refused as the key, unless it is `literal`.
-   *
-   * @throws {UnauthorizedError} If that maximum is not set, and the token is not an admin's.
+   * @param duration How long to pause. Pass a number of milliseconds, the unchanged value of a
+   *   `Retry-After` header, or a duration such as `"6m0s"`. A missing value pauses for one second.
+   *   A value that cannot be read does the same, and is logged as a warning. Zero or a date in the
+   *   past does nothing.
+   * @returns The milliseconds that this pause lasts. The result is 0 for an `unlimited` key, which
+   *   cannot be paused.
+   * @throws {@link UnauthorizedError} if the token is not an admin token, and `max_pause` or
+   *   `max_inline_pause` is not set.
    */
   async pause(
     policy: string,
     key: string,
     duration: number | string | null | undefined,
-    { limit, literal, signal }: PauseOptions = {},
+    options: PauseOptions = {},
   ): Promise<number> {
+    const { limit, literal, signal } = options;
     const durationMs = pauseMs(duration, (value) => this.#reporter.unreadablePause(value));
     if (durationMs === 0) return 0;
     const path = keyPath(policy, key, limit, "/pause");
@@ -242,11 +323,19 @@ export class Client implements AsyncDisposable {
   }
 
   /**
-   * Counts an estimated cost, to be replaced by the real one, and holds one permit of each
-   * concurrency limit. Test the result's `allowed`, unless it waits: then a denial is thrown.
+   * Counts an estimated `cost`, which you later replace with the real cost by calling
+   * {@link Reservation.settle}. While the reservation is open, it also holds one permit of each of
+   * the key's concurrency limits.
    *
-   * If the call is aborted or times out, the reservation is cancelled in the background, unless the
-   * caller chose its `id`.
+   * Test the result's `allowed` before you start the work. If you pass `maxWaitMs`, a denial is
+   * thrown instead.
+   *
+   * If the call is aborted or times out, a node may already have opened the reservation, so the
+   * client cancels it in the background. If you have passed an `id`, the client leaves the
+   * reservation open, so that you can get it by repeating the call.
+   *
+   * @throws {@link RateLimitExceededError} if you pass `maxWaitMs`, and the turn does not come in
+   *   time.
    */
   reserve(
     policy: string,
@@ -256,7 +345,13 @@ export class Client implements AsyncDisposable {
     return this.reserveAll([{ policy, key, cost: options.cost, limit: options.limit }], options);
   }
 
-  /** Reserves all of up to 16 checks, or none if any is denied. */
+  /**
+   * Makes one reservation for up to 16 checks, like {@link reserve}. If any of the checks is
+   * denied, nothing is reserved.
+   *
+   * @throws {@link RateLimitExceededError} if you pass `maxWaitMs`, and the turn does not come in
+   *   time.
+   */
   async reserveAll(checks: readonly Check[], options: ReserveOptions = {}): Promise<Reservation> {
     const operation = options.maxWaitMs === undefined ? "reserve" : "wait";
     const reserve = () => this.#reserve(checks, options);
@@ -265,74 +360,93 @@ export class Client implements AsyncDisposable {
     return result instanceof Reservation ? result : new Reservation(result);
   }
 
-  /** Returns a key's tier, the usage of each of its limits, and its block. Counts nothing. */
-  async usage(
-    policy: string,
-    key: string,
-    { limit, signal }: KeyOptions = {},
-  ): Promise<UsageReport> {
+  /**
+   * Returns how much of each limit a key has used, together with the key's tier and block. This
+   * counts nothing, and needs no admin token.
+   */
+  async usage(policy: string, key: string, options: KeyOptions = {}): Promise<UsageReport> {
+    const { limit, signal } = options;
     const decode = (response: HttpResponse) => decodeUsage(decodeBody(response, 200));
     return this.#run({ method: "GET", path: keyPath(policy, key, limit) }, { decode, signal });
   }
 
-  /** Clears a key's counts. Needs an admin token, unless the key has an inline `limit`. */
-  async reset(policy: string, key: string, { limit, signal }: KeyOptions = {}): Promise<void> {
+  /**
+   * Deletes a key's counts and drops its open reservations. The overrides that an admin has set
+   * stay in place. This needs an admin token, unless you pass the key's inline `limit`.
+   */
+  async reset(policy: string, key: string, options: KeyOptions = {}): Promise<void> {
+    const { limit, signal } = options;
     await this.#changeKey({ method: "DELETE", path: keyPath(policy, key, limit) }, signal);
   }
 
   /**
-   * Replaces the usage of each of a key's limits. `null` leaves a limit as it is, and is required
-   * for a concurrency limit. Needs an admin token. A range or a prefix is refused as the key, unless
-   * it is `literal`.
+   * Replaces a key's counts, for example to carry them over from another system. This needs an
+   * admin token.
+   *
+   * @param used The number of used permits for each of the key's limits, in the order in which
+   *   {@link usage} lists them. `null` leaves the count of that limit unchanged. For a concurrency
+   *   limit, you must pass `null`.
    */
   async setUsage(
     policy: string,
     key: string,
     used: readonly (number | null)[],
-    { literal, signal }: SetUsageOptions = {},
+    options: SetUsageOptions = {},
   ): Promise<void> {
+    const { literal, signal } = options;
     const body = encodeUsage(policy, used, literal);
     await this.#changeKey({ method: "PUT", path: keyPath(policy, key), body }, signal);
   }
 
   /**
-   * Changes the named fields of one layer of a key, and nothing else. Needs an admin token.
+   * Gives one key a tier, limits or a calendar of its own. Only the fields that you pass are
+   * changed, and the key keeps its usage. This needs an admin token.
    *
-   * With `expiresInMs` that is the temporary layer, and otherwise the permanent one.
-   * `limits: "blocked"` sets the block instead.
+   * If you pass `expiresInMs`, the call changes the key's temporary override. Otherwise it changes
+   * the permanent override. With `limits: "blocked"`, it sets the key's block instead.
+   * {@link OverrideLayer} explains how the three combine.
    */
   async setOverride(
     policy: string,
     key: string,
     patch: OverridePatch,
-    { signal }: CallOptions = {},
+    options: CallOptions = {},
   ): Promise<OverrideChange> {
+    const { signal } = options;
     const body = encodeOverride(policy, patch);
     const request: HttpRequest = { method: "PATCH", path: overridePath(policy, key), body };
     const decode = (response: HttpResponse) => decodeOverrideChange(decodeBody(response, 200));
     return await this.#change(request, { decode, atMostOnce: true, signal });
   }
 
-  /** Denies everything, on top of the key's other layers. Needs an admin token. */
-  async block(
-    policy: string,
-    key: string,
-    { signal, ...options }: BlockOptions = {},
-  ): Promise<void> {
-    await this.setOverride(policy, key, { ...options, limits: "blocked" }, { signal });
+  /**
+   * Denies all checks of a key. The key keeps its other overrides, which apply again when the block
+   * ends. This needs an admin token.
+   */
+  async block(policy: string, key: string, options: BlockOptions = {}): Promise<void> {
+    const { signal, ...fields } = options;
+    await this.setOverride(policy, key, { ...fields, limits: "blocked" }, { signal });
   }
 
-  /** Lifts only a key's block, even a pause or one set by `block_for`. Needs an admin token. */
-  unblock(policy: string, key: string, { signal }: CallOptions = {}): Promise<void> {
+  /**
+   * Ends a block that was set by an admin, by the policy's `block_for` or by a pause. The key keeps
+   * its other overrides. This needs an admin token.
+   */
+  unblock(policy: string, key: string, options: CallOptions = {}): Promise<void> {
+    const { signal } = options;
     return this.deleteOverride(policy, key, { layer: "block", signal });
   }
 
-  /** Returns a key's top layer, or `layer`, if it has one. Needs an admin token. */
+  /**
+   * Returns a key's topmost override, or the override that the option `layer` names. The result is
+   * `undefined` if there is none. This needs an admin token.
+   */
   async getOverride(
     policy: string,
     key: string,
-    { layer, signal }: LayerOptions = {},
+    options: LayerOptions = {},
   ): Promise<OverrideEntry | undefined> {
+    const { layer, signal } = options;
     const decode = (response: HttpResponse) => decodeOverride(decodeBody(response, 200));
     try {
       return await this.#run(
@@ -345,24 +459,23 @@ export class Client implements AsyncDisposable {
     }
   }
 
-  /** Lifts one layer of a key, if it has that layer. Needs an admin token. */
-  async deleteOverride(
-    policy: string,
-    key: string,
-    { layer, signal }: CallOptions & { layer: OverrideLayer },
-  ): Promise<void> {
+  /**
+   * Deletes the override that the option `layer` names. It is not an error if the key has no such
+   * override. This needs an admin token.
+   */
+  async deleteOverride(policy: string, key: string, options: DeleteOverrideOptions): Promise<void> {
+    const { layer, signal } = options;
     await this.#changeKey({ method: "DELETE", path: overridePath(policy, key, layer) }, signal);
   }
 
   /**
-   * Yields each layer of each key, in no order. The timeout applies to each page. Needs an admin
-   * token.
+   * Yields all stored overrides, in no particular order. A key with several overrides appears once
+   * for each. This needs an admin token.
+   *
+   * The client fetches further pages as you iterate, and `timeoutMs` applies to each page.
    */
-  async *listOverrides({
-    policy,
-    layer,
-    signal,
-  }: ListOptions = {}): AsyncGenerator<OverrideEntry, void> {
+  async *listOverrides(options: ListOptions = {}): AsyncGenerator<OverrideEntry, void> {
+    const { policy, layer, signal } = options;
     const query = new URLSearchParams();
     if (policy !== undefined) query.set("policy", policy);
     if (layer !== undefined) query.set("layer", layer);
@@ -372,13 +485,13 @@ export class Client implements AsyncDisposable {
   }
 
   /**
-   * Yields the keys of a policy that has `store_keys`, in no order. The timeout applies to each
-   * page. Needs an admin token.
+   * Yields the keys of a policy with their usage, in no particular order. The policy must have
+   * `store_keys = true`. This needs an admin token.
+   *
+   * The client fetches further pages as you iterate, and `timeoutMs` applies to each page.
    */
-  async *listUsage(
-    policy: string,
-    { minShare, type, signal }: ListUsageOptions = {},
-  ): AsyncGenerator<KeyUsage, void> {
+  async *listUsage(policy: string, options: ListUsageOptions = {}): AsyncGenerator<KeyUsage, void> {
+    const { minShare, type, signal } = options;
     const query = new URLSearchParams({ policy });
     if (minShare !== undefined) query.set("min_share", `${minShare}`);
     if (type !== undefined) query.set("type", type);
@@ -399,25 +512,34 @@ export class Client implements AsyncDisposable {
     }
   }
 
-  /** Reads the policy file. Needs an admin token. */
-  getPolicies({ signal }: CallOptions = {}): Promise<PolicyFile> {
+  /** Returns the cluster's current policy file. This needs an admin token. */
+  getPolicies(options: CallOptions = {}): Promise<PolicyFile> {
+    const { signal } = options;
     return this.#run({ method: "GET", path: "/v1/policies" }, { decode: decodePolicies, signal });
   }
 
   /**
-   * Replaces the policy file, and returns the new version. Needs an admin token.
+   * Replaces the cluster's policy file, and returns the new version. This needs an admin token.
    *
-   * @throws {PoliciesChangedError} If `etag` is not that of the current version.
+   * @param file The new text, together with the `etag` that {@link getPolicies} has returned.
+   * @throws {@link PoliciesChangedError} if somebody else has changed the policies since you read
+   *   them.
+   * @throws {@link InvalidRequestError} if the file is invalid. The message lists the mistakes.
    */
-  putPolicies({ toml, etag }: PolicyFile, { signal }: CallOptions = {}): Promise<PolicyFile> {
+  putPolicies(file: PolicyFile, options: CallOptions = {}): Promise<PolicyFile> {
+    const { signal } = options;
+    const { toml, etag } = file;
     const headers = { "content-type": "application/toml", "if-match": etag };
     const request: HttpRequest = { method: "PUT", path: "/v1/policies", headers, body: toml };
     return this.#change(request, { decode: decodePolicies, atMostOnce: true, signal });
   }
 
   /**
-   * Waits up to ten seconds for charges, settlements and cancellations, and closes the connections.
-   * Waiters and further calls fail. Idle connections do not keep a process alive.
+   * Closes the client. It first waits up to ten seconds for charges, settlements and cancellations
+   * that are in flight. Calls that are waiting for their turn fail with the code `closed`, and so
+   * do later calls.
+   *
+   * A process can exit without closing its client, because idle connections do not keep it alive.
    */
   async close(): Promise<void> {
     this.#isClosed = true;
@@ -426,6 +548,7 @@ export class Client implements AsyncDisposable {
     this.#endpoints.close();
   }
 
+  /** Calls {@link close} at the end of an `await using` block. */
   [Symbol.asyncDispose](): Promise<void> {
     return this.close();
   }

@@ -1,13 +1,19 @@
 import { humanDuration } from "./duration.js";
 import type { AtomicDecision } from "./types.js";
 
+/** The fields of a new {@link RateLimiterError}, for example one that a test's stub throws. */
 export interface ErrorDetails extends ErrorOptions {
+  /** See {@link RateLimiterError.code}. */
   code: string;
+  /** See {@link RateLimiterError.mayHaveCounted}. The default is false. */
   mayHaveCounted?: boolean;
 }
 
+/** The fields of a new {@link UnavailableError}. */
 export interface OutageDetails extends ErrorDetails {
+  /** See {@link UnavailableError.retryAfterMs}. The default is 0. */
   retryAfterMs?: number;
+  /** See {@link UnavailableError.failsClosed}. The default is false. */
   failsClosed?: boolean;
 }
 
@@ -29,14 +35,24 @@ function brand(type: { prototype: object }, name: string): void {
 
 /** The base class of this package's errors. */
 export class RateLimiterError extends Error {
+  /** The name of the error's class. */
   override name = "RateLimiterError";
   /**
-   * A code from the HTTP reference, such as `unknown-policy`, or one of the client's own:
-   * `unreachable`, `tls-failed`, `protocol-error`, `too-many-open-files`, `reservation-expired`
-   * and `closed`.
+   * Identifies the problem. Most codes come from a node, such as `unknown-policy`, and the manual
+   * lists them with the errors of the HTTP API. The client adds these codes:
+   *
+   * - `unreachable`: The connection to a node has failed.
+   * - `tls-failed`: The client or the node has rejected the other's certificate.
+   * - `protocol-error`: The response did not come from a node.
+   * - `too-many-open-files`: This process has run out of file descriptors.
+   * - `reservation-expired`: A reservation was not renewed in time, or has reached its `maxHoldMs`.
+   * - `closed`: The client has been closed.
    */
   readonly code: string;
-  /** Whether the request may have changed any counts. If not, a retry cannot count twice. */
+  /**
+   * Whether the request may have changed any counts despite the error. If this is false, you can
+   * repeat the call without counting it twice.
+   */
   readonly mayHaveCounted: boolean;
 
   constructor(message: string, details: ErrorDetails) {
@@ -46,12 +62,15 @@ export class RateLimiterError extends Error {
   }
 }
 
-/** A waiter's turn did not come in time. Its code is `denied`. */
+/**
+ * A call that waits for its turn did not get it within `maxWaitMs`. The error's code is `denied`.
+ * Calls that do not wait return a denied decision, and never throw this error.
+ */
 export class RateLimitExceededError extends RateLimiterError {
   override name = "RateLimitExceededError";
   /** The denial, with a decision for each check. */
   readonly result: AtomicDecision;
-  /** The time until the same call can succeed. */
+  /** The milliseconds until the same call can succeed. */
   readonly retryAfterMs: number;
 
   constructor({ allowed, retryAfterMs, decisions }: AtomicDecision) {
@@ -64,16 +83,22 @@ export class RateLimitExceededError extends RateLimiterError {
   }
 }
 
-/** No node could be reached, or none could decide before the deadline. */
+/**
+ * There is an outage. Either no node could be reached, or no node could decide within the client's
+ * `timeoutMs`. {@link ClientOptions.onUnavailable} can replace this error with a decision.
+ */
 export class UnavailableError extends RateLimiterError {
   override name = "UnavailableError";
   /** Makes the default error handlers of Express and Fastify respond with 503. */
   readonly statusCode = 503;
-  /** The time until a retry can succeed, or 0 if that is unknown. */
+  /** The milliseconds until a retry can succeed, or 0 if that is unknown. */
   readonly retryAfterMs: number;
   /**
-   * Whether a node responded that it could not count the key, as for a policy that fails closed,
-   * or this process is out of file descriptors. `onUnavailable: "allow"` does not apply then.
+   * Whether the error is thrown even if the client has `onUnavailable: "allow"`.
+   *
+   * This is true if a node has responded that it could not count the key, as it does when the
+   * counts are unavailable and the policy has `on_failure = "deny"`. It is also true if this
+   * process has run out of file descriptors.
    */
   readonly failsClosed: boolean;
 
@@ -95,30 +120,45 @@ export class TransportError extends UnavailableError {
 }
 
 /**
- * The request cannot succeed as it is: for example, its policy is unknown or its key too long. The
- * code `reservation-required` means that the key has a concurrency limit, and `invalid-argument`
- * that an override, a usage or a time to live does not suit the policy.
+ * The request was refused. The `code` says why, and these are the most common ones:
+ *
+ * - `unknown-policy`: No policy has this name.
+ * - `key-empty`, `key-too-long`: The key does not have 1 to 256 bytes.
+ * - `cost-above-limit`: The cost is higher than the limit, so the check could never be allowed.
+ * - `inline-limits-disabled`: The option `limit` needs `allow_inline_limits` in the policy file.
+ * - `reservation-required`: The key has a concurrency limit, so you must call `reserve`.
+ * - `invalid-argument`: An override, a usage or a `ttlMs` does not suit the policy.
+ * - `new-key-refused`: The key is new, and its policy has reached `max_keys` or a disk is nearly
+ *   full.
  */
 export class InvalidRequestError extends RateLimiterError {
   override name = "InvalidRequestError";
 }
 
-/** The token is missing, wrong or insufficient, or either side rejected the TLS handshake. */
+/**
+ * The access token is missing or wrong, or does not permit the request. This error is also thrown
+ * if the client or the node rejects the other's certificate.
+ */
 export class UnauthorizedError extends RateLimiterError {
   override name = "UnauthorizedError";
 }
 
-/** The reservation was already settled or cancelled, or has expired. */
+/** The reservation has already been settled or cancelled, or has expired. */
 export class UnknownReservationError extends RateLimiterError {
   override name = "UnknownReservationError";
 }
 
-/** Somebody else changed the policies after they were read. */
+/**
+ * {@link Client.putPolicies} has changed nothing, because somebody else has changed the policies
+ * since you read them. Read them again, and repeat your edit.
+ */
 export class PoliciesChangedError extends RateLimiterError {
   override name = "PoliciesChangedError";
 }
 
-/** The response was not that of a rate limiter. */
+/**
+ * The response did not come from a node. Check that the endpoints are the nodes' HTTP addresses.
+ */
 export class ProtocolError extends RateLimiterError {
   override name = "ProtocolError";
 

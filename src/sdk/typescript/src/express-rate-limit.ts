@@ -1,3 +1,9 @@
+/**
+ * A store that replaces Redis in express-rate-limit and express-slow-down.
+ *
+ * @module distributed-rate-limiter/express-rate-limit
+ */
+
 import { AsyncLocalStorage } from "node:async_hooks";
 import type { ClientRateLimitInfo, Options, Store } from "express-rate-limit";
 import type { Client } from "./client.js";
@@ -15,13 +21,21 @@ import {
 } from "./store.js";
 import { type OptionTypes, validateClient, validateOptions } from "./validation.js";
 
+/** The options of a {@link RateLimitStore}. */
 export interface StoreOptions {
   /**
-   * A configured policy to apply; give the middleware the same `limit`, for its headers. By default
-   * the middleware's `limit` and `windowMs` are sent inline, which needs `allow_inline_limits`.
+   * The name of a policy in the policy file, whose limits then apply in place of the middleware's
+   * `limit`. The middleware still shows its own `limit` in the headers, so set it to the same
+   * number. You cannot use this option with express-slow-down, or if `limit` is a function or 0.
+   *
+   * By default, the store sends the middleware's `limit` and `windowMs` as an inline limit. The
+   * policy file must then have `allow_inline_limits = true`.
    */
   policy?: string;
-  /** Is prepended to keys, to separate limiters that have the same policy or the same window. */
+  /**
+   * Text that is put in front of every key. Give two limiters different prefixes if they have the
+   * same policy or the same window, but must not share their counts. The default is empty.
+   */
   prefix?: string;
 }
 
@@ -38,10 +52,14 @@ interface CountedRequest {
   isRefunded: boolean;
 }
 
-/** A store for express-rate-limit and express-slow-down. Each middleware needs its own instance. */
+/**
+ * The value for the `store` option of express-rate-limit or express-slow-down. Each middleware
+ * needs its own instance.
+ */
 export class RateLimitStore implements Store {
+  /** Tells the middleware that the counts are shared with other processes. */
   readonly localKeys = false;
-  /** Identifies this store's counts, for the middleware's detection of double counting. */
+  /** Identifies this store's counts, so that the middleware can detect double counting. */
   prefix = "";
   readonly #client: Client;
   readonly #options: StoreOptions;
@@ -57,7 +75,11 @@ export class RateLimitStore implements Store {
   // request seeing their effect, as it does on a Redis connection.
   readonly #changes = new Map<string, Promise<unknown>>();
 
-  /** @throws {TypeError} If an option is unknown or invalid. */
+  /**
+   * Creates a store that counts through `client`.
+   *
+   * @throws A `TypeError` if an option is unknown or invalid.
+   */
   constructor(client: Client, options: StoreOptions = {}) {
     validateClient("RateLimitStore", client, "check");
     validateOptions("RateLimitStore", options, OPTION_TYPES);
@@ -65,7 +87,10 @@ export class RateLimitStore implements Store {
     this.#options = options;
   }
 
-  /** Makes `rateLimit()` or `slowDown()` throw if its options cannot be honoured. */
+  /**
+   * Receives the middleware's options. If the store cannot honour them, your call to `rateLimit()`
+   * or `slowDown()` throws.
+   */
   init(middleware: Options): void {
     try {
       this.#configure(middleware);
@@ -80,6 +105,7 @@ export class RateLimitStore implements Store {
     }
   }
 
+  /** Counts a request, and returns the key's count. The middleware calls this for each request. */
   async increment(key: string): Promise<ClientRateLimitInfo> {
     const request: CountedRequest = { key, isRefunded: false };
     // This must precede the first `await`, to take effect in the caller.
@@ -95,8 +121,9 @@ export class RateLimitStore implements Store {
   }
 
   /**
-   * Refunds the current request, for `skipFailedRequests` and `skipSuccessfulRequests`. Any other
-   * call refunds nothing, and the first one logs a warning.
+   * Refunds the current request. The middleware calls this if it has the option
+   * `skipFailedRequests` or `skipSuccessfulRequests`. Any other call refunds nothing, and the first
+   * such call logs a warning.
    */
   async decrement(key: string): Promise<void> {
     const request = this.#currentRequest.getStore();
@@ -113,14 +140,17 @@ export class RateLimitStore implements Store {
     await refunded;
   }
 
+  /** Returns a key's count without changing it. */
   async get(key: string): Promise<ClientRateLimitInfo> {
     await this.#changes.get(key);
     return toInfo(await this.#counter(key).read());
   }
 
   /**
-   * Clears a key's counts. With the option `policy`, this needs an admin token. A failure is logged,
-   * and rejects the promise, but does not end the process if nobody awaits it.
+   * Deletes a key's counts. If the store has the option `policy`, this needs an admin token.
+   *
+   * If the call fails, the store logs the error and rejects the promise. That does not end the
+   * process, even if you do not await the promise.
    */
   resetKey(key: string): Promise<void> {
     const reset = this.#counter(key).reset();

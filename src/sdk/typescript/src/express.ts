@@ -1,3 +1,9 @@
+/**
+ * Middleware for Express 4 and newer. Start with {@link rateLimit}.
+ *
+ * @module distributed-rate-limiter/express
+ */
+
 import type { EventEmitter } from "node:events";
 import { type IncomingMessage, type Server, ServerResponse } from "node:http";
 import type { Socket } from "node:net";
@@ -7,6 +13,7 @@ import { UnavailableError } from "./errors.js";
 import { ResponseWatcher } from "./express-watcher.js";
 import { isBlocked } from "./headers.js";
 import {
+  type Computed,
   createEvaluator,
   type Denial,
   type MiddlewareOptions,
@@ -14,24 +21,34 @@ import {
   type Rule,
 } from "./middleware.js";
 
-export type { Denial, Limiter, Rejection, Rule };
+export type { Computed, Denial, Limiter, MiddlewareOptions, Rejection, Rule };
 
+/** The options of {@link rateLimit}. */
 export interface RateLimitOptions extends MiddlewareOptions {
   /**
-   * Is called for each rejected request. If it has the parameter `res`, it sends the response, whose
-   * status and headers are already set. Otherwise the default response follows, so it can just log.
+   * A hook that is called for each rejected request. What happens next depends on how many
+   * parameters your function declares:
+   *
+   * - With one or two, as in `(rejection, req)`, the middleware sends its default response
+   *   afterwards. Use this form for logging.
+   * - With three or four, as in `(rejection, req, res)`, your function must send the response or
+   *   call `next`. The status and the headers are already set.
    */
   onRejected?(rejection: Rejection, req: Request, res: Response, next: NextFunction): unknown;
 }
 
 /**
- * Returns Express middleware that counts a request against all rules, or none if any denies it.
- * The decision is available as `res.locals.rateLimit`.
+ * Returns middleware that checks each request against one or more rules. If any rule denies the
+ * request, none of them counts it. Your handler can read the
+ * {@link distributed-rate-limiter!AtomicDecision | decision} from `res.locals.rateLimit`.
  *
- * Under a concurrency limit, a request holds its permit until the response has been sent, or until
- * the caller has hung up and the handler has stopped.
+ * The middleware responds by itself with 429, 400 or 503, as {@link Rejection.status} describes. It
+ * passes any other error, such as an unknown policy, to your error handler.
  *
- * @throws {TypeError} If a rule or an option is unknown or invalid.
+ * Under a concurrency limit, a request holds its permit until the response has been sent. If the
+ * caller hangs up, the request holds its permit until your handler has stopped.
+ *
+ * @throws A `TypeError` if a rule or an option is unknown or invalid.
  */
 export function rateLimit(
   limiter: Limiter,
@@ -68,12 +85,16 @@ export function rateLimit(
 }
 
 /**
- * Runs `middleware` on WebSocket handshakes, which Node hands to the server's `upgrade` listeners
- * and not to Express. All of those listeners, whenever they were added, then see only the
- * handshakes that the middleware lets pass.
+ * Applies middleware to WebSocket handshakes. Express never sees a handshake, because Node gives it
+ * to the server's `upgrade` listeners. After this call, those listeners get only the handshakes
+ * that the middleware lets pass. That includes listeners that you add later.
  *
- * The settings of `app` apply, such as `trust proxy`, but none of its other middleware runs. To
- * authenticate first, or to limit only some paths, pass a `Router`.
+ * @param server The HTTP server that receives the handshakes.
+ * @param app The application whose settings apply, such as `trust proxy`. None of its own
+ *   middleware runs for a handshake.
+ * @param middleware The middleware to run. To authenticate first, or to limit only some paths, pass
+ *   a `Router`.
+ * @throws A `TypeError` if an argument is missing or has the wrong type.
  */
 export function limitUpgrades(server: Server, app: Express, middleware: RequestHandler): void {
   // An application is an event emitter too, but never gets an `upgrade` event.

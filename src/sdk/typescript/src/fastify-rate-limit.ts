@@ -1,3 +1,9 @@
+/**
+ * A store that replaces Redis in `@fastify/rate-limit`.
+ *
+ * @module distributed-rate-limiter/fastify-rate-limit
+ */
+
 import type { FastifyRateLimitStore, FastifyRateLimitStoreCtor } from "@fastify/rate-limit";
 import type { Client } from "./client.js";
 import { ComputedWindows } from "./computed-windows.js";
@@ -34,20 +40,26 @@ interface LimiterOptions {
   routeInfo?: { method?: string | string[]; url?: string };
 }
 
+/** The options of {@link createStore}. */
 export interface StoreOptions {
-  /** Is prepended to keys. It replaces `nameSpace`, which the plugin does not pass to a store. */
+  /**
+   * Text that is put in front of every key. Use it in place of the plugin's `nameSpace`, which the
+   * plugin does not pass to a store. The default is empty.
+   */
   prefix?: string;
 }
 
 const OPTION_TYPES: OptionTypes<StoreOptions> = { prefix: ["string", "undefined"] };
 
 /**
- * Returns the `store` option for `@fastify/rate-limit`. The plugin's `max` and `timeWindow` are
- * sent as an inline limit, so the cluster must set `allow_inline_limits`.
+ * Returns the value for the `store` option of `@fastify/rate-limit`. The store sends the plugin's
+ * `max` and `timeWindow` as an inline limit, so the policy file must have
+ * `allow_inline_limits = true`.
  *
- * Registering the plugin, or a route, fails if its options cannot be honoured.
+ * If the store cannot honour the options of the plugin or of a route, registering that plugin or
+ * route fails.
  *
- * @throws {TypeError} If an option is unknown or invalid.
+ * @throws A `TypeError` if an option is unknown or invalid.
  */
 export function createStore(client: Client, options: StoreOptions = {}): FastifyRateLimitStoreCtor {
   validateClient("createStore", client, "check");

@@ -9,7 +9,11 @@ interface Quota extends NamedLimit {
   decision: Decision | undefined;
 }
 
-/** Returns the `RateLimit`, `RateLimit-Policy` and `Retry-After` headers, as a node sends them. */
+/**
+ * Returns the headers with which to tell your caller about a decision. They are `RateLimit` and
+ * `RateLimit-Policy`, and after a denial also `Retry-After`, in the same form as a node sends them.
+ * The first two leave out decisions whose `source` is `"unlimited"` or `"degraded"`.
+ */
 export function rateLimitHeaders(result: Decision | AtomicDecision): Record<string, string> {
   const decisions = "decisions" in result ? result.decisions : [result];
   const hasBlock = decisions.some(isBlocked);

@@ -1,8 +1,15 @@
+/**
+ * Middleware for Hono 4 and newer. Start with {@link rateLimit}.
+ *
+ * @module distributed-rate-limiter/hono
+ */
+
 import type { Context, Env, MiddlewareHandler } from "hono";
 import type { Limiter } from "./admitter.js";
 import { isBlocked } from "./headers.js";
 import { runToCompletion } from "./hono-watcher.js";
 import {
+  type Computed,
   createEvaluator,
   type Denial,
   type MiddlewareOptions,
@@ -11,7 +18,7 @@ import {
 } from "./middleware.js";
 import type { AtomicDecision } from "./types.js";
 
-export type { Denial, Limiter, Rejection, Rule };
+export type { Computed, Denial, Limiter, MiddlewareOptions, Rejection, Rule };
 
 declare module "hono" {
   interface ContextVariableMap {
@@ -19,22 +26,27 @@ declare module "hono" {
   }
 }
 
+/** The options of {@link rateLimit}. */
 export interface RateLimitOptions<E extends Env = Env> extends MiddlewareOptions {
   /**
-   * Is called for each rejected request, with the context's status already set. It returns the
-   * response, or nothing to keep the default one.
+   * A hook that is called for each rejected request. Return a `Response` to replace the default
+   * response, or return nothing to keep it. The context's status is already set.
    */
   onRejected?(rejection: Rejection, c: Context<E>): unknown;
 }
 
 /**
- * Returns Hono middleware that counts a request against all rules, or none if any denies it.
- * The decision is available as `c.get("rateLimit")`.
+ * Returns middleware that checks each request against one or more rules. If any rule denies the
+ * request, none of them counts it. Your handler can read the
+ * {@link distributed-rate-limiter!AtomicDecision | decision} with `c.get("rateLimit")`.
  *
- * Under a concurrency limit, a request holds its permit until the response has been sent, or until
- * the caller has hung up and the handler has stopped.
+ * The middleware responds by itself with 429, 400 or 503, as {@link Rejection.status} describes. It
+ * passes any other error, such as an unknown policy, to your error handler.
  *
- * @throws {TypeError} If a rule or an option is unknown or invalid.
+ * Under a concurrency limit, a request holds its permit until the response has been sent. If the
+ * caller hangs up, the request holds its permit until your handler has stopped.
+ *
+ * @throws A `TypeError` if a rule or an option is unknown or invalid.
  */
 export function rateLimit<E extends Env = Env>(
   limiter: Limiter,

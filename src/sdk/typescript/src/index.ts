@@ -1,8 +1,15 @@
+/**
+ * The {@link Client}, together with the types and errors that its methods use.
+ *
+ * @module distributed-rate-limiter
+ */
+
 export type { Limiter } from "./admitter.js";
 export type {
   BlockOptions,
   ChargeOptions,
   CheckOptions,
+  DeleteOverrideOptions,
   KeyOptions,
   LayerOptions,
   ListOptions,
@@ -14,6 +21,7 @@ export type {
   WaitOptions,
 } from "./client.js";
 export { Client } from "./client.js";
+export type { ErrorDetails, OutageDetails } from "./errors.js";
 export {
   InvalidRequestError,
   PoliciesChangedError,

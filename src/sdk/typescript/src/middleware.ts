@@ -7,51 +7,83 @@ import { rateLimitHeaders } from "./headers.js";
 import type { AtomicDecision, Check, Decision } from "./types.js";
 import { type OptionTypes, validateClient, validateOptions } from "./validation.js";
 
-type Computed<Request, T> = (request: Request) => T | Promise<T>;
+/** A function that computes a value from the incoming request. It may be asynchronous. */
+export type Computed<Request, T> = (request: Request) => T | Promise<T>;
 
-/** Describes how to derive a check from a request. */
+/**
+ * Tells the middleware how to turn an incoming request into a check.
+ *
+ * @typeParam Request What the rule's functions receive. That is the request in Express, and the
+ *   context in Hono.
+ */
 export interface Rule<Request> {
+  /** The name of the policy, or a function that returns it. */
   policy: string | Computed<Request, string>;
-  /** A request whose key is missing or too long is rejected with 400; see `skip`. */
+  /**
+   * Returns the key that the request counts against. If the key is missing, is empty or has more
+   * than 256 bytes, the request is rejected with 400. To let a request without a key pass, use
+   * `skip`.
+   */
   key: Computed<Request, string | number | undefined>;
-  /** Defaults to 1. A request whose cost is negative or not whole is rejected with 400. */
+  /**
+   * The number of permits that the request takes, or a function that returns it. The default is 1.
+   * If the cost is negative, is not a whole number or exceeds the limit, the request is rejected
+   * with 400.
+   */
   cost?: number | Computed<Request, number>;
   /**
-   * Inline limits such as `"100/min"`, which need `allow_inline_limits`. If a function gives one key
-   * different windows, vary `policy` with them, because a shorter window drops older counts.
+   * An inline limit such as `"100/min"`, a list of up to four, or a function that returns them. The
+   * policy file must have `allow_inline_limits = true`.
+   *
+   * If the function can return different windows for the same key, make `policy` return a different
+   * name for each window. Otherwise, a request under `10/min` would drop the older counts that
+   * `100/hour` still needs.
    */
   limit?: Check["limit"] | Computed<Request, Check["limit"]>;
-  /** Exempts a request from this rule. */
+  /** Returns true if this rule does not apply to the request. The other rules still apply. */
   skip?: Computed<Request, boolean>;
 }
 
+/** The options that the middleware has in both Express and Hono. */
 export interface MiddlewareOptions {
   /**
-   * Whether to send `RateLimit` and `RateLimit-Policy`. Defaults to true. `Retry-After` is always
-   * sent.
+   * Whether responses get the headers `RateLimit` and `RateLimit-Policy`. The default is true. This
+   * option does not affect `Retry-After`.
    */
   headers?: boolean;
 }
 
-/** A denied check's decision, and its key. */
+/** The decision on a denied check, together with the check's key. */
 export interface Denial extends Decision {
+  /** The key that was denied. */
   readonly key: string;
 }
 
-/** Why a request is rejected. */
+/** Why the middleware has rejected a request. The hook `onRejected` receives it. */
 export interface Rejection {
   /**
-   * 429 if it is denied, 503 during an outage or if there is no room for its key, and 400 if
-   * its key or cost is invalid.
+   * The status of the default response:
+   *
+   * - 429 if the request was denied.
+   * - 400 if its key or its cost is invalid.
+   * - 503 during an outage, or if the nodes have no room for another key or reservation.
    */
   status: 400 | 429 | 503;
-  /** The body of the default response. It never contains a key, or a block's note. */
+  /** The body of the default response. It never contains the key, or an admin's note on a block. */
   message: string;
-  /** For a 429, the denial that `message` names: the one with the longest wait. */
+  /**
+   * For a 429, the denial that `message` describes. If several rules have denied the request, this
+   * is the denial with the longest wait.
+   */
   denial?: Denial;
-  /** The checks that were sent, with their keys, in the order of `decision.decisions`. */
+  /**
+   * The request's checks, in the same order as `decision.decisions`. They are absent if the
+   * middleware has rejected the key or the cost before calling the client.
+   */
   checks?: readonly Check[];
+  /** The decisions on all of the request's checks, if the client has returned any. */
   decision?: AtomicDecision;
+  /** The error that has led to a 400 or a 503, if there was one. */
   error?: RateLimiterError;
 }
 

@@ -4,39 +4,78 @@ import type { Logger, Outcome } from "./reporter.js";
 import { MAX_DELAY_MS } from "./timers.js";
 import type { TlsOptions, Transport } from "./transport.js";
 
+/** The options of a {@link Client}. */
 export interface ClientOptions {
   /**
-   * The HTTP addresses of some or all nodes, such as `http://127.0.0.1:7480`. Defaults to the
-   * URLs in the comma-separated environment variable `RATELIMIT_ENDPOINTS`.
+   * The HTTP or HTTPS addresses of some or all nodes, such as `http://127.0.0.1:7480`. The client
+   * sends its requests to one endpoint, and moves on to another if that endpoint fails.
+   *
+   * By default, the client reads the comma-separated environment variable `RATELIMIT_ENDPOINTS`.
+   * That variable may list both URLs and the QUIC addresses that `ratelimitctl` needs. The client
+   * uses only the URLs.
    */
   endpoints?: readonly string[];
-  /** The bearer token, if the nodes require one. Defaults to `RATELIMIT_TOKEN`. */
+  /**
+   * The access token, if the nodes require one. A client token is enough for checks. The methods
+   * that change overrides or policies need an admin token. The default is the environment variable
+   * `RATELIMIT_TOKEN`.
+   */
   token?: string;
+  /**
+   * The certificates for HTTPS endpoints. This option works only on Node, and cannot be combined
+   * with `fetch`.
+   */
   tls?: TlsOptions;
-  /** The deadline of each call, including retries. The default of 3000 outlasts a failover. */
+  /**
+   * The longest time that a call may take, in milliseconds. It includes retries, and starts when
+   * the call's request is first sent. It must be above 0 and below 2^31. The default is 3000, which
+   * is long enough for another node to take over from a node that has failed.
+   */
   timeoutMs?: number;
   /**
-   * What checks and reservations do during an outage: reject with an `UnavailableError` (the
-   * default), or return a decision whose source is `degraded`. `"allow"` does not apply to an error
-   * with `failsClosed`, so it never overrides a policy that fails closed.
+   * What checks, waits and reservations do during an outage:
+   *
+   * - `"throw"`, the default, rejects the call with an {@link UnavailableError}.
+   * - `"allow"` returns an allowed decision whose `source` is `"degraded"`.
+   * - `"deny"` returns a denied decision whose `source` is `"degraded"`, with a `retryAfterMs` of
+   *   1000.
+   *
+   * `"allow"` does not apply to an error that has {@link UnavailableError.failsClosed}. For
+   * example, if a node responds that it cannot get a key's counts, and the policy has
+   * `on_failure = "deny"`, the call still throws. Errors that are not outages, such as a wrong
+   * token, are always thrown.
    */
   onUnavailable?: "throw" | "allow" | "deny";
   /**
-   * The number of denials to remember, each for up to a second. Defaults to 0, which turns the cache
-   * off. A denial from the cache saves a round trip, but is missing from the nodes' metrics and from
-   * the key's recent denials.
+   * The number of denials that the client remembers. It repeats a remembered denial for up to a
+   * second without asking a node. The default is 0, which turns the cache off.
+   *
+   * The cache saves round trips when one key is flooded with requests. However, the nodes do not
+   * see the repeated denials, so those are missing from their metrics and from the key's recent
+   * denials. The cache does not apply to reservations.
    */
   denialCacheSize?: number;
   /**
-   * How often to measure the endpoints and choose one of the nearest at random, so that clients
-   * spread out. Defaults to a minute.
+   * How often the client chooses its endpoint again, in milliseconds. It measures the round trip to
+   * each endpoint and picks one of the nearest at random, so that clients spread over the nodes.
+   * The value must be above 0, and the default is 60,000.
    */
   rebalanceIntervalMs?: number;
-  /** Is told when checks begin to fail and when they recover. Defaults to `console`. */
+  /**
+   * Where the client logs that checks have begun to fail, and that they have recovered. The default
+   * is `console`.
+   */
   logger?: Logger;
-  /** Called once for each check, atomic check, charge, wait or reservation. Errors are ignored. */
+  /**
+   * A hook for your own metrics. The client calls it once at the end of each check, charge, wait or
+   * reservation. A call with several checks, such as `checkAll`, has one outcome. The client does
+   * not wait for the hook, and ignores any error that the hook throws.
+   */
   onOutcome?: (outcome: Outcome) => unknown;
-  /** Replaces the default transport, which is `node:http` on Node and `fetch` elsewhere. */
+  /**
+   * A function with which the client sends its requests. By default, the client uses `node:http` on
+   * Node, and the global `fetch` on other runtimes.
+   */
   fetch?: typeof fetch;
 }
 

@@ -16,24 +16,43 @@ export interface Recovery {
   [RECOVERS_FROM]?: (error: unknown) => boolean;
 }
 
-/** The part of `console` that the client uses. The loggers of pino and winston have it too. */
+/** The methods of `console` that the client uses. A logger of pino or winston works too. */
 export interface Logger {
+  /**
+   * Receives a message when calls fail. Each kind of failure, such as an outage, is logged at most
+   * once a minute.
+   */
   warn(message: string): void;
+  /** Receives the message `rate limiter recovered` when calls succeed again after a warning. */
   info(message: string): void;
 }
 
-/** How a check, an atomic check, a charge, a wait or a reservation ended. */
+/** How a call ended. The hook {@link ClientOptions.onOutcome} receives it. */
 export interface Outcome {
-  /** `wait` stands for every call that waits. Its duration is waiting time, not latency. */
+  /**
+   * The kind of call. Every call that waits is reported as `"wait"`, including a reservation with
+   * `maxWaitMs`. Leave those calls out of your latency metrics, because their duration includes the
+   * time that they have waited.
+   */
   readonly operation: "check" | "check_all" | "charge" | "reserve" | "wait";
-  /** The policy of each check, in order. */
+  /** The policy of each of the call's checks, in order. */
   readonly policies: readonly string[];
-  /** A charge is `allowed` even if it did not fit. */
+  /**
+   * Whether the call was allowed, was denied or has failed. A successful charge is reported as
+   * `"allowed"`, even if its cost did not fit into the limit.
+   */
   readonly result: "allowed" | "denied" | "error";
-  /** Whether `onUnavailable` or a policy's `on_failure` decided. */
+  /**
+   * Whether the decision was made without the key's counts because of an outage. The client's
+   * `onUnavailable` or the policy's `on_failure` has then decided.
+   */
   readonly degraded: boolean;
-  /** What the call rejected with, or the cause of a degraded decision. */
+  /**
+   * The error with which the call has failed, or the error that has led to a degraded decision.
+   * Otherwise it is `undefined`.
+   */
   readonly error: unknown;
+  /** How long the call took, in milliseconds, including its retries. */
   readonly durationMs: number;
 }
 

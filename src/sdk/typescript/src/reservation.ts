@@ -10,24 +10,37 @@ export const DEFAULT_MAX_HOLD_MS = 3_600_000;
 /** The part of a time to live that a holder relies on. The rest allows for a late timer. */
 const TTL_SHARE = 0.9;
 
+/** The options of {@link Client.reserve} and {@link Client.reserveAll}. */
 export interface ReserveOptions extends CallOptions {
   /**
-   * How long the reservation stays open without renewal. Defaults to a minute; at most a day,
-   * or the policy's `max_ttl`.
+   * The time to live, in milliseconds. The reservation expires if it is not renewed for this long,
+   * and its estimates then stay counted. The default is 60,000.
+   *
+   * The value must not exceed the policy's `max_ttl`, which is a day by default and at most. If
+   * `max_ttl` is less than a minute, you have to set this option.
    */
   ttlMs?: number;
-  /** Repeating a request with the same id returns the same open reservation. Random by default. */
+  /**
+   * Makes the call safe to repeat. While the reservation is open, a call with the same `id` and the
+   * same checks returns that reservation and counts nothing more. The default is a random ID.
+   */
   id?: string;
-  /** Whether to renew at a third of the time to live. Defaults to true. */
+  /**
+   * Whether the client renews the reservation after each third of its time to live. The default is
+   * true.
+   */
   autoRenew?: boolean;
   /**
-   * When to stop renewing automatically and abort the reservation's `signal`, so that a forgotten
-   * reservation expires. Defaults to an hour; may be `Infinity`.
+   * The milliseconds after which the client stops renewing the reservation and aborts its `signal`,
+   * so that a forgotten reservation expires. The value must be above 0, and may be `Infinity`. The
+   * default is an hour. It has no effect with `autoRenew: false`.
    */
   maxHoldMs?: number;
   /**
-   * Makes the reservation wait for its turn for at most this long. Like `Client.wait`, the call then
-   * throws a `RateLimitExceededError` if it is denied. The time to live starts at the grant.
+   * Makes the call wait for its turn for up to this many milliseconds, like {@link Client.wait}.
+   * The maximum is a day. If the turn does not come, the call throws a
+   * {@link RateLimitExceededError}. The time to live starts when the turn has come. By default, the
+   * call does not wait.
    */
   maxWaitMs?: number;
 }
@@ -48,19 +61,24 @@ export interface ReservationHandle {
 }
 
 /**
- * Estimated costs that are counted until the real ones are known.
+ * Estimated costs that stay counted until you know the real ones. {@link Client.reserve} and
+ * {@link Client.reserveAll} return a reservation.
  *
- * A reservation renews itself until it is settled, cancelled or closed, so declare it with
- * `await using`, or call `close()` in a `finally` block. If it was denied or is degraded, nothing
- * is reserved and its methods do nothing.
+ * A reservation renews itself until you settle, cancel or close it. So declare it with
+ * `await using`, or call `close()` in a `finally` block. If the decision was a denial or was
+ * degraded, nothing is reserved, and the methods do nothing.
  *
- * Settling, cancelling and closing take no signal, since they must also happen after the caller has
- * left. While every circuit breaker is open, they return at once and continue in the background.
- * After an `UnavailableError`, they are repeated once in the background. Failures there are logged.
+ * `settle`, `cancel` and `close` take no signal, because they must also run after your caller has
+ * hung up. If the client already knows that no endpoint responds, they return at once and continue
+ * in the background. If they fail because of an outage, the client tries once more in the
+ * background, and logs a warning if that fails too.
  */
 export class Reservation implements AtomicDecision, AsyncDisposable {
+  /** Whether the work may go ahead. */
   readonly allowed: boolean;
+  /** The milliseconds until the same reservation can be allowed, or 0 if it was allowed. */
   readonly retryAfterMs: number;
+  /** One decision for each check, in the order of the checks. */
   readonly decisions: readonly Decision[];
   readonly #handle: ReservationHandle | undefined;
   readonly #lost = new AbortController();
@@ -72,7 +90,11 @@ export class Reservation implements AtomicDecision, AsyncDisposable {
   #renewalTimer: Timer | undefined;
   #deadlineTimer: Timer | undefined;
 
-  /** Use `Client.reserve` or `Client.reserveAll`. */
+  /**
+   * Use `Client.reserve` or `Client.reserveAll`.
+   *
+   * @internal
+   */
   constructor(result: AtomicDecision, handle?: ReservationHandle) {
     this.allowed = result.allowed;
     this.retryAfterMs = result.retryAfterMs;
@@ -87,9 +109,13 @@ export class Reservation implements AtomicDecision, AsyncDisposable {
   }
 
   /**
-   * Aborts with an `UnknownReservationError` if the reservation and its concurrency permits are
-   * lost, before its time to live runs out without a renewal, and after `maxHoldMs`.
-   * Pass it to the reserved work.
+   * A signal that tells the reserved work to stop. It aborts with an
+   * {@link UnknownReservationError} in these cases:
+   *
+   * - A node reports that the reservation is no longer open.
+   * - No renewal has succeeded for 90% of the time to live. The work can thus stop before anybody
+   *   else gets its concurrency permit.
+   * - The reservation has been open for `maxHoldMs`.
    */
   get signal(): AbortSignal {
     this.#watchDeadline();
@@ -97,7 +123,13 @@ export class Reservation implements AtomicDecision, AsyncDisposable {
   }
 
   /**
-   * Replaces the estimates with the real costs, one for each check. They may be lower or higher.
+   * Closes the reservation, and replaces its estimates with the real costs. A real cost may be
+   * lower or higher than the estimate.
+   *
+   * @param costs The real cost, or a list with one cost for each check, in the order of the checks.
+   * @throws {@link UnknownReservationError} if the reservation is no longer open.
+   * @throws {@link InvalidRequestError} if the costs are invalid. The reservation then stays open.
+   * @throws {@link UnavailableError} during an outage.
    */
   async settle(costs: number | readonly number[]): Promise<void> {
     this.#end();
@@ -110,13 +142,23 @@ export class Reservation implements AtomicDecision, AsyncDisposable {
     }
   }
 
-  /** Refunds the estimates. */
+  /**
+   * Closes the reservation, and refunds its estimates.
+   *
+   * @throws {@link UnknownReservationError} if the reservation is no longer open.
+   * @throws {@link UnavailableError} during an outage.
+   */
   async cancel(): Promise<void> {
     this.#end();
     await this.#handle?.cancel();
   }
 
-  /** Restarts the time to live. This is only needed with `autoRenew: false`. */
+  /**
+   * Restarts the time to live. You need to call this only if you have set `autoRenew: false`.
+   *
+   * @throws {@link UnknownReservationError} if the reservation is no longer open.
+   * @throws {@link UnavailableError} during an outage.
+   */
   async renew(options: CallOptions = {}): Promise<void> {
     const sentAt = performance.now();
     try {
@@ -130,7 +172,11 @@ export class Reservation implements AtomicDecision, AsyncDisposable {
     }
   }
 
-  /** Settles at the estimates, unless `settle` or `cancel` has been called. */
+  /**
+   * Closes the reservation, and keeps its estimates counted. It does nothing if you have already
+   * settled or cancelled the reservation. It does not throw during an outage, or if the reservation
+   * has expired.
+   */
   async close(): Promise<void> {
     if (!this.#handle || !this.#needsRelease) return;
     try {
@@ -143,6 +189,7 @@ export class Reservation implements AtomicDecision, AsyncDisposable {
     }
   }
 
+  /** Calls {@link close} at the end of an `await using` block. */
   [Symbol.asyncDispose](): Promise<void> {
     return this.close();
   }

@@ -1,6 +1,11 @@
 /// <reference lib="esnext.disposable" preserve="true" />
 
-// Runs a real node for an application's tests. It depends on no test runner.
+/**
+ * Runs a real node for your application's tests, under any test runner. Start with
+ * {@link startTestNode}.
+ *
+ * @module distributed-rate-limiter/testing
+ */
 
 import { spawn } from "node:child_process";
 import type { Socket } from "node:net";
@@ -15,21 +20,34 @@ const TIMEOUT_MS = 60_000;
 /** How much of the end of the node's log an error quotes, in characters. */
 const MAX_LOG_LENGTH = 4000;
 
+/** The options of {@link startTestNode}. */
 export interface TestNodeOptions {
-  /** The application's policy file. Without one, the node has its demonstration policies. */
+  /**
+   * The path or `file:` URL of your policy file. By default, the node has the same demonstration
+   * policies as `tools/dev`.
+   */
   policies?: string | URL;
-  /** The path of `ratelimitd`. By default it is taken from `RATELIMIT_BIN_DIR`, or else `PATH`. */
+  /**
+   * The path of `ratelimitd`. By default, it is looked up in the directory that the environment
+   * variable `RATELIMIT_BIN_DIR` names, or on the `PATH` if that variable is not set.
+   */
   binary?: string;
 }
 
-/** A running node. It does not keep this process alive, and exits with it. */
+/**
+ * A running node. It does not keep your process alive, and it exits when your process does. If you
+ * declare it with `await using`, it stops at the end of the block.
+ */
 export interface TestNode extends AsyncDisposable {
-  /** The node's HTTP address, for `endpoints` or `RATELIMIT_ENDPOINTS`. */
+  /** The node's HTTP address, for a client's `endpoints` or for `RATELIMIT_ENDPOINTS`. */
   readonly url: string;
+  /** The access token for the methods that need an admin token. */
   readonly adminToken: string;
   /**
-   * Discards all counts, overrides and reservations. Clients that share the caller's `globalThis`
-   * also forget their cached denials; others do so within a second.
+   * Discards all counts, overrides and reservations.
+   *
+   * Clients that share your test's `globalThis` also forget the denials that they have cached.
+   * Other clients forget them within a second.
    */
   reset(): Promise<void>;
   /** Stops the node, and waits for it to exit. */
@@ -39,7 +57,8 @@ export interface TestNode extends AsyncDisposable {
 /**
  * Starts a node on a free port, and waits until it is ready.
  *
- * @throws {Error} If `ratelimitd` is missing or exits, as it does if the policy file is invalid.
+ * @throws An `Error` if `ratelimitd` is missing or exits, for example because the policy file is
+ *   invalid.
  */
 export async function startTestNode(options: TestNodeOptions = {}): Promise<TestNode> {
   const { policies, binary = join(process.env.RATELIMIT_BIN_DIR ?? "", "ratelimitd") } = options;

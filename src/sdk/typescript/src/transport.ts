@@ -15,12 +15,13 @@ const NOT_TLS = /SSL routines:.*(wrong version number|packet length too long)/;
 /** All that workerd says about a rejected certificate, but also about an unknown host name. */
 const WORKERD_OPAQUE = /^internal error/;
 
-/** Certificates and keys in PEM format. Only supported on Node. */
+/** Certificates and keys in PEM format. Pass the contents of the files, not their paths. */
 export interface TlsOptions {
-  /** The certificate authority to trust instead of the default ones. */
+  /** The certificate authority to trust in place of the default ones. */
   ca?: string | Uint8Array;
-  /** The client certificate, for nodes that require one. */
+  /** The client's certificate, for nodes that require one. */
   cert?: string | Uint8Array;
+  /** The private key that belongs to `cert`. */
   key?: string | Uint8Array;
 }
 

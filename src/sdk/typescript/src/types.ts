@@ -1,192 +1,318 @@
-/** One limit to apply to a request. */
+/** A request to take permits for one key under one policy. */
 export interface Check {
+  /**
+   * The name of a policy in the policy file. If you pass `limit`, choose any name for the counts
+   * instead.
+   */
   policy: string;
-  /** 1 to 256 bytes of UTF-8. */
+  /** The thing that you limit, such as a user ID. It must have 1 to 256 bytes of UTF-8. */
   key: string;
-  /** The permits to count. Defaults to 1. */
+  /** The number of permits to take. It must be a whole number, and may be 0. The default is 1. */
   cost?: number;
-  /** Inline limits such as `"100/min"`. The cluster must set `allow_inline_limits`. */
+  /**
+   * An inline limit such as `"100/min"`, or a list of up to four. An inline limit is sent with the
+   * request, so no policy has to be defined for it. The policy file must have
+   * `allow_inline_limits = true`.
+   */
   limit?: string | readonly string[];
 }
 
 /**
- * What made a decision:
+ * Where a decision came from:
  *
- * - `owner`, `forwarded`: the node that counts the key.
- * - `cached`: a recent denial of the same request, or a wait that ended in this client's queue.
- * - `degraded`: a fallback during an outage, either `onUnavailable` or the policy's `on_failure`.
- * - `unlimited`, `blocked`: the policy, an override or a pause, without counting.
+ * - `"owner"`: The node that the client asked keeps the key's counts, and has decided.
+ * - `"forwarded"`: That node has passed the check on to the node that keeps the key's counts.
+ * - `"cached"`: The client has repeated a recent denial. This happens if it has a denial cache, or
+ *   if a call's waiting time ran out while the call was still queued in the client.
+ * - `"degraded"`: There is an outage, so the client's `onUnavailable` or the policy's `on_failure`
+ *   has decided without the key's counts.
+ * - `"unlimited"`: The key has no limit, and nothing was counted.
+ * - `"blocked"`: The key is blocked or paused, and nothing was counted.
  */
 export type Source = "owner" | "forwarded" | "cached" | "degraded" | "unlimited" | "blocked";
 
 /**
- * What has denied a check:
- *
- * - `limit`: the cost did not fit into `limit`, such as `"100/min"`.
- * - `admin_block`, `policy_block`: an admin, or the policy file, has blocked the key.
- * - `block_for`: the key has exceeded a limit earlier, and its policy blocks it for a while.
- * - `pause`: the key is paused.
- *
- * A newer node may send another type. Treat that like a block.
+ * The reason for a denial. A newer node may send a `type` that is not listed here, which you should
+ * treat like a block.
  */
 export type DenialCause =
-  | { readonly type: "limit"; readonly limit: string }
   | {
+      /** The cost did not fit into one of the key's limits. */
+      readonly type: "limit";
+      /** That limit, such as `"100/min"`. */
+      readonly limit: string;
+    }
+  | {
+      /**
+       * All of the key's checks are denied, for one of these reasons:
+       *
+       * - `"admin_block"`: An admin has blocked the key.
+       * - `"policy_block"`: The policy file blocks the key or its tier.
+       * - `"block_for"`: The key has exceeded a limit earlier, and the policy's setting `block_for`
+       *   blocks it for a while.
+       * - `"pause"`: A client has paused the key with {@link Client.pause}.
+       */
       readonly type: "admin_block" | "policy_block" | "block_for" | "pause";
+      /** A block names no limit. */
       readonly limit?: never;
     };
 
-/** The outcome of one check. The numbers describe the limit that decided. */
+/**
+ * The answer to one check.
+ *
+ * If the key has several limits, the numbers describe one of them. After a denial, that is the
+ * limit with the longest wait. Otherwise it is the limit with the fewest permits left.
+ */
 export interface Decision {
+  /** The policy that the check named. */
   readonly policy: string;
+  /** Whether the request may go ahead. */
   readonly allowed: boolean;
+  /** The number of permits that the limit allows. For a token bucket, this is the burst. */
   readonly limit: number;
-  /** For a token bucket, the time to refill it. For a concurrency limit, 0. */
+  /**
+   * The length of the limit's window or calendar period, in milliseconds. For a token bucket, it is
+   * the time that an empty bucket takes to refill. For a concurrency limit, it is 0.
+   */
   readonly windowMs: number;
+  /** The number of permits that are left after this check. */
   readonly remaining: number;
-  /** The time until more permits are available, or 0 if none are used. */
+  /** The milliseconds until more permits become available, or 0 if none are in use. */
   readonly replenishAfterMs: number;
-  /** The time until the whole limit is available again. */
+  /** The milliseconds until all of the limit's permits are available again. */
   readonly resetAfterMs: number;
-  /** The time until a retry can succeed, or 0 if the check was allowed. */
+  /** The milliseconds until the same check can be allowed, or 0 if it was allowed. */
   readonly retryAfterMs: number;
+  /** Where the decision came from. */
   readonly source: Source;
-  /** Whether a shadow limit, or a policy in shadow mode, would have denied this allowed check. */
+  /**
+   * Whether the check was allowed, but a limit on trial would have denied it. A limit is on trial
+   * if it ends with the word `shadow`, or if its policy has `shadow = true`.
+   */
   readonly shadowDenied: boolean;
-  /** What has denied the check, or would have. Absent for other grants, and if it is degraded. */
+  /**
+   * Why the check was denied. If `shadowDenied` is true, this says why it would have been denied.
+   * Other allowed decisions have no cause, and neither do degraded decisions.
+   */
   readonly cause?: DenialCause;
-  /** All limits of the key if it has several, and otherwise empty. */
+  /** All of the key's limits if it has several. Otherwise the list is empty. */
   readonly limits: readonly NamedLimit[];
 }
 
+/** One of the limits of a key that has several. */
 export interface NamedLimit {
-  /** The limit's name in the `RateLimit` headers. */
+  /** The limit's name in the `RateLimit` headers, such as `api:100/min`. */
   readonly name: string;
+  /** The number of permits that the limit allows. For a token bucket, this is the burst. */
   readonly limit: number;
+  /** The length of the window in milliseconds, as in {@link Decision.windowMs}. */
   readonly windowMs: number;
 }
 
-/** The outcome of checks that were counted all or not at all. */
+/** The answer to several checks that were sent together. Either all were counted, or none was. */
 export interface AtomicDecision {
+  /** Whether all of the checks were allowed. */
   readonly allowed: boolean;
+  /** The milliseconds until the same checks can be allowed, or 0 if they were allowed. */
   readonly retryAfterMs: number;
-  /** One for each check, in order. */
+  /** One decision for each check, in the order of the checks. */
   readonly decisions: readonly Decision[];
 }
 
-/** The state of a key after a charge. The numbers describe its tightest limit. */
+/**
+ * The state of a key after {@link Client.charge}. If the key has several limits, the numbers
+ * describe the tightest one.
+ */
 export interface Charge {
+  /** The policy that the charge named. */
   readonly policy: string;
-  /** False if the cost did not fit, or the key is blocked. That is not an error. */
+  /**
+   * Whether the cost fitted into the key's limits. This is also false if the key is blocked. A cost
+   * that did not fit is counted all the same.
+   */
   readonly withinLimit: boolean;
+  /** The number of permits that the limit allows. For a token bucket, this is the burst. */
   readonly limit: number;
+  /** The length of the window in milliseconds, as in {@link Decision.windowMs}. */
   readonly windowMs: number;
+  /** The number of permits that are left after the charge. */
   readonly remaining: number;
-  /** The time until the whole limit is available again. */
+  /** The milliseconds until all of the limit's permits are available again. */
   readonly resetAfterMs: number;
 }
 
+/**
+ * The four types of limit. In the order below, examples of them are `100/min`, `10/s burst 50`,
+ * `10000/calendar-month` and `8 concurrent`.
+ */
 export type LimitType = "sliding_window" | "token_bucket" | "calendar_quota" | "concurrency";
 
 /** How much of one limit a key has used. */
 export interface Usage {
+  /** The type of the limit. */
   readonly type: LimitType;
+  /** The number of permits that the limit allows. For a token bucket, this is the burst. */
   readonly limit: number;
+  /** The length of the window in milliseconds, as in {@link Decision.windowMs}. */
   readonly windowMs: number;
+  /** The number of permits that currently count towards the limit. */
   readonly used: number;
+  /** The number of permits that are left. */
   readonly remaining: number;
+  /** The milliseconds until all of the limit's permits are available again. */
   readonly resetAfterMs: number;
-  /** When a calendar quota's current period ends, even if nothing is used. Other types lack it. */
+  /**
+   * When the current period of a calendar quota ends, even if nothing has been used. The other
+   * types of limit do not have this field.
+   */
   readonly resetsAt?: Date;
 }
 
-/** What denies all checks of a key: an admin, the policy file, `block_for` or a pause. */
+/**
+ * A state in which all checks of a key are denied. It can come from an admin, from the policy file,
+ * from the policy's setting `block_for`, or from a pause.
+ */
 export interface Block {
-  /** The time until the key is no longer blocked. Absent if the block does not expire. */
+  /** The milliseconds until the block ends. It is absent if the block does not expire. */
   readonly expiresInMs?: number;
-  /** Whether only `block_for` or a pause blocks the key. */
+  /** Whether the key is blocked only by `block_for` or by a pause. */
   readonly automatic: boolean;
 }
 
-/** A key's usage of its limits, and its block. */
+/** What {@link Client.usage} reports about a key. */
 export interface UsageReport {
-  /** The key's tier, if it is in one. */
+  /** The name of the key's tier, such as `pro`. It is absent if the key is not in a tier. */
   readonly tier?: string;
-  /** One for each limit, even beneath a block. Empty if the limits are unlimited or blocked. */
+  /**
+   * The usage of each of the key's limits, even while the key has a block. The list is empty if the
+   * key's limits are set to `unlimited` or `blocked`.
+   */
   readonly limits: readonly Usage[];
-  /** If present, the key's checks are denied, however many permits remain. */
+  /**
+   * This is present while the key is blocked or paused. The key's checks are then denied, however many
+   * permits remain.
+   */
   readonly block?: Block;
 }
 
-/** One key of `Client.listUsage`. */
+/** One of the keys that {@link Client.listUsage} yields. */
 export interface KeyUsage extends UsageReport {
+  /** The policy under which the key is counted. */
   readonly policy: string;
+  /** The key. */
   readonly key: string;
-  /** The highest used/limit among the key's limits of the requested type. It can exceed 1. */
+  /**
+   * The fraction of a limit that the key has used, where 0.8 means 80%. It can exceed 1. If the key
+   * has several limits, this is the highest fraction among those of the requested `type`.
+   */
   readonly share: number;
 }
 
-/** A key's layers from the top down. Each setting comes from the topmost layer that has it. */
+/**
+ * The kind of an override. A key can have one override of each kind at the same time, and they are
+ * stacked like layers:
+ *
+ * - `"block"` is on top, and denies all of the key's checks.
+ * - `"temporary"` is an override that expires, such as a trial.
+ * - `"permanent"` is at the bottom, and stays until you delete it.
+ *
+ * Each setting comes from the topmost override that has it, or else from the policy file.
+ */
 export type OverrideLayer = "block" | "temporary" | "permanent";
 
 /**
- * Settings for one key, which take precedence over the policy file. It needs at least one of
- * `limits` (or a `tier` in their place), `resetDay` and `timezone`.
+ * Settings for one key that replace what its policy says. An override needs at least one of
+ * `limits`, `tier`, `resetDay` and `timezone`. It cannot have both `limits` and `tier`.
  */
 export type Override<Tier = string> = (
-  | { limits?: string | readonly string[]; tier?: never }
-  | { tier: Tier; limits?: never }
+  | {
+      /**
+       * The key's own limits. Pass one limit such as `"600/min"`, a list of up to four,
+       * `"unlimited"` or `"blocked"`.
+       */
+      limits?: string | readonly string[];
+      /** An override with `limits` has no tier. */
+      tier?: never;
+    }
+  | {
+      /** The name of one of the policy's tiers, whose limits the key gets. */
+      tier: Tier;
+      /** An override with a `tier` has no limits of its own. */
+      limits?: never;
+    }
 ) & {
-  /** The time until the override is lifted. By default it stays until it is deleted. */
+  /** The milliseconds until the override expires. By default, it stays until you delete it. */
   expiresInMs?: number;
-  /** The day, 1 to 31, on which the key's `calendar-month` quotas reset. */
+  /**
+   * The day of the month, from 1 to 31, on which the key's `calendar-month` quotas reset. In a
+   * shorter month, they reset on the last day.
+   */
   resetDay?: number;
   /** The IANA time zone of the key's calendar quotas, such as `Asia/Tokyo`. */
   timezone?: string;
   /**
-   * Why the key is blocked, for admins; callers never see it. It needs `limits: "blocked"`, and has
-   * up to 200 bytes of UTF-8 without control characters.
+   * Tells other admins why the key is blocked. Only a block can have a note, of up to 200 bytes of
+   * UTF-8 without control characters. The note never appears in a decision, in the key's usage or
+   * in a 429.
    */
   note?: string;
 };
 
-/** One stored layer. Its `expiresInMs` is the time that was left when it was read. */
+/**
+ * An override as the nodes have stored it. Its `expiresInMs` is the time that was left when it was
+ * read.
+ */
 export type OverrideEntry = Override & {
+  /** The policy to which the override applies. */
   policy: string;
+  /** The key to which the override applies. */
   key: string;
+  /** Whether the override is a block, is temporary or is permanent. */
   layer: OverrideLayer;
+  /** The key's own limits, if the override sets any. */
   limits?: readonly string[];
-  /** Whether this is a block that the policy's `block_for` or a pause has set. */
+  /** Whether this is a block that was set by the policy's `block_for` or by a pause. */
   automatic: boolean;
 };
 
-/** A field that `setOverride` can clear. */
+/** A field that {@link Client.setOverride} can remove from an override. */
 export type OverrideField = "limits" | "tier" | "resetDay" | "timezone";
 
 /**
- * A change to one layer of a key, which keeps the fields that it does not name. `tier: null` clears
- * the tier, which downgrades the key to the limits that it would have without one.
+ * A change to an override, for {@link Client.setOverride}. The fields that you leave out keep their
+ * values. `tier: null` removes the tier, so that the key gets the limits that it would have without
+ * one.
  */
 export type OverridePatch = Override<string | null> & {
-  /** The fields to remove, which then come from the layers beneath. */
+  /** The fields to remove. If this removes the override's last field, the override is deleted. */
   clear?: readonly OverrideField[];
-  /** Allows a key that looks like a range or a prefix, such as `trial-*`. It is still one key. */
+  /**
+   * Set this if your key really looks like an address range or a prefix, such as `10.0.0.0/8` or
+   * `trial-*`. The call only ever applies to one key, so by default it refuses such a key as a
+   * likely mistake.
+   */
   literal?: boolean;
 };
 
-/** What `setOverride` has done. */
+/** The result of {@link Client.setOverride}. */
 export interface OverrideChange {
-  /** What the layer holds now, unless its last field was cleared. */
+  /** The override after the change, or `undefined` if the change has removed its last field. */
   readonly override: OverrideEntry | undefined;
-  /** The higher layers that hide all or part of the change until they expire or are lifted. */
+  /**
+   * The key's other overrides that take precedence over all or part of the change, until they
+   * expire or are deleted. For example, a temporary trial hides a change of the permanent tier.
+   */
   readonly hiddenBy: readonly OverrideEntry[];
 }
 
+/** The option that nearly every method of a {@link Client} takes. */
 export interface CallOptions {
   /**
    * Cancels the call, which then rejects with the signal's reason. A request that was already sent
-   * may still be counted. `onUnavailable` does not apply to a cancelled call, even if the signal is
-   * an `AbortSignal.timeout()`; only the client's `timeoutMs` leads to that fallback.
+   * may still be counted.
+   *
+   * `onUnavailable` does not apply to a cancelled call, even if the signal is an
+   * `AbortSignal.timeout()`. To fail open after a timeout, set the client's `timeoutMs`.
    */
   signal?: AbortSignal;
 }

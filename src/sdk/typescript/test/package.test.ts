@@ -56,6 +56,7 @@ function codeBlocks(text: string, language?: string): string[] {
 const read = (path: string) => readFile(`${REPOSITORY}${path}`, "utf8");
 const FIRST_PAGE = await read("src/docs/sdks/typescript.md");
 const CLIENT = await read("src/docs/sdks/typescript-client.md");
+const REFERENCE = await read("src/sdk/typescript/reference.md");
 const [MIDDLEWARE = "", REPLACING_REDIS = ""] = (
   await read("src/docs/sdks/typescript-frameworks.md")
 ).split("\n## Replacing Redis\n");
@@ -63,6 +64,18 @@ const [MIDDLEWARE = "", REPLACING_REDIS = ""] = (
 test("the README quotes the first page", async () => {
   const readme = await read("src/sdk/typescript/README.md");
   assert.deepEqual(codeBlocks(readme), codeBlocks(FIRST_PAGE).slice(1, 3));
+});
+
+test("the API reference has every module, under the name by which it is imported", async () => {
+  const { entryPoints } = require("../typedoc.json");
+  const documented = [];
+  for (const path of entryPoints) {
+    const source = await readFile(join(PACKAGE, path), "utf8");
+    documented.push(source.match(/@module (\S+)/)?.[1]);
+  }
+  const subpaths = Object.keys(require("../package.json").exports);
+  const exported = subpaths.map((subpath) => join("distributed-rate-limiter", subpath));
+  assert.deepEqual(documented, exported);
 });
 
 const env = {
@@ -250,12 +263,12 @@ function complete(example: string, endpoint: string): string {
 
 /** The examples whose types are checked, and which run in this process. */
 const examples = [
-  ...codeBlocks(CLIENT + MIDDLEWARE, "ts").map((code) => complete(code, url)),
+  ...codeBlocks(REFERENCE + CLIENT + MIDDLEWARE, "ts").map((code) => complete(code, url)),
   ...codeBlocks(REPLACING_REDIS, "ts").map((code) => complete(code, devUrl)),
 ];
 
 test("each block of the later pages is in a language that is run below", () => {
-  const blocks = codeBlocks(CLIENT + MIDDLEWARE + REPLACING_REDIS);
+  const blocks = codeBlocks(REFERENCE + CLIENT + MIDDLEWARE + REPLACING_REDIS);
   assert.equal(blocks.length, examples.length + codeBlocks(CLIENT, "js").length);
 });
 
