@@ -41,7 +41,7 @@ export interface Case<Options> {
   stricter?: number[];
   /** The error with which our application fails to start. */
   refused?: RegExp;
-  /** What the manual says about a difference. */
+  /** How we differ from Redis, in whole sentences for the manual. */
   note?: string;
 }
 
@@ -193,24 +193,33 @@ function codeList(names: string[]): string {
   return names.map((name) => `\`${name}\``).join(", ");
 }
 
+/** Returns a table of the differences from Redis, followed by a list of what is the same. */
 function tableOf({ cases, inapplicable }: Host<object>): string {
-  const labelsByResult = new Map<string, Set<string>>();
-  const add = (result: string, labels: string[]) => {
-    labelsByResult.set(result, new Set([...(labelsByResult.get(result) ?? []), ...labels]));
+  const same = new Set<string>();
+  const labelsByNote = new Map<string, Set<string>>();
+  const addDifference = (note: string, labels: string[]) => {
+    labelsByNote.set(note, new Set([...(labelsByNote.get(note) ?? []), ...labels]));
   };
   for (const testCase of cases) {
     const { refused, stricter, note } = testCase;
-    let result = note ? `The same, but ${note}.` : "The same.";
-    if (stricter) result = `Stricter: ${note}.`;
-    if (refused) result = `Refused at start: ${note}.`;
-    add(result, labelOf(testCase).split(", "));
+    const labels = labelOf(testCase).split(", ");
+    assert.ok(note || !(refused || stricter), `${labels} differs from Redis, and needs a note`);
+    if (note) addDifference(note, labels);
+    else for (const label of labels) same.add(label);
   }
-  for (const [name, reason] of Object.entries(inapplicable)) add(reason, [codeList([name])]);
+  for (const [name, note] of Object.entries(inapplicable)) addDifference(note, [codeList([name])]);
 
-  const rows = [...labelsByResult].map(
-    ([result, labels]) => `| ${[...labels].join(", ")} | ${result} |\n`,
+  const rows = [...labelsByNote].map(
+    ([note, labels]) => `| ${[...labels].join(", ")} | ${note} |\n`,
   );
-  return `| option or store method | compared with Redis |\n|---|---|\n${rows.join("")}`;
+  const table = `| Option or method | Difference from Redis |\n|---|---|\n${rows.join("")}`;
+  const rest = `The other options and methods work as they do with Redis: ${[...same].join(", ")}.`;
+  return `${table}\n${wrap(rest)}`;
+}
+
+/** Breaks a paragraph into lines of up to 100 columns. */
+function wrap(paragraph: string): string {
+  return paragraph.replace(/(.{1,100})(?: |$)/g, "$1\n");
 }
 
 /** Requests from addresses of one IPv6 /64, of another in the same /56, and of another /56. */
@@ -229,5 +238,5 @@ export const ODD_KEY_CASE = {
 export const OUTAGE_CASE = {
   isStoreDown: true,
   statuses: [200, 200, 200, 200],
-  note: "only for an outage; other errors fail the request",
+  note: "It lets requests pass only during an outage. Any other error fails the request.",
 };

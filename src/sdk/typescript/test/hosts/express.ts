@@ -53,7 +53,7 @@ function application(middleware: RateLimitRequestHandler, store: Store, property
 
 const limitOfPlan = async (req: Request) => (req.get("plan") === "pro" ? 4 : 2);
 const BY_PLAN = { requests: ["/", "/", "/", PRO, PRO], statuses: [200, 200, 429, 200, 429] };
-const REFUND = "a request that takes over five minutes stays counted";
+const REFUND = "A request that takes more than five minutes is not refunded.";
 const FAILURES = {
   requests: ["/fail", "/fail", "/fail", "/", "/", "/", "/"],
   statuses: [401, 401, 401, 200, 200, 429, 429],
@@ -120,19 +120,19 @@ const SHARED_CASES: Case<SharedOptions>[] = [
     requests: ["/", "/", "/decrement", "/"],
     statuses: [200, 200, 204, 200],
     stricter: [200, 200, 204, 429],
-    note: "it refunds only the current request, and needs one of the `skip…Requests` options. Any other call logs a warning, once",
+    note: "It refunds only the current request, and only if `skipFailedRequests` or `skipSuccessfulRequests` is set. Otherwise it does nothing, and logs a warning once.",
   },
   {
     options: { windowMs: 367 * 24 * HOUR_MS, passOnStoreError: true },
     label: "`windowMs` above 366 days",
     refused: /windowMs must be between/,
-    note: "nodes keep no longer windows",
+    note: "The application fails to start, because that is the longest window that nodes support.",
   },
 ];
 
 const DECLARATIONS = { "express-rate-limit/dist/index.d.ts": ["Options", "Store"] };
-const ABSENT = "Neither store has it.";
-const OVERRIDDEN = "express-slow-down does not accept it.";
+const ABSENT = "Neither this store nor the Redis store has these methods.";
+const OVERRIDDEN = "express-slow-down does not accept these options with any store.";
 
 export const expressRateLimit: Host<Partial<Options>> = {
   name: "express-rate-limit",
@@ -174,7 +174,7 @@ export const expressRateLimit: Host<Partial<Options>> = {
       label: "`limit: NaN`",
       statuses: [200, 200, 200, 200],
       refused: /limit must be a number/,
-      note: "it would limit nothing",
+      note: "The application fails to start. With Redis, it would run without a limit.",
     },
   ],
 };

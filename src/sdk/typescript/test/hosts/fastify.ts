@@ -12,17 +12,17 @@ const BANNED = [200, 200, 429, 403];
 const ROUTE = ["/a", "/a", "/a", "/a"];
 const COMPUTED_MAX = {
   label: "`max` as a function",
-  note: "requests that a lower `max` denied do not count against a higher one",
+  note: "If the function later returns a higher limit, the requests that were denied before do not count against it.",
 };
 const BACKOFF = {
   label: "`exponentialBackoff`",
   refused: /does not support exponentialBackoff/,
-  note: "use `continueExceeding` or `ban`",
+  note: "The application fails to start. Use `continueExceeding` or `ban` instead.",
 };
 const REFUND = {
   covers: ["decr"],
   label: "`decr` (`refund: true`)",
-  note: "only for this process's last 10,000 requests, within five minutes. Any other refund logs a warning, once",
+  note: "A process can refund only its own last 10,000 requests, for up to five minutes. Any other refund does nothing, and logs a warning once.",
 };
 
 /** Returns a callback that leaves its name in the response's `x-callback` header. */
@@ -42,7 +42,7 @@ export const fastifyRateLimit: Host<Options> = {
       "FastifyRateLimitStore",
     ],
   },
-  inapplicable: { redis: "Replaced by `store`." },
+  inapplicable: { redis: "Remove this option, and pass `store` instead." },
 
   async application(backend, prefix, { route = {}, ...options } = {}) {
     const storage =
@@ -169,7 +169,7 @@ export const fastifyRateLimit: Host<Options> = {
     { options: { skipOnError: true }, ...OUTAGE_CASE },
     {
       options: { nameSpace: "app" },
-      note: "all namespaces share their counts, because a store is not told them; use `prefix`",
+      note: "It has no effect, because the plugin does not pass it to the store. Use `createStore(limiter, { prefix })` instead.",
     },
     { options: { continueExceeding: true } },
     {
@@ -184,15 +184,15 @@ export const fastifyRateLimit: Host<Options> = {
       requests: ["/global", "/global/refund"],
       statuses: [200, 200],
       stricter: [200, 500],
-      note: "the call throws; pass options, if only `{}`",
+      note: "The call throws. Use `createRateLimit({})` instead.",
     },
     {
       options: { max: () => Number.NaN, skipOnError: true },
-      label: "a `max` function that returns `NaN`",
+      label: "A `max` function that returns `NaN`",
       requests: ["/"],
       statuses: [200],
       stricter: [500],
-      note: "the request fails, even with `skipOnError`",
+      note: "The request fails, even with `skipOnError`.",
     },
     { options: { exponentialBackoff: true }, ...BACKOFF },
     { options: { route: { exponentialBackoff: true } }, requests: ROUTE, ...BACKOFF },
@@ -201,13 +201,13 @@ export const fastifyRateLimit: Host<Options> = {
       label: "`ban` together with `continueExceeding`",
       statuses: BANNED,
       refused: /cannot combine ban with continueExceeding/,
-      note: "choose one",
+      note: "The application fails to start. Use only one of the two.",
     },
     {
       options: { timeWindow: "2 years", skipOnError: true },
       label: "`timeWindow` above 366 days",
       refused: /timeWindow must be between/,
-      note: "nodes keep no longer windows",
+      note: "The application fails to start, because that is the longest window that nodes support.",
     },
   ],
 };
