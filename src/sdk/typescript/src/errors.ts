@@ -73,7 +73,8 @@ export class RateLimitExceededError extends RateLimiterError {
   /** The milliseconds until the same call can succeed. */
   readonly retryAfterMs: number;
 
-  constructor({ allowed, retryAfterMs, decisions }: AtomicDecision) {
+  constructor(denial: AtomicDecision) {
+    const { allowed, retryAfterMs, decisions } = denial;
     const policies = decisions.filter((each) => !each.allowed).map(({ policy }) => policy);
     super(`denied by ${policies.join(", ")}; retry in ${humanDuration(retryAfterMs)}`, {
       code: "denied",

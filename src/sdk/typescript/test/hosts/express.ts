@@ -126,7 +126,7 @@ const SHARED_CASES: Case<SharedOptions>[] = [
     options: { windowMs: 367 * 24 * HOUR_MS, passOnStoreError: true },
     label: "`windowMs` above 366 days",
     refused: /windowMs must be between/,
-    note: "The application fails to start, because that is the longest window that nodes support.",
+    note: "The application fails to start. Nodes support windows of up to 366 days.",
   },
 ];
 

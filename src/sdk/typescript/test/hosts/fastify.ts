@@ -207,7 +207,7 @@ export const fastifyRateLimit: Host<Options> = {
       options: { timeWindow: "2 years", skipOnError: true },
       label: "`timeWindow` above 366 days",
       refused: /timeWindow must be between/,
-      note: "The application fails to start, because that is the longest window that nodes support.",
+      note: "The application fails to start. Nodes support windows of up to 366 days.",
     },
   ],
 };
