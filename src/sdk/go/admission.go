@@ -11,21 +11,29 @@ import (
 // maxKnownPolicies bounds [knownPolicies], since requests may choose the names of inline policies.
 const maxKnownPolicies = 4096
 
-// A Limiter is what middleware needs of a [Client], so that a test can substitute a stub.
+// A Limiter decides requests on behalf of middleware. [Client] implements it. In a test that is not
+// about limits, you can use a stub that returns an [Admission] whose Allowed field is true.
 type Limiter interface {
+	// Admit decides one request. See Client.Admit.
 	Admit(ctx context.Context, checks ...Check) (Admission, error)
 }
 
-// An Admission is the decision on a request, and the concurrency permits that the request holds.
+// An Admission is the decision on a request, together with any concurrency permits that the request
+// holds. [Client.Admit] returns it.
 type Admission struct {
+	// AtomicDecision is the decision on the request's checks. It is embedded, so you
+	// can write admission.Allowed.
 	AtomicDecision
 
 	reservation *Reservation // nil unless it holds permits
 }
 
-// Release returns the request's concurrency permits, if it holds any, and keeps its costs counted.
-// It waits for the node for at most the client's timeout, so that a caller who sends one request after
-// another finds the permit free. A failure is logged. It may be called repeatedly.
+// Release gives back the request's concurrency permits, if it holds any. The request stays counted
+// against all other limits. You may call Release more than once, and also after Admit has returned
+// an error.
+//
+// Release waits for the node's answer, for at most the client's timeout, so that the same caller's
+// next request finds the permit free. If it fails, the client logs a warning.
 func (a Admission) Release() {
 	if r := a.reservation; r != nil {
 		start := time.Now()
@@ -33,9 +41,12 @@ func (a Admission) Release() {
 	}
 }
 
-// Admit decides a request on behalf of middleware. It is like [Client.CheckAll], but if a key has a
-// concurrency limit, it reserves instead. The reservation renews itself for as long as the request
-// takes, so always defer [Admission.Release].
+// Admit decides a request on behalf of middleware. Use it to write middleware for a framework other
+// than net/http, together with [AtomicDecision.SetHeaders] and [NewDenial].
+//
+// Admit is like [Client.CheckAll], but also works for keys that have a concurrency limit. For those
+// it opens a reservation, which the client renews for as long as the request takes. So always defer
+// [Admission.Release].
 func (c *Client) Admit(ctx context.Context, checks ...Check) (Admission, error) {
 	start := time.Now()
 	operation, admission, err := c.admit(ctx, checks)

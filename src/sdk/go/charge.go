@@ -7,24 +7,43 @@ import (
 	"time"
 )
 
-// A Charge is the state of a key after usage has been counted. If the policy has several limits, it
-// describes the tightest. Limit and Window are as in a [Decision].
+// A Charge describes a key after [Client.Charge] has counted a cost. If the key has several limits,
+// it describes the tightest one.
 type Charge struct {
-	Policy      string
-	WithinLimit bool // false if the cost did not fit, or the key is blocked; it was counted anyway
-	Limit       uint64
-	Window      time.Duration
-	Remaining   uint64
-	ResetAfter  time.Duration // until the whole limit is available again
+	// Policy is the name of the policy that was charged.
+	Policy string
+
+	// WithinLimit is false if the cost exceeded the permits that were left, or if
+	// the key is blocked or paused. The cost was counted all the same.
+	WithinLimit bool
+
+	// Limit is the number of permits that the limit allows, as in a Decision.
+	Limit uint64
+
+	// Window is the period to which Limit applies, as in a Decision.
+	Window time.Duration
+
+	// Remaining is the number of permits that are left after the charge.
+	Remaining uint64
+
+	// ResetAfter is the time until all of the limit's permits are available again.
+	ResetAfter time.Duration
 }
 
-// Charge counts usage that is known only afterwards, such as tokens or bytes, in full and even beyond
-// the limit. It is never denied, takes no concurrency permit, and starts no block. To keep concurrent
-// calls from overshooting a limit, use [Client.Reserve] instead.
+// Charge counts the cost of work that has already been done, such as the bytes of an upload. Pass
+// the cost with [Cost]. The cost is counted even if it takes the key beyond its limit, and the
+// key's checks are then denied until it has permits again.
 //
-// It finishes, within the client's timeout, even if ctx has ended, so that an end user cannot avoid
-// the charge by hanging up. An outage is an error, whatever the [Fallback]. The client never resends
-// a charge that may have been counted; you can safely repeat it if the error's MayHaveCounted is false.
+// A charge is never denied. It takes no permit of a concurrency limit, and does not trigger the
+// policy's block_for setting. Calls that run at the same time can overshoot a limit before any of
+// them is charged. To prevent that, use [Client.Reserve] instead.
+//
+// Charge finishes even if ctx has ended, so your users cannot avoid a charge by hanging up. The
+// client's timeout still applies.
+//
+// During an outage, Charge returns an error whatever [OnUnavailable] says. The client never resends
+// a charge that may have been counted. You can safely repeat the call if the error's MayHaveCounted
+// is false.
 func (c *Client) Charge(ctx context.Context, policy, key string, options ...CheckOption) (Charge, error) {
 	charges, err := c.ChargeAll(ctx, NewCheck(policy, key, options...))
 	if err != nil {
@@ -33,8 +52,11 @@ func (c *Client) Charge(ctx context.Context, policy, key string, options ...Chec
 	return charges[0], nil
 }
 
-// ChargeAll is like [Client.Charge] for 1 to 16 checks, and returns their charges in the same order.
-// They are independent: after an error with MayHaveCounted, some may have been counted and others not.
+// ChargeAll is like [Client.Charge], but takes 1 to 16 checks. It returns one [Charge] for each
+// check, in the same order.
+//
+// The charges are independent of each other. If ChargeAll returns an error whose MayHaveCounted is
+// true, some of them may have been counted and others not.
 func (c *Client) ChargeAll(ctx context.Context, checks ...Check) ([]Charge, error) {
 	start := time.Now()
 	var charges []Charge

@@ -6,23 +6,32 @@ import (
 	"unicode/utf8"
 )
 
-// A Check asks for permits from one key of one policy. Create it with [NewCheck].
+// A Check is a request for permits for one key under one policy. Create it with [NewCheck], and
+// pass it to a method that takes several checks, such as [Client.CheckAll] or [Client.Reserve].
 type Check struct {
 	policy, key string
 	cost        uint64
 	limits      []string
 }
 
-// A CheckOption changes a [Check].
+// A CheckOption sets the cost or the inline limits of a [Check].
 type CheckOption func(*Check)
 
-// Cost sets the number of permits, which is 1 by default. A cost of 0 counts nothing.
+// Cost sets the number of permits that a check asks for. The default is 1. A cost of 0 counts
+// nothing.
 func Cost(cost uint64) CheckOption { return func(c *Check) { c.cost = cost } }
 
-// Limits sets inline limits such as "100/min". The cluster must have allow_inline_limits.
+// Limits sends up to four inline limits, such as "100/min", with a check, so that no policy has to
+// be defined for them. The cluster's policy file must set allow_inline_limits.
+//
+// The check still needs a policy name, under which its keys are counted. These counts are separate
+// from those of any policy of the same name in the policy file.
 func Limits(limits ...string) CheckOption { return func(c *Check) { c.limits = limits } }
 
-// NewCheck returns a check of key, which must be 1 to 256 bytes of UTF-8.
+// NewCheck returns a check of key under policy. It asks for one permit, unless you pass [Cost].
+//
+// The key must be 1 to 256 bytes of UTF-8. Otherwise, the call to which you pass the check returns
+// [ErrInvalidRequest].
 func NewCheck(policy, key string, options ...CheckOption) Check {
 	check := Check{policy: policy, key: key, cost: 1}
 	for _, option := range options {
@@ -45,31 +54,86 @@ func (c Check) validateKey() error {
 	return nil
 }
 
-// A Source says who made a decision.
+// A Source says how a [Decision] was made.
 type Source string
 
 const (
-	SourceOwner     Source = "owner"     // the node that owns the key
-	SourceForwarded Source = "forwarded" // the owner, reached through another node
-	SourceCached    Source = "cached"    // this client's cache of denials
-	SourceDegraded  Source = "degraded"  // a fallback, because the counts were unavailable
-	SourceUnlimited Source = "unlimited" // the policy or an override, which exempts the key
-	SourceBlocked   Source = "blocked"   // the policy, an override or a pause, which blocks the key
+	// SourceOwner means that the node that received the check decided it, because
+	// that node is responsible for the key.
+	SourceOwner Source = "owner"
+
+	// SourceForwarded means that the node that received the check passed it on to
+	// the node that is responsible for the key.
+	SourceForwarded Source = "forwarded"
+
+	// SourceCached means that the client repeated a denial from its denial cache.
+	SourceCached Source = "cached"
+
+	// SourceDegraded means that the decision was made during an outage, without the
+	// key's counts. Either the client's Fallback or the policy made it.
+	SourceDegraded Source = "degraded"
+
+	// SourceUnlimited means that the policy or an override exempts the key from all
+	// limits. Nothing was counted.
+	SourceUnlimited Source = "unlimited"
+
+	// SourceBlocked means that the policy, an override or a pause blocks the key.
+	// Nothing was counted.
+	SourceBlocked Source = "blocked"
 )
 
-// A Decision answers one check. If the policy has several limits, it describes the one that decided.
+// A Decision is the answer to one check.
+//
+// If the key has several limits, the decision describes one of them. After a denial, that is the
+// limit with the longest wait. Otherwise it is the limit with the fewest permits left. If Source is
+// [SourceUnlimited], [SourceBlocked] or [SourceDegraded], no limit was applied, so do not show
+// Limit, Window or Remaining to your users.
+//
+// The three durations answer different questions. Suppose that a key has just used all of "10/min
+// burst 100", and that a check with a cost of 5 is denied. ReplenishAfter is then about 6 seconds,
+// RetryAfter about 30 seconds, and ResetAfter about 10 minutes.
 type Decision struct {
-	Policy         string
-	Allowed        bool
-	Limit          uint64        // permits per Window, a token bucket's burst, or concurrent reservations
-	Window         time.Duration // for a token bucket, the time to refill it; for a concurrency limit, 0
-	Remaining      uint64
-	ResetAfter     time.Duration // until the whole limit is available again
-	ReplenishAfter time.Duration // until more permits are available; 0 if none are used
-	RetryAfter     time.Duration // until a denied check can succeed
-	Source         Source
-	ShadowDenied   bool  // allowed, but a shadow limit or a policy in shadow mode would have denied
-	Cause          Cause // of the denial or the would-be denial
+	// Policy is the name of the policy that was checked.
+	Policy string
+
+	// Allowed reports whether the request may go ahead.
+	Allowed bool
+
+	// Limit is the number of permits per Window. For a token bucket it is the burst,
+	// and for a concurrency limit it is the number of reservations that may be open
+	// at once.
+	Limit uint64
+
+	// Window is the period to which Limit applies. A calendar month is given as 31
+	// days, and a calendar year as 366. For a token bucket, Window is the time that
+	// an empty bucket takes to refill. For a concurrency limit it is 0.
+	Window time.Duration
+
+	// Remaining is the number of permits that are left after this check.
+	Remaining uint64
+
+	// ResetAfter is the time until all of the limit's permits are available again.
+	ResetAfter time.Duration
+
+	// ReplenishAfter is the time until more permits become available. It is 0 if no
+	// permits are in use.
+	ReplenishAfter time.Duration
+
+	// RetryAfter is the time until the same check could be allowed. It is 0 if the
+	// check was allowed.
+	RetryAfter time.Duration
+
+	// Source says how the decision was made.
+	Source Source
+
+	// ShadowDenied reports whether the check was allowed although a limit on trial
+	// would have denied it. A limit is on trial if it is a shadow limit, or if its
+	// policy is in shadow mode.
+	ShadowDenied bool
+
+	// Cause says why the check was denied or, if ShadowDenied is true, why it would
+	// have been. It is the zero value otherwise, and in a degraded decision.
+	Cause Cause
 
 	limits []namedLimit // all of the policy's limits, if it has several
 }
@@ -79,14 +143,21 @@ func (d Decision) hasLimit() bool {
 	return d.Source != SourceUnlimited && d.Source != SourceBlocked && d.Source != SourceDegraded
 }
 
-// An AtomicDecision answers checks that were counted all or not at all.
+// An AtomicDecision is the answer to several checks, of which either all or none were counted.
 type AtomicDecision struct {
-	Allowed    bool
-	RetryAfter time.Duration // until all of the checks can succeed
-	Decisions  []Decision    // in the order of the checks
+	// Allowed reports whether all of the checks were allowed.
+	Allowed bool
+
+	// RetryAfter is the time until all of the checks could be allowed. It is 0 if
+	// they were allowed.
+	RetryAfter time.Duration
+
+	// Decisions has one decision for each check, in the order of the checks.
+	Decisions []Decision
 }
 
-// DeniedByOutage reports whether the denial is that of the [Deny] fallback, and not of a limit.
+// DeniedByOutage reports whether the checks were denied because the limiter was unavailable and the
+// client uses the [Deny] fallback. A server should answer such a request with 503 instead of 429.
 func (r AtomicDecision) DeniedByOutage() bool {
 	return slices.ContainsFunc(r.Decisions, func(d Decision) bool {
 		return !d.Allowed && d.Source == SourceDegraded
@@ -97,36 +168,76 @@ func (r AtomicDecision) hasSource(source Source) bool {
 	return slices.ContainsFunc(r.Decisions, func(d Decision) bool { return d.Source == source })
 }
 
-// A LimitType says how a limit counts.
+// A LimitType is one of the four ways in which a limit can count.
 type LimitType string
 
 const (
-	SlidingWindow LimitType = "sliding_window" // such as "100/min"
-	TokenBucket   LimitType = "token_bucket"   // such as "10/s burst 50"
-	CalendarQuota LimitType = "calendar_quota" // such as "10000/calendar-month"
-	Concurrency   LimitType = "concurrency"    // such as "8 concurrent"
+	// SlidingWindow is a limit such as "100/min", which allows at most 100 permits
+	// in any minute.
+	SlidingWindow LimitType = "sliding_window"
+
+	// TokenBucket is a limit such as "10/s burst 50", which allows 50 permits at
+	// once and refills at 10 per second.
+	TokenBucket LimitType = "token_bucket"
+
+	// CalendarQuota is a limit such as "10000/calendar-month", which starts afresh
+	// in each period of the calendar.
+	CalendarQuota LimitType = "calendar_quota"
+
+	// Concurrency is a limit such as "8 concurrent", which allows at most 8 open
+	// reservations.
+	Concurrency LimitType = "concurrency"
 )
 
-// A UsageReport is a key's tier, its usage of its limits, and its block.
+// A UsageReport describes the current state of one key. [Client.Usage] returns it.
 type UsageReport struct {
-	Tier   string  // from which the key has its limits; empty if it has none
-	Limits []Usage // one for each limit, even beneath a block; none if the limits are unlimited or blocked
-	Block  *Block  // if not nil, the key's checks are denied, however many permits remain
+	// Tier is the tier from which the key gets its limits. It is empty if the key
+	// has the policy's limits, or limits of its own.
+	Tier string
+
+	// Limits has one entry for each of the key's limits, even while a block or a
+	// pause denies the key. It is empty if the key has no limits to count, as when
+	// the policy file makes the key "unlimited" or "blocked".
+	Limits []Usage
+
+	// Block is nil unless the key is blocked or paused. In that case the key's
+	// checks are denied, however many permits remain.
+	Block *Block
 }
 
-// A Block denies all checks of a key. It comes from an admin, the policy file, block_for or a pause.
+// A Block describes why all checks of a key are denied. A key can be blocked by an admin, by the
+// policy file, by the policy's block_for setting, or by [Client.Pause].
 type Block struct {
-	ExpiresIn time.Duration // until the key is no longer blocked, or 0 if the block does not expire
-	Automatic bool          // whether only block_for or a pause blocks the key
+	// ExpiresIn is the time until the key is no longer blocked. It is 0 if the block
+	// does not expire.
+	ExpiresIn time.Duration
+
+	// Automatic reports whether the key is blocked only by block_for or by a pause.
+	Automatic bool
 }
 
-// Usage is how much of one limit a key has used. Limit and Window are as in a [Decision].
+// Usage says how much of one limit a key has used.
 type Usage struct {
-	Type       LimitType
-	Limit      uint64
-	Window     time.Duration
-	Used       uint64
-	Remaining  uint64
-	ResetAfter time.Duration // until the whole limit is available again
-	ResetsAt   time.Time     // when a calendar quota's period ends, even if nothing is used; zero for other types
+	// Type is the type of the limit.
+	Type LimitType
+
+	// Limit is the number of permits that the limit allows, as in a Decision.
+	Limit uint64
+
+	// Window is the period to which Limit applies, as in a Decision.
+	Window time.Duration
+
+	// Used is the number of permits that currently count towards the limit. It can
+	// exceed Limit, for example after a charge or a downgrade.
+	Used uint64
+
+	// Remaining is the number of permits that are left.
+	Remaining uint64
+
+	// ResetAfter is the time until all of the limit's permits are available again.
+	ResetAfter time.Duration
+
+	// ResetsAt is the end of a calendar quota's current period, even if nothing has
+	// been used. It is the zero time for the other types of limit.
+	ResetsAt time.Time
 }

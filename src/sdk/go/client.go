@@ -1,11 +1,3 @@
-// Package ratelimit is a client for the distributed rate limiter's HTTP API, with middleware for
-// net/http.
-//
-// A call that fails is retried at the other endpoints, with at most five requests and within the
-// client's timeout. A denial is a result, not an error, unless the call waits: see [Client.Wait].
-//
-// If a call's context ends first, the call returns an error that matches the context's. That is
-// never treated as an outage, because end users can set deadlines and hang up.
 package ratelimit
 
 import (
@@ -22,8 +14,10 @@ import (
 // defaultRetryAfter is the retry time of a denial for which no node has given one.
 const defaultRetryAfter = time.Second
 
-// A Client talks to one cluster. It is safe for concurrent use, and should be shared so that
-// calls reuse connections, and concurrent checks are batched.
+// A Client sends requests to the nodes of one cluster. Create it with [New].
+//
+// A Client is safe for concurrent use. Share one client among all goroutines, so that calls reuse
+// its connections, and checks that are made at the same moment travel in one request.
 type Client struct {
 	transport  *transport
 	denials    denialCache
@@ -38,8 +32,15 @@ type Client struct {
 	startClosing context.CancelFunc
 }
 
-// New returns a client for the nodes at the given URLs or, if there are none, at those in
-// $RATELIMIT_ENDPOINTS, separated by commas. It connects on first use.
+// New returns a client for the nodes at the given URLs, such as "http://127.0.0.1:7480". You can
+// list some or all of the nodes, or a load balancer in front of them.
+//
+// If endpoints is empty, New reads a comma-separated list from the environment variable
+// RATELIMIT_ENDPOINTS. That list may also contain QUIC addresses for ratelimitctl, such as
+// "127.0.0.1:7400". New uses only the URLs.
+//
+// The client connects when it is first used, so New succeeds even if no node is running. New
+// returns an error if there is no URL, or if a URL or an option is invalid.
 func New(endpoints []string, options ...Option) (*Client, error) {
 	cfg, err := newConfig(endpoints, options)
 	if err != nil {
@@ -58,9 +59,14 @@ func New(endpoints []string, options ...Option) (*Client, error) {
 	}, nil
 }
 
-// Close waits for charges, and for reservations that are being settled or cancelled, for at most 10 s
-// or the client's timeout, whichever is longer. From then on, calls fail with [ErrClosed].
-// Reservations that are still open expire after their time to live. Waiters fail at once.
+// Close shuts the client down. Call it before your program exits.
+//
+// Close first waits for charges in progress, and for reservations that are being settled or
+// cancelled. It waits for at most 10 seconds, or for the client's timeout if that is longer.
+//
+// Calls that are waiting for their turn fail at once with [ErrClosed], and so do all calls that are
+// made after Close has returned. Reservations that are still open expire when their time to live
+// runs out.
 func (c *Client) Close() {
 	c.startClosing()
 	c.cleanups.wait(c.background.timeout)
@@ -68,7 +74,14 @@ func (c *Client) Close() {
 	c.denials.clear()
 }
 
-// Check counts a request of key against policy, if the limit allows it.
+// Check asks for permits for key under policy. It asks for one permit, unless you pass [Cost]. If
+// the key has enough permits left, they are counted and the decision is allowed. Otherwise nothing
+// is counted and the decision is denied. A denial is not an error.
+//
+// Check returns [ErrInvalidRequest] if the policy is unknown, the key is invalid (see [NewCheck]),
+// or the cost is so high that it could never be allowed. It also does so if the key has a
+// concurrency limit, which needs [Client.Reserve]. During an outage, the result depends on
+// [OnUnavailable].
 func (c *Client) Check(ctx context.Context, policy, key string, options ...CheckOption) (Decision, error) {
 	checks := []Check{NewCheck(policy, key, options...)}
 	result, err := c.decide(OperationCheck, checks, func() (AtomicDecision, error) { return c.check(ctx, checks) })
@@ -78,7 +91,10 @@ func (c *Client) Check(ctx context.Context, policy, key string, options ...Check
 	return result.Decisions[0], nil
 }
 
-// CheckAll counts all of 1 to 16 checks, or none of them.
+// CheckAll makes an atomic check: it counts the checks only if all of them are allowed. For
+// example, a request that is over its user's limit uses up nothing of its team's limit.
+//
+// It takes 1 to 16 checks, and returns the same errors as [Client.Check].
 func (c *Client) CheckAll(ctx context.Context, checks ...Check) (AtomicDecision, error) {
 	return c.decide(OperationCheckAll, checks, func() (AtomicDecision, error) { return c.check(ctx, checks) })
 }
@@ -150,8 +166,10 @@ func degradedDecision(checks []Check, allowed bool) AtomicDecision {
 	return result
 }
 
-// Usage returns how much of each of its limits a key has used, its tier and its block. It counts
-// nothing. To address an inline policy, pass its limits.
+// Usage returns how much of each limit a key has used, which tier the key is in, and whether it is
+// blocked. It counts nothing, and needs no admin token.
+//
+// If you check the key with inline [Limits], pass the same limits here.
 func (c *Client) Usage(ctx context.Context, policy, key string, limits ...string) (UsageReport, error) {
 	response, err := c.transport.call(ctx, keyRequest(http.MethodGet, policy, key, limits))
 	if err != nil {
@@ -160,24 +178,33 @@ func (c *Client) Usage(ctx context.Context, policy, key string, limits ...string
 	return decodeUsage(response)
 }
 
-// Reset clears a key's counts. To address an inline policy, pass its limits. Any other policy
+// Reset deletes the counts and the open reservations of a key. The overrides that an admin has set
+// stay in place.
+//
+// If you check the key with inline [Limits], pass the same limits here. In all other cases, Reset
 // needs an admin token.
 func (c *Client) Reset(ctx context.Context, policy, key string, limits ...string) error {
 	return c.changeKey(ctx, keyRequest(http.MethodDelete, policy, key, limits))
 }
 
-// KeepUsage makes [Client.SetUsage] leave a limit as it is.
+// KeepUsage is a value for [Client.SetUsage] that leaves the usage of one limit unchanged.
 const KeepUsage uint64 = math.MaxUint64
 
-// SetUsage replaces a key's usage, with one value for each of its limits. That of a concurrency
-// limit must be [KeepUsage]. It needs an admin token. A range or a prefix is refused as the key; see
+// SetUsage replaces the usage of a key, for example with numbers from your billing records. It
+// needs an admin token.
+//
+// Pass one value for each of the key's limits, in the order in which [Client.Usage] lists them.
+// Pass [KeepUsage] for a limit that you do not want to change, and for every concurrency limit.
+//
+// SetUsage changes a single key. It returns [ErrInvalidRequest] if the key looks like an address
+// range or a prefix, such as "10.0.0.0/8" or "trial-*". If your checks really use such a key, call
 // [Client.SetUsageLiteral].
 func (c *Client) SetUsage(ctx context.Context, policy, key string, used ...uint64) error {
 	return c.setUsage(ctx, policy, key, used, false)
 }
 
-// SetUsageLiteral is like [Client.SetUsage], but allows a key that looks like a range or a prefix.
-// It is still one key.
+// SetUsageLiteral is like [Client.SetUsage], but accepts a key that looks like an address range or
+// a prefix. It changes only the key with exactly that text.
 func (c *Client) SetUsageLiteral(ctx context.Context, policy, key string, used ...uint64) error {
 	return c.setUsage(ctx, policy, key, used, true)
 }
@@ -209,8 +236,9 @@ func keyRequest(method, policy, key string, limits []string) request {
 	return request{method: method, path: "/v1/keys/" + url.PathEscape(policy), query: query.Encode()}
 }
 
-// Policies returns the cluster's policy file as TOML, and the ETag to pass to
-// [Client.SetPolicies]. It needs an admin token.
+// Policies returns the cluster's policy file as TOML, and an ETag that identifies this version of
+// the file. Pass the ETag to [Client.SetPolicies] when you change the file. Policies needs an admin
+// token.
 func (c *Client) Policies(ctx context.Context) (toml, etag string, err error) {
 	response, err := c.transport.call(ctx, request{method: http.MethodGet, path: "/v1/policies"})
 	if err != nil {
@@ -222,8 +250,12 @@ func (c *Client) Policies(ctx context.Context) (toml, etag string, err error) {
 	return string(response.body), etag, nil
 }
 
-// SetPolicies replaces the policy file and returns its new ETag. It fails with
-// [ErrPoliciesChanged] if etag is out of date. It needs an admin token.
+// SetPolicies replaces the cluster's policy file, and returns the ETag of the new version. It needs
+// an admin token.
+//
+// Pass the etag that [Client.Policies] returned. If somebody else has changed the policies since
+// then, SetPolicies changes nothing and returns [ErrPoliciesChanged]. If the file is invalid, it
+// returns [ErrInvalidRequest], and the error's Detail lists the mistakes.
 func (c *Client) SetPolicies(ctx context.Context, toml, etag string) (string, error) {
 	defer c.denials.clear()
 	response, err := c.transport.call(ctx, request{

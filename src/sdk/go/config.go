@@ -14,18 +14,27 @@ import (
 	"unicode"
 )
 
-// A Fallback says what checks and reservations return during an outage. It never applies to
-// invalid requests, wrong credentials, or a call whose context has ended.
+// A Fallback says what a check, a wait or a reservation returns during an outage. Choose one with
+// [OnUnavailable].
+//
+// A fallback replaces only the error [ErrUnavailable]. An invalid request, a wrong token and a
+// context that has ended are always errors. So is a charge that fails.
 type Fallback int
 
 const (
-	// Fail returns an error that matches [ErrUnavailable].
+	// Fail returns an error that matches ErrUnavailable. This is the default.
 	Fail Fallback = iota
-	// Allow allows, with [SourceDegraded], if no node could answer. It never overrides a policy
-	// that fails closed: a node's "counts-unavailable", "response-lost" or "storage-failed" remains
-	// an error.
+
+	// Allow allows the request if no node is reachable, no node answers in time, or
+	// the nodes are overloaded. The decision has the source SourceDegraded.
+	//
+	// Other outages remain errors. In particular, if a node reports that the key's
+	// counts are unavailable, the policy's on_failure setting has already decided
+	// that the request must fail, and Allow does not overrule it.
 	Allow
-	// Deny denies, with [SourceDegraded].
+
+	// Deny denies the request during any outage. The decision has the source
+	// SourceDegraded, and a RetryAfter of one second.
 	Deny
 )
 
@@ -41,42 +50,70 @@ type config struct {
 	onOutcome         func(Outcome)
 }
 
-// An Option configures a [Client].
+// An Option configures a [Client]. Pass options to [New].
 type Option func(*config)
 
-// WithToken sets the bearer token. The default is $RATELIMIT_TOKEN. Admin calls need an admin token.
+// WithToken sets the access token that the client sends with each request. The default is the value
+// of the environment variable RATELIMIT_TOKEN. The methods for administration need an admin token.
 func WithToken(token string) Option { return func(c *config) { c.token = token } }
 
-// WithTLS sets the trusted CAs and the client certificate for https endpoints.
+// WithTLS sets the TLS configuration for https endpoints. Use it to trust your own CA, or to
+// present a client certificate. By default, the client trusts the system's CAs and presents no
+// certificate.
 func WithTLS(tls *tls.Config) Option { return func(c *config) { c.tls = tls } }
 
-// WithTimeout bounds each call, including its retries. The default of 3 s outlasts a failover.
-// Missing this timeout is an outage, whereas missing the deadline of a context is not.
+// WithTimeout sets how long a call may take, including its retries. The timeout must be at least a
+// millisecond. The default is 3 seconds, which is long enough for the cluster to take over the keys
+// of a node that has failed. A call that waits for its turn gets this time in addition to its wait.
+//
+// A call that exceeds this timeout counts as an outage, so [OnUnavailable] applies to it. A call
+// that exceeds the deadline of its context does not.
 func WithTimeout(timeout time.Duration) Option { return func(c *config) { c.timeout = timeout } }
 
-// WithRebalanceInterval sets about how often the client measures its endpoints and chooses one of the
-// nearest anew, so that clients spread out after nodes have restarted. It must be positive, and is a
-// minute by default.
+// WithRebalanceInterval sets roughly how often the client chooses its endpoint again. The interval
+// must be positive, and the default is one minute.
+//
+// A client sends all of its requests to one endpoint at a time. After each interval, it measures
+// how fast the endpoints respond, and picks one of the fastest at random. This spreads the clients
+// over the nodes again after a node has restarted.
 func WithRebalanceInterval(interval time.Duration) Option {
 	return func(c *config) { c.rebalanceInterval = interval }
 }
 
-// OnUnavailable sets what happens during an outage. The default is [Fail].
+// OnUnavailable sets what checks, waits and reservations return during an outage. The default is
+// [Fail], which returns an error. See [Fallback] for the alternatives.
 func OnUnavailable(fallback Fallback) Option { return func(c *config) { c.fallback = fallback } }
 
-// WithDenialCacheSize sets how many denials the client remembers, each for at most a second.
-// The default is 0, which disables the cache.
+// WithDenialCacheSize turns on the denial cache, and sets how many denials it holds. The default is
+// 0, which turns the cache off.
 //
-// The cache saves requests while a denied key keeps trying. But no node sees the denials that it
-// answers, so they are missing from the metrics, the console and the key's recent denials.
+// The client remembers each denial for up to a second, and answers an identical check without
+// asking a node. A caller who floods one key then costs the cluster about one check per second from
+// each process. Reservations, calls that wait, and denials by a concurrency limit never use the
+// cache.
+//
+// No node sees the denials that the cache answers, so they are missing from the metrics, the
+// console and the key's recent denials. The callback of [OnOutcome] and the middleware's OnDenied
+// hook still receive them.
+//
+// If you reset a key or change its overrides through this client, the client clears its cache. If
+// another client does so, this client can repeat the old denial for up to a second.
 func WithDenialCacheSize(size int) Option { return func(c *config) { c.cacheSize = size } }
 
-// WithLogger sets where failed checks and recoveries are logged. The default is [slog.Default].
+// WithLogger sets the logger to which the client writes. The default is [slog.Default].
+//
+// While checks fail, the client logs the warning "rate limiter check failed" with the cause. It
+// repeats a warning of the same kind at most once a minute. When checks succeed again, it logs
+// "rate limiter recovered" at the info level.
 func WithLogger(logger *slog.Logger) Option { return func(c *config) { c.logger = logger } }
 
-// OnOutcome sets a callback for the application's metrics. It runs once for each check, atomic check,
-// reservation and charge, on the caller's goroutine, so it must be quick and safe for concurrent use.
-// If it panics, the call still returns its result.
+// OnOutcome sets a callback with which you can record your own metrics. The client calls it once at
+// the end of each check, atomic check, wait, reservation request and charge, and passes an
+// [Outcome]. By default there is no callback.
+//
+// The callback runs on the goroutine that made the call, so it must be quick and safe for
+// concurrent use. If it panics, the call still returns its result, and the client logs the first
+// such panic.
 func OnOutcome(callback func(Outcome)) Option { return func(c *config) { c.onOutcome = callback } }
 
 // newConfig applies the defaults, the environment and the options, and validates the result.

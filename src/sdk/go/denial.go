@@ -5,25 +5,40 @@ import (
 	"time"
 )
 
-// A CauseType is a kind of [Cause]. Treat one that is not listed here like a block.
+// A CauseType says whether a limit, a block or a pause has denied a check. If you receive a type
+// that is not listed here, treat it like a block.
 type CauseType string
 
 const (
-	CauseLimit       CauseType = "limit"        // the cost did not fit into a limit
-	CauseAdminBlock  CauseType = "admin_block"  // an admin has blocked the key
-	CausePolicyBlock CauseType = "policy_block" // the policy file blocks the key, or its tier
-	CauseBlockFor    CauseType = "block_for"    // the key has exceeded a limit earlier, and is blocked for a while
-	CausePause       CauseType = "pause"        // the key is paused
+	// CauseLimit means that a limit had too few permits left for the cost.
+	CauseLimit CauseType = "limit"
+
+	// CauseAdminBlock means that an admin has blocked the key.
+	CauseAdminBlock CauseType = "admin_block"
+
+	// CausePolicyBlock means that the policy file blocks the key or its tier.
+	CausePolicyBlock CauseType = "policy_block"
+
+	// CauseBlockFor means that the key exceeded a limit earlier, and that the
+	// policy's block_for setting now blocks it for a while.
+	CauseBlockFor CauseType = "block_for"
+
+	// CausePause means that a client has paused the key.
+	CausePause CauseType = "pause"
 )
 
-// A Cause says what has denied a check, or would have if it were enforced. It is the zero value for
-// any other grant, and for a degraded decision.
+// A Cause says why a check was denied, or why a limit on trial would have denied it.
 type Cause struct {
-	Type  CauseType `json:"type"`
-	Limit string    `json:"limit,omitempty"` // such as "100/min", for [CauseLimit]
+	// Type says whether the cause is a limit, a block or a pause.
+	Type CauseType `json:"type"`
+
+	// Limit is the limit that denied the check, such as "100/min". It is empty
+	// unless Type is CauseLimit.
+	Limit string `json:"limit,omitempty"`
 }
 
-// String returns the type and the limit, if any: "limit 100/min" or "admin_block", for example.
+// String returns the type, followed by the limit if there is one. Examples are "limit 100/min" and
+// "admin_block".
 func (c Cause) String() string {
 	if c.Limit == "" {
 		return string(c.Type)
@@ -36,15 +51,25 @@ func (d Decision) isBlocked() bool {
 	return !d.Allowed && d.Cause.Type != "" && d.Cause.Type != CauseLimit
 }
 
-// A Denial is what middleware tells its hook about a denied request. Key and Decision belong to the
-// denied check with the longest wait.
+// A Denial describes a request that middleware has denied. The OnDenied hook of [Middleware]
+// receives it.
+//
+// If several of the request's checks were denied, Key and Decision describe the check with the
+// longest wait.
 type Denial struct {
+	// Key is the key of the denied check. Do not log it if your keys are secrets.
 	Key string
+
+	// Decision is the decision on that check. It is embedded, so you can write
+	// denial.Policy, denial.Cause and denial.RetryAfter.
 	Decision
-	Result AtomicDecision // the decisions of all checks
+
+	// Result has the decisions on all of the request's checks.
+	Result AtomicDecision
 }
 
-// NewDenial describes result, which is the denial of checks.
+// NewDenial returns the [Denial] for a request whose checks were denied with the given result. You
+// need it only if you write your own middleware.
 func NewDenial(checks []Check, result AtomicDecision) Denial {
 	denial := Denial{Result: result}
 	isFirst := true
@@ -58,8 +83,14 @@ func NewDenial(checks []Check, result AtomicDecision) Denial {
 	return denial
 }
 
-// Message tells the caller why it was denied and when to retry, as in "Rate limit exceeded: 100/min.
-// Retry in 30 seconds." It never contains the key, or the note of a block.
+// Message returns a text that tells the caller why the request was denied and when to retry. It
+// never contains the key, or the [Note] that an admin has attached to a block. These are examples
+// for a limit, a block, a pause and an outage:
+//
+//   - "Rate limit exceeded: 100/min. Retry in 30 seconds."
+//   - "Access is blocked. Retry in 5 minutes."
+//   - "Access is paused. Retry in 1 second."
+//   - "The rate limiter is unavailable. Retry in 1 second."
 func (d Denial) Message() string {
 	var reason string
 	switch {

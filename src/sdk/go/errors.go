@@ -9,44 +9,83 @@ import (
 	"time"
 )
 
-// The kinds of [Error], for use with [errors.Is].
+// These are the kinds of [Error]. Test for them with [errors.Is].
 var (
-	// ErrRateLimitExceeded means that a waiter's turn did not come in time. The code is "denied",
-	// and the error's Result has the decisions.
+	// ErrRateLimitExceeded means that a call that waits did not get its turn in
+	// time. The error's Code is "denied", and its Result has the decisions.
 	ErrRateLimitExceeded = errors.New("rate limit exceeded")
-	// ErrUnavailable is an outage: no node was reachable, none could decide within the client's
-	// timeout, or the key's counts are unavailable.
+
+	// ErrUnavailable means that there is an outage. No node was reachable, the nodes
+	// were overloaded, no node answered within the client's timeout, or the key's
+	// counts were unavailable. OnUnavailable applies only to this kind of error.
 	ErrUnavailable = errors.New("rate limiter unavailable")
-	// ErrInvalidRequest covers an unknown policy, an oversized key, a cost above the limit and so on.
-	// The code "reservation-required" means that the key has a concurrency limit, and
-	// "invalid-argument" that an override, a usage or a time to live does not suit the policy.
+
+	// ErrInvalidRequest means that the client or a node refused the request. The
+	// error's Code says why. These are the most common codes:
+	//
+	//   - "unknown-policy": no policy has this name.
+	//   - "key-empty", "key-too-long", "key-not-utf8": the key is invalid.
+	//   - "cost-above-limit": the cost is so high that it could never be allowed.
+	//   - "reservation-required": the key has a concurrency limit, so use Reserve.
+	//   - "invalid-argument": an override, a usage or a time to live does not suit
+	//     the policy.
+	//   - "new-key-refused", "queue-full", "too-many-reservations": the nodes have
+	//     no room at the moment. See IsTemporary.
 	ErrInvalidRequest = errors.New("invalid request")
-	// ErrUnauthorized means that a token or a certificate was missing or rejected.
+
+	// ErrUnauthorized means that a token or a certificate was missing or rejected,
+	// or that the token does not permit the request.
 	ErrUnauthorized = errors.New("unauthorized")
-	// ErrUnknownReservation means that a reservation was settled or cancelled, or has expired.
+
+	// ErrUnknownReservation means that a reservation is no longer open, because it
+	// was settled or cancelled or has expired.
 	ErrUnknownReservation = errors.New("unknown reservation")
-	// ErrPoliciesChanged means that somebody else changed the policies since they were read.
+
+	// ErrPoliciesChanged means that the ETag given to SetPolicies is out of date,
+	// because somebody else has changed the policies.
 	ErrPoliciesChanged = errors.New("policies changed")
-	// ErrProtocol means that a response was not that of a rate limiter node.
+
+	// ErrProtocol means that a response did not come from a rate limiter node. Check
+	// the URLs of the endpoints.
 	ErrProtocol = errors.New("protocol error")
+
 	// ErrClosed means that the client has been closed.
 	ErrClosed = errors.New("client closed")
 )
 
-// Error is the type of every error that a call returns. With [errors.Is] it matches one of the
-// kinds above or, if the call's context has ended, the context's error.
+// Error is the type of the errors that the methods of [Client] and [Reservation] return. Use
+// [errors.As] to read its fields.
+//
+// With [errors.Is], an Error matches one of this package's error variables, such as
+// [ErrUnavailable]. If the call failed because its context ended, the Error matches the context's
+// error instead.
 type Error struct {
-	// Code is the HTTP API's problem code, such as "unknown-policy", or one of the client's own:
-	// "unreachable", "tls-failed", "protocol-error", "key-not-utf8", "reservation-expired", "closed",
-	// "too-many-open-files", and "cancelled" for a context that was cancelled or has expired.
+	// Code identifies the problem. It is either an error code of the HTTP API, such
+	// as "unknown-policy", or one of the client's own codes:
+	//
+	//   - "unreachable": the client got no response from a node.
+	//   - "tls-failed": a certificate was rejected.
+	//   - "too-many-open-files": this process is out of file descriptors.
+	//   - "protocol-error": the response did not come from a node.
+	//   - "key-not-utf8": the key is not valid UTF-8.
+	//   - "reservation-expired": a reservation is no longer being renewed.
+	//   - "cancelled": the context was cancelled, or its deadline has passed.
+	//   - "closed": the client has been closed.
 	Code string
-	// Detail says what happened.
+
+	// Detail says in words what happened.
 	Detail string
-	// MayHaveCounted is false if the call changed nothing, so that repeating it cannot count twice.
+
+	// MayHaveCounted reports whether the call may have taken effect although it
+	// failed. If it is false, you can repeat the call without counting twice.
 	MayHaveCounted bool
-	// RetryAfter is how long the node asked to be left alone, or a denial's retry time, or 0.
+
+	// RetryAfter is how long to wait before you repeat the call. It is 0 if no such
+	// time is known.
 	RetryAfter time.Duration
-	// Result is the denial of an [ErrRateLimitExceeded], and otherwise empty.
+
+	// Result has the denial if the error matches ErrRateLimitExceeded. Otherwise it
+	// is the zero value.
 	Result AtomicDecision
 
 	kind               error
@@ -56,6 +95,8 @@ type Error struct {
 	recordInBreaker    func() // counts a transport failure, only once for all calls of a batch
 }
 
+// Error returns a message with the code and the detail. The message also says if the request may
+// have been counted.
 func (e *Error) Error() string {
 	message := fmt.Sprintf("ratelimit: %s: %s", e.Code, e.Detail)
 	if e.MayHaveCounted {
@@ -64,7 +105,8 @@ func (e *Error) Error() string {
 	return message
 }
 
-// Is reports whether target is the kind of e.
+// Is reports whether target is the error variable that describes e, such as [ErrUnavailable].
+// [errors.Is] calls it.
 func (e *Error) Is(target error) bool { return target == e.kind }
 
 // Unwrap returns the underlying network or context error, if any.

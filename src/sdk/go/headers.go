@@ -79,9 +79,12 @@ func (r AtomicDecision) quotas() []quota {
 	return quotas
 }
 
-// SetHeaders sets RateLimit-Policy, RateLimit and, for a denial, Retry-After, as a node does
-// (draft-ietf-httpapi-ratelimit-headers-10). Unlimited and degraded decisions are not listed. If a key
-// is blocked or paused, RateLimit lists only the policies that block it, with no permits remaining.
+// SetHeaders sets the response headers that describe the decision: RateLimit-Policy, RateLimit and,
+// after a denial, Retry-After. They follow draft-ietf-httpapi-ratelimit-headers-10, and are the
+// same as a node would send.
+//
+// The headers leave out unlimited keys and degraded decisions. If a key is blocked or paused,
+// RateLimit lists only the policies under which it is blocked, and shows no remaining permits.
 func (r AtomicDecision) SetHeaders(header http.Header) {
 	var policies, usages []string
 	for _, q := range r.quotas() {

@@ -10,20 +10,38 @@ import (
 	"strconv"
 )
 
-// A UsageFilter narrows [Client.ListUsage]. An empty field matches everything.
+// A UsageFilter selects the keys that [Client.ListUsage] lists. The zero value selects all of them.
 type UsageFilter struct {
-	MinShare float64   // with 0.8, only the keys that have used at least 80% of a limit
-	Type     LimitType // consider only limits of this type
+	// MinShare selects the keys that have used at least this fraction of one of
+	// their limits. For example, 0.8 means 80%.
+	MinShare float64
+
+	// Type selects the keys that have a limit of this type. Limits of other types
+	// then do not count towards MinShare.
+	Type LimitType
 }
 
-// KeyUsage is one key of [Client.ListUsage].
+// KeyUsage describes one of the keys that [Client.ListUsage] lists.
 type KeyUsage struct {
+	// Policy is the name of the policy that was listed.
 	Policy string
-	Key    string
-	Tier   string  // empty if it has none
-	Share  float64 // the highest used/limit among its limits of the requested type; can exceed 1
+
+	// Key is the text of the key.
+	Key string
+
+	// Tier is the tier from which the key gets its limits, or empty if it has none.
+	Tier string
+
+	// Share is the fraction that the key has used of its fullest limit, so 0.8 means
+	// 80%. It can exceed 1. If the filter has a Type, only limits of that type
+	// count.
+	Share float64
+
+	// Limits has one entry for each of the key's limits.
 	Limits []Usage
-	Block  *Block // nil unless the key is blocked
+
+	// Block is nil unless the key is blocked or paused.
+	Block *Block
 }
 
 type wireKeyUsage struct {
@@ -39,8 +57,12 @@ func (k wireKeyUsage) keyUsage() KeyUsage {
 	return KeyUsage{Policy: k.Policy, Key: k.Key, Tier: k.Tier, Share: k.Share, Limits: usageOf(k.Limits), Block: blockOf(k.Block)}
 }
 
-// ListUsage yields the keys of a policy that has store_keys, in no order. The client's timeout
-// applies to each page, and an error ends the sequence. It needs an admin token.
+// ListUsage returns an iterator over the keys of a policy that match filter, in no particular
+// order. It needs an admin token. The policy must set store_keys, because the nodes otherwise store
+// only a hash of each key.
+//
+// The iterator fetches pages as you go, and the client's timeout applies to each page. If a page
+// cannot be fetched, the iterator yields the error and stops.
 func (c *Client) ListUsage(ctx context.Context, policy string, filter UsageFilter) iter.Seq2[KeyUsage, error] {
 	query := url.Values{"policy": {policy}}
 	if filter.MinShare != 0 {

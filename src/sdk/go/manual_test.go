@@ -23,8 +23,7 @@ func TestFirstPage(t *testing.T) {
 	page := readFirstPage(t)
 	directory := t.TempDir()
 	build := func(program string) {
-		arguments := fmt.Sprintf("%#v, ratelimit.WithTimeout(%d)", dev.Endpoints, longTimeout)
-		program = strings.Replace(program, `[]string{"http://127.0.0.1:7480"}`, arguments, 1)
+		program = connectTo(dev, program)
 		check(t, os.WriteFile(filepath.Join(directory, "main.go"), []byte(program), 0o600))
 		runScript(t, directory, "go build -buildvcs=false")
 	}
@@ -50,7 +49,8 @@ func TestFirstPage(t *testing.T) {
 	wantShown(t, statuses, page.statuses)
 }
 
-// All other examples of the manual and the README are functions, which run in one module.
+// All other examples of the manual, the README and the package comments are functions, which run in
+// one module.
 func TestExamples(t *testing.T) {
 	t.Parallel()
 	dev := startCluster(t, "--dev", "--policies", testcluster.RepoPath("config/limits.toml"))
@@ -61,6 +61,7 @@ func TestExamples(t *testing.T) {
 	blocks := slices.Concat(
 		page.others,
 		readme[1:],
+		packageExamples(t),
 		codeBlocks(t, testcluster.RepoPath("src/docs/sdks/go-frameworks.md")),
 		codeBlocks(t, testcluster.RepoPath("src/docs/sdks/go-client.md")))
 
@@ -79,6 +80,8 @@ func TestExamples(t *testing.T) {
 			t.Fatalf("nothing runs this block:\n%s", block.code)
 		}
 	}
+
+	examples = connectTo(dev, examples)
 
 	directory := t.TempDir()
 	for name, content := range map[string]string{
@@ -99,6 +102,12 @@ func TestExamples(t *testing.T) {
 	for _, uncalled := range regexp.MustCompile(`(\w+)\s+0\.0%`).FindAllStringSubmatch(output, -1) {
 		t.Errorf("make testdata/examples_test.go call %s", uncalled[1])
 	}
+}
+
+// connectTo makes the clients in code use the given cluster instead of that of tools/dev.
+func connectTo(cluster *testcluster.Cluster, code string) string {
+	arguments := fmt.Sprintf("%#v, ratelimit.WithTimeout(%d)", cluster.Endpoints, longTimeout)
+	return strings.ReplaceAll(code, `[]string{"http://127.0.0.1:7480"}`, arguments)
 }
 
 // A firstPage holds the blocks of the manual's first page on Go.

@@ -7,31 +7,45 @@ import (
 	"strings"
 )
 
-// Middleware limits HTTP requests, including WebSocket handshakes, and sets the RateLimit headers.
+// Middleware limits the requests of a net/http server, including WebSocket handshakes. Set Client
+// and Checks, and then call [Middleware.Wrap].
 //
-// Under a concurrency limit, a request holds a permit until its handler returns or panics, even if
-// the caller hangs up earlier. A WebSocket also holds it until its connection is closed.
+// The middleware passes an allowed request to your handler, and answers a denied request with 429.
+// It sets the RateLimit and RateLimit-Policy headers before your handler runs.
+//
+// If a key has a concurrency limit, the request holds one permit until your handler returns or
+// panics, even if the caller hangs up earlier. A WebSocket holds its permit until the handler has
+// returned and the connection is closed. If the permit cannot be renewed, as in a long outage, the
+// request continues and the client logs a warning.
 type Middleware struct {
+	// Client decides the requests. It is required, and is normally a *Client.
 	Client Limiter
 
-	// Checks returns the policies, keys, costs and inline limits of a request, which are counted all
-	// or not at all. A request without checks is not limited.
+	// Checks returns the checks for a request, and is required. Either all of the
+	// checks are counted, or none is. If it returns no checks, the request is not
+	// limited.
 	Checks func(*http.Request) []Check
 
-	// OmitHeaders leaves out RateLimit and RateLimit-Policy. A denial still has Retry-After.
+	// OmitHeaders turns off the RateLimit and RateLimit-Policy headers. A denial
+	// still gets Retry-After.
 	OmitHeaders bool
 
-	// OnDenied writes the response to a denied request, whose headers are already set. The default
-	// is [WriteDenial], which a hook that only logs should call.
+	// OnDenied writes the response to a denied request. The rate limit headers are
+	// already set when it runs. The default is WriteDenial. If your hook only logs
+	// the denial, it must call WriteDenial afterwards.
 	OnDenied func(http.ResponseWriter, *http.Request, Denial)
 
-	// OnError writes the response to a request that could not be checked. The default is 503 if
-	// [IsTemporary], 400 if [IsCallerError], and otherwise 500. It is not called if the request's
-	// context has ended, which its sender can bring about; that request gets 503.
+	// OnError writes the response to a request that could not be checked. It
+	// receives the error that Client returned. By default, the status is 503 if
+	// IsTemporary is true of the error, 400 if IsCallerError is, and 500 otherwise.
+	//
+	// If the request's context has ended, the middleware answers 503 without calling
+	// OnError. A caller therefore cannot get past a hook that allows requests by
+	// hanging up.
 	OnError func(http.ResponseWriter, *http.Request, error)
 }
 
-// Wrap returns a handler that passes allowed requests to next.
+// Wrap returns a handler that checks each request, and passes the allowed requests to next.
 func (m Middleware) Wrap(next http.Handler) http.Handler {
 	if m.OnDenied == nil {
 		m.OnDenied = WriteDenial
@@ -81,16 +95,17 @@ func (m Middleware) admit(w http.ResponseWriter, r *http.Request) Admission {
 	return admission
 }
 
-// RemoteIP returns the address of the request's peer, for use as a key. Behind a proxy, that is
-// the proxy's address: use [ForwardedIP].
+// RemoteIP returns the IP address from which the request's connection comes, for use as a key.
+// Behind a proxy or a load balancer, that is the proxy's address, so use [ForwardedIP] instead.
 func RemoteIP(r *http.Request) string { return withoutPort(r.RemoteAddr) }
 
-// ForwardedIP returns the caller's address behind the given number of proxies, each of which appends
-// its peer to X-Forwarded-For. The application must not be reachable except through them.
+// ForwardedIP returns the caller's IP address from the X-Forwarded-For header, for use as a key.
+// Set proxies to the number of your own proxies that append to that header. Callers must not be
+// able to reach your application except through those proxies.
 //
-// It counts from the right, because the caller controls the rest. Behind one proxy,
-// "10.0.0.1, 192.0.2.7" comes from 192.0.2.7, who claims to be 10.0.0.1. If the header has too few
-// entries, or proxies is less than 1, the result is [RemoteIP].
+// ForwardedIP counts entries from the right, because the caller can forge the entries on the left.
+// With one proxy and the header "10.0.0.1, 192.0.2.7", the result is "192.0.2.7". If the header has
+// too few entries, or proxies is less than 1, ForwardedIP returns the same as [RemoteIP].
 func ForwardedIP(r *http.Request, proxies int) string {
 	var addresses []string
 	for _, line := range r.Header.Values("X-Forwarded-For") {
@@ -109,21 +124,24 @@ func withoutPort(address string) string {
 	return address
 }
 
-// IsCallerError reports whether err is due to a key or a cost. These usually come from the
-// incoming request, unlike policy names and credentials.
+// IsCallerError reports whether err was caused by an invalid key, or by a cost that exceeds the
+// limit. Keys and costs usually come from the incoming request, so a server should answer such an
+// error with 400.
 func IsCallerError(err error) bool {
 	return hasCode(err, "key-empty", "key-too-long", "key-not-utf8", "cost-above-limit")
 }
 
-// IsTemporary reports whether the same call may succeed later: err is an outage, or the nodes have
-// no room for a new key, another waiter or another reservation.
+// IsTemporary reports whether the call that returned err may succeed if you repeat it later. That
+// is true during an outage, and when the nodes have no room for a new key, another waiting call or
+// another reservation. A server should answer such an error with 503.
 func IsTemporary(err error) bool {
 	isFull := hasCode(err, "new-key-refused", "queue-full", "too-many-reservations")
 	return isFull || errors.Is(err, ErrUnavailable)
 }
 
-// WriteDenial responds with [Denial.Message] as plain text. The status is 429, or 503 if the result
-// is [AtomicDecision.DeniedByOutage].
+// WriteDenial writes the default response to a denied request, with [Denial.Message] as plain text.
+// The status is 429, or 503 if the request was denied because of an outage (see
+// [AtomicDecision.DeniedByOutage]).
 func WriteDenial(w http.ResponseWriter, _ *http.Request, denial Denial) {
 	status := http.StatusTooManyRequests
 	if denial.Result.DeniedByOutage() {

@@ -12,34 +12,66 @@ import (
 // warningInterval is the least time between two warnings of one kind.
 const warningInterval = time.Minute
 
-// An Operation is a kind of call that has an [Outcome].
+// An Operation says which kind of call an [Outcome] describes.
 type Operation string
 
 const (
-	OperationCheck    Operation = "check"     // Check
-	OperationCheckAll Operation = "check_all" // CheckAll, and Admit if it checks
-	OperationReserve  Operation = "reserve"   // Reserve, and Admit if it reserves
-	OperationWait     Operation = "wait"      // Wait, WaitAll, and Reserve with MaxWait
-	OperationCharge   Operation = "charge"    // Charge and ChargeAll, whose result is never ResultDenied
+	// OperationCheck is a call of Check.
+	OperationCheck Operation = "check"
+
+	// OperationCheckAll is a call of CheckAll, or a call of Admit that needed no
+	// reservation.
+	OperationCheckAll Operation = "check_all"
+
+	// OperationReserve is a call of Reserve without MaxWait, or a call of Admit that
+	// asked for a reservation.
+	OperationReserve Operation = "reserve"
+
+	// OperationWait is a call of Wait or WaitAll, or of Reserve with MaxWait.
+	OperationWait Operation = "wait"
+
+	// OperationCharge is a call of Charge or ChargeAll.
+	OperationCharge Operation = "charge"
 )
 
-// A Result says what a call returned.
+// A Result says how the call that an [Outcome] describes has ended.
 type Result string
 
 const (
+	// ResultAllowed means that the request was allowed. A charge that succeeds
+	// always has this result, even if its cost exceeded the limit.
 	ResultAllowed Result = "allowed"
-	ResultDenied  Result = "denied"
-	ResultError   Result = "error"
+
+	// ResultDenied means that the request was denied, or that a call that waits did
+	// not get its turn in time.
+	ResultDenied Result = "denied"
+
+	// ResultError means that the call failed without a decision.
+	ResultError Result = "error"
 )
 
-// An Outcome describes a finished call to the callback of [OnOutcome].
+// An Outcome describes a call that has ended. The callback of [OnOutcome] receives it.
 type Outcome struct {
+	// Operation is the kind of call.
 	Operation Operation
-	Policies  []string // in the order of the checks
-	Result    Result
-	Degraded  bool          // the client's fallback or the policy's on_failure decided
-	Err       error         // the call's error, or the cause of a degraded decision
-	Duration  time.Duration // including retries; for OperationWait it is waiting time, not latency
+
+	// Policies has the policy of each check, in the order of the checks.
+	Policies []string
+
+	// Result says whether the call was allowed, was denied or failed.
+	Result Result
+
+	// Degraded reports whether the decision was made during an outage, by the
+	// client's Fallback or by the policy.
+	Degraded bool
+
+	// Err is the call's error if Result is ResultError. If Degraded is true, Err
+	// describes the outage. Otherwise it is nil.
+	Err error
+
+	// Duration is how long the call took, including its retries. For OperationWait
+	// it includes the wait, so leave those calls out of your latency metrics.
+	Duration time.Duration
 }
 
 // A reporter tells the application about outcomes, through its callback and its log.

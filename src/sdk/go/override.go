@@ -10,58 +10,112 @@ import (
 	"time"
 )
 
-// An OverrideLayer is one of the up to three overrides of a key. Each setting comes from the topmost
-// layer that has it.
+// An OverrideLayer names one of the three overrides that a key can have at the same time: a block,
+// a temporary override and a permanent override.
+//
+// They take precedence in that order, and each setting comes from the first override that has it.
+// For example, a customer can have a permanent override with their plan, and a temporary override
+// with higher limits for a trial. When the trial expires, the plan applies again.
 type OverrideLayer string
 
-// The layers, from the top down.
 const (
-	LayerBlock     OverrideLayer = "block"     // its Limits are "blocked"
-	LayerTemporary OverrideLayer = "temporary" // any other override that expires
+	// LayerBlock is the override whose limit is "blocked". It may expire or not.
+	LayerBlock OverrideLayer = "block"
+
+	// LayerTemporary is the override that expires and is not a block.
+	LayerTemporary OverrideLayer = "temporary"
+
+	// LayerPermanent is the override that does not expire and is not a block.
 	LayerPermanent OverrideLayer = "permanent"
 )
 
-// AnyLayer reads the topmost layer that a key has, or selects all layers in an [OverrideFilter].
+// AnyLayer stands for no layer in particular. With it, [Client.Override] returns the key's override
+// with the highest precedence, and an [OverrideFilter] matches all layers.
 const AnyLayer OverrideLayer = ""
 
-// An Override gives one key settings that take precedence over the policy file. It needs at least one
-// of Limits (or a Tier in their place), ResetDay and Timezone. The rest is left to the layers below.
+// An Override gives one key settings that take precedence over the policy file. You pass it to
+// [Client.SetOverride], and get it from [Client.Override] and [Client.Overrides].
+//
+// A new override needs at least one of Limits, Tier, ResetDay and Timezone. The settings that it
+// lacks come from the key's other overrides (see [OverrideLayer]), or from the policy file.
 type Override struct {
+	// Policy and Key say to which key of which policy the override belongs.
 	Policy, Key string
-	Limits      []string      // such as "600/min"
-	Tier        string        // one of the policy's tiers, or [NoTier] to clear it
-	ExpiresIn   time.Duration // the time until it is lifted, or 0 to keep it
-	ResetDay    int           // when calendar-month quotas reset: 1 to 31
-	Timezone    string        // the IANA time zone of calendar quotas, such as "Asia/Tokyo"
-	Note        string        // why the key is blocked; only for a block, see [Note]
 
-	Layer     OverrideLayer // follows from Limits and ExpiresIn, so it need not be set
-	Automatic bool          // whether block_for or a pause has set this block; such a block cannot be set
+	// Limits has up to four limits, such as "600/min", which replace all of the
+	// key's usual limits. It can instead be just "unlimited" or "blocked". An
+	// override has either Limits or a Tier, so setting one removes the other.
+	Limits []string
 
-	// Only for [Client.SetOverride]:
-	Clear   []OverrideField // the fields to remove
-	Literal bool            // allows a Key that looks like a range or a prefix; it is still one key
+	// Tier is the name of one of the policy's tiers, whose limits the key then gets.
+	// To remove the key from its tier, set Tier to NoTier.
+	Tier string
+
+	// ExpiresIn is the time until the override expires, or 0 if it does not expire.
+	// It must not be negative.
+	ExpiresIn time.Duration
+
+	// ResetDay is the day of the month, from 1 to 31, on which the key's monthly
+	// quotas reset. In a shorter month, they reset on the last day.
+	ResetDay int
+
+	// Timezone is the IANA time zone of the key's calendar quotas, such as
+	// "Asia/Tokyo".
+	Timezone string
+
+	// Note tells other admins why the key is blocked, in up to 200 bytes. Only a
+	// block can have a note.
+	Note string
+
+	// Layer says which of the key's three overrides this is. You need not set it,
+	// because it follows from Limits and ExpiresIn. If you do, it must agree with
+	// them.
+	Layer OverrideLayer
+
+	// Automatic reports whether this is a block that was set by the policy's
+	// block_for setting or by a pause. It must be false for SetOverride.
+	Automatic bool
+
+	// Clear lists the settings that SetOverride should remove from the override.
+	Clear []OverrideField
+
+	// Literal makes SetOverride accept a Key that looks like an address range or a
+	// prefix. The override then applies only to the key with exactly that text.
+	Literal bool
 }
 
-// NoTier, as the Tier of an [Override], downgrades a key: it clears the tier. An empty Tier leaves it
-// as it is. No tier can have this name.
+// NoTier is a value for the Tier of an [Override] that removes the key from its tier. Use it to
+// downgrade a customer to the policy's own limits. An empty Tier would leave the tier unchanged. No
+// real tier can have this name.
 const NoTier = "(none)"
 
-// An OverrideField is a field of an [Override] that can be cleared.
+// An OverrideField names a setting that you can remove from an [Override], by listing it in Clear.
 type OverrideField string
 
-// The fields that can be cleared.
 const (
-	FieldLimits   OverrideField = "limits"
-	FieldTier     OverrideField = "tier"
+	// FieldLimits removes the override's Limits.
+	FieldLimits OverrideField = "limits"
+
+	// FieldTier removes the override's Tier, as NoTier does.
+	FieldTier OverrideField = "tier"
+
+	// FieldResetDay removes the override's ResetDay.
 	FieldResetDay OverrideField = "reset_day"
+
+	// FieldTimezone removes the override's Timezone.
 	FieldTimezone OverrideField = "timezone"
 )
 
-// An OverrideChange is what [Client.SetOverride] has done.
+// An OverrideChange describes the result of [Client.SetOverride].
 type OverrideChange struct {
-	Override *Override  // what the layer holds now, or nil if its last field was cleared
-	HiddenBy []Override // the higher layers that hide all or part of the change until they expire or are lifted
+	// Override is the override after the change. It is nil if the change removed the
+	// override's last setting, which deletes the override.
+	Override *Override
+
+	// HiddenBy lists the key's other overrides that take precedence over all or part
+	// of the change. For example, a new permanent tier has no effect until a
+	// temporary override with other limits has expired or been deleted.
+	HiddenBy []Override
 }
 
 func (o Override) impliedLayer() OverrideLayer {
@@ -75,10 +129,15 @@ func (o Override) impliedLayer() OverrideLayer {
 	}
 }
 
-// An OverrideFilter narrows [Client.Overrides]. An empty field matches everything.
+// An OverrideFilter selects the overrides that [Client.Overrides] lists. The zero value selects all
+// of them.
 type OverrideFilter struct {
+	// Policy selects the overrides of one policy. It is required if your token is
+	// restricted to certain policies.
 	Policy string
-	Layer  OverrideLayer
+
+	// Layer selects only blocks, only temporary overrides or only permanent ones.
+	Layer OverrideLayer
 }
 
 type wireOverride struct {
@@ -158,8 +217,17 @@ func (o Override) patch() ([]byte, error) {
 	return json.Marshal(fields)
 }
 
-// SetOverride changes one [OverrideLayer] of a key. Fields that are zero in o stay as they are, unless
-// they are in o.Clear. The key keeps its other layers and its usage. It needs an admin token.
+// SetOverride creates or changes an override of a key. It needs an admin token. The key keeps its
+// usage and its other overrides.
+//
+// If o.Limits is "blocked", SetOverride sets the key's block. Otherwise it changes the key's
+// temporary override if o.ExpiresIn is set, and the permanent override if it is not. In those two,
+// it changes only the fields that are not zero in o. To remove a setting, list it in o.Clear.
+//
+// SetOverride returns [ErrInvalidRequest] if o changes nothing, or does not suit the policy, as
+// with an unknown tier. It also does so if the key looks like an address range or a prefix, such as
+// "10.0.0.0/8" or "trial-*", because those belong in the policy file. If your checks really use
+// such a key, set o.Literal.
 func (c *Client) SetOverride(ctx context.Context, o Override) (OverrideChange, error) {
 	body, err := o.patch()
 	if err != nil {
@@ -192,16 +260,20 @@ func (c *Client) SetOverride(ctx context.Context, o Override) (OverrideChange, e
 	return change, nil
 }
 
-// A BlockOption changes a call of [Client.Block].
+// A BlockOption configures a call of [Client.Block].
 type BlockOption func(*Override)
 
-// Note records why a key is blocked, in up to 200 bytes without control characters. It is shown with
-// the key's overrides, and never to the callers that the block denies.
+// Note records why a key is blocked, in up to 200 bytes without control characters. Admins see the
+// note with the key's overrides. The callers that the block denies never see it.
 func Note(note string) BlockOption { return func(o *Override) { o.Note = note } }
 
-// Block denies everything, on top of the key's other layers, for duration or, if that is 0,
-// until [Client.Unblock]. It needs an admin token. A range or a prefix is refused. If that text
-// really is the key, call [Client.SetOverride] with the limit "blocked" and Literal.
+// Block denies all checks of a key for the given duration. If the duration is 0, the block lasts
+// until you call [Client.Unblock]. The key keeps its other overrides, which apply again when the
+// block ends. Block needs an admin token.
+//
+// Block returns [ErrInvalidRequest] if the key looks like an address range or a prefix. If your
+// checks really use such a key, call [Client.SetOverride] with the limit "blocked", and set
+// Literal.
 func (c *Client) Block(ctx context.Context, policy, key string, duration time.Duration, options ...BlockOption) error {
 	block := Override{Policy: policy, Key: key, Limits: []string{"blocked"}, ExpiresIn: duration}
 	for _, option := range options {
@@ -211,13 +283,16 @@ func (c *Client) Block(ctx context.Context, policy, key string, duration time.Du
 	return err
 }
 
-// Unblock lifts only a key's block, including one set by block_for. It needs an admin token.
+// Unblock ends the block of a key, whether it came from an admin, from the policy's block_for
+// setting or from a pause. It cannot end a block in the policy file. The key keeps its other
+// overrides. Unblock needs an admin token.
 func (c *Client) Unblock(ctx context.Context, policy, key string) error {
 	return c.DeleteOverride(ctx, policy, key, LayerBlock)
 }
 
-// Override returns one layer of a key, or the top one for [AnyLayer], and whether the key has it.
-// It needs an admin token.
+// Override returns the key's override in the given layer. With [AnyLayer], it returns the override
+// with the highest precedence. The boolean is false if the key has no such override. Override needs
+// an admin token.
 func (c *Client) Override(ctx context.Context, policy, key string, layer OverrideLayer) (Override, bool, error) {
 	response, err := c.transport.call(ctx, overrideRequest(http.MethodGet, policy, key, layer))
 	if hasCode(err, "no-override") {
@@ -233,14 +308,17 @@ func (c *Client) Override(ctx context.Context, policy, key string, layer Overrid
 	return wire.override(), true, nil
 }
 
-// DeleteOverride lifts one layer of a key, if the key has it. [AnyLayer] is refused.
-// It needs an admin token.
+// DeleteOverride deletes the key's override in the given layer, and succeeds even if there is none.
+// You must name the layer, so [AnyLayer] is an error. DeleteOverride needs an admin token.
 func (c *Client) DeleteOverride(ctx context.Context, policy, key string, layer OverrideLayer) error {
 	return c.changeKey(ctx, overrideRequest(http.MethodDelete, policy, key, layer))
 }
 
-// Overrides yields each layer of each key that matches filter, in no order. The
-// client's timeout applies to each page, and an error ends the sequence. It needs an admin token.
+// Overrides returns an iterator over the overrides that match filter, in no particular order. A key
+// appears once for each of its overrides. Overrides needs an admin token.
+//
+// The iterator fetches pages as you go, and the client's timeout applies to each page. If a page
+// cannot be fetched, the iterator yields the error and stops.
 func (c *Client) Overrides(ctx context.Context, filter OverrideFilter) iter.Seq2[Override, error] {
 	query := url.Values{}
 	if filter.Policy != "" {

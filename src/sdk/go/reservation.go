@@ -25,44 +25,63 @@ type reserveConfig struct {
 	logsLoss bool // nobody reads RenewalErrors
 }
 
-// A ReserveOption changes a call of [Client.Reserve].
+// A ReserveOption configures a call of [Client.Reserve].
 type ReserveOption func(*reserveConfig)
 
-// TTL sets how long a reservation stays open without renewal: a minute by default, and at most a
-// day or the policy's max_ttl.
+// TTL sets a reservation's time to live, which is how long it stays open if it is not renewed. The
+// client renews an open reservation automatically, so this matters mainly if your process crashes.
+// The default is one minute.
+//
+// The time to live must be between a millisecond and a day, and must not exceed the policy's
+// max_ttl setting. Otherwise [Client.Reserve] returns [ErrInvalidRequest]. So if max_ttl is less
+// than a minute, you must pass this option.
 func TTL(ttl time.Duration) ReserveOption { return func(c *reserveConfig) { c.ttl = ttl } }
 
-// MaxHold sets for how long a reservation renews itself, so that a forgotten one does not hold its
-// permits forever. It must be positive, and is an hour by default.
+// MaxHold sets for how long the client keeps renewing a reservation. It ensures that a reservation
+// that you forget to close does not hold its permits forever. The duration must be positive, and
+// the default is one hour.
 func MaxHold(maxHold time.Duration) ReserveOption {
 	return func(c *reserveConfig) { c.maxHold = maxHold }
 }
 
-// MaxWait makes a reservation wait for its turn for at most maxWait. As with [Client.Wait], a denial
-// is then the error [ErrRateLimitExceeded]. With 0 or less it does not wait, but still does not
-// overtake other waiters. The time to live starts when the reservation is granted.
+// MaxWait makes [Client.Reserve] wait in line for its permits, as [Client.Wait] does. The call
+// waits for at most maxWait, and for less if the deadline of its context comes first. If its turn
+// does not come, it returns [ErrRateLimitExceeded]. The time to live starts when the reservation is
+// granted.
+//
+// With a maxWait of zero or less, the call does not wait, but neither does it overtake the calls
+// that are waiting.
 func MaxWait(maxWait time.Duration) ReserveOption {
 	return func(c *reserveConfig) { c.maxWait = &maxWait }
 }
 
-// ID names a reservation: while it is open, reserving the same checks with the same ID returns it
-// again and counts nothing more. The default is random.
+// ID gives a reservation a name of up to 256 bytes, so that you can safely repeat the call. While
+// the reservation is open, reserving the same checks with the same ID returns that reservation
+// again, and counts nothing more. By default, each call gets a random ID.
 //
-// A call with an ID that fails or is abandoned is not undone, since the application may repeat it.
+// If a call with your own ID fails or its context ends, the client does not cancel what it may have
+// reserved, because you may be about to repeat the call.
 func ID(id string) ReserveOption { return func(c *reserveConfig) { c.id = id } }
 
-// A Reservation holds estimated costs until the real ones are known, and one permit of each
-// concurrency limit. It renews itself until it is settled, cancelled or closed, or until [MaxHold],
-// so always defer [Reservation.Close].
+// A Reservation counts estimated costs until you know the real ones. While it is open, it also
+// holds one permit of each concurrency limit of its keys. [Client.Reserve] returns it. It is safe
+// for concurrent use.
 //
-// Settling, cancelling and closing are clean-up: they finish, within the client's timeout, even if
-// their context has ended. While every endpoint's circuit breaker is open, they return nil at once
-// and are attempted in the background. If they return [ErrUnavailable], they are repeated once in
-// the background. Failures in the background are logged.
+// End a reservation with [Reservation.Settle] or [Reservation.Cancel], and always defer
+// [Reservation.Close] in case you reach neither. Until then, the client keeps the reservation open
+// by renewing it in the background, for at most the time of [MaxHold]. If a reservation expires,
+// its estimates stay counted.
 //
-// If it was denied, or allowed by a fallback, it holds nothing and its methods do nothing. It is
-// safe for concurrent use.
+// If the reservation was denied, or was allowed by the [Allow] fallback, it holds nothing, and you
+// can call its methods without effect.
+//
+// Settle, Cancel and Close finish even if their context has ended, within the client's timeout. If
+// one of them returns [ErrUnavailable], the client repeats it once in the background. While the
+// circuit breaker skips all endpoints, they return nil at once, and the client tries them in the
+// background. The client logs failures that happen in the background.
 type Reservation struct {
+	// AtomicDecision is the decision on the estimates. It is embedded, so you can
+	// write reservation.Allowed and reservation.RetryAfter.
 	AtomicDecision
 
 	client        *Client
@@ -73,11 +92,17 @@ type Reservation struct {
 	ended         atomic.Bool
 }
 
-// Reserve counts the costs of all checks as estimates, or none of them. The caller must test
-// Allowed, unless it uses [MaxWait]. ctx bounds this call only, not the reservation.
+// Reserve opens a [Reservation] for work whose real cost you learn only later, or for work under a
+// concurrency limit. It takes 1 to 16 checks, whose costs are your estimates, and counts either all
+// of them or none.
 //
-// If ctx ends or the call times out while the request is in flight, the client finishes it in the
-// background and cancels the reservation.
+// A denial is not an error, so test the reservation's Allowed field. With [MaxWait], however, the
+// call waits for its turn, and a denial is the error [ErrRateLimitExceeded]. If the error is not
+// nil, the reservation is nil. During an outage, the result depends on [OnUnavailable].
+//
+// The context applies only to this call, so the reservation stays open after ctx has ended. If ctx
+// ends or the call times out while the request is under way, the client finishes the request in the
+// background and cancels the reservation, unless you have passed an [ID].
 func (c *Client) Reserve(ctx context.Context, checks []Check, options ...ReserveOption) (*Reservation, error) {
 	cfg := reserveConfig{ttl: defaultTTL, maxHold: time.Hour}
 	for _, option := range options {
@@ -293,12 +318,20 @@ func expiredError(detail string) *Error {
 	return &Error{Code: "reservation-expired", Detail: detail, kind: ErrUnknownReservation}
 }
 
-// RenewalErrors delivers the latest failure to renew. [ErrUnknownReservation] means that the
-// reservation and its concurrency permits are lost, and arrives before the time to live runs out.
-// After any other error renewal continues. The channel is never closed.
+// RenewalErrors returns a channel that delivers the most recent failure to renew the reservation.
+// Each error is delivered once, and the channel is never closed.
+//
+// An error that matches [ErrUnknownReservation] means that the reservation and its concurrency
+// permits are lost, so you should stop the work. The client sends this error when the time of
+// [MaxHold] has passed, or when no renewal has succeeded for 90% of the time to live. You therefore
+// learn of an expiry before another caller can get the permits.
+//
+// After any other error, the client keeps trying to renew the reservation.
 func (r *Reservation) RenewalErrors() <-chan error { return r.renewalErrors }
 
-// Renew restarts the time to live. This happens automatically after each third of it.
+// Renew restarts the reservation's time to live. You rarely need to call it, because the client
+// does so each time a third of the time to live has passed. Renew returns [ErrUnknownReservation]
+// if the reservation is no longer open.
 func (r *Reservation) Renew(ctx context.Context) error { return r.renew(ctx, callOptions{}) }
 
 func (r *Reservation) renew(ctx context.Context, options callOptions) error {
@@ -310,8 +343,11 @@ func (r *Reservation) renew(ctx context.Context, options callOptions) error {
 	return err
 }
 
-// Settle replaces the estimates with the real costs, lower or higher, one for each check. It does so
-// even if ctx has ended.
+// Settle closes the reservation, and replaces its estimates with the real costs. Pass one cost for
+// each check, in the order of the checks. A cost may be lower or higher than its estimate.
+//
+// Settle finishes even if ctx has ended. It returns [ErrInvalidRequest] if the number of costs is
+// wrong, and [ErrUnknownReservation] if the reservation is no longer open.
 func (r *Reservation) Settle(ctx context.Context, costs ...uint64) error {
 	if len(costs) != len(r.Decisions) {
 		return invalid("bad-request", "got %d costs for a reservation of %d checks", len(costs), len(r.Decisions))
@@ -320,12 +356,17 @@ func (r *Reservation) Settle(ctx context.Context, costs ...uint64) error {
 	return r.end(request{method: http.MethodPost, path: r.path + "/settle", body: body, noContent: true})
 }
 
-// Cancel refunds the estimates, even if ctx has ended.
+// Cancel closes the reservation, and gives back its estimates. Call it if the work did not take
+// place.
+//
+// Cancel finishes even if ctx has ended. It returns [ErrUnknownReservation] if the reservation is
+// no longer open.
 func (r *Reservation) Cancel(ctx context.Context) error {
 	return r.end(request{method: http.MethodDelete, path: r.path, noContent: true})
 }
 
-// Close settles at the estimates, within the client's timeout, unless Settle or Cancel was called.
+// Close closes the reservation, and leaves its estimates counted. It does nothing if you have
+// already called Settle, Cancel or Close, so you can always defer it.
 func (r *Reservation) Close() error {
 	if r.path == "" || r.ended.Swap(true) {
 		return nil

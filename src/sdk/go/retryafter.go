@@ -37,13 +37,13 @@ var (
 )
 
 // RetryAfter converts the value of a Retry-After header (RFC 9110, section 10.2.3) to a duration
-// for [Client.Pause]:
+// that you can pass to [Client.Pause].
 //
-//	limiter.Pause(ctx, policy, key, ratelimit.RetryAfter(response.Header.Get("Retry-After")))
+// The value can be a number of seconds such as "20" or "1.5", an HTTP date, or a duration such as
+// "6m0s". The result is at most 366 days, and is 0 for a date in the past.
 //
-// The value is a date, or seconds, which may have a fraction, or a duration such as "6m0s". A date in
-// the past gives 0, and an empty value gives 1 s. So does one that is unreadable, which is logged to
-// [slog.Default] as a warning. The result is at most 366 days.
+// If the value is empty or unreadable, the result is one second. An unreadable value is also logged
+// to [slog.Default] as a warning.
 func RetryAfter(value string) time.Duration {
 	value = strings.TrimSpace(value)
 	if value == "" {

@@ -11,17 +11,28 @@ import (
 // maxAnswerMargin is the most time that a waiter sets aside for the node's answer to arrive.
 const maxAnswerMargin = time.Second
 
-// Wait is like [Client.Check], but waits for its turn in the key's wait queue, which all clients
-// share. Checks that do not wait may pass the queue. To wait for a permit of a concurrency limit, use
+// Wait is like [Client.Check], but waits in line for the permits instead of being denied at once.
+// The error is nil only if you may go ahead.
+//
+// All clients share one queue for each key, and the call that has waited longest goes first. Checks
+// that do not wait can overtake the queue. To wait for a permit of a concurrency limit, use
 // [Client.Reserve] with [MaxWait].
 //
-// The error is nil only if the call may go ahead. It waits until shortly before the deadline of ctx,
-// and for a day at most. It returns [ErrRateLimitExceeded] when that time is up, or as soon as the node
-// knows that it is too short. If ctx ends before the node's answer arrives, the waiter leaves the
-// queue, and the call returns the context's error.
+// The deadline of ctx sets how long the call waits, up to a maximum of one day. The wait ends a
+// little before the deadline, so that the node's answer can arrive in time. The margin is a tenth
+// of the time that is left, but at most a second. With a deadline in one minute, the call therefore
+// waits for 59 seconds.
 //
-// It keeps trying during an outage, and the [Fallback] applies only when its time is up.
-// Any number of goroutines may wait: the client holds back those that a node has no room for.
+// Wait returns [ErrRateLimitExceeded] when its time is up, or earlier if the node can tell that the
+// turn will not come in time. If ctx ends before the node's answer arrives, the call leaves the
+// queue and returns the context's error.
+//
+// During an outage, Wait keeps trying. [OnUnavailable] applies only when its time is up.
+//
+// Any number of goroutines may wait. Each call that waits at a node needs a connection, and the
+// client uses at most 1,000 of those, or half of the process's limit of open files if that is less.
+// Further calls wait inside the client, as do calls for which the node's queue is full. A call
+// whose key has permits left is still allowed at once.
 func (c *Client) Wait(ctx context.Context, policy, key string, options ...CheckOption) (Decision, error) {
 	result, err := c.WaitAll(ctx, NewCheck(policy, key, options...))
 	if len(result.Decisions) == 0 {
@@ -30,8 +41,8 @@ func (c *Client) Wait(ctx context.Context, policy, key string, options ...CheckO
 	return result.Decisions[0], err
 }
 
-// WaitAll is like [Client.Wait], until all of 1 to 16 checks can be counted at the same moment. It
-// holds no permits while it waits.
+// WaitAll is like [Client.Wait], but takes 1 to 16 checks, and waits until all of them can be
+// counted at the same moment. It holds no permits while it waits.
 func (c *Client) WaitAll(ctx context.Context, checks ...Check) (AtomicDecision, error) {
 	return c.wait(ctx, checks, longestWait)
 }
@@ -83,20 +94,28 @@ func (c *Client) sendWaiter(ctx context.Context, req request, checks []Check) re
 	return answer
 }
 
-// Pause denies a key to all clients for duration. Call it when the API that the key stands for
-// answers 429, with the result of [RetryAfter]. Waiters keep their places, and a longer pause or
-// block stays. A duration of zero or less does nothing. To address an inline policy, pass its limits.
+// Pause denies a key to all clients for the given duration. Call it when the API that you are
+// calling answers with 429, and get the duration from [RetryAfter]. If you check the key with
+// inline [Limits], pass the same limits here.
 //
-// It returns how long this pause lasts, which is 0 for an unlimited key. Without an admin token, it
-// is at most the policy's max_pause, or max_inline_pause for an inline policy. If that is not set,
-// the call fails with [ErrUnauthorized]. A range or a prefix is refused as the key; see
-// [Client.PauseLiteral].
+// Calls that are waiting for the key keep their places in the queue. A pause never shortens a block
+// or an earlier pause. A duration of zero or less does nothing.
+//
+// Without an admin token, you can pause a key only if its policy sets max_pause, and a longer
+// duration is cut to that value. For inline limits, the setting is max_inline_pause. If the setting
+// is missing, Pause returns [ErrUnauthorized].
+//
+// Pause returns how long this pause lasts. That is 0 for an unlimited key, which cannot be paused.
+//
+// A pause applies to a single key. Pause returns [ErrInvalidRequest] if the key looks like an
+// address range or a prefix, such as "10.0.0.0/8" or "trial-*". If your checks really use such a
+// key, call [Client.PauseLiteral].
 func (c *Client) Pause(ctx context.Context, policy, key string, duration time.Duration, limits ...string) (time.Duration, error) {
 	return c.pause(ctx, policy, key, duration, limits, false)
 }
 
-// PauseLiteral is like [Client.Pause], but allows a key that looks like a range or a prefix. It is
-// still one key.
+// PauseLiteral is like [Client.Pause], but accepts a key that looks like an address range or a
+// prefix. It pauses only the key with exactly that text.
 func (c *Client) PauseLiteral(ctx context.Context, policy, key string, duration time.Duration, limits ...string) (time.Duration, error) {
 	return c.pause(ctx, policy, key, duration, limits, true)
 }

@@ -1,4 +1,23 @@
-// Package grpclimit provides gRPC server interceptors for the distributed rate limiter.
+// Package grpclimit limits the calls of a gRPC server with the distributed rate limiter. It is a
+// separate module, so that programs without gRPC do not depend on it.
+//
+// Create an [Interceptor], and install its Unary and Stream methods. This server limits each IP
+// address under the policy "per-address":
+//
+//	func serverLimitedByAddress(limiter *ratelimit.Client) *grpc.Server {
+//		checks := func(ctx context.Context, _ string, _ any) []ratelimit.Check {
+//			address := grpclimit.PeerIP(ctx)
+//			return []ratelimit.Check{ratelimit.NewCheck("per-address", address)}
+//		}
+//		limit := grpclimit.Interceptor{Client: limiter, Checks: checks}
+//		return grpc.NewServer(
+//			grpc.ChainUnaryInterceptor(limit.Unary),
+//			grpc.ChainStreamInterceptor(limit.Stream),
+//		)
+//	}
+//
+// [PeerIP] and [ForwardedIP] return the caller's address for use as a key. [DenialError] builds the
+// status with which a denied call fails.
 package grpclimit
 
 import (
@@ -17,32 +36,49 @@ import (
 	"distributed-rate-limiter/ratelimit"
 )
 
-// An Interceptor limits calls, and sends the RateLimit headers as header metadata.
+// An Interceptor limits the calls of a gRPC server. Set Client and Checks, and then install
+// [Interceptor.Unary] and [Interceptor.Stream].
 //
-// Under a concurrency limit, a call holds a permit until its handler returns or panics, even if the
-// caller cancels it earlier.
+// A denied call fails with the code ResourceExhausted. The RateLimit and RateLimit-Policy headers
+// are sent as header metadata.
+//
+// If a key has a concurrency limit, the call holds one permit until its handler returns or panics,
+// even if the caller cancels the call earlier.
 type Interceptor struct {
+	// Client decides the calls. It is required, and is normally a *ratelimit.Client.
 	Client ratelimit.Limiter
 
-	// Checks returns the policies, keys, costs and inline limits of a call, which are counted all or
-	// not at all. A call without checks is not limited. request is nil for a stream.
+	// Checks returns the checks for a call, and is required. Either all of the
+	// checks are counted, or none is. If it returns no checks, the call is not
+	// limited.
+	//
+	// fullMethod has the form "/package.Service/Method". request is the request
+	// message of a unary call, and nil for a stream.
 	Checks func(ctx context.Context, fullMethod string, request any) []ratelimit.Check
 
-	// OmitHeaders leaves out RateLimit and RateLimit-Policy. A denial still has Retry-After.
+	// OmitHeaders turns off the RateLimit and RateLimit-Policy metadata. A denial
+	// still gets Retry-After.
 	OmitHeaders bool
 
-	// OnDenied returns the error of a denied call, or nil to let it proceed. The default is
-	// [DenialError], which a hook that only logs must return.
+	// OnDenied returns the error with which a denied call fails. If it returns nil,
+	// the call proceeds. The default is to return the result of DenialError, which
+	// your hook must also do if it only logs the denial.
 	OnDenied func(context.Context, ratelimit.Denial) error
 
-	// OnError returns the error of a call that could not be checked, or nil to let it proceed. The
-	// default is Unavailable if [ratelimit.IsTemporary] and InvalidArgument if
-	// [ratelimit.IsCallerError]; any other error becomes Internal. It is not called if the call's
-	// context has ended, which its sender can bring about.
+	// OnError returns the error with which a call fails if it could not be checked.
+	// It receives the error that Client returned. If it returns nil, the call
+	// proceeds. By default, the code is Unavailable if ratelimit.IsTemporary is true
+	// of the error, InvalidArgument if ratelimit.IsCallerError is, and Internal
+	// otherwise.
+	//
+	// If the call's context has ended, the call fails without OnError being called.
+	// A caller therefore cannot get past a hook that allows calls by setting a short
+	// deadline.
 	OnError func(context.Context, error) error
 }
 
-// Unary is a [grpc.UnaryServerInterceptor].
+// Unary checks a unary call, and runs its handler if the call is allowed. It is a
+// [grpc.UnaryServerInterceptor], so pass it to [grpc.ChainUnaryInterceptor].
 func (i Interceptor) Unary(ctx context.Context, request any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 	var response any
 	err := i.limit(ctx, info.FullMethod, request, func() (err error) {
@@ -52,7 +88,9 @@ func (i Interceptor) Unary(ctx context.Context, request any, info *grpc.UnarySer
 	return response, err
 }
 
-// Stream is a [grpc.StreamServerInterceptor]. It counts the start of a stream, not its messages.
+// Stream checks a stream once, when it starts, and runs its handler if the stream is allowed. It
+// does not count the stream's messages. It is a [grpc.StreamServerInterceptor], so pass it to
+// [grpc.ChainStreamInterceptor].
 func (i Interceptor) Stream(server any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
 	return i.limit(stream.Context(), info.FullMethod, nil, func() error { return handler(server, stream) })
 }
@@ -104,8 +142,9 @@ func (i Interceptor) refusal(ctx context.Context, checks []ratelimit.Check, resu
 	}
 }
 
-// DenialError returns a status with [ratelimit.Denial.Message] and a RetryInfo detail. The code is
-// ResourceExhausted, or Unavailable if the result is DeniedByOutage.
+// DenialError returns the default error for a denied call. It is a gRPC status with the text of
+// [ratelimit.Denial.Message], and with a RetryInfo detail that says when to retry. The code is
+// ResourceExhausted, or Unavailable if the call was denied because of an outage.
 func DenialError(denial ratelimit.Denial) error {
 	code := codes.ResourceExhausted
 	if denial.Result.DeniedByOutage() {
@@ -130,8 +169,9 @@ func errorStatus(err error) error {
 	}
 }
 
-// PeerIP returns the address of the call's peer, for use as a key. Behind a proxy, that is the
-// proxy's address: use [ForwardedIP].
+// PeerIP returns the IP address from which the call's connection comes, for use as a key. It
+// returns an empty string if ctx does not belong to a gRPC call. Behind a proxy or a load balancer,
+// the address is the proxy's, so use [ForwardedIP] instead.
 func PeerIP(ctx context.Context) string {
 	p, ok := peer.FromContext(ctx)
 	if !ok {
@@ -143,7 +183,9 @@ func PeerIP(ctx context.Context) string {
 	return p.Addr.String()
 }
 
-// ForwardedIP is [ratelimit.ForwardedIP] for the call's x-forwarded-for metadata.
+// ForwardedIP returns the caller's IP address from the call's x-forwarded-for metadata, for use as
+// a key. Set proxies to the number of your own proxies that append to that header. It follows the
+// same rules as [ratelimit.ForwardedIP].
 func ForwardedIP(ctx context.Context, proxies int) string {
 	header := http.Header{"X-Forwarded-For": metadata.ValueFromIncomingContext(ctx, "x-forwarded-for")}
 	return ratelimit.ForwardedIP(&http.Request{RemoteAddr: PeerIP(ctx), Header: header}, proxies)

@@ -1,4 +1,19 @@
-// Package ratelimittest runs a real node with an application's own policies, for its tests.
+// Package ratelimittest runs a real rate limiter node for your application's tests. The node uses
+// your own policy file, so a test also notices a misspelt policy. The package needs the ratelimitd
+// binary; [Config] says where it looks for it.
+//
+// [New] starts a node for one test, and [Node.Client] returns a client for that node:
+//
+//	func TestFirstLoginIsAllowed(t *testing.T) {
+//		node := ratelimittest.New(t, ratelimittest.Config{Policies: "limits.toml"})
+//		decision, err := node.Client(t).Check(context.Background(), "login", "alice")
+//		if err != nil || !decision.Allowed {
+//			t.Fatalf("got %+v and error %v, want an allowed decision", decision, err)
+//		}
+//	}
+//
+// To share one node among several tests, call [Start] in TestMain, and [Node.Reset] at the start of
+// each test.
 package ratelimittest
 
 import (
@@ -19,21 +34,27 @@ import (
 // timeout bounds whatever is expected to succeed, and is generous because test machines are busy.
 const timeout = time.Minute
 
-// Config says which node to run.
+// Config says which policies a [Node] has, and where its binary is.
 type Config struct {
-	// Policies is the path of a policy file. Without one, the node has the default policies of
-	// `ratelimitd dev`, and allows inline limits.
+	// Policies is the path of a policy file. If it is empty, the node has the
+	// default policies of "ratelimitd dev", and allows inline limits.
 	Policies string
-	// Binary is the path of ratelimitd. The default is the one in $RATELIMIT_BIN_DIR or, if that is
-	// not set, in $PATH.
+
+	// Binary is the path of ratelimitd. If it is empty, the binary is taken from the
+	// directory in the environment variable RATELIMIT_BIN_DIR or, if that is not
+	// set, from the PATH.
 	Binary string
 }
 
-// A Node is a running `ratelimitd dev`, on free ports. It stops at the latest when this process
-// exits. Tests that reset a shared node must not run in parallel.
+// A Node is a running "ratelimitd dev" process, which listens on free ports of 127.0.0.1. It stops
+// when you call [Node.Close], or at the latest when the test process exits.
 type Node struct {
-	Endpoints  []string // for [ratelimit.New]
-	AdminToken string   // for [ratelimit.WithToken]; checks need no token
+	// Endpoints has the node's URL, in the form that ratelimit.New takes.
+	Endpoints []string
+
+	// AdminToken is the token for admin calls. Pass it to ratelimit.WithToken.
+	// Checks need no token.
+	AdminToken string
 
 	process *exec.Cmd
 	stdin   io.WriteCloser
@@ -58,8 +79,11 @@ func New(t testing.TB, config Config) *Node {
 	return node
 }
 
-// Start starts a node and waits until it is ready. Use it in TestMain, to share a node between tests.
-// If the node rejects the policies, the error says why.
+// Start starts a node, and waits until it is ready. Use it in TestMain to share a node among tests,
+// and call [Node.Close] when they have run.
+//
+// Start returns an error if it cannot find the binary, or if the node is not ready within a minute.
+// If the node rejects the policy file, the error says why.
 func Start(config Config) (*Node, error) {
 	arguments := []string{"dev", "--listen", "127.0.0.1:0", "--json"}
 	if config.Policies != "" {
@@ -101,8 +125,9 @@ func (c Config) binary() string {
 	return "ratelimitd"
 }
 
-// Client returns a client of the node, which is closed when the test ends. Its timeout is a minute,
-// unless the options set another.
+// Client returns a client for the node, and closes it when the test ends. The client's timeout is
+// one minute, so that a busy machine does not make the test fail. You can change it with
+// [ratelimit.WithTimeout].
 func (n *Node) Client(t testing.TB, options ...ratelimit.Option) *ratelimit.Client {
 	t.Helper()
 	defaults := []ratelimit.Option{ratelimit.WithTimeout(timeout)}
@@ -114,8 +139,10 @@ func (n *Node) Client(t testing.TB, options ...ratelimit.Option) *ratelimit.Clie
 	return client
 }
 
-// Reset discards all counts, overrides and reservations, and the cached denials of every client in
-// this process. The endpoints and the token stay the same.
+// Reset discards all of the node's counts, overrides and reservations. It also clears the denial
+// cache of every client in this process. The node keeps its URL and its admin token.
+//
+// Tests that reset a shared node must not run in parallel.
 func (n *Node) Reset(t testing.TB) {
 	t.Helper()
 	_, _ = io.WriteString(n.stdin, "reset\n") // if the node has exited, the next step says why
@@ -125,7 +152,7 @@ func (n *Node) Reset(t testing.TB) {
 	resets.Count.Add(1)
 }
 
-// Close stops the node and waits for it to exit. It may be called repeatedly.
+// Close stops the node, and waits for it to exit. You may call it more than once.
 func (n *Node) Close() {
 	watchdog := n.killAfterTimeout()
 	defer watchdog.Stop()

@@ -2,6 +2,7 @@
 package main
 
 import (
+	"context"
 	"log/slog"
 	"net"
 	"net/http"
@@ -33,12 +34,18 @@ func TestFunctions(t *testing.T) {
 	check(generate(t.Context(), limiter, "customer"))
 	check(upload(t.Context(), limiter, "alice", strings.NewReader("a file")))
 	check(crawl(t.Context(), limiter, "example.com"))
+	isAllowed, err := mayProceed(t.Context(), "alice")
+	check(err)
+	if !isAllowed {
+		t.Error("the first check of alice was denied")
+	}
 
 	admin, err := ratelimit.New(nil, ratelimit.WithTimeout(time.Minute), ratelimit.WithToken(os.Getenv("ADMIN_TOKEN")))
 	check(err)
 	defer admin.Close()
-	check(administer(t.Context(), admin))
+	check(upgrade(t.Context(), admin, "customer"))
 	check(downgrade(t.Context(), admin, "customer"))
+	check(suspend(t.Context(), admin, "debtor"))
 	check(printUsage(t.Context(), limiter, "customer"))
 	check(admin.SetUsage(t.Context(), "llm", "heavy", 0, 1_500_000, ratelimit.KeepUsage))
 	check(printHeavyUsers(t.Context(), admin))
@@ -72,13 +79,14 @@ func TestFunctions(t *testing.T) {
 		time.Sleep(time.Millisecond)
 	}
 
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	check(err)
-	server := newServer(limiter)
-	healthpb.RegisterHealthServer(server, health.NewServer())
-	go server.Serve(listener)
-	conn, err := grpc.NewClient(listener.Addr().String(), grpc.WithTransportCredentials(insecure.NewCredentials()))
-	check(err)
-	_, err = healthpb.NewHealthClient(conn).Check(t.Context(), &healthpb.HealthCheckRequest{})
-	check(err)
+	for _, server := range []*grpc.Server{newServer(limiter), serverLimitedByAddress(limiter)} {
+		listener, err := net.Listen("tcp", "127.0.0.1:0")
+		check(err)
+		healthpb.RegisterHealthServer(server, health.NewServer())
+		go server.Serve(listener)
+		conn, err := grpc.NewClient(listener.Addr().String(), grpc.WithTransportCredentials(insecure.NewCredentials()))
+		check(err)
+		_, err = healthpb.NewHealthClient(conn).Check(t.Context(), &healthpb.HealthCheckRequest{})
+		check(err)
+	}
 }
