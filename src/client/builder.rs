@@ -113,7 +113,7 @@ impl ClientBuilder {
     }
 
     /// Sets a callback for the application's own metrics. It gets the [`Outcome`] of every check,
-    /// peek, atomic check and reservation request that returns, even if no node was asked.
+    /// peek, atomic check, reservation request and charge that returns, even if no node was asked.
     ///
     /// It runs in the caller's task, so it must not block. If it panics, the call is not affected.
     pub fn on_outcome(mut self, callback: impl Fn(&Outcome<'_>) + Send + Sync + 'static) -> Self {
