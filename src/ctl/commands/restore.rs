@@ -214,9 +214,9 @@ impl Render for RestoreOutput {
         let age = duration(self.age_ms);
         page.line(&format!("restored {rows} from a backup taken {age} ago"));
         if self.quarantined {
-            page.line("later grants are unknown, so all limits are quarantined");
+            page.line("all keys are quarantined, because the backup lacks any later requests");
             page.line(
-                "to accept the stale usage, run `ratelimitctl cluster acknowledge-loss --resume`",
+                "to use its counts anyway, run `ratelimitctl cluster acknowledge-loss --resume`",
             );
         }
     }

@@ -129,7 +129,7 @@ fn write_process(out: &mut MetricWriter<'_>, status: &NodeStatus, node: &NodeMet
     out.counter("ratelimit_request_panics", contained_panics(),
         "Panics in the handling of a request, after which the node kept serving. Each is a bug.")?;
     out.gauge("ratelimit_clock_untrusted", status.clock.problem().is_some().into(),
-        "1 if calendar quotas are unavailable, because the wall clock has stepped, disagrees with most peers or is off.")?;
+        "1 if calendar quotas are unavailable, because this node's clock has jumped or disagrees with most other nodes, or because clock.max_error is `off`.")?;
     out.gauges("ratelimit_certificate_expiry_timestamp_seconds", expiries,
         "Expiry of the node, CA and HTTPS certificates, as Unix timestamps.")
 }
@@ -243,7 +243,7 @@ fn write_waiters(out: &mut MetricWriter<'_>, waiters: &WaitMetrics) -> fmt::Resu
     out.gauge("ratelimit_waiters_queued", waiters.queued,
         "Total length of the wait queues of this node's keys.")?;
     out.counters("ratelimit_waiters_refused", refusals,
-        "Waiters refused because a queue was full, by the bound that was reached.")?;
+        "Waiters that were refused because too many were already waiting. The scope says whether the maximum per key, per caller or per node was reached.")?;
     out.scaled_histogram("ratelimit_wait_duration_seconds", &waiters.waiting_times, WaitMetrics::TIME_SCALE,
         "Time from a waiter's arrival at its key's owner until it is decided.")
 }
@@ -254,11 +254,11 @@ fn write_vitals(out: &mut MetricWriter<'_>, vitals: &NodeVitals, ring: &RingStat
         .map(|(name, kind)| ([("kind", name)], u64::from(vitals.bottleneck() == Some(kind))));
     let lossy_links = vitals.links.iter().filter(|link| link.is_lossy()).count();
     out.gauges("ratelimit_bottleneck", bottlenecks,
-        "1 if a shortage of CPU, or a slow disk, has held the node up for half of the last 10 s or so.")?;
+        "1 if the node has spent about half of the last 10 s waiting for the CPU or for its disk.")?;
     out.gauge("ratelimit_lossy_links", lossy_links as u64,
-        "Neighbours to which at least a fifth of the recent pings were lost.")?;
+        "Other nodes that did not answer at least a fifth of this node's recent pings.")?;
     out.gauge("ratelimit_lossy", ring.is_lossy().into(),
-        "1 while the node owns no slots, because it loses packets to peers that hear each other well.")
+        "1 while this node gives its slots to other nodes, because its network loses packets and theirs does not.")
 }
 
 #[rustfmt::skip]
@@ -272,7 +272,7 @@ fn write_memory(out: &mut MetricWriter<'_>, status: &NodeStatus) -> fmt::Result 
     out.gauge("ratelimit_quarantined_keys", status.quarantined_keys,
         "Quarantined keys. A quarantined slot counts as one.")?;
     out.gauge("ratelimit_slots_lost", status.lost_slots,
-        "Served slots that lost data, including any stored overrides. Import those again, then run `ratelimitctl cluster acknowledge-loss`.")?;
+        "Slots of this node that have lost their data, including any stored overrides. Import the overrides again, then run `ratelimitctl cluster acknowledge-loss`.")?;
     out.seconds("ratelimit_quarantine_seconds", status.quarantine_ms.unwrap_or(0),
         "Remaining time of the quarantine, if it covers all of the node's slots.")
 }
@@ -286,7 +286,7 @@ fn write_storage(out: &mut MetricWriter<'_>, status: &NodeStatus, node: &NodeMet
     out.gauges("ratelimit_disk_free_bytes", status.disk_space.map(|space| ([], space.free_bytes)),
         "Free space on the disk of the data directory.")?;
     out.gauges("ratelimit_disk_watermark_bytes", status.disk_space.map(|space| ([], space.watermark_bytes)),
-        "Below this much free space all new keys are refused, and below twice as much those of the largest policies.")?;
+        "The free disk space below which all new keys are refused. Below twice this amount, only the largest policies refuse new keys.")?;
     out.counter("ratelimit_commits", status.commits, "Commits written to the write-ahead log.")?;
     out.counter("ratelimit_commit_bytes", node.commit_bytes, "Bytes written to the write-ahead log.")?;
     out.gauge("ratelimit_unsynced_commits", status.committed.saturating_sub(status.synced),
@@ -328,7 +328,7 @@ fn write_slots(out: &mut MetricWriter<'_>, status: &NodeStatus, ring: &RingStatu
     out.gauges("ratelimit_replicas", if_reported(|replicas| replicas.possible.into()),
         "Replicas per slot. Fewer than configured if the cluster has too few nodes.")?;
     out.gauges("ratelimit_slots_held", if_reported(|replicas| replicas.held.into()),
-        "Slots of which this node is, or should be, a replica but not the owner.")?;
+        "Slots that another node owns and that this node stores, or should store, as a replica.")?;
     out.gauges("ratelimit_slots_behind", if_reported(|replicas| replicas.behind.into()),
         "Replica slots that are not receiving commits.")?;
     out.gauges("ratelimit_slots_under_replicated", if_reported(RingReplicas::under_replicated_slots),
@@ -338,9 +338,9 @@ fn write_slots(out: &mut MetricWriter<'_>, status: &NodeStatus, ring: &RingStatu
     out.gauge("ratelimit_hand_offs", ring.hand_offs.len() as u64, "Incoming hand-offs in progress.")?;
     out.gauge("ratelimit_hand_off_slots", moving_slots, "Slots in incoming hand-offs.")?;
     out.counter("ratelimit_slot_freezes", status.freezes,
-        "Slots frozen on this node for a hand-off or reconfiguration.")?;
+        "Times that this node briefly held back the checks of a slot in order to change its owner or replicas.")?;
     out.seconds("ratelimit_slot_freeze_longest_seconds", status.longest_freeze_ms,
-        "Longest time for which a slot was frozen.")
+        "Longest time for which the checks of a slot were held back in order to change its owner or replicas.")
 }
 
 #[rustfmt::skip]
@@ -350,7 +350,7 @@ fn write_replication(out: &mut MetricWriter<'_>, status: &NodeStatus) -> fmt::Re
     let unacked = links.iter().map(|link| link.unacknowledged).sum();
     let rejected = status.acknowledgements_refused.values().sum();
     out.gauge("ratelimit_replica_links", links.len() as u64,
-        "Outgoing replication streams, plus unreachable members that need none.")?;
+        "Other nodes to which this node replicates its data. Nodes that it cannot reach are also counted, even if it has nothing to send them.")?;
     out.gauge("ratelimit_replica_links_up", connected as u64,
         "Outgoing replication streams that are connected.")?;
     out.gauge("ratelimit_replica_unacked_commits", unacked,
@@ -366,7 +366,7 @@ fn write_transfers(out: &mut MetricWriter<'_>, transfers: TransferStats) -> fmt:
         ([("source", "snapshot")], transfers.from_snapshot),
     ];
     out.counters("ratelimit_transferred_slots", slots,
-        "Slots received from other nodes: only the missed commits from a backlog, or a whole snapshot.")?;
+        "Slots received from other nodes. The source is `backlog` if only the missed changes were sent, and `snapshot` if the whole slot was.")?;
     out.counter("ratelimit_transferred_bytes", transfers.bytes,
         "Bytes received in slot transfers.")
 }
@@ -407,7 +407,7 @@ fn write_http(out: &mut MetricWriter<'_>, http: &HttpCounters) -> fmt::Result {
 #[rustfmt::skip]
 fn write_envoy(out: &mut MetricWriter<'_>, envoy: &EnvoyCounters) -> fmt::Result {
     out.counter("ratelimit_grpc_refusals", envoy.failures.refusals(),
-        "Envoy requests that could not be decided, as under overload, and got a marked OVER_LIMIT.")?;
+        "Envoy requests that the node could not decide, for example because it was overloaded. They were answered with OVER_LIMIT and the metadata `degraded: true`.")?;
     out.counter("ratelimit_grpc_errors", envoy.failures.errors(),
         "Envoy calls that ended in an error, after which the caller may have failed open.")?;
     out.counter("ratelimit_envoy_unknown_domain_requests", envoy.unknown_domains(),
