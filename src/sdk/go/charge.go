@@ -14,7 +14,8 @@ type Charge struct {
 	Policy string
 
 	// WithinLimit is false if the cost exceeded the permits that were left, or if
-	// the key is blocked or paused. The cost was counted all the same.
+	// the key is blocked or paused. The cost was counted all the same, unless the
+	// policy file blocks the key.
 	WithinLimit bool
 
 	// Limit is the number of permits that the limit allows, as in a Decision.

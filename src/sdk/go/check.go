@@ -85,9 +85,9 @@ const (
 // A Decision is the answer to one check.
 //
 // If the key has several limits, the decision describes one of them. After a denial, that is the
-// limit with the longest wait. Otherwise it is the limit with the fewest permits left. If Source is
-// [SourceUnlimited], [SourceBlocked] or [SourceDegraded], no limit was applied, so do not show
-// Limit, Window or Remaining to your users.
+// limit with the longest wait. Otherwise it is the limit with the fewest permits left, not counting
+// concurrency limits. If Source is [SourceUnlimited], [SourceBlocked] or [SourceDegraded], no limit
+// was applied, so do not show Limit, Window or Remaining to your users.
 //
 // The three durations answer different questions. Suppose that a key has just used all of "10/min
 // burst 100", and that a check with a cost of 5 is denied. ReplenishAfter is then about 6 seconds,

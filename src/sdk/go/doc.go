@@ -61,7 +61,7 @@
 //
 // The client retries a request that has failed, at another node if it knows of one. Unless the call
 // waits, it sends at most five requests and ends within the timeout of [WithTimeout]. A check that
-// is sent again may be counted twice, so a key can get less than its limit, but never more.
+// is sent again may be counted each time, so a key can get less than its limit, but never more.
 //
 // If the retries fail too, the call returns [ErrUnavailable]. With [OnUnavailable], you can have
 // the client allow or deny the request instead. The client logs such failures through [WithLogger],

@@ -61,7 +61,8 @@ export type DenialCause =
  * The answer to one check.
  *
  * If the key has several limits, the numbers describe one of them. After a denial, that is the
- * limit with the longest wait. Otherwise it is the limit with the fewest permits left.
+ * limit with the longest wait. Otherwise it is the limit with the fewest permits left, not counting
+ * concurrency limits.
  */
 export interface Decision {
   /** The policy that the check named. */

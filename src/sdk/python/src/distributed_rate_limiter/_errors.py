@@ -127,11 +127,11 @@ class RateLimitExceededError(RateLimiterError):
     def __init__(self, result: AtomicDecision) -> None:
         policies = ", ".join(d.policy for d in result.decisions if not d.allowed)
         retry_after = _human_duration(result.retry_after)
-        """The number of seconds until the same call can be allowed."""
         super().__init__(f"denied by {policies}; retry in {retry_after}", "denied")
         self.result = result
         """The denial, with the decision on each check."""
         self.retry_after = result.retry_after
+        """The number of seconds until the same call can be allowed."""
 
     def __reduce__(self) -> tuple[type["RateLimitExceededError"], tuple[AtomicDecision]]:
         return type(self), (self.result,)

@@ -86,7 +86,8 @@ class Decision:
     """The answer to one check. It is true in an `if` statement if the check was allowed.
 
     If the key has several limits, the numbers describe one of them. After a denial, that is the
-    limit with the longest wait. Otherwise it is the limit with the fewest permits left.
+    limit with the longest wait. Otherwise it is the limit with the fewest permits left, not
+    counting concurrency limits.
     """
 
     policy: str
@@ -198,7 +199,7 @@ class Charge:
     within_limit: bool
     """False if the cost exceeded the remaining permits, or if the key is blocked or paused.
 
-    The cost has been counted either way.
+    The cost has been counted either way, unless the policy file blocks the key.
     """
     limit: int
     """The number of permits that the limit allows. For a token bucket, this is the burst."""
