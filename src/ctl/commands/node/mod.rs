@@ -135,7 +135,8 @@ enum NodeSubcommand {
         /// Do not ask for confirmation
         #[arg(long)]
         yes: bool,
-        /// Remove the node even if it still seems to be running. This implies --yes
+        /// Remove the node even if others can still reach it, as long as the node that you
+        /// contact cannot. This implies --yes
         #[arg(long)]
         force: bool,
     },
