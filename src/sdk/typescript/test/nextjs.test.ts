@@ -107,7 +107,7 @@ test("with a node", async (t) => {
   await t.test("a missing, empty or oversized key does not bypass the limit", async () => {
     assert.equal((await get(address)).status, 400);
     assert.equal((await get(address, "")).status, 400);
-    assert.equal((await get(address, "k".repeat(257))).status, 500);
+    assert.equal((await get(address, "k".repeat(257))).status, 400);
   });
 });
 

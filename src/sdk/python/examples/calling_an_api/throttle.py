@@ -6,7 +6,7 @@ from contextlib import suppress
 import httpx2
 import openai
 
-from distributed_rate_limiter import Client, UnavailableError
+from distributed_rate_limiter import Client, RateLimiterError
 
 ACCOUNT = "our-account"
 DEFAULT_TOKENS = 250
@@ -36,8 +36,8 @@ class Throttle(httpx2.HTTPTransport):
 
         with self.limiter.reserve_all(checks, max_wait=600) as reservation:
             response = super().handle_request(request)
-            # Keep the response even if the limiter has become unavailable.
-            with suppress(UnavailableError):
+            # Keep the response even if the limiter now reports an error.
+            with suppress(RateLimiterError):
                 if response.status_code == 429:
                     retry_after = response.headers.get("Retry-After")
                     self.limiter.pause("provider-requests", ACCOUNT, retry_after)
