@@ -78,6 +78,10 @@ fn all_packages_have_the_same_version() {
     for (path, expected) in [
         (
             "config/helm/ratelimit/Chart.yaml",
+            format!("version: {version}"),
+        ),
+        (
+            "config/helm/ratelimit/Chart.yaml",
             format!("appVersion: {version}"),
         ),
         (

@@ -23,11 +23,6 @@ const EXCHANGES: &[(&str, &str)] = &[
     ("COMMAND COUNT", ":17\r\n"),
     ("COMMAND INFO echo nothing",
         "*1\r\n*10\r\n$4\r\necho\r\n:2\r\n*1\r\n+fast\r\n:0\r\n:0\r\n:0\r\n*0\r\n*0\r\n*0\r\n*0\r\n"),
-    ("COMMAND DOCS quit",
-        "*2\r\n$4\r\nquit\r\n*6\r\n$7\r\nsummary\r\n$21\r\nCloses the connection\r\n$5\r\nsince\r\n$5\r\n0.1.0\r\n$5\r\ngroup\r\n$12\r\nrate limiter\r\n"),
-    ("INFO REPLICATION",
-        "$86\r\n# Server\r\nserver_name:ratelimitd\r\nserver_version:0.1.0\r\n\r\n\
-         # Replication\r\nrole:master\r\n\r\n"),
     ("AUTH x", "+OK\r\n"),
     ("AUTH default x\r\nPING", "+OK\r\n+PONG\r\n"),
     ("AUTH root x", "-WRONGPASS invalid username-password pair or user is disabled.\r\n"),
@@ -80,6 +75,31 @@ async fn commands_reply_as_redis_clients_expect() {
     }
 }
 
+const RELEASE: &str = env!("CARGO_PKG_VERSION");
+
+fn bulk_string(text: &str) -> String {
+    format!("${}\r\n{text}\r\n", text.len())
+}
+
+#[tokio::test]
+async fn command_docs_and_info_name_the_release() {
+    let server = TestServer::start(ServerLimits::default(), None).await;
+
+    let summary = ["summary", "Closes the connection"]
+        .map(bulk_string)
+        .concat();
+    let since = ["since", RELEASE].map(bulk_string).concat();
+    let group = ["group", "rate limiter"].map(bulk_string).concat();
+    let docs = format!("*2\r\n$4\r\nquit\r\n*6\r\n{summary}{since}{group}");
+    assert_eq!(server.replies(b"COMMAND DOCS quit\r\n").await, docs);
+
+    let info = bulk_string(&format!(
+        "# Server\r\nserver_name:ratelimitd\r\nserver_version:{RELEASE}\r\n\r\n\
+         # Replication\r\nrole:master\r\n\r\n"
+    ));
+    assert_eq!(server.replies(b"INFO REPLICATION\r\n").await, info);
+}
+
 #[tokio::test]
 async fn scripting_commands_say_what_to_use_instead() {
     let server = TestServer::start(ServerLimits::default(), None).await;
@@ -127,8 +147,9 @@ async fn resp3_uses_maps_but_the_same_decision_array() {
             b"HELLO 3 AUTH default x\r\nRATELIMIT deny key\r\nCLIENT GETNAME\r\nHELLO 2\r\nRATELIMIT deny k\r\n",
         )
         .await;
-    let hello = "$6\r\nserver\r\n$10\r\nratelimitd\r\n$7\r\nversion\r\n$5\r\n0.1.0\r\n$4\r\nmode\r\n$10\r\nstandalone\r\n\
-        $4\r\nrole\r\n$6\r\nmaster\r\n";
+    let software = ["server", "ratelimitd", "version", RELEASE];
+    let topology = ["mode", "standalone", "role", "master"];
+    let hello = software.map(bulk_string).concat() + &topology.map(bulk_string).concat();
     let end = "$2\r\nid\r\n:1\r\n$7\r\nmodules\r\n*0\r\n";
     let expected = format!(
         "%7\r\n{hello}$5\r\nproto\r\n:3\r\n{end}\
