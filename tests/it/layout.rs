@@ -177,6 +177,24 @@ fn every_link_label_in_the_manual_is_defined() {
     assert!(undefined.is_empty(), "{undefined:#?}");
 }
 
+/// The glossary of the internals has more terms, but those are also ordinary words.
+#[test]
+fn pages_for_users_do_without_the_terms_of_the_internals() {
+    let terms = "acceptor|ballot|catalog|copyset|incarnation|learner|neighbour|roster|tenure";
+    let term = Regex::new(&format!(r"(?i)\b({terms})s?\b")).unwrap();
+    let is_for_users = |page: &str| !page.starts_with("internals/") && !page.contains("/quic");
+
+    let mut uses = Vec::new();
+    for (page, text) in manual().filter(|(page, _)| is_for_users(page)) {
+        // Code may show a field or an output that has such a name.
+        let prose: String = text.split('`').step_by(2).collect();
+        for found in term.find_iter(&prose) {
+            uses.push(format!("{page}: {}", found.as_str()));
+        }
+    }
+    assert!(uses.is_empty(), "{uses:#?}");
+}
+
 #[test]
 fn the_tour_names_only_files_and_functions_that_exist() {
     let source = fs::read_to_string(root().join("src/lib.rs")).unwrap();
