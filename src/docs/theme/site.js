@@ -1,4 +1,4 @@
-// Turns each <div class="tabs"> into tabs, following the WAI-ARIA tabs pattern.
+// Renames the dark theme, and turns each <div class="tabs"> into tabs (the WAI-ARIA tabs pattern).
 //
 // Inside the div, a paragraph that is only a bold name, such as **Python**, starts a tab. Without
 // this script, as in a repository's browser, the tabs read as labelled examples one after another.
@@ -26,7 +26,9 @@
     const tabs = [];
     for (const child of [...container.children]) {
       if (!isTabName(child)) {
-        tabs.at(-1).panel.append(child);
+        // Whatever precedes the first name belongs to no tab.
+        if (tabs.length === 0) container.before(child);
+        else tabs.at(-1).panel.append(child);
         continue;
       }
       const id = `tab-${groupIndex}-${tabs.length}`;
@@ -73,7 +75,7 @@
       tab.button.addEventListener("click", () => choose(tab));
       tab.button.addEventListener("keydown", (event) => {
         const step = { ArrowLeft: -1, ArrowRight: 1 }[event.key];
-        if (!step) return;
+        if (!step || event.altKey || event.metaKey) return;
         // mdBook would turn the page.
         event.stopPropagation();
         choose(tabs.at((index + step) % tabs.length));
