@@ -95,7 +95,7 @@ async fn command_docs_and_info_name_the_release() {
 
     let info = bulk_string(&format!(
         "# Server\r\nserver_name:ratelimitd\r\nserver_version:{RELEASE}\r\n\r\n\
-         # Replication\r\nrole:master\r\n\r\n"
+         # Replication\r\nrole:master\r\n"
     ));
     assert_eq!(server.replies(b"INFO REPLICATION\r\n").await, info);
 }
