@@ -75,7 +75,7 @@ fn earlier_versions_are_listed_compared_and_rolled_back_to() {
     let first = server.json(&["policy", "show"]);
     let longer = text(&server.ctl(&["policy", "show"]).stdout).replace("10/min", "10/hour");
     let applied = server.ctl(&["policy", "apply", "--yes", &file(&dir, "next", &longer)]);
-    assert!(text(&applied.stdout).contains("forgets keys that stay idle"));
+    assert!(text(&applied.stdout).contains("if it stays idle"));
     assert_eq!(server.json(&["policy", "show", "1"]), first);
 
     let diff = server.ctl(&["policy", "diff", "1", "2"]);

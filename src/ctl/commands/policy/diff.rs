@@ -375,8 +375,8 @@ fn consequences(old: &Limits, new: &Limits) -> impl Iterator<Item = String> {
 
     let notes = [
         is_longer.then_some(
-            "the new window is longer, but requests that have already left the old window are \
-             not counted again",
+            "the new window is longer, but it starts with only the counts of the old one, and a key \
+             loses those too if it stays idle for the length of the old window",
         ),
         must_reserve.then_some("plain checks will fail, because callers must now reserve"),
     ];
@@ -438,8 +438,8 @@ mod tests {
         assert_eq!(
             changes(api, "[policy.api]\nlimits = [\"50/min\", \"900/hour\"]\non_failure = \"allow\""),
             ["Changed api: limit 100/min → 50/min, 900/hour; on_failure deny → allow; \
-              warning: the new window is longer, but requests that have already left the old window \
-              are not counted again"]
+              warning: the new window is longer, but it starts with only the counts of the old one, \
+              and a key loses those too if it stays idle for the length of the old window"]
         );
         let policy = "[policy.a]\nlimit = \"1/s\"\n[policy.a.override]";
         assert_eq!(
