@@ -158,7 +158,7 @@ type reply struct {
 	renewedAt time.Time // when the renewal that confirmed a late grant was sent, if any
 }
 
-// reserve asks the nodes, and sees to it that a reservation is either returned or cancelled.
+// reserve requests a reservation, and ensures that it is either returned or cancelled.
 func (c *Client) reserve(ctx context.Context, checks []Check, cfg reserveConfig) reply {
 	req, err := cfg.request(checks)
 	if err != nil {

@@ -23,7 +23,7 @@ type callOptions struct {
 	timeout        time.Duration // 0 for the client's
 	waitUntil      time.Time     // the end of a waiter's wait, on top of which the timeout comes
 	waitingSince   time.Time     // when the call began to wait, which is its rank in a node's queue
-	onOutage       func(*Error)  // is told of an outage that a waiter is sitting out
+	onOutage       func(*Error)  // called for an outage during which a waiter keeps waiting
 }
 
 func (o callOptions) isWaiter() bool { return !o.waitUntil.IsZero() }

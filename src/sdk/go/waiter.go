@@ -54,8 +54,8 @@ func (w *waiter) askInTurn(ctx context.Context) reply {
 	return w.stayAtNode(ctx)
 }
 
-// pollUntilConnected returns a grant or an error that waiting cannot mend. It returns false as soon as
-// the waiter has a connection or its time is up.
+// pollUntilConnected returns a grant, or an error that further waiting cannot resolve. It returns false
+// as soon as the waiter has a connection or its time is up.
 func (w *waiter) pollUntilConnected(ctx context.Context, connection *place) (reply, bool) {
 	backoff := initialBackoff
 	polls := w.client.waitQueues.polls

@@ -27,7 +27,7 @@ export interface Wait {
   /** When the call began to wait, which is its rank in a node's queue. */
   readonly startedAt: number;
   readonly endsAt: number;
-  /** Is told of an outage that the waiter is sitting out. */
+  /** Called for an outage during which the waiter keeps waiting. */
   readonly onOutage?: (error: UnavailableError) => void;
 }
 

@@ -157,7 +157,7 @@ export class Endpoints {
     return admitting.length > 0 ? admitting : this.#all;
   }
 
-  /** Returns the endpoint for a first attempt, which is chosen anew from time to time. */
+  /** Returns the endpoint for a first attempt. The choice is repeated from time to time. */
   #first(candidates: Endpoint[]): Endpoint {
     const now = performance.now();
     if (!this.#preferred || !candidates.includes(this.#preferred) || now >= this.#rebalanceAt) {

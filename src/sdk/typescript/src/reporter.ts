@@ -107,7 +107,7 @@ export class Reporter {
     );
   }
 
-  /** Logs an outage that a waiter is sitting out. */
+  /** Logs an outage during which a waiter keeps waiting. */
   waiterDelayed({ code, message }: UnavailableError): void {
     this.#outages.warn(`rate limiter check failed, and keeps waiting: ${code}: ${message}`);
   }

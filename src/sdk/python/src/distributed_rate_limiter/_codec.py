@@ -106,7 +106,7 @@ def _validate_limit(policy: str, limit: object) -> None:
 
 def interpret(endpoint: Endpoint, reply: Reply, parse: Callable[[Response], T]) -> T:
     """Returns the parsed response, or raises the error that `reply` stands for."""
-    # Errors are created anew, because the calls of a batch share the reply.
+    # Each call gets its own error, because the calls of a batch share the reply.
     if isinstance(reply, ProtocolError):
         raise ProtocolError(reply.args[0], reply.code, reply.may_have_counted)
     if isinstance(reply, AttemptFailed):

@@ -6,7 +6,7 @@ T = TypeVar("T")
 
 
 class PerProcess(Generic[T]):
-    """A value that a forked child creates anew.
+    """A value that a forked child creates again for itself.
 
     A child must not use its parent's connections, and has none of the threads that may have held
     locks. This compares process ids, because servers that fork in C skip Python's fork hooks.

@@ -64,7 +64,7 @@ class Request:
     waiting_since: float | None = None
     """When its call began to wait, which is its rank in a node's queue."""
     on_outage: Callable[[RateLimiterError], None] | None = None
-    """Is told of an outage that a waiter is sitting out."""
+    """Called for an outage during which a waiter keeps waiting."""
     client_closed: threading.Event | None = None
     """Ends a waiter when it is set."""
 
