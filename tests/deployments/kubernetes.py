@@ -336,6 +336,30 @@ def scale(client):
     client.assert_counts_are_kept()
 
 
+def pod_images():
+    return {pod["spec"]["containers"][0]["image"] for pod in items("pods", NODES)}
+
+
+def roll_back_under_load(client):
+    step("Upgrade to another image and more pods, and roll back, under load")
+    members = wait_until_settled()
+    (image,) = pod_images()
+    next_image = f"{image}-next"
+    run(["docker", "tag", image, next_image])
+    kubernetes_cluster.push_image(next_image)
+    _, next_tag = next_image.rsplit(":", 1)
+
+    with client.load():
+        run(upgrade_command(f"--set=image.tag={next_tag}", "--set=replicaCount=4", "--wait"))
+        wait_until_settled(4)
+        assert pod_images() == {next_image}
+
+        run("helm rollback ratelimit --wait")
+        assert wait_until_settled() == members
+        assert pod_images() == {image}
+    client.assert_counts_are_kept()
+
+
 def delete_all_pods(client):
     step("Delete all pods together")
     kubectl("delete", "pods", NODES)
@@ -464,6 +488,7 @@ def test():
     evict(client)
     end_a_wait(client)
     scale(client)
+    roll_back_under_load(client)
     delete_all_pods(client)
     lose_one_volume(client)
     reinstall(client)
