@@ -19,7 +19,6 @@ mod prompt;
 #[cfg(test)]
 mod reference;
 mod retry;
-mod stall;
 mod target;
 #[cfg(test)]
 mod tests;

@@ -18,7 +18,6 @@ pub(crate) const BOLD: Style = Style::new().bold();
 const DIM: Style = Style::new().dimmed();
 
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[J";
-const CLEAR_LINE: &str = "\r\x1b[K";
 
 /// Spaces between table columns.
 const COLUMN_GAP: u16 = 2;
@@ -187,18 +186,6 @@ fn write_stdout(text: &str) -> Result<(), StdoutError> {
 /// Prints a line to stderr. Unlike `eprintln!`, this does not panic if stderr is closed.
 pub(crate) fn eprint_line(line: &str) {
     writeln!(io::stderr(), "{line}").ok();
-}
-
-/// Overwrites the current line of stderr with `text`, if stderr is a terminal.
-pub(crate) fn eprint_status(text: &str) {
-    if io::stderr().is_terminal() {
-        write!(io::stderr(), "{CLEAR_LINE}{text}").ok();
-    }
-}
-
-/// Erases what [`eprint_status`] has written.
-pub(crate) fn clear_status() {
-    eprint_status("");
 }
 
 /// A column of a table.

@@ -2,8 +2,9 @@
 
 use std::io::{self, IsTerminal};
 
+use ratelimit_server::progress::eprint_status;
+
 use crate::error::{CliError, Exit};
-use crate::output;
 
 /// Prompts with `question` unless `--yes` was passed.
 ///
@@ -18,7 +19,7 @@ pub(crate) async fn confirm(question: &str, yes: bool) -> Result<(), CliError> {
         return Err(CliError::message(Exit::Usage, message).hint("pass --yes to confirm"));
     }
 
-    output::eprint_status(&format!("{question} [y/N] "));
+    eprint_status(&format!("{question} [y/N] "));
     let reply = read_in_background(|| io::stdin().lines().next().transpose()).await?;
     if is_yes(&reply.unwrap_or_default()) {
         Ok(())

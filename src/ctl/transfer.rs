@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use ratelimit_server::progress::eprint_status;
+
 use crate::format::{bar, percent};
-use crate::output;
 
 /// The timeout of a request that carries rows, for which a node reads or writes its disk.
 pub(crate) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -15,5 +16,5 @@ pub(crate) fn show_progress(activity: &str, done: u64, total: u64) {
     let filled = bar(done, total, BAR_WIDTH);
     let width = usize::from(BAR_WIDTH);
     let share = percent(done, total);
-    output::eprint_status(&format!("{activity} [{filled:width$}] {share}"));
+    eprint_status(&format!("{activity} [{filled:width$}] {share}"));
 }

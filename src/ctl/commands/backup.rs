@@ -13,6 +13,7 @@ use ratelimit_core::types::{MonoTime, SLOT_COUNT};
 use ratelimit_engine::backup::{BackupCollector, BackupSummary, PageError};
 use ratelimit_engine::clock::mono_now;
 use ratelimit_server::output_file::{FileKind, OutputFile, PendingOutput, ReplaceArgs};
+use ratelimit_server::progress::{POLL_INTERVAL, clear_status};
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
@@ -21,8 +22,7 @@ use crate::cluster::{ClusterClient, NodeReply};
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::format::{bytes, escape, plural};
-use crate::output::{self, Output, Page, Render};
-use crate::stall::POLL_INTERVAL;
+use crate::output::{Output, Page, Render};
 use crate::transfer::{TRANSFER_TIMEOUT, show_progress};
 
 const HELP: &str = "\
@@ -75,7 +75,7 @@ impl BackupArgs {
             }
         };
         let written = Box::pin(ClusterClient::scope(connector, write)).await;
-        output::clear_status();
+        clear_status();
         let summary = written?;
         file.commit()?;
 

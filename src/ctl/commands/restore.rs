@@ -17,12 +17,13 @@ use ratelimit_engine::backup::{
 };
 use ratelimit_engine::clock::wall_now_ms;
 use ratelimit_server::data_dir_owner;
+use ratelimit_server::progress::clear_status;
 use serde::Serialize;
 
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::format::{duration, plural};
-use crate::output::{self, Output, Page, Render};
+use crate::output::{Output, Page, Render};
 use crate::transfer::{TRANSFER_TIMEOUT, show_progress};
 
 /// Fits in an admin request with room to spare.
@@ -67,7 +68,7 @@ pub(crate) struct RestoreArgs {
 impl RestoreArgs {
     pub(crate) fn run(self, output: Output) -> Result<Exit, CliError> {
         let restored = self.restore();
-        output::clear_status();
+        clear_status();
         output.print(&restored?)?;
         Ok(Exit::Success)
     }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use ratelimit_client::{Admin, NodeCommand, NodeStatus};
 use ratelimit_engine::clock::mono_now;
+use ratelimit_server::progress::POLL_INTERVAL;
 use serde::Serialize;
 use tokio::time::sleep;
 
@@ -13,7 +14,6 @@ use crate::error::{CliError, Exit};
 use crate::format::{NodeId, duration, escape, millis, number, plural};
 use crate::output::{self, Output, Page, Render};
 use crate::prompt::confirm;
-use crate::stall::POLL_INTERVAL;
 
 /// How long a command waits for slots that are moving or have no owner.
 const SKIPPED_SLOTS_TIMEOUT: Duration = Duration::from_secs(30);

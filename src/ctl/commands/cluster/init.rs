@@ -6,6 +6,7 @@ use std::time::Duration;
 use ratelimit_client::InitOutcome;
 use ratelimit_config::parse_duration;
 use ratelimit_engine::clock::mono_now;
+use ratelimit_server::progress::{POLL_INTERVAL, StallDetector, clear_status, eprint_status};
 use serde::Serialize;
 use tokio::time::sleep;
 
@@ -14,8 +15,7 @@ use crate::commands::restore::{BackupFile, RestoreOutput};
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::format::{escape, plural};
-use crate::output::{self, Output, Page, Render};
-use crate::stall::{POLL_INTERVAL, StallDetector};
+use crate::output::{Output, Page, Render};
 
 /// Longer than the nodes wait for each other, so that they can report who is missing.
 const INIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -43,7 +43,7 @@ pub(super) struct InitArgs {
 impl InitArgs {
     pub(super) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
         let result = self.init(connector).await;
-        output::clear_status();
+        clear_status();
         output.print(&result?)?;
         Ok(Exit::Success)
     }
@@ -81,7 +81,7 @@ impl InitArgs {
             if mono_now().since(started) >= self.wait {
                 return Err(error);
             }
-            output::eprint_status(&format!("waiting: {error}"));
+            eprint_status(&format!("waiting: {error}"));
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -147,7 +147,7 @@ async fn wait_until_formed(
         } else {
             format!("{} still to be replicated", plural(missing, "slot"))
         };
-        output::eprint_status(&progress);
+        eprint_status(&progress);
         if stall_detector.is_stalled(progress.clone(), mono_now()) {
             let message = format!("the new cluster has stopped forming: {progress}");
             return Err(CliError::message(Exit::Negative, message)

@@ -2,6 +2,7 @@
 
 use ratelimit_client::{Admin, NodeCommand, RingReplicas};
 use ratelimit_engine::clock::mono_now;
+use ratelimit_server::progress::{POLL_INTERVAL, StallDetector, clear_status, eprint_status};
 use serde::Serialize;
 use tokio::time::sleep;
 
@@ -10,9 +11,8 @@ use crate::commands::status::FaultTolerance;
 use crate::connect::Connector;
 use crate::error::{CliError, Exit};
 use crate::format::plural;
-use crate::output::{self, Output, Page, Render};
+use crate::output::{Output, Page, Render};
 use crate::prompt::confirm;
-use crate::stall::{POLL_INTERVAL, StallDetector};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct ReplicasArgs {
@@ -44,7 +44,7 @@ impl ReplicasArgs {
         if should_wait {
             let wait = async |cluster: &mut ClusterClient<'_>| result.wait(cluster).await;
             let waited = ClusterClient::scope(connector, wait).await;
-            output::clear_status();
+            clear_status();
             waited?;
         }
 
@@ -115,7 +115,7 @@ impl ReplicasOutput {
 
             let slots = plural(missing, "slot");
             let replicas = self.replicas;
-            output::eprint_status(&format!("waiting for {slots} to have {replicas} replicas"));
+            eprint_status(&format!("waiting for {slots} to have {replicas} replicas"));
             sleep(POLL_INTERVAL).await;
         }
     }

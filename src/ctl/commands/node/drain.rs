@@ -2,13 +2,12 @@
 
 use ratelimit_client::{Error, NodeCommand, NodeState, RingNode, RingStatus};
 use ratelimit_engine::clock::mono_now;
+use ratelimit_server::progress::{POLL_INTERVAL, StallDetector, clear_status, eprint_status};
 use tokio::time::sleep;
 
 use crate::cluster::find_member;
 use crate::error::{CliError, Exit};
 use crate::format::{NodeId, number};
-use crate::output;
-use crate::stall::{POLL_INTERVAL, StallDetector};
 
 const INTERRUPTED_LEAVE_HINT: &str =
     "the node may not have left; check `ratelimitctl ring`, and restart it if it is still a member";
@@ -86,7 +85,7 @@ pub(super) async fn wait(
             break Ok(DrainOutcome::Done);
         }
 
-        output::eprint_status(&progress_line(&ring, initial_slots, goal));
+        eprint_status(&progress_line(&ring, initial_slots, goal));
         // A leaving node that owns no slots still makes progress by giving up its replicas.
         let progress = (ring.owned(), held_slots(&ring));
         if stall_detector.is_stalled(progress, mono_now()) {
@@ -95,7 +94,7 @@ pub(super) async fn wait(
         }
         sleep(POLL_INTERVAL).await;
     };
-    output::clear_status();
+    clear_status();
     outcome
 }
 

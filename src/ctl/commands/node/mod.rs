@@ -11,6 +11,7 @@ use clap::Subcommand;
 use drain::{DrainGoal, DrainOutcome};
 use ratelimit_client::{Admin, NodeCommand, RingStatus};
 use ratelimit_config::parse_duration;
+use ratelimit_server::progress::clear_status;
 use remove::Removal;
 use serde::Serialize;
 
@@ -212,7 +213,7 @@ async fn check_ok_to_stop(
     let wait =
         async |cluster: &mut ClusterClient<'_>| ok_to_stop::wait(cluster, node, timeout).await;
     let obstacle = ClusterClient::scope(connector, wait).await;
-    output::clear_status();
+    clear_status();
     Ok(match obstacle? {
         None => NodeOutput::done(node, "can be stopped"),
         Some(reason) => NodeOutput {

@@ -3,13 +3,12 @@
 use std::time::Duration;
 
 use ratelimit_engine::clock::mono_now;
+use ratelimit_server::progress::{POLL_INTERVAL, eprint_status};
 use tokio::time::sleep;
 
 use crate::cluster::{ClusterClient, ClusterSnapshot};
 use crate::error::CliError;
 use crate::format::NodeId;
-use crate::output;
-use crate::stall::POLL_INTERVAL;
 
 /// A node that is unreachable for this long is not serving, so nothing is gained by waiting for it.
 const MAX_UNREACHABLE: Duration = Duration::from_secs(30);
@@ -49,7 +48,7 @@ pub(super) async fn wait(
         if mono_now().since(started) >= timeout {
             return outcome;
         }
-        output::eprint_status(&format!("waiting: {reason}"));
+        eprint_status(&format!("waiting: {reason}"));
         sleep(POLL_INTERVAL).await;
     }
 }

@@ -11,6 +11,7 @@ use ratelimit_config::PolicyFile;
 use ratelimit_core::api::Error;
 use ratelimit_core::policy::PolicySet;
 use ratelimit_core::types::MAX_KEY_BYTES;
+use ratelimit_server::progress::{clear_status, eprint_status};
 use serde::Serialize;
 
 use super::object::OverrideObject;
@@ -220,10 +221,10 @@ async fn set_all(client: &Client, lines: &[ValidLine]) -> Result<(), CliError> {
             Err(error) => failures.push((line, error)),
         }
         if done.is_multiple_of(1000) {
-            output::eprint_status(&progress(done));
+            eprint_status(&progress(done));
         }
     }
-    output::clear_status();
+    clear_status();
 
     failures.sort_by_key(|&(line, _)| line);
     for (line, error) in &failures {

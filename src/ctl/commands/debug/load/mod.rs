@@ -20,6 +20,7 @@ use futures_util::future::join_all;
 use history::HistoryWriter;
 use ratelimit_client::Client;
 use ratelimit_core::policy::LimitKind;
+use ratelimit_server::progress::{clear_status, eprint_status};
 use stats::{LiveCounters, LoadReport, LoadStats, OutcomeCounts};
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -30,7 +31,7 @@ use worker::{ThreadContext, Worker, now_ns};
 
 use crate::connect::{Connector, block_on, new_runtime};
 use crate::error::{CliError, Exit};
-use crate::output::{self, Output};
+use crate::output::Output;
 
 pub(crate) fn run(
     args: &LoadArgs,
@@ -163,10 +164,10 @@ impl<'a> LoadRun<'a> {
                 _ = stopped.changed() => break,
             }
             let counts = OutcomeCounts::sum(&self.counters);
-            output::eprint_status(&counts.progress_line(second, previous));
+            eprint_status(&counts.progress_line(second, previous));
             previous = counts;
         }
-        output::clear_status();
+        clear_status();
     }
 
     /// Returns the thread's measurements and the time at which its last request completed.
