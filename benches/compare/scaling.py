@@ -1,4 +1,4 @@
-"""Measures how the cost of a check grows with nodes and keys, and the ceiling that commits set.
+"""Measures how the cost of a check grows with nodes and keys, and the cost of commits.
 
 Writes scaling.md, and the raw data to target/bench/scaling.json. Takes a few minutes, and needs
 4 GiB of memory and an otherwise idle machine: network traffic is read from the loopback interface's
@@ -292,7 +292,7 @@ def median(row, field):
     return statistics.median(values(row, field))
 
 
-def derive_ceiling(commits):
+def marginal_cost(commits):
     """Commits grow with the load, so their fixed cost vanishes and the marginal cost remains."""
     small = commits[0]
     large = commits[-1]
@@ -305,17 +305,7 @@ def derive_ceiling(commits):
     append = marginal("append_ns")
     total = median(large, "server_cpu_ns")
     encode = marginal("commit_ns") - append
-
-    def estimate(cores):
-        commit = append + encode / min(cores, MAX_ENCODERS)
-        return {
-            "cores": cores,
-            "amdahl": 1e9 / (commit + max(total - append - encode, 0) / cores),
-            "overlapped": 1e9 / max(commit, total / cores),
-        }
-
-    by_cores = [estimate(cores) for cores in (4, 16, 64)]
-    return {"encode_ns": encode, "append_ns": append, "total_ns": total, "by_cores": by_cores}
+    return {"encode_ns": encode, "append_ns": append, "total_ns": total}
 
 
 def table(header, rows):
@@ -427,7 +417,7 @@ The table's figure is what counts towards `max_memory`.
 
 
 def render_commits(results):
-    ceiling = derive_ceiling(results["commits"])
+    cost = marginal_cost(results["commits"])
     commits = table(
         ["load", "checks per commit", "commit, ns", "of which appending, ns"]
         + ["server CPU, ns", "network bytes", "log bytes"],
@@ -438,13 +428,6 @@ def render_commits(results):
             for row in results["commits"]
         ),
     )
-    cores = table(
-        ["cores", "grants/s by Amdahl's law", "grants/s if other work overlaps commits"],
-        (
-            [row["cores"], round(row["amdahl"], -4), round(row["overlapped"], -4)]
-            for row in ceiling["by_cores"]
-        ),
-    )
     return f"""## Commits
 
 Up to {MAX_ENCODERS} threads encode a commit, and one appends it to the log. Here a single thread does both.
@@ -452,15 +435,9 @@ Commit times are elapsed times, so they include any time for which that thread w
 
 {commits}
 
-One more grant in a large commit takes {ceiling["encode_ns"]:,.0f} ns to encode, and {ceiling["append_ns"]:,.0f} ns to append. \
+One more grant in a large commit takes {cost["encode_ns"]:,.0f} ns to encode, and {cost["append_ns"]:,.0f} ns to append. \
 The append is serial,
-and {ceiling["append_ns"] / ceiling["total_ns"]:.0%} of the grant's CPU time. \
-That gives these ceilings for one node without replicas. They are
-**extrapolated**: they ignore contention between cores, and assume that waiting threads join each
-commit at once. They apply to grants for distinct keys: a denial commits nothing, and a key is
-written once per commit.
-
-{cores}
+and {cost["append_ns"] / cost["total_ns"]:.0%} of the grant's CPU time.
 """
 
 

@@ -66,7 +66,7 @@ pub struct NodeFlags {
     /// Serve the Redis protocol (RATELIMIT, CL.THROTTLE) on this address [default: off]
     #[arg(long, value_name = "ADDR", value_parser = parse_listen_address)]
     pub resp: Option<SocketAddr>,
-    /// Number of worker threads [default: the number of cores minus one]
+    /// Number of worker threads [default: the number of cores minus one, up to 4]
     #[arg(long, value_name = "N")]
     pub workers: Option<usize>,
     /// Format of the log, which goes to stderr: human or json [default: human]

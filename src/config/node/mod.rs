@@ -93,7 +93,7 @@ pub struct NodeConfig {
     /// Create a new cluster if `data_dir` is empty. Default: `false`, so that a wrong path or an
     /// unmounted disk is an error instead of a node that has forgotten all counts.
     pub create: bool,
-    /// The number of worker threads, 0 to 1024. Default: 0, the number of cores minus one.
+    /// The number of worker threads, 0 to 1024. Default: 0, the number of cores minus one, up to 4.
     #[serde(deserialize_with = "values::integer::<_, _, 0, 1024>")]
     pub workers: usize,
     /// What to do when a power loss may have lost grants. Default: `"accept"`.

@@ -217,7 +217,8 @@ pub(crate) struct Dev {
     pub(crate) policies: Option<PathBuf>,
     /// Number of worker threads for each node
     ///
-    /// The default is the number of cores minus one. With several nodes or with --json, it is 1.
+    /// The default is the number of cores minus one, up to 4. With several nodes or with --json,
+    /// it is 1.
     #[arg(long, value_name = "N")]
     pub(crate) workers: Option<usize>,
     /// Serve the Redis protocol on this address. Each further node uses the next port

@@ -44,7 +44,7 @@ pub struct NodeOptions {
     pub credentials: Credentials,
     /// Also accept clients that present no certificate. Default: false.
     pub insecure: bool,
-    /// Number of worker threads. The default, 0, means one less than the number of cores.
+    /// Number of worker threads. The default, 0, means the number of cores minus one, up to four.
     pub workers: usize,
     /// Where counts are stored. With `None` they are kept in memory only.
     pub data_dir: Option<PathBuf>,
@@ -124,14 +124,11 @@ impl NodeOptions {
         }
     }
 
-    /// By default one core is left for the network stack, the storage threads and other processes.
-    /// On two cores shared with the clients, a second worker reduced HTTP throughput by 20 %.
     pub(super) fn worker_count(&self) -> usize {
-        if self.workers > 0 {
-            return self.workers;
+        match self.workers {
+            0 => default_workers(ratelimit_core::runtime::parallelism()),
+            workers => workers,
         }
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        (cores - 1).max(1)
     }
 
     /// Fails unless the node may belong to `cluster`. `None` stands for a new one.
@@ -210,5 +207,25 @@ impl NodeOptions {
             max_total_in_flight: self.max_in_flight,
             ..defaults
         }
+    }
+}
+
+/// One core is left for the network stack, the storage threads and other processes. On two cores
+/// shared with the clients, a second worker reduced HTTP throughput by 20 %.
+///
+/// There are at most four, because checks share commits and packets best within one worker. With
+/// 15 workers, a replicated check took five times the system calls that it took with one.
+fn default_workers(cores: usize) -> usize {
+    (cores - 1).clamp(1, 4)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_default_leaves_a_core_free_and_stops_at_four_workers() {
+        let workers = [1, 2, 4, 5, 16, 128].map(default_workers);
+        assert_eq!(workers, [1, 1, 3, 4, 4, 4]);
     }
 }
