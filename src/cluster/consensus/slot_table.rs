@@ -299,8 +299,7 @@ impl SlotTable {
 /// layout is part of the wire protocol.
 fn hash_group(states: &SlotArray<AcceptorState>, group: usize) -> u64 {
     let mut bytes = Vec::with_capacity(DIGEST_GROUP_SLOTS * 34);
-    let first = group * DIGEST_GROUP_SLOTS;
-    for slot in Slot::all().skip(first).take(DIGEST_GROUP_SLOTS) {
+    for slot in Slot::group(group, DIGEST_GROUP_SLOTS) {
         let Some(chosen) = &states[slot].chosen else {
             continue;
         };

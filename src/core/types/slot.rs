@@ -57,6 +57,13 @@ impl Slot {
         (0..SLOT_COUNT >> Self::unused_bits()).map(Self)
     }
 
+    /// The slots of group `index`, where each group has `size` consecutive slots.
+    pub fn group(index: usize, size: usize) -> impl Iterator<Item = Self> {
+        // A range skips in one step, whereas `Self::all` would visit every earlier slot.
+        let numbers = 0..SLOT_COUNT >> Self::unused_bits();
+        numbers.skip(index * size).take(size).map(Self)
+    }
+
     /// The number of slots: [`SLOT_COUNT`], except in the simulator.
     pub fn count() -> usize {
         Self::all().len()

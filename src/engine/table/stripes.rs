@@ -111,8 +111,7 @@ pub(super) const fn stripe_of(slot: Slot) -> usize {
 }
 
 pub(super) fn slots_in_stripe(index: usize) -> impl Iterator<Item = Slot> {
-    let slots = Slot::all().skip(index * SLOTS_PER_STRIPE);
-    slots.take(SLOTS_PER_STRIPE)
+    Slot::group(index, SLOTS_PER_STRIPE)
 }
 
 /// The first stripe with index `from` or higher that contains one of `slots`.
