@@ -23,6 +23,7 @@
 //! | [`operator`] | repairs permanent faults by following the advice of `ratelimitctl status` |
 //! | [`burst`] | more checks than a node's queues hold |
 //! | [`availability`] | scripted faults, with bounds on what callers notice |
+//! | [`forming`] | how many rounds a new cluster needs |
 //! | [`rolling_restart`] | the next node stops once all report that they are in sync |
 //! | [`catch_up`] | the bytes transferred to a replica that was briefly away |
 //! | [`control_plane`] | how nodes that are not neighbours learn of failures and changes |
@@ -49,6 +50,7 @@ mod catch_up;
 mod control_plane;
 mod cpu;
 mod disk;
+mod forming;
 mod invariants;
 mod large_cluster;
 mod lease_scripts;

@@ -17,7 +17,7 @@ use super::recorder::{self, Coverage, Outcome};
 use super::scripts::Script;
 use super::time::now;
 use super::{
-    atomic_waiters, backup, catch_up, control_plane, large_cluster, machine, new_policy,
+    atomic_waiters, backup, catch_up, control_plane, forming, large_cluster, machine, new_policy,
     policy_files, rolling_restart, scaling, upgrade, waiters, world, zones,
 };
 
@@ -48,6 +48,12 @@ enum Scenario {
     DistantRestart,
     /// A node joins with 40 ms each way
     DistantJoin,
+    /// A cluster without keys forms in few rounds
+    Forming,
+    /// The same, with very little CPU
+    ThrottledForming,
+    /// An empty node joins a cluster that holds one key, and paces its moves
+    JoinWithOneKey,
     /// Three nodes join three that have just enough CPU for their load
     ThrottledJoin,
     /// One of four such nodes is drained
@@ -195,6 +201,11 @@ impl Plan {
             Scenario::ControlPlane => control_plane::run(self.replicas.unwrap_or(3)),
             Scenario::DistantRestart => availability::distant_restart(),
             Scenario::DistantJoin => availability::distant_join(),
+            Scenario::Forming => forming::empty_cluster(self.nodes.unwrap_or(3), None),
+            Scenario::ThrottledForming => {
+                forming::empty_cluster(self.nodes.unwrap_or(3), Some(forming::SLOW_CPU_MILLICORES));
+            }
+            Scenario::JoinWithOneKey => forming::join_with_one_key(),
             Scenario::ThrottledJoin => availability::throttled_join(),
             Scenario::ThrottledDrain => availability::throttled_drain(),
             Scenario::StableWithLoss => availability::stability(LinkQuality {

@@ -7,9 +7,12 @@ use ratelimit_core::types::Backoff;
 /// Tuning parameters of [`super::Consensus`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ConsensusConfig {
-    /// Maximum slots per hand-off or replica set change. Small enough that the slots are frozen for
-    /// a few milliseconds only, and that each message fits in one frame.
+    /// Maximum slots per hand-off or replica set change while the cluster holds keys. Small enough
+    /// that the slots are frozen for a few milliseconds only, and that each message fits in one frame.
     pub(crate) max_batch_slots: usize,
+    /// The same while the cluster holds no keys, and so no check waits for the frozen slots. Such a
+    /// message takes several frames.
+    pub(crate) max_batch_slots_without_keys: usize,
     /// The first batch of moves after a time without any.
     pub(crate) initial_batch_slots: usize,
     /// The batch of moves shrinks no further than this, and grows by this much after a quick round.
@@ -53,7 +56,7 @@ pub(crate) struct ConsensusConfig {
     /// Added to `rank_delay` and `reply_timeout` for each slot beyond `max_batch_slots`. A slot
     /// takes about 500 bytes of messages, and a long, lossy path may carry only 25 kB/s.
     pub(crate) transmission_per_slot: Duration,
-    /// Maximum slots per catch-up.
+    /// Maximum slots per catch-up, unless the batch of moves is larger, as in an empty cluster.
     pub(crate) max_catch_up_slots: usize,
     /// Maximum concurrent catch-ups of this node, each from a different owner.
     pub(crate) max_concurrent_catch_ups: usize,
@@ -65,6 +68,7 @@ impl Default for ConsensusConfig {
     fn default() -> Self {
         Self {
             max_batch_slots: 64,
+            max_batch_slots_without_keys: 512,
             initial_batch_slots: 8,
             min_batch_slots: 4,
             max_queueing_delay: Duration::from_millis(100),

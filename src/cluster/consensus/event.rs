@@ -44,6 +44,8 @@ pub(crate) enum ConsensusEvent {
     },
     /// The local disk has become slow, or has been healthy again for a while.
     DiskHealthChanged { is_slow: bool },
+    /// Whether the cluster is known to hold no keys. Until the first such event, it is not.
+    EmptinessChanged { is_empty: bool },
     /// The full set of nodes that an operator has removed. Proposers do not wait for them.
     NodesRemoved { nodes: BTreeSet<NodeId> },
     /// The full set of nodes that may hold no replicas. No replica begins to move to one of them,

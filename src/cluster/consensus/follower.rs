@@ -298,7 +298,8 @@ impl FollowerRole {
                 simulation::observe(&ReplicaMoveEvent { slot, to: cx.me() });
             }
         }
-        self.start_fetch(cx, owner, slots);
+        let max_slots = cx.config().max_catch_up_slots.max(batch_slots);
+        self.start_fetch(cx, owner, slots, max_slots);
     }
 
     fn report_stale_epochs(&mut self, cx: &mut RoleContext, is_proposing: &impl Fn(Slot) -> bool) {
@@ -339,8 +340,14 @@ impl FollowerRole {
         is_due
     }
 
-    /// Fetches one batch of `slots`.
-    fn start_fetch(&mut self, cx: &mut RoleContext, owner: NodeId, mut slots: Vec<(Slot, Epoch)>) {
+    /// Fetches up to `max_slots` of `slots`.
+    fn start_fetch(
+        &mut self,
+        cx: &mut RoleContext,
+        owner: NodeId,
+        mut slots: Vec<(Slot, Epoch)>,
+        max_slots: usize,
+    ) {
         // The commits made during a transfer must fit in the buffer. Slots for which they keep
         // overflowing it are fetched unpaced, in ever smaller batches. One overrun means little,
         // because a new replication stream causes one too. With the default limit, a batch has 128
@@ -349,7 +356,7 @@ impl FollowerRole {
         let level = slots.iter().map(urgency).min().unwrap_or(0);
         slots.retain(|entry| urgency(entry) == level);
         let divisor = 16_usize.saturating_pow(u32::from(level));
-        slots.truncate(cx.config().max_catch_up_slots.div_ceil(divisor));
+        slots.truncate(max_slots.div_ceil(divisor));
 
         let task = cx.outbox().catch_up(owner, slots.clone(), level == 0);
         self.catch_ups.push(CatchUp {

@@ -224,6 +224,11 @@ impl Consensus {
         self.pacer.is_disk_slow()
     }
 
+    /// What the last [`ConsensusEvent::EmptinessChanged`] reported.
+    pub(crate) const fn is_cluster_empty(&self) -> bool {
+        self.pacer.is_cluster_empty()
+    }
+
     /// Whether a connected peer has told this node which configurations are chosen.
     pub(crate) fn is_synced_with_a_peer(&self) -> bool {
         !self.cx.synced_peers().is_empty()
@@ -286,6 +291,9 @@ impl Consensus {
                 self.on_targets_changed(targets, unavailable);
             }
             ConsensusEvent::DiskHealthChanged { is_slow } => self.pacer.set_disk_slow(cx, is_slow),
+            ConsensusEvent::EmptinessChanged { is_empty } => {
+                self.pacer.set_cluster_empty(cx.config(), is_empty);
+            }
             ConsensusEvent::NodesRemoved { nodes } => {
                 if cx.set_removed(nodes) {
                     self.proposer.on_nodes_removed(cx);

@@ -16,6 +16,9 @@
 //!
 //! All of this applies to the whole node. A backoff per slot would not help, because there are
 //! hundreds of other slots to try, and each attempt freezes some more.
+//!
+//! A cluster that holds no keys has no checks to yield to. Its moves start with the largest batch
+//! that the rules above allow, grow it further, and pause only after a failed round.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -67,6 +70,7 @@ pub(super) struct Pacer {
     /// The nodes that should own no slots for now. May include this one.
     unavailable: BTreeSet<NodeId>,
     is_disk_slow: bool,
+    is_cluster_empty: bool,
 }
 
 impl Pacer {
@@ -79,11 +83,30 @@ impl Pacer {
             held_since: None,
             unavailable: BTreeSet::new(),
             is_disk_slow: false,
+            is_cluster_empty: false,
         }
     }
 
     pub(super) const fn batch_slots(&self) -> usize {
         self.batch_slots
+    }
+
+    pub(super) const fn is_cluster_empty(&self) -> bool {
+        self.is_cluster_empty
+    }
+
+    /// Starts over, because the pace with keys and the pace without them have nothing in common.
+    pub(super) const fn set_cluster_empty(&mut self, config: &ConsensusConfig, is_empty: bool) {
+        self.is_cluster_empty = is_empty;
+        self.batch_slots = self.initial_batch_slots(config);
+    }
+
+    const fn initial_batch_slots(&self, config: &ConsensusConfig) -> usize {
+        if self.is_cluster_empty {
+            config.max_batch_slots
+        } else {
+            config.initial_batch_slots
+        }
     }
 
     pub(super) fn set_unavailable(&mut self, nodes: BTreeSet<NodeId>) {
@@ -97,14 +120,14 @@ impl Pacer {
     /// A disk that has just recovered often stalls again, so moves resume with the smallest batch.
     pub(super) const fn set_disk_slow(&mut self, cx: &RoleContext, is_slow: bool) {
         self.is_disk_slow = is_slow;
-        if is_slow {
+        if is_slow && !self.is_cluster_empty {
             self.batch_slots = cx.config().min_batch_slots;
         }
     }
 
     /// Starts over when all moves are done. By the next ones, the load may be quite different.
     pub(super) fn on_settled(&mut self, config: &ConsensusConfig) {
-        self.batch_slots = self.batch_slots.min(config.initial_batch_slots);
+        self.batch_slots = self.batch_slots.min(self.initial_batch_slots(config));
         self.held_since = None;
     }
 
@@ -120,6 +143,10 @@ impl Pacer {
 
         if !round.has_failed {
             self.base_round = duration.min(self.base_round + BASE_ROUND_DRIFT);
+            if self.is_cluster_empty {
+                self.batch_slots = next_batch_without_keys(config, self.batch_slots, duration);
+                return;
+            }
         }
 
         // Twice the base, because a hand-off has more phases than a change of replicas.
@@ -166,7 +193,7 @@ impl Pacer {
             Urgency::Voluntary => {
                 let is_held =
                     self.is_disk_slow || frozen.iter().any(|&node| planned.involves(cx, node));
-                !is_paused && (!is_held || is_overdue)
+                !is_paused && (!is_held || is_overdue || self.is_cluster_empty)
             }
         };
         let mut allowed: Vec<(Urgency, Move)> = moves
@@ -222,6 +249,24 @@ impl Move {
         };
         node == cx.me() || node == self.from.owner || gains_replica
     }
+}
+
+/// The batch size of an empty cluster, after a round that has succeeded in `duration`.
+///
+/// Few large rounds cost less than many small ones, so the batch doubles, as in TCP's slow start.
+/// But a frozen owner gives up on a hand-off after `preempted_timeout`, so a longer round halves it
+/// again. A fast machine thus moves 64, 128, 256 and then 512 slots at a time, and a starved one 64.
+fn next_batch_without_keys(
+    config: &ConsensusConfig,
+    batch_slots: usize,
+    duration: Duration,
+) -> usize {
+    let next = if duration <= config.preempted_timeout {
+        2 * batch_slots
+    } else {
+        batch_slots / 2
+    };
+    next.clamp(config.max_batch_slots, config.max_batch_slots_without_keys)
 }
 
 /// The nodes that have frozen slots, as far as this node can tell from its own promises. Slots

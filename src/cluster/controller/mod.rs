@@ -14,6 +14,7 @@
 //! | [`placement`] | where slots should be |
 //! | [`driver`] | executes the effects of consensus, with [`adoption`], [`unsynced`], [`downtime`] |
 //! | [`neighbours`] | which peers get replication streams, pings and frequent digests |
+//! | [`emptiness`] | whether the cluster holds no keys, so that slots may move at full speed |
 //! | [`operator`] | an operator's commands |
 //! | [`recovery`] | restarts the slots whose quorum an operator has removed |
 //! | [`drain`] | leaving the cluster, and shutting down |
@@ -34,6 +35,7 @@ mod disk_health;
 mod downtime;
 mod drain;
 mod driver;
+mod emptiness;
 mod event_loop;
 mod fetch_backoff;
 mod generation;

@@ -112,6 +112,14 @@ impl Table {
         counters
     }
 
+    /// Whether this node has any key: in memory, evicted to the store, or under a shadow limit.
+    pub fn holds_keys(&self) -> bool {
+        let mut stripes = self.stripes.lock_each();
+        self.memory.keys() > 0
+            || self.evictor.has_evicted()
+            || stripes.any(|stripe| !stripe.shadow_counts().is_empty())
+    }
+
     /// The number of states that changed since they were last collected.
     pub fn unsaved_count(&self) -> u64 {
         let stripes = self.stripes.lock_each();

@@ -113,6 +113,10 @@ impl ShadowCounts {
         state.map_or(&EMPTY, |state| &state.counts)
     }
 
+    pub(super) const fn is_empty(&self) -> bool {
+        self.states.is_none()
+    }
+
     pub(super) fn remove_slot(&mut self, slot: Slot) {
         self.retain(|id, _| id.slot() != slot);
     }

@@ -47,6 +47,15 @@ impl ConsensusChecker {
         self.chosen.len()
     }
 
+    /// The ballot of each round that has succeeded, with the number of slots that it has changed.
+    pub(crate) fn rounds(&self) -> BTreeMap<Epoch, usize> {
+        let mut rounds = BTreeMap::new();
+        for config in self.chosen.values() {
+            *rounds.entry(config.epoch).or_default() += 1;
+        }
+        rounds
+    }
+
     /// Checks that a node starts with every promise that it has made.
     pub(crate) fn on_start(&mut self, disk: &Rc<RefCell<Disk>>) {
         let node = disk.borrow().node().expect("the disk is initialized");

@@ -130,6 +130,16 @@ mod availability {
     }
 }
 
+mod forming {
+    runs! {
+        three_nodes: "--scenario forming",
+        seven_nodes: "--scenario forming --nodes 7",
+        three_slow_nodes: "--scenario throttled-forming",
+        seven_slow_nodes: "--scenario throttled-forming --nodes 7",
+        one_key_paces_a_join: "--scenario join-with-one-key --slots 1024",
+    }
+}
+
 /// Nodes that share no slot still notice each other's failures.
 mod control_plane {
     runs! {

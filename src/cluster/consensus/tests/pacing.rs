@@ -89,6 +89,54 @@ fn slow_rounds_shrink_the_batch_and_quick_ones_restore_it() {
 }
 
 #[test]
+fn an_empty_cluster_moves_at_full_speed_however_slow_the_rounds_and_the_disk() {
+    let mut world = cluster();
+    world.event(2, ConsensusEvent::EmptinessChanged { is_empty: true });
+    world.event(2, ConsensusEvent::DiskHealthChanged { is_slow: true });
+    target_everything(&mut world, &[2, 1, 3]);
+    run_with_slow_node(&mut world, 2, 6, 12);
+    assert_eq!(batches(&world, 2, 1)[..4], [64; 4]);
+    assert_eq!(world.node(2).serves().len(), usize::from(SLOT_COUNT));
+}
+
+#[test]
+fn quick_rounds_double_the_batch_of_an_empty_cluster() {
+    let mut world = cluster();
+    world.event(2, ConsensusEvent::EmptinessChanged { is_empty: true });
+    target_everything(&mut world, &[2, 1, 3]);
+    run(&mut world, 1);
+    assert_eq!(batches(&world, 2, 1)[..2], [64, 128]);
+}
+
+#[test]
+fn the_first_key_brings_back_the_small_batch() {
+    let mut world = cluster();
+    world.event(2, ConsensusEvent::EmptinessChanged { is_empty: true });
+    world.event(2, ConsensusEvent::EmptinessChanged { is_empty: false });
+    target_everything(&mut world, &[2, 1, 3]);
+    run_with_slow_node(&mut world, 2, 4, 10);
+    assert_eq!(batches(&world, 2, 1)[..2], [8, 4]);
+}
+
+#[test]
+fn a_failed_round_pauses_the_moves_of_an_empty_cluster_too() {
+    let mut world = cluster();
+    world.event(1, ConsensusEvent::EmptinessChanged { is_empty: true });
+    world.target_all(&[0], &[1, 2, 4]);
+    world.run();
+    world.paused.extend([node(2), node(3)]);
+    // The round times out after two seconds, and the pause is twice as long.
+    run(&mut world, 3);
+    target_everything(&mut world, &[1, 2, 4]);
+    run(&mut world, 2);
+    assert_eq!(world.node(1).serves().len(), usize::from(SLOT_COUNT) - 1);
+
+    world.paused.clear();
+    run(&mut world, 10);
+    world.check_settled();
+}
+
+#[test]
 fn a_round_is_slow_if_it_takes_much_longer_than_earlier_ones() {
     let mut world = cluster();
     let first_slots: Vec<_> = (0..8).collect();

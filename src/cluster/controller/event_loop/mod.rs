@@ -20,6 +20,7 @@ use super::clock_exchange::ClockExchange;
 use super::coordinator::Coordinator;
 use super::drain::Drain;
 use super::driver::ConsensusDriver;
+use super::emptiness::Emptiness;
 use super::generation::GenerationWriter;
 use super::handle::{ClusterHandle, ControllerCommand};
 use super::loss_alert::LossAlert;
@@ -83,6 +84,7 @@ pub(super) struct Controller {
     clocks: ClockExchange,
     generation: GenerationWriter,
     drain: Drain,
+    emptiness: Emptiness,
     replacement: Replacement,
     loss_alert: LossAlert,
     packet_loss: PacketLoss,
@@ -187,6 +189,7 @@ impl Controller {
             clocks: ClockExchange::new(Arc::clone(engine)),
             generation: GenerationWriter::new(local.generation, generations),
             drain: Drain::new(Arc::clone(engine)),
+            emptiness: Emptiness::default(),
             replacement: Replacement::default(),
             loss_alert: LossAlert::default(),
             packet_loss: PacketLoss::new(vitals),
@@ -240,10 +243,11 @@ impl Controller {
             }
 
             self.catalog.reap_tasks();
-            if self.coordinator.is_welcome_outdated() {
-                self.coordinator.refresh_welcome();
-            }
             if self.coordinator.take_view_changed() {
+                // This scans the slots, which is too costly to do after every input.
+                if self.coordinator.is_welcome_outdated() {
+                    self.coordinator.refresh_welcome();
+                }
                 self.coordinator.publish_view(self.replacement.obstacle());
             }
         }
@@ -293,6 +297,9 @@ impl Controller {
 
         if self.timers.take_housekeeping(now) {
             self.coordinator.housekeeping(&self.replicator, now).await;
+            self.emptiness
+                .update(&self.engine, &mut self.coordinator)
+                .await;
             self.relay_offers.update(&mut self.coordinator);
             self.drain.advance(&mut self.coordinator).await;
             self.generation
@@ -402,6 +409,7 @@ impl Controller {
         generation::send_all(peer, coordinator);
         self.relay_offers.on_connected(peer);
         coordinator.send(peer, &self.catalog.announcement());
+        self.emptiness.on_connected(peer, coordinator).await;
 
         coordinator
             .step_consensus(ConsensusEvent::Connected { peer })
@@ -433,6 +441,11 @@ impl Controller {
             PeerFrame::Down { node, for_ms } => coordinator.on_down_report(node, for_ms),
             PeerFrame::HearsPeersWell(is_well) => self.packet_loss.on_report(from, is_well),
             PeerFrame::RelayOffer(slots) => self.relay_offers.on_offer(from, &slots),
+            PeerFrame::HoldsKeys(holds_keys) => {
+                self.emptiness
+                    .on_report(from, holds_keys, coordinator)
+                    .await;
+            }
             PeerFrame::Generations(entries) => generation::merge_received(entries, coordinator),
             PeerFrame::Clock(report) => self.clocks.on_report(from, report, coordinator),
             #[cfg(any(test, feature = "test-util"))]

@@ -62,6 +62,8 @@ pub(crate) enum PeerFrame {
     /// The slots whose checks the sender would relay quickly. It goes to the peers in the sender's
     /// zone, on each new connection and whenever it changes.
     RelayOffer(SlotSet),
+    /// Whether the sender holds any key. It is sent on each new connection and whenever it changes.
+    HoldsKeys(bool),
     /// The message that `ClusterVersion::INVENTED` adds. It says nothing, and travels with the
     /// digests. It must stay the last variant, so that the others are encoded as they are shipped.
     #[cfg(any(test, feature = "test-util"))]
