@@ -11,8 +11,10 @@ use std::{env, io, thread};
 
 use anyhow::Context as _;
 use ratelimit_client::{Admin, Client, RingStatus};
-use ratelimit_core::api::Stopwatch;
+use ratelimit_cluster::overview::SlotAssignment;
+use ratelimit_core::protocol::replicas::RingReplicas;
 use ratelimit_core::types::Role;
+use ratelimit_engine::clock::mono_now;
 use ratelimit_transport::tls::Credentials;
 use rustix::process::{Pid, Signal, getpid, kill_process, set_parent_process_death_signal};
 use tempfile::TempDir;
@@ -23,16 +25,15 @@ use toml_writer::ToTomlValue as _;
 use crate::daemon::arguments::Dev;
 use crate::daemon::first_steps::{connect_address, new_token};
 use crate::daemon::{certificates, systemd};
+use crate::progress::{FormingProgress, describe_remaining_slots};
 
 /// The default HTTP port is the QUIC port plus this.
 const HTTP_PORT_OFFSET: u16 = 80;
 
-/// Polling starts fast, for a single node, and slows down while a cluster moves its slots.
+/// Polling starts fast, for a single node. It slows down the longer a cluster takes, because each
+/// poll costs CPU time, of which the nodes may be short.
 const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(5);
-const MAX_POLL_INTERVAL: Duration = Duration::from_millis(200);
-
-/// How long to wait for a node to start, or for the cluster to settle.
-const POLL_TIMEOUT: Duration = Duration::from_secs(300);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Makes a supervised node end with its supervisor, which holds the other end of stdin. The kernel
 /// closes that even if the supervisor is killed.
@@ -136,7 +137,8 @@ impl<'a> DevCluster<'a> {
             node.spawn()?;
             // A node opens its HTTP port when it is a member of the cluster.
             let http = connect_address(node.http);
-            self.poll(async |_| TcpStream::connect(http).await.ok())
+            let starting = |_| format!("node {} is starting", index + 1);
+            self.poll(async |_| TcpStream::connect(http).await.map_err(starting))
                 .await?;
         }
         self.settle().await
@@ -144,14 +146,12 @@ impl<'a> DevCluster<'a> {
 
     /// Waits until every slot is at its final owner, with all replicas in sync.
     pub(crate) async fn settle(&mut self) -> anyhow::Result<()> {
-        let nodes = self.nodes.len();
-        for index in 0..nodes {
-            let admin = self.admin(index).await?;
-            let settled = async |_: &Self| {
-                let ring = admin.ring().await.ok()?;
-                is_settled(&ring, nodes).then_some(())
-            };
-            self.poll(settled).await?;
+        let mut admins = Vec::new();
+        for index in 0..self.nodes.len() {
+            admins.push(self.admin(index).await?);
+        }
+        self.poll(async |_| check_settled(&admins).await).await?;
+        for admin in admins {
             admin.close().await;
         }
         Ok(())
@@ -165,7 +165,10 @@ impl<'a> DevCluster<'a> {
             let mut endpoints = cluster.nodes.iter().map(DevNode::endpoint);
             endpoints.position(|endpoint| endpoint == address)
         };
-        let index = self.poll(find_owner).await?;
+        let no_owner = || format!("the key {key} has no owner");
+        let index = self
+            .poll(async |cluster| find_owner(cluster).await.ok_or_else(no_owner))
+            .await?;
         admin.close().await;
         Ok(index)
     }
@@ -186,13 +189,18 @@ impl<'a> DevCluster<'a> {
         let client = Client::builder()
             .endpoints([self.nodes[index].endpoint()])
             .tls(Credentials::load(self.certs(), Role::Admin)?);
-        self.poll(async |_| client.clone().connect_admin().await.ok())
+        let no_response = |_| format!("node {} does not respond", index + 1);
+        self.poll(async |_| client.clone().connect_admin().await.map_err(no_response))
             .await
     }
 
-    /// Repeats `attempt` until it returns a value. Fails if a node exits, or after [`POLL_TIMEOUT`].
-    async fn poll<T>(&mut self, attempt: impl AsyncFn(&Self) -> Option<T>) -> anyhow::Result<T> {
-        let stopwatch = Stopwatch::start();
+    /// Repeats `attempt` until it succeeds, and meanwhile shows its error, which says what is still
+    /// missing. Fails if a node exits, or after a minute without progress.
+    async fn poll<T>(
+        &mut self,
+        attempt: impl AsyncFn(&Self) -> Result<T, String>,
+    ) -> anyhow::Result<T> {
+        let mut progress = FormingProgress::start(mono_now());
         let mut interval = FIRST_POLL_INTERVAL;
         loop {
             let result = attempt(self).await;
@@ -202,15 +210,15 @@ impl<'a> DevCluster<'a> {
                     anyhow::bail!("node {number} has exited ({status}); see its log above");
                 }
             }
-            if let Some(value) = result {
-                return Ok(value);
+            let status = match result {
+                Ok(value) => return Ok(value),
+                Err(status) => status,
+            };
+            if let Err(stalled) = progress.report(status, mono_now()) {
+                anyhow::bail!("{stalled}; to see why, try again with RUST_LOG=info");
             }
-            anyhow::ensure!(
-                stopwatch.now() < POLL_TIMEOUT,
-                "the cluster did not become ready; try again with RUST_LOG=info"
-            );
             sleep(interval).await;
-            interval = interval.mul_f64(1.25).min(MAX_POLL_INTERVAL);
+            interval = interval.mul_f64(1.2).min(MAX_POLL_INTERVAL);
         }
     }
 
@@ -343,6 +351,23 @@ impl DevNode {
             process.wait().ok();
         }
     }
+}
+
+/// Asks every node whether the cluster has settled. The error says what is left to do.
+async fn check_settled(admins: &[Admin]) -> Result<(), String> {
+    let mut rings = Vec::new();
+    for (number, admin) in (1..).zip(admins) {
+        let ring = admin.ring().await;
+        rings.push(ring.map_err(|_| format!("node {number} does not respond"))?);
+    }
+    if rings.iter().all(|ring| is_settled(ring, admins.len())) {
+        return Ok(());
+    }
+
+    let replicas = rings.iter().filter_map(|ring| ring.replicas.as_ref());
+    let to_replicate = replicas.map(RingReplicas::under_replicated_slots).sum();
+    let assignment = SlotAssignment::from_ring(&rings[0]);
+    Err(describe_remaining_slots(to_replicate, &assignment))
 }
 
 /// Whether the reporting node knows all `nodes`, sees every slot at its final owner, and serves its

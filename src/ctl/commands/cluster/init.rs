@@ -6,7 +6,7 @@ use std::time::Duration;
 use ratelimit_client::InitOutcome;
 use ratelimit_config::parse_duration;
 use ratelimit_engine::clock::mono_now;
-use ratelimit_server::progress::{POLL_INTERVAL, StallDetector, clear_status, eprint_status};
+use ratelimit_server::progress::{FormingProgress, POLL_INTERVAL, describe_remaining_slots};
 use serde::Serialize;
 use tokio::time::sleep;
 
@@ -42,15 +42,14 @@ pub(super) struct InitArgs {
 
 impl InitArgs {
     pub(super) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
-        let result = self.init(connector).await;
-        clear_status();
-        output.print(&result?)?;
+        output.print(&self.init(connector).await?)?;
         Ok(Exit::Success)
     }
 
     async fn init(&self, connector: &Connector) -> Result<InitOutput, CliError> {
         let backup = self.restore.as_deref().map(BackupFile::open).transpose()?;
         let started = mono_now();
+        let mut progress = FormingProgress::start(started);
         loop {
             let outcome = match &backup {
                 Some(backup) => {
@@ -81,7 +80,7 @@ impl InitArgs {
             if mono_now().since(started) >= self.wait {
                 return Err(error);
             }
-            eprint_status(&format!("waiting: {error}"));
+            progress.show(&error.to_string(), mono_now());
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -111,7 +110,7 @@ async fn wait_until_formed(
     seeds: usize,
     restored: Option<RestoreOutput>,
 ) -> Result<InitOutput, CliError> {
-    let mut stall_detector = StallDetector::default();
+    let mut progress = FormingProgress::start(mono_now());
     let created_at = mono_now();
     loop {
         // The endpoints do not respond until they have joined.
@@ -140,19 +139,18 @@ async fn wait_until_formed(
 
         let missing = redundancy.under_replicated + redundancy.unserved;
         let obstacle = redundancy.describe_obstacle(|node| snapshot.name(node));
-        let progress = if nodes < seeds {
-            format!("{nodes} of {seeds} nodes have joined")
+        let remaining = describe_remaining_slots(missing, &snapshot.slots);
+        let status = if nodes < seeds {
+            format!("{nodes} of {seeds} nodes have joined; {remaining}")
         } else if let Some(obstacle) = obstacle.filter(|_| missing == 0) {
-            obstacle
+            format!("{remaining}; {obstacle}")
         } else {
-            format!("{} still to be replicated", plural(missing, "slot"))
+            remaining
         };
-        eprint_status(&progress);
-        if stall_detector.is_stalled(progress.clone(), mono_now()) {
-            let message = format!("the new cluster has stopped forming: {progress}");
-            return Err(CliError::message(Exit::Negative, message)
-                .hint("see `ratelimitctl status` and the nodes' logs"));
-        }
+        progress.report(status, mono_now()).map_err(|stalled| {
+            CliError::message(Exit::Negative, stalled.to_string())
+                .hint("see `ratelimitctl status` and the nodes' logs")
+        })?;
         sleep(POLL_INTERVAL).await;
     }
 }
