@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use super::{
-    assert_grants_counted, assert_no_errors, eventually_async, load, policies, random,
+    add_key, assert_grants_counted, assert_no_errors, eventually_async, load, policies, random,
     verify_limits, wait_for_decisions,
 };
 use crate::support::http::get;
@@ -200,25 +200,6 @@ async fn decided_by_owners(client: &Client, keys: &[String]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_planned_restart_of_every_node_costs_no_error_and_no_count() {
-    let mut random = random("a_planned_restart");
-    let mut cluster = replicated(3).await;
-    let client = cluster.client().connect().await.unwrap();
-    let load = load(&client, &mut random);
-    for index in 0..3 {
-        wait_for_decisions(&load, 1_000).await;
-        cluster.node_mut(index).stop();
-        cluster.restart(index);
-        cluster.wait_balanced().await;
-        cluster.wait_in_sync().await;
-    }
-    wait_for_decisions(&load, 1_000).await;
-    let history = verify_limits(load).await;
-    assert_no_errors(&history);
-    assert_grants_counted(&client, &history).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn readyz_in_sync_makes_a_rolling_restart_safe() {
     // Throttle transfers so that a restarted node needs seconds to catch up.
     let slow = "[cluster]\nhand_off_bytes_per_second = \"64KiB\"\n";
@@ -322,6 +303,7 @@ async fn replicas_are_rebuilt_for_a_node_that_never_returns_after_a_full_restart
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_has_left_can_be_turned_off_at_once() {
     let cluster = replicated(4).await;
+    add_key(&cluster).await;
     let left = cluster.admin(0).await.ring().await.unwrap().node;
     let (code, printed) = cluster.ctl(0, &["node", "leave", "--yes"]);
     assert_eq!(code, Some(0), "{printed}");

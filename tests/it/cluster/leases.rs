@@ -101,17 +101,7 @@ async fn start_cluster() -> Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leases_grant_nearly_the_whole_limit_locally_and_never_more() {
-    let cluster = start_cluster().await;
-    let load = Overload::start(&cluster).await;
-    // The first window starts empty, so it says little about sustained overload.
-    load.wait_for_full_window(now_ns() + WINDOW_NS).await;
-    load.wait_for_full_window(now_ns()).await;
-    load.verify_limit().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leases_hold_the_limit_when_the_owner_is_killed() {
+async fn leases_grant_nearly_the_whole_limit_and_never_more_even_when_the_owner_is_killed() {
     let mut cluster = start_cluster().await;
     let owner = cluster
         .admin(0)
@@ -127,7 +117,8 @@ async fn leases_hold_the_limit_when_the_owner_is_killed() {
         index += 1;
     }
     let load = Overload::start(&cluster).await;
-    load.wait_for_full_window(0).await;
+    // The first window starts empty, so it says little about sustained overload.
+    load.wait_for_full_window(now_ns() + WINDOW_NS).await;
     cluster.kill(index);
     load.wait_for_full_window(now_ns()).await;
     load.verify_limit().await;

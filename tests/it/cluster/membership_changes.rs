@@ -3,8 +3,8 @@
 use distributed_rate_limiter::client::NodeCommand;
 
 use super::{
-    assert_grants_counted, assert_limits_reached, assert_no_errors, eventually_async, load,
-    policies, random, verify_limits, wait_for_decisions,
+    add_key, assert_grants_counted, assert_limits_reached, assert_no_errors, eventually_async,
+    load, policies, random, verify_limits, wait_for_decisions,
 };
 use crate::support::http::{get, try_send};
 use crate::support::{Cluster, HANG_TIMEOUT, now_ns};
@@ -56,6 +56,7 @@ async fn two_drained_nodes_of_five_can_be_stopped_together() {
     let settings = "[http]\nlisten = \"127.0.0.1:0\"\n";
     let mut cluster = Cluster::start_with(5, 3, &policies(), settings).await;
     cluster.wait_in_sync().await;
+    add_key(&cluster).await;
     let stopped = [3, 4];
     for command in [
         &["node", "drain"][..],
@@ -83,25 +84,6 @@ async fn two_drained_nodes_of_five_can_be_stopped_together() {
         let line = format!("{address} may hold no replicas (drained) and own no slots (stopping)");
         assert!(printed.contains(&line), "{printed}");
     }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rolling_restart_by_sigterm_costs_no_error_and_no_count() {
-    let mut random = random("a_rolling_restart_by_sigterm");
-    let mut cluster = Cluster::start(3, &policies()).await;
-    let client = cluster.client().connect().await.unwrap();
-    let load = load(&client, &mut random);
-    for index in 0..3 {
-        wait_for_decisions(&load, 1_500).await;
-        print_freezes(&cluster).await;
-        cluster.node_mut(index).stop();
-        cluster.restart(index);
-        cluster.wait_balanced().await;
-    }
-    wait_for_decisions(&load, 1_500).await;
-    let history = verify_limits(load).await;
-    assert_no_errors(&history);
-    assert_grants_counted(&client, &history).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -41,7 +41,9 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::time::sleep;
 
-use crate::support::{Granted, History, Load, Workload, eventually, fullest_window, violations};
+use crate::support::{
+    Cluster, Granted, History, Load, Workload, eventually, fullest_window, violations,
+};
 
 /// Policies with windows both shorter and longer than a test. All have `process` durability.
 const LIMITS: [(&str, &str); 3] = [
@@ -71,6 +73,12 @@ fn workload() -> Workload {
 /// Starts the standard load on `client`.
 fn load(client: &Client, random: &mut StdRng) -> Load {
     Load::start(client, &workload(), random.random())
+}
+
+/// Gives the cluster a key, so that it paces its moves as it would in service.
+async fn add_key(cluster: &Cluster) {
+    let client = cluster.client().connect().await.unwrap();
+    assert!(client.check("long", "first").await.unwrap().allowed);
 }
 
 /// Waits for `more` further decisions.

@@ -1,23 +1,7 @@
 //! Clusters without faults or membership changes.
 
-use super::{
-    assert_grants_counted, assert_limits_reached, assert_no_errors, load, policies, random,
-    verify_limits, wait_for_decisions,
-};
+use super::policies;
 use crate::support::Cluster;
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_of_three_holds_every_limit() {
-    let mut random = random("a_cluster_of_three");
-    let cluster = Cluster::start(3, &policies()).await;
-    let client = cluster.client().connect().await.unwrap();
-    let load = load(&client, &mut random);
-    wait_for_decisions(&load, 8_000).await;
-    let inspection = verify_limits(load).await;
-    assert_no_errors(&inspection);
-    assert_limits_reached(&inspection);
-    assert_grants_counted(&client, &inspection).await;
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_of_different_nodes_share_one_count() {

@@ -58,6 +58,8 @@ async fn three_nodes_join_three_without_a_quota() {
     let mut cluster = Cluster::start_replicated(3, 3, POLICIES).await;
     cluster.wait_in_sync().await;
     let client = connect(&cluster).await;
+    // Without keys, the cluster would not pace the join.
+    check_during(&client, sleep(Duration::from_secs(1))).await;
 
     let started_ns = now_ns();
     let checks = check_during(&client, async {

@@ -10,6 +10,9 @@ use super::now_ns;
 /// Far longer than moving all slots takes, even on a busy machine.
 pub(crate) const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(180);
 
+/// A view describes every slot, so frequent polls would slow the nodes down.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
 const SLOTS: usize = 4096;
 
 impl Cluster {
@@ -25,8 +28,9 @@ impl Cluster {
 
     async fn wait_until(&self, what: &str, holds: fn(&[RingStatus]) -> bool) {
         let deadline = now_ns() + u64::try_from(CONVERGENCE_TIMEOUT.as_nanos()).unwrap();
+        let admins = self.admins().await;
         loop {
-            let views = self.views().await;
+            let views = views_of(&admins).await;
             if holds(&views) {
                 return;
             }
@@ -35,7 +39,7 @@ impl Cluster {
                 "the cluster was never {what}:\n{}",
                 views.iter().map(describe).collect::<String>()
             );
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -60,12 +64,16 @@ impl Cluster {
 
     /// Returns each running node's view of the cluster.
     pub(crate) async fn views(&self) -> Vec<RingStatus> {
-        let mut views = Vec::new();
-        for index in self.running() {
-            views.push(self.admin(index).await.ring().await.unwrap());
-        }
-        views
+        views_of(&self.admins().await).await
     }
+}
+
+async fn views_of(admins: &[Admin]) -> Vec<RingStatus> {
+    let mut views = Vec::new();
+    for admin in admins {
+        views.push(admin.ring().await.unwrap());
+    }
+    views
 }
 
 /// Describes what has not converged in a view, in one line.
