@@ -31,12 +31,23 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
       - run: .ci/run
 
+  # The README's command, whose build is less optimised than that of the other jobs.
+  quick:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    container: *container
+    steps:
+      - uses: actions/checkout@v4
+      - uses: mamba-org/setup-micromamba@v2
+      - run: .ci/run --quick
+
   slow:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     strategy:
       fail-fast: false
       matrix:
-        stage: [mutations, model, chaos, backup, throttled-join, seeds, scale, fuzz, otlp, client, java, upgrade, systemd, container, kubernetes, power-cut, arm64, soak]
+        stage: [mutations, model, chaos, backup, throttled-join, seeds, scale, fuzz, otlp, client, java, release, upgrade, systemd, container, kubernetes, power-cut, arm64, soak]
     runs-on: ubuntu-latest
     timeout-minutes: 90
     container: *container

@@ -36,6 +36,19 @@ jobs:
     needs: version
     uses: ./.github/workflows/ci.yml
 
+  # The job above tests a build with test hooks. This one tests a build like the published one.
+  release-tests:
+    needs: version
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    container:
+      image: rust:1.95.0-bookworm
+      options: --privileged --init --cgroupns=host
+    steps:
+      - uses: actions/checkout@v4
+      - uses: mamba-org/setup-micromamba@v2
+      - run: .ci/run --slow release
+
   sdks:
     needs: version
     runs-on: ubuntu-24.04
@@ -100,7 +113,7 @@ jobs:
 
   draft:
     if: github.event_name == 'push'
-    needs: [tests, sdks, server, image]
+    needs: [tests, release-tests, sdks, server, image]
     runs-on: ubuntu-24.04
     permissions:
       contents: write

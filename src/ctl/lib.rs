@@ -38,7 +38,7 @@ use crate::output::{Output, OutputFormat, StdoutError};
 #[derive(Debug, Parser)]
 #[command(
     name = "ratelimitctl",
-    version,
+    version = ratelimit_core::runtime::BUILD_VERSION,
     after_help = EXIT_CODES_HELP,
     arg_required_else_help = true,
     subcommand_required = true,

@@ -81,7 +81,7 @@ fn the_page_matches_the_help_texts() {
     assert!(
         is_current,
         "src/docs/reference/cli.md is stale; regenerate it with\n\
-         {UPDATE_VARIABLE}=1 cargo test -p ratelimit-ctl reference::"
+         {UPDATE_VARIABLE}=1 tools/test reference::"
     );
 }
 

@@ -1,7 +1,7 @@
 //! `ratelimitd` as a release that supports the invented cluster version. The test with real processes
 //! upgrades a cluster to it.
 //!
-//! It is in this package because the shipped binaries must be built without the test hooks.
+//! It is in this package because it needs the test hooks, which a plain build lacks.
 
 use std::process::ExitCode;
 

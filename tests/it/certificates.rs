@@ -11,7 +11,7 @@ use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair,
 use time::{Duration, OffsetDateTime};
 
 use crate::support::http::get;
-use crate::support::{Node, Sandbox, field};
+use crate::support::{Node, Sandbox, field, ratelimitctl, ratelimitd};
 
 /// Writes a node certificate that expires in `days`, signed by the CA in `dir`.
 fn write_certificate(dir: &Path, days: i64) {
@@ -114,7 +114,7 @@ fn config_validate_warns_about_an_expired_certificate() {
     write_certificate(&sandbox.certs(), -75);
     let file = sandbox.certs().join("node.toml");
     std::fs::write(&file, "certs = \".\"\npolicies = \"../limits.toml\"\n").unwrap();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_ratelimitctl"));
+    let mut command = Command::new(ratelimitctl());
     let output = command.args(["config", "validate"]).arg(file).output();
     let output = output.unwrap();
     let printed = String::from_utf8_lossy(&output.stdout);
@@ -138,7 +138,7 @@ fn a_node_warns_if_its_certificate_lacks_the_advertised_host() {
 
 #[test]
 fn dev_nodes_join_each_other_on_any_address() {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_ratelimitd"));
+    let mut command = Command::new(ratelimitd());
     command.args(["dev", "--nodes", "2", "--listen", "127.0.0.2:0"]);
     command.args(["--log-level", "info"]);
     command.env_remove("RUST_LOG");

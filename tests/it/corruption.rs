@@ -8,7 +8,7 @@ use std::time::Duration;
 use distributed_rate_limiter::client::{Check, Client};
 use distributed_rate_limiter::{Decision, Error, Outage, WireError};
 
-use crate::support::{Node, Sandbox, now_ns, rows_file, set_format};
+use crate::support::{Node, Sandbox, now_ns, ratelimitd, rows_file, set_format};
 
 /// `api` stays exhausted for the whole test; `soon` has a quarantine short enough to wait for.
 const POLICIES: &str = "\
@@ -342,7 +342,7 @@ fn a_directory_with_another_magic_number_is_refused_before_any_file_is_created()
     fs::write(data.join("watermark"), entry).unwrap();
 
     for command in [&["start"][..], &["serve", "--create"]] {
-        let output = Command::new(env!("CARGO_BIN_EXE_ratelimitd"))
+        let output = Command::new(ratelimitd())
             .args(command)
             .args(["--listen", "127.0.0.1:0", "--data-dir"])
             .arg(data)

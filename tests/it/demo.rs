@@ -5,7 +5,7 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
-use crate::support::{Log, Node};
+use crate::support::{Log, Node, ratelimitd};
 
 struct Demo {
     process: Node,
@@ -18,7 +18,7 @@ impl Demo {
     fn start(arguments: &[&str]) -> Self {
         let dir = TempDir::new().unwrap();
         let mut command = Command::new("env");
-        command.args(["--default-signal=HUP", env!("CARGO_BIN_EXE_ratelimitd")]);
+        command.arg("--default-signal=HUP").arg(ratelimitd());
         command.arg("demo").args(arguments);
         command.current_dir(&dir).env("TMPDIR", dir.path());
         let (process, stdout) = Node::spawn_with_stdout(command, ([127, 0, 0, 1], 0).into());

@@ -8,7 +8,7 @@ use std::process::Command;
 use serde_json::Value;
 
 use crate::support::http::{get, is_reachable, send};
-use crate::support::{DevCluster, Node, eventually};
+use crate::support::{DevCluster, Node, eventually, ratelimitd};
 
 #[test]
 fn the_banner_shows_that_counts_survive_the_loss_of_their_owner() {
@@ -85,7 +85,7 @@ fn edited_policies_apply_and_nodes_end_with_a_killed_supervisor() {
 fn a_node_that_cannot_start_reports_its_error() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_ratelimitd"));
+    let mut command = Command::new(ratelimitd());
     command.args([
         "dev",
         "--listen",
@@ -105,7 +105,7 @@ fn a_node_that_cannot_start_reports_its_error() {
 fn a_test_suite_resets_and_stops_the_node_through_stdin() {
     let (stdin, mut commands) = std::io::pipe().unwrap();
     let listen = "127.0.0.1:0";
-    let mut command = Command::new(env!("CARGO_BIN_EXE_ratelimitd"));
+    let mut command = Command::new(ratelimitd());
     command
         .args(["dev", "--listen", listen, "--json"])
         .stdin(stdin);

@@ -3,11 +3,11 @@
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
 
-use crate::support::{HANG_TIMEOUT, Node, Sandbox, field};
+use crate::support::{HANG_TIMEOUT, Node, Sandbox, field, ratelimitd};
 
 /// `ratelimitd serve` without any option or `node.toml`.
 fn serve(sandbox: &Sandbox) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_ratelimitd"));
+    let mut command = Command::new(ratelimitd());
     command
         .arg("serve")
         .env_remove("RUST_LOG")

@@ -11,7 +11,7 @@ use distributed_rate_limiter::{Client, KeyOverride, Limit};
 use flate2::read::GzDecoder;
 use tempfile::NamedTempFile;
 
-use crate::support::{Machine, Sandbox, free_address};
+use crate::support::{Machine, Sandbox, free_address, ratelimitctl};
 
 /// Each key exists twice, and begins with the place where it was when the node was killed.
 const PLACES: [&str; 2] = ["checkpoint", "wal"];
@@ -101,7 +101,7 @@ async fn the_backup_of_every_version_is_restored() {
         io::copy(&mut GzDecoder::new(compressed), &mut backup).unwrap();
 
         let sandbox = Sandbox::new("[policy.other]\nlimit = \"1/min\"\n");
-        run(Command::new(env!("CARGO_BIN_EXE_ratelimitctl"))
+        run(Command::new(ratelimitctl())
             .args(["restore", "--accept-stale-usage", "--data-dir"])
             .args([sandbox.data(), backup.path()]));
 

@@ -71,15 +71,11 @@ fn find_uses(path: &str, forbidden: &[impl AsRef<str>]) -> Vec<String> {
     uses
 }
 
-/// The two builds of `tools/test`.
-const ROOT_PACKAGE: &str = "--package distributed-rate-limiter";
-const OTHER_PACKAGES: &str = "--workspace --exclude distributed-rate-limiter";
-
-/// Lists what the tests of `packages` link, as pairs such as `bytes v1.0.0` and `default,std`.
-fn dependencies(packages: &str) -> BTreeMap<String, String> {
+/// Lists what Cargo's `selection` links, as pairs such as `bytes v1.0.0` and `default,std`.
+fn dependencies(selection: &str) -> BTreeMap<String, String> {
     let output = Command::new(env!("CARGO"))
-        .args(["tree", "--locked", "--edges", "normal,dev,no-proc-macro"])
-        .args(packages.split(' '))
+        .args(["tree", "--locked"])
+        .args(selection.split(' '))
         .args(["--prefix", "none", "--format", "{p}|{f}"])
         .current_dir(root())
         .output()
@@ -94,29 +90,10 @@ fn dependencies(packages: &str) -> BTreeMap<String, String> {
         .collect()
 }
 
-fn is_ours(package: &str) -> bool {
-    package.starts_with("ratelimit-")
-}
-
-/// A feature that a dev-dependency enables is also compiled into the binaries that the tests run.
 #[test]
-fn the_binaries_under_test_have_no_test_hooks() {
-    for (package, features) in dependencies(ROOT_PACKAGE) {
-        let has_hooks = features.contains("test-util") || features.contains("simulator");
-        assert!(!(is_ours(&package) && has_hooks), "{package}: {features}");
-    }
-}
-
-/// If this fails, add the missing feature to the dev-dependencies of the build that lacks it.
-#[test]
-fn both_builds_select_the_same_features_of_third_party_crates() {
-    let others = dependencies(OTHER_PACKAGES);
-    for (package, features) in dependencies(ROOT_PACKAGE) {
-        if let Some(other_features) = others.get(&package)
-            && !is_ours(&package)
-        {
-            assert_eq!(&features, other_features, "{package} is compiled twice");
-        }
+fn a_plain_build_has_no_test_hooks() {
+    for (package, features) in dependencies("--edges normal --features otlp") {
+        assert!(!features.contains("test-util"), "{package}: {features}");
     }
 }
 

@@ -7,8 +7,7 @@ use std::process::Command;
 
 use regex::Regex;
 
-const CTL: &str = env!("CARGO_BIN_EXE_ratelimitctl");
-const DAEMON: &str = env!("CARGO_BIN_EXE_ratelimitd");
+use crate::support::{ratelimitctl, ratelimitd};
 
 fn config(path: &str) -> String {
     fs::read_to_string(format!("{}/config/{path}", env!("CARGO_MANIFEST_DIR"))).unwrap()
@@ -36,7 +35,7 @@ fn options(text: &str) -> Vec<String> {
 
 #[test]
 fn service_files_use_only_existing_options() {
-    let help = Command::new(DAEMON)
+    let help = Command::new(ratelimitd())
         .args(["serve", "--help"])
         .output()
         .unwrap()
@@ -126,7 +125,7 @@ fn the_workflows_and_the_image_pin_the_same_rust_version() {
 #[test]
 fn the_nightly_workflow_runs_every_slow_stage() {
     let script = include_str!("../../tools/test");
-    let (_, rest) = script.split_once("tier=slow stages=(").unwrap();
+    let (_, rest) = script.split_once("\nslow_stages=(").unwrap();
     let (stages, _) = rest.split_once(')').unwrap();
     let stages: Vec<_> = stages.split_whitespace().collect();
     let matrix = format!("stage: [{}]", stages.join(", "));
@@ -134,17 +133,36 @@ fn the_nightly_workflow_runs_every_slow_stage() {
     assert!(workflow.contains(&matrix), "ci.yml lacks `{matrix}`");
 }
 
+/// In the `release` stage, this also shows that the tests really run a build without hooks.
+#[test]
+fn the_version_says_whether_a_build_has_test_hooks() {
+    let is_release = std::env::var_os("RATELIMIT_TEST_BINARIES").is_some();
+    for program in [ratelimitd(), ratelimitctl()] {
+        let output = Command::new(program).arg("--version").output().unwrap();
+        let version = String::from_utf8(output.stdout).unwrap();
+        let has_hooks = version.ends_with(" (with test hooks)\n");
+        assert_eq!(
+            has_hooks,
+            cfg!(feature = "test-util") && !is_release,
+            "{version}"
+        );
+    }
+}
+
 #[test]
 fn completions_and_man_pages_are_generated() {
-    for (program, path) in [("ratelimitctl", CTL), ("ratelimitd", DAEMON)] {
-        let made = Command::new(path)
+    for (program, path) in [
+        ("ratelimitctl", ratelimitctl()),
+        ("ratelimitd", ratelimitd()),
+    ] {
+        let made = Command::new(&path)
             .args(["completions", "bash"])
             .output()
             .unwrap();
         assert!(made.status.success());
         assert!(String::from_utf8(made.stdout).unwrap().contains(program));
         let dir = tempfile::tempdir().unwrap();
-        let pages = Command::new(path).arg("man").arg(dir.path()).status();
+        let pages = Command::new(&path).arg("man").arg(dir.path()).status();
         assert!(pages.unwrap().success());
         let page = dir.path().join(format!("{program}.1"));
         assert!(fs::read_to_string(page).unwrap().contains(".TH"));

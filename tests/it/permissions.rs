@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use tempfile::TempDir;
 
-use crate::support::Node;
+use crate::support::{Node, ratelimitctl, ratelimitd};
 
 /// The user of the container image.
 const USER: u32 = 10001;
@@ -39,8 +39,8 @@ impl Host {
     fn run_as_root(&self, script: &str) {
         let output = Command::new("sh")
             .args(["-ec", &format!("umask 022; {script}")])
-            .env("DAEMON", env!("CARGO_BIN_EXE_ratelimitd"))
-            .env("CTL", env!("CARGO_BIN_EXE_ratelimitctl"))
+            .env("DAEMON", ratelimitd())
+            .env("CTL", ratelimitctl())
             .current_dir(&self.dir)
             .output()
             .unwrap();

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use distributed_rate_limiter::client::{Client, PolicyFileState};
 
-use crate::support::{Fifo, HANG_TIMEOUT, Node, Sandbox, field, now_ns};
+use crate::support::{Fifo, HANG_TIMEOUT, Node, Sandbox, field, now_ns, ratelimitd};
 
 async fn client(sandbox: &Sandbox, node: &Node) -> Client {
     sandbox
@@ -248,7 +248,7 @@ fn errors_before_logging_starts_use_the_configured_log_format() {
     let sandbox = Sandbox::new("");
     let mut filtered = sandbox.command(anywhere);
     filtered.env("RUST_LOG", "a=b=c");
-    let mut without_file = Command::new(env!("CARGO_BIN_EXE_ratelimitd"));
+    let mut without_file = Command::new(ratelimitd());
     without_file.args(["serve", "--config", "missing.toml", "--log-format", "json"]);
     without_file.env_remove("RUST_LOG");
     for (command, reason) in [

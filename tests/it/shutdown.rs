@@ -9,8 +9,8 @@ use std::time::Duration;
 use distributed_rate_limiter::policy::Limit;
 
 use crate::support::{
-    Fifo, HANG_TIMEOUT, Load, Node, Sandbox, Workload, eventually, field, free_address, violations,
-    wrap_command,
+    Fifo, HANG_TIMEOUT, Load, Node, Sandbox, Workload, eventually, field, free_address, ratelimitd,
+    violations, wrap_command,
 };
 
 /// Limits that are reached quickly, with windows that outlast a restart.
@@ -109,7 +109,7 @@ fn a_hung_client_does_not_delay_shutdown() {
 
 /// Returns the command line of `serve`, `start` or `dev` for the files of `sandbox`.
 fn daemon(subcommand: &str, sandbox: &Sandbox) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_ratelimitd"));
+    let mut command = Command::new(ratelimitd());
     command.arg(subcommand).env_remove("RUST_LOG");
     command.args(["--listen", "127.0.0.1:0", "--http", "127.0.0.1:0"]);
     command.arg("--policies").arg(sandbox.policies());
@@ -202,7 +202,7 @@ fn a_joining_node_accepts_no_redis_connections() {
 
 #[test]
 fn a_dev_cluster_can_be_stopped_during_start_up() {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_ratelimitd"));
+    let mut command = Command::new(ratelimitd());
     command.args(["dev", "--nodes", "9", "--listen", "127.0.0.1:0"]);
     command.args(["--log-level", "info"]);
     command.env_remove("RUST_LOG");
@@ -216,7 +216,7 @@ fn a_dev_cluster_can_be_stopped_during_start_up() {
 
 #[test]
 fn a_dev_cluster_exits_on_sighup_unless_the_signal_is_ignored() {
-    let mut dev = Command::new(env!("CARGO_BIN_EXE_ratelimitd"));
+    let mut dev = Command::new(ratelimitd());
     dev.args(["dev", "--nodes", "2", "--listen", "127.0.0.1:0"]);
     dev.args(["--log-level", "info"]);
     let hung_up = |option: &str| {

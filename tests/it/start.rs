@@ -13,13 +13,11 @@ use tempfile::TempDir;
 use crate::cli::ctl;
 use crate::resp::{RedisConnection, reload};
 use crate::support::http::{self, Reply};
-use crate::support::{Log, Node, eventually};
-
-const DAEMON: &str = env!("CARGO_BIN_EXE_ratelimitd");
+use crate::support::{Log, Node, bin_dir, eventually, ratelimitd};
 
 /// Runs `start` in `dir`, on free ports.
 fn spawn(dir: &Path, arguments: &[&str]) -> (Node, Log) {
-    let mut command = Command::new(DAEMON);
+    let mut command = Command::new(ratelimitd());
     command.arg("start").args(arguments).current_dir(dir);
     command.env("RATELIMITD_LISTEN", "localhost:0");
     command.env("RATELIMITD_HTTP_LISTEN", "localhost:0");
@@ -60,7 +58,7 @@ impl Started {
     fn assert_commands_work(&self) {
         let lines = self.banner.lines();
         let commands: Vec<_> = lines.filter(|line| line.starts_with("  ")).collect();
-        let binaries = Path::new(DAEMON).parent().unwrap().display();
+        let binaries = bin_dir().display().to_string();
         let path = std::env::var("PATH").unwrap();
         let output = Command::new("sh")
             .args(["-ec", &commands.join("\n")])
@@ -126,7 +124,8 @@ fn a_first_run_that_dies_among_the_certificates_can_be_repeated() {
     let dir = TempDir::new().unwrap();
     // Files are limited to 512 bytes, which is enough for a key but not for a certificate.
     let interrupted = Command::new("sh")
-        .args(["-c", r#"ulimit -c 0; ulimit -f 1; exec "$0" start"#, DAEMON])
+        .args(["-c", r#"ulimit -c 0; ulimit -f 1; exec "$0" start"#])
+        .arg(ratelimitd())
         .current_dir(&dir)
         .output()
         .unwrap();

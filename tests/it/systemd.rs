@@ -7,7 +7,7 @@ use std::process::Command;
 
 use tempfile::NamedTempFile;
 
-use crate::support::{Cluster, Fifo, Node, NotifySocket, Sandbox, eventually, field};
+use crate::support::{Cluster, Fifo, Node, NotifySocket, Sandbox, eventually, field, ratelimitd};
 
 const POLICIES: &str = "[policy.api]\nlimit = \"5/hour\"\n";
 
@@ -144,7 +144,7 @@ fn a_start_that_hangs_before_the_recovery_is_left_to_time_out() {
 
 #[test]
 fn the_nodes_of_a_dev_cluster_do_not_speak_for_the_service() {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_ratelimitd"));
+    let mut command = Command::new(ratelimitd());
     command.args(["dev", "--listen", "127.0.0.1:0"]);
     command.args(["--log-level", "info", "--log-format", "json"]);
     command.env_remove("RUST_LOG");

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::resp::{RedisConnection, logged_address, reload};
-use crate::support::{Node, Sandbox, http};
+use crate::support::{Node, Sandbox, http, ratelimitd};
 
 const ALICE: &str = "alice-0123456789";
 const BOB: &str = "bob-0123456789ab";
@@ -152,7 +152,7 @@ async fn the_calls_of_an_envoy_with_a_revoked_token_are_counted_for_the_alert() 
 #[test]
 fn a_reload_without_a_configuration_file_says_so() {
     let setup = Setup::new();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_ratelimitd"));
+    let mut command = Command::new(ratelimitd());
     let arguments = "serve --create --listen 127.0.0.1:0 --http 127.0.0.1:0 --log-format json";
     command.args(arguments.split(' ')).arg("--follow-policies");
     command.current_dir(setup.file("")).env_remove("RUST_LOG");
@@ -184,7 +184,7 @@ fn the_guide_to_deploying_a_cluster_ends_with_closed_nodes() {
         .unwrap();
 
     setup.0.write_settings(settings[0]);
-    let mut command = Command::new(env!("CARGO_BIN_EXE_ratelimitd"));
+    let mut command = Command::new(ratelimitd());
     command.args(arguments.split(' ')).env_remove("RUST_LOG");
     command.args(["--create", "--log-format", "json"]);
     command.env("RATELIMITD_CLUSTER_JOIN", "");

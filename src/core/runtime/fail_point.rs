@@ -1,6 +1,9 @@
 //! Places at which a test can make a request panic. Without the `test-util` feature they are empty,
 //! and the compiler removes them.
 
+#[cfg(feature = "test-util")]
+use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
+
 /// A step in the handling of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FailPoint {
@@ -15,23 +18,33 @@ pub enum FailPoint {
     StripeLocked,
 }
 
+/// One bit for each point that is armed.
 #[cfg(feature = "test-util")]
-static ARMED: parking_lot::Mutex<Option<FailPoint>> = parking_lot::Mutex::new(None);
+static ARMED: AtomicU8 = AtomicU8::new(0);
 
 #[cfg(feature = "test-util")]
 impl FailPoint {
     /// Makes the next request of this process that gets here panic.
     pub fn arm(self) {
-        *ARMED.lock() = Some(self);
+        ARMED.fetch_or(self.bit(), Relaxed);
+    }
+
+    const fn bit(self) -> u8 {
+        1 << self as u8
     }
 }
 
 /// Panics if a test has armed `point`. The node's background work passes unharmed.
+///
+/// An unarmed point costs one relaxed load. A lock would make the workers take turns, and so hide
+/// races from the tests.
 #[cfg(feature = "test-util")]
 pub fn fail_point(point: FailPoint) {
-    if super::containment::is_in_request() {
-        let armed = ARMED.lock().take_if(|armed| *armed == point);
-        assert!(armed.is_none(), "a test has armed {point:?}");
+    let is_armed = ARMED.load(Relaxed) & point.bit() != 0;
+    if is_armed && super::containment::is_in_request() {
+        // Of several requests that get here at once, only the one that disarms the point panics.
+        let was_armed = ARMED.fetch_and(!point.bit(), Relaxed) & point.bit() != 0;
+        assert!(!was_armed, "a test has armed {point:?}");
     }
 }
 

@@ -14,6 +14,13 @@ pub use self::clock::lease_clock;
 pub use self::fail_point::{FailPoint, fail_point};
 pub use self::thread::{Thread, block_on, join_thread, parallelism, spawn_blocking};
 
+/// What `--version` prints after the program's name. `tools/release` looks for the suffix.
+pub const BUILD_VERSION: &str = if cfg!(feature = "test-util") {
+    concat!(env!("CARGO_PKG_VERSION"), " (with test hooks)")
+} else {
+    env!("CARGO_PKG_VERSION")
+};
+
 /// Runs the calling test, whose name contains `name`, in a process of its own. Returns `true` in
 /// that process, and `false` in the original one once the test has passed.
 #[cfg(feature = "test-util")]

@@ -1,4 +1,4 @@
-//! What the simulator replaces and observes. Without the `simulator` feature, [`host`] is always
+//! What the simulator replaces and observes. Without the `test-util` feature, [`host`] is always
 //! `None`, and the compiler removes everything that depends on it.
 
 use std::any::Any;
@@ -143,7 +143,7 @@ pub enum LeaseChange {
 /// The simulated machine on which the caller runs, if any.
 #[inline]
 pub fn host() -> Option<Rc<dyn Host>> {
-    if cfg!(feature = "simulator") {
+    if cfg!(feature = "test-util") {
         HOST.try_with(|host| host.borrow().clone()).ok().flatten()
     } else {
         None
@@ -156,7 +156,7 @@ pub fn is_active() -> bool {
 }
 
 /// Runs `work` on a simulated machine.
-#[cfg(feature = "simulator")]
+#[cfg(feature = "test-util")]
 pub fn enter<T>(host: Rc<dyn Host>, work: impl FnOnce() -> T) -> T {
     let previous = HOST.replace(Some(host));
     let output = work();

@@ -12,7 +12,7 @@ use super::{NodeId, SlotTime};
 pub const SLOT_COUNT: u16 = 4096;
 
 /// The simulator runs most clusters with fewer slots, which is many times faster.
-#[cfg(feature = "simulator")]
+#[cfg(feature = "test-util")]
 static UNUSED_SLOT_BITS: std::sync::OnceLock<u32> = std::sync::OnceLock::new();
 
 /// Maximum number of replicas of a slot, including its owner.
@@ -72,7 +72,7 @@ impl Slot {
     /// How many of the top bits of every key hash are zero: none, except in the simulator.
     #[inline]
     pub(crate) fn unused_bits() -> u32 {
-        #[cfg(feature = "simulator")]
+        #[cfg(feature = "test-util")]
         if let Some(&bits) = UNUSED_SLOT_BITS.get() {
             return bits;
         }
@@ -80,7 +80,7 @@ impl Slot {
     }
 
     /// Sets the number of slots for the whole process, rounded down to a power of two.
-    #[cfg(feature = "simulator")]
+    #[cfg(feature = "test-util")]
     pub fn set_count(count: u16) {
         let bits = SLOT_COUNT.ilog2() - count.ilog2();
         UNUSED_SLOT_BITS.set(bits).expect("it is set only once");

@@ -11,7 +11,7 @@ use crate::pages::{Completions, Man};
 
 /// Run a node of the distributed rate limiter
 #[derive(Debug, Parser)]
-#[command(name = "ratelimitd", version, max_term_width = 100)]
+#[command(name = "ratelimitd", version = ratelimit_core::runtime::BUILD_VERSION, max_term_width = 100)]
 pub(crate) struct Arguments {
     #[command(subcommand)]
     pub(crate) command: Command,

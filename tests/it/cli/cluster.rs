@@ -5,6 +5,7 @@ use std::process::Command;
 use tempfile::TempDir;
 
 use super::ctl::{ctl, text};
+use crate::support::ratelimitd;
 
 #[test]
 fn invalid_arguments_are_rejected_before_connecting() {
@@ -52,7 +53,7 @@ fn invalid_cluster_options_prevent_the_start() {
         (&["--join", "127.0.0.1:7401"], "certs node NAME --host HOST"),
         (&["--create", "--weight", "0"], "must be from 1 to 16"),
     ] {
-        let output = Command::new(env!("CARGO_BIN_EXE_ratelimitd"))
+        let output = Command::new(ratelimitd())
             .args(["serve", "--data-dir"])
             .arg(dir.path().join("data"))
             .args([

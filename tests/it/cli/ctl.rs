@@ -5,6 +5,8 @@ use std::process::{Command, Output, Stdio};
 
 use serde_json::Value;
 
+use crate::support::ratelimitctl;
+
 /// Runs `ratelimitctl` with `stdin` as its input and none of the caller's environment.
 pub(crate) fn ctl_with(arguments: &[&str], stdin: &[u8]) -> Output {
     let mut child = command(arguments)
@@ -27,7 +29,7 @@ pub(crate) fn ctl(arguments: &[&str]) -> Output {
 }
 
 pub(crate) fn command(arguments: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_ratelimitctl"));
+    let mut command = Command::new(ratelimitctl());
     command
         .args(arguments)
         .env_remove("RATELIMIT_ENDPOINTS")

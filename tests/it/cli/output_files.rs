@@ -13,6 +13,7 @@ use tempfile::TempDir;
 use super::command_tree::arguments;
 use super::ctl::text;
 use super::online::InProcessNode;
+use crate::support::ratelimitd;
 
 const POLICIES: &str = "[policy.api]\nlimit = \"5/hour\"\n";
 
@@ -58,7 +59,7 @@ fn run(node: &InProcessNode, dir: &Path, line: &str) -> Output {
     let words: Vec<_> = line.split(' ').collect();
     let mut command = match &words[..] {
         ["ratelimitd", rest @ ..] => {
-            let mut command = Command::new(env!("CARGO_BIN_EXE_ratelimitd"));
+            let mut command = Command::new(ratelimitd());
             command.args(rest);
             command
         }

@@ -69,7 +69,7 @@ impl Upgrade {
                 ratelimitd,
                 ..Binaries::current()
             },
-            // This test is built like the shipped binaries, and so lacks `INVENTED`.
+            // `INVENTED` exists only with the hooks, and this file must also compile without them.
             new_version: ClusterVersion(ClusterVersion::NEWEST.0 + 1),
         }
     }

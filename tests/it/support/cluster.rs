@@ -1,7 +1,7 @@
 //! A cluster of real `ratelimitd` processes, each on its own loopback address behind a [`Relay`].
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use distributed_rate_limiter::client::{Admin, Client, ClientBuilder};
 use distributed_rate_limiter::client::{CertificateAuthority, IfExists};
 use tempfile::TempDir;
 
+use super::binaries::{Binaries, workers};
 use super::disk::Disk;
 use super::log::field;
 use super::machine::Machine;
@@ -72,29 +73,6 @@ pub(crate) enum Stop {
     /// With SIGTERM, after which it must exit cleanly.
     Graceful,
     Kill,
-}
-
-/// The programs of one release.
-#[derive(Debug, Clone)]
-pub(crate) struct Binaries {
-    pub(crate) ratelimitd: PathBuf,
-    pub(crate) ratelimitctl: PathBuf,
-}
-
-impl Binaries {
-    pub(crate) fn in_directory(directory: &Path) -> Self {
-        Self {
-            ratelimitd: directory.join("ratelimitd"),
-            ratelimitctl: directory.join("ratelimitctl"),
-        }
-    }
-
-    /// Those that were built with the tests, or those in `RATELIMIT_TEST_BINARIES` if that is set.
-    pub(crate) fn current() -> Self {
-        let built = Path::new(env!("CARGO_BIN_EXE_ratelimitd")).parent();
-        let chosen = std::env::var_os("RATELIMIT_TEST_BINARIES").map(PathBuf::from);
-        Self::in_directory(chosen.as_deref().or(built).unwrap())
-    }
 }
 
 /// A node's addresses and storage, which outlive its process.
@@ -200,7 +178,7 @@ impl Cluster {
         }
     }
 
-    /// Joins a new node and returns its index. It is serving on return, but has no slots yet.
+    /// Joins a new node and returns its index. It is serving on return, but may have no slots yet.
     pub(crate) fn add(&mut self) -> usize {
         let index = self.add_member();
         self.restart(index);
@@ -258,8 +236,7 @@ impl Cluster {
         command.arg("--data-dir").arg(self.data(index));
         command.arg("--certs").arg(self.certs(member.number));
         command.arg("--listen").arg(member.listen.to_string());
-        // Use two workers even on small machines, to exercise the state that they share.
-        command.args(["--workers", "2"]);
+        command.arg("--workers").arg(workers());
         command
             .arg("--advertise")
             .arg(self.address(index).to_string());

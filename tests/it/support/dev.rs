@@ -5,7 +5,7 @@ use std::process::{Command, Output};
 
 use tempfile::TempDir;
 
-use super::{Log, Node};
+use super::{Log, Node, ratelimitd};
 
 /// A development cluster that has printed its banner.
 #[derive(Debug)]
@@ -20,7 +20,7 @@ impl DevCluster {
     pub(crate) fn start(listen: &str, arguments: &[&str]) -> Self {
         // The name needs quoting in a shell and in TOML.
         let temporary = TempDir::with_prefix("it's a dir").unwrap();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_ratelimitd"));
+        let mut command = Command::new(ratelimitd());
         command.args(["dev", "--listen", listen]).args(arguments);
         command.env("TMPDIR", temporary.path());
         // A node that inherited this would refuse to start.

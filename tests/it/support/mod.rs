@@ -1,6 +1,7 @@
 //! Fixtures for tests that run real processes: nodes, clusters, fault injection, a load generator,
 //! and a checker for the history that it records.
 
+mod binaries;
 mod cgroup;
 mod checker;
 mod cluster;
@@ -22,11 +23,12 @@ mod views;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
+pub(crate) use binaries::{Binaries, bin_dir, ratelimitctl, ratelimitd};
 pub(crate) use cgroup::Cgroup;
 pub(crate) use checker::{
     Granted, Hold, assert_within_bucket, assert_within_quota, fullest_window, most_held, violations,
 };
-pub(crate) use cluster::{Binaries, Cluster, NO_WATERMARK, Stop, Storage};
+pub(crate) use cluster::{Cluster, NO_WATERMARK, Stop, Storage};
 pub(crate) use data_files::{rows_file, set_format};
 pub(crate) use dev::DevCluster;
 pub(crate) use disk::Disk;

@@ -9,8 +9,9 @@ use distributed_rate_limiter::Role;
 use distributed_rate_limiter::client::{Admin, Client, ClientBuilder};
 use tempfile::TempDir;
 
+use super::binaries::workers;
 use super::node::Node;
-use super::{connected, free_address};
+use super::{connected, free_address, ratelimitd};
 
 /// The checkpoint interval is short so that short tests exercise it.
 const SETTINGS: &str = "\
@@ -81,15 +82,14 @@ impl Sandbox {
 
     /// Like [`Self::command`], for a node that does not follow its policy file.
     pub(crate) fn non_following_command(&self, listen: SocketAddr) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_ratelimitd"));
+        let mut command = Command::new(ratelimitd());
         command.arg("serve").arg("--create");
         command.arg("--config").arg(self.settings());
         command.arg("--policies").arg(self.policies());
         command.arg("--data-dir").arg(&self.data);
         command.arg("--certs").arg(self.certs());
         command.arg("--listen").arg(listen.to_string());
-        // Use two workers even on small machines, to exercise the state that they share.
-        command.args(["--workers", "2"]);
+        command.arg("--workers").arg(workers());
         command.env_remove("RUST_LOG").stdin(Stdio::null());
         command
     }

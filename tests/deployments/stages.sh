@@ -1,0 +1,33 @@
+# shellcheck shell=bash disable=SC2154
+# The stages `systemd`, `container` and `kubernetes`.
+# tools/test reads this file, and provides the variables and functions that are not defined here.
+
+# run_deployment NAME PART...: runs tests/deployments/NAME.py on packages of a release build. The
+# parts are those of tools/install-deployment-programs.
+run_deployment() {
+  if ! tests/deployments/sandbox true; then
+    cannot_run "the $1 stage, which needs root, iproute2 and a writable /sys/fs/cgroup"
+    return
+  fi
+  require "the programs of the $1 stage" tools/install-deployment-programs "${@:2}" || return
+  build_release || return
+  rm -rf target/deployments/packages
+  local packages=(tarball deb)
+  [ "$1" != systemd ] || packages+=(wheel python-sdk)
+  step tools/release --binaries "$target/dist" --out target/deployments/packages "${packages[@]}" || return
+  step tests/deployments/sandbox python3 -B "tests/deployments/$1.py"
+}
+
+stage_systemd() {
+  run_deployment systemd systemd
+}
+
+stage_container() {
+  run_deployment container docker
+}
+
+stage_kubernetes() {
+  run_deployment kubernetes docker kubernetes
+  require "the third-party programs" tools/install-test-programs || return
+  nextest --test it -E 'test(/^third_party::zones::/)'
+}
