@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use futures_util::FutureExt;
 use ratelimit_core::protocol::client::{PolicyKey, Request, RequestBody, Response, ResponseBody};
 use ratelimit_core::protocol::error::Outage;
+use ratelimit_transport::with_ping_replies;
 
 use super::commands::{refund, reserve};
 use super::*;
@@ -52,6 +53,10 @@ impl FlakyNode {
         for n in 0.. {
             let connection = endpoint.accept().await.unwrap().await.unwrap();
             let (mut send, mut receive, mut buffer) = greet(&connection).await;
+            // A node that echoes no pings is given up after a second, which loses a further request.
+            let pinged = connection.clone();
+            tokio::spawn(async move { with_ping_replies(&pinged, || true, pinged.closed()).await });
+
             while let Ok(Some(chunk)) = receive.read_chunk(1 << 16, true).await {
                 buffer.push(&chunk.bytes);
                 let mut out = Vec::new();
