@@ -95,6 +95,7 @@ async fn the_last_copy_keeps_its_overrides_and_usage_and_serves_once_the_operato
         lost.push(cluster.admin(index).await.ring().await.unwrap().node);
     }
     cluster.wait_in_sync().await;
+    cluster.wait_stored_everywhere(4 * 24).await;
     cluster.wipe(0);
     cluster.wipe(1);
     for node in lost {
@@ -175,6 +176,7 @@ async fn a_cluster_rebuilt_from_a_stopped_node_keeps_its_blocks_and_reports_the_
         lost.push(cluster.admin(index).await.ring().await.unwrap().node);
     }
     cluster.wait_in_sync().await;
+    cluster.wait_stored_everywhere(keys.len()).await;
     cluster.kill(0);
     cluster.wipe(1);
     cluster.wipe(2);

@@ -190,6 +190,7 @@ fn wait_for_status(cluster: &Cluster, text: &str) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_damaged_nodes_say_why_they_wait_and_the_advice_brings_them_back() {
     let mut cluster = counted_cluster().await;
+    cluster.wait_stored_everywhere(KEYS).await;
     for index in 0..3 {
         cluster.kill(index);
     }

@@ -26,7 +26,16 @@ impl Cluster {
         self.wait_until("in sync", are_in_sync).await;
     }
 
-    async fn wait_until(&self, what: &str, holds: fn(&[RingStatus]) -> bool) {
+    /// Waits until every running node has stored this many keys. A write needs only a quorum, so a
+    /// test must call this before it destroys all copies but one.
+    pub(crate) async fn wait_stored_everywhere(&self, keys: usize) {
+        let has_stored =
+            |view: &RingStatus| view.load.keys >= keys as u64 && view.load.unsynced_commits == 0;
+        self.wait_until("stored everywhere", |views| views.iter().all(has_stored))
+            .await;
+    }
+
+    async fn wait_until(&self, what: &str, holds: impl Fn(&[RingStatus]) -> bool) {
         let deadline = now_ns() + u64::try_from(CONVERGENCE_TIMEOUT.as_nanos()).unwrap();
         let admins = self.admins().await;
         loop {
