@@ -5,7 +5,8 @@ use std::time::Duration;
 use distributed_rate_limiter::client::{Admin, NodeStatus, RingStatus};
 
 use super::cluster::Cluster;
-use super::now_ns;
+use super::http::get;
+use super::{eventually, now_ns};
 
 /// Far longer than moving all slots takes, even on a busy machine.
 pub(crate) const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(180);
@@ -29,10 +30,15 @@ impl Cluster {
     /// Waits until every running node has stored this many keys. A write needs only a quorum, so a
     /// test must call this before it destroys all copies but one.
     pub(crate) async fn wait_stored_everywhere(&self, keys: usize) {
-        let has_stored =
-            |view: &RingStatus| view.load.keys >= keys as u64 && view.load.unsynced_commits == 0;
-        self.wait_until("stored everywhere", |views| views.iter().all(has_stored))
+        let has_keys = |view: &RingStatus| view.load.keys >= keys as u64;
+        self.wait_until("replicated", |views| views.iter().all(has_keys))
             .await;
+        for index in self.running() {
+            eventually("the node has written every row", || {
+                let metrics = get(self.http(index), "/metrics", &[]).body;
+                metrics.contains("\nratelimit_unsaved_keys 0.0\n")
+            });
+        }
     }
 
     async fn wait_until(&self, what: &str, holds: impl Fn(&[RingStatus]) -> bool) {
