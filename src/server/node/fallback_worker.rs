@@ -11,7 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
+use ratelimit_cluster::proxy::Forwarder;
 use ratelimit_core::runtime::Thread;
+use ratelimit_engine::CommitQuorum;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
@@ -37,15 +39,23 @@ pub(super) struct FallbackWorker {
 impl FallbackWorker {
     /// Starts the thread. It also runs the HTTP readiness probe and samples the node's activity,
     /// which a blocked worker could not.
+    ///
+    /// It calls `on_stalled` repeatedly while the disk blocks grants.
     pub(super) fn start(
         backend: &Arc<NodeBackend>,
         server: &Arc<Server>,
         http: Option<&HttpHandle>,
         listeners: &Listeners,
+        on_stalled: impl Fn() + Send + Sync + 'static,
     ) -> std::io::Result<Self> {
         let (stop, stopped) = oneshot::channel();
         let shutdown = server.shutdown_signal().triggered();
-        let serve = serve_while_slow(Arc::clone(backend), Arc::clone(server), listeners.all());
+        let serve = serve_while_slow(
+            Arc::clone(backend),
+            Arc::clone(server),
+            listeners.all(),
+            on_stalled,
+        );
         let work = async move || {
             // At shutdown `serve` must be dropped, because it keeps the sockets open.
             tokio::select! {
@@ -72,10 +82,29 @@ impl FallbackWorker {
     }
 }
 
+/// Returns a function that sends clients to other nodes for their routes, if those can take over
+/// this node's slots. That lasts until the controller's next housekeeping.
+///
+/// The controller does the same when it notices a stall, but it may be stuck in a write itself.
+/// Clients would then keep their stale routes for as long as the disk hangs.
+pub(super) fn withhold_routes<Q: CommitQuorum>(
+    replicator: &Arc<Q>,
+    forwarder: &Arc<Forwarder>,
+) -> impl Fn() + use<Q> {
+    let replicator = Arc::clone(replicator);
+    let forwarder = Arc::clone(forwarder);
+    move || {
+        if replicator.is_active() {
+            forwarder.set_partitioned(true);
+        }
+    }
+}
+
 async fn serve_while_slow(
     backend: Arc<NodeBackend>,
     server: Arc<Server>,
     listeners: Vec<ServeFn>,
+    on_stalled: impl Fn(),
 ) -> Infallible {
     let disk_is_slow = || backend.engine().committer().disk_is_slow();
     // A storage failure is logged when it happens. A warning about slowness would distract from it.
@@ -96,6 +125,9 @@ async fn serve_while_slow(
             .map(|serve| serve(Arc::clone(&server), shutdown.clone()));
         let stop_when_healthy = async {
             while disk_is_slow() {
+                if backend.engine().committer().disk_blocks_grants() {
+                    on_stalled();
+                }
                 sleep(POLL_INTERVAL).await;
             }
             if !storage_failed() {

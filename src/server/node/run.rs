@@ -24,7 +24,7 @@ use ratelimit_transport::endpoint::bind;
 use super::backend::NodeBackend;
 use super::certificates::{Certificates, persist_reset_secret};
 use super::error::StartError;
-use super::fallback_worker::FallbackWorker;
+use super::fallback_worker::{FallbackWorker, withhold_routes};
 use super::first_start::wait_for_cluster;
 use super::http::{HttpHandle, NodeMetricsSource};
 use super::listener::Listeners;
@@ -196,6 +196,7 @@ impl Node {
             Arc::clone(&cluster.forwarder),
         );
 
+        let on_stalled = withhold_routes(&replicator, &cluster.forwarder);
         let admin = AdminApi::new(Arc::clone(&engine), Arc::clone(cluster), replicator);
         let backend = Arc::new(NodeBackend::new(Arc::clone(&engine), router, admin));
         let server = Server::new(
@@ -204,8 +205,9 @@ impl Node {
             clock::mono_now,
         );
         server.set_peer_acceptor(Arc::clone(&controller.listener) as _);
-        let fallback_worker = FallbackWorker::start(&backend, &server, http.as_ref(), &listeners)
-            .map_err(StartError::Thread)?;
+        let fallback_worker =
+            FallbackWorker::start(&backend, &server, http.as_ref(), &listeners, on_stalled)
+                .map_err(StartError::Thread)?;
 
         let mut node = Self {
             engine,

@@ -3,7 +3,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use distributed_rate_limiter::client::Client;
+use distributed_rate_limiter::client::{Client, NodeCommand};
+use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
 use super::{assert_grants_counted, load, policies, random, verify_limits, wait_for_decisions};
@@ -63,6 +64,30 @@ async fn an_owner_with_a_hanging_disk_is_replaced_until_the_disk_recovers() {
     wait_for_decisions(&load, 1_500).await;
     let history = verify_limits(load).await;
     assert_grants_counted(&client, &history).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clients_stop_taking_routes_from_a_node_whose_controller_hangs_in_a_write() {
+    let policies = "[policy.written]\nlimit = \"1000000/hour\"\n";
+    let (cluster, machine) = with_a_machine(policies).await;
+    // Enough clients that some are connected only to the worker that will not be blocked.
+    let mut clients = Vec::new();
+    for _ in 0..8 {
+        let builder = cluster.client_with_endpoints(&[1]).connections(1);
+        clients.push(builder.connect().await.unwrap());
+    }
+    let admin = cluster.admin(0).await;
+
+    machine.hang();
+    // Every controller writes a new roster to its disk.
+    admin.node_command(NodeCommand::Weight(2)).await.unwrap();
+    let keys = keys();
+    join_all(
+        clients
+            .iter()
+            .map(|client| all_granted(client, "written", &keys)),
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
