@@ -18,20 +18,18 @@
 
 use std::cmp::Reverse;
 
-use ratelimit_core::policy::{Algorithm, CalendarPeriod, Limit, Limits, MAX_LIMITS, RefillRate};
+use ratelimit_core::policy::{Limit, Limits, MAX_LIMITS};
 use ratelimit_core::types::{ByteReader, Epoch, GrantedPermits, MalformedBytes, SlotTime};
 use serde::{Deserialize, Serialize};
 
-use super::calendar::CalendarQuota;
-use super::concurrency::Concurrency;
+use super::any_counter::{AnyCounter, CounterSpec};
 use super::context::LimitContext;
 use super::counter::Counter;
 use super::key_name::KeyName;
 use super::layers::Layers;
 use super::layout::{WindowLayout, WindowSpec};
-use super::token_bucket::TokenBucket;
 use super::verdict::{CostAboveLimit, LimitUsage, Verdict};
-use super::window::{self, Bucket, SlidingWindow};
+use super::window::{Bucket, SlidingWindow};
 use super::window_counts::WindowCounts;
 
 /// The most retired counters, and the most exemptions, that a key keeps.
@@ -541,168 +539,5 @@ impl ExtendedState {
             && self.retired.len().max(self.exemptions.len()) <= MAX_REMEMBERED
             && self.layers().is_storable()
             && self.name().is_none_or(KeyName::is_storable)
-    }
-}
-
-/// The variants are stored by position: append, never reorder.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-enum AnyCounter {
-    Window(SlidingWindow),
-    TokenBucket(TokenBucket),
-    Calendar(CalendarQuota),
-    Concurrency(Concurrency),
-}
-
-/// How a limit counts. Limits of the same spec differ only in their permits.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-enum CounterSpec {
-    Window(WindowSpec),
-    TokenBucket(RefillRate),
-    Calendar(CalendarPeriod),
-    Concurrency,
-}
-
-impl From<Limit> for CounterSpec {
-    fn from(limit: Limit) -> Self {
-        match limit.algorithm() {
-            Algorithm::SlidingWindow => Self::Window(limit.into()),
-            Algorithm::TokenBucket(rate) => Self::TokenBucket(rate),
-            Algorithm::CalendarQuota(unit) => Self::Calendar(unit),
-            Algorithm::Concurrency => Self::Concurrency,
-        }
-    }
-}
-
-impl CounterSpec {
-    /// The length of the window, refill period or calendar period.
-    const fn span_ms(self) -> u64 {
-        match self {
-            Self::Window(spec) => spec.window_ms,
-            Self::TokenBucket(rate) => rate.period_ms.get(),
-            Self::Calendar(unit) => unit.nominal_ms(),
-            Self::Concurrency => 0,
-        }
-    }
-
-    /// The factor by which the span of `old` differs from this one's: 60 between a minute and an
-    /// hour. From a longer sliding window to a shorter one it is 1, because the longer window has
-    /// every bucket that the shorter one needs.
-    fn distance_from(self, old: Self) -> u64 {
-        let new_ms = self.span_ms().max(1);
-        let old_ms = old.span_ms().max(1);
-        match (old, self) {
-            (Self::Window(_), Self::Window(_)) => new_ms.div_ceil(old_ms),
-            _ => new_ms.max(old_ms).div_ceil(new_ms.min(old_ms)),
-        }
-    }
-
-    fn is_same_type(self, other: Self) -> bool {
-        std::mem::discriminant(&self) == std::mem::discriminant(&other)
-    }
-}
-
-impl AnyCounter {
-    fn new(spec: CounterSpec) -> Self {
-        match spec {
-            CounterSpec::Window(spec) => Self::Window(SlidingWindow::new(spec, &[])),
-            CounterSpec::TokenBucket(rate) => Self::TokenBucket(TokenBucket::new(rate)),
-            CounterSpec::Calendar(unit) => Self::Calendar(CalendarQuota::new(unit)),
-            CounterSpec::Concurrency => Self::Concurrency(Concurrency),
-        }
-    }
-
-    const fn spec(&self) -> CounterSpec {
-        match self {
-            Self::Window(window) => CounterSpec::Window(window.spec()),
-            Self::TokenBucket(bucket) => CounterSpec::TokenBucket(bucket.rate()),
-            Self::Calendar(quota) => CounterSpec::Calendar(quota.unit()),
-            Self::Concurrency(_) => CounterSpec::Concurrency,
-        }
-    }
-
-    fn get(&self) -> &dyn Counter {
-        match self {
-            Self::Window(counter) => counter,
-            Self::TokenBucket(counter) => counter,
-            Self::Calendar(counter) => counter,
-            Self::Concurrency(counter) => counter,
-        }
-    }
-
-    fn get_mut(&mut self) -> &mut dyn Counter {
-        match self {
-            Self::Window(counter) => counter,
-            Self::TokenBucket(counter) => counter,
-            Self::Calendar(counter) => counter,
-            Self::Concurrency(counter) => counter,
-        }
-    }
-
-    fn buckets(&self) -> impl Iterator<Item = Bucket> {
-        let window = match self {
-            Self::Window(window) => Some(window),
-            _ => None,
-        };
-        window.into_iter().flat_map(SlidingWindow::buckets)
-    }
-
-    /// Applies a delta's counter, which has the same spec.
-    ///
-    /// A counter that is ahead stays as it is. It comes from a newer row, whose reservations could
-    /// otherwise refund permits that are no longer counted.
-    fn merge(&mut self, changed: Self, now: SlotTime) {
-        match (&mut *self, &changed) {
-            (Self::Window(own), Self::Window(other)) => own.merge(other, now),
-            (Self::TokenBucket(own), Self::TokenBucket(other)) if own.is_ahead_of(other) => {}
-            (Self::Calendar(own), Self::Calendar(other)) if own.is_ahead_of(other) => {}
-            _ => *self = changed,
-        }
-    }
-
-    /// Fills a new counter from the most suitable of `sources`. From a counter of another type it
-    /// takes at most `permits`, the new limit, which is enough to exhaust that limit.
-    fn inherit<'a>(
-        &mut self,
-        sources: impl Iterator<Item = &'a Self>,
-        permits: u64,
-        context: &LimitContext<'_>,
-    ) {
-        let new = self.spec();
-        let sources = sources.filter(|source| source.spec() != CounterSpec::Concurrency);
-        let best = sources.max_by_key(|source| {
-            let old = source.spec();
-            let closeness = Reverse(new.distance_from(old));
-            let coverage_ms = old.span_ms().min(new.span_ms());
-            let shortest = Reverse(old.span_ms());
-            // The criteria, most important first.
-            (
-                old == new,
-                closeness,
-                old.is_same_type(new),
-                coverage_ms,
-                shortest,
-            )
-        });
-
-        let Some(source) = best else { return };
-        match (source, new) {
-            _ if source.spec() == new => *self = source.clone(),
-            (Self::Window(old), CounterSpec::Window(new)) => {
-                let buckets = window::rebucket(old.buckets(), old.spec(), new, context.now);
-                *self = Self::Window(SlidingWindow::new(new, &buckets));
-            }
-            (Self::TokenBucket(old), CounterSpec::TokenBucket(rate)) => {
-                *self = Self::TokenBucket(old.with_rate(rate, context.now));
-            }
-            _ => {
-                let mut used = source.get().used(context);
-                if !source.spec().is_same_type(new) {
-                    used = used.min(permits);
-                }
-                if used > 0 {
-                    self.get_mut().count(used, context);
-                }
-            }
-        }
     }
 }

@@ -68,6 +68,7 @@
     reason = "internal to the workspace"
 )]
 
+mod any_counter;
 pub mod backlog;
 mod block;
 mod buckets;
