@@ -1,18 +1,15 @@
 //! [`AnyCounter`]: the counter of a limit of any type.
 
-use std::cmp::Reverse;
-
-use ratelimit_core::policy::{Algorithm, CalendarPeriod, Limit, RefillRate};
+use ratelimit_core::policy::{Algorithm, CalendarPeriod, Limit, Limits, RefillRate};
 use ratelimit_core::types::SlotTime;
 use serde::{Deserialize, Serialize};
 
 use super::calendar::CalendarQuota;
 use super::concurrency::Concurrency;
-use super::context::LimitContext;
 use super::counter::Counter;
 use super::layout::WindowSpec;
 use super::token_bucket::TokenBucket;
-use super::window::{self, Bucket, SlidingWindow};
+use super::window::{Bucket, SlidingWindow};
 
 /// The variants are stored by position: append, never reorder.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -25,7 +22,7 @@ pub(super) enum AnyCounter {
 
 /// How a limit counts. Limits of the same spec differ only in their permits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum CounterSpec {
+pub enum CounterSpec {
     Window(WindowSpec),
     TokenBucket(RefillRate),
     Calendar(CalendarPeriod),
@@ -33,6 +30,7 @@ pub(super) enum CounterSpec {
 }
 
 impl From<Limit> for CounterSpec {
+    #[inline]
     fn from(limit: Limit) -> Self {
         match limit.algorithm() {
             Algorithm::SlidingWindow => Self::Window(limit.into()),
@@ -44,6 +42,11 @@ impl From<Limit> for CounterSpec {
 }
 
 impl CounterSpec {
+    #[inline]
+    pub fn all_of(limits: &Limits) -> impl Iterator<Item = Self> {
+        limits.as_slice().iter().map(|&limit| limit.into())
+    }
+
     /// The length of the window, refill period or calendar period.
     pub(super) const fn span_ms(self) -> u64 {
         match self {
@@ -126,53 +129,6 @@ impl AnyCounter {
             (Self::TokenBucket(own), Self::TokenBucket(other)) if own.is_ahead_of(other) => {}
             (Self::Calendar(own), Self::Calendar(other)) if own.is_ahead_of(other) => {}
             _ => *self = changed,
-        }
-    }
-
-    /// Fills a new counter from the most suitable of `sources`. From a counter of another type it
-    /// takes at most `permits`, the new limit, which is enough to exhaust that limit.
-    pub(super) fn inherit<'a>(
-        &mut self,
-        sources: impl Iterator<Item = &'a Self>,
-        permits: u64,
-        context: &LimitContext<'_>,
-    ) {
-        let new = self.spec();
-        let sources = sources.filter(|source| source.spec() != CounterSpec::Concurrency);
-        let best = sources.max_by_key(|source| {
-            let old = source.spec();
-            let closeness = Reverse(new.distance_from(old));
-            let coverage_ms = old.span_ms().min(new.span_ms());
-            let shortest = Reverse(old.span_ms());
-            // The criteria, most important first.
-            (
-                old == new,
-                closeness,
-                old.is_same_type(new),
-                coverage_ms,
-                shortest,
-            )
-        });
-
-        let Some(source) = best else { return };
-        match (source, new) {
-            _ if source.spec() == new => *self = source.clone(),
-            (Self::Window(old), CounterSpec::Window(new)) => {
-                let buckets = window::rebucket(old.buckets(), old.spec(), new, context.now);
-                *self = Self::Window(SlidingWindow::new(new, &buckets));
-            }
-            (Self::TokenBucket(old), CounterSpec::TokenBucket(rate)) => {
-                *self = Self::TokenBucket(old.with_rate(rate, context.now));
-            }
-            _ => {
-                let mut used = source.get().used(context);
-                if !source.spec().is_same_type(new) {
-                    used = used.min(permits);
-                }
-                if used > 0 {
-                    self.get_mut().count(used, context);
-                }
-            }
         }
     }
 }

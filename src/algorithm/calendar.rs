@@ -23,7 +23,8 @@ use ratelimit_core::types::{GrantedPermits, SlotTime};
 use serde::{Deserialize, Serialize};
 
 use super::context::{CalendarTime, LimitContext};
-use super::counter::Counter;
+use super::counter::{Counter, DatedPermits};
+use super::slot_clock::real_to_slot_ms;
 
 /// A smaller difference between two clocks may be due to rounding.
 const MIN_CORRECTION_MS: u64 = 1000;
@@ -41,11 +42,20 @@ pub(super) struct CalendarQuota {
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 struct Period {
+    /// In Unix time. It stays as it is when the period is extended.
+    start_ms: u64,
     /// In Unix time.
     end_ms: u64,
     used: u64,
     /// All grants from this slot time on are counted in `used`. No others may be refunded from it.
     since: SlotTime,
+}
+
+impl Period {
+    /// The slot time that has passed since the period started.
+    const fn age_ms(self, time: &CalendarTime<'_>) -> u64 {
+        real_to_slot_ms(time.wall.unix_ms.saturating_sub(self.start_ms))
+    }
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -61,6 +71,7 @@ impl CalendarQuota {
             unit,
             previous: None,
             current: Period {
+                start_ms: 0,
                 end_ms: 0,
                 used: 0,
                 since: SlotTime::MAX,
@@ -117,6 +128,7 @@ impl CalendarQuota {
         self.previous = Some(self.current).filter(|period| !has_ended(period));
         let after_last_grant = self.last_grant.map(|last| last.at.plus_ms(1));
         self.current = Period {
+            start_ms: period_start_ms(self.unit, &time, time.wall.latest_ms()).unwrap_or(0),
             end_ms,
             used: 0,
             since: context.now.max(after_last_grant.unwrap_or_default()),
@@ -145,6 +157,8 @@ impl CalendarQuota {
         let end_ms = period_end_ms(self.unit, time, latest_ms).min(self.current.end_ms);
         // While there is a previous period, every grant is counted in it too.
         self.current = self.previous.take().unwrap_or(self.current);
+        let start_ms = period_start_ms(self.unit, time, latest_ms).unwrap_or(0);
+        self.current.start_ms = self.current.start_ms.min(start_ms);
         self.current.end_ms = end_ms;
     }
 
@@ -234,6 +248,37 @@ impl Counter for CalendarQuota {
         max_refunded
     }
 
+    /// Empty without a calendar, because the permits can then be of any age.
+    fn history(&self, context: &LimitContext<'_>) -> Vec<DatedPermits> {
+        let Some(time) = &context.calendar else {
+            return Vec::new();
+        };
+        let current = DatedPermits {
+            age_ms: self.current.age_ms(time),
+            permits: self.current.used,
+        };
+        // The previous period has counted the current one's grants too.
+        let previous = self.previous.map(|period| DatedPermits {
+            age_ms: period.age_ms(time),
+            permits: period.used.saturating_sub(current.permits),
+        });
+        previous.into_iter().chain([current]).collect()
+    }
+
+    fn inherit(&mut self, history: &[DatedPermits], _permits: u64, context: &LimitContext<'_>) {
+        let Some(time) = &context.calendar else {
+            return;
+        };
+        let max_age_ms = self.advanced(context).current.age_ms(time);
+        let in_period = history.iter().filter(|dated| dated.age_ms <= max_age_ms);
+        let used = in_period
+            .map(|dated| dated.permits)
+            .fold(0, u64::saturating_add);
+        if used > 0 {
+            self.count(used, context);
+        }
+    }
+
     /// The state outlives its last grant by a whole period, because a change of the zone or of the
     /// reset day can put that grant in a period that ends later.
     fn expires_at(&self) -> SlotTime {
@@ -278,13 +323,37 @@ fn try_period_end_ms(unit: CalendarPeriod, calendar: &CalendarTime<'_>, at_ms: u
     end.as_millisecond().try_into().ok()
 }
 
-fn next_reset_day(today: Date, reset_day: u8) -> Result<Date, jiff::Error> {
-    let in_month_of = |date: Date| {
-        let day = reset_day.clamp(1, 31).cast_signed();
-        Date::new(date.year(), date.month(), day.min(date.days_in_month()))
+/// Returns the start of the period that contains the Unix time `at_ms`, unless that is out of range.
+fn period_start_ms(unit: CalendarPeriod, calendar: &CalendarTime<'_>, at_ms: u64) -> Option<u64> {
+    let zone = &calendar.zone.0;
+    let at = Timestamp::from_millisecond(at_ms.try_into().ok()?).ok()?;
+    let today = zone.to_datetime(at).date();
+    let first_day = match unit {
+        CalendarPeriod::Minute | CalendarPeriod::Hour => {
+            return try_period_end_ms(unit, calendar, at_ms)?.checked_sub(unit.nominal_ms());
+        }
+        CalendarPeriod::Day => Ok(today),
+        CalendarPeriod::Week => today.checked_sub(today.weekday().to_monday_zero_offset().days()),
+        CalendarPeriod::Month => last_reset_day(today, calendar.reset_day),
+        CalendarPeriod::Year => Ok(today.first_of_year()),
     };
-    match in_month_of(today)? {
+    let start = zone.to_timestamp(first_day.ok()?.into()).ok()?;
+    start.as_millisecond().try_into().ok()
+}
+
+fn next_reset_day(today: Date, reset_day: u8) -> Result<Date, jiff::Error> {
+    match reset_day_in_month_of(today, reset_day)? {
         date if date > today => Ok(date),
-        _ => in_month_of(today.checked_add(1.month())?),
+        _ => reset_day_in_month_of(today.checked_add(1.month())?, reset_day),
     }
+}
+
+fn last_reset_day(today: Date, reset_day: u8) -> Result<Date, jiff::Error> {
+    let next = next_reset_day(today, reset_day)?;
+    reset_day_in_month_of(next.checked_sub(1.month())?, reset_day)
+}
+
+fn reset_day_in_month_of(date: Date, reset_day: u8) -> Result<Date, jiff::Error> {
+    let day = reset_day.clamp(1, 31).cast_signed();
+    Date::new(date.year(), date.month(), day.min(date.days_in_month()))
 }

@@ -14,7 +14,7 @@ use ratelimit_core::types::{GrantedPermits, SlotTime};
 use serde::{Deserialize, Serialize};
 
 use super::context::LimitContext;
-use super::counter::Counter;
+use super::counter::{Counter, DatedPermits};
 
 /// The longest retry hint. A holder usually finishes long before its reservation would expire.
 const MAX_WAIT_MS: u64 = 1000;
@@ -49,6 +49,12 @@ impl Counter for Concurrency {
     fn refund(&mut self, _grant: GrantedPermits, _context: &LimitContext<'_>) -> u64 {
         0
     }
+
+    fn history(&self, _context: &LimitContext<'_>) -> Vec<DatedPermits> {
+        Vec::new()
+    }
+
+    fn inherit(&mut self, _history: &[DatedPermits], _permits: u64, _context: &LimitContext<'_>) {}
 
     fn expires_at(&self) -> SlotTime {
         SlotTime::ZERO

@@ -6,6 +6,20 @@ use ratelimit_core::types::{GrantedPermits, SlotTime};
 use super::context::LimitContext;
 use super::verdict::{BlockForEffect, Verdict};
 
+/// Permits that pass from one counter to another. See [`super::inheritance`].
+#[derive(Debug, Clone, Copy)]
+pub(super) struct DatedPermits {
+    /// In slot time. It can exceed the slot's own age, as the start of the month does on a new node.
+    pub(super) age_ms: u64,
+    pub(super) permits: u64,
+}
+
+impl DatedPermits {
+    pub(super) const fn now(permits: u64) -> Self {
+        Self { age_ms: 0, permits }
+    }
+}
+
 /// One key's usage of one limit.
 ///
 /// A counter knows how usage accrues and lapses, but not how much of it is allowed. The permits of
@@ -57,6 +71,12 @@ pub(super) trait Counter {
 
     /// The time from which the counter is as good as new, and may be forgotten.
     fn expires_at(&self) -> SlotTime;
+
+    /// The counted permits, oldest first, each dated as early as it can have been granted.
+    fn history(&self, context: &LimitContext<'_>) -> Vec<DatedPermits>;
+
+    /// Fills a new counter, whose limit has `permits`, with what still counts of `history`.
+    fn inherit(&mut self, history: &[DatedPermits], permits: u64, context: &LimitContext<'_>);
 
     /// Decides a request under `limit` alone, without counting it.
     fn peek(&self, limit: Limit, cost: u64, context: &LimitContext<'_>) -> Verdict {

@@ -4,11 +4,11 @@
 //! # Changing limits
 //!
 //! A new limit takes over the counter of an old one that counts in the same way. Otherwise it
-//! inherits from the old counter whose window is most like its own: a sliding window inherits
-//! another's buckets, and in every other case the permits in use count as granted just now.
+//! [inherits](super::inheritance) what it can.
 //!
 //! A counter that no limit takes over is *retired*. It keeps counting until its usage would have
-//! lapsed, so that a temporary override does not hand out a fresh budget when it ends.
+//! lapsed, and is taken over if its limit returns. So neither a change of plan and back, nor the
+//! end of a temporary override, hands out a fresh budget.
 //!
 //! # Deltas
 //!
@@ -25,6 +25,7 @@ use serde::{Deserialize, Serialize};
 use super::any_counter::{AnyCounter, CounterSpec};
 use super::context::LimitContext;
 use super::counter::Counter;
+use super::inheritance::{Dating, LimitChange};
 use super::key_name::KeyName;
 use super::layers::Layers;
 use super::layout::{WindowLayout, WindowSpec};
@@ -79,12 +80,27 @@ impl ExtendedState {
     }
 
     /// Converts the counts to `layout`, and discards everything else.
-    pub(super) fn to_windows(&self, layout: &WindowLayout, now: SlotTime) -> WindowCounts {
+    pub(super) fn to_windows(
+        &self,
+        layout: &WindowLayout,
+        dating: Dating,
+        now: SlotTime,
+    ) -> WindowCounts {
+        let specs: Vec<_> = layout
+            .specs()
+            .iter()
+            .copied()
+            .map(CounterSpec::Window)
+            .collect();
+        let change = LimitChange {
+            old: &self.counters,
+            new: &specs,
+            dating,
+            context: &now.into(),
+        };
         let mut lists: [Vec<Bucket>; MAX_LIMITS] = Default::default();
-        for (list, &spec) in lists.iter_mut().zip(layout.specs()) {
-            let mut counter = AnyCounter::Window(SlidingWindow::new(spec, &[]));
-            counter.inherit(self.counters.iter(), u64::MAX, &now.into());
-            list.extend(counter.buckets());
+        for (list, &spec) in lists.iter_mut().zip(&specs) {
+            list.extend(self.counter_after(&change, spec, u64::MAX).buckets());
         }
         WindowCounts::from_lists(lists.each_ref().map(Vec::as_slice))
     }
@@ -101,53 +117,17 @@ impl ExtendedState {
 
     /// Whether there is the right counter for each limit.
     pub(super) fn matches(&self, limits: &Limits) -> bool {
-        let limits = limits.as_slice();
-        self.counters.len() == limits.len()
-            && self
-                .counters
-                .iter()
-                .zip(limits)
-                .all(|(counter, &limit)| counter.spec() == limit.into())
+        self.specs().eq(CounterSpec::all_of(limits))
     }
 
     /// Converts the counters to those of `limits`, which must not be `unlimited` or `blocked`.
-    pub(super) fn adopt(&mut self, limits: &Limits, context: &LimitContext<'_>) {
+    pub(super) fn adopt(&mut self, limits: &Limits, dating: Dating, context: &LimitContext<'_>) {
         if self.matches(limits) {
             return;
         }
-
-        let new_limits = limits;
-        let limits = limits.as_slice();
-        let is_kept = |spec| limits.iter().any(|&limit| CounterSpec::from(limit) == spec);
-        let old = std::mem::replace(&mut self.counters, Vec::with_capacity(limits.len()));
-        self.retired.retain(|retired| retired.until > context.now);
-
-        for &limit in limits {
-            let spec = CounterSpec::from(limit);
-            // A counter that another limit keeps is not the predecessor of this one. Suppose that a
-            // token bucket is added beside a monthly quota: it starts full, not with the month's
-            // usage. A window's buckets are an exact history, though, which any window can use.
-            let predecessors = old.iter().filter(|source| match (source.spec(), spec) {
-                (CounterSpec::Window(_), CounterSpec::Window(_)) => true,
-                (other, _) => other == spec || !is_kept(other),
-            });
-            let returning = self
-                .retired
-                .iter()
-                .map(|retired| &retired.counter)
-                .filter(|counter| counter.spec() == spec);
-            let sources = predecessors.chain(returning);
-
-            let mut counter = AnyCounter::new(spec);
-            counter.inherit(sources, limit.permits(), context);
-            // What was used under other limits could take months to refill at this rate.
-            if let AnyCounter::TokenBucket(bucket) = &mut counter
-                && old.iter().all(|source| source.spec() != spec)
-            {
-                bucket.cap_usage(limit.permits(), context.now);
-            }
-            self.counters.push(counter);
-        }
+        let new = self.counters_for(limits, dating, context);
+        let old = std::mem::replace(&mut self.counters, new);
+        let is_kept = |spec| CounterSpec::all_of(limits).any(|new| new == spec);
 
         // Retire the counters that no limit has taken over, and keep those that last longest.
         self.retired.extend(old.into_iter().map(|counter| {
@@ -158,7 +138,51 @@ impl ExtendedState {
             .retain(|retired| retired.until > context.now && !is_kept(retired.counter.spec()));
         self.retired.sort_by_key(|retired| Reverse(retired.until));
         self.retired.truncate(MAX_REMEMBERED);
-        self.record_bursts(new_limits);
+        self.record_bursts(limits);
+    }
+
+    /// The counters with which `limits` start.
+    fn counters_for(
+        &self,
+        limits: &Limits,
+        dating: Dating,
+        context: &LimitContext<'_>,
+    ) -> Vec<AnyCounter> {
+        let specs: Vec<_> = CounterSpec::all_of(limits).collect();
+        let change = LimitChange {
+            old: &self.counters,
+            new: &specs,
+            dating,
+            context,
+        };
+        let counter = |&limit: &Limit| self.counter_after(&change, limit.into(), limit.permits());
+        limits.as_slice().iter().map(counter).collect()
+    }
+
+    /// The counter with which one limit starts: its retired one, or else what it inherits.
+    fn counter_after(
+        &self,
+        change: &LimitChange<'_>,
+        spec: CounterSpec,
+        permits: u64,
+    ) -> AnyCounter {
+        let now = change.context.now;
+        let mut retired = self.retired.iter().filter(|retired| retired.until > now);
+        let Some(returning) = retired.find(|retired| retired.counter.spec() == spec) else {
+            return change.inherit(spec, permits);
+        };
+        let mut counter = returning.counter.clone();
+        if let AnyCounter::TokenBucket(bucket) = &mut counter {
+            bucket.end_retirement(permits, returning.until, now);
+        }
+        counter
+    }
+
+    /// Whether any counter, even a retired one, is a calendar quota. It needs the calendar to count
+    /// and to be inherited from, whatever the key's limits are now.
+    pub fn has_quota(&self) -> bool {
+        self.all_counters()
+            .any(|counter| matches!(counter, AnyCounter::Calendar(_)))
     }
 
     /// Tells the token buckets their bursts. The state must match the limits.
@@ -284,7 +308,7 @@ impl ExtendedState {
         }
         self.retired.retain(|retired| retired.until > context.now);
         for retired in &mut self.retired {
-            add(retired.counter.get_mut(), cost, &context.now.into());
+            add(retired.counter.get_mut(), cost, context);
         }
     }
 
@@ -306,7 +330,7 @@ impl ExtendedState {
 
         if is_time_known {
             for RetiredCounter { counter, .. } in &mut self.retired {
-                refunded = refunded.max(counter.get_mut().refund(grant, &context.now.into()));
+                refunded = refunded.max(counter.get_mut().refund(grant, context));
             }
         }
         refunded
@@ -395,6 +419,11 @@ impl ExtendedState {
         self.layers.is_some()
     }
 
+    /// How the state's limits count.
+    pub fn specs(&self) -> impl Iterator<Item = CounterSpec> {
+        self.counters.iter().map(AnyCounter::spec)
+    }
+
     /// The sliding windows among the state's limits.
     pub fn windows(&self) -> impl Iterator<Item = WindowSpec> {
         self.counters.iter().filter_map(|counter| match counter {
@@ -463,8 +492,7 @@ impl ExtendedState {
     /// The state may come from a row that is newer than the delta. If it has other counters, they
     /// have already inherited the delta's grants.
     pub(super) fn merge(&mut self, delta: Self, now: SlotTime) {
-        let specs = self.counters.iter().map(AnyCounter::spec);
-        if !specs.eq(delta.counters.iter().map(AnyCounter::spec)) {
+        if !self.specs().eq(delta.specs()) {
             return;
         }
         for (counter, changed) in self.counters.iter_mut().zip(delta.counters) {

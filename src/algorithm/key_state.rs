@@ -7,6 +7,7 @@ use ratelimit_core::types::{Epoch, GrantedPermits, SlotTime};
 
 use super::context::{LimitContext, OpenReservations};
 use super::extended::ExtendedState;
+use super::inheritance::Dating;
 use super::layout::{WindowLayout, WindowSpec};
 use super::verdict::{CostAboveLimit, LimitUsage, Verdict};
 use super::window::{Bucket, live_buckets};
@@ -82,7 +83,7 @@ impl KeyState {
         context: &LimitContext<'_>,
     ) -> Result<Verdict, CostAboveLimit> {
         let state = self.extend(&WindowLayout::default());
-        state.adopt(limits, context);
+        state.adopt(limits, Dating::START, context);
         state.check(limits, cost, context)
     }
 
@@ -129,7 +130,7 @@ impl KeyState {
     fn matching(&self, limits: &Limits, context: &LimitContext<'_>) -> Cow<'_, ExtendedState> {
         let mut state = self.extended().map_or_else(Cow::default, Cow::Borrowed);
         if !state.matches(limits) {
-            state.to_mut().adopt(limits, context);
+            state.to_mut().adopt(limits, Dating::START, context);
         }
         state
     }
@@ -163,7 +164,7 @@ impl KeyState {
 
         // A new state has no counters yet for limits other than sliding windows.
         if !limits.is_windows_only() {
-            self.adopt_extended(&WindowLayout::default(), limits, &context);
+            self.adopt_extended(&WindowLayout::default(), limits, Dating::START, &context);
         }
         self.count(limits, cost, context);
 
@@ -280,9 +281,10 @@ impl KeyState {
         &mut self,
         from: &WindowLayout,
         limits: &Limits,
+        dating: Dating,
         context: &LimitContext<'_>,
     ) {
-        self.extend(from).adopt(limits, context);
+        self.extend(from).adopt(limits, dating, context);
     }
 
     /// Whether the state is extended, and [`Self::adopt`] would leave it as it is.
@@ -301,25 +303,35 @@ impl KeyState {
 
     /// Carries the usage over to `limits`, which must be counted. The state ends up compact, with
     /// the layout of `limits`, unless it needs the extended form.
-    pub fn adopt(&mut self, from: &WindowLayout, limits: &Limits, context: &LimitContext<'_>) {
+    pub fn adopt(
+        &mut self,
+        from: &WindowLayout,
+        limits: &Limits,
+        dating: Dating,
+        context: &LimitContext<'_>,
+    ) {
         let to = WindowLayout::from_limits(limits);
         if limits.is_windows_only() && self.extended().is_none() {
-            return self.change_layout(from, &to, context.now);
+            return self.change_layout(from, &to, dating, context.now);
         }
         let state = self.extend(from);
-        state.adopt(limits, context);
+        state.adopt(limits, dating, context);
         if limits.is_windows_only() && state.has_only_counters(context.now) {
-            self.change_layout(from, &to, context.now);
+            self.change_layout(from, &to, dating, context.now);
         }
     }
 
     /// Makes the state compact, with the layout `to`, which must not be empty. Only the counts are
     /// kept.
-    pub fn change_layout(&mut self, from: &WindowLayout, to: &WindowLayout, now: SlotTime) {
-        match &mut self.0 {
-            Repr::Windows(counts) => counts.change_layout(from, to, now),
-            Repr::Extended(state) => self.0 = Repr::Windows(state.to_windows(to, now)),
-        }
+    pub fn change_layout(
+        &mut self,
+        from: &WindowLayout,
+        to: &WindowLayout,
+        dating: Dating,
+        now: SlotTime,
+    ) {
+        let counts = self.extend(from).to_windows(to, dating, now);
+        self.0 = Repr::Windows(counts);
     }
 
     /// The buckets of a compact state's limit that start at or after `first`, oldest first.

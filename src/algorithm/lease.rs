@@ -2,9 +2,9 @@
 //!
 //! A [sliding window](super::window) counts a bucket in full until one window after the bucket's
 //! *end*. Its invariant therefore also holds for a permit that is spent at any time before its
-//! bucket ends, and a lease needs no state of its own. Two other rules keep that true: a change of
-//! window moves counts to the end of their bucket, and a quarantine also outlasts the longest
-//! lease.
+//! bucket ends, and a lease needs no state of its own. Two other rules keep that true: a window
+//! that [continues](super::inheritance) another moves counts to the end of their bucket, and a
+//! quarantine also outlasts the longest lease.
 
 use ratelimit_core::policy::{Limit, LimitKind, Limits, MAX_LEASE_MS};
 use ratelimit_core::types::SlotTime;
@@ -55,8 +55,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::KeyState;
     use crate::layout::WindowLayout;
+    use crate::{Dating, KeyState};
 
     fn terms(limits: &str, wanted: u64, remaining: u64, now_ms: u64) -> (u64, u64) {
         let now = SlotTime::from_ms(now_ms);
@@ -84,7 +84,7 @@ mod tests {
 
     proptest! {
         /// However late a lease is spent, its permits count for a whole window after that, also if
-        /// the window changes in between.
+        /// an inline limit changes its window in between.
         #[test]
         fn leased_permits_count_for_a_window_after_the_lease_ends(
             old_ms in 1000..600_000_u64,
@@ -99,7 +99,7 @@ mod tests {
             state.check(&old, lease.extra, granted).unwrap();
 
             let [from, to] = [&old, &new].map(WindowLayout::from_limits);
-            state.change_layout(&from, &to, granted.plus_ms(changed_after_ms));
+            state.change_layout(&from, &to, Dating::End, granted.plus_ms(changed_after_ms));
             let window_end = granted.plus_ms(lease.valid_for_ms + new_ms);
             let remaining = state.peek(&new, 0, window_end).unwrap().remaining;
             prop_assert_eq!(remaining, 1000 - lease.extra);

@@ -52,6 +52,8 @@
 //! - [`calendar`]: a quota per day, month or other period of a time zone.
 //! - [`concurrency`]: a number of open reservations.
 //!
+//! When a key's limits change, [`inheritance`] decides which permits the new ones start with.
+//!
 //! The rest of the node sees only these:
 //!
 //! - [`KeyState`]: one key's counts and [`layers`], and the operations on them. It is either
@@ -78,6 +80,7 @@ mod context;
 mod counter;
 mod expiry;
 mod extended;
+mod inheritance;
 mod key_name;
 mod key_state;
 mod layers;
@@ -94,10 +97,12 @@ mod verdict;
 pub mod window;
 mod window_counts;
 
+pub use any_counter::CounterSpec;
 pub use block::Block;
 pub use context::LimitContext;
 pub use context::{CalendarTime, OpenReservations, WallClock, WallTime};
 pub use extended::ExtendedState;
+pub use inheritance::Dating;
 pub use key_name::KeyNameRef;
 pub use key_state::KeyState;
 pub use layers::{LastBlock, Layers};

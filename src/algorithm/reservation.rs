@@ -157,6 +157,12 @@ impl Reservations {
         }
     }
 
+    /// The sum of the estimates that were reserved in the millisecond `now`.
+    pub fn reserved_at(&self, now: SlotTime) -> u64 {
+        let estimates = self.made_since(now).map(|id| self.entries[&id].grant.cost);
+        estimates.fold(0, u64::saturating_add)
+    }
+
     /// All entries, including expired ones, ordered by id.
     pub fn entries(&self) -> impl ExactSizeIterator<Item = &ReservationEntry> {
         self.entries.values()

@@ -21,7 +21,7 @@ use ratelimit_core::types::{GrantedPermits, SlotTime};
 use serde::{Deserialize, Serialize};
 
 use super::context::LimitContext;
-use super::counter::Counter;
+use super::counter::{Counter, DatedPermits};
 use super::low_water::LowWaterMarks;
 
 /// Caps the debt from a charge, or from settling a reservation above its estimate, in multiples of
@@ -37,9 +37,11 @@ pub(super) struct TokenBucket {
     /// The start of the current, uninterrupted refill. A new one starts when a full bucket is drawn
     /// from, when the rate changes, and when usage is forgiven.
     since: SlotTime,
-    /// The burst that last applied. It only caps debt, which a settlement can cause even while the
-    /// key has other limits, or is blocked.
+    /// The burst that last applied. It is needed even while the key has other limits, or is
+    /// blocked: for example, to cap the debt from a settlement.
     burst: u64,
+    /// The most ticks that any permit in use takes from its grant until it is refilled.
+    longest_refill: u128,
     marks: LowWaterMarks,
 }
 
@@ -51,6 +53,7 @@ impl TokenBucket {
             full_at: 0,
             since: SlotTime::ZERO,
             burst: 0,
+            longest_refill: 0,
             marks: LowWaterMarks::new(),
         }
     }
@@ -68,6 +71,9 @@ impl TokenBucket {
         let ticks = scaled.div_ceil(self.ticks_per_permit());
         bucket.full_at = bucket.ticks_at(now).saturating_add(ticks);
         bucket.since = self.since.max(now);
+        let max_age_ms = div_ceil(self.longest_refill, self.ticks_per_ms());
+        let max_age = u128::from(max_age_ms) * bucket.ticks_per_ms();
+        bucket.longest_refill = max_age.saturating_add(ticks);
 
         bucket.marks = self.marks.clone();
         bucket.marks.record_usage(self.ticks_until_full(now));
@@ -97,6 +103,13 @@ impl TokenBucket {
     /// Forgives any usage beyond `permits`.
     pub(super) fn cap_usage(&mut self, permits: u64, now: SlotTime) {
         self.cap_ticks(self.ticks_for(permits), now);
+    }
+
+    /// Forgives the debt that a retired bucket has run up under other limits. The usage with which
+    /// it was retired lapses at `own_usage_until`, and stays even beyond `burst`.
+    pub(super) fn end_retirement(&mut self, burst: u64, own_usage_until: SlotTime, now: SlotTime) {
+        let own_usage = u128::from(own_usage_until.ms_since(now)) * self.ticks_per_ms();
+        self.cap_ticks(self.ticks_for(burst).max(own_usage), now);
     }
 
     /// Forgives any usage beyond `ticks`. That may include any of the grants so far, so none of
@@ -149,10 +162,12 @@ impl Counter for TokenBucket {
         if self.ticks_until_full(now) == 0 {
             self.full_at = self.ticks_at(now);
             self.since = now;
+            self.longest_refill = 0;
         }
         self.full_at = self.full_at.saturating_add(self.ticks_for(cost));
         // Cap the debt at the longest window, so that the state expires eventually.
         self.cap_ticks(u128::from(MAX_WINDOW_MS) * self.ticks_per_ms(), now);
+        self.longest_refill = self.longest_refill.max(self.ticks_until_full(now));
         if now >= self.since {
             self.marks.record_grant(now, self.ticks_until_full(now));
         }
@@ -207,6 +222,33 @@ impl Counter for TokenBucket {
         self.full_at -= ticks;
         self.marks.record_usage(usage - ticks);
         div_ceil(ticks, self.ticks_per_permit())
+    }
+
+    /// The permits in use are the newest ones. Each is refilled within the time that the bucket
+    /// needed to fill when it was granted, which without debt is at most `burst / rate`.
+    fn history(&self, context: &LimitContext<'_>) -> Vec<DatedPermits> {
+        let max_age = self.ticks_for(self.burst).max(self.longest_refill);
+        vec![DatedPermits {
+            age_ms: div_ceil(max_age, self.ticks_per_ms()),
+            permits: self.used(context).min(self.burst),
+        }]
+    }
+
+    /// Inherits no debt, which could take months to refill at this rate.
+    fn inherit(&mut self, history: &[DatedPermits], burst: u64, context: &LimitContext<'_>) {
+        let mut usage = 0_u128;
+        let later_ages = history.iter().skip(1).map(|later| later.age_ms).chain([0]);
+        for (dated, later_age_ms) in history.iter().zip(later_ages) {
+            let drawn = usage.saturating_add(self.ticks_for(dated.permits));
+            let refill_ms = dated.age_ms.saturating_sub(later_age_ms);
+            let refill = u128::from(refill_ms) * self.ticks_per_ms();
+            usage = drawn.min(self.ticks_for(burst)).saturating_sub(refill);
+        }
+        if usage > 0 {
+            self.full_at = self.ticks_at(context.now).saturating_add(usage);
+            self.since = context.now;
+            self.longest_refill = self.ticks_for(burst);
+        }
     }
 
     fn expires_at(&self) -> SlotTime {

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 pub use super::buckets::Bucket;
 use super::buckets::BucketLists;
 use super::context::LimitContext;
-use super::counter::Counter;
+use super::counter::{Counter, DatedPermits};
 use super::layout::WindowSpec;
 
 /// The buckets of one sliding window.
@@ -92,6 +92,23 @@ impl Counter for SlidingWindow {
             return 0;
         }
         self.lists.subtract(0, start, grant.cost)
+    }
+
+    fn history(&self, context: &LimitContext<'_>) -> Vec<DatedPermits> {
+        let dated = |bucket: Bucket| DatedPermits {
+            age_ms: context.now.ms_since(bucket.start),
+            permits: bucket.permits,
+        };
+        self.buckets().map(dated).collect()
+    }
+
+    fn inherit(&mut self, history: &[DatedPermits], _permits: u64, context: &LimitContext<'_>) {
+        for dated in history {
+            if dated.age_ms <= self.spec.window_ms && dated.permits > 0 {
+                let start = bucket_start(self.spec, context.now.minus_ms(dated.age_ms));
+                self.lists.add(0, start, dated.permits);
+            }
+        }
     }
 
     fn expires_at(&self) -> SlotTime {

@@ -8,9 +8,9 @@ use clap::ValueEnum;
 use ratelimit_config::AfterPowerLoss;
 
 use super::invariants::{Guarantee, LimitSpec};
-use super::lease_workload::{RESIZED, SLOWEST_CLOCK};
+use super::lease_workload::SLOWEST_CLOCK;
 use super::limit_scripts::{KEY, restart_owner, with_client};
-use super::limit_workload::{self, LimitCaller};
+use super::limit_workload::{self, LimitCaller, override_with};
 use super::machine::{Crash, Freeze, Machine};
 use super::recorder::{self, violation};
 use super::time::{Millis, SECOND, now, sleep};
@@ -27,14 +27,29 @@ const SHARED: LimitSpec = LimitSpec {
     }],
 };
 
-/// The first limit has much shorter buckets than the second. The guarantee is for a window of 2 s,
-/// because [`spend_late`] shortens the first window to that.
+/// Its buckets, and so its leases, last a second.
+const LONG_LEASES: LimitSpec = LimitSpec {
+    name: "long-leases",
+    fields: r#"limit = "2000/2min""#,
+    guarantees: &[
+        Guarantee::Window {
+            limit: 2000,
+            window: 120 * SECOND,
+        },
+        Guarantee::Overrides {
+            default: 2000,
+            window: 120 * SECOND,
+        },
+    ],
+};
+
+/// The first limit has much shorter buckets than the second.
 const TWO_WINDOWS: LimitSpec = LimitSpec {
     name: "two-windows",
     fields: r#"limits = ["2000/12s", "100000/1h"]"#,
     guarantees: &[Guarantee::Window {
         limit: 2000,
-        window: 2 * SECOND,
+        window: 12 * SECOND,
     }],
 };
 
@@ -42,7 +57,7 @@ const TWO_WINDOWS: LimitSpec = LimitSpec {
 pub(crate) enum LeaseScript {
     /// Three clients share a key, and take it beyond its limit
     SharedKey,
-    /// A holder with a slow clock spends its lease to the end, while the window is shortened
+    /// A holder with a slow clock spends its lease to the end
     SlowHolder,
     /// The same, under two limits whose buckets differ
     TwoWindows,
@@ -52,6 +67,8 @@ pub(crate) enum LeaseScript {
     SuspendedHolder,
     /// The same, but the owner loses the lease in a power loss
     LostLease,
+    /// The same, but the limit is lowered so far that its buckets become narrow
+    LoweredLimit,
 }
 
 impl LeaseScript {
@@ -66,16 +83,23 @@ impl LeaseScript {
 
         match self {
             Self::SharedKey => shared_key(world),
-            Self::SlowHolder => spend_late(world, RESIZED, |_, _| {}),
+            Self::SlowHolder => spend_late(world, LONG_LEASES, |_, _| {}),
             Self::TwoWindows => spend_late(world, TWO_WINDOWS, |_, _| {}),
-            Self::PausedHolder => spend_late(world, RESIZED, |_, holder| {
+            Self::PausedHolder => spend_late(world, LONG_LEASES, |_, holder| {
                 holder.freeze(Freeze::Pause, SECOND / 2);
             }),
-            Self::SuspendedHolder => spend_late(world, RESIZED, |world, holder| {
+            Self::SuspendedHolder => spend_late(world, LONG_LEASES, |world, holder| {
                 world.run_for(10);
                 holder.freeze(Freeze::Suspend, SECOND / 2);
             }),
-            Self::LostLease => spend_late(world, RESIZED, |world, _| {
+            Self::LoweredLimit => spend_late(world, LONG_LEASES, |world, _| {
+                with_client(world, async |admin| {
+                    admin
+                        .set_override(LONG_LEASES, KEY, override_with("64/2min"))
+                        .await;
+                });
+            }),
+            Self::LostLease => spend_late(world, LONG_LEASES, |world, _| {
                 world.run_for(10);
                 restart_owner(world, Crash::PowerLoss);
             }),
@@ -114,37 +138,42 @@ fn spend_late(world: &mut World, policy: LimitSpec, fault: impl FnOnce(&mut Worl
     if !await_lease(world, policy, 800) && !await_lease(world, policy, 80) {
         violation("script", "the holder gets no lease");
     }
-    interval.set(15);
+    interval.set(5);
     fault(world, &holder);
 
-    // A short window has fine buckets, which hide no late permit, and is soon over.
-    world.admin(1, async |admin| {
-        let file = policy_file()
-            .replace("2000/2min", "2000/2s")
-            .replace("2000/12s", "2000/2s");
-        admin.apply_policies(&file).await.map(drop)
-    });
+    let Guarantee::Window { window, .. } = policy.guarantees[0] else {
+        unreachable!("only windows are leased");
+    };
     with_client(world, async move |caller| {
-        let end = now() + 4 * SECOND;
-        let mut cost = 1;
-        let mut taken = 0;
-        while now() < end {
-            let decision = caller.decide(policy, KEY, cost).await;
-            if decision.is_some_and(|decision| decision.allowed) {
-                taken += cost;
-            }
-
-            // Ask for all that is left, or else poll for the next free permit.
-            cost = decision.map_or(0, |decision| decision.remaining);
-            if cost == 0 {
-                cost = 1;
-                sleep(10).await;
-            }
-        }
-        if taken < 1500 {
-            violation("script", format!("only {taken} permits were granted"));
+        take_free_permits(caller, policy, 2 * SECOND).await;
+        // Both clients rest until the lease is about to leave the window.
+        interval.set(2 * window);
+        sleep(window - 3 * SECOND).await;
+        if take_free_permits(caller, policy, 3 * SECOND).await == 0 {
+            violation("script", "no permit has returned after a window");
         }
     });
+}
+
+/// Takes each permit as soon as it is free, for `duration`. Returns how many those were.
+async fn take_free_permits(caller: &LimitCaller, policy: LimitSpec, duration: Millis) -> u64 {
+    let end = now() + duration;
+    let mut cost = 1;
+    let mut taken = 0;
+    while now() < end {
+        let decision = caller.decide(policy, KEY, cost).await;
+        if decision.is_some_and(|decision| decision.allowed) {
+            taken += cost;
+        }
+
+        // Ask for all that is left, or else poll for the next free permit.
+        cost = decision.map_or(0, |decision| decision.remaining);
+        if cost == 0 {
+            cost = 1;
+            sleep(2).await;
+        }
+    }
+    taken
 }
 
 /// Starts a client that checks the key whenever `interval` has passed. Returns its machine.
@@ -179,5 +208,5 @@ fn await_lease(world: &mut World, policy: LimitSpec, span: Millis) -> bool {
 }
 
 fn policy_file() -> String {
-    limit_workload::policy_file(&[SHARED, RESIZED, TWO_WINDOWS])
+    limit_workload::policy_file(&[SHARED, LONG_LEASES, TWO_WINDOWS])
 }

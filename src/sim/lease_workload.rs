@@ -29,13 +29,13 @@ const LEASED: LimitSpec = LimitSpec {
     }],
 };
 
-/// The policy file changes its window. See [`WINDOWS`].
-pub(crate) const RESIZED: LimitSpec = LimitSpec {
+/// The policy file changes its permits, and with them the width of its buckets.
+const RESIZED: LimitSpec = LimitSpec {
     name: "resized",
-    fields: r#"limit = "2000/2min""#,
+    fields: r#"limit = "2000/12s""#,
     guarantees: &[Guarantee::Window {
         limit: 2000,
-        window: 2 * SECOND,
+        window: 12 * SECOND,
     }],
 };
 
@@ -60,7 +60,8 @@ const WINDOWS: [&str; 4] = ["2s", "12s", "30s", "2min"];
 
 /// A random version of the policy file.
 pub(crate) fn policy_file() -> String {
-    let resized = limit_workload::policy_file(&[RESIZED]).replace("2min", choose(&WINDOWS));
+    let permits = choose(&["64", "1000", "2000"]);
+    let resized = limit_workload::policy_file(&[RESIZED]).replace("2000", permits);
     resized + &limit_workload::policy_file(&[LEASED, OVERRIDDEN])
 }
 

@@ -27,6 +27,8 @@ pub(crate) const KEY: &str = "key-0";
 
 const MINUTE: Millis = 60 * SECOND;
 
+const KEEPS_USAGE: &str = "L5: an override keeps the usage";
+
 /// Refills several permits in a millisecond.
 const FAST: LimitSpec = LimitSpec {
     name: "fast",
@@ -97,6 +99,8 @@ pub(crate) enum LimitScript {
     KilledOwner,
     /// An override is raised, expires, and outlasts a reset
     ChangedOverride,
+    /// A key with a spent limit gets a much shorter window, and then its old limit again
+    ChangedPlan,
     /// An override goes through a power loss, an eviction and a hand-off
     StoredOverride,
     /// A grant is refunded after a restart has lost it, and others have used up the limit
@@ -132,6 +136,7 @@ impl LimitScript {
             Self::PausedHolder => paused_holder(world),
             Self::KilledOwner => killed_owner(world),
             Self::ChangedOverride => changed_override(world),
+            Self::ChangedPlan => changed_plan(world),
             Self::StoredOverride => stored_override(world),
             Self::LateRefund => late_refund(world),
             Self::LateRollback => late_rollback(world),
@@ -161,7 +166,7 @@ fn buckets(world: &mut World) {
         for limits in MORPHS {
             let value = override_with(limits);
             caller.set_override(MORPHING, KEY, value).await;
-            try_for_more(caller, MORPHING).await;
+            expect_no_grant(caller, MORPHING, KEEPS_USAGE).await;
         }
     });
 }
@@ -348,6 +353,22 @@ fn changed_override(world: &mut World) {
     });
 }
 
+fn changed_plan(world: &mut World) {
+    with_client(world, async |caller| {
+        caller.check(WIDE_BUCKETS, KEY, 1000).await;
+        use_up(caller, DAILY).await;
+        sleep(3 * SECOND).await;
+        for policy in [WIDE_BUCKETS, DAILY] {
+            caller
+                .set_override(policy, KEY, override_with("2/2s"))
+                .await;
+            expect_grant(caller, policy, "H1: a key within its limit is not denied").await;
+            caller.lift(policy, KEY, OverrideLayer::Permanent).await;
+            expect_no_grant(caller, policy, KEEPS_USAGE).await;
+        }
+    });
+}
+
 fn stored_override(world: &mut World) {
     let expect_override = async |caller: &LimitCaller| expect_grant(caller, PLAN, "script").await;
     with_client(world, async |caller| {
@@ -500,6 +521,12 @@ pub(crate) fn with_client(world: &mut World, work: impl AsyncFnOnce(&LimitCaller
 async fn expect_grant(caller: &LimitCaller, policy: LimitSpec, invariant: &str) {
     if caller.check(policy, KEY, 1).await.is_none() {
         violation(invariant, format!("{} is not granted", policy.name));
+    }
+}
+
+async fn expect_no_grant(caller: &LimitCaller, policy: LimitSpec, invariant: &str) {
+    if caller.check(policy, KEY, 1).await.is_some() {
+        violation(invariant, format!("{} is granted", policy.name));
     }
 }
 

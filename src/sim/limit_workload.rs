@@ -34,15 +34,15 @@ pub(crate) const BUCKET: LimitSpec = LimitSpec {
 /// Overrides change its type and its rate. See [`MORPHS`].
 pub(crate) const MORPHING: LimitSpec = LimitSpec {
     name: "morphing",
-    fields: r#"limit = "4/4s""#,
+    fields: r#"limit = "4/5s""#,
     guarantees: &[Guarantee::Bucket {
         burst: 4,
         per_second: 1,
     }],
 };
 
-/// Limits that grant no more than [`MORPHING`] guarantees.
-pub(crate) const MORPHS: [&str; 3] = ["1/s burst 4", "1/2s burst 4", "4/4s"];
+/// Limits with different windows, each of which grants no more than [`MORPHING`] guarantees.
+pub(crate) const MORPHS: [&str; 3] = ["1/s burst 4", "1/2s burst 4", "4/5s"];
 
 pub(crate) const QUOTA: LimitSpec = LimitSpec {
     name: "quota",

@@ -8,6 +8,10 @@ use ratelimit_core::types::SlotTime;
 use super::bucket::{Bucket, total_permits};
 use super::list_bounds::ListBounds;
 
+/// How many of its newest buckets a full list never merges. Only the exact log of a limit of up to
+/// 64 permits fills a list, so these buckets alone decide when its key has room again.
+const EXACT_BUCKETS: usize = 64;
+
 /// The lists of all limits, back to back in `buffer[head..]`.
 ///
 /// Most policies have one limit, so the first list is optimised: its sum is cached, and its oldest
@@ -98,15 +102,21 @@ impl HeapBuckets {
             (true, _) => self.buffer[index] = bucket,
             (false, 0) => {}
             (false, _) if range.len() == ListBounds::MAX_LEN => {
-                // The list is full, so merge with a neighbour under the later start time. Permits
-                // that move to a later bucket expire later, which can only over-count.
-                let neighbour = &mut self.buffer[index.min(range.end - 1)];
-                neighbour.start = neighbour.start.max(bucket.start);
-                neighbour.permits = neighbour.permits.saturating_add(bucket.permits);
+                self.merge_with_next(list, range.end - EXACT_BUCKETS - 2);
+                return self.set(list, bucket);
             }
             (false, _) => self.insert(list, index, bucket),
         }
         self.update_sum(list, previous, bucket.permits);
+    }
+
+    /// Makes room in a full list. Permits that move to a later bucket expire later, which can only
+    /// over-count.
+    fn merge_with_next(&mut self, list: usize, index: usize) {
+        let moved = self.buffer[index].permits;
+        let next = &mut self.buffer[index + 1];
+        next.permits = next.permits.saturating_add(moved);
+        self.remove(list, index..index + 1);
     }
 
     #[inline]

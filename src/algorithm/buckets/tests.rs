@@ -156,5 +156,5 @@ fn a_full_list_moves_permits_to_later_buckets_and_loses_none() {
     }
     assert_eq!(lists.iter(0).count(), 255);
     assert_eq!(lists.sum_since(0, SlotTime::ZERO), 300);
-    assert_eq!(lists.get(0, SlotTime::from_ms(299)), 46);
+    assert_eq!(lists.sum_since(0, SlotTime::from_ms(300 - 64)), 64);
 }

@@ -13,7 +13,7 @@ const LIMITS: [&str; 6] = [
 ];
 
 fn bound_ms(key: &Key, permits: u64) -> u64 {
-    let context = key.clocks.context(&key.limits, &key.open);
+    let context = key.clocks.context(&key.open);
     drain_ms(&key.state, &key.limits, permits, context)
 }
 

@@ -39,23 +39,30 @@ fn a_denial_names_the_longest_wait() {
 }
 
 #[test]
-fn changing_limits_keeps_the_usage() {
-    let cases: [(&str, &str, &[u64]); 14] = [
+fn a_new_limit_inherits_the_permits_that_are_certainly_in_its_window() {
+    let cases: [(&str, &str, &[u64]); 17] = [
         // Other numbers.
         ("1/s burst 10", "1/s burst 5", &[8]),
         ("1/s burst 10", "7/min burst 50", &[8]),
         ("10/calendar-day", "5/calendar-day", &[8]),
         ("10/calendar-day", "90/calendar-month", &[8]),
         ("10/min, 2 concurrent", "1 concurrent, 99/hour", &[1, 8]),
-        // Another type, which takes over at most its own limit.
+        // Another type. It is noon on Wednesday, 10 January.
         ("10/min", "1/s burst 10", &[8]),
         ("10/min", "10/calendar-day", &[8]),
         ("1/s burst 10", "10/min", &[8]),
         ("1/s burst 10", "10/calendar-day", &[8]),
-        ("10/calendar-day", "10/min", &[8]),
-        ("10/calendar-day", "1/s burst 3", &[3]),
-        // An added limit starts empty, unless a window has the history.
-        ("10/min", "10/min, 10/calendar-day", &[8, 0]),
+        ("10/calendar-day", "10/11h, 10/13h", &[0, 8]),
+        ("10/calendar-week", "10/59h, 10/61h", &[0, 8]),
+        (
+            "10/calendar-year",
+            "9/calendar-month, 9/calendar-week",
+            &[8, 0],
+        ),
+        ("10/calendar-day", "1/s burst 3", &[0]),
+        ("10/min", "1/s burst 3", &[3]),
+        // An added limit.
+        ("10/min", "10/min, 10/calendar-day", &[8, 8]),
         ("10/min", "10/min, 10/hour, 2 concurrent", &[8, 8, 1]),
         ("2 concurrent", "10/min", &[0]),
     ];
@@ -65,6 +72,17 @@ fn changing_limits_keeps_the_usage() {
         key.wait(1);
         key.change_limits(to);
         assert_eq!(key.used(), used, "{from} to {to}");
+    }
+}
+
+#[test]
+fn the_permits_of_a_token_bucket_in_debt_are_older_than_its_refill_time() {
+    for (window, used) in [("10/20s", 0), ("10/min", 5)] {
+        let mut key = Key::new("1/s burst 10");
+        key.charge(40);
+        key.wait(35_000);
+        key.change_limits(window);
+        assert_eq!(key.used(), [used], "{window}");
     }
 }
 
@@ -219,7 +237,7 @@ fn exercise(key: &Key) {
         key.reserve(1, 2, DAY);
         key.settle(1, u64::MAX);
         for at in [key.clocks.now, SlotTime::MAX] {
-            let context = key.clocks.context(&key.limits, &key.open);
+            let context = key.clocks.context(&key.open);
             key.state
                 .refund(&key.limits, GrantedPermits::new(at, 3), context);
         }

@@ -10,12 +10,12 @@ mod token_bucket;
 
 use proptest::prelude::*;
 use proptest::sample::Index;
-use ratelimit_core::policy::{LimitKind, Limits, TimeZone};
+use ratelimit_core::policy::{Limits, TimeZone};
 use ratelimit_core::types::{ByteReader, GrantedPermits, ReservationId, SlotTime};
 
 use super::layout::WindowLayout;
 use super::reservation::{ReservationRequest, Reservations};
-use super::{CalendarTime, ExtendedState, KeyState, LimitContext, Verdict, WallTime};
+use super::{CalendarTime, Dating, ExtendedState, KeyState, LimitContext, Verdict, WallTime};
 
 const MINUTE: u64 = 60_000;
 const HOUR: u64 = 60 * MINUTE;
@@ -35,8 +35,7 @@ struct Clocks {
 }
 
 impl Clocks {
-    /// Like the table, provides the wall time only to limits that need it.
-    fn context(&self, limits: &Limits, open: &Reservations) -> LimitContext<'_> {
+    fn context(&self, open: &Reservations) -> LimitContext<'_> {
         let calendar = CalendarTime {
             wall: self.wall,
             zone: &self.zone,
@@ -44,9 +43,7 @@ impl Clocks {
         };
         LimitContext {
             now: self.now,
-            calendar: limits
-                .contains(LimitKind::CalendarQuota)
-                .then_some(calendar),
+            calendar: Some(calendar),
             open: open.summary(self.now),
         }
     }
@@ -92,8 +89,12 @@ impl Key {
         let layout = WindowLayout::from_limits(&self.limits);
         if self.state.expires_at(&layout) <= self.clocks.now {
             self.state = KeyState::new();
-            self.state
-                .adopt(&layout, &self.limits, &self.clocks.now.into());
+            self.state.adopt(
+                &layout,
+                &self.limits,
+                Dating::START,
+                &self.clocks.now.into(),
+            );
         }
     }
 
@@ -102,12 +103,12 @@ impl Key {
     }
 
     fn check(&mut self, cost: u64) -> Verdict {
-        let context = self.clocks.context(&self.limits, &self.open);
+        let context = self.clocks.context(&self.open);
         self.state.check(&self.limits, cost, context).unwrap()
     }
 
     fn peek(&self, cost: u64) -> Verdict {
-        let context = self.clocks.context(&self.limits, &self.open);
+        let context = self.clocks.context(&self.open);
         self.state.peek(&self.limits, cost, context).unwrap()
     }
 
@@ -130,7 +131,7 @@ impl Key {
     fn settle(&mut self, id: u64, actual: u64) -> bool {
         let id = ReservationId(id);
         let limits = &self.limits;
-        let context = self.clocks.context(limits, &self.open);
+        let context = self.clocks.context(&self.open);
         let settled = self
             .open
             .settle(&mut self.state, limits, id, actual, context);
@@ -138,12 +139,12 @@ impl Key {
     }
 
     fn charge(&mut self, cost: u64) -> Verdict {
-        let context = self.clocks.context(&self.limits, &self.open);
+        let context = self.clocks.context(&self.open);
         self.state.charge(&self.limits, cost, context)
     }
 
     fn used(&self) -> Vec<u64> {
-        let context = self.clocks.context(&self.limits, &self.open);
+        let context = self.clocks.context(&self.open);
         let usage = self.state.usage(&self.limits, &context);
         usage.iter().map(|usage| usage.used).collect()
     }
@@ -151,8 +152,9 @@ impl Key {
     fn change_limits(&mut self, limits: &str) {
         let from = WindowLayout::from_limits(&self.limits);
         self.limits = limits.parse().unwrap();
-        let context = self.clocks.context(&self.limits, &self.open);
-        self.state.adopt(&from, &self.limits, &context);
+        let context = self.clocks.context(&self.open);
+        self.state
+            .adopt(&from, &self.limits, Dating::START, &context);
     }
 
     fn encode(&self) -> Vec<u8> {

@@ -4,8 +4,6 @@
 //! it if every window allows it, and [`WindowCounts::grant_compact`] does both at once for the
 //! most common grant.
 
-use std::cmp::Reverse;
-
 use ratelimit_core::policy::{Limit, LimitKind, Limits, MAX_LIMITS};
 use ratelimit_core::types::{GrantedPermits, SlotTime};
 
@@ -287,21 +285,6 @@ impl WindowCounts {
         expiries.max().unwrap_or_default()
     }
 
-    /// Moves the counts into the buckets of a new layout after a policy change.
-    ///
-    /// Permits are assumed to have been granted as late as possible, so they never expire early. A
-    /// longer window cannot recover counts that had already expired under the old one.
-    pub(super) fn change_layout(&mut self, from: &WindowLayout, to: &WindowLayout, now: SlotTime) {
-        let mut lists: [Vec<Bucket>; MAX_LIMITS] = Default::default();
-        for (buckets, &new_spec) in lists.iter_mut().zip(to.specs()) {
-            let Some((source, old_spec)) = best_source(from.specs(), new_spec) else {
-                continue;
-            };
-            *buckets = window::rebucket(self.buckets(source), old_spec, new_spec, now);
-        }
-        *self = Self::from_lists(lists.each_ref().map(Vec::as_slice));
-    }
-
     /// Creates a state from each limit's buckets, which must be sorted by start time.
     pub(super) fn from_lists(lists: [&[Bucket]; MAX_LIMITS]) -> Self {
         Self {
@@ -332,20 +315,6 @@ impl WindowCounts {
     pub(super) fn heap_bytes(&self) -> usize {
         self.lists.heap_bytes()
     }
-}
-
-/// Picks the old limit from which a new limit takes its history; all limits count the same grants.
-///
-/// Prefers an identical spec, then the one that covers most of the new window, then the finest.
-fn best_source(old_specs: &[WindowSpec], new: WindowSpec) -> Option<(usize, WindowSpec)> {
-    old_specs
-        .iter()
-        .copied()
-        .enumerate()
-        .max_by_key(|&(_, old)| {
-            let coverage_ms = old.window_ms.min(new.window_ms);
-            (old == new, coverage_ms, Reverse(old.bucket_ms))
-        })
 }
 
 #[cfg(test)]

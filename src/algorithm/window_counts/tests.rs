@@ -170,7 +170,7 @@ proptest! {
     }
 
     #[test]
-    fn a_layout_change_loses_no_live_grant(
+    fn a_layout_change_that_dates_at_the_end_loses_no_live_grant(
         before in any_limits(), after in any_limits(), steps in steps(),
         wait in 0..20_000u64, more in steps(),
     ) {
@@ -195,7 +195,8 @@ proptest! {
         play(&mut state, &before, &mut log, &mut now, &steps);
         now = now.plus_ms(wait);
         let changed = now;
-        state.change_layout(&WindowLayout::from_limits(&before), &WindowLayout::from_limits(&after), now);
+        let extended = crate::ExtendedState::from_windows(&state, &WindowLayout::from_limits(&before));
+        state = extended.to_windows(&WindowLayout::from_limits(&after), crate::Dating::End, now);
         play(&mut state, &after, &mut log, &mut now, &more);
         // After the change, no grant may exceed a new limit whose window the old limits fully
         // covered.

@@ -8,7 +8,7 @@ use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
 use ratelimit_algorithm::layout::WindowLayout;
 use ratelimit_algorithm::reservation::{ReservationRequest, Reservations};
-use ratelimit_algorithm::{KeyState, LimitContext, Verdict};
+use ratelimit_algorithm::{Dating, KeyState, LimitContext, Verdict};
 use ratelimit_core::policy::{DenialCause, Limits};
 use ratelimit_core::types::{GrantedPermits, ReservationId, Slot, SlotTime, StateId};
 
@@ -143,7 +143,9 @@ impl ShadowCounts {
         let states = self.states.as_mut()?;
         let mut state = states.get_mut(&id)?;
         let no_layout = WindowLayout::default();
-        state.counts.adopt_extended(&no_layout, limits, context);
+        state
+            .counts
+            .adopt_extended(&no_layout, limits, Dating::START, context);
         let result = change(&mut state);
         drop(state);
 

@@ -177,12 +177,15 @@ impl<'a> SlotReader<'a> {
 
         let mut context = LimitContext::from(key.at);
         context.open = key.open;
-        if limits.needs_wall_time() {
-            context.calendar = Some(CalendarTime {
-                wall: self.table.wall_time().ok_or(Unusable::UntrustedClock)?,
+        if limits.needs_wall_time() || key.state.has_quota() {
+            context.calendar = self.table.wall_time().map(|wall| CalendarTime {
+                wall,
                 zone: settings.zone,
                 reset_day: settings.reset_day,
             });
+        }
+        if limits.needs_wall_time() && context.calendar.is_none() {
+            return Err(Unusable::UntrustedClock);
         }
         // The key's own limits, or its own month, can last longer than any of its policy.
         self.require_unquarantined(limits.as_slice().iter(), policy, &context)?;

@@ -7,7 +7,7 @@ use std::sync::Weak;
 
 use ratelimit_algorithm::layout::{LayoutId, LayoutRegistry, WindowLayout};
 use ratelimit_algorithm::reservation::Reservations;
-use ratelimit_algorithm::{ExtendedState, KeyState, Quarantine};
+use ratelimit_algorithm::{Dating, ExtendedState, KeyState, Quarantine};
 use ratelimit_core::types::{Slot, SlotTime, StateId};
 
 #[cfg(any(test, feature = "test-util"))]
@@ -316,7 +316,7 @@ impl Stripe {
         };
         let to = self.layouts.get(layout);
         self.convert(index, layout, |state, from| {
-            state.change_layout(from, &to, now);
+            state.change_layout(from, &to, Dating::End, now);
         });
     }
 

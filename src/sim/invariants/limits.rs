@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use ratelimit_core::api::Usage;
 use ratelimit_core::decision::Decision;
@@ -49,7 +50,7 @@ pub(crate) enum Guarantee {
     },
     /// L3.
     Concurrency { limit: u64 },
-    /// L4 and L5. The policy and all overrides are sliding windows of the same length.
+    /// L4 and L5. The policy and all overrides are sliding windows of at least this length.
     Overrides { default: u64, window: Millis },
     /// L6.
     Block { duration: Millis },
@@ -133,6 +134,8 @@ struct Grant {
     /// When the owner can have counted it.
     counted: RangeInclusive<Millis>,
     cost: u64,
+    /// The window of the limit that its decision has stated.
+    window: Duration,
     /// The permits for which the client has requested a refund.
     refunded: u64,
     /// Whether the client relies on the grant's permit of a concurrency limit.
@@ -203,6 +206,7 @@ impl KeyHistory {
             acknowledged: now(),
             counted: decided_since..=now(),
             cost,
+            window: decision.window,
             refunded: 0,
             is_held: true,
         });
@@ -474,8 +478,16 @@ impl KeyHistory {
 
     /// The least that the key can have been granted, and not refunded, during `interval`.
     fn permits_during(&self, interval: &RangeInclusive<Millis>, faults: &History) -> u64 {
+        // A limit bounds what was granted under it. Overrides change a key's only limit, so the
+        // window tells which limit that was.
+        let has_fixed_limits = self
+            .overrides
+            .iter()
+            .all(|it| it.layer == OverrideLayer::Block);
+        let newest_window = self.grants.last().map(|grant| grant.window);
         self.grants
             .iter()
+            .filter(|grant| has_fixed_limits || Some(grant.window) == newest_window)
             .filter(|grant| grant.is_within(interval))
             .filter(|grant| !faults.may_have_lost(Durability::Process, grant.counted.clone()))
             .map(|grant| grant.cost - grant.refunded)

@@ -289,6 +289,7 @@ mod limit_scripts {
         abandoned_permit: "--limit-script abandoned-permit",
         paused_holder: "--limit-script paused-holder",
         killed_owner: "--limit-script killed-owner",
+        changed_plan: "--limit-script changed-plan",
         changed_override: "--limit-script changed-override",
         stored_override: "--limit-script stored-override",
         late_refund: "--limit-script late-refund",
@@ -304,6 +305,7 @@ mod lease_scripts {
         two_windows: "--lease-script two-windows",
         paused_holder: "--lease-script paused-holder",
         suspended_holder: "--lease-script suspended-holder",
+        lowered_limit: "--lease-script lowered-limit",
         lost_lease: "--lease-script lost-lease",
     }
 }

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use ratelimit_algorithm::layout::WindowSpec;
 use ratelimit_algorithm::reservation::{Reservations, UnknownReservation};
-use ratelimit_algorithm::{KeyState, Layers, Verdict};
+use ratelimit_algorithm::{CounterSpec, KeyState, Layers, Verdict};
 use ratelimit_core::policy::Limits;
 use ratelimit_core::protocol::client::Cleared;
 use ratelimit_core::types::{Grant, GrantedPermits, RefundTag};
@@ -95,7 +95,7 @@ pub(crate) fn charge(key: &mut LockedKey<'_>) -> Result<AppliedCharge, UpdateErr
         .modify(index, |state| state.charge(limits, cost, effective.context));
     key.stripe.mark_recent(index);
 
-    // Beyond its limit, a window can run out of buckets and merge the newest two. A delta
+    // Beyond its limit, a window can run out of buckets and merge two of them. A delta
     // cannot express that, and a replica would count the merged permits twice.
     let flags = if verdict.granted {
         StateFlags::NONE
@@ -186,7 +186,10 @@ fn is_void(key: &LockedKey<'_>, index: RecordIndex, grant: Grant) -> bool {
 }
 
 fn current_tag(key: &LockedKey<'_>, index: RecordIndex) -> Option<RefundTag> {
-    key.refund_tag(key.windows_of(index).into_iter())
+    match key.extended(Some(index)) {
+        Some(state) => key.refund_tag(state.specs()),
+        None => key.refund_tag(key.windows_of(index).into_iter().map(CounterSpec::Window)),
+    }
 }
 
 /// Applies `change` to the key's open reservations and counts, and commits the result.

@@ -42,7 +42,7 @@ impl<'a> EffectiveLimits<'a> {
             context: key.now.into(),
         };
 
-        if effective.limits().needs_wall_time() {
+        if effective.limits().needs_wall_time() || key.has_quota(index) {
             effective.context.calendar = key.wall_time().map(|wall| CalendarTime {
                 wall,
                 zone: settings.zone,

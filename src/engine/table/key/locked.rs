@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use ratelimit_algorithm::layout::{WindowLayout, WindowSpec};
-use ratelimit_algorithm::{ExtendedState, Layers, WallClock, WallTime};
+use ratelimit_algorithm::{CounterSpec, ExtendedState, Layers, WallClock, WallTime};
 use ratelimit_core::types::{RefundTag, SlotTime};
 
 use crate::table::commit::CommitSequencer;
@@ -71,6 +71,11 @@ impl<'a> LockedKey<'a> {
             .map_or(Layers::NONE, ExtendedState::layers)
     }
 
+    /// See [`ExtendedState::has_quota`].
+    pub(super) fn has_quota(&self, index: Option<RecordIndex>) -> bool {
+        self.extended(index).is_some_and(ExtendedState::has_quota)
+    }
+
     pub(super) fn layout_of(&self, index: RecordIndex) -> WindowLayout {
         let id = self.stripe.records()[index].layout;
         self.stripe.layouts().get(id)
@@ -86,15 +91,15 @@ impl<'a> LockedKey<'a> {
         windows
     }
 
-    /// The tag of the grants that the key now gets, if it has these sliding `windows`.
+    /// The tag of the grants that the key now gets, if it has these `counters`.
     #[inline]
     pub(super) fn refund_tag(
         &self,
-        windows: impl Iterator<Item = WindowSpec>,
+        counters: impl Iterator<Item = CounterSpec>,
     ) -> Option<RefundTag> {
         let id = self.query.id;
         let tenure = self.stripe.slots().tenure(id.slot())?;
-        Some(tenure.tag(id, windows))
+        Some(tenure.tag(id, counters))
     }
 
     /// Reads the wall clock, if it is trusted.

@@ -1,7 +1,6 @@
 //! Reporting a verdict, with the commit that its response must wait for.
 
-use ratelimit_algorithm::Verdict;
-use ratelimit_algorithm::layout::WindowSpec;
+use ratelimit_algorithm::{CounterSpec, Verdict};
 use ratelimit_core::policy::Limits;
 
 use super::blocks;
@@ -30,7 +29,7 @@ pub(super) fn granted(
     commit_seq: Option<u64>,
 ) -> Decided {
     Decided {
-        tag: key.refund_tag(WindowSpec::all_of(limits)),
+        tag: key.refund_tag(CounterSpec::all_of(limits)),
         ..decided(key, verdict, limits, commit_seq)
     }
 }

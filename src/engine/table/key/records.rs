@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use ratelimit_algorithm::layout::{LayoutId, WindowLayout, WindowSpec};
 use ratelimit_algorithm::reservation::Reservations;
-use ratelimit_algorithm::{ExtendedState, KeyState};
+use ratelimit_algorithm::{Dating, ExtendedState, KeyState};
 use ratelimit_core::types::SlotTime;
 
 use super::effective_limits::EffectiveLimits;
@@ -68,6 +68,7 @@ pub(super) fn insert(key: &mut LockedKey<'_>, effective: &EffectiveLimits<'_>) -
         record.state.adopt_extended(
             &WindowLayout::default(),
             effective.limits(),
+            Dating::START,
             &effective.context,
         );
     }
@@ -107,7 +108,7 @@ pub(super) fn state<'k>(
     let mut state = Cow::Borrowed(&key.stripe.records()[index].state);
     if needs_conversion(key, index, effective) {
         let from = key.layout_of(index);
-        adopt_limits(state.to_mut(), &from, key.query, effective);
+        adopt_limits(state.to_mut(), &from, key.query, dating(key), effective);
     }
     state
 }
@@ -156,13 +157,14 @@ fn needs_conversion(
 #[cold]
 fn convert(key: &mut LockedKey<'_>, index: RecordIndex, effective: &EffectiveLimits<'_>) {
     let query = key.query;
+    let dating = dating(key);
     let old_windows = key.windows_of(index);
     let state = &key.stripe.records()[index].state;
     let is_in_use = state.counts_expire_at(&key.layout_of(index)) > key.now
         || !key.stripe.reservations(query.id).is_empty();
     // A state ends up compact only if it has no override, so that these are the query's limits.
     key.stripe.convert(index, key.query.layout, |state, from| {
-        adopt_limits(state, from, query, effective);
+        adopt_limits(state, from, query, dating, effective);
     });
 
     // An unused key needs no marker, like one whose state has been dropped.
@@ -200,16 +202,26 @@ fn last_unrefundable(
     Some(key.now.minus_ms(spared_ms))
 }
 
+/// How the key's new limits date the permits that they inherit.
+pub(super) fn dating(key: &LockedKey<'_>) -> Dating {
+    if key.query.is_inline {
+        return Dating::End;
+    }
+    let reserved_now = key.stripe.reservations(key.query.id).reserved_at(key.now);
+    Dating::Start { reserved_now }
+}
+
 /// Carries the usage over to the key's limits. Without a layout id, the state cannot be compact.
 fn adopt_limits(
     state: &mut KeyState,
     from: &WindowLayout,
     query: &KeyQuery<'_>,
+    dating: Dating,
     effective: &EffectiveLimits<'_>,
 ) {
     if query.layout == LayoutId::EXTENDED {
-        state.adopt_extended(from, effective.limits(), &effective.context);
+        state.adopt_extended(from, effective.limits(), dating, &effective.context);
     } else {
-        state.adopt(from, effective.limits(), &effective.context);
+        state.adopt(from, effective.limits(), dating, &effective.context);
     }
 }

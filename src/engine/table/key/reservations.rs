@@ -1,8 +1,7 @@
 //! Opening a reservation: a check whose cost is settled later.
 
-use ratelimit_algorithm::Verdict;
-use ratelimit_algorithm::layout::WindowSpec;
 use ratelimit_algorithm::reservation::ReservationRequest;
+use ratelimit_algorithm::{CounterSpec, Verdict};
 use ratelimit_core::types::{GrantedPermits, ReservationId};
 
 use super::effective_limits::EffectiveLimits;
@@ -78,7 +77,7 @@ fn repeat_grant(
         ..peeked.expect("a cost of zero exceeds no limit")
     };
     Decided {
-        tag: key.refund_tag(WindowSpec::all_of(effective.limits())),
+        tag: key.refund_tag(CounterSpec::all_of(effective.limits())),
         commit_seq: key.record_change(index, StateFlags::NEEDS_FULL_COMMIT),
         ..Decided::new(verdict, effective.limits(), grant.at)
     }

@@ -603,7 +603,7 @@ fn busy_node(after_commit: impl Fn(&mut TestNode, u64)) -> TestNode {
     node
 }
 
-const BUSY_USAGE: [(u64, u64); 4] = [(11, 90), (8, 80), (8, 70), (4, 6)];
+const BUSY_USAGE: [(u64, u64); 4] = [(11, 90), (11, 80), (8, 70), (4, 6)];
 
 #[test]
 fn an_extended_state_survives_a_disturbance_after_any_commit() {

@@ -1,5 +1,6 @@
 //! Tests of the table as a whole, backed by an in-memory store.
 
+mod changing_limits;
 mod deltas;
 mod eviction;
 mod extended;

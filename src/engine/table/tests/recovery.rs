@@ -80,17 +80,6 @@ fn a_longer_window_is_persisted_even_if_nothing_is_granted_under_it() {
 }
 
 #[test]
-fn a_shorter_window_denies_for_no_longer_than_its_length_and_a_lease() {
-    let mut node = node_with("1000/day");
-    assert!(check_at(&mut node, 10_000, 1));
-    node.limits = limits("100/s");
-    assert!(check_at(&mut node, 10_000, 99));
-    assert!(!check_at(&mut node, 10_000, 1));
-    // The first permit counts as if a lease had been spent a second after the change.
-    assert!(check_at(&mut node, 12_100, 100));
-}
-
-#[test]
 fn refunding_a_grant_from_before_a_reset_does_nothing() {
     let mut node = node_with("1000/hour");
     assert!(check_at(&mut node, 5, 500));
