@@ -125,7 +125,7 @@ impl ExtendedState {
         if self.matches(limits) {
             return;
         }
-        let new = self.counters_for(limits, dating, context);
+        let new = self.counters_for(limits, None, dating, context);
         let old = std::mem::replace(&mut self.counters, new);
         let is_kept = |spec| CounterSpec::all_of(limits).any(|new| new == spec);
 
@@ -141,14 +141,34 @@ impl ExtendedState {
         self.record_bursts(limits);
     }
 
-    /// The counters with which `limits` start.
+    /// The state that `limits` would start with, if they were added to the `enforced` limits. It has
+    /// only their own counters.
+    #[must_use]
+    pub fn start_trial(
+        &self,
+        limits: &Limits,
+        enforced: &Limits,
+        dating: Dating,
+        context: &LimitContext<'_>,
+    ) -> Self {
+        let mut trial = Self {
+            counters: self.counters_for(limits, Some(enforced), dating, context),
+            ..Self::default()
+        };
+        trial.record_bursts(limits);
+        trial
+    }
+
+    /// The counters with which `limits` start, if the key has them `beside` any others.
     fn counters_for(
         &self,
         limits: &Limits,
+        beside: Option<&Limits>,
         dating: Dating,
         context: &LimitContext<'_>,
     ) -> Vec<AnyCounter> {
-        let specs: Vec<_> = CounterSpec::all_of(limits).collect();
+        let all_limits = beside.into_iter().chain([limits]);
+        let specs: Vec<_> = all_limits.flat_map(CounterSpec::all_of).collect();
         let change = LimitChange {
             old: &self.counters,
             new: &specs,

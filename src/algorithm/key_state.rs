@@ -162,8 +162,8 @@ impl KeyState {
         let before = self.peek(limits, cost, context);
         let fits = before.is_ok_and(|verdict| verdict.granted);
 
-        // A new state has no counters yet for limits other than sliding windows.
-        if !limits.is_windows_only() {
+        // A new state has no counters yet, unless it can stay compact.
+        if !limits.is_windows_only() || self.extended().is_some() {
             self.adopt_extended(&WindowLayout::default(), limits, Dating::START, &context);
         }
         self.count(limits, cost, context);

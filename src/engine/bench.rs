@@ -82,6 +82,7 @@ impl CommitBench {
             cost: 1,
             journaled: true,
             is_inline: false,
+            trial_started_ms: None,
             absent_at: None,
         };
         let outcome = self.table.check(now, &query);

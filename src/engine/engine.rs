@@ -553,7 +553,23 @@ impl Engine {
             hot.key = self.resolver.ipv6_prefix().group(&hot.key).into_owned();
         }
         let denied = self.checker.denials().most_denied(policy, boot_now_ms());
-        Ok(HotKeys::merge([&requested, &denied], HotKeys::MAX_KEYS))
+        Ok(HotKeys {
+            trial_complete_for_ms: self.trial_complete_for_ms(policy),
+            ..HotKeys::merge([&requested, &denied], HotKeys::MAX_KEYS)
+        })
+    }
+
+    /// See [`HotKeys::trial_complete_for_ms`].
+    fn trial_complete_for_ms(&self, policy: Option<&str>) -> Option<u64> {
+        let snapshot = self.policies().current();
+        let selected = snapshot
+            .all()
+            .filter(|active| policy.is_none_or(|name| name == active.name));
+        let started_ms = selected
+            .filter_map(|active| active.trial_started_ms)
+            .max()?;
+        let since_ms = started_ms.max(self.table().shadow_counts_complete_since_ms());
+        Some(boot_now_ms().saturating_sub(since_ms))
     }
 
     /// The recent denials of `key` that were decided here. An inline `policy` has its full name.

@@ -182,6 +182,7 @@ impl Resolver {
             cost,
             journaled: self.is_persistent && policy.policy.durability != Durability::None,
             is_inline: policy.is_inline,
+            trial_started_ms: policy.trial_started_ms,
             absent_at: None,
         })
     }

@@ -449,7 +449,7 @@ impl CommandHandler<'_> {
         let applied = self
             .keys
             .with_loaded_key(query, on_evicted, |key| key::update(key, update))?;
-        if policy.has_shadow_limits
+        if policy.trial_started_ms.is_some()
             && let Ok(mut key) = self.table.lock_key(self.checker.now(), &query)
         {
             key::update_shadow(&mut key, update);

@@ -30,7 +30,7 @@ pub(crate) fn try_shadow_limits(
     kind: RequestKind,
     pending: &mut PendingDecision,
 ) {
-    if !check.policy.has_shadow_limits {
+    if check.policy.trial_started_ms.is_none() {
         return;
     }
     let Ok(decision) = &mut pending.decision else {

@@ -145,6 +145,13 @@ impl Table {
         }
     }
 
+    /// Since when no shadow counts have been lost, by the boot clock.
+    pub(crate) fn shadow_counts_complete_since_ms(&self) -> u64 {
+        let stripes = self.stripes.lock_each();
+        let times = stripes.map(|stripe| stripe.shadow_counts().complete_since_ms());
+        times.max().unwrap_or(0)
+    }
+
     // The parts
 
     pub fn slots(&self) -> Slots<'_> {

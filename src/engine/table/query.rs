@@ -33,6 +33,8 @@ pub struct KeyQuery<'a> {
     /// Whether the request supplied `limits`. Reads and resets then leave the key under the windows
     /// that it was counted with, because a shorter one would expire its counts early.
     pub(crate) is_inline: bool,
+    /// When the policy got its present shadow limits, if it has any.
+    pub(crate) trial_started_ms: Option<u64>,
     /// The eviction generation at which the store was found to have no live row for the key.
     pub(crate) absent_at: Option<u64>,
 }

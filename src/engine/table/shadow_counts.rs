@@ -2,18 +2,20 @@
 //!
 //! They are statistics, and no guarantee rests on them. So they are kept beside the keys' records,
 //! with a memory budget of their own, and are never stored, replicated or handed to another owner.
-//! They use the same algorithms as enforced limits.
+//! They use the same algorithms as enforced limits. A key that has none starts from what its shadow
+//! limits would inherit if they were enforced.
 
 use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
-use ratelimit_algorithm::layout::WindowLayout;
+use ratelimit_algorithm::layout::{WindowLayout, WindowSpec};
 use ratelimit_algorithm::reservation::{ReservationRequest, Reservations};
-use ratelimit_algorithm::{Dating, KeyState, LimitContext, Verdict};
-use ratelimit_core::policy::{DenialCause, Limits};
+use ratelimit_algorithm::{ExtendedState, KeyState, LimitContext, Verdict};
+use ratelimit_core::policy::{DenialCause, Limit, LimitKind, Limits};
 use ratelimit_core::types::{GrantedPermits, ReservationId, Slot, SlotTime, StateId};
 
 use super::query::KeyUpdate;
 use super::stripes::STRIPE_COUNT;
+use crate::clock::boot_now_ms;
 
 /// The memory of one stripe's shadow counts. In all, that is room for about 100,000 keys.
 const BUDGET_BYTES: u64 = (64 << 20) / STRIPE_COUNT as u64;
@@ -60,9 +62,45 @@ impl RequestKind {
 pub(super) struct ShadowCounts {
     /// `None` while there are no counts, as on most nodes.
     states: Option<Box<Cache<StateId, ShadowState, ByMemory>>>,
+    /// When a key's counts were last forgotten, or left behind at another node, by the boot clock.
+    complete_since_ms: u64,
 }
 
 impl ShadowCounts {
+    /// Whether the key has counts under `limits`, from the trial that started at `started_ms`.
+    pub(super) fn is_counting(&self, id: StateId, limits: &Limits, started_ms: u64) -> bool {
+        let state = self.states.as_ref().and_then(|states| states.peek(&id));
+        state
+            .is_some_and(|it| it.trial_started_ms == started_ms && *it.limits == *limits.as_slice())
+    }
+
+    pub(super) fn insert(&mut self, id: StateId, state: ShadowState) {
+        self.remove(id);
+        let states = self.states.get_or_insert_with(|| {
+            Box::new(Cache::with_weighter(EXPECTED_KEYS, BUDGET_BYTES, ByMemory))
+        });
+        let keys_before = states.len();
+        states.insert(id, state);
+        if states.len() <= keys_before {
+            self.mark_incomplete();
+        }
+    }
+
+    pub(super) fn remove(&mut self, id: StateId) {
+        if let Some(states) = &mut self.states {
+            states.remove(&id);
+        }
+    }
+
+    /// Notes that some requests up to now are missing from the counts.
+    pub(super) fn mark_incomplete(&mut self) {
+        self.complete_since_ms = boot_now_ms();
+    }
+
+    pub(super) const fn complete_since_ms(&self) -> u64 {
+        self.complete_since_ms
+    }
+
     /// Counts a request as `limits` would if they were enforced. Returns the limit that would have
     /// denied it, if any.
     pub(super) fn decide(
@@ -76,15 +114,7 @@ impl ShadowCounts {
         let verdict = if kind == RequestKind::Peek {
             self.counts(id).peek(limits, cost, context).ok()
         } else {
-            let states = self.states.get_or_insert_with(|| {
-                Box::new(Cache::with_weighter(EXPECTED_KEYS, BUDGET_BYTES, ByMemory))
-            });
-            if !states.contains_key(&id) {
-                states.insert(id, ShadowState::default());
-            }
-            self.modify(id, limits, &context, |state| {
-                state.count(limits, cost, kind, context)
-            })?
+            self.modify(id, |state| state.count(limits, cost, kind, context))?
         };
         match verdict {
             Some(verdict) if verdict.granted => None,
@@ -101,7 +131,7 @@ impl ShadowCounts {
         update: KeyUpdate,
         context: LimitContext<'_>,
     ) {
-        self.modify(id, limits, &context, |state| {
+        self.modify(id, |state| {
             state.update(limits, update, context);
         });
     }
@@ -132,40 +162,66 @@ impl ShadowCounts {
         });
     }
 
-    /// Runs `change` on the key's state, if it has one, after converting that to `limits`.
-    fn modify<R>(
-        &mut self,
-        id: StateId,
-        limits: &Limits,
-        context: &LimitContext<'_>,
-        change: impl FnOnce(&mut ShadowState) -> R,
-    ) -> Option<R> {
+    /// Runs `change` on the key's state, if it has one.
+    fn modify<R>(&mut self, id: StateId, change: impl FnOnce(&mut ShadowState) -> R) -> Option<R> {
         let states = self.states.as_mut()?;
         let mut state = states.get_mut(&id)?;
-        let no_layout = WindowLayout::default();
-        state
-            .counts
-            .adopt_extended(&no_layout, limits, Dating::START, context);
         let result = change(&mut state);
         drop(state);
 
         // By itself, the cache makes room only for a new key, and not for one that has grown.
         if states.weight() > BUDGET_BYTES {
             states.set_capacity(BUDGET_BYTES);
+            self.mark_incomplete();
         }
         Some(result)
     }
 }
 
 /// What a key would have counted and reserved if its shadow limits were enforced.
-#[derive(Debug, Default)]
-struct ShadowState {
+#[derive(Debug)]
+pub(super) struct ShadowState {
+    limits: Box<[Limit]>,
+    trial_started_ms: u64,
+    /// Until the key's last request has left every window. The enforced limits have counted the
+    /// would-be denials, so a state that started again before then would inherit those.
+    keep_until: SlotTime,
     /// Always in the extended form, which needs no layout.
     counts: KeyState,
     reservations: Reservations,
 }
 
 impl ShadowState {
+    pub(super) fn new(limits: &Limits, trial_started_ms: u64, now: SlotTime) -> Self {
+        Self {
+            limits: limits.as_slice().into(),
+            trial_started_ms,
+            keep_until: now.plus_ms(limits.longest_window_ms()),
+            counts: Box::<ExtendedState>::default().into(),
+            reservations: Reservations::new(),
+        }
+    }
+
+    /// Starts from `counts`, which the settlements of the key's `open` reservations will correct.
+    pub(super) fn inherit(
+        &mut self,
+        counts: KeyState,
+        open: &Reservations,
+        limits: &Limits,
+        now: SlotTime,
+    ) {
+        self.counts = counts;
+        // A state that cannot stay in the cache would be copied again for every request.
+        if open.summary(now).count > 0 && open.heap_bytes() as u64 <= BUDGET_BYTES / 4 {
+            self.reservations = open.clone();
+            // As when an enforced window is added.
+            if limits.contains(LimitKind::SlidingWindow) {
+                self.reservations
+                    .void_refunds(now, WindowSpec::all_of(limits));
+            }
+        }
+    }
+
     /// Returns `None` if the cost can never be granted.
     fn count(
         &mut self,
@@ -174,9 +230,11 @@ impl ShadowState {
         kind: RequestKind,
         context: LimitContext<'_>,
     ) -> Option<Verdict> {
+        self.keep_until = context.now.plus_ms(limits.longest_window_ms() + 1);
         let Self {
             counts,
             reservations,
+            ..
         } = self;
         if kind == RequestKind::Charge {
             return Some(counts.charge(limits, cost, context));
@@ -205,6 +263,7 @@ impl ShadowState {
         let Self {
             counts,
             reservations,
+            ..
         } = self;
         // A reservation that would have been denied is unknown here, and has nothing to settle.
         match update {
@@ -213,7 +272,10 @@ impl ShadowState {
             }
             KeyUpdate::Rollback(id) => _ = reservations.roll_back(counts, limits, id, context),
             KeyUpdate::Renew(id) => _ = reservations.renew(id, context.now),
-            KeyUpdate::Reset => *self = Self::default(),
+            KeyUpdate::Reset => {
+                counts.reset();
+                *reservations = Reservations::new();
+            }
             // A receipt does not say whether its grant was counted here. If it was not, a refund
             // would take the permits of other grants, and hide would-be denials.
             KeyUpdate::Refund(_) | KeyUpdate::RefundOldest(_) => {}
@@ -222,7 +284,9 @@ impl ShadowState {
 
     fn expires_at(&self) -> SlotTime {
         let counts = self.counts.expires_at(&WindowLayout::default());
-        counts.max(self.reservations.expires_at())
+        counts
+            .max(self.reservations.expires_at())
+            .max(self.keep_until)
     }
 }
 
@@ -231,7 +295,9 @@ struct ByMemory;
 
 impl Weighter<StateId, ShadowState> for ByMemory {
     fn weight(&self, _: &StateId, state: &ShadowState) -> u64 {
-        let heap_bytes = state.counts.heap_bytes() + state.reservations.heap_bytes();
+        let heap_bytes = size_of_val(&*state.limits)
+            + state.counts.heap_bytes()
+            + state.reservations.heap_bytes();
         (ENTRY_OVERHEAD_BYTES + size_of::<ShadowState>() + heap_bytes) as u64
     }
 }
@@ -242,8 +308,15 @@ mod tests {
 
     const NOW: SlotTime = SlotTime::from_ms(100_000);
 
+    fn join(counts: &mut ShadowCounts, key: u128, limits: &Limits) {
+        if !counts.is_counting(StateId(key), limits, 0) {
+            counts.insert(StateId(key), ShadowState::new(limits, 0, NOW));
+        }
+    }
+
     fn is_denied(counts: &mut ShadowCounts, key: u128, kind: RequestKind) -> bool {
         let limits = "2/min".parse().unwrap();
+        join(counts, key, &limits);
         let cause = counts.decide(StateId(key), &limits, 1, kind, NOW.into());
         cause.is_some()
     }
@@ -267,6 +340,7 @@ mod tests {
             }
         }
         assert!(bytes(&counts) > BUDGET_BYTES / 2);
+        assert!(counts.complete_since_ms() > 0);
     }
 
     #[test]
@@ -279,19 +353,18 @@ mod tests {
                 idempotency_key: None,
                 ttl_ms: 1000,
             });
+            join(&mut counts, 0, &limits);
             counts.decide(StateId(0), &limits, 1, kind, NOW.into());
             assert!(bytes(&counts) <= BUDGET_BYTES);
         }
     }
 
     #[test]
-    fn a_peek_takes_no_memory_and_counts_are_freed_once_they_have_expired() {
+    fn counts_are_freed_once_they_have_expired() {
         let mut counts = ShadowCounts::default();
-        is_denied(&mut counts, 0, RequestKind::Peek);
-        assert!(counts.states.is_none());
-
         is_denied(&mut counts, 0, RequestKind::Check);
         counts.purge_expired(|_| NOW.plus_ms(59_000));
+        assert_eq!(counts.complete_since_ms(), 0);
         assert!(counts.states.is_some());
         counts.purge_expired(|_| NOW.plus_ms(61_000));
         assert!(counts.states.is_none());

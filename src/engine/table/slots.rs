@@ -111,10 +111,11 @@ impl<'a> Slots<'a> {
         epoch: Epoch,
         tenure: Tenure,
     ) -> Result<(), NotInstalled> {
-        self.stripes
-            .lock(slot)
-            .slots_mut()
-            .serve(slot, epoch, tenure)
+        let mut stripe = self.stripes.lock(slot);
+        // Another node may have decided the slot's requests until now.
+        stripe.shadow_counts_mut().remove_slot(slot);
+        stripe.shadow_counts_mut().mark_incomplete();
+        stripe.slots_mut().serve(slot, epoch, tenure)
     }
 
     /// Starts serving a local slot at `epoch` without an installation, keeping its clock. Safe only

@@ -14,6 +14,7 @@ use ratelimit_core::protocol::client::{
 };
 use ratelimit_core::types::{RefundTag, SlotTime};
 
+use crate::clock::boot_now_ms;
 use crate::test_util::{open_engine, options};
 use crate::{CheckMode, Engine, EngineOptions, Limiter, LimiterOptions, NodeRole, OnEvicted};
 
@@ -58,6 +59,10 @@ impl TestEngine {
         self.now = self.now.plus_ms(ms);
         let slot = self.engine.resolver().slot_of(KEY);
         self.engine.table().slots().time(slot, self.now);
+    }
+
+    fn activate(&self, text: &str) {
+        self.engine.activate_policies(&policies(text)).unwrap();
     }
 
     fn check(&self, policy: &str, cost: u64) -> WireDecision {
@@ -260,6 +265,43 @@ proptest! {
         }
     }
 
+    /// Two policies with the same history get the same new limit, one of them on trial.
+    #[test]
+    fn a_trial_reports_the_first_request_exactly_if_enforcing_would_deny_it(
+        enforced in select(vec!["12/s", "90/10s", "2/s burst 20", "40/calendar-year", "unlimited"]),
+        shadow in any_shadow_limit(),
+        history in any_traffic(),
+        traffic in any_traffic(),
+    ) {
+        let file = |trial: &str, model: &str| {
+            let file = format!("policy.trial.limit = '{trial}'\npolicy.model.limit = '{model}'");
+            file.replace("unlimited, ", "")
+        };
+        let mut engine = TestEngine::open(&file(enforced, enforced));
+        for (pause_ms, request) in history {
+            engine.sleep(pause_ms);
+            engine.send("trial", request);
+            engine.send("model", request);
+        }
+        let both = format!("{enforced}, {shadow}");
+        engine.activate(&file(&format!("{both} shadow"), &both));
+
+        let permits = shadow.parse::<Limit>().unwrap().permits();
+        for (pause_ms, request) in traffic {
+            engine.sleep(pause_ms);
+            // The model refuses such a cost before it has seen that the reservation is a repeat.
+            if matches!(request, Request::Reserve { estimate, .. } if estimate > permits) {
+                continue;
+            }
+            let mut response = engine.send("trial", request);
+            let would_deny = !is_allowed(engine.send("model", request));
+            if let Some(decision) = decision_of(&mut response).filter(|it| it.allowed) {
+                prop_assert_eq!(decision.shadow_denied, would_deny);
+                break;
+            }
+        }
+    }
+
     /// A limit that also counted its would-be denials would report every request once it is full.
     #[test]
     fn steady_traffic_slightly_above_a_shadow_limit_is_reported_only_for_the_excess(
@@ -302,6 +344,82 @@ fn the_old_limit_the_quota_and_blocks_still_apply_while_a_limit_is_on_trial() {
 
     engine.set_override("api", KeyOverride::blocked());
     assert_eq!(engine.check("api", 1).cause, Some(DenialCause::AdminBlock));
+}
+
+#[tokio::test]
+async fn a_trial_starts_from_the_usage_so_far_also_after_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = EngineOptions {
+        max_clock_error: Some(Duration::from_secs(5)),
+        ..options(Some(dir.path()), NodeRole::Standalone)
+    };
+    let check = |engine: &Engine, cost| engine.check_one("api", KEY, cost).decision.unwrap();
+    let before = policies("policy.api.limit = '10000/calendar-year'");
+    let trial = policies("policy.api.limit = '10000/calendar-year, 5000/calendar-year shadow'");
+
+    let engine = open_engine(&options, &before).unwrap();
+    check(&engine, 9000);
+    engine.activate_policies(&trial).unwrap();
+    assert!(check(&engine, 1).shadow_denied);
+
+    engine.close().await.unwrap();
+    drop(engine);
+    let restarted = open_engine(&options, &trial).unwrap();
+    assert!(check(&restarted, 1).shadow_denied);
+}
+
+#[test]
+fn the_batch_that_starts_a_trial_is_counted_once() {
+    for earlier in [0, 1] {
+        let engine = TestEngine::open("policy.api.limit = '50/min'");
+        for _ in 0..earlier {
+            engine.check("api", 1);
+        }
+        engine.activate("policy.api.limit = '50/min, 9/min shadow'");
+        let checks = [(); 3].map(|()| CheckRequest::named("api", KEY, 1));
+        let mode = CheckMode::Consume;
+        engine
+            .engine
+            .check_batch(&checks, mode, OnEvicted::Load, &mut Vec::new());
+        assert_eq!(engine.used("api"), [[earlier + 3]; 2]);
+    }
+}
+
+#[test]
+fn would_be_denials_are_not_inherited_once_the_shadow_counts_have_expired() {
+    let mut engine = TestEngine::open("policy.api.limit = '50/min, 1/min shadow'");
+    for (pause_ms, would_deny) in [(0, false), (50_000, true), (11_000, false)] {
+        engine.sleep(pause_ms);
+        engine
+            .engine
+            .table()
+            .purge_expired_shadow_counts(engine.now);
+        assert_eq!(engine.check("api", 1).shadow_denied, would_deny);
+    }
+}
+
+#[test]
+fn a_trial_is_complete_since_its_limits_last_changed() {
+    let engine = TestEngine::open("policy.api.limit = '50/min'");
+    let complete_for_ms = || engine.engine.hot_keys(None).unwrap().trial_complete_for_ms;
+    assert_eq!(complete_for_ms(), None);
+
+    engine.activate("policy.api.limit = '50/min, 1/min shadow'");
+    std::thread::sleep(Duration::from_millis(20));
+    let before = complete_for_ms().unwrap();
+    engine.activate("policy.api.limit = '60/min, 1/min shadow'");
+    assert!(complete_for_ms().unwrap() >= before);
+
+    let changed_ms = boot_now_ms();
+    engine.activate("policy.api.limit = '60/min, 2/min shadow'");
+    assert!(complete_for_ms().unwrap() <= boot_now_ms() - changed_ms);
+}
+
+#[test]
+fn a_peek_at_an_unknown_key_takes_no_memory() {
+    let engine = TestEngine::open("policy.api.limit = '50/min, 1/min shadow'");
+    engine.send("api", Request::Peek(1));
+    assert!(!engine.engine.table().holds_keys());
 }
 
 #[test]
@@ -357,8 +475,7 @@ fn leased_permits_count_as_far_as_the_shadow_limit_has_room() {
 fn shadow_counts_are_not_carried_over_when_the_limit_is_enforced() {
     let engine = TestEngine::open("policy.api.limit = '1/min shadow'");
     engine.check("api", 1);
-    let enforced = policies("policy.api.limit = '1/min'");
-    engine.engine.activate_policies(&enforced).unwrap();
+    engine.activate("policy.api.limit = '1/min'");
     assert!(engine.check("api", 1).allowed);
     assert!(!engine.check("api", 1).allowed);
 }

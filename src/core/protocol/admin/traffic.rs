@@ -105,6 +105,9 @@ pub struct HotKeys {
     pub denied: Vec<DeniedKey>,
     /// Likewise, the keys with the most would-be denials.
     pub shadow_denied: Vec<DeniedKey>,
+    /// For how long the shadow limits have counted every request. Of earlier requests, they may
+    /// know only what they have inherited. `None` if no limit is on trial.
+    pub trial_complete_for_ms: Option<u64>,
 }
 extensible!(HotKeys);
 
@@ -125,12 +128,16 @@ impl HotKeys {
         let shadow_denied = sum_denials(reports.iter().flat_map(|report| &report.shadow_denied));
         let spans = reports.iter().map(|report| report.span_ms);
         let denied_spans = reports.iter().map(|report| report.denied_span_ms);
+        let trials = reports
+            .iter()
+            .filter_map(|report| report.trial_complete_for_ms);
         Self {
             span_ms: spans.max().unwrap_or(0),
             requested,
             denied_span_ms: denied_spans.max().unwrap_or(0),
             denied: share_by_policy(&denied, limit),
             shadow_denied: share_by_policy(&shadow_denied, limit),
+            trial_complete_for_ms: trials.min(),
         }
     }
 

@@ -79,6 +79,7 @@ struct HotOutput {
     denied_span_ms: u64,
     denied: Vec<DeniedKey>,
     shadow_denied: Vec<DeniedKey>,
+    trial_complete_for_ms: Option<u64>,
     unreachable: Vec<UnreachableNode>,
 }
 
@@ -117,6 +118,7 @@ impl HotOutput {
             denied_span_ms: merged.denied_span_ms,
             denied: merged.denied,
             shadow_denied: merged.shadow_denied,
+            trial_complete_for_ms: merged.trial_complete_for_ms,
             unreachable: replies.iter().filter_map(NodeReply::unreachable).collect(),
         }
     }
@@ -159,6 +161,11 @@ impl Render for HotOutput {
             page.line("");
             page.line(&format!("would-be denials in the last {denied_span}"));
             render_denied("WOULD BE DENIED", &self.shadow_denied, page);
+        }
+        if let Some(complete_for) = self.trial_complete_for_ms.map(duration) {
+            page.line(&format!(
+                "shadow limits have counted every request of the last {complete_for}"
+            ));
         }
 
         page.line("");
@@ -259,6 +266,7 @@ mod tests {
         let first = HotKeys {
             span_ms: 60_000,
             denied_span_ms: 900_000,
+            trial_complete_for_ms: Some(7_200_000),
             denied: vec![
                 denied("api", "b", 8000, limit),
                 denied("api", "c", 7000, limit),
@@ -272,6 +280,7 @@ mod tests {
                 denied("login", "eve\n", 50, DenialCause::AdminBlock),
             ],
             shadow_denied: vec![denied("login", "bob", 2, limit)],
+            trial_complete_for_ms: Some(300_000),
             ..HotKeys::default()
         };
         let replies = [first, second].map(|keys| NodeReply {
@@ -293,8 +302,9 @@ mod tests {
         let expected = [
             "WOULD BE DENIED POLICY DENIALS CAUSE",
             "bob login 2 over the limit 5/min",
+            "shadow limits have counted every request of the last 5min",
         ];
-        assert_eq!(lines[8..10], expected);
+        assert_eq!(lines[8..11], expected);
     }
 
     #[test]

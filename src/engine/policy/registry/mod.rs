@@ -15,6 +15,7 @@ use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::routing::KeyHasher;
 use ratelimit_core::types::Slot;
 
+use crate::clock::boot_now_ms;
 use crate::response::CommitBarrier;
 use crate::telemetry::metrics::{PolicyCounters, PolicyMetrics};
 
@@ -37,8 +38,9 @@ pub struct ActivePolicy {
     pub(crate) policy: Policy,
     /// Whether a request defined this policy.
     pub(crate) is_inline: bool,
-    /// Whether the policy or any of its tiers has a shadow limit.
-    pub(crate) has_shadow_limits: bool,
+    /// Since when the policy and its tiers have had their present shadow limits on this node, by the
+    /// boot clock. `None` if they have none.
+    pub(crate) trial_started_ms: Option<u64>,
     /// All inline policies share one set of counters.
     pub(crate) counters: Arc<PolicyCounters>,
     default_limits: ResolvedLimits,
@@ -89,12 +91,13 @@ impl ActivePolicy {
             .iter()
             .map(|(prefix, limits)| (prefix.clone(), resolve(limits)))
             .collect();
+        let has_shadow_limits =
+            policy.shadow_limits.is_some() || !policy.tier_shadow_limits.is_empty();
         Self {
             name: name.to_owned(),
             hash: hasher.policy(name),
             default_limits: resolve(&policy.limits),
-            has_shadow_limits: policy.shadow_limits.is_some()
-                || !policy.tier_shadow_limits.is_empty(),
+            trial_started_ms: has_shadow_limits.then(boot_now_ms),
             policy,
             is_inline,
             counters: Arc::default(),
@@ -263,11 +266,18 @@ impl PolicyRegistry {
             let mut active = ActivePolicy::new(name, policy.clone(), false, &self.hasher, layouts);
             if let Some(old) = previous.by_name.get(name) {
                 active.counters = Arc::clone(&old.counters);
+                if old.policy.shadow_limits == policy.shadow_limits
+                    && old.policy.tier_shadow_limits == policy.tier_shadow_limits
+                {
+                    active.trial_started_ms = old.trial_started_ms;
+                }
             }
             by_name.insert(name.clone(), Arc::new(active));
         }
         self.current.store(Arc::new(PolicySnapshot {
-            has_shadow_limits: by_name.values().any(|policy| policy.has_shadow_limits),
+            has_shadow_limits: by_name
+                .values()
+                .any(|policy| policy.trial_started_ms.is_some()),
             by_name,
             max_policies: set.max_policies,
             allow_inline_limits: set.allow_inline_limits,

@@ -122,6 +122,7 @@ impl Harness {
             cost: 1,
             journaled: true,
             is_inline: false,
+            trial_started_ms: None,
             absent_at: None,
         };
         let outcome = match self.table.check_prefetched(NOW, &query) {

@@ -345,5 +345,7 @@ pub(crate) fn set_usage(
     key.stripe.modify_with_reservations(index, |_, open| {
         open.void_refunds(now, WindowSpec::all_of(effective.limits()));
     });
+    // The key's shadow limits start again from the new usage.
+    key.stripe.shadow_counts_mut().remove(key.query.id);
     Ok(key.record_rewrite(index))
 }

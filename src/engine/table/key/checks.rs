@@ -53,7 +53,7 @@ pub(crate) fn check_prefetched(key: &mut LockedKey<'_>, stripes: &Stripes) -> Op
 
     let limits = key.query.limits;
     let context = key.now.into();
-    if record.layout != key.query.layout {
+    if record.layout != key.query.layout || key.query.trial_started_ms.is_some() {
         return None;
     }
     if !key.stripe.quarantine().is_empty()

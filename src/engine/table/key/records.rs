@@ -9,6 +9,7 @@ use ratelimit_core::types::SlotTime;
 
 use super::effective_limits::EffectiveLimits;
 use super::locked::LockedKey;
+use super::shadow;
 use crate::table::query::{KeyQuery, Unusable};
 use crate::table::record_map::{RecordIndex, StateRecord};
 
@@ -63,6 +64,7 @@ pub(super) fn try_insert(
 /// Inserts an empty record, regardless of the table's capacity.
 #[inline]
 pub(super) fn insert(key: &mut LockedKey<'_>, effective: &EffectiveLimits<'_>) -> RecordIndex {
+    shadow::join_trial(key, None);
     let mut record = StateRecord::empty(key.query.id, key.query.layout);
     if record.layout == LayoutId::EXTENDED && effective.limits().is_counted() {
         record.state.adopt_extended(
@@ -129,6 +131,7 @@ pub(super) fn follow_policy_change(
 /// Converts the record to the key's limits and to `store_keys`. Must precede any check of it.
 #[inline]
 pub(super) fn adopt(key: &mut LockedKey<'_>, index: RecordIndex, effective: &EffectiveLimits<'_>) {
+    shadow::join_trial(key, Some(index));
     if needs_conversion(key, index, effective) && !effective.lacks_wall_time() {
         convert(key, index, effective);
     }

@@ -1,14 +1,64 @@
 //! A key's shadow limits. Nothing here changes its record, or takes part in a decision.
 
-use ratelimit_algorithm::{CalendarTime, LimitContext};
+use ratelimit_algorithm::{CalendarTime, KeyState, LimitContext};
 use ratelimit_core::policy::{DenialCause, Limits};
 
+use super::effective_limits::EffectiveLimits;
 use super::locked::LockedKey;
+use super::records;
 use crate::table::query::{KeyUpdate, LimitDetails};
-use crate::table::shadow_counts::RequestKind;
+use crate::table::record_map::RecordIndex;
+use crate::table::shadow_counts::{RequestKind, ShadowState};
+
+/// Gives the key's shadow limits what they would inherit if they were enforced from now on, unless
+/// they are counting already. Must precede any change of the key's own counts, or the shadow
+/// limits would first inherit a request, and then count it again.
+#[inline]
+pub(super) fn join_trial(key: &mut LockedKey<'_>, found: Option<RecordIndex>) {
+    let Some(started_ms) = key.query.trial_started_ms else {
+        return;
+    };
+    let id = key.query.id;
+    let Some((limits, context)) = shadow_limits(key) else {
+        // Any counts that it has would miss this request.
+        return key.stripe.shadow_counts_mut().remove(id);
+    };
+    if key
+        .stripe
+        .shadow_counts()
+        .is_counting(id, limits, started_ms)
+    {
+        return;
+    }
+
+    let mut state = ShadowState::new(limits, started_ms, key.now);
+    if let Some(index) = found {
+        let counts = inherited_counts(key, index, limits, &context);
+        state.inherit(counts, key.stripe.reservations(id), limits, key.now);
+    }
+    key.stripe.shadow_counts_mut().insert(id, state);
+}
+
+fn inherited_counts(
+    key: &LockedKey<'_>,
+    index: RecordIndex,
+    limits: &Limits,
+    context: &LimitContext<'_>,
+) -> KeyState {
+    let enforced = EffectiveLimits::beneath_block(key, Some(index));
+    let mut copy = key.stripe.records()[index].state.clone();
+    let own = copy.extend(&key.layout_of(index));
+    let trial = own.start_trial(limits, enforced.limits(), records::dating(key), context);
+    Box::new(trial).into()
+}
 
 /// Counts a request under the key's shadow limits. Returns the one that would have denied it.
 pub(crate) fn decide_shadow(key: &mut LockedKey<'_>, kind: RequestKind) -> Option<DenialCause> {
+    // An unlimited key has not joined yet. A peek at an unknown key must take no memory.
+    let found = key.stripe.records().find(key.query.id);
+    if found.is_some() || kind != RequestKind::Peek {
+        join_trial(key, found);
+    }
     let (limits, context) = shadow_limits(key)?;
     let counts = key.stripe.shadow_counts_mut();
     counts.decide(key.query.id, limits, key.query.cost, kind, context)
@@ -50,12 +100,13 @@ fn shadow_limits<'a>(key: &LockedKey<'a>) -> Option<(&'a Limits, LimitContext<'a
     let limits = limits.filter(|limits| limits.is_counted())?;
 
     let mut context = LimitContext::from(key.now);
-    if limits.needs_wall_time() {
-        context.calendar = Some(CalendarTime {
-            wall: key.wall_time()?,
+    if limits.needs_wall_time() || key.has_quota(found) {
+        context.calendar = key.wall_time().map(|wall| CalendarTime {
+            wall,
             zone: settings.zone,
             reset_day: settings.reset_day,
         });
     }
-    Some((limits, context))
+    let is_decidable = context.calendar.is_some() || !limits.needs_wall_time();
+    is_decidable.then_some((limits, context))
 }

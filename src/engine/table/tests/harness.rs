@@ -84,6 +84,7 @@ pub(super) fn query<'a>(table: &Table, limits: &'a Limits, id: StateId) -> KeyQu
         cost: 1,
         journaled: true,
         is_inline: false,
+        trial_started_ms: None,
         absent_at: None,
     }
 }

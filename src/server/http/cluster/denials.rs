@@ -149,6 +149,8 @@ struct HotKeysView<'a> {
     denied: Vec<DeniedKeyView<'a>>,
     /// The keys with the most would-be denials.
     shadow_denied: Vec<DeniedKeyView<'a>>,
+    /// For how long the shadow limits have counted every request, or null if there are none.
+    trial_complete_for_ms: Option<u64>,
 }
 
 #[derive(Debug, Serialize, JsonSchema)]
@@ -194,6 +196,7 @@ impl<'a> HotKeysView<'a> {
             denied_span_ms: keys.denied_span_ms,
             denied: keys.denied.iter().map(denied).collect(),
             shadow_denied: keys.shadow_denied.iter().map(denied).collect(),
+            trial_complete_for_ms: keys.trial_complete_for_ms,
         }
     }
 }

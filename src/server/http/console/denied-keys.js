@@ -52,12 +52,18 @@ function showNotice({ id }, notice) {
 function show(list, field, response) {
   if (response.ok) {
     const entries = response.body[field];
-    update(byId(`${list.id}-caption`), `last ${format.duration(response.body.denied_span_ms)}`);
+    update(byId(`${list.id}-caption`), caption(field, response.body));
     update(byId(`${list.id}-body`), entries.length > 0 ? keyTable(list, entries) : placeholder(list.emptyText));
   } else if (response.status) {
     // If the node does not answer at all, the banner says so and the keys are greyed out.
     showNotice(list, placeholder(response.message));
   }
+}
+
+function caption(field, { denied_span_ms, trial_complete_for_ms }) {
+  const span = `last ${format.duration(denied_span_ms)}`;
+  if (field !== "shadow_denied" || trial_complete_for_ms === null) return span;
+  return `${span}; counts complete for ${format.duration(trial_complete_for_ms)}`;
 }
 
 function keyTable({ className, showsPolicy = false }, entries) {
