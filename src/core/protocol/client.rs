@@ -20,7 +20,7 @@ use super::listing::{Cursor, ListEntry, ListRequest};
 use super::provisional::ProvisionalDecisions;
 use super::routes::ReplicaRoutes;
 pub use super::usage::{WireBlock, WireUsage};
-use super::{applied_limits, bounded};
+use super::{applied_limits, bounded, known_cause};
 use crate::decision::Decision;
 use crate::policy::{
     DenialCause, KeyOverride, Limits, OverrideChange, OverrideEntry, OverrideLayer, OverridePatch,
@@ -741,18 +741,12 @@ pub struct WireDecision {
     /// `None` if nothing was counted.
     pub receipt: Option<Receipt>,
     /// What has denied the request or, with `shadow_denied`, would have. A degraded decision has
-    /// no cause.
+    /// no cause, and one that only a later release knows reads as none.
+    #[serde(with = "known_cause")]
     pub cause: Option<DenialCause>,
     /// The limits that the owner applied, if an HTTP response needs more than `limit` and
     /// `window_ms` to describe them. Only nodes are sent them.
-    ///
-    /// As the last field, `None` is left out and costs no byte. Move `skip_serializing_if` to any
-    /// field that is appended, or that field would be read in the place of this one.
-    #[serde(
-        default,
-        skip_serializing_if = "Option::is_none",
-        with = "applied_limits"
-    )]
+    #[serde(default, with = "applied_limits")]
     pub limits: Option<Box<Limits>>,
 }
 extensible!(WireDecision);

@@ -13,7 +13,7 @@ pub const MAX_FRAME_BYTES: usize = 64 * 1024;
 
 /// The limit for the responses that a client reads. It fits a full batch of the largest decisions,
 /// each of which names the limit that has denied it.
-pub const MAX_RESPONSE_BYTES: usize = 96 * 1024;
+pub const MAX_RESPONSE_BYTES: usize = 128 * 1024;
 
 /// The limit for admin requests, which may contain a whole policy file.
 pub const MAX_ADMIN_REQUEST_BYTES: usize = 1024 * 1024;

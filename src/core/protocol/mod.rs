@@ -26,6 +26,7 @@ pub mod error;
 pub mod extensible;
 pub mod frame;
 pub mod hello;
+mod known_cause;
 pub mod listing;
 #[warn(missing_docs, reason = "part of the public API")]
 pub mod member_status;

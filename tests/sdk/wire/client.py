@@ -165,7 +165,7 @@ class Connection:
         numbers = {field: decision.varint() for field in fields.split()}
         source = SOURCES[decision.varint()]
         _receipt = decision.option(lambda: (decision.varint(), decision.read(4)))
-        cause = decision.option(lambda: read_cause(decision))
+        cause = decision.option(lambda: read_cause(decision.extensible()))
         return numbers | {"source": source, "cause": cause}
 
 

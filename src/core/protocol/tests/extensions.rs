@@ -47,12 +47,10 @@ fn decode_results(results: &[Result<Vec<u8>, Vec<u8>>]) -> ResponseBody {
 fn an_unknown_field_of_a_decision_is_ignored() {
     let with_limits = decision(4, Some("5/min, 900/calendar-month"));
     let without_limits = decision(3, None);
-    // A release that appends a field writes `limits` even if it is `None`.
-    let no_limits = encode(&None::<u8>);
     let sent = [
         Ok(with_new_field(&with_limits)),
         Err(with_new_field(&WireError::KeyEmpty)),
-        Ok([fields_of(&without_limits), no_limits, encode(&NEW_FIELD)].concat()),
+        Ok(with_new_field(&without_limits)),
     ];
     let expected = vec![
         Ok(with_limits),
@@ -70,6 +68,22 @@ fn a_decision_may_lack_its_optional_field() {
     let sent = [Ok(required_fields), Ok(fields_of(&whole))];
     let expected = vec![Ok(decision(4, None)), Ok(whole)];
     assert_eq!(decode_results(&sent), ResponseBody::Decisions(expected));
+}
+
+#[test]
+fn a_denial_with_an_unknown_cause_is_still_a_denial() {
+    let denial = WireDecision {
+        allowed: false,
+        ..decision(0, Some("5/min, 900/day"))
+    };
+    let mut sent = fields_of(&denial);
+    let unknown_cause = encode(&(1000_u32, NEW_FIELD));
+    // Each field before `cause` has one byte here.
+    sent.splice(10..=10, encode(&Some(unknown_cause)));
+    assert_eq!(
+        decode_results(&[Ok(sent)]),
+        ResponseBody::Decisions(vec![Ok(denial)])
+    );
 }
 
 #[test]
