@@ -98,6 +98,7 @@ pub(super) trait Counter {
                 self.wait_ms(permits - demand, context)
             },
             block_for: BlockForEffect::None,
+            is_reserved: false,
         }
     }
 }

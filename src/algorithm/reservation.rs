@@ -31,12 +31,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ratelimit_core::policy::{Limits, MAX_CONCURRENT};
+use ratelimit_core::policy::{LimitKind, Limits, MAX_CONCURRENT};
 use ratelimit_core::types::{GrantedPermits, ReservationId, SlotTime};
 
 use super::context::{LimitContext, OpenReservations};
 use super::key_state::KeyState;
 use super::layout::{WindowLayout, WindowSpec};
+use super::slot_clock::real_to_slot_ms;
+use super::verdict::{BlockForEffect, Verdict};
 
 /// Maximum number of open reservations per key. Their row must fit in one frame.
 #[expect(clippy::cast_possible_truncation, reason = "a small constant")]
@@ -47,6 +49,12 @@ const BASE_BYTES: usize = 1600;
 
 /// Approximate memory of one reservation, in half-full tree nodes.
 const ENTRY_BYTES: usize = 224;
+
+/// The retry hint of a request that only open reservations hold up: one second.
+const RESERVED_RETRY_MS: u64 = real_to_slot_ms(1000);
+
+/// The most reservations that a denial looks at. Any more are assumed to cover its excess.
+const MAX_EXAMINED: usize = 256;
 
 const FIRST_ID: ReservationId = ReservationId(0);
 
@@ -265,8 +273,7 @@ impl Reservations {
         self.mark_changed(id);
 
         if actual < estimate.cost {
-            // A reset closes all reservations, so one from the marker's own millisecond is newer.
-            if !self.was_reset_after(estimate.at.plus_ms(1), context.now) {
+            if self.is_refundable(estimate, context.now) {
                 let cost = estimate.cost - actual;
                 state.refund(limits, GrantedPermits { cost, ..estimate }, context);
             }
@@ -275,6 +282,76 @@ impl Reservations {
         }
         state.track_reservations(|time| self.first_grant_since(time));
         Ok(())
+    }
+
+    fn is_refundable(&self, estimate: GrantedPermits, now: SlotTime) -> bool {
+        // A reset closes all reservations, so one from the marker's own millisecond is newer.
+        !self.was_reset_after(estimate.at.plus_ms(1), now)
+    }
+
+    /// Gives the denial of `cost` a short retry time, if the open estimates cover its excess.
+    ///
+    /// Under `10000/calendar-month`, an open estimate of 6,000 denies a second one. That would last
+    /// until next month only if the first were settled in full.
+    pub fn allow_for_settlements(
+        &self,
+        verdict: Verdict,
+        state: &KeyState,
+        limits: &Limits,
+        cost: u64,
+        context: LimitContext<'_>,
+    ) -> Verdict {
+        let is_denied_by_counts = !verdict.granted
+            && verdict.kind != LimitKind::Concurrency
+            && verdict.block_for == BlockForEffect::None;
+        if !is_denied_by_counts || self.summary(context.now).count == 0 {
+            return verdict;
+        }
+
+        let best = self.peek_if_cancelled(state.clone(), limits, cost, context);
+        // Another limit may deny the request whatever becomes of the reservations.
+        let other_wait_ms = match best {
+            Some(best) if !best.granted && best.has_same_limit(&verdict) => return verdict,
+            Some(best) => best.retry_after_ms,
+            None => 0,
+        };
+        let retry_after_ms = verdict
+            .retry_after_ms
+            .min(other_wait_ms.max(RESERVED_RETRY_MS));
+        Verdict {
+            retry_after_ms,
+            replenish_after_ms: verdict.replenish_after_ms.min(retry_after_ms),
+            is_reserved: true,
+            ..verdict
+        }
+    }
+
+    /// Cancels the open reservations in `state`, newest first, until `cost` fits. Returns the last
+    /// verdict, or `None` if there are too many to tell.
+    fn peek_if_cancelled(
+        &self,
+        mut state: KeyState,
+        limits: &Limits,
+        cost: u64,
+        context: LimitContext<'_>,
+    ) -> Option<Verdict> {
+        let context = LimitContext {
+            open: OpenReservations::NONE,
+            ..context
+        };
+        let mut newest_first = self.by_grant_time.iter().rev();
+        for _ in 0..=MAX_EXAMINED {
+            let verdict = state.peek(limits, cost, context).ok()?;
+            let Some(&(_, id)) = newest_first.next().filter(|_| !verdict.granted) else {
+                return Some(verdict);
+            };
+            if let Ok(entry) = self.get(id, context.now)
+                && self.is_refundable(entry.grant, context.now)
+            {
+                state.refund(limits, entry.grant, context);
+            }
+        }
+        None
     }
 
     /// Cancels a reservation, unless it is [shared](ReservationEntry::shared).

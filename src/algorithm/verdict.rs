@@ -31,6 +31,8 @@ pub struct Verdict {
     pub retry_after_ms: u64,
     /// The part that the policy's `block_for` has in a denial.
     pub block_for: BlockForEffect,
+    /// See [`DenialCause::Reserved`].
+    pub is_reserved: bool,
 }
 
 /// Whether `block_for` blocks a key, and since when.
@@ -56,6 +58,10 @@ impl Verdict {
             self.remaining,
             Reverse(self.window_ms),
         )
+    }
+
+    pub(super) fn has_same_limit(&self, other: &Self) -> bool {
+        (self.kind, self.limit, self.window_ms) == (other.kind, other.limit, other.window_ms)
     }
 
     /// Converts `replenish_after_ms` to real time.
@@ -91,6 +97,9 @@ impl Verdict {
             Some(limits) => limits.as_slice().iter().copied().find(is_deciding),
             None => Limit::from_millis(self.limit, self.window_ms),
         };
+        if self.is_reserved {
+            return deciding.map(DenialCause::Reserved);
+        }
         deciding.map(DenialCause::Limit)
     }
 

@@ -126,6 +126,7 @@ impl DenialCache {
         let is_cacheable = !decision.allowed
             && !decision.retry_after.is_zero()
             && !decision.window.is_zero()
+            && !decision.cause.is_some_and(DenialCause::is_reserved)
             && cost > 0
             && matches!(decision.source, Source::Owner | Source::Forwarded);
         if !is_cacheable {

@@ -36,7 +36,8 @@ pub struct Decision {
     /// permit. The permit can then come slightly later, because limits round against the caller.
     pub replenish_after: Duration,
     /// The time after which the same request would be allowed, if there is no other traffic on the
-    /// key. Zero if the request is allowed. For a concurrency limit it is a hint of at most 1 s.
+    /// key. Zero if the request is allowed. It is only a hint for a concurrency limit, and if the
+    /// cause is [`DenialCause::Reserved`].
     pub retry_after: Duration,
     /// Where the decision came from.
     pub source: Source,

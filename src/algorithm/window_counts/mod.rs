@@ -85,6 +85,7 @@ impl WindowCounts {
             replenish_after_ms: window::bucket_expiry(limit, buckets.oldest_start()).ms_since(now),
             retry_after_ms: 0,
             block_for: BlockForEffect::None,
+            is_reserved: false,
         })
     }
 
@@ -170,6 +171,7 @@ impl WindowCounts {
             replenish_after_ms: self.replenish_after_ms(list, limit, used, now),
             retry_after_ms,
             block_for: BlockForEffect::None,
+            is_reserved: false,
         }
     }
 

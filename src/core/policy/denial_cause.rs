@@ -22,19 +22,29 @@ pub enum DenialCause {
     BlockFor,
     /// The key is paused.
     Pause,
+    /// The cost would fit into this limit without the estimates of the key's open reservations.
+    /// They can be settled for less at any moment, so the retry time is only a short hint.
+    ///
+    /// In JSON it is a cause of the type `limit`, with `"reserved": true`.
+    Reserved(Limit),
 }
 
 impl DenialCause {
     /// Whether this is a block or a pause, which denies every check however many permits remain.
     pub const fn is_block(self) -> bool {
-        !matches!(self, Self::Limit(_))
+        !matches!(self, Self::Limit(_) | Self::Reserved(_))
+    }
+
+    /// Whether this is [`Self::Reserved`], so that the check may pass at any moment.
+    pub const fn is_reserved(self) -> bool {
+        matches!(self, Self::Reserved(_))
     }
 
     /// What the denied caller is told, in lower case. It does not say who has blocked the key.
     #[doc(hidden)]
     pub fn message_for_caller(self) -> String {
         match self {
-            Self::Limit(limit) => format!("rate limit exceeded: {limit}"),
+            Self::Limit(limit) | Self::Reserved(limit) => format!("rate limit exceeded: {limit}"),
             Self::AdminBlock | Self::PolicyBlock | Self::BlockFor => "access is blocked".to_owned(),
             Self::Pause => "access is paused".to_owned(),
         }
@@ -46,6 +56,7 @@ impl fmt::Display for DenialCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Limit(limit) => write!(f, "over the limit {limit}"),
+            Self::Reserved(limit) => write!(f, "open reservations fill the limit {limit}"),
             Self::AdminBlock => f.write_str("blocked by an admin"),
             Self::PolicyBlock => f.write_str("blocked by the policy file"),
             Self::BlockFor => f.write_str("blocked automatically after exceeding a limit"),
@@ -56,14 +67,45 @@ impl fmt::Display for DenialCause {
 
 /// The form of a cause in JSON.
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "DenialCause", rename_all = "snake_case")]
-#[serde(tag = "type", content = "limit")]
+#[serde(tag = "type", rename_all = "snake_case")]
 enum Readable {
-    Limit(Limit),
+    Limit {
+        limit: Limit,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        reserved: bool,
+    },
     AdminBlock,
     PolicyBlock,
     BlockFor,
     Pause,
+}
+
+impl From<DenialCause> for Readable {
+    fn from(cause: DenialCause) -> Self {
+        match cause {
+            DenialCause::Limit(limit) | DenialCause::Reserved(limit) => Self::Limit {
+                limit,
+                reserved: cause.is_reserved(),
+            },
+            DenialCause::AdminBlock => Self::AdminBlock,
+            DenialCause::PolicyBlock => Self::PolicyBlock,
+            DenialCause::BlockFor => Self::BlockFor,
+            DenialCause::Pause => Self::Pause,
+        }
+    }
+}
+
+impl From<Readable> for DenialCause {
+    fn from(cause: Readable) -> Self {
+        match cause {
+            Readable::Limit { limit, reserved } if reserved => Self::Reserved(limit),
+            Readable::Limit { limit, .. } => Self::Limit(limit),
+            Readable::AdminBlock => Self::AdminBlock,
+            Readable::PolicyBlock => Self::PolicyBlock,
+            Readable::BlockFor => Self::BlockFor,
+            Readable::Pause => Self::Pause,
+        }
+    }
 }
 
 /// The form of a cause on the wire. A limit's text is too slow to write and parse for every denial.
@@ -75,12 +117,13 @@ enum Compact {
     PolicyBlock,
     BlockFor,
     Pause,
+    Reserved(#[serde(with = "as_numbers")] Limit),
 }
 
 impl Serialize for DenialCause {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         if serializer.is_human_readable() {
-            Readable::serialize(self, serializer)
+            Readable::from(*self).serialize(serializer)
         } else {
             Compact::serialize(self, serializer)
         }
@@ -90,7 +133,7 @@ impl Serialize for DenialCause {
 impl<'de> Deserialize<'de> for DenialCause {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         if deserializer.is_human_readable() {
-            Readable::deserialize(deserializer)
+            Readable::deserialize(deserializer).map(Self::from)
         } else {
             Compact::deserialize(deserializer)
         }

@@ -191,7 +191,7 @@ impl Policy {
 
     /// Whether `cause` denies a request. In shadow mode, limits and `block_for` only report.
     pub const fn enforces(&self, cause: DenialCause) -> bool {
-        !self.shadow || !matches!(cause, DenialCause::Limit(_) | DenialCause::BlockFor)
+        !self.shadow || (cause.is_block() && !matches!(cause, DenialCause::BlockFor))
     }
 
     /// The limits of all file overrides.

@@ -781,7 +781,8 @@ impl Receipt {
 impl WireDecision {
     /// Whether a waiter with this decision has nothing to gain from `wait_ms` in a queue.
     pub fn ends_wait(&self, wait_ms: u32) -> bool {
-        let is_hopeless = self.retry_after_ms > u64::from(wait_ms);
+        let may_pass_soon = wait_ms > 0 && self.cause.is_some_and(DenialCause::is_reserved);
+        let is_hopeless = !may_pass_soon && self.retry_after_ms > u64::from(wait_ms);
         self.source != WireSource::Degraded && (self.allowed || is_hopeless)
     }
 

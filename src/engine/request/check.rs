@@ -693,6 +693,7 @@ impl Checker {
                 replenish_after_ms: 0,
                 retry_after_ms: 0,
                 block_for: BlockForEffect::None,
+                is_reserved: false,
             }
         };
         let mut pending = from_verdict(check, context.mode, Decided::new(verdict, &limits, now));

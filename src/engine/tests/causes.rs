@@ -221,3 +221,36 @@ async fn after_the_disk_has_failed_a_block_has_its_cause_and_a_degraded_grant_ha
         assert_eq!(cause(&engine, Way::Check, policy, key).await, expected);
     }
 }
+
+#[tokio::test]
+async fn a_denial_names_the_open_reservations_that_cover_its_excess() {
+    let engine = open(false);
+    for (policy, limit) in [
+        ("window", "2/hour"),
+        ("bucket", "1/hour burst 2"),
+        ("quota", "2/calendar-year"),
+    ] {
+        let limit = limit.parse().unwrap();
+        let check = |cost| engine.check_one(policy, "a", cost).decision.unwrap();
+        check(1);
+        execute(&engine, &reserve(CheckRequest::named(policy, "a", 1), 7));
+        assert_cause(&engine, policy, "a", DenialCause::Reserved(limit)).await;
+        let covered = check(1);
+        assert!(covered.retry_after_ms <= 1000 && !covered.ends_wait(10));
+
+        let uncovered = check(2);
+        assert_eq!(uncovered.cause, Some(DenialCause::Limit(limit)));
+        assert!(uncovered.ends_wait(2000));
+    }
+}
+
+#[test]
+fn a_denial_that_starts_a_block_does_not_wait_for_reservations() {
+    let engine = open(false);
+    execute(&engine, &reserve(CheckRequest::named("login", "a", 2), 7));
+    for cause in [limit("2/hour"), DenialCause::BlockFor] {
+        let denial = engine.check_one("login", "a", 1).decision.unwrap();
+        assert_eq!(denial.cause, Some(cause));
+        assert!(denial.retry_after_ms > 86_400_000);
+    }
+}

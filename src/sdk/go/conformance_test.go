@@ -303,7 +303,7 @@ func causeObject(cause ratelimit.Cause) any {
 	if cause == (ratelimit.Cause{}) {
 		return nil
 	}
-	return object{"type": cause.Type, "limit": nullIfEmpty(cause.Limit)}
+	return object{"type": cause.Type, "limit": nullIfEmpty(cause.Limit), "reserved": cause.Reserved}
 }
 
 func chargeObject(c ratelimit.Charge) object {

@@ -35,6 +35,11 @@ type Cause struct {
 	// Limit is the limit that denied the check, such as "100/min". It is empty
 	// unless Type is CauseLimit.
 	Limit string `json:"limit,omitempty"`
+
+	// Reserved reports whether the check would fit into the limit without the
+	// estimates of the key's open reservations. They can be settled for less at any
+	// moment, so the retry time is then only a short hint.
+	Reserved bool `json:"reserved,omitempty"`
 }
 
 // String returns the type, followed by the limit if there is one. Examples are "limit 100/min" and

@@ -193,6 +193,9 @@ impl<'policy, 'decision> DecisionView<'policy, 'decision> {
         let policy = self.policy;
         match self.decision.cause {
             Some(DenialCause::Limit(limit)) => format!("policy `{policy}` allows {limit}; "),
+            Some(DenialCause::Reserved(limit)) => {
+                format!("policy `{policy}` allows {limit}, which open reservations fill; ")
+            }
             Some(DenialCause::Pause) => format!("this key is paused under policy `{policy}`; "),
             Some(_) => format!("this key is blocked under policy `{policy}`; "),
             None => format!("policy `{policy}` denies this request; "),

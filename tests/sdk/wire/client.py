@@ -17,7 +17,7 @@ from cryptography.x509 import NameOID
 CHECK, REPLICA_ROUTES = 0, 22
 FAILED = 4
 SOURCES = ["Owner", "Forwarded", "Cached", "Degraded", "Unlimited", "Blocked"]
-CAUSES = ["Limit", "AdminBlock", "PolicyBlock", "BlockFor", "Pause"]
+CAUSES = ["Limit", "AdminBlock", "PolicyBlock", "BlockFor", "Pause", "Reserved"]
 # The name of each variant of `RawLimit`, and how many numbers it has.
 LIMITS = [("SlidingWindow", 2), ("TokenBucket", 3), ("CalendarQuota", 2), ("Concurrency", 1)]
 IPV4_IN_IPV6 = [ipaddress.ip_network(n) for n in ("::ffff:0:0/96", "64:ff9b::/96")]
@@ -74,7 +74,7 @@ class Reader(io.BytesIO):
 def read_cause(reader):
     """A `DenialCause` as a tuple, such as `("Pause",)` or `("Limit", "Concurrency", 8)`."""
     cause = CAUSES[reader.varint()]
-    if cause != "Limit":
+    if cause not in ("Limit", "Reserved"):
         return (cause,)
     kind, numbers = LIMITS[reader.varint()]
     return (cause, kind, *(reader.varint() for _ in range(numbers)))

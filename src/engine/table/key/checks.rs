@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ratelimit_algorithm::{
-    Block, BlockForEffect, CostAboveLimit, LimitContext, Quarantine, Verdict,
+    Block, BlockForEffect, CostAboveLimit, KeyState, LimitContext, Quarantine, Verdict,
 };
 use ratelimit_core::policy::Limits;
 use ratelimit_core::types::StateId;
@@ -77,6 +77,8 @@ pub(crate) fn peek(key: &mut LockedKey<'_>) -> Result<Decided, NoVerdict> {
     }
 
     let limits = effective.limits();
+    let state = records::state(key, found, &effective);
+    let verdict = allow_for_settlements(key, verdict, &state, limits, effective.context);
     Ok(outcomes::decided_without_change(key, verdict, limits))
 }
 
@@ -223,8 +225,28 @@ pub(super) fn deny(
         Some(duration) if blocks::blocked_ms(key, Some(index)) == 0 => {
             start_block(key, index, verdict, limits, context, duration)
         }
-        _ => outcomes::decided_without_change(key, verdict, limits),
+        _ => {
+            let state = &key.stripe.records()[index].state;
+            let verdict = allow_for_settlements(key, verdict, state, limits, *context);
+            outcomes::decided_without_change(key, verdict, limits)
+        }
     }
+}
+
+/// Shortens the retry time of a denial that only the key's open reservations have caused.
+#[inline]
+pub(super) fn allow_for_settlements(
+    key: &LockedKey<'_>,
+    verdict: Verdict,
+    state: &KeyState,
+    limits: &Limits,
+    context: LimitContext<'_>,
+) -> Verdict {
+    let open = key.stripe.reservations(key.query.id);
+    if open.is_empty() {
+        return verdict;
+    }
+    open.allow_for_settlements(verdict, state, limits, key.query.cost, context)
 }
 
 #[cold]

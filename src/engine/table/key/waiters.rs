@@ -71,16 +71,23 @@ fn wait_or_deny(
         return Turn::NotYet { retry_ms };
     }
 
-    key.stripe.count_decision(false);
+    let verdict =
+        checks::allow_for_settlements(key, verdict, &state, effective.limits(), effective.context);
+    // With reservations open, the waiters ahead may need far less than `drain_ms` assumes.
+    let is_only_behind_others = verdict.granted && (expected_ms == 0 || open.count > 0);
+    let retry_after_ms = if verdict.is_reserved {
+        verdict.retry_after_ms
+    } else if is_only_behind_others {
+        QUEUE_RETRY_MS
+    } else {
+        expected_ms
+    };
     let denial = Verdict {
         granted: false,
-        retry_after_ms: if expected_ms == 0 {
-            QUEUE_RETRY_MS
-        } else {
-            expected_ms
-        },
+        retry_after_ms,
         ..verdict
     };
+    key.stripe.count_decision(false);
     // The denial must not depend on a commit: if that failed, `on_failure` could allow it.
     Turn::TooLate(outcomes::decided(key, denial, effective.limits(), None))
 }

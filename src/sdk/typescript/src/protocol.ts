@@ -271,7 +271,9 @@ function decodeDecision(body: Json): Decision {
 
 function decodeCause(body: Json): DenialCause {
   const type = field(body, "type", "string") as DenialCause["type"];
-  return type === "limit" ? { type, limit: field(body, "limit", "string") } : { type };
+  if (type !== "limit") return { type };
+  const limit = field(body, "limit", "string");
+  return body.reserved === true ? { type, limit, reserved: true } : { type, limit };
 }
 
 export function decodeCharges(body: Json, checkCount: number): Charge[] {

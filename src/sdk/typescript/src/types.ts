@@ -41,6 +41,11 @@ export type DenialCause =
       readonly type: "limit";
       /** That limit, such as `"100/min"`. */
       readonly limit: string;
+      /**
+       * Set if the check would fit without the estimates of the key's open reservations. They can
+       * be settled for less at any moment, so the retry time is then only a short hint.
+       */
+      readonly reserved?: true;
     }
   | {
       /**

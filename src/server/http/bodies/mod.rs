@@ -454,6 +454,11 @@ impl JsonSchema for CauseSchema {
                     "type": "string",
                     "description": "If the type is `limit`, the exceeded limit, such as 100/min.",
                 },
+                "reserved": {
+                    "type": "boolean",
+                    "description": "Present and true if the check would fit without the estimates \
+                        of the key's open reservations. The retry time is then only a hint.",
+                },
             },
             "required": ["type"],
         })

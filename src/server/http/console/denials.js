@@ -10,10 +10,10 @@ const body = byId("denials-body");
 /** The key that is shown, as `{ policy, key, isRefused }`, or `null`. */
 let current = null;
 
-export function describeCause({ type, limit }) {
+export function describeCause({ type, limit, reserved }) {
   switch (type) {
     case "limit":
-      return `Over the limit ${limit}`;
+      return reserved ? `Open reservations fill the limit ${limit}` : `Over the limit ${limit}`;
     case "admin_block":
       return "Blocked by an admin";
     case "policy_block":

@@ -179,7 +179,9 @@ def _parse_decision(body: Any) -> Decision:
         replenish_after=body["replenish_after_ms"] / 1000,
     )
     if "cause" in body:
-        decision.cause = DenialCause(body["cause"]["type"], body["cause"].get("limit"))
+        cause = body["cause"]
+        is_reserved = cause.get("reserved", False)
+        decision.cause = DenialCause(cause["type"], cause.get("limit"), is_reserved)
     if "limits" in body:
         decision.limits = tuple(
             NamedLimit(item["name"], item["limit"], item["window_ms"] / 1000)

@@ -76,6 +76,11 @@ class DenialCause:
     """
     limit: str | None = None
     """The limit that was exceeded, such as `"100/min"`. It is `None` unless `type` is `"limit"`."""
+    reserved: bool = False
+    """Whether the check would fit without the estimates of the key's open reservations.
+
+    They can be settled for less at any moment, so the retry time is then only a short hint.
+    """
 
     def __str__(self) -> str:
         return self.limit or self.type
