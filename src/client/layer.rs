@@ -128,6 +128,9 @@ impl fmt::Display for Denial<'_> {
         let message = self.decision.cause.map(DenialCause::message_for_caller);
         let mut message = message.unwrap_or_else(|| "rate limit exceeded".to_owned());
         message[..1].make_ascii_uppercase();
+        if self.decision.permanent_block {
+            return write!(f, "{message}.");
+        }
         let (count, unit) = round_up(self.decision.retry_after.max(MIN_RETRY_AFTER));
         let plural = if count == 1 { "" } else { "s" };
         write!(f, "{message}. Retry in {count} {unit}{plural}.")
@@ -581,6 +584,7 @@ fn strictest(decisions: &[Decision]) -> Option<(usize, Decision)> {
         (
             !decision.allowed,
             !decision.is_degraded(),
+            decision.permanent_block,
             decision.retry_after,
         )
     };

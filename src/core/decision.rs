@@ -50,6 +50,9 @@ pub struct Decision {
     /// The denial that starts a `block_for` block is caused by its limit, and later ones by the
     /// block. Of several blocks, this is the one that ends last.
     pub cause: Option<DenialCause>,
+    /// The key has a block that does not expire. `retry_after` then only says when to ask again,
+    /// in case the block has been lifted.
+    pub permanent_block: bool,
     /// The receipt needed to refund the permits. `None` if nothing was counted: for denials
     /// (including those of shadow mode), peeks, checks with a cost of 0, and degraded decisions. It is not
     /// serialized.
@@ -71,6 +74,7 @@ impl Decision {
             source,
             shadow_denied: false,
             cause: None,
+            permanent_block: false,
             grant: None,
         }
     }
@@ -117,6 +121,7 @@ impl Decision {
                 retry_after: self.retry_after,
                 degraded: self.is_degraded(),
                 cause: self.cause,
+                permanent_block: self.permanent_block,
             })
         }
     }
@@ -142,6 +147,8 @@ pub struct Denied {
     pub degraded: bool,
     /// See [`Decision::cause`]. Of several denied checks, that of the one with the longest wait.
     pub cause: Option<DenialCause>,
+    /// See [`Decision::permanent_block`]. Such a block is the longest wait.
+    pub permanent_block: bool,
 }
 
 impl fmt::Display for Denied {
@@ -151,6 +158,9 @@ impl fmt::Display for Denied {
             None if self.degraded => f.write_str("denied because the rate limiter is degraded"),
             None => f.write_str("rate limit exceeded"),
         }?;
+        if self.permanent_block {
+            return Ok(());
+        }
         write!(f, "; retry in {}", HumanDuration(self.retry_after))
     }
 }

@@ -335,6 +335,7 @@ mod tests {
             receipt: None,
             cause: None,
             limits: None,
+            permanent_block: false,
         };
         let barrier = CommitBarrier {
             fails_open: true,

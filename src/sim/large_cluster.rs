@@ -64,6 +64,7 @@ const GRANTED: WireDecision = WireDecision {
     }),
     cause: None,
     limits: None,
+    permanent_block: false,
 };
 
 /// Once it is connected, the client sends every check once, to its owner. It needs a fixed number

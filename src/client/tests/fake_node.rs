@@ -377,6 +377,7 @@ pub(super) fn granted(remaining: u64) -> WireDecision {
         receipt: Some(Receipt { at_ms: 5, tag: TAG }),
         cause: None,
         limits: None,
+        permanent_block: false,
     }
 }
 

@@ -42,11 +42,12 @@ impl AtomicDecision {
         }
         let mut denials = self.decisions.iter().filter(|decision| !decision.allowed);
         let explained = denials.clone().filter(|denial| denial.cause.is_some());
-        let longest = explained.max_by_key(|denial| denial.retry_after);
+        let longest = explained.max_by_key(|denial| (denial.permanent_block, denial.retry_after));
         Err(Denied {
             retry_after: self.retry_after,
             degraded: denials.all(Decision::is_degraded),
             cause: longest.and_then(|denial| denial.cause),
+            permanent_block: longest.is_some_and(|denial| denial.permanent_block),
         })
     }
 

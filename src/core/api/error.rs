@@ -49,10 +49,7 @@ pub enum Error {
     #[error("no node is reachable; the client keeps reconnecting")]
     Unreachable(#[source] Arc<ConnectError>),
     /// The turn of a call that waits has not come within its `max_wait`, or is known not to.
-    #[error(
-        "the call's turn did not come in time; retry in {}, or wait longer",
-        HumanDuration(*retry_after)
-    )]
+    #[error("the call's turn did not come in time; {}", advise_waiter(*retry_after, decisions))]
     RateLimitExceeded {
         /// The longest retry time of the denied checks.
         retry_after: Duration,
@@ -104,6 +101,13 @@ pub enum Error {
     /// request that was already sent may have been counted.
     #[error("the client is closed or its runtime has shut down; create a new client")]
     Closed,
+}
+
+fn advise_waiter(retry_after: Duration, decisions: &[Decision]) -> String {
+    if decisions.iter().any(|decision| decision.permanent_block) {
+        return "its key is blocked".to_owned();
+    }
+    format!("retry in {}, or wait longer", HumanDuration(retry_after))
 }
 
 impl Error {
@@ -447,6 +451,7 @@ mod tests {
             retry_after: duration,
             degraded: false,
             cause: None,
+            permanent_block: false,
         };
         let errors = [
             Error::Timeout {

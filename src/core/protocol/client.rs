@@ -748,6 +748,9 @@ pub struct WireDecision {
     /// `window_ms` to describe them. Only nodes are sent them.
     #[serde(default, with = "applied_limits")]
     pub limits: Option<Box<Limits>>,
+    /// See [`Decision::permanent_block`].
+    #[serde(default)]
+    pub permanent_block: bool,
 }
 extensible!(WireDecision);
 
@@ -819,6 +822,7 @@ impl WireDecision {
             retry_after: Duration::from_millis(self.retry_after_ms),
             shadow_denied: self.shadow_denied,
             cause: self.cause,
+            permanent_block: self.permanent_block,
             grant: self.grant(cost),
             ..Decision::new(self.allowed, self.limit, self.remaining, self.source.into())
         }
@@ -841,6 +845,7 @@ impl From<&Decision> for WireDecision {
                 .grant
                 .map(|grant| Receipt::new(grant.at, grant.tag)),
             cause: decision.cause,
+            permanent_block: decision.permanent_block,
             limits: None,
         }
     }

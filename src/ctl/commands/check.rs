@@ -190,6 +190,8 @@ struct CheckOutput {
     shadow_denied: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     cause: Option<DenialCause>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    permanent_block: bool,
 }
 
 impl CheckOutput {
@@ -221,6 +223,7 @@ impl From<Decision> for CheckOutput {
             source: decision.source.as_str(),
             shadow_denied: decision.shadow_denied,
             cause: decision.cause,
+            permanent_block: decision.permanent_block,
         }
     }
 }
@@ -233,7 +236,7 @@ impl Render for CheckOutput {
             ("remaining", self.permits(self.remaining)),
             ("reset after", duration(self.reset_after_ms)),
         ];
-        if self.retry_after_ms > 0 {
+        if self.retry_after_ms > 0 && !self.permanent_block {
             fields.push(("retry after", duration(self.retry_after_ms)));
         }
         fields.extend(self.describe_cause().map(|cause| ("cause", cause)));

@@ -5,7 +5,9 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 use ratelimit_algorithm::reservation::MAX_RESERVATIONS;
-use ratelimit_algorithm::{BlockForEffect, LeaseTerms, Verdict, slot_to_real_ms, to_real_ms};
+use ratelimit_algorithm::{
+    BlockForEffect, LastBlock, LeaseTerms, Verdict, slot_to_real_ms, to_real_ms,
+};
 use ratelimit_core::policy::{DenialCause, Limits, OnFailure};
 use ratelimit_core::protocol::admin::DenialKind;
 use ratelimit_core::protocol::client::{Receipt, WireDecision, WireSource};
@@ -426,16 +428,20 @@ impl Checker {
         load.await.unwrap_or(Err(StateUnavailable::StorageFailed))
     }
 
-    /// Decides for a key that has a `block`, given as its cause and its milliseconds, or with
-    /// `None` for one that is unlimited.
+    /// Decides for a key that has a `block`, or with `None` for one that is unlimited.
     #[inline(never)]
     fn decide_uncounted(
         &self,
         policy: &ActivePolicy,
-        block: Option<(DenialCause, u64)>,
+        block: Option<LastBlock>,
         mode: CheckMode,
     ) -> PendingDecision {
-        let (cause, blocked_ms) = block.unzip();
+        let cause = block.map(|block| block.cause);
+        let blocked_ms = block.map(|block| {
+            block
+                .expires_in_ms
+                .map_or(BLOCKED_RETRY_MS, slot_to_real_ms)
+        });
         let shadow_denied = cause.is_some_and(|cause| !policy.policy.enforces(cause));
         let allowed = blocked_ms.is_none() || shadow_denied;
         if mode == CheckMode::Consume {
@@ -459,6 +465,7 @@ impl Checker {
                 receipt: None,
                 cause,
                 limits: None,
+                permanent_block: block.is_some_and(|block| block.expires_in_ms.is_none()),
             }),
             barrier: None,
         }
@@ -475,7 +482,10 @@ impl Checker {
             return None;
         }
         let is_blocked = *limits == Limits::BLOCKED;
-        let block = is_blocked.then_some((DenialCause::PolicyBlock, BLOCKED_RETRY_MS));
+        let block = is_blocked.then_some(LastBlock {
+            cause: DenialCause::PolicyBlock,
+            expires_in_ms: None,
+        });
         Some(self.decide_uncounted(policy, block, CheckMode::Consume))
     }
 
@@ -544,8 +554,11 @@ impl Checker {
                 cause,
                 expires_in_ms,
             } => {
-                let blocked_ms = expires_in_ms.map_or(BLOCKED_RETRY_MS, slot_to_real_ms);
-                self.decide_uncounted(check.policy, Some((cause, blocked_ms)), context.mode)
+                let block = LastBlock {
+                    cause,
+                    expires_in_ms,
+                };
+                self.decide_uncounted(check.policy, Some(block), context.mode)
             }
             NoVerdict::Unusable(Unusable::UntrustedClock) => {
                 let reason = DegradedReason::UntrustedClock;
@@ -786,6 +799,7 @@ impl Checker {
                 receipt: None,
                 cause: None,
                 limits: None,
+                permanent_block: false,
             }),
             barrier: None,
         }
@@ -900,6 +914,7 @@ fn from_verdict(check: &ResolvedCheck<'_>, mode: CheckMode, decided: Decided) ->
                 verdict.denial_cause(limits.as_deref())
             },
             limits,
+            permanent_block: false,
         }),
         barrier,
     }

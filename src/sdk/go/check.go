@@ -135,6 +135,10 @@ type Decision struct {
 	// have been. It is the zero value otherwise, and in a degraded decision.
 	Cause Cause
 
+	// PermanentBlock reports whether the key has a block that does not expire.
+	// RetryAfter then only says when to ask again, in case it has been lifted.
+	PermanentBlock bool
+
 	limits []namedLimit // all of the policy's limits, if it has several
 }
 
@@ -162,6 +166,10 @@ func (r AtomicDecision) DeniedByOutage() bool {
 	return slices.ContainsFunc(r.Decisions, func(d Decision) bool {
 		return !d.Allowed && d.Source == SourceDegraded
 	})
+}
+
+func (r AtomicDecision) hasPermanentBlock() bool {
+	return slices.ContainsFunc(r.Decisions, func(d Decision) bool { return d.PermanentBlock })
 }
 
 func (r AtomicDecision) hasSource(source Source) bool {

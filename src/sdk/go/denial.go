@@ -101,6 +101,8 @@ func (d Denial) Message() string {
 	switch {
 	case d.Result.DeniedByOutage():
 		reason = "The rate limiter is unavailable"
+	case d.Result.hasPermanentBlock():
+		return "Access is blocked."
 	case d.Cause.Type == CauseLimit:
 		reason = "Rate limit exceeded: " + d.Cause.Limit
 	case d.Cause.Type == CausePause:

@@ -54,7 +54,7 @@ func TestResponseSaysWhyAndShowsOnlyUsablePermits(t *testing.T) {
 
 			response := call(app)
 			equal(t, "status", response.Code, http.StatusTooManyRequests)
-			matches(t, "body", response.Body.String(), c.reason+`\. Retry in \d+ \w+\.\n`)
+			matches(t, "body", response.Body.String(), c.reason+`\.( Retry in \d+ \w+\.)?\n`)
 			matches(t, "RateLimit", response.Header().Get("RateLimit"), c.usages)
 			matches(t, "RateLimit-Policy", response.Header().Get("RateLimit-Policy"), `"address";q=1000;w=3600, `+c.policies)
 		})

@@ -138,7 +138,11 @@ func deniedError(result AtomicDecision) *Error {
 			policies = append(policies, decision.Policy)
 		}
 	}
-	detail := fmt.Sprintf("no turn under %s; retry in %v", strings.Join(policies, ", "), result.RetryAfter)
+	advice := fmt.Sprintf("retry in %v", result.RetryAfter)
+	if result.hasPermanentBlock() {
+		advice = "the key is blocked"
+	}
+	detail := fmt.Sprintf("no turn under %s; %s", strings.Join(policies, ", "), advice)
 	return &Error{Code: "denied", Detail: detail, RetryAfter: result.RetryAfter, Result: result, kind: ErrRateLimitExceeded}
 }
 

@@ -89,6 +89,7 @@ type answer struct {
 		Source         Source       `json:"source"`
 		ShadowDenied   bool         `json:"shadow_denied"`
 		Cause          Cause        `json:"cause"`
+		PermanentBlock bool         `json:"permanent_block"`
 		Limits         []namedLimit `json:"limits"`
 	} `json:"decisions"`
 }
@@ -118,6 +119,7 @@ func (a *answer) result(r *response, checks int) (AtomicDecision, *Error) {
 			Source:         d.Source,
 			ShadowDenied:   d.ShadowDenied,
 			Cause:          d.Cause,
+			PermanentBlock: d.PermanentBlock,
 			limits:         d.Limits,
 		}
 	}

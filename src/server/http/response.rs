@@ -1,6 +1,6 @@
 //! Renders decisions as HTTP responses. A denial is a problem that also has the decision's members.
 
-use std::fmt::{self, Write as _};
+use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -116,7 +116,8 @@ fn denial<'a, T>(
     retry_after_ms: u64,
     decided: T,
 ) -> (ApiError, DenialBody<T>) {
-    let mut detail = String::new();
+    let mut clauses = Vec::new();
+    let mut is_permanent = false;
     let mut violated_policies = Vec::new();
     for view in views.filter(|view| !view.decision.allowed) {
         let name = view.quota_name(view.deciding_limit()).to_string();
@@ -124,16 +125,18 @@ fn denial<'a, T>(
             violated_policies.push(name);
         }
         let reason = view.denial_reason();
-        if !detail.contains(&reason) {
-            detail.push_str(&reason);
+        if !clauses.contains(&reason) {
+            clauses.push(reason);
         }
+        is_permanent |= view.decision.permanent_block;
     }
 
-    let retry_after = Duration::from_secs(ceil_seconds(retry_after_ms));
-    write!(detail, "retry in {}", HumanDuration(retry_after))
-        .expect("writing to a string cannot fail");
+    if !is_permanent {
+        let retry_after = Duration::from_secs(ceil_seconds(retry_after_ms));
+        clauses.push(format!("retry in {}", HumanDuration(retry_after)));
+    }
     let error = Problem::Denied
-        .with_detail(detail)
+        .with_detail(clauses.join("; "))
         .with_retry_after(retry_after_ms);
     let body = DenialBody {
         violated_policies,
@@ -192,13 +195,13 @@ impl<'policy, 'decision> DecisionView<'policy, 'decision> {
     fn denial_reason(self) -> String {
         let policy = self.policy;
         match self.decision.cause {
-            Some(DenialCause::Limit(limit)) => format!("policy `{policy}` allows {limit}; "),
+            Some(DenialCause::Limit(limit)) => format!("policy `{policy}` allows {limit}"),
             Some(DenialCause::Reserved(limit)) => {
-                format!("policy `{policy}` allows {limit}, which open reservations fill; ")
+                format!("policy `{policy}` allows {limit}, which open reservations fill")
             }
-            Some(DenialCause::Pause) => format!("this key is paused under policy `{policy}`; "),
-            Some(_) => format!("this key is blocked under policy `{policy}`; "),
-            None => format!("policy `{policy}` denies this request; "),
+            Some(DenialCause::Pause) => format!("this key is paused under policy `{policy}`"),
+            Some(_) => format!("this key is blocked under policy `{policy}`"),
+            None => format!("policy `{policy}` denies this request"),
         }
     }
 

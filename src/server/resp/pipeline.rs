@@ -438,6 +438,7 @@ mod tests {
             receipt: None,
             cause: None,
             limits: None,
+            permanent_block: false,
         };
 
         let mut reply = Vec::new();

@@ -113,6 +113,7 @@ pub(super) fn decision(allowed: bool, limit: u64) -> WireDecision {
         }),
         cause: None,
         limits: None,
+        permanent_block: false,
     }
 }
 

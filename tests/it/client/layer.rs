@@ -266,7 +266,7 @@ async fn a_blocked_request_is_shown_no_permits_of_any_policy_or_layer() {
         .layer(inner.layer(CountingService::default()));
 
     let response = send(&mut service, &[]).await;
-    assert_eq!(response.body(), "Access is blocked. Retry in 60 seconds.");
+    assert_eq!(response.body(), "Access is blocked.");
     let usages: Vec<_> = response.headers().get_all("ratelimit").iter().collect();
     assert_eq!(usages, ["\"user\";r=0;t=60"]);
 }

@@ -115,6 +115,7 @@ fn the_largest_batch_of_the_largest_decisions_fits_in_a_frame() {
         }),
         cause: Some(DenialCause::Limit(longest_limit)),
         limits: None,
+        permanent_block: false,
     };
     let denial = WireDecision {
         allowed: false,

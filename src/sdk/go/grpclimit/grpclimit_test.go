@@ -203,7 +203,7 @@ func TestDenialSaysWhy(t *testing.T) {
 	}
 	for user, want := range map[string]string{
 		"eager":  "Rate limit exceeded: 3/hour. Retry in ",
-		"abuser": "Access is blocked. Retry in ",
+		"abuser": "Access is blocked.",
 	} {
 		for kind, call := range kinds {
 			header, err := call(t, app, user)

@@ -131,7 +131,7 @@ def test_a_blocked_key_is_shown_neither_permits_nor_the_note(caller: Caller, adm
     caller.cleanup.callback(admin.unblock, "five", caller.key)
 
     answer = caller.get("/own", "five,yearly")
-    assert (answer.status, answer.detail) == (429, "Access is blocked. Retry in 60 seconds.")
+    assert (answer.status, answer.detail) == (429, "Access is blocked.")
     assert answer.headers.get_all("RateLimit") == ['"five";r=0;t=60']
     assert answer.headers["RateLimit-Policy"].startswith('"five";q=0, "yearly";q=3;')
     assert "fraud" not in answer.text

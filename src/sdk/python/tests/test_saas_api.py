@@ -125,6 +125,6 @@ def test_only_the_billing_system_changes_a_plan(api: TestClient) -> None:
 def test_a_blocked_customer_is_shown_no_quota(api: TestClient, admin: Client) -> None:
     admin.block("plan", "globex", note="unpaid invoice")
     denied = api.get("/forecast", headers=CAROL)
-    assert denied.json() == {"detail": "Access is blocked. Retry in 60 seconds."}
+    assert denied.json() == {"detail": "Access is blocked."}
     assert denied.headers["RateLimit"] == '"plan";r=0;t=60'
     assert api.get("/usage", headers=CAROL).status_code == 403

@@ -76,9 +76,9 @@ export class RateLimitExceededError extends RateLimiterError {
   constructor(denial: AtomicDecision) {
     const { allowed, retryAfterMs, decisions } = denial;
     const policies = decisions.filter((each) => !each.allowed).map(({ policy }) => policy);
-    super(`denied by ${policies.join(", ")}; retry in ${humanDuration(retryAfterMs)}`, {
-      code: "denied",
-    });
+    const isBlocked = decisions.some(({ permanentBlock }) => permanentBlock);
+    const advice = isBlocked ? "the key is blocked" : `retry in ${humanDuration(retryAfterMs)}`;
+    super(`denied by ${policies.join(", ")}; ${advice}`, { code: "denied" });
     this.result = { allowed, retryAfterMs, decisions };
     this.retryAfterMs = retryAfterMs;
   }

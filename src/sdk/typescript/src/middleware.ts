@@ -204,6 +204,8 @@ function rejectionOf(checks: readonly Check[], decision: AtomicDecision): Reject
   const isOutage = denials.length > 0 && !denial;
   if (isOutage) return { ...UNAVAILABLE, checks, decision };
 
-  const message = denialMessage(denial?.cause, (denial ?? decision).retryAfterMs);
+  const message = denials.some(({ permanentBlock }) => permanentBlock)
+    ? "Access is blocked."
+    : denialMessage(denial?.cause, (denial ?? decision).retryAfterMs);
   return { status: 429, message, denial, checks, decision };
 }

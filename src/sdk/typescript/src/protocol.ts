@@ -261,6 +261,7 @@ function decodeDecision(body: Json): Decision {
     source: field(body, "source", "string") as Source,
     shadowDenied: field(body, "shadow_denied", "boolean"),
     cause: isObject(body.cause) ? decodeCause(body.cause) : undefined,
+    ...(body.permanent_block === true && { permanentBlock: true }),
     limits: (body.limits ? objects(body, "limits") : []).map((limit) => ({
       name: field(limit, "name", "string"),
       limit: field(limit, "limit", "number"),

@@ -97,6 +97,11 @@ export interface Decision {
    */
   readonly shadowDenied: boolean;
   /**
+   * Set if the key has a block that does not expire. `retryAfterMs` then only says when to ask
+   * again, in case the block has been lifted.
+   */
+  readonly permanentBlock?: true;
+  /**
    * Why the check was denied. If `shadowDenied` is true, this says why it would have been denied.
    * Other allowed decisions have no cause, and neither do degraded decisions.
    */

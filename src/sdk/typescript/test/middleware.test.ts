@@ -108,7 +108,7 @@ for (const [name, application] of Object.entries({ Express: withExpress, Hono: w
       const bodyOf = async (user: string) => (await get(`${name}-${user}`)).body;
       assert.match(await bodyOf("fast"), /^Rate limit exceeded: 3\/hour\. Retry in \d+ minutes\.$/);
       assert.match(await bodyOf("spent"), /^Rate limit exceeded: 3\/calendar-year\. Retry in \d+ /);
-      assert.equal(await bodyOf("blocked"), "Access is blocked. Retry in 60 seconds.");
+      assert.equal(await bodyOf("blocked"), "Access is blocked.");
     });
 
     test("rounds the wait up, and takes an unknown cause for a block", async (t) => {
@@ -154,7 +154,7 @@ for (const [name, application] of Object.entries({ Express: withExpress, Hono: w
       const log = (rejection: Rejection) => logged.push(rejection);
       const get = await serve(t, application(admin, ["three"], log));
       const { status, body } = await get("abuser");
-      assert.deepEqual([status, body], [429, "Access is blocked. Retry in 60 seconds."]);
+      assert.deepEqual([status, body], [429, "Access is blocked."]);
       assert.deepEqual(
         logged.map(({ denial, checks }) => [denial?.key, denial?.cause, checks?.[0]?.key]),
         [["abuser", { type: "policy_block" }, "abuser"]],

@@ -408,6 +408,10 @@ pub(crate) struct DecisionBody<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "CauseSchema")]
     cause: Option<DenialCause>,
+    /// Present and true if the key has a block that does not expire. `retry_after_ms` then only
+    /// says when to ask again.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    permanent_block: bool,
     /// The key's limits, as the `RateLimit-Policy` header lists them. This field is absent if the
     /// key has only one limit, which the header then names after the policy.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -428,6 +432,7 @@ impl<'a> DecisionBody<'a> {
             source: decision.source.into(),
             shadow_denied: decision.shadow_denied,
             cause: decision.cause,
+            permanent_block: decision.permanent_block,
             limits,
         }
     }

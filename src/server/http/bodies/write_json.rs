@@ -25,6 +25,9 @@ impl WriteJson for DecisionBody<'_> {
         if let Some(cause) = &self.cause {
             write_after(out, r#","cause":"#, cause);
         }
+        if self.permanent_block {
+            write_after(out, r#","permanent_block":"#, &true);
+        }
         if !self.limits.is_empty() {
             write_after(out, r#","limits":"#, &self.limits);
         }
@@ -102,6 +105,7 @@ mod tests {
             source: Source::Forwarded,
             shadow_denied: false,
             cause,
+            permanent_block: cause.is_some(),
             limits,
         };
         let limit = NamedLimit {

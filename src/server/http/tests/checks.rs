@@ -70,6 +70,7 @@ fn headers_and_body_name_the_limit_that_decided() {
             receipt: None,
             cause: None,
             limits: Some(Box::new(limits.clone())),
+            permanent_block: false,
         };
         let response = renderer.check(DecisionView {
             policy: "two",

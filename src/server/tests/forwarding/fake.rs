@@ -100,6 +100,7 @@ pub(super) fn decision(allowed: bool, key: &str) -> WireDecision {
         receipt: None,
         cause: None,
         limits: None,
+        permanent_block: false,
     }
 }
 

@@ -182,6 +182,7 @@ def _parse_decision(body: Any) -> Decision:
         cause = body["cause"]
         is_reserved = cause.get("reserved", False)
         decision.cause = DenialCause(cause["type"], cause.get("limit"), is_reserved)
+        decision.permanent_block = body.get("permanent_block", False)
     if "limits" in body:
         decision.limits = tuple(
             NamedLimit(item["name"], item["limit"], item["window_ms"] / 1000)

@@ -126,8 +126,10 @@ class RateLimitExceededError(RateLimiterError):
 
     def __init__(self, result: AtomicDecision) -> None:
         policies = ", ".join(d.policy for d in result.decisions if not d.allowed)
-        retry_after = _human_duration(result.retry_after)
-        super().__init__(f"denied by {policies}; retry in {retry_after}", "denied")
+        advice = f"retry in {_human_duration(result.retry_after)}"
+        if any(decision.permanent_block for decision in result.decisions):
+            advice = "the key is blocked"
+        super().__init__(f"denied by {policies}; {advice}", "denied")
         self.result = result
         """The denial, with the decision on each check."""
         self.retry_after = result.retry_after

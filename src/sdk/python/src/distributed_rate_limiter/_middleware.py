@@ -128,6 +128,8 @@ class Verdict:
         denials = [decision for _, decision in self.denials]
         if not denials:
             return self.status.phrase
+        if any(decision.permanent_block for decision in denials):
+            return "Access is blocked."
         longest = max(denials, key=lambda decision: decision.retry_after)
         return f"{_reason(longest)}. Retry in {_rounded_up(longest.retry_after)}."
 

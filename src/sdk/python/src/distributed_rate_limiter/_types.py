@@ -139,6 +139,11 @@ class Decision:
 
     It is `None` for any other allowed check, and for a degraded decision.
     """
+    permanent_block: bool = False
+    """Whether the key has a block that does not expire.
+
+    `retry_after` then only says when to ask again, in case the block has been lifted.
+    """
 
     def __bool__(self) -> bool:
         return self.allowed
