@@ -89,6 +89,9 @@ static_resources:
           no_traffic_interval: 1s
           healthy_threshold: 1
           unhealthy_threshold: 1
+      # By default Envoy ignores the health checks once fewer than 50% of the nodes pass them, and
+      # allows every request whose call then fails. With 1%, it does so only if no node is healthy.
+      common_lb_config: { healthy_panic_threshold: { value: 1 } }
       load_assignment:
         cluster_name: limiter
         endpoints:
