@@ -2,9 +2,11 @@ package ratelimit
 
 import (
 	"errors"
+	"log/slog"
 	"net"
 	"net/http"
 	"strings"
+	"sync"
 )
 
 // Middleware limits the requests of a net/http server, including WebSocket handshakes. Set Client
@@ -97,7 +99,23 @@ func (m Middleware) admit(w http.ResponseWriter, r *http.Request) Admission {
 
 // RemoteIP returns the IP address from which the request's connection comes, for use as a key.
 // Behind a proxy or a load balancer, that is the proxy's address, so use [ForwardedIP] instead.
-func RemoteIP(r *http.Request) string { return withoutPort(r.RemoteAddr) }
+//
+// A connection over a Unix socket has no IP address. RemoteIP then returns the empty string, which
+// every check refuses as a key. The first time, it also logs an error to the default logger.
+func RemoteIP(r *http.Request) string {
+	address := r.RemoteAddr
+	isUnixSocket := strings.HasPrefix(address, "@") || strings.HasPrefix(address, "/")
+	if address == "" || isUnixSocket {
+		logMissingAddress()
+		return ""
+	}
+	return withoutPort(address)
+}
+
+var logMissingAddress = sync.OnceFunc(func() {
+	slog.Error("rate limiter cannot limit a request by address, because its connection has none, " +
+		"as on a Unix socket; have your proxy send X-Forwarded-For, and use ForwardedIP as the key")
+})
 
 // ForwardedIP returns the caller's IP address from the X-Forwarded-For header, for use as a key.
 // Set proxies to the number of your own proxies that append to that header. Callers must not be

@@ -6,8 +6,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log"
+	"net"
 	"net/http"
 	"net/http/httptest"
+	"path/filepath"
 	"strings"
 	"sync"
 	"testing"
@@ -232,6 +235,38 @@ func TestForwardedIPCountsFromTheRight(t *testing.T) {
 	for proxies, want := range map[int]string{0: "192.0.2.1", 1: "192.0.2.7", 2: "2001:db8::1", 4: "192.0.2.1"} {
 		equal(t, fmt.Sprint("address behind ", proxies), ratelimit.ForwardedIP(r, proxies), want)
 	}
+}
+
+func TestUnixSocketHasNoAddress(t *testing.T) {
+	var logged strings.Builder
+	output := log.Writer()
+	log.SetOutput(&logged)
+	defer log.SetOutput(output)
+
+	path := filepath.Join(t.TempDir(), "socket")
+	listener, err := net.Listen("unix", path)
+	check(t, err)
+	defer listener.Close()
+	checks := func(r *http.Request) []ratelimit.Check {
+		return []ratelimit.Check{ratelimit.NewCheck("load", ratelimit.ForwardedIP(r, 1))}
+	}
+	limit := ratelimit.Middleware{Client: newClient(t, cluster.Endpoints), Checks: checks}
+	go http.Serve(listener, limit.Wrap(http.NotFoundHandler()))
+
+	dial := func(context.Context, string, string) (net.Conn, error) { return net.Dial("unix", path) }
+	transport := http.Transport{DialContext: dial, DisableKeepAlives: true}
+	status := func(header http.Header) int {
+		request, err := http.NewRequest(http.MethodGet, "http://app/", nil)
+		check(t, err)
+		request.Header = header
+		response, err := transport.RoundTrip(request)
+		check(t, err)
+		response.Body.Close()
+		return response.StatusCode
+	}
+	equal(t, "status without an address", status(http.Header{}), http.StatusBadRequest)
+	equal(t, "the log has advice", strings.Contains(logged.String(), "X-Forwarded-For"), true)
+	equal(t, "status after following it", status(http.Header{"X-Forwarded-For": {"192.0.2.7"}}), http.StatusNotFound)
 }
 
 // A fullLimiter refuses every request with this code.

@@ -22,7 +22,6 @@ package grpclimit
 
 import (
 	"context"
-	"net"
 	"net/http"
 
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
@@ -170,15 +169,17 @@ func errorStatus(err error) error {
 }
 
 // PeerIP returns the IP address from which the call's connection comes, for use as a key. It
-// returns an empty string if ctx does not belong to a gRPC call. Behind a proxy or a load balancer,
-// the address is the proxy's, so use [ForwardedIP] instead.
+// returns an empty string if ctx does not belong to a gRPC call, or on a Unix socket (see
+// [ratelimit.RemoteIP]). Behind a proxy or a load balancer, the address is the proxy's, so use
+// [ForwardedIP] instead.
 func PeerIP(ctx context.Context) string {
+	return ratelimit.RemoteIP(&http.Request{RemoteAddr: peerAddress(ctx)})
+}
+
+func peerAddress(ctx context.Context) string {
 	p, ok := peer.FromContext(ctx)
 	if !ok {
 		return ""
-	}
-	if host, _, err := net.SplitHostPort(p.Addr.String()); err == nil {
-		return host
 	}
 	return p.Addr.String()
 }
@@ -188,5 +189,5 @@ func PeerIP(ctx context.Context) string {
 // same rules as [ratelimit.ForwardedIP].
 func ForwardedIP(ctx context.Context, proxies int) string {
 	header := http.Header{"X-Forwarded-For": metadata.ValueFromIncomingContext(ctx, "x-forwarded-for")}
-	return ratelimit.ForwardedIP(&http.Request{RemoteAddr: PeerIP(ctx), Header: header}, proxies)
+	return ratelimit.ForwardedIP(&http.Request{RemoteAddr: peerAddress(ctx), Header: header}, proxies)
 }

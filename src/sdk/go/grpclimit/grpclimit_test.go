@@ -18,6 +18,7 @@ import (
 	"google.golang.org/grpc/health"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
 	"distributed-rate-limiter/ratelimit"
@@ -299,5 +300,12 @@ func TestForwardedIP(t *testing.T) {
 	ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs("x-forwarded-for", "10.0.0.1, 192.0.2.7"))
 	if got := grpclimit.ForwardedIP(ctx, 1); got != "192.0.2.7" {
 		t.Errorf("got %q", got)
+	}
+}
+
+func TestUnixSocketHasNoAddress(t *testing.T) {
+	ctx := peer.NewContext(t.Context(), &peer.Peer{Addr: &net.UnixAddr{Net: "unix", Name: "@"}})
+	if got := grpclimit.PeerIP(ctx); got != "" {
+		t.Errorf("all callers share the key %q", got)
 	}
 }

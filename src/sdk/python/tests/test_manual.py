@@ -79,7 +79,7 @@ async def hang_up_after_one_word():
             raise OSError
 
     scope = {"type": "http", "method": "GET", "path": "/chat", "query_string": b"customer=gone"}
-    scope |= {"asgi": {"spec_version": "2.4"}, "headers": []}
+    scope |= {"asgi": {"spec_version": "2.4"}, "headers": [], "client": ("192.0.2.1", 4711)}
     with contextlib.suppress(ClientDisconnect):
         await app(scope, asyncio.Queue().get, send)
     _, tokens, permits = (await limiter.usage("llm", "gone")).limits

@@ -11,6 +11,7 @@ from fastapi import Depends, FastAPI, WebSocket
 from fastapi.testclient import TestClient
 from starlette.responses import Response
 from support import TIMEOUT, Cluster, eventually, listen, relay
+from werkzeug.middleware.proxy_fix import ProxyFix
 from werkzeug.test import Client as WsgiTestClient
 from werkzeug.test import create_environ
 
@@ -88,7 +89,18 @@ def test_a_handshake_is_closed_if_the_server_cannot_send_a_response(name: str) -
 def test_an_invalid_cost_or_key_is_a_bad_request(rule: Rule) -> None:
     with Client("http://node", on_unavailable="allow") as client:
         app = wsgi.RateLimitMiddleware(flask.Response(), client, [rule])
-        assert WsgiTestClient(app).get("/").status_code == 400
+        response = WsgiTestClient(app).get("/", environ_base={"REMOTE_ADDR": "192.0.2.1"})
+        assert response.status_code == 400
+
+
+@pytest.mark.parametrize("placeholder", ["", "<local>", "localhost"])
+def test_a_unix_socket_needs_the_forwarded_address(placeholder: str, cluster: Cluster) -> None:
+    environ = {"REMOTE_ADDR": placeholder, "HTTP_X_FORWARDED_FOR": "192.0.2.1"}
+    with Client(cluster.endpoints, timeout=TIMEOUT, on_unavailable="allow") as client:
+        app = wsgi.RateLimitMiddleware(flask.Response(), client, [Rule("load")])
+        with pytest.raises(RuntimeError, match="'load' limits by address"):
+            WsgiTestClient(app).get("/", environ_base=environ)
+        assert WsgiTestClient(ProxyFix(app)).get("/", environ_base=environ).status_code == 200
 
 
 def message_for(cause: DenialCause, wait: float) -> str:

@@ -66,8 +66,8 @@ class Rule:
     key: Callable[[Any], str | None] | None = None
     """A function that returns the request's key, or `None` to skip this rule for the request.
 
-    By default, the key is the caller's IP address. Callers without an address, as on a Unix socket,
-    share the key `"unknown"`.
+    By default, the key is the caller's IP address. If the server reports none, as on a Unix socket,
+    the middleware raises `RuntimeError`.
     """
     cost: int | Callable[[Any], int] = 1
     """The number of permits that a request takes, or a function that returns this number."""
@@ -223,13 +223,23 @@ def _combined_headers(verdicts: Sequence[Verdict]) -> dict[str, str]:
 def _checks(rules: Iterable[Rule], request: object, address: str | None) -> list[Check]:
     checks = []
     for rule in rules:
-        # Clients without an address, as on a Unix socket, share a key rather than go unlimited.
-        key = rule.key(request) if rule.key else address or "unknown"
+        key = rule.key(request) if rule.key else _require_address(rule, address)
         if key is not None:
             cost = rule.cost(request) if callable(rule.cost) else rule.cost
             limit = rule.limit(request) if callable(rule.limit) else rule.limit
             checks.append(Check(rule.policy, key, cost, limit))
     return checks
+
+
+def _require_address(rule: Rule, address: str | None) -> str:
+    # On a Unix socket, Werkzeug reports "<local>" for every caller, and Waitress "localhost".
+    if address and address not in ("<local>", "localhost"):
+        return address
+    raise RuntimeError(
+        f"the rule for policy {rule.policy!r} limits by address, but the server has reported none "
+        "for this request, as happens on a Unix socket; make the server listen on a TCP port and "
+        "trust your proxy's X-Forwarded-For, or give the rule a `key` function"
+    )
 
 
 def _from_result(checks: list[Check], result: AtomicDecision, with_headers: bool) -> Verdict:
