@@ -22,6 +22,10 @@ static_resources:
                 # Many application servers would read `X_Api_Key` as `X-Api-Key`, which is counted.
                 common_http_protocol_options: { headers_with_underscores_action: DROP_HEADER }
                 http_filters:
+                  # This comes first, so that it answers preflights uncounted, and adds its headers to a 429.
+                  - name: envoy.filters.http.cors
+                    typed_config:
+                      "@type": type.googleapis.com/envoy.extensions.filters.http.cors.v3.Cors
                   - name: envoy.filters.http.ratelimit
                     typed_config:
                       "@type": type.googleapis.com/envoy.extensions.filters.http.ratelimit.v3.RateLimit
@@ -30,9 +34,10 @@ static_resources:
                       timeout: 1s
                       failure_mode_deny: false
                       # Let Envoy add the x-ratelimit-* response headers, and leave `headers` in [[envoy]]
-                      # at "none". On Envoy 1.40 or later, `enable_retry_after_header: true` also adds
-                      # Retry-After to denials.
+                      # at "none".
                       enable_x_ratelimit_headers: DRAFT_VERSION_03
+                      # On Envoy 1.40 or later, uncomment this to add Retry-After to denials.
+                      # enable_retry_after_header: true
                       rate_limit_service:
                         transport_api_version: V3
                         grpc_service: { envoy_grpc: { cluster_name: limiter } }
@@ -43,6 +48,14 @@ static_resources:
                   virtual_hosts:
                     - name: service
                       domains: ["*"]
+                      # If pages on another origin call your service, name that origin here.
+                      typed_per_filter_config:
+                        envoy.filters.http.cors:
+                          "@type": type.googleapis.com/envoy.extensions.filters.http.cors.v3.CorsPolicy
+                          allow_origin_string_match: [{ exact: "https://app.example.com" }]
+                          allow_methods: GET, POST, PUT, PATCH, DELETE
+                          allow_headers: Authorization, Content-Type, X-Api-Key
+                          expose_headers: Retry-After, RateLimit, X-RateLimit-Reset
                       # Each entry produces one descriptor, and a request must pass all of them.
                       # Envoy skips a descriptor whose header is missing, so a client can avoid it. Always
                       # limit by address too.

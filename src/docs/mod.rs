@@ -1,5 +1,8 @@
 //! Compiles the manual's Rust examples as doctests. mdBook builds the site from the same files.
 
+#[doc = include_str!("guides/browsers.md")]
+struct Browsers;
+
 #[doc = include_str!("guides/leases.md")]
 struct Leases;
 

@@ -8,13 +8,15 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use axum::Router;
 use distributed_rate_limiter::client::{GlobalKey, HeaderKey, KeyExtractor, RateLimitLayer, Role};
 use distributed_rate_limiter::policy::OnFailure;
 use distributed_rate_limiter::testing::Server;
 use distributed_rate_limiter::{Client, Limits, OnUnavailable, Policy, PolicySet};
 use futures_util::future::join_all;
 use http::request::Parts;
-use http::{HeaderName, Request, Response};
+use http::{HeaderName, HeaderValue, Request, Response};
+use tower_http::cors::{AllowHeaders, Any, CorsLayer};
 use tower_layer::Layer;
 use tower_service::Service;
 use tracing::Level;
@@ -501,5 +503,56 @@ async fn a_flood_of_one_denied_key_is_counted_by_the_node_and_never_fails_open()
         let hot_keys = admin.hot_keys(Some("api")).await.unwrap();
         let denials: u64 = hot_keys.denied.iter().map(|key| key.count).sum();
         assert_eq!(denials, CALLERS * REQUESTS_PER_CALLER - 2, "{block_for:?}");
+    }
+}
+
+/// `limited` must already have its `RateLimitLayer`.
+fn with_cors(limited: Router) -> Router {
+    let cors = CorsLayer::new()
+        .allow_origin(HeaderValue::from_static("https://app.example.com"))
+        .allow_methods(Any)
+        .allow_headers(AllowHeaders::mirror_request())
+        .expose_headers(["retry-after", "ratelimit"].map(HeaderName::from_static));
+    limited.layer(cors)
+}
+
+#[tokio::test]
+async fn axum_serves_a_page_on_another_origin() {
+    let page = include_str!("../../../src/docs/guides/browsers.md");
+    let (_, rest) = page.split_once("fn with_cors").unwrap();
+    let (example, _) = rest.split_once("```").unwrap();
+    assert!(include_str!("layer.rs").contains(example), "{example}");
+
+    let (_server, client) = start().await;
+    let handler = || ready(http::StatusCode::CREATED);
+    let limit = RateLimitLayer::new(client, "api", API_KEY);
+    let mut app = with_cors(Router::new().fallback(handler).layer(limit));
+    let origin = "https://app.example.com";
+
+    // Every request poses as a preflight. A 200 comes from the CORS layer, not from the handler.
+    for (method, key, status) in [
+        ("OPTIONS", "", 200),
+        ("PUT", "page", 201),
+        ("PUT", "page", 201),
+        ("PUT", "page", 429),
+        ("OPTIONS", "page", 200),
+    ] {
+        let request = Request::builder()
+            .method(method)
+            .header("origin", origin)
+            .header("access-control-request-method", "PUT")
+            .header("x-api-key", key)
+            .body(String::new());
+        let response = app.call(request.unwrap()).await.unwrap();
+        let headers = response.headers();
+        assert_eq!(response.status(), status, "{method} with {key:?}");
+        assert_eq!(headers["access-control-allow-origin"], origin);
+        if status == 429 {
+            assert!(headers.contains_key("retry-after"));
+            assert_eq!(
+                headers["access-control-expose-headers"],
+                "retry-after,ratelimit"
+            );
+        }
     }
 }
