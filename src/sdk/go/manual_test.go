@@ -64,6 +64,11 @@ func TestExamples(t *testing.T) {
 		packageExamples(t),
 		codeBlocks(t, testcluster.RepoPath("src/docs/sdks/go-frameworks.md")),
 		codeBlocks(t, testcluster.RepoPath("src/docs/sdks/go-client.md")))
+	for _, block := range codeBlocks(t, testcluster.RepoPath("src/docs/guides/browsers.md")) {
+		if block.language == "go" || strings.HasPrefix(block.code, "go get") {
+			blocks = append(blocks, block)
+		}
+	}
 
 	commands := page.install
 	examples := readFile(t, "testdata/examples.go")
@@ -82,13 +87,14 @@ func TestExamples(t *testing.T) {
 	}
 
 	examples = connectTo(dev, examples)
+	checksums := readFile(t, "grpclimit/go.sum") + readFile(t, "testdata/go.sum")
 
 	directory := t.TempDir()
 	for name, content := range map[string]string{
 		"main.go":      examples,
 		"main_test.go": tests,
 		"limits.toml":  readFile(t, testcluster.RepoPath("config/limits.toml")),
-		"go.sum":       readFile(t, "grpclimit/go.sum"), // saves asking the checksum database
+		"go.sum":       checksums, // saves asking the checksum database
 	} {
 		check(t, os.WriteFile(filepath.Join(directory, name), []byte(content), 0o600))
 	}

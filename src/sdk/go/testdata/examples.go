@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"time"
 
+	"github.com/rs/cors"
 	"google.golang.org/grpc"
 
 	"distributed-rate-limiter/ratelimit"

@@ -90,3 +90,40 @@ func TestFunctions(t *testing.T) {
 		check(err)
 	}
 }
+
+func TestPageOnAnotherOrigin(t *testing.T) {
+	limiter, err := ratelimit.New(nil, ratelimit.WithTimeout(time.Minute))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer limiter.Close()
+	served := 0
+	handler := http.HandlerFunc(func(http.ResponseWriter, *http.Request) { served++ })
+	app := withCORS(limited(limiter, handler))
+
+	// Every request poses as a preflight.
+	send := func(method string, want int) http.Header {
+		t.Helper()
+		const origin = "https://app.example.com"
+		request := httptest.NewRequest(method, "/?user=page", nil)
+		request.Header.Set("Origin", origin)
+		request.Header.Set("Access-Control-Request-Method", "PUT")
+		request.Header.Set("Access-Control-Request-Headers", "x-api-key")
+		response := httptest.NewRecorder()
+		app.ServeHTTP(response, request)
+		header := response.Header()
+		if response.Code != want || header.Get("Access-Control-Allow-Origin") != origin {
+			t.Fatalf("%s got status %d and %v, want %d with CORS", method, response.Code, header, want)
+		}
+		return header
+	}
+	for range 5 {
+		send("OPTIONS", 204)
+		send("PUT", 200)
+	}
+	send("OPTIONS", 204)
+	exposed := send("PUT", 429).Get("Access-Control-Expose-Headers")
+	if served != 5 || !strings.Contains(exposed, "Retry-After") {
+		t.Errorf("served %d requests, and exposed %q", served, exposed)
+	}
+}

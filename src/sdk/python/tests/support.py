@@ -51,8 +51,17 @@ def start_cluster(*arguments: str) -> Iterator[Cluster]:
 @contextmanager
 def serve(command: str, cluster: Cluster) -> Iterator[int]:
     """Runs a web server, whose `command` has a place for `{fd}`, and yields its port."""
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        port, fd = listener.getsockname()[1], listener.fileno()
+    listener = socket.create_server(("127.0.0.1", 0))
+    port = listener.getsockname()[1]
+    with serve_on(listener, command, cluster):
+        yield port
+
+
+@contextmanager
+def serve_on(listener: socket.socket, command: str, cluster: Cluster) -> Iterator[None]:
+    """Like `serve`, but hands `listener` over to the server."""
+    with listener:
+        fd = listener.fileno()
         server = subprocess.Popen(
             [sys.executable, "-m", *command.format(fd=fd).split()],
             cwd=Path(__file__).parent,
@@ -61,7 +70,7 @@ def serve(command: str, cluster: Cluster) -> Iterator[int]:
         )
     with server:
         try:
-            yield port
+            yield
         finally:
             server.send_signal(signal.SIGINT)
 

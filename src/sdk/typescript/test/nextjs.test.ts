@@ -9,6 +9,7 @@ import { createInterface } from "node:readline";
 import { before, type TestContext, test } from "node:test";
 import type { ClientOptions } from "distributed-rate-limiter";
 import { startTestNode } from "distributed-rate-limiter/testing";
+import { assertCorsWorks, corsExample } from "./cors.js";
 import { PACKAGE, PATIENT, REFUSING, REPOSITORY, run } from "./support.js";
 
 const require = createRequire(import.meta.url);
@@ -47,8 +48,9 @@ before(async () => {
   const options = '{ endpoints: ["http://127.0.0.1:7480"] }';
   const adapted = proxy.replace(options, 'JSON.parse(process.env.CLIENT_OPTIONS ?? "")');
   assert.notEqual(adapted, proxy);
-  await writeFile(`${APPLICATION}/proxy.ts`, adapted);
-  await writeFile(`${APPLICATION}/app/api/hello/route.ts`, route);
+  const withCors = adapted.replace("function proxy", "function limit") + corsExample("Next.js");
+  await writeFile(`${APPLICATION}/proxy.ts`, withCors);
+  await writeFile(`${APPLICATION}/app/api/hello/route.ts`, `${route}export const OPTIONS = GET;`);
   await run("node", [NEXT, "build"], { cwd: APPLICATION, env: ENV }).catch((error) =>
     assert.fail(error.stdout + error.stderr),
   );
@@ -102,6 +104,10 @@ test("with a node", async (t) => {
     assert.equal(status, 429);
     assert.match(`${headers.get("ratelimit")}`, /^"demo";r=0;/);
     assert.match(`${headers.get("retry-after")}`, /^[1-9]\d*$/);
+  });
+
+  await t.test("a page on another origin is served", async () => {
+    await assertCorsWorks(`http://${address}/api/hello`, LIMIT);
   });
 
   await t.test("a missing, empty or oversized key does not bypass the limit", async () => {

@@ -1,0 +1,56 @@
+"""The frameworks as they are deployed: on a Unix socket, or called from another origin."""
+
+import socket
+import subprocess
+import sys
+
+import httpx2
+import pytest
+from support import ROOT, TIMEOUT, Cluster, serve, serve_on
+
+UVICORN = "uvicorn --fd {fd} --factory recipe_apps:%s"
+GUNICORN = (
+    "gunicorn --bind fd://{fd} --threads 4 --graceful-timeout 1 --no-control-socket "
+    "recipe_apps:%s()"
+)
+SERVERS = {
+    "fastapi": UVICORN % "with_fastapi",
+    "asgi": UVICORN % "with_asgi",
+    "flask": GUNICORN % "with_flask",
+    "django": GUNICORN % "with_django",
+    "rest_framework": GUNICORN % "with_rest_framework",
+}
+
+
+@pytest.mark.parametrize("framework", SERVERS)
+def test_a_page_on_another_origin_is_served(framework: str, cluster: Cluster) -> None:
+    origin = {"Origin": "https://app.example.com"}
+    asks_for_method = {"Access-Control-Request-Method": "PUT"}
+    with (
+        serve(SERVERS[framework], cluster) as port,
+        httpx2.Client(headers={"X-Api-Key": "page"}, timeout=TIMEOUT, trust_env=False) as http,
+    ):
+        url = f"http://127.0.0.1:{port}/"
+        subprocess.run([sys.executable, ROOT / "tests/sdk/browser.py", url], check=True)
+
+        # Posing as a preflight does not get the spent key to the handler.
+        for headers in (origin | asks_for_method, origin, asks_for_method, {}):
+            assert http.put(url, headers=headers).status_code == 429
+            assert "served" not in http.options(url, headers=headers).text
+
+
+@pytest.mark.parametrize("framework", SERVERS)
+def test_a_limit_by_address_on_a_unix_socket_says_what_to_configure(
+    framework: str,
+    cluster: Cluster,
+    tmp_path_factory: pytest.TempPathFactory,
+    capfd: pytest.CaptureFixture[str],
+) -> None:
+    path = str(tmp_path_factory.mktemp("unix") / "socket")
+    listener = socket.create_server(path, family=socket.AF_UNIX)
+    with (
+        serve_on(listener, SERVERS[framework], cluster),
+        httpx2.Client(transport=httpx2.HTTPTransport(uds=path), timeout=TIMEOUT) as http,
+    ):
+        assert http.put("http://app/").status_code == 500
+    assert "listen on a TCP port" in capfd.readouterr().err
