@@ -146,9 +146,11 @@ fn spend_late(world: &mut World, policy: LimitSpec, fault: impl FnOnce(&mut Worl
     };
     with_client(world, async move |caller| {
         take_free_permits(caller, policy, 2 * SECOND).await;
-        // Both clients rest until the lease is about to leave the window.
-        interval.set(2 * window);
-        sleep(window - 3 * SECOND).await;
+    });
+    // Both clients rest until the lease is about to leave the window.
+    interval.set(2 * window);
+    world.run_for(window - 3 * SECOND);
+    with_client(world, async move |caller| {
         if take_free_permits(caller, policy, 3 * SECOND).await == 0 {
             violation("script", "no permit has returned after a window");
         }

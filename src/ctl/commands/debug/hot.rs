@@ -302,7 +302,7 @@ mod tests {
         let expected = [
             "WOULD BE DENIED POLICY DENIALS CAUSE",
             "bob login 2 over the limit 5/min",
-            "shadow limits have counted every request of the last 5min",
+            "shadow limits have counted every request of the last 5 min",
         ];
         assert_eq!(lines[8..11], expected);
     }
