@@ -328,7 +328,10 @@ impl ExtendedState {
         }
         self.retired.retain(|retired| retired.until > context.now);
         for retired in &mut self.retired {
-            add(retired.counter.get_mut(), cost, context);
+            match &mut retired.counter {
+                AnyCounter::Calendar(quota) => quota.count_while_retired(cost, context),
+                other => add(other.get_mut(), cost, context),
+            }
         }
     }
 
@@ -349,8 +352,9 @@ impl ExtendedState {
         }
 
         if is_time_known {
+            // The calendar is left out, so that it cannot extend a retired quota's period.
             for RetiredCounter { counter, .. } in &mut self.retired {
-                refunded = refunded.max(counter.get_mut().refund(grant, context));
+                refunded = refunded.max(counter.get_mut().refund(grant, &context.now.into()));
             }
         }
         refunded

@@ -78,19 +78,26 @@ impl LimitChange<'_> {
                     .unwrap_or_else(|| AnyCounter::new(spec))
             }
             Dating::End => {
-                let used = predecessor.map_or(0, |old| old.get().used(self.context));
+                let used = match predecessor {
+                    Some(old) if old.spec().is_same_type(spec) => old.get().used(self.context),
+                    // This is enough to exhaust the new limit.
+                    Some(old) => old.get().used(self.context).min(permits),
+                    None => 0,
+                };
                 counter_with(&[DatedPermits::now(used)])
             }
         }
     }
 
-    /// The old counter that is most like `new`.
+    /// The old counter that is most like `new`. Only [`Dating::End`] has a use for one of another
+    /// type.
     fn predecessor(&self, new: CounterSpec) -> Option<&AnyCounter> {
         // A counter that another limit keeps is not this one's predecessor. A window's buckets are
         // a history, though, which any window can use.
         let candidates = self.old.iter().filter(|old| match (old.spec(), new) {
             (CounterSpec::Concurrency, _) => false,
             (CounterSpec::Window(_), CounterSpec::Window(_)) => true,
+            (old, _) if self.dating != Dating::End && !old.is_same_type(new) => false,
             (old, _) => old == new || !self.new.contains(&old),
         });
         candidates.max_by_key(|counter| {

@@ -102,7 +102,7 @@ impl HeapBuckets {
             (true, _) => self.buffer[index] = bucket,
             (false, 0) => {}
             (false, _) if range.len() == ListBounds::MAX_LEN => {
-                self.merge_with_next(list, range.end - EXACT_BUCKETS - 2);
+                self.merge_closest(list);
                 return self.set(list, bucket);
             }
             (false, _) => self.insert(list, index, bucket),
@@ -110,9 +110,18 @@ impl HeapBuckets {
         self.update_sum(list, previous, bucket.permits);
     }
 
-    /// Makes room in a full list. Permits that move to a later bucket expire later, which can only
-    /// over-count.
-    fn merge_with_next(&mut self, list: usize, index: usize) {
+    /// Makes room in a full list, by moving a bucket's permits to the next one. They expire later,
+    /// which can only over-count. The bucket whose neighbours are closest is chosen, so no permit
+    /// ever moves by more than about 1 % of the window.
+    fn merge_closest(&mut self, list: usize) {
+        let range = self.range(list);
+        let candidates = range.start + 1..range.end - EXACT_BUCKETS - 1;
+        let span_ms = |&index: &usize| {
+            self.buffer[index + 1]
+                .start
+                .ms_since(self.buffer[index - 1].start)
+        };
+        let index = candidates.min_by_key(span_ms).expect("the list is full");
         let moved = self.buffer[index].permits;
         let next = &mut self.buffer[index + 1];
         next.permits = next.permits.saturating_add(moved);

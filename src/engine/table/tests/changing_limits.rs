@@ -124,6 +124,45 @@ fn a_small_retired_window_stays_exact_under_heavy_traffic() {
 }
 
 #[test]
+fn a_retired_quota_is_not_extended_by_another_plans_calendar() {
+    let plan = KeyOverride::limits(limits("100/calendar-month")).reset_day(15);
+    let mut customer = Customer::new(limits("2/hour"));
+    customer.change(LayerChange::Set(&plan));
+    assert!(customer.check(100));
+    customer.leave_tier();
+    for _ in 0..2 {
+        customer.wait(3 * DAY);
+        assert!(customer.check(1));
+    }
+    customer.change(LayerChange::Set(&plan));
+    assert_eq!(customer.used(), [1]);
+}
+
+#[test]
+fn the_permits_of_an_overfull_window_keep_nearly_their_times() {
+    let mut customer = Customer::new(limits("50/day"));
+    assert!(customer.check(1));
+    customer.join_tier(limits("10000/day"));
+    for _ in 0..20 * 60 {
+        customer.wait(MINUTE);
+        assert!(customer.check(1));
+    }
+    customer.leave_tier();
+    customer.join_tier(limits("135/2h"));
+    assert!(customer.check(1));
+}
+
+#[test]
+fn a_token_bucket_continues_another_although_a_window_is_closer_to_its_period() {
+    let mut customer = Customer::new(limits("100/s, 60/min burst 600"));
+    assert!(customer.check(100));
+    customer.wait(10 * SECOND);
+    assert!(customer.check(1));
+    customer.join_tier(limits("2/s burst 600"));
+    assert_eq!(customer.used(), [92]);
+}
+
+#[test]
 fn a_detour_through_a_smaller_burst_sheds_no_usage() {
     let mut customer = Customer::new(limits("1/s burst 100"));
     assert!(customer.check(100));
