@@ -159,6 +159,15 @@ impl ExtendedState {
         trial
     }
 
+    /// Replaces each counter for which `other` has one that counts in the same way.
+    pub fn take_over_counters(&mut self, other: &Self) {
+        for counter in &mut self.counters {
+            if let Some(same) = other.counters.iter().find(|it| it.spec() == counter.spec()) {
+                *counter = same.clone();
+            }
+        }
+    }
+
     /// The counters with which `limits` start, if the key has them `beside` any others.
     fn counters_for(
         &self,

@@ -74,11 +74,22 @@ impl ShadowCounts {
             .is_some_and(|it| it.trial_started_ms == started_ms && *it.limits == *limits.as_slice())
     }
 
-    pub(super) fn insert(&mut self, id: StateId, state: ShadowState) {
-        self.remove(id);
+    /// Replaces the key's state. If the key has only changed its tier, then the limits that count
+    /// as before keep their counts.
+    pub(super) fn insert(&mut self, id: StateId, mut state: ShadowState) {
         let states = self.states.get_or_insert_with(|| {
             Box::new(Cache::with_weighter(EXPECTED_KEYS, BUDGET_BYTES, ByMemory))
         });
+        if let Some((_, old)) = states.remove(&id)
+            && old.trial_started_ms == state.trial_started_ms
+            && let Some(old_counts) = old.counts.extended()
+        {
+            state
+                .counts
+                .extend(&WindowLayout::default())
+                .take_over_counters(old_counts);
+        }
+
         let keys_before = states.len();
         states.insert(id, state);
         if states.len() <= keys_before {

@@ -423,6 +423,21 @@ fn a_peek_at_an_unknown_key_takes_no_memory() {
 }
 
 #[test]
+fn a_trial_keeps_its_counts_through_an_override_and_a_change_of_tier() {
+    let mut engine = TestEngine::open(
+        "policy.api.limit = '50/s, 60/day shadow'
+         policy.api.tier.pro = '50/s, 64/day shadow'",
+    );
+    for _ in 0..3 {
+        engine.check("api", 20);
+        engine.sleep(60_000);
+    }
+    engine.set_override("api", KeyOverride::limits("9/s".parse().unwrap()));
+    engine.set_override("api", KeyOverride::tier("pro"));
+    assert!(engine.check("api", 5).shadow_denied);
+}
+
+#[test]
 fn a_key_has_the_shadow_limits_that_are_listed_with_its_limits() {
     let engine = TestEngine::open(
         "[policy.api]

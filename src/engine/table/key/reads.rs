@@ -45,6 +45,7 @@ pub(crate) fn inspect(key: &mut LockedKey<'_>) -> Result<KeyDetails, UpdateError
     let found = key.find()?;
     let effective = EffectiveLimits::beneath_block(key, found);
     records::follow_policy_change(key, found, &effective);
+    let shadow_limits = shadow::inspect(key);
     let state = records::state(key, found, &effective);
     let limits = effective.limits();
     let quarantine = QuarantineLeft::of(key, found, limits.as_slice(), &effective.context);
@@ -53,7 +54,7 @@ pub(crate) fn inspect(key: &mut LockedKey<'_>) -> Result<KeyDetails, UpdateError
         at: key.now,
         usage: key_usage(key, found, &effective),
         buckets: state.live_buckets(limits, &effective.context),
-        shadow_limits: shadow::inspect(key),
+        shadow_limits,
         reservations: reservations.open_at(key.now).copied().collect(),
         overrides: overrides::overrides_in_force(key)?,
         quarantine_ms: quarantine.longest_ms(),

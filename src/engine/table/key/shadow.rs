@@ -20,8 +20,7 @@ pub(super) fn join_trial(key: &mut LockedKey<'_>, found: Option<RecordIndex>) {
     };
     let id = key.query.id;
     let Some((limits, context)) = shadow_limits(key) else {
-        // Any counts that it has would miss this request.
-        return key.stripe.shadow_counts_mut().remove(id);
+        return;
     };
     if key
         .stripe
@@ -72,7 +71,7 @@ pub(crate) fn update_shadow(key: &mut LockedKey<'_>, update: KeyUpdate) {
     }
 }
 
-pub(super) fn inspect(key: &LockedKey<'_>) -> Vec<LimitDetails> {
+pub(super) fn inspect(key: &mut LockedKey<'_>) -> Vec<LimitDetails> {
     let Some((limits, context)) = shadow_limits(key) else {
         return Vec::new();
     };
@@ -85,7 +84,7 @@ pub(super) fn inspect(key: &LockedKey<'_>) -> Vec<LimitDetails> {
 /// An override with limits of its own has none.
 ///
 /// Returns `None` as well if they cannot be decided, because the wall clock is not trusted.
-fn shadow_limits<'a>(key: &LockedKey<'a>) -> Option<(&'a Limits, LimitContext<'a>)> {
+fn shadow_limits<'a>(key: &mut LockedKey<'a>) -> Option<(&'a Limits, LimitContext<'a>)> {
     let policy = key.query.policy;
     let found = key.stripe.records().find(key.query.id);
     let settings = key.layers(found).settings(policy, key.now);
@@ -107,6 +106,9 @@ fn shadow_limits<'a>(key: &LockedKey<'a>) -> Option<(&'a Limits, LimitContext<'a
             reset_day: settings.reset_day,
         });
     }
-    let is_decidable = context.calendar.is_some() || !limits.needs_wall_time();
-    is_decidable.then_some((limits, context))
+    if limits.needs_wall_time() && context.calendar.is_none() {
+        key.stripe.shadow_counts_mut().mark_incomplete();
+        return None;
+    }
+    Some((limits, context))
 }
