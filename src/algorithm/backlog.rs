@@ -15,10 +15,7 @@ pub fn drain_ms(state: &KeyState, limits: &Limits, permits: u64, context: LimitC
 
         // The verdict's delay may be that of another limit. Both limits recover at the same time,
         // so add the delay only if it is this limit's own.
-        let is_deciding = verdict.kind == limit.kind()
-            && verdict.limit == limit.permits()
-            && verdict.window_ms == limit.window_ms();
-        let first_ms = if is_deciding {
+        let first_ms = if verdict.is_about(limit) {
             verdict.retry_after_ms
         } else {
             0

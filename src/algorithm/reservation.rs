@@ -53,7 +53,7 @@ const ENTRY_BYTES: usize = 224;
 /// The retry hint of a request that only open reservations hold up: one second.
 const RESERVED_RETRY_MS: u64 = real_to_slot_ms(1000);
 
-/// The most reservations that a denial looks at. Any more are assumed to cover its excess.
+/// The most reservations that a denial tries to cancel. Older ones are assumed to still count.
 const MAX_EXAMINED: usize = 256;
 
 const FIRST_ID: ReservationId = ReservationId(0);
@@ -304,7 +304,14 @@ impl Reservations {
         let is_denied_by_counts = !verdict.granted
             && verdict.kind != LimitKind::Concurrency
             && verdict.block_for == BlockForEffect::None;
-        if !is_denied_by_counts || self.summary(context.now).count == 0 {
+        if !is_denied_by_counts {
+            return verdict;
+        }
+        let usage = state.usage(limits, &context);
+        let deciding = usage.iter().find(|usage| verdict.is_about(usage.limit));
+        let used = deciding.map_or(0, |usage| usage.used);
+        let excess = used.saturating_add(cost).saturating_sub(verdict.limit);
+        if !self.could_cover(excess, context.now) {
             return verdict;
         }
 
@@ -326,6 +333,15 @@ impl Reservations {
         }
     }
 
+    /// Whether the open estimates add up to `permits`, whether or not they still count.
+    fn could_cover(&self, permits: u64, now: SlotTime) -> bool {
+        let mut missing = permits;
+        self.open_at(now).any(|entry| {
+            missing = missing.saturating_sub(entry.grant.cost);
+            missing == 0
+        })
+    }
+
     /// Cancels the open reservations in `state`, newest first, until `cost` fits. Returns the last
     /// verdict, or `None` if there are too many to tell.
     fn peek_if_cancelled(
@@ -339,17 +355,17 @@ impl Reservations {
             open: OpenReservations::NONE,
             ..context
         };
-        let mut newest_first = self.by_grant_time.iter().rev();
+        let newest_first = self.by_grant_time.iter().rev();
+        let mut estimates = newest_first
+            .filter_map(|&(_, id)| self.get(id, context.now).ok())
+            .map(|entry| entry.grant)
+            .take_while(|&estimate| self.is_refundable(estimate, context.now));
         for _ in 0..=MAX_EXAMINED {
             let verdict = state.peek(limits, cost, context).ok()?;
-            let Some(&(_, id)) = newest_first.next().filter(|_| !verdict.granted) else {
-                return Some(verdict);
+            match estimates.next() {
+                Some(estimate) if !verdict.granted => state.refund(limits, estimate, context),
+                _ => return Some(verdict),
             };
-            if let Ok(entry) = self.get(id, context.now)
-                && self.is_refundable(entry.grant, context.now)
-            {
-                state.refund(limits, entry.grant, context);
-            }
         }
         None
     }

@@ -60,6 +60,12 @@ impl Verdict {
         )
     }
 
+    /// Whether `limit` is the deciding limit.
+    pub(super) fn is_about(&self, limit: Limit) -> bool {
+        (self.kind, self.limit, self.window_ms)
+            == (limit.kind(), limit.permits(), limit.window_ms())
+    }
+
     pub(super) fn has_same_limit(&self, other: &Self) -> bool {
         (self.kind, self.limit, self.window_ms) == (other.kind, other.limit, other.window_ms)
     }
@@ -88,11 +94,7 @@ impl Verdict {
         if self.block_for == BlockForEffect::Ongoing {
             return Some(DenialCause::BlockFor);
         }
-        let is_deciding = |limit: &Limit| {
-            limit.kind() == self.kind
-                && limit.permits() == self.limit
-                && limit.window_ms() == self.window_ms
-        };
+        let is_deciding = |&limit: &Limit| self.is_about(limit);
         let deciding = match limits {
             Some(limits) => limits.as_slice().iter().copied().find(is_deciding),
             None => Limit::from_millis(self.limit, self.window_ms),

@@ -73,10 +73,10 @@ func (c *denialCache) get(body []byte, version uint64, now time.Time) (result At
 }
 
 // put remembers result if it is a denial that was based on counts, other than by a concurrency
-// limit. That has no window: any holder may release its permit at any moment.
+// limit, which has no window, or by open reservations. Their permits may return at any moment.
 func (c *denialCache) put(body []byte, version uint64, sent time.Time, result AtomicDecision) {
 	isUncacheable := func(d Decision) bool {
-		return d.Source == SourceDegraded || d.Source == SourceBlocked || (!d.Allowed && d.Window == 0)
+		return d.Source == SourceDegraded || d.Source == SourceBlocked || (!d.Allowed && d.Window == 0) || d.Cause.Reserved
 	}
 	if result.Allowed || c.capacity <= 0 || slices.ContainsFunc(result.Decisions, isUncacheable) {
 		return

@@ -73,11 +73,9 @@ fn wait_or_deny(
 
     let verdict =
         checks::allow_for_settlements(key, verdict, &state, effective.limits(), effective.context);
-    // With reservations open, the waiters ahead may need far less than `drain_ms` assumes.
-    let is_only_behind_others = verdict.granted && (expected_ms == 0 || open.count > 0);
     let retry_after_ms = if verdict.is_reserved {
         verdict.retry_after_ms
-    } else if is_only_behind_others {
+    } else if expected_ms == 0 {
         QUEUE_RETRY_MS
     } else {
         expected_ms

@@ -90,6 +90,7 @@ function keyOf({ policy, key }: Check): string {
 
 /** A concurrency limit has no window: any holder may release its permit at any moment. */
 function isCacheable(decision: Decision): boolean {
+  if (decision.cause?.type === "limit" && decision.cause.reserved) return false;
   return decision.allowed || (isCounted(decision) && decision.windowMs > 0);
 }
 

@@ -78,5 +78,7 @@ class DenialCache:
 
 
 def _is_cacheable(decision: Decision) -> bool:
+    if decision.cause and decision.cause.reserved:
+        return False
     # A concurrency limit has no window: any holder may release its permit at any moment.
     return decision.allowed or (decision.has_counts and decision.window > 0)
