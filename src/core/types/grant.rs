@@ -10,7 +10,7 @@ use super::SlotTime;
 /// grants of the same key, which lets the key exceed its limit.
 ///
 /// The refund is ignored if the key's slot has since moved or its owner has restarted, or if the
-/// key's sliding windows have changed. The permits then stay counted.
+/// key has got other windows, periods or types of limit. The permits then stay counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Grant {
     /// The slot time of the grant, which identifies its bucket.

@@ -16,7 +16,7 @@ use distributed_rate_limiter::{Client, Limits, OnUnavailable, Policy, PolicySet}
 use futures_util::future::join_all;
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Request, Response};
-use tower_http::cors::{AllowHeaders, Any, CorsLayer};
+use tower_http::cors::{AllowHeaders, AllowMethods, CorsLayer};
 use tower_layer::Layer;
 use tower_service::Service;
 use tracing::Level;
@@ -510,7 +510,7 @@ async fn a_flood_of_one_denied_key_is_counted_by_the_node_and_never_fails_open()
 fn with_cors(limited: Router) -> Router {
     let cors = CorsLayer::new()
         .allow_origin(HeaderValue::from_static("https://app.example.com"))
-        .allow_methods(Any)
+        .allow_methods(AllowMethods::mirror_request())
         .allow_headers(AllowHeaders::mirror_request())
         .expose_headers(["retry-after", "ratelimit"].map(HeaderName::from_static));
     limited.layer(cors)

@@ -375,8 +375,8 @@ fn consequences(old: &Limits, new: &Limits) -> impl Iterator<Item = String> {
 
     let notes = [
         is_longer.then_some(
-            "the new window is longer, but it starts with only the counts of the old one, and a key \
-             loses those too if it stays idle for the length of the old window",
+            "the new window is longer, but it starts with at most the counts of the old one, and a \
+             key loses those too if it stays idle for the length of the old window",
         ),
         must_reserve.then_some("plain checks will fail, because callers must now reserve"),
     ];

@@ -400,7 +400,7 @@ export class Client implements AsyncDisposable {
 
   /**
    * Gives one key a tier, limits or a calendar of its own. Only the fields that you pass are
-   * changed, and the key keeps its usage. This needs an admin token.
+   * changed, and the key's usage is not reset. This needs an admin token.
    *
    * If you pass `expiresInMs`, the call changes the key's temporary override. Otherwise it changes
    * the permanent override. With `limits: "blocked"`, it sets the key's block instead.

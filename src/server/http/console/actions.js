@@ -52,7 +52,7 @@ function setOverride(layer, existing, policy) {
   const expiry = keepExpiry(layer === "temporary" ? existing : undefined);
   return {
     title: `Set the ${name}`,
-    effect: `${replaced}If you leave a field empty, its value comes from ${fallback}. The key keeps its usage.`,
+    effect: `${replaced}If you leave a field empty, its value comes from ${fallback}. The key's usage is not reset.`,
     fields: layer === "temporary" ? ["override-fields", "expiry-fields"] : ["override-fields"],
     choices: { ...expiry.choices, tier: tierChoices(policy, existing?.tier) },
     values: {
@@ -101,7 +101,7 @@ export function removeLayer(override) {
   const name = LAYERS[layer].toLowerCase();
   return {
     title: `Remove this key's ${name}?`,
-    effect: `This removes the ${name} (${describeSettings(override)}). The key keeps its usage and its other settings.`,
+    effect: `This removes the ${name} (${describeSettings(override)}). The key keeps its other settings, and its usage is not reset.`,
     button: "Remove",
     isDestructive: layer !== "block",
     send: () => ({ method: "DELETE", resource: "overrides", layer }),
