@@ -103,8 +103,8 @@ pub use ratelimit_core::protocol::member_status::{
     MemberStatus, OwnerEligibility, ReplicaEligibility,
 };
 pub use ratelimit_core::protocol::replicas::{
-    AcceptedProposal, GroupRun, ReplicaGroup, ReplicaLink, RingReplicas, SlotConfiguration,
-    SlotData, SlotEpoch, SlotView,
+    AcceptedProposal, Contradiction, GroupRun, ReplicaGroup, ReplicaLink, RingReplicas,
+    SlotConfiguration, SlotData, SlotEpoch, SlotView,
 };
 pub use ratelimit_core::protocol::vitals::{Bottleneck, LinkLoss, NodeVitals};
 pub use ratelimit_core::types::{ClusterVersion, Grant, KeyError, MAX_KEY_BYTES, Role, Source};

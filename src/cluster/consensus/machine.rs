@@ -9,6 +9,7 @@ use super::acceptor::Acceptor;
 use super::anti_entropy::{AntiEntropy, send_digest};
 use super::config::ConsensusConfig;
 use super::context::RoleContext;
+use super::contradictions::Contradictions;
 use super::event::{ConsensusEffect, ConsensusEvent, MoveProgress, TaskId};
 use super::failure_detector::{FailureDetector, monitored_owners};
 use super::follower::FollowerRole;
@@ -45,6 +46,7 @@ pub(crate) struct Consensus {
     replica_sets: ReplicaSetPlanner,
     pacer: Pacer,
     anti_entropy: AntiEntropy,
+    contradictions: Contradictions,
     force_recovery: ForceRecovery,
     /// Slots whose data is dropped once the write of their tombstone is synced (R8).
     pending_drops: BTreeMap<TaskId, SlotSet>,
@@ -105,6 +107,7 @@ impl Consensus {
             rebalancer: Rebalancer::default(),
             replica_sets: ReplicaSetPlanner::default(),
             anti_entropy: AntiEntropy::default(),
+            contradictions: Contradictions::default(),
             force_recovery: ForceRecovery::default(),
             pending_drops: BTreeMap::new(),
             quiescence: None,
@@ -195,6 +198,26 @@ impl Consensus {
             && !ReplicaSetPlanner::candidates(cx).iter().any(has_change)
             && !self.rebalancer.sources(cx).into_iter().any(has_hand_off)
             && table.owned().iter().all(is_served)
+    }
+
+    /// The slots that are not at their targets, or that this node holds without serving them or
+    /// following their owner.
+    pub(crate) fn unsettled_slots(&self) -> SlotSet {
+        let table = self.cx.slots();
+        let is_unsettled = |&slot: &Slot| {
+            let owner = table.chosen(slot).map(|chosen| chosen.owner);
+            let is_current =
+                self.owner.serving(slot).is_some() || self.follower.follows_owner(&self.cx, slot);
+            table.misplaced().contains(slot)
+                || table.targets(slot).as_slice().first() != owner.as_ref()
+                || (table.voting().contains(slot) && !is_current)
+        };
+        Slot::all().filter(is_unsettled).collect()
+    }
+
+    /// The slots about which a connected peer contradicts this node, and since when.
+    pub(crate) fn contradicted_slots(&self) -> impl Iterator<Item = (Slot, MonoTime)> {
+        self.contradictions.slots()
     }
 
     fn ready_hand_offs(&self, owner: NodeId) -> Vec<Move> {
@@ -419,6 +442,7 @@ impl Consensus {
         self.replica_sets.on_disconnected(peer);
         self.failure_detector.on_disconnected(peer);
         self.anti_entropy.on_disconnected(peer);
+        self.contradictions.on_disconnected(peer);
     }
 
     fn on_targets_changed(&mut self, targets: Vec<Replicas>, unavailable: BTreeSet<NodeId>) {
@@ -461,6 +485,8 @@ impl Consensus {
                 if validate_length(cx, records) {
                     for record in records {
                         cx.learn_from_peer(record.slot, record.chosen);
+                        let local = cx.slots().state(record.slot);
+                        self.contradictions.on_record(from, record, local, cx.now());
                     }
                 }
             }
@@ -616,6 +642,8 @@ impl Consensus {
         self.quiescence = None;
         let jitter = self.cx.retry_jitter();
         for slot in changed.iter() {
+            self.contradictions
+                .reconcile(slot, self.cx.slots().state(slot));
             self.follower.reconcile(&self.cx, slot);
             self.replica_sets.reconcile(&self.cx, slot);
             // O4: granting stops in the same step that writes the higher promise.

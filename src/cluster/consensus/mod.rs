@@ -39,6 +39,7 @@
 //! | [`rebalancer`], [`replica_set`] | which hand-offs and replica set changes to start |
 //! | [`pacer`], [`reply_timer`] | how fast to make those moves, and how long to wait for replies |
 //! | [`anti_entropy`] | spreads chosen configurations to all nodes |
+//! | [`contradictions`] | where peers know other configurations, for `ratelimitctl status` |
 //! | [`force_recovery`] | unsafe recovery after a quorum is lost for good |
 //! | [`context`], [`slot_table`], [`outbox`] | state that the roles share |
 //!
@@ -146,6 +147,7 @@ mod acceptor;
 mod anti_entropy;
 mod config;
 mod context;
+mod contradictions;
 mod event;
 mod failure_detector;
 mod follower;

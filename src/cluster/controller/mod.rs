@@ -52,6 +52,7 @@ mod quorums;
 mod recovery;
 mod relay_offers;
 mod replacement;
+mod stall;
 mod startup;
 mod status;
 #[cfg(test)]

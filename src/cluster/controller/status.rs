@@ -3,18 +3,22 @@
 //! [`ring_status`] and [`key_owner`] run on the thread that serves the admin request. They query
 //! the controller, which replies with [`ring_replicas`] and [`slot_view`].
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use ratelimit_core::protocol::admin::{
     HandOff, HandOffStep, KeyOwner, NodeLoad, OwnerRun, RingStatus, SlotOwner,
 };
 use ratelimit_core::protocol::replicas::{
-    AcceptedProposal, GroupRun, ReplicaGroup, RingReplicas, SlotConfiguration, SlotData, SlotEpoch,
-    SlotView,
+    AcceptedProposal, Contradiction, GroupRun, ReplicaGroup, RingReplicas, SlotConfiguration,
+    SlotData, SlotEpoch, SlotView,
 };
 use ratelimit_core::types::{Epoch, NodeId, Slot, SlotConfig, SlotSet};
 use ratelimit_engine::{CommitQuorum, Engine, clock};
 
 use super::handle::{ClusterHandle, ClusterView};
 use super::placement::Placement;
+use super::stall::StallTimer;
 use crate::consensus::{Consensus, MoveStage};
 use crate::replication::Replicator;
 
@@ -88,7 +92,7 @@ fn node_load(engine: &Engine, cluster: &ClusterHandle) -> NodeLoad {
         degraded: engine.counters().degraded(),
         // The two values are not read atomically.
         unsynced_commits: committer.committed().saturating_sub(committer.synced()),
-        uptime_ms: u64::try_from(uptime.as_millis()).unwrap_or(u64::MAX),
+        uptime_ms: wire_ms(uptime),
     }
 }
 
@@ -175,11 +179,14 @@ pub(super) fn ring_replicas(
     replicator: &Replicator,
     consensus: &Consensus,
     placement: &Placement,
+    stall: &StallTimer,
 ) -> RingReplicas {
     let mut ring = RingReplicas {
         wanted: placement.desired_replicas(),
         possible: u8::try_from(placement.replica_count()).unwrap_or(u8::MAX),
         members: u32::try_from(placement.node_count()).unwrap_or(u32::MAX),
+        stalled_ms: stall.elapsed(clock::mono_now()).map(wire_ms),
+        contradictions: contradictions(engine, replicator, consensus),
         ..RingReplicas::default()
     };
     let local = engine.info().node;
@@ -215,6 +222,38 @@ pub(super) fn ring_replicas(
     ring
 }
 
+/// Groups the contradicted slots by their replicas, and describes this node's copies of them.
+fn contradictions(
+    engine: &Engine,
+    replicator: &Replicator,
+    consensus: &Consensus,
+) -> Vec<Contradiction> {
+    let now = clock::mono_now();
+    let slots = engine.table().slots();
+    let mut groups: BTreeMap<Vec<u128>, Contradiction> = BTreeMap::new();
+    for (slot, since) in consensus.contradicted_slots() {
+        let status = consensus.replica_status(slot);
+        let Some(chosen) = status.acceptor_state.chosen else {
+            continue;
+        };
+        let mut replicas = wire_ids(chosen.replicas.as_slice());
+        replicas.sort_unstable();
+        let group = groups.entry(replicas.clone()).or_default();
+        group.replicas = replicas;
+        group.slots.push(slot.number());
+        group.age_ms = group.age_ms.max(wire_ms(now.since(since)));
+
+        if status.acceptor_state.has_data() {
+            let grants = slots.is_served(slot) && !replicator.lacks_quorum(slot);
+            let epoch = wire_epoch(slots.position(slot).epoch);
+            group.stored += 1;
+            group.current += u32::from(grants || status.followed.is_some());
+            group.newest_epoch = group.newest_epoch.max(epoch);
+        }
+    }
+    groups.into_values().collect()
+}
+
 /// A slot's replicas, with a bit set for the `owner` and for each one that is in sync.
 fn replica_group(owner: NodeId, chosen: &SlotConfig, in_sync: &[NodeId]) -> ReplicaGroup {
     let mut group = ReplicaGroup {
@@ -246,6 +285,10 @@ fn intern(groups: &mut Vec<ReplicaGroup>, group: ReplicaGroup) -> u16 {
             groups.len() - 1
         });
     u16::try_from(index).expect("there is at most one group per slot")
+}
+
+fn wire_ms(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn wire_ids(nodes: &[NodeId]) -> Vec<u128> {

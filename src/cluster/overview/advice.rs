@@ -66,6 +66,17 @@ pub enum NextStep {
     RepeatRemoval {
         nodes: Vec<NodeRef>,
     },
+    /// End a contradiction: stop and remove all replicas but one, and let them rejoin empty.
+    KeepOneReplica {
+        /// All contradicted slots. Those with other replicas may need another such step.
+        slots: Vec<u16>,
+        keep: NodeRef,
+        /// Those of `remove` that are running.
+        stop: Vec<NodeRef>,
+        remove: Vec<NodeRef>,
+    },
+    /// Find out why slots neither catch up nor move, although all nodes are up.
+    InspectReplication,
     /// Start this many new nodes.
     AddNodes {
         count: u32,
@@ -129,6 +140,8 @@ pub enum Recovery {
     NodeRebuilt,
     QuarantineOver,
     PoliciesAgree,
+    /// A contradiction ends, or [`NextStep::KeepOneReplica`] becomes safe.
+    NodeToKeepKnown,
 }
 
 impl fmt::Display for NextStep {
@@ -162,6 +175,13 @@ impl fmt::Display for NextStep {
                 f,
                 "If this lasts more than a few seconds, repeat {}.",
                 removals(nodes)
+            ),
+            Self::KeepOneReplica {
+                keep, stop, remove, ..
+            } => f.write_str(&keep_one_replica(keep, stop, remove)),
+            Self::InspectReplication => f.write_str(
+                "Do not stop a node. Read the nodes' logs, and check whether the network loses \
+                 large packets. See src/docs/runbooks/node-down.md.",
             ),
             Self::AddNodes { count: 1 } => f.write_str("Add a node."),
             Self::AddNodes { count } => write!(f, "Add {count} nodes."),
@@ -243,8 +263,29 @@ impl Recovery {
             Self::PoliciesAgree => {
                 "If this lasts more than a few seconds, `ratelimitctl ring` names the nodes."
             }
+            Self::NodeToKeepKnown => {
+                "Remove no node yet. Once all nodes are up, `ratelimitctl status` names the one to \
+                 keep. If it does not within a minute, see src/docs/runbooks/contradiction.md."
+            }
         }
     }
+}
+
+fn keep_one_replica(keep: &NodeRef, stop: &[NodeRef], remove: &[NodeRef]) -> String {
+    let keep = &keep.address;
+    let removals = removals(remove);
+    let steps = if stop.is_empty() {
+        format!("and run {removals}")
+    } else {
+        let stop = join(stop.iter().map(|node| &node.address), " and ");
+        format!("stop {stop}, run {removals}, and let each stopped node rejoin empty")
+    };
+    format!(
+        "Keep {keep}, and follow src/docs/runbooks/contradiction.md: save the overrides if you \
+         can, {steps}. Counts and overrides that only the removed nodes have are lost. The keys of \
+         each slot that is left with one replica are quarantined for one window, and a calendar \
+         quota until its period ends."
+    )
 }
 
 /// The commands that remove `nodes`. None is left out, because slots recover only after the last.

@@ -119,7 +119,7 @@ pub fn replicated(count: u16) -> Vec<NodeReply> {
             groups: vec![group],
             runs: runs.collect(),
             held: 2 * 4096 / u32::from(count),
-            behind: 0,
+            ..RingReplicas::default()
         });
     }
     replies

@@ -6,6 +6,7 @@ use ratelimit_client::{NodeState, NodeStatus, PolicyFileState, StorageHealth};
 use serde::Serialize;
 
 use super::advice::{Finding, NextStep, NodeRef, Recovery};
+use super::contradiction::Contradictions;
 use super::format::{NodeId, escape, plural, sentence};
 use super::redundancy::{TWO_COPIES, abbreviate};
 use super::report::{NodeReport, has_departed};
@@ -16,6 +17,10 @@ use super::warnings::{different_clusters, policy_mismatches};
 
 /// Further warnings are only counted.
 const MAX_WARNINGS: usize = 20;
+
+/// After this long without progress, the advice no longer is to wait. It is twice as long as
+/// consensus holds moves back on purpose.
+const STALL_MS: u64 = 60_000;
 
 /// The verdict that `ratelimitctl status` and the console show. It contains no keys.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -73,6 +78,24 @@ impl Fault {
         Self::new(cause, NextStep::Wait { until })
     }
 
+    /// Whether a node that may have intact data takes no part for now.
+    const fn is_absent_node(&self) -> bool {
+        matches!(
+            self.finding.next_step,
+            NextStep::StartNodes { .. } | NextStep::CheckNodes { .. } | NextStep::RepairDisk { .. }
+        )
+    }
+
+    /// Whether the advice is to wait until slots have caught up or moved.
+    const fn awaits_slots(&self) -> bool {
+        matches!(
+            self.finding.next_step,
+            NextStep::Wait {
+                until: Recovery::ReplicasInSync | Recovery::SlotsServed | Recovery::NodeRebuilt
+            }
+        )
+    }
+
     fn with_unavailable_slots(self, slots: u64) -> Self {
         Self {
             slots,
@@ -85,6 +108,7 @@ impl Fault {
 impl Health {
     pub fn new(cluster: &ClusterSnapshot<'_>) -> Self {
         let mut faults = outages(cluster);
+        add_contradictions(cluster, &mut faults);
         add_measured_causes(cluster, &mut faults);
         faults.sort_by_key(|fault| Reverse(fault.slots));
         faults.extend(cluster_warnings(cluster));
@@ -96,8 +120,12 @@ impl Health {
         let lagging = cluster.redundancy.under_replicated;
         let is_lag_explained = faults.first().is_some_and(|fault| fault.stops_replication);
         if unavailable == 0 && lagging > 0 && !is_lag_explained {
-            let fault = Fault::passing("replicas are catching up", Recovery::ReplicasInSync);
-            faults.insert(0, fault);
+            let cause = if is_stalled(cluster) {
+                "replicas are behind"
+            } else {
+                "replicas are catching up"
+            };
+            faults.insert(0, Fault::passing(cause, Recovery::ReplicasInSync));
         }
         // A replicated cluster is not called healthy until a node may stop.
         let obstacle = cluster
@@ -106,6 +134,7 @@ impl Health {
         if faults.is_empty() && cluster.redundancy.possible > 1 {
             faults.extend(obstacle.map(|cause| Fault::passing(cause, Recovery::ReplicasInSync)));
         }
+        stop_waiting_if_stalled(cluster, &mut faults);
 
         // The summary names the first fault, and the others become warnings.
         let (state, summary) = match faults.first() {
@@ -289,6 +318,51 @@ fn outages(cluster: &ClusterSnapshot<'_>) -> Vec<Fault> {
         faults.push(Fault::new(cause, NextStep::CheckNetwork).with_unavailable_slots(0));
     }
     faults
+}
+
+/// Adds a fault for contradicting configurations. It replaces its symptoms, whose advice would not
+/// help.
+fn add_contradictions(cluster: &ClusterSnapshot<'_>, faults: &mut Vec<Fault>) {
+    let Some(contradictions) = Contradictions::find(cluster) else {
+        return;
+    };
+    let needs_repair =
+        faults.iter().any(Fault::is_absent_node) || cluster.redundancy.has_broken_links();
+    let Finding { cause, next_step } = contradictions.finding(needs_repair);
+    let mut fault = Fault::new(cause, next_step);
+
+    let is_symptom = |other: &mut Fault| match other.finding.next_step {
+        NextStep::RemoveNodes { .. } | NextStep::RepeatRemoval { .. } => true,
+        NextStep::CheckNetwork => !needs_repair,
+        _ => other.awaits_slots(),
+    };
+    let symptoms = faults.extract_if(.., is_symptom);
+    let mut slots = symptoms.map(|symptom| symptom.slots).sum();
+    // Even if one side serves a slot, the other sends its checks to the wrong node.
+    if !needs_repair && slots < contradictions.slot_count() {
+        slots = contradictions.slot_count();
+        "may be unavailable".clone_into(&mut fault.effect);
+    }
+    faults.push(fault.with_unavailable_slots(slots));
+}
+
+/// Whether slots have to catch up or move, and no node has seen any progress for [`STALL_MS`].
+fn is_stalled(cluster: &ClusterSnapshot<'_>) -> bool {
+    let reports = cluster.reports.iter();
+    let stalls = reports.filter_map(|report| report.ring.replicas.as_ref()?.stalled_ms);
+    stalls.min().is_some_and(|ms| ms >= STALL_MS)
+}
+
+/// Replaces the advice to wait for slots that make no progress, unless an absent node explains that.
+fn stop_waiting_if_stalled(cluster: &ClusterSnapshot<'_>, faults: &mut [Fault]) {
+    if !is_stalled(cluster) || faults.iter().any(Fault::is_absent_node) {
+        return;
+    }
+    for fault in faults.iter_mut().filter(|fault| fault.awaits_slots()) {
+        let finding = &mut fault.finding;
+        finding.cause += ", and there has been no progress for over a minute";
+        finding.next_step = NextStep::InspectReplication;
+    }
 }
 
 /// Adds what the nodes have measured. The first such cause replaces the faults that are only its
@@ -606,7 +680,7 @@ fn share(part: u64, total: u64) -> f64 {
 #[cfg(test)]
 mod tests {
     use HealthState::{Healthy, Unavailable, UnderReplicated, Warning};
-    use ratelimit_client::{ClockHealth, ReplicaEligibility};
+    use ratelimit_client::{ClockHealth, Contradiction, ReplicaEligibility};
 
     use super::*;
     use crate::overview::fixtures::{
@@ -798,6 +872,92 @@ mod tests {
             steps(&partitioned),
             [WAIT_FOR_REBUILD, NextStep::CheckNetwork]
         );
+    }
+
+    /// Three nodes that have disagreed about two slots for a while. The second has the newest data.
+    fn contradicted() -> Vec<NodeReply> {
+        let mut replies = replicated(3);
+        for reply in &mut replies {
+            replicas_mut(reply).contradictions = vec![Contradiction {
+                slots: vec![7, 9],
+                replicas: (1..=3).map(node_id).collect(),
+                age_ms: 60_000,
+                stored: 2,
+                ..Contradiction::default()
+            }];
+        }
+        contradiction_mut(&mut replies[1]).newest_epoch.counter = 5;
+        replies
+    }
+
+    fn contradiction_mut(reply: &mut NodeReply) -> &mut Contradiction {
+        &mut replicas_mut(reply).contradictions[0]
+    }
+
+    #[test]
+    fn a_contradiction_keeps_the_best_copy_that_costs_no_other_slot_its_last() {
+        let keep = |kept, stop: &[u16], remove: &[u16]| NextStep::KeepOneReplica {
+            slots: vec![7, 9],
+            keep: numbered(&[kept]).remove(0),
+            stop: numbered(stop),
+            remove: numbered(remove),
+        };
+        let cases: [(Change, NextStep); 4] = [
+            (|_| {}, keep(2, &[1, 3], &[1, 3])),
+            (|n| damage(n, 2), keep(2, &[1], &[1, 3])),
+            (
+                |n| contradiction_mut(&mut n[0]).current = 2,
+                keep(1, &[2, 3], &[2, 3]),
+            ),
+            (
+                |n| replicas_mut(&mut n[2]).groups[0].in_sync = 0b001,
+                keep(3, &[1, 2], &[1, 2]),
+            ),
+        ];
+        for (change, expected) in cases {
+            let health = health(contradicted(), change);
+            assert_eq!(health.state, Unavailable);
+            assert!(health.summary.ends_with("2 slots (7, 9)."), "{health:?}");
+            assert_eq!(steps(&health), [expected]);
+        }
+    }
+
+    #[test]
+    fn a_contradiction_removes_no_node_while_it_is_new_or_a_node_is_down() {
+        const WAIT: NextStep = NextStep::Wait {
+            until: Recovery::NodeToKeepKnown,
+        };
+        let new = health(contradicted(), |n| {
+            for reply in n {
+                contradiction_mut(reply).age_ms = 0;
+            }
+        });
+        assert_eq!(steps(&new), [WAIT]);
+        let one_is_down = health(contradicted(), |n| kill(n, 2));
+        assert_eq!(steps(&one_is_down), [start(&[3]), WAIT]);
+    }
+
+    #[test]
+    fn the_advice_is_to_wait_only_while_some_node_sees_progress() {
+        let cases: [Change; 4] = [
+            |n| replicas_mut(&mut n[0]).groups[0].in_sync = 0b011,
+            |n| replicas_mut(&mut n[0]).runs[0].group = None,
+            |n| replicas_mut(&mut n[0]).behind = 5,
+            |n| {
+                damage(n, 2);
+                fail_over(n);
+            },
+        ];
+        for change in cases {
+            let mut replies = replicated(3);
+            replicas_mut(&mut replies[0]).stalled_ms = Some(STALL_MS);
+            let stalled = health(replies.clone(), change);
+            assert_eq!(steps(&stalled), [NextStep::InspectReplication]);
+
+            replicas_mut(&mut replies[1]).stalled_ms = Some(500);
+            let steps = steps(&health(replies, change));
+            assert!(matches!(steps[..], [NextStep::Wait { .. }]), "{steps:?}");
+        }
     }
 
     #[test]

@@ -8,6 +8,7 @@
 //! [`RecentDenials`] combines what the nodes remember of one key.
 
 mod advice;
+mod contradiction;
 mod denials;
 #[cfg(any(test, feature = "test-util"))]
 #[expect(

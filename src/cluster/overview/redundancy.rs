@@ -281,7 +281,10 @@ fn disconnected_pairs(reports: &[&NodeReport]) -> BTreeSet<(NodeId, NodeId)> {
 }
 
 /// Returns the slots below `slot_count` that a node serves, each with its replica group.
-fn served_slots(replicas: &RingReplicas, slot_count: usize) -> Vec<(usize, &ReplicaGroup)> {
+pub(super) fn served_slots(
+    replicas: &RingReplicas,
+    slot_count: usize,
+) -> Vec<(usize, &ReplicaGroup)> {
     let mut served = Vec::new();
     let mut start = 0;
     for &run in &replicas.runs {

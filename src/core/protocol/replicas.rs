@@ -103,6 +103,26 @@ pub struct GroupRun {
     pub group: Option<u16>,
 }
 
+/// Slots for which the reporting node and a peer know configurations that cannot both have been
+/// chosen. That proves that some replica has forgotten its votes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
+pub struct Contradiction {
+    /// The slots, in ascending order.
+    pub slots: Vec<u16>,
+    /// The ids of their replicas according to the reporting node, in ascending order.
+    pub replicas: Vec<u128>,
+    /// For how long the node has known of it.
+    pub age_ms: u64,
+    /// How many of the slots the node has usable data for.
+    pub stored: u32,
+    /// How many of them it serves, or gets the owner's commits for.
+    pub current: u32,
+    /// The highest epoch of its data.
+    pub newest_epoch: SlotEpoch,
+}
+extensible!(Contradiction);
+
 /// One node's view of replication in the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
@@ -122,6 +142,12 @@ pub struct RingReplicas {
     pub held: u32,
     /// How many of the `held` slots are not following their owner.
     pub behind: u32,
+    /// For how long no slot has caught up or moved, if any has yet to.
+    #[serde(default)]
+    pub stalled_ms: Option<u64>,
+    /// The slots about which a peer contradicts this node, grouped by their replicas.
+    #[serde(default)]
+    pub contradictions: Vec<Contradiction>,
 }
 extensible!(RingReplicas);
 

@@ -17,6 +17,7 @@ mod assertions;
 mod batching;
 mod catch_up;
 mod conclusion;
+mod contradictions;
 mod force_recovery;
 mod forged_messages;
 mod hand_off;

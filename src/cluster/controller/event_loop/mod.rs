@@ -31,6 +31,7 @@ use super::placement::{Placement, holds_slots};
 use super::recovery;
 use super::relay_offers::RelayOffers;
 use super::replacement::Replacement;
+use super::stall::StallTimer;
 use super::timers::{TICK_INTERVAL, Timers};
 use super::{disk_health, generation, quorums, startup, status};
 use crate::catalog::CatalogService;
@@ -86,6 +87,7 @@ pub(super) struct Controller {
     drain: Drain,
     emptiness: Emptiness,
     replacement: Replacement,
+    stall: StallTimer,
     loss_alert: LossAlert,
     packet_loss: PacketLoss,
     relay_offers: RelayOffers,
@@ -191,6 +193,7 @@ impl Controller {
             drain: Drain::new(Arc::clone(engine)),
             emptiness: Emptiness::default(),
             replacement: Replacement::default(),
+            stall: StallTimer::default(),
             loss_alert: LossAlert::default(),
             packet_loss: PacketLoss::new(vitals),
             outgoing: OutgoingTransfers::new(
@@ -323,6 +326,10 @@ impl Controller {
             self.coordinator.record_replication().await;
             self.replacement.advance(&mut self.coordinator, now).await;
             recovery::recover_own_slots(&mut self.coordinator).await;
+
+            let unsettled = self.coordinator.consensus().unsettled_slots();
+            let bytes = self.coordinator.driver().transfer_bytes_received();
+            self.stall.update(unsettled, bytes, now);
         }
     }
 
@@ -402,6 +409,8 @@ impl Controller {
     async fn on_connected(&mut self, member: MemberId) {
         let coordinator = &mut self.coordinator;
         let peer = member.node;
+        // The slots may have been waiting for this peer.
+        self.stall = StallTimer::default();
 
         // Before any consensus message, so that the clocks are compared before slots move.
         self.clocks.send(peer, coordinator);
@@ -501,6 +510,7 @@ impl Controller {
                     &self.replicator,
                     self.coordinator.consensus(),
                     self.coordinator.placement(),
+                    &self.stall,
                 );
                 reply.send(view).ok();
             }

@@ -501,6 +501,7 @@ mod tests {
             runs: group_runs(&[(1000, 0), (3096, 1)]),
             held: 7,
             behind: 2,
+            ..RingReplicas::default()
         });
         let mut status = NodeStatus {
             without_quorum: 5,
