@@ -10,7 +10,8 @@ use ratelimit_core::types::{NodeId, Replicas, Slot};
 
 use super::machine::Crash;
 use super::network::MachineId;
-use super::time::SECOND;
+use super::operator::Operator;
+use super::time::{SECOND, now};
 use super::workload;
 use super::world::{World, disconnect, reconnect};
 
@@ -168,6 +169,29 @@ pub(crate) fn recent_backup(world: &mut World) {
         let known = world.machine(id).disk().borrow().generation_of(node);
         assert!(known > backup.generation_of(node), "node {id} is unaware");
     }
+}
+
+/// Node 2 helps to take over the slots of node 1. Restored from a snapshot, it then helps node 1 to
+/// keep them. The blocks are older than the snapshot, so they survive the repair.
+pub(crate) fn contradiction(world: &mut World) {
+    block_keys(world);
+    world.crash(1, Crash::Kill);
+    let taken_at = now();
+    let backup = world.machine(2).disk().borrow().backup();
+    world.run_for(5 * SECOND);
+
+    for id in world.machines() {
+        world.crash(id, Crash::Kill);
+    }
+    world.restore_unnoticed(2, backup, taken_at);
+    world.start_node(1);
+    world.run_for(4 * SECOND);
+    for id in world.machines() {
+        world.start_node(id);
+    }
+    Operator::new().restore_health(world);
+    world.settle();
+    expect_blocks(world);
 }
 
 /// Destroys a machine, and returns the id of its node.

@@ -15,8 +15,8 @@ use rand::{random_bool, random_range};
 use ratelimit_cluster::consensus::{ConsensusEffect, ConsensusMessage};
 use ratelimit_core::runtime::simulation;
 use ratelimit_core::runtime::simulation::{
-    EncodingEvent, FanoutEvent, Host, LeaseEvent, ReleaseEvent, ReplicaMoveEvent, ResumeEvent,
-    RosterEvent, SettlementEvent, TransferEvent, VerdictEvent,
+    CommitEvent, EncodingEvent, FanoutEvent, Host, LeaseEvent, ReleaseEvent, ReplicaMoveEvent,
+    ResumeEvent, RosterEvent, SettlementEvent, TransferEvent, VerdictEvent,
 };
 use ratelimit_core::types::{ClusterVersion, MonoTime};
 use ratelimit_engine::Engine;
@@ -391,6 +391,10 @@ impl Host for Machine {
             self.disk.replace(Disk::restored(restored));
         } else if let Some(event) = event.downcast_ref::<LeaseEvent>() {
             self.environment.limit_history.borrow_mut().observe(event);
+        } else if let Some(&CommitEvent::Taken(slot, position)) = event.downcast_ref() {
+            if let Some(erased) = self.environment.history.borrow_mut().erased_mut() {
+                erased.on_commit(slot, position.epoch);
+            }
         } else if let Some(&FanoutEvent { peers }) = event.downcast_ref() {
             let mut commits = self.environment.commits_by_fanout.borrow_mut();
             *commits.entry(peers).or_default() += 1;

@@ -118,6 +118,8 @@ pub(crate) enum Fault {
     DiskReplacement,
     /// A node starts from a snapshot of its disk.
     RestoredDirectory,
+    /// The same, while all nodes that could tell are down.
+    UnnoticedRestore,
     Restart,
     Join,
     Drain,
@@ -317,7 +319,7 @@ fn may_lose_data(faults: &[Fault], replicas: u8) -> bool {
     let has = |fault| faults.contains(&fault);
     let may_be_unreplicated = replicas == 1 || has(Fault::ReplicaCountChange);
     let loses_a_disk = has(Fault::PermanentLoss) || has(Fault::DiskReplacement);
-    has(Fault::QuorumLoss) || (may_be_unreplicated && loses_a_disk)
+    has(Fault::QuorumLoss) || has(Fault::UnnoticedRestore) || (may_be_unreplicated && loses_a_disk)
 }
 
 fn policy_file(workloads: Workloads) -> String {
@@ -501,6 +503,7 @@ impl<'a> Nemesis<'a> {
             Fault::DiskReplacement | Fault::RestoredDirectory => {
                 return self.replace_disk(fault, victim);
             }
+            Fault::UnnoticedRestore => return self.restore_unnoticed(victim, &others),
             Fault::PermanentLoss => return self.destroy_one(victim),
             Fault::QuorumLoss => return self.destroy_two(),
             Fault::CorruptRow => return self.corrupt_row(victim),
@@ -722,6 +725,44 @@ impl<'a> Nemesis<'a> {
             return false;
         }
         self.lost_nodes.push(node);
+        self.schedule(Repair::PageOperator);
+        true
+    }
+
+    /// Takes a snapshot of `victim` as some of the `others` die. Later the rest die too, and the
+    /// snapshot starts together with the former. Returns `false` if that is not possible now.
+    fn restore_unnoticed(&mut self, victim: MachineId, others: &[MachineId]) -> bool {
+        let Some(node) = self.world.node_id(victim) else {
+            return false;
+        };
+        if self.has_bad_disk() || !self.is_always_replicated() {
+            return false;
+        }
+        self.lost_nodes.push(node);
+
+        let count = random_range(1..others.len());
+        let unaware = others
+            .iter()
+            .copied()
+            .choose_multiple(&mut rand::rng(), count);
+        for &id in &unaware {
+            self.world.crash(id, Crash::Kill);
+        }
+        let taken_at = now();
+        let backup = self.world.machine(victim).disk().borrow().backup();
+        self.run_until_breakpoint(random_range(SECOND..=5 * SECOND));
+
+        for &id in others {
+            self.world.crash(id, Crash::Kill);
+        }
+        self.world.restore_unnoticed(victim, backup, taken_at);
+        for &id in &unaware {
+            self.world.start_node(id);
+        }
+        self.run_until_breakpoint(random_range(SECOND..=4 * SECOND));
+        for &id in others {
+            self.schedule(Repair::Start(id));
+        }
         self.schedule(Repair::PageOperator);
         true
     }

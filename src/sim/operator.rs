@@ -10,7 +10,7 @@ use std::rc::Rc;
 use ratelimit_cluster::overview::{
     ClusterPoller, ClusterSnapshot, Finding, Health, NextStep, NodeRef, Recovery,
 };
-use ratelimit_core::protocol::admin::NodeCommand;
+use ratelimit_core::protocol::admin::{NodeCommand, NodeState};
 use ratelimit_core::types::{NodeId, Slot};
 
 use super::limit_workload::choose;
@@ -25,6 +25,9 @@ const PAUSE: Millis = 2 * SECOND;
 
 /// How long a cluster without faults may take to return to full health.
 const REPAIR_TIMEOUT: Millis = 120 * SECOND;
+
+/// How long `node remove` may be refused for a node that has been stopped.
+const REMOVAL_TIMEOUT: Millis = 30 * SECOND;
 
 /// Enough to rebuild a cluster around its last node.
 const SPARE_MACHINES: u32 = 2;
@@ -76,7 +79,7 @@ impl Operator {
         }
     }
 
-    /// Does whatever is due. Never advances time.
+    /// Does whatever is due. Advances time only once the faults have stopped.
     pub(crate) fn take_turn(&mut self, world: &mut World) {
         match &self.state {
             State::Pausing { until } if now() >= *until => self.state = State::Polling(poll(world)),
@@ -103,6 +106,9 @@ impl Operator {
             }
             self.take_turn(world);
             world.run_for(10);
+        }
+        if let Some(erased) = world.history().erased_mut() {
+            erased.on_repaired();
         }
     }
 
@@ -137,6 +143,11 @@ impl Operator {
             }
             NextStep::RemoveNodes { nodes } => remove_nodes_without_data(nodes, world),
             NextStep::RepeatRemoval { nodes } => remove_all(nodes, world),
+            NextStep::KeepOneReplica {
+                keep, stop, remove, ..
+            } if self.have_faults_stopped => {
+                keep_one_replica(keep, stop, remove, world);
+            }
             // The nodes that were added last time may still be joining.
             NextStep::AddNodes { count } if machines_outside(members, world).is_empty() => {
                 for _ in 0..self.spare_machines.min(*count) {
@@ -210,6 +221,43 @@ fn poll(world: &World) -> Rc<RefCell<Option<Status>>> {
 fn remove_nodes_without_data(nodes: &[NodeRef], world: &World) {
     if nodes.iter().any(|node| is_irreplaceable(node, world)) {
         remove_all(nodes, world);
+    }
+}
+
+/// Follows the runbook for contradicting configurations.
+fn keep_one_replica(keep: &NodeRef, stop: &[NodeRef], others: &[NodeRef], world: &mut World) {
+    recorder::count("operator: kept one replica");
+    if world.history().erased_mut().is_none() {
+        return recorder::violation("A2", format!("no vote is lost, but {stop:?} are to go"));
+    }
+    let endpoint = machine_of(keep, world);
+    let stopped: Vec<_> = stop
+        .iter()
+        .filter_map(|node| machine_of(node, world))
+        .collect();
+    for &id in &stopped {
+        world.destroy(id);
+    }
+
+    let deadline = now() + REMOVAL_TIMEOUT;
+    for node in others {
+        let is_removed = |world: &World| {
+            let kept = endpoint.and_then(|id| world.node(id));
+            kept.is_some_and(|kept| {
+                let view = kept.cluster.view();
+                let mut entries = view.nodes.iter();
+                entries.any(|entry| entry.node == node.node.0 && entry.state == NodeState::Removed)
+            })
+        };
+        while !world.run_until(PAUSE, is_removed) && !recorder::has_violation() {
+            if now() > deadline {
+                return recorder::violation("A1", format!("{node:?} cannot be removed"));
+            }
+            remove(node, endpoint, world);
+        }
+    }
+    for id in stopped {
+        world.add_node_at(id);
     }
 }
 

@@ -26,6 +26,8 @@ pub(crate) enum Script {
     RestoredBackup,
     /// Two nodes start from old backups, and the operator follows the advice
     TwoRestoredBackups,
+    /// A node on an old backup votes a second time, and the operator follows the advice
+    Contradiction,
     /// Two nodes return with empty disks, and the operator follows the advice
     TwoWipedDisks,
     /// An isolated owner reaches a replica again in the middle of the failover
@@ -126,6 +128,7 @@ impl Script {
             Self::RaisedLimit => raised_limit(&mut world),
             Self::RestoredBackup => restored_backup(&mut world),
             Self::TwoRestoredBackups => two_restored_backups(&mut world),
+            Self::Contradiction => lost_nodes::contradiction(&mut world),
             Self::TwoWipedDisks => two_wiped_disks(&mut world),
             Self::KilledOwner => killed_owner(&mut world),
             Self::PausedOwner => paused_owner(&mut world),

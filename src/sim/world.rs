@@ -22,7 +22,7 @@ use ratelimit_transport::tls::Credentials;
 use tokio::sync::oneshot;
 
 use super::disk::Disk;
-use super::invariants::History;
+use super::invariants::{ErasedWrites, History};
 use super::machine::{self, Crash, Environment, MAX_CLOCK_ERROR, Machine, Process};
 use super::network::{MachineId, Network, ip};
 use super::recorder;
@@ -388,6 +388,20 @@ impl World {
             .consensus
             .borrow_mut()
             .on_disk_restored(node, original);
+        self.history().record_bad_disk(id, now());
+        self.start_node(id);
+    }
+
+    /// Like [`Self::restore`], while the nodes that know the backup to be old are down.
+    pub(crate) fn restore_unnoticed(&mut self, id: MachineId, backup: Disk, taken_at: Millis) {
+        self.crash(id, Crash::Kill);
+        let node = backup.node().expect("the node has started");
+        let hasher = self.environment.denials.borrow().hasher().clone();
+        let original = self.machine(id).disk().replace(backup);
+        let checker = &self.environment.consensus;
+        let votes = checker.borrow_mut().on_unnoticed_restore(node, &original);
+        self.history()
+            .record_erased(ErasedWrites::new(hasher, taken_at, votes));
         self.history().record_bad_disk(id, now());
         self.start_node(id);
     }

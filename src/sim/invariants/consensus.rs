@@ -14,6 +14,7 @@ use ratelimit_core::types::{Epoch, NodeId, Position, Slot, SlotConfig, SlotTime}
 use ratelimit_engine::Engine;
 use ratelimit_engine::slots::SlotSource;
 
+use super::erased::ForgottenVotes;
 use crate::disk::Disk;
 use crate::recorder::violation;
 
@@ -23,6 +24,9 @@ pub(crate) struct ConsensusChecker {
     engines: BTreeMap<NodeId, Weak<Engine>>,
     /// The nodes whose disks were destroyed or rolled back.
     lost: BTreeSet<NodeId>,
+    /// A node that may take part although its disk was rolled back, and what it has forgotten.
+    restored: Option<NodeId>,
+    forgotten: BTreeMap<Slot, ForgottenVotes>,
     /// Every configuration that some node has taken to be chosen, by version.
     chosen: BTreeMap<(Slot, u64), SlotConfig>,
     /// The highest ballot that each node has sent in a promise.
@@ -105,6 +109,51 @@ impl ConsensusChecker {
         self.disks.insert(node, Rc::new(RefCell::new(original)));
     }
 
+    /// Like [`Self::on_disk_restored`], if the peers may not notice. The checker forgets what the
+    /// node has forgotten, and holds it to all rules from there on.
+    pub(crate) fn on_unnoticed_restore(
+        &mut self,
+        node: NodeId,
+        original: &Disk,
+    ) -> BTreeMap<Slot, ForgottenVotes> {
+        self.restored = Some(node);
+        for slot in Slot::all() {
+            let kept = self.synced_state(node, slot);
+            self.promised.insert((node, slot), kept.promised);
+            self.served
+                .retain(|&(of, epoch)| of != slot || epoch.node != node || epoch <= kept.promised);
+
+            let later = self
+                .chosen
+                .range((slot, kept.version() + 1)..=(slot, u64::MAX));
+            let chosen: Vec<SlotConfig> = later.map(|(_, config)| *config).collect();
+            let last = original.synced_acceptor_state(slot);
+            let accepted = last.accepted.map(|vote| vote.config);
+            let configs = chosen.iter().chain(&kept.chosen).chain(&accepted);
+            let replica_sets: BTreeSet<BTreeSet<NodeId>> = configs
+                .map(|config| config.replicas.as_slice().iter().copied().collect())
+                .collect();
+            if !replica_sets.iter().any(|replicas| replicas.contains(&node)) {
+                continue;
+            }
+
+            for config in &chosen {
+                self.chosen.remove(&(slot, config.version));
+            }
+            let votes = ForgottenVotes {
+                promised: last.promised,
+                chosen,
+                have_changed_replicas: replica_sets.len() > 1,
+            };
+            self.forgotten.insert(slot, votes);
+        }
+        self.forgotten.clone()
+    }
+
+    fn forgotten_configs(&self, slot: Slot) -> &[SlotConfig] {
+        self.forgotten.get(&slot).map_or(&[], |votes| &votes.chosen)
+    }
+
     /// Checks an effect that `node` is about to execute.
     pub(crate) fn check(&mut self, node: NodeId, effect: &ConsensusEffect) {
         match effect {
@@ -125,7 +174,9 @@ impl ConsensusChecker {
             }
             ConsensusEffect::Announce { records } => {
                 for record in records {
-                    self.check_chosen(node, record.slot, record.chosen);
+                    if !self.forgotten_configs(record.slot).contains(&record.chosen) {
+                        self.check_chosen(node, record.slot, record.chosen);
+                    }
                 }
             }
             ConsensusEffect::Serve { slots } => {
@@ -176,9 +227,12 @@ impl ConsensusChecker {
     pub(crate) fn check_release(&self, node: NodeId, commit: &NeededCommit) {
         let slot = Slot::new(commit.slot).expect("the slot exists");
         let epoch = commit.position.epoch;
-        let mut versions = self.chosen.range((slot, 0)..=(slot, u64::MAX));
-        let config = versions.find(|(_, config)| config.epoch == epoch);
-        if !config.is_some_and(|(_, config)| config.replicas.contains(node)) {
+        let versions = self.chosen.range((slot, 0)..=(slot, u64::MAX));
+        let mut configs = versions
+            .map(|(_, config)| config)
+            .chain(self.forgotten_configs(slot));
+        let config = configs.find(|config| config.epoch == epoch);
+        if !config.is_some_and(|config| config.replicas.contains(node)) {
             let details = format!("{node} releases {commit:?} under {config:?}");
             violation("O3: only a replica releases a decision", details);
         }
@@ -252,7 +306,8 @@ impl ConsensusChecker {
 
         // Which of the promises have reached the proposer is unknown, so try every subset.
         let is_justified = subsets(&unbound).any(|replies| {
-            let is_resolved = |node| replies.contains_key(node) || self.lost.contains(node);
+            let is_lost = |node| self.lost.contains(node) || self.restored.as_ref() == Some(node);
+            let is_resolved = |node| replies.contains_key(node) || is_lost(node);
             let complete: Vec<_> = replies.values().filter(|it| it.is_complete()).collect();
             if complete.len() >= quorum {
                 return installed == newest(&complete);
@@ -282,6 +337,16 @@ impl ConsensusChecker {
     fn check_chosen(&mut self, node: NodeId, slot: Slot, config: SlotConfig) {
         match self.chosen.insert((slot, config.version), config) {
             Some(known) if known == config => {}
+            // The old and the new replicas each have a quorum.
+            Some(known)
+                if self
+                    .forgotten
+                    .get(&slot)
+                    .is_some_and(|it| it.have_changed_replicas) =>
+            {
+                let votes = self.forgotten.entry(slot);
+                votes.and_modify(|votes| votes.chosen.push(known));
+            }
             Some(known) => violation(
                 "I4: one configuration per version",
                 format!("slot {slot} has both {known:?} and, on {node}, {config:?}"),
@@ -322,19 +387,27 @@ impl ConsensusChecker {
     /// have accepted it again under a higher ballot since, or learned that it is chosen.
     fn check_quorum(&self, node: NodeId, slot: Slot, config: SlotConfig) {
         // The first version and a forced recovery have no predecessor.
-        let Some(base) = self.chosen.get(&(slot, config.version - 1)) else {
+        let forgotten = self.forgotten_configs(slot).iter();
+        let bases: Vec<_> = forgotten
+            .filter(|base| base.version == config.version - 1)
+            .chain(self.chosen.get(&(slot, config.version - 1)))
+            .collect();
+        if bases.is_empty() {
             return;
-        };
+        }
         let has_accepted = |&&replica: &&NodeId| {
             let state = self.synced_state(replica, slot);
             state.version() >= config.version
                 || state.accepted.is_some_and(|vote| vote.config == config)
         };
-        let acceptors = base.replicas.as_slice().iter().filter(has_accepted);
-        if acceptors.count() < base.replicas.quorum() {
+        let has_quorum = |base: &&SlotConfig| {
+            let acceptors = base.replicas.as_slice().iter().filter(has_accepted);
+            acceptors.count() >= base.replicas.quorum()
+        };
+        if !bases.iter().any(has_quorum) {
             violation(
                 "I4: a quorum chooses",
-                format!("{node} takes {config:?} of slot {slot} as chosen after {base:?}"),
+                format!("{node} takes {config:?} of slot {slot} as chosen after {bases:?}"),
             );
         }
     }

@@ -85,8 +85,12 @@ impl DenialChecker {
         verdicts.map_or(&[], |verdicts| &verdicts.counted)
     }
 
+    pub(crate) const fn hasher(&self) -> &KeyHasher {
+        self.hasher.as_ref().expect("a node has started")
+    }
+
     fn state_id(&self, policy: &str, key: &str) -> StateId {
-        let hasher = self.hasher.as_ref().expect("a node has started");
+        let hasher = self.hasher();
         hasher.key(key).state_id(hasher.policy(policy))
     }
 

@@ -9,6 +9,7 @@ use std::ops::RangeInclusive;
 use ratelimit_core::policy::Durability;
 use ratelimit_core::types::SlotTime;
 
+use super::ErasedWrites;
 use crate::network::MachineId;
 use crate::recorder::violation;
 use crate::time::{Millis, now};
@@ -68,6 +69,7 @@ pub(crate) struct History {
     lost_writes: Vec<(MachineId, RangeInclusive<Millis>)>,
     /// The machines whose disk was destroyed, restored from a backup, or corrupted.
     bad_disks: BTreeSet<MachineId>,
+    erased: Option<ErasedWrites>,
     /// When a node's process last ended.
     last_exit: Option<Millis>,
     /// When a slot last restarted in quarantine, possibly with a new clock.
@@ -142,6 +144,22 @@ impl History {
     pub(crate) fn record_bad_disk(&mut self, machine: MachineId, until: Millis) {
         self.bad_disks.insert(machine);
         self.record_lost_writes(machine, 0..=until);
+    }
+
+    /// Records a restore that may go unnoticed. A run has at most one.
+    pub(crate) fn record_erased(&mut self, erased: ErasedWrites) {
+        assert!(self.erased.is_none(), "a second restore");
+        self.erased = Some(erased);
+    }
+
+    pub(crate) const fn erased_mut(&mut self) -> Option<&mut ErasedWrites> {
+        self.erased.as_mut()
+    }
+
+    /// Whether a restore may have erased a change of `key` that was made during `made`.
+    pub(super) fn may_have_erased(&self, key: &str, made: &RangeInclusive<Millis>) -> bool {
+        let erased = self.erased.as_ref();
+        erased.is_some_and(|erased| erased.may_include(key, made))
     }
 
     pub(crate) fn record_slot_lost(&mut self) {
@@ -219,6 +237,7 @@ impl History {
 
     fn may_be_lost(&self, grant: &GrantRecord) -> bool {
         self.may_have_lost(
+            &grant.key,
             grant.policy.durability,
             grant.requested..=grant.acknowledged,
         )
@@ -238,9 +257,13 @@ impl History {
     /// Whether the faults exceeded what `durability` promises for a change made during `made`.
     pub(super) fn may_have_lost(
         &self,
+        key: &str,
         durability: Durability,
         made: RangeInclusive<Millis>,
     ) -> bool {
+        if self.may_have_erased(key, &made) {
+            return true;
+        }
         match durability {
             Durability::None => self.was_replicated || self.last_exit >= Some(*made.start()),
             Durability::Process if !self.quarantines => {

@@ -93,6 +93,7 @@ impl LimitHistory {
         let entry = self.keys.entry((policy.name.to_owned(), key.to_owned()));
         entry.or_insert_with(|| KeyHistory {
             name: format!("{}/{key}", policy.name),
+            key: key.to_owned(),
             guarantees: policy.guarantees,
             ..KeyHistory::default()
         })
@@ -110,6 +111,7 @@ impl LimitHistory {
 #[derive(Debug, Default)]
 pub(crate) struct KeyHistory {
     name: String,
+    key: String,
     guarantees: &'static [Guarantee],
     grants: Vec<Grant>,
     /// Only those that were acknowledged. The others can only add to the key's usage.
@@ -283,7 +285,9 @@ impl KeyHistory {
             .charges
             .iter()
             .filter(is_within)
-            .filter(|charge| !faults.may_have_lost(Durability::Process, charge.counted.clone()))
+            .filter(|charge| {
+                !faults.may_have_lost(&self.key, Durability::Process, charge.counted.clone())
+            })
             .map(|charge| charge.cost)
             .sum();
         charged + self.permits_during(&interval, faults)
@@ -477,14 +481,18 @@ impl KeyHistory {
         self.grants
             .iter()
             .filter(|grant| grant.is_within(interval))
-            .filter(|grant| !faults.may_have_lost(Durability::Process, grant.counted.clone()))
+            .filter(|grant| {
+                !faults.may_have_lost(&self.key, Durability::Process, grant.counted.clone())
+            })
             .map(|grant| grant.cost - grant.refunded)
             .sum()
     }
 
     fn check_holders(&self, limit: u64, faults: &History) {
         // A holder also depends on its renewals, which the client makes unseen.
-        let is_safe = |it: &Grant| !faults.may_have_lost(Durability::Process, it.requested..=now());
+        let is_safe = |it: &Grant| {
+            !faults.may_have_lost(&self.key, Durability::Process, it.requested..=now())
+        };
         let holders: Vec<_> = self
             .grants
             .iter()
@@ -539,7 +547,10 @@ impl KeyHistory {
             possible.push(None);
         }
         for change in changes.clone().filter(|change| !is_replaced(change)) {
-            if faults.may_have_lost_override(change.requested) {
+            let made = change.requested..=change.acknowledged.unwrap_or_else(now);
+            if faults.may_have_lost_override(change.requested)
+                || faults.may_have_erased(&self.key, &made)
+            {
                 // The surviving copy of a lost slot may have any earlier override, or none.
                 return changes.map(|change| change.limit).chain([None]).collect();
             }

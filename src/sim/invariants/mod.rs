@@ -67,15 +67,17 @@
 //!   and only then proposes itself.
 //! - **A1** Once the faults have stopped, following the advice of `status` restores full
 //!   health; see [`crate::operator`].
-//! - **A2** That advice never is to remove a node that is running.
+//! - **A2** That advice never is to remove a node that is running, except to end a contradiction
+//!   after a restore.
 //! - **Liveness** Once the faults have stopped, all slots reach their targets and all keys are
 //!   granted again.
 //!
-//! A failed assertion in the node is a violation too.
+//! A failed assertion in the node is a violation too. [`erased`] says what a restored disk excuses.
 
 mod consensus;
 mod denials;
 mod drains;
+mod erased;
 mod history;
 mod limits;
 mod policies;
@@ -85,6 +87,7 @@ pub(crate) mod versions;
 pub(crate) use self::consensus::ConsensusChecker;
 pub(crate) use self::denials::{Counted, DenialChecker};
 pub(crate) use self::drains::DrainChecker;
+pub(crate) use self::erased::ErasedWrites;
 pub(crate) use self::history::{GrantId, GrantRecord, History, PolicySpec};
 pub(crate) use self::limits::{Guarantee, KeyHistory, LimitHistory, LimitSpec};
 pub(crate) use self::policies::PolicyHistory;

@@ -331,6 +331,12 @@ mod coverage {
     }
 
     #[test]
+    fn the_advice_ends_a_contradiction() {
+        let output = assert_passes("--script contradiction --seed 0 --coverage");
+        assert!(output.contains("operator: kept one replica"), "{output}");
+    }
+
+    #[test]
     fn a_corrupt_row_on_one_replica_loses_no_override() {
         let faults = "--nodes 3 --replicas 3 --faults corrupt-row,pause --limit-types true";
         let output = assert_passes(&format!("{faults} --seeds 2 --jobs 1 --coverage"));
