@@ -8,7 +8,7 @@ use distributed_rate_limiter::client::Client;
 
 use super::policies;
 use crate::support::http::get;
-use crate::support::{Cluster, eventually, set_format};
+use crate::support::{Cluster, Stop, eventually, set_format};
 
 const KEYS: usize = 30;
 
@@ -177,6 +177,30 @@ async fn a_damaged_directory_stays_in_place_while_the_others_have_no_quorum() {
     assert_replaced(&cluster, 1).await;
 }
 
+/// Runs the commands that `status` advises.
+fn run_commands(cluster: &Cluster, endpoint: usize, status: &str) {
+    // Every other part of the first line is between backticks.
+    let commands = status.lines().next().unwrap().split('`').skip(1).step_by(2);
+    for command in commands {
+        let args: Vec<_> = command.split(' ').skip(1).chain(["--yes"]).collect();
+        eventually(command, || cluster.ctl(endpoint, &args).0 == Some(0));
+    }
+}
+
+async fn resume_after_loss(cluster: &Cluster) {
+    cluster.wait_in_sync().await;
+    wait_for_status(cluster, "acknowledge-loss");
+    eventually("the cluster is healthy", || {
+        cluster.ctl(0, &["cluster", "acknowledge-loss", "--resume", "--yes"]);
+        cluster.ctl(0, &["status"]).0 == Some(0)
+    });
+}
+
+fn copy_directory(from: &Path, to: &Path) {
+    let copied = Command::new("cp").arg("-a").args([from, to]).status();
+    assert!(copied.unwrap().success());
+}
+
 /// Waits until `status` prints `text`, and returns all that it prints.
 fn wait_for_status(cluster: &Cluster, text: &str) -> String {
     let mut printed = String::new();
@@ -212,22 +236,12 @@ async fn two_damaged_nodes_say_why_they_wait_and_the_advice_brings_them_back() {
         }
     }
 
-    // Every other part of the first line is between backticks.
-    let commands = status.lines().next().unwrap().split('`').skip(1).step_by(2);
-    for command in commands {
-        let args: Vec<_> = command.split(' ').skip(1).chain(["--yes"]).collect();
-        eventually(command, || cluster.ctl(0, &args).0 == Some(0));
-    }
+    run_commands(&cluster, 0, &status);
     for index in [1, 2] {
         cluster.node_mut(index).wait_serving();
         assert!(cluster.data(index).join("set-aside/1/database").exists());
     }
-    cluster.wait_in_sync().await;
-    wait_for_status(&cluster, "acknowledge-loss");
-    eventually("the cluster is healthy", || {
-        cluster.ctl(0, &["cluster", "acknowledge-loss", "--resume", "--yes"]);
-        cluster.ctl(0, &["status"]).0 == Some(0)
-    });
+    resume_after_loss(&cluster).await;
     assert_usage(&cluster, 1).await;
 }
 
@@ -237,11 +251,7 @@ async fn a_snapshot_of_the_current_boot_is_recognized_and_replaced() {
     let data = cluster.data(2);
     let snapshot = data.with_extension("snapshot");
     cluster.node_mut(2).signal("STOP");
-    let copied = Command::new("cp")
-        .arg("-a")
-        .args([&data, &snapshot])
-        .status();
-    assert!(copied.unwrap().success());
+    copy_directory(&data, &snapshot);
     cluster.node_mut(2).signal("CONT");
     cluster.wait_balanced().await;
     grant_once_per_key(&cluster.client().connect().await.unwrap()).await;
@@ -301,4 +311,50 @@ async fn a_node_that_expects_a_cluster_id_creates_no_cluster() {
     cluster.spawn(0);
     assert_eq!(cluster.node_mut(0).wait(), Some(1));
     assert!(!cluster.data(0).join("database").exists());
+}
+
+/// Leaves nodes 0 and 2 with contradicting configurations, both chosen with the vote of node 1.
+async fn vote_twice(cluster: &mut Cluster) {
+    let data = cluster.data(1);
+    let snapshot = data.with_extension("snapshot");
+    cluster.node_mut(1).signal("STOP");
+    cluster.kill(0);
+    copy_directory(&data, &snapshot);
+    cluster.node_mut(1).signal("CONT");
+    cluster.wait_served().await;
+
+    cluster.kill(2);
+    cluster.wipe(1);
+    fs::rename(&snapshot, &data).unwrap();
+    cluster.spawn(0);
+    cluster.restart(1);
+    cluster.wait_served().await;
+
+    // Node 2 usually makes node 1 set its data aside. If not, one side may overtake the other.
+    cluster.wipe(1);
+    cluster.restart(2);
+    cluster.restart(1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_runbook_ends_a_contradiction() {
+    // Without keys, slots move much faster. The simulator checks what the keys keep.
+    let mut cluster = Cluster::start_replicated(3, 3, &policies()).await;
+    cluster.wait_in_sync().await;
+    vote_twice(&mut cluster).await;
+
+    let status = wait_for_status(&cluster, "save the overrides");
+    let advice = status.lines().next().unwrap();
+    let named = |verb: &str| {
+        let is_named =
+            |&index: &usize| advice.contains(&format!("{verb} {}", cluster.address(index)));
+        (0..3).find(is_named).expect(advice)
+    };
+    let kept = named("Keep");
+    let stopped = named("stop");
+    cluster.stop(stopped, Stop::Graceful);
+    run_commands(&cluster, kept, advice);
+    cluster.wipe(stopped);
+    cluster.restart(stopped);
+    resume_after_loss(&cluster).await;
 }

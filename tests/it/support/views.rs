@@ -27,6 +27,15 @@ impl Cluster {
         self.wait_until("in sync", are_in_sync).await;
     }
 
+    /// Waits until the running nodes serve all slots between them.
+    pub(crate) async fn wait_served(&self) {
+        let served = |view: &RingStatus| view.load.slots as usize;
+        self.wait_until("serving", |views| {
+            views.iter().map(served).sum::<usize>() == SLOTS
+        })
+        .await;
+    }
+
     /// Waits until every running node has stored this many keys. A write needs only a quorum, so a
     /// test must call this before it destroys all copies but one.
     pub(crate) async fn wait_stored_everywhere(&self, keys: usize) {
