@@ -502,7 +502,7 @@ impl CallDriver {
         if let CallFailure::Refused(error) = &failure {
             self.router.apply_redirect(error);
         }
-        if self.router.topology().nearer_pool(retry.params()).is_none() {
+        if self.router.topology().relay(retry.params()).is_none() {
             retry.on_no_nearer_replica();
         }
         retry.on_failure(failure, self.now(), jitter)

@@ -34,6 +34,7 @@
 // - `driver` executes a call: a `lease`, the `denial_cache`, then attempts as `retry` directs.
 // - `router` keeps a `pool` of connections for each slot owner. `route_watch` feeds its
 //   `route_table`, and it publishes a `topology`, which picks the connection for a request.
+// - `relay_breaker` keeps checks away from a nearer replica that is slow. Nodes use it too.
 // - `conn` is one self-reconnecting connection that batches the requests of many callers. `peer`
 //   reuses it to forward requests between nodes.
 
@@ -50,6 +51,7 @@ mod options;
 #[doc(hidden)] // For the cluster crate.
 pub mod peer;
 mod pool;
+mod relay_breaker;
 mod reporter;
 mod retry;
 mod route_table;
@@ -110,3 +112,5 @@ pub use ratelimit_core::protocol::vitals::{Bottleneck, LinkLoss, NodeVitals};
 pub use ratelimit_core::types::{ClusterVersion, Grant, KeyError, MAX_KEY_BYTES, Role, Source};
 pub use ratelimit_transport::certs::{CertificateAuthority, IfExists, IssuedCert};
 pub use ratelimit_transport::tls::Credentials;
+#[doc(hidden)] // For the cluster crate.
+pub use relay_breaker::{RelayBreaker, RelayTimer};

@@ -93,6 +93,8 @@ pub enum Routing {
     /// than 1.5 times as long, plus 0.25 ms. The client knows that about a second after it has
     /// first used the owner.
     ///
+    /// After a slow or lost check, the client avoids that replica for a while.
+    ///
     /// Retries go to the owner, and so do checks under [`RetryPolicy::AtMostOnce`].
     #[default]
     Nearest,

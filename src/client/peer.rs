@@ -152,6 +152,11 @@ impl PeerClient {
         self.connection.health() == Health::Up
     }
 
+    /// Returns the round-trip time to the peer, if it is connected.
+    pub fn round_trip(&self) -> Option<Duration> {
+        Some(self.connection.current()?.quic.rtt())
+    }
+
     /// Resolves when the peer is unresponsive or disconnected. Cancel safe.
     pub async fn wait_until_not_up(&self) {
         self.connection.wait_until_not_up().await;

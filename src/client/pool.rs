@@ -14,6 +14,7 @@ use super::conn::{
     Connector, Dialer, Distance, Endpoint, EstablishedSession, Health, ManagedConnection,
 };
 use super::options::Routing;
+use super::relay_breaker::RelayBreaker;
 use super::tasks::ClientTasks;
 
 /// What all pools of a client have in common.
@@ -50,6 +51,8 @@ pub(crate) struct NodePool {
     /// `None` for the endpoint pool, whose connections are started by the router.
     connector: Option<NodeConnector>,
     started: AtomicBool,
+    /// By the owner's index in the route table. If that changes, the next checks correct the verdict.
+    relay_breakers: Mutex<BTreeMap<u16, Arc<RelayBreaker>>>,
 }
 
 impl NodePool {
@@ -80,6 +83,7 @@ impl NodePool {
             connections,
             started: AtomicBool::new(connector.is_none()),
             connector,
+            relay_breakers: Mutex::default(),
         })
     }
 
@@ -103,6 +107,10 @@ impl NodePool {
         let connections = self.connections.iter();
         let distances = connections.filter_map(|connection| connection.distance());
         distances.reduce(Distance::min)
+    }
+
+    pub(crate) fn relay_breaker(&self, owner: u16) -> Arc<RelayBreaker> {
+        Arc::clone(self.relay_breakers.lock().entry(owner).or_default())
     }
 
     pub(crate) fn is_started(&self) -> bool {

@@ -15,6 +15,7 @@ use super::conn::{
 };
 use super::denial_cache::DenialId;
 use super::pool::NodePool;
+use super::relay_breaker::RelayBreaker;
 use super::route_table::SlotReplicas;
 
 /// The index of the endpoint pool in [`Topology::pools`].
@@ -51,6 +52,19 @@ pub(crate) struct SendParams {
     /// Skip connections whose circuit breaker is open. Set for the first attempt of a call.
     pub(crate) fail_fast: bool,
     pub(crate) stale_filter: Option<StaleFilter>,
+}
+
+impl SendParams {
+    const fn time_left(&self) -> Duration {
+        self.deadline.saturating_sub(self.queued_at)
+    }
+}
+
+/// A replica through which a check can go.
+pub(crate) struct Relay {
+    pool: usize,
+    breaker: Arc<RelayBreaker>,
+    round_trip_to_owner: Duration,
 }
 
 pub(crate) struct Topology {
@@ -141,17 +155,18 @@ impl Topology {
         (owner, others.into_iter().flatten())
     }
 
-    /// Returns the pool of the first replica that is clearly nearer than the owner, if the request
+    /// Returns the first replica that is clearly nearer than the owner, if the request
     /// may use one. Connects to the replicas, whose distances are unknown until then.
     ///
     /// A replica that owns no slots is passed over. It is about to stop, loses packets, or is cut
-    /// off from its cluster.
-    pub(crate) fn nearer_pool(&self, params: &SendParams) -> Option<usize> {
+    /// off from its cluster. So is one whose checks have been [slow](crate::relay_breaker).
+    pub(crate) fn relay(&self, params: &SendParams) -> Option<Relay> {
         if params.preference != Preference::Nearest {
             return None;
         }
         let [owner, others @ ..] = self.replicas(params.slot);
-        let owner_pool = self.node_pools[usize::from(owner?)]?;
+        let owner = owner?;
+        let owner_pool = self.node_pools[usize::from(owner)]?;
         let to_owner = self.pools[owner_pool].distance()?;
 
         let is_nearer = |&index: &usize| {
@@ -164,14 +179,20 @@ impl Topology {
         replicas
             .filter(|&node| self.owns_slots[node])
             .filter_map(|node| self.node_pools[node])
-            .find(is_nearer)
+            .filter(is_nearer)
+            .map(|pool| Relay {
+                pool,
+                breaker: self.pools[pool].relay_breaker(owner),
+                round_trip_to_owner: to_owner.shortest(),
+            })
+            .find(|relay| relay.breaker.allows(params.time_left()))
     }
 
     /// Returns the index of the pool that a request will most likely use: a nearer replica's, the
     /// owner's, or the next replica's while the owner is not up.
     pub(crate) fn likely_pool(&self, params: &SendParams) -> usize {
-        if let Some(nearer) = self.nearer_pool(params) {
-            return nearer;
+        if let Some(relay) = self.relay(params) {
+            return relay.pool;
         }
         let (owner, replicas) = self.replica_pools(params.slot);
         let first = owner.unwrap_or(ENDPOINT_POOL);
@@ -202,9 +223,12 @@ impl Topology {
             error: EnqueueError::Closed,
         };
 
-        if let Some(nearer) = self.nearer_pool(params) {
-            if let Some(pending) = search.try_proxy(nearer, Health::Up) {
-                return Ok(pending);
+        if let Some(relay) = self.relay(params) {
+            if let Some(pending) = search.try_proxy(relay.pool, Health::Up) {
+                let timer = relay
+                    .breaker
+                    .time(relay.round_trip_to_owner, params.time_left());
+                return Ok(pending.timed_by(timer));
             }
             // A full replica must not be taken for a saturated owner below.
             search.error = EnqueueError::Closed;

@@ -67,6 +67,8 @@ struct NetworkState {
     cut: BTreeSet<(MachineId, MachineId)>,
     /// The further loss of the packets that a machine sends or receives.
     machine_loss: BTreeMap<MachineId, MachineLoss>,
+    /// The further loss on directed links.
+    link_loss: BTreeMap<(MachineId, MachineId), f64>,
     /// By destination, arrival time and order of sending.
     in_flight: BTreeMap<(MachineId, Millis, u64), Packet>,
     packets_sent: u64,
@@ -104,6 +106,12 @@ impl Network {
 
     pub(crate) fn set_machine_loss(&self, machine: MachineId, loss: MachineLoss) {
         self.0.lock().machine_loss.insert(machine, loss);
+    }
+
+    /// Drops a share of the packets between two machines, in both directions.
+    pub(crate) fn set_link_loss(&self, one: MachineId, other: MachineId, loss: f64) {
+        let links = [((one, other), loss), ((other, one), loss)];
+        self.0.lock().link_loss.extend(links);
     }
 
     /// Drops all further packets from one machine to another.
@@ -182,6 +190,10 @@ impl NetworkState {
         let sender = self.machine_loss.get(&link.0);
         let receiver = self.machine_loss.get(&link.1);
         if random_bool(quality.loss)
+            || self
+                .link_loss
+                .get(&link)
+                .is_some_and(|&loss| random_bool(loss))
             || sender.is_some_and(|loss| random_bool(loss.sent))
             || receiver.is_some_and(|loss| random_bool(loss.received))
         {

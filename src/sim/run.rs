@@ -80,6 +80,8 @@ enum Scenario {
     BrokenRelayLink,
     /// Checks go around a relay for as long as it is behind
     RelayFallsBehind,
+    /// A relay's link to a node of its zone, to a client or to an owner loses packets, by seed
+    LossyRelayLink,
     /// The messages and packets of 30 nodes, against those of 12
     FlatCost,
     /// Sixty nodes with a lost zone, joins and random faults
@@ -230,6 +232,9 @@ impl Plan {
             }
             Scenario::BrokenRelayLink => availability::broken_relay_link(seed % 2 == 1),
             Scenario::RelayFallsBehind => zones::relay_falls_behind(),
+            Scenario::LossyRelayLink => {
+                zones::lossy_relay_link(zones::RELAY_PEERS[(seed % 3) as usize]);
+            }
             Scenario::FlatCost => scaling::flat_cost(),
             Scenario::SixtyNodes => scaling::sixty_nodes(),
             Scenario::LargeCluster => large_cluster::run(),

@@ -19,6 +19,9 @@ pub(crate) const ZONES: u8 = 3;
 pub(crate) const ENTRY: MachineId = 1;
 pub(crate) const RELAY: MachineId = ENTRY + ZONES;
 
+/// Those who talk to the relay: a node of its zone, a client, and an owner in another zone.
+pub(crate) const RELAY_PEERS: [MachineId; 3] = [ENTRY, CLIENT_MACHINE, ENTRY + 1];
+
 const POLICIES: &str = r#"
 policy.process = { limit = "1000000/min", durability = "process" }
 policy.fsync = { limit = "1000000/min", durability = "fsync" }
@@ -103,6 +106,65 @@ pub(crate) fn relay_falls_behind() {
     world.run_for(5 * SECOND);
     world.settle();
     expect_one_round_trip(&mut world, "after the cut".to_owned(), builder);
+}
+
+/// Half of the packets between the relay and `peer` are lost. Apart from a few trials, checks go
+/// straight to the owner until the link has recovered.
+pub(crate) fn lossy_relay_link(peer: MachineId) {
+    let mut world = start(ZONES + 1);
+    let builder = if peer == CLIENT_MACHINE {
+        world.client()
+    } else {
+        client_through(&world, ENTRY)
+    };
+    let relay = world.node_id(RELAY).expect("the node has started");
+    let is_relayed = |key: &String| {
+        let slot = world.chosen(world.slot_of(key));
+        slot.is_some_and(|slot| slot.replicas.contains(relay) && slot.owner != relay)
+    };
+    let keys: Vec<_> = (0..KEYS).map(workload::key).filter(is_relayed).collect();
+
+    let network = world.network().clone();
+    world.run_task(async move {
+        let client = builder.connect_lazy().expect("the options are valid");
+        warm_up(&client).await;
+
+        network.set_link_loss(RELAY, peer, 0.5);
+        steady_latencies(&client, &keys, 4 * SECOND).await;
+        let latencies = steady_latencies(&client, &keys, 10 * SECOND).await;
+        let is_late = |latency: &&Millis| **latency > 2 * (ROUND_TRIP + SLACK);
+        let late = latencies.iter().filter(is_late).count();
+        let summary = format!("{late} of {} checks were late or failed", latencies.len());
+        if late > latencies.len() / 50 {
+            violation("availability", &summary);
+        }
+        measurement(summary);
+
+        network.set_link_loss(RELAY, peer, 0.0);
+        sleep(16 * SECOND).await;
+        steady_latencies(&client, &keys, 3 * SECOND).await;
+        let slowest = slowest_grant(&client, "process", Load::Pipelined).await;
+        expect_within("after the loss", slowest, &ONE_ROUND_TRIP);
+    });
+}
+
+/// Checks `keys` in turn for `span`. A check that is not granted has the latency [`Millis::MAX`].
+async fn steady_latencies(client: &Client, keys: &[String], span: Millis) -> Vec<Millis> {
+    let end = now() + span;
+    let mut checks = JoinSet::new();
+    for key in keys.iter().cycle().take_while(|_| now() < end) {
+        let client = client.clone();
+        let key = key.clone();
+        checks.spawn_local(async move {
+            let started = now();
+            match client.check("process", &key).await {
+                Ok(decision) if decision.allowed => now() - started,
+                _ => Millis::MAX,
+            }
+        });
+        sleep(10).await;
+    }
+    checks.join_all().await
 }
 
 fn start(nodes: u8) -> World {

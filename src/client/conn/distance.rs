@@ -42,6 +42,11 @@ impl Distance {
         }
     }
 
+    /// The round-trip time of the network alone.
+    pub(crate) fn shortest(self) -> Duration {
+        Duration::from_micros(self.shortest_us.get().into())
+    }
+
     /// Combines what two connections to the same node have measured.
     pub(crate) fn min(self, other: Self) -> Self {
         Self {

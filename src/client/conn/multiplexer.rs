@@ -25,6 +25,7 @@ use super::calls::{AttemptResult, CallFailure, CallId, CallSlab};
 use super::in_flight::{FlushPolicy, InFlight};
 use super::request::EncodedRequest;
 use super::send_queue::{Envelope, SendQueue};
+use crate::relay_breaker::RelayTimer;
 
 /// The size at which the writer stops adding frames to a write.
 const MAX_WRITE_BYTES: usize = 64 * 1024;
@@ -247,6 +248,7 @@ impl Multiplexer {
         Ok(PendingResponse {
             multiplexer: Arc::clone(self),
             call: Some(call),
+            relay_timer: None,
         })
     }
 
@@ -544,9 +546,16 @@ pub(crate) struct PendingResponse {
     multiplexer: Arc<Multiplexer>,
     /// `None` once resolved.
     call: Option<CallId>,
+    relay_timer: Option<RelayTimer>,
 }
 
 impl PendingResponse {
+    /// Keeps `timer` running for as long as the caller waits.
+    pub(crate) fn timed_by(mut self, timer: RelayTimer) -> Self {
+        self.relay_timer = Some(timer);
+        self
+    }
+
     /// Resolves to the request's provisional response, and never if it gets none. It must be polled
     /// by the same task as `self`, since a call has one waker.
     pub(crate) fn provisional(&self) -> impl Future<Output = Box<ProvisionalDecisions>> + use<> {

@@ -4,16 +4,12 @@
 //! needs two: its own to the owner, and the owner's to a replica. So each node offers the other
 //! nodes of its zone the slots that it replicates for owners in other zones.
 //!
-//! A slot is offered only while relaying it is quick:
-//!
-//! | the replica | who notices | effect |
-//! |---|---|---|
-//! | is behind, or has a bad link to the owner | the replica | it withdraws those slots |
-//! | is short of CPU, or has a slow disk | the replica | it withdraws all slots |
-//! | is down, is stopping, or loses packets | its peers | they disregard its offer |
+//! An offer says what a replica can relay: the slots for which it hears the owner and is not
+//! behind. Whether it does so quickly is for each sender's [`RelayBreaker`] to find out.
 //!
 //! Like the slot map, an offer only affects routing. A stale one costs time, and never a permit.
 //!
+//! [`RelayBreaker`]: ratelimit_client::RelayBreaker
 //! [one round trip]: ratelimit_core::protocol::provisional
 
 use std::collections::BTreeMap;
@@ -64,7 +60,7 @@ impl RelayOffers {
         let mut zone_peers = members.connected().clone();
         zone_peers.retain(|&peer| members.is_in_local_zone(peer));
 
-        let offer = self.own_offer(coordinator);
+        let offer = own_offer(coordinator);
         for peer in zone_peers {
             if self.sent.get(&peer) != Some(&offer) {
                 coordinator.send(peer, &PeerFrame::RelayOffer(offer.clone()));
@@ -76,22 +72,16 @@ impl RelayOffers {
         usable.retain(|&peer, _| is_in_service(peer, coordinator));
         self.handle.forwarder.set_relay_offers(usable);
     }
+}
 
-    fn own_offer(&self, coordinator: &Coordinator) -> SlotSet {
-        let mut offer = SlotSet::EMPTY;
-        if self.handle.vitals.report().bottleneck().is_some() {
-            return offer;
+fn own_offer(coordinator: &Coordinator) -> SlotSet {
+    let mut offer = SlotSet::EMPTY;
+    for owner in coordinator.responsive_neighbours() {
+        if !coordinator.members().is_in_local_zone(owner) {
+            offer = &offer | &coordinator.consensus().replicated_for(owner);
         }
-
-        let consensus = coordinator.consensus();
-        for owner in coordinator.responsive_neighbours() {
-            let is_remote = !coordinator.members().is_in_local_zone(owner);
-            if is_remote && !self.handle.vitals.is_link_lossy(owner) {
-                offer = &offer | &consensus.replicated_for(owner);
-            }
-        }
-        offer
     }
+    offer
 }
 
 /// Whether `peer` is up and owns slots.

@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
-use ratelimit_client::EncodedRequest;
 use ratelimit_client::peer::{
     ForwardBudget, ForwardError, ForwardPermit, PeerClient, PeerClientConfig,
 };
+use ratelimit_client::{EncodedRequest, RelayBreaker};
 use ratelimit_core::policy::address::Ipv6Prefix;
 use ratelimit_core::protocol::client::ResponseBody;
 use ratelimit_core::protocol::error::WireError;
@@ -105,6 +105,8 @@ pub struct Forwarder {
     relays: PeerPool,
     /// By peer in this node's zone, the slots whose checks it has offered to relay.
     relay_offers: RwLock<BTreeMap<NodeId, SlotSet>>,
+    /// By relay and owner. Kept apart from the offers, which come and go with a lossy link.
+    relay_breakers: Mutex<BTreeMap<(NodeId, NodeId), Arc<RelayBreaker>>>,
     /// The neighbours that do not echo this node's pings.
     unresponsive: RwLock<BTreeSet<NodeId>>,
     /// Tells when an owner's provisional decisions may be released.
@@ -141,6 +143,7 @@ impl Forwarder {
             peers: PeerPool::new(peer_config, options.max_checks_per_owner),
             relays: PeerPool::new(relay_config, options.max_checks_per_owner),
             relay_offers: RwLock::default(),
+            relay_breakers: Mutex::default(),
             unresponsive: RwLock::default(),
             stored: Arc::default(),
             removed: AtomicBool::new(false),
@@ -192,10 +195,13 @@ impl Forwarder {
     /// Sets the addresses of all nodes, including this one, and closes connections to any others.
     pub fn set_nodes(&self, nodes: &[(NodeId, String)]) {
         if self.map.set_nodes(nodes) {
-            self.peers.retain(|node| self.map.address(node).is_some());
-            self.relays.retain(|node| self.map.address(node).is_some());
-            let mut retrying = self.retrying.lock();
-            retrying.retain(|&node, _| self.map.address(node).is_some());
+            let is_known = |node| self.map.address(node).is_some();
+            self.peers.retain(is_known);
+            self.relays.retain(is_known);
+            self.relay_breakers
+                .lock()
+                .retain(|&(relay, owner), _| is_known(relay) && is_known(owner));
+            self.retrying.lock().retain(|&node, _| is_known(node));
             self.notify_changed();
         }
     }
@@ -278,18 +284,30 @@ impl Forwarder {
     }
 
     /// The replica in this node's zone through which to relay the checks of `slot`, if that saves a
-    /// round trip.
-    pub(super) fn zone_relay(&self, slot: Slot) -> Option<NodeId> {
+    /// round trip, and its recent checks were quick.
+    pub(super) fn zone_relay(&self, slot: Slot, timeout: Duration) -> Option<NodeId> {
         let offers = self.relay_offers.read();
         if offers.is_empty() {
             return None;
         }
-        let replicas = self.map.owner_info(slot)?.replicas;
+        let owner = self.map.owner_info(slot)?;
+        let replicas = owner.replicas;
         if replicas.contains(self.local_node) {
             return None;
         }
         let has_offered = |node: &NodeId| offers.get(node).is_some_and(|it| it.contains(slot));
-        replicas.as_slice().iter().copied().find(has_offered)
+        let relay = replicas.as_slice().iter().copied().find(has_offered)?;
+        let breaker = self.relay_breaker(relay, owner.node);
+        breaker.allows(timeout).then_some(relay)
+    }
+
+    fn relay_breaker(&self, relay: NodeId, owner: NodeId) -> Arc<RelayBreaker> {
+        let mut breakers = self.relay_breakers.lock();
+        Arc::clone(breakers.entry((relay, owner)).or_default())
+    }
+
+    fn connection_to(&self, owner: NodeId) -> Option<Arc<PeerClient>> {
+        Some(self.peers.client(owner, self.map.address(owner)?))
     }
 
     pub(super) fn subscribe(&self) -> watch::Receiver<()> {
@@ -380,6 +398,7 @@ impl Forwarder {
     pub(super) async fn send_via_zone_relay(
         &self,
         relay: NodeId,
+        owner: NodeId,
         request: &ForwardRequest,
     ) -> Option<Result<ResponseBody, ForwardError>> {
         // No check waits for this connection. Until it is up, the owner is the quicker way.
@@ -389,6 +408,11 @@ impl Forwarder {
         }
 
         simulation::observe(&"zone relay");
+
+        // Without a connection to the owner, there is no better way to compare the relay with.
+        let round_trip = self.connection_to(owner).and_then(|it| it.round_trip());
+        let breaker = self.relay_breaker(relay, owner);
+        let _timer = round_trip.map(|round_trip| breaker.time(round_trip, request.remaining()));
 
         // If the slot moves, the relay follows it, so there is no need to resend. Resending could
         // count a check twice, so it waits until the cluster has given up on the relay, and the

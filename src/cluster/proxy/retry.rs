@@ -273,7 +273,7 @@ impl RetryLoop {
             let replicas = self.forwarder.replica_group(slot);
             let zone_relay = match earlier {
                 Some(earlier) => batches[earlier].job.zone_relay,
-                None => self.zone_relay_for_check(slot, check.mode, hop),
+                None => self.zone_relay_for_check(slot, check, hop),
             };
             let newest = batches.iter().rposition(|batch| {
                 batch.destination == destination
@@ -313,11 +313,16 @@ impl RetryLoop {
     }
 
     /// A peek needs no quorum, and so would gain nothing. Relaying another node's check could loop.
-    fn zone_relay_for_check(&self, slot: Slot, mode: CheckMode, hop: Hop) -> Option<NodeId> {
-        if mode == CheckMode::Peek || hop != Hop::Client {
+    fn zone_relay_for_check(
+        &self,
+        slot: Slot,
+        check: &DeferredCheck<'_>,
+        hop: Hop,
+    ) -> Option<NodeId> {
+        if check.mode == CheckMode::Peek || hop != Hop::Client {
             return None;
         }
-        self.forwarder.zone_relay(slot)
+        self.forwarder.zone_relay(slot, with_margin(check.timeout))
     }
 
     /// Returns the task that executes `body`, a command for a key in `slot`.
@@ -621,7 +626,7 @@ impl RetryLoop {
             load: job.load,
         };
         if let Some(relay) = job.zone_relay
-            && let Some(response) = forwarder.send_via_zone_relay(relay, &request).await
+            && let Some(response) = forwarder.send_via_zone_relay(relay, owner, &request).await
         {
             return self.outcomes_of(response, job, owner);
         }

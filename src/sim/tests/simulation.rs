@@ -174,6 +174,13 @@ mod zones {
         relay_loses_an_owner: 0,
         relay_loses_its_zone: 1,
     }
+
+    seeds! {
+        "--scenario lossy-relay-link --slots 64";
+        relay_loses_packets_of_a_node: 0,
+        relay_loses_packets_of_a_client: 1,
+        relay_loses_packets_of_an_owner: 2,
+    }
 }
 
 mod waiters {

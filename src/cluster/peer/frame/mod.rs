@@ -59,7 +59,7 @@ pub(crate) enum PeerFrame {
     /// Whether at least half of the sender's links to its neighbours lose next to no packets. It
     /// travels with the digests.
     HearsPeersWell(bool),
-    /// The slots whose checks the sender would relay quickly. It goes to the peers in the sender's
+    /// The slots whose checks the sender can relay. It goes to the peers in the sender's
     /// zone, on each new connection and whenever it changes.
     RelayOffer(SlotSet),
     /// Whether the sender holds any key. It is sent on each new connection and whenever it changes.
