@@ -1,6 +1,7 @@
 //! The keys that a file override applies to.
 
 use ratelimit_core::policy::address::{AddressRange, Ipv6Prefix, ends_with_range, looks_like_ipv6};
+use ratelimit_core::policy::looks_like_other_keys;
 
 use super::pattern::KeyPattern;
 use crate::source::{Reporter, Span};
@@ -71,6 +72,13 @@ impl FileOverrideTarget {
                 "a range after other text matches only that literal key",
                 "use the bare address as the key, and the bare range here",
             )),
+            // The rule by which commands refuse a key. A final `*` was escaped, and so is meant.
+            Self::Key(key) if !key.ends_with('*') && looks_like_other_keys(key, ipv6_prefix) => {
+                Some((
+                    "this matches only a key with this very text, and not the addresses that it names",
+                    "give each bare address, or each range such as \"192.0.2.0/24\", an entry of its own",
+                ))
+            }
             Self::Prefix(prefix) if looks_like_ipv6(prefix) => Some((
                 "a prefix is compared with the text of a grouped IPv6 address, and may miss it",
                 "write a range, such as \"2001:db8::/32\"",

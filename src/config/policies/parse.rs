@@ -19,7 +19,7 @@ use toml::de::DeValue;
 
 use super::file_overrides::FileOverrideTarget;
 use super::reader::{TomlField, TomlTable};
-use super::redundancy::redundant_limits;
+use super::redundancy::{ineffective_block, redundant_limits};
 use crate::diagnostic::{ConfigError, Diagnostic, Severity, Validated};
 use crate::source::{Reporter, SourceFile, Span};
 
@@ -227,6 +227,11 @@ impl<'a> PolicyParser<'a> {
                 FileOverrideTarget::Range(range) => policy.ranges.insert(range, limits),
                 FileOverrideTarget::Prefix(prefix) => policy.prefixes.insert(prefix, limits),
             };
+        }
+        if let Some(field) = table.get("block_for")
+            && let Some((message, hint)) = ineffective_block(&policy)
+        {
+            self.reporter.warn(&field.span, message, Some(hint));
         }
         Some(policy)
     }

@@ -1,8 +1,8 @@
-//! Finds the limits of a list that can never deny a request.
+//! Finds the limits of a list that can never deny a request, and a `block_for` that adds little.
 //!
 //! The rules are conservative: they miss some combinations, but never report a limit that matters.
 
-use ratelimit_core::policy::{Algorithm, CalendarPeriod, Limit, ListedLimit};
+use ratelimit_core::policy::{Algorithm, CalendarPeriod, Limit, Limits, ListedLimit, Policy};
 
 /// Returns the index of each redundant limit, with the index of the stricter limit that implies it.
 /// Of two equivalent limits, the later one is redundant.
@@ -22,6 +22,37 @@ pub(super) fn redundant_limits(limits: &[ListedLimit]) -> Vec<(usize, usize)> {
     (0..limits.len())
         .filter_map(|index| Some((index, implied_by(index)?)))
         .collect()
+}
+
+/// Returns a warning and its hint, if the policy's `block_for` does not decide for how long a key is
+/// denied. One limit that it outlasts is enough, since it may be meant for that one.
+pub(super) fn ineffective_block(policy: &Policy) -> Option<(String, &'static str)> {
+    let block_ms = policy.block_for?.as_millis();
+    let limits = policy.all_limits().flat_map(Limits::as_slice);
+    let quickest = limits.min_by_key(|&&limit| recovery_ms(limit).unwrap_or(u64::MAX))?;
+    match recovery_ms(*quickest) {
+        None => Some((
+            "`block_for` has no effect, because a concurrency limit starts no block".to_owned(),
+            "remove it, or add a limit such as \"100/min\"",
+        )),
+        Some(ms) if block_ms < u128::from(ms) => Some((
+            format!(
+                "`{quickest}` can deny a key for longer than `block_for`, because the end of a \
+                 block does not reset the key's usage"
+            ),
+            "make `block_for` at least as long as the limit's window, or remove it",
+        )),
+        Some(_) => None,
+    }
+}
+
+/// How long a key that has used up `limit` at once waits for its next permit.
+fn recovery_ms(limit: Limit) -> Option<u64> {
+    match limit.algorithm() {
+        Algorithm::SlidingWindow | Algorithm::CalendarQuota(_) => Some(limit.window_ms()),
+        Algorithm::TokenBucket(_) => Some(limit.window_ms().div_ceil(limit.permits())),
+        Algorithm::Concurrency => None,
+    }
 }
 
 /// Returns whether traffic that respects `stricter` always respects `limit`.

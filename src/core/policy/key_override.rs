@@ -243,8 +243,7 @@ impl KeyOverride {
     ///
     /// A stored override may have such a field: a key keeps its time zone when it moves to a tier
     /// without a calendar quota, for when it moves back.
-    #[doc(hidden)]
-    pub fn require_calendar_quota(&self, limits: &Limits) -> Result<(), String> {
+    pub(super) fn require_calendar_quota(&self, limits: &Limits) -> Result<(), String> {
         let is_monthly = |limit: &Limit| limit.calendar_period() == Some(CalendarPeriod::Month);
         if self.reset_day.is_some() && !limits.as_slice().iter().any(is_monthly) {
             return Err(format!(

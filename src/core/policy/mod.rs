@@ -33,6 +33,8 @@ pub use limit::{
 #[doc(hidden)]
 pub use limit_list::{LimitList, ListedLimit};
 use longest_prefix::longest_prefix;
+#[doc(hidden)]
+pub use override_patch::ValidPatch;
 pub use override_patch::{OverrideChange, OverrideField, OverridePatch};
 use serde::{Deserialize, Serialize};
 #[doc(hidden)]
@@ -226,20 +228,6 @@ impl Policy {
     pub fn all_limits(&self) -> impl Iterator<Item = &Limits> {
         let others = self.overrides().chain(self.tiers.values());
         std::iter::once(&self.limits).chain(others)
-    }
-
-    /// Returns the limits that `value` gives a key, if any, or why the override is invalid.
-    #[doc(hidden)] // Public only for `ratelimitctl`.
-    pub fn validate_override<'a>(
-        &'a self,
-        value: &'a KeyOverride,
-    ) -> Result<Option<&'a Limits>, String> {
-        if value.is_empty() {
-            return Err(key_override::EMPTY_OVERRIDE.to_owned());
-        }
-        let limits = self.override_limits(value)?;
-        value.validate_fields()?;
-        Ok(limits)
     }
 
     /// Returns the limits of `value` or of its tier. Fails if there is no such tier.

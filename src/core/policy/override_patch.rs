@@ -4,8 +4,9 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::address::Ipv6Prefix;
 use super::key_override::{EMPTY_OVERRIDE, KeyOverride, OverrideLimits};
-use super::{Limits, Policy};
+use super::{Limits, Policy, require_single_key};
 use crate::protocol::bounded;
 use crate::protocol::client::MAX_BATCH_SIZE;
 use crate::protocol::extensible::extensible;
@@ -124,6 +125,15 @@ impl OverridePatch {
         }
     }
 
+    /// Like [`Self::replace`], but fails if `value` is empty, which would lift the layer.
+    #[doc(hidden)]
+    pub fn try_replace(value: KeyOverride) -> Result<Self, String> {
+        if value.is_empty() {
+            return Err(EMPTY_OVERRIDE.to_owned());
+        }
+        Ok(Self::replace(value))
+    }
+
     /// Removes `field` from the layer, so that it comes from the layers beneath again.
     #[must_use]
     pub fn clear(mut self, field: OverrideField) -> Self {
@@ -156,10 +166,16 @@ impl OverridePatch {
         OverrideField::ALL.iter().all(is_named_once)
     }
 
-    /// Makes the checks that do not depend on the key's layers. Returns the limits that the patch
-    /// sets, if any.
+    /// Makes the checks that do not depend on the key's layers. Every override that is stored passes
+    /// through here. An error can quote `key`, so its length must be bounded.
     #[doc(hidden)]
-    pub fn validate<'a>(&'a self, policy: &'a Policy) -> Result<Option<&'a Limits>, String> {
+    pub fn validate<'a>(
+        &'a self,
+        policy_name: &str,
+        policy: &'a Policy,
+        key: &str,
+        ipv6_prefix: Ipv6Prefix,
+    ) -> Result<ValidPatch<'a>, String> {
         if let Some(field) = self.clear.iter().find(|field| field.is_in(&self.set)) {
             let name = field.as_str();
             return Err(format!("`{name}` is both set and cleared; do one of them"));
@@ -172,59 +188,20 @@ impl OverridePatch {
         }
         let limits = policy.override_limits(&self.set)?;
         self.set.validate_fields()?;
-        Ok(limits)
-    }
-
-    /// Whether the patch is refused for a key that looks like several. Clearing fields never is.
-    pub(crate) fn needs_single_key(&self) -> bool {
-        !self.literal && !self.set.is_empty()
-    }
-
-    /// Returns what the patch does to a grouped `key` with these `layers`, from the top down, or
-    /// why it would have no effect.
-    #[doc(hidden)]
-    pub fn apply(
-        &self,
-        policy: &Policy,
-        key: &str,
-        layers: &[KeyOverride],
-    ) -> Result<OverrideChange, String> {
-        let changes_only_expiry = self.set.is_empty() && self.clear.is_empty();
-        let is_blocked = layers.iter().any(|it| it.is_block() && !it.automatic);
-        if changes_only_expiry && is_blocked {
-            let reason = "the key is blocked, so it is unclear what is to expire; block it again \
-                          with the new expiry, or name the temporary override's limits or tier too";
-            return Err(reason.to_owned());
+        // Clearing fields stores nothing, so any key will do.
+        if !self.literal && !self.set.is_empty() {
+            require_single_key(policy_name, key, ipv6_prefix, limits)?;
         }
-
-        let change = self.merge(key, layers);
-        let Some(new) = &change.new else {
-            if self.clear.is_empty() {
-                let reason = "the key has no temporary override whose expiry could change; give \
-                              it limits, a tier, a reset_day or a timezone too";
-                return Err(reason.to_owned());
-            }
-            return Ok(change);
-        };
-
-        let limits_of = |value| policy.override_limits(value).ok().flatten();
-        let beneath = layers.iter().filter(|value| value.layer() > new.layer());
-        let limits = std::iter::once(new).chain(beneath).find_map(limits_of);
-        let limits = limits.unwrap_or_else(|| policy.limits_for(key));
-
-        // A permanent time zone, say, also applies to the quota of a trial above it.
-        let above = layers.iter().filter(|value| value.layer() < new.layer());
-        let applies_above = above
-            .filter_map(limits_of)
-            .any(|limits| self.set.require_calendar_quota(limits).is_ok());
-        if !applies_above {
-            self.set.require_calendar_quota(limits)?;
-        }
-        Ok(change)
+        Ok(ValidPatch {
+            patch: self,
+            policy,
+            key: ipv6_prefix.group(key).to_string(),
+            limits,
+        })
     }
 
-    /// Like [`Self::apply`], without its checks.
-    pub(crate) fn merge(&self, key: &str, layers: &[KeyOverride]) -> OverrideChange {
+    /// Like [`ValidPatch::apply`], without its checks.
+    fn merge(&self, key: &str, layers: &[KeyOverride]) -> OverrideChange {
         let layer = self.set.layer();
         let old = layers.iter().find(|value| value.layer() == layer);
 
@@ -255,6 +232,65 @@ impl OverridePatch {
             new: (!new.is_empty()).then_some(new),
             hidden_by: layers.iter().filter(hides_change).cloned().collect(),
         }
+    }
+}
+
+/// A patch that has passed [`OverridePatch::validate`] for one key. Only such a patch can be applied.
+#[derive(Debug)]
+pub struct ValidPatch<'a> {
+    patch: &'a OverridePatch,
+    policy: &'a Policy,
+    /// The [grouped](Ipv6Prefix::group) key.
+    key: String,
+    limits: Option<&'a Limits>,
+}
+
+impl ValidPatch<'_> {
+    /// The limits that the patch sets, or those of its tier.
+    pub const fn limits(&self) -> Option<&Limits> {
+        self.limits
+    }
+
+    /// Returns what the patch does to a key with these `layers`, from the top down.
+    ///
+    /// # Errors
+    /// A message for the user, if a part of the patch would have no effect.
+    pub fn apply(&self, layers: &[KeyOverride]) -> Result<OverrideChange, String> {
+        let Self {
+            patch, policy, key, ..
+        } = self;
+        let changes_only_expiry = patch.set.is_empty() && patch.clear.is_empty();
+        let is_blocked = layers.iter().any(|it| it.is_block() && !it.automatic);
+        if changes_only_expiry && is_blocked {
+            let reason = "the key is blocked, so it is unclear what is to expire; block it again \
+                          with the new expiry, or name the temporary override's limits or tier too";
+            return Err(reason.to_owned());
+        }
+
+        let change = patch.merge(key, layers);
+        let Some(new) = &change.new else {
+            if patch.clear.is_empty() {
+                let reason = "the key has no temporary override whose expiry could change; give \
+                              it limits, a tier, a reset_day or a timezone too";
+                return Err(reason.to_owned());
+            }
+            return Ok(change);
+        };
+
+        let limits_of = |value| policy.override_limits(value).ok().flatten();
+        let beneath = layers.iter().filter(|value| value.layer() > new.layer());
+        let limits = std::iter::once(new).chain(beneath).find_map(limits_of);
+        let limits = limits.unwrap_or_else(|| policy.limits_for(key));
+
+        // A permanent time zone, say, also applies to the quota of a trial above it.
+        let above = layers.iter().filter(|value| value.layer() < new.layer());
+        let applies_above = above
+            .filter_map(limits_of)
+            .any(|limits| patch.set.require_calendar_quota(limits).is_ok());
+        if !applies_above {
+            patch.set.require_calendar_quota(limits)?;
+        }
+        Ok(change)
     }
 }
 

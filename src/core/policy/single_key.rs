@@ -65,7 +65,7 @@ pub fn require_single_key(
     };
     Err(format!(
         "`{}` {advice}. If your checks send this very text as their key, set the option `literal` \
-         (`--literal` on the command line)",
+         (`\"literal\": true` in JSON, or `--literal` on the command line)",
         key.escape_debug()
     ))
 }

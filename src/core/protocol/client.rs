@@ -254,9 +254,9 @@ impl<'a> RequestBody<'a> {
     pub fn needs_single_key(&self) -> bool {
         match self {
             Self::Pause { literal, .. } | Self::SetUsage { literal, .. } => !*literal,
-            Self::PatchOverride { patch, .. } => patch.needs_single_key(),
-            // An import puts back what an export has found.
-            Self::SetOverride { .. }
+            // `OverridePatch::validate` checks the key along with the rest of an override.
+            Self::PatchOverride { .. }
+            | Self::SetOverride { .. }
             // End users choose the keys of checks, and must not be able to make them fail.
             | Self::Check(_)
             | Self::Peek(_)

@@ -121,23 +121,9 @@ impl CommandHandler<'_> {
         };
         // The error quotes the key, so its length must be bounded.
         validate_key(target.key).map_err(WireError::from)?;
-        let invalid = |reason| WireError::InvalidArgument { reason };
-
-        // The error advises to put an override's limits in the policy file, so they must be valid.
-        let limits = if let RequestBody::PatchOverride { patch, .. } = body {
-            let policy = self.policy_for_override(target, patch.value())?;
-            patch.validate(&policy.policy).map_err(invalid)?.cloned()
-        } else {
-            None
-        };
         let ipv6_prefix = self.resolver.ipv6_prefix();
-        require_single_key(
-            target.policy.name(),
-            target.key,
-            ipv6_prefix,
-            limits.as_ref(),
-        )
-        .map_err(invalid)?;
+        require_single_key(target.policy.name(), target.key, ipv6_prefix, None)
+            .map_err(|reason| WireError::InvalidArgument { reason })?;
         Ok(())
     }
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use ratelimit_algorithm::slot_to_real_ms;
 use ratelimit_core::policy::{
-    Durability, KeyOverride, Limits, MAX_POLICY_NAME_BYTES, MAX_WINDOW_MS, OverrideChange,
-    OverridePatch,
+    Durability, KeyOverride, MAX_POLICY_NAME_BYTES, MAX_WINDOW_MS, OverrideChange, OverridePatch,
+    ValidPatch,
 };
 use ratelimit_core::protocol::error::{Outage, WireError};
 use ratelimit_core::types::{HumanDuration, Slot, SlotTime};
@@ -231,11 +231,10 @@ impl KeyAccess {
         on_evicted: OnEvicted,
     ) -> Result<(Option<KeyOverride>, Option<CommitBarrier>), NotExecuted> {
         if let LayerChange::Set(value) = change {
-            let limits = query
-                .policy
-                .validate_override(value)
+            let patch = OverridePatch::try_replace(value.clone())
                 .map_err(|reason| WireError::InvalidArgument { reason })?;
-            self.prepare_override(&query, limits)?;
+            // This puts back what a listing has found, so the key is meant as it is.
+            self.prepare_override(&query, &patch.literal(true))?;
         }
         self.change_synced(query, on_evicted, |key| key::change_override(key, change))
     }
@@ -248,17 +247,13 @@ impl KeyAccess {
         on_evicted: OnEvicted,
     ) -> Result<(OverrideChange, Option<CommitBarrier>), NotExecuted> {
         let invalid = |reason| WireError::InvalidArgument { reason };
-        let name = query.name;
-        let limits = patch.validate(query.policy).map_err(invalid)?;
-        self.prepare_override(&query, limits)?;
+        let valid = self.prepare_override(&query, patch)?;
 
-        let grouped_key = name.ipv6_prefix.group(name.key);
         let (outcome, barrier) = self.change_synced(query, on_evicted, |key| {
-            let mut change =
-                match patch.apply(query.policy, &grouped_key, &key::overrides_in_force(key)?) {
-                    Ok(change) => change,
-                    Err(reason) => return Ok((Err(reason), None)),
-                };
+            let mut change = match valid.apply(&key::overrides_in_force(key)?) {
+                Ok(change) => change,
+                Err(reason) => return Ok((Err(reason), None)),
+            };
             let layer_change = match &change.new {
                 Some(value) => LayerChange::Set(value),
                 None => LayerChange::Lift(patch.value().layer()),
@@ -277,13 +272,17 @@ impl KeyAccess {
         Ok((outcome.map_err(invalid)?, barrier))
     }
 
-    /// Ensures that an override with these `limits` can be stored.
-    fn prepare_override(
+    /// Validates `patch`, and ensures that it can be stored.
+    fn prepare_override<'p>(
         &self,
-        query: &KeyQuery<'_>,
-        limits: Option<&Limits>,
-    ) -> Result<(), NotExecuted> {
-        if !query.name.to_name().is_storable() {
+        query: &KeyQuery<'p>,
+        patch: &'p OverridePatch,
+    ) -> Result<ValidPatch<'p>, NotExecuted> {
+        let name = query.name;
+        let valid = patch
+            .validate(name.policy, query.policy, name.key, name.ipv6_prefix)
+            .map_err(|reason| WireError::InvalidArgument { reason })?;
+        if !name.to_name().is_storable() {
             let reason = format!(
                 "an override needs a policy name of at most {MAX_POLICY_NAME_BYTES} bytes; \
                  shorten it"
@@ -292,13 +291,13 @@ impl KeyAccess {
         }
         // A quarantine must outlast the override's windows, so the longest is persisted first.
         // Rounding it up spares most overrides that extra sync.
-        let window_ms = limits.unwrap_or(query.limits).longest_window_ms();
+        let window_ms = valid.limits().unwrap_or(query.limits).longest_window_ms();
         if window_ms > self.quarantine.longest_window_ms() {
             self.quarantine
                 .record_window(window_ms.next_power_of_two())
                 .map_err(|_| WireError::StorageFailed)?;
         }
-        Ok(())
+        Ok(valid)
     }
 
     /// Applies a pause or an admin's change to a key. Unlike counts, these are not restored by

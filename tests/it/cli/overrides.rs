@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::ctl::text;
+use super::ctl::{ctl, text};
 use super::online::InProcessNode;
 
 const POLICIES: &str = r#"
@@ -234,4 +234,108 @@ fn whatever_can_be_set_can_be_exported_imported_and_lifted() {
     assert_eq!(run(&server, "unblock api 198.51.100.0/24")["lifted"], true);
     assert_eq!(server.json(&["override", "import", path])["imported"], 2);
     assert_eq!(exit(&server, "check api 198.51.100.0/24"), 1);
+}
+
+/// Imports `lines`, and returns the exit code and what was printed to stderr.
+fn import(server: &InProcessNode, lines: &[&Value]) -> (i32, String) {
+    let dir = TempDir::new().unwrap();
+    let path = dir.path().join("overrides.jsonl");
+    let lines: Vec<_> = lines.iter().map(ToString::to_string).collect();
+    fs::write(&path, lines.join("\n")).unwrap();
+    let output = server.ctl(&["override", "import", path.to_str().unwrap()]);
+    (
+        output.status.code().unwrap(),
+        text(&output.stderr).to_owned(),
+    )
+}
+
+/// Returns all that `config validate` prints about a valid policy with these settings.
+fn validate_policy(settings: &str) -> String {
+    let dir = TempDir::new().unwrap();
+    let path = dir.path().join("limits.toml");
+    fs::write(&path, format!("[policy.api]\n{settings}")).unwrap();
+    let output = ctl(&["config", "validate", path.to_str().unwrap()]);
+    assert!(output.status.success(), "{output:?}");
+    format!("{}{}", text(&output.stdout), text(&output.stderr))
+}
+
+#[test]
+fn an_import_refuses_the_keys_that_a_command_refuses() {
+    let server = InProcessNode::from_toml(POLICIES);
+    for key in ["203.0.113.0/24", "trial-*", "10.0.0.1:443"] {
+        let mut line = json!({"policy": "api", "key": key, "limits": "blocked"});
+        let (code, message) = import(&server, &[&line]);
+        assert_eq!(code, 1, "{key}");
+        assert!(message.contains(r#""literal": true"#), "{message}");
+
+        line["literal"] = true.into();
+        assert_eq!(import(&server, &[&line]), (0, String::new()));
+    }
+}
+
+#[test]
+fn an_import_notes_a_calendar_that_no_layer_of_the_key_uses() {
+    let server = InProcessNode::from_toml(POLICIES);
+    let trial = json!({"policy": "api", "key": "k", "tier": "pro", "expires_in_ms": 60_000});
+    for line in [
+        json!({"policy": "api", "key": "k", "reset_day": 3}),
+        json!({"policy": "api", "key": "k", "reset_day": 3, "limits": "5/calendar-week"}),
+        json!({"policy": "api", "key": "k", "timezone": "Asia/Tokyo"}),
+    ] {
+        let (code, message) = import(&server, &[&line]);
+        assert_eq!(code, 0, "{message}");
+        assert!(message.contains("applies only to"), "{line}: {message}");
+        assert_eq!(import(&server, &[&line, &trial]), (0, String::new()));
+    }
+}
+
+#[test]
+fn the_policy_file_warns_of_addresses_that_it_does_not_match() {
+    for (key, warns) in [
+        ("10.0.0.1-10.0.0.9", true),
+        ("10.0.0.1, 10.0.0.2", true),
+        ("10.0.0.1:443", true),
+        ("10.0.0.1 ", true),
+        ("10.0.0.1", false),
+        ("10.0.0.0/28", false),
+    ] {
+        let printed = validate_policy(&format!("limit = '1/s'\noverride.'{key}' = 'blocked'"));
+        assert_eq!(printed.contains("warning:"), warns, "{key}: {printed}");
+    }
+}
+
+#[test]
+fn the_policy_file_warns_of_a_block_that_its_limits_outlast() {
+    for (limits, block_for, warns) in [
+        ("5/hour", "2s", true),
+        ("5/hour", "1hour", false),
+        ("5/calendar-day", "1hour", true),
+        ("1/min burst 9", "2s", true),
+        ("1/min burst 9", "1min", false),
+        ("2 concurrent", "1hour", true),
+        ("5/min, 20/hour", "10min", false),
+    ] {
+        let printed = validate_policy(&format!("limit = '{limits}'\nblock_for = '{block_for}'"));
+        assert_eq!(printed.contains("warning:"), warns, "{limits}: {printed}");
+    }
+}
+
+#[test]
+fn set_reports_only_the_fields_that_it_has_replaced() {
+    let server = InProcessNode::from_toml(POLICIES);
+    run(
+        &server,
+        "override set api acme --limit 5/calendar-month --reset-day 15",
+    );
+    for (option, expected) in [
+        ("--tier=pro", "note: this replaced: 5/calendar-month\n"),
+        ("--timezone=Asia/Tokyo", ""),
+        (
+            "--clear=reset-day",
+            "note: this replaced: months start on day 15\n",
+        ),
+    ] {
+        let output = server.ctl(&["override", "set", "api", "acme", option]);
+        assert_eq!(text(&output.stderr), expected, "{option}");
+    }
 }

@@ -199,7 +199,7 @@ impl ExportArgs {
             if object.automatic {
                 return Ok(ControlFlow::Continue(()));
             }
-            let line = serde_json::to_string(&object).map_err(CliError::internal)?;
+            let line = serde_json::to_string(&object.for_export()).map_err(CliError::internal)?;
             writeln!(writer, "{line}").map_err(&write_error)?;
             count += 1;
             Ok(ControlFlow::Continue(()))

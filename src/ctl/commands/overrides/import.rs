@@ -9,7 +9,7 @@ use futures_util::{StreamExt as _, stream};
 use ratelimit_client::Client;
 use ratelimit_config::PolicyFile;
 use ratelimit_core::api::Error;
-use ratelimit_core::policy::PolicySet;
+use ratelimit_core::policy::{KeyOverride, OverrideLayer, OverridePatch, PolicySet, ValidPatch};
 use ratelimit_core::types::MAX_KEY_BYTES;
 use ratelimit_server::progress::{clear_status, eprint_status};
 use serde::Serialize;
@@ -73,7 +73,7 @@ impl ImportArgs {
             let context = format!("cannot read {}", self.file.display());
             CliError::usage(anyhow::Error::new(error).context(context))
         })?;
-        for message in file.notes.iter().chain(&file.errors) {
+        for message in file.notes(&policies).iter().chain(&file.errors) {
             output::eprint_line(message);
         }
         if file.invalid > 0 && !self.skip_invalid {
@@ -101,9 +101,13 @@ struct ValidLine {
 }
 
 impl ValidLine {
+    fn parse(&self) -> (OverrideObject, OverridePatch) {
+        parse(&self.json).expect("the line was validated")
+    }
+
     async fn set(&self, client: &Client) -> Result<(), Error> {
-        let object = parse(&self.json).expect("the line was validated");
-        let value = object.value().expect("the line was validated");
+        let (object, patch) = self.parse();
+        let value = patch.value();
         let OverrideObject { policy, key, .. } = &object;
         retry(async || client.import_override(policy, key, value.clone()).await).await?;
         Ok(())
@@ -113,18 +117,17 @@ impl ValidLine {
 #[derive(Debug, Default)]
 struct ImportFile {
     valid: Vec<ValidLine>,
+    /// The index in `valid` of the line that sets each layer. Lines are set concurrently, so it would
+    /// be undefined which of two for one layer wins.
+    index_of_layer: HashMap<LayerId, usize>,
     invalid: u64,
     /// The messages for the first invalid lines.
     errors: Vec<String>,
-    /// The messages for the first valid lines with a field that has no effect.
-    notes: Vec<String>,
 }
 
 impl ImportFile {
     fn read(mut reader: LineReader<impl BufRead>, policies: &PolicySet) -> io::Result<Self> {
         let mut file = Self::default();
-        // Lines are set concurrently, so it would be undefined which of two for one layer wins.
-        let mut line_of_layer = HashMap::new();
         let mut number = 0;
         while let Some(line) = reader.next()? {
             number += 1;
@@ -140,30 +143,56 @@ impl ImportFile {
                 continue;
             }
 
-            match validate(json, policies).map(|(layer, note)| (line_of_layer.entry(layer), note)) {
-                Ok((Entry::Vacant(entry), note)) => {
-                    if let Some(note) = note
-                        && file.notes.len() < MAX_REPORTED_LINES
-                    {
-                        file.notes.push(format!("note: line {number}: {note}"));
-                    }
-                    entry.insert(number);
-                    file.valid.push(ValidLine {
-                        number,
-                        json: json.into(),
-                    });
-                }
-                Ok((Entry::Occupied(first), _)) => {
-                    let first = first.get();
-                    file.reject(
-                        number,
-                        &format!("line {first} is for the same key and layer"),
-                    );
-                }
-                Err(reason) => file.reject(number, &reason),
+            if let Err(reason) = file.add(number, json, policies) {
+                file.reject(number, &reason);
             }
         }
         Ok(file)
+    }
+
+    fn add(&mut self, number: u64, json: &[u8], policies: &PolicySet) -> Result<(), String> {
+        let (object, patch) = parse(json)?;
+        validate(&object, &patch, policies)?;
+        let layer = LayerId::new(&object, patch.value().layer(), policies);
+        match self.index_of_layer.entry(layer) {
+            Entry::Occupied(first) => {
+                let first = self.valid[*first.get()].number;
+                Err(format!("line {first} is for the same key and layer"))
+            }
+            Entry::Vacant(entry) => {
+                entry.insert(self.valid.len());
+                let json = json.into();
+                self.valid.push(ValidLine { number, json });
+                Ok(())
+            }
+        }
+    }
+
+    /// The messages for the first valid lines with a field that has no effect. That is no error,
+    /// because a key keeps its reset day and time zone under limits that do not use them.
+    fn notes(&self, policies: &PolicySet) -> Vec<String> {
+        let notes = self.valid.iter().filter_map(|line| {
+            let (object, patch) = line.parse();
+            let valid = validate(&object, &patch, policies).ok()?;
+            let reason = valid.apply(&self.layers_of(&object, policies)).err()?;
+            Some(format!("note: line {}: {reason}", line.number))
+        });
+        notes.take(MAX_REPORTED_LINES).collect()
+    }
+
+    /// What the file sets for the key of `object`, from the top layer down.
+    fn layers_of(&self, object: &OverrideObject, policies: &PolicySet) -> Vec<KeyOverride> {
+        let value_in = |layer| {
+            let index = self
+                .index_of_layer
+                .get(&LayerId::new(object, layer, policies))?;
+            let (_, patch) = self.valid[*index].parse();
+            Some(patch.value().clone())
+        };
+        OverrideLayer::ALL
+            .into_iter()
+            .filter_map(value_in)
+            .collect()
     }
 
     fn reject(&mut self, number: u64, reason: &str) {
@@ -175,33 +204,38 @@ impl ImportFile {
     }
 }
 
-fn parse(json: &[u8]) -> Result<OverrideObject, String> {
-    serde_json::from_slice(json)
-        .map_err(|error| error.to_string().replace(" at line 1 column", " at column"))
+fn parse(json: &[u8]) -> Result<(OverrideObject, OverridePatch), String> {
+    let object: OverrideObject = serde_json::from_slice(json)
+        .map_err(|error| error.to_string().replace(" at line 1 column", " at column"))?;
+    let patch = OverridePatch::try_replace(object.value()?)?.literal(object.literal);
+    Ok((object, patch))
 }
 
 /// Identifies one layer of one key.
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct LayerId(String);
 
-/// Checks a line as the key's owner would, and returns the layer that it sets.
-///
-/// An export can hold a reset day or a time zone that its limits do not use, so that gets a note
-/// and no error.
-fn validate(json: &[u8], policies: &PolicySet) -> Result<(LayerId, Option<String>), String> {
-    let object = parse(json)?;
-    let OverrideObject { policy, key, .. } = &object;
+impl LayerId {
+    fn new(object: &OverrideObject, layer: OverrideLayer, policies: &PolicySet) -> Self {
+        let key = policies.ipv6_prefix.group(&object.key);
+        Self(format!("{layer} {} {key}", object.policy))
+    }
+}
+
+/// Checks a line as the key's owner checks a command.
+fn validate<'a>(
+    object: &OverrideObject,
+    patch: &'a OverridePatch,
+    policies: &'a PolicySet,
+) -> Result<ValidPatch<'a>, String> {
+    let OverrideObject { policy, key, .. } = object;
     if !(1..=MAX_KEY_BYTES).contains(&key.len()) {
         return Err(format!("`key` must have 1 to {MAX_KEY_BYTES} bytes"));
     }
     let Some(configured) = policies.policies.get(policy) else {
         return Err(format!("no policy is named `{policy}`"));
     };
-    let value = object.value()?;
-    let limits = configured.validate_override(&value)?;
-    let note = limits.and_then(|limits| value.require_calendar_quota(limits).err());
-    let key = policies.ipv6_prefix.group(key);
-    Ok((LayerId(format!("{} {policy} {key}", value.layer())), note))
+    patch.validate(policy, configured, key, policies.ipv6_prefix)
 }
 
 async fn set_all(client: &Client, lines: &[ValidLine]) -> Result<(), CliError> {
@@ -288,13 +322,6 @@ mod tests {
             assert_eq!((file.valid.len(), file.invalid), (1, 1), "{line}");
             assert!(file.errors[0].starts_with(&format!("line 3: {expected}")), "{:?}", file.errors);
         }
-    }
-
-    #[test]
-    fn an_unused_reset_day_is_imported_with_a_note() {
-        let file = read(r#"{"policy":"api","key":"k","tier":"pro","reset_day":3}"#);
-        assert_eq!(file.valid.len(), 1);
-        assert!(file.notes[0].starts_with("note: line 1: reset_day applies only"));
     }
 
     #[test]

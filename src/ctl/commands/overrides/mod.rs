@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use clap::Subcommand;
 pub(super) use object::OverrideObject;
-use ratelimit_core::policy::{KeyOverride, Limits, OverrideField, OverrideLayer, OverridePatch};
+use ratelimit_core::policy::{
+    KeyOverride, Limits, OverrideChange, OverrideField, OverrideLayer, OverridePatch,
+};
 use serde::Serialize;
 
 use self::args::{Target, parse_expiry};
@@ -195,14 +197,33 @@ impl SetArgs {
             .await?;
 
         let to_object = |value| OverrideObject::new(policy, &change.key, value);
-        let old = change.old.as_ref().map(to_object);
         let new = change.new.as_ref().map(to_object);
-        if let Some(old) = old.filter(|_| change.old != change.new) {
-            eprint_line(&format!("note: this replaced: {}", old.describe()));
+        if let Some(replaced) = replaced_fields(&change) {
+            let replaced = OverrideObject::new(policy, &change.key, &replaced);
+            eprint_line(&format!("note: this replaced: {}", replaced.describe()));
         }
         let hidden_by = change.hidden_by.iter().map(to_object).collect();
         Ok(output.print(&SetOutput { new, hidden_by })?)
     }
+}
+
+/// The values that the layer had before `change` and no longer has, if there are any.
+fn replaced_fields(change: &OverrideChange) -> Option<KeyOverride> {
+    fn unless_kept<T: PartialEq>(old: Option<T>, new: Option<T>) -> Option<T> {
+        old.filter(|old| new.is_none_or(|new| new != *old))
+    }
+
+    let old = change.old.clone().filter(|old| !old.automatic)?;
+    let new = change.new.clone().unwrap_or_default();
+    let replaced = KeyOverride {
+        limits: unless_kept(old.limits, new.limits),
+        expires_in_ms: unless_kept(old.expires_in_ms, new.expires_in_ms),
+        reset_day: unless_kept(old.reset_day, new.reset_day),
+        timezone: unless_kept(old.timezone, new.timezone),
+        note: unless_kept(old.note, new.note),
+        automatic: false,
+    };
+    (replaced != KeyOverride::default()).then_some(replaced)
 }
 
 #[derive(Debug, Serialize)]

@@ -1,6 +1,7 @@
 //! An override as JSON and as text.
 
-use ratelimit_core::policy::{KeyOverride, OverrideLayer, OverrideLimits};
+use ratelimit_core::policy::address::Ipv6Prefix;
+use ratelimit_core::policy::{KeyOverride, OverrideLayer, OverrideLimits, looks_like_other_keys};
 use serde::{Deserialize, Serialize};
 
 use crate::format::{duration, escape};
@@ -28,6 +29,9 @@ pub(crate) struct OverrideObject {
     pub(super) automatic: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) note: Option<String>,
+    /// Lets an import accept a key that looks like a range or a prefix.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) literal: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,7 +73,15 @@ impl OverrideObject {
             timezone: value.timezone.clone(),
             automatic: value.automatic,
             note: value.note.clone(),
+            literal: false,
         }
+    }
+
+    /// Marks the key as literal if an import could refuse it, whatever its cluster's `ipv6_prefix`.
+    pub(super) fn for_export(self) -> Self {
+        let is_refused = |prefix| looks_like_other_keys(&self.key, prefix);
+        let literal = is_refused(Ipv6Prefix::MIN) || is_refused(Ipv6Prefix::MAX);
+        Self { literal, ..self }
     }
 
     /// Parses the limits. The error is a message for the user.
