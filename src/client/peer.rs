@@ -152,6 +152,12 @@ impl PeerClient {
         self.connection.health() == Health::Up
     }
 
+    /// Returns whether the peer is up, or the first attempt to connect has only just begun.
+    pub fn seems_up(&self) -> bool {
+        let is_new = self.clock.now() < STALE_ATTEMPT_AGE && self.down_since.lock().is_none();
+        self.is_up() || is_new
+    }
+
     /// Returns the round-trip time to the peer, if it is connected.
     pub fn round_trip(&self) -> Option<Duration> {
         Some(self.connection.current()?.quic.rtt())

@@ -107,14 +107,6 @@ impl CommitStatus {
     }
 }
 
-/// The error for a command that has changed nothing, and whose answer could not be confirmed.
-fn unconfirmed(error: WireError) -> WireError {
-    match error {
-        WireError::ResponseLost => WireError::Unavailable,
-        error => error,
-    }
-}
-
 /// Reports when the changes behind a limiter's decisions are durable.
 pub trait GrantTracker: Send + Sync {
     /// Waits until none of `barriers` is pending, and returns whether all are durable. Once their
@@ -268,12 +260,17 @@ pub fn release_command_response(
         ResponseBody::Leased { decision, .. } => {
             replace(decision).map_or_else(ResponseBody::Failed, ResponseBody::unleased)
         }
-        // This refuses a check, and `Unavailable` would let its caller fail open.
+        // This refuses a check, and the errors below would let its caller fail open.
         ResponseBody::Failed(WireError::TooManyReservations { .. }) => ResponseBody::Failed(error),
         ResponseBody::Failed(_)
         | ResponseBody::Usage { .. }
         | ResponseBody::Overrides { .. }
-        | ResponseBody::Page { .. } => ResponseBody::Failed(unconfirmed(error)),
+        | ResponseBody::Page { .. } => ResponseBody::Failed(match status {
+            // The command has changed nothing, so its outcome is not in doubt.
+            CommitStatus::Pending => WireError::DeadlineExceeded,
+            CommitStatus::InDoubt => WireError::Unavailable,
+            CommitStatus::Durable | CommitStatus::StorageFailed => error,
+        }),
         _ => ResponseBody::Failed(error),
     }
 }

@@ -222,6 +222,11 @@ impl Forwarder {
         self.unresponsive.read().contains(&node)
     }
 
+    /// Whether neither the pings nor this thread's connection suggest that `owner` is unreachable.
+    pub(super) fn seems_up(&self, owner: NodeId) -> bool {
+        !self.is_unresponsive(owner) && self.connection_to(owner).is_some_and(|it| it.seems_up())
+    }
+
     /// Closes the connections that were not used since the last call, except to `neighbours`.
     pub(crate) fn close_idle_connections(&self, neighbours: &BTreeSet<NodeId>) {
         self.peers.close_idle(neighbours);

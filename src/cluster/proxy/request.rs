@@ -32,6 +32,9 @@ pub(super) trait Request: Clone + Send + Sync + 'static {
 
     fn side_effect(&self) -> SideEffect;
 
+    /// Whether the request contains a check, which only its policy may let fail open.
+    fn has_check(&self) -> bool;
+
     /// Returns the request that consists of the parts at `positions`, which is not empty.
     fn select(&self, positions: &[usize]) -> Self;
 
@@ -91,6 +94,10 @@ impl Request for Checks {
             CheckMode::Consume => SideEffect::Repeatable,
             CheckMode::Peek => SideEffect::None,
         }
+    }
+
+    fn has_check(&self) -> bool {
+        true
     }
 
     fn select(&self, positions: &[usize]) -> Self {
@@ -198,6 +205,10 @@ impl Request for Command {
             | RequestBody::DeleteOverride { .. }
             | RequestBody::SetUsage { .. } => SideEffect::AtMostOnce,
         }
+    }
+
+    fn has_check(&self) -> bool {
+        self.body().claimed_check().is_some()
     }
 
     fn select(&self, _positions: &[usize]) -> Self {

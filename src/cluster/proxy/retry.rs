@@ -150,6 +150,8 @@ struct Job<R> {
     deadline: MonoTime,
     /// When the job stops waiting for room in a full queue. Set when it first meets one.
     queue_deadline: Option<MonoTime>,
+    /// An owner has reported that it has no quorum.
+    has_met_outage: bool,
     /// The checks that the caller has outstanding.
     load: usize,
     backoff: Backoff,
@@ -164,6 +166,7 @@ impl<R: Request> Job<R> {
             zone_relay: None,
             deadline,
             queue_deadline: None,
+            has_met_outage: false,
             load,
             backoff: Backoff::up_to(MAX_BACKOFF),
         }
@@ -407,8 +410,7 @@ impl RetryLoop {
                 if is_overloaded {
                     return self.shed(&job).into();
                 }
-                self.forwarder.record_timeout(owner, job.parts.len());
-                return self.give_up(&job).into();
+                return self.time_out(&job, destination).into();
             }
         }
     }
@@ -470,8 +472,7 @@ impl RetryLoop {
             job.request = waiter.to_command();
             job.deadline = waiter.attempt_deadline();
             if waiter.time_left() + job.remaining() < MIN_RETRY_TIME {
-                self.forwarder.record_timeout(destination.remote(), 1);
-                return self.give_up(&job).into();
+                return self.time_out(&job, destination).into();
             }
         }
     }
@@ -544,7 +545,10 @@ impl RetryLoop {
                 Outcome::Final(Err(WireError::CountsUnavailable {
                     cause: Outage::NoQuorum,
                     ..
-                })) if is_retry => retry.push(position),
+                })) if is_retry => {
+                    job.has_met_outage = true;
+                    retry.push(position);
+                }
                 // After an attempt that may have taken effect, no error may claim that none did.
                 // That includes a settlement that finds its reservation closed.
                 Outcome::Final(Err(
@@ -583,6 +587,37 @@ impl RetryLoop {
         self.local.limiter().record_overload();
         let result = |part: &Part| (part.index, Err(part.error(OVERLOADED)));
         job.parts.iter().map(result).collect()
+    }
+
+    /// Fails a job whose time is up. Without a sign of an outage, its errors blame the deadline.
+    fn time_out<R: Request>(
+        &self,
+        job: &Job<R>,
+        destination: Destination,
+    ) -> Vec<(usize, Result<R::Response, WireError>)> {
+        let mut results = self.give_up(job);
+        let seems_up = match destination {
+            Destination::Remote(owner) => self.forwarder.seems_up(owner),
+            Destination::Local => true,
+            Destination::Unserved | Destination::Nowhere => false,
+        };
+        if !seems_up || job.has_met_outage {
+            self.forwarder
+                .record_timeout(destination.remote(), job.parts.len());
+            return results;
+        }
+
+        for (_, result) in &mut results {
+            if let Err(WireError::CountsUnavailable { cause, .. }) = result {
+                // A caller may fail open on `DeadlineExceeded`, whatever the policy says.
+                if job.request.has_check() {
+                    *cause = Outage::Timeout;
+                } else {
+                    *result = Err(WireError::DeadlineExceeded);
+                }
+            }
+        }
+        results
     }
 
     fn give_up<R: Request>(&self, job: &Job<R>) -> Vec<(usize, Result<R::Response, WireError>)> {

@@ -43,7 +43,7 @@ pub enum WireError {
         /// How long to wait before retrying.
         retry_ms: u32,
     },
-    /// The deadline passed before the node got to the request.
+    /// The deadline passed before the node got to the request, or before it finished a read.
     #[error("the deadline passed before the request was decided")]
     DeadlineExceeded,
     /// The node is starting, draining or stopping.
@@ -235,6 +235,10 @@ pub enum Outage {
     /// The key has a calendar quota, and its owner cannot trust its wall clock.
     #[error("the owner's wall clock cannot be trusted for calendar quotas; see its log")]
     UntrustedClock,
+    /// A check's timeout has passed, although its owner seems to be up. Unlike
+    /// [`WireError::DeadlineExceeded`], this comes from a policy that does not fail open.
+    #[error("the timeout passed before the key's owner answered")]
+    Timeout,
 }
 
 impl WireError {

@@ -5,6 +5,7 @@
 use distributed_rate_limiter::{KeyOverride, Limit};
 use futures_util::stream::{self, StreamExt};
 
+use crate::support::http::get;
 use crate::support::{Cluster, HANG_TIMEOUT, until_available};
 
 const POLICIES: &str = "[policy.api]\nlimit = \"1/min\"\n";
@@ -88,4 +89,40 @@ async fn evicted_overrides_apply_and_survive_a_crash_a_hand_off_and_an_export() 
     assert_eq!(code, Some(0), "{printed}");
     assert_all_apply(&cluster, "after an import").await;
     assert_most_are_evicted(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_read_whose_timeout_is_too_short_reports_no_outage() {
+    const TOKEN: &str = "secret-of-the-admin";
+    let token_file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&token_file, TOKEN).unwrap();
+    let settings = format!(
+        "[http]\nlisten = '127.0.0.1:0'\ntoken_file = '{}'\n",
+        token_file.path().display()
+    );
+    let cluster = Cluster::start_with(1, 1, POLICIES, &settings).await;
+    let admin = &cluster.client_as_admin().await;
+    let block = |number: u32| async move {
+        let key = number.to_string();
+        until_available(async || {
+            admin
+                .set_override("api", &key, KeyOverride::blocked())
+                .await
+        })
+        .await;
+    };
+    stream::iter(0..2000)
+        .for_each_concurrent(BATCH_SIZE, block)
+        .await;
+
+    let authorization = format!("Authorization: Bearer {TOKEN}");
+    // Each read goes on after its timeout, so more of them would really overload the node.
+    for _ in 0..5 {
+        let reply = get(
+            cluster.http(0),
+            "/v1/overrides?timeout_ms=1",
+            &[&authorization],
+        );
+        assert!(matches!(reply.status, 200 | 504), "{reply:?}");
+    }
 }

@@ -228,7 +228,7 @@ async fn a_dead_owner_affects_only_its_own_keys() {
     one.forwarder
         .set_nodes(&[(NodeId(9), address), (NodeId(2), two)]);
     one.set_owner(50, 1, 9);
-    let dead = one.decide(&["50:a", "50:bb"], SHORT, Hop::Client);
+    let dead = one.decide(&["50:a", "50:bb"], LONG, Hop::Client);
     let (dead, alive) = tokio::join!(dead, one.decide(&["20:c"], LONG, Hop::Client));
     assert_eq!(dead, [UNAVAILABLE, UNAVAILABLE]);
     assert_eq!(alive, [granted("20:c", WireSource::Forwarded)]);
@@ -251,9 +251,13 @@ async fn a_request_that_an_owner_answers_too_late_may_have_been_counted() {
     }
     // The owner's stream now waits for that commit, and answers nothing else.
     let requests = [request("open", "20:c"), request("free", "20:d")];
+    let timed_out = WireError::CountsUnavailable {
+        cause: Outage::Timeout,
+        retry_ms: 200,
+    };
     for (mode, closed) in [
         (CheckMode::Consume, Err(WireError::ResponseLost)),
-        (CheckMode::Peek, UNAVAILABLE),
+        (CheckMode::Peek, Err(timed_out)),
     ] {
         let results = one.decide_all(&requests, mode, timeout, Hop::Client).await;
         assert_eq!(results, [granted("20:c", WireSource::Degraded), closed]);
