@@ -438,7 +438,7 @@ mod tests {
         assert_eq!(
             changes(api, "[policy.api]\nlimits = [\"50/min\", \"900/hour\"]\non_failure = \"allow\""),
             ["Changed api: limit 100/min → 50/min, 900/hour; on_failure deny → allow; \
-              warning: the new window is longer, but it starts with only the counts of the old one, \
+              warning: the new window is longer, but it starts with at most the counts of the old one, \
               and a key loses those too if it stays idle for the length of the old window"]
         );
         let policy = "[policy.a]\nlimit = \"1/s\"\n[policy.a.override]";

@@ -37,8 +37,14 @@ fn assert_explained(reply: &Reply, cause: &Value, reason: &str) {
     let body = reply.json();
     assert_eq!(&body["cause"], cause);
     let detail = body["detail"].as_str().unwrap();
-    let expected = format!("{reason}; retry in ");
-    assert!(detail.starts_with(&expected), "{detail}");
+    // In these tests, only pauses and automatic blocks expire.
+    if cause["type"] == "admin_block" || cause["type"] == "policy_block" {
+        assert_eq!(body["permanent_block"], true);
+        assert_eq!(detail, reason);
+    } else {
+        let expected = format!("{reason}; retry in ");
+        assert!(detail.starts_with(&expected), "{detail}");
+    }
 }
 
 #[tokio::test]

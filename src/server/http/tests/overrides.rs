@@ -352,7 +352,10 @@ async fn override_decides_which_costs_are_possible_and_what_the_headers_say() {
     let denial = replies[3].json();
     assert_eq!(denial["violated-policies"], json!(["api"]));
     let detail = denial["detail"].to_string();
-    assert!(detail.contains("allows 1/hour burst 40;"), "{detail}");
+    assert!(
+        detail.contains("allows 1/hour burst 40, which open"),
+        "{detail}"
+    );
     let above = node.post("/v1/check", &checks(41)).await;
     assert_eq!(above.code(), "cost-above-limit");
 }
