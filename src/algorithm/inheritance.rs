@@ -12,8 +12,9 @@
 //! is used up, and becomes `1000/day` on the 20th. The permits are dated on the 1st, so the day
 //! starts unused. Under `5000/calendar-year`, all of them would count.
 //!
-//! **Invariant**: the new limit counts no more than an exact log would. Proof: no permit is dated
-//! later than it was granted, and under every type of limit an earlier permit lapses no later.
+//! **Invariant**: a limit that inherits in this way counts no more than an exact log would. Proof:
+//! no permit is dated later than it was granted, and under every type of limit an earlier permit
+//! lapses no later.
 //!
 //! It may count less, so switching back and forth would erase usage. That is why the old counters
 //! are [retired](super::extended) instead of dropped.
@@ -33,12 +34,14 @@ use super::window::{self, SlidingWindow};
 pub enum Dating {
     /// At the start, which never denies wrongly.
     Start {
-        /// The estimates that were reserved in this very millisecond, which keep their true time.
-        /// They look like reservations under the new limit, so it will refund them.
+        /// The permits that were reserved in the millisecond of the change. A settlement cannot
+        /// tell them from those reserved after it, and refunds them from the new counter. So they
+        /// are dated now, to make sure that it has counted them.
         reserved_now: u64,
     },
-    /// At the end, which loses no permit. This is for inline limits, which any request can switch,
-    /// and whose sliding windows are not retired.
+    /// At the end, which loses no permit. Inline limits need this, because any request can switch
+    /// them, and their sliding windows are not retired. So does a replay that undoes a change. A
+    /// window then continues an old window of any length.
     End,
 }
 

@@ -106,7 +106,8 @@ enum State {
         until: Duration,
         failures: u32,
         quick_trials: u32,
-        /// That of the last slow request. With a shorter timeout, the relay is a check's only chance.
+        /// The [`Attempt::direct_time`] of the last slow request. A check with a shorter timeout
+        /// cannot finish without the relay, so it still uses it.
         direct_time: Duration,
     },
 }
@@ -144,7 +145,7 @@ impl Circuit {
             // One stall delays many requests, and counts once.
             State::Open { until, .. } if attempt.sent_at < *until => {}
             State::Open { failures, .. } if is_slow => {
-                self.state = open(failures.saturating_add(1))
+                self.state = open(failures.saturating_add(1));
             }
             State::Open { quick_trials, .. } => {
                 *quick_trials += 1;

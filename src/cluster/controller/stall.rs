@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use ratelimit_core::types::{MonoTime, SlotSet};
 
-/// Progress is that a slot settles, or that transfers get further than they have since one last
-/// did. A transfer that keeps failing and starting over thus makes none.
+/// There is progress when a slot settles, or when the running transfers have received more bytes
+/// than at any time since a slot last settled. So a transfer that keeps failing at the same point
+/// makes no progress.
 #[derive(Debug, Default)]
 pub(super) struct StallTimer {
     unsettled: SlotSet,

@@ -283,8 +283,8 @@ fn keep_one_replica(keep: &NodeRef, stop: &[NodeRef], remove: &[NodeRef]) -> Str
     format!(
         "Keep {keep}, and follow src/docs/runbooks/contradiction.md: save the overrides if you \
          can, {steps}. Counts and overrides that only the removed nodes have are lost. The keys of \
-         each slot that is left with one replica are quarantined for one window, and a calendar \
-         quota until its period ends."
+         each slot that is left with one replica are quarantined for one window, and so unavailable. \
+         With a calendar quota, that lasts until its period ends."
     )
 }
 

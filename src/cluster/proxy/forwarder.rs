@@ -414,7 +414,7 @@ impl Forwarder {
 
         simulation::observe(&"zone relay");
 
-        // Without a connection to the owner, there is no better way to compare the relay with.
+        // Without a connection to the owner, there is no direct path to compare the relay with.
         let round_trip = self.connection_to(owner).and_then(|it| it.round_trip());
         let breaker = self.relay_breaker(relay, owner);
         let _timer = round_trip.map(|round_trip| breaker.time(round_trip, request.remaining()));

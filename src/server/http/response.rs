@@ -197,7 +197,7 @@ impl<'policy, 'decision> DecisionView<'policy, 'decision> {
         match self.decision.cause {
             Some(DenialCause::Limit(limit)) => format!("policy `{policy}` allows {limit}"),
             Some(DenialCause::Reserved(limit)) => {
-                format!("policy `{policy}` allows {limit}, which open reservations fill")
+                format!("policy `{policy}` allows {limit}, and open reservations leave too little")
             }
             Some(DenialCause::Pause) => format!("this key is paused under policy `{policy}`"),
             Some(_) => format!("this key is blocked under policy `{policy}`"),

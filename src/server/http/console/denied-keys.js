@@ -63,7 +63,7 @@ function show(list, field, response) {
 function caption(field, { denied_span_ms, trial_complete_for_ms }) {
   const span = `last ${format.duration(denied_span_ms)}`;
   if (field !== "shadow_denied" || trial_complete_for_ms === null) return span;
-  return `${span}; counts complete for ${format.duration(trial_complete_for_ms)}`;
+  return `${span}; every request counted for the last ${format.duration(trial_complete_for_ms)}`;
 }
 
 function keyTable({ className, showsPolicy = false }, entries) {

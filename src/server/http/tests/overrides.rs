@@ -353,7 +353,7 @@ async fn override_decides_which_costs_are_possible_and_what_the_headers_say() {
     assert_eq!(denial["violated-policies"], json!(["api"]));
     let detail = denial["detail"].to_string();
     assert!(
-        detail.contains("allows 1/hour burst 40, which open"),
+        detail.contains("allows 1/hour burst 40, and open"),
         "{detail}"
     );
     let above = node.post("/v1/check", &checks(41)).await;
