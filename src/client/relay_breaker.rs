@@ -1,8 +1,8 @@
 //! A circuit breaker that judges a relay by the checks that go through it.
 //!
 //! A relay only saves a round trip, so a sender can do without it. It does not matter why a check
-//! was slow: either link may lose packets, or the relay may be short of CPU. A lost check is a slow
-//! one too, because it takes until its deadline.
+//! was slow: either link may lose packets, or the relay may be short of CPU. A lost check counts as
+//! slow too.
 //!
 //! After a slow check, the sender goes to the owner for a while. It then tries the relay with one
 //! request at a time, so that few callers notice if it is still slow.
@@ -66,6 +66,13 @@ pub struct RelayTimer {
     attempt: Attempt,
 }
 
+impl RelayTimer {
+    /// Ends a request whose response was lost. It counts as slow, however soon that became known.
+    pub fn record_loss(mut self) {
+        self.attempt.is_lost = true;
+    }
+}
+
 impl Drop for RelayTimer {
     fn drop(&mut self) {
         let now = self.breaker.clock.now();
@@ -79,6 +86,7 @@ struct Attempt {
     /// What a grant takes without the relay: a round trip to the owner, and its own to a replica.
     direct_time: Duration,
     timeout: Duration,
+    is_lost: bool,
 }
 
 impl Attempt {
@@ -87,7 +95,7 @@ impl Attempt {
     fn is_slow(self, now: Duration) -> bool {
         let far_longer = 2 * self.direct_time + SLOW_MARGIN;
         let max_time = (self.timeout / 2).clamp(self.direct_time, far_longer);
-        now.saturating_sub(self.sent_at) > max_time
+        self.is_lost || now.saturating_sub(self.sent_at) > max_time
     }
 }
 
@@ -127,6 +135,7 @@ impl Circuit {
             sent_at: now,
             direct_time: 2 * round_trip,
             timeout,
+            is_lost: false,
         }
     }
 
@@ -202,6 +211,13 @@ mod tests {
             }
         }
         assert_eq!(tried_at, [0, 2, 5, 10, 19, 36, 69, 130, 191]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_relay_that_loses_a_check_at_once_is_avoided() {
+        let breaker = Arc::new(RelayBreaker::default());
+        breaker.time(ROUND_TRIP, TIMEOUT).record_loss();
+        assert!(!breaker.allows(TIMEOUT));
     }
 
     proptest! {

@@ -608,6 +608,11 @@ impl Future for PendingResponse {
         }
         drop(state);
         self.call = None;
+        if let Err(CallFailure::ConnectionLost { .. }) = outcome
+            && let Some(timer) = self.relay_timer.take()
+        {
+            timer.record_loss();
+        }
         Poll::Ready(outcome)
     }
 }

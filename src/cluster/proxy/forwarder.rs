@@ -417,7 +417,7 @@ impl Forwarder {
         // Without a connection to the owner, there is no direct path to compare the relay with.
         let round_trip = self.connection_to(owner).and_then(|it| it.round_trip());
         let breaker = self.relay_breaker(relay, owner);
-        let _timer = round_trip.map(|round_trip| breaker.time(round_trip, request.remaining()));
+        let timer = round_trip.map(|round_trip| breaker.time(round_trip, request.remaining()));
 
         // If the slot moves, the relay follows it, so there is no need to resend. Resending could
         // count a check twice, so it waits until the cluster has given up on the relay, and the
@@ -426,7 +426,11 @@ impl Forwarder {
             self.out_of_service(relay).await;
             client.wait_until_not_up().await;
         };
-        match self.send_on(&client, request, relay_lost).await {
+        let result = self.send_on(&client, request, relay_lost).await;
+        if let (Err(ForwardError::InDoubt), Some(timer)) = (&result, timer) {
+            timer.record_loss();
+        }
+        match result {
             Ok(ResponseBody::Failed(WireError::Unavailable | WireError::Overloaded { .. }))
             | Err(ForwardError::NotSent { .. } | ForwardError::Overloaded) => None,
             result => Some(result),
