@@ -114,6 +114,8 @@ impl Part {
 enum Outcome<T> {
     Final(Result<T, WireError>),
     NotExecuted,
+    /// Not executed, because the owner cannot use the slot for now.
+    Unavailable,
     InDoubt,
     /// Not executed, and a retry cannot succeed in time.
     Hopeless,
@@ -150,7 +152,7 @@ struct Job<R> {
     deadline: MonoTime,
     /// When the job stops waiting for room in a full queue. Set when it first meets one.
     queue_deadline: Option<MonoTime>,
-    /// An owner has reported that it has no quorum.
+    /// An owner has reported that it has no quorum, or cannot use the slot.
     has_met_outage: bool,
     /// The checks that the caller has outstanding.
     load: usize,
@@ -556,6 +558,10 @@ impl RetryLoop {
                 )) if part.in_doubt => failed.push(position),
                 Outcome::Final(result) => results.push((part.index, result)),
                 Outcome::NotExecuted => retry.push(position),
+                Outcome::Unavailable => {
+                    job.has_met_outage = true;
+                    retry.push(position);
+                }
                 Outcome::Overloaded if may_queue => retry.push(position),
                 Outcome::Overloaded => shed.push(position),
                 Outcome::Hopeless => failed.push(position),
@@ -739,7 +745,8 @@ impl RetryLoop {
                     forwarder.on_not_owner(slot, epoch, NodeId(owner));
                     Outcome::NotExecuted
                 }
-                Err(WireError::Unavailable | WireError::DeadlineExceeded) => Outcome::NotExecuted,
+                Err(WireError::Unavailable) => Outcome::Unavailable,
+                Err(WireError::DeadlineExceeded) => Outcome::NotExecuted,
                 Err(WireError::ResponseLost) => Outcome::InDoubt,
                 Err(WireError::Overloaded { .. }) => Outcome::Overloaded,
                 result => Outcome::Final(result),

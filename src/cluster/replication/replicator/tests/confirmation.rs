@@ -38,7 +38,7 @@ async fn a_page_is_sent_only_if_every_one_of_its_slots_is_confirmed() {
     pair.owner.committer().commit_all().await.unwrap();
     assert!(barriers.iter().map(|barrier| barrier.slot).eq(Slot::all()));
     let response = release_command_response(page, barriers.last().copied(), &*pair.owner);
-    assert_eq!(response, ResponseBody::Failed(WireError::Unavailable));
+    assert_eq!(response, ResponseBody::Failed(WireError::DeadlineExceeded));
 }
 
 #[tokio::test]
@@ -72,7 +72,7 @@ async fn an_isolated_owner_never_says_that_something_does_not_exist() {
         let response = release_command_response(body, barrier, &*pair.owner);
         assert_eq!(
             response,
-            ResponseBody::Failed(WireError::Unavailable),
+            ResponseBody::Failed(WireError::DeadlineExceeded),
             "{command:?}"
         );
     }
