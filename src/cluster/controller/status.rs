@@ -194,7 +194,12 @@ pub(super) fn ring_replicas(
 
     for slot in Slot::all() {
         let status = consensus.replica_status(slot);
-        let group = match status.acceptor_state.chosen {
+        let chosen = status.acceptor_state.chosen;
+        if status.acceptor_state.has_data() && chosen.is_some_and(|it| it.replicas.contains(local))
+        {
+            ring.stored.push(slot.number());
+        }
+        let group = match chosen {
             Some(chosen) if engine.table().slots().is_served(slot) => {
                 let in_sync = peers_in_sync(&in_sync_slots, slot);
                 let group = replica_group(local, &chosen, &in_sync);

@@ -73,7 +73,7 @@ impl<'a> Contradictions<'a> {
 
     /// Keeps the best copy whose fellow replicas the other slots can do without.
     fn recovery(&self) -> Option<NextStep> {
-        let is_lasting = self.copies.iter().any(|(_, copy)| copy.age_ms >= GRACE_MS);
+        let is_lasting = self.copies.iter().all(|(_, copy)| copy.age_ms >= GRACE_MS);
         let mut reports = self.cluster.reports.iter();
         if !is_lasting || reports.any(|report| report.ring.replicas.is_none()) {
             return None;
@@ -84,6 +84,7 @@ impl<'a> Contradictions<'a> {
             .iter()
             .map(|&(report, copy)| (report, copy, self.nodes_to_remove(report, copy)))
             .filter(|(_, _, remove)| !remove.is_empty() && self.can_spare(remove))
+            .filter(|(_, _, remove)| !self.hold_a_last_copy(remove))
             .max_by_key(|(_, copy, _)| rank(copy))?;
 
         let reference = |node| NodeRef {
@@ -130,6 +131,21 @@ impl<'a> Contradictions<'a> {
 
         contradicted.all(|(_, copy)| copy.replicas.iter().copied().map(NodeId).any(remains))
             && served.all(|(_, group)| in_sync_replicas(group).into_iter().any(remains))
+    }
+
+    /// Whether only `nodes` have data for some slot, which need be neither contradicted nor served.
+    fn hold_a_last_copy(&self, nodes: &BTreeSet<NodeId>) -> bool {
+        let mut removed = BTreeSet::<u16>::new();
+        let mut remaining = BTreeSet::new();
+        for report in &self.cluster.reports {
+            let stored = report.ring.replicas.iter().flat_map(|it| &it.stored);
+            if nodes.contains(&report.node()) {
+                removed.extend(stored);
+            } else {
+                remaining.extend(stored);
+            }
+        }
+        !removed.is_subset(&remaining)
     }
 
     fn responds(&self, node: NodeId) -> bool {

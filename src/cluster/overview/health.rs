@@ -902,7 +902,11 @@ mod tests {
             stop: numbered(stop),
             remove: numbered(remove),
         };
-        let cases: [(Change, NextStep); 4] = [
+        let cases: [(Change, NextStep); 5] = [
+            (
+                |n| replicas_mut(&mut n[2]).stored = vec![11],
+                keep(3, &[1, 2], &[1, 2]),
+            ),
             (|_| {}, keep(2, &[1, 3], &[1, 3])),
             (|n| damage(n, 2), keep(2, &[1], &[1, 3])),
             (

@@ -148,6 +148,9 @@ pub struct RingReplicas {
     /// The slots about which a peer contradicts this node, grouped by their replicas.
     #[serde(default)]
     pub contradictions: Vec<Contradiction>,
+    /// The slots of which this node is a replica with usable data, in ascending order.
+    #[serde(default)]
+    pub stored: Vec<u16>,
 }
 extensible!(RingReplicas);
 
