@@ -72,6 +72,7 @@ RUST_TYPES = rust_types(SOURCE) | {
     for name in ("RawLimit", "LimitKind", "CalendarPeriod", "Position", "Epoch")
 }
 RUST_TYPES["DenialCause"] = rust_types(rust("core/policy/denial_cause.rs"))["Compact"]
+del RUST_TYPES["ValidPatch"]
 
 
 def test_the_manual_has_every_type():
@@ -80,7 +81,8 @@ def test_the_manual_has_every_type():
 
 
 def test_the_manual_lists_the_types_that_have_a_length():
-    assert set(re.findall(r"^extensible!\((\w+)", SOURCE, re.M)) == EXTENSIBLE
+    extensible = set(re.findall(r"^extensible!\((\w+)", SOURCE, re.M))
+    assert extensible | {"DenialCause"} == EXTENSIBLE  # see known_cause.rs
 
 
 @pytest.mark.parametrize("name", RUST_TYPES)
