@@ -327,7 +327,6 @@ impl Reservations {
             .min(other_wait_ms.max(RESERVED_RETRY_MS));
         Verdict {
             retry_after_ms,
-            replenish_after_ms: verdict.replenish_after_ms.min(retry_after_ms),
             is_reserved: true,
             ..verdict
         }

@@ -187,7 +187,9 @@ function countOf({ decision, reservation }: Hit, limit: number): Count {
   const { allowed, remaining, windowMs } = decision;
   if (failedOpen(decision)) return { hits: 1, resetAfterMs: 0 };
   if (!allowed) {
-    return { hits: limit + 1, resetAfterMs: roundToWindow(decision.retryAfterMs, windowMs) };
+    // A hit that may be refunded is an open reservation, which makes `retryAfterMs` a mere hint.
+    const waitMs = Math.max(decision.retryAfterMs, decision.replenishAfterMs);
+    return { hits: limit + 1, resetAfterMs: roundToWindow(waitMs, windowMs) };
   }
   // Hosts count down from the oldest hit. But express-rate-limit refunds nothing after the reset
   // time, so a hit that may be refunded reports its own expiry.
