@@ -95,18 +95,6 @@ impl CalendarQuota {
         self.current.end_ms == other.current.end_ms && self.current.used > other.current.used
     }
 
-    /// Counts a grant of another plan. That plan may have another reset day or zone, so its
-    /// calendar only starts the next period, and never extends the stored one.
-    pub(super) fn count_while_retired(&mut self, cost: u64, context: &LimitContext<'_>) {
-        let has_ended = |time: CalendarTime<'_>| self.current.end_ms <= time.wall.earliest_ms();
-        if context.calendar.is_some_and(has_ended) {
-            *self = Self::new(self.unit);
-            self.count(cost, context);
-        } else {
-            self.count(cost, &context.now.into());
-        }
-    }
-
     /// Returns the state with the periods that a grant would now be counted in.
     fn advanced(mut self, context: &LimitContext<'_>) -> Self {
         let Some(time) = context.calendar else {

@@ -196,8 +196,15 @@ impl ExtendedState {
         permits: u64,
     ) -> AnyCounter {
         let now = change.context.now;
-        let mut retired = self.retired.iter().filter(|retired| retired.until > now);
-        let Some(returning) = retired.find(|retired| retired.counter.spec() == spec) else {
+        // A quota whose period has ended knows nothing of the current one.
+        let is_in_use = |retired: &&RetiredCounter| {
+            retired.until > now && retired.counter.get().used(change.context) > 0
+        };
+        let retired = self
+            .retired
+            .iter()
+            .find(|retired| retired.counter.spec() == spec);
+        let Some(returning) = retired.filter(is_in_use) else {
             return change.inherit(spec, permits);
         };
         let mut counter = returning.counter.clone();
@@ -207,10 +214,10 @@ impl ExtendedState {
         counter
     }
 
-    /// Whether any counter, even a retired one, is a calendar quota. It needs the calendar to count
-    /// and to be inherited from, whatever the key's limits are now.
+    /// Whether any counter is a calendar quota. New limits need the calendar to inherit from it.
     pub fn has_quota(&self) -> bool {
-        self.all_counters()
+        self.counters
+            .iter()
             .any(|counter| matches!(counter, AnyCounter::Calendar(_)))
     }
 
@@ -337,10 +344,9 @@ impl ExtendedState {
         }
         self.retired.retain(|retired| retired.until > context.now);
         for retired in &mut self.retired {
-            match &mut retired.counter {
-                AnyCounter::Calendar(quota) => quota.count_while_retired(cost, context),
-                other => add(other.get_mut(), cost, context),
-            }
+            // Without the calendar, a quota stays in its period. This plan's reset day or zone
+            // could extend that.
+            add(retired.counter.get_mut(), cost, &context.now.into());
         }
     }
 
@@ -361,7 +367,6 @@ impl ExtendedState {
         }
 
         if is_time_known {
-            // The calendar is left out, so that it cannot extend a retired quota's period.
             for RetiredCounter { counter, .. } in &mut self.retired {
                 refunded = refunded.max(counter.get_mut().refund(grant, &context.now.into()));
             }

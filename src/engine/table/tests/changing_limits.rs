@@ -96,7 +96,7 @@ fn a_new_reset_day_does_not_make_a_quotas_permits_look_recent() {
 }
 
 #[test]
-fn a_retired_quota_follows_the_calendar() {
+fn a_quota_that_returns_in_a_later_period_counts_the_permits_of_that_period() {
     let mut customer = Customer::new(limits("100/calendar-minute"));
     customer.wait(50 * SECOND);
     assert!(customer.check(1));
