@@ -45,13 +45,14 @@ fn failed(id: u64, error: WireError) -> Response {
 async fn frames_that_arrive_together_are_one_batch_and_one_write() {
     let node = TestNode::start(ServerLimits::default());
     let mut client = node.client().await;
-    let requests: Vec<_> = (0..20)
+    // Their responses must fit in one packet.
+    let requests: Vec<_> = (0..15)
         .map(|id| check(id, &["process", "deny", "free"]))
         .collect();
     client.send_frames(&requests).await;
     let chunk = client.recv.read_chunk(usize::MAX, true).await;
     client.buffer.push(&chunk.unwrap().unwrap().bytes);
-    for id in 0..20 {
+    for id in 0..15 {
         let frame = client
             .buffer
             .take()
@@ -62,7 +63,7 @@ async fn frames_that_arrive_together_are_one_batch_and_one_write() {
             Ok(decisions(id, &[true, false, true]))
         );
     }
-    assert_eq!(*node.backend.batches.lock(), [60]);
+    assert_eq!(*node.backend.batches.lock(), [45]);
 }
 
 #[tokio::test]

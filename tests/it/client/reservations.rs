@@ -39,6 +39,8 @@ async fn a_repeated_id_gets_its_reservation_even_after_a_cached_denial() {
             .unwrap()
     };
     let token = reserve().await;
+    // A denial is cached only if the reservation alone does not explain it.
+    let _charged = client.charge("api", "user").cost(3).await.unwrap();
     while client.check("api", "user").cost(8).await.unwrap().source != Source::Cached {}
     assert_eq!(reserve().await, token);
 
@@ -52,7 +54,7 @@ async fn a_repeated_id_gets_its_reservation_even_after_a_cached_denial() {
         error.error().refusal(),
         Some(&WireError::UnknownReservation)
     );
-    assert_eq!(other.usage("api", "user").await.unwrap().limits[0].used, 3);
+    assert_eq!(other.usage("api", "user").await.unwrap().limits[0].used, 6);
 }
 
 /// Reserves, works and settles, or cancels if `cost` is 0. It reports each stage that it reaches,

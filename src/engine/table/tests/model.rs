@@ -45,7 +45,9 @@ impl Model {
         } = self.keys.entry(key).or_default();
         match step {
             Step::Check { cost, .. } => {
-                let expected = state.check(&limits, cost, now).unwrap();
+                let verdict = state.check(&limits, cost, now).unwrap();
+                let expected =
+                    reservations.allow_for_settlements(verdict, state, &limits, cost, now.into());
                 assert_decided(node.check(key, cost), expected, now);
                 if expected.granted && cost > 0 {
                     *last_grant = Some(GrantedPermits::new(now, cost));
@@ -70,7 +72,9 @@ impl Model {
                     idempotency_key: None,
                     ttl_ms: RESERVATION_TTL_MS,
                 };
-                let expected = state.check(&limits, cost, now).unwrap();
+                let verdict = state.check(&limits, cost, now).unwrap();
+                let expected =
+                    reservations.allow_for_settlements(verdict, state, &limits, cost, now.into());
                 if expected.granted {
                     reservations.open(state, request, GrantedPermits::new(now, cost));
                 }
