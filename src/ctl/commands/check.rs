@@ -234,8 +234,10 @@ impl Render for CheckOutput {
             ("allowed", yes_or_no(page, self.allowed)),
             ("limit", self.permits(self.limit)),
             ("remaining", self.permits(self.remaining)),
-            ("reset after", duration(self.reset_after_ms)),
         ];
+        if !self.permanent_block {
+            fields.push(("reset after", duration(self.reset_after_ms)));
+        }
         if self.retry_after_ms > 0 && !self.permanent_block {
             fields.push(("retry after", duration(self.retry_after_ms)));
         }
@@ -282,7 +284,8 @@ impl AtomicOutput {
 impl Render for AtomicOutput {
     fn render(&self, page: &mut Page) {
         let mut fields = vec![("allowed", yes_or_no(page, self.allowed))];
-        if self.retry_after_ms > 0 {
+        let mut keys = self.decisions.iter();
+        if self.retry_after_ms > 0 && !keys.any(|key| key.decision.permanent_block) {
             fields.push(("retry after", duration(self.retry_after_ms)));
         }
         page.fields(&fields);
