@@ -45,20 +45,20 @@ pub(crate) async fn serve_not_ready(
     let mut connections = FuturesUnordered::new();
     loop {
         tokio::select! {
-                    Some(_) = connections.next() => {}
-                    accepted = listener.accept() => {
-                        let Ok((stream, _)) = accepted else {
-                            sleep(ACCEPT_BACKOFF).await;
-                            continue;
-                        };
-                        // A probe is over at once, so these are idle, and must not keep the next one out.
-                        if connections.len() == MAX_CONNECTIONS {
-         connections.clear();
-        }
-                        let serving = serve_connection(stream, tls, Arc::clone(&reason));
-                        connections.push(timeout(CONNECTION_LIFETIME, serving));
-                    }
+            Some(_) = connections.next() => {}
+            accepted = listener.accept() => {
+                let Ok((stream, _)) = accepted else {
+                    sleep(ACCEPT_BACKOFF).await;
+                    continue;
+                };
+                // A probe is over at once, so these are idle, and must not keep the next one out.
+                if connections.len() == MAX_CONNECTIONS {
+                    connections.clear();
                 }
+                let serving = serve_connection(stream, tls, Arc::clone(&reason));
+                connections.push(timeout(CONNECTION_LIFETIME, serving));
+            }
+        }
     }
 }
 
