@@ -1,13 +1,12 @@
 //! `ratelimitd dev` supervises its nodes, and the commands in its banner work.
 
-use std::io::Write as _;
-use std::net::{TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::Command;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use crate::support::http::{get, is_reachable, send};
+use crate::support::http::{Reply, get, is_reachable, send, try_send};
 use crate::support::{DevCluster, Node, eventually, ratelimitd};
 
 #[test]
@@ -101,9 +100,48 @@ fn a_node_that_cannot_start_reports_its_error() {
     assert!(log.contains("node 1 has exited"), "{log}");
 }
 
+/// Repeats the request until there is a response, as the test helpers do.
+fn reset(address: SocketAddr, headers: &[&str], request: &Value) -> Reply {
+    let mut reply = None;
+    eventually("the node responds", || {
+        reply = try_send(address, "PUT /dev/reset", headers, &request.to_string()).ok();
+        reply.is_some()
+    });
+    reply.unwrap()
+}
+
 #[test]
-fn a_test_suite_resets_and_stops_the_node_through_stdin() {
-    let (stdin, mut commands) = std::io::pipe().unwrap();
+fn a_test_suite_takes_over_a_running_cluster() {
+    let dev = DevCluster::start("127.0.0.1:0", &["--nodes", "2"]);
+    let http = dev.addresses("HTTP")[0];
+    let check = |policy| {
+        let path = format!("/v1/check/{policy}?key=a&timeout_ms=60000");
+        get(http, &path, &[]).status
+    };
+    assert_eq!(get(http, "/dev", &[]).status, 204);
+
+    let first = json!({"suite": "a", "id": "1", "policies": "policy.own.limit = '1/day'"});
+    assert_eq!(reset(http, &[], &first).body, dev.value("Admin token"));
+    assert_eq!(["own", "own", "demo"].map(check), [200, 429, 404]);
+
+    // Neither a repeated request nor a refused one discards anything.
+    let invalid = json!({"suite": "b", "id": "1", "policies": "policy.own.limit = 'plenty'"});
+    let second = json!({"suite": "b", "id": "1"});
+    let from_browser = ["Origin: http://example.com"];
+    assert!(reset(http, &[], &invalid).body.contains("plenty"));
+    assert_eq!(reset(http, &[], &json!({})).status, 400);
+    assert_eq!(reset(http, &from_browser, &second).status, 403);
+    assert_eq!(reset(http, &[], &first).status, 200);
+    assert_eq!(check("own"), 429);
+
+    assert_eq!(reset(http, &[], &second).status, 200);
+    assert_eq!(reset(http, &[], &first).status, 409);
+    assert_eq!(["own", "demo"].map(check), [404, 200]);
+}
+
+#[test]
+fn a_test_suite_starts_resets_and_stops_a_node() {
+    let (stdin, stdin_writer) = std::io::pipe().unwrap();
     let listen = "127.0.0.1:0";
     let mut command = Command::new(ratelimitd());
     command
@@ -137,13 +175,11 @@ fn a_test_suite_resets_and_stops_the_node_through_stdin() {
     );
     assert_eq!(checks.map(check), [429; 3]);
 
-    writeln!(commands, "reset").unwrap();
-    eventually("the same line is printed again", || {
-        stdout.snapshot().lines().eq([line.trim_end(); 2])
-    });
+    let request = json!({"suite": "a", "id": "1"});
+    assert_eq!(reset(http, &[], &request).body, token);
     assert_eq!(checks.map(check), [200; 3]);
 
-    drop(commands);
+    drop(stdin_writer);
     assert_eq!(supervisor.wait(), Some(0));
     supervisor.log().wait_for_end();
     assert!(!certs.exists());

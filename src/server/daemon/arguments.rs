@@ -18,6 +18,9 @@ pub(crate) struct Arguments {
     /// Exit when stdin is closed; `dev` passes this to its nodes
     #[arg(long, global = true, hide = true)]
     pub(crate) supervised: bool,
+    /// Relay requests for a reset to this address; `dev` passes this to its nodes
+    #[arg(long, global = true, hide = true)]
+    pub(crate) supervisor: Option<SocketAddr>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -111,9 +114,11 @@ With --json, the command prints one line of JSON when the nodes are ready, with 
   certs        The directory with the certificates
   admin_token  The access token of an admin
 
-A test suite can then write the line `reset` to the command's stdin. This discards all counts, \
-overrides and reservations, and closes all connections. When the nodes are ready again, the \
-command prints the same line of JSON. Closing stdin stops all nodes.";
+Closing the command's stdin then stops all nodes.
+
+Tests can reset the nodes over HTTP, as the SDKs' test helpers do. This discards all counts, \
+overrides and reservations, and leaves a single node with the tests' policies. A reset needs no \
+token, and returns the admin token, so never expose these nodes to anyone whom you do not trust.";
 
 const DEMO_HELP: &str = "\
 Examples:
@@ -236,7 +241,7 @@ pub(crate) struct Dev {
     /// higher than that of --listen. Ports that --resp uses are skipped.
     #[arg(long, value_name = "ADDR", value_parser = parse_listen_address)]
     pub(crate) http: Option<SocketAddr>,
-    /// Print the addresses as JSON and read commands from stdin, for use in test suites
+    /// Print the addresses as JSON and stop when stdin is closed, for use in test suites
     #[arg(long)]
     pub(crate) json: bool,
 }

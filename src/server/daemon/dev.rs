@@ -1,21 +1,27 @@
 //! `ratelimitd dev`: supervises a throwaway cluster, and prints what to try with it.
 
+use std::net::Ipv4Addr;
 use std::path::Path;
 use std::{env, io, thread};
 
 use anyhow::Context as _;
 use ratelimit_config::PolicyFile;
 use rustix::process::{Signal, getpid, kill_process};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::mpsc;
 
 use crate::daemon::arguments::Dev;
 use crate::daemon::dev_cluster::{DevCluster, DevNode};
+use crate::daemon::dev_resets::{RequestKind, ResetHistory, ResetRequest, respond};
 use crate::daemon::first_steps::{
     DEMO_PERMITS, connect_address, development_policies, print, quote,
 };
 use crate::daemon::signals::{self, SignalAction, SignalListener, Signals, Step};
+use crate::http::ResetResponse;
 use crate::telemetry;
+
+const TAKEN_OVER: &str = "A test suite has reset the cluster. Until you run this command again, \
+    it has one node, and any policies that the tests have sent.";
 
 /// Runs the nodes until a signal stops them, or with `--json` until stdin closes.
 pub(crate) fn run(arguments: &Dev) -> anyhow::Result<()> {
@@ -32,25 +38,21 @@ pub(crate) fn run(arguments: &Dev) -> anyhow::Result<()> {
         arguments,
         example,
         cluster: DevCluster::new(arguments, &development_policies())?,
+        resets: ResetHistory::default(),
     };
     let supervise = supervisor.run(&mut listener.signals);
     listener.runtime.block_on(supervise)
 }
 
-/// Sends each line of stdin to `lines`. It takes a thread of its own, because the runtime would
-/// wait for a blocked read when it shuts down.
-fn forward_stdin(lines: mpsc::Sender<String>) -> anyhow::Result<()> {
-    let forward = move || {
-        for line in io::stdin().lines().map_while(Result::ok) {
-            if lines.blocking_send(line.trim().to_owned()).is_err() {
-                return;
-            }
-        }
-        // Unlike a command, a signal also interrupts a cluster that is still starting.
+/// This takes a thread of its own, because the runtime would wait for a blocked read when it shuts
+/// down.
+fn stop_when_stdin_closes() -> anyhow::Result<()> {
+    let watch = || {
+        io::copy(&mut io::stdin(), &mut io::sink()).ok();
         kill_process(getpid(), Signal::TERM).ok();
     };
     let thread = thread::Builder::new().name("stdin".to_owned());
-    thread.spawn(forward).context("cannot start a thread")?;
+    thread.spawn(watch).context("cannot start a thread")?;
     Ok(())
 }
 
@@ -82,45 +84,77 @@ struct Supervisor<'a> {
     arguments: &'a Dev,
     example: ExampleCheck,
     cluster: DevCluster<'a>,
+    resets: ResetHistory,
 }
 
 impl Supervisor<'_> {
     async fn run(&mut self, signals: &mut Signals) -> anyhow::Result<()> {
         let mut exits = signal(SignalKind::child())?;
         let mut restarts = signal(SignalKind::user_defined1())?;
-        let (sender, mut commands) = mpsc::channel(1);
+        let relayed_resets = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
+            .await
+            .context("cannot listen on a free port of 127.0.0.1")?;
+        self.cluster.set_supervisor(relayed_resets.local_addr()?);
         if self.arguments.json {
-            forward_stdin(sender)?;
+            stop_when_stdin_closes()?;
         }
 
-        // Each round runs a new, empty cluster until it is reset.
+        tokio::select! {
+            announcement = self.start() => print(&announcement?),
+            signal = signals.next_stop() => {
+                tracing::info!(signal, "startup interrupted");
+                return Ok(());
+            }
+        }
+
         loop {
             tokio::select! {
-                announcement = self.start() => print(&announcement?),
-                signal = signals.next_stop() => {
-                    tracing::info!(signal, "startup interrupted");
-                    return Ok(());
+                action = signals.next() => match action {
+                    SignalAction::Reload => self.reload(),
+                    SignalAction::Stop(_) => return Ok(()),
+                },
+                accepted = relayed_resets.accept() => {
+                    let (stream, _) = accepted.context("cannot accept a request for a reset")?;
+                    tokio::select! {
+                        served = self.serve_reset(stream) => served?,
+                        _ = signals.next_stop() => return Ok(()),
+                    }
                 }
+                _ = exits.recv() => self.report_exits(),
+                _ = restarts.recv() => self.restart(),
             }
-
-            loop {
-                tokio::select! {
-                    action = signals.next() => match action {
-                        SignalAction::Reload => self.reload(),
-                        SignalAction::Stop(_) => return Ok(()),
-                    },
-                    Some(line) = commands.recv() => match line.as_str() {
-                        "reset" => break,
-                        "" => {}
-                        other => anyhow::bail!("unknown command {other:?}; send `reset`"),
-                    },
-                    _ = exits.recv() => self.report_exits(),
-                    _ = restarts.recv() => self.restart(),
-                }
-            }
-
-            self.cluster.reset()?;
         }
+    }
+
+    async fn serve_reset(&mut self, mut stream: TcpStream) -> anyhow::Result<()> {
+        let response = match ResetRequest::read(&mut stream).await {
+            Ok(request) => self.reset(&request).await?,
+            Err(error) => ResetResponse::Invalid(format!("{error:#}")),
+        };
+        respond(stream, &response).await;
+        Ok(())
+    }
+
+    async fn reset(&mut self, request: &ResetRequest) -> anyhow::Result<ResetResponse> {
+        let policies = request.policies.as_deref();
+        // The file may have been edited. A node that cannot start would end this command.
+        if policies.is_none()
+            && let Err(error) = PolicyFile::new(self.cluster.policies()).load()
+        {
+            return Ok(ResetResponse::Invalid(error.to_string()));
+        }
+
+        match self.resets.record(request) {
+            RequestKind::First => {
+                report(self.arguments, TAKEN_OVER);
+                self.cluster.reset(policies).await?;
+            }
+            RequestKind::Next => self.cluster.reset(policies).await?,
+            RequestKind::Repeated => {}
+            RequestKind::Conflict => return Ok(ResetResponse::Conflict),
+        }
+        let admin_token = self.cluster.admin_token().to_owned();
+        Ok(ResetResponse::Done { admin_token })
     }
 
     /// Starts the cluster, and returns what to print.
@@ -265,7 +299,7 @@ fn restart_command() -> String {
     format!("kill -USR1 {}", std::process::id())
 }
 
-/// Tells the user what has happened to a node. With `--json`, stdout is for the JSON lines alone.
+/// Tells the user what has happened to a node. With `--json`, stdout is for the JSON alone.
 fn report(arguments: &Dev, event: &str) {
     if arguments.json {
         tracing::warn!("{event}");

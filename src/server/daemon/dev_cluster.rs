@@ -1,5 +1,6 @@
 //! Throwaway `ratelimitd serve` processes in a temporary directory, for `dev` and `demo`.
 
+use std::ffi::OsString;
 use std::fs::{self, Permissions};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::unix::fs::PermissionsExt as _;
@@ -54,7 +55,10 @@ pub(crate) fn exit_with_supervisor() -> anyhow::Result<()> {
 pub(crate) struct DevCluster<'a> {
     arguments: &'a Dev,
     dir: TempDir,
+    /// The policy file that the cluster was created with.
     policies: PathBuf,
+    /// Where the nodes relay requests for a reset.
+    supervisor: Option<SocketAddr>,
     token: String,
     extra_settings: &'a str,
     nodes: Vec<DevNode>,
@@ -67,7 +71,9 @@ pub(crate) struct DevNode {
     pub(crate) quic: SocketAddr,
     pub(crate) http: SocketAddr,
     pub(crate) resp: Option<SocketAddr>,
-    config: PathBuf,
+    /// The options of `serve`.
+    options: Vec<OsString>,
+    policies: PathBuf,
     program: PathBuf,
     process: Option<Child>,
 }
@@ -98,6 +104,7 @@ impl<'a> DevCluster<'a> {
             arguments,
             dir,
             policies,
+            supervisor: None,
             token,
             extra_settings: "",
             nodes: Vec::new(),
@@ -107,6 +114,11 @@ impl<'a> DevCluster<'a> {
     /// Adds lines to the `node.toml` of every node. Call it before [`Self::start`].
     pub(crate) const fn set_extra_settings(&mut self, settings: &'a str) {
         self.extra_settings = settings;
+    }
+
+    /// Makes the nodes relay requests for a reset to `address`. Call it before [`Self::start`].
+    pub(crate) const fn set_supervisor(&mut self, address: SocketAddr) {
+        self.supervisor = Some(address);
     }
 
     pub(crate) fn certs(&self) -> PathBuf {
@@ -132,19 +144,21 @@ impl<'a> DevCluster<'a> {
     /// Starts the nodes one by one, and waits until the cluster has settled.
     pub(crate) async fn start(&mut self) -> anyhow::Result<()> {
         for index in 0..self.arguments.nodes {
-            // After a reset, the node keeps its addresses.
-            if self.nodes.len() == usize::from(index) {
-                self.nodes.push(self.configure(index)?);
-            }
-            let node = &mut self.nodes[usize::from(index)];
-            node.spawn()?;
-            // A node opens its HTTP port when it is a member of the cluster.
-            let http = connect_address(node.http);
-            let starting = |_| format!("node {} is starting", index + 1);
-            self.poll(async |_| TcpStream::connect(http).await.map_err(starting))
-                .await?;
+            self.nodes.push(self.configure(index)?);
+            self.start_node(usize::from(index)).await?;
         }
         self.settle().await
+    }
+
+    /// Starts a node, and waits until it is a member of the cluster, when it opens its HTTP port.
+    async fn start_node(&mut self, index: usize) -> anyhow::Result<()> {
+        let node = &mut self.nodes[index];
+        node.spawn()?;
+        let http = connect_address(node.http);
+        let starting = |_| format!("node {} is starting", index + 1);
+        self.poll(async |_| TcpStream::connect(http).await.map_err(starting))
+            .await?;
+        Ok(())
     }
 
     /// Waits until every slot is at its final owner, with all replicas in sync.
@@ -176,15 +190,29 @@ impl<'a> DevCluster<'a> {
         Ok(index)
     }
 
-    /// Kills the nodes and deletes their data. [`Self::start`] then creates a new cluster.
-    pub(crate) fn reset(&mut self) -> anyhow::Result<()> {
+    /// Replaces the cluster with an empty node at the first node's addresses. Several nodes would
+    /// take seconds to form a cluster, before every test.
+    ///
+    /// `policies` is the text of its policy file. By default, it uses [`Self::policies`].
+    pub(crate) async fn reset(&mut self, policies: Option<&str>) -> anyhow::Result<()> {
         self.kill_nodes();
         for node in &self.nodes {
             let data_dir = self.dir.path().join(format!("node-{}", node.number));
             fs::remove_dir_all(&data_dir)
                 .with_context(|| format!("cannot delete {}", data_dir.display()))?;
         }
-        Ok(())
+
+        self.nodes.truncate(1);
+        self.nodes[0].policies = if let Some(text) = policies {
+            // The original file may be the user's own, and is never overwritten.
+            let file = self.dir.path().join("test-limits.toml");
+            write(&file, text)?;
+            file
+        } else {
+            self.policies.clone()
+        };
+        self.start_node(0).await?;
+        self.settle().await
     }
 
     /// Connects to a node as soon as it is up.
@@ -245,7 +273,6 @@ impl<'a> DevCluster<'a> {
             "data_dir = \"node-{number}\"\n\
              listen = \"{quic}\"\n\
              certs = \"certs\"\n\
-             policies = {policies}\n\
              follow_policies = true\n\
              create = {create}\n\
              workers = {workers}\n\
@@ -261,7 +288,6 @@ impl<'a> DevCluster<'a> {
              {resp}\
              {extra}",
             extra = self.extra_settings,
-            policies = self.policies.display().to_string().to_toml_value(),
             create = seed.is_none(),
             workers = arguments.workers.unwrap_or(default_workers),
             join = seed.map_or_else(String::new, |seed| format!("\"{seed}\"")),
@@ -274,12 +300,17 @@ impl<'a> DevCluster<'a> {
 
         let config = self.dir.path().join(format!("node-{number}.toml"));
         write(&config, &settings)?;
+        let mut options = vec!["--supervised".into(), "--config".into(), config.into()];
+        if let Some(address) = self.supervisor {
+            options.push(format!("--supervisor={address}").into());
+        }
         Ok(DevNode {
             number,
             quic,
             http,
             resp,
-            config,
+            options,
+            policies: self.policies.clone(),
             program: env::current_exe().context("cannot find the path of ratelimitd")?,
             process: None,
         })
@@ -318,8 +349,9 @@ impl DevNode {
 
     pub(crate) fn spawn(&mut self) -> anyhow::Result<()> {
         let mut command = Command::new(&self.program);
-        command.args(["serve", "--supervised", "--config"]);
-        command.arg(&self.config).stdin(Stdio::piped());
+        command.arg("serve").args(&self.options);
+        command.arg("--policies").arg(&self.policies);
+        command.stdin(Stdio::piped());
         // In a process group of its own, the node does not receive the terminal's Ctrl-C.
         command.process_group(0);
         // If the supervisor is part of a service, the node must not speak for that.

@@ -6,6 +6,7 @@ mod certificates;
 mod demo;
 mod dev;
 mod dev_cluster;
+mod dev_resets;
 mod files;
 mod first_steps;
 mod memory;
@@ -29,6 +30,7 @@ use ratelimit_config::{LogFormat, NodeFlags};
 use ratelimit_core::types::ClusterVersion;
 use toml::de::{DeTable, DeValue};
 
+use crate::daemon::serve::InternalOptions;
 use crate::daemon::signals::{SignalAction, SignalListener};
 use crate::daemon::systemd::ServiceState;
 use crate::telemetry;
@@ -69,15 +71,19 @@ fn main_supporting(supported_version: ClusterVersion) -> ExitCode {
 }
 
 fn run(arguments: &Arguments, supported_version: ClusterVersion) -> anyhow::Result<ExitCode> {
+    let internal = InternalOptions {
+        supported_version,
+        supervisor: arguments.supervisor,
+    };
     match &arguments.command {
         Command::Start(start) => {
-            run_as_service(|listener| start::run(start, supported_version, listener))?;
+            run_as_service(|listener| start::run(start, internal, listener))?;
         }
         Command::Serve(serve) => {
             if arguments.supervised {
                 dev_cluster::exit_with_supervisor()?;
             }
-            run_as_service(|listener| serve::run(serve, supported_version, listener))?;
+            run_as_service(|listener| serve::run(serve, internal, listener))?;
         }
         Command::Dev(dev) => dev::run(dev)?,
         Command::Demo(demo) => return demo::run(demo),

@@ -1,6 +1,7 @@
 //! `ratelimitd serve`: runs a node until it receives a signal to stop.
 
 use std::convert::Infallible;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -31,6 +32,13 @@ const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(86_400);
 
 type LoadedPolicies = Result<Validated<PolicySet>, ConfigError>;
 
+/// The fields of [`NodeOptions`] that no setting reaches.
+#[derive(Clone, Copy)]
+pub(crate) struct InternalOptions {
+    pub(crate) supported_version: ClusterVersion,
+    pub(crate) supervisor: Option<SocketAddr>,
+}
+
 /// What `serve` and `start` do differently about tokens.
 pub(crate) struct TokenSource<'a> {
     /// Whether the settings come from a `node.toml`. If not, a reload finds no new entries.
@@ -44,7 +52,7 @@ pub(crate) struct TokenSource<'a> {
 /// Runs the node until it is stopped.
 pub(crate) fn run(
     arguments: &NodeFlags,
-    supported_version: ClusterVersion,
+    internal: InternalOptions,
     mut listener: SignalListener,
 ) -> anyhow::Result<()> {
     let sources = NodeSources::with_environment(arguments.clone());
@@ -61,7 +69,7 @@ pub(crate) fn run(
         reread: &|| Ok(reread(&sources)?.http),
         on_applied: &|_| {},
     };
-    run_node(settings, supported_version, &tokens, listener, |_, _| {})
+    run_node(settings, internal, &tokens, listener, |_, _| {})
 }
 
 /// Reads the settings of a running node again.
@@ -74,7 +82,7 @@ pub(crate) fn reread(sources: &NodeSources) -> anyhow::Result<NodeConfig> {
 /// Runs a node with these settings until it is stopped. Calls `on_serving` once it takes requests.
 pub(crate) fn run_node(
     settings: Validated<NodeConfig>,
-    supported_version: ClusterVersion,
+    internal: InternalOptions,
     token_source: &TokenSource<'_>,
     mut listener: SignalListener,
     on_serving: impl Fn(&Node, &NodeConfig),
@@ -101,13 +109,7 @@ pub(crate) fn run_node(
     };
     let mut inherited_tokens = None;
     loop {
-        let started = start_node(
-            &config,
-            policies,
-            inherited_tokens,
-            supported_version,
-            &mut listener,
-        );
+        let started = start_node(&config, policies, inherited_tokens, internal, &mut listener);
         let node = match started.map_err(explain)? {
             Step::Done(node) => node,
             Step::Interrupted(Some(node)) => return stop(node, Duration::ZERO, listener),
@@ -196,7 +198,7 @@ fn start_node(
     config: &NodeConfig,
     policies: LoadedPolicies,
     inherited_tokens: Option<Tokens>,
-    supported_version: ClusterVersion,
+    internal: InternalOptions,
     listener: &mut SignalListener,
 ) -> anyhow::Result<Step<Node>> {
     let config = config.clone();
@@ -204,7 +206,8 @@ fn start_node(
     let reporter = listener.runtime.spawn(report_phases(phases));
     let started = listener.run_step(move || {
         let mut options = options(&config)?;
-        options.supported_version = supported_version;
+        options.supported_version = internal.supported_version;
+        options.supervisor = internal.supervisor;
         options.inherited_tokens = inherited_tokens;
         options.start_phase = phase;
         start(&options, policies)

@@ -11,7 +11,6 @@ use ratelimit_config::{
     HttpConfig, NodeConfig, NodeFlags, NodeSources, PolicyFile, TokenRole, Validated,
     add_start_tokens,
 };
-use ratelimit_core::types::ClusterVersion;
 use ratelimit_engine::storage::data_dir::{check_magic_number, is_foreign, is_new};
 use ratelimit_transport::atomic_file::{self, IfExists, Readers};
 
@@ -20,7 +19,7 @@ use crate::daemon::first_steps::{
     absolute, connect_address, new_token, print, quote, sample_policies,
 };
 use crate::daemon::permissions::{Need, explain};
-use crate::daemon::serve::TokenSource;
+use crate::daemon::serve::{InternalOptions, TokenSource};
 use crate::daemon::signals::{SignalListener, Step};
 use crate::daemon::{certificates, serve};
 use crate::node::Node;
@@ -34,7 +33,7 @@ const TOKEN_FILES: [(TokenRole, &str); 2] = [
 /// Runs the node until it is stopped.
 pub(crate) fn run(
     arguments: &Start,
-    supported_version: ClusterVersion,
+    internal: InternalOptions,
     mut listener: SignalListener,
 ) -> anyhow::Result<()> {
     let flags = (*arguments.node).clone();
@@ -61,7 +60,7 @@ pub(crate) fn run(
     };
     let print_banner =
         |node: &Node, config: &NodeConfig| print(&banner(node, config, is_first_run));
-    serve::run_node(settings, supported_version, &tokens, listener, print_banner)
+    serve::run_node(settings, internal, &tokens, listener, print_banner)
 }
 
 /// Loads the settings, and creates the files that they need. `create` is set on the first run.

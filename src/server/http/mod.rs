@@ -2,13 +2,14 @@
 //!
 //! hyper serves each [`connection`]. The router has the REST [`api`], the [`health`] probes,
 //! [`metrics`], the [`console`] with its view of the [`cluster`], the [`openapi`] document and the
-//! gRPC services.
+//! gRPC services. A throwaway node also has the routes of [`dev`].
 
 mod api;
 mod bodies;
 mod cluster;
 mod connection;
 mod console;
+mod dev;
 mod expiry;
 mod hang_up;
 mod health;
@@ -44,6 +45,7 @@ use tokio::net::TcpStream;
 use self::api::{RestApi, charges, checks, keys, listings, overrides, policies, reservations};
 use self::cluster::ClusterMonitor;
 use self::connection::{HyperServer, Socket};
+pub(crate) use self::dev::ResetResponse;
 use self::expiry::ConnectionExpiry;
 use self::health::{Readiness, StatusProbe};
 use self::key_source::KeySource;
@@ -104,6 +106,8 @@ pub(crate) struct HttpSettings {
     pub(crate) has_probe_listener: bool,
     /// Connects to peers with the node's own certificate, to poll them for the console.
     pub(crate) admin_builder: ClientBuilder,
+    /// Where to relay requests for a reset, if `ratelimitd dev` has started this node.
+    pub(crate) supervisor: Option<SocketAddr>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -126,6 +130,7 @@ pub(crate) struct HttpFrontend {
     tls: Option<TlsListener>,
     has_probe_listener: bool,
     admin_builder: ClientBuilder,
+    supervisor: Option<SocketAddr>,
     counters: Arc<HttpCounters>,
     /// Built on first use, because the listener is bound before the node has a dispatcher.
     services: OnceLock<Services>,
@@ -166,6 +171,7 @@ impl HttpFrontend {
                 .map(|tls| TlsListener::new(tls, Protocol::Http)),
             has_probe_listener: settings.has_probe_listener,
             admin_builder: settings.admin_builder.clone(),
+            supervisor: settings.supervisor,
             counters: Arc::default(),
             services: OnceLock::new(),
         })
@@ -236,6 +242,9 @@ impl HttpFrontend {
                     route.handlers = route.handlers.clone().route_layer(guard);
                 }
             }
+        }
+        if let Some(supervisor) = self.supervisor {
+            routes.extend(dev::routes(supervisor));
         }
         routes.extend(console::routes());
         probes.extend(console::routes());

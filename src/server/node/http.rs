@@ -44,6 +44,7 @@ impl HttpHandle {
             tls: certificates.https().cloned(),
             has_probe_listener: config.probe_listen.is_some(),
             admin_builder: options.admin_builder(),
+            supervisor: options.supervisor,
         };
 
         let frontend =

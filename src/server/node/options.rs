@@ -89,6 +89,8 @@ pub struct NodeOptions {
     pub(crate) start_phase: watch::Sender<StartPhase>,
     /// Lets a test imitate another release.
     pub(crate) supported_version: ClusterVersion,
+    /// Where to relay requests for a reset, if `ratelimitd dev` has started this node.
+    pub(crate) supervisor: Option<SocketAddr>,
 }
 
 impl NodeOptions {
@@ -120,6 +122,7 @@ impl NodeOptions {
             inherited_tokens: None,
             start_phase: watch::Sender::new(StartPhase::Starting),
             supported_version: ClusterVersion::NEWEST,
+            supervisor: None,
         }
     }
 

@@ -1,6 +1,6 @@
 // Package ratelimittest runs a real rate limiter node for your application's tests. The node uses
-// your own policy file, so a test also notices a misspelt policy. The package needs the ratelimitd
-// binary; [Config] says where it looks for it.
+// your own policy file, so a test also notices a misspelt policy. The package needs either the
+// ratelimitd binary, or a "ratelimitd dev" that is already running; see [Config].
 //
 // [New] starts a node for one test, and [Node.Client] returns a client for that node:
 //
@@ -17,37 +17,49 @@
 package ratelimittest
 
 import (
-	"bytes"
-	"encoding/json"
+	"cmp"
 	"fmt"
-	"io"
 	"os"
-	"os/exec"
-	"path/filepath"
+	"strings"
+	"sync"
 	"testing"
 	"time"
 
 	"distributed-rate-limiter/ratelimit"
-	"distributed-rate-limiter/ratelimit/internal/resets"
 )
 
 // timeout bounds whatever is expected to succeed, and is generous because test machines are busy.
 const timeout = time.Minute
 
-// Config says which policies a [Node] has, and where its binary is.
+const advice = "start `ratelimitd dev`, for example in a container, and set RATELIMIT_TEST_URL " +
+	"to its URL, such as http://127.0.0.1:7480"
+
+// testsByURL has the name of the test that is using each node that was already running.
+var testsByURL sync.Map
+
+// Config says which policies a [Node] has, and where it comes from.
 type Config struct {
-	// Policies is the path of a policy file. If it is empty, the node has the
-	// default policies of "ratelimitd dev", and allows inline limits.
+	// Policies is the path of a policy file. If it is empty, a new node has the
+	// default policies of "ratelimitd dev", which allow inline limits, and a running
+	// node has those that it was started with.
 	Policies string
 
-	// Binary is the path of ratelimitd. If it is empty, the binary is taken from the
-	// directory in the environment variable RATELIMIT_BIN_DIR or, if that is not
-	// set, from the PATH.
+	// URL is that of a "ratelimitd dev" that is already running, for example in a
+	// container. The default is the environment variable RATELIMIT_TEST_URL. Only one
+	// test at a time can use that node, so run "go test -p 1".
+	URL string
+
+	// Binary is the path of ratelimitd, which is needed only without a URL. If it is
+	// empty, the binary is taken from the directory in the environment variable
+	// RATELIMIT_BIN_DIR or, if that is not set, from the PATH.
 	Binary string
 }
 
-// A Node is a running "ratelimitd dev" process, which listens on free ports of 127.0.0.1. It stops
-// when you call [Node.Close], or at the latest when the test process exits.
+func (c Config) url() string {
+	return strings.TrimSuffix(cmp.Or(c.URL, os.Getenv("RATELIMIT_TEST_URL")), "/")
+}
+
+// A Node is a throwaway node of "ratelimitd dev".
 type Node struct {
 	// Endpoints has the node's URL, in the form that ratelimit.New takes.
 	Endpoints []string
@@ -56,73 +68,68 @@ type Node struct {
 	// Checks need no token.
 	AdminToken string
 
-	process *exec.Cmd
-	stdin   io.WriteCloser
-	stdout  *json.Decoder
-	stderr  bytes.Buffer
+	process   *process // nil if the node was already running
+	lastReset resetRequest
 }
 
-// readiness is what the node prints after starting, and after each reset.
-type readiness struct {
-	Endpoints  []string `json:"endpoints"`
-	AdminToken string   `json:"admin_token"`
-}
-
-// New starts a node that stops when the test ends. It fails the test if the node does not start.
+// New is like [Start], but closes the node when the test ends. It fails the test if there is no
+// node, or if another test uses the same running node at the same time.
 func New(t testing.TB, config Config) *Node {
 	t.Helper()
+	if url := config.url(); url != "" {
+		if other, isTaken := testsByURL.LoadOrStore(url, t.Name()); isTaken {
+			t.Fatalf("ratelimittest: %s is still using the node at %s; tests that share a node "+
+				"must not be nested or call t.Parallel", other, url)
+		}
+		t.Cleanup(func() { testsByURL.Delete(url) })
+	}
+
 	node, err := Start(config)
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(node.Close)
+	if node.process == nil {
+		// Repeating a reset changes nothing, but fails if another process has interfered since.
+		t.Cleanup(func() {
+			if _, err := node.lastReset.send(node.Endpoints[0]); err != nil {
+				t.Error(err)
+			}
+		})
+	}
 	return node
 }
 
-// Start starts a node, and waits until it is ready. Use it in TestMain to share a node among tests,
-// and call [Node.Close] when they have run.
+// Start resets the node at [Config.URL], or else starts one on free ports of 127.0.0.1, and waits
+// until it is ready. Use it in TestMain to share a node among tests, and call [Node.Close] when they
+// have run.
 //
-// Start returns an error if it cannot find the binary, or if the node is not ready within a minute.
-// If the node rejects the policy file, the error says why.
+// Start returns an error if the policy file is invalid, if it cannot find the binary, or if the node
+// at the URL cannot be reached or is not one of "ratelimitd dev".
 func Start(config Config) (*Node, error) {
-	arguments := []string{"dev", "--listen", "127.0.0.1:0", "--json"}
+	url := config.url()
+	if url == "" {
+		return startProcess(config)
+	}
+	if !strings.HasPrefix(url, "http://") {
+		return nil, fmt.Errorf("ratelimittest: %s is not an http:// URL: %s", url, advice)
+	}
+
+	var policies *string
 	if config.Policies != "" {
-		arguments = append(arguments, "--policies", config.Policies)
+		content, err := os.ReadFile(config.Policies)
+		if err != nil {
+			return nil, fmt.Errorf("ratelimittest: cannot read the policy file: %w", err)
+		}
+		text := string(content)
+		policies = &text
 	}
-	node := &Node{process: exec.Command(config.binary(), arguments...)}
-	node.process.Stderr = &node.stderr
-	stdin, err := node.process.StdinPipe()
+	reset := newResetRequest(policies)
+	adminToken, err := reset.send(url)
 	if err != nil {
 		return nil, err
 	}
-	stdout, err := node.process.StdoutPipe()
-	if err != nil {
-		return nil, err
-	}
-	if err := node.process.Start(); err != nil {
-		return nil, fmt.Errorf("ratelimittest: %w; put ratelimitd in PATH, or set RATELIMIT_BIN_DIR", err)
-	}
-	node.stdin = stdin
-	node.stdout = json.NewDecoder(stdout)
-
-	ready, err := node.awaitReadiness()
-	if err != nil {
-		return nil, err
-	}
-	node.Endpoints = ready.Endpoints
-	node.AdminToken = ready.AdminToken
-	return node, nil
-}
-
-func (c Config) binary() string {
-	if c.Binary != "" {
-		return c.Binary
-	}
-	if directory := os.Getenv("RATELIMIT_BIN_DIR"); directory != "" {
-		// filepath.Join would drop a directory of ".", and PATH would then be searched.
-		return directory + string(filepath.Separator) + "ratelimitd"
-	}
-	return "ratelimitd"
+	return &Node{Endpoints: []string{url}, AdminToken: adminToken, lastReset: reset}, nil
 }
 
 // Client returns a client for the node, and closes it when the test ends. The client's timeout is
@@ -145,32 +152,16 @@ func (n *Node) Client(t testing.TB, options ...ratelimit.Option) *ratelimit.Clie
 // Tests that reset a shared node must not run in parallel.
 func (n *Node) Reset(t testing.TB) {
 	t.Helper()
-	_, _ = io.WriteString(n.stdin, "reset\n") // if the node has exited, the next step says why
-	if _, err := n.awaitReadiness(); err != nil {
+	n.lastReset = newResetRequest(n.lastReset.Policies)
+	if _, err := n.lastReset.send(n.Endpoints[0]); err != nil {
 		t.Fatal(err)
 	}
-	resets.Count.Add(1)
 }
 
-// Close stops the node, and waits for it to exit. You may call it more than once.
+// Close stops the node if this package has started it. The end of the test process stops it too.
+// You may call Close more than once.
 func (n *Node) Close() {
-	watchdog := n.killAfterTimeout()
-	defer watchdog.Stop()
-	_ = n.stdin.Close()
-	_ = n.process.Wait()
-}
-
-func (n *Node) awaitReadiness() (readiness, error) {
-	watchdog := n.killAfterTimeout()
-	defer watchdog.Stop()
-	var ready readiness
-	if err := n.stdout.Decode(&ready); err != nil {
-		n.Close()
-		return ready, fmt.Errorf("ratelimittest: ratelimitd did not become ready (%v):\n%s", n.process.ProcessState, &n.stderr)
+	if n.process != nil {
+		n.process.stop()
 	}
-	return ready, nil
-}
-
-func (n *Node) killAfterTimeout() *time.Timer {
-	return time.AfterFunc(timeout, func() { _ = n.process.Process.Kill() })
 }

@@ -70,6 +70,7 @@ fn settings() -> HttpSettings {
         max_connection_age: None,
         tls: None,
         has_probe_listener: false,
+        supervisor: None,
         admin_builder: ratelimit_client::Client::builder()
             .tls(Credentials::issued(&authority, &issued).unwrap()),
     }

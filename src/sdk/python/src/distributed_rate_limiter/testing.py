@@ -6,10 +6,11 @@ settings from pytest's configuration. Both are paths relative to pytest's root d
 - `ratelimit_policies` is your policy file. The plugin does nothing without this setting.
 - `ratelimit_binary` is the `ratelimitd` program. By default, the plugin searches as `Node` does.
 
-The plugin starts one node before your application is imported. It points the environment variable
-`RATELIMIT_ENDPOINTS` at that node, and empties `RATELIMIT_TOKEN`.
+The plugin creates one `Node` before your application is imported. It points the environment
+variable `RATELIMIT_ENDPOINTS` at that node, and empties `RATELIMIT_TOKEN`.
 
 The fixture `ratelimit_node` calls `Node.reset` before the test, and gives the test the `Node`.
+If there is no node, the tests that use the fixture fail, and all others still run.
 """
 
 import json
@@ -18,22 +19,37 @@ import shutil
 import subprocess
 import tempfile
 import threading
-from contextlib import suppress
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from http import HTTPStatus
+from http.client import HTTPConnection, HTTPException
 from importlib import metadata
-from typing import Any, Self
+from pathlib import Path
+from typing import Self
+from urllib.parse import urlsplit
 
 from ._cache import DenialCache
 
 __all__ = ["Node"]
 
 _TIMEOUT = 120.0
+# A container may still be starting.
+_CONNECT_TIMEOUT = 5.0
+_RETRY_INTERVAL = 0.01
 _SERVER_PACKAGE = "distributed-rate-limiter-server"
+_ADVICE = (
+    "start `ratelimitd dev`, for example in a container, and set RATELIMIT_TEST_URL to its URL, "
+    "such as http://127.0.0.1:7480"
+)
+# Lets the node notice when two test processes use it at once.
+_SUITE = os.urandom(16).hex()
 
 
 class Node:
-    """A throwaway node that listens on free ports.
+    """A throwaway node with your policies, and without any counts.
 
-    Use it in a `with` statement, or call `close`. At the latest, it stops when your process ends.
+    Use it in a `with` statement, or call `close`.
     """
 
     endpoints: list[str]
@@ -42,56 +58,65 @@ class Node:
     """The token for methods that need an admin token."""
 
     def __init__(
-        self, policies: str | os.PathLike[str], *, binary: str | os.PathLike[str] | None = None
+        self,
+        policies: str | os.PathLike[str],
+        *,
+        url: str | None = None,
+        binary: str | os.PathLike[str] | None = None,
     ) -> None:
-        """Starts the node, and waits until it is ready.
+        """Resets the node at `url`, or else starts one on free ports, and waits until it is ready.
 
         Args:
             policies: The path of your policy file.
-            binary: The path of the `ratelimitd` program. By default, it is taken from the directory
-                in the environment variable `RATELIMIT_BIN_DIR` if that is set. Otherwise it comes
-                from the Python package `distributed-rate-limiter-server` if that is installed, or
-                else from the `PATH`.
+            url: The URL of a `ratelimitd dev` that is already running, for example in a container.
+                The default is the environment variable `RATELIMIT_TEST_URL`. Only one test at a
+                time can use that node.
+            binary: The path of the `ratelimitd` program, which is needed only without a URL. By
+                default, it is taken from the directory in the environment variable
+                `RATELIMIT_BIN_DIR` if that is set. Otherwise it comes from the Python package
+                `distributed-rate-limiter-server` if that is installed, or else from the `PATH`.
 
         Raises:
-            FileNotFoundError: The program was not found.
-            RuntimeError: The node did not start, for example because the policy file is invalid.
-                The message includes the node's output.
+            FileNotFoundError: The policy file or the program was not found.
+            ValueError: The URL is invalid.
+            RuntimeError: The policy file is invalid, the node did not start or cannot be reached,
+                or it is not a node of `ratelimitd dev`.
         """
-        command = [_find_binary(binary), "dev", "--json", "--listen", "127.0.0.1:0"]
-        command += ["--policies", os.fspath(policies)]
-        self._log = tempfile.TemporaryFile()  # noqa: SIM115 (it lives as long as the node)
-        self._process = subprocess.Popen(
-            command, bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=self._log
-        )
-        try:
-            description = self._wait_until_ready()
-        except BaseException:
-            self.close()
-            raise
-        self.endpoints = description["endpoints"]
-        self.admin_token = description["admin_token"]
+        # A node that we start reads the file itself.
+        self._policies: str | None = None
+        self._cleanup = ExitStack()
+        if url := url or os.environ.get("RATELIMIT_TEST_URL"):
+            self._policies = Path(policies).read_text(encoding="utf-8")
+            self.endpoints = [url]
+            self.reset()
+        else:
+            process = _run_node(_find_binary(binary), Path(policies))
+            self.endpoints, self.admin_token = self._cleanup.enter_context(process)
 
     def reset(self) -> None:
         """Discards all counts, overrides and reservations.
 
         This also empties the denial cache of every client in this process. A client in another
         process may repeat a cached denial for up to a second.
+
+        Raises:
+            RuntimeError: The node cannot be reached, or another test process is using it.
         """
-        assert self._process.stdin
-        with suppress(BrokenPipeError):  # Waiting reports why the node has stopped.
-            self._process.stdin.write(b"reset\n")
-        self._wait_until_ready()
+        url = self.endpoints[0]
+        status, _ = _request(url, "GET", "/dev", None, _CONNECT_TIMEOUT)
+        if status != HTTPStatus.NO_CONTENT:
+            raise RuntimeError(f"refusing to reset {url}, which is not a throwaway node: {_ADVICE}")
+
+        body = {"suite": _SUITE, "id": os.urandom(16).hex(), "policies": self._policies}
+        status, text = _request(url, "PUT", "/dev/reset", json.dumps(body), _TIMEOUT)
+        if status != HTTPStatus.OK:
+            raise RuntimeError(f"cannot reset {url}: {text}")
+        self.admin_token = text
         DenialCache.clear_all()
 
     def close(self) -> None:
-        """Stops the node and deletes its data."""
-        with self._log, self._process:
-            # Closing its input would not suffice if a forked child has inherited the pipe.
-            self._process.terminate()
-            with suppress(subprocess.TimeoutExpired):
-                self._process.wait(_TIMEOUT)
-            self._process.kill()
+        """Stops the node if this object has started it. The end of your process stops it too."""
+        self._cleanup.close()
 
     def __enter__(self) -> Self:
         return self
@@ -99,19 +124,60 @@ class Node:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _wait_until_ready(self) -> Any:
-        assert self._process.stdout
-        watchdog = threading.Timer(_TIMEOUT, self._process.kill)
-        watchdog.start()
+
+def _request(url: str, method: str, path: str, body: str | None, timeout: float) -> tuple[int, str]:
+    """Repeats a request until there is a response, because a reset restarts the node."""
+    address = urlsplit(url)
+    if address.scheme != "http" or not address.hostname:
+        raise ValueError(f"{url} is not an http:// URL: {_ADVICE}")
+
+    deadline = time.monotonic() + timeout
+    while True:
         try:
-            line = self._process.stdout.readline()
+            with closing(HTTPConnection(address.netloc, timeout=_TIMEOUT)) as connection:
+                connection.request(method, path, body)
+                response = connection.getresponse()
+                return response.status, response.read().decode(errors="replace")
+        except (OSError, HTTPException) as error:
+            if time.monotonic() >= deadline:
+                raise RuntimeError(f"cannot reach a node at {url} ({error}): {_ADVICE}") from None
+        time.sleep(_RETRY_INTERVAL)
+
+
+@contextmanager
+def _run_node(binary: str, policies: Path) -> Iterator[tuple[list[str], str]]:
+    """Runs `ratelimitd dev`, and yields its URLs and its admin token."""
+    command = [binary, "dev", "--json", "--listen", "127.0.0.1:0", "--policies", str(policies)]
+    with (
+        tempfile.TemporaryFile() as log,
+        subprocess.Popen(
+            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log
+        ) as process,
+    ):
+        try:
+            line = _read_line(process)
+            if not line:
+                log.seek(0)
+                output = log.read().decode(errors="replace")
+                raise RuntimeError(f"ratelimitd did not become ready; it printed:\n{output}")
+            description = json.loads(line)
+            yield description["endpoints"], description["admin_token"]
         finally:
-            watchdog.cancel()
-        if not line:
-            self._log.seek(0)
-            output = self._log.read().decode(errors="replace")
-            raise RuntimeError(f"ratelimitd did not become ready; it printed:\n{output}")
-        return json.loads(line)
+            # Closing its input would not suffice if a forked child has inherited the pipe.
+            process.terminate()
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(_TIMEOUT)
+            process.kill()
+
+
+def _read_line(process: subprocess.Popen[bytes]) -> bytes:
+    assert process.stdout
+    watchdog = threading.Timer(_TIMEOUT, process.kill)
+    watchdog.start()
+    try:
+        return process.stdout.readline()
+    finally:
+        watchdog.cancel()
 
 
 def _find_binary(binary: str | os.PathLike[str] | None) -> str:
@@ -120,7 +186,7 @@ def _find_binary(binary: str | os.PathLike[str] | None) -> str:
         return path
     raise FileNotFoundError(
         f"cannot find the program {candidate}: install the server's wheel, put ratelimitd on the "
-        "PATH, or set RATELIMIT_BIN_DIR to its directory"
+        f"PATH, or set RATELIMIT_BIN_DIR to its directory; or else {_ADVICE}"
     )
 
 
