@@ -5,6 +5,7 @@ import os
 import re
 import signal
 import time
+import tomllib
 
 import docker
 from support import (
@@ -20,9 +21,12 @@ from support import (
 )
 
 INSTALLING = "operations/installing.md"
+TESTING = "guides/testing.md"
 COMPOSE_FILE = ROOT / "config/compose.yaml"
 COMPOSE = f"docker compose --file {COMPOSE_FILE}"
 COMPOSE_PORTS = [7480, 7481, 7482]
+DEV_POLICIES = ROOT / "config/dev/limits.toml"
+APPLICATION = SCRATCH / "application"
 
 # No count of this policy expires during the test, however slow the machine is.
 QUOTA = 1000
@@ -115,6 +119,73 @@ class OtherMachine:
         return attempt(["ip", "netns", "exec", "other", "bash", "-ec", script], env=environment)
 
 
+def write_application():
+    """Creates the Python project of the guide to testing."""
+    (settings,) = manual_blocks(TESTING, "With an SDK", "toml")
+    (test,) = manual_blocks(TESTING, "With an SDK", "python")
+    application = manual_blocks("sdks/python-frameworks.md", "FastAPI", "python")[0]
+    files = {
+        "limits.toml": (ROOT / "config/limits.toml").read_text(),
+        "pyproject.toml": settings,
+        "main.py": application.replace("AsyncClient()", "AsyncClient(timeout=60)"),
+        # The second passes only after a reset.
+        "test_first.py": test,
+        "test_second.py": test,
+    }
+    APPLICATION.mkdir()
+    for name, text in files.items():
+        (APPLICATION / name).write_text(text)
+
+
+def run_application_tests():
+    """Runs them against the container, with no `ratelimitd` to be found."""
+    environment = {"PATH": "", "RATELIMIT_TEST_URL": "http://127.0.0.1:7480"}
+    pytest = [ROOT / "target/sdk-python/bin/python", "-m", "pytest"]
+    assert "2 passed" in run(pytest, cwd=APPLICATION, env=environment)
+
+
+def printed_admin_token(container):
+    """Waits until `ratelimitd dev` has printed its banner."""
+    logs = ["docker", "logs", container]
+    pattern = re.compile(r"Admin token +(\w+)")
+    return eventually("the banner is printed", lambda: pattern.search(attempt(logs).stdout))[1]
+
+
+def ci_jobs():
+    step("Start the node of each job for CI, and run an application's tests against it")
+    (github,) = manual_blocks(TESTING, "GitHub Actions", "yaml")
+    (gitlab,) = manual_blocks(TESTING, "GitLab CI", "yaml")
+    github_step = re.search(r"run: (docker run .*)", github)[1]
+    service_command = json.loads(re.search(r"command: (.*)", gitlab)[1])
+    gitlab_service = ["docker", "run", "--detach", "-p", "7480:7480", "ratelimit", *service_command]
+
+    for start in [github_step, gitlab_service]:
+        container = run(start, env=os.environ | {"IMAGE": "ratelimit"}).strip()
+        _, built_in = get(7480, "/v1/policies", printed_admin_token(container))
+        assert tomllib.loads(built_in) == tomllib.loads(DEV_POLICIES.read_text()), built_in
+        run_application_tests()
+        run(["docker", "rm", "--force", container])
+
+
+def quick_start():
+    step("Run the README's command for macOS and Windows")
+    readme = (ROOT / "README.md").read_text()
+    (command,) = re.findall(r"^docker .*", readme, re.MULTILINE)
+    client = start_daemon("compose-dev", command.split(), cwd=ROOT)
+    printed_admin_token("ratelimit-dev")
+    responses = run(re.search(r"^for .*/v1/check/demo.*", readme, re.MULTILINE)[0])
+    assert re.findall(r" (\d+)$", responses, re.MULTILINE) == ["200"] * 10 + ["429"], responses
+    quota = Quota(DEV_POLICIES)
+    for port in COMPOSE_PORTS:
+        quota.check(port)
+
+    step("Run an application's tests against it")
+    run_application_tests()
+    # As Ctrl-C does.
+    client.send_signal(signal.SIGINT)
+    assert int(run("docker wait ratelimit-dev")) == 0
+
+
 def single_node_guide():
     home = SCRATCH / "home"
     home.mkdir()
@@ -204,9 +275,6 @@ def compose_guide():
     export = blocks[0].splitlines()[0]
     up, wait, print_token, kill, status, start, renew = (f"{export}\n{block}" for block in blocks)
 
-    # The test edits the policies, so the sandbox gets a copy.
-    run(["cp", "--archive", ROOT / "config", SCRATCH])
-    run(["mount", "--bind", SCRATCH / "config", ROOT / "config"])
     # Compose must build the image itself. The other tag keeps the layers in the cache.
     run("docker tag ratelimit cache && docker image rm ratelimit")
 
@@ -259,6 +327,12 @@ def test():
     step("Build the image")
     docker.start_engine()
     docker.build_image()
+    # The tests edit the policies, so the sandbox gets a copy.
+    run(["cp", "--archive", ROOT / "config", SCRATCH])
+    run(["mount", "--bind", SCRATCH / "config", ROOT / "config"])
+    write_application()
+    ci_jobs()
+    quick_start()
     single_node_guide()
     dockerfile_header()
     bind_mount_that_root_owns()

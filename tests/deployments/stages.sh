@@ -23,6 +23,7 @@ stage_systemd() {
 }
 
 stage_container() {
+  step src/sdk/python/make-venv || return
   run_deployment container docker
 }
 

@@ -1,0 +1,20 @@
+# The throwaway cluster of `tools/dev`, for macOS and Windows. From the repository root:
+#
+#   docker compose -f config/dev/compose.yaml up --build
+#
+# It follows the limits.toml beside this file. To take the tour that it prints, open a shell in it:
+#
+#   docker exec -it ratelimit-dev bash
+name: ratelimit-dev
+
+services:
+  dev:
+    build: {context: ../.., dockerfile: config/container/Dockerfile}
+    image: ratelimit
+    pull_policy: never
+    container_name: ratelimit-dev
+    command: [dev, --nodes=3, "--http=0.0.0.0:7480", --policies=/config/dev/limits.toml]
+    # Mounts the directory, because a mounted file goes stale when an editor replaces it.
+    volumes: [".:/config/dev:ro"]
+    # Only this machine may connect, because a reset needs no token.
+    ports: ["127.0.0.1:7480-7482:7480-7482"]
