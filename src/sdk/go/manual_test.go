@@ -64,9 +64,11 @@ func TestExamples(t *testing.T) {
 		packageExamples(t),
 		codeBlocks(t, testcluster.RepoPath("src/docs/sdks/go-frameworks.md")),
 		codeBlocks(t, testcluster.RepoPath("src/docs/sdks/go-client.md")))
-	for _, block := range codeBlocks(t, testcluster.RepoPath("src/docs/guides/browsers.md")) {
-		if block.language == "go" || strings.HasPrefix(block.code, "go get") {
-			blocks = append(blocks, block)
+	for _, shared := range []string{"guides/browsers.md", "guides/testing.md"} {
+		for _, block := range codeBlocks(t, testcluster.RepoPath("src/docs/"+shared)) {
+			if block.language == "go" || strings.HasPrefix(block.code, "go get") {
+				blocks = append(blocks, block)
+			}
 		}
 	}
 

@@ -19,8 +19,9 @@ SDK = Path(__file__).parents[1]
 POLICIES = ROOT / "config/limits.toml"
 PAGES = ROOT / "src/docs/sdks"
 FIRST_PAGE = (PAGES / "python.md").read_text()
-# The parts cover the whole of their pages, and each has its test below.
-CLIENT, TESTING = (PAGES / "python-client.md").read_text().split("\n## Testing your application\n")
+CLIENT = (PAGES / "python-client.md").read_text()
+TESTING = (ROOT / "src/docs/guides/testing.md").read_text()
+# The parts cover the whole of their page, and each has its test below.
 FRAMEWORKS, REPLACING_REDIS = (
     (PAGES / "python-frameworks.md").read_text().split("\n## Replacing Redis\n")
 )
@@ -298,7 +299,6 @@ def test_the_examples_of_replacing_redis_run(dev_cluster: Cluster, tmp_path: Pat
 
 def test_the_fixture_resets_the_node_and_the_denial_cache(tmp_path: Path) -> None:
     [application] = [block for block in code_blocks(FRAMEWORKS) if "app = FastAPI(" in block]
-    assert languages(TESTING) == {"toml", "python"}
     [settings] = code_blocks(TESTING, "toml")
     [test] = code_blocks(TESTING)
     lasting_cache = "import distributed_rate_limiter._cache as cache\ncache.MAX_AGE = 3600\n"

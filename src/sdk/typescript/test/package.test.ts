@@ -56,6 +56,7 @@ function codeBlocks(text: string, language?: string): string[] {
 const read = (path: string) => readFile(`${REPOSITORY}${path}`, "utf8");
 const FIRST_PAGE = await read("src/docs/sdks/typescript.md");
 const CLIENT = await read("src/docs/sdks/typescript-client.md");
+const TESTING = await read("src/docs/guides/testing.md");
 const REFERENCE = await read("src/sdk/typescript/reference.md");
 const [MIDDLEWARE = "", REPLACING_REDIS = ""] = (
   await read("src/docs/sdks/typescript-frameworks.md")
@@ -184,7 +185,7 @@ test("installed as the first page says", async (t) => {
   });
 
   await t.test("it runs the manual's test under Jest, without any configuration", async () => {
-    for (const [index, example] of codeBlocks(CLIENT, "js").entries()) {
+    for (const [index, example] of codeBlocks(TESTING, "js").entries()) {
       await writeFile(join(cwd, `example-${index}.test.js`), adapt(example, url));
     }
     await cp(policies, join(cwd, "limits.toml"));
@@ -289,7 +290,7 @@ const examples = [
 
 test("each block of the later pages is in a language that is run below", () => {
   const blocks = codeBlocks(REFERENCE + CLIENT + MIDDLEWARE + REPLACING_REDIS);
-  assert.equal(blocks.length, examples.length + codeBlocks(CLIENT, "js").length);
+  assert.equal(blocks.length, examples.length);
 });
 
 /** Checks the examples' types, and returns the paths of their JavaScript. */
