@@ -113,8 +113,10 @@ def test_an_example_is_a_golden_vector_and_decodes_to_its_stated_value(example):
 @pytest.mark.parametrize(
     ("kind", "enum"), [("Request", "RequestBody"), ("Response", "ResponseBody"), ("Error", "Error")]
 )
-def test_every_request_response_and_error_has_an_example(kind, enum):
-    shown = {re.search(r"[A-Z]\w+", e.value)[0] for e in EXAMPLES if e.kind == kind}
+def test_every_request_response_and_error_has_a_vector_that_the_manual_decodes(kind, enum):
+    vectors = golden(f"client/{kind.lower()}")
+    values = [decode_all(kind, bytes.fromhex(vector)) for vector in vectors]
+    shown = {re.search(r"[A-Z]\w+", value)[0] for value in values}
     assert shown == {variant for variant, _ in TYPES[enum].values()}
 
 
