@@ -62,9 +62,14 @@ func TestExamples(t *testing.T) {
 		page.others,
 		readme[1:],
 		packageExamples(t),
-		codeBlocks(t, testcluster.RepoPath("src/docs/sdks/go-frameworks.md")),
-		codeBlocks(t, testcluster.RepoPath("src/docs/sdks/go-client.md")))
-	for _, shared := range []string{"guides/browsers.md", "guides/testing.md"} {
+		codeBlocks(t, testcluster.RepoPath("src/docs/sdks/go-frameworks.md")))
+	sharedPages := []string{
+		"guides/browsers.md",
+		"guides/testing.md",
+		"sdks/clients.md",
+		"sdks/middleware.md",
+	}
+	for _, shared := range sharedPages {
 		for _, block := range codeBlocks(t, testcluster.RepoPath("src/docs/"+shared)) {
 			if block.language == "go" || strings.HasPrefix(block.code, "go get") {
 				blocks = append(blocks, block)

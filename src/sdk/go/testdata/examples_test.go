@@ -31,8 +31,6 @@ func TestFunctions(t *testing.T) {
 	limiter, err := ratelimit.New(nil, ratelimit.WithTimeout(time.Minute))
 	check(err)
 	defer limiter.Close()
-	check(generate(t.Context(), limiter, "customer"))
-	check(upload(t.Context(), limiter, "alice", strings.NewReader("a file")))
 	check(crawl(t.Context(), limiter, "example.com"))
 	isAllowed, err := mayProceed(t.Context(), "alice")
 	check(err)
@@ -43,13 +41,6 @@ func TestFunctions(t *testing.T) {
 	admin, err := ratelimit.New(nil, ratelimit.WithTimeout(time.Minute), ratelimit.WithToken(os.Getenv("ADMIN_TOKEN")))
 	check(err)
 	defer admin.Close()
-	check(upgrade(t.Context(), admin, "customer"))
-	check(downgrade(t.Context(), admin, "customer"))
-	check(suspend(t.Context(), admin, "debtor"))
-	check(printUsage(t.Context(), limiter, "customer"))
-	check(admin.SetUsage(t.Context(), "llm", "heavy", 0, 1_500_000, ratelimit.KeepUsage))
-	check(printHeavyUsers(t.Context(), admin))
-
 	check(admin.Block(t.Context(), "api", "blocked", time.Hour))
 	for user, want := range map[string]int{"alice": 404, "blocked": 429} {
 		request := httptest.NewRequest("GET", "/", nil)
@@ -72,12 +63,11 @@ func TestFunctions(t *testing.T) {
 		t.Errorf("got status %d, and logged %q", response.Code, &log)
 	}
 
-	checks := []ratelimit.Check{ratelimit.NewCheck("llm", "forgetful")}
-	reservation, err := limiter.Reserve(t.Context(), checks, ratelimit.MaxHold(time.Millisecond))
+	failingOpen, err := newLimiter()
 	check(err)
-	for !isLost(reservation) {
-		time.Sleep(time.Millisecond)
-	}
+	defer failingOpen.Close()
+	_, err = failingOpen.Check(t.Context(), "api", "alice")
+	check(err)
 
 	for _, server := range []*grpc.Server{newServer(limiter), serverLimitedByAddress(limiter)} {
 		listener, err := net.Listen("tcp", "127.0.0.1:0")

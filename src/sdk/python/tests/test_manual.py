@@ -10,16 +10,16 @@ from pathlib import Path
 
 import pytest
 from markdown_it import MarkdownIt
-from support import LONG_DEFAULT_TIMEOUT, ROOT, TIMEOUT, Cluster, eventually, start_cluster
+from support import LONG_DEFAULT_TIMEOUT, ROOT, Cluster, eventually, start_cluster
 
-from distributed_rate_limiter import Client
 from distributed_rate_limiter.testing import Node
 
 SDK = Path(__file__).parents[1]
 POLICIES = ROOT / "config/limits.toml"
 PAGES = ROOT / "src/docs/sdks"
 FIRST_PAGE = (PAGES / "python.md").read_text()
-CLIENT = (PAGES / "python-client.md").read_text()
+CLIENT = (PAGES / "clients.md").read_text()
+MIDDLEWARE = (PAGES / "middleware.md").read_text()
 TESTING = (ROOT / "src/docs/guides/testing.md").read_text()
 # The parts cover the whole of their page, and each has its test below.
 FRAMEWORKS, REPLACING_REDIS = (
@@ -49,11 +49,6 @@ def get_view(middleware=lambda view: view, **options):
     return middleware(View.as_view(**options))(request)
 """
 
-LOSE_A_PERMIT = """
-with Client().reserve("llm", "forgetful", max_hold=0.001, on_renewal_error=on_error):
-    assert lost.wait(60)
-"""
-
 SEND_REQUESTS = """
 import asyncio, contextlib, os, unittest, werkzeug.test
 from fastapi.testclient import TestClient
@@ -76,7 +71,6 @@ with unittest.TestCase().assertRaisesRegex(ImproperlyConfigured, MIDDLEWARE[0]):
 throttled = get_view(import_string(MIDDLEWARE[0]), throttle_classes=[ApiThrottle])
 assert '"api"' in throttled.headers["RateLimit-Policy"]
 
-assert TestClient(app).post("/translate", headers={"x-user": "bob"}).json() == "bonjour"
 assert TestClient(app).post("/login").json() == "welcome"
 assert TestClient(app).get("/words?customer=bob").text == "hello world"
 
@@ -227,7 +221,7 @@ def assert_shown(output: str, shown: str) -> None:
 
 def run_examples(text: str, driver: str, cluster: Cluster, directory: Path) -> None:
     """Runs the commands in `text`, and then in the same shell its Python blocks and `driver`."""
-    assert languages(text) <= {"sh", "python"}
+    assert languages(text) <= {"sh", "python", "ts", "go"}  # The other SDKs run their own tabs.
     text = with_endpoints(text, cluster)
     (directory / "example.py").write_text("\n".join([LONG_DEFAULT_TIMEOUT, *code_blocks(text)]))
     (directory / "driver.py").write_text(driver)
@@ -280,14 +274,12 @@ def test_the_readme_quotes_the_first_page() -> None:
 
 
 def test_the_examples_of_the_client_run(cluster_with_all_policies: Cluster, tmp_path: Path) -> None:
-    cluster = cluster_with_all_policies
-    with Client(cluster.endpoints, token=cluster.admin_token, timeout=TIMEOUT) as admin:
-        admin.set_usage("llm", "heavy-user", [None, 1_500_000, None])
-    run_examples(CLIENT, LOSE_A_PERMIT, cluster, tmp_path)
+    run_examples(CLIENT, "assert decision.allowed", cluster_with_all_policies, tmp_path)
 
 
 def test_the_examples_of_frameworks_run(cluster_with_all_policies: Cluster, tmp_path: Path) -> None:
-    run_examples(FRAMEWORKS, DJANGO_VIEW + SEND_REQUESTS, cluster_with_all_policies, tmp_path)
+    pages = f"{FRAMEWORKS}\n{MIDDLEWARE}"
+    run_examples(pages, DJANGO_VIEW + SEND_REQUESTS, cluster_with_all_policies, tmp_path)
 
 
 def test_the_examples_of_replacing_redis_run(dev_cluster: Cluster, tmp_path: Path) -> None:

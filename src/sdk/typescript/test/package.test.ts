@@ -55,10 +55,11 @@ function codeBlocks(text: string, language?: string): string[] {
 
 const read = (path: string) => readFile(`${REPOSITORY}${path}`, "utf8");
 const FIRST_PAGE = await read("src/docs/sdks/typescript.md");
-const CLIENT = await read("src/docs/sdks/typescript-client.md");
+const CLIENT = await read("src/docs/sdks/clients.md");
+const MIDDLEWARE = await read("src/docs/sdks/middleware.md");
 const TESTING = await read("src/docs/guides/testing.md");
 const REFERENCE = await read("src/sdk/typescript/reference.md");
-const [MIDDLEWARE = "", REPLACING_REDIS = ""] = (
+const [FRAMEWORKS_PAGE = "", REPLACING_REDIS = ""] = (
   await read("src/docs/sdks/typescript-frameworks.md")
 ).split("\n## Replacing Redis\n");
 
@@ -284,13 +285,14 @@ function complete(example: string, endpoint: string): string {
 
 /** The examples whose types are checked, and which run in this process. */
 const examples = [
-  ...codeBlocks(REFERENCE + CLIENT + MIDDLEWARE, "ts").map((code) => complete(code, url)),
+  ...codeBlocks(CLIENT + MIDDLEWARE, "ts").map((code) => complete(code, url)),
+  ...codeBlocks(REFERENCE + FRAMEWORKS_PAGE, "ts").map((code) => complete(code, url)),
   ...codeBlocks(REPLACING_REDIS, "ts").map((code) => complete(code, devUrl)),
 ];
 
-test("each block of the later pages is in a language that is run below", () => {
-  const blocks = codeBlocks(REFERENCE + CLIENT + MIDDLEWARE + REPLACING_REDIS);
-  assert.equal(blocks.length, examples.length);
+test("each block of the pages without tabs is in the language that is run below", () => {
+  const pages = REFERENCE + FRAMEWORKS_PAGE + REPLACING_REDIS;
+  assert.deepEqual(codeBlocks(pages), codeBlocks(pages, "ts"));
 });
 
 /** Checks the examples' types, and returns the paths of their JavaScript. */
@@ -309,7 +311,6 @@ async function compileExamples(): Promise<string[]> {
 
 test("the later pages' examples run, with every function that they define", async (t) => {
   const paths = await compileExamples();
-  await admin.setUsage("llm", "heavy-user", [null, 1_500_000, null]);
   await admin.block("api", "blocked-user");
   t.mock.method(console, "log", () => {});
   const warn = t.mock.method(console, "warn");
