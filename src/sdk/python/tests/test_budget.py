@@ -33,7 +33,7 @@ def test_the_cap_holds_on_the_bill_of_the_provider() -> None:
 
 
 def test_the_guide_and_the_front_page_can_be_followed(tmp_path: Path) -> None:
-    call, module = blocks("python")
+    call, module = (block for block in blocks("python") if "openai" in block)
     assert module == (EXAMPLE / "budget.py").read_text()
     assert call in (ROOT / "README.md").read_text()
     policies = tmp_path / "limits.toml"
