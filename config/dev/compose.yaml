@@ -2,7 +2,8 @@
 #
 #   docker compose -f config/dev/compose.yaml up --build
 #
-# It follows the limits.toml beside this file. To take the tour that it prints, open a shell in it:
+# It follows the limits.toml beside this file. Of the commands that it prints, `curl` is for this
+# machine, and the others are for a shell in the container:
 #
 #   docker exec -it ratelimit-dev bash
 name: ratelimit-dev

@@ -19,7 +19,12 @@ pub(crate) struct Arguments {
     #[arg(long, global = true, hide = true)]
     pub(crate) supervised: bool,
     /// Relay requests for a reset to this address; `dev` passes this to its nodes
-    #[arg(long, global = true, hide = true)]
+    #[arg(
+        long = "relay-resets-to",
+        global = true,
+        hide = true,
+        requires = "supervised"
+    )]
     pub(crate) supervisor: Option<SocketAddr>,
 }
 

@@ -21,7 +21,7 @@ use crate::http::ResetResponse;
 use crate::telemetry;
 
 const TAKEN_OVER: &str = "A test suite has reset the cluster. Until you run this command again, \
-    it has one node, and any policies that the tests have sent.";
+    it has one node, and any policies that the tests have sent take the place of the policy file.";
 
 /// Runs the nodes until a signal stops them, or with `--json` until stdin closes.
 pub(crate) fn run(arguments: &Dev) -> anyhow::Result<()> {

@@ -302,7 +302,7 @@ impl<'a> DevCluster<'a> {
         write(&config, &settings)?;
         let mut options = vec!["--supervised".into(), "--config".into(), config.into()];
         if let Some(address) = self.supervisor {
-            options.push(format!("--supervisor={address}").into());
+            options.push(format!("--relay-resets-to={address}").into());
         }
         Ok(DevNode {
             number,

@@ -89,16 +89,23 @@ impl ResetHistory {
     /// Classifies a request, and remembers it if it calls for a reset.
     pub(crate) fn record(&mut self, request: &ResetRequest) -> RequestKind {
         let reset = (request.suite.clone(), request.id.clone());
-        let mut suites = self.resets.iter().map(|(suite, _)| suite);
-        let kind = match suites.position(|suite| *suite == request.suite) {
-            None => RequestKind::First,
-            Some(0) if self.resets.contains(&reset) => return RequestKind::Repeated,
-            Some(0) => RequestKind::Next,
-            Some(_) => return RequestKind::Conflict,
-        };
+        let is_same_suite = |(suite, _): &(String, String)| *suite == request.suite;
+        let is_known = self.resets.iter().any(is_same_suite);
+        let is_newest = self.resets.front().is_some_and(is_same_suite);
+        if is_known && !is_newest {
+            return RequestKind::Conflict;
+        }
+        if self.resets.contains(&reset) {
+            return RequestKind::Repeated;
+        }
+
         self.resets.push_front(reset);
         self.resets.truncate(MAX_HISTORY);
-        kind
+        if is_known {
+            RequestKind::Next
+        } else {
+            RequestKind::First
+        }
     }
 }
 

@@ -29,12 +29,12 @@ def test_with_limits(ratelimit_node, round):
 """
 
 
-def run_pytest(project: Path, url: str) -> str:
+def run_pytest(project: Path, url: str, *options: str) -> str:
     (project / "limits.toml").write_text('policy.own.limit = "1/day"')
     (project / "pytest.ini").write_text("[pytest]\nratelimit_policies = limits.toml")
     (project / "test_app.py").write_text(TESTS)
     environment = os.environ | {"RATELIMIT_BIN_DIR": str(project), "RATELIMIT_TEST_URL": url}
-    command = [sys.executable, "-m", "pytest", "--quiet"]
+    command = [sys.executable, "-m", "pytest", "--quiet", *options]
     return subprocess.run(
         command, cwd=project, env=environment, stdout=subprocess.PIPE, text=True, check=False
     ).stdout
@@ -43,6 +43,10 @@ def run_pytest(project: Path, url: str) -> str:
 def test_a_suite_takes_over_a_running_node(tmp_path: Path) -> None:
     with Node(POLICIES, binary=BINARIES / "ratelimitd") as running:
         running.reset()
+        assert "3 tests collected" in run_pytest(tmp_path, running.endpoints[0], "--collect-only")
+        assert "usage" in run_pytest(tmp_path, running.endpoints[0], "--help")
+        running.reset()
+
         assert "3 passed" in run_pytest(tmp_path, running.endpoints[0])
         with pytest.raises(RuntimeError, match="one at a time"):
             running.reset()

@@ -21,7 +21,6 @@ import { announceReset } from "./resets.js";
 
 // Taken now, before a test can replace them with fake timers.
 const { clearTimeout, setTimeout } = timers;
-const { now } = Date;
 
 /** How long a node may take to start, reset or stop. */
 const TIMEOUT_MS = 60_000;
@@ -152,6 +151,8 @@ async function spawnNode(options: TestNodeOptions): Promise<TestNode> {
     throw new Error(`the test node is not running: ${log.trim()}`);
   }
 
+  const { endpoints, admin_token: adminToken } = await ready();
+
   async function reset(): Promise<void> {
     await resetNode(endpoints[0], randomUUID());
   }
@@ -161,7 +162,6 @@ async function spawnNode(options: TestNodeOptions): Promise<TestNode> {
     await waitFor(exited);
   }
 
-  const { endpoints, admin_token: adminToken } = await ready();
   return { url: endpoints[0], adminToken, reset, stop, [Symbol.asyncDispose]: stop };
 }
 
@@ -184,7 +184,12 @@ async function resetNode(url: string, id: string, policies?: string): Promise<st
  * `fetch`, which tests often replace.
  */
 async function send(method: string, url: URL, body: string, timeoutMs: number) {
-  const deadline = now() + timeoutMs;
+  // The test may have stopped `Date`.
+  let hasTimedOut = false;
+  setTimeout(() => {
+    hasTimedOut = true;
+  }, timeoutMs).unref();
+
   while (true) {
     try {
       const response = await new Promise<IncomingMessage>((resolve, reject) => {
@@ -195,7 +200,7 @@ async function send(method: string, url: URL, body: string, timeoutMs: number) {
       });
       return { status: response.statusCode, body: await text(response) };
     } catch (cause) {
-      if (now() >= deadline) {
+      if (hasTimedOut) {
         throw new Error(`cannot reach a node at ${url.origin}: ${ADVICE}`, { cause });
       }
     }

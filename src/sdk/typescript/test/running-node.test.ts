@@ -34,7 +34,8 @@ test("a durable node is not reset", async (t) => {
   await assert.rejects(startTestNode({ url: durable.endpoints[0] }), /not a throwaway node/);
 });
 
-test("a wrong URL gets advice", async () => {
+test("a wrong URL gets advice, even with the clock stopped", async (t) => {
+  t.mock.method(Date, "now", () => 0);
   await assert.rejects(startTestNode({ url: REFUSING }), /cannot reach.*ratelimitd dev/);
   await assert.rejects(startTestNode({ url: "localhost:7480" }), /not an http:/);
 });

@@ -14,6 +14,8 @@ _WHY_NO_NODE = pytest.StashKey[str]()
 # cannot reach whichever cluster the environment names.
 _NO_NODE = "http://127.0.0.1:1"
 
+_LISTING_OPTIONS = ["collectonly", "help", "markers", "showfixtures", "version"]
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addini("ratelimit_policies", "the rate limiter's policy file, relative to rootdir")
@@ -35,7 +37,9 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
 
 def _create_node(config: pytest.Config, policies: str) -> Node | None:
     # Editors collect the tests in the background, which must not reset a node that is in use.
-    if config.known_args_namespace.collectonly and os.environ.get("RATELIMIT_TEST_URL"):
+    options = vars(config.known_args_namespace)
+    runs_tests = not any(options.get(name) for name in _LISTING_OPTIONS)
+    if not runs_tests and os.environ.get("RATELIMIT_TEST_URL"):
         return None
 
     root = config.rootpath
