@@ -9,6 +9,8 @@ mod commands;
 mod connect;
 mod csv;
 mod error;
+#[cfg(test)]
+mod example_tests;
 mod format;
 mod help;
 mod interrupt;
@@ -16,8 +18,6 @@ mod lines;
 mod output;
 mod pattern_key;
 mod prompt;
-#[cfg(test)]
-mod reference;
 mod retry;
 mod target;
 #[cfg(test)]
@@ -115,15 +115,15 @@ enum Command {
     Man(pages::Man),
 }
 
-/// Returns the definition of the command line, for tests that must cover every command.
+/// Returns the definition of the command line, from which its reference page is generated.
 pub fn command_line() -> clap::Command {
-    Cli::command()
+    help::with_sections(Cli::command())
 }
 
 /// Runs `ratelimitctl` with the process's arguments.
 pub fn main() -> ExitCode {
     // For `--help` and for a mistake in the arguments, clap ends the process.
-    let matches = help::with_sections(Cli::command()).get_matches();
+    let matches = command_line().get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     print_credential_warnings();
 

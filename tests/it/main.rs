@@ -28,6 +28,7 @@ mod mutations;
 mod packaging;
 mod permissions;
 mod preauth;
+mod reference;
 mod reload;
 mod resp;
 mod revocation;
