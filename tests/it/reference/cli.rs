@@ -9,6 +9,9 @@ use super::assert_generated;
 /// The number of columns that a code block of the manual shows without scrolling.
 const PAGE_WIDTH: usize = 88;
 
+/// The layout of a command's help without the list of its subcommands, whose sections follow it.
+const GROUP_TEMPLATE: &str = "{about}\n\n{usage-heading} {usage}{after-help}";
+
 /// Appends a section for `command`, which is invoked as `name`, and one for each subcommand.
 fn write_sections(page: &mut String, name: &str, command: &Command) {
     // Rendered apart from its parent, a subcommand does not repeat the global options.
@@ -22,9 +25,12 @@ fn write_sections(page: &mut String, name: &str, command: &Command) {
             let has_variable = arg.get_env().is_some();
             arg.hide_env_values(has_variable)
         });
+    let is_group = name.contains(' ') && command.has_subcommands();
+    if is_group && command.get_arguments().next().is_none() {
+        standalone = standalone.help_template(GROUP_TEMPLATE);
+    }
     let help = standalone.render_long_help().to_string();
 
-    // In a `text` block, rustdoc looks for no doctests, links or HTML.
     let level = name.split(' ').count() + 1;
     writeln!(page, "\n{} `{name}`\n\n```text", "#".repeat(level)).unwrap();
     for line in help.trim_end().lines() {
