@@ -733,6 +733,17 @@ fn to_variables(
     variables
 }
 
+/// The page is generated from the sample, so a new key needs a comment there.
+#[test]
+fn the_manual_lists_the_variable_of_every_key() {
+    let page = include_str!("../../docs/reference/node-toml.md");
+    let source = uncommented_sample();
+    for (name, _) in to_variables("RATELIMITD", source.parse().0.get_ref(), &source) {
+        let name = name.to_str().unwrap();
+        assert!(page.split(['`', '=']).any(|code| code == name), "{name}");
+    }
+}
+
 #[test]
 fn a_variable_can_set_every_key() {
     // The sample has every key, and `EVERY_KEY` has values other than the defaults.

@@ -42,7 +42,7 @@ pub(crate) const TOP_LEVEL_KEYS: &[&str] = &[
     "policy",
     "envoy",
 ];
-const POLICY_KEYS: &[&str] = &[
+pub(super) const POLICY_KEYS: &[&str] = &[
     "limit",
     "limits",
     "on_failure",
@@ -58,8 +58,8 @@ const POLICY_KEYS: &[&str] = &[
     "tier",
     "override",
 ];
-const DOMAIN_KEYS: &[&str] = &["domain", "headers", "rule"];
-const RULE_KEYS: &[&str] = &[
+pub(super) const DOMAIN_KEYS: &[&str] = &["domain", "headers", "rule"];
+pub(super) const RULE_KEYS: &[&str] = &[
     "match",
     "policy",
     "key",
@@ -70,7 +70,7 @@ const RULE_KEYS: &[&str] = &[
     "hits",
     "allow_refunds",
 ];
-const ENTRY_KEYS: &[&str] = &["key", "value", "exact"];
+pub(super) const ENTRY_KEYS: &[&str] = &["key", "value", "exact"];
 
 pub(crate) fn parse(source: &SourceFile) -> Result<Validated<PolicySet>, ConfigError> {
     let (root, reporter) = source.parse();

@@ -92,6 +92,34 @@ fn parses_every_policy_key() {
     assert_eq!(parsed.warnings.len(), 1);
 }
 
+/// The page is generated from the sample, so a new key needs a comment there.
+#[test]
+fn the_manual_lists_every_key() {
+    let page = include_str!("../../docs/reference/limits-toml.md");
+    let section = |heading: &str| {
+        let mut sections = page.split("\n## ");
+        sections.find(|text| text.starts_with(heading)).unwrap()
+    };
+    let tables = [
+        ("Top level", TOP_LEVEL_KEYS, &["policy", "envoy"][..]),
+        ("`[policy.NAME]`", parse::POLICY_KEYS, &["tier", "override"]),
+        ("`[[envoy]]`", parse::DOMAIN_KEYS, &["rule"]),
+        ("`[[envoy.rule]]`", parse::RULE_KEYS, &[]),
+    ];
+    for (heading, keys, subtables) in tables {
+        let listed: BTreeSet<&str> = section(heading)
+            .lines()
+            .filter_map(|line| line.strip_prefix("### `")?.strip_suffix('`'))
+            .chain(subtables.iter().copied())
+            .collect();
+        assert_eq!(listed, keys.iter().copied().collect(), "{heading}");
+    }
+    for key in parse::ENTRY_KEYS {
+        let mention = format!("`{key}`");
+        assert!(section("`[[envoy.rule]]`").contains(&mention), "{key}");
+    }
+}
+
 #[test]
 fn the_sample_has_no_warnings_and_shows_the_defaults() {
     let sample = include_str!("../../../config/limits.toml");

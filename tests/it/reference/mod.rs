@@ -3,9 +3,14 @@
 //! `UPDATE_MANUAL=1 tools/test reference::` rewrites them all.
 
 mod cli;
+mod metrics;
+mod settings;
 
 use std::path::Path;
+use std::sync::LazyLock;
 use std::{env, fs};
+
+use regex::{Captures, Regex};
 
 const UPDATE_VARIABLE: &str = "UPDATE_MANUAL";
 const START_MARKER: &str =
@@ -30,4 +35,22 @@ fn assert_generated(page: &str, generated: &str) {
     );
     let updated = [before, START_MARKER, generated, END_MARKER, after].concat();
     fs::write(path, updated).unwrap();
+}
+
+/// Turns plain text into Markdown, by marking the names and values in it as code.
+fn mark_code(text: &str) -> String {
+    static CODE: LazyLock<Regex> = LazyLock::new(|| {
+        let patterns = [
+            r"`[^`]+`",                 // `already marked`
+            r#""[^"]*""#,               // "a value"
+            r"\[+[^\]]+\]+",            // [table]
+            r"\{[^}]+\}",               // {placeholder}
+            r"\b[A-Za-z][\w.]*_\w+",    // clock.max_error
+            r"\b\w+\.(toml|pem|key)\b", // node.toml
+            r"\B/[\w/]+",               // /metrics
+        ];
+        Regex::new(&patterns.join("|")).unwrap()
+    });
+    let mark = |found: &Captures<'_>| format!("`{}`", found[0].trim_matches('`'));
+    CODE.replace_all(text, mark).into_owned()
 }
