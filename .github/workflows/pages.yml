@@ -27,6 +27,7 @@ jobs:
         id: pages
       - run: tools/build-manual
         env:
+          MANUAL_URL: ${{ steps.pages.outputs.base_url }}
           MDBOOK_OUTPUT__HTML__SITE_URL: ${{ steps.pages.outputs.base_path }}/
       - uses: actions/upload-pages-artifact@v3
         with:
