@@ -1,8 +1,20 @@
-//! `inspect` in a cluster of real processes.
+//! What `inspect` shows, and in which order.
 
 use serde_json::Value;
 
+use super::ctl::text;
+use super::online::InProcessNode;
 use crate::support::Cluster;
+
+#[test]
+fn usage_and_denials_come_before_the_slot() {
+    let node = InProcessNode::start(&[("api", &["5/hour"])]);
+    let output = node.ctl(&["inspect", "api", "user-7"]);
+    let shown = text(&output.stdout);
+    let parts = ["user-7", "0 of 5 used", "recent denials", "slot", "owner"];
+    let positions = parts.map(|part| shown.find(part).expect(shown));
+    assert!(positions.is_sorted(), "{shown}");
+}
 
 #[tokio::test]
 async fn the_owner_and_replicas_are_shown_while_the_owner_is_down() {

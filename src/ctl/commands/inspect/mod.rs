@@ -1,5 +1,5 @@
-//! `inspect`: shows a key's owner and replicas, and its counts, override, reservations and recent
-//! denials.
+//! `inspect`: shows a key's counts, overrides, reservations and recent denials, and then its owner
+//! and replicas.
 
 mod denials;
 mod placement;
@@ -296,7 +296,6 @@ impl Render for InspectOutput {
             fields.push(("policy", policy.clone()));
         }
         fields.push(("key", escape(&self.key)));
-        fields.extend(self.placement.fields(page));
         page.fields(&fields);
 
         if let Some(state) = &self.state {
@@ -307,6 +306,9 @@ impl Render for InspectOutput {
         if let Some(recent) = &self.recent_denials {
             denials::render(recent, page);
         }
+
+        page.heading("where the key is stored");
+        page.fields(&self.placement.fields(page));
     }
 }
 
