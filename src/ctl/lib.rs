@@ -76,7 +76,7 @@ enum Command {
     /// List, change, try out or import the policies that define limits
     Policy(commands::policy::PolicyArgs),
 
-    /// Show a key's counts, overrides, reservations and replicas
+    /// Show a key's counts, recent denials, overrides, reservations and replicas
     Inspect(commands::inspect::InspectArgs),
     /// Reset a key's usage to zero
     Reset(commands::reset::ResetArgs),
@@ -88,6 +88,8 @@ enum Command {
     Unblock(commands::block::UnblockArgs),
     /// Deny a key's checks for a short time, to slow its callers down
     Pause(commands::pause::PauseArgs),
+    /// Count the cost of work that has been done, even beyond a key's limit
+    Charge(commands::charge::ChargeArgs),
     /// Reserve an estimated cost, then settle, renew or cancel it
     Reservation(commands::reservation::ReservationArgs),
 
@@ -172,6 +174,7 @@ fn run(command: Command, connector: &Connector, output: Output) -> Result<Exit, 
         Command::Block(args) => block_on(args.run(connector, output)),
         Command::Unblock(args) => block_on(args.run(connector, output)),
         Command::Pause(args) => block_on(args.run(connector, output)),
+        Command::Charge(args) => block_on(args.run(connector, output)),
         Command::Reservation(args) => block_on(args.run(connector, output)),
         Command::Ring(args) => block_on(args.run(connector, output)),
         Command::Node(args) => block_on(args.run(connector, output)),

@@ -30,6 +30,9 @@ use crate::policy::{
 };
 use crate::types::{BY_HASH, Grant, HashedKey, RefundTag, Slot, SlotTime, Source};
 
+/// The limit reported for an unlimited key: the largest integer that JavaScript can hold.
+pub const UNLIMITED_PERMITS: u64 = (1 << 53) - 1;
+
 /// The maximum number of checks in one request.
 pub const MAX_BATCH_SIZE: usize = 1024;
 

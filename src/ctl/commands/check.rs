@@ -36,6 +36,8 @@ no node is reachable or the key's counts are unavailable.";
 pub(crate) struct CheckArgs {
     #[command(flatten)]
     checks: CheckList,
+    #[command(flatten)]
+    waiting: WaitArgs,
     /// Show what the decision for one key would be, without taking any permits
     #[arg(long, conflicts_with = "wait")]
     peek: bool,
@@ -47,7 +49,7 @@ impl CheckArgs {
         let decision: AtomicDecision = if let [check] = checks.as_slice() {
             let mut options = CheckOptions::default();
             options.peek = self.peek;
-            options.max_wait = self.checks.wait;
+            options.max_wait = self.waiting.wait;
             let decision = connector
                 .with_waiting_client(async |client| client.decide(check.clone(), options).await)
                 .await?;
@@ -61,7 +63,7 @@ impl CheckArgs {
         } else {
             let decision = connector
                 .with_waiting_client(async |client| {
-                    let Some(max_wait) = self.checks.wait else {
+                    let Some(max_wait) = self.waiting.wait else {
                         return client.check_all(checks.clone()).await;
                     };
                     match client.wait_all(checks.clone()).max_wait(max_wait).await {
@@ -91,7 +93,16 @@ impl CheckArgs {
     }
 }
 
-// The arguments of `check` and `reservation reserve` that say what to count.
+#[derive(Debug, clap::Args)]
+pub(super) struct WaitArgs {
+    /// Wait up to this long for the permits instead of being denied at once
+    ///
+    /// Callers that wait get their permits in order of arrival. The longest wait is one day.
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    pub(super) wait: Option<Duration>,
+}
+
+// The arguments of `check`, `charge` and `reservation reserve` that say what to count.
 #[derive(Debug, clap::Args)]
 pub(super) struct CheckList {
     /// Name of a policy, followed by a key such as a user ID. You can give several pairs
@@ -103,11 +114,6 @@ pub(super) struct CheckList {
     /// of 0 takes nothing.
     #[arg(long, default_value = "1", value_name = "N,…", value_delimiter = ',')]
     cost: Vec<u64>,
-    /// Wait up to this long for the permits instead of being denied at once
-    ///
-    /// Callers that wait get their permits in order of arrival. The longest wait is one day.
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-    pub(super) wait: Option<Duration>,
     #[command(flatten)]
     inline: InlineLimits,
 }

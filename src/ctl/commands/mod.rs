@@ -3,6 +3,7 @@
 pub(crate) mod backup;
 pub(crate) mod block;
 pub(crate) mod certs;
+pub(crate) mod charge;
 pub(crate) mod check;
 pub(crate) mod cluster;
 pub(crate) mod config;

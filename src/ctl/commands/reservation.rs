@@ -9,7 +9,7 @@ use ratelimit_core::api::{DEFAULT_RESERVATION_TTL, Error, Reservation};
 use ratelimit_core::policy::MAX_RESERVATION_TTL;
 use serde::Serialize;
 
-use super::check::{AtomicOutput, CheckList};
+use super::check::{AtomicOutput, CheckList, WaitArgs};
 use crate::connect::{Connector, REQUEST_TIMEOUT};
 use crate::error::{CliError, Exit};
 use crate::output::{Output, Page, Render};
@@ -79,6 +79,8 @@ impl ReservationArgs {
 struct ReserveArgs {
     #[command(flatten)]
     checks: CheckList,
+    #[command(flatten)]
+    waiting: WaitArgs,
     /// How long the reservation stays open unless you renew it [default: 1min]
     ///
     /// The maximum is the policy's `max_ttl`, or one day if the policy does not set it.
@@ -111,7 +113,7 @@ impl ReserveArgs {
                 if let Some(id) = &self.id {
                     call = call.id(id);
                 }
-                if let Some(max_wait) = self.checks.wait {
+                if let Some(max_wait) = self.waiting.wait {
                     call = call.max_wait(max_wait);
                 }
                 let reserved = match call.await {

@@ -9,7 +9,7 @@ use ratelimit_algorithm::{
     BlockForEffect, LastBlock, LeaseTerms, Verdict, slot_to_real_ms, to_real_ms,
 };
 use ratelimit_core::policy::{DenialCause, Limits, OnFailure};
-use ratelimit_core::protocol::client::{Receipt, WireDecision, WireSource};
+use ratelimit_core::protocol::client::{Receipt, UNLIMITED_PERMITS, WireDecision, WireSource};
 use ratelimit_core::protocol::error::{Outage, WireError};
 use ratelimit_core::runtime::simulation::VerdictEvent;
 use ratelimit_core::runtime::{simulation, spawn_blocking};
@@ -37,9 +37,6 @@ const MAX_CONCURRENT_LOADS: usize = 4;
 /// Retry hint for a key that is blocked indefinitely. Waiting does not help, but a client that
 /// retries should notice when the block is lifted.
 const BLOCKED_RETRY_MS: u64 = 60_000;
-
-/// The limit reported for an unlimited key: the largest integer that JavaScript can hold.
-const UNLIMITED_PERMITS: u64 = (1 << 53) - 1;
 
 /// Retry hint when the table is full.
 const TABLE_FULL_RETRY_MS: u32 = 100;

@@ -3,6 +3,7 @@
 pub(crate) mod ctl;
 
 mod certs;
+mod charge;
 mod cluster;
 mod command_tree;
 mod config;

@@ -32,6 +32,7 @@ const COMMANDS: &[(&str, &str, Effect)] = &[
     ("reset KEY",           "reset api KEY",                         Effect::Removes("usage api KEY --set 1=5")),
     ("override delete KEY", "override delete api KEY --layer block", Effect::Removes("block api KEY")),
     ("check PAIRS",         "check api ordinary api KEY",            Effect::TakesLiterally),
+    ("charge PAIRS",        "charge api KEY",                        Effect::TakesLiterally),
     ("reservation reserve PAIRS", "reservation reserve api KEY",     Effect::TakesLiterally),
     ("usage KEY",           "usage api KEY",                         Effect::TakesLiterally),
     ("inspect KEY",         "inspect api KEY",                       Effect::TakesLiterally),
