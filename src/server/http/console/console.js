@@ -77,6 +77,7 @@ async function refreshPage() {
 
 function showBanner({ state, summary, action, warnings = [] }) {
   const { label, tone, icon } = STATES[state];
+  const namesState = summary.toLowerCase().includes(label.toLowerCase());
   const banner = byId("banner");
   banner.className = tone;
   banner.dataset.state = state;
@@ -86,7 +87,7 @@ function showBanner({ state, summary, action, warnings = [] }) {
     html(
       "div",
       {},
-      html("p", { class: "summary" }, html("strong", {}, label), " ", html("span", {}, sentence(summary))),
+      html("p", { class: "summary" }, !namesState && [html("strong", {}, label), " "], html("span", {}, sentence(summary))),
       action && html("p", { class: "action" }, sentence(action)),
       warnings.length > 0 && html("ul", {}, warnings.map((text) => html("li", {}, sentence(text)))),
     ),

@@ -49,11 +49,10 @@ export async function refreshDenials() {
 
 function describeRecord(record) {
   const { denials, shadow_denials, complete_since_ms, estimated } = record;
-  const none = complete_since_ms === null ? "No denials were recorded." : `No denials since ${format.second(complete_since_ms)}.`;
   const leftOut = "Requests that were rejected because of an outage, or by a client's denial cache, are never listed.";
   return [
     warnings(record),
-    denials.length > 0 ? minutes("denied", "Denials", denials, estimated) : html("p", { class: "remark" }, none),
+    denials.length > 0 ? minutes("denied", "Denials", denials, estimated) : html("p", { class: "remark" }, describeNoDenials(record)),
     shadow_denials.length > 0 && [
       html("h3", {}, "Would-be denials"),
       html("p", { class: "remark" }, "These checks were allowed. A shadow limit, or a policy in shadow mode, would have denied them."),
@@ -61,6 +60,12 @@ function describeRecord(record) {
     ],
     html("p", { "data-id": "coverage", class: "note" }, describeCoverage(complete_since_ms), " ", sentence(leftOut)),
   ].flat();
+}
+
+/** Nodes forget denials when they restart, so an empty record must say how far back it goes. */
+export function describeNoDenials({ complete_since_ms }) {
+  if (complete_since_ms === null) return "No denials were recorded, but some may be missing.";
+  return `No denials since ${format.second(complete_since_ms)}.`;
 }
 
 function describeCoverage(completeSince) {

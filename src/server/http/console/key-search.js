@@ -1,7 +1,7 @@
 // Finds the policies that have denied a key, for somebody who knows only the key.
 
 import { keyPath, request } from "./api.js";
-import { describeCause } from "./denials.js";
+import { describeCause, describeNoDenials } from "./denials.js";
 import { byId, html, update } from "./dom.js";
 import * as format from "./format.js";
 import { pageUrl } from "./router.js";
@@ -54,10 +54,12 @@ function show(name, results, status) {
 function describeResult(result) {
   const { ok, body, message } = result.response;
   if (!ok) return html("td", { class: "error" }, message);
-  if (body.denials.length === 0) return html("td", { class: "muted" }, "None recorded");
+  if (body.denials.length === 0) return html("td", { class: "muted" }, describeNoDenials(body));
 
   const minute = latestMinute(result);
   const latest = body.denials.filter(({ minute_ms }) => minute_ms === minute);
   const causes = latest.map(({ cause }) => html("div", {}, describeCause(cause)));
-  return html("td", {}, causes, html("div", { class: "caption" }, format.minute(minute)));
+  const isComplete = body.complete_since_ms !== null;
+  const caption = [format.minute(minute), !isComplete && ". Later denials may be missing."];
+  return html("td", {}, causes, html("div", { class: "caption" }, caption));
 }
