@@ -4,8 +4,8 @@
 //! happens when a layer expires: every read skips it from then on.
 
 use ratelimit_core::policy::{
-    DenialCause, KeyOverride, Limits, MAX_NOTE_BYTES, MAX_POLICY_NAME_BYTES, OverrideLayer,
-    OverrideLimits, Policy, TimeZone,
+    DenialCause, KeyOverride, Limits, MAX_NOTE_BYTES, OverrideLayer, OverrideLimits, Policy,
+    TimeZone,
 };
 use ratelimit_core::protocol::client::WireBlock;
 use ratelimit_core::types::{GrantedPermits, SlotTime};
@@ -389,14 +389,8 @@ impl StoredOverride {
         })
     }
 
-    /// Whether its names are short enough for a row. A longer one would not be decoded.
     fn is_storable(&self) -> bool {
-        let tier = match &self.limits {
-            Some(OverrideLimits::Tier(name)) => Some(name),
-            Some(OverrideLimits::Limits(_)) | None => None,
-        };
-        let mut names = tier.into_iter().chain(&self.timezone);
-        names.all(|name| name.len() <= MAX_POLICY_NAME_BYTES)
+        KeyOverride::are_names_storable(self.limits.as_ref(), self.timezone.as_deref())
     }
 
     fn heap_bytes(&self) -> usize {

@@ -190,7 +190,7 @@ impl KeyOverride {
         if self.expires_in_ms == Some(0) {
             return Err("expires_in_ms must be at least 1; omit it to never expire".to_owned());
         }
-        if !self.is_storable() {
+        if !Self::are_names_storable(self.limits.as_ref(), self.timezone.as_deref()) {
             return Err(format!(
                 "the name of a tier or time zone must have at most {MAX_POLICY_NAME_BYTES} bytes"
             ));
@@ -254,13 +254,15 @@ impl KeyOverride {
         Ok(())
     }
 
-    /// Whether its names are short enough for a row. A longer one would not be decoded.
-    fn is_storable(&self) -> bool {
-        let tier = match &self.limits {
-            Some(OverrideLimits::Tier(name)) => Some(name),
+    /// Whether the names of a tier and a time zone are short enough for a row. A longer one would
+    /// not be decoded.
+    #[doc(hidden)]
+    pub fn are_names_storable(limits: Option<&OverrideLimits>, timezone: Option<&str>) -> bool {
+        let tier = match limits {
+            Some(OverrideLimits::Tier(name)) => Some(name.as_str()),
             Some(OverrideLimits::Limits(_)) | None => None,
         };
-        let mut names = tier.into_iter().chain(&self.timezone);
+        let mut names = tier.into_iter().chain(timezone);
         names.all(|name| name.len() <= MAX_POLICY_NAME_BYTES)
     }
 }
