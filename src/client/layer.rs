@@ -131,20 +131,30 @@ impl fmt::Display for Denial<'_> {
         if self.decision.permanent_block {
             return write!(f, "{message}.");
         }
-        let (count, unit) = round_up(self.decision.retry_after.max(MIN_RETRY_AFTER));
-        let plural = if count == 1 { "" } else { "s" };
-        write!(f, "{message}. Retry in {count} {unit}{plural}.")
+        let wait = describe_wait(self.decision.retry_after.max(MIN_RETRY_AFTER));
+        write!(f, "{message}. Retry in {wait}.")
     }
 }
 
-/// Rounds up to the largest unit of which `wait` has at least two: 90 s stay 90 seconds, and 121 s
+/// Rounds up to the largest unit of which `wait` has at least two: 90 s stay 90 seconds, and 130 s
 /// become 3 minutes.
-fn round_up(wait: Duration) -> (u64, &'static str) {
+///
+/// A sliding window can hold a permit for 1/120 longer than its length, and `1000/day` should not
+/// say "25 hours". So a wait that is up to 1 % above the nearest whole number is "about 24 hours".
+fn describe_wait(wait: Duration) -> String {
     const UNITS: [(u64, &str); 3] = [(86_400, "day"), (3600, "hour"), (60, "minute")];
     let seconds = ceil_seconds(ceil_millis(wait));
     let largest = UNITS.into_iter().find(|(length, _)| seconds >= 2 * length);
     let (length, unit) = largest.unwrap_or((1, "second"));
-    (seconds.div_ceil(length), unit)
+
+    let excess = seconds % length;
+    if excess > 0 && excess <= (seconds / 100).min(length / 2) {
+        return format!("about {} {unit}s", seconds / length);
+    }
+    match seconds.div_ceil(length) {
+        1 => format!("1 {unit}"),
+        count => format!("{count} {unit}s"),
+    }
 }
 
 /// Builds the response to a denied request, with body type `B`. It is implemented by closures of
@@ -692,7 +702,7 @@ mod tests {
             ),
             (
                 DenialCause::AdminBlock,
-                7_200_001,
+                7_300_000,
                 "Access is blocked. Retry in 3 hours.",
             ),
             (
@@ -710,6 +720,18 @@ mod tests {
                 decision: &decision,
             };
             assert_eq!(denial.response::<String>().body(), expected);
+        }
+    }
+
+    #[test]
+    fn the_rounding_of_a_window_does_not_add_a_whole_unit() {
+        for (seconds, expected) in [
+            (3630, "about 60 minutes"),
+            (7199, "120 minutes"),
+            (87_120, "about 24 hours"),
+            (87_300, "25 hours"),
+        ] {
+            assert_eq!(describe_wait(Duration::from_secs(seconds)), expected);
         }
     }
 

@@ -116,21 +116,30 @@ func (d Denial) Message() string {
 }
 
 // describeWait rounds up, in the largest unit of which wait has at least two: 90 s is "90 seconds",
-// and 121 s is "3 minutes".
+// and 130 s is "3 minutes".
+//
+// A sliding window can hold a permit for 1/120 longer than its length, and 1000/day should not
+// say "25 hours". So a wait that is up to 1 % above the nearest whole number is "about 24 hours".
 func describeWait(wait time.Duration) string {
 	const day = 24 * time.Hour
 	wait = (wait + time.Second - 1).Truncate(time.Second) // as in Retry-After
+	inUnits := func(unit time.Duration, name string) string {
+		if excess := wait % unit; excess > 0 && excess <= min(wait/100, unit/2) {
+			return fmt.Sprintf("about %d %s", wait/unit, name)
+		}
+		return fmt.Sprintf("%d %s", ceilUnits(wait, unit), name)
+	}
 	switch {
 	case wait <= time.Second:
 		return "1 second"
 	case wait < 2*time.Minute:
-		return fmt.Sprintf("%d seconds", ceilUnits(wait, time.Second))
+		return inUnits(time.Second, "seconds")
 	case wait < 2*time.Hour:
-		return fmt.Sprintf("%d minutes", ceilUnits(wait, time.Minute))
+		return inUnits(time.Minute, "minutes")
 	case wait < 2*day:
-		return fmt.Sprintf("%d hours", ceilUnits(wait, time.Hour))
+		return inUnits(time.Hour, "hours")
 	default:
-		return fmt.Sprintf("%d days", ceilUnits(wait, day))
+		return inUnits(day, "days")
 	}
 }
 

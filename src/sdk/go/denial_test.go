@@ -54,7 +54,7 @@ func TestResponseSaysWhyAndShowsOnlyUsablePermits(t *testing.T) {
 
 			response := call(app)
 			equal(t, "status", response.Code, http.StatusTooManyRequests)
-			matches(t, "body", response.Body.String(), c.reason+`\.( Retry in \d+ \w+\.)?\n`)
+			matches(t, "body", response.Body.String(), c.reason+`\.( Retry in (about )?\d+ \w+\.)?\n`)
 			matches(t, "RateLimit", response.Header().Get("RateLimit"), c.usages)
 			matches(t, "RateLimit-Policy", response.Header().Get("RateLimit-Policy"), `"address";q=1000;w=3600, `+c.policies)
 		})
@@ -63,17 +63,21 @@ func TestResponseSaysWhyAndShowsOnlyUsablePermits(t *testing.T) {
 
 func TestMessageRoundsTheWaitUp(t *testing.T) {
 	for wait, want := range map[time.Duration]string{
-		time.Millisecond:           "1 second",
-		1001 * time.Millisecond:    "2 seconds",
-		119 * time.Second:          "119 seconds",
-		119500 * time.Millisecond:  "2 minutes",
-		2 * time.Minute:            "2 minutes",
-		121 * time.Second:          "3 minutes",
-		119 * time.Minute:          "119 minutes",
-		2 * time.Hour:              "2 hours",
-		47 * time.Hour:             "47 hours",
-		48 * time.Hour:             "2 days",
-		48*time.Hour + time.Second: "3 days",
+		time.Millisecond:          "1 second",
+		1001 * time.Millisecond:   "2 seconds",
+		119 * time.Second:         "119 seconds",
+		119500 * time.Millisecond: "2 minutes",
+		2 * time.Minute:           "2 minutes",
+		130 * time.Second:         "3 minutes",
+		3630 * time.Second:        "about 60 minutes",
+		7199 * time.Second:        "120 minutes",
+		87120 * time.Second:       "about 24 hours",
+		87300 * time.Second:       "25 hours",
+		119 * time.Minute:         "119 minutes",
+		2 * time.Hour:             "2 hours",
+		47 * time.Hour:            "47 hours",
+		48 * time.Hour:            "2 days",
+		49 * time.Hour:            "3 days",
 	} {
 		decision := ratelimit.Decision{RetryAfter: wait, Cause: ratelimit.Cause{Type: "of_a_later_release"}}
 		equal(t, "message", ratelimit.Denial{Decision: decision}.Message(), "Access is blocked. Retry in "+want+".")

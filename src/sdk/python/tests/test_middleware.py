@@ -116,12 +116,16 @@ def message_for(cause: DenialCause, wait: float) -> str:
         (1.001, "2 seconds"),
         (119, "119 seconds"),
         (120, "2 minutes"),
-        (121, "3 minutes"),
+        (130, "3 minutes"),
+        (3630, "about 60 minutes"),
+        (7199, "120 minutes"),
+        (87120, "about 24 hours"),
+        (87300, "25 hours"),
         (7140, "119 minutes"),
         (7200, "2 hours"),
         (47 * 3600, "47 hours"),
         (48 * 3600, "2 days"),
-        (48 * 3600 + 1, "3 days"),
+        (49 * 3600, "3 days"),
     ],
 )
 def test_the_retry_time_is_rounded_up(wait: float, expected: str) -> None:

@@ -129,7 +129,8 @@ def test_a_denial_says_which_limit(caller: Caller) -> None:
     assert caller.get("/own", "five", cost=5).status == 200
     rate = caller.get("/own", "five")
     assert rate.status == 429
-    assert re.fullmatch(r"Rate limit exceeded: 5/hour\. Retry in \d\d minutes\.", rate.detail)
+    expected = r"Rate limit exceeded: 5/hour\. Retry in (about )?\d\d minutes\."
+    assert re.fullmatch(expected, rate.detail)
     assert len(rate.headers.get_all("Retry-After", [])) == 1
 
     assert caller.get("/own", "yearly", cost=3).status == 200

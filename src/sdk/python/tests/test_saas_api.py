@@ -30,7 +30,7 @@ def blocks(language: str) -> list[str]:
 
 
 def without_dates(text: str) -> str:
-    return re.sub(r"Retry in \d+ \w+|\d{4}-\d\d(?=-01T)", "", text)
+    return re.sub(r"Retry in (about )?\d+ \w+|\d{4}-\d\d(?=-01T)", "", text)
 
 
 @pytest.fixture(scope="module")

@@ -25,10 +25,19 @@ function describeCause(cause: DenialCause | undefined): string {
   }
 }
 
-/** Rounds up to the largest unit of which there are two: 90 s stay 90 seconds, 121 s are 3 minutes. */
+/**
+ * Rounds up to the largest unit of which there are two: 90 s stay 90 seconds, 130 s are 3 minutes.
+ *
+ * A sliding window can hold a permit for 1/120 longer than its length, and `1000/day` should not
+ * say "25 hours". So a wait that is up to 1 % above the nearest whole number is "about 24 hours".
+ */
 function describeWait(ms: number): string {
   const seconds = Math.max(1, Math.ceil(ms / 1000));
   const [unit, length] = UNITS.find(([, length]) => seconds >= 2 * length) ?? ["second", 1];
+  const excess = seconds % length;
+  if (excess > 0 && excess <= Math.min(seconds / 100, length / 2)) {
+    return `about ${Math.floor(seconds / length)} ${unit}s`;
+  }
   const count = Math.ceil(seconds / length);
   return count === 1 ? `1 ${unit}` : `${count} ${unit}s`;
 }

@@ -110,8 +110,14 @@ for (const [name, application] of Object.entries({ Express: withExpress, Hono: w
       await admin.block("three", `${name}-blocked`, { note: "Fraud" });
 
       const bodyOf = async (user: string) => (await get(`${name}-${user}`)).body;
-      assert.match(await bodyOf("fast"), /^Rate limit exceeded: 3\/hour\. Retry in \d+ minutes\.$/);
-      assert.match(await bodyOf("spent"), /^Rate limit exceeded: 3\/calendar-year\. Retry in \d+ /);
+      assert.match(
+        await bodyOf("fast"),
+        /^Rate limit exceeded: 3\/hour\. Retry in (about )?\d+ minutes\.$/,
+      );
+      assert.match(
+        await bodyOf("spent"),
+        /^Rate limit exceeded: 3\/calendar-year\. Retry in (about )?\d+ /,
+      );
       assert.equal(await bodyOf("blocked"), "Access is blocked.");
     });
 
@@ -122,7 +128,11 @@ for (const [name, application] of Object.entries({ Express: withExpress, Hono: w
         [1001, "2 seconds"],
         [119_000, "119 seconds"],
         [119_001, "2 minutes"],
-        [120_001, "3 minutes"],
+        [130_000, "3 minutes"],
+        [3_630_000, "about 60 minutes"],
+        [7_199_000, "120 minutes"],
+        [87_120_000, "about 24 hours"],
+        [87_300_000, "25 hours"],
         [7_200_000, "2 hours"],
         [169_200_000, "47 hours"],
         [172_800_000, "2 days"],

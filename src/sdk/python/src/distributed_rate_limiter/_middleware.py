@@ -131,7 +131,7 @@ class Verdict:
         if any(decision.permanent_block for decision in denials):
             return "Access is blocked."
         longest = max(denials, key=lambda decision: decision.retry_after)
-        return f"{_reason(longest)}. Retry in {_rounded_up(longest.retry_after)}."
+        return f"{_reason(longest)}. Retry in {_describe_wait(longest.retry_after)}."
 
     def problem(self) -> bytes:
         """Builds the body with which the ASGI and WSGI middleware reject a request.
@@ -302,10 +302,16 @@ def _reason(denial: Decision) -> str:
             return "Access is blocked"
 
 
-def _rounded_up(wait: float) -> str:
-    """Uses the largest unit that fits twice: 90 s is "90 seconds", and 121 s is "3 minutes"."""
+def _describe_wait(wait: float) -> str:
+    """Rounds up to the largest unit that fits twice: 90 s is "90 seconds", 130 s is "3 minutes".
+
+    A sliding window can hold a permit for 1/120 longer than its length, and `1000/day` should not
+    say "25 hours". So a wait that is up to 1 % above the nearest whole number is "about 24 hours".
+    """
     seconds = max(1, ceil(wait))
     for unit, length in _TIME_UNITS:
         if seconds >= 2 * length:
+            if 0 < seconds % length <= min(seconds / 100, length / 2):
+                return f"about {seconds // length} {unit}s"
             return f"{ceil(seconds / length)} {unit}s"
     return "1 second" if seconds == 1 else f"{seconds} seconds"
