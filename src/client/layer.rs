@@ -26,6 +26,9 @@ const MIN_RETRY_AFTER: Duration = Duration::from_secs(1);
 
 const GRPC_STATUS: &str = "grpc-status";
 
+const INVALID_INPUT_MESSAGE: &str = "The rate limit key or cost is missing or invalid. \
+    Send the API key or other identifier that this service expects, or a smaller request.";
+
 /// Finds the rate limit key of a request.
 ///
 /// It is implemented by [`HeaderKey`], [`GlobalKey`] and closures of the form
@@ -100,26 +103,13 @@ impl Denial<'_> {
     /// Builds the default response: 429 with the message as plain text. A gRPC request gets it as
     /// the message of its status.
     pub fn response<B: Default + From<String>>(&self) -> Response<B> {
-        let mut response = self.empty_response();
-        if response.status() == StatusCode::TOO_MANY_REQUESTS {
-            let plain_text = HeaderValue::from_static("text/plain; charset=utf-8");
-            response.headers_mut().insert(CONTENT_TYPE, plain_text);
-            *response.body_mut() = self.to_string().into();
-        }
-        response
+        Rejection::Denied.explain(self.request, self.to_string(), |text| Some(text.into()))
     }
 
     /// Like [`Self::response`], for a type of body that cannot be made from a string, such as
     /// tonic's. Only a gRPC request then gets the message.
     pub fn empty_response<B: Default>(&self) -> Response<B> {
-        let mut response = Rejection::Denied.respond(self.request);
-        // The message is printable ASCII without `%`, so it needs no percent-encoding.
-        if response.headers().contains_key(GRPC_STATUS)
-            && let Ok(message) = HeaderValue::try_from(self.to_string())
-        {
-            response.headers_mut().insert("grpc-message", message);
-        }
-        response
+        Rejection::Denied.explain(self.request, self.to_string(), |_| None)
     }
 }
 
@@ -162,6 +152,12 @@ fn describe_wait(wait: Duration) -> String {
 pub trait DenialResponse<B>: Send + Sync + 'static {
     /// Returns the response.
     fn respond(&self, denial: &Denial<'_>) -> Response<B>;
+
+    /// Makes the body of a 400 from its message. The default, which closures use, leaves the body
+    /// empty, because not every type of body can be made from a string.
+    fn text_body(&self, _message: String) -> Option<B> {
+        None
+    }
 }
 
 impl<B, F: Fn(&Denial<'_>) -> Response<B> + Send + Sync + 'static> DenialResponse<B> for F {
@@ -177,6 +173,10 @@ pub struct DefaultDenial;
 impl<B: Default + From<String>> DenialResponse<B> for DefaultDenial {
     fn respond(&self, denial: &Denial<'_>) -> Response<B> {
         denial.response()
+    }
+
+    fn text_body(&self, message: String) -> Option<B> {
+        Some(message.into())
     }
 }
 
@@ -501,7 +501,9 @@ where
                     (index, decision)
                 }
                 Err(error) if error.is_invalid_input() => {
-                    return Ok(Rejection::InvalidInput.respond(&head));
+                    let message = INVALID_INPUT_MESSAGE.to_owned();
+                    let text_body = |text| on_denied.text_body(text);
+                    return Ok(Rejection::InvalidInput.explain(&head, message, text_body));
                 }
                 unavailable => {
                     let hint = unavailable
@@ -566,6 +568,27 @@ enum Rejection {
 }
 
 impl Rejection {
+    /// Builds a response that carries `message`, in its gRPC status or else in its body.
+    fn explain<B: Default>(
+        self,
+        request: &Parts,
+        message: String,
+        text_body: impl FnOnce(String) -> Option<B>,
+    ) -> Response<B> {
+        let mut response = self.respond(request);
+        if response.headers().contains_key(GRPC_STATUS) {
+            // The message is printable ASCII without `%`, so it needs no percent-encoding.
+            if let Ok(message) = HeaderValue::try_from(message) {
+                response.headers_mut().insert("grpc-message", message);
+            }
+        } else if let Some(body) = text_body(message) {
+            let plain_text = HeaderValue::from_static("text/plain; charset=utf-8");
+            response.headers_mut().insert(CONTENT_TYPE, plain_text);
+            *response.body_mut() = body;
+        }
+        response
+    }
+
     /// Builds an empty response in the protocol of `request`.
     fn respond<B: Default>(self, request: &Parts) -> Response<B> {
         let (http_status, grpc_status) = match self {

@@ -162,6 +162,9 @@ func WriteDenial(w http.ResponseWriter, _ *http.Request, denial Denial) {
 	http.Error(w, denial.Message(), status)
 }
 
+const invalidInputMessage = "The rate limit key or cost is missing or invalid. " +
+	"Send the API key or other identifier that this service expects, or a smaller request."
+
 func writeError(w http.ResponseWriter, _ *http.Request, err error) {
 	status := http.StatusInternalServerError
 	switch {
@@ -169,7 +172,8 @@ func writeError(w http.ResponseWriter, _ *http.Request, err error) {
 		status = http.StatusServiceUnavailable
 		w.Header().Set("Retry-After", ceilSeconds(defaultRetryAfter))
 	case IsCallerError(err):
-		status = http.StatusBadRequest
+		http.Error(w, invalidInputMessage, http.StatusBadRequest)
+		return
 	}
 	writeStatus(w, status)
 }

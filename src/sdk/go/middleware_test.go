@@ -276,6 +276,13 @@ func (code fullLimiter) Admit(context.Context, ...ratelimit.Check) (ratelimit.Ad
 	return ratelimit.Admission{}, &ratelimit.Error{Code: string(code)}
 }
 
+func TestRequestWithoutAKeyIsToldToSendOne(t *testing.T) {
+	client := startNode(t, `policy.api.limit = "1/hour"`).Client(t)
+	response := call(limitBy(client, ratelimit.NewCheck("api", "")).Wrap(http.NotFoundHandler()))
+	equal(t, "status", response.Code, http.StatusBadRequest)
+	equal(t, "the body has advice", strings.Contains(response.Body.String(), "Send the API key"), true)
+}
+
 func TestLackOfRoomGets503(t *testing.T) {
 	for _, code := range []string{"new-key-refused", "too-many-reservations"} {
 		app := serve(t, ratelimit.Middleware{Client: fullLimiter(code), Checks: perUser})

@@ -155,6 +155,16 @@ async fn requests_are_limited_by_key_and_rejected_without_a_valid_one() {
 }
 
 #[tokio::test]
+async fn a_request_without_a_key_is_told_to_send_one() {
+    let (_server, client) = start().await;
+    let mut service = RateLimitLayer::new(client, "api", API_KEY).layer(CountingService::default());
+    let http = send(&mut service, &[]).await;
+    assert!(http.body().contains("Send the API key"), "{http:?}");
+    let grpc = send(&mut service, &[("content-type", "application/grpc")]).await;
+    assert_eq!(grpc.headers()["grpc-message"], http.body().as_str());
+}
+
+#[tokio::test]
 async fn a_credential_has_one_budget_however_it_is_spelled() {
     let (_server, client) = start().await;
     let key = HeaderKey::new(HeaderName::from_static("authorization"));

@@ -162,7 +162,8 @@ func errorStatus(err error) error {
 	case ratelimit.IsTemporary(err):
 		return status.Error(codes.Unavailable, "rate limiter unavailable")
 	case ratelimit.IsCallerError(err):
-		return status.Error(codes.InvalidArgument, "invalid rate limit key or cost")
+		return status.Error(codes.InvalidArgument, "the rate limit key or cost is missing or invalid; "+
+			"send the API key or other identifier that this service expects, or a smaller request")
 	default:
 		return status.Error(codes.Internal, "rate limit check failed")
 	}

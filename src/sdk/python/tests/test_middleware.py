@@ -103,6 +103,10 @@ def test_a_unix_socket_needs_the_forwarded_address(placeholder: str, cluster: Cl
         assert WsgiTestClient(ProxyFix(app)).get("/", environ_base=environ).status_code == 200
 
 
+def test_a_400_says_what_to_send() -> None:
+    assert b"Send the API key" in Verdict(HTTPStatus.BAD_REQUEST, {}, (Check("api", ""),)).problem()
+
+
 def message_for(cause: DenialCause, wait: float) -> str:
     denial = Decision("api", False, "owner", retry_after=wait, cause=cause)
     result = AtomicDecision(False, wait, (denial,))

@@ -100,7 +100,12 @@ export interface Verdict {
 }
 
 const UNAVAILABLE = { status: 503, message: "Service Unavailable" } as const;
-const INVALID = { status: 400, message: "The rate limit key or cost is invalid" } as const;
+const INVALID = {
+  status: 400,
+  message:
+    "The rate limit key or cost is missing or invalid. " +
+    "Send the API key or other identifier that this service expects, or a smaller request.",
+} as const;
 /** Keys and costs come from the incoming request, so these are its sender's fault. */
 const SENDER_ERRORS = ["key-empty", "key-too-long", "cost-above-limit"];
 const NO_ROOM_ERRORS = ["new-key-refused", "too-many-reservations"];

@@ -142,11 +142,15 @@ function withRule(
 test("the middleware answers an invalid key or cost with 400", async (t) => {
   for (const [rule, values] of [
     [{ cost: Number }, ["6", "-1", "0.5", "many"]],
-    [{ key: JSON.parse }, ['["a", "b"]', "{}", '"\\ud800"']],
+    [{ key: JSON.parse }, ['["a", "b"]', "{}", '"\\ud800"', '""']],
   ] as const) {
     for (const application of withRule({ policy: "five", ...rule })) {
       const get = await deploy(t, application, { onUnavailable: "allow" });
-      for (const value of values) assert.equal((await get(value)).status, 400, value);
+      for (const value of values) {
+        const { status, body } = await get(value);
+        assert.equal(status, 400, value);
+        assert.match(body, /Send the API key/);
+      }
     }
   }
 });

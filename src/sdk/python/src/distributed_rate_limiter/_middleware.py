@@ -21,6 +21,10 @@ A request may pass several limits, such as one for the site and one for its rout
 layer sends the headers of all of them.
 """
 
+_INVALID_INPUT_MESSAGE = (
+    "The rate limit key or cost is missing or invalid. "
+    "Send the API key or other identifier that this service expects, or a smaller request."
+)
 _TIME_UNITS = (("day", 86_400), ("hour", 3600), ("minute", 60))
 
 
@@ -123,8 +127,11 @@ class Verdict:
         """The explanation in the default response, which never contains the key.
 
         For a 429, it is a text such as `Rate limit exceeded: 100/min. Retry in 30 seconds.`
-        Otherwise it is the name of the status, such as `Service Unavailable`.
+        For a 400, it says what to send. Otherwise it is the name of the status, such as
+        `Service Unavailable`.
         """
+        if self.status == HTTPStatus.BAD_REQUEST:
+            return _INVALID_INPUT_MESSAGE
         denials = [decision for _, decision in self.denials]
         if not denials:
             return self.status.phrase
