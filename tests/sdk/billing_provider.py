@@ -11,7 +11,7 @@ even if nobody reads it. A prompt starts with the team to bill, and with one of 
     hang         never responds
     endless      streams until the caller hangs up
     break        ends a stream with an error
-    cut          ends a stream early, without an error, after the usage of the prompt alone
+    cut          ends a stream early, without an error, after the usage of the answer so far
     unreported   leaves out the usage
     zeros        reports a usage of zeros
     inline       reports the usage in the chunk that finishes the answer
@@ -74,9 +74,9 @@ async def stream(writer, request, behaviour, usage):
     if behaviour == "break":
         writer.write(event(ERROR))
     elif behaviour == "cut":
-        writer.write(chunk({"content": "ipsum"}, usage={**usage, "completion_tokens": 0}))
+        writer.write(chunk({"content": "ipsum"}, usage={**usage, "completion_tokens": 2}))
     elif behaviour == "inline":
-        writer.write(chunk({}, "stop", usage) + b"data: [DONE]\n\n")
+        writer.write(chunk({"content": "ipsum"}, "stop", usage) + b"data: [DONE]\n\n")
     else:
         writer.write(chunk({}, "stop"))
         if usage and request.get("stream_options", {}).get("include_usage"):

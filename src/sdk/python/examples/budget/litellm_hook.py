@@ -1,6 +1,6 @@
 """A hook for the LiteLLM proxy that keeps each team within its budget."""
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -41,6 +41,12 @@ class Attempt:
     estimate: int
     is_sent: bool = False
     is_refused: bool = False
+    provider_chunks: Sequence[Any] = ()
+
+    def is_finished(self) -> bool:
+        """Until the provider finishes a stream, a usage covers only part of the answer."""
+        choices = (choice for chunk in self.provider_chunks for choice in chunk.choices)
+        return any(choice.finish_reason for choice in choices)
 
     async def settle(self, usage: Any) -> None:
         cost = self.estimate
@@ -98,6 +104,14 @@ class BudgetHook(CustomLogger):
         if attempt := current_attempt.get(None):
             await attempt.settle(response.usage)
 
+    async def async_post_call_response_headers_hook(self, response: Any, **_: Any) -> None:
+        """Keeps the list in which LiteLLM collects the provider's chunks.
+
+        The chunks that LiteLLM passes on end with a `finish_reason` even if the stream broke off.
+        """
+        if attempt := current_attempt.get(None):
+            attempt.provider_chunks = getattr(response, "chunks", ())
+
     async def async_post_call_streaming_iterator_hook(
         self, response: Any, **_: Any
     ) -> AsyncIterator[Any]:
@@ -107,7 +121,8 @@ class BudgetHook(CustomLogger):
         try:
             async for chunk in response:
                 yield chunk
-            usage = getattr(chunk, "usage", None)
+            if attempt.is_finished():
+                usage = getattr(chunk, "usage", None)
         finally:
             await attempt.settle(usage)
 
