@@ -103,6 +103,10 @@ def test_a_unix_socket_needs_the_forwarded_address(placeholder: str, cluster: Cl
         assert WsgiTestClient(ProxyFix(app)).get("/", environ_base=environ).status_code == 200
 
 
+def test_a_400_says_what_to_send() -> None:
+    assert b"Send the API key" in Verdict(HTTPStatus.BAD_REQUEST, {}, (Check("api", ""),)).problem()
+
+
 def message_for(cause: DenialCause, wait: float) -> str:
     denial = Decision("api", False, "owner", retry_after=wait, cause=cause)
     result = AtomicDecision(False, wait, (denial,))
@@ -116,12 +120,16 @@ def message_for(cause: DenialCause, wait: float) -> str:
         (1.001, "2 seconds"),
         (119, "119 seconds"),
         (120, "2 minutes"),
-        (121, "3 minutes"),
+        (130, "3 minutes"),
+        (3630, "about 60 minutes"),
+        (7199, "120 minutes"),
+        (87120, "about 24 hours"),
+        (87300, "25 hours"),
         (7140, "119 minutes"),
         (7200, "2 hours"),
         (47 * 3600, "47 hours"),
         (48 * 3600, "2 days"),
-        (48 * 3600 + 1, "3 days"),
+        (49 * 3600, "3 days"),
     ],
 )
 def test_the_retry_time_is_rounded_up(wait: float, expected: str) -> None:

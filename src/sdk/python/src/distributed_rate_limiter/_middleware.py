@@ -21,6 +21,10 @@ A request may pass several limits, such as one for the site and one for its rout
 layer sends the headers of all of them.
 """
 
+_INVALID_INPUT_MESSAGE = (
+    "The rate limit key or cost is missing or invalid. "
+    "Send the API key or other identifier that this service expects, or a smaller request."
+)
 _TIME_UNITS = (("day", 86_400), ("hour", 3600), ("minute", 60))
 
 
@@ -123,15 +127,18 @@ class Verdict:
         """The explanation in the default response, which never contains the key.
 
         For a 429, it is a text such as `Rate limit exceeded: 100/min. Retry in 30 seconds.`
-        Otherwise it is the name of the status, such as `Service Unavailable`.
+        For a 400, it says what to send. Otherwise it is the name of the status, such as
+        `Service Unavailable`.
         """
+        if self.status == HTTPStatus.BAD_REQUEST:
+            return _INVALID_INPUT_MESSAGE
         denials = [decision for _, decision in self.denials]
         if not denials:
             return self.status.phrase
         if any(decision.permanent_block for decision in denials):
             return "Access is blocked."
         longest = max(denials, key=lambda decision: decision.retry_after)
-        return f"{_reason(longest)}. Retry in {_rounded_up(longest.retry_after)}."
+        return f"{_reason(longest)}. Retry in {_describe_wait(longest.retry_after)}."
 
     def problem(self) -> bytes:
         """Builds the body with which the ASGI and WSGI middleware reject a request.
@@ -302,10 +309,16 @@ def _reason(denial: Decision) -> str:
             return "Access is blocked"
 
 
-def _rounded_up(wait: float) -> str:
-    """Uses the largest unit that fits twice: 90 s is "90 seconds", and 121 s is "3 minutes"."""
+def _describe_wait(wait: float) -> str:
+    """Rounds up to the largest unit that fits twice: 90 s is "90 seconds", 130 s is "3 minutes".
+
+    A sliding window can hold a permit for 1/120 longer than its length, and `1000/day` should not
+    say "25 hours". So a wait that is up to 1 % above the nearest whole number is "about 24 hours".
+    """
     seconds = max(1, ceil(wait))
     for unit, length in _TIME_UNITS:
         if seconds >= 2 * length:
+            if 0 < seconds % length <= min(seconds / 100, length / 2):
+                return f"about {seconds // length} {unit}s"
             return f"{ceil(seconds / length)} {unit}s"
     return "1 second" if seconds == 1 else f"{seconds} seconds"
