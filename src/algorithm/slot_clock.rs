@@ -184,6 +184,16 @@ mod tests {
         }
     }
 
+    /// This is every restart on macOS.
+    #[test]
+    fn two_missing_boot_ids_are_not_the_same_boot() {
+        let stamp = ClockStamp {
+            boot_id: String::new(),
+            ..stamp()
+        };
+        assert_eq!(downtime_ms(&stamp, &start(3600, 0, ""), None), 0);
+    }
+
     #[test]
     fn resumes_no_earlier_than_the_newest_commit() {
         let now = start(60, 0, "b");

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use notify::{RecommendedWatcher, RecursiveMode, Watcher};
+use notify::{RecommendedWatcher, RecursiveMode, Watcher, WatcherKind};
 use ratelimit_core::policy::PolicySet;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
@@ -147,7 +147,12 @@ impl PolicyFileWatcher {
             }
         }
         // Renew existing watches too: a directory that was recreated has lost its watch.
+        // On macOS it has not, and each renewal would add another watch of the same path.
+        let keeps_watches = RecommendedWatcher::kind() == WatcherKind::Fsevent;
         dirs.retain(|dir| {
+            if keeps_watches && self.watched_dirs.contains(dir) {
+                return true;
+            }
             let result = watcher.watch(dir, RecursiveMode::NonRecursive);
             if let Err(error) = &result {
                 tracing::debug!(dir = %dir.display(), %error, "failed to watch directory");

@@ -22,6 +22,7 @@
 //! | [`telemetry`] | metrics, hot keys and recent denials |
 //! | [`status`] | the node's health and counters, for an admin |
 //! | [`clock`] | the system's clocks, and whether the wall clock can be trusted |
+//! | [`platform`] | what differs between Linux and macOS |
 //!
 //! Applications get [`Limiter`] from the `distributed-rate-limiter` crate.
 //! Everything else is internal to the workspace.
@@ -43,6 +44,7 @@ mod error;
 mod limiter;
 pub mod maintenance;
 mod options;
+pub mod platform;
 mod policy;
 pub mod recovery;
 mod request;

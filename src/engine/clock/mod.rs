@@ -1,4 +1,6 @@
 //! The only place that reads the system's clocks and boot ID.
+//!
+//! The comments use Linux's names for the clocks. [`platform`] has their equivalents on macOS.
 
 pub(crate) mod wall;
 
@@ -6,9 +8,10 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use ratelimit_core::runtime::simulation;
 use ratelimit_core::types::MonoTime;
-use rustix::time::{ClockId, clock_gettime};
 
 use ratelimit_algorithm::StartupClocks;
+
+use crate::platform;
 
 /// Reads `CLOCK_MONOTONIC_RAW`, which all processes of one boot and time namespace share. NTP does
 /// not slew it, whereas chrony can make the other clocks run up to 8 % fast.
@@ -19,7 +22,7 @@ pub fn mono_now() -> MonoTime {
     if let Some(host) = simulation::host() {
         return host.mono_now();
     }
-    let now = clock_gettime(ClockId::MonotonicRaw);
+    let now = platform::raw_clock();
     let seconds = u64::try_from(now.tv_sec).unwrap_or(0);
     let ns = u64::try_from(now.tv_nsec).unwrap_or(0);
     MonoTime::from_ns(seconds * 1_000_000_000 + ns)
@@ -47,7 +50,7 @@ pub(crate) fn boot_now_ms() -> u64 {
     if let Some(host) = simulation::host() {
         return host.boot_now_ms();
     }
-    let now = clock_gettime(ClockId::Boottime);
+    let now = platform::boot_clock();
     u64::try_from(now.tv_sec * 1000 + now.tv_nsec / 1_000_000).unwrap_or(0)
 }
 

@@ -156,6 +156,12 @@ pub(crate) fn recover_node<Q: CommitQuorum>(
         data_dir = info.data_dir.as_deref(),
         "counts recovered"
     );
+    if info.persistent && !crate::platform::IS_FOR_PRODUCTION {
+        tracing::warn!(
+            "on this operating system the limiter is for development only, and a power failure \
+             can lose counts at any durability; use Linux in production"
+        );
+    }
     Ok(RecoveredNode {
         states: StateStore::new(
             committer,

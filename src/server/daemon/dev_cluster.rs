@@ -15,9 +15,10 @@ use ratelimit_cluster::overview::SlotAssignment;
 use ratelimit_core::protocol::replicas::RingReplicas;
 use ratelimit_core::types::Role;
 use ratelimit_engine::clock::mono_now;
+use ratelimit_engine::platform;
 use ratelimit_transport::atomic_file::{self, IfExists, Readers};
 use ratelimit_transport::tls::Credentials;
-use rustix::process::{Pid, Signal, getpid, kill_process, set_parent_process_death_signal};
+use rustix::process::{Pid, Signal, getpid, kill_process};
 use tempfile::TempDir;
 use tokio::net::TcpStream;
 use tokio::time::sleep;
@@ -40,7 +41,7 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// closes that even if the supervisor is killed.
 pub(crate) fn exit_with_supervisor() -> anyhow::Result<()> {
     // A frozen node could not read its stdin.
-    set_parent_process_death_signal(Some(Signal::KILL)).ok();
+    platform::request_kill_on_parent_exit();
     let watch = || {
         io::copy(&mut io::stdin(), &mut io::sink()).ok();
         kill_process(getpid(), Signal::KILL).ok();

@@ -140,6 +140,11 @@ struct Prepared {
 
 /// Completes the settings, which may resolve names, and reads the policy file.
 fn prepare(mut config: NodeConfig) -> anyhow::Result<Prepared> {
+    anyhow::ensure!(
+        config.workers <= 1 || ratelimit_engine::platform::BALANCES_SHARED_PORTS,
+        "this operating system cannot distribute connections among {} workers; set `workers` to 1",
+        config.workers
+    );
     let needs = Need::of_node(&config);
     // Certificates may be generated in the directory before its store is opened.
     check_magic_number(&config.data_dir)?;

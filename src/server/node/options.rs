@@ -11,7 +11,7 @@ use ratelimit_config::{
     AfterPowerLoss, ClusterConfig, HttpConfig, RespConfig, StorageConfig, WaitersConfig,
 };
 use ratelimit_core::types::ClusterVersion;
-use ratelimit_engine::{EngineOptions, NodeRole};
+use ratelimit_engine::{EngineOptions, NodeRole, platform};
 use ratelimit_transport::endpoint::{ServerEndpointConfig, UdpOptions};
 use ratelimit_transport::tls::{ClientAuth, Credentials};
 use tokio::sync::watch;
@@ -45,6 +45,7 @@ pub struct NodeOptions {
     /// Also accept clients that present no certificate. Default: false.
     pub insecure: bool,
     /// Number of worker threads. The default, 0, means the number of cores minus one, up to four.
+    /// On macOS, a node always has one.
     pub workers: usize,
     /// Where counts are stored. With `None` they are kept in memory only.
     pub data_dir: Option<PathBuf>,
@@ -124,10 +125,11 @@ impl NodeOptions {
     }
 
     pub(super) fn worker_count(&self) -> usize {
-        match self.workers {
+        let wanted = match self.workers {
             0 => default_workers(ratelimit_core::runtime::parallelism()),
             workers => workers,
-        }
+        };
+        usable_workers(wanted, platform::BALANCES_SHARED_PORTS)
     }
 
     /// Fails unless the node may belong to `cluster`. `None` stands for a new one.
@@ -218,6 +220,11 @@ fn default_workers(cores: usize) -> usize {
     (cores - 1).clamp(1, 4)
 }
 
+/// Each worker listens on a socket of its own, so it depends on the kernel for connections.
+const fn usable_workers(wanted: usize, balances_shared_ports: bool) -> usize {
+    if balances_shared_ports { wanted } else { 1 }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -226,5 +233,11 @@ mod tests {
     fn the_default_leaves_a_core_free_and_stops_at_four_workers() {
         let workers = [1, 2, 4, 5, 16, 128].map(default_workers);
         assert_eq!(workers, [1, 1, 3, 4, 4, 4]);
+    }
+
+    #[test]
+    fn a_node_has_one_worker_unless_the_kernel_balances_connections() {
+        assert_eq!(usable_workers(4, true), 4);
+        assert_eq!(usable_workers(4, false), 1);
     }
 }
