@@ -24,6 +24,7 @@ mod http;
 mod https;
 mod idle_connections;
 mod layout;
+mod macos;
 mod mutations;
 mod packaging;
 mod permissions;
