@@ -44,6 +44,29 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
       - run: .ci/run --quick
 
+  # This job has never been run. Once it has passed, correct what the manual says about macOS.
+  # It runs no lints, so it can use the runner's own version of Rust.
+  macos:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: macos-latest
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+        with: {persist-credentials: false}
+      - run: tools/dev demo
+      - name: Send a check over HTTP and over QUIC
+        timeout-minutes: 5
+        run: |
+          tools/dev >dev.log &
+          trap 'kill $!' EXIT
+          until grep -q Ctrl-C dev.log; do
+            kill -0 $!
+            sleep 1
+          done
+          eval "$(grep '^  export ' dev.log)"
+          curl --fail-with-body 'http://127.0.0.1:7480/v1/check/demo?key=alice'
+          ratelimitctl check demo bob
+
   # Not for every change, because a new advisory would fail unrelated pull requests.
   advisories:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
@@ -65,7 +88,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [mutations, model, chaos, backup, throttled-join, seeds, scale, fuzz, otlp, client, java, lowest-versions, release, upgrade, systemd, container, kubernetes, power-cut, arm64, soak, litellm]
+        stage: [mutations, model, chaos, backup, throttled-join, seeds, scale, fuzz, otlp, client, java, lowest-versions, release, upgrade, systemd, container, kubernetes, power-cut, arm64, macos, soak, litellm]
     runs-on: ubuntu-latest
     timeout-minutes: 90
     container: *container
