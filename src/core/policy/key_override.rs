@@ -256,7 +256,6 @@ impl KeyOverride {
 
     /// Whether the names of a tier and a time zone are short enough for a row. A longer one would
     /// not be decoded.
-    #[doc(hidden)]
     pub fn are_names_storable(limits: Option<&OverrideLimits>, timezone: Option<&str>) -> bool {
         let tier = match limits {
             Some(OverrideLimits::Tier(name)) => Some(name.as_str()),

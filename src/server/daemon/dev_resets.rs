@@ -121,7 +121,7 @@ mod tests {
     proptest! {
         /// Killed nodes leave requests behind, so these arrive in any order and any number of times.
         #[test]
-        fn each_request_of_the_newest_suite_resets_once(requests in vec((0..3, 0..3), 0..30)) {
+        fn the_newest_suite_resets_once_per_id(requests in vec((0..3_u8, 0..3_u8), 0..30)) {
             let mut history = ResetHistory::default();
             let mut suites = Vec::new();
             let mut seen = HashSet::new();

@@ -62,7 +62,7 @@ enum NodeSubcommand {
         #[arg(long)]
         no_wait: bool,
     },
-    /// Let a drained node own keys again
+    /// Let a drained or leaving node own keys again
     Resume(TargetNode),
     /// Tell a node that its clock is right
     ///
