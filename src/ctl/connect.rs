@@ -49,7 +49,7 @@ pub(crate) struct Connector {
         value_name = "DIR"
     )]
     certs: Option<PathBuf>,
-    /// Turn off UDP segmentation offload, for networks that drop such packets
+    /// Turn off UDP segmentation offload
     #[arg(
         long,
         global = true,
