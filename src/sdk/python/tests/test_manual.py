@@ -220,7 +220,7 @@ class Reader:
 def assert_shown(output: str, shown: str) -> None:
     """In `shown`, a line of dots stands for any lines, and a retry time for any time."""
     pattern = re.escape(shown).replace(re.escape("...\n"), r"(.*\n)*")
-    pattern = re.sub(r"(?<=etry\\ in\\ )\d+", r"\\d+", pattern)
+    pattern = re.sub(r"(?<=etry\\ in\\ )\d+", r"(about )?\\d+", pattern)
     assert re.fullmatch(pattern, output), output
 
 

@@ -136,7 +136,7 @@ async function serveAndCall([application = "", start = "", call = ""]: string[],
 
 /** In `shown`, a line of dots stands for any lines, and a retry time for any time. */
 function assertShown(output: string, shown = "") {
-  const pattern = shown.replace("...\n", "(.*\n)*").replace(/(?<=etry in )\d+/, "\\d+");
+  const pattern = shown.replace("...\n", "(.*\n)*").replace(/(?<=etry in )\d+/, "(about )?\\d+");
   assert.match(output, new RegExp(`^${pattern}$`));
 }
 
