@@ -40,8 +40,8 @@ func startProcess(config Config) (*Node, error) {
 		return nil, err
 	}
 	if err := command.Start(); err != nil {
-		return nil, fmt.Errorf("ratelimittest: %w; put ratelimitd on the PATH, or set "+
-			"RATELIMIT_BIN_DIR; or else %s", err, advice)
+		return nil, fmt.Errorf("ratelimittest: %w; %s; or else put ratelimitd on the PATH, or set "+
+			"RATELIMIT_BIN_DIR", err, advice)
 	}
 
 	started := &process{command: command, stdin: stdin}

@@ -31,7 +31,7 @@ import (
 // timeout bounds whatever is expected to succeed, and is generous because test machines are busy.
 const timeout = time.Minute
 
-const advice = "start `ratelimitd dev`, for example in a container, and set RATELIMIT_TEST_URL " +
+const advice = "run the README's Docker command or `ratelimitd dev`, and set RATELIMIT_TEST_URL " +
 	"to its URL, such as http://127.0.0.1:7480"
 
 // testsByURL has the name of the test that is using each node that was already running.

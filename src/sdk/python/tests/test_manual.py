@@ -90,6 +90,11 @@ asyncio.run(hang_up_after_one_word())
 Client(token=os.environ["ADMIN_TOKEN"]).block("llm", "gone")
 assert TestClient(app).get("/chat?customer=gone").status_code == 429
 
+reachable = limiter
+limiter = AsyncClient(["http://127.0.0.1:2"], timeout=0.05)
+assert TestClient(app).get("/chat?customer=bob").status_code == 503
+limiter = reachable
+
 assert TestClient(app).get("/search", headers={"x-user": "eve"}).status_code == 200
 Client(token=os.environ["ADMIN_TOKEN"]).block("api", "eve")
 with unittest.TestCase().assertLogs("denials") as logged:

@@ -33,7 +33,7 @@ const RETRY_INTERVAL_MS = 10;
 /** How much of the end of the node's log an error quotes, in characters. */
 const MAX_LOG_LENGTH = 4000;
 const ADVICE =
-  "start `ratelimitd dev`, for example in a container, and set RATELIMIT_TEST_URL to its URL, " +
+  "run the README's Docker command or `ratelimitd dev`, and set RATELIMIT_TEST_URL to its URL, " +
   "such as http://127.0.0.1:7480";
 /** Lets the node notice when two test processes use it at once. */
 const SUITE = randomUUID();
@@ -128,7 +128,7 @@ async function spawnNode(options: TestNodeOptions): Promise<TestNode> {
     log = (log + chunk).slice(-MAX_LOG_LENGTH);
   });
   child.on("error", ({ message }) => {
-    log += `${message}; put ratelimitd on the PATH, or set RATELIMIT_BIN_DIR; or else ${ADVICE}`;
+    log += `${message}; ${ADVICE}; or else put ratelimitd on the PATH, or set RATELIMIT_BIN_DIR`;
   });
   // Closing the pipe may fail if the node has exited.
   child.stdin.on("error", () => {});

@@ -39,7 +39,7 @@ _CONNECT_TIMEOUT = 5.0
 _RETRY_INTERVAL = 0.01
 _SERVER_PACKAGE = "distributed-rate-limiter-server"
 _ADVICE = (
-    "start `ratelimitd dev`, for example in a container, and set RATELIMIT_TEST_URL to its URL, "
+    "run the README's Docker command or `ratelimitd dev`, and set RATELIMIT_TEST_URL to its URL, "
     "such as http://127.0.0.1:7480"
 )
 # Lets the node notice when two test processes use it at once.
@@ -185,8 +185,8 @@ def _find_binary(binary: str | os.PathLike[str] | None) -> str:
     if path := shutil.which(os.fspath(candidate)):
         return path
     raise FileNotFoundError(
-        f"cannot find the program {candidate}: install the server's wheel, put ratelimitd on the "
-        f"PATH, or set RATELIMIT_BIN_DIR to its directory; or else {_ADVICE}"
+        f"cannot find the program {candidate}: {_ADVICE}; or else install the server's wheel, "
+        "put ratelimitd on the PATH, or set RATELIMIT_BIN_DIR to its directory"
     )
 
 
