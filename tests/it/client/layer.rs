@@ -300,7 +300,7 @@ async fn grpc_requests_are_rejected_with_a_grpc_status() {
         let status = response.headers().get("grpc-status");
         assert_eq!(status.map(|value| value.to_str().unwrap()), expected);
         let has_message = response.headers().contains_key("grpc-message");
-        assert_eq!(has_message, expected == Some("8"));
+        assert_eq!(has_message, matches!(expected, Some("8" | "3")));
     }
 }
 
