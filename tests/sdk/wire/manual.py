@@ -105,6 +105,21 @@ def decode_all(kind, body):
     return value
 
 
+def golden(pattern):
+    """The bytes of the vectors in the matching golden files of all versions, in hexadecimal."""
+    files = sorted((SRC.parent / "tests/formats").glob(f"v*/{pattern}.txt"))
+    return [line.split()[0] for file in files for line in file.read_text().splitlines()]
+
+
+def vector_by_variant(kind):
+    """Decodes every golden vector of a type, and returns the first of each variant."""
+    vectors = {}
+    for body in map(bytes.fromhex, golden(f"client/{kind.lower()}")):
+        variant = re.search(r"[A-Z]\w+", decode_all(kind, body))[0]
+        vectors.setdefault(variant, body)
+    return vectors
+
+
 class Example(NamedTuple):
     kind: str
     value: str

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from client import CHECK, Client, NodeError, string, varint, with_length
-from manual import EXAMPLES, SRC, decode_all, table
+from manual import SRC, decode_all, table, vector_by_variant
 
 BIN_DIR = Path(os.environ.get("RATELIMIT_BIN_DIR", SRC.parent / "target/debug"))
 
@@ -87,16 +87,14 @@ async def test_nodes_group_and_hash_the_keys_in_the_manual_as_it_says(client, cl
         assert (inspected["key"], inspected["slot"]) == (grouped, client.slot(key))
 
 
-async def test_each_example_request_gets_the_documented_response(client):
+async def test_each_golden_request_gets_the_documented_response(client):
     connection = await client.connection(client.endpoint)
     responses = {row["Name"]: row["Response"] for row in table("`RequestBody`")}
-    requests = {re.search(r"[A-Z]\w+", e.value)[0]: e for e in EXAMPLES if e.kind == "Request"}
+    requests = vector_by_variant("Request")
 
     async def send(name):
-        # The examples' deadline and time to live are too short for a busy machine.
-        body = (
-            requests[name].frame[4:].replace(varint(200) + varint(50), varint(200) + varint(9999))
-        )
+        # The vectors' deadline and time to live are too short for a busy machine.
+        body = requests[name].replace(varint(200) + varint(50), varint(200) + varint(9999))
         reply = await connection.exchange(body.replace(varint(500), varint(60_000)))
         return decode_all("Response", reply.read())
 

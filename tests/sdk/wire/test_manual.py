@@ -5,13 +5,18 @@ import re
 import pytest
 
 from client import frame, group, siphash13
-from manual import EXAMPLES, EXTENSIBLE, HELLO_RESPONSE, SRC, TYPES, decode_all, split, table
-
-
-def golden(pattern):
-    """The bytes of the vectors in the matching golden files of all versions, in hexadecimal."""
-    files = (SRC.parent / "tests/formats").glob(f"v*/{pattern}.txt")
-    return {line.split()[0] for file in files for line in file.read_text().splitlines()}
+from manual import (
+    EXAMPLES,
+    EXTENSIBLE,
+    HELLO_RESPONSE,
+    SRC,
+    TYPES,
+    decode_all,
+    golden,
+    split,
+    table,
+    vector_by_variant,
+)
 
 
 def rust(*paths):
@@ -114,10 +119,7 @@ def test_an_example_is_a_golden_vector_and_decodes_to_its_stated_value(example):
     ("kind", "enum"), [("Request", "RequestBody"), ("Response", "ResponseBody"), ("Error", "Error")]
 )
 def test_every_request_response_and_error_has_a_vector_that_the_manual_decodes(kind, enum):
-    vectors = golden(f"client/{kind.lower()}")
-    values = [decode_all(kind, bytes.fromhex(vector)) for vector in vectors]
-    shown = {re.search(r"[A-Z]\w+", value)[0] for value in values}
-    assert shown == {variant for variant, _ in TYPES[enum].values()}
+    assert set(vector_by_variant(kind)) == {variant for variant, _ in TYPES[enum].values()}
 
 
 def test_the_hash_vectors_are_right_and_include_one_from_the_source():
