@@ -92,7 +92,8 @@ assert TestClient(app).get("/chat?customer=gone").status_code == 429
 
 reachable = limiter
 limiter = AsyncClient(["http://127.0.0.1:2"], timeout=0.05)
-assert TestClient(app).get("/chat?customer=bob").status_code == 503
+with unittest.TestCase().assertLogs("distributed_rate_limiter", "WARNING"):
+    assert TestClient(app).get("/chat?customer=bob").status_code == 503
 limiter = reachable
 
 assert TestClient(app).get("/search", headers={"x-user": "eve"}).status_code == 200
