@@ -13,6 +13,8 @@ from distributed_rate_limiter.testing import Node
 
 BINARIES = Path(os.environ.get("RATELIMIT_BIN_DIR", ROOT / "target/debug"))
 POLICIES = ROOT / "config/limits.toml"
+# Under freezegun, the monotonic clock shows the Unix time.
+FROZEN_TIME = 1_800_000_000.0
 
 TESTS = f"""
 import pytest
@@ -72,3 +74,25 @@ def test_a_wrong_url_gets_advice(monkeypatch: pytest.MonkeyPatch) -> None:
         Node(POLICIES, url="http://127.0.0.1:2")
     with pytest.raises(ValueError, match="http://"):
         Node(POLICIES, url="localhost:7480")
+
+
+def test_a_frozen_clock_does_not_hide_a_missing_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("distributed_rate_limiter.testing._CONNECT_TIMEOUT", 0.05)
+    monkeypatch.setattr("time.monotonic", lambda: FROZEN_TIME)
+    with pytest.raises(RuntimeError, match="cannot reach"):
+        Node(POLICIES, url="http://127.0.0.1:2")
+
+
+def test_a_reset_discards_denials_that_were_cached_under_a_frozen_clock() -> None:
+    with (
+        Node(POLICIES, binary=BINARIES / "ratelimitd") as node,
+        Client(node.endpoints, timeout=TIMEOUT, denial_cache_size=10) as client,
+    ):
+        for _ in range(2):
+            node.reset()
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr("distributed_rate_limiter._cache.monotonic", lambda: FROZEN_TIME)
+                patch.setattr("distributed_rate_limiter._core.monotonic", lambda: FROZEN_TIME)
+                first, _second, third = (client.check("api", "key", cost=100) for _ in range(3))
+            assert first.allowed
+            assert third.source == "cached"

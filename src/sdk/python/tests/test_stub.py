@@ -48,7 +48,6 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     modules = ("balancer", "core", "cache", "http", "report", "reservation", "retry", "wait_queue")
     for module in (*modules, "connection_limit"):
         monkeypatch.setattr(f"distributed_rate_limiter._{module}.monotonic", lambda: clock.now)
-    monkeypatch.setattr("distributed_rate_limiter._cache.DenialCache._all_cleared_at", 0)
     return clock
 
 

@@ -3,6 +3,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from time import monotonic
+from typing import ClassVar
+from weakref import WeakSet
 
 from ._types import AtomicDecision, Check, Decision
 
@@ -16,13 +18,14 @@ class DenialCache:
     It uses only atomic dictionary operations: a lock could be held during a fork.
     """
 
-    _all_cleared_at = 0.0
+    _instances: ClassVar["WeakSet[DenialCache]"] = WeakSet()
 
     def __init__(self, size: int) -> None:
         self._size = size
         self._entries: OrderedDict[bytes, tuple[float, float, AtomicDecision]] = OrderedDict()
         self._cleared_at = 0.0
         self._invalidated_at: dict[tuple[str, str], float] = {}
+        self._instances.add(self)
 
     def get(self, request: bytes, checks: Sequence[Check]) -> AtomicDecision | None:
         entry = self._entries.get(request)
@@ -58,6 +61,7 @@ class DenialCache:
     def clear(self) -> None:
         """Invalidates all denials, including those of requests that are still in flight."""
         self._cleared_at = monotonic()
+        self._entries.clear()
 
     def invalidate(self, checks: Sequence[Check]) -> None:
         """Like `clear`, for the denials that involve the key of one of `checks`."""
@@ -70,11 +74,12 @@ class DenialCache:
     @classmethod
     def clear_all(cls) -> None:
         """Like `clear`, for every client in this process."""
-        cls._all_cleared_at = monotonic()
+        for cache in list(cls._instances):
+            cache.clear()
 
     def _last_change(self, checks: Sequence[Check]) -> float:
         by_key = (self._invalidated_at.get((check.policy, check.key), 0) for check in checks)
-        return max(self._all_cleared_at, self._cleared_at, *by_key)
+        return max([self._cleared_at, *by_key])
 
 
 def _is_cacheable(decision: Decision) -> bool:

@@ -132,6 +132,7 @@ def _request(url: str, method: str, path: str, body: str | None, timeout: float)
         raise ValueError(f"{url} is not an http:// URL: {_ADVICE}")
 
     deadline = time.monotonic() + timeout
+    slept = 0.0
     while True:
         try:
             with closing(HTTPConnection(address.netloc, timeout=_TIMEOUT)) as connection:
@@ -139,9 +140,11 @@ def _request(url: str, method: str, path: str, body: str | None, timeout: float)
                 response = connection.getresponse()
                 return response.status, response.read().decode(errors="replace")
         except (OSError, HTTPException) as error:
-            if time.monotonic() >= deadline:
+            # A test may have frozen the clock.
+            if time.monotonic() >= deadline or slept >= timeout:
                 raise RuntimeError(f"cannot reach a node at {url} ({error}): {_ADVICE}") from None
         time.sleep(_RETRY_INTERVAL)
+        slept += _RETRY_INTERVAL
 
 
 @contextmanager
