@@ -5,7 +5,6 @@ import os
 import re
 import signal
 import time
-import tomllib
 
 import docker
 from support import (
@@ -144,11 +143,14 @@ def run_application_tests():
     assert "2 passed" in run(pytest, cwd=APPLICATION, env=environment)
 
 
-def printed_admin_token(container):
-    """Waits until `ratelimitd dev` has printed its banner."""
+def policies_of(container):
+    """Waits until `ratelimitd dev` has printed its banner, and returns the policies in force."""
     logs = ["docker", "logs", container]
     pattern = re.compile(r"Admin token +(\w+)")
-    return eventually("the banner is printed", lambda: pattern.search(attempt(logs).stdout))[1]
+    token = eventually("the banner is printed", lambda: pattern.search(attempt(logs).stdout))[1]
+    status, policies = get(7480, "/v1/policies", token)
+    assert status == 200, policies
+    return policies
 
 
 def ci_jobs():
@@ -161,18 +163,20 @@ def ci_jobs():
 
     for start in [github_step, gitlab_service]:
         container = run(start, env=os.environ | {"IMAGE": "ratelimit"}).strip()
-        _, built_in = get(7480, "/v1/policies", printed_admin_token(container))
-        assert tomllib.loads(built_in) == tomllib.loads(DEV_POLICIES.read_text()), built_in
         run_application_tests()
         run(["docker", "rm", "--force", container])
 
 
 def quick_start():
     step("Run the README's command for macOS and Windows")
+    run("docker run --detach --name plain -p 7480:7480 ratelimit dev --http 0.0.0.0:7480")
+    built_in_policies = policies_of("plain")
+    run("docker rm --force plain")
+
     readme = (ROOT / "README.md").read_text()
     (command,) = re.findall(r"^docker .*", readme, re.MULTILINE)
     client = start_daemon("compose-dev", command.split(), cwd=ROOT)
-    printed_admin_token("ratelimit-dev")
+    assert policies_of("ratelimit-dev") == built_in_policies
     responses = run(re.search(r"^for .*/v1/check/demo.*", readme, re.MULTILINE)[0])
     assert re.findall(r" (\d+)$", responses, re.MULTILINE) == ["200"] * 10 + ["429"], responses
     quota = Quota(DEV_POLICIES)
@@ -181,8 +185,8 @@ def quick_start():
 
     step("Run an application's tests against it")
     run_application_tests()
-    # As Ctrl-C does.
-    client.send_signal(signal.SIGINT)
+    # As Ctrl-C does. Compose is a child of `docker`, which does not pass the signal on.
+    os.killpg(client.pid, signal.SIGINT)
     assert int(run("docker wait ratelimit-dev")) == 0
 
 
