@@ -184,3 +184,14 @@ fn a_test_suite_starts_resets_and_stops_a_node() {
     supervisor.log().wait_for_end();
     assert!(!certs.exists());
 }
+
+#[test]
+fn a_public_address_causes_one_warning() {
+    for (http, expected) in [("0.0.0.0:0", 1), ("127.0.0.1:0", 0)] {
+        let mut dev = DevCluster::start("127.0.0.1:0", &["--nodes", "2", "--http", http]);
+        dev.supervisor.stop();
+        let log = dev.supervisor.log().wait_for_end();
+        let warnings = log.matches("anyone who can reach").count();
+        assert_eq!(warnings, expected, "{log}");
+    }
+}

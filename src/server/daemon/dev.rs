@@ -160,6 +160,14 @@ impl Supervisor<'_> {
     /// Starts the cluster, and returns what to print.
     async fn start(&mut self) -> anyhow::Result<String> {
         self.cluster.start().await?;
+        let http = self.cluster.nodes()[0].http;
+        if !http.ip().to_canonical().is_loopback() {
+            tracing::warn!(
+                "anyone who can reach {http} can reset this cluster and get its admin token; \
+                 keep the port private, for example by publishing it only on 127.0.0.1"
+            );
+        }
+
         if self.arguments.json {
             return Ok(self.to_json());
         }

@@ -91,7 +91,10 @@ pub(crate) fn run_node(
 
     // Flushes pending traces when dropped.
     let _traces = telemetry::init_with_traces(log.format, &log.level, log.otlp.as_deref())?;
-    warn(&settings.warnings);
+    // `dev` writes the settings of its nodes, so the user could not follow advice about them.
+    if internal.supervisor.is_none() {
+        warn(&settings.warnings);
+    }
     let Step::Done(prepared) = listener.run_step(move || prepare(settings.value))? else {
         return Ok(());
     };
