@@ -154,6 +154,9 @@ func IsTemporary(err error) bool {
 // WriteDenial writes the default response to a denied request, with [Denial.Message] as plain text.
 // The status is 429, or 503 if the request was denied because of an outage (see
 // [AtomicDecision.DeniedByOutage]).
+//
+// It does not set Retry-After or the rate limit headers, because [Middleware] has already set them.
+// Anywhere else, call [AtomicDecision.SetHeaders] first.
 func WriteDenial(w http.ResponseWriter, _ *http.Request, denial Denial) {
 	status := http.StatusTooManyRequests
 	if denial.Result.DeniedByOutage() {

@@ -260,9 +260,17 @@ const OPEN_WEBSOCKET = `
   caller.close();
   httpServer.close();`;
 
+const RESERVE_IN_ROUTE = `
+  app.set("env", "test"); // Otherwise Express logs the error that the test provokes.
+  app.use((req, res, next) => {
+    const reserved = limiter.reserve("api", req.get("x-user") ?? "");
+    reserved.then((reservation) => reservation.close()).then(() => next(), next);
+  });`;
+
 /** Adds what an example takes from earlier ones. If it sets up an application, exports `get`. */
 function complete(example: string, endpoint: string): string {
   const lines = [example];
+  if (example.includes("answerDenial")) lines.unshift(RESERVE_IN_ROUTE);
   if (!example.includes("const limiter")) {
     lines.unshift(`const limiter = new Client({ endpoints: ["${endpoint}"] });`);
   }
@@ -326,6 +334,7 @@ test("the later pages' examples run, with every function that they define", asyn
     const { get } = await import(path);
     if (get) assert.equal(await get({ "x-user": "user-1" }), 200, code);
     if (code.includes("x-user")) assert.equal(await get({ "x-user": "blocked-user" }), 429, code);
+    if (code.includes("answerDenial")) assert.equal(await get({}), 500, code);
 
     const coverage = await inspector.post("Profiler.takePreciseCoverage");
     const script = coverage.result.find((script) => basename(script.url) === basename(path));
