@@ -32,7 +32,7 @@ import (
 const timeout = time.Minute
 
 const advice = "run the README's Docker command or `ratelimitd dev`, and set RATELIMIT_TEST_URL " +
-	"to its URL, such as http://127.0.0.1:7480"
+	"to its URL, such as http://127.0.0.1:7480 (the tests will replace its policies and counts)"
 
 // testsByURL has the name of the test that is using each node that was already running.
 var testsByURL sync.Map

@@ -34,7 +34,7 @@ const RETRY_INTERVAL_MS = 10;
 const MAX_LOG_LENGTH = 4000;
 const ADVICE =
   "run the README's Docker command or `ratelimitd dev`, and set RATELIMIT_TEST_URL to its URL, " +
-  "such as http://127.0.0.1:7480";
+  "such as http://127.0.0.1:7480 (the tests will replace its policies and counts)";
 /** Lets the node notice when two test processes use it at once. */
 const SUITE = randomUUID();
 

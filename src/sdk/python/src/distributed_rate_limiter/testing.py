@@ -40,7 +40,7 @@ _RETRY_INTERVAL = 0.01
 _SERVER_PACKAGE = "distributed-rate-limiter-server"
 _ADVICE = (
     "run the README's Docker command or `ratelimitd dev`, and set RATELIMIT_TEST_URL to its URL, "
-    "such as http://127.0.0.1:7480"
+    "such as http://127.0.0.1:7480 (the tests will replace its policies and counts)"
 )
 # Lets the node notice when two test processes use it at once.
 _SUITE = os.urandom(16).hex()
