@@ -174,7 +174,10 @@ def _start_control_plane():
 
     options = [f"--kubeconfig={KUBECONFIG}", "--leader-elect=false", "--secure-port=0"]
     controllers = f"--controllers={','.join(CONTROLLERS)}"
-    start_daemon("kube-scheduler", ["kube-scheduler", *options])
+    # The scheduler can miss that a pod's claim has been bound (kubernetes/kubernetes#73216). By
+    # default it tries again after five minutes, which is longer than the test waits.
+    retry_soon = "--pod-max-in-unschedulable-pods-duration=10s"
+    start_daemon("kube-scheduler", ["kube-scheduler", *options, retry_soon])
     start_daemon("kube-controller-manager", ["kube-controller-manager", *options, controllers])
 
 
