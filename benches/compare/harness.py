@@ -130,20 +130,25 @@ class Server:
     def pids(self):
         return [process.pid for process in self.processes]
 
+    def log_path(self, index):
+        """Returns the log of the process with this index. By default, all share one."""
+        return self.directory / "log"
+
     def spawn(self, *command, **options):
-        with open(self.directory / "log", "ab") as log:
+        with open(self.log_path(len(self.processes)), "ab") as log:
             options |= {"cwd": self.directory, "stdout": log, "stderr": log}
             self.processes.append(subprocess.Popen([str(word) for word in command], **options))
 
-    def wait_until(self, is_ready, timeout=60):
+    def wait_until(self, is_ready, timeout=60, interval=0.02):
         """Calls `is_ready` until it returns true; an error counts as false."""
         deadline = time.monotonic() + timeout
         while time.monotonic() < deadline and all(p.poll() is None for p in self.processes):
             with contextlib.suppress(OSError, BenchError):
                 if is_ready():
                     return
-            time.sleep(0.02)
-        log = " ".join((self.directory / "log").read_text(errors="replace").split())
+            time.sleep(interval)
+        path = self.log_path(len(self.processes) - 1)
+        log = " ".join(path.read_text(errors="replace").split())
         raise BenchError(f"{type(self).__name__} did not start: {log[-300:]}")
 
     def kill(self):
