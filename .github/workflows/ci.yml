@@ -88,7 +88,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [mutations, model, chaos, backup, throttled-join, seeds, scale, fuzz, otlp, client, java, lowest-versions, release, upgrade, systemd, container, kubernetes, power-cut, arm64, macos, soak, litellm]
+        stage: [mutations, model, chaos, backup, throttled-join, keys, seeds, scale, fuzz, otlp, client, java, lowest-versions, release, upgrade, systemd, container, kubernetes, power-cut, arm64, macos, soak, litellm]
     runs-on: ubuntu-latest
     timeout-minutes: 90
     container: *container
