@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import platform
+import random
 import shutil
 import socket
 import statistics
@@ -56,8 +57,9 @@ def free_ports(count):
         while len(ports) < count:
             tcp = stack.enter_context(socket.socket())
             udp = stack.enter_context(socket.socket(type=socket.SOCK_DGRAM))
-            tcp.bind((HOST, 0))
             with contextlib.suppress(OSError):
+                # Linux gives higher ports to any process, even while our server restarts.
+                tcp.bind((HOST, random.randrange(10_000, 32_768)))
                 udp.bind(tcp.getsockname())
                 ports.append(tcp.getsockname()[1])
     return ports
