@@ -58,7 +58,7 @@ def free_ports(count):
             tcp = stack.enter_context(socket.socket())
             udp = stack.enter_context(socket.socket(type=socket.SOCK_DGRAM))
             with contextlib.suppress(OSError):
-                # Linux gives higher ports to any process, even while our server restarts.
+                # In Linux's ephemeral range, another process could get the port while a server restarts.
                 tcp.bind((HOST, random.randrange(10_000, 32_768)))
                 udp.bind(tcp.getsockname())
                 ports.append(tcp.getsockname()[1])

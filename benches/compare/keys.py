@@ -26,6 +26,9 @@ from keys_load import PATIENCE_SECONDS, Ledger, Load, fill
 EVENTS = ["rest", "kill", "restart", "policy", "backup", "join"]
 SINGLE_NODE_EVENTS = ["rest", "restart"]
 DOWN_SECONDS = 10
+# The fill overloads the nodes. It leaves compactions to do, and for this long their failure
+# detectors allow for its slow pings.
+COOL_DOWN_SECONDS = 30
 # A quick event is watched for this long, because it may leave work for the background.
 SHORTEST_PHASE_SECONDS = 3
 LONGEST_WAIT_SECONDS = 1800
@@ -91,7 +94,7 @@ class Nodes(Cluster):
     def mean_rss_bytes(self):
         return harness.rss_bytes(self.pids) / len(self.pids)
 
-    def longest_limit(self, key):
+    def usage_of_longest_limit(self, key):
         """Returns the key's usage of the limit that remembers a permit longest."""
         usage = get(self.http_addresses[0], f"/v1/keys/load/key-{key}?timeout_ms=60000")
         limits = json.loads(usage)["limits"]
@@ -127,7 +130,7 @@ class Nodes(Cluster):
         self.settle()
         return f"started in {ready:.1f} s"
 
-    def crash(self):
+    def kill_last(self):
         self.stop_last(signal.SIGKILL)
         time.sleep(DOWN_SECONDS)
 
@@ -162,13 +165,14 @@ class Nodes(Cluster):
 def list_phases(nodes, args):
     phases = {
         "rest": [("rest", lambda: time.sleep(args.rest))],
-        "kill": [("kill", nodes.crash), ("return", nodes.start_last)],
+        "kill": [("kill", nodes.kill_last), ("return", nodes.start_last)],
         "restart": [("restart", nodes.restart)],
         "policy": [("policy", nodes.change_policy)],
         "backup": [("backup", nodes.back_up)],
         "join": [("join", nodes.join)],
     }
-    return [phase for event in args.events for phase in phases[event]]
+    cool_down = ("cool", lambda: time.sleep(COOL_DOWN_SECONDS))
+    return [cool_down, *(phase for event in args.events for phase in phases[event])]
 
 
 def describe(counts):
@@ -218,16 +222,16 @@ def run_fill(nodes, keys, ledger):
 
 
 def verify(nodes, keys, ledger):
-    """Compares a sample of the counts with the ledger, and returns how often each verdict fell."""
+    """Returns how many of a sample of the counts are right, too low and too high."""
     candidates = random.sample(range(keys), min(keys, SAMPLE))
     samples = {
         "only filled": [key for key in candidates if key not in ledger.granted],
-        "loaded": random.sample(list(ledger.granted), min(len(ledger.granted), SAMPLE)),
+        "checked by the load": random.sample(list(ledger.granted), min(len(ledger.granted), SAMPLE)),
     }
     total = Counter()
     for name, sample in samples.items():
         with ThreadPoolExecutor(16) as pool:
-            counts = [limit["used"] for limit in pool.map(nodes.longest_limit, sample)]
+            counts = [limit["used"] for limit in pool.map(nodes.usage_of_longest_limit, sample)]
         verdicts = Counter()
         for key, used in zip(sample, counts):
             verdict = ledger.judge(key, used)
@@ -252,7 +256,7 @@ def run(nodes, args):
     """Runs the benchmark, and returns what went wrong."""
     problems = Counter()
     ledger = Ledger()
-    counts_expire = expiry(nodes.longest_limit(0))
+    counts_expire = expiry(nodes.usage_of_longest_limit(0))
     empty = nodes.mean_rss_bytes()
     keys_per_node = args.keys * nodes.replicas / args.nodes
 
