@@ -1,5 +1,6 @@
 //! The life cycle of the table's slots. [`super::stripe::slot_states`] has the state diagram.
 
+use ratelimit_core::protocol::replication::SlotClock;
 use ratelimit_core::types::{Epoch, NodeId, Position, Slot, SlotPosition, SlotSet, SlotTime};
 
 use super::codec::manifest::InstalledSlot;
@@ -7,7 +8,7 @@ use super::slot_clocks::SlotClocks;
 use super::stripe::MAX_ROWS_PER_LOCK;
 use super::stripe::slot_states::NotInstalled;
 use super::stripe::tenure::Tenure;
-use super::stripes::Stripes;
+use super::stripes::{Stripes, stripe_of};
 
 /// Reads and changes the slots of a table, each under its stripe's lock.
 ///
@@ -53,6 +54,27 @@ impl<'a> Slots<'a> {
         let mut stripe = self.stripes.lock(slot);
         stripe.advance(now);
         stripe.slot_time(slot)
+    }
+
+    /// The current times of those `slots` that are still at the given epoch, for their replicas.
+    /// Locks each stripe once if the slots are in order.
+    pub fn clocks(self, slots: &[(Slot, Epoch)], now: SlotTime) -> Vec<SlotClock> {
+        let mut clocks = Vec::with_capacity(slots.len());
+        for in_stripe in slots.chunk_by(|(a, _), (b, _)| stripe_of(*a) == stripe_of(*b)) {
+            let (first_slot, _) = in_stripe[0];
+            let mut stripe = self.stripes.lock(first_slot);
+            stripe.advance(now);
+            for &(slot, epoch) in in_stripe {
+                if stripe.slots().position(slot).epoch == epoch {
+                    clocks.push(SlotClock {
+                        slot,
+                        epoch_counter: epoch.counter,
+                        time: stripe.slot_time(slot),
+                    });
+                }
+            }
+        }
+        clocks
     }
 
     /// The slot's log position, including commits not yet in the WAL. The default if it is not
@@ -213,10 +235,30 @@ impl<'a> Slots<'a> {
         stripe.slots_mut().mark_journaled(slot, position);
     }
 
-    /// Advances a slot's clock to the time reported by its owner, if it is following `epoch`.
-    pub fn advance_replica_clock(self, slot: Slot, epoch: Epoch, clock: SlotTime) {
-        let mut stripe = self.stripes.lock(slot);
-        stripe.slots_mut().advance_replica_clock(slot, epoch, clock);
+    /// Advances slots to the [clocks](Self::clocks) that `owner` has reported, if they are following
+    /// those epochs. Locks each stripe once if the slots are in order.
+    pub fn advance_replica_clocks(self, owner: NodeId, clocks: &[SlotClock]) {
+        for in_stripe in clocks.chunk_by(|a, b| stripe_of(a.slot) == stripe_of(b.slot)) {
+            let mut stripe = self.stripes.lock(in_stripe[0].slot);
+            let slots = stripe.slots_mut();
+            for clock in in_stripe {
+                let epoch = Epoch {
+                    counter: clock.epoch_counter,
+                    node: owner,
+                };
+                slots.advance_replica_clock(clock.slot, epoch, clock.time);
+            }
+        }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn advance_replica_clock(self, slot: Slot, epoch: Epoch, time: SlotTime) {
+        let clock = SlotClock {
+            slot,
+            epoch_counter: epoch.counter,
+            time,
+        };
+        self.advance_replica_clocks(epoch.node, &[clock]);
     }
 
     /// Prepares to move a replica to a new `epoch` without a snapshot (rule R2).

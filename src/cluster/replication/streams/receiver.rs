@@ -15,10 +15,10 @@ use quinn::{RecvStream, SendStream};
 use ratelimit_core::policy::Durability;
 use ratelimit_core::protocol::frame::{FrameBuffer, decode, encode_within};
 use ratelimit_core::protocol::replication::{
-    MAX_REPLICATION_FRAME_BYTES, OwnerFrame, ReplicaFrame, SlotClock,
+    MAX_REPLICATION_FRAME_BYTES, OwnerFrame, ReplicaFrame,
 };
 use ratelimit_core::runtime::{simulation, spawn_blocking};
-use ratelimit_core::types::{Epoch, NodeId, Position, Slot};
+use ratelimit_core::types::{Position, Slot};
 use ratelimit_engine::storage::fail_stop::StorageFailed;
 use ratelimit_engine::storage::store::StoreOp;
 use ratelimit_engine::{CommitQuorum, Engine};
@@ -329,6 +329,7 @@ impl FrameInput {
         engine: &'e Engine,
         events: &StreamEvents,
     ) -> Result<(Vec<impl PendingAppend + use<'e>>, bool), ReceiverExit> {
+        let local_slots = engine.table().slots();
         let mut appends = Vec::new();
         let mut has_more = false;
         let mut frames = self.buffer.frames();
@@ -351,11 +352,11 @@ impl FrameInput {
                 }
                 OwnerFrame::Clocks { slots } => {
                     self.clocks.replace(slots);
-                    advance_clocks(engine, inbound.owner(), self.clocks.as_slice());
+                    local_slots.advance_replica_clocks(inbound.owner(), self.clocks.as_slice());
                 }
                 OwnerFrame::ClocksAdvanced { ms } => {
                     self.clocks.advance(ms);
-                    advance_clocks(engine, inbound.owner(), self.clocks.as_slice());
+                    local_slots.advance_replica_clocks(inbound.owner(), self.clocks.as_slice());
                 }
                 OwnerFrame::Behind { slots } => {
                     // If this stream was replaced, the new one may have caught up already.
@@ -372,18 +373,6 @@ impl FrameInput {
         let bytes_read = frames.bytes_read();
         self.buffer.consume(bytes_read);
         Ok((appends, has_more))
-    }
-}
-
-/// Advances the clocks of followed slots to those that the owner has sent.
-fn advance_clocks(engine: &Engine, owner: NodeId, clocks: &[SlotClock]) {
-    let slots = engine.table().slots();
-    for clock in clocks {
-        let epoch = Epoch {
-            counter: clock.epoch_counter,
-            node: owner,
-        };
-        slots.advance_replica_clock(clock.slot, epoch, clock.time);
     }
 }
 

@@ -210,13 +210,6 @@ impl ReplicationSender {
             .shared
             .replicator
             .subscribed_slots(self.peer.node, stream_id);
-        slots
-            .into_iter()
-            .map(|(slot, epoch)| SlotClock {
-                slot,
-                epoch_counter: epoch.counter,
-                time: table.slots().time(slot, now),
-            })
-            .collect()
+        table.slots().clocks(&slots, now)
     }
 }

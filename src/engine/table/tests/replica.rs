@@ -392,6 +392,16 @@ fn a_replicas_clock_shows_the_latest_time_reported_in_its_epoch() {
     );
     assert_eq!(clocks(), (owner_time, Some(owner_time)));
 
+    let report = |epoch| {
+        owner
+            .node
+            .table
+            .slots()
+            .clocks(&[(SLOT, epoch)], owner.node.now)
+    };
+    assert_eq!(report(epoch(1))[0].time, owner_time);
+    assert_eq!(report(epoch(2)), [], "the time is of another epoch");
+
     table.slots().freeze(&slot_set(&[SLOT]), much_later);
     assert_eq!(clocks(), (owner_time, None));
     table
