@@ -97,7 +97,7 @@ impl Stripe {
     pub(super) fn new(index: usize, memory: Arc<TableMemory>, clocks: Arc<SlotClocks>) -> Self {
         Self {
             index,
-            records: RecordMap::default(),
+            records: RecordMap::new(index),
             reservations: BTreeMap::new(),
             key_index: KeyIndex::default(),
             dirty: Vec::new(),

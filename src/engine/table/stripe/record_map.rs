@@ -10,11 +10,16 @@ use ratelimit_core::types::StateId;
 
 use ratelimit_algorithm::KeyState;
 
+use super::slot_states::STRIPE_COUNT;
+
 pub(crate) const RECORD_BYTES: usize = size_of::<Option<StateRecord>>();
 
 const _: () = assert!(RECORD_BYTES == 64, "a record must fill one cache line");
 
 const INITIAL_CAPACITY: usize = 16;
+
+/// From this capacity on, the stripes grow at different sizes. See [`RecordMap::staggered`].
+const MIN_STAGGERED_CAPACITY: usize = 3 * STRIPE_COUNT;
 
 /// Shrinking never goes below this capacity.
 const MIN_SHRUNK_CAPACITY: usize = 32;
@@ -82,13 +87,22 @@ pub(crate) struct RecordIndex(usize);
 /// Maps [`StateId`]s to records. Grows by a third when it is three quarters full.
 ///
 /// A record's *home* is the first cell that a lookup probes.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct RecordMap {
     cells: Vec<Option<StateRecord>>,
     len: usize,
+    stripe_index: usize,
 }
 
 impl RecordMap {
+    pub(crate) const fn new(stripe_index: usize) -> Self {
+        Self {
+            cells: Vec::new(),
+            len: 0,
+            stripe_index,
+        }
+    }
+
     pub(crate) const fn len(&self) -> usize {
         self.len
     }
@@ -205,7 +219,8 @@ impl RecordMap {
     /// Releases memory if the map is less than a quarter full.
     pub(crate) fn shrink_if_sparse(&mut self) {
         if self.capacity() > 2 * MIN_SHRUNK_CAPACITY && self.len < self.capacity() / 4 {
-            self.resize((self.len * 2).max(MIN_SHRUNK_CAPACITY));
+            let capacity = (self.len * 2).max(MIN_SHRUNK_CAPACITY);
+            self.resize(self.staggered(capacity));
         }
     }
 
@@ -240,7 +255,28 @@ impl RecordMap {
     }
 
     fn grown_capacity(&self) -> usize {
-        (self.capacity() + self.capacity() / 3).max(INITIAL_CAPACITY)
+        let capacity = self.capacity();
+        if capacity < MIN_STAGGERED_CAPACITY {
+            return (capacity + capacity / 3).max(INITIAL_CAPACITY);
+        }
+        // Rounding up turns the eighth into a third, if the present capacity is a staggered one.
+        self.staggered(capacity + capacity / 8)
+    }
+
+    /// Rounds a large capacity up to the next one in this stripe's own series.
+    ///
+    /// All stripes fill at the same rate. With the same capacities, they would all grow at once,
+    /// and checks would wait for one after the other. So the first stripe has 768, 1,024, 1,365
+    /// cells and so on, the last has 1,023, 1,364, 1,818, and the others lie in between.
+    const fn staggered(&self, min_capacity: usize) -> usize {
+        if min_capacity < MIN_STAGGERED_CAPACITY {
+            return min_capacity;
+        }
+        let mut capacity = MIN_STAGGERED_CAPACITY + self.stripe_index;
+        while capacity < min_capacity {
+            capacity += capacity / 3;
+        }
+        capacity
     }
 
     fn resize(&mut self, capacity: usize) {
@@ -326,7 +362,7 @@ mod tests {
         #[test]
         fn behaves_like_a_btree_map(steps in prop::collection::vec((any::<bool>(), 0..40u64), 1..400)) {
             let limits = Limits::from(Limit::per_second(1000));
-            let mut records = RecordMap::default();
+            let mut records = RecordMap::new(0);
             let mut model = BTreeMap::new();
             for (cost, (insert, key)) in (1u64..).zip(steps) {
                 // Few distinct homes, so that probe sequences are long and wrap around.
@@ -356,15 +392,33 @@ mod tests {
         }
     }
 
+    fn random_record(seed: u64) -> StateRecord {
+        StateRecord {
+            id: StateId(SplitMix64::new(seed).next().into()),
+            state: KeyState::new(),
+        }
+    }
+
+    #[test]
+    fn large_stripes_do_not_grow_at_the_same_size() {
+        let mut maps: Vec<_> = (0..STRIPE_COUNT).step_by(8).map(RecordMap::new).collect();
+        for count in 1..=4000 {
+            for records in &mut maps {
+                records.insert(random_record(count));
+            }
+            let about_to_grow = maps.iter().filter(|records| records.growth_bytes() > 0);
+            assert!(
+                count < 1000 || about_to_grow.count() <= 1,
+                "{count} records"
+            );
+        }
+    }
+
     #[test]
     fn about_70_percent_of_records_are_in_their_home_cell() {
-        let mut records = RecordMap::default();
+        let mut records = RecordMap::new(0);
         for count in 1..=5000 {
-            let id = StateId(SplitMix64::new(count).next().into());
-            records.insert(StateRecord {
-                id,
-                state: KeyState::new(),
-            });
+            records.insert(random_record(count));
             // Measure at the maximum load factor, which is the worst case.
             if count > 500 && records.growth_bytes() > 0 {
                 let at_home = records.iter().filter_map(|r| records.find_at_home(r.id));
