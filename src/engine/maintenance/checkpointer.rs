@@ -83,11 +83,13 @@ impl Checkpointer {
         let table = states.table();
         let wal_bytes = states.committer().bytes();
         let new_wal_bytes = wal_bytes - self.checkpointed_bytes;
-        let is_idle = new_wal_bytes == 0 && table.unsaved_count() == 0;
+        // A change with the durability `none` adds nothing to the WAL, but it does add to a queue.
+        let changed_bytes = new_wal_bytes.max(table.unsaved_queue_bytes());
+        let is_idle = changed_bytes == 0;
         let is_due = if is_idle {
             tick - self.checkpointed_tick >= TICKS_PER_IDLE_CHECKPOINT
         } else {
-            self.is_due(tick, new_wal_bytes, scale)
+            self.is_due(tick, changed_bytes, scale)
         };
         // Existing keys grow too, so the table can exceed its limit without any insert failing.
         let needs_eviction = eviction_requested || table.evictor().is_over_memory_limit();

@@ -239,7 +239,7 @@ mod tests {
     #[should_panic(expected = "a thread panicked in commit 1")]
     fn a_commit_fails_if_a_helper_has_panicked() {
         let memory = Arc::new(TableMemory::new(STRIPE_COUNT));
-        let stripes = Stripes::new(memory, &Arc::default());
+        let stripes = Stripes::new(memory, &Arc::default(), true);
         let commits = CommitSequencer::new(stripes.clone(), NodeId(1), 1, Arc::default());
         // A dirty key in an absent slot cannot be encoded.
         let mut stripe = stripes.lock_index(0);

@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use ratelimit_algorithm::{WallClock, WallTime};
-use ratelimit_core::types::{AtomicSlotSet, NodeId, SlotTime};
+use ratelimit_core::types::{AtomicSlotSet, NodeId, SlotTime, StateId};
 
 use super::commit::CommitSequencer;
 use super::evictor::{Evictor, TableCapacity};
@@ -57,7 +57,7 @@ impl Table {
     ) -> Self {
         let replicated_slots = Arc::<AtomicSlotSet>::default();
         let memory = Arc::new(TableMemory::new(STRIPE_COUNT));
-        let stripes = Stripes::new(memory.clone(), &clocks);
+        let stripes = Stripes::new(memory.clone(), &clocks, capacity.can_evict);
         Self {
             node,
             commits: CommitSequencer::new(
@@ -119,7 +119,14 @@ impl Table {
     /// The number of states that changed since they were last collected.
     pub fn unsaved_count(&self) -> u64 {
         let stripes = self.stripes.lock_each();
-        stripes.map(|stripe| stripe.unsaved_count()).sum()
+        stripes.map(|stripe| stripe.unsaved().count()).sum()
+    }
+
+    /// The size of the queues of unsaved keys, which only a checkpoint empties.
+    pub(crate) fn unsaved_queue_bytes(&self) -> u64 {
+        let stripes = self.stripes.lock_each();
+        let ids: usize = stripes.map(|stripe| stripe.unsaved().queue_len()).sum();
+        (ids * size_of::<StateId>()) as u64
     }
 
     /// The longest window of any state that has come from the store or from another node.

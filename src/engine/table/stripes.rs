@@ -25,9 +25,9 @@ pub(crate) struct Stripes {
 }
 
 impl Stripes {
-    pub(super) fn new(memory: Arc<TableMemory>, clocks: &Arc<SlotClocks>) -> Self {
+    pub(super) fn new(memory: Arc<TableMemory>, clocks: &Arc<SlotClocks>, has_store: bool) -> Self {
         let stripes: Vec<Stripe> = (0..STRIPE_COUNT)
-            .map(|index| Stripe::new(index, memory.clone(), clocks.clone()))
+            .map(|index| Stripe::new(index, memory.clone(), clocks.clone(), has_store))
             .collect();
         let log_address = |slot| stripes[stripe_of(slot)].slots().log_address(slot);
         Self {

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`record_map`] | the hash table of key states |
 //! | [`key_index`] | finding the keys of a listing |
+//! | [`unsaved`] | finding the keys of a checkpoint |
 //! | [`slot_states`] | whether each slot is served, its clock and its log position |
 //! | [`tenure`] | the tags that keep a refund from taking the permits of another grant |
 //! | [`quarantine_map`], [`system_row_map`] | quarantines, and the cluster's own rows |
@@ -17,6 +18,7 @@ pub(super) mod record_map;
 pub(super) mod slot_states;
 pub(super) mod system_row_map;
 pub(super) mod tenure;
+mod unsaved;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,6 +36,7 @@ use self::quarantine_map::QuarantineMap;
 use self::record_map::{RecordIndex, RecordMap, StateFlags, StateRecord};
 use self::slot_states::SlotStates;
 use self::system_row_map::SystemRowMap;
+use self::unsaved::UnsavedKeys;
 use super::codec::commit_record::{CommitEntry, EntryKind, GroupWriter, SingleBucketUpdate};
 #[cfg(any(test, feature = "test-util"))]
 use super::codec::invented;
@@ -64,8 +67,7 @@ pub(super) struct Stripe {
     dirty: Vec<DirtyKey>,
     /// The slots that get a group in the next commit even if nothing has changed in them.
     heartbeats: Vec<Slot>,
-    /// The number of records flagged [`StateFlags::UNSAVED`].
-    unsaved: u64,
+    unsaved: UnsavedKeys,
     quarantine: QuarantineMap,
     shadow_counts: ShadowCounts,
     system_rows: SystemRowMap,
@@ -94,7 +96,12 @@ pub(super) struct DirtyKey {
 }
 
 impl Stripe {
-    pub(super) fn new(index: usize, memory: Arc<TableMemory>, clocks: Arc<SlotClocks>) -> Self {
+    pub(super) fn new(
+        index: usize,
+        memory: Arc<TableMemory>,
+        clocks: Arc<SlotClocks>,
+        has_store: bool,
+    ) -> Self {
         Self {
             index,
             records: RecordMap::new(index),
@@ -102,7 +109,7 @@ impl Stripe {
             key_index: KeyIndex::default(),
             dirty: Vec::new(),
             heartbeats: Vec::new(),
-            unsaved: 0,
+            unsaved: UnsavedKeys::new(has_store),
             quarantine: QuarantineMap::default(),
             shadow_counts: ShadowCounts::default(),
             system_rows: SystemRowMap::default(),
@@ -187,8 +194,8 @@ impl Stripe {
         self.eviction_generation
     }
 
-    pub(super) const fn unsaved_count(&self) -> u64 {
-        self.unsaved
+    pub(super) const fn unsaved(&self) -> &UnsavedKeys {
+        &self.unsaved
     }
 
     /// The number of granted checks since the start.
@@ -257,7 +264,7 @@ impl Stripe {
         }
         self.memory.track_heap(record.state.heap_bytes(), 0);
         if record.has_any(StateFlags::UNSAVED) {
-            self.unsaved -= 1;
+            self.unsaved.on_unflagged();
         }
     }
 
@@ -304,7 +311,7 @@ impl Stripe {
     pub(super) fn mark_unsaved(&mut self, index: RecordIndex, extra_flags: StateFlags) {
         let record = &mut self.records[index];
         if !record.has_any(StateFlags::UNSAVED) {
-            self.unsaved += 1;
+            self.unsaved.on_flagged(record.id);
         }
         record.set(StateFlags::UNSAVED | extra_flags);
     }
@@ -507,13 +514,25 @@ impl Stripe {
         encode_row(record.id, &record.state, reservations)
     }
 
-    /// Encodes a state for a checkpoint. It cannot be evicted until [`Self::finish_saving`].
+    /// Takes up to `max_ids` from the queue of unsaved keys, and appends their rows in id order,
+    /// which makes inserting them into the store cheaper.
+    pub(super) fn begin_saving_oldest(&mut self, max_ids: usize, rows: &mut Vec<Row>) {
+        let mut ids = self.unsaved.take_oldest(max_ids);
+        ids.sort_unstable();
+        for &id in &ids {
+            self.memory.prefetch_cells(self.index, id, 0..2);
+        }
+        rows.extend(ids.into_iter().filter_map(|id| self.begin_saving(id)));
+    }
+
+    /// Encodes a state if it is unsaved. It cannot be evicted until [`Self::finish_saving`].
     pub(super) fn begin_saving(&mut self, id: StateId) -> Option<Row> {
         let index = self.records.find(id)?;
         let record = &mut self.records[index];
-        if record.has_any(StateFlags::UNSAVED) {
-            self.unsaved -= 1;
+        if !record.has_any(StateFlags::UNSAVED) {
+            return None;
         }
+        self.unsaved.on_unflagged();
         record.clear(StateFlags::UNSAVED);
         record.set(StateFlags::SAVING);
         Some((id, self.encode_row(&self.records[index])))
