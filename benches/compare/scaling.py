@@ -235,7 +235,7 @@ def measure_http(binaries, args):
 
 def measure_key_count(binaries, keys, args):
     print(f"keys: {keys:,}", file=sys.stderr)
-    # Sweeps and checkpoints get rarer with each million keys, and the run must include their cost.
+    # A checkpoint takes longer with each million keys, and the run must include its whole cost.
     millions = max(1, keys // 1_000_000)
     seconds = KEY_RUN_FACTOR * args.seconds * millions
     with Node(binaries, keys) as node:

@@ -101,8 +101,8 @@ pub struct StorageConfig {
     /// Maximum interval between checkpoints, 100 ms to 1 hour. Only whole seconds count, and the
     /// effective minimum is 1 s. Default: 5 s.
     ///
-    /// This and `checkpoint_bytes` are multiplied by the number of whole millions of keys in
-    /// memory, from 1 to 10, while memory and disk space are ample.
+    /// A checkpoint of more than 200,000 changed keys is spread over several seconds, and delays
+    /// the next. The log may then grow to 16 times `checkpoint_bytes`.
     #[serde(deserialize_with = "values::duration::<_, 100, HOUR>")]
     pub checkpoint_interval: Duration,
     /// Log size that triggers a checkpoint early, 1 MiB to 16 GiB. It bounds the replay after a

@@ -3,9 +3,18 @@
 //!
 //! A node is *idle* while its last checkpoint holds every change. It then writes nothing, except
 //! for one checkpoint every few minutes.
+//!
+//! # The pace of a checkpoint
+//!
+//! If a heavy load is spread over millions of keys, frequent checkpoints write a row for nearly
+//! every grant. So a large checkpoint is spread over many ticks, as in PostgreSQL, and the next one
+//! waits for it. That bounds the rows written per second, but lets the WAL grow. The checkpoint
+//! stops pausing once the WAL is about as large as the table's rows, which bounds the replay after
+//! a crash. Redis rewrites its append-only file by a similar rule.
 
 use ratelimit_algorithm::StartupClocks;
 use ratelimit_config::StorageConfig;
+use ratelimit_core::protocol::admin::DiskSpace;
 
 use crate::state::state_store::StateStore;
 use crate::storage::fail_stop::StorageFailed;
@@ -13,9 +22,14 @@ use crate::storage::row_writer::Checkpoint;
 use crate::storage::store::DiskUsage;
 use crate::table::CheckpointCursor;
 
-/// A larger checkpoint is spread over several ticks, so that the thread keeps watching the clock
-/// and the disk. This many rows take about a second.
-const ROWS_PER_TICK: u64 = 1_000_000;
+/// The pace of a checkpoint. The rows of new keys come on top, because waiting cannot spare those.
+const ROWS_PER_TICK: u64 = 200_000;
+
+/// A checkpoint pauses only while the WAL is smaller than this for each key in memory.
+const WAL_BYTES_PER_KEY: u64 = 128;
+
+/// Nor does it pause once the WAL has this many times `checkpoint_bytes`.
+const MAX_WAL_FACTOR: u64 = 16;
 
 /// An idle checkpoint stores only the clocks. A crash can set a replica's slot clocks back by this
 /// much, which prolongs denials. The write also reveals a disk that has failed.
@@ -28,12 +42,23 @@ const MAX_STAMP_DRIFT_MS: u64 = 10;
 /// bursts does not cause a compaction.
 const TICKS_PER_COMPACTION: u64 = 60;
 
+/// What the maintenance thread knows when it wakes up.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Tick {
+    /// Starts at 1.
+    pub(super) number: u64,
+    /// By how many keys the table has grown since the previous tick's sweep.
+    pub(super) new_keys: u64,
+    pub(super) disk_space: Option<DiskSpace>,
+    pub(super) eviction_requested: bool,
+}
+
 /// Runs on the maintenance thread, once per tick of about a second.
 #[derive(Debug)]
 pub(crate) struct Checkpointer {
     ticks_per_checkpoint: u64,
     bytes_per_checkpoint: u64,
-    /// The most log that this disk has room for, at any scale.
+    /// The size of the WAL at which a checkpoint stops pausing, however many keys there are.
     max_wal_bytes: u64,
     rows_per_tick: u64,
     running: Option<Checkpoint<CheckpointCursor>>,
@@ -41,6 +66,8 @@ pub(crate) struct Checkpointer {
     checkpointed_tick: u64,
     /// The bytes that had been committed when the last checkpoint began.
     checkpointed_bytes: u64,
+    /// The same for the last checkpoint that has ended. The WAL holds all later bytes.
+    truncated_bytes: u64,
     /// The clocks in the stored stamp, if this process wrote it.
     stamp: Option<StartupClocks>,
     /// The most keys at any time since the last compaction.
@@ -52,14 +79,17 @@ pub(crate) struct Checkpointer {
 impl Checkpointer {
     pub(crate) fn new(states: &StateStore, config: &StorageConfig) -> Self {
         let disk = states.store().disk_usage();
+        let disk_limit = disk.map_or(u64::MAX, DiskUsage::max_log_bytes);
+        let max_wal_bytes = config.checkpoint_bytes.saturating_mul(MAX_WAL_FACTOR);
         Self {
             ticks_per_checkpoint: config.checkpoint_interval.as_secs().max(1),
-            bytes_per_checkpoint: config.checkpoint_bytes,
-            max_wal_bytes: disk.map_or(u64::MAX, DiskUsage::max_log_bytes),
+            bytes_per_checkpoint: config.checkpoint_bytes.min(disk_limit),
+            max_wal_bytes: max_wal_bytes.min(disk_limit),
             rows_per_tick: ROWS_PER_TICK,
             running: None,
             checkpointed_tick: 0,
             checkpointed_bytes: 0,
+            truncated_bytes: 0,
             stamp: None,
             // Keys that expired while the node was down never enter the table.
             peak_keys: states.recovered_entries(),
@@ -67,15 +97,12 @@ impl Checkpointer {
         }
     }
 
-    /// Writes whatever is due, and evicts states if the table needs it. `scale` is the current
-    /// [`IntervalScale`](crate::maintenance::interval_scale::IntervalScale). Blocks.
-    pub(crate) fn tick(
+    /// Writes whatever is due, and evicts states if the table needs it. Blocks.
+    pub(super) fn tick(
         &mut self,
         states: &StateStore,
-        tick: u64,
-        scale: u64,
+        tick: Tick,
         clocks: StartupClocks,
-        eviction_requested: bool,
     ) -> Result<(), StorageFailed> {
         states.check_dir()?;
         states.publish_clock(clocks.mono);
@@ -86,14 +113,15 @@ impl Checkpointer {
         // A change with the durability `none` adds nothing to the WAL, but it does add to a queue.
         let changed_bytes = new_wal_bytes.max(table.unsaved_queue_bytes());
         let is_idle = changed_bytes == 0;
+        let ticks_waited = tick.number - self.checkpointed_tick;
         let is_due = if is_idle {
-            tick - self.checkpointed_tick >= TICKS_PER_IDLE_CHECKPOINT
+            ticks_waited >= TICKS_PER_IDLE_CHECKPOINT
         } else {
-            self.is_due(tick, changed_bytes, scale)
+            ticks_waited >= self.ticks_per_checkpoint || changed_bytes >= self.bytes_per_checkpoint
         };
         // Existing keys grow too, so the table can exceed its limit without any insert failing.
-        let needs_eviction = eviction_requested || table.evictor().is_over_memory_limit();
-        let needs_compaction = self.needs_compaction(states, tick);
+        let needs_eviction = tick.eviction_requested || table.evictor().is_over_memory_limit();
+        let needs_compaction = self.needs_compaction(states, tick.number);
         // Eviction and compaction need all rows in the store by the end of this tick.
         let is_urgent = needs_eviction || needs_compaction;
 
@@ -102,25 +130,24 @@ impl Checkpointer {
             self.stamp = Some(clocks);
         }
 
-        // A checkpoint that still runs when the next is due stops pausing, which bounds the log.
-        let is_late = is_due && self.running.is_some();
         // An urgent checkpoint starts over, even if one is running. That one would miss the keys
         // that have changed since it passed them.
         let should_begin = is_urgent || (is_due && self.running.is_none());
         if should_begin {
-            self.checkpointed_tick = tick;
+            self.checkpointed_tick = tick.number;
             self.checkpointed_bytes = wal_bytes;
             let committer = states.committer();
             self.running = Some(Checkpoint::begin(committer.source(), committer.committed()));
         }
-        let max_rows = if is_urgent || is_late {
+        let max_rows = if is_urgent || !self.may_pause(states, tick) {
             u64::MAX
         } else {
-            self.rows_per_tick
+            self.rows_per_tick + tick.new_keys
         };
         self.advance(states, max_rows)?;
 
-        if needs_eviction {
+        // A table that has outgrown its memory keeps some headroom, so that checks need not evict.
+        if needs_eviction || table.evictor().has_evicted() {
             table.evictor().evict_to_target(states.now());
         }
         if needs_compaction {
@@ -129,14 +156,16 @@ impl Checkpointer {
         Ok(())
     }
 
-    /// Whether a node that is not idle should begin a checkpoint.
-    fn is_due(&self, tick: u64, new_wal_bytes: u64, scale: u64) -> bool {
-        // The first one also truncates the previous process's log, which `new_wal_bytes` omits.
-        let is_first = self.checkpointed_tick == 0;
-        let scale = if is_first { 1 } else { scale };
-        let ticks = self.ticks_per_checkpoint.saturating_mul(scale);
-        let bytes = self.bytes_per_checkpoint.saturating_mul(scale);
-        tick - self.checkpointed_tick >= ticks || new_wal_bytes >= bytes.min(self.max_wal_bytes)
+    /// Whether the WAL may keep growing while a checkpoint takes its time.
+    fn may_pause(&self, states: &StateStore, tick: Tick) -> bool {
+        let table = states.table();
+        let wal_bytes = states.committer().bytes() - self.truncated_bytes;
+        let disk_headroom = tick.disk_space.map_or(u64::MAX, DiskSpace::headroom_bytes);
+        let max_wal_bytes = (WAL_BYTES_PER_KEY * table.key_count())
+            .min(self.max_wal_bytes)
+            .min(disk_headroom);
+        // A full table cannot wait, because only saved states can be evicted.
+        wal_bytes < max_wal_bytes && !table.evictor().may_need_store()
     }
 
     /// Continues the running checkpoint, if there is one.
@@ -148,6 +177,7 @@ impl Checkpointer {
         let is_complete = checkpoint.advance(&states.row_writer(), source, max_rows)?;
         if is_complete {
             self.running = None;
+            self.truncated_bytes = self.checkpointed_bytes;
         }
         Ok(())
     }
@@ -170,7 +200,7 @@ impl Checkpointer {
     /// Each compaction rewrites fewer rows than it drops, and without new keys there can be only a
     /// logarithmic number of them.
     fn needs_compaction(&mut self, states: &StateStore, tick: u64) -> bool {
-        self.recent_keys = self.recent_keys.max(states.table().counters().keys);
+        self.recent_keys = self.recent_keys.max(states.table().key_count());
         self.peak_keys = self.peak_keys.max(self.recent_keys);
         if !tick.is_multiple_of(TICKS_PER_COMPACTION) {
             return false;
@@ -204,9 +234,7 @@ mod tests {
         engine: Arc<Engine>,
         checkpointer: Checkpointer,
         clocks: StartupClocks,
-        tick: u64,
-        scale: u64,
-        eviction_requested: bool,
+        tick: Tick,
     }
 
     impl Driver {
@@ -215,9 +243,7 @@ mod tests {
                 checkpointer: Checkpointer::new(engine.states(), &StorageConfig::default()),
                 engine,
                 clocks: clock::start_clocks(),
-                tick: 0,
-                scale: 1,
-                eviction_requested: false,
+                tick: Tick::default(),
             }
         }
 
@@ -229,17 +255,11 @@ mod tests {
 
         fn run(&mut self, ticks: u64) -> Result<(), StorageFailed> {
             (0..ticks).try_for_each(|_| {
-                self.tick += 1;
+                self.tick.number += 1;
                 self.advance_clocks(1);
                 let states = self.engine.states();
                 let clocks = self.clocks.clone();
-                self.checkpointer.tick(
-                    states,
-                    self.tick,
-                    self.scale,
-                    clocks,
-                    self.eviction_requested,
-                )
+                self.checkpointer.tick(states, self.tick, clocks)
             })
         }
 
@@ -267,38 +287,63 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_scale_postpones_every_checkpoint_but_the_first() {
+    async fn a_checkpoint_begins_after_its_interval_or_its_bytes() {
         let mut driver = Driver::in_memory();
-        driver.scale = 4;
         driver.grant(10).await;
         assert_eq!(driver.ticks_until_truncation(), 5);
 
-        // Each commit is about twice the unscaled size.
-        driver.checkpointer.bytes_per_checkpoint = driver.engine.committer().bytes() / 2;
+        driver.checkpointer.bytes_per_checkpoint = 2 * driver.engine.committer().bytes();
         driver.grant(10).await;
-        assert_eq!(driver.ticks_until_truncation(), 20);
+        assert_eq!(driver.ticks_until_truncation(), 5);
 
         driver.grant(100).await;
         assert_eq!(driver.ticks_until_truncation(), 1);
     }
 
-    #[tokio::test]
-    async fn a_large_checkpoint_pauses_unless_it_is_late_or_keys_must_be_evicted() {
-        for (eviction_requested, expected_ticks) in [(false, 5), (true, 1)] {
-            let mut driver = Driver::in_memory();
-            driver.checkpointer.rows_per_tick = 10;
-            driver.grant(200).await;
-            driver.run(5).unwrap();
-            let unsaved = driver.engine.table().unsaved_count();
-            assert!((180..=190).contains(&unsaved), "{unsaved}");
+    /// A driver whose checkpoint has written about 10 of 200 keys.
+    async fn paused_checkpoint() -> Driver {
+        let mut driver = Driver::in_memory();
+        driver.checkpointer.rows_per_tick = 10;
+        driver.grant(200).await;
+        driver.run(5).unwrap();
+        let unsaved = driver.engine.table().unsaved_count();
+        assert!((180..=190).contains(&unsaved), "{unsaved}");
+        driver
+    }
 
-            driver.grant(200).await;
-            driver.eviction_requested = eviction_requested;
-            assert_eq!(driver.ticks_until_truncation(), expected_ticks);
-            // Only an eviction goes back for the keys that changed after they were written.
-            let is_all_saved = driver.engine.table().unsaved_count() == 0;
-            assert_eq!(is_all_saved, eviction_requested);
+    #[tokio::test]
+    async fn a_large_checkpoint_keeps_its_pace_although_the_next_is_due() {
+        let ticks = paused_checkpoint().await.ticks_until_truncation();
+        assert!((15..=20).contains(&ticks), "{ticks}");
+    }
+
+    #[tokio::test]
+    async fn a_checkpoint_hurries_for_a_long_wal_a_full_disk_new_keys_or_an_eviction() {
+        const FULL_DISK: DiskSpace = DiskSpace {
+            free_bytes: 0,
+            watermark_bytes: 0,
+        };
+        let reasons: [fn(&mut Driver); 4] = [
+            |driver| driver.checkpointer.max_wal_bytes = 100,
+            |driver| driver.tick.disk_space = Some(FULL_DISK),
+            |driver| driver.tick.new_keys = 200,
+            |driver| driver.tick.eviction_requested = true,
+        ];
+        for (n, reason) in reasons.into_iter().enumerate() {
+            let mut driver = paused_checkpoint().await;
+            reason(&mut driver);
+            assert_eq!(driver.ticks_until_truncation(), 1, "reason {n}");
+            assert_eq!(driver.engine.table().unsaved_count(), 0, "reason {n}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_checkpoint_hurries_once_the_wal_has_outgrown_the_table() {
+        let mut driver = paused_checkpoint().await;
+        driver.grant(200).await;
+        driver.grant(200).await;
+        assert!(driver.engine.committer().bytes() > 200 * WAL_BYTES_PER_KEY);
+        assert_eq!(driver.ticks_until_truncation(), 1);
     }
 
     #[tokio::test]
@@ -328,7 +373,7 @@ mod tests {
         let triggers: [fn(&mut Driver); 3] = [
             |driver| drop(check(&driver.engine, 0..1)),
             |driver| driver.clocks.wall_ms += 1000,
-            |driver| driver.tick = TICKS_PER_IDLE_CHECKPOINT,
+            |driver| driver.tick.number = TICKS_PER_IDLE_CHECKPOINT,
         ];
         for (n, trigger) in triggers.into_iter().enumerate() {
             let store = Arc::new(MemoryStore::new());
@@ -375,7 +420,7 @@ mod tests {
                 assert_eq!(driver.engine.table().counters().keys, 0);
             } else {
                 let later = driver.engine.now().plus_ms(2 * 3_600_000);
-                while driver.engine.table().evictor().sweep(later) > 0 {}
+                driver.engine.table().sweep(later);
             }
             driver.run(TICKS_PER_COMPACTION).unwrap();
             let left = stored_bytes(dir.path());

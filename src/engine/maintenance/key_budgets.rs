@@ -1,35 +1,64 @@
 //! Keeps each policy's [`KeyBudget`](crate::table::KeyBudget) up to date, from a census of the keys
 //! and from the free disk space.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use ratelimit_core::telemetry::LogThrottle;
-use ratelimit_core::types::policy_tag;
+use ratelimit_core::types::{Slot, SlotSet, policy_tag};
 
 use crate::clock;
 use crate::engine::Engine;
+use crate::maintenance::pace::Pace;
 use crate::state::disk_space::KeyRoom;
 use crate::storage::store::DiskUsage;
 use crate::table::Census;
 use crate::telemetry::metrics::PolicyCounters;
 
-/// A tick counts at least this many keys, which takes a few milliseconds in memory.
-const MIN_VISITS_PER_TICK: u64 = 100_000;
-
-/// The most ticks that a census takes if no key is evicted.
-const TICKS_PER_CENSUS: u64 = 5;
-
 /// Runs on the maintenance thread, once per tick of about a second.
 #[derive(Debug)]
 pub(crate) struct BudgetUpdater {
     min_free_bytes: u64,
-    census: Census,
-    /// The policies that the running census will correct. Empty between two censuses.
-    estimates: Vec<Estimate>,
+    running: Option<RunningCensus>,
+    /// The scope of the census that the estimates rest on, if any.
+    counted: Option<CensusScope>,
     /// The number of refusals that have been logged.
     logged_refusals: u64,
     log: LogThrottle,
+}
+
+#[derive(Debug)]
+struct RunningCensus {
+    census: Census,
+    pace: Pace,
+    scope: CensusScope,
+    /// The policies that it will correct.
+    estimates: Vec<Estimate>,
+}
+
+/// Between two censuses, checks count the keys that they create. That misses the keys that arrive
+/// with a slot, and those of a policy without a bound. So if this changes, an estimate may be far
+/// too low.
+#[derive(Debug, PartialEq, Eq)]
+struct CensusScope {
+    served: SlotSet,
+    /// The hashes of the policies whose keys are bounded, by `max_keys` or by the disk.
+    bounded_policies: BTreeSet<u64>,
+}
+
+impl CensusScope {
+    fn current(engine: &Engine, is_disk_limited: bool) -> Self {
+        let slots = engine.table().slots();
+        let policies = engine.policies().current();
+        let bounded = policies
+            .all()
+            .filter(|active| is_disk_limited || active.policy.max_keys.is_some());
+        Self {
+            served: Slot::all().filter(|&slot| slots.is_served(slot)).collect(),
+            bounded_policies: bounded.map(|active| active.hash).collect(),
+        }
+    }
 }
 
 /// A policy's estimated number of keys at the start of a census.
@@ -45,8 +74,8 @@ impl BudgetUpdater {
     pub(crate) fn new(min_free_bytes: u64) -> Self {
         Self {
             min_free_bytes,
-            census: Census::default(),
-            estimates: Vec::new(),
+            running: None,
+            counted: None,
             logged_refusals: 0,
             log: LogThrottle::default(),
         }
@@ -64,12 +93,13 @@ impl BudgetUpdater {
         let has_max_keys = policies
             .all()
             .any(|active| active.policy.max_keys.is_some());
-        if has_max_keys || room != KeyRoom::default() {
-            self.advance_census(engine);
+        let is_disk_limited = room != KeyRoom::default();
+        if has_max_keys || is_disk_limited {
+            self.advance_census(engine, CensusScope::current(engine, is_disk_limited));
         } else {
             // Nothing is counted, and an old count must not apply to a bound that is set later.
-            self.census = Census::default();
-            self.estimates.clear();
+            self.running = None;
+            self.counted = None;
             for estimate in estimates(engine) {
                 estimate.counters.key_budget.correct(estimate.keys, 0);
             }
@@ -95,22 +125,35 @@ impl BudgetUpdater {
         self.log_refusals(engine, &estimates);
     }
 
-    fn advance_census(&mut self, engine: &Engine) {
-        if self.estimates.is_empty() {
-            self.estimates = estimates(engine);
+    fn advance_census(&mut self, engine: &Engine, scope: CensusScope) {
+        let must_hurry = self.counted.as_ref() != Some(&scope) || is_near_max_keys(engine);
+        if must_hurry {
+            // What a steady census has counted so far may be minutes old.
+            self.running.take_if(|running| running.pace == Pace::Steady);
         }
+        let mut running = self.running.take().unwrap_or_else(|| RunningCensus {
+            census: Census::default(),
+            pace: if must_hurry {
+                Pace::Hurried
+            } else {
+                Pace::Steady
+            },
+            scope,
+            estimates: estimates(engine),
+        });
 
         let table = engine.table();
-        let visits = MIN_VISITS_PER_TICK.max(table.counters().keys / TICKS_PER_CENSUS);
-        let visits = usize::try_from(visits).unwrap_or(usize::MAX);
-        let complete = self
+        let visits = running.pace.visits_per_tick(table);
+        let complete = running
             .census
             .advance(table, engine.now(), engine.states(), visits);
         let Some(mut keys_by_tag) = complete else {
+            self.running = Some(running);
             return;
         };
 
-        for estimate in self.estimates.drain(..) {
+        self.counted = Some(running.scope);
+        for estimate in running.estimates {
             let counted = match estimate.tag {
                 Some(tag) => keys_by_tag.remove(&tag).unwrap_or(0),
                 None => keys_by_tag.values().sum(),
@@ -137,6 +180,16 @@ impl BudgetUpdater {
         // The total falls when a policy is removed.
         self.logged_refusals = self.logged_refusals.min(refusals);
     }
+}
+
+/// Whether some policy seems to have half of its `max_keys`. The estimate includes keys that have
+/// expired since the last census, and must be corrected before they cause a refusal.
+fn is_near_max_keys(engine: &Engine) -> bool {
+    engine.policies().current().all().any(|active| {
+        let keys = active.counters.key_budget.keys();
+        let max_keys = active.policy.max_keys;
+        max_keys.is_some_and(|max_keys| keys >= max_keys / 2)
+    })
 }
 
 /// The current estimates of all configured policies, followed by that of the inline ones.

@@ -315,9 +315,15 @@ impl StateStore {
         let source = self.committer.source();
         let nearby = |rows: &mut Vec<StateRow>| checkpoint::collect_near(&self.table, id, rows);
         let saved = writer.save(source, nearby)?;
-        if saved == 0 && !self.table.evictor().can_evict_near(id) {
+        let evictor = self.table.evictor();
+        if saved > 0 || evictor.can_evict_near(id) {
+            return Ok(());
+        }
+
+        let has_headroom = evictor.evict_to_target(self.now());
+        if !has_headroom {
             writer.save_all(source)?;
-            self.table.evictor().evict_to_target(self.now());
+            evictor.evict_to_target(self.now());
         }
         Ok(())
     }

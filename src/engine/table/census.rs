@@ -2,21 +2,30 @@
 
 use std::collections::BTreeMap;
 
-use ratelimit_core::types::{Slot, SlotTime};
+use ratelimit_core::types::{Slot, SlotTime, StateId};
 
 use super::Table;
 use super::codec::is_live_at;
+use super::cursor::{TableCursor, ends_stripe};
 use super::persistence::row_store::RowStore;
-use super::stripe::slot_states::STRIPE_COUNT;
-use super::stripes::{Stripes, slots_in_stripe};
+use super::stripe::MAX_ROWS_PER_LOCK;
+use super::stripes::{StripeGuard, Stripes, slots_in_stripe};
 
 /// A count in progress. Keys that are created, evicted or reloaded meanwhile may be missed or
 /// counted twice.
 #[derive(Debug, Default)]
 pub(crate) struct Census {
-    next_stripe: usize,
+    cursor: TableCursor,
+    /// The slots of the last stripe whose evicted keys have yet to be counted.
+    unread: Vec<UnreadRows>,
     /// By [policy tag](ratelimit_core::types::policy_tag).
     keys: BTreeMap<u32, u64>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct UnreadRows {
+    slot: Slot,
+    after: Option<StateId>,
 }
 
 impl Census {
@@ -27,67 +36,66 @@ impl Census {
         table: &Table,
         node_now: SlotTime,
         store: &S,
-        max_visits: usize,
+        max_visits: u64,
     ) -> Option<BTreeMap<u32, u64>> {
         let mut visits = 0;
-        while self.next_stripe < STRIPE_COUNT {
-            if visits >= max_visits {
-                return None;
+        while visits < max_visits {
+            visits += match self.unread.pop() {
+                Some(unread) => self.count_evicted(table.stripes(), store, unread),
+                None => self.count_in_memory(table.stripes(), node_now),
+            };
+            if self.cursor.is_at_start() && self.unread.is_empty() {
+                return Some(std::mem::take(&mut self.keys));
             }
-            visits += self.count_stripe(table.stripes(), store, node_now);
-            self.next_stripe += 1;
         }
-        Some(std::mem::take(self).keys)
+        None
     }
 
-    /// Returns the number of records and rows visited.
-    fn count_stripe<S: RowStore>(
+    /// Takes one step of the cursor. Returns the number of records visited.
+    fn count_in_memory(&mut self, stripes: &Stripes, node_now: SlotTime) -> u64 {
+        self.cursor.step(stripes, node_now, |stripe, hashes| {
+            let mut visits = 0;
+            for record in stripe.records().range(hashes) {
+                visits += 1;
+                if stripe.slots().is_served(record.id.slot()) && !stripe.has_expired(record) {
+                    *self.keys.entry(record.id.policy_tag()).or_default() += 1;
+                }
+            }
+
+            if ends_stripe(hashes) {
+                self.unread = slots_in_stripe(stripe.index())
+                    .filter(|&slot| stripe.slots().is_served(slot) && stripe.has_evicted(slot))
+                    .map(|slot| UnreadRows { slot, after: None })
+                    .collect();
+            }
+            visits
+        })
+    }
+
+    /// Reads one page, and returns its number of rows. Rows that cannot be read are not counted.
+    fn count_evicted<S: RowStore>(
         &mut self,
         stripes: &Stripes,
         store: &S,
-        node_now: SlotTime,
-    ) -> usize {
-        let mut stripe = stripes.lock_index(self.next_stripe);
-        stripe.advance(node_now);
-
-        for record in stripe.records().iter() {
-            let slot = record.id.slot();
-            if stripe.slots().is_served(slot) && stripe.expires_at(record) > stripe.slot_time(slot)
-            {
-                *self.keys.entry(record.id.policy_tag()).or_default() += 1;
-            }
+        unread: UnreadRows,
+    ) -> u64 {
+        let slot = unread.slot;
+        let page = store.rows(slot, unread.after).unwrap_or_default();
+        if let Some(&(last, _)) = page.last() {
+            let after = Some(last);
+            self.unread.push(UnreadRows { slot, after });
         }
 
-        let mut visits = stripe.records().len();
-        let partly_on_disk: Vec<Slot> = slots_in_stripe(self.next_stripe)
-            .filter(|&slot| stripe.slots().is_served(slot) && stripe.has_evicted(slot))
-            .collect();
-        drop(stripe);
-
-        for slot in partly_on_disk {
-            visits += self.count_evicted(stripes, store, slot);
-        }
-        visits
-    }
-
-    /// Returns the number of rows visited. Rows that cannot be read are not counted.
-    fn count_evicted<S: RowStore>(&mut self, stripes: &Stripes, store: &S, slot: Slot) -> usize {
-        let mut visits = 0;
-        let mut after = None;
-        while let Ok(page) = store.rows(slot, after)
-            && let Some(&(last, _)) = page.last()
-        {
-            after = Some(last);
-            visits += page.len();
-
+        for rows in page.chunks(MAX_ROWS_PER_LOCK) {
             let stripe = stripes.lock(slot);
-            for (id, row) in &page {
+            for (id, row) in rows {
                 let is_evicted_key = !id.is_system() && !stripe.records().contains(*id);
                 if is_evicted_key && is_live_at(row, stripe.slot_time(slot)) {
                     *self.keys.entry(id.policy_tag()).or_default() += 1;
                 }
             }
+            StripeGuard::unlock_fair(stripe);
         }
-        visits
+        page.len() as u64
     }
 }

@@ -1,13 +1,17 @@
-//! Keeps the table within its capacity, by dropping expired states and evicting live ones.
+//! Keeps the table within its capacity, by evicting states to the store.
 //!
 //! A live state is evicted only when the store has an up-to-date row for it, so counts are never
-//! lost. Victims are chosen by the second-chance (CLOCK) algorithm.
+//! lost. Victims are chosen among a few neighbouring states, by the reference bit of the CLOCK
+//! algorithm.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use parking_lot::Mutex;
 use ratelimit_core::types::{Slot, SlotTime, StateId};
 
+use super::cursor::{TableCursor, ends_stripe};
 use super::stripe::Stripe;
 use super::stripe::memory::TableMemory;
 use super::stripe::record_map::{StateFlags, StateRecord};
@@ -17,12 +21,14 @@ use super::stripes::{Stripes, slots_in_stripe};
 /// The number of cells searched for a victim when a new key does not fit.
 pub(super) const EVICTION_SCAN_CELLS: usize = 32;
 
-/// The number of cells swept per lock acquisition.
-const SWEEP_CHUNK_CELLS: usize = 1000;
+/// Eviction takes one in this many of the states that it passes. Emptying a stripe would cost it
+/// its busy keys, and leave no victim for its next new key.
+const STATES_PER_VICTIM: usize = 4;
 
-/// The number of cells that [`Evictor::expired_share`] reads in each stripe. In all, they hold
-/// about 2,500 states of a large table.
-const SAMPLE_CELLS: usize = 16;
+/// Eviction frees a sixteenth of the capacity, but no more than these, so that it takes as long in
+/// a large table as in a small one.
+const MAX_HEADROOM_KEYS: u64 = if cfg!(test) { 512 } else { 16_384 };
+const MAX_HEADROOM_BYTES: u64 = 4 << 20;
 
 /// Replication may always exceed the capacity by this many keys or bytes. It is more than one group
 /// of a commit can add to a small table.
@@ -37,6 +43,14 @@ pub struct TableCapacity {
     pub(crate) can_evict: bool,
 }
 
+/// What is lost by removing a state from memory, from least to most.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum VictimRank {
+    Expired,
+    NotRecentlyUsed,
+    RecentlyUsed,
+}
+
 /// Removes states from the table.
 #[derive(Debug)]
 pub struct Evictor {
@@ -46,24 +60,19 @@ pub struct Evictor {
     /// Whether any evicted state may still be live.
     has_evicted: AtomicBool,
     evictions: AtomicU64,
-    /// The stripe at which the next [`Self::evict_to_target`] starts, so that all stripes take
-    /// turns.
-    next_stripe: AtomicUsize,
+    /// Where the next [`Self::evict_to_target`] starts. Lock order: this, then a stripe.
+    cursor: Mutex<TableCursor>,
 }
 
 impl Evictor {
-    pub(super) const fn new(
-        stripes: Stripes,
-        capacity: TableCapacity,
-        memory: Arc<TableMemory>,
-    ) -> Self {
+    pub(super) fn new(stripes: Stripes, capacity: TableCapacity, memory: Arc<TableMemory>) -> Self {
         Self {
             stripes,
             capacity,
             memory,
             has_evicted: AtomicBool::new(false),
             evictions: AtomicU64::new(0),
-            next_stripe: AtomicUsize::new(0),
+            cursor: Mutex::default(),
         }
     }
 
@@ -96,10 +105,9 @@ impl Evictor {
     /// Whether applying replicated groups may block on the store, to read evicted states or to save
     /// some.
     pub fn may_need_store(&self) -> bool {
-        self.capacity.can_evict
-            && (self.has_evicted()
-                || self.memory.keys() >= target(self.capacity.max_keys)
-                || self.is_above_byte_target())
+        let is_nearly_full = self.memory.keys() >= nearly_all(self.capacity.max_keys)
+            || self.memory.bytes() > nearly_all(self.capacity.max_bytes);
+        self.capacity.can_evict && (self.has_evicted() || is_nearly_full)
     }
 
     /// Whether any evicted state may still be live.
@@ -125,16 +133,29 @@ impl Evictor {
         true
     }
 
-    /// Picks a state near `id`: an expired one, else one not used recently, else any evictable one.
+    /// Picks the first state near `id` that has the lowest rank.
     fn find_victim(&self, stripe: &mut Stripe, id: StateId) -> Option<StateId> {
-        let candidates = || stripe.records().near(id, EVICTION_SCAN_CELLS);
-        let victim = candidates()
-            .find(|record| self.can_drop(stripe, record))
-            .or_else(|| candidates().find(|record| !is_recent(record) && self.can_evict(record)))
-            .or_else(|| candidates().find(|record| self.can_evict(record)))
-            .map(|record| record.id);
+        let victim = stripe
+            .records()
+            .near(id, EVICTION_SCAN_CELLS)
+            .filter_map(|record| Some((self.rank(stripe, record)?, record.id)))
+            .min_by_key(|&(rank, _)| rank)
+            .map(|(_, victim)| victim);
         stripe.clear_recent_near(id, EVICTION_SCAN_CELLS);
         victim
+    }
+
+    /// Returns `None` if the state must stay in memory.
+    fn rank(&self, stripe: &Stripe, record: &StateRecord) -> Option<VictimRank> {
+        if self.can_drop(stripe, record) {
+            Some(VictimRank::Expired)
+        } else if !self.can_evict(record) {
+            None
+        } else if record.has_any(StateFlags::RECENT) {
+            Some(VictimRank::RecentlyUsed)
+        } else {
+            Some(VictimRank::NotRecentlyUsed)
+        }
     }
 
     /// Whether a state could be evicted right now in favour of `id`.
@@ -152,71 +173,14 @@ impl Evictor {
     pub(crate) fn evict_all(&self, now: SlotTime) -> u64 {
         let before = self.evictions();
         for mut stripe in self.stripes.lock_each() {
-            self.evict_from(&mut stripe, usize::MAX, false, now);
+            stripe.advance(now);
+            self.thin_out(&mut stripe, &(0..=u64::MAX), 1);
         }
         self.evictions() - before
     }
 
-    /// Estimates the share of the states in memory that have expired, from 0 to 1. States are
-    /// placed by their hash, so the first cells of each stripe are a random sample.
-    pub(crate) fn expired_share(&self, now: SlotTime) -> f64 {
-        let mut sampled = 0_u32;
-        let mut expired = 0_u32;
-        for mut stripe in self.stripes.lock_each() {
-            stripe.advance(now);
-            let sample = stripe.records().chunk(0, SAMPLE_CELLS);
-            for record in sample.into_iter().flatten() {
-                sampled += 1;
-                expired += u32::from(has_expired(&stripe, record));
-            }
-        }
-        f64::from(expired) / f64::from(sampled.max(1))
-    }
-
-    /// Drops expired states, and returns how many.
-    ///
-    /// Stripes are scanned in chunks to keep lock hold times short. A removal can shift a record
-    /// into a chunk that was already scanned; the next sweep finds it.
-    pub(crate) fn sweep(&self, now: SlotTime) -> u64 {
-        let mut dropped = 0;
-        for chunk in 0.. {
-            let mut has_chunk = false;
-            for mut stripe in self.stripes.lock_each() {
-                if let Some(count) = self.sweep_chunk(&mut stripe, chunk, now) {
-                    dropped += count;
-                    has_chunk = true;
-                }
-            }
-            if !has_chunk {
-                break;
-            }
-        }
-
-        if dropped > 0 {
-            for mut stripe in self.stripes.lock_each() {
-                stripe.shrink_if_sparse();
-            }
-        }
-        self.refresh_has_evicted();
-        dropped
-    }
-
-    /// Returns `None` if the stripe has no such chunk.
-    fn sweep_chunk(&self, stripe: &mut Stripe, chunk: usize, now: SlotTime) -> Option<u64> {
-        stripe.advance(now);
-        let expired: Vec<StateId> = stripe
-            .records()
-            .chunk(chunk, SWEEP_CHUNK_CELLS)?
-            .filter(|record| self.can_drop(stripe, record))
-            .map(|record| record.id)
-            .collect();
-        for &id in &expired {
-            stripe.remove(id);
-        }
-        Some(expired.len() as u64)
-    }
-
-    fn refresh_has_evicted(&self) {
+    /// Notices when the last evicted state has expired.
+    pub(super) fn refresh_has_evicted(&self) {
         let any_evicted = || {
             self.stripes
                 .lock_each()
@@ -229,60 +193,60 @@ impl Evictor {
         }
     }
 
-    /// Evicts until a sixteenth of the capacity is free or no state is evictable. Recently used
-    /// states are spared in the first of two passes.
-    pub(crate) fn evict_to_target(&self, now: SlotTime) {
-        let first = self.next_stripe.load(Ordering::Relaxed);
-        for spare_recent in [true, false] {
-            for index in (first..STRIPE_COUNT).chain(0..first) {
-                let keys = self.memory.keys();
-                let excess = keys.saturating_sub(target(self.capacity.max_keys));
-                if excess == 0 && !self.is_above_byte_target() {
-                    self.next_stripe.store(index, Ordering::Relaxed);
-                    return;
+    /// Evicts until the table has its headroom, but for at most one lap. Returns whether it has.
+    pub(crate) fn evict_to_target(&self, now: SlotTime) -> bool {
+        let mut cursor = self.cursor.lock();
+        let mut finished_stripes = 0;
+        // The first stripe is finished twice, because the lap may begin in its middle.
+        while self.is_above_target() && finished_stripes <= STRIPE_COUNT {
+            cursor.step(&self.stripes, now, |stripe, hashes| {
+                self.thin_out(stripe, hashes, STATES_PER_VICTIM);
+                if ends_stripe(hashes) {
+                    self.shrink(stripe);
+                    finished_stripes += 1;
                 }
+            });
+        }
+        !self.is_above_target()
+    }
 
-                // `excess` is 0 if only the bytes are above their target, so aim for at least a
-                // sixteenth of the keys. No stripe gives up more keys than an average stripe holds.
-                let wanted = excess.max(keys / 16);
-                let keys_per_stripe = keys.div_ceil(STRIPE_COUNT as u64);
-                let quota = usize::try_from(wanted.min(keys_per_stripe))
-                    .unwrap_or(usize::MAX)
-                    .max(1);
-                self.evict_from(
-                    &mut self.stripes.lock_index(index),
-                    quota,
-                    spare_recent,
-                    now,
-                );
+    /// Removes one in `states_per_victim` of the states in `hashes`, lowest rank first. The other
+    /// candidates no longer count as recently used.
+    fn thin_out(
+        &self,
+        stripe: &mut Stripe,
+        hashes: &RangeInclusive<u64>,
+        states_per_victim: usize,
+    ) {
+        let mut states = 0_usize;
+        let mut candidates = Vec::new();
+        for record in stripe.records().range(hashes) {
+            states += 1;
+            if let Some(rank) = self.rank(stripe, record) {
+                candidates.push((rank, record.id));
             }
+        }
+
+        // The lowest bits of an id say nothing about its cell or its slot, so breaking ties by them
+        // spreads the victims evenly.
+        candidates.sort_unstable_by_key(|&(rank, id)| (rank, id.0.swap_bytes()));
+        let victim_count = states.div_ceil(states_per_victim).min(candidates.len());
+        let (victims, spared) = candidates.split_at(victim_count);
+        for &(_, id) in victims {
+            self.evict(stripe, id);
+        }
+        for &(_, id) in spared {
+            stripe.clear_recent(id);
         }
     }
 
-    /// Removes up to `quota` states from one stripe, and releases the memory of their cells.
-    fn evict_from(&self, stripe: &mut Stripe, quota: usize, spare_recent: bool, now: SlotTime) {
-        stripe.advance(now);
-        let victims: Vec<StateId> = stripe
-            .records()
-            .iter()
-            .filter(|record| !(spare_recent && is_recent(record)))
-            .filter(|record| self.can_drop(stripe, record) || self.can_evict(record))
-            .map(|record| record.id)
-            .take(quota)
-            .collect();
-
-        for &victim in &victims {
-            self.evict(stripe, victim);
+    fn shrink(&self, stripe: &mut Stripe) {
+        if self.is_above_byte_target() {
+            // Waiting for the map to become sparse would evict most keys to free few bytes.
+            stripe.shrink_to_fit();
+        } else {
+            stripe.shrink_if_sparse();
         }
-        if !victims.is_empty() {
-            if self.is_above_byte_target() {
-                // Waiting for the map to become sparse would evict most keys to free few bytes.
-                stripe.shrink_to_fit();
-            } else {
-                stripe.shrink_if_sparse();
-            }
-        }
-        stripe.clear_all_recent();
     }
 
     fn evict(&self, stripe: &mut Stripe, victim: StateId) {
@@ -294,7 +258,7 @@ impl Evictor {
         if expires_at > stripe.slot_time(victim.slot()) {
             self.record_evicted(stripe, victim.slot(), expires_at);
             stripe.index_as_evicted(victim);
-            stripe.invalidate_pending_loads();
+            stripe.invalidate_pending_loads(victim);
             self.evictions.fetch_add(1, Ordering::Relaxed);
         }
         stripe.remove(victim);
@@ -302,13 +266,13 @@ impl Evictor {
 
     /// Whether the state has expired, is fully committed, and has no stored row that would outlive
     /// it.
-    fn can_drop(&self, stripe: &Stripe, record: &StateRecord) -> bool {
+    pub(super) fn can_drop(&self, stripe: &Stripe, record: &StateRecord) -> bool {
         let blockers = if self.capacity.can_evict {
             StateFlags::DIRTY | StateFlags::SHRUNK
         } else {
             StateFlags::DIRTY
         };
-        !record.has_any(blockers) && has_expired(stripe, record)
+        !record.has_any(blockers) && stripe.has_expired(record)
     }
 
     /// Whether the store has an up-to-date row. Losing [`StateFlags::NEEDS_FULL_COMMIT`] is safe,
@@ -319,20 +283,22 @@ impl Evictor {
         self.capacity.can_evict && !record.has_any(blockers)
     }
 
+    fn is_above_target(&self) -> bool {
+        self.memory.keys() > target(self.capacity.max_keys, MAX_HEADROOM_KEYS)
+            || self.is_above_byte_target()
+    }
+
     fn is_above_byte_target(&self) -> bool {
-        self.memory.bytes() > target(self.capacity.max_bytes)
+        self.memory.bytes() > target(self.capacity.max_bytes, MAX_HEADROOM_BYTES)
     }
 }
 
-fn has_expired(stripe: &Stripe, record: &StateRecord) -> bool {
-    stripe.expires_at(record) <= stripe.slot_time(record.id.slot())
+/// The level that eviction reduces usage to.
+fn target(capacity: u64, max_headroom: u64) -> u64 {
+    nearly_all(capacity).max(capacity.saturating_sub(max_headroom))
 }
 
-const fn is_recent(record: &StateRecord) -> bool {
-    record.has_any(StateFlags::RECENT)
-}
-
-/// The level that eviction reduces usage to: 15/16 of `capacity`.
-const fn target(capacity: u64) -> u64 {
+/// 15/16 of `capacity`.
+const fn nearly_all(capacity: u64) -> u64 {
     capacity - capacity.div_ceil(16)
 }

@@ -108,6 +108,11 @@ impl Table {
         counters
     }
 
+    /// The number of key states in memory. Takes no lock.
+    pub fn key_count(&self) -> u64 {
+        self.memory.keys()
+    }
+
     /// Whether this node has any key: in memory, evicted to the store, or under a shadow limit.
     pub fn holds_keys(&self) -> bool {
         let mut stripes = self.stripes.lock_each();
@@ -134,6 +139,16 @@ impl Table {
         let stripes = self.stripes.lock_each();
         let windows = stripes.map(|stripe| stripe.longest_loaded_window_ms());
         windows.max().unwrap_or(0)
+    }
+
+    /// Sweeps the whole table, and returns the number of states dropped.
+    #[cfg(test)]
+    pub(crate) fn sweep(&self, now: SlotTime) -> u64 {
+        let budget = super::SweepBudget {
+            visits: u64::MAX,
+            drops: u64::MAX,
+        };
+        super::Sweep::default().advance(self, now, budget)
     }
 
     pub(crate) fn purge_expired_shadow_counts(&self, now: SlotTime) {

@@ -13,7 +13,8 @@
 //! | [`quarantines`] | keys and slots that get no grants because their counts were lost |
 //! | [`shadow_counts`] | the counts of shadow limits, which are kept apart from all of the above |
 //! | [`system_rows`] | the cluster's own rows, which hold its policies |
-//! | [`evictor`] | expiry, and eviction to the store |
+//! | [`cursor`] | walking through the table in short steps |
+//! | [`sweep`], [`evictor`] | dropping expired states, and evicting live ones to the store |
 //! | [`key_budget`], [`census`] | bounding and counting each policy's keys |
 //! | [`persistence`] | copying states to and from the store and other nodes |
 //! | [`codec`] | binary formats |
@@ -21,7 +22,8 @@
 //! # Invariants
 //!
 //! **Locking.** At most one stripe is locked at a time, and nothing blocks under its lock once the
-//! node has started.
+//! node has started. Background work visits a few hundred keys per lock. Only rare work, such as a
+//! resize or a snapshot, reads a whole stripe.
 //!
 //! **Serving.** Whether a slot is served is checked under its stripe's lock, so nothing is granted
 //! in a slot after [`slots::Slots::freeze`] returns. A slot is served at most once per
@@ -34,6 +36,7 @@
 mod census;
 pub mod codec;
 mod commit;
+mod cursor;
 mod evictor;
 pub(crate) mod key;
 mod key_budget;
@@ -47,6 +50,7 @@ mod slot_reader;
 mod slots;
 mod stripe;
 mod stripes;
+mod sweep;
 mod sync;
 pub mod system_rows;
 #[cfg(test)]
@@ -73,5 +77,6 @@ pub(crate) use stripe::key_index::{IdRange, IndexQuery, Property};
 pub(crate) use stripe::prefetch::prefetch_str;
 pub(crate) use stripe::slot_states::NotInstalled;
 pub(crate) use stripe::tenure::Tenure;
+pub(crate) use sweep::{Sweep, SweepBudget};
 
 pub(crate) use ratelimit_algorithm::reservation::ReservationRequest;

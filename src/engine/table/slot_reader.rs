@@ -62,7 +62,7 @@ impl<'a> SlotReader<'a> {
             slot,
             epoch: stripe.slots().position(slot).epoch,
             opened_at,
-            eviction_generation: stripe.eviction_generation(),
+            eviction_generation: stripe.total_eviction_generation(),
             quarantines,
         })
     }
@@ -90,7 +90,7 @@ impl<'a> SlotReader<'a> {
     pub(crate) fn forget_range(&self, range: IdRange) {
         let mut stripe = self.table.stripes().lock(self.slot);
         // Otherwise a key may have been evicted into the range since it was read.
-        if stripe.eviction_generation() == self.eviction_generation {
+        if stripe.total_eviction_generation() == self.eviction_generation {
             stripe
                 .key_index_mut()
                 .clear_evicted(self.query, self.slot, range);

@@ -71,6 +71,12 @@ mod instrumented {
         _scheduler: Option<shuttle::sync::MutexGuard<'a, ()>>,
     }
 
+    impl<T> MutexGuard<'_, T> {
+        pub(crate) fn unlock_fair(guard: Self) {
+            parking_lot::MutexGuard::unlock_fair(guard.value);
+        }
+    }
+
     impl<T> Deref for MutexGuard<'_, T> {
         type Target = T;
 

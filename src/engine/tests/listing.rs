@@ -239,10 +239,7 @@ async fn a_name_expires_with_its_counts() {
     engine.committer().flush().await.unwrap();
     assert_eq!(usage(&engine).unwrap(), ["evicted=1", "in memory=1"]);
 
-    engine
-        .table()
-        .evictor()
-        .sweep(engine.now().plus_ms(2 * 3_600_000));
+    engine.table().sweep(engine.now().plus_ms(2 * 3_600_000));
     assert_eq!(engine.table().counters().keys, 0);
     assert_eq!(usage(&engine), Ok(Vec::new()));
 }

@@ -141,13 +141,7 @@ async fn reading_a_key_with_a_shorter_window_does_not_expire_its_counts() {
     assert_eq!(engine.inspect(&target).unwrap().limits[0].buckets.len(), 1);
     let peeked = engine.check_single(&CheckRequest { target, cost: 0 }, CheckMode::Peek);
     assert_eq!(peeked.decision.unwrap().remaining, 99);
-    assert_eq!(
-        engine
-            .table()
-            .evictor()
-            .sweep(engine.now().plus_ms(2 * HOUR)),
-        0
-    );
+    assert_eq!(engine.table().sweep(engine.now().plus_ms(2 * HOUR)), 0);
     assert!(!check(&engine, native("own", &[(1, DAY)])).allowed);
 }
 
@@ -203,7 +197,7 @@ async fn a_key_keeps_its_window_and_its_counts_during_and_after_a_flood() {
     assert_eq!(check_own(&engine), 2);
 
     engine.committer().flush().await.unwrap();
-    engine.table().evictor().sweep(engine.now().plus_ms(DAY));
+    engine.table().sweep(engine.now().plus_ms(DAY));
     assert_eq!(check_own(&engine), 1);
 }
 

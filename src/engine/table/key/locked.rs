@@ -51,10 +51,11 @@ impl<'a> LockedKey<'a> {
         if let Some(index) = self.stripe.records().find(self.query.id) {
             return Ok(Some(index));
         }
-        let generation = self.stripe.eviction_generation();
-        let known_absent = self.query.absent_at == Some(generation);
-        if self.stripe.has_evicted(self.query.id.slot()) && !known_absent {
-            return Err(KeyUnavailable::NotLoaded { generation });
+        if self.stripe.has_evicted(self.query.id.slot()) {
+            let generation = self.stripe.eviction_generation(self.query.id);
+            if self.query.absent_at != Some(generation) {
+                return Err(KeyUnavailable::NotLoaded { generation });
+            }
         }
         Ok(None)
     }

@@ -127,8 +127,8 @@ pub(crate) fn load_at_startup(
 /// Loads an evicted state after [`crate::table::KeyUnavailable::NotLoaded`]. `row` is `None` if the
 /// store has none.
 ///
-/// The row is ignored if the state is in memory by now. It is also ignored if the stripe has
-/// evicted anything since `generation` was returned, because the row could then be stale.
+/// The row is ignored if the state is in memory by now. It is also ignored if the key may have
+/// been evicted again since `generation` was returned, because the row could then be stale.
 pub(crate) fn reload_evicted(
     table: &Table,
     id: StateId,
@@ -140,7 +140,7 @@ pub(crate) fn reload_evicted(
     // Returns the slot's time if the row is still needed and cannot be stale.
     let time_if_wanted = |stripe: &mut Stripe| {
         let now = stripe.served_time(id.slot(), node_now)?;
-        let wanted = stripe.eviction_generation() == generation && !stripe.records().contains(id);
+        let wanted = stripe.eviction_generation(id) == generation && !stripe.records().contains(id);
         wanted.then_some(now)
     };
     let Some(now) = time_if_wanted(&mut stripes.lock(id.slot())) else {

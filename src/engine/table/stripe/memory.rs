@@ -7,7 +7,7 @@ use crossbeam::utils::CachePadded;
 use ratelimit_core::types::StateId;
 
 use super::prefetch::prefetch;
-use super::record_map::{RECORD_BYTES, RecordMap, home_cell};
+use super::record_map::{RECORD_BYTES, RecordMap, cell_hash, home_cell};
 
 /// Table-wide totals. Each stripe reports its changes here.
 #[derive(Debug)]
@@ -79,7 +79,7 @@ impl TableMemory {
         probes: std::ops::Range<usize>,
     ) {
         let location = &self.locations[stripe];
-        let home = home_cell(id, location.capacity.load(Relaxed));
+        let home = home_cell(cell_hash(id), location.capacity.load(Relaxed));
         let address = location.address.load(Relaxed);
         for probe in probes {
             prefetch(address.wrapping_add((home + probe) * RECORD_BYTES));

@@ -33,7 +33,7 @@ use ratelimit_core::types::{Slot, SlotTime, StateId};
 use self::key_index::KeyIndex;
 use self::memory::TableMemory;
 use self::quarantine_map::QuarantineMap;
-use self::record_map::{RecordIndex, RecordMap, StateFlags, StateRecord};
+use self::record_map::{RecordIndex, RecordMap, StateFlags, StateRecord, cell_hash, home_cell};
 use self::slot_states::SlotStates;
 use self::system_row_map::SystemRowMap;
 use self::unsaved::UnsavedKeys;
@@ -49,6 +49,9 @@ use crate::VersionGate;
 /// Maximum number of rows processed per lock acquisition, which bounds how long checks can be
 /// blocked. Small in tests, to provoke interleavings.
 pub(super) const MAX_ROWS_PER_LOCK: usize = if cfg!(test) { 3 } else { 256 };
+
+/// See [`Stripe::eviction_generations`].
+const GENERATION_RANGES: usize = 256;
 
 static NO_RESERVATIONS: Reservations = Reservations::new();
 
@@ -76,7 +79,10 @@ pub(super) struct Stripe {
     node_time: SlotTime,
     /// Incremented whenever the store's rows may have changed in a way that memory does not
     /// reflect. A row read under an earlier generation may be stale.
-    eviction_generation: u64,
+    ///
+    /// Each range of hashes has its own. Eviction takes many steps to pass through a stripe, and
+    /// if each one invalidated all loads, a check could run out of attempts.
+    eviction_generations: Box<[u64; GENERATION_RANGES]>,
     grants: u64,
     denials: u64,
     /// The longest window of any state that has come from the store or from another node.
@@ -115,7 +121,7 @@ impl Stripe {
             system_rows: SystemRowMap::default(),
             slots: SlotStates::new(clocks),
             node_time: SlotTime::ZERO,
-            eviction_generation: 0,
+            eviction_generations: Box::new([0; GENERATION_RANGES]),
             grants: 0,
             denials: 0,
             longest_loaded_window_ms: 0,
@@ -190,8 +196,13 @@ impl Stripe {
         self.longest_loaded_window_ms = self.longest_loaded_window_ms.max(window_ms);
     }
 
-    pub(super) const fn eviction_generation(&self) -> u64 {
-        self.eviction_generation
+    pub(super) fn eviction_generation(&self, id: StateId) -> u64 {
+        self.eviction_generations[generation_range(id)]
+    }
+
+    /// Changes whenever the [generation](Self::eviction_generation) of any key does.
+    pub(super) fn total_eviction_generation(&self) -> u64 {
+        self.eviction_generations.iter().sum()
     }
 
     pub(super) const fn unsaved(&self) -> &UnsavedKeys {
@@ -570,6 +581,10 @@ impl Stripe {
         buckets.max(self.reservations(record.id).expires_at())
     }
 
+    pub(super) fn has_expired(&self, record: &StateRecord) -> bool {
+        self.expires_at(record) <= self.slot_time(record.id.slot())
+    }
+
     /// Whether the store may have live states of the slot that are not in memory.
     pub(super) fn has_evicted(&self, slot: Slot) -> bool {
         self.slots.has_evicted(slot, self.slot_time(slot))
@@ -582,9 +597,9 @@ impl Stripe {
         }
     }
 
-    /// Invalidates the rows that have been read from the store but not loaded yet.
-    pub(super) const fn invalidate_pending_loads(&mut self) {
-        self.eviction_generation += 1;
+    /// Invalidates any row of `id` that has been read from the store but not loaded yet.
+    pub(super) fn invalidate_pending_loads(&mut self, id: StateId) {
+        self.eviction_generations[generation_range(id)] += 1;
     }
 
     /// Clears [`StateFlags::RECENT`] in the range of [`RecordMap::near`].
@@ -594,8 +609,8 @@ impl Stripe {
         }
     }
 
-    pub(super) fn clear_all_recent(&mut self) {
-        for record in self.records.iter_mut() {
+    pub(super) fn clear_recent(&mut self, id: StateId) {
+        if let Some(record) = self.records.get_mut(id) {
             record.clear(StateFlags::RECENT);
         }
     }
@@ -631,7 +646,9 @@ impl Stripe {
         self.shadow_counts.remove_slot(slot);
         self.system_rows.retain(|id| id.slot() != slot);
         self.key_index.clear_slot(slot);
-        self.invalidate_pending_loads();
+        for generation in &mut *self.eviction_generations {
+            *generation += 1;
+        }
         let ids = self.records.iter().map(|record| record.id);
         ids.filter(|id| id.slot() == slot).collect()
     }
@@ -665,4 +682,8 @@ impl Stripe {
             self.reservations.insert(id, reservations);
         }
     }
+}
+
+const fn generation_range(id: StateId) -> usize {
+    home_cell(cell_hash(id), GENERATION_RANGES)
 }

@@ -4,7 +4,7 @@
 //! It is hand-written because batched checks prefetch a key's record before taking the stripe's
 //! lock, which needs the record's address to be computable from the hash alone.
 
-use std::ops::{BitOr, Index, IndexMut};
+use std::ops::{BitOr, Index, IndexMut, RangeInclusive};
 
 use ratelimit_core::types::StateId;
 
@@ -161,17 +161,26 @@ impl RecordMap {
         self.cells.iter().flatten()
     }
 
-    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut StateRecord> {
-        self.cells.iter_mut().flatten()
+    /// The [hashes](cell_hash) from `first` on whose homes span about `cells` cells.
+    pub(crate) fn hash_range(&self, first: u64, cells: u64) -> RangeInclusive<u64> {
+        let hashes_per_cell = u64::MAX / self.capacity().max(1) as u64;
+        first..=first.saturating_add(hashes_per_cell.saturating_mul(cells))
     }
 
-    /// Iterates over the records in the `index`-th chunk of `chunk_size` cells, if there is one.
-    pub(crate) fn chunk(
-        &self,
-        index: usize,
-        chunk_size: usize,
-    ) -> Option<impl Iterator<Item = &StateRecord>> {
-        Some(self.cells.chunks(chunk_size).nth(index)?.iter().flatten())
+    /// Iterates over exactly the records whose [hash](cell_hash) is in `hashes`.
+    pub(crate) fn range(&self, hashes: &RangeInclusive<u64>) -> impl Iterator<Item = &StateRecord> {
+        let first_home = home_cell(*hashes.start(), self.capacity());
+        let last_home = home_cell(*hashes.end(), self.capacity());
+        let homes = &self.cells[first_home..last_home];
+
+        // A record can lie after its home, but never beyond an empty cell.
+        let following = self.cells[last_home..]
+            .iter()
+            .chain(&self.cells[..first_home]);
+        let displaced = following.map_while(Option::as_ref);
+
+        let candidates = homes.iter().flatten().chain(displaced);
+        candidates.filter(|record| hashes.contains(&cell_hash(record.id)))
     }
 
     /// Iterates over the records in the `cells` cells from the home of `id` on, wrapping around.
@@ -294,7 +303,7 @@ impl RecordMap {
 
     #[inline]
     const fn home(&self, id: StateId) -> usize {
-        home_cell(id, self.capacity())
+        home_cell(cell_hash(id), self.capacity())
     }
 
     #[inline]
@@ -332,16 +341,22 @@ impl IndexMut<RecordIndex> for RecordMap {
     }
 }
 
-/// Maps the low 64 bits of `id` to `0..capacity` with Lemire's multiply-shift reduction. (The high
-/// bits select the stripe.)
+/// The bits of `id` that select its cell. (The high bits select the stripe.)
+#[inline]
+#[expect(clippy::cast_possible_truncation, reason = "selects the low 64 bits")]
+pub(crate) const fn cell_hash(id: StateId) -> u64 {
+    id.0 as u64
+}
+
+/// Maps `hash` to `0..capacity` with Lemire's multiply-shift reduction, which keeps the order of
+/// hashes.
 #[inline]
 #[expect(
     clippy::cast_possible_truncation,
     reason = "the result is below `capacity`"
 )]
-pub(crate) const fn home_cell(id: StateId, capacity: usize) -> usize {
-    let low_bits = id.0 as u64;
-    ((low_bits as u128 * capacity as u128) >> 64) as usize
+pub(crate) const fn home_cell(hash: u64, capacity: usize) -> usize {
+    ((hash as u128 * capacity as u128) >> 64) as usize
 }
 
 #[cfg(test)]
@@ -366,7 +381,7 @@ mod tests {
             let mut model = BTreeMap::new();
             for (cost, (insert, key)) in (1u64..).zip(steps) {
                 // Few distinct homes, so that probe sequences are long and wrap around.
-                let id = StateId(u128::from(key) | u128::from(key % 5) << 61);
+                let id = StateId(u128::from(key) | u128::from(3 + key % 5) << 61);
                 if insert && !model.contains_key(&id) {
                     let mut record = StateRecord { id, state: KeyState::new() };
                     record.state.check(&limits, cost, SlotTime::ZERO).unwrap();
@@ -388,6 +403,12 @@ mod tests {
                     prop_assert_eq!(records.get(*id).map(permits), Some(*cost));
                 }
                 prop_assert_eq!(records.iter().count(), model.len());
+
+                let hashes = records.hash_range((cost % 8) << 61, cost % 50);
+                let mut in_range: Vec<_> = records.range(&hashes).map(|record| record.id).collect();
+                in_range.sort_unstable();
+                let expected = model.keys().filter(|&&id| hashes.contains(&cell_hash(id)));
+                prop_assert_eq!(in_range, expected.copied().collect::<Vec<_>>());
             }
         }
     }

@@ -44,10 +44,8 @@ fn sweeping_a_large_stripe_in_chunks_drops_all_expired_states() {
         &mut node,
         (0..KEYS).map(|key| StateId(random_id(key).0 >> 8)),
     );
-    assert_eq!(node.table.evictor().sweep(ms(900)), 0);
-    let swept = node.table.evictor().sweep(ms(5000));
-    assert!(swept > KEYS * 9 / 10, "{swept}");
-    while node.table.evictor().sweep(ms(5000)) > 0 {}
+    assert_eq!(node.table.sweep(ms(900)), 0);
+    assert_eq!(node.table.sweep(ms(5000)), KEYS);
     assert_eq!(node.table.counters().keys, 0);
 }
 
@@ -84,8 +82,8 @@ fn reaching_the_memory_target_evicts_few_keys_even_if_many_are_busy() {
     });
     grant_and_save(&mut node, (0..MANY_KEYS).map(random_id));
     assert_eq!(node.table.counters().bytes, max_bytes);
-    for mut stripe in node.table.stripes().lock_each() {
-        stripe.clear_all_recent();
+    for id in (0..MANY_KEYS).map(random_id) {
+        node.table.stripes().lock(id.slot()).clear_recent(id);
     }
     grant_and_save(&mut node, (0..MANY_KEYS / 2).map(random_id));
     node.table.evictor().evict_to_target(SlotTime::ZERO);
@@ -104,9 +102,9 @@ fn the_store_may_be_needed_while_evicted_states_are_live_or_the_table_is_nearly_
     grant_and_save(&mut node, (0..100).map(random_id));
     assert!(!node.table.evictor().may_need_store());
     assert_eq!(node.table.evictor().evict_all(SlotTime::ZERO), 100);
-    node.table.evictor().sweep(ms(900));
+    node.table.sweep(ms(900));
     assert!(node.table.evictor().may_need_store());
-    node.table.evictor().sweep(ms(5000));
+    node.table.sweep(ms(5000));
     assert!(!node.table.evictor().may_need_store());
 
     let mut nearly_full = node_with(capacity(100));
@@ -158,5 +156,5 @@ fn without_a_store_a_refunded_key_expires_like_any_other() {
             ..AppliedUpdate::NO_CHANGE
         })
     );
-    assert_eq!(node.table.evictor().sweep(at.plus_ms(5000)), 1);
+    assert_eq!(node.table.sweep(at.plus_ms(5000)), 1);
 }

@@ -136,7 +136,7 @@ fn an_override_lasts_until_it_expires_however_idle_its_key_is() {
     node.checkpoint();
 
     node.now = ms(HOUR - 1);
-    assert_eq!(node.table.evictor().sweep(node.now), 0);
+    assert_eq!(node.table.sweep(node.now), 0);
     let blocked = NoVerdict::Blocked {
         cause: DenialCause::AdminBlock,
         expires_in_ms: Some(1),
@@ -147,7 +147,7 @@ fn an_override_lasts_until_it_expires_however_idle_its_key_is() {
     assert_eq!((usage(&mut node), get(&mut node)), (vec![(0, 5)], None));
     node.commit();
     node.checkpoint();
-    assert_eq!(node.table.evictor().sweep(ms(1000 * DAY)), 1);
+    assert_eq!(node.table.sweep(ms(1000 * DAY)), 1);
 }
 
 #[test]

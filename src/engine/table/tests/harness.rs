@@ -242,7 +242,7 @@ impl TestNode {
     }
 
     pub(super) fn sweep_and_evict(&self) {
-        self.table.evictor().sweep(self.now);
+        self.table.sweep(self.now);
         self.table.evictor().evict_to_target(self.now);
     }
 

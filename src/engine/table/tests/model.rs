@@ -146,7 +146,7 @@ proptest! {
                 Step::Wait(ms) => node.now = node.now.plus_ms(ms),
                 Step::Commit => node.commit(),
                 Step::Checkpoint => node.checkpoint(),
-                Step::Sweep => drop(node.table.evictor().sweep(node.now)),
+                Step::Sweep => drop(node.table.sweep(node.now)),
                 Step::Restart => {
                     node.commit();
                     node.restart();

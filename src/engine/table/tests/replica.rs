@@ -223,8 +223,8 @@ proptest! {
             prop_assert_eq!(replica.table.slots().position(slot), after);
             match maintenance {
                 0 => replica.checkpoint(),
-                1 => replica.table.evictor().evict_to_target(replica.now),
-                2 => drop(replica.table.evictor().sweep(replica.now)),
+                1 => drop(replica.table.evictor().evict_to_target(replica.now)),
+                2 => drop(replica.table.sweep(replica.now)),
                 _ => {}
             }
         }
@@ -425,13 +425,13 @@ fn a_replica_expires_buckets_and_states_by_the_owners_clock() {
         assert!(record.state.buckets(0).len() <= 62);
     }
     replica.checkpoint();
-    assert_eq!(replica.table.evictor().sweep(SlotTime::ZERO), 0);
+    assert_eq!(replica.table.sweep(SlotTime::ZERO), 0);
     let later = owner.node.now.plus_ms(2000);
     replica
         .table
         .slots()
         .advance_replica_clock(SLOT, epoch(1), later);
-    assert_eq!(replica.table.evictor().sweep(SlotTime::ZERO), 1);
+    assert_eq!(replica.table.sweep(SlotTime::ZERO), 1);
     assert_eq!(replica.table.counters().keys, 0);
 }
 

@@ -345,7 +345,7 @@ fn a_request_that_counts_nothing_does_not_shorten_an_inline_window() {
         node.now = ms(1);
         node.commit();
         node.checkpoint();
-        assert_eq!(node.table.evictor().sweep(ms(60_000)), 0, "request {index}");
+        assert_eq!(node.table.sweep(ms(60_000)), 0, "request {index}");
         let usage = node
             .table
             .with_key(ms(60_000), &inline(&long, 0), key::usage);

@@ -1,0 +1,67 @@
+//! Drops expired states, with an effort that follows their number, and not the size of the table.
+//!
+//! As in Redis (`activeExpireCycle`), the sweep visits a fixed number of keys, and goes on for as
+//! long as more than a tenth of those that it visits have expired. A table of monthly quotas thus
+//! costs almost nothing, and a flood of short-lived keys is dropped as fast as it arrives.
+
+use ratelimit_core::types::{SlotTime, StateId};
+
+use super::Table;
+use super::cursor::{TableCursor, ends_stripe};
+
+/// Each state that is dropped earns the sweep this many more visits.
+const VISITS_PER_DROP: u64 = 10;
+
+/// How much one call of [`Sweep::advance`] does. It counts keys and not time, so that simulations
+/// are repeatable.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SweepBudget {
+    /// The keys to visit if none has expired.
+    pub(crate) visits: u64,
+    /// The sweep pauses once it has dropped this many states.
+    pub(crate) drops: u64,
+}
+
+/// The sweep's position in the table.
+#[derive(Debug, Default)]
+pub(crate) struct Sweep {
+    cursor: TableCursor,
+}
+
+impl Sweep {
+    pub(crate) fn is_between_laps(&self) -> bool {
+        self.cursor.is_at_start()
+    }
+
+    /// Sweeps until the budget is spent or the lap ends. Returns the number of states dropped.
+    pub(crate) fn advance(&mut self, table: &Table, now: SlotTime, budget: SweepBudget) -> u64 {
+        let evictor = table.evictor();
+        let mut visited = 0;
+        let mut dropped = 0;
+        loop {
+            self.cursor.step(table.stripes(), now, |stripe, hashes| {
+                let mut expired = Vec::<StateId>::new();
+                for record in stripe.records().range(hashes) {
+                    visited += 1;
+                    if evictor.can_drop(stripe, record) {
+                        expired.push(record.id);
+                    }
+                }
+                for id in expired {
+                    stripe.remove(id);
+                    dropped += 1;
+                }
+                if ends_stripe(hashes) {
+                    stripe.shrink_if_sparse();
+                }
+            });
+
+            let max_visits = budget.visits.saturating_add(VISITS_PER_DROP * dropped);
+            if visited >= max_visits || dropped >= budget.drops || self.is_between_laps() {
+                break;
+            }
+        }
+        evictor.refresh_has_evicted();
+        dropped
+    }
+}
