@@ -12,14 +12,19 @@
 //! stops pausing once the WAL is about as large as the table's rows, which bounds the replay after
 //! a crash. Redis rewrites its append-only file by a similar rule.
 
+use std::sync::Arc;
+
 use ratelimit_algorithm::StartupClocks;
 use ratelimit_config::StorageConfig;
 use ratelimit_core::protocol::admin::DiskSpace;
+use ratelimit_core::runtime::spawn_blocking;
+use tokio::task::JoinHandle;
 
+use crate::engine::Engine;
 use crate::state::state_store::StateStore;
 use crate::storage::fail_stop::StorageFailed;
 use crate::storage::row_writer::Checkpoint;
-use crate::storage::store::DiskUsage;
+use crate::storage::store::{DiskUsage, StoreOp};
 use crate::table::CheckpointCursor;
 
 /// The pace of a checkpoint. The rows of new keys come on top, because waiting cannot spare those.
@@ -74,6 +79,8 @@ pub(crate) struct Checkpointer {
     peak_keys: u64,
     /// The most keys since a compaction was last considered.
     recent_keys: u64,
+    /// A compaction can take minutes, so it runs on another thread.
+    compaction: Option<JoinHandle<()>>,
 }
 
 impl Checkpointer {
@@ -94,16 +101,18 @@ impl Checkpointer {
             // Keys that expired while the node was down never enter the table.
             peak_keys: states.recovered_entries(),
             recent_keys: 0,
+            compaction: None,
         }
     }
 
     /// Writes whatever is due, and evicts states if the table needs it. Blocks.
     pub(super) fn tick(
         &mut self,
-        states: &StateStore,
+        engine: &Arc<Engine>,
         tick: Tick,
         clocks: StartupClocks,
     ) -> Result<(), StorageFailed> {
+        let states = engine.states();
         states.check_dir()?;
         states.publish_clock(clocks.mono);
 
@@ -151,9 +160,16 @@ impl Checkpointer {
             table.evictor().evict_to_target(states.now());
         }
         if needs_compaction {
-            states.compact()?;
+            self.compaction = Some(start_compaction(Arc::clone(engine)));
         }
         Ok(())
+    }
+
+    /// Waits until no compaction holds the store open.
+    pub(super) async fn finish_compaction(&mut self) {
+        if let Some(compaction) = self.compaction.take() {
+            compaction.await.ok();
+        }
     }
 
     /// Whether the WAL may keep growing while a checkpoint takes its time.
@@ -202,7 +218,8 @@ impl Checkpointer {
     fn needs_compaction(&mut self, states: &StateStore, tick: u64) -> bool {
         self.recent_keys = self.recent_keys.max(states.table().key_count());
         self.peak_keys = self.peak_keys.max(self.recent_keys);
-        if !tick.is_multiple_of(TICKS_PER_COMPACTION) {
+        self.compaction.take_if(|task| task.is_finished());
+        if !tick.is_multiple_of(TICKS_PER_COMPACTION) || self.compaction.is_some() {
             return false;
         }
         let keys = std::mem::take(&mut self.recent_keys);
@@ -216,10 +233,17 @@ impl Checkpointer {
     }
 }
 
+fn start_compaction(engine: Arc<Engine>) -> JoinHandle<()> {
+    spawn_blocking(move || {
+        let _guard = engine.fail_stop().trip_on_panic(StoreOp::Compact);
+        // The fail-stop latch logs any failure.
+        engine.states().compact().ok();
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use std::path::Path;
-    use std::sync::Arc;
 
     use ratelimit_core::policy::Durability;
     use ratelimit_core::types::MonoTime;
@@ -227,7 +251,7 @@ mod tests {
     use super::*;
     use crate::storage::memory::MemoryStore;
     use crate::test_util::{check, open, open_engine, open_on, options, policies};
-    use crate::{Engine, NodeRole, clock};
+    use crate::{NodeRole, clock};
 
     /// Ticks a checkpointer on simulated clocks.
     struct Driver {
@@ -257,9 +281,8 @@ mod tests {
             (0..ticks).try_for_each(|_| {
                 self.tick.number += 1;
                 self.advance_clocks(1);
-                let states = self.engine.states();
                 let clocks = self.clocks.clone();
-                self.checkpointer.tick(states, self.tick, clocks)
+                self.checkpointer.tick(&self.engine, self.tick, clocks)
             })
         }
 
@@ -423,6 +446,7 @@ mod tests {
                 driver.engine.table().sweep(later);
             }
             driver.run(TICKS_PER_COMPACTION).unwrap();
+            driver.checkpointer.finish_compaction().await;
             let left = stored_bytes(dir.path());
             assert!(left < full / 3, "restart {restart}: {left} of {full} bytes");
         }

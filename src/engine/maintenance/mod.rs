@@ -73,7 +73,7 @@ impl Drop for MaintenanceThread {
     }
 }
 
-async fn run(engine: &Engine, config: &StorageConfig) {
+async fn run(engine: &Arc<Engine>, config: &StorageConfig) {
     let _guard = engine.fail_stop().trip_on_panic(StoreOp::Maintenance);
     let states = engine.states();
     let mut maintenance = Maintenance::new(engine, config);
@@ -88,11 +88,12 @@ async fn run(engine: &Engine, config: &StorageConfig) {
             tokio::time::sleep(TABLE_FULL_PAUSE).await;
         }
     }
+    maintenance.checkpointer.finish_compaction().await;
 }
 
 /// What the thread remembers from one tick to the next.
 struct Maintenance<'a> {
-    engine: &'a Engine,
+    engine: &'a Arc<Engine>,
     checkpointer: Checkpointer,
     budgets: BudgetUpdater,
     sweep: Sweep,
@@ -105,7 +106,7 @@ struct Maintenance<'a> {
 }
 
 impl<'a> Maintenance<'a> {
-    fn new(engine: &'a Engine, config: &StorageConfig) -> Self {
+    fn new(engine: &'a Arc<Engine>, config: &StorageConfig) -> Self {
         let states = engine.states();
         let marked = clock_stamp::is_marked_unconfirmed(&**states.store());
         let mut budgets = BudgetUpdater::new(config.min_free_space);
@@ -143,7 +144,7 @@ impl<'a> Maintenance<'a> {
         if self.can_write() {
             // The fail-stop latch logs any failure.
             self.checkpointer
-                .tick(states, tick, clock::start_clocks())
+                .tick(engine, tick, clock::start_clocks())
                 .ok();
         }
         self.budgets.tick(engine, states.store().disk_usage());

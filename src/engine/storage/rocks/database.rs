@@ -315,13 +315,15 @@ impl Database {
             return Ok(());
         }
 
+        // Checkpoints go on meanwhile, but the flush covers only what is dropped by now.
+        let floor = self.journal_floor()?;
         let is_flushing = self.start_journal_flush(StoreOp::Compact)?;
         self.compact_states()?;
         self.wait_for_flushes()?;
         // If a memtable still overlapped the range, RocksDB would wait for its flush.
         if is_flushing && self.property(journal, NUM_IMMUTABLE_MEM_TABLE)? == 0 {
             let start = 0_u64.to_be_bytes();
-            let end = self.journal_floor()?.to_be_bytes();
+            let end = floor.to_be_bytes();
             self.db.compact_range_cf(journal, Some(start), Some(end));
         }
         Ok(())
