@@ -27,6 +27,9 @@ use crate::table::{
     Tenure,
 };
 
+/// Installing or dropping this many keys takes about ten milliseconds.
+const KEYS_PER_STEP: usize = 4096;
+
 /// A slot state to install.
 #[derive(Debug)]
 pub struct Installation {
@@ -98,6 +101,19 @@ impl SlotManager {
 
     fn table(&self) -> &Table {
         self.states.table()
+    }
+
+    /// How many keys to [install](Self::install) or [drop](Self::drop_slots) in one call, so that
+    /// the caller is blocked only briefly. It is no more than the table holds.
+    pub fn keys_per_step(&self) -> usize {
+        let max_keys = self.table().evictor().capacity().max_keys;
+        KEYS_PER_STEP.min(usize::try_from(max_keys).unwrap_or(usize::MAX))
+    }
+
+    /// The average number of keys that a local slot has in memory, rounded down.
+    pub fn keys_per_slot(&self) -> usize {
+        let keys = usize::try_from(self.table().key_count()).unwrap_or(usize::MAX);
+        keys / self.table().slots().local().len().max(1)
     }
 
     /// Stops granting in `slots` immediately, then commits and syncs what was granted. Returns the

@@ -65,7 +65,8 @@ pub(crate) enum ConsensusEvent {
         /// The slots that were received and verified. All others failed.
         slots: Vec<FetchedSlot>,
     },
-    /// These slots of a [`ConsensusEffect::Fetch`] are ready. The others take longer.
+    /// These slots of a [`ConsensusEffect::CatchUp`] or [`ConsensusEffect::Fetch`] are ready. The
+    /// others take longer.
     PartlyFetched {
         task: TaskId,
         slots: Vec<FetchedSlot>,

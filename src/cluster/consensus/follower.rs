@@ -380,9 +380,31 @@ impl FollowerRole {
 
     /// Keeps the result of a catch-up for [`FollowerRole::install_snapshots`].
     pub(super) fn on_fetched(&mut self, task: TaskId, snapshots: Vec<FetchedSlot>) {
-        if let Some(catch_up) = self.catch_ups.iter_mut().find(|other| other.task == task) {
+        if let Some(catch_up) = self.running_catch_up(task) {
             catch_up.snapshots = Some(snapshots);
         }
+    }
+
+    /// Splits the slots of `snapshots` off a running catch-up, as one of their own that has ended.
+    pub(super) fn on_partly_fetched(&mut self, task: TaskId, snapshots: Vec<FetchedSlot>) {
+        let Some(running) = self.running_catch_up(task) else {
+            return;
+        };
+        let fetched: SlotSet = snapshots.iter().map(|snapshot| snapshot.slot).collect();
+        let slots = running.slots.extract_if(.., |slot| fetched.contains(*slot));
+        let part = CatchUp {
+            task,
+            owner: running.owner,
+            slots: slots.collect(),
+            snapshots: Some(snapshots),
+        };
+        self.catch_ups.push(part);
+    }
+
+    fn running_catch_up(&mut self, task: TaskId) -> Option<&mut CatchUp> {
+        self.catch_ups
+            .iter_mut()
+            .find(|catch_up| catch_up.task == task && catch_up.snapshots.is_none())
     }
 
     /// Installs the fetched snapshots that their slots are still waiting for. With

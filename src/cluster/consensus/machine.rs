@@ -329,6 +329,9 @@ impl Consensus {
                 self.follower.on_fetched(task, slots);
             }
             ConsensusEvent::Fetched { task, slots } => self.proposer.on_fetched(cx, task, slots),
+            ConsensusEvent::PartlyFetched { task, slots } if self.follower.is_catch_up(task) => {
+                self.follower.on_partly_fetched(task, slots);
+            }
             ConsensusEvent::PartlyFetched { task, slots } => {
                 self.proposer.on_partly_fetched(cx, task, slots);
             }

@@ -28,7 +28,7 @@ use crate::peer::frame::consensus_frames;
 use crate::proxy::Forwarder;
 use crate::replication::Replicator;
 use crate::replication::streams::ReplicationStreams;
-use crate::transfer::{FinishedTransfer, IncomingTransfers, TransferRequest};
+use crate::transfer::{IncomingTransfers, TransferPart, TransferRequest};
 
 /// How long a freeze waits for replicas to acknowledge the slots' last commits. That takes one
 /// round trip if a quorum is reachable.
@@ -145,10 +145,10 @@ impl ConsensusDriver {
         (&mut self.transfers, &mut self.network)
     }
 
-    pub(super) async fn on_transfer_finished(&mut self, finished: FinishedTransfer) {
+    pub(super) async fn on_transfer_part(&mut self, part: TransferPart) {
         let result = self
             .transfers
-            .on_finished(finished, &self.consensus, &self.network)
+            .on_part(part, &self.consensus, &self.network)
             .await;
         if let Ok(event) = result {
             self.step(event).await;
@@ -481,7 +481,8 @@ impl ConsensusDriver {
             },
             slots: missing,
         };
-        self.transfers.start(request, &self.network);
+        self.transfers
+            .start(request, self.network.snapshot_client());
         // The replayed slots must not stay frozen while the others are copied.
         Some(ConsensusEvent::PartlyFetched {
             task,
@@ -516,7 +517,8 @@ impl ConsensusDriver {
             mode: TransferMode::Served { is_paced },
             slots: slots.collect(),
         };
-        self.transfers.start(request, &self.network);
+        self.transfers
+            .start(request, self.network.snapshot_client());
         None
     }
 

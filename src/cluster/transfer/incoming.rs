@@ -16,11 +16,12 @@ use ratelimit_engine::slots::SlotSource;
 use ratelimit_engine::storage::fail_stop::StorageFailed;
 use ratelimit_engine::table::codec::commit_record::{collect_groups, split_groups};
 use ratelimit_engine::{Engine, clock};
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::receiver::{ReceivedSlot, TransferError, receive_slots};
 use crate::consensus::{Consensus, ConsensusEvent, FetchedSlot, TaskId};
-use crate::peer::PeerNetwork;
+use crate::peer::{PeerNetwork, SnapshotClient};
 
 /// Minimum interval between warnings about failed transfers from one peer. Many batches of slots
 /// may be retrying against an unreachable peer at once.
@@ -34,13 +35,14 @@ pub(crate) struct TransferRequest {
     pub(crate) slots: Vec<SlotRequest>,
 }
 
-/// A transfer's result, to be passed to [`IncomingTransfers::on_finished`].
+/// Some slots of a transfer, to be passed to [`IncomingTransfers::on_part`].
 #[derive(Debug)]
-pub(crate) struct FinishedTransfer {
-    request: TransferRequest,
-    received: Vec<ReceivedSlot>,
-    /// The error that ended the transfer early. Slots in `received` are unaffected.
-    error: Option<TransferError>,
+pub(crate) struct TransferPart {
+    task: TaskId,
+    peer: NodeId,
+    pub(super) received: Vec<ReceivedSlot>,
+    /// How the transfer has ended, if this is its last part. An error affects no received slot.
+    pub(super) end: Option<Result<(), TransferError>>,
 }
 
 /// The transfers that this node is receiving. Must be used inside a `LocalSet`.
@@ -48,7 +50,10 @@ pub(crate) struct FinishedTransfer {
 pub(crate) struct IncomingTransfers {
     engine: Arc<Engine>,
     max_slot_bytes: usize,
-    tasks: JoinSet<FinishedTransfer>,
+    tasks: JoinSet<()>,
+    /// Holds one part, so that a transfer reads no faster than its slots are installed.
+    parts: mpsc::Receiver<TransferPart>,
+    part_sender: mpsc::Sender<TransferPart>,
     bytes_received: BTreeMap<TaskId, Arc<AtomicU64>>,
     /// Slots whose local copy has rejected the commits that it had missed.
     needs_snapshot: SlotSet,
@@ -58,10 +63,13 @@ pub(crate) struct IncomingTransfers {
 impl IncomingTransfers {
     pub(crate) fn new(engine: &Arc<Engine>) -> Self {
         let max_bytes = engine.table().evictor().capacity().max_bytes;
+        let (part_sender, parts) = mpsc::channel(1);
         Self {
             engine: Arc::clone(engine),
             max_slot_bytes: usize::try_from(max_bytes).unwrap_or(usize::MAX),
             tasks: JoinSet::new(),
+            parts,
+            part_sender,
             bytes_received: BTreeMap::new(),
             needs_snapshot: SlotSet::EMPTY,
             warnings: NodeLogThrottle::default(),
@@ -70,7 +78,7 @@ impl IncomingTransfers {
 
     /// Starts a transfer. If the peer serves the slots, the caller must already be buffering their
     /// commits.
-    pub(crate) fn start(&mut self, mut request: TransferRequest, network: &PeerNetwork) {
+    pub(crate) fn start(&mut self, mut request: TransferRequest, client: SnapshotClient) {
         // The owner sends a snapshot if it is offered no copy to build on.
         for requested in &mut request.slots {
             if self.needs_snapshot.contains(requested.slot) {
@@ -78,59 +86,45 @@ impl IncomingTransfers {
             }
         }
 
-        let progress = Arc::clone(self.bytes_received.entry(request.task).or_default());
-        let client = network.snapshot_client();
-        let max_bytes = self.max_slot_bytes;
-        let message = SnapshotRequest::Slots {
-            mode: request.mode,
-            slots: request.slots.clone(),
+        let transfer = Transfer {
+            progress: Arc::clone(self.bytes_received.entry(request.task).or_default()),
+            request,
+            max_slot_bytes: self.max_slot_bytes,
+            keys_per_part: self.engine.slots().keys_per_step(),
+            parts: self.part_sender.clone(),
         };
-
-        self.tasks.spawn_local(async move {
-            let mut received = Vec::new();
-            let error = match client.fetch(request.peer, &message).await {
-                Ok(reader) => {
-                    let slots = &request.slots;
-                    receive_slots(reader, slots, max_bytes, &progress, &mut received)
-                        .await
-                        .err()
-                }
-                Err(error) => Some(error.into()),
-            };
-            FinishedTransfer {
-                request,
-                received,
-                error,
-            }
-        });
+        while self.tasks.try_join_next().is_some() {}
+        self.tasks.spawn_local(transfer.run(client));
     }
 
-    /// Waits for a transfer to finish. Cancel safe.
-    pub(crate) async fn next_finished(&mut self) -> FinishedTransfer {
-        while let Some(result) = self.tasks.join_next().await {
-            if let Ok(finished) = result {
-                return finished;
-            }
-        }
-        std::future::pending().await
+    /// Waits for the next part of any transfer. Cancel safe.
+    pub(crate) async fn next_part(&mut self) -> TransferPart {
+        self.parts
+            .recv()
+            .await
+            .expect("`part_sender` keeps the channel open")
     }
 
-    /// Applies any missed commits that a transfer has brought, and returns the event that reports it
-    /// to consensus. A slot that the event leaves out is requested again.
-    pub(crate) async fn on_finished(
+    /// Applies any missed commits that a part has brought, and returns the event that reports it to
+    /// consensus. A slot that no event of its transfer reports is requested again.
+    pub(crate) async fn on_part(
         &mut self,
-        finished: FinishedTransfer,
+        part: TransferPart,
         consensus: &Consensus,
         network: &PeerNetwork,
     ) -> Result<ConsensusEvent, StorageFailed> {
-        let TransferRequest { task, peer, .. } = finished.request;
-        self.bytes_received.remove(&task);
-        if let Some(error) = &finished.error {
-            self.report_error(peer, error, network);
-        }
-
+        let task = part.task;
         let is_awaited = |slot, epoch| consensus.awaits_catch_up(task, slot, epoch);
-        let slots = self.accept(finished.received, is_awaited).await?;
+        let slots = self.accept(part.received, is_awaited).await?;
+        let Some(result) = part.end else {
+            simulation::observe(&"transfer in parts");
+            return Ok(ConsensusEvent::PartlyFetched { task, slots });
+        };
+
+        self.bytes_received.remove(&task);
+        if let Err(error) = result {
+            self.report_error(part.peer, &error, network);
+        }
         Ok(ConsensusEvent::Fetched { task, slots })
     }
 
@@ -210,5 +204,59 @@ impl IncomingTransfers {
             .values()
             .map(|bytes| bytes.load(Ordering::Relaxed))
             .sum()
+    }
+}
+
+/// The task that receives one transfer.
+struct Transfer {
+    request: TransferRequest,
+    max_slot_bytes: usize,
+    /// A part ends with the slot that brings it to this many keys.
+    keys_per_part: usize,
+    progress: Arc<AtomicU64>,
+    parts: mpsc::Sender<TransferPart>,
+}
+
+impl Transfer {
+    async fn run(self, client: SnapshotClient) {
+        let mut received = Vec::new();
+        let mut keys = 0;
+        let collect = async |slot: ReceivedSlot| {
+            keys += slot.key_count();
+            received.push(slot);
+            if keys >= self.keys_per_part {
+                keys = 0;
+                self.deliver(std::mem::take(&mut received), None).await;
+                // The next part may have arrived already, but gossip and consensus come first.
+                tokio::task::yield_now().await;
+            }
+        };
+        let result = self.receive(&client, collect).await;
+        self.deliver(received, Some(result)).await;
+    }
+
+    async fn receive(
+        &self,
+        client: &SnapshotClient,
+        collect: impl AsyncFnMut(ReceivedSlot),
+    ) -> Result<(), TransferError> {
+        let slots = &self.request.slots;
+        let message = SnapshotRequest::Slots {
+            mode: self.request.mode,
+            slots: slots.clone(),
+        };
+        let reader = client.fetch(self.request.peer, &message).await?;
+        receive_slots(reader, slots, self.max_slot_bytes, &self.progress, collect).await
+    }
+
+    async fn deliver(&self, received: Vec<ReceivedSlot>, end: Option<Result<(), TransferError>>) {
+        let part = TransferPart {
+            task: self.request.task,
+            peer: self.request.peer,
+            received,
+            end,
+        };
+        // This fails only once the controller has stopped.
+        self.parts.send(part).await.ok();
     }
 }

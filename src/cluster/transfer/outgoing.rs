@@ -80,7 +80,8 @@ impl OutgoingTransfers {
         consensus: &Consensus,
         network: &PeerNetwork,
     ) {
-        let sender = self.sender(writer);
+        // Grants are waiting for these slots, so no rate limit applies.
+        let sender = SnapshotSender::new(Arc::clone(&self.engine), writer, u64::MAX);
         for &SlotRequest { slot, .. } in slots {
             let state = consensus.acceptor_state(slot);
             // R3: a slot's state is final only below a promised ballot, and only the proposer of
@@ -97,10 +98,6 @@ impl OutgoingTransfers {
             }
         }
         self.spawn(sender.send_slots(SnapshotPlan::frozen(&self.engine, slots)));
-    }
-
-    fn sender(&self, writer: ChunkWriter) -> SnapshotSender {
-        SnapshotSender::new(Arc::clone(&self.engine), writer, self.bytes_per_second)
     }
 
     fn spawn(&mut self, transfer: impl Future<Output = ()> + 'static) {

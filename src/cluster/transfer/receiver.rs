@@ -10,6 +10,7 @@ use ratelimit_engine::slots::SlotSource;
 use ratelimit_engine::table::codec::commit_record::split_groups;
 use ratelimit_engine::table::persistence::staging::{SlotDigest, StagedSnapshot, StagingError};
 
+use super::sender::TYPICAL_ROW_BYTES;
 use crate::consensus::FetchedSlot;
 use crate::peer::{ChunkReader, SnapshotStreamError};
 use crate::replication::MAX_BACKLOG_BYTES;
@@ -60,15 +61,25 @@ pub(super) struct ReceivedSlot {
     pub(super) commits: Vec<u8>,
 }
 
+impl ReceivedSlot {
+    /// About how many keys it takes to install the slot or to replay its commits.
+    pub(super) const fn key_count(&self) -> usize {
+        match &self.fetched.source {
+            SlotSource::Rows(rows) | SlotSource::LostExcept(rows) => rows.len(),
+            SlotSource::Local | SlotSource::Lost => self.commits.len() / TYPICAL_ROW_BYTES,
+        }
+    }
+}
+
 /// Reads the response to a request for `slots`, and stores the bytes read so far in `progress`.
 ///
-/// Each verified slot is appended to `received`, and remains usable if the transfer fails later.
+/// Each verified slot is passed to `deliver`, and remains usable if the transfer fails later.
 pub(super) async fn receive_slots(
     mut reader: ChunkReader,
     slots: &[SlotRequest],
     max_slot_bytes: usize,
     progress: &AtomicU64,
-    received: &mut Vec<ReceivedSlot>,
+    mut deliver: impl AsyncFnMut(ReceivedSlot),
 ) -> Result<(), TransferError> {
     let mut pending = BTreeMap::new();
     for request in slots {
@@ -133,7 +144,7 @@ pub(super) async fn receive_slots(
                     position,
                     clock,
                 };
-                received.push(ReceivedSlot { fetched, commits });
+                deliver(ReceivedSlot { fetched, commits }).await;
             }
             SnapshotChunk::End => return Ok(()),
             SnapshotChunk::Rejected(rejection) => return Err(rejection.into()),

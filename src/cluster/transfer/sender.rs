@@ -23,14 +23,11 @@ const TARGET_CHUNK_BYTES: usize = MAX_SNAPSHOT_FRAME_BYTES / 2;
 // A row above the target size is a chunk of its own.
 const _: () = assert!(MAX_ROW_BYTES + 2 * ROW_OVERHEAD_BYTES <= MAX_SNAPSHOT_FRAME_BYTES);
 
-/// Slots are sent this many at a time, so that an interrupted transfer still makes progress.
-const BATCH_SLOTS: usize = 64;
-
 /// Shorter pacing delays accumulate until they are worth a timer.
 const MIN_PACING_DELAY: Duration = Duration::from_millis(2);
 
 /// The approximate size of a key's row in a snapshot.
-const TYPICAL_ROW_BYTES: usize = 80;
+pub(super) const TYPICAL_ROW_BYTES: usize = 80;
 
 /// Up to this size, a slot's missed commits are sent however few keys it has.
 const SMALL_REPLAY_BYTES: usize = 16 << 10;
@@ -140,9 +137,7 @@ impl SnapshotPlan {
 /// The size above which a slot's commits are likely to be larger than its snapshot. For example, a
 /// hot key may have been in ten thousand commits, but is only one row.
 fn max_replay_bytes(engine: &Engine) -> usize {
-    let table = engine.table();
-    let keys = usize::try_from(table.counters().keys).unwrap_or(usize::MAX);
-    let keys_per_slot = keys / table.slots().local().len().max(1);
+    let keys_per_slot = engine.slots().keys_per_slot();
     let snapshot_bytes = keys_per_slot.saturating_mul(TYPICAL_ROW_BYTES);
     snapshot_bytes.max(SMALL_REPLAY_BYTES)
 }
@@ -160,7 +155,6 @@ pub(super) struct SnapshotSender {
 }
 
 impl SnapshotSender {
-    /// `bytes_per_second` does not apply to frozen slots, whose grants are waiting.
     pub(super) fn new(engine: Arc<Engine>, writer: ChunkWriter, bytes_per_second: u64) -> Self {
         Self {
             engine,
@@ -196,9 +190,12 @@ impl SnapshotSender {
         let table = engine.table();
         let stored = engine.slots().stored_rows();
         let mut rows = Vec::new();
-        for batch in plan.slots.chunks(BATCH_SLOTS) {
-            let outdated = batch.iter().filter(|planned| planned.needs_rows());
-            let mut snapshot = FuzzySnapshot::new(outdated.map(|planned| planned.slot).collect());
+        // One slot after the other, so that the receiver can install each as it arrives.
+        for planned in &plan.slots {
+            let slot = planned.slot;
+            let position = planned.position;
+            let outdated = planned.needs_rows().then_some(slot);
+            let mut snapshot = FuzzySnapshot::new(outdated.into_iter().collect());
             loop {
                 match snapshot.next_chunk(table, stored, &mut rows) {
                     Ok(true) => {}
@@ -210,38 +207,32 @@ impl SnapshotSender {
                 }
                 simulation::observe(&"snapshot rows");
                 let before = self.writer.sent_bytes();
-                self.write_rows(&mut rows).await?;
-                if !plan.is_frozen {
-                    self.pacer.wait(self.writer.sent_bytes() - before).await;
-                }
+                self.write_rows(slot, &mut rows).await?;
+                self.pacer.wait(self.writer.sent_bytes() - before).await;
             }
 
-            // The receiver discards the rows of a slot that gets no `SlotEnd`.
-            for planned in batch {
-                let slot = planned.slot;
-                let position = planned.position;
-                if let SlotContents::Commits(groups) = &planned.contents {
-                    self.write_commits(slot, groups).await?;
-                }
+            if let SlotContents::Commits(groups) = &planned.contents {
+                self.write_commits(slot, groups).await?;
+            }
 
-                // Read the clock first, so that it is known to belong to the epoch checked next.
-                let clock = table.slots().time(slot, engine.now());
-                // The slot may have been replaced or dropped while its rows were read.
-                let is_intact = if plan.is_frozen {
-                    table.slots().position(slot) == position
-                } else {
-                    is_served_in(&engine, slot, position.epoch)
+            // Read the clock first, so that it is known to belong to the epoch checked next.
+            let clock = table.slots().time(slot, engine.now());
+            // The slot may have been replaced or dropped while its rows were read.
+            let is_intact = if plan.is_frozen {
+                table.slots().position(slot) == position
+            } else {
+                is_served_in(&engine, slot, position.epoch)
+            };
+            // The receiver discards the rows of a slot that gets no `SlotEnd`.
+            if is_intact {
+                let digest = planned.needs_rows().then(|| snapshot.digest(slot).0);
+                let end = SnapshotChunk::SlotEnd {
+                    slot,
+                    position,
+                    clock,
+                    digest,
                 };
-                if is_intact {
-                    let digest = planned.needs_rows().then(|| snapshot.digest(slot).0);
-                    let end = SnapshotChunk::SlotEnd {
-                        slot,
-                        position,
-                        clock,
-                        digest,
-                    };
-                    self.write_chunk(slot, &end).await?;
-                }
+                self.write_chunk(slot, &end).await?;
             }
         }
         Ok(SnapshotChunk::End)
@@ -273,35 +264,32 @@ impl SnapshotSender {
         Ok(())
     }
 
-    /// Sends `rows` in chunks of one slot each, and clears them.
-    async fn write_rows(&mut self, rows: &mut Vec<Row>) -> Result<(), SnapshotStreamError> {
-        // The sort must be stable: of two rows for the same key, the later one wins.
-        rows.sort_by_key(|(id, _)| id.slot());
-        for slot_rows in rows.chunk_by(|(a, _), (b, _)| a.slot() == b.slot()) {
-            let (first_id, _) = &slot_rows[0];
-            let slot = first_id.slot();
-
-            // A chunk ends before the row that would take it past its size or its number of rows.
-            let mut bytes = 0;
-            let mut count = 0;
-            let chunks = slot_rows.chunk_by(|(_, row), (_, next)| {
-                bytes += row.len() + ROW_OVERHEAD_BYTES;
-                count += 1;
-                let next_fits = bytes + next.len() < TARGET_CHUNK_BYTES && count < MAX_CHUNK_ROWS;
-                if !next_fits {
-                    bytes = 0;
-                    count = 0;
-                }
-                next_fits
-            });
-            for chunk in chunks {
-                let rows = chunk
-                    .iter()
-                    .map(|(id, bytes)| WireRow { id: id.0, bytes })
-                    .collect();
-                self.write_chunk(slot, &SnapshotChunk::Rows { slot, rows })
-                    .await?;
+    /// Sends `rows` in order, and clears them.
+    async fn write_rows(
+        &mut self,
+        slot: Slot,
+        rows: &mut Vec<Row>,
+    ) -> Result<(), SnapshotStreamError> {
+        // A chunk ends before the row that would take it past its size or its number of rows.
+        let mut bytes = 0;
+        let mut count = 0;
+        let chunks = rows.chunk_by(|(_, row), (_, next)| {
+            bytes += row.len() + ROW_OVERHEAD_BYTES;
+            count += 1;
+            let next_fits = bytes + next.len() < TARGET_CHUNK_BYTES && count < MAX_CHUNK_ROWS;
+            if !next_fits {
+                bytes = 0;
+                count = 0;
             }
+            next_fits
+        });
+        for chunk in chunks {
+            let rows = chunk
+                .iter()
+                .map(|(id, bytes)| WireRow { id: id.0, bytes })
+                .collect();
+            self.write_chunk(slot, &SnapshotChunk::Rows { slot, rows })
+                .await?;
         }
         rows.clear();
         Ok(())

@@ -243,8 +243,9 @@ impl SlotWrite {
     }
 }
 
-/// The size of one write during an installation, unless a single slot is larger.
-const MAX_INSTALL_BATCH_BYTES: usize = 4 << 20;
+/// The size of one write during an installation, unless a single slot is larger. Commits wait behind
+/// it.
+pub(super) const MAX_INSTALL_BATCH_BYTES: usize = 64 << 10;
 
 /// Splits `slots` into batches of up to [`MAX_INSTALL_BATCH_BYTES`], never within a slot.
 pub(super) fn install_batches(slots: &[SlotWrite]) -> impl Iterator<Item = &[SlotWrite]> {

@@ -338,6 +338,15 @@ impl World {
         if next.is_empty() {
             return false;
         }
+        // The choice also decides whether a transfer delivers only half of its remaining slots.
+        let is_partial = choice / next.len() % 2 == 1;
+        let fetched = |task, slots| {
+            if is_partial {
+                ConsensusEvent::PartlyFetched { task, slots }
+            } else {
+                ConsensusEvent::Fetched { task, slots }
+            }
+        };
         match next[choice % next.len()] {
             Next::Write(id) => {
                 self.await_commits(id);
@@ -346,14 +355,22 @@ impl World {
                 self.event(id.0, event);
             }
             Next::Fetch(id) => {
-                let (task, from, requested) = self.node_mut(id).fetches.pop_front().unwrap();
+                let fetches = &mut self.node_mut(id).fetches;
+                let (task, from, mut requested) = fetches.pop_front().unwrap();
+                if is_partial {
+                    fetches.push_front((task, from, requested.split_off(requested.len() / 2)));
+                }
                 let slots = self.fetch(id, from, requested);
-                self.event(id.0, ConsensusEvent::Fetched { task, slots });
+                self.event(id.0, fetched(task, slots));
             }
             Next::CatchUp(id) => {
-                let (task, from, requested) = self.node_mut(id).catch_ups.pop_front().unwrap();
+                let catch_ups = &mut self.node_mut(id).catch_ups;
+                let (task, from, mut requested) = catch_ups.pop_front().unwrap();
+                if is_partial {
+                    catch_ups.push_front((task, from, requested.split_off(requested.len() / 2)));
+                }
                 let slots = self.catch_up(id, from, &requested);
-                self.event(id.0, ConsensusEvent::Fetched { task, slots });
+                self.event(id.0, fetched(task, slots));
             }
             Next::Message(index) => {
                 let (from, to, packet) = self.messages.remove(index).unwrap();

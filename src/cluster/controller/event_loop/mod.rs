@@ -42,7 +42,7 @@ use crate::proxy::{Forwarder, ProxyOptions, peer_setup, relay_setup};
 use crate::replication::Replicator;
 use crate::replication::streams::{ReplicationStreams, StreamContext, StreamRuntime};
 use crate::start_error::StartError;
-use crate::transfer::{FinishedTransfer, OutgoingTransfers};
+use crate::transfer::{OutgoingTransfers, TransferPart};
 use crate::vitals::VitalsMonitor;
 
 /// Scheduler yields before a sync, so that messages which have already arrived can share it. The
@@ -58,7 +58,7 @@ enum Input {
     Command(ControllerCommand),
     /// This node's copy of the catalog has been replaced.
     CatalogChanged,
-    TransferFinished(FinishedTransfer),
+    Transfer(TransferPart),
     Replication(ConsensusEvent),
     Timer,
     /// Acceptor state is due to be synced.
@@ -227,11 +227,8 @@ impl Controller {
                 Input::Peer(event) => Box::pin(self.on_peer_event(event)).await,
                 Input::CatalogChanged => self.on_catalog_changed().await,
                 Input::Command(command) => self.on_command(command).await,
-                Input::TransferFinished(finished) => {
-                    self.coordinator
-                        .driver_mut()
-                        .on_transfer_finished(finished)
-                        .await;
+                Input::Transfer(part) => {
+                    self.coordinator.driver_mut().on_transfer_part(part).await;
                 }
                 Input::Replication(event) => self.coordinator.on_replication_event(event).await,
                 Input::Timer => {
@@ -280,7 +277,7 @@ impl Controller {
             () = std::future::ready(()), if is_sync_overdue => Input::Sync,
             () = self.handle.catalog.changed() => Input::CatalogChanged,
             Some(command) = self.commands.recv() => Input::Command(command),
-            finished = transfers.next_finished() => Input::TransferFinished(finished),
+            part = transfers.next_part() => Input::Transfer(part),
             () = std::future::ready(()), if is_timer_overdue => Input::Timer,
             () = tokio::time::sleep(timer_at.since(now)) => Input::Timer,
             event = self.streams.next_heartbeat() => Input::Replication(event),

@@ -10,15 +10,15 @@ use ratelimit_engine::slots::{Installation, SlotSource};
 use ratelimit_engine::test_util::ReplicaPair;
 use ratelimit_transport::certs::CertificateAuthority;
 
-use crate::consensus::{ConsensusEvent, FetchedSlot};
+use crate::consensus::{ConsensusEvent, FetchedSlot, TaskId};
 use crate::replication::Replicator;
 use crate::replication::streams::tests::{
     TestNode, assert_same, epoch_of, keys, rows_of, start_pair,
 };
 use crate::test_util::replicator;
-use crate::transfer::IncomingTransfers;
 use crate::transfer::receiver::{ReceivedSlot, receive_slots};
 use crate::transfer::sender::{SnapshotPlan, SnapshotSender};
+use crate::transfer::{IncomingTransfers, TransferRequest};
 
 fn request_all(epoch: Epoch, held: impl Fn(Slot) -> Option<Position>) -> Vec<SlotRequest> {
     let request = |slot| SlotRequest {
@@ -68,7 +68,8 @@ async fn receive(replica: &TestNode, owner: NodeId, slots: Vec<SlotRequest>) -> 
     };
     let reader = client.fetch(owner, &request).await.unwrap();
     let mut snapshots = Vec::new();
-    receive_slots(reader, &slots, 1 << 30, &AtomicU64::new(0), &mut snapshots)
+    let collect = async |slot| snapshots.push(slot);
+    receive_slots(reader, &slots, 1 << 30, &AtomicU64::new(0), collect)
         .await
         .unwrap();
     snapshots
@@ -165,6 +166,45 @@ async fn a_replica_catches_up_during_grants_and_needs_no_rows_when_up_to_date() 
     let (not_served, ()) =
         tokio::join!(fetch(&replica, id, request), serve_catch_up(&mut owner, 0));
     assert_eq!(not_served, []);
+}
+
+#[tokio::test]
+async fn a_large_transfer_arrives_in_parts_of_whole_slots() {
+    const KEYS: usize = 10_000;
+    let authority = CertificateAuthority::create("test").unwrap();
+    let (mut owner, replica) = start_pair(&authority).await;
+    owner.grant_and_commit_locally(&keys(0..KEYS)).await;
+    let request = TransferRequest {
+        task: TaskId(1),
+        peer: owner.id(),
+        mode: TransferMode::Served { is_paced: true },
+        slots: request_all(epoch_of(owner.id()), |_| None),
+    };
+    let client = replica
+        .with_network(|network| network.snapshot_client())
+        .await;
+
+    let tasks = tokio::task::LocalSet::new();
+    let receive = tasks.run_until(async {
+        let mut transfers = IncomingTransfers::new(&replica.engine);
+        transfers.start(request, client);
+        let mut parts = Vec::new();
+        loop {
+            let part = transfers.next_part().await;
+            parts.push(part.received);
+            if let Some(result) = part.end {
+                return result.map(|()| parts).unwrap();
+            }
+        }
+    });
+    let (parts, ()) = tokio::join!(receive, serve_catch_up(&mut owner, 0));
+
+    let key_count = |part: &Vec<ReceivedSlot>| part.iter().map(ReceivedSlot::key_count).sum();
+    let sizes: Vec<usize> = parts.iter().map(key_count).collect();
+    assert_eq!(sizes.iter().sum::<usize>(), KEYS);
+    assert!(sizes.iter().all(|&keys| keys < 4200), "{sizes:?}");
+    let slots = parts.iter().flatten().map(|received| received.fetched.slot);
+    assert!(slots.eq(Slot::all()));
 }
 
 /// Has the replica miss two commits of some slots, and returns its request to catch up.

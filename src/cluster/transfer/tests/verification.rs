@@ -93,7 +93,7 @@ async fn an_invalid_chunk_ends_the_transfer_and_only_verified_slots_are_kept() {
                 &requested,
                 1 << 20,
                 &AtomicU64::new(0),
-                &mut fetched,
+                async |slot| fetched.push(slot),
             )
             .await
         };

@@ -12,7 +12,9 @@ use super::conformance::{
 use super::fixtures::copy;
 use crate::storage::memory::MemoryStore;
 use crate::storage::rocks::RocksStore;
-use crate::storage::store::{SlotWrite, StateRow, Store, StoreError, install_batches};
+use crate::storage::store::{
+    MAX_INSTALL_BATCH_BYTES, SlotWrite, StateRow, Store, StoreError, install_batches,
+};
 
 pub(super) fn slot(number: u16) -> Slot {
     Slot::new(number).unwrap()
@@ -196,10 +198,15 @@ test_every_store!(
 
 const SLOTS: u16 = 10;
 
-/// Slots of about a megabyte each, so that a few fit into each batch.
+/// Slots so large that only a few fit into each batch.
 fn large(byte: u8) -> Vec<SlotWrite> {
     let rows = |slot_number| {
-        (1..=byte + 3).map(move |n| (row(slot_number, n, byte).0, vec![byte; 300_000]))
+        (1..=byte + 3).map(move |n| {
+            (
+                row(slot_number, n, byte).0,
+                vec![byte; MAX_INSTALL_BATCH_BYTES / 14],
+            )
+        })
     };
     (0..SLOTS)
         .map(|slot_number| install_of(slot_number, byte, Some(rows(slot_number).collect())))
