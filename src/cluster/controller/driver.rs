@@ -18,6 +18,7 @@ use ratelimit_engine::{Engine, clock};
 
 use super::adoption::{Adopters, COMMIT_WAIT, PendingAdoption};
 use super::downtime::Downtime;
+use super::drops::PendingDrops;
 use super::unsynced::UnsyncedWrites;
 use crate::consensus::{
     AcceptorState, Consensus, ConsensusEffect, ConsensusEvent, ConsensusMessage, FetchedSlot,
@@ -36,6 +37,9 @@ const FREEZE_REPLICATION_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// How often a pending adoption or fetch checks whether its commits have arrived.
 const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The pause between two steps of [`PendingDrops`], in which other inputs have their turn.
+const DROP_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A [`ConsensusEffect::Fetch`] that has not requested a snapshot yet.
 struct PendingFetch {
@@ -59,6 +63,7 @@ pub(super) struct ConsensusDriver {
     unsynced: UnsyncedWrites,
     adoptions: Vec<PendingAdoption>,
     fetches: Vec<PendingFetch>,
+    drops: PendingDrops,
     adopters: Adopters,
     downtime: Downtime,
     /// The earliest tick requested since the last one.
@@ -79,6 +84,7 @@ impl ConsensusDriver {
     ) -> Self {
         simulation::observe(&engine);
         Self {
+            drops: PendingDrops::recover(&engine, &consensus),
             consensus,
             transfers: IncomingTransfers::new(&engine),
             engine,
@@ -155,7 +161,7 @@ impl ConsensusDriver {
         }
     }
 
-    /// Runs the consensus timers, and polls the adoptions and fetches that wait for commits.
+    /// Runs the consensus timers, and continues the adoptions, fetches and drops in progress.
     pub(super) async fn tick(&mut self) {
         self.wake_at = None;
         self.give_up_damaged_slots().await;
@@ -170,6 +176,14 @@ impl ConsensusDriver {
             if let Some(event) = self.poll_fetch(fetch).await {
                 self.step(event).await;
             }
+        }
+        self.drop_next_slots();
+    }
+
+    fn drop_next_slots(&mut self) {
+        self.drops.step(&self.engine);
+        if !self.drops.is_empty() {
+            self.request_tick(clock::mono_now().plus(DROP_INTERVAL));
         }
     }
 
@@ -273,7 +287,8 @@ impl ConsensusDriver {
             ConsensusEffect::Follow { slots } => self.streams.follow(&slots),
             ConsensusEffect::Drop { slots } => {
                 self.streams.unfollow(&slots);
-                self.engine.slots().drop_slots(&slots).ok();
+                self.drops.add(&slots);
+                self.drop_next_slots();
             }
             ConsensusEffect::Announce { records } => {
                 let slots = records.iter().map(|record| record.slot);
@@ -363,11 +378,14 @@ impl ConsensusDriver {
 
     /// Replaces the slots' data and acceptor states, atomically per slot, and syncs.
     fn install(
-        &self,
+        &mut self,
         task: TaskId,
         epoch: Epoch,
         slots: Vec<InstallRequest>,
     ) -> Option<ConsensusEvent> {
+        let replaced = slots.iter().map(|install| install.slot).collect();
+        self.drops.finish(&self.engine, &replaced);
+
         let installations = slots.into_iter().map(|install| Installation {
             slot: install.slot,
             index: install.index,

@@ -13,6 +13,7 @@
 //! | [`members`] | who belongs to the cluster, responds, and is connected |
 //! | [`placement`] | where slots should be |
 //! | [`driver`] | executes the effects of consensus, with [`adoption`], [`unsynced`], [`downtime`] |
+//! | [`drops`] | deletes the data of slots that have moved away |
 //! | [`neighbours`] | which peers get replication streams, pings and frequent digests |
 //! | [`emptiness`] | whether the cluster holds no keys, so that slots may move at full speed |
 //! | [`operator`] | an operator's commands |
@@ -34,6 +35,7 @@ mod disk_health;
 mod downtime;
 mod drain;
 mod driver;
+mod drops;
 mod emptiness;
 mod event_loop;
 mod fetch_backoff;
