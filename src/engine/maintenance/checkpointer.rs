@@ -370,6 +370,20 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn the_keys_of_a_failed_checkpoint_stay_in_memory_and_in_the_wal() {
+        let store = Arc::new(MemoryStore::new());
+        let driver = Driver::new(open_on(&store, &policies(Durability::Process)));
+        driver.grant(1).await;
+        let states = driver.engine.states();
+        store.fail_write(1);
+        assert_eq!(states.checkpoint(), Err(StorageFailed));
+
+        assert_eq!(states.checkpoint(), Err(StorageFailed));
+        assert_eq!(states.store().journal_floor().unwrap(), 0);
+        assert_eq!(states.table().evictor().evict_all(states.now()), 0);
+    }
+
+    #[tokio::test]
     async fn a_crash_during_or_after_a_paused_checkpoint_loses_no_grant() {
         for completes in [false, true] {
             let dir = tempfile::tempdir().unwrap();

@@ -6,8 +6,8 @@ use ratelimit_core::policy::Limits;
 use ratelimit_core::types::{Epoch, NodeId, Slot, SlotTime};
 
 use super::harness::{
-    SLOTS, Step, TestNode, any_step, capacity, limits, ms, one_or_two_limits, slot_set, start_of,
-    state_id,
+    KEY_COUNT, SLOTS, Step, TestNode, any_step, capacity, limits, ms, one_or_two_limits, slot_set,
+    start_of, state_id,
 };
 use super::model::Model;
 use crate::table::Tenure;
@@ -24,12 +24,28 @@ enum Action {
     Restart {
         node: usize,
     },
+    StepCheckpoints,
+    AbandonCheckpoints,
+    SaveNear {
+        key: u8,
+    },
 }
 
 fn any_action() -> impl Strategy<Value = Action> {
     prop_oneof![
         20 => any_step().prop_map(Action::Step),
         3 => (0..2usize, prop::bool::weighted(0.3)).prop_map(|(slot, abort)| Action::HandOff { slot, abort }),
+        1 => (0..2usize).prop_map(|node| Action::Restart { node }),
+    ]
+}
+
+/// Mixes the single steps of checkpoints, and more crashes, into [`any_action`].
+fn any_action_during_checkpoints() -> impl Strategy<Value = Action> {
+    prop_oneof![
+        24 => any_action(),
+        14 => Just(Action::StepCheckpoints),
+        1 => Just(Action::AbandonCheckpoints),
+        1 => (0..KEY_COUNT).prop_map(|key| Action::SaveNear { key }),
         1 => (0..2usize).prop_map(|node| Action::Restart { node }),
     ]
 }
@@ -108,6 +124,18 @@ impl TwoNodes {
         match action {
             Action::HandOff { slot, abort } => self.hand_off(SLOTS[slot], abort),
             Action::Restart { node } => self.restart(node),
+            Action::StepCheckpoints => {
+                for node in &mut self.nodes {
+                    node.step_checkpoint();
+                }
+            }
+            Action::AbandonCheckpoints => {
+                self.nodes.iter_mut().for_each(TestNode::abandon_checkpoint);
+            }
+            Action::SaveNear { key } => {
+                let owner = self.owner_of(key);
+                self.nodes[owner].save_near(key);
+            }
             Action::Step(Step::Wait(ms)) => self.advance(ms * 997),
             Action::Step(Step::Commit) => self.nodes.iter_mut().for_each(TestNode::commit),
             Action::Step(Step::Checkpoint) => self.nodes.iter_mut().for_each(TestNode::checkpoint),
@@ -198,6 +226,24 @@ proptest! {
         for action in actions {
             cluster.apply(action);
         }
+        for key in cluster.model.keys() {
+            let owner = cluster.owner_of(key);
+            cluster.model.assert_same_peek(&mut cluster.nodes[owner], key);
+        }
+    }
+
+    #[test]
+    fn a_crash_in_the_middle_of_a_checkpoint_loses_no_count(
+        actions in prop::collection::vec(any_action_during_checkpoints(), 1..200),
+        limits in one_or_two_limits(),
+        max_keys in 4..14u64,
+    ) {
+        let mut cluster = TwoNodes::new(&limits, max_keys, [0, 0]);
+        for action in actions {
+            cluster.apply(action);
+        }
+        cluster.restart(0);
+        cluster.restart(1);
         for key in cluster.model.keys() {
             let owner = cluster.owner_of(key);
             cluster.model.assert_same_peek(&mut cluster.nodes[owner], key);

@@ -167,6 +167,13 @@ impl WallClock for TestWallClock {
     }
 }
 
+/// A checkpoint between two of its steps.
+struct RunningCheckpoint {
+    /// The first commit that it does not cover.
+    open_seq: u64,
+    cursor: CheckpointCursor,
+}
+
 pub(super) struct TestNode {
     pub(super) id: NodeId,
     pub(super) table: Table,
@@ -181,6 +188,9 @@ pub(super) struct TestNode {
     pub(super) now: SlotTime,
     /// Every commit record, including those truncated from the WAL.
     pub(super) history: BTreeMap<u64, Vec<u8>>,
+    paused_checkpoint: Option<RunningCheckpoint>,
+    /// Collected, but not yet on the disk. As under a node's row lock, other writers wait for them.
+    collected_rows: Vec<Row>,
 }
 
 impl TestNode {
@@ -198,6 +208,8 @@ impl TestNode {
             limits,
             now: SlotTime::ZERO,
             history: BTreeMap::new(),
+            paused_checkpoint: None,
+            collected_rows: Vec::new(),
         }
     }
 
@@ -228,17 +240,54 @@ impl TestNode {
         }
     }
 
+    /// Runs a whole checkpoint, beside any that is paused.
     pub(super) fn checkpoint(&mut self) {
-        let open_seq = self.table.commits().open_seq();
-        let mut cursor = CheckpointCursor::default();
-        let mut rows = Vec::new();
-        while cursor.collect_next(&self.table, &mut rows) {
-            assert!(rows.is_sorted_by_key(|(id, _)| *id));
-            self.disk.rows.extend(rows.iter().cloned());
-            checkpoint::mark_saved(&self.table, &rows);
-            rows.clear();
+        let paused = self.paused_checkpoint.take();
+        while !self.step_checkpoint() {}
+        self.paused_checkpoint = paused;
+    }
+
+    /// Begins a checkpoint, collects one batch, writes that, or truncates the WAL. Returns whether
+    /// the checkpoint has ended.
+    pub(super) fn step_checkpoint(&mut self) -> bool {
+        if !self.collected_rows.is_empty() {
+            self.write_collected_rows();
+            return false;
         }
-        self.disk.wal.retain(|&seq, _| seq >= open_seq);
+        let Some(running) = &mut self.paused_checkpoint else {
+            self.paused_checkpoint = Some(RunningCheckpoint {
+                open_seq: self.table.commits().open_seq(),
+                cursor: CheckpointCursor::default(),
+            });
+            return false;
+        };
+
+        while running
+            .cursor
+            .collect_next(&self.table, &mut self.collected_rows)
+        {
+            if !self.collected_rows.is_empty() {
+                return false;
+            }
+        }
+        self.disk.wal.retain(|&seq, _| seq >= running.open_seq);
+        self.paused_checkpoint = None;
+        true
+    }
+
+    pub(super) fn abandon_checkpoint(&mut self) {
+        self.paused_checkpoint = None;
+    }
+
+    /// Saves the states near `key` out of turn, as a check does that finds the table full.
+    pub(super) fn save_near(&mut self, key: u8) {
+        self.write_collected_rows();
+        checkpoint::collect_near(&self.table, state_id(key), &mut self.collected_rows);
+    }
+
+    fn write_collected_rows(&mut self) {
+        checkpoint::mark_saved(&self.table, &self.collected_rows);
+        self.disk.rows.extend(self.collected_rows.drain(..));
     }
 
     pub(super) fn sweep_and_evict(&self) {
@@ -267,6 +316,8 @@ impl TestNode {
     }
 
     fn discard_table(&mut self) {
+        self.paused_checkpoint = None;
+        self.collected_rows.clear();
         let next_seq = self.table.commits().open_seq() + 1;
         self.table = Table::new(
             self.table.evictor().capacity(),
@@ -291,6 +342,7 @@ impl TestNode {
     /// Installs those of `rows` that belong to `slot`.
     pub(super) fn install(&mut self, slot: Slot, rows: &[Row], installed: InstalledSlot) {
         let prepared = PreparedSlot::decode(slot, rows).unwrap();
+        self.write_collected_rows();
         self.disk.rows.retain(|id, _| id.slot() != slot);
         let in_slot = rows.iter().filter(|(id, _)| id.slot() == slot);
         self.disk.rows.extend(in_slot.cloned());
@@ -308,6 +360,7 @@ impl TestNode {
     }
 
     pub(super) fn drop_slot(&mut self, slot: Slot) {
+        self.write_collected_rows();
         self.disk.rows.retain(|id, _| id.slot() != slot);
         self.disk.manifests.insert(slot, SlotManifest::Dropped);
         self.table.slots().remove(slot);
