@@ -6,6 +6,8 @@
 mod checkpointer;
 mod key_budgets;
 mod pace;
+#[cfg(test)]
+mod tests;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -55,6 +55,8 @@ mod sync;
 pub mod system_rows;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+pub(crate) mod visits;
 
 pub(crate) use census::Census;
 pub(crate) use commit::TakenCommit;

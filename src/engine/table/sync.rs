@@ -45,6 +45,7 @@ mod instrumented {
         }
 
         pub(crate) fn lock(&self) -> MutexGuard<'_, T> {
+            crate::table::visits::on_lock();
             let scheduler = under_shuttle().then(|| {
                 self.scheduler
                     .lock()

@@ -127,6 +127,7 @@ impl RecordMap {
 
     #[inline]
     pub(crate) fn find(&self, id: StateId) -> Option<RecordIndex> {
+        count_visit();
         if self.cells.is_empty() {
             return None;
         }
@@ -158,7 +159,7 @@ impl RecordMap {
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &StateRecord> {
-        self.cells.iter().flatten()
+        self.cells.iter().flatten().inspect(|_| count_visit())
     }
 
     /// The [hashes](cell_hash) from `first` on whose homes span about `cells` cells.
@@ -180,7 +181,9 @@ impl RecordMap {
         let displaced = following.map_while(Option::as_ref);
 
         let candidates = homes.iter().flatten().chain(displaced);
-        candidates.filter(|record| hashes.contains(&cell_hash(record.id)))
+        candidates
+            .inspect(|_| count_visit())
+            .filter(|record| hashes.contains(&cell_hash(record.id)))
     }
 
     /// Iterates over the records in the `cells` cells from the home of `id` on, wrapping around.
@@ -339,6 +342,13 @@ impl IndexMut<RecordIndex> for RecordMap {
     fn index_mut(&mut self, index: RecordIndex) -> &mut StateRecord {
         self.cells[index.0].as_mut().expect("stale record index")
     }
+}
+
+/// Lets tests count the records that are read. It does nothing in other builds.
+#[inline]
+fn count_visit() {
+    #[cfg(test)]
+    crate::table::visits::on_visit();
 }
 
 /// The bits of `id` that select its cell. (The high bits select the stripe.)
