@@ -19,6 +19,11 @@ pub(crate) enum AnyCounter {
     Concurrency(Concurrency),
 }
 
+const _: () = assert!(
+    size_of::<AnyCounter>() <= 80,
+    "every counter takes as much memory as the largest type"
+);
+
 /// How a limit counts. Limits of the same spec differ only in their permits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CounterSpec {
@@ -116,6 +121,16 @@ impl AnyCounter {
             _ => None,
         };
         window.into_iter().flat_map(SlidingWindow::buckets)
+    }
+
+    /// The memory that the counter has allocated.
+    pub(crate) fn heap_bytes(&self) -> usize {
+        match self {
+            Self::Window(window) => window.heap_bytes(),
+            Self::TokenBucket(bucket) => bucket.marks().heap_bytes(),
+            Self::Calendar(quota) => quota.heap_bytes(),
+            Self::Concurrency(_) => 0,
+        }
     }
 
     /// Applies a delta's counter, which has the same spec.

@@ -29,11 +29,12 @@ use crate::slot_clock::real_to_slot_ms;
 /// A smaller difference between two clocks may be due to rounding.
 const MIN_CORRECTION_MS: u64 = 1000;
 
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct CalendarQuota {
     unit: CalendarPeriod,
-    /// The period before `current`, for as long as it may not have ended.
-    previous: Option<Period>,
+    /// The period before `current`, for as long as it may not have ended. It is boxed because
+    /// only a grant close to a boundary stores one.
+    previous: Option<Box<Period>>,
     current: Period,
     last_grant: Option<LastGrant>,
     /// A slot time at which `current` has ended by every correct clock.
@@ -85,6 +86,10 @@ impl CalendarQuota {
         self.unit
     }
 
+    pub(crate) fn heap_bytes(&self) -> usize {
+        self.previous.as_deref().map_or(0, size_of_val)
+    }
+
     /// Whether this has counted later grants than `other`, a copy of the same quota from another
     /// time.
     pub(crate) fn is_ahead_of(&self, other: &Self) -> bool {
@@ -96,10 +101,20 @@ impl CalendarQuota {
     }
 
     /// Returns the state with the periods that a grant would now be counted in.
-    fn advanced(mut self, context: &LimitContext<'_>) -> Self {
+    fn advanced(&self, context: &LimitContext<'_>) -> Self {
+        let mut state = self.clone();
+        state.advance(context);
+        state
+    }
+
+    /// Like [`Self::advanced`], but in place.
+    fn advance(&mut self, context: &LimitContext<'_>) {
         let Some(time) = context.calendar else {
             let is_live = context.now < self.ended_at;
-            return if is_live { self } else { Self::new(self.unit) };
+            if !is_live {
+                *self = Self::new(self.unit);
+            }
+            return;
         };
         if time.wall.is_confirmed {
             self.correct_wrong_clock(&time, context.now);
@@ -111,7 +126,7 @@ impl CalendarQuota {
         let end_ms = period_end_ms(self.unit, &time, time.wall.latest_ms());
         if end_ms <= self.current.end_ms {
             // A stored period never ends earlier, even after a change of the zone.
-            return self;
+            return;
         }
 
         // After a change of the zone or the reset day, the new period can contain earlier grants.
@@ -121,11 +136,13 @@ impl CalendarQuota {
             |last: LastGrant| period_end_ms(self.unit, &time, last.latest_ms) >= end_ms;
         if self.previous.is_some() || self.last_grant.is_some_and(has_grants) {
             self.current.end_ms = end_ms;
-            return self;
+            return;
         }
 
         // Start a new period. Grants that may belong to the old one still count in both.
-        self.previous = Some(self.current).filter(|period| !has_ended(period));
+        self.previous = Some(self.current)
+            .filter(|period| !has_ended(period))
+            .map(Box::new);
         let after_last_grant = self.last_grant.map(|last| last.at.plus_ms(1));
         self.current = Period {
             start_ms: period_start_ms(self.unit, &time, time.wall.latest_ms()).unwrap_or(0),
@@ -133,7 +150,6 @@ impl CalendarQuota {
             used: 0,
             since: context.now.max(after_last_grant.unwrap_or_default()),
         };
-        self
     }
 
     /// Moves grants that were counted under a clock that was ahead to the latest period in which
@@ -156,18 +172,22 @@ impl CalendarQuota {
         last.latest_ms = latest_ms;
         let end_ms = period_end_ms(self.unit, time, latest_ms).min(self.current.end_ms);
         // While there is a previous period, every grant is counted in it too.
-        self.current = self.previous.take().unwrap_or(self.current);
+        if let Some(previous) = self.previous.take() {
+            self.current = *previous;
+        }
         let start_ms = period_start_ms(self.unit, time, latest_ms).unwrap_or(0);
         self.current.start_ms = self.current.start_ms.min(start_ms);
         self.current.end_ms = end_ms;
     }
 
     fn periods(self) -> impl Iterator<Item = Period> {
-        self.previous.into_iter().chain([self.current])
+        let previous = self.previous.map(|period| *period);
+        previous.into_iter().chain([self.current])
     }
 
     fn periods_mut(&mut self) -> impl Iterator<Item = &mut Period> {
-        self.previous.iter_mut().chain([&mut self.current])
+        let previous = self.previous.as_deref_mut();
+        previous.into_iter().chain([&mut self.current])
     }
 
     /// Refunds `permits` from each period that `has_counted` them.
@@ -194,7 +214,7 @@ impl CalendarQuota {
     fn reported_period(&self, context: &LimitContext<'_>) -> Period {
         let state = self.advanced(context);
         let previous = state.previous.filter(|_| state.current.used == 0);
-        previous.unwrap_or(state.current)
+        previous.map_or(state.current, |period| *period)
     }
 
     /// The time until `period` has certainly ended.
@@ -232,7 +252,7 @@ impl Counter for CalendarQuota {
         // Only the calendar can tell that the stored period is over: a new reset day or zone may
         // have extended it.
         if context.calendar.is_some() {
-            *self = self.advanced(context);
+            self.advance(context);
         }
         for period in self.periods_mut() {
             period.used = period.used.saturating_add(cost);
@@ -269,7 +289,7 @@ impl Counter for CalendarQuota {
             permits: self.current.used,
         };
         // The previous period has counted the current one's grants too.
-        let previous = self.previous.map(|period| DatedPermits {
+        let previous = self.previous.as_ref().map(|period| DatedPermits {
             age_ms: period.age_ms(time),
             permits: period.used.saturating_sub(current.permits),
         });

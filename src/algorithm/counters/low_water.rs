@@ -21,7 +21,8 @@ const MAX_SPARE_MARKS: usize = 4;
 
 /// Marks in ascending order of both time and usage. Usage is in the bucket's ticks.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct LowWaterMarks(Vec<Mark>);
+#[expect(clippy::box_collection, reason = "keeps every `AnyCounter` small")]
+pub(crate) struct LowWaterMarks(Box<Vec<Mark>>);
 
 /// Applies to the grants from `since` until the next mark.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -33,8 +34,8 @@ struct Mark {
 }
 
 impl LowWaterMarks {
-    pub(crate) const fn new() -> Self {
-        Self(Vec::new())
+    pub(crate) fn new() -> Self {
+        Self::default()
     }
 
     /// Records that a grant at `now` has raised the usage to `usage`.
@@ -102,13 +103,13 @@ impl LowWaterMarks {
 
     /// Converts the marks to another unit, rounding down.
     pub(crate) fn rescale(&mut self, old_per_permit: u128, new_per_permit: u128) {
-        for mark in &mut self.0 {
+        for mark in self.0.iter_mut() {
             mark.usage = mark.usage.saturating_mul(new_per_permit) / old_per_permit;
         }
     }
 
     pub(crate) const fn heap_bytes(&self) -> usize {
-        self.0.capacity() * size_of::<Mark>()
+        size_of::<Vec<Mark>>() + self.0.capacity() * size_of::<Mark>()
     }
 
     pub(crate) const fn is_within_bounds(&self) -> bool {

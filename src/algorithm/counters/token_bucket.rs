@@ -33,7 +33,7 @@ pub(crate) struct TokenBucket {
     /// A millisecond has `rate.permits` ticks, and a permit has `rate.period_ms` ticks.
     rate: RefillRate,
     /// The theoretical arrival time, in ticks.
-    full_at: u128,
+    full_at: Ticks,
     /// The start of the current, uninterrupted refill. A new one starts when a full bucket is drawn
     /// from, when the rate changes, and when usage is forgiven.
     since: SlotTime,
@@ -41,19 +41,24 @@ pub(crate) struct TokenBucket {
     /// blocked: for example, to cap the debt from a settlement.
     burst: u64,
     /// The most ticks that any permit in use takes from its grant until it is refilled.
-    longest_refill: u128,
+    longest_refill: Ticks,
     marks: LowWaterMarks,
 }
 
+/// A number of ticks. A plain `u128` is aligned to 16 bytes, which would pad every counter.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[repr(Rust, packed(8))]
+struct Ticks(u128);
+
 impl TokenBucket {
     /// Creates a full bucket.
-    pub(crate) const fn new(rate: RefillRate) -> Self {
+    pub(crate) fn new(rate: RefillRate) -> Self {
         Self {
             rate,
-            full_at: 0,
+            full_at: Ticks(0),
             since: SlotTime::ZERO,
             burst: 0,
-            longest_refill: 0,
+            longest_refill: Ticks(0),
             marks: LowWaterMarks::new(),
         }
     }
@@ -69,11 +74,11 @@ impl TokenBucket {
             .ticks_until_full(now)
             .saturating_mul(bucket.ticks_per_permit());
         let ticks = scaled.div_ceil(self.ticks_per_permit());
-        bucket.full_at = bucket.ticks_at(now).saturating_add(ticks);
+        bucket.full_at.0 = bucket.ticks_at(now).saturating_add(ticks);
         bucket.since = self.since.max(now);
-        let max_age_ms = div_ceil(self.longest_refill, self.ticks_per_ms());
+        let max_age_ms = div_ceil(self.longest_refill.0, self.ticks_per_ms());
         let max_age = u128::from(max_age_ms) * bucket.ticks_per_ms();
-        bucket.longest_refill = max_age.saturating_add(ticks);
+        bucket.longest_refill.0 = max_age.saturating_add(ticks);
 
         bucket.marks = self.marks.clone();
         bucket.marks.record_usage(self.ticks_until_full(now));
@@ -85,7 +90,7 @@ impl TokenBucket {
 
     /// Whether this has counted more than `other`, a copy of the same bucket from another time.
     pub(crate) const fn is_ahead_of(&self, other: &Self) -> bool {
-        self.full_at > other.full_at
+        self.full_at.0 > other.full_at.0
     }
 
     pub(crate) const fn set_burst(&mut self, burst: u64) {
@@ -116,8 +121,8 @@ impl TokenBucket {
     /// them can be refunded afterwards.
     fn cap_ticks(&mut self, ticks: u128, now: SlotTime) {
         let latest = self.ticks_at(now).saturating_add(ticks);
-        if self.full_at > latest {
-            self.full_at = latest;
+        if self.full_at.0 > latest {
+            self.full_at.0 = latest;
             self.since = now.plus_ms(1);
             self.marks = LowWaterMarks::new();
         }
@@ -141,7 +146,7 @@ impl TokenBucket {
 
     /// The ticks until the bucket is full.
     fn ticks_until_full(&self, now: SlotTime) -> u128 {
-        self.full_at.saturating_sub(self.ticks_at(now))
+        self.full_at.0.saturating_sub(self.ticks_at(now))
     }
 }
 
@@ -160,14 +165,14 @@ impl Counter for TokenBucket {
     fn count(&mut self, cost: u64, &LimitContext { now, .. }: &LimitContext<'_>) {
         self.marks.record_usage(self.ticks_until_full(now));
         if self.ticks_until_full(now) == 0 {
-            self.full_at = self.ticks_at(now);
+            self.full_at.0 = self.ticks_at(now);
             self.since = now;
-            self.longest_refill = 0;
+            self.longest_refill.0 = 0;
         }
-        self.full_at = self.full_at.saturating_add(self.ticks_for(cost));
+        self.full_at.0 = self.full_at.0.saturating_add(self.ticks_for(cost));
         // Cap the debt at the longest window, so that the state expires eventually.
         self.cap_ticks(u128::from(MAX_WINDOW_MS) * self.ticks_per_ms(), now);
-        self.longest_refill = self.longest_refill.max(self.ticks_until_full(now));
+        self.longest_refill.0 = self.longest_refill.0.max(self.ticks_until_full(now));
         if now >= self.since {
             self.marks.record_grant(now, self.ticks_until_full(now));
         }
@@ -213,7 +218,7 @@ impl Counter for TokenBucket {
         self.marks.lower_since(grant.at, ticks);
         ticks += self.marks.take(grant.at, wanted - ticks);
 
-        self.full_at -= ticks;
+        self.full_at.0 -= ticks;
         self.marks.record_usage(usage - ticks);
         div_ceil(ticks, self.ticks_per_permit())
     }
@@ -226,7 +231,7 @@ impl Counter for TokenBucket {
         // The grant may precede every mark, so lower them all.
         self.marks.lower_since(SlotTime::ZERO, ticks);
 
-        self.full_at -= ticks;
+        self.full_at.0 -= ticks;
         self.marks.record_usage(usage - ticks);
         div_ceil(ticks, self.ticks_per_permit())
     }
@@ -234,7 +239,7 @@ impl Counter for TokenBucket {
     /// The permits in use are the newest ones. Each is refilled within the time that the bucket
     /// needed to fill when it was granted, which without debt is at most `burst / rate`.
     fn history(&self, context: &LimitContext<'_>) -> Vec<DatedPermits> {
-        let max_age = self.ticks_for(self.burst).max(self.longest_refill);
+        let max_age = self.ticks_for(self.burst).max(self.longest_refill.0);
         vec![DatedPermits {
             age_ms: div_ceil(max_age, self.ticks_per_ms()),
             permits: self.used(context).min(self.burst),
@@ -252,14 +257,14 @@ impl Counter for TokenBucket {
             usage = drawn.min(self.ticks_for(burst)).saturating_sub(refill);
         }
         if usage > 0 {
-            self.full_at = self.ticks_at(context.now).saturating_add(usage);
+            self.full_at.0 = self.ticks_at(context.now).saturating_add(usage);
             self.since = context.now;
-            self.longest_refill = self.ticks_for(burst);
+            self.longest_refill.0 = self.ticks_for(burst);
         }
     }
 
     fn expires_at(&self) -> SlotTime {
-        SlotTime::from_ms(div_ceil(self.full_at, self.ticks_per_ms()))
+        SlotTime::from_ms(div_ceil(self.full_at.0, self.ticks_per_ms()))
     }
 }
 

@@ -537,11 +537,7 @@ impl ExtendedState {
 
     /// The approximate memory of the state, including the state itself.
     pub(super) fn heap_bytes(&self) -> usize {
-        let counters = self.all_counters().map(|counter| match counter {
-            AnyCounter::Window(window) => window.heap_bytes(),
-            AnyCounter::TokenBucket(bucket) => bucket.marks().heap_bytes(),
-            _ => 0,
-        });
+        let counters = self.all_counters().map(AnyCounter::heap_bytes);
         size_of::<Self>()
             + self.counters.capacity() * size_of::<AnyCounter>()
             + self.retired.capacity() * size_of::<RetiredCounter>()
