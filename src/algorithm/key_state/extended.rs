@@ -16,6 +16,7 @@
 //! *delta*: a state with nothing but counters, whose sliding windows have only the buckets that
 //! changed. A delta neither contains an override nor removes one, and it never lowers a count.
 
+use std::borrow::Cow;
 use std::cmp::Reverse;
 
 use ratelimit_core::policy::{Limit, Limits, MAX_LIMITS};
@@ -36,18 +37,50 @@ use crate::verdict::{CostAboveLimit, LimitUsage, Verdict};
 /// The most retired counters, and the most exemptions, that a key keeps.
 const MAX_REMEMBERED: usize = 2 * MAX_LIMITS;
 
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+/// This is part of the table's record, so most keys allocate nothing but their counters.
+#[derive(Debug, Clone, Default)]
 pub(super) struct ExtendedState {
     /// One per limit. They stay as they are while the key is unlimited or blocked.
-    counters: Vec<AnyCounter>,
+    counters: Box<[AnyCounter]>,
+    name: Option<Box<KeyName>>,
+    /// `None` instead of [empty](Extras::is_empty).
+    extras: Option<Box<Extras>>,
+}
+
+/// What few keys have.
+#[derive(Debug, Clone, Default)]
+struct Extras {
     retired: Vec<RetiredCounter>,
     /// They may all have expired.
     layers: Option<Box<Layers>>,
-    name: Option<Box<KeyName>>,
     exemptions: Vec<Exemption>,
     /// The counter of the epoch in which this node last committed the whole state.
-    #[serde(skip)]
     committed_in: Option<u64>,
+}
+
+impl Extras {
+    const fn is_empty(&self) -> bool {
+        self.retired.is_empty() && self.layers.is_none() && self.exemptions.is_empty()
+    }
+
+    fn expires_at(&self) -> SlotTime {
+        let retired = self.retired.iter().map(|retired| retired.until);
+        let exemptions = self.exemptions.iter().map(|exemption| exemption.until);
+        let layers = self.layers.as_deref().unwrap_or(Layers::NONE);
+        retired
+            .chain(exemptions)
+            .fold(layers.expires_at(), SlotTime::max)
+    }
+
+    /// Includes this struct.
+    fn heap_bytes(&self) -> usize {
+        let counters = self.retired.iter().map(|retired| &retired.counter);
+        size_of::<Self>()
+            + self.retired.capacity() * size_of::<RetiredCounter>()
+            + counters.map(AnyCounter::heap_bytes).sum::<usize>()
+            + self.layers.as_deref().map_or(0, Layers::heap_bytes)
+            + self.exemptions.capacity() * size_of::<Exemption>()
+    }
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -107,12 +140,15 @@ impl ExtendedState {
 
     /// Whether a retired counter still counts.
     pub(super) fn has_retired_counters(&self, now: SlotTime) -> bool {
-        self.retired.iter().any(|retired| retired.until > now)
+        self.retired().iter().any(|retired| retired.until > now)
     }
 
     /// Whether there is the right counter for each limit.
     pub(super) fn matches(&self, limits: &Limits) -> bool {
-        self.specs().eq(CounterSpec::all_of(limits))
+        let limits = limits.as_slice();
+        let mut pairs = self.counters.iter().zip(limits);
+        self.counters.len() == limits.len()
+            && pairs.all(|(counter, &limit)| counter.spec() == limit.into())
     }
 
     /// Converts the counters to those of `limits`, which must not be `unlimited` or `blocked`.
@@ -130,14 +166,15 @@ impl ExtendedState {
         let is_kept = |spec| CounterSpec::all_of(limits).any(|new| new == spec);
 
         // Retire the counters that no limit has taken over, and keep those that last longest.
-        self.retired.extend(old.into_iter().map(|counter| {
-            let until = counter.get().expires_at();
-            RetiredCounter { counter, until }
-        }));
-        self.retired
-            .retain(|retired| retired.until > context.now && !is_kept(retired.counter.spec()));
-        self.retired.sort_by_key(|retired| Reverse(retired.until));
-        self.retired.truncate(MAX_REMEMBERED);
+        self.change_extras(|Extras { retired, .. }| {
+            retired.extend(old.into_iter().map(|counter| {
+                let until = counter.get().expires_at();
+                RetiredCounter { counter, until }
+            }));
+            retired.retain(|old| old.until > context.now && !is_kept(old.counter.spec()));
+            retired.sort_by_key(|old| Reverse(old.until));
+            retired.truncate(MAX_REMEMBERED);
+        });
         self.record_bursts(limits);
     }
 
@@ -174,7 +211,7 @@ impl ExtendedState {
         beside: Option<&Limits>,
         dating: Dating,
         context: &LimitContext<'_>,
-    ) -> Vec<AnyCounter> {
+    ) -> Box<[AnyCounter]> {
         let all_limits = beside.into_iter().chain([limits]);
         let specs: Vec<_> = all_limits.flat_map(CounterSpec::all_of).collect();
         let change = LimitChange {
@@ -200,7 +237,7 @@ impl ExtendedState {
             retired.until > now && retired.counter.get().used(change.context) > 0
         };
         let retired = self
-            .retired
+            .retired()
             .iter()
             .find(|retired| retired.counter.spec() == spec);
         let Some(returning) = retired.filter(is_in_use) else {
@@ -229,7 +266,7 @@ impl ExtendedState {
     }
 
     fn all_counters(&self) -> impl Iterator<Item = &AnyCounter> {
-        let retired = self.retired.iter().map(|retired| &retired.counter);
+        let retired = self.retired().iter().map(|retired| &retired.counter);
         self.counters.iter().chain(retired)
     }
 
@@ -317,7 +354,11 @@ impl ExtendedState {
         &mut self,
         first_open_since: impl Fn(SlotTime) -> Option<SlotTime>,
     ) {
-        let retired = self.retired.iter_mut().map(|retired| &mut retired.counter);
+        let retired = self
+            .extras
+            .iter_mut()
+            .flat_map(|extras| &mut extras.retired);
+        let retired = retired.map(|retired| &mut retired.counter);
         for counter in self.counters.iter_mut().chain(retired) {
             if let AnyCounter::TokenBucket(bucket) = counter {
                 bucket.marks_mut().track_reservations(&first_open_since);
@@ -338,8 +379,11 @@ impl ExtendedState {
         for counter in &mut self.counters {
             add(counter.get_mut(), cost, context);
         }
-        self.retired.retain(|retired| retired.until > context.now);
-        for retired in &mut self.retired {
+        if self.retired().is_empty() {
+            return;
+        }
+        self.drop_lapsed_counters(context.now);
+        for retired in self.retired_mut() {
             // Without the calendar, a quota stays in its period. This plan's reset day or zone
             // could extend that.
             add(retired.counter.get_mut(), cost, &context.now.into());
@@ -352,7 +396,7 @@ impl ExtendedState {
         for counter in &mut self.counters {
             refunded = refunded.max(counter.get_mut().refund(grant, context));
         }
-        for RetiredCounter { counter, .. } in &mut self.retired {
+        for RetiredCounter { counter, .. } in self.retired_mut() {
             refunded = refunded.max(counter.get_mut().refund(grant, &context.now.into()));
         }
         refunded
@@ -383,11 +427,13 @@ impl ExtendedState {
 
     /// Clears the counts and a `block_for` block, but keeps a pause and what an admin has set.
     pub(super) fn reset(&mut self) {
-        self.counters = Vec::new();
-        self.retired = Vec::new();
-        if let Some(layers) = &mut self.layers {
-            layers.lift_denial_block();
-        }
+        self.counters = Box::default();
+        self.change_extras(|extras| {
+            extras.retired.clear();
+            if let Some(layers) = &mut extras.layers {
+                layers.lift_denial_block();
+            }
+        });
     }
 
     pub(super) fn set_used(&mut self, index: usize, used: u64, context: &LimitContext<'_>) {
@@ -400,25 +446,26 @@ impl ExtendedState {
 
     pub(super) fn exempt(&mut self, limit: Limit, now: SlotTime, until: SlotTime) {
         let spec = limit.into();
-        self.exemptions
-            .retain(|old| old.spec != spec && old.until >= now);
         let exemption = Exemption {
             spec,
             at: now,
             until,
         };
-        self.exemptions.insert(0, exemption);
-        self.exemptions.truncate(MAX_REMEMBERED);
+        self.change_extras(|Extras { exemptions, .. }| {
+            exemptions.retain(|old| old.spec != spec && old.until >= now);
+            exemptions.insert(0, exemption);
+            exemptions.truncate(MAX_REMEMBERED);
+        });
     }
 
     pub(super) fn is_exempt(&self, limit: Limit, lost_at: SlotTime) -> bool {
-        self.exemptions
+        self.exemptions()
             .iter()
             .any(|exemption| exemption.at > lost_at && exemption.spec == limit.into())
     }
 
     pub(super) fn exempted_at(&self) -> Option<SlotTime> {
-        self.exemptions.first().map(|exemption| exemption.at)
+        self.exemptions().first().map(|exemption| exemption.at)
     }
 
     // Overrides and blocks
@@ -433,19 +480,22 @@ impl ExtendedState {
 
     #[inline]
     pub(super) fn layers(&self) -> &Layers {
-        self.layers.as_deref().unwrap_or(Layers::NONE)
+        self.stored_layers().unwrap_or(Layers::NONE)
     }
 
     pub(super) fn change_layers(&mut self, now: SlotTime, change: impl FnOnce(&mut Layers)) {
-        let mut layers = self.layers.take().unwrap_or_default();
-        change(&mut layers);
-        layers.drop_expired(now);
-        self.layers = (now < layers.expires_at()).then_some(layers);
+        self.change_extras(|extras| {
+            let mut layers = extras.layers.take().unwrap_or_default();
+            change(&mut layers);
+            layers.drop_expired(now);
+            extras.layers = (now < layers.expires_at()).then_some(layers);
+        });
     }
 
     /// Whether the state has any layers. They may have expired.
-    pub(super) const fn has_layers(&self) -> bool {
-        self.layers.is_some()
+    #[inline]
+    pub(super) fn has_layers(&self) -> bool {
+        self.stored_layers().is_some()
     }
 
     /// How the state's limits count.
@@ -455,15 +505,19 @@ impl ExtendedState {
 
     /// See [`Block::excuse`](crate::Block::excuse).
     pub(super) fn excuse(&mut self, grant: GrantedPermits, now: SlotTime) -> bool {
-        self.layers
+        self.extras
             .as_mut()
+            .and_then(|extras| extras.layers.as_mut())
             .is_some_and(|layers| layers.excuse(grant, now))
     }
 
     // Deltas
 
     pub(super) const fn mark_committed(&mut self, epoch: Epoch) {
-        self.committed_in = Some(epoch.counter);
+        // Only a key with an override commits deltas, and setting one commits the whole state.
+        if let Some(extras) = &mut self.extras {
+            extras.committed_in = Some(epoch.counter);
+        }
     }
 
     /// The delta for a commit of `epoch`, given that only grants have changed the state, the first
@@ -471,7 +525,7 @@ impl ExtendedState {
     pub(super) fn delta(&self, epoch: Epoch, since: SlotTime) -> Option<Self> {
         // Copies can differ at the start of an epoch. For example, a replica's snapshot may hold an
         // override that the previous owner never committed.
-        if self.committed_in != Some(epoch.counter) {
+        if self.extras.as_ref()?.committed_in != Some(epoch.counter) {
             return None;
         }
         // Every node drops expired states and rows by itself. The override is what keeps the
@@ -495,10 +549,7 @@ impl ExtendedState {
 
     /// Whether the state has the shape of a [delta](Self::delta).
     pub(super) const fn is_delta(&self) -> bool {
-        self.retired.is_empty()
-            && self.layers.is_none()
-            && self.name.is_none()
-            && self.exemptions.is_empty()
+        self.name.is_none() && self.extras.is_none()
     }
 
     /// Applies a [delta](Self::delta) at slot time `now`.
@@ -512,7 +563,46 @@ impl ExtendedState {
         for (counter, changed) in self.counters.iter_mut().zip(delta.counters) {
             counter.merge(changed, now);
         }
-        self.retired.retain(|retired| retired.until > now);
+        self.drop_lapsed_counters(now);
+    }
+
+    // Extras
+
+    fn retired(&self) -> &[RetiredCounter] {
+        self.extras.as_ref().map_or(&[], |extras| &extras.retired)
+    }
+
+    fn retired_mut(&mut self) -> &mut [RetiredCounter] {
+        self.extras
+            .as_mut()
+            .map_or(&mut [], |extras| &mut extras.retired)
+    }
+
+    fn exemptions(&self) -> &[Exemption] {
+        self.extras
+            .as_ref()
+            .map_or(&[], |extras| &extras.exemptions)
+    }
+
+    #[inline]
+    fn stored_layers(&self) -> Option<&Layers> {
+        self.extras.as_ref()?.layers.as_deref()
+    }
+
+    /// Applies `change`, and frees the memory that the extras no longer need.
+    fn change_extras(&mut self, change: impl FnOnce(&mut Extras)) {
+        let mut extras = self.extras.take().unwrap_or_default();
+        change(&mut extras);
+        extras.retired.shrink_to_fit();
+        extras.exemptions.shrink_to_fit();
+        self.extras = (!extras.is_empty()).then_some(extras);
+    }
+
+    fn drop_lapsed_counters(&mut self, now: SlotTime) {
+        let still_counts = |retired: &RetiredCounter| retired.until > now;
+        if !self.retired().iter().all(still_counts) {
+            self.change_extras(|extras| extras.retired.retain(still_counts));
+        }
     }
 
     // Storage
@@ -528,36 +618,39 @@ impl ExtendedState {
 
     /// When the last retired counter, exemption or layer expires.
     pub(super) fn extras_expire_at(&self) -> SlotTime {
-        self.retired
-            .iter()
-            .map(|retired| retired.until)
-            .chain(self.exemptions.iter().map(|exemption| exemption.until))
-            .fold(self.layers().expires_at(), SlotTime::max)
+        self.extras
+            .as_deref()
+            .map_or(SlotTime::ZERO, Extras::expires_at)
     }
 
-    /// The approximate memory of the state, including the state itself.
+    /// The addresses of the first and the last byte of the counters.
+    #[inline]
+    pub(super) fn prefetch_addresses(&self) -> [usize; 2] {
+        let counters = self.counters.as_ptr_range();
+        [counters.start.addr(), counters.end.addr() - 1]
+    }
+
+    /// The approximate memory that the state has allocated.
     pub(super) fn heap_bytes(&self) -> usize {
-        let counters = self.all_counters().map(AnyCounter::heap_bytes);
-        size_of::<Self>()
-            + self.counters.capacity() * size_of::<AnyCounter>()
-            + self.retired.capacity() * size_of::<RetiredCounter>()
-            + self.exemptions.capacity() * size_of::<Exemption>()
+        let counters = self.counters.iter().map(AnyCounter::heap_bytes);
+        size_of_val(&*self.counters)
             + counters.sum::<usize>()
-            + self.layers.as_deref().map_or(0, Layers::heap_bytes)
             + self.name().map_or(0, KeyName::heap_bytes)
+            + self.extras.as_deref().map_or(0, Extras::heap_bytes)
     }
 
     /// Appends the state in postcard's encoding.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        *out = postcard::to_extend(self, std::mem::take(out)).expect("a vector grows as needed");
+        let stored = StoredState::from(self);
+        *out = postcard::to_extend(&stored, std::mem::take(out)).expect("a vector grows as needed");
     }
 
     pub(super) fn decode(reader: &mut ByteReader<'_>) -> Result<Self, MalformedBytes> {
         let bytes = reader.remaining();
-        let (mut state, rest) =
-            postcard::take_from_bytes::<Self>(bytes).map_err(|_| MalformedBytes)?;
+        let (stored, rest) =
+            postcard::take_from_bytes::<StoredState<'_>>(bytes).map_err(|_| MalformedBytes)?;
         reader.bytes(bytes.len() - rest.len())?;
-        state.counters.shrink_to_fit();
+        let state = Self::from(stored);
         if !state.is_within_bounds() {
             return Err(MalformedBytes);
         }
@@ -571,8 +664,46 @@ impl ExtendedState {
         };
         self.counters.len() <= MAX_LIMITS
             && self.all_counters().all(has_few_marks)
-            && self.retired.len().max(self.exemptions.len()) <= MAX_REMEMBERED
+            && self.retired().len().max(self.exemptions().len()) <= MAX_REMEMBERED
             && self.layers().is_storable()
             && self.name().is_none_or(KeyName::is_storable)
+    }
+}
+
+/// The serialized form of an [`ExtendedState`]. It borrows from a state that is being encoded.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct StoredState<'a> {
+    counters: Cow<'a, [AnyCounter]>,
+    retired: Cow<'a, [RetiredCounter]>,
+    layers: Option<Cow<'a, Layers>>,
+    name: Option<Cow<'a, KeyName>>,
+    exemptions: Cow<'a, [Exemption]>,
+}
+
+impl<'a> From<&'a ExtendedState> for StoredState<'a> {
+    fn from(state: &'a ExtendedState) -> Self {
+        Self {
+            counters: Cow::Borrowed(&state.counters),
+            retired: Cow::Borrowed(state.retired()),
+            layers: state.stored_layers().map(Cow::Borrowed),
+            name: state.name().map(Cow::Borrowed),
+            exemptions: Cow::Borrowed(state.exemptions()),
+        }
+    }
+}
+
+impl From<StoredState<'_>> for ExtendedState {
+    fn from(stored: StoredState<'_>) -> Self {
+        let extras = Extras {
+            retired: stored.retired.into_owned(),
+            layers: stored.layers.map(Cow::into_owned).map(Box::new),
+            exemptions: stored.exemptions.into_owned(),
+            committed_in: None,
+        };
+        Self {
+            counters: stored.counters.into_owned().into(),
+            name: stored.name.map(Cow::into_owned).map(Box::new),
+            extras: (!extras.is_empty()).then(|| Box::new(extras)),
+        }
     }
 }

@@ -1,7 +1,8 @@
 //! Fits either form of a key's state into 48 bytes, so that a state and its id fill one cache line.
 //!
 //! This is only a container. The buckets of a compact state take 40 bytes, their
-//! [layout](super::layout) takes 7, and the table gets the last one.
+//! [layout](super::layout) takes 7, and the table gets the last one. An extended state keeps its
+//! pointers in place of the buckets.
 
 use ratelimit_core::policy::{Limit, Limits};
 
@@ -29,7 +30,7 @@ pub(super) struct Storage {
 enum Contents {
     Inline(WindowCounts),
     Spilled(Box<Spilled>),
-    Extended(Box<ExtendedState>),
+    Extended(ExtendedState),
 }
 
 /// A compact state whose layout cannot be packed. It behaves like any other.
@@ -83,7 +84,7 @@ impl Storage {
 
     pub(super) fn set_extended(&mut self, state: ExtendedState) {
         self.packed = PackedLayout::EMPTY;
-        self.contents = Contents::Extended(Box::new(state));
+        self.contents = Contents::Extended(state);
     }
 
     /// The windows of a compact state. An extended one has none here, but in its counters.
@@ -134,7 +135,7 @@ impl Storage {
         match &self.contents {
             Contents::Inline(counts) => counts.prefetch_addresses(),
             Contents::Spilled(spilled) => Some([std::ptr::from_ref(&**spilled).addr(); 2]),
-            Contents::Extended(state) => Some([std::ptr::from_ref(&**state).addr(); 2]),
+            Contents::Extended(state) => Some(state.prefetch_addresses()),
         }
     }
 

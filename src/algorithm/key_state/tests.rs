@@ -2,11 +2,12 @@
 
 use proptest::prelude::*;
 use proptest::sample::select;
-use ratelimit_core::policy::{CalendarPeriod, KeyOverride, MAX_LIMITS, MAX_WINDOW_MS};
+use ratelimit_core::policy::{CalendarPeriod, KeyOverride, MAX_LIMITS, MAX_WINDOW_MS, TimeZone};
 use ratelimit_core::types::ByteReader;
 use ratelimit_golden::SerdeFormats;
 
 use super::encoding::{DeltaFormat, apply_state, put_state, read_delta, read_state};
+use super::extended::StoredState;
 use super::*;
 
 const NOW: SlotTime = SlotTime::from_ms(1000);
@@ -20,7 +21,7 @@ fn encode(state: &KeyState) -> Vec<u8> {
 #[test]
 fn the_encoding_is_stable() {
     SerdeFormats::default()
-        .check::<ExtendedState>("disk/extended-state")
+        .check::<StoredState<'_>>("disk/extended-state")
         .check::<CalendarPeriod>("client/calendar-period")
         .assert_complete();
 }
@@ -54,6 +55,60 @@ fn only_several_windows_of_odd_lengths_need_an_allocation() {
         state.check(&limits.parse().unwrap(), 0, NOW).unwrap();
         assert_eq!(state.heap_bytes() > 0, allocates, "{limits}");
     }
+}
+
+/// Checks a permit `elapsed_ms` after noon on the first day of a month.
+fn check_after(state: &mut KeyState, limits: &str, elapsed_ms: u64) {
+    let zone = TimeZone::UTC;
+    let unix_ms = 12 * 3_600_000 + elapsed_ms;
+    let context = LimitContext::with_wall_time(NOW.plus_ms(elapsed_ms), unix_ms, &zone);
+    state.check(&limits.parse().unwrap(), 1, context).unwrap();
+}
+
+/// The heap bytes of `state`, of a copy that was read from a row, and of a replica's copy.
+fn heap_bytes_of_copies(state: &KeyState) -> [usize; 3] {
+    let row = encode(state);
+    let read = || read_state(&mut ByteReader::new(&row)).unwrap();
+    let mut replica = KeyState::new();
+    apply_state(&mut replica, read(), NOW);
+    [state, &read(), &replica].map(KeyState::heap_bytes)
+}
+
+/// The manual's page on capacity depends on these sizes.
+#[test]
+fn typical_keys_take_little_memory() {
+    for (limits, bytes) in [
+        ("100/min, 1000/hour", 0),
+        ("100/min, 10000/calendar-month", 160),
+        ("10000/calendar-month", 80),
+        ("10/s burst 100", 136),
+    ] {
+        let mut state = KeyState::new();
+        check_after(&mut state, limits, 0);
+        assert_eq!(heap_bytes_of_copies(&state), [bytes; 3], "{limits}");
+    }
+}
+
+#[test]
+fn a_retired_counter_leaves_no_memory_behind() {
+    let quota = "10000/calendar-month";
+    let mut state = KeyState::new();
+    check_after(&mut state, "100/min", 0);
+    check_after(&mut state, quota, 0);
+    assert_eq!(heap_bytes_of_copies(&state), [240; 3]);
+
+    check_after(&mut state, quota, 120_000);
+    assert_eq!(heap_bytes_of_copies(&state), [80; 3]);
+}
+
+#[test]
+fn a_lifted_override_leaves_no_memory_behind() {
+    let mut state = KeyState::new();
+    check_after(&mut state, "10000/calendar-month", 0);
+    state.change_layers(NOW, |layers| layers.set(KeyOverride::tier("pro"), NOW));
+    state.mark_committed(Epoch::ZERO);
+    state.change_layers(NOW, |layers| *layers = Layers::default());
+    assert_eq!(heap_bytes_of_copies(&state), [80; 3]);
 }
 
 fn any_windows() -> impl Strategy<Value = Limits> {
