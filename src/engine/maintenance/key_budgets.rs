@@ -16,13 +16,17 @@ use crate::storage::store::DiskUsage;
 use crate::table::Census;
 use crate::telemetry::metrics::PolicyCounters;
 
+/// With room for fewer new keys than this, the disk is about to refuse those of the largest
+/// policies. An old estimate would take a policy with many short-lived keys for one of them.
+const SCARCE_DISK_ROOM: u64 = 200_000;
+
 /// Runs on the maintenance thread, once per tick of about a second.
 #[derive(Debug)]
 pub(crate) struct BudgetUpdater {
     min_free_bytes: u64,
     running: Option<RunningCensus>,
     /// The scope of the census that the estimates rest on, if any.
-    counted: Option<CensusScope>,
+    last_scope: Option<CensusScope>,
     /// The number of refusals that have been logged.
     logged_refusals: u64,
     log: LogThrottle,
@@ -37,9 +41,11 @@ struct RunningCensus {
     estimates: Vec<Estimate>,
 }
 
+/// The slots and policies that a census covers.
+///
 /// Between two censuses, checks count the keys that they create. That misses the keys that arrive
-/// with a slot, and those of a policy without a bound. So if this changes, an estimate may be far
-/// too low.
+/// with a slot, and those of a policy without a bound. So if the scope changes, an estimate may be
+/// far too low.
 #[derive(Debug, PartialEq, Eq)]
 struct CensusScope {
     served: SlotSet,
@@ -75,7 +81,7 @@ impl BudgetUpdater {
         Self {
             min_free_bytes,
             running: None,
-            counted: None,
+            last_scope: None,
             logged_refusals: 0,
             log: LogThrottle::default(),
         }
@@ -95,11 +101,22 @@ impl BudgetUpdater {
             .any(|active| active.policy.max_keys.is_some());
         let is_disk_limited = room != KeyRoom::default();
         if has_max_keys || is_disk_limited {
-            self.advance_census(engine, CensusScope::current(engine, is_disk_limited));
+            let scope = CensusScope::current(engine, is_disk_limited);
+            let must_hurry = self.last_scope.as_ref() != Some(&scope)
+                || is_any_policy_half_full(engine)
+                || room
+                    .large_policy
+                    .is_some_and(|keys| keys < SCARCE_DISK_ROOM);
+            let pace = if must_hurry {
+                Pace::Hurried
+            } else {
+                Pace::Steady
+            };
+            self.advance_census(engine, scope, pace);
         } else {
             // Nothing is counted, and an old count must not apply to a bound that is set later.
             self.running = None;
-            self.counted = None;
+            self.last_scope = None;
             for estimate in estimates(engine) {
                 estimate.counters.key_budget.correct(estimate.keys, 0);
             }
@@ -125,19 +142,14 @@ impl BudgetUpdater {
         self.log_refusals(engine, &estimates);
     }
 
-    fn advance_census(&mut self, engine: &Engine, scope: CensusScope) {
-        let must_hurry = self.counted.as_ref() != Some(&scope) || is_near_max_keys(engine);
-        if must_hurry {
+    fn advance_census(&mut self, engine: &Engine, scope: CensusScope, pace: Pace) {
+        if pace == Pace::Hurried {
             // What a steady census has counted so far may be minutes old.
             self.running.take_if(|running| running.pace == Pace::Steady);
         }
         let mut running = self.running.take().unwrap_or_else(|| RunningCensus {
             census: Census::default(),
-            pace: if must_hurry {
-                Pace::Hurried
-            } else {
-                Pace::Steady
-            },
+            pace,
             scope,
             estimates: estimates(engine),
         });
@@ -152,7 +164,7 @@ impl BudgetUpdater {
             return;
         };
 
-        self.counted = Some(running.scope);
+        self.last_scope = Some(running.scope);
         for estimate in running.estimates {
             let counted = match estimate.tag {
                 Some(tag) => keys_by_tag.remove(&tag).unwrap_or(0),
@@ -184,7 +196,7 @@ impl BudgetUpdater {
 
 /// Whether some policy seems to have half of its `max_keys`. The estimate includes keys that have
 /// expired since the last census, and must be corrected before they cause a refusal.
-fn is_near_max_keys(engine: &Engine) -> bool {
+fn is_any_policy_half_full(engine: &Engine) -> bool {
     engine.policies().current().all().any(|active| {
         let keys = active.counters.key_budget.keys();
         let max_keys = active.policy.max_keys;

@@ -8,6 +8,7 @@ use ratelimit_core::types::{Epoch, SplitMix64, StateId};
 use super::pace::STEADY_VISITS;
 use super::*;
 use crate::NodeRole;
+use crate::storage::store::DiskUsage;
 use crate::table::visits::{self, Visits};
 use crate::table::{KeyUnavailable, NoVerdict};
 use crate::test_util::{open_engine, options, policies};
@@ -139,10 +140,34 @@ async fn the_census_hurries_when_slots_move_or_a_policy_is_near_its_maximum() {
     node.grant(KEYS..2 * KEYS, now.plus_ms(2 * HOUR_MS));
     assert_eq!(node.estimated_keys(), 2 * KEYS);
     assert_eq!(estimate_after_some_ticks(&node, &mut maintenance), KEYS);
+    assert_eq!(
+        node.engine.table().key_count(),
+        KEYS,
+        "uncounted keys must go"
+    );
 
     let half = Slot::all().take(32).collect();
     node.engine.slots().freeze(&half).await.unwrap();
     assert_eq!(estimate_after_some_ticks(&node, &mut maintenance), KEYS / 2);
+}
+
+#[tokio::test]
+async fn the_census_hurries_while_the_disk_is_about_to_refuse_keys() {
+    const KEYS: u64 = 64_000;
+    let disk = DiskUsage {
+        free_bytes: 100 << 20,
+        total_bytes: 1 << 30,
+    };
+    let node = Node::open(u64::MAX, None);
+    let mut budgets = BudgetUpdater::new(1);
+    for round in 0..2 {
+        let now = node.engine.now().plus_ms(round * 2 * HOUR_MS);
+        node.grant(round * KEYS..(round + 1) * KEYS, now);
+        for _ in 0..12 {
+            budgets.tick(&node.engine, Some(disk));
+        }
+        assert_eq!(node.estimated_keys(), KEYS, "round {round}");
+    }
 }
 
 #[tokio::test]

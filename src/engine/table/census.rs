@@ -1,4 +1,7 @@
 //! Counts the live keys of each policy in the slots that this node serves, in memory and on disk.
+//!
+//! It also drops the expired states that it meets. Only a key without a state counts as new, so one
+//! that was neither counted nor dropped could come back beyond its policy's `max_keys`.
 
 use std::collections::BTreeMap;
 
@@ -42,7 +45,7 @@ impl Census {
         while visits < max_visits {
             visits += match self.unread.pop() {
                 Some(unread) => self.count_evicted(table.stripes(), store, unread),
-                None => self.count_in_memory(table.stripes(), node_now),
+                None => self.count_in_memory(table, node_now),
             };
             if self.cursor.is_at_start() && self.unread.is_empty() {
                 return Some(std::mem::take(&mut self.keys));
@@ -52,24 +55,34 @@ impl Census {
     }
 
     /// Takes one step of the cursor. Returns the number of records visited.
-    fn count_in_memory(&mut self, stripes: &Stripes, node_now: SlotTime) -> u64 {
-        self.cursor.step(stripes, node_now, |stripe, hashes| {
-            let mut visits = 0;
-            for record in stripe.records().range(hashes) {
-                visits += 1;
-                if stripe.slots().is_served(record.id.slot()) && !stripe.has_expired(record) {
-                    *self.keys.entry(record.id.policy_tag()).or_default() += 1;
+    fn count_in_memory(&mut self, table: &Table, node_now: SlotTime) -> u64 {
+        self.cursor
+            .step(table.stripes(), node_now, |stripe, hashes| {
+                let mut visits = 0;
+                let mut expired = Vec::new();
+                for record in stripe.records().range(hashes) {
+                    visits += 1;
+                    if !stripe.slots().is_served(record.id.slot()) {
+                        continue;
+                    }
+                    if !stripe.has_expired(record) {
+                        *self.keys.entry(record.id.policy_tag()).or_default() += 1;
+                    } else if table.evictor().can_drop(stripe, record) {
+                        expired.push(record.id);
+                    }
                 }
-            }
+                for id in expired {
+                    stripe.remove(id);
+                }
 
-            if ends_stripe(hashes) {
-                self.unread = slots_in_stripe(stripe.index())
-                    .filter(|&slot| stripe.slots().is_served(slot) && stripe.has_evicted(slot))
-                    .map(|slot| UnreadRows { slot, after: None })
-                    .collect();
-            }
-            visits
-        })
+                if ends_stripe(hashes) {
+                    self.unread = slots_in_stripe(stripe.index())
+                        .filter(|&slot| stripe.slots().is_served(slot) && stripe.has_evicted(slot))
+                        .map(|slot| UnreadRows { slot, after: None })
+                        .collect();
+                }
+                visits
+            })
     }
 
     /// Reads one page, and returns its number of rows. Rows that cannot be read are not counted.
