@@ -190,6 +190,24 @@ async fn keys_that_expire_together_are_dropped_over_several_ticks() {
 }
 
 #[tokio::test]
+async fn a_few_expired_keys_are_worth_a_whole_lap_only_in_a_nearly_full_table() {
+    for (capacity, expected_keys) in [(100_000, 49_500..50_000), (51_000, 48_500..48_501)] {
+        let node = Node::open(capacity, None);
+        let now = node.engine.now();
+        node.grant(0..1500, now);
+        node.grant(1500..50_000, now.plus_ms(2 * HOUR_MS));
+        let tick = Tick {
+            number: TICKS_PER_SWEEP,
+            ..Tick::default()
+        };
+        node.maintenance().drop_expired(tick, now);
+
+        let keys = node.engine.table().key_count();
+        assert!(expected_keys.contains(&keys), "{keys} of {capacity}");
+    }
+}
+
+#[tokio::test]
 async fn a_flood_of_short_lived_keys_levels_off() {
     const KEYS_PER_TICK: u64 = 3 * DROPS_PER_TICK / 2;
     let node = Node::open(u64::MAX, None);

@@ -105,9 +105,12 @@ impl Evictor {
     /// Whether applying replicated groups may block on the store, to read evicted states or to save
     /// some.
     pub fn may_need_store(&self) -> bool {
-        let is_nearly_full = self.memory.keys() >= nearly_all(self.capacity.max_keys)
-            || self.memory.bytes() > nearly_all(self.capacity.max_bytes);
-        self.capacity.can_evict && (self.has_evicted() || is_nearly_full)
+        self.capacity.can_evict && (self.has_evicted() || self.is_nearly_full())
+    }
+
+    pub(super) fn is_nearly_full(&self) -> bool {
+        self.memory.keys() >= nearly_all(self.capacity.max_keys)
+            || self.memory.bytes() > nearly_all(self.capacity.max_bytes)
     }
 
     /// Whether any evicted state may still be live.

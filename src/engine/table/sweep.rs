@@ -12,6 +12,9 @@ use super::cursor::{TableCursor, ends_stripe};
 /// Each state that is dropped earns the sweep this many more visits.
 const VISITS_PER_DROP: u64 = 10;
 
+/// The same in a nearly full table, where expired states would push live ones out.
+const VISITS_PER_DROP_IF_NEARLY_FULL: u64 = 100;
+
 /// How much one call of [`Sweep::advance`] does. It counts keys and not time, so that simulations
 /// are repeatable.
 #[derive(Debug, Clone, Copy)]
@@ -36,6 +39,11 @@ impl Sweep {
     /// Sweeps until the budget is spent or the lap ends. Returns the number of states dropped.
     pub(crate) fn advance(&mut self, table: &Table, now: SlotTime, budget: SweepBudget) -> u64 {
         let evictor = table.evictor();
+        let visits_per_drop = if evictor.is_nearly_full() {
+            VISITS_PER_DROP_IF_NEARLY_FULL
+        } else {
+            VISITS_PER_DROP
+        };
         let mut visited = 0;
         let mut dropped = 0;
         loop {
@@ -56,7 +64,7 @@ impl Sweep {
                 }
             });
 
-            let max_visits = budget.visits.saturating_add(VISITS_PER_DROP * dropped);
+            let max_visits = budget.visits.saturating_add(visits_per_drop * dropped);
             if visited >= max_visits || dropped >= budget.drops || self.is_between_laps() {
                 break;
             }
