@@ -71,8 +71,9 @@ pub(crate) struct Checkpointer {
     checkpointed_tick: u64,
     /// The bytes that had been committed when the last checkpoint began.
     checkpointed_bytes: u64,
-    /// The same for the last checkpoint that has ended. The WAL holds all later bytes.
-    truncated_bytes: u64,
+    /// The same for the last checkpoint that has ended. The WAL holds all later bytes. `None` while
+    /// it may also hold those of the previous process, so that its size is unknown.
+    truncated_bytes: Option<u64>,
     /// The clocks in the stored stamp, if this process wrote it.
     stamp: Option<StartupClocks>,
     /// The most keys at any time since the last compaction.
@@ -96,7 +97,7 @@ impl Checkpointer {
             running: None,
             checkpointed_tick: 0,
             checkpointed_bytes: 0,
-            truncated_bytes: 0,
+            truncated_bytes: (states.recovered_entries() == 0).then_some(0),
             stamp: None,
             // Keys that expired while the node was down never enter the table.
             peak_keys: states.recovered_entries(),
@@ -128,8 +129,15 @@ impl Checkpointer {
         } else {
             ticks_waited >= self.ticks_per_checkpoint || changed_bytes >= self.bytes_per_checkpoint
         };
+
         // Existing keys grow too, so the table can exceed its limit without any insert failing.
-        let needs_eviction = tick.eviction_requested || table.evictor().is_over_memory_limit();
+        // Once it has outgrown its memory, it keeps some room free, so that checks need not evict.
+        let evictor = table.evictor();
+        if evictor.is_over_memory_limit() || evictor.has_evicted() {
+            evictor.evict_to_target(states.now());
+        }
+        // If that was not enough, more states must be saved first.
+        let needs_eviction = tick.eviction_requested || evictor.is_over_memory_limit();
         let needs_compaction = self.needs_compaction(states, tick.number);
         // Eviction and compaction need all rows in the store by the end of this tick.
         let is_urgent = needs_eviction || needs_compaction;
@@ -155,9 +163,8 @@ impl Checkpointer {
         };
         self.advance(states, max_rows)?;
 
-        // A table that has outgrown its memory keeps some headroom, so that checks need not evict.
-        if needs_eviction || table.evictor().has_evicted() {
-            table.evictor().evict_to_target(states.now());
+        if needs_eviction {
+            evictor.evict_to_target(states.now());
         }
         if needs_compaction {
             self.compaction = Some(start_compaction(Arc::clone(engine)));
@@ -174,8 +181,11 @@ impl Checkpointer {
 
     /// Whether the WAL may keep growing while a checkpoint takes its time.
     fn may_pause(&self, states: &StateStore, tick: Tick) -> bool {
+        let Some(truncated_bytes) = self.truncated_bytes else {
+            return false;
+        };
         let table = states.table();
-        let wal_bytes = states.committer().bytes() - self.truncated_bytes;
+        let wal_bytes = states.committer().bytes() - truncated_bytes;
         let disk_headroom = tick.disk_space.map_or(u64::MAX, DiskSpace::headroom_bytes);
         let max_wal_bytes = (WAL_BYTES_PER_KEY * table.key_count())
             .min(self.max_wal_bytes)
@@ -193,7 +203,7 @@ impl Checkpointer {
         let is_complete = checkpoint.advance(&states.row_writer(), source, max_rows)?;
         if is_complete {
             self.running = None;
-            self.truncated_bytes = self.checkpointed_bytes;
+            self.truncated_bytes = Some(self.checkpointed_bytes);
         }
         Ok(())
     }
