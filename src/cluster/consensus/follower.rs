@@ -13,7 +13,8 @@
 //! Following ends with a higher promise, a newer configuration, a missed commit or a disconnect
 //! from the owner. None of this state is durable.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use ratelimit_core::protocol::admin::{HandOff, HandOffStep};
 use ratelimit_core::runtime::simulation::{self, ReplicaMoveEvent};
@@ -25,6 +26,10 @@ use super::event::{FetchedSlot, TaskId};
 use super::ignored::IgnoreReason;
 use super::message::{ConsensusMessage, SlotRejection};
 use super::state::AcceptorState;
+
+/// The parts of a transfer that have piled up are installed at this interval, which leaves time for
+/// other inputs between them.
+const PART_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The state of each slot, and the catch-ups and adoptions in progress.
 #[derive(Debug, Default)]
@@ -62,8 +67,10 @@ struct CatchUp {
     task: TaskId,
     owner: NodeId,
     slots: Vec<Slot>,
-    /// Present once the transfer has ended.
+    /// Present once the transfer, or this part of it, has ended.
     snapshots: Option<Vec<FetchedSlot>>,
+    /// Set if another part of the same transfer has just been installed.
+    waits_for_tick: bool,
 }
 
 /// An `AdoptEpoch` request whose reply waits until the promise and the new epoch are synced.
@@ -366,6 +373,7 @@ impl FollowerRole {
             owner,
             slots: slots.iter().map(|&(slot, _)| slot).collect(),
             snapshots: None,
+            waits_for_tick: false,
         });
         for (slot, epoch) in slots {
             self.set_state(slot, FollowerState::Fetching(task, epoch));
@@ -397,6 +405,7 @@ impl FollowerRole {
             owner: running.owner,
             slots: slots.collect(),
             snapshots: Some(snapshots),
+            waits_for_tick: false,
         };
         self.catch_ups.push(part);
     }
@@ -415,15 +424,7 @@ impl FollowerRole {
         defer_learners: bool,
         is_proposing: impl Fn(Slot) -> bool,
     ) {
-        let is_due =
-            |snapshot: &FetchedSlot| !defer_learners || cx.slots().is_replica(snapshot.slot);
-        let is_ready = |catch_up: &mut CatchUp| {
-            let snapshots = catch_up.snapshots.as_ref();
-            snapshots.is_some_and(|snapshots| snapshots.is_empty() || snapshots.iter().any(is_due))
-        };
-        let ended: Vec<_> = self.catch_ups.extract_if(.., is_ready).collect();
-
-        for catch_up in ended {
+        for catch_up in self.take_installable(cx, defer_learners) {
             let task = catch_up.task;
             for snapshot in catch_up.snapshots.unwrap_or_default() {
                 let slot = snapshot.slot;
@@ -448,6 +449,35 @@ impl FollowerRole {
                 }
             }
             cx.request_replica_scan();
+        }
+    }
+
+    /// Removes the catch-ups that are to be installed now: at most one part of each transfer.
+    fn take_installable(&mut self, cx: &mut RoleContext, defer_learners: bool) -> Vec<CatchUp> {
+        let is_due =
+            |snapshot: &FetchedSlot| !defer_learners || cx.slots().is_replica(snapshot.slot);
+        let mut tasks = BTreeSet::new();
+        let is_next = |catch_up: &mut CatchUp| {
+            let snapshots = catch_up.snapshots.as_ref();
+            let is_ready = snapshots
+                .is_some_and(|snapshots| snapshots.is_empty() || snapshots.iter().any(is_due));
+            is_ready && !catch_up.waits_for_tick && tasks.insert(catch_up.task)
+        };
+        let installable = self.catch_ups.extract_if(.., is_next).collect();
+
+        let next_turn = cx.now().plus(PART_INTERVAL);
+        for part in &mut self.catch_ups {
+            if part.snapshots.is_some() && tasks.contains(&part.task) {
+                part.waits_for_tick = true;
+                cx.outbox().wake_at(next_turn);
+            }
+        }
+        installable
+    }
+
+    pub(super) fn on_tick(&mut self) {
+        for part in &mut self.catch_ups {
+            part.waits_for_tick = false;
         }
     }
 

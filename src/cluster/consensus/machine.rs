@@ -405,6 +405,7 @@ impl Consensus {
 
     fn on_tick(&mut self) {
         self.proposer.on_tick(&mut self.cx);
+        self.follower.on_tick();
         self.anti_entropy.on_tick(&mut self.cx);
 
         let owners = if let Some(quiescence) = &self.quiescence {

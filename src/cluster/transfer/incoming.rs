@@ -51,7 +51,7 @@ pub(crate) struct IncomingTransfers {
     engine: Arc<Engine>,
     max_slot_bytes: usize,
     tasks: JoinSet<()>,
-    /// Holds one part, so that a transfer reads no faster than its slots are installed.
+    /// Holds one part, so that a transfer reads no faster than the controller takes its slots.
     parts: mpsc::Receiver<TransferPart>,
     part_sender: mpsc::Sender<TransferPart>,
     bytes_received: BTreeMap<TaskId, Arc<AtomicU64>>,

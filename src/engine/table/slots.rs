@@ -8,7 +8,7 @@ use super::slot_clocks::SlotClocks;
 use super::stripe::MAX_ROWS_PER_LOCK;
 use super::stripe::slot_states::NotInstalled;
 use super::stripe::tenure::Tenure;
-use super::stripes::{Stripes, stripe_of};
+use super::stripes::{Stripes, slots_in_stripe, stripe_of};
 
 /// Reads and changes the slots of a table, each under its stripe's lock.
 ///
@@ -46,7 +46,12 @@ impl<'a> Slots<'a> {
 
     /// The slots whose data this node has.
     pub fn local(self) -> SlotSet {
-        Slot::all().filter(|&slot| self.contains(slot)).collect()
+        let mut local = SlotSet::EMPTY;
+        for stripe in self.stripes.lock_each() {
+            let slots = slots_in_stripe(stripe.index());
+            local.extend(slots.filter(|&slot| stripe.slots().contains(slot)));
+        }
+        local
     }
 
     /// The slot's current time, which is at least as late as any decision made in it.
