@@ -38,7 +38,7 @@ impl CommitBench {
         let capacity = TableCapacity {
             max_keys: u64::MAX,
             max_bytes: u64::MAX,
-            can_evict: false,
+            has_store: false,
         };
         let limits = Limits::from(limit);
         let clocks = Arc::new(SlotClocks::default());

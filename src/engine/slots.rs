@@ -104,7 +104,7 @@ impl SlotManager {
     }
 
     /// How many keys to [install](Self::install) or [drop](Self::drop_slots) in one call, so that
-    /// the caller is blocked only briefly. It is no more than the table holds.
+    /// the caller is blocked only briefly. It never exceeds the table's `max_keys`.
     pub fn keys_per_step(&self) -> usize {
         let max_keys = self.table().evictor().capacity().max_keys;
         KEYS_PER_STEP.min(usize::try_from(max_keys).unwrap_or(usize::MAX))

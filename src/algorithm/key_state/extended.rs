@@ -37,17 +37,18 @@ use crate::verdict::{CostAboveLimit, LimitUsage, Verdict};
 /// The most retired counters, and the most exemptions, that a key keeps.
 const MAX_REMEMBERED: usize = 2 * MAX_LIMITS;
 
-/// This is part of the table's record, so most keys allocate nothing but their counters.
+/// The extended form of a key's state. It lies inside the table's record, so most keys allocate
+/// nothing but their counters.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ExtendedState {
     /// One per limit. They stay as they are while the key is unlimited or blocked.
     counters: Box<[AnyCounter]>,
     name: Option<Box<KeyName>>,
-    /// `None` instead of [empty](Extras::is_empty).
+    /// `None` unless the key has a retired counter, a layer or an exemption.
     extras: Option<Box<Extras>>,
 }
 
-/// What few keys have.
+/// The fields that most keys do not need.
 #[derive(Debug, Clone, Default)]
 struct Extras {
     retired: Vec<RetiredCounter>,
@@ -59,6 +60,7 @@ struct Extras {
 }
 
 impl Extras {
+    /// Ignores `committed_in`, which matters only while there is an override.
     const fn is_empty(&self) -> bool {
         self.retired.is_empty() && self.layers.is_none() && self.exemptions.is_empty()
     }
@@ -382,7 +384,7 @@ impl ExtendedState {
         if self.retired().is_empty() {
             return;
         }
-        self.drop_lapsed_counters(context.now);
+        self.prune_retired(context.now);
         for retired in self.retired_mut() {
             // Without the calendar, a quota stays in its period. This plan's reset day or zone
             // could extend that.
@@ -480,7 +482,7 @@ impl ExtendedState {
 
     #[inline]
     pub(super) fn layers(&self) -> &Layers {
-        self.stored_layers().unwrap_or(Layers::NONE)
+        self.layers_if_any().unwrap_or(Layers::NONE)
     }
 
     pub(super) fn change_layers(&mut self, now: SlotTime, change: impl FnOnce(&mut Layers)) {
@@ -495,7 +497,7 @@ impl ExtendedState {
     /// Whether the state has any layers. They may have expired.
     #[inline]
     pub(super) fn has_layers(&self) -> bool {
-        self.stored_layers().is_some()
+        self.layers_if_any().is_some()
     }
 
     /// How the state's limits count.
@@ -563,7 +565,7 @@ impl ExtendedState {
         for (counter, changed) in self.counters.iter_mut().zip(delta.counters) {
             counter.merge(changed, now);
         }
-        self.drop_lapsed_counters(now);
+        self.prune_retired(now);
     }
 
     // Extras
@@ -585,7 +587,7 @@ impl ExtendedState {
     }
 
     #[inline]
-    fn stored_layers(&self) -> Option<&Layers> {
+    fn layers_if_any(&self) -> Option<&Layers> {
         self.extras.as_ref()?.layers.as_deref()
     }
 
@@ -598,7 +600,7 @@ impl ExtendedState {
         self.extras = (!extras.is_empty()).then_some(extras);
     }
 
-    fn drop_lapsed_counters(&mut self, now: SlotTime) {
+    fn prune_retired(&mut self, now: SlotTime) {
         let still_counts = |retired: &RetiredCounter| retired.until > now;
         if !self.retired().iter().all(still_counts) {
             self.change_extras(|extras| extras.retired.retain(still_counts));
@@ -685,7 +687,7 @@ impl<'a> From<&'a ExtendedState> for StoredState<'a> {
         Self {
             counters: Cow::Borrowed(&state.counters),
             retired: Cow::Borrowed(state.retired()),
-            layers: state.stored_layers().map(Cow::Borrowed),
+            layers: state.layers_if_any().map(Cow::Borrowed),
             name: state.name().map(Cow::Borrowed),
             exemptions: Cow::Borrowed(state.exemptions()),
         }

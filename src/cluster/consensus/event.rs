@@ -62,7 +62,8 @@ pub(crate) enum ConsensusEvent {
     /// [`ConsensusEffect::CatchUp`] or [`ConsensusEffect::Fetch`] has ended.
     Fetched {
         task: TaskId,
-        /// The slots that were received and verified. All others failed.
+        /// The last slots that were received and verified. A slot has failed if it is neither here
+        /// nor in an earlier [`ConsensusEvent::PartlyFetched`].
         slots: Vec<FetchedSlot>,
     },
     /// These slots of a [`ConsensusEffect::CatchUp`] or [`ConsensusEffect::Fetch`] are ready. The

@@ -393,7 +393,8 @@ impl FollowerRole {
         }
     }
 
-    /// Splits the slots of `snapshots` off a running catch-up, as one of their own that has ended.
+    /// Moves the slots of `snapshots` from a running catch-up into a finished one with the same
+    /// task, so that they can be installed before the rest arrive.
     pub(super) fn on_partly_fetched(&mut self, task: TaskId, snapshots: Vec<FetchedSlot>) {
         let Some(running) = self.running_catch_up(task) else {
             return;

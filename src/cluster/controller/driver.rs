@@ -384,7 +384,7 @@ impl ConsensusDriver {
         slots: Vec<InstallRequest>,
     ) -> Option<ConsensusEvent> {
         let replaced = slots.iter().map(|install| install.slot).collect();
-        self.drops.finish(&self.engine, &replaced);
+        self.drops.drop_if_pending(&self.engine, &replaced);
 
         let installations = slots.into_iter().map(|install| Installation {
             slot: install.slot,

@@ -1,6 +1,7 @@
 //! Deletes the data of slots that this node no longer holds, a few thousand keys at a time.
 //!
-//! Consensus has durably marked that data as invalid (R8), so nothing depends on when it goes.
+//! Consensus has durably marked that data as invalid (R8), so it may be deleted at any time before
+//! the slot is installed again.
 
 use ratelimit_core::types::{Slot, SlotConfig, SlotSet};
 use ratelimit_engine::Engine;
@@ -45,12 +46,12 @@ impl PendingDrops {
         let keys_per_slot = engine.slots().keys_per_slot().max(1);
         let slot_count = engine.slots().keys_per_step().div_ceil(keys_per_slot);
         let next = self.slots.iter().take(slot_count).collect();
-        self.finish(engine, &next);
+        self.drop_if_pending(engine, &next);
     }
 
     /// Deletes those of `slots` that are pending. This must precede their installation, or a later
     /// step would delete the new data.
-    pub(super) fn finish(&mut self, engine: &Engine, slots: &SlotSet) {
+    pub(super) fn drop_if_pending(&mut self, engine: &Engine, slots: &SlotSet) {
         let due = &self.slots & slots;
         if !due.is_empty() {
             self.slots = &self.slots - &due;

@@ -87,7 +87,7 @@ impl IncomingTransfers {
         }
 
         let transfer = Transfer {
-            progress: Arc::clone(self.bytes_received.entry(request.task).or_default()),
+            bytes_received: Arc::clone(self.bytes_received.entry(request.task).or_default()),
             request,
             max_slot_bytes: self.max_slot_bytes,
             keys_per_part: self.engine.slots().keys_per_step(),
@@ -213,7 +213,7 @@ struct Transfer {
     max_slot_bytes: usize,
     /// A part ends with the slot that brings it to this many keys.
     keys_per_part: usize,
-    progress: Arc<AtomicU64>,
+    bytes_received: Arc<AtomicU64>,
     parts: mpsc::Sender<TransferPart>,
 }
 
@@ -221,24 +221,24 @@ impl Transfer {
     async fn run(self, client: SnapshotClient) {
         let mut received = Vec::new();
         let mut keys = 0;
-        let collect = async |slot: ReceivedSlot| {
+        let on_slot = async |slot: ReceivedSlot| {
             keys += slot.key_count();
             received.push(slot);
             if keys >= self.keys_per_part {
                 keys = 0;
-                self.deliver(std::mem::take(&mut received), None).await;
+                self.send_part(std::mem::take(&mut received), None).await;
                 // The next part may have arrived already, but gossip and consensus come first.
                 tokio::task::yield_now().await;
             }
         };
-        let result = self.receive(&client, collect).await;
-        self.deliver(received, Some(result)).await;
+        let result = self.receive(&client, on_slot).await;
+        self.send_part(received, Some(result)).await;
     }
 
     async fn receive(
         &self,
         client: &SnapshotClient,
-        collect: impl AsyncFnMut(ReceivedSlot),
+        on_slot: impl AsyncFnMut(ReceivedSlot),
     ) -> Result<(), TransferError> {
         let slots = &self.request.slots;
         let message = SnapshotRequest::Slots {
@@ -246,10 +246,17 @@ impl Transfer {
             slots: slots.clone(),
         };
         let reader = client.fetch(self.request.peer, &message).await?;
-        receive_slots(reader, slots, self.max_slot_bytes, &self.progress, collect).await
+        receive_slots(
+            reader,
+            slots,
+            self.max_slot_bytes,
+            &self.bytes_received,
+            on_slot,
+        )
+        .await
     }
 
-    async fn deliver(&self, received: Vec<ReceivedSlot>, end: Option<Result<(), TransferError>>) {
+    async fn send_part(&self, received: Vec<ReceivedSlot>, end: Option<Result<(), TransferError>>) {
         let part = TransferPart {
             task: self.request.task,
             peer: self.request.peer,

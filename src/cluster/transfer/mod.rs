@@ -14,9 +14,10 @@
 //! A proposer that lacks the newest data (T5) requests the same kind of snapshot from an acceptor.
 //! The slot is frozen then, so the snapshot is exact, and is sent without a rate limit.
 //!
-//! Each slot's rows are verified against the sender's digest before consensus sees them. It gets a
-//! transfer in *parts* of a few thousand keys, because the controller answers nobody while it
-//! installs one. A slot is never split between parts.
+//! Each slot's rows are verified against the sender's digest before consensus sees them.
+//!
+//! Consensus receives a transfer in *parts* of a few thousand keys, because the controller handles
+//! no other input while it installs a part. A slot is never split between parts.
 //!
 //! [`sender`] and [`receiver`] handle the chunks of a single transfer. [`OutgoingTransfers`] and
 //! [`IncomingTransfers`] run them as tasks on the controller's thread.

@@ -62,7 +62,7 @@ pub(super) struct ReceivedSlot {
 }
 
 impl ReceivedSlot {
-    /// About how many keys it takes to install the slot or to replay its commits.
+    /// The number of rows in the snapshot, or an estimate from the size of the commits.
     pub(super) const fn key_count(&self) -> usize {
         match &self.fetched.source {
             SlotSource::Rows(rows) | SlotSource::LostExcept(rows) => rows.len(),
@@ -73,13 +73,13 @@ impl ReceivedSlot {
 
 /// Reads the response to a request for `slots`, and stores the bytes read so far in `progress`.
 ///
-/// Each verified slot is passed to `deliver`, and remains usable if the transfer fails later.
+/// Each verified slot is passed to `on_slot`, and remains usable if the transfer fails later.
 pub(super) async fn receive_slots(
     mut reader: ChunkReader,
     slots: &[SlotRequest],
     max_slot_bytes: usize,
     progress: &AtomicU64,
-    mut deliver: impl AsyncFnMut(ReceivedSlot),
+    mut on_slot: impl AsyncFnMut(ReceivedSlot),
 ) -> Result<(), TransferError> {
     let mut pending = BTreeMap::new();
     for request in slots {
@@ -144,7 +144,7 @@ pub(super) async fn receive_slots(
                     position,
                     clock,
                 };
-                deliver(ReceivedSlot { fetched, commits }).await;
+                on_slot(ReceivedSlot { fetched, commits }).await;
             }
             SnapshotChunk::End => return Ok(()),
             SnapshotChunk::Rejected(rejection) => return Err(rejection.into()),

@@ -98,10 +98,10 @@ pub struct StorageConfig {
     /// the grants with durability `process`. Default: 1 s.
     #[serde(deserialize_with = "values::duration::<_, 10, MINUTE>")]
     pub sync_interval: Duration,
-    /// Maximum interval between checkpoints, 100 ms to 1 hour. Only whole seconds count, and the
+    /// Interval between checkpoints, 100 ms to 1 hour. Only whole seconds count, and the
     /// effective minimum is 1 s. Default: 5 s.
     ///
-    /// A checkpoint of more than 200,000 changed keys is spread over several seconds, and delays
+    /// A large checkpoint is spread out to 200,000 keys per second, plus any new keys, and delays
     /// the next. The log may then grow to 16 times `checkpoint_bytes`.
     #[serde(deserialize_with = "values::duration::<_, 100, HOUR>")]
     pub checkpoint_interval: Duration,

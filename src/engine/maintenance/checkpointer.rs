@@ -4,13 +4,13 @@
 //! A node is *idle* while its last checkpoint holds every change. It then writes nothing, except
 //! for one checkpoint every few minutes.
 //!
-//! # The pace of a checkpoint
+//! # Spread checkpoints
 //!
 //! If a heavy load is spread over millions of keys, frequent checkpoints write a row for nearly
 //! every grant. So a large checkpoint is spread over many ticks, as in PostgreSQL, and the next one
 //! waits for it. That bounds the rows written per second, but lets the WAL grow. The checkpoint
-//! stops pausing once the WAL is about as large as the table's rows, which bounds the replay after
-//! a crash. Redis rewrites its append-only file by a similar rule.
+//! runs at full speed once the WAL is about as large as the table's rows, which bounds the replay
+//! after a crash. Redis rewrites its append-only file by a similar rule.
 
 use std::sync::Arc;
 
@@ -27,13 +27,14 @@ use crate::storage::row_writer::Checkpoint;
 use crate::storage::store::{DiskUsage, StoreOp};
 use crate::table::CheckpointCursor;
 
-/// The pace of a checkpoint. The rows of new keys come on top, because waiting cannot spare those.
+/// The rows that a spread checkpoint writes per tick. New keys are extra, since each needs a row
+/// however long it waits.
 const ROWS_PER_TICK: u64 = 200_000;
 
-/// A checkpoint pauses only while the WAL is smaller than this for each key in memory.
+/// A checkpoint is spread only while the WAL is smaller than this for each key in memory.
 const WAL_BYTES_PER_KEY: u64 = 128;
 
-/// Nor does it pause once the WAL has this many times `checkpoint_bytes`.
+/// Nor is it spread once the WAL has this many times `checkpoint_bytes`.
 const MAX_WAL_FACTOR: u64 = 16;
 
 /// An idle checkpoint stores only the clocks. A crash can set a replica's slot clocks back by this
@@ -63,7 +64,7 @@ pub(super) struct Tick {
 pub(crate) struct Checkpointer {
     ticks_per_checkpoint: u64,
     bytes_per_checkpoint: u64,
-    /// The size of the WAL at which a checkpoint stops pausing, however many keys there are.
+    /// The size of the WAL at which a checkpoint runs at full speed, however many keys there are.
     max_wal_bytes: u64,
     rows_per_tick: u64,
     running: Option<Checkpoint<CheckpointCursor>>,
@@ -118,8 +119,8 @@ impl Checkpointer {
         states.publish_clock(clocks.mono);
 
         let table = states.table();
-        let wal_bytes = states.committer().bytes();
-        let new_wal_bytes = wal_bytes - self.checkpointed_bytes;
+        let committed_bytes = states.committer().bytes();
+        let new_wal_bytes = committed_bytes - self.checkpointed_bytes;
         // A change with the durability `none` adds nothing to the WAL, but it does add to a queue.
         let changed_bytes = new_wal_bytes.max(table.unsaved_queue_bytes());
         let is_idle = changed_bytes == 0;
@@ -152,11 +153,11 @@ impl Checkpointer {
         let should_begin = is_urgent || (is_due && self.running.is_none());
         if should_begin {
             self.checkpointed_tick = tick.number;
-            self.checkpointed_bytes = wal_bytes;
+            self.checkpointed_bytes = committed_bytes;
             let committer = states.committer();
             self.running = Some(Checkpoint::begin(committer.source(), committer.committed()));
         }
-        let max_rows = if is_urgent || !self.may_pause(states, tick) {
+        let max_rows = if is_urgent || !self.may_spread(states, tick) {
             u64::MAX
         } else {
             self.rows_per_tick + tick.new_keys
@@ -179,19 +180,19 @@ impl Checkpointer {
         }
     }
 
-    /// Whether the WAL may keep growing while a checkpoint takes its time.
-    fn may_pause(&self, states: &StateStore, tick: Tick) -> bool {
+    /// Whether the WAL may keep growing while a checkpoint is spread over several ticks.
+    fn may_spread(&self, states: &StateStore, tick: Tick) -> bool {
         let Some(truncated_bytes) = self.truncated_bytes else {
             return false;
         };
         let table = states.table();
         let wal_bytes = states.committer().bytes() - truncated_bytes;
         let disk_headroom = tick.disk_space.map_or(u64::MAX, DiskSpace::headroom_bytes);
-        let max_wal_bytes = (WAL_BYTES_PER_KEY * table.key_count())
+        let wal_limit = (WAL_BYTES_PER_KEY * table.key_count())
             .min(self.max_wal_bytes)
             .min(disk_headroom);
         // A full table cannot wait, because only saved states can be evicted.
-        wal_bytes < max_wal_bytes && !table.evictor().may_need_store()
+        wal_bytes < wal_limit && !table.evictor().may_need_store()
     }
 
     /// Continues the running checkpoint, if there is one.
@@ -345,13 +346,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_large_checkpoint_keeps_its_pace_although_the_next_is_due() {
+    async fn a_large_checkpoint_stays_spread_although_the_next_is_due() {
         let ticks = paused_checkpoint().await.ticks_until_truncation();
         assert!((15..=20).contains(&ticks), "{ticks}");
     }
 
     #[tokio::test]
-    async fn a_checkpoint_hurries_for_a_long_wal_a_full_disk_new_keys_or_an_eviction() {
+    async fn a_checkpoint_runs_at_full_speed_for_a_long_wal_a_full_disk_new_keys_or_an_eviction() {
         const FULL_DISK: DiskSpace = DiskSpace {
             free_bytes: 0,
             watermark_bytes: 0,
@@ -371,7 +372,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_checkpoint_hurries_once_the_wal_has_outgrown_the_table() {
+    async fn a_checkpoint_runs_at_full_speed_once_the_wal_has_outgrown_the_table() {
         let mut driver = paused_checkpoint().await;
         driver.grant(200).await;
         driver.grant(200).await;

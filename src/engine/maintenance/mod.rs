@@ -2,6 +2,7 @@
 //! [`Checkpointer`].
 //!
 //! What a tick does depends on how many keys have changed or expired, and not on how many there are.
+//! The exception is a [hurried](Pace::Hurried) census or sweep.
 
 mod checkpointer;
 mod key_budgets;

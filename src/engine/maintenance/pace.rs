@@ -14,7 +14,7 @@ const TICKS_PER_HURRIED_LAP: u64 = 5;
 pub(super) enum Pace {
     /// The same effort for any number of keys.
     Steady,
-    /// Whether new keys are accepted depends on the result.
+    /// A lap in a few ticks, for when accepting new keys depends on the result.
     Hurried,
 }
 

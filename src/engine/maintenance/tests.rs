@@ -1,4 +1,4 @@
-//! The work of a tick has the same bounds in a small table and in a large one.
+//! The work of a steady tick has the same bounds in a small table and in a large one.
 
 use std::ops::Range;
 

@@ -103,7 +103,7 @@ pub(crate) fn recover_node<Q: CommitQuorum>(
     let capacity = TableCapacity {
         max_keys: options.max_keys,
         max_bytes: options.max_bytes,
-        can_evict: info.persistent,
+        has_store: info.persistent,
     };
     let table = Table::new(capacity, 1, info.node, Arc::clone(&slot_clocks));
     #[cfg(any(test, feature = "test-util"))]

@@ -305,8 +305,8 @@ impl StateStore {
         }
     }
 
-    /// Saves changed states so that one of them can be evicted in favour of `id`: those near its
-    /// position in the table, or all of them if that is not enough. Blocks.
+    /// Makes room for `id`. Saves the changed states near it, so that one of them can be evicted.
+    /// If there is none, evicts elsewhere, and saves all states if that is not enough. Blocks.
     pub(crate) fn try_free_capacity_for(&self, id: StateId) -> Result<(), StateUnavailable> {
         if !self.persistent {
             return Err(StateUnavailable::TableFull);
@@ -320,8 +320,8 @@ impl StateStore {
             return Ok(());
         }
 
-        let has_headroom = evictor.evict_to_target(self.now());
-        if !has_headroom {
+        let has_reached_target = evictor.evict_to_target(self.now());
+        if !has_reached_target {
             writer.save_all(source)?;
             evictor.evict_to_target(self.now());
         }

@@ -40,7 +40,7 @@ pub struct TableCapacity {
     pub max_keys: u64,
     pub max_bytes: u64,
     /// Whether there is a store that live states can be evicted to.
-    pub(crate) can_evict: bool,
+    pub(crate) has_store: bool,
 }
 
 /// What is lost by removing a state from memory, from least to most.
@@ -105,7 +105,7 @@ impl Evictor {
     /// Whether applying replicated groups may block on the store, to read evicted states or to save
     /// some.
     pub fn may_need_store(&self) -> bool {
-        self.capacity.can_evict && (self.has_evicted() || self.is_nearly_full())
+        self.capacity.has_store && (self.has_evicted() || self.is_nearly_full())
     }
 
     pub(super) fn is_nearly_full(&self) -> bool {
@@ -196,7 +196,8 @@ impl Evictor {
         }
     }
 
-    /// Evicts until the table has its headroom, but for at most one lap. Returns whether it has.
+    /// Evicts until usage is down to the [`target`], for at most one lap. Returns whether it has
+    /// reached the target.
     pub(crate) fn evict_to_target(&self, now: SlotTime) -> bool {
         let mut cursor = self.cursor.lock();
         let mut finished_stripes = 0;
@@ -270,7 +271,7 @@ impl Evictor {
     /// Whether the state has expired, is fully committed, and has no stored row that would outlive
     /// it.
     pub(super) fn can_drop(&self, stripe: &Stripe, record: &StateRecord) -> bool {
-        let blockers = if self.capacity.can_evict {
+        let blockers = if self.capacity.has_store {
             StateFlags::DIRTY | StateFlags::SHRUNK
         } else {
             StateFlags::DIRTY
@@ -283,7 +284,7 @@ impl Evictor {
     fn can_evict(&self, record: &StateRecord) -> bool {
         let blockers =
             StateFlags::DIRTY | StateFlags::UNSAVED | StateFlags::SAVING | StateFlags::SHRUNK;
-        self.capacity.can_evict && !record.has_any(blockers)
+        self.capacity.has_store && !record.has_any(blockers)
     }
 
     fn is_above_target(&self) -> bool {

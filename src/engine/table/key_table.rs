@@ -57,7 +57,7 @@ impl Table {
     ) -> Self {
         let replicated_slots = Arc::<AtomicSlotSet>::default();
         let memory = Arc::new(TableMemory::new(STRIPE_COUNT));
-        let stripes = Stripes::new(memory.clone(), &clocks, capacity.can_evict);
+        let stripes = Stripes::new(memory.clone(), &clocks, capacity.has_store);
         Self {
             node,
             commits: CommitSequencer::new(

@@ -81,7 +81,7 @@ pub enum KeyUnavailable {
     /// [`super::persistence::load::reload_evicted`] and retry.
     #[error("the state must be read from the store first")]
     NotLoaded {
-        /// The stripe's eviction generation.
+        /// The key's eviction generation.
         generation: u64,
     },
     /// The key is new, and nothing can be evicted right now.

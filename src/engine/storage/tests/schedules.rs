@@ -233,7 +233,7 @@ fn table() -> Table {
     let capacity = TableCapacity {
         max_keys: 100,
         max_bytes: u64::MAX,
-        can_evict: true,
+        has_store: true,
     };
     let table = Table::new(capacity, 1, NodeId(1), Arc::new(SlotClocks::default()));
     let epoch = Epoch {

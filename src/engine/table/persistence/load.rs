@@ -229,7 +229,7 @@ impl PreparedSlot {
             let mut stripe = stripes.lock(self.slot);
             for state in states.by_ref().take(MAX_ROWS_PER_LOCK) {
                 // Without a store, the table must keep every state, even above its capacity.
-                if evictor.capacity().can_evict && evictor.is_full(&stripe) {
+                if evictor.capacity().has_store && evictor.is_full(&stripe) {
                     state.leave_in_store(&mut stripe, evictor);
                 } else {
                     state.insert_into(&mut stripe);

@@ -162,7 +162,7 @@ impl RecordMap {
         self.cells.iter().flatten().inspect(|_| count_visit())
     }
 
-    /// The [hashes](cell_hash) from `first` on whose homes span about `cells` cells.
+    /// The range of [hashes](cell_hash) that starts at `first` and covers about `cells` cells.
     pub(crate) fn hash_range(&self, first: u64, cells: u64) -> RangeInclusive<u64> {
         let hashes_per_cell = u64::MAX / self.capacity().max(1) as u64;
         first..=first.saturating_add(hashes_per_cell.saturating_mul(cells))
@@ -271,7 +271,8 @@ impl RecordMap {
         if capacity < MIN_STAGGERED_CAPACITY {
             return (capacity + capacity / 3).max(INITIAL_CAPACITY);
         }
-        // Rounding up turns the eighth into a third, if the present capacity is a staggered one.
+        // Grow by at least an eighth, to a capacity in this stripe's series. If the present
+        // capacity is in the series, that is a third more.
         self.staggered(capacity + capacity / 8)
     }
 

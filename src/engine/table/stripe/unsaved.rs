@@ -9,9 +9,10 @@ const RETAINED_CAPACITY: usize = 256;
 
 /// One stripe's unsaved keys, in the order of their first unsaved change.
 ///
-/// **Invariant**: every record that is flagged [`UNSAVED`](super::record_map::StateFlags::UNSAVED)
-/// is in the queue. A missing one would lose its counts when the WAL is truncated. The reverse does
-/// not hold: an id stays queued if its record is removed, or is saved out of turn.
+/// **Invariant**: if the table has a store, every record that is flagged
+/// [`UNSAVED`](super::record_map::StateFlags::UNSAVED) is in the queue. A missing one would lose its
+/// counts when the WAL is truncated. The reverse does not hold: an id stays queued if its record is
+/// removed, or is saved out of turn.
 #[derive(Debug)]
 pub(crate) struct UnsavedKeys {
     queue: VecDeque<StateId>,

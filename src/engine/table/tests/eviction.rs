@@ -137,7 +137,7 @@ fn a_reservation_counts_as_recent_use() {
 #[test]
 fn without_a_store_a_refunded_key_expires_like_any_other() {
     let node = node_with(TableCapacity {
-        can_evict: false,
+        has_store: false,
         ..capacity(9)
     });
     let query = KeyQuery {

@@ -59,7 +59,7 @@ pub(super) const fn capacity(max_keys: u64) -> TableCapacity {
     TableCapacity {
         max_keys,
         max_bytes: u64::MAX,
-        can_evict: true,
+        has_store: true,
     }
 }
 
