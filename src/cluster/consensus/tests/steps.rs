@@ -468,6 +468,60 @@ fn caught_up(effects: &[ConsensusEffect]) -> ConsensusEvent {
 }
 
 #[test]
+fn parts_are_installed_as_they_arrive_and_one_per_tick_after_a_hand_off() {
+    let owner = node(1);
+    let me = node(2);
+    let states = Consensus::bootstrap_states(owner);
+    let mut consensus = Consensus::new(me, states, ConsensusConfig::default(), 1);
+    let mut step = |ms: u64, event| consensus.step(MonoTime::from_ns(ms * 1_000_000), event);
+    let from_owner = |message| ConsensusEvent::Received {
+        from: owner,
+        message,
+    };
+    step(1, ConsensusEvent::Connected { peer: owner });
+    step(1, from_owner(ConsensusMessage::DigestAnswered));
+    let retarget = ConsensusEvent::TargetsChanged {
+        targets: vec![Replicas::single(me); usize::from(SLOT_COUNT)],
+        unavailable: BTreeSet::new(),
+    };
+    let ConsensusEvent::Fetched { task, mut slots } = caught_up(&step(2, retarget)) else {
+        unreachable!();
+    };
+    let mut next_part = || ConsensusEvent::PartlyFetched {
+        task,
+        slots: vec![slots.remove(0)],
+    };
+    let install_of = |effects: Vec<ConsensusEffect>| {
+        effects.into_iter().find_map(|effect| match effect {
+            ConsensusEffect::Install { task, slots, .. } => Some((task, slots.len())),
+            _ => None,
+        })
+    };
+
+    // The first slot is handed off while the others are still on their way.
+    let (task, _) = install_of(step(3, next_part())).unwrap();
+    step(4, ConsensusEvent::Installed { task });
+    step(302, ConsensusEvent::Tick);
+    for _ in 0..3 {
+        assert_eq!(install_of(step(303, next_part())), None);
+    }
+
+    // A higher ballot ends the hand-off.
+    let prepare = from_owner(ConsensusMessage::Prepare {
+        ballot: epoch(50, 1),
+        slots: Slot::all().take(1).collect(),
+    });
+    for event in [prepare, ConsensusEvent::Tick, ConsensusEvent::Tick] {
+        let (task, slot_count) = install_of(step(304, event)).unwrap();
+        assert_eq!(slot_count, 1);
+        assert_eq!(
+            install_of(step(304, ConsensusEvent::Installed { task })),
+            None
+        );
+    }
+}
+
+#[test]
 fn an_abandoned_catch_up_does_not_replace_a_newer_one() {
     let (mut world, _) = settled(2);
     world.target(&[0], 2);
