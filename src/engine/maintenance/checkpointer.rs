@@ -374,8 +374,10 @@ mod tests {
     #[tokio::test]
     async fn a_checkpoint_runs_at_full_speed_once_the_wal_has_outgrown_the_table() {
         let mut driver = paused_checkpoint().await;
-        driver.grant(200).await;
-        driver.grant(200).await;
+        for key in (0..200).chain(0..200) {
+            check(&driver.engine, key..key + 1);
+            driver.engine.committer().flush().await.unwrap();
+        }
         assert!(driver.engine.committer().bytes() > 200 * WAL_BYTES_PER_KEY);
         assert_eq!(driver.ticks_until_truncation(), 1);
     }

@@ -94,7 +94,8 @@ async fn a_quiet_tick_sweeps_counts_and_saves_within_the_same_bound_at_any_size(
             assert_within(visits::count(|| maintenance.tick(false)), u64::MAX);
         }
 
-        for tick in 0..60 {
+        // The first of these ticks makes a checkpoint, and so does the last.
+        for tick in 0..=60 {
             node.grant(10 * tick..10 * (tick + 1), node.engine.now());
             assert_within(visits::count(|| maintenance.tick(false)), 3 * STEADY_VISITS);
         }
