@@ -58,6 +58,8 @@ pub(crate) async fn watch_routes(router: Arc<ClientRouter>) {
     // A connection that was made only for the next poll.
     let mut dedicated = None;
     loop {
+        // If two nodes fail together, the poll must not move from one to the other.
+        unavailable.extend(router.unresponsive_addresses());
         let pooled = router.established_connections();
         let next_pooled = || {
             // Start one node further after each failure, and take the first that is available.

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -224,6 +225,15 @@ impl ClientRouter {
         let all = topology.pools().iter().flat_map(|pool| pool.connections());
         all.filter_map(|connection| connection.current())
             .filter(|connection| seen.insert(connection.node))
+            .collect()
+    }
+
+    /// The connected nodes that have not echoed their last ping.
+    pub(crate) fn unresponsive_addresses(&self) -> Vec<SocketAddr> {
+        let topology = self.topology();
+        let all = topology.pools().iter().flat_map(|pool| pool.connections());
+        all.filter(|connection| connection.health() == Health::Unresponsive)
+            .filter_map(|connection| Some(connection.current()?.address))
             .collect()
     }
 
