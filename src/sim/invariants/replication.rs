@@ -193,7 +193,11 @@ impl NodeRecord {
             DurabilityLevel::Synced => self.synced.get(&slot),
         };
         let details = || format!("node {id} releases {commit:?}, and has stored {stored:?}");
-        if stored < Some(&commit.position) {
+        // A snapshot can overtake the stream. Its commits are synced with it, and never appended.
+        let is_in_snapshot = self.installed.get(&slot).is_some_and(|installed| {
+            installed.epoch == commit.position.epoch && installed.index >= commit.position.index
+        });
+        if stored < Some(&commit.position) && !is_in_snapshot {
             violation("O3: a forwarder has what it releases", details());
         }
         if self.has_promised_without(slot, commit.position) {
