@@ -31,6 +31,10 @@ use crate::table::CheckpointCursor;
 /// however long it waits.
 const ROWS_PER_TICK: u64 = 200_000;
 
+/// Even at full speed, a checkpoint pauses after this many rows, unless something is waiting for
+/// it. The same thread has to watch the wall clock and the disk.
+const MAX_ROWS_PER_TICK: u64 = 1_000_000;
+
 /// A checkpoint is spread only while the WAL is smaller than this for each key in memory.
 const WAL_BYTES_PER_KEY: u64 = 128;
 
@@ -157,10 +161,13 @@ impl Checkpointer {
             let committer = states.committer();
             self.running = Some(Checkpoint::begin(committer.source(), committer.committed()));
         }
-        let max_rows = if is_urgent || !self.may_spread(states, tick) {
+        let is_next_one_waiting = is_due && !should_begin;
+        let max_rows = if !is_urgent && self.may_spread(states, tick) {
+            self.rows_per_tick + tick.new_keys
+        } else if is_urgent || is_next_one_waiting {
             u64::MAX
         } else {
-            self.rows_per_tick + tick.new_keys
+            MAX_ROWS_PER_TICK
         };
         self.advance(states, max_rows)?;
 
