@@ -132,6 +132,10 @@ pub(crate) struct Machine {
     frozen_until: Cell<Millis>,
     /// How long the machine has been suspended in all.
     suspended_for: Cell<Millis>,
+    write_latency: Cell<Millis>,
+    /// When the writes so far end. A turn cannot be interrupted, so the monotonic clock jumps to
+    /// this time, and the process then misses its turns until true time has caught up.
+    writing_until: Cell<Millis>,
 }
 
 impl Machine {
@@ -153,6 +157,8 @@ impl Machine {
             freeze: Cell::new(Freeze::Pause),
             frozen_until: Cell::new(0),
             suspended_for: Cell::new(0),
+            write_latency: Cell::new(0),
+            writing_until: Cell::new(0),
         })
     }
 
@@ -197,6 +203,16 @@ impl Machine {
     /// Limits the machine to thousandths of a core, or with `None` lifts the limit.
     pub(crate) fn set_cpu_quota(&self, millicores: Option<u64>) {
         self.cpu.borrow_mut().set_millicores(millicores);
+    }
+
+    /// Makes each write block the whole process for `latency`.
+    pub(crate) fn set_write_latency(&self, latency: Millis) {
+        self.write_latency.set(latency);
+    }
+
+    /// True time, as the process experiences it.
+    fn now_after_writes(&self) -> Millis {
+        now().max(self.writing_until.get())
     }
 
     /// The process misses its turns for `span`.
@@ -303,7 +319,7 @@ impl Machine {
 impl Host for Machine {
     fn mono_now(&self) -> MonoTime {
         const UPTIME_AT_START: Millis = 60_000;
-        let uptime = UPTIME_AT_START + now() - self.booted_at.get();
+        let uptime = UPTIME_AT_START + self.now_after_writes() - self.booted_at.get();
         MonoTime::from_ns(uptime * self.nanos_per_milli)
     }
 
@@ -386,6 +402,10 @@ impl Host for Machine {
             versions::check_write(self.id, &self.disk.borrow(), self.supported_version.get());
             self.disk.borrow_mut().on_access(*access);
             self.cpu.borrow_mut().charge(cpu::DISK_ACCESS_COST);
+            if matches!(access, DiskAccess::Write(_)) {
+                let ends_at = self.now_after_writes() + self.write_latency.get();
+                self.writing_until.set(ends_at);
+            }
             self.reach(format!("disk {access:?}"));
         } else if let Some(restored) = event.downcast_ref() {
             self.disk.replace(Disk::restored(restored));
@@ -477,7 +497,8 @@ impl Process {
             return;
         }
 
-        if self.machine.cpu.borrow_mut().is_throttled() {
+        let is_writing = now() < self.machine.writing_until.get();
+        if is_writing || self.machine.cpu.borrow_mut().is_throttled() {
             return;
         }
 

@@ -12,6 +12,7 @@ use crate::hardware::network::{LinkQuality, MachineLoss};
 use crate::nemesis::{self, Fault, Workloads};
 use crate::recorder::{self, Coverage, Outcome};
 use crate::scenarios::availability::{self, NodeFailure};
+use crate::scenarios::sickness::{self, Degree, Sickness, Spread};
 use crate::scenarios::{
     atomic_waiters, backup, catch_up, control_plane, forming, large_cluster, new_policy,
     policy_files, rolling_restart, scaling, upgrade, waiters, zones,
@@ -148,6 +149,15 @@ pub struct Plan {
     /// Run this sequence of leases and faults, on 3 nodes with 1 replica
     #[arg(long, value_enum, conflicts_with_all = ["scenario", "faults", "script", "limit_script", "nodes", "replicas"])]
     lease_script: Option<LeaseScript>,
+    /// Make nodes sick in this way [default: 3 nodes]
+    #[arg(long, value_enum, conflicts_with_all = ["scenario", "faults", "script", "limit_script", "lease_script", "replicas"])]
+    sickness: Option<Sickness>,
+    /// How sick they are
+    #[arg(long, value_enum, default_value = "severe", requires = "sickness")]
+    degree: Degree,
+    /// Which nodes are sick
+    #[arg(long, value_enum, default_value = "one", requires = "sickness")]
+    spread: Spread,
 }
 
 impl Plan {
@@ -175,6 +185,9 @@ impl Plan {
         }
         if let Some(script) = self.lease_script {
             return script.run();
+        }
+        if let Some(kind) = self.sickness {
+            return sickness::run(self.nodes.unwrap_or(3), kind, self.degree, self.spread);
         }
 
         match self.scenario {
@@ -257,6 +270,7 @@ impl Plan {
             && self.limit_types != Some(false)
             && self.leases != Some(false)
             && self.script.is_none()
+            && self.sickness.is_none()
             && self.lease_script.is_none()
             && self.limit_script.is_none();
         if self.scenario == Scenario::Random && is_unrestricted {

@@ -35,8 +35,12 @@ pub(crate) struct Cpu {
 impl Cpu {
     /// Limits the machine to thousandths of a core, or with `None` lifts the limit.
     pub(crate) fn set_millicores(&mut self, millicores: Option<u64>) {
+        let quota = millicores.map(|millicores| millicores * PERIOD);
+        if quota == self.quota {
+            return;
+        }
         *self = Self {
-            quota: millicores.map(|millicores| millicores * PERIOD),
+            quota,
             used: 0,
             next_period_at: now() + rand::random_range(1..=PERIOD),
         };

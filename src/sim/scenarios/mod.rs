@@ -14,6 +14,7 @@
 //! | [`policy_files`] | files that reach the nodes late, amid rollbacks, restarts and removals |
 //! | [`rolling_restart`] | the next node stops once all report that they are in sync |
 //! | [`scaling`] | dozens of real nodes: their costs, and the loss of a zone |
+//! | [`sickness`] | nodes that are sick but alive, in each way and to each degree |
 //! | [`upgrade`] | an upgrade, with rollbacks before, during and after its finalization |
 //! | [`waiters`] | long wait queues: their order, their use of the limit, and failovers |
 //! | [`zones`] | how many round trips between zones a grant takes |
@@ -30,6 +31,7 @@ pub(crate) mod new_policy;
 pub(crate) mod policy_files;
 pub(crate) mod rolling_restart;
 pub(crate) mod scaling;
+pub(crate) mod sickness;
 pub(crate) mod upgrade;
 pub(crate) mod waiters;
 pub(crate) mod zones;

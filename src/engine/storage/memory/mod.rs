@@ -22,8 +22,8 @@ use ratelimit_core::types::{Slot, SlotSet, StateId};
 
 use super::meta;
 use super::store::{
-    OpenState, ReplacementRows, ScanOutcome, SlotWrite, StateRow, Store, StoreError, StoreOp,
-    install_batches,
+    DiskUsage, OpenState, ReplacementRows, ScanOutcome, SlotWrite, StateRow, Store, StoreError,
+    StoreOp, install_batches,
 };
 use super::watermark::{BootId, Watermark};
 
@@ -56,6 +56,7 @@ struct Disk {
     current: Image,
     watermark: Option<Watermark>,
     closed: bool,
+    usage: Option<DiskUsage>,
     read_fault: InjectedFault,
     write_fault: InjectedFault,
     sync_fault: InjectedFault,
@@ -152,6 +153,15 @@ impl MemoryStore {
         }
         let boot = BootId(self.open_state.boot.0.wrapping_add(1));
         Self::with_contents(image, disk.watermark, boot, false)
+    }
+
+    /// Makes the store report a disk of this size. Writes do not change it.
+    #[cfg(any(test, feature = "test-util"))]
+    pub fn set_disk_usage(&self, free_bytes: u64, total_bytes: u64) {
+        self.disk.lock().usage = Some(DiskUsage {
+            free_bytes,
+            total_bytes,
+        });
     }
 
     /// Makes the `nth` read from now fail; 1 is the next.
@@ -297,6 +307,10 @@ impl Disk {
 impl Store for MemoryStore {
     fn open_state(&self) -> OpenState {
         self.open_state
+    }
+
+    fn disk_usage(&self) -> Option<DiskUsage> {
+        self.disk.lock().usage
     }
 
     fn meta(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
