@@ -28,6 +28,7 @@ mod quorum_loss;
 mod replacement;
 mod reservations;
 mod secret_keys;
+mod sick_node;
 mod soak;
 mod steady_state;
 mod throttled_join;

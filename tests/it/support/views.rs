@@ -50,7 +50,7 @@ impl Cluster {
         }
     }
 
-    async fn wait_until(&self, what: &str, holds: impl Fn(&[RingStatus]) -> bool) {
+    pub(crate) async fn wait_until(&self, what: &str, holds: impl Fn(&[RingStatus]) -> bool) {
         let deadline = now_ns() + u64::try_from(CONVERGENCE_TIMEOUT.as_nanos()).unwrap();
         let admins = self.admins().await;
         loop {

@@ -1,0 +1,97 @@
+//! One of three nodes is sick but alive. The simulator has more kinds and degrees of sickness.
+
+use std::thread;
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::{assert_grants_counted, eventually_async, load, policies, random, verify_limits};
+use crate::support::http::get;
+use crate::support::{Cluster, Machine, Storage, is_balanced};
+
+const SICK: usize = 1;
+
+/// Waits until the healthy nodes own all slots, and should do so although the sick one is up.
+async fn wait_until_relieved(cluster: &Cluster) {
+    let address = cluster.address(SICK).to_string();
+    let condition = cluster.wait_until("rid of the sick owner", |views| {
+        let mut owners = views[0]
+            .runs
+            .iter()
+            .filter_map(|&run| views[0].owner_of(run));
+        is_balanced(views) && owners.all(|owner| owner.address != address)
+    });
+    condition.await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
+async fn one_nearly_full_disk_refuses_no_key_until_a_quorum_needs_it() {
+    let mut cluster = Cluster::launch(3, 3, Storage::Tmpfs { mib: 128 }, &policies(), "").await;
+    cluster.wait_in_sync().await;
+    let mut new_keys = (0..).map(|n| format!("/v1/check/long?key={n}"));
+    let mut check_new_key = |http| get(http, &new_keys.next().unwrap(), &[]).status;
+
+    cluster.disk(SICK).unwrap().fill(24 << 20);
+    wait_until_relieved(&cluster).await;
+    for request in 0..60 {
+        assert_eq!(check_new_key(cluster.http(request % 3)), 200);
+    }
+    assert_eq!(get(cluster.http(SICK), "/readyz", &[]).status, 200);
+
+    cluster.kill(2);
+    eventually_async("new keys are refused", || {
+        check_new_key(cluster.http(0)) == 409
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_keeps_freezing_hands_off_its_slots() {
+    let cluster = Cluster::start_replicated(3, 3, &policies()).await;
+    cluster.wait_in_sync().await;
+    let client = cluster.client().connect().await.unwrap();
+    let load = load(&client, &mut random("a_node_that_keeps_freezing"));
+
+    let pid = Pid::from_raw(cluster.node(SICK).id().cast_signed()).unwrap();
+    let freezer = thread::spawn(move || {
+        for (signal, ms) in [(Signal::STOP, 300), (Signal::CONT, 100)]
+            .into_iter()
+            .cycle()
+        {
+            if kill_process(pid, signal).is_err() {
+                return;
+            }
+            thread::sleep(Duration::from_millis(ms));
+        }
+    });
+    wait_until_relieved(&cluster).await;
+    super::wait_for_decisions(&load, 3_000).await;
+
+    let history = verify_limits(load).await;
+    assert_grants_counted(&client, &history).await;
+    drop(cluster);
+    freezer.join().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_with_slow_writes_hands_off_its_slots_and_its_disk_is_named() {
+    let mut cluster = Cluster::start_replicated(3, 3, &policies()).await;
+    cluster.wait_in_sync().await;
+    let machine = Machine::new();
+    cluster.kill(SICK);
+    cluster.restart_on(SICK, &machine);
+    cluster.wait_in_sync().await;
+    cluster.wait_balanced().await;
+    let client = cluster.client().connect().await.unwrap();
+    let load = load(&client, &mut random("a_node_with_slow_writes"));
+
+    machine.slow_down();
+    wait_until_relieved(&cluster).await;
+    let cause = format!("disk of {} is slow", cluster.address(SICK));
+    eventually_async(&cause, || cluster.ctl(0, &["status"]).1.contains(&cause)).await;
+    super::wait_for_decisions(&load, 3_000).await;
+
+    let history = verify_limits(load).await;
+    assert_grants_counted(&client, &history).await;
+}
