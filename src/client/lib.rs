@@ -99,7 +99,7 @@ pub use ratelimit_core::protocol::admin::{
 };
 pub use ratelimit_core::protocol::error::{KeyRefusal, Outage, QueueScope, WireError};
 pub use ratelimit_core::protocol::member_status::{
-    MemberStatus, OwnerEligibility, ReplicaEligibility,
+    MemberStatus, OwnerEligibility, ReplicaEligibility, UnfitReason,
 };
 pub use ratelimit_core::protocol::replicas::{
     AcceptedProposal, Contradiction, GroupRun, ReplicaGroup, ReplicaLink, RingReplicas,

@@ -84,8 +84,11 @@ impl<'de> Deserializer<'de> for Tracked<'_> {
         variants: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
+        // This stands for the variants of newer releases. It is never sent, and its number changes.
+        let sent = variants.strip_suffix(&["unknown"]).unwrap_or(variants);
+
         // A variant is either `"Name"` or `{"Name": fields}`.
-        for &variant in variants {
+        for &variant in sent {
             let is_covered = self.json == variant || self.json.get(variant).is_some();
             self.coverage.record::<V::Value>(variant, is_covered);
         }

@@ -448,7 +448,8 @@ async fn exchange(
 /// an admin has changed the policies: it is then out of date, and must not be applied.
 fn log_loaded_file(action: FileAction, state: &PolicyFileState) {
     match (state, action) {
-        (PolicyFileState::Same, _) | (PolicyFileState::Differs, FileAction::Apply) => {}
+        (PolicyFileState::Same | PolicyFileState::Unknown, _)
+        | (PolicyFileState::Differs, FileAction::Apply) => {}
         (PolicyFileState::Differs, FileAction::None) => tracing::info!(
             "the policy file differs from the active policies, which stay because the file has \
              not changed"

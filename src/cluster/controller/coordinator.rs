@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::MutexGuard;
-use ratelimit_core::protocol::member_status::{OwnerEligibility, ReplicaEligibility};
+use ratelimit_core::protocol::member_status::{OwnerEligibility, ReplicaEligibility, UnfitReason};
 use ratelimit_core::protocol::peer::{DataDirAdvice, HelloRejection};
 use ratelimit_core::runtime::simulation::{self, RosterEvent};
 use ratelimit_core::types::{MonoTime, NodeId, Slot};
@@ -446,9 +446,9 @@ impl Coordinator {
                     "this node loses packets to peers that hear each other well; it hands off its \
                      slots and remains a replica. Check its network interface and its link"
                 );
-                OwnerEligibility::LosingPackets
+                OwnerEligibility::Unfit(UnfitReason::LosingPackets)
             }
-            (OwnerEligibility::LosingPackets, false) => {
+            (OwnerEligibility::Unfit(UnfitReason::LosingPackets), false) => {
                 tracing::info!("packet loss no longer keeps this node from owning slots");
                 OwnerEligibility::Eligible
             }

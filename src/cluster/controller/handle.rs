@@ -99,11 +99,6 @@ pub(super) enum CommandError {
     ShuttingDown,
     #[error("this node was removed from the cluster; see `ratelimitctl status --node`")]
     Removed,
-    #[error(
-        "this node is not drained, but has handed off its slots because it loses packets; repair \
-         its link, and it takes them back by itself"
-    )]
-    LosesPackets,
     #[error("weight must be between 1 and {MAX_WEIGHT}, got {0}")]
     InvalidWeight(u32),
     #[error(transparent)]

@@ -451,6 +451,7 @@ impl Members {
             // A node keeps its last status in the roster after it has exited.
             _ if self.is_down(entry.node) => NodeState::Down,
             ReplicaEligibility::Drained | ReplicaEligibility::Leaving => NodeState::Draining,
+            ReplicaEligibility::Unknown => NodeState::Unknown,
             ReplicaEligibility::Eligible if is_stopping => NodeState::Stopping,
             ReplicaEligibility::Eligible if entry.node == self.local.node => NodeState::Alive,
             ReplicaEligibility::Eligible => match self.liveness(entry.node) {

@@ -37,9 +37,6 @@ pub(super) async fn execute(
         }
         NodeCommand::Resume => {
             ensure_not_departing(coordinator)?;
-            if status.may_hold_replicas() && status.owner == OwnerEligibility::LosingPackets {
-                return Err(CommandError::LosesPackets);
-            }
             tracing::info!("resumed: this node takes slots again");
             simulation::observe(&ResumeEvent);
             coordinator

@@ -353,7 +353,9 @@ fn placement_node(entry: &RosterEntry, members: &Members) -> PlacementNode {
         node: entry.node,
         weight: entry.weight,
         zone: entry.zone.clone().unwrap_or_default(),
-        unavailable: !entry.status.may_own_slots() || members.is_down(entry.node),
+        unavailable: !entry.status.may_own_slots()
+            || entry.status.unfit_reason().is_some()
+            || members.is_down(entry.node),
     }
 }
 

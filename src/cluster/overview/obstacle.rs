@@ -8,7 +8,7 @@
 //! and its replicas are in sync again only once they have adopted the new epoch. Between two batches
 //! nothing looks amiss. So a hand-off is an obstacle from the time at which it is planned.
 
-use ratelimit_client::{OwnerEligibility, ReplicaGroup, RingReplicas, RingStatus};
+use ratelimit_client::{OwnerEligibility, ReplicaGroup, RingReplicas, RingStatus, UnfitReason};
 
 use super::format::{NodeId, number, plural};
 use super::report::find_member;
@@ -50,9 +50,13 @@ impl Obstacle {
             return None;
         }
         match status.owner {
-            OwnerEligibility::Eligible => {}
             OwnerEligibility::Stopping => return Some(Self::ShuttingDown),
-            OwnerEligibility::LosingPackets => return Some(Self::LosingPackets),
+            OwnerEligibility::Unfit(UnfitReason::LosingPackets) => {
+                return Some(Self::LosingPackets);
+            }
+            OwnerEligibility::Unknown => return Some(Self::Unknown),
+            // Any other unfit node counts as a replica for as long as it stays in sync.
+            OwnerEligibility::Eligible | OwnerEligibility::Unfit(_) => {}
         }
         let Some(replicas) = &ring.replicas else {
             return Some(Self::Unknown);
@@ -115,13 +119,15 @@ fn slots_that_need(candidate: Candidate, replicas: &RingReplicas) -> u64 {
 
 /// Counts the slots that are not at their target owner.
 ///
-/// That leaves out those that move to `candidate`, and those that leave it because it may own none.
-/// Stopping it cancels the former, and only hurries the latter.
+/// That leaves out those that move to `candidate`, and those that leave it because it is unfit or
+/// may own none. Stopping it cancels the former, and only hurries the latter.
 fn pending_hand_offs(ring: &RingStatus, candidate: Candidate) -> u64 {
     let is_candidate = |node| candidate == Candidate::Node(node);
     let is_evacuated = |node| {
-        let member = find_member(ring, node);
-        is_candidate(node) && member.is_some_and(|member| !member.status.may_own_slots())
+        let status = find_member(ring, node)
+            .map(|member| member.status)
+            .unwrap_or_default();
+        is_candidate(node) && (!status.may_own_slots() || status.unfit_reason().is_some())
     };
     let moves = SlotAssignment::from_ring(ring).moves();
     moves
@@ -236,7 +242,7 @@ mod tests {
         let mut replies = replicated(NODES);
         for reply in &mut replies {
             let ring = ring_mut(reply);
-            ring.nodes[0].status.owner = OwnerEligibility::LosingPackets;
+            ring.nodes[0].status.owner = OwnerEligibility::Unfit(UnfitReason::LosingPackets);
             ring.runs[0].target = Some(1);
         }
         assert_eq!(verdicts(&replies), (Some(Obstacle::LosingPackets), vec![1]));

@@ -108,7 +108,7 @@ pub fn damaged_status(cause: String, explanation: String) -> NodeStatus {
 pub fn damage_of(status: &NodeStatus) -> Option<&str> {
     match &status.storage {
         StorageHealth::Damaged(cause) => Some(cause),
-        StorageHealth::Failed(_) | StorageHealth::Ok => None,
+        StorageHealth::Failed(_) | StorageHealth::Ok | StorageHealth::Unknown => None,
     }
 }
 

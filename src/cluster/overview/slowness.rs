@@ -86,7 +86,7 @@ fn lossy_links(cluster: &ClusterSnapshot<'_>) -> BTreeSet<(NodeId, NodeId)> {
 
 #[cfg(test)]
 mod tests {
-    use ratelimit_client::{LinkLoss, OwnerEligibility};
+    use ratelimit_client::{LinkLoss, OwnerEligibility, UnfitReason};
 
     use crate::overview::fixtures::{
         disconnect, node_id, replicated, ring_mut, status_mut, vitals_mut,
@@ -133,7 +133,10 @@ mod tests {
                 false,
             ),
             (
-                |n| ring_mut(n).nodes[0].status.owner = OwnerEligibility::LosingPackets,
+                |n| {
+                    ring_mut(n).nodes[0].status.owner =
+                        OwnerEligibility::Unfit(UnfitReason::LosingPackets)
+                },
                 "because 10.0.0.1:7400 loses packets",
                 true,
             ),

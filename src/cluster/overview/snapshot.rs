@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use ratelimit_client::{Bottleneck, HandOff, MemberStatus, NodeState, NodeStatus};
+use ratelimit_client::{Bottleneck, HandOff, MemberStatus, NodeState, NodeStatus, UnfitReason};
 
 use super::format::{NodeId, PolicyHash, escape, plural};
 use super::obstacle::Candidate;
@@ -178,7 +178,8 @@ impl<'a> NodeSummary<'a> {
 
     /// Whether the node itself reports that it hands off its slots because it loses packets.
     pub fn is_lossy(&self) -> bool {
-        self.report.is_some_and(|report| report.ring.is_lossy())
+        self.report
+            .is_some_and(|report| report.ring.unfit_reason() == Some(UnfitReason::LosingPackets))
     }
 
     pub fn state_name(&self) -> &'static str {

@@ -45,6 +45,10 @@ fn truncate(mut lines: Vec<String>) -> Vec<String> {
 fn failed_storage(cluster: &ClusterSnapshot<'_>) -> Vec<String> {
     let warn = |node: &NodeSummary<'_>| match &node.report?.status.as_ref()?.storage {
         StorageHealth::Ok => None,
+        StorageHealth::Unknown => Some(format!(
+            "the state of the storage of {} is unknown",
+            node.id
+        )),
         StorageHealth::Failed(reason) | StorageHealth::Damaged(reason) => Some(format!(
             "{} cannot grant permits: {}",
             node.id,

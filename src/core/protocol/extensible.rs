@@ -27,6 +27,14 @@
 //! }
 //! extensible!(Greeting);
 //! ```
+//!
+//! # Adding a variant to an enum in a status
+//!
+//! Each enum in a `NodeStatus` or a `RingStatus` ends with `#[serde(other)] Unknown`, which stands
+//! for any variant that the reader does not know. No node sends it, so its number may change.
+//!
+//! Insert the new variant just before `Unknown`. It must have no fields, because an older reader
+//! could not skip them. Put any details into a new field of the status.
 
 use std::marker::PhantomData;
 

@@ -1,6 +1,7 @@
 //! What a member may do: whether it may hold replicas, and whether it may own slots.
 
 use serde::{Deserialize, Serialize};
+use strum::VariantArray;
 
 /// The two facts that decide which slots a node is given, each with its reason.
 ///
@@ -33,6 +34,9 @@ pub enum ReplicaEligibility {
     Left,
     /// An operator has removed it. Its id can never rejoin.
     Removed,
+    /// A value that a newer release has added. The node counts as a member that may not.
+    #[serde(other)]
+    Unknown,
 }
 
 /// Whether a node may own slots of which it is a replica, and if not, why.
@@ -46,8 +50,46 @@ pub enum OwnerEligibility {
     Eligible,
     /// It is shutting down, or has done so.
     Stopping,
+    /// It owns a slot only if no fit replica is available. It remains a replica and a voter.
+    Unfit(UnfitReason),
+    /// A value that a newer release has added. The node counts as one that may not.
+    #[serde(other)]
+    Unknown,
+}
+
+/// Why a node leaves its slots to its peers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[derive(VariantArray)]
+pub enum UnfitReason {
     /// It loses packets to peers that hear each other well.
     LosingPackets,
+    /// Its disk is so full that it would refuse new keys.
+    LowDiskSpace,
+    /// It cannot use its wall clock for calendar quotas.
+    UntrustedClock,
+    /// Its writes are much slower than those of its peers.
+    SlowDisk,
+    /// It waits for the CPU much longer than its peers do, or its process keeps freezing.
+    ShortOfCpu,
+    /// A value that a newer release has added.
+    #[serde(other)]
+    Unknown,
+}
+
+impl UnfitReason {
+    /// The name used in JSON, metric labels and logs, such as `slow_disk`.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::LosingPackets => "losing_packets",
+            Self::LowDiskSpace => "low_disk_space",
+            Self::UntrustedClock => "untrusted_clock",
+            Self::SlowDisk => "slow_disk",
+            Self::ShortOfCpu => "short_of_cpu",
+            Self::Unknown => "unknown",
+        }
+    }
 }
 
 impl MemberStatus {
@@ -63,13 +105,21 @@ impl MemberStatus {
     /// Whether the node is a member that gives up its replicas, because it is drained or leaving.
     #[must_use]
     pub const fn is_draining(self) -> bool {
-        self.is_member() && !self.may_hold_replicas()
+        matches!(
+            self.replica,
+            ReplicaEligibility::Drained | ReplicaEligibility::Leaving
+        )
     }
 
-    /// Whether the node hands off its slots because it loses packets.
+    /// Why the node leaves its slots to fit replicas, if it does.
     #[must_use]
-    pub const fn is_lossy(self) -> bool {
-        matches!(self.owner, OwnerEligibility::LosingPackets)
+    pub const fn unfit_reason(self) -> Option<UnfitReason> {
+        match self.owner {
+            OwnerEligibility::Unfit(reason) => Some(reason),
+            OwnerEligibility::Eligible | OwnerEligibility::Stopping | OwnerEligibility::Unknown => {
+                None
+            }
+        }
     }
 
     /// Whether replicas may move to the node.
@@ -78,7 +128,8 @@ impl MemberStatus {
         self.no_replicas_reason().is_none()
     }
 
-    /// Whether slots may be handed to the node.
+    /// Whether slots may be handed to the node. That includes an unfit node, because fitness only
+    /// orders the candidates.
     #[must_use]
     pub const fn may_own_slots(self) -> bool {
         self.no_slots_reason().is_none()
@@ -93,23 +144,24 @@ impl MemberStatus {
             ReplicaEligibility::Leaving => Some("leaving"),
             ReplicaEligibility::Left => Some("left"),
             ReplicaEligibility::Removed => Some("removed"),
+            ReplicaEligibility::Unknown => Some("unknown"),
         }
     }
 
-    /// Why the node may own no slots: `stopping`, `losing packets`, or else the reason why it may
-    /// hold no replicas, since an owner is one of its slot's replicas.
+    /// Why the node may own no slots: `stopping`, or else the reason why it may hold no replicas,
+    /// since an owner is one of its slot's replicas.
     #[must_use]
     pub const fn no_slots_reason(self) -> Option<&'static str> {
         match self.owner {
-            OwnerEligibility::Eligible => self.no_replicas_reason(),
+            OwnerEligibility::Eligible | OwnerEligibility::Unfit(_) => self.no_replicas_reason(),
             OwnerEligibility::Stopping => Some("stopping"),
-            OwnerEligibility::LosingPackets => Some("losing packets"),
+            OwnerEligibility::Unknown => Some("unknown"),
         }
     }
 }
 
 impl From<ReplicaEligibility> for MemberStatus {
-    /// The status of a node that is neither stopping nor losing packets.
+    /// The status of a node that is neither stopping nor unfit.
     fn from(replica: ReplicaEligibility) -> Self {
         let owner = OwnerEligibility::Eligible;
         Self { replica, owner }

@@ -163,7 +163,7 @@ impl Readiness {
             reasons.extend(failures(status));
             reasons.extend(recently_restarted(status, &snapshot.ring));
         }
-        if snapshot.ring.is_lossy() {
+        if snapshot.ring.unfit_reason().is_some() {
             reasons.push("the node loses packets, and hands off its slots".to_owned());
         } else {
             reasons.extend(leaving(&snapshot.ring).or_else(|| isolated(&snapshot.ring)));

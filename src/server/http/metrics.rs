@@ -254,7 +254,7 @@ fn write_vitals(out: &mut MetricWriter<'_>, vitals: &NodeVitals, ring: &RingStat
         "1 if the node has spent about half of the last 10 s waiting for the CPU or for its disk.")?;
     out.gauge("ratelimit_lossy_links", lossy_links as u64,
         "Other nodes that did not answer at least a fifth of this node's recent pings.")?;
-    out.gauge("ratelimit_lossy", ring.is_lossy().into(),
+    out.gauge("ratelimit_lossy", ring.unfit_reason().is_some().into(),
         "1 while this node gives its slots to other nodes, because its network loses packets and theirs does not.")
 }
 
@@ -299,7 +299,8 @@ fn write_storage(out: &mut MetricWriter<'_>, status: &NodeStatus, node: &NodeMet
 #[rustfmt::skip]
 fn write_cluster(out: &mut MetricWriter<'_>, status: &NodeStatus, ring: &RingStatus) -> fmt::Result {
     // Every state is exported, so that a series drops to zero instead of disappearing.
-    let nodes_by_state = NodeState::VARIANTS.iter().map(|&state| {
+    let states = NodeState::VARIANTS.iter().filter(|&&state| state != NodeState::Unknown);
+    let nodes_by_state = states.map(|&state| {
         let count = ring.nodes.iter().filter(|node| node.state == state).count();
         ([("state", state.as_str())], count as u64)
     });

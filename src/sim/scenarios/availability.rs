@@ -329,7 +329,9 @@ pub(crate) fn lossy_cluster() {
         let mut nodes = world.machines().into_iter().filter_map(|id| world.node(id));
         nodes.any(|node| {
             let view = node.cluster.view();
-            view.nodes.iter().any(|member| member.status.is_lossy())
+            view.nodes
+                .iter()
+                .any(|member| member.status.unfit_reason().is_some())
         })
     };
     let before = world.reconfigurations();

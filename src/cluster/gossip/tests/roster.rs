@@ -1,7 +1,9 @@
 //! Roster merging, encoding and admission.
 
 use proptest::prelude::*;
-use ratelimit_core::protocol::member_status::{MemberStatus, OwnerEligibility, ReplicaEligibility};
+use ratelimit_core::protocol::member_status::{
+    MemberStatus, OwnerEligibility, ReplicaEligibility, UnfitReason,
+};
 use ratelimit_core::types::{BootCounter, MAX_KNOWN_NODES, MAX_WEIGHT, NodeId};
 use ratelimit_golden::assert_golden;
 
@@ -65,7 +67,7 @@ fn any_entry() -> impl Strategy<Value = RosterEntry> {
     let owner = prop_oneof![
         Just(OwnerEligibility::Eligible),
         Just(OwnerEligibility::Stopping),
-        Just(OwnerEligibility::LosingPackets)
+        Just(OwnerEligibility::Unfit(UnfitReason::LosingPackets))
     ];
     let status = (replica, owner).prop_map(|(replica, owner)| MemberStatus { replica, owner });
     let hosts = prop::collection::vec(0..3_u8, 1..4);

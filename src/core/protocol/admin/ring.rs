@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use strum::{Display, IntoStaticStr, VariantArray};
 
 use crate::protocol::extensible::extensible;
-use crate::protocol::member_status::MemberStatus;
+use crate::protocol::member_status::{MemberStatus, UnfitReason};
 use crate::protocol::replicas::RingReplicas;
 use crate::types::MAX_KNOWN_NODES;
 
@@ -63,10 +63,10 @@ impl RingStatus {
         self.nodes.iter().find(|entry| entry.node == self.node)
     }
 
-    /// Whether the reporting node hands off its slots because it loses packets.
+    /// Why the reporting node leaves its slots to fit replicas, if it does.
     #[must_use]
-    pub fn is_lossy(&self) -> bool {
-        self.own_entry().is_some_and(|own| own.status.is_lossy())
+    pub fn unfit_reason(&self) -> Option<UnfitReason> {
+        self.own_entry()?.status.unfit_reason()
     }
 
     /// How many more nodes can ever join. A cluster remembers all its past members, up to 4096.
@@ -131,6 +131,9 @@ pub enum NodeState {
     Left,
     /// It was removed permanently.
     Removed,
+    /// A value that a newer release has added.
+    #[serde(other)]
+    Unknown,
 }
 
 impl NodeState {
@@ -177,6 +180,9 @@ pub enum HandOffStep {
     AdoptEpoch,
     /// It waits for a quorum of the old replicas to accept the new configuration.
     Accept,
+    /// A value that a newer release has added.
+    #[serde(other)]
+    Unknown,
 }
 
 impl fmt::Display for HandOffStep {
@@ -189,6 +195,7 @@ impl fmt::Display for HandOffStep {
             Self::Install => "install",
             Self::AdoptEpoch => "adopt-epoch",
             Self::Accept => "accept",
+            Self::Unknown => "unknown",
         })
     }
 }

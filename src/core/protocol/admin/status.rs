@@ -144,6 +144,9 @@ pub enum ClockHealth {
     Stepped,
     /// The clock differs from those of most peers by more than twice `clock.max_error`.
     Skewed,
+    /// A value that a newer release has added. It counts as a problem.
+    #[serde(other)]
+    Unknown,
 }
 
 impl ClockHealth {
@@ -167,6 +170,9 @@ impl ClockHealth {
                  distrusted too. After a reboot, the clock is not trusted until a majority is \
                  reachable, or `ratelimitctl node confirm-clock` is run",
             ),
+            Self::Unknown => Some(
+                "the clock is in a state that this release does not know; use a newer ratelimitctl",
+            ),
         }
     }
 }
@@ -183,6 +189,9 @@ pub enum StorageHealth {
     /// The node cannot use its data directory, as described. It has not started, and waits until
     /// the cluster can do without that data.
     Damaged(String),
+    /// A value that a newer release has added. It counts as a problem.
+    #[serde(other)]
+    Unknown,
 }
 
 impl StorageHealth {
@@ -196,6 +205,7 @@ impl StorageHealth {
         match self {
             Self::Ok => "ok",
             Self::Failed(description) | Self::Damaged(description) => description,
+            Self::Unknown => "its state is unknown to this release; use a newer ratelimitctl",
         }
     }
 }
@@ -248,4 +258,7 @@ pub enum PolicyFileState {
     Differs,
     /// The file cannot be used, for this reason. The previous set stays active meanwhile.
     Invalid(String),
+    /// A value that a newer release has added.
+    #[serde(other)]
+    Unknown,
 }

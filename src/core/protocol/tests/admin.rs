@@ -1,9 +1,18 @@
 //! Admin messages can be read by a release that knows more fields, or fewer.
 
-use serde::Serialize;
+use std::fmt::Debug;
 
-use crate::protocol::admin::{AdminRequest, AdminResponse, NodeStatus};
-use crate::protocol::frame::decode_extensible;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::protocol::admin::{
+    AdminRequest, AdminResponse, ClockHealth, HandOffStep, NodeState, NodeStatus, PolicyFileState,
+    StorageHealth,
+};
+use crate::protocol::frame::{decode, decode_extensible};
+use crate::protocol::member_status::{
+    MemberStatus, OwnerEligibility, ReplicaEligibility, UnfitReason,
+};
 use crate::protocol::vitals::{LinkLoss, NodeVitals};
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
@@ -89,5 +98,37 @@ fn an_unknown_field_of_a_request_is_ignored() {
     ] {
         let body = encode(&(&request, Some("unknown")));
         assert_eq!(decode_extensible::<AdminRequest<'_>>(&body), Ok(request));
+    }
+}
+
+/// The number of a variant that no enum of this release has.
+const NEW_VARIANT: u8 = 99;
+
+#[test]
+fn an_enum_in_a_status_can_gain_a_variant() {
+    fn assert_reads_as<T: DeserializeOwned + PartialEq + Debug>(unknown: T) {
+        let next_field = 7_u8;
+        assert_eq!(
+            decode(&[NEW_VARIANT, next_field]),
+            Ok((unknown, next_field))
+        );
+    }
+    assert_reads_as(ClockHealth::Unknown);
+    assert_reads_as(HandOffStep::Unknown);
+    assert_reads_as(NodeState::Unknown);
+    assert_reads_as(OwnerEligibility::Unknown);
+    assert_reads_as(PolicyFileState::Unknown);
+    assert_reads_as(ReplicaEligibility::Unknown);
+    assert_reads_as(StorageHealth::Unknown);
+    assert_reads_as(UnfitReason::Unknown);
+}
+
+#[test]
+fn nothing_is_entrusted_to_a_member_whose_status_is_unknown() {
+    for bytes in [[NEW_VARIANT, 0], [0, NEW_VARIANT]] {
+        let status: MemberStatus = decode(&bytes).unwrap();
+        assert!(status.is_member());
+        assert!(!status.is_draining());
+        assert!(!status.may_own_slots());
     }
 }

@@ -211,7 +211,9 @@ impl Render for FaultTolerance {
 
 #[cfg(test)]
 mod tests {
-    use ratelimit_client::{NodeState, OwnerEligibility, ReplicaEligibility, RingNode};
+    use ratelimit_client::{
+        NodeState, OwnerEligibility, ReplicaEligibility, RingNode, UnfitReason,
+    };
 
     use super::*;
     use crate::cluster::fixtures::{disconnect, replicas_mut, replicated, ring_mut, status_mut};
@@ -253,13 +255,13 @@ mod tests {
         let drained = &mut ring_mut(&mut replies[0]).nodes[0].status;
         drained.replica = ReplicaEligibility::Drained;
         drained.owner = OwnerEligibility::Stopping;
-        ring_mut(&mut replies[1]).nodes[1].status.owner = OwnerEligibility::LosingPackets;
+        ring_mut(&mut replies[1]).nodes[1].status.owner =
+            OwnerEligibility::Unfit(UnfitReason::LosingPackets);
         ring_mut(&mut replies[2]).nodes[2].status.replica = ReplicaEligibility::Leaving;
 
         let status = FaultTolerance::new(&replies);
         let text = status.to_plain_text(None);
         let expected = "10.0.0.1:7400 may hold no replicas (drained) and own no slots (stopping)\n\
-             10.0.0.2:7400 may own no slots (losing packets)\n\
              10.0.0.3:7400 may hold no replicas (leaving) and own no slots (leaving)\n";
         assert!(text.ends_with(expected), "{text}");
         let json = serde_json::to_value(&status).unwrap();

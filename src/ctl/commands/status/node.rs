@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use ratelimit_client::{
     Admin, DurabilityCounts, Error, NodeStatus, PolicyFileState, RingReplicas, RingStatus,
-    StorageHealth,
+    StorageHealth, UnfitReason,
 };
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -44,6 +44,7 @@ impl NodeStatusOutput {
         let red = |text: &str| page.paint(RED, text);
         let storage = match &status.storage {
             StorageHealth::Failed(reason) | StorageHealth::Damaged(reason) => red(reason),
+            StorageHealth::Unknown => red(status.storage.as_str()),
             StorageHealth::Ok if status.disk_is_slow => {
                 red("the disk is slow; requests that wait for it may fail")
             }
@@ -64,6 +65,7 @@ impl NodeStatusOutput {
 
         let policy_file = match &status.policy_file {
             PolicyFileState::Same => "active".to_owned(),
+            PolicyFileState::Unknown => "unknown".to_owned(),
             PolicyFileState::Differs => "differs from the active policies".to_owned(),
             PolicyFileState::Invalid(error) => {
                 let error = error.replace('\n', " ");
@@ -213,6 +215,8 @@ struct ClusterSection {
     no_replicas_reason: Option<&'static str>,
     /// Why this node may own no slots, unless it may.
     no_slots_reason: Option<&'static str>,
+    /// Why this node leaves its slots to fit replicas, if it does.
+    unfit_reason: Option<&'static str>,
     slots: u64,
     slot_count: u64,
     forwarded: u64,
@@ -241,6 +245,7 @@ impl ClusterSection {
             states,
             no_replicas_reason: own_status.no_replicas_reason(),
             no_slots_reason: own_status.no_slots_reason(),
+            unfit_reason: own_status.unfit_reason().map(UnfitReason::as_str),
             slots: ring.load.slots.into(),
             slot_count: SlotAssignment::from_ring(ring).slot_count(),
             forwarded: ring.load.forwarded,
@@ -276,11 +281,16 @@ impl ClusterSection {
             reason.map_or_else(|| "yes".to_owned(), |reason| format!("no ({reason})"))
         };
 
+        let may_own_slots = match (self.no_slots_reason, self.unfit_reason) {
+            (None, Some(reason)) => format!("only as a last resort (unfit: {reason})"),
+            (reason, _) => yes_unless(reason),
+        };
+
         page.heading("cluster");
         page.fields(&[
             ("nodes", join(states, ", ")),
             ("may hold replicas", yes_unless(self.no_replicas_reason)),
-            ("may own slots", yes_unless(self.no_slots_reason)),
+            ("may own slots", may_own_slots),
             ("slots", usage(self.slots, self.slot_count, number)),
             ("forwarded", number(self.forwarded)),
             ("hand-offs", self.hand_offs.to_string()),
@@ -455,7 +465,7 @@ mod tests {
     #[test]
     fn the_cluster_section_ignores_departed_nodes() {
         let mut ring = ring(1, &[1, 2, 3, 4], &[(1024, 0, 0), (3072, 1, 1)]);
-        ring.nodes[0].status.owner = OwnerEligibility::LosingPackets;
+        ring.nodes[0].status.owner = OwnerEligibility::Unfit(UnfitReason::LosingPackets);
         ring.nodes[1].policy_hash = Some(5);
         ring.nodes[2].state = NodeState::Down;
         ring.nodes[3].state = NodeState::Removed;
@@ -464,7 +474,7 @@ mod tests {
             section(&output(NodeStatus::default(), Some(&ring)), "cluster"),
             "nodes              2 alive, 1 down\n\
              may hold replicas  yes\n\
-             may own slots      no (losing packets)\n\
+             may own slots      only as a last resort (unfit: losing_packets)\n\
              slots              1,024 of 4,096  (25.0 %)\n\
              forwarded          0\n\
              hand-offs          0\n\

@@ -72,9 +72,7 @@ const HEALTH_STATES: [HealthState; 4] = [
 
 /// The values of [`NodeSummary::state_name`].
 fn node_state_names() -> Vec<&'static str> {
-    let mut names: Vec<&str> = NodeState::VARIANTS.iter().map(Into::into).collect();
-    names.push("unknown");
-    names
+    NodeState::VARIANTS.iter().map(Into::into).collect()
 }
 
 #[derive(Debug, Serialize, JsonSchema)]
