@@ -3,6 +3,7 @@
 //! The replication streams' timer and pings supply the samples, so nothing extra runs or is sent.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::AddAssign;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,6 +30,38 @@ const LINK_SAMPLES: u32 = 64;
 /// Far below what makes a link [lossy](LinkLoss::is_lossy), so that one cannot be both by chance.
 const MAX_CLEAN_LOSS_PERCENT: u8 = 5;
 
+/// A busy but healthy node delays a timer by up to this much, which is not yet a stall.
+const MAX_NORMAL_DELAY: Duration = Duration::from_millis(10);
+
+/// For how much of a span of time checks could not proceed, by cause. Linux's pressure stall
+/// information is similar, but misses a frozen process.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Stalls {
+    pub(crate) elapsed: Duration,
+    pub(crate) cpu: Duration,
+    pub(crate) disk: Duration,
+}
+
+impl Stalls {
+    pub(crate) fn total(self) -> Duration {
+        self.cpu + self.disk
+    }
+
+    /// From 0 to 100, or `None` if no time has elapsed.
+    pub(crate) fn percent(self) -> Option<u8> {
+        let percent = (100 * self.total().as_nanos()).checked_div(self.elapsed.as_nanos())?;
+        percent.min(100).try_into().ok()
+    }
+}
+
+impl AddAssign for Stalls {
+    fn add_assign(&mut self, later: Self) {
+        self.elapsed += later.elapsed;
+        self.cpu += later.cpu;
+        self.disk += later.disk;
+    }
+}
+
 /// This node's recent measurements. Any thread may read them.
 #[derive(Debug, Default)]
 pub(crate) struct VitalsMonitor {
@@ -47,6 +80,8 @@ struct DiskSampler {
     delay: Duration,
     /// The histograms when the period began.
     before: CommitLatencies,
+    /// The stalls of the periods that have ended since they were last taken.
+    stalls: Stalls,
 }
 
 impl VitalsMonitor {
@@ -67,10 +102,15 @@ impl VitalsMonitor {
 
         let mut disk = self.disk.lock();
         disk.elapsed += elapsed;
-        disk.delay += elapsed.saturating_sub(Lateness::INTERVAL);
+        disk.delay += elapsed.saturating_sub(Lateness::INTERVAL + MAX_NORMAL_DELAY);
         if disk.elapsed >= DISK_PERIOD {
             disk.end_period(&latencies());
         }
+    }
+
+    /// Returns the stalls since the previous call.
+    pub(crate) fn take_stalls(&self) -> Stalls {
+        std::mem::take(&mut self.disk.lock().stalls)
     }
 
     /// Records a ping that `peer` has echoed in time, and whether its first datagram was lost.
@@ -85,14 +125,25 @@ impl VitalsMonitor {
             .retain(|peer, _| neighbours.contains(peer));
     }
 
-    pub(crate) fn is_link_lossy(&self, peer: NodeId) -> bool {
-        let links = self.links.lock();
-        let samples = links.get(&peer).copied().unwrap_or_default();
-        link_loss(peer, samples).is_lossy()
+    /// The neighbours whose links lose packets. There are none while this node cannot keep up,
+    /// because it then drops packets itself, from its full socket buffers.
+    pub(crate) fn lossy_links(&self) -> BTreeSet<NodeId> {
+        let vitals = self.report();
+        if vitals.bottleneck().is_some() {
+            return BTreeSet::new();
+        }
+        let lossy = vitals.links.iter().filter(|link| link.is_lossy());
+        lossy.map(|link| NodeId(link.node)).collect()
+    }
+
+    /// Whether fewer than half of the links to `peers` are clean.
+    pub(crate) fn hears_badly(&self, peers: &BTreeSet<NodeId>) -> bool {
+        let clean = peers.iter().filter(|&&peer| self.is_link_clean(peer));
+        2 * clean.count() < peers.len()
     }
 
     /// Whether enough pings have shown that the link loses next to nothing.
-    pub(crate) fn is_link_clean(&self, peer: NodeId) -> bool {
+    fn is_link_clean(&self, peer: NodeId) -> bool {
         self.links.lock().get(&peer).is_some_and(|samples| {
             samples.has_at_least(LINK_SAMPLES / 2)
                 && samples.percent_bad(LINK_SAMPLES) <= MAX_CLEAN_LOSS_PERCENT
@@ -127,8 +178,15 @@ impl DiskSampler {
     fn end_period(&mut self, now: &CommitLatencies) {
         let writes = since(&self.before.writes, &now.writes);
         let slow_write_time = slow_write_time(&writes);
-        let has_slow_writes =
-            slow_write_time >= self.elapsed / 6 && slow_write_time >= self.delay * 3 / 4;
+        let writes_explain_delay = slow_write_time >= self.delay * 3 / 4;
+        let has_slow_writes = slow_write_time >= self.elapsed / 6 && writes_explain_delay;
+
+        self.stalls.elapsed += self.elapsed;
+        if writes_explain_delay {
+            self.stalls.disk += slow_write_time;
+        } else {
+            self.stalls.cpu += self.delay;
+        }
 
         let syncs = since(&self.before.syncs, &now.syncs);
         let mean_sync_ns = syncs.sum_ns / syncs.counts.iter().sum::<u64>().max(1);

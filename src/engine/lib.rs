@@ -61,7 +61,7 @@ pub mod test_util;
 #[cfg(test)]
 mod tests;
 
-pub use self::clock::wall::ClockReport;
+pub use self::clock::wall::{ClockReport, ClockVerdict};
 pub use self::engine::Engine;
 pub use self::error::EngineError;
 pub use self::limiter::{Limiter, LimiterOptions};

@@ -8,9 +8,10 @@ use std::process::Command;
 use regex::Regex;
 
 /// Code that must be deterministic, so that the simulator and property tests can drive it.
-const SANS_IO: [&str; 9] = [
+const SANS_IO: [&str; 10] = [
     "src/algorithm",
     "src/cluster/consensus",
+    "src/cluster/controller/fitness",
     "src/cluster/gossip",
     "src/cluster/replication/tracker",
     "src/core/policy",

@@ -317,7 +317,6 @@ impl Coordinator {
         self.neighbours_outdated = true;
         self.handle.catalog.set_peer_revision(peer, None);
         self.engine.wall_clock().on_disconnected(peer);
-        self.engine.disk_space().set_peer_headroom(peer, None);
 
         self.members.on_disconnected(peer);
         self.view_changed = true;
@@ -431,28 +430,25 @@ impl Coordinator {
         self.publish_local_entry().await;
     }
 
-    /// Hands off this node's slots because it loses packets, or takes them back. Unreplicated
-    /// slots stay, because their data would have to cross the lossy links.
-    pub(super) async fn set_lossy(&mut self, is_lossy: bool) {
+    /// Hands off this node's slots because it is unfit, or with `None` takes them back.
+    /// Unreplicated slots stay, because the sick node would have to send all of their data.
+    pub(super) async fn set_unfit(&mut self, reason: Option<UnfitReason>) {
+        let reason = reason.filter(|_| self.placement.replica_count() > 1);
         let status = self.members.status();
-        // A node that has drained has no neighbours, and so cannot tell when the loss ends.
-        let has_drained = !status.may_hold_replicas()
-            && !holds_slots(self.consensus(), self.members.local_node());
-        let is_lossy = is_lossy && !has_drained && self.placement.replica_count() > 1;
+        if status.owner == OwnerEligibility::Stopping || reason == status.unfit_reason() {
+            return;
+        }
 
-        let eligibility = match (status.owner, is_lossy) {
-            (OwnerEligibility::Eligible, true) => {
-                tracing::warn!(
-                    "this node loses packets to peers that hear each other well; it hands off its \
-                     slots and remains a replica. Check its network interface and its link"
-                );
-                OwnerEligibility::Unfit(UnfitReason::LosingPackets)
-            }
-            (OwnerEligibility::Unfit(UnfitReason::LosingPackets), false) => {
-                tracing::info!("packet loss no longer keeps this node from owning slots");
-                OwnerEligibility::Eligible
-            }
-            _ => return,
+        let eligibility = if let Some(reason) = reason {
+            tracing::warn!(
+                reason = reason.as_str(),
+                "this node is unfit, so it hands off its slots and remains a replica; \
+                 `ratelimitctl status` says what to repair"
+            );
+            OwnerEligibility::Unfit(reason)
+        } else {
+            tracing::info!("this node is fit to own slots again");
+            OwnerEligibility::Eligible
         };
         self.members.local_mut().status.owner = eligibility;
         self.publish_local_entry().await;

@@ -8,7 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ratelimit_core::protocol::admin::{NodeState, RingNode};
-use ratelimit_core::protocol::member_status::{MemberStatus, OwnerEligibility, ReplicaEligibility};
+use ratelimit_core::protocol::member_status::{
+    MemberStatus, OwnerEligibility, ReplicaEligibility, UnfitReason,
+};
 use ratelimit_core::types::{MonoTime, NodeId, Replicas};
 use ratelimit_engine::clock;
 
@@ -378,6 +380,15 @@ impl Members {
     pub(super) fn down_nodes(&self) -> BTreeSet<NodeId> {
         let nodes = self.roster.ring_members().map(|entry| entry.node);
         nodes.filter(|&node| self.is_down(node)).collect()
+    }
+
+    /// The nodes on the ring that are unfit and not down.
+    pub(super) fn unfit_nodes(&self) -> BTreeMap<NodeId, UnfitReason> {
+        self.roster
+            .ring_members()
+            .filter(|entry| !self.is_down(entry.node))
+            .filter_map(|entry| Some((entry.node, entry.status.unfit_reason()?)))
+            .collect()
     }
 
     /// Starts the downtime clock for nodes that SWIM has never seen, and so will never report as

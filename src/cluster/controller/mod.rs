@@ -23,7 +23,7 @@
 //! | [`generation`] | lets peers recognize a stale copy of this node |
 //! | [`replacement`] | retires the member that had this node's address |
 //! | [`disk_health`], [`loss_alert`] | reactions to a bad disk and to lost data |
-//! | [`packet_loss`] | hands off the slots of a node that loses packets |
+//! | [`fitness`] | hands off the slots of a node that is sick but alive |
 //! | [`relay_offers`] | lets checks go through the replica in this node's zone |
 //! | [`handle`] | the interface for other threads |
 //! | [`status`], [`quorums`] | admin views, and questions about all slots |
@@ -39,6 +39,7 @@ mod drops;
 mod emptiness;
 mod event_loop;
 mod fetch_backoff;
+mod fitness;
 mod generation;
 mod handle;
 #[cfg(any(test, feature = "test-util"))]
@@ -47,7 +48,6 @@ mod loss_alert;
 mod members;
 mod neighbours;
 mod operator;
-mod packet_loss;
 mod placement;
 mod quorums;
 mod recovery;

@@ -38,6 +38,8 @@ struct PlacementInputs {
     excluded: BTreeSet<NodeId>,
     /// The nodes that should give up their slots without delay.
     unavailable: BTreeSet<NodeId>,
+    /// The nodes that should do the same, but only for a fit replica.
+    unfit: BTreeSet<NodeId>,
 }
 
 impl PlacementInputs {
@@ -78,7 +80,22 @@ impl PlacementInputs {
         for &(slot, owner) in &self.unavailable_slots {
             targets[slot.index()] = Replicas::single(owner);
         }
+        for target in &mut targets {
+            *target = self.with_fit_owner(*target);
+        }
         Some(targets)
+    }
+
+    /// Replaces an unfit owner with the first replica that is available and fit, if there is one.
+    fn with_fit_owner(&self, target: Replicas) -> Replicas {
+        let is_unfit = |node: &NodeId| self.unfit.contains(node);
+        if !target.as_slice().first().is_some_and(is_unfit) {
+            return target;
+        }
+        let is_available = |id| self.nodes.iter().any(|it| it.node == id && !it.unavailable);
+        let mut nodes = target.as_slice().to_vec();
+        nodes.sort_by_key(|node| (!is_available(*node), is_unfit(node)));
+        Replicas::from_nodes(&nodes)
     }
 
     /// A slot's target while too few nodes take slots. Each available node gets a replica, and
@@ -194,6 +211,7 @@ impl Placement {
         }
         let targets_changed = nodes_changed
             || inputs.current_replicas != self.inputs.current_replicas
+            || inputs.unfit != self.inputs.unfit
             || inputs.positions != self.inputs.positions
             || inputs.unavailable_slots != self.inputs.unavailable_slots;
         // If no node can take slots, the previous targets remain.
@@ -212,7 +230,7 @@ impl Placement {
             },
             ConsensusEvent::TargetsChanged {
                 targets: self.targets.to_vec(),
-                unavailable: self.inputs.unavailable.clone(),
+                unavailable: &self.inputs.unavailable | &self.inputs.unfit,
             },
         ])
     }
@@ -255,6 +273,7 @@ impl Placement {
 
         let mut inputs = PlacementInputs {
             unavailable: unavailable_nodes(&nodes, members, consensus),
+            unfit: members.unfit_nodes().into_keys().collect(),
             excluded: excluded.map(|entry| entry.node).collect(),
             positions: inherited_positions(&nodes, history),
             nodes,
@@ -353,14 +372,12 @@ fn placement_node(entry: &RosterEntry, members: &Members) -> PlacementNode {
         node: entry.node,
         weight: entry.weight,
         zone: entry.zone.clone().unwrap_or_default(),
-        unavailable: !entry.status.may_own_slots()
-            || entry.status.unfit_reason().is_some()
-            || members.is_down(entry.node),
+        unavailable: !entry.status.may_own_slots() || members.is_down(entry.node),
     }
 }
 
 /// The unavailable ones of `nodes`, and the draining nodes that cannot wait for paced moves,
-/// because they are stopping or lose packets.
+/// because they are stopping or unfit.
 fn unavailable_nodes(
     nodes: &[PlacementNode],
     members: &Members,
@@ -503,6 +520,34 @@ mod tests {
                 [set([1, 2, 4]), set([2, 1, 4])].contains(&target),
                 "{target:?}"
             );
+        }
+    }
+
+    #[test]
+    fn an_unfit_node_owns_slots_only_if_no_fit_one_is_available() {
+        for (unfit, down, replicas, expected) in [
+            (vec![1], vec![], 3, vec![2, 3]),
+            (vec![1], vec![2], 3, vec![3]),
+            (vec![1, 3], vec![2], 3, vec![1, 3]),
+            (vec![1, 2, 3], vec![], 3, vec![1, 2, 3]),
+            (vec![1], vec![], 1, vec![1, 2, 3]),
+        ] {
+            let node = |id| PlacementNode {
+                node: NodeId(id),
+                weight: 1,
+                zone: String::new(),
+                unavailable: down.contains(&id),
+            };
+            let inputs = PlacementInputs {
+                nodes: (1..=3).map(node).collect(),
+                unfit: unfit.iter().copied().map(NodeId).collect(),
+                desired_replicas: replicas,
+                ..PlacementInputs::default()
+            };
+            let targets = inputs.targets().unwrap();
+            assert!(targets.iter().all(|it| it.as_slice().len() == replicas));
+            let owners: BTreeSet<_> = targets.iter().map(|it| it.as_slice()[0].0).collect();
+            assert_eq!(Vec::from_iter(owners), expected, "{unfit:?}, {down:?}");
         }
     }
 

@@ -1,7 +1,9 @@
 //! Questions about the replica sets of all slots, as far as this node knows them.
 
-use std::collections::BTreeSet;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
+use ratelimit_core::protocol::admin::DiskSpace;
 use ratelimit_core::protocol::peer::DataDirAdvice;
 use ratelimit_core::types::{NodeId, Replicas, Slot, SlotSet};
 
@@ -37,6 +39,45 @@ pub(super) fn fellow_replicas(consensus: &Consensus, members: &Members) -> BTree
         .collect()
 }
 
+/// The peers' disks that limit this node's new keys: the [`needed_disk`] of each slot that it owns.
+pub(super) fn needed_disks(
+    consensus: &Consensus,
+    members: &Members,
+    disk_of: impl Fn(NodeId) -> Option<DiskSpace>,
+) -> Vec<DiskSpace> {
+    let connected = members.connected().iter();
+    let disks: BTreeMap<_, _> = connected.map(|&peer| (peer, disk_of(peer))).collect();
+
+    let mut replica_sets = Vec::new();
+    for config in consensus.chosen_configs() {
+        if config.owner == members.local_node() && !replica_sets.contains(&config.replicas) {
+            replica_sets.push(config.replicas);
+        }
+    }
+    let needed = replica_sets.iter();
+    needed
+        .filter_map(|replicas| needed_disk(replicas, &disks))
+        .collect()
+}
+
+/// The fullest disk in the roomiest quorum that the owner can form with the `peers` that are up.
+///
+/// With three replicas, that is the disk of the peer that has more room. The other may fill up, and
+/// the slot still has a quorum. A slot that has none grants nothing anyway.
+fn needed_disk(
+    replicas: &Replicas,
+    peers: &BTreeMap<NodeId, Option<DiskSpace>>,
+) -> Option<DiskSpace> {
+    let nodes = replicas.as_slice().iter();
+    let mut disks: Vec<_> = nodes.filter_map(|node| peers.get(node).copied()).collect();
+    let room = |disk: DiskSpace| (disk.headroom_bytes(), disk.free_bytes);
+    // A disk of unknown size counts as the roomiest.
+    disks.sort_by_key(|disk| disk.map(room).map(Reverse));
+
+    let needed_peers = replicas.quorum() - 1;
+    *disks.get(..needed_peers)?.last()?
+}
+
 /// Whether a node that is not connected may set its data directory aside.
 pub(super) fn data_dir_advice(consensus: &Consensus, members: &Members) -> DataDirAdvice {
     let has_quorum = |slot| {
@@ -64,6 +105,29 @@ pub(super) fn is_known_to_lack_replicas(consensus: &Consensus) -> bool {
 mod tests {
     use super::*;
     use crate::consensus::{ConsensusConfig, Vote};
+
+    #[test]
+    fn a_full_disk_counts_only_if_the_quorum_needs_it() {
+        let disk = |free_bytes| DiskSpace {
+            free_bytes,
+            watermark_bytes: 10,
+        };
+        for (case, replicas, free_of_peers, expected) in [
+            ("one is full", 3, vec![Some(5), Some(90)], Some(90)),
+            ("both are full", 3, vec![Some(15), Some(5)], Some(15)),
+            ("the other is down", 3, vec![Some(5)], Some(5)),
+            ("the other has no size", 3, vec![Some(5), None], None),
+            ("both are down", 3, vec![], None),
+            ("two replicas", 2, vec![Some(5), Some(90)], Some(5)),
+            ("one replica", 1, vec![Some(5), Some(5)], None),
+        ] {
+            let nodes: Vec<_> = (0..replicas).map(NodeId).collect();
+            let disks = free_of_peers.into_iter().map(|free| free.map(disk));
+            let peers = (1..).map(NodeId).zip(disks).collect();
+            let needed = needed_disk(&Replicas::from_nodes(&nodes), &peers);
+            assert_eq!(needed, expected.map(disk), "{case}");
+        }
+    }
 
     #[test]
     fn a_slot_that_is_about_to_get_replicas_is_not_unreplicated() {

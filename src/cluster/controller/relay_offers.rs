@@ -88,7 +88,7 @@ fn own_offer(coordinator: &Coordinator) -> SlotSet {
 ///
 /// Nodes of one zone share no slots, so they do not ping each other, and SWIM takes seconds to
 /// notice a failure. A failover is much quicker, and leaves the node without slots of its own. So
-/// does the hand-off of a node that is stopping or loses packets.
+/// does the hand-off of a node that is stopping or unfit.
 fn is_in_service(peer: NodeId, coordinator: &Coordinator) -> bool {
     let is_up = coordinator.members().liveness(peer) == Some(Liveness::Up);
     is_up && coordinator.consensus().owns_slots(peer)

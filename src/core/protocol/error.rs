@@ -214,7 +214,7 @@ pub enum QueueScope {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeyRefusal {
-    /// The disk of the key's owner, or of one of its neighbours, is nearly full.
+    /// The disk of the key's owner, or of a replica that it needs for a quorum, is nearly full.
     #[error("the limiter is low on disk space; an operator must free or add some")]
     DiskSpace,
     /// The key's owner already has the policy's `max_keys`.

@@ -222,9 +222,9 @@ fn estimates(engine: &Engine) -> Vec<Estimate> {
 #[cfg(test)]
 mod tests {
     use ratelimit_config::PolicyFile;
+    use ratelimit_core::protocol::admin::DiskSpace;
     use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody};
     use ratelimit_core::protocol::error::{KeyRefusal, WireError};
-    use ratelimit_core::types::NodeId;
 
     use super::*;
     use crate::test_util::{open_engine, options};
@@ -314,17 +314,20 @@ mod tests {
             (60, None, Ok(()), Ok(())),
             (30, None, REFUSED, Ok(())),
             (15, None, REFUSED, REFUSED),
-            (60, Some(0), REFUSED, Ok(())),
+            (60, Some(30), REFUSED, Ok(())),
+            (60, Some(15), REFUSED, REFUSED),
             (60, None, Ok(()), Ok(())),
         ];
-        for (key, (free_mib, peer_headroom, flood, other)) in (100..).zip(cases) {
+        for (key, (free_mib, peer_mib, flood, other)) in (100..).zip(cases) {
             let disk = DiskUsage {
                 free_bytes: free_mib * MIB,
                 total_bytes: 64 * MIB,
             };
-            engine
-                .disk_space()
-                .set_peer_headroom(NodeId(1), peer_headroom);
+            let peer = peer_mib.map(|mib| DiskSpace {
+                free_bytes: mib * MIB,
+                watermark_bytes: 16 * MIB,
+            });
+            engine.disk_space().set_needed_peers(Vec::from_iter(peer));
             updater.tick(&engine, Some(disk));
             assert_eq!(check(&engine, "flood", key).await, flood, "{key}");
             assert_eq!(check(&engine, "other", key).await, other, "{key}");

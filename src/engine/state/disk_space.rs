@@ -4,17 +4,16 @@
 //!
 //! | free space | policies that get no new keys |
 //! |---|---|
-//! | below twice the watermark, here or on a peer that may hold replicas | the largest ones |
-//! | below the watermark, here | all |
+//! | below twice the watermark | the largest ones |
+//! | below the watermark | all |
 //!
 //! The first stage stops a flood of keys while the other policies still have room. Elasticsearch's
 //! disk watermarks work similarly.
-
-use std::collections::BTreeMap;
+//!
+//! Both stages apply to this node's disk, and to those of the peers that its quorums depend on.
 
 use parking_lot::Mutex;
 use ratelimit_core::protocol::admin::DiskSpace;
-use ratelimit_core::types::NodeId;
 
 use crate::storage::store::DiskUsage;
 
@@ -36,12 +35,11 @@ pub(crate) struct KeyRoom {
     pub(crate) small_policy: Option<u64>,
 }
 
-/// The latest measurement of this node's disk, and the latest report of each peer.
+/// The latest measurement of this node's disk, and of the disks that its quorums depend on.
 #[derive(Debug, Default)]
 pub struct DiskSpaceMonitor {
     local: Mutex<Option<DiskSpace>>,
-    /// The [`DiskSpace::headroom_bytes`] of the connected peers that hold replicas.
-    peer_headroom: Mutex<BTreeMap<NodeId, u64>>,
+    needed_peers: Mutex<Vec<DiskSpace>>,
 }
 
 impl DiskSpaceMonitor {
@@ -49,13 +47,9 @@ impl DiskSpaceMonitor {
         *self.local.lock()
     }
 
-    /// Records a peer's headroom, or with `None` that its disk does not matter.
-    pub fn set_peer_headroom(&self, peer: NodeId, bytes: Option<u64>) {
-        let mut peers = self.peer_headroom.lock();
-        match bytes {
-            Some(bytes) => peers.insert(peer, bytes),
-            None => peers.remove(&peer),
-        };
+    /// Sets the disks of the peers that must not fill up, because a slot would lose its quorum.
+    pub fn set_needed_peers(&self, disks: Vec<DiskSpace>) {
+        *self.needed_peers.lock() = disks;
     }
 
     /// Records a measurement. `min_free_bytes` is the configured watermark, which 0 turns off.
@@ -79,14 +73,19 @@ impl DiskSpaceMonitor {
             let keys = uncommitted / BYTES_PER_NEW_KEY;
             (keys < AMPLE_KEYS).then_some(keys)
         };
-        let peers = self.peer_headroom.lock();
-        let least_headroom = peers
-            .values()
-            .copied()
-            .fold(space.headroom_bytes(), u64::min);
+        let peers = self.needed_peers.lock();
+        let least = |bytes: fn(DiskSpace) -> u64| {
+            peers
+                .iter()
+                .copied()
+                .map(bytes)
+                .fold(bytes(space), u64::min)
+        };
+        let above_watermark =
+            |disk: DiskSpace| disk.free_bytes.saturating_sub(disk.watermark_bytes);
         KeyRoom {
-            large_policy: room_for_keys(least_headroom),
-            small_policy: room_for_keys(space.free_bytes.saturating_sub(space.watermark_bytes)),
+            large_policy: room_for_keys(least(DiskSpace::headroom_bytes)),
+            small_policy: room_for_keys(least(above_watermark)),
         }
     }
 }

@@ -8,7 +8,7 @@ use ratelimit_core::api::CertError;
 use ratelimit_core::protocol::member_status::MemberStatus;
 use ratelimit_core::protocol::peer::Generation;
 use ratelimit_core::protocol::snapshot::{SnapshotRequest, TransferMode};
-use ratelimit_core::types::{BootCounter, MAX_WEIGHT, NodeId, SLOT_COUNT, SlotSet};
+use ratelimit_core::types::{BootCounter, MAX_WEIGHT, MonoTime, NodeId, SLOT_COUNT, SlotSet};
 use ratelimit_engine::{Engine, clock};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
@@ -18,12 +18,12 @@ use super::coordinator::Coordinator;
 use super::drain::Drain;
 use super::driver::ConsensusDriver;
 use super::emptiness::Emptiness;
+use super::fitness::{Fitness, Observation};
 use super::generation::GenerationWriter;
 use super::handle::{ClusterHandle, ControllerCommand};
 use super::loss_alert::LossAlert;
 use super::members::Members;
-use super::packet_loss::PacketLoss;
-use super::placement::{Placement, holds_slots};
+use super::placement::Placement;
 use super::relay_offers::RelayOffers;
 use super::replacement::Replacement;
 use super::stall::StallTimer;
@@ -85,7 +85,7 @@ pub(super) struct Controller {
     replacement: Replacement,
     stall: StallTimer,
     loss_alert: LossAlert,
-    packet_loss: PacketLoss,
+    fitness: Fitness,
     relay_offers: RelayOffers,
     outgoing: OutgoingTransfers,
 
@@ -144,7 +144,7 @@ impl Controller {
             engine,
             replicator,
             Arc::clone(network.admission().counters()),
-            Arc::clone(&vitals),
+            vitals,
             Arc::clone(forwarder.stored()),
         );
         let streams = ReplicationStreams::start(context, runtimes);
@@ -193,7 +193,7 @@ impl Controller {
             replacement: Replacement::default(),
             stall: StallTimer::default(),
             loss_alert: LossAlert::default(),
-            packet_loss: PacketLoss::new(vitals),
+            fitness: Fitness::new(info.node),
             outgoing: OutgoingTransfers::new(
                 Arc::clone(engine),
                 Arc::clone(replicator),
@@ -314,10 +314,8 @@ impl Controller {
         }
 
         if let Some(round) = self.timers.take_digest_round(now) {
-            let peers = self.coordinator.responsive_neighbours();
-            let is_lossy = self.packet_loss.update(&peers, now);
-            self.coordinator.set_lossy(is_lossy).await;
-
+            self.update_fitness(now).await;
+            self.update_needed_disks();
             self.send_digests(round);
             self.catalog.reconcile();
             self.loss_alert.update(&self.engine);
@@ -330,6 +328,31 @@ impl Controller {
             let bytes = self.coordinator.driver().transfers().bytes_received();
             self.stall.update(unsettled, bytes, now);
         }
+    }
+
+    async fn update_fitness(&mut self, now: MonoTime) {
+        let vitals = &self.handle.vitals;
+        let members = self.coordinator.members();
+        let mut peers = self.coordinator.neighbours().clone();
+        peers.retain(|&peer| !members.is_down(peer));
+        let observed = Observation {
+            lossy_links: vitals.lossy_links(),
+            hears_peers_badly: vitals.hears_badly(&peers),
+            peers,
+            disk_space: self.engine.disk_space().latest(),
+            clock: self.engine.wall_clock().verdict(),
+            stalls: vitals.take_stalls(),
+            unfit: members.unfit_nodes(),
+        };
+        let reason = self.fitness.update(observed, now);
+        self.coordinator.set_unfit(reason).await;
+    }
+
+    fn update_needed_disks(&self) {
+        let coordinator = &self.coordinator;
+        let disk_of = |peer| self.fitness.disk_space_of(peer);
+        let disks = quorums::needed_disks(coordinator.consensus(), coordinator.members(), disk_of);
+        self.engine.disk_space().set_needed_peers(disks);
     }
 
     async fn on_catalog_changed(&mut self) {
@@ -347,14 +370,9 @@ impl Controller {
         let mut frames = vec![
             PeerFrame::RosterDigest(roster_digest),
             self.catalog.announcement(),
+            PeerFrame::Health(self.fitness.report()),
         ];
-        if let Some(space) = self.engine.disk_space().latest() {
-            frames.push(PeerFrame::DiskHeadroom(space.headroom_bytes()));
-        }
         frames.extend(coordinator.members().down_reports(clock::mono_now()));
-        let peers = coordinator.responsive_neighbours();
-        let hears_peers_well = self.packet_loss.hears_peers_well(&peers);
-        frames.push(PeerFrame::HearsPeersWell(hears_peers_well));
         #[cfg(any(test, feature = "test-util"))]
         frames.extend(super::invented::frame(self.engine.versions()));
         frames
@@ -448,15 +466,8 @@ impl Controller {
                 coordinator.record_policy_hash(from, policy_hash);
                 self.catalog.on_announcement(from, revision);
             }
-            PeerFrame::DiskHeadroom(bytes) => {
-                let gets_our_keys = coordinator.placement().replica_count() > 1
-                    && coordinator.neighbours().contains(&from)
-                    && holds_slots(coordinator.consensus(), from);
-                let headroom = gets_our_keys.then_some(bytes);
-                self.engine.disk_space().set_peer_headroom(from, headroom);
-            }
+            PeerFrame::Health(report) => self.fitness.on_report(from, report),
             PeerFrame::Down { node, for_ms } => coordinator.on_down_report(node, for_ms),
-            PeerFrame::HearsPeersWell(is_well) => self.packet_loss.on_report(from, is_well),
             PeerFrame::RelayOffer(slots) => self.relay_offers.on_offer(from, &slots),
             PeerFrame::HoldsKeys(holds_keys) => {
                 self.emptiness

@@ -1,5 +1,6 @@
 //! The frames on a control connection.
 
+use ratelimit_core::protocol::admin::DiskSpace;
 use ratelimit_core::protocol::bounded;
 use ratelimit_core::protocol::peer::Generation;
 use ratelimit_core::types::{NodeId, SlotSet};
@@ -48,17 +49,13 @@ pub(crate) enum PeerFrame {
         #[serde(deserialize_with = "bounded::at_most::<_, _, MAX_GENERATIONS>")]
         Vec<(NodeId, Generation)>,
     ),
-    /// The bytes that the sender's disk can take before it needs a flood of new keys to stop. It
-    /// travels with the digests.
-    DiskHeadroom(u64),
+    /// How well the sender is. It travels with the digests.
+    Health(HealthReport),
     /// How long a member has been down, as far as the sender knows. It travels with the digests.
     Down {
         node: NodeId,
         for_ms: u64,
     },
-    /// Whether at least half of the sender's links to its neighbours lose next to no packets. It
-    /// travels with the digests.
-    HearsPeersWell(bool),
     /// The slots whose checks the sender can relay. It goes to the peers in the sender's
     /// zone, on each new connection and whenever it changes.
     RelayOffer(SlotSet),
@@ -68,6 +65,18 @@ pub(crate) enum PeerFrame {
     /// digests. It must stay the last variant, so that the others are encoded as they are shipped.
     #[cfg(any(test, feature = "test-util"))]
     Invented,
+}
+
+/// What a node's neighbours compare themselves with, to tell whether they are fit to own slots.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct HealthReport {
+    /// Whether at least half of the links to its neighbours lose next to no packets.
+    pub(crate) hears_peers_well: bool,
+    /// `None` if its file system reports no size.
+    pub(crate) disk_space: Option<DiskSpace>,
+    pub(crate) trusts_clock: bool,
+    /// The share of the last few seconds in which it waited for the CPU or for a slow disk.
+    pub(crate) stall_percent: u8,
 }
 
 /// Splits a consensus message into one or more frames.

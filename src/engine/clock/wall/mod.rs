@@ -21,6 +21,18 @@ use crate::clock::{self, ClockReading};
 /// The published baseline while the clock is [`ClockHealth::Skewed`].
 const SKEWED: i64 = i64::MIN;
 
+/// What the evidence says about a wall clock.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum ClockVerdict {
+    /// Calendar quotas can use it.
+    Trusted,
+    /// It has stepped, or most peers disagree with it.
+    Wrong,
+    /// It awaits its first confirmation, or `clock.max_error` is `"off"`.
+    #[default]
+    Undecided,
+}
+
 /// Watches this node's wall clock.
 #[derive(Debug)]
 pub struct WallClockMonitor {
@@ -62,6 +74,15 @@ impl WallClockMonitor {
             Some(_) => self.update(|_, _| ()),
             None if self.is_needed.load(Ordering::Relaxed) => ClockHealth::Off,
             None => ClockHealth::Ok,
+        }
+    }
+
+    pub fn verdict(&self) -> ClockVerdict {
+        match self.health() {
+            ClockHealth::Ok if self.max_error_ms.is_some() => ClockVerdict::Trusted,
+            ClockHealth::Stepped => ClockVerdict::Wrong,
+            ClockHealth::Skewed if self.trust.lock().is_skewed() => ClockVerdict::Wrong,
+            _ => ClockVerdict::Undecided,
         }
     }
 

@@ -242,10 +242,12 @@ fn after_a_reboot_a_clock_is_not_trusted_until_peers_or_the_operator_confirm_it(
     cluster.exchange_all(1);
     assert_eq!(cluster.health(), [OK, OK, Skewed]);
     assert!(cluster.nodes[0].is_confirmed() && !cluster.nodes[2].is_confirmed());
+    assert!(cluster.nodes[2].is_skewed(), "its peers have refuted it");
 
     let monitor = WallClockMonitor::new(Some(Duration::from_secs(5)));
     assert!(!monitor.read().unwrap().is_confirmed);
     monitor.await_peers();
+    assert_eq!(monitor.verdict(), super::ClockVerdict::Undecided);
     assert_eq!(monitor.read(), None);
     monitor.confirm();
     assert!(monitor.read().unwrap().is_confirmed);

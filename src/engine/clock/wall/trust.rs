@@ -94,6 +94,8 @@ pub(super) struct ClockTrust {
     /// The boot clock at the last evaluation.
     evaluated_at_s: u64,
     is_skewed: bool,
+    /// Whether the machine has rebooted, and nobody has confirmed its clock since.
+    awaits_peers: bool,
     /// Whether a majority, or the operator, has confirmed the baseline.
     is_confirmed: bool,
     peer_count: usize,
@@ -108,6 +110,7 @@ impl ClockTrust {
             baseline_ms: now.offset_ms(),
             evaluated_at_s: now.boot_ms / 1000,
             is_skewed: false,
+            awaits_peers: false,
             is_confirmed: false,
             peer_count: 0,
             connected: BTreeMap::new(),
@@ -123,16 +126,22 @@ impl ClockTrust {
         self.is_confirmed
     }
 
+    /// Whether most peers have disagreed with the clock, and no majority has agreed since.
+    pub(super) const fn is_skewed(&self) -> bool {
+        self.is_skewed
+    }
+
     /// Accepts the clock as it is `now`. Peers that disagree can still overrule that.
     pub(super) const fn confirm(&mut self, now: ClockReading) {
         self.baseline_ms = now.offset_ms();
         self.is_skewed = false;
+        self.awaits_peers = false;
         self.is_confirmed = true;
     }
 
     /// Distrusts the clock until it is confirmed, or the node has no peers any more.
     pub(super) const fn await_peers(&mut self) {
-        self.is_skewed = true;
+        self.awaits_peers = true;
         self.peer_count = 1;
     }
 
@@ -189,11 +198,12 @@ impl ClockTrust {
 
         if has_majority {
             self.is_skewed = false;
+            self.awaits_peers = false;
         } else if disagreeing > votes.len() / 2 {
             self.is_confirmed = false;
             self.is_skewed = true;
         }
-        if self.is_skewed {
+        if self.is_skewed || self.awaits_peers {
             ClockHealth::Skewed
         } else {
             ClockHealth::Ok

@@ -1,0 +1,265 @@
+//! Decides when a node that is sick but alive hands off its slots, and when it takes them back.
+//!
+//! Such a node still echoes most pings, so its slots do not fail over for good, yet their checks are
+//! slow or fail (Huang et al., "Gray Failure", HotOS 2017). It therefore announces that it is
+//! *unfit*, and placement prefers the other replicas of its slots. It remains a replica and a voter.
+//!
+//! A hand-off helps only if the peers are better off, so neighbours exchange a [`HealthReport`] each
+//! second. A *witness* of a symptom is a neighbour that is free of it.
+//!
+//! | symptom | the node becomes unfit if |
+//! |---|---|
+//! | packet loss, low disk space, a wrong clock | most of its neighbours are witnesses |
+//! | [stalls](slowness), from slow writes or a lack of CPU | no other node is unfit for that |
+//!
+//! Stalls are special because load causes them, and load moves with the slots. If each stalling
+//! node left, an overloaded cluster would end up with a single owner.
+//!
+//! The node returns when the symptom has been gone for a while. A starved node looks well as soon as
+//! it has no work, so that wait doubles with each relapse, as in BGP's flap damping (RFC 2439).
+
+mod slowness;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use ratelimit_core::protocol::admin::DiskSpace;
+use ratelimit_core::protocol::member_status::UnfitReason;
+use ratelimit_core::types::{MonoTime, NodeId};
+use ratelimit_engine::ClockVerdict;
+
+use self::slowness::SlownessDetector;
+use crate::peer::frame::HealthReport;
+use crate::vitals::Stalls;
+
+/// The reasons for which a node needs witnesses.
+const WITNESSED: [UnfitReason; 3] = [
+    UnfitReason::LosingPackets,
+    UnfitReason::LowDiskSpace,
+    UnfitReason::UntrustedClock,
+];
+
+/// How many reports in a row make a witness. When all nodes fall sick at once, a report that was
+/// sent just before must not count.
+const WITNESS_REPORTS: u8 = 3;
+
+/// With one peer, a fault could be in the link alone, and every quorum needs this node anyway.
+const MIN_PEERS: usize = 2;
+
+/// How long a symptom must be gone before the node takes its slots back, the first time.
+const MIN_WAIT: Duration = Duration::from_secs(30);
+
+const MAX_WAIT: Duration = Duration::from_secs(600);
+
+/// The next wait halves each time that the node has been fit for this long.
+const WAIT_HALF_LIFE: Duration = Duration::from_secs(600);
+
+/// What this node has measured, and what it knows of the others.
+#[derive(Debug, Default)]
+pub(super) struct Observation {
+    /// The neighbours that are not down.
+    pub(super) peers: BTreeSet<NodeId>,
+    /// Those of them whose link loses packets, unless this node drops them for being too busy.
+    pub(super) lossy_links: BTreeSet<NodeId>,
+    /// Whether fewer than half of the links to them are known to be clean.
+    pub(super) hears_peers_badly: bool,
+    pub(super) disk_space: Option<DiskSpace>,
+    pub(super) clock: ClockVerdict,
+    /// Since the previous observation.
+    pub(super) stalls: Stalls,
+    /// The members that have announced that they are unfit, and are not down.
+    pub(super) unfit: BTreeMap<NodeId, UnfitReason>,
+}
+
+impl Observation {
+    /// Whether this node has the symptom of one of the [`WITNESSED`] reasons.
+    fn has_symptom(&self, reason: UnfitReason) -> bool {
+        let is_low = |space: DiskSpace| space.headroom_bytes() < disk_margin(space);
+        match reason {
+            UnfitReason::LosingPackets => self.hears_peers_badly,
+            UnfitReason::LowDiskSpace => self.disk_space.is_some_and(is_low),
+            UnfitReason::UntrustedClock => self.clock == ClockVerdict::Wrong,
+            _ => false,
+        }
+    }
+
+    /// Whether `report` shows that `peer` is clearly better off in that respect.
+    fn is_spared(&self, peer: NodeId, report: HealthReport, reason: UnfitReason) -> bool {
+        let has_more_room = |(own, other): (DiskSpace, DiskSpace)| {
+            other.headroom_bytes() >= own.headroom_bytes() + disk_margin(own)
+        };
+        match reason {
+            // A node cannot tell which end of a link is at fault. If AB and AC are lossy, then B
+            // and C still hear half of their peers well, and are A's witnesses. If only AB is, A
+            // and B have one witness each. If all links are, there is none.
+            UnfitReason::LosingPackets => {
+                report.hears_peers_well && self.lossy_links.contains(&peer)
+            }
+            UnfitReason::LowDiskSpace => {
+                let disks = self.disk_space.zip(report.disk_space);
+                disks.is_some_and(has_more_room)
+            }
+            UnfitReason::UntrustedClock => report.trusts_clock,
+            _ => false,
+        }
+    }
+}
+
+/// A node leaves while it has this much headroom left, so that it need not refuse a key first. Its
+/// peers must have this much more, so that disks which fill up together cause no hand-offs.
+const fn disk_margin(space: DiskSpace) -> u64 {
+    space.watermark_bytes / 4
+}
+
+const fn is_slowness(reason: UnfitReason) -> bool {
+    matches!(reason, UnfitReason::SlowDisk | UnfitReason::ShortOfCpu)
+}
+
+/// The verdict on this node, and the evidence that it rests on.
+#[derive(Debug)]
+pub(super) struct Fitness {
+    local: NodeId,
+    latest: Observation,
+    peers: BTreeMap<NodeId, Peer>,
+    slowness: SlownessDetector,
+    state: State,
+    /// The wait that applies now or, while the node is fit, after its next sickness.
+    wait: Duration,
+}
+
+#[derive(Debug, Default)]
+struct Peer {
+    report: HealthReport,
+    /// By reason, the peer's consecutive reports as a witness.
+    testimony: BTreeMap<UnfitReason, u8>,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum State {
+    Fit {
+        wait_halves_at: MonoTime,
+    },
+    Unfit {
+        reason: UnfitReason,
+        until: MonoTime,
+    },
+}
+
+impl Fitness {
+    pub(super) fn new(local: NodeId) -> Self {
+        Self {
+            local,
+            latest: Observation::default(),
+            peers: BTreeMap::new(),
+            slowness: SlownessDetector::default(),
+            state: State::Fit {
+                wait_halves_at: MonoTime::default(),
+            },
+            wait: MIN_WAIT,
+        }
+    }
+
+    /// What this node tells its peers.
+    pub(super) fn report(&self) -> HealthReport {
+        HealthReport {
+            hears_peers_well: !self.latest.hears_peers_badly,
+            disk_space: self.latest.disk_space,
+            trusts_clock: self.latest.clock == ClockVerdict::Trusted,
+            stall_percent: self.slowness.stall_percent(),
+        }
+    }
+
+    /// The disk space that a neighbour has last reported.
+    pub(super) fn disk_space_of(&self, peer: NodeId) -> Option<DiskSpace> {
+        self.peers.get(&peer)?.report.disk_space
+    }
+
+    pub(super) fn on_report(&mut self, from: NodeId, report: HealthReport) {
+        let peer = self.peers.entry(from).or_default();
+        peer.report = report;
+        for reason in WITNESSED {
+            if self.latest.has_symptom(reason) && self.latest.is_spared(from, report, reason) {
+                let reports = peer.testimony.entry(reason).or_default();
+                *reports = reports.saturating_add(1);
+            } else {
+                peer.testimony.remove(&reason);
+            }
+        }
+    }
+
+    /// Returns why this node is unfit, if it is. Call this about once a second.
+    pub(super) fn update(&mut self, observed: Observation, now: MonoTime) -> Option<UnfitReason> {
+        self.peers.retain(|peer, _| observed.peers.contains(peer));
+        self.latest = observed;
+
+        let worst_peer = self.peers.values().map(|peer| peer.report.stall_percent);
+        self.slowness
+            .record(self.latest.stalls, worst_peer.max().unwrap_or(100));
+        let must_tolerate_stalls = self.must_tolerate_stalls();
+        if must_tolerate_stalls {
+            self.slowness.end_episode();
+        }
+
+        if let Some(reason) = self.diagnose() {
+            let until = now.plus(self.wait);
+            self.state = State::Unfit { reason, until };
+        }
+        match self.state {
+            State::Unfit { reason, until } => {
+                let must_return = must_tolerate_stalls && is_slowness(reason);
+                if now < until && !must_return {
+                    return Some(reason);
+                }
+                self.be_fit(self.wait * 2, now);
+            }
+            State::Fit { wait_halves_at } if now >= wait_halves_at => {
+                self.be_fit(self.wait / 2, now);
+            }
+            State::Fit { .. } => {}
+        }
+        None
+    }
+
+    fn be_fit(&mut self, next_wait: Duration, now: MonoTime) {
+        let wait_halves_at = now.plus(WAIT_HALF_LIFE);
+        self.state = State::Fit { wait_halves_at };
+        self.wait = next_wait.clamp(MIN_WAIT, MAX_WAIT);
+    }
+
+    const fn reason(&self) -> Option<UnfitReason> {
+        match self.state {
+            State::Fit { .. } => None,
+            State::Unfit { reason, .. } => Some(reason),
+        }
+    }
+
+    /// The sickness that shows now. A node needs witnesses to leave, but not to stay out.
+    fn diagnose(&self) -> Option<UnfitReason> {
+        let is_evident = |&reason: &UnfitReason| {
+            self.latest.has_symptom(reason)
+                && (self.reason() == Some(reason) || self.has_witnesses(reason))
+        };
+        let witnessed = WITNESSED.into_iter().find(is_evident);
+        witnessed.or_else(|| self.slowness.diagnosis())
+    }
+
+    fn has_witnesses(&self, reason: UnfitReason) -> bool {
+        let is_witness = |peer: &&Peer| peer.testimony.get(&reason) >= Some(&WITNESS_REPORTS);
+        let witnesses = self.peers.values().filter(is_witness).count();
+        witnesses >= MIN_PEERS && 2 * witnesses > self.latest.peers.len()
+    }
+
+    /// Whether this node has to own its slots however much it stalls.
+    fn must_tolerate_stalls(&self) -> bool {
+        let unfit = self.latest.unfit.iter();
+        let mut slow_nodes = unfit.filter_map(|(&node, &why)| is_slowness(why).then_some(node));
+        if self.reason().is_some_and(is_slowness) {
+            // Two nodes can leave before they hear of each other. The lower id then stays out.
+            slow_nodes.any(|node| node < self.local)
+        } else {
+            self.peers.len() < MIN_PEERS || slow_nodes.any(|node| node != self.local)
+        }
+    }
+}
