@@ -104,6 +104,16 @@ groups:
           summary: '{{ $labels.instance }} loses packets to {{ $value }} of the other nodes.'
           runbook: src/docs/runbooks/node-down.md
 
+      # An average, because a node that keeps relapsing is fit for a moment each time.
+      - alert: RatelimitNodeUnfit
+        expr: avg_over_time(ratelimit_unfit[10m]) > 0.5 and ratelimit_unfit
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.instance }} is unfit to own slots ({{ $labels.reason }}).'
+          runbook: src/docs/runbooks/node-down.md
+
       - alert: RatelimitNodeNotScraped
         expr: |
           min by (cluster, namespace, job) (ratelimit_nodes{state="alive"})
@@ -257,7 +267,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }} does not trust its clock, so its calendar quotas are unavailable.'
+          summary: '{{ $labels.instance }} does not trust its clock, so it cannot decide calendar quotas.'
           runbook: src/docs/runbooks/clock.md
 
       # 5 s is the default of `clock.max_error`.

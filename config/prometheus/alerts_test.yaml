@@ -311,6 +311,23 @@ tests:
               summary: a1 loses packets to 2 of the other nodes.
               runbook: src/docs/runbooks/node-down.md
 
+  - name: One node is unfit again and again, and one only once
+    interval: 1m
+    input_series:
+      - series: 'ratelimit_unfit{job="a", instance="a1", reason="slow_disk"}'
+        values: 0x9 1x3 0 1x3 0 1x9
+      - series: 'ratelimit_unfit{job="a", instance="a2", reason="untrusted_clock"}'
+        values: 0x19 1 1 0x7
+    alert_rule_test:
+      - { alertname: RatelimitNodeUnfit, eval_time: 15m, exp_alerts: [] }
+      - alertname: RatelimitNodeUnfit
+        eval_time: 22m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: a, instance: a1, reason: slow_disk }
+            exp_annotations:
+              summary: a1 is unfit to own slots (slow_disk).
+              runbook: src/docs/runbooks/node-down.md
+
   - name: A disk fills up, and new keys are refused
     interval: 1m
     input_series:
@@ -558,7 +575,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: a, instance: a1 }
             exp_annotations:
-              summary: a1 does not trust its clock, so its calendar quotas are unavailable.
+              summary: a1 does not trust its clock, so it cannot decide calendar quotas.
               runbook: src/docs/runbooks/clock.md
 
   - name: Clocks are ahead, behind and nearly right

@@ -120,6 +120,8 @@ pub enum NextStep {
     },
     EnlargeDisk {
         node: NodeRef,
+        /// False while the node owns no slots, and the other replicas form quorums without it.
+        are_keys_refused: bool,
     },
     CorrectClock {
         node: NodeRef,
@@ -128,6 +130,8 @@ pub enum NextStep {
     CorrectPolicyFile {
         node: NodeRef,
     },
+    /// Read the status with a release that understands all of it.
+    UseNewerRelease,
 }
 
 /// What a cluster achieves without an operator.
@@ -213,16 +217,21 @@ impl fmt::Display for NextStep {
             }
             Self::AddCpu { .. } => f.write_str(
                 "Raise the CPU limit, add cores, or reduce the load. Adding nodes helps only later, \
-                 because moving slots takes CPU too.",
+                 because moving slots takes CPU too. If a process freezes, look for swapping or a \
+                 paused virtual machine.",
             ),
             Self::RepairLink { .. } => f.write_str(
-                "Check its network interface and its link. It takes its slots back 30 s after the \
-                 loss has ended.",
+                "Check its network interface and its link.",
             ),
             Self::RepairDisk { .. } => {
                 f.write_str("Check its disk, and restart the node unless it recovers.")
             }
-            Self::EnlargeDisk { .. } => f.write_str("Enlarge it: new keys are refused."),
+            Self::EnlargeDisk { are_keys_refused, .. } => f.write_str(if *are_keys_refused {
+                "Enlarge it: new keys are refused."
+            } else {
+                "Enlarge the disk before you stop another node, unless you already have."
+            }),
+            Self::UseNewerRelease => f.write_str("Use a newer `ratelimitctl`."),
             Self::CorrectClock { node, clock } => {
                 let remedy = clock.problem().and_then(|problem| problem.split_once("; "));
                 let remedy = remedy.map_or("check its clock", |(_, remedy)| remedy);

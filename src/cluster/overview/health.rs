@@ -2,15 +2,19 @@
 
 use std::cmp::Reverse;
 
-use ratelimit_client::{NodeState, NodeStatus, PolicyFileState, StorageHealth};
+use ratelimit_client::{
+    NodeState, NodeStatus, OwnerEligibility, PolicyFileState, ReplicaEligibility, StorageHealth,
+    UnfitReason,
+};
 use serde::Serialize;
 
 use super::advice::{Finding, NextStep, NodeRef, Recovery};
 use super::contradiction::Contradictions;
+use super::fitness::{full_disk, mention_unfitness, unfitness_notice, untrusted_clock};
 use super::format::{NodeId, escape, plural, sentence};
 use super::redundancy::{TWO_COPIES, abbreviate};
 use super::report::{NodeReport, has_departed};
-use super::slowness::{explains_its_links, measured_causes};
+use super::slowness::{explains_its_links, explains_lag, measured_causes};
 use super::snapshot::{ClusterSnapshot, NodeSummary};
 use super::upgrade::upgrade_notice;
 use super::warnings::{different_clusters, policy_mismatches};
@@ -33,7 +37,7 @@ pub struct Health {
     /// The share of the slots, and therefore of the keys, from 0 to 1.
     pub unavailable_share: f64,
     pub under_replicated_share: f64,
-    /// The problems that the summary does not mention, and any unfinished upgrade.
+    /// The problems that the summary does not mention, and notices about unfit nodes and upgrades.
     pub warnings: Vec<String>,
     /// All problems, most urgent first. `action` and `warnings` are rendered from these.
     pub findings: Vec<Finding>,
@@ -112,7 +116,12 @@ impl Health {
         add_measured_causes(cluster, &mut faults);
         faults.sort_by_key(|fault| Reverse(fault.slots));
         faults.extend(cluster_warnings(cluster));
-        faults.extend(cluster.nodes.iter().flat_map(node_warnings));
+        faults.extend(
+            cluster
+                .nodes
+                .iter()
+                .flat_map(|node| node_warnings(cluster, node)),
+        );
         faults.extend(too_few_nodes(cluster));
 
         let total = cluster.slots.slot_count();
@@ -169,6 +178,7 @@ impl Health {
         if omitted > 0 {
             warnings.push(format!("… and {omitted} more."));
         }
+        warnings.extend(unfitness_notice(cluster));
         // An upgrade is no fault, so it changes neither the state nor any exit code.
         warnings.extend(upgrade_notice(cluster));
 
@@ -370,7 +380,10 @@ fn stop_waiting_if_stalled(cluster: &ClusterSnapshot<'_>, faults: &mut [Fault]) 
 fn add_measured_causes(cluster: &ClusterSnapshot<'_>, faults: &mut Vec<Fault>) {
     let mut causes: Vec<_> = measured_causes(cluster)
         .into_iter()
-        .map(|finding| Fault::new(finding.cause, finding.next_step))
+        .map(|finding| Fault {
+            stops_replication: explains_lag(cluster, &finding),
+            ..Fault::new(finding.cause, finding.next_step)
+        })
         .collect();
     let Some(main) = causes.first_mut() else {
         return;
@@ -588,7 +601,7 @@ fn cluster_warnings(cluster: &ClusterSnapshot<'_>) -> Vec<Fault> {
     faults
 }
 
-fn node_warnings(node: &NodeSummary<'_>) -> Vec<Fault> {
+fn node_warnings(cluster: &ClusterSnapshot<'_>, node: &NodeSummary<'_>) -> Vec<Fault> {
     let Some(report) = node.report else {
         return Vec::new();
     };
@@ -606,20 +619,16 @@ fn node_warnings(node: &NodeSummary<'_>) -> Vec<Fault> {
     let Some(status) = status else {
         return faults;
     };
-    if status
-        .disk_space
-        .is_some_and(|space| space.headroom_bytes() == 0)
-    {
-        let next_step = NextStep::EnlargeDisk { node: node.into() };
-        warn(format!("the disk of {name} is nearly full"), next_step);
+    let findings = [full_disk(cluster, node), untrusted_clock(node)];
+    for finding in findings.into_iter().flatten() {
+        warn(finding.cause, finding.next_step);
     }
-    if let Some(problem) = status.clock.problem() {
-        let (cause, _remedy) = problem.split_once("; ").unwrap_or((problem, ""));
-        let next_step = NextStep::CorrectClock {
-            node: node.into(),
-            clock: status.clock,
-        };
-        warn(format!("on {name}, {cause}"), next_step);
+    if has_unknown_state(node, status) {
+        let cause = format!("{name} is in a state that this release does not know");
+        warn(
+            mention_unfitness(cause, node, UnfitReason::Unknown),
+            NextStep::UseNewerRelease,
+        );
     }
     // The error quotes the file, which may contain keys.
     if matches!(status.policy_file, PolicyFileState::Invalid(_)) {
@@ -627,6 +636,16 @@ fn node_warnings(node: &NodeSummary<'_>) -> Vec<Fault> {
         warn(format!("the policy file of {name} is invalid"), next_step);
     }
     faults
+}
+
+/// Whether the node reports a value that a newer release has added. It may mean trouble.
+fn has_unknown_state(node: &NodeSummary<'_>, status: &NodeStatus) -> bool {
+    node.state == Some(NodeState::Unknown)
+        || node.status.replica == ReplicaEligibility::Unknown
+        || node.status.owner == OwnerEligibility::Unknown
+        || node.is_unfit_for(UnfitReason::Unknown)
+        || status.storage == StorageHealth::Unknown
+        || status.policy_file == PolicyFileState::Unknown
 }
 
 fn too_few_nodes(cluster: &ClusterSnapshot<'_>) -> Option<Fault> {
@@ -680,7 +699,7 @@ fn share(part: u64, total: u64) -> f64 {
 #[cfg(test)]
 mod tests {
     use HealthState::{Healthy, Unavailable, UnderReplicated, Warning};
-    use ratelimit_client::{ClockHealth, Contradiction, ReplicaEligibility};
+    use ratelimit_client::{ClockHealth, Contradiction};
 
     use super::*;
     use crate::overview::fixtures::{

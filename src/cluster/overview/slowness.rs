@@ -5,10 +5,12 @@
 
 use std::collections::BTreeSet;
 
-use ratelimit_client::Bottleneck;
+use ratelimit_client::{Bottleneck, UnfitReason};
 
-use super::advice::{Finding, NextStep};
+use super::advice::{Finding, NextStep, NodeRef};
+use super::fitness::mention_unfitness;
 use super::format::NodeId;
+use super::obstacle::in_sync_replicas;
 use super::redundancy::abbreviate;
 use super::snapshot::{ClusterSnapshot, NodeSummary};
 
@@ -20,11 +22,26 @@ pub(super) fn measured_causes(cluster: &ClusterSnapshot<'_>) -> Vec<Finding> {
     };
     let mut findings = Vec::new();
     findings.extend(limited_by(Bottleneck::Disk).map(|node| Finding {
-        cause: format!("the disk of {} is slow", node.name()),
+        cause: mention_unfitness(
+            format!("the disk of {} is slow", node.name()),
+            node,
+            UnfitReason::SlowDisk,
+        ),
         next_step: NextStep::CheckSlowDisk { node: node.into() },
     }));
 
-    let starved: Vec<_> = limited_by(Bottleneck::Cpu).collect();
+    let (unfit, starved): (Vec<_>, Vec<_>) =
+        limited_by(Bottleneck::Cpu).partition(|node| node.is_unfit_for(UnfitReason::ShortOfCpu));
+    findings.extend(unfit.into_iter().map(|node| Finding {
+        cause: mention_unfitness(
+            format!("{} is short of CPU or keeps freezing", node.name()),
+            node,
+            UnfitReason::ShortOfCpu,
+        ),
+        next_step: NextStep::AddCpu {
+            nodes: vec![node.into()],
+        },
+    }));
     if !starved.is_empty() {
         let names = abbreviate(starved.iter().map(|node| node.name()));
         let is = if starved.len() == 1 { "is" } else { "are" };
@@ -35,11 +52,15 @@ pub(super) fn measured_causes(cluster: &ClusterSnapshot<'_>) -> Vec<Finding> {
         });
     }
 
-    let lossy = cluster.nodes.iter().filter(|node| node.is_lossy());
+    let lossy = cluster
+        .nodes
+        .iter()
+        .filter(|node| node.is_unfit_for(UnfitReason::LosingPackets));
     findings.extend(lossy.map(|node| Finding {
-        cause: format!(
-            "{} loses packets, and leaves its slots to others",
-            node.name()
+        cause: mention_unfitness(
+            format!("{} loses packets", node.name()),
+            node,
+            UnfitReason::LosingPackets,
         ),
         next_step: NextStep::RepairLink { node: node.into() },
     }));
@@ -59,9 +80,24 @@ pub(super) fn measured_causes(cluster: &ClusterSnapshot<'_>) -> Vec<Finding> {
 /// Whether a finding about `node` accounts for trouble on its links. A node that cannot keep up
 /// drops packets from its socket buffers, and its connections time out.
 pub(super) fn explains_its_links(cluster: &ClusterSnapshot<'_>, node: NodeId) -> bool {
-    let explains = |other: &NodeSummary<'_>| other.bottleneck().is_some() || other.is_lossy();
+    let explains = |other: &NodeSummary<'_>| {
+        other.bottleneck().is_some() || other.is_unfit_for(UnfitReason::LosingPackets)
+    };
     let mut nodes = cluster.nodes.iter();
     nodes.any(|other| other.id == node && explains(other))
+}
+
+/// Whether a measured cause is about a node whose replicas are not all in sync.
+pub(super) fn explains_lag(cluster: &ClusterSnapshot<'_>, cause: &Finding) -> bool {
+    let lags = |node: &NodeRef| {
+        let mut groups = cluster.groups_of(node.node);
+        groups.any(|group| !in_sync_replicas(group).contains(&node.node))
+    };
+    match &cause.next_step {
+        NextStep::CheckSlowDisk { node } | NextStep::RepairLink { node } => lags(node),
+        NextStep::AddCpu { nodes } => nodes.iter().any(lags),
+        _ => false,
+    }
 }
 
 /// The lossy links between responding nodes, unless one end explains the loss.

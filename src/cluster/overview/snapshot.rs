@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use ratelimit_client::{Bottleneck, HandOff, MemberStatus, NodeState, NodeStatus, UnfitReason};
+use ratelimit_client::{
+    Bottleneck, HandOff, MemberStatus, NodeState, NodeStatus, ReplicaGroup, UnfitReason,
+};
 
 use super::format::{NodeId, PolicyHash, escape, plural};
 use super::obstacle::Candidate;
@@ -74,6 +76,15 @@ impl<'a> ClusterSnapshot<'a> {
 
     pub(super) fn statuses(&self) -> impl Iterator<Item = &NodeStatus> {
         self.reports.iter().flat_map(|report| &report.status)
+    }
+
+    /// The groups of replicas that include `node`, as the owners of their slots report them.
+    pub(super) fn groups_of(&self, node: NodeId) -> impl Iterator<Item = &ReplicaGroup> {
+        self.reports
+            .iter()
+            .flat_map(|report| &report.ring.replicas)
+            .flat_map(|replicas| &replicas.groups)
+            .filter(move |group| group.replicas.contains(&node.0))
     }
 
     /// Explains why `node` has to keep running, unless it may stop.
@@ -168,6 +179,12 @@ impl<'a> NodeSummary<'a> {
 
     /// What slows the node down, unless its storage has failed altogether.
     pub fn bottleneck(&self) -> Option<Bottleneck> {
+        // An unfit node may measure nothing, because it has no work.
+        match self.unfit_reason() {
+            Some(UnfitReason::SlowDisk) => return Some(Bottleneck::Disk),
+            Some(UnfitReason::ShortOfCpu) => return Some(Bottleneck::Cpu),
+            _ => {}
+        }
         let status = self.report?.status.as_ref()?;
         if !status.storage.is_ok() {
             return None;
@@ -176,10 +193,16 @@ impl<'a> NodeSummary<'a> {
         measured.or_else(|| status.disk_is_slow.then_some(Bottleneck::Disk))
     }
 
-    /// Whether the node itself reports that it hands off its slots because it loses packets.
-    pub fn is_lossy(&self) -> bool {
-        self.report
-            .is_some_and(|report| report.ring.unfit_reason() == Some(UnfitReason::LosingPackets))
+    /// Why the node leaves its slots to fit replicas, unless it is down or its storage has failed.
+    pub fn unfit_reason(&self) -> Option<UnfitReason> {
+        let status = self.report.and_then(|report| report.status.as_ref());
+        let has_failed = self.state == Some(NodeState::Down)
+            || status.is_some_and(|status| !status.storage.is_ok());
+        self.status.unfit_reason().filter(|_| !has_failed)
+    }
+
+    pub(super) fn is_unfit_for(&self, reason: UnfitReason) -> bool {
+        self.unfit_reason() == Some(reason)
     }
 
     pub fn state_name(&self) -> &'static str {

@@ -12,6 +12,7 @@ use http::{Method, StatusCode, Uri};
 use ratelimit_cluster::overview::{Candidate, Obstacle};
 use ratelimit_core::protocol::admin::{NodeState, NodeStatus, RingNode, RingStatus, StorageHealth};
 use ratelimit_core::protocol::call;
+use ratelimit_core::protocol::member_status::UnfitReason;
 use schemars::JsonSchema;
 use serde::Serialize;
 use tokio::sync::{Mutex, watch};
@@ -108,6 +109,15 @@ impl StatusProbe {
     }
 }
 
+/// What a probe wants to know.
+#[derive(Debug, Clone, Copy)]
+enum Question {
+    /// Whether a load balancer should send callers to this node.
+    TakesTraffic,
+    /// Whether a rolling restart may go on. It does not wait for a slow node that stays in sync.
+    IsInSync,
+}
+
 /// Decides whether the node should receive traffic.
 #[derive(Debug, Clone)]
 pub(super) struct Readiness {
@@ -126,7 +136,11 @@ impl Readiness {
         tokio::spawn(async move {
             let mut shutting_down = pin!(self.shutdown.triggered());
             loop {
-                let state = if self.reasons_not_ready().await.is_empty() {
+                let state = if self
+                    .reasons_not_ready(Question::TakesTraffic)
+                    .await
+                    .is_empty()
+                {
                     ReadyState::Ready
                 } else {
                     ReadyState::NotReady
@@ -142,7 +156,7 @@ impl Readiness {
         receiver
     }
 
-    async fn reasons_not_ready(&self) -> Vec<String> {
+    async fn reasons_not_ready(&self, question: Question) -> Vec<String> {
         let mut reasons = Vec::new();
         if self.shutdown.is_triggered() {
             reasons.push("the node is shutting down".to_owned());
@@ -163,10 +177,14 @@ impl Readiness {
             reasons.extend(failures(status));
             reasons.extend(recently_restarted(status, &snapshot.ring));
         }
-        if snapshot.ring.unfit_reason().is_some() {
-            reasons.push("the node loses packets, and hands off its slots".to_owned());
-        } else {
-            reasons.extend(leaving(&snapshot.ring).or_else(|| isolated(&snapshot.ring)));
+        let ring = &snapshot.ring;
+        reasons.extend(leaving(ring).or_else(|| isolated(ring)));
+        match question {
+            Question::TakesTraffic => reasons.extend(slower_than_peers(ring)),
+            Question::IsInSync => {
+                let obstacle = Obstacle::find(ring, Candidate::Any);
+                reasons.extend(obstacle.map(|obstacle| obstacle.describe("the node")));
+            }
         }
         reasons
     }
@@ -181,12 +199,12 @@ pub(super) async fn healthz() -> Response {
 /// [`Obstacle`] to stopping any one node.
 async fn readyz(State(readiness): State<Readiness>, uri: Uri) -> Result<Response, ApiError> {
     let query = QueryParams::parse(uri.query(), &[Param::InSync])?;
-    let mut reasons = readiness.reasons_not_ready().await;
-    if query.in_sync {
-        let snapshot = readiness.probe.snapshot().await.unwrap_or_default();
-        let obstacle = Obstacle::find(&snapshot.ring, Candidate::Any);
-        reasons.extend(obstacle.map(|obstacle| obstacle.describe("the node")));
-    }
+    let question = if query.in_sync {
+        Question::IsInSync
+    } else {
+        Question::TakesTraffic
+    };
+    let reasons = readiness.reasons_not_ready(question).await;
     if reasons.is_empty() {
         Ok(probe_response(ProbeStatus::Ready))
     } else {
@@ -211,6 +229,20 @@ fn recently_restarted(status: &NodeStatus, ring: &RingStatus) -> Option<String> 
     let restarted = status.boot_counter > 1 && status.uptime_ms < POLICY_SYNC_MS;
     (restarted && peers(ring).next().is_some())
         .then(|| "the node has just restarted and may have stale policies".to_owned())
+}
+
+/// Reports an unfit node whose callers are better off at another node.
+fn slower_than_peers(ring: &RingStatus) -> Option<String> {
+    let is_fit =
+        |peer: &RingNode| peer.state == NodeState::Alive && peer.status.unfit_reason().is_none();
+    let reason = ring.unfit_reason()?;
+    let is_slower = match reason {
+        UnfitReason::LosingPackets => true,
+        UnfitReason::SlowDisk | UnfitReason::ShortOfCpu => peers(ring).any(is_fit),
+        // The node forwards checks as well as any other.
+        UnfitReason::LowDiskSpace | UnfitReason::UntrustedClock | UnfitReason::Unknown => false,
+    };
+    is_slower.then(|| format!("the node is unfit ({})", reason.as_str()))
 }
 
 /// A node that is handing off its slots still responds, but should get no new traffic.
@@ -295,6 +327,7 @@ pub(super) fn add_routes(routes: &mut Routes, readiness: &Readiness) {
 mod tests {
     use NodeState::{Alive, Down, Draining, Left, Removed};
     use ratelimit_core::protocol::admin::OwnerRun;
+    use ratelimit_core::protocol::member_status::OwnerEligibility;
 
     use super::*;
 
@@ -325,6 +358,26 @@ mod tests {
         assert_eq!(failures(&status).len(), 2);
         for (state, ready) in [(Alive, true), (Draining, false), (Left, false)] {
             assert_eq!(leaving(&ring(state, &[Alive])).is_none(), ready, "{state}");
+        }
+    }
+
+    #[test]
+    fn unfit_node_is_ready_unless_callers_are_better_off_elsewhere() {
+        use OwnerEligibility::{Eligible, Unfit};
+        use UnfitReason::{LosingPackets, LowDiskSpace, ShortOfCpu, SlowDisk, UntrustedClock};
+        for (reason, peer_state, peer_fitness, ready) in [
+            (LosingPackets, Down, Eligible, false),
+            (SlowDisk, Alive, Eligible, false),
+            (ShortOfCpu, Alive, Eligible, false),
+            (SlowDisk, Down, Eligible, true),
+            (ShortOfCpu, Alive, Unfit(LosingPackets), true),
+            (LowDiskSpace, Alive, Eligible, true),
+            (UntrustedClock, Alive, Eligible, true),
+        ] {
+            let mut ring = ring(Alive, &[peer_state]);
+            ring.nodes[0].status.owner = peer_fitness;
+            ring.nodes[1].status.owner = Unfit(reason);
+            assert_eq!(slower_than_peers(&ring).is_none(), ready, "{ring:?}");
         }
     }
 

@@ -12,6 +12,7 @@ use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet, 
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 use ratelimit_core::protocol::admin::{NodeState, NodeStatus, PolicyFileState, RingStatus};
+use ratelimit_core::protocol::member_status::UnfitReason;
 use ratelimit_core::protocol::replicas::RingReplicas;
 use ratelimit_core::protocol::vitals::{Bottleneck, NodeVitals};
 use ratelimit_core::runtime::containment::contained_panics;
@@ -130,7 +131,7 @@ fn write_process(out: &mut MetricWriter<'_>, status: &NodeStatus, node: &NodeMet
     out.counter("ratelimit_request_panics", contained_panics(),
         "Panics in the handling of a request, after which the node kept serving. Each is a bug.")?;
     out.gauge("ratelimit_clock_untrusted", status.clock.problem().is_some().into(),
-        "1 if calendar quotas are unavailable, because this node's clock has jumped or disagrees with most other nodes, or because clock.max_error is `off`.")?;
+        "1 if this node cannot decide calendar quotas, because its clock has jumped or disagrees with most other nodes, or because clock.max_error is `off`.")?;
     out.gauges("ratelimit_certificate_expiry_timestamp_seconds", expiries,
         "Expiry of the node, CA and HTTPS certificates, as Unix timestamps.")
 }
@@ -250,12 +251,15 @@ fn write_vitals(out: &mut MetricWriter<'_>, vitals: &NodeVitals, ring: &RingStat
     let bottlenecks = [("cpu", Bottleneck::Cpu), ("disk", Bottleneck::Disk)]
         .map(|(name, kind)| ([("kind", name)], u64::from(vitals.bottleneck() == Some(kind))));
     let lossy_links = vitals.links.iter().filter(|link| link.is_lossy()).count();
+    let reasons = UnfitReason::VARIANTS.iter().filter(|&&reason| reason != UnfitReason::Unknown);
+    let unfit = reasons
+        .map(|&reason| ([("reason", reason.as_str())], u64::from(ring.unfit_reason() == Some(reason))));
     out.gauges("ratelimit_bottleneck", bottlenecks,
         "1 if the node has spent about half of the last 10 s waiting for the CPU or for its disk.")?;
     out.gauge("ratelimit_lossy_links", lossy_links as u64,
         "Other nodes that did not answer at least a fifth of this node's recent pings.")?;
-    out.gauge("ratelimit_lossy", ring.unfit_reason().is_some().into(),
-        "1 while this node gives its slots to other nodes, because its network loses packets and theirs does not.")
+    out.gauges("ratelimit_unfit", unfit,
+        "1 while this node is unfit for this reason, and so leaves its slots to fit nodes.")
 }
 
 #[rustfmt::skip]

@@ -2,7 +2,7 @@
 
 mod node;
 
-use ratelimit_client::{Bottleneck, ClockHealth};
+use ratelimit_client::{Bottleneck, ClockHealth, UnfitReason};
 use serde::Serialize;
 
 use self::node::NodeStatusOutput;
@@ -102,6 +102,8 @@ struct NodeHealth {
     no_replicas_reason: Option<&'static str>,
     /// Why the node may own no slots, unless it may.
     no_slots_reason: Option<&'static str>,
+    /// Why the node leaves its slots to fit replicas, if it does.
+    unfit_reason: Option<UnfitReason>,
     /// The number of slots that the loss of this node would stop.
     stops: u64,
     disk_is_slow: bool,
@@ -135,6 +137,7 @@ impl FaultTolerance {
                 is_damaged: node.is_damaged,
                 no_replicas_reason: node.status.no_replicas_reason(),
                 no_slots_reason: node.status.no_slots_reason(),
+                unfit_reason: node.unfit_reason(),
                 stops: redundancy
                     .critical_slots
                     .get(&node.id)
@@ -211,9 +214,7 @@ impl Render for FaultTolerance {
 
 #[cfg(test)]
 mod tests {
-    use ratelimit_client::{
-        NodeState, OwnerEligibility, ReplicaEligibility, RingNode, UnfitReason,
-    };
+    use ratelimit_client::{NodeState, OwnerEligibility, ReplicaEligibility, RingNode};
 
     use super::*;
     use crate::cluster::fixtures::{disconnect, replicas_mut, replicated, ring_mut, status_mut};
@@ -267,6 +268,7 @@ mod tests {
         let json = serde_json::to_value(&status).unwrap();
         assert_eq!(json["nodes"][0]["no_replicas_reason"], "drained");
         assert_eq!(json["nodes"][0]["no_slots_reason"], "stopping");
+        assert_eq!(json["nodes"][1]["unfit_reason"], "losing_packets");
     }
 
     #[test]

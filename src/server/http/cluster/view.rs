@@ -4,6 +4,7 @@ use ratelimit_cluster::overview::{
     ClusterSnapshot, Health, HealthState, NodeId, NodeSummary, unavailable_slots,
 };
 use ratelimit_core::protocol::admin::{NodeState, PolicySummary};
+use ratelimit_core::protocol::member_status::UnfitReason;
 use ratelimit_engine::INLINE_POLICIES_LABEL;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -85,9 +86,12 @@ struct NodeView<'a> {
     /// Why the node may not store any keys: `drained`, `leaving`, `left` or `removed`. It is
     /// normally `null`.
     no_replicas_reason: Option<&'static str>,
-    /// Why the node may not decide checks for any keys: `stopping`, `losing packets`, or the value
-    /// of `no_replicas_reason`. It is normally `null`.
+    /// Why the node may not decide checks for any keys: `stopping`, or the value of
+    /// `no_replicas_reason`. It is normally `null`.
     no_slots_reason: Option<&'static str>,
+    /// Why the node leaves its keys to other nodes where it can: `losing_packets`, `low_disk_space`,
+    /// `untrusted_clock`, `slow_disk` or `short_of_cpu`. It is normally `null`.
+    unfit_reason: Option<&'static str>,
     /// If this is false, `version`, `uptime_ms`, `keys`, `memory_bytes` and `checks_per_second` are
     /// `null`.
     reachable: bool,
@@ -220,6 +224,7 @@ impl<'a> NodeView<'a> {
             state: node.state_name(),
             no_replicas_reason: node.status.no_replicas_reason(),
             no_slots_reason: node.status.no_slots_reason(),
+            unfit_reason: node.unfit_reason().map(UnfitReason::as_str),
             reachable: node.report.is_some(),
             slots: node.slots,
             unavailable_slots: unavailable_slots(cluster, node),

@@ -105,13 +105,14 @@ function restrictions(node) {
   return [
     node.no_replicas_reason && caption(`Cannot hold replicas: ${node.no_replicas_reason}`),
     node.no_slots_reason && caption(`Cannot own slots: ${node.no_slots_reason}`),
+    node.unfit_reason && caption(`Unfit: ${node.unfit_reason.replaceAll("_", " ").replace("cpu", "CPU")}`),
   ].filter(Boolean);
 }
 
 function row(node, servingNode) {
   // Gossip takes a few seconds to declare a node down.
   const state = node.isDown && node.state === "alive" ? "unreachable" : node.state;
-  const isWell = state === "alive" && node.unavailable_slots === 0 && !node.no_slots_reason;
+  const isWell = state === "alive" && node.unavailable_slots === 0 && !node.no_slots_reason && !node.unfit_reason;
   const tone = node.isDown ? "bad" : isWell ? "good" : "warn";
   const cell = (label, ...content) => html("td", { class: "number", "data-label": label }, ...content);
   const slots = `${format.plural(node.slots, "slot")} (target: ${format.count(node.target_slots)})`;
