@@ -61,14 +61,14 @@ groups:
 
   - name: ratelimit-membership
     rules:
-      # `min`, because during a rolling restart some node's last scrape may always show one down.
+      # Half of the scraped nodes must agree, because one that is cut off reports all others as down.
       - alert: RatelimitNodeDown
-        expr: min by (cluster, namespace, job) (ratelimit_nodes{state="down"}) > 0
+        expr: avg by (cluster, namespace, job, address) (ratelimit_node_down) >= 0.5
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.job }} cannot reach {{ $value }} of its nodes.'
+          summary: '{{ $labels.job }} cannot reach its node {{ $labels.address }}.'
           runbook: src/docs/runbooks/node-down.md
 
       # Counts only running nodes that never caught up in 10 minutes, so that a long rolling restart

@@ -17,7 +17,7 @@ tests:
         values: 0x9 stale 0x19
       - series: 'ratelimit_nodes{job="a", instance="a1", state="alive"}'
         values: 1x9 stale 1x19
-      - series: 'ratelimit_nodes{job="a", instance="a1", state="down"}'
+      - series: 'ratelimit_node_down{job="a", instance="a1", address="a1:7400"}'
         values: 0x9 stale 0x19
     promql_expr_test:
       - expr: count_over_time(ALERTS{alertstate="firing"}[30m])
@@ -38,7 +38,7 @@ tests:
         values: stale 0 2048 stale 0 2048 stale 0 2048 stale 0 2048 stale 0 2048 stale 0 2048 0x9
       - series: 'ratelimit_nodes{job="a", instance="a1", state="alive"}'
         values: stale 3 2 stale 3 2 stale 3 2 stale 3 2 stale 3 2 stale 3 2 3x9
-      - series: 'ratelimit_nodes{job="a", instance="a1", state="down"}'
+      - series: 'ratelimit_node_down{job="a", instance="a1", address="a2:7400"}'
         values: stale 0 1 stale 0 1 stale 0 1 stale 0 1 stale 0 1 stale 0 1 0x9
       - series: 'ratelimit_build_info{job="a", instance="a2"}'
         values: 1 stale 1 1 stale 1 1 stale 1 1 stale 1 1 stale 1 1 stale 1 1x9
@@ -50,7 +50,7 @@ tests:
         values: 2048 stale 0 2048 stale 0 2048 stale 0 2048 stale 0 2048 stale 0 2048 stale 0 0x9
       - series: 'ratelimit_nodes{job="a", instance="a2", state="alive"}'
         values: 2 stale 3 2 stale 3 2 stale 3 2 stale 3 2 stale 3 2 stale 3 3x9
-      - series: 'ratelimit_nodes{job="a", instance="a2", state="down"}'
+      - series: 'ratelimit_node_down{job="a", instance="a2", address="a3:7400"}'
         values: 1 stale 0 1 stale 0 1 stale 0 1 stale 0 1 stale 0 1 stale 0 0x9
       - series: 'ratelimit_build_info{job="a", instance="a3"}'
         values: 1 1 stale 1 1 stale 1 1 stale 1 1 stale 1 1 stale 1 1 stale 1x9
@@ -62,7 +62,7 @@ tests:
         values: 0 2048 stale 0 2048 stale 0 2048 stale 0 2048 stale 0 2048 stale 0 2048 stale 0x9
       - series: 'ratelimit_nodes{job="a", instance="a3", state="alive"}'
         values: 3 2 stale 3 2 stale 3 2 stale 3 2 stale 3 2 stale 3 2 stale 3x9
-      - series: 'ratelimit_nodes{job="a", instance="a3", state="down"}'
+      - series: 'ratelimit_node_down{job="a", instance="a3", address="a1:7400"}'
         values: 0 1 stale 0 1 stale 0 1 stale 0 1 stale 0 1 stale 0 1 stale 0x9
     promql_expr_test:
       - expr: count_over_time(ALERTS{alertstate="firing"}[27m])
@@ -106,7 +106,7 @@ tests:
         values: 0x20
       - series: 'ratelimit_nodes{job="a", instance="a1", state="alive"}'
         values: 2x4 1x15
-      - series: 'ratelimit_nodes{job="a", instance="a1", state="down"}'
+      - series: 'ratelimit_node_down{job="a", instance="a1", address="a2:7400"}'
         values: 0x4 1x15
       - series: 'ratelimit_build_info{job="a", instance="a2"}'
         values: 1x4 stale
@@ -118,7 +118,7 @@ tests:
         values: 4096x20
       - series: 'ratelimit_slots_without_quorum{job="b", instance="b1"}'
         values: 0x20
-      - series: 'ratelimit_nodes{job="b", instance="b1", state="down"}'
+      - series: 'ratelimit_node_down{job="b", instance="b1", address="b1:7400"}'
         values: 0x20
     alert_rule_test:
       - { alertname: RatelimitKeysUnavailable, eval_time: 5m, exp_alerts: [] }
@@ -133,11 +133,35 @@ tests:
       - alertname: RatelimitNodeDown
         eval_time: 10m
         exp_alerts:
-          - exp_labels: { severity: warning, job: a }
+          - exp_labels: { severity: warning, job: a, address: 'a2:7400' }
             exp_annotations:
-              summary: a cannot reach 1 of its nodes.
+              summary: a cannot reach its node a2:7400.
               runbook: src/docs/runbooks/node-down.md
       - { alertname: RatelimitNodeNotScraped, eval_time: 20m, exp_alerts: [] }
+
+  - name: A firewall cuts off a node that is still scraped
+    interval: 1m
+    input_series:
+      - series: 'ratelimit_node_down{job="a", instance="a1", address="a1:7400"}'
+        values: 0x9
+      - series: 'ratelimit_node_down{job="a", instance="a2", address="a1:7400"}'
+        values: 0x9
+      - series: 'ratelimit_node_down{job="a", instance="a3", address="a1:7400"}'
+        values: 1x9
+      - series: 'ratelimit_node_down{job="a", instance="a1", address="a3:7400"}'
+        values: 1x9
+      - series: 'ratelimit_node_down{job="a", instance="a2", address="a3:7400"}'
+        values: 1x9
+      - series: 'ratelimit_node_down{job="a", instance="a3", address="a3:7400"}'
+        values: 0x9
+    alert_rule_test:
+      - alertname: RatelimitNodeDown
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: a, address: 'a3:7400' }
+            exp_annotations:
+              summary: a cannot reach its node a3:7400.
+              runbook: src/docs/runbooks/node-down.md
 
   - name: One owner is partitioned and replaced, then the other loses its quorum too
     interval: 1m

@@ -52,7 +52,8 @@ pub enum NextStep {
     Wait {
         until: Recovery,
     },
-    /// Start these nodes with their data directories, and remove any whose disk is lost.
+    /// Start these nodes with their data directories, or make them reachable if they are running.
+    /// Remove any whose disk is lost.
     StartNodes {
         nodes: Vec<NodeRef>,
         /// Whether the nodes may be running on the other side of a partition, where all is well.
@@ -155,19 +156,7 @@ impl fmt::Display for NextStep {
             Self::StartNodes {
                 nodes,
                 may_be_cut_off,
-            } => {
-                if *may_be_cut_off {
-                    f.write_str(
-                        "Ask another node, and check the network. If there is no partition: ",
-                    )?;
-                }
-                match nodes.as_slice() {
-                    [_] => write!(f, "Start it. If its disk is lost, run {}.", removals(nodes)),
-                    _ => f.write_str(
-                        "Start them. Run `ratelimitctl node remove` for any whose disk is lost.",
-                    ),
-                }
-            }
+            } => f.write_str(&start_nodes(nodes, *may_be_cut_off)),
             Self::RemoveNodes { nodes } => write!(
                 f,
                 "If an intact, current data directory still exists, start its node with it. \
@@ -203,12 +192,15 @@ impl fmt::Display for NextStep {
             Self::RejoinNode { instructions, .. } => f.write_str(&sentence(instructions)),
             Self::CheckNodes { nodes } => {
                 let it = if nodes.len() == 1 { "it" } else { "them" };
-                write!(f, "Check {it}, and the network between here and {it}.")
+                write!(
+                    f,
+                    "Check {it}, and the network between here and {it}. A firewall must allow UDP."
+                )
             }
             Self::InspectNode { .. } => f.write_str("Check its disk, its load and its log."),
-            Self::CheckNetwork => {
-                f.write_str("Check the network between the nodes, and their logs.")
-            }
+            Self::CheckNetwork => f.write_str(
+                "Check the network between the nodes, and their logs. A firewall must allow UDP.",
+            ),
             Self::CheckEndpoints => f.write_str(
                 "Check the endpoints, and whether both nodes were started with `--create`.",
             ),
@@ -216,17 +208,17 @@ impl fmt::Display for NextStep {
                 f.write_str("Move other workloads off the disk, or give it more IOPS.")
             }
             Self::AddCpu { .. } => f.write_str(
-                "Raise the CPU limit, add cores, or reduce the load. Adding nodes helps only later, \
-                 because moving slots takes CPU too. If a process freezes, look for swapping or a \
-                 paused virtual machine.",
+                "Raise the CPU limit, add cores, or reduce the load. Adding nodes helps only \
+                 later, because moving slots takes CPU too. If a process freezes, look for \
+                 swapping or a paused virtual machine.",
             ),
-            Self::RepairLink { .. } => f.write_str(
-                "Check its network interface and its link.",
-            ),
+            Self::RepairLink { .. } => f.write_str("Check its network interface and its link."),
             Self::RepairDisk { .. } => {
                 f.write_str("Check its disk, and restart the node unless it recovers.")
             }
-            Self::EnlargeDisk { are_keys_refused, .. } => f.write_str(if *are_keys_refused {
+            Self::EnlargeDisk {
+                are_keys_refused, ..
+            } => f.write_str(if *are_keys_refused {
                 "Enlarge it: new keys are refused."
             } else {
                 "Enlarge the disk before you stop another node, unless you already have."
@@ -277,6 +269,27 @@ impl Recovery {
                  keep. If it does not within a minute, see src/docs/runbooks/contradiction.md."
             }
         }
+    }
+}
+
+/// From outside, a node behind a firewall looks the same as one that is stopped.
+fn start_nodes(nodes: &[NodeRef], may_be_cut_off: bool) -> String {
+    let partition = if may_be_cut_off {
+        "Ask another node, because the network may be partitioned. "
+    } else {
+        ""
+    };
+    match nodes {
+        [_] => format!(
+            "{partition}Start it if it is stopped. If it is running, let UDP to and from its \
+             address through the firewall. If its disk is lost, run {}.",
+            removals(nodes)
+        ),
+        _ => format!(
+            "{partition}Start them if they are stopped. If they are running, let UDP to and from \
+             their addresses through the firewall. Run `ratelimitctl node remove` for any whose \
+             disk is lost."
+        ),
     }
 }
 

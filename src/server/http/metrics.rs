@@ -1,5 +1,6 @@
 //! Serves `/metrics` in the Prometheus text format. No metric has a key as a label.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
@@ -11,6 +12,7 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet, prometheus_text};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
+use ratelimit_cluster::overview::has_departed;
 use ratelimit_core::protocol::admin::{NodeState, NodeStatus, PolicyFileState, RingStatus};
 use ratelimit_core::protocol::member_status::UnfitReason;
 use ratelimit_core::protocol::replicas::RingReplicas;
@@ -308,8 +310,16 @@ fn write_cluster(out: &mut MetricWriter<'_>, status: &NodeStatus, ring: &RingSta
         let count = ring.nodes.iter().filter(|node| node.state == state).count();
         ([("state", state.as_str())], count as u64)
     });
+    // A node and its replacement can have the same address, but a series must not appear twice.
+    let mut down_by_address = BTreeMap::<_, u64>::new();
+    for member in ring.nodes.iter().filter(|node| !has_departed(node.state)) {
+        let labels = [("address", member.address.as_str())];
+        *down_by_address.entry(labels).or_default() |= u64::from(member.state == NodeState::Down);
+    }
     out.gauges("ratelimit_nodes", nodes_by_state,
         "Cluster members by state, as seen by this node and including it.")?;
+    out.gauges("ratelimit_node_down", down_by_address,
+        "1 if this node considers the member at this address to be down.")?;
     out.gauge("ratelimit_new_nodes_possible", ring.remaining_node_ids(),
         "Number of new nodes that can still join. The cluster remembers every node that it has ever had, and at most 256 can be members at once.")?;
     out.counter("ratelimit_forwarded_checks", ring.load.forwarded, "Checks forwarded to their owners.")?;

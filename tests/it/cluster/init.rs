@@ -148,3 +148,44 @@ async fn a_sole_seed_with_an_empty_disk_creates_no_second_cluster_while_a_member
     assert!(log.wait_for("a member of an existing cluster").is_some());
     assert!(init(&cluster, 0, "2min", 0).contains("already initialized"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn init_allows_for_a_running_node_behind_a_firewall() {
+    let mut cluster = Cluster::prepare(3, POLICIES);
+    cluster.isolate_completely(2);
+    (0..3).for_each(|node| cluster.spawn(node));
+    let blocked = format!("cannot reach {}", cluster.address(2));
+    let mut printed = String::new();
+    eventually(&blocked, || {
+        printed = init(&cluster, 0, "1ms", 3);
+        printed.contains(&blocked)
+    });
+    assert!(
+        printed.contains("if they are running, let UDP"),
+        "{printed}"
+    );
+
+    cluster.heal();
+    init(&cluster, 0, "2min", 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_allows_for_a_running_node_behind_a_firewall() {
+    let mut cluster = Cluster::prepare(3, POLICIES);
+    (0..3).for_each(|node| cluster.spawn(node));
+    init(&cluster, 0, "2min", 0);
+
+    cluster.isolate_completely(2);
+    let down = format!("{} is down.", cluster.address(2));
+    let mut printed = String::new();
+    eventually(&down, || {
+        printed = cluster.ctl(0, &["status"]).1;
+        printed.contains(&down)
+    });
+    assert!(printed.contains("If it is running, let UDP"), "{printed}");
+
+    cluster.heal();
+    eventually("the node is back", || {
+        cluster.ctl(0, &["status"]).0 == Some(0)
+    });
+}

@@ -171,7 +171,7 @@ async fn a_damaged_directory_stays_in_place_while_the_others_have_no_quorum() {
     cluster.spawn(2);
     let waits = cluster.node(2).log().wait_for("damaged, waiting");
     assert!(waits.is_some() && !data.join("set-aside").exists());
-    let advice = format!("{} is down. Start it.", cluster.address(1));
+    let advice = format!("{} is down. Start it", cluster.address(1));
     wait_for_status(&cluster, &advice);
     cluster.restart(1);
     assert_replaced(&cluster, 1).await;

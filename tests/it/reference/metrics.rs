@@ -24,7 +24,7 @@ const SECTIONS: [(&str, &str); 9] = [
 ];
 
 /// The labels whose values depend on the installation.
-const OPEN_LABELS: [&str; 2] = ["policy", "version"];
+const OPEN_LABELS: [&str; 3] = ["address", "policy", "version"];
 
 /// The metrics whose label values the page describes by hand, because one node does not have them
 /// all, or because another page lists them.

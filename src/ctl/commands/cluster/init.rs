@@ -68,8 +68,10 @@ impl InitArgs {
                 Ok(InitOutcome::Exists) if backup.is_some() => return Err(cluster_exists()),
                 Ok(InitOutcome::Exists) => return Ok(InitOutput::default()),
                 Ok(InitOutcome::Pending(reason)) => {
-                    CliError::message(Exit::Unreachable, escape(&reason))
-                        .hint("start every node of the --join list, and run this again")
+                    CliError::message(Exit::Unreachable, escape(&reason)).hint(
+                        "start every node of the --join list; if they are running, let UDP between \
+                         their addresses through the firewall; then run this again",
+                    )
                 }
                 Ok(_) => return Err(ratelimit_core::api::Error::UnexpectedResponse.into()),
                 Err(error) if error.is_unreachable() => error,

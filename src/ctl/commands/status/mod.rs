@@ -231,7 +231,7 @@ mod tests {
         assert_eq!(
             status.to_plain_text(None),
             "25 % of keys may be unavailable, because 10.0.0.4:7400 does not respond. Check \
-             it, and the network between here and it.\n\
+             it, and the network between here and it. A firewall must allow UDP.\n\
              The disk of 10.0.0.2:7400 is slow. Move other workloads off the disk, or give it \
              more IOPS.\n\
              1,024 slots not served by any reachable node; 1,024 slots under-replicated (fewer \
