@@ -61,14 +61,14 @@ groups:
 
   - name: ratelimit-membership
     rules:
-      # `min`, because during a rolling restart some node's last scrape may always show one down.
+      # Half of the scraped nodes must agree, because one that is cut off reports all others as down.
       - alert: RatelimitNodeDown
-        expr: min by (cluster, namespace, job) (ratelimit_nodes{state="down"}) > 0
+        expr: avg by (cluster, namespace, job, address) (ratelimit_node_down) >= 0.5
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.job }} cannot reach {{ $value }} of its nodes.'
+          summary: '{{ $labels.job }} cannot reach its node {{ $labels.address }}.'
           runbook: src/docs/runbooks/node-down.md
 
       # Counts only running nodes that never caught up in 10 minutes, so that a long rolling restart
@@ -102,6 +102,16 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $labels.instance }} loses packets to {{ $value }} of the other nodes.'
+          runbook: src/docs/runbooks/node-down.md
+
+      # An average, because a node that keeps relapsing is fit for a moment each time.
+      - alert: RatelimitNodeUnfit
+        expr: avg_over_time(ratelimit_unfit[10m]) > 0.5 and ratelimit_unfit
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.instance }} is unfit to own slots ({{ $labels.reason }}).'
           runbook: src/docs/runbooks/node-down.md
 
       - alert: RatelimitNodeNotScraped
@@ -257,7 +267,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }} does not trust its clock, so its calendar quotas are unavailable.'
+          summary: '{{ $labels.instance }} does not trust its clock, so it cannot decide calendar quotas.'
           runbook: src/docs/runbooks/clock.md
 
       # 5 s is the default of `clock.max_error`.

@@ -1,5 +1,6 @@
 //! Serves `/metrics` in the Prometheus text format. No metric has a key as a label.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
@@ -11,7 +12,9 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet, prometheus_text};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
+use ratelimit_cluster::overview::has_departed;
 use ratelimit_core::protocol::admin::{NodeState, NodeStatus, PolicyFileState, RingStatus};
+use ratelimit_core::protocol::member_status::UnfitReason;
 use ratelimit_core::protocol::replicas::RingReplicas;
 use ratelimit_core::protocol::vitals::{Bottleneck, NodeVitals};
 use ratelimit_core::runtime::containment::contained_panics;
@@ -130,7 +133,7 @@ fn write_process(out: &mut MetricWriter<'_>, status: &NodeStatus, node: &NodeMet
     out.counter("ratelimit_request_panics", contained_panics(),
         "Panics in the handling of a request, after which the node kept serving. Each is a bug.")?;
     out.gauge("ratelimit_clock_untrusted", status.clock.problem().is_some().into(),
-        "1 if calendar quotas are unavailable, because this node's clock has jumped or disagrees with most other nodes, or because clock.max_error is `off`.")?;
+        "1 if this node cannot decide calendar quotas, because its clock has jumped or disagrees with most other nodes, or because clock.max_error is `off`.")?;
     out.gauges("ratelimit_certificate_expiry_timestamp_seconds", expiries,
         "Expiry of the node, CA and HTTPS certificates, as Unix timestamps.")
 }
@@ -250,12 +253,15 @@ fn write_vitals(out: &mut MetricWriter<'_>, vitals: &NodeVitals, ring: &RingStat
     let bottlenecks = [("cpu", Bottleneck::Cpu), ("disk", Bottleneck::Disk)]
         .map(|(name, kind)| ([("kind", name)], u64::from(vitals.bottleneck() == Some(kind))));
     let lossy_links = vitals.links.iter().filter(|link| link.is_lossy()).count();
+    let reasons = UnfitReason::VARIANTS.iter().filter(|&&reason| reason != UnfitReason::Unknown);
+    let unfit = reasons
+        .map(|&reason| ([("reason", reason.as_str())], u64::from(ring.unfit_reason() == Some(reason))));
     out.gauges("ratelimit_bottleneck", bottlenecks,
         "1 if the node has spent about half of the last 10 s waiting for the CPU or for its disk.")?;
     out.gauge("ratelimit_lossy_links", lossy_links as u64,
         "Other nodes that did not answer at least a fifth of this node's recent pings.")?;
-    out.gauge("ratelimit_lossy", ring.unfit_reason().is_some().into(),
-        "1 while this node gives its slots to other nodes, because its network loses packets and theirs does not.")
+    out.gauges("ratelimit_unfit", unfit,
+        "1 while this node is unfit for this reason, and so leaves its slots to fit nodes.")
 }
 
 #[rustfmt::skip]
@@ -304,8 +310,16 @@ fn write_cluster(out: &mut MetricWriter<'_>, status: &NodeStatus, ring: &RingSta
         let count = ring.nodes.iter().filter(|node| node.state == state).count();
         ([("state", state.as_str())], count as u64)
     });
+    // A node and its replacement can have the same address, but a series must not appear twice.
+    let mut down_by_address = BTreeMap::<_, u64>::new();
+    for member in ring.nodes.iter().filter(|node| !has_departed(node.state)) {
+        let labels = [("address", member.address.as_str())];
+        *down_by_address.entry(labels).or_default() |= u64::from(member.state == NodeState::Down);
+    }
     out.gauges("ratelimit_nodes", nodes_by_state,
         "Cluster members by state, as seen by this node and including it.")?;
+    out.gauges("ratelimit_node_down", down_by_address,
+        "1 if this node considers the member at this address to be down.")?;
     out.gauge("ratelimit_new_nodes_possible", ring.remaining_node_ids(),
         "Number of new nodes that can still join. The cluster remembers every node that it has ever had, and at most 256 can be members at once.")?;
     out.counter("ratelimit_forwarded_checks", ring.load.forwarded, "Checks forwarded to their owners.")?;
