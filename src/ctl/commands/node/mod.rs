@@ -181,7 +181,7 @@ impl NodeArgs {
             }
             NodeSubcommand::Resume(target) => {
                 let node = target.send(connector, NodeCommand::Resume).await?;
-                NodeOutput::done(node, "takes slots again")
+                NodeOutput::done(node, "may take slots again")
             }
             NodeSubcommand::ConfirmClock(target) => {
                 let node = target.send(connector, NodeCommand::ConfirmClock).await?;
