@@ -171,7 +171,7 @@ mod tests {
             (
                 |n| {
                     ring_mut(n).nodes[0].status.owner =
-                        OwnerEligibility::Unfit(UnfitReason::LosingPackets)
+                        OwnerEligibility::Unfit(UnfitReason::LosingPackets);
                 },
                 "because 10.0.0.1:7400 loses packets",
                 true,

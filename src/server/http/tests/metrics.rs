@@ -97,7 +97,7 @@ fn assert_conventions(families: &BTreeMap<String, MetricFamily>) {
             for label in labels.keys() {
                 let known = [
                     "policy", "outcome", "reason", "kind", "class", "state", "scope", "version",
-                    "source", "protocol", "le",
+                    "source", "protocol", "address", "le",
                 ];
                 assert!(
                     known.contains(&label.as_str()),
