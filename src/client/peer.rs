@@ -16,7 +16,7 @@ use ratelimit_core::protocol::client::{ProvisionalDecisions, ResponseBody};
 use ratelimit_core::protocol::provisional::NeededCommit;
 use ratelimit_core::runtime::simulation;
 use ratelimit_core::telemetry::Lateness;
-use ratelimit_core::types::has_room;
+use ratelimit_core::types::{NodeId, has_room};
 use ratelimit_transport::tls::Revocations;
 use tokio::task::JoinSet;
 
@@ -124,14 +124,20 @@ pub struct PeerClient {
 }
 
 impl PeerClient {
-    /// Starts connecting to `address` (`host:port`) on the current tokio runtime.
-    pub fn new(address: &str, config: PeerClientConfig, budget: Arc<ForwardBudget>) -> Self {
+    /// Starts connecting to `node` at `address` (`host:port`) on the current tokio runtime.
+    pub fn new(
+        node: NodeId,
+        address: &str,
+        config: PeerClientConfig,
+        budget: Arc<ForwardBudget>,
+    ) -> Self {
         let clock = Stopwatch::start();
         let connection = ManagedConnection::new(budget.max_checks, clock);
         let down_since = Arc::default();
         let connector = PeerConnector {
             dialer: Dialer::new(vec![address.into()], config.config, config.revocations)
-                .for_peer(config.handshake, config.bind_ip),
+                .for_peer(config.handshake, config.bind_ip)
+                .expecting(node),
             connection: Arc::clone(&connection),
             clock,
             down_since: Arc::clone(&down_since),

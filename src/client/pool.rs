@@ -61,16 +61,16 @@ impl NodePool {
         Self::new(context, None)
     }
 
-    /// Creates a pool for a node of `cluster`. It connects when it is first used.
+    /// Creates a pool for `node`. It connects when it is first used.
     pub(crate) fn for_node(
         context: &Arc<PoolContext>,
+        node: NodeId,
         address: Endpoint,
-        cluster: u128,
     ) -> Arc<Self> {
         let connector = NodeConnector {
             context: Arc::clone(context),
+            node,
             address,
-            cluster,
         };
         Self::new(context, Some(connector))
     }
@@ -143,21 +143,15 @@ impl NodePool {
 #[derive(Debug, Clone)]
 struct NodeConnector {
     context: Arc<PoolContext>,
+    node: NodeId,
     address: Endpoint,
-    /// The cluster whose routes listed the address.
-    cluster: u128,
 }
 
 impl Connector for NodeConnector {
     async fn connect(&self) -> Result<EstablishedSession, ConnectError> {
-        let dialer = self.context.dialer.for_node(self.address.clone());
-        let session = dialer.connect().await?;
-        if session.connection.cluster != self.cluster {
-            session.connection.close();
-            let address = session.connection.address;
-            return Err(ConnectError::WrongCluster { address });
-        }
-        Ok(session)
+        let address = self.address.clone();
+        let dialer = self.context.dialer.for_node(self.node, address);
+        dialer.connect().await
     }
 
     fn on_connected(&self, _session: &EstablishedSession) {

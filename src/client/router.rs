@@ -382,7 +382,7 @@ impl ClientRouter {
                 _ => None,
             };
             let pool = reused
-                .unwrap_or_else(|| NodePool::for_node(&self.context, address.clone(), cluster.id));
+                .unwrap_or_else(|| NodePool::for_node(&self.context, node.id, address.clone()));
             pool_indices.insert(node.id, pools.len());
             pools.push(Arc::clone(&pool));
             state.pools.insert(node.id, pool);

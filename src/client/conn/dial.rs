@@ -183,6 +183,8 @@ pub(crate) struct EstablishedSession {
 #[derive(Debug, Clone)]
 pub(crate) struct Dialer {
     endpoints: Vec<Endpoint>,
+    /// The only node to accept. `None` accepts any.
+    expected_node: Option<NodeId>,
     /// Orders the addresses of one host name. `None` keeps the resolver's order.
     address_order: Option<RandomState>,
     config: ClientConfig,
@@ -206,6 +208,7 @@ impl Dialer {
     ) -> Self {
         Self {
             endpoints,
+            expected_node: None,
             address_order: None,
             config,
             revocations,
@@ -223,6 +226,15 @@ impl Dialer {
         }
     }
 
+    /// Refuses every node but `node`.
+    ///
+    /// After nodes have swapped addresses, a stale DNS answer leads to the wrong one, and a shared
+    /// certificate does not reveal that. The connection would work, so it would never be replaced.
+    pub(crate) const fn expecting(mut self, node: NodeId) -> Self {
+        self.expected_node = Some(node);
+        self
+    }
+
     /// Randomizes the order of the endpoints and of their addresses, so that clients with the same
     /// configuration spread over the nodes.
     pub(crate) fn shuffled(mut self) -> Self {
@@ -232,8 +244,8 @@ impl Dialer {
     }
 
     /// Returns a dialer with the same credentials for a single node.
-    pub(crate) fn for_node(&self, address: Endpoint) -> Self {
-        Self::new(vec![address], self.config.clone(), self.revocations.clone())
+    pub(crate) fn for_node(&self, node: NodeId, address: Endpoint) -> Self {
+        Self::new(vec![address], self.config.clone(), self.revocations.clone()).expecting(node)
     }
 
     /// Tries every address of every endpoint once. Cancel safe.
@@ -370,12 +382,18 @@ impl Dialer {
         if !(VERSIONS.0..=VERSIONS.1).contains(&welcome.version) {
             return Err(version_mismatch((welcome.version, welcome.version)));
         }
+
+        let node = NodeId(welcome.node);
+        if self.expected_node.is_some_and(|expected| expected != node) {
+            quic.close(CloseCode::Done.number(), b"");
+            return Err(ConnectError::WrongNode { address });
+        }
         Ok(EstablishedSession {
             connection: NodeConnection {
                 _watch: self.revocations.watch(&quic),
                 quic,
                 address,
-                node: NodeId(welcome.node),
+                node,
                 cluster: welcome.cluster,
             },
             welcome,

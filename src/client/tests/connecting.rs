@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::hello::{ALPN_CLIENT, HelloResponse, VERSIONS, Welcome};
-use ratelimit_core::types::{Role, Source};
+use ratelimit_core::types::{NodeId, Role, Source};
 use ratelimit_transport::CloseCode;
 use ratelimit_transport::certs::CertificateAuthority;
 use ratelimit_transport::endpoint::{UdpOptions, client_config};
@@ -15,7 +15,7 @@ use ratelimit_transport::tls::{ClientAuth, Credentials, revocations_of};
 use super::clusters::TwoNodes;
 use super::fake_node::{FakeNode, NodeStream, credentials, granted, routes, welcome};
 use crate::conn::{EncodedChecks, Handshake};
-use crate::peer::{ForwardBudget, PeerClient, PeerClientConfig};
+use crate::peer::{ForwardBudget, ForwardError, PeerClient, PeerClientConfig};
 use crate::{Client, ClientBuilder, ConnectError, OnUnavailable};
 
 /// Returns the error of a connection attempt that the node does not refuse by itself.
@@ -329,9 +329,8 @@ async fn calls_are_spread_over_the_connections() {
     assert!(checks.iter().all(|&checks| checks > 0), "{checks:?}");
 }
 
-#[tokio::test]
-async fn reconnect_now_restarts_a_slow_attempt_only_once() {
-    let node = FakeNode::start();
+/// Starts connecting to `node` as a forwarder does.
+fn peer_client(node: &FakeNode) -> PeerClient {
     let tls = credentials(&node.authority, Role::Node);
     let setup = PeerClientConfig {
         revocations: revocations_of(&tls).clone(),
@@ -340,7 +339,58 @@ async fn reconnect_now_restarts_a_slow_attempt_only_once() {
         handshake: Handshake::client(),
         bind_ip: None,
     };
-    let stream = PeerClient::new(&node.address(), setup, Arc::new(ForwardBudget::new(1)));
+    let budget = Arc::new(ForwardBudget::new(1));
+    PeerClient::new(NodeId(node.node), &node.address(), setup, budget)
+}
+
+/// Answers the next connection to `node` as another member, and asserts that it is closed unused.
+async fn assert_wrong_node_is_refused(node: &FakeNode) {
+    let other_member = Welcome {
+        node: 9,
+        ..welcome()
+    };
+    let mut stream = node.accept_client_with(Ok(other_member)).await;
+    assert!(stream.next().await.is_none(), "it was sent a request");
+}
+
+#[tokio::test]
+async fn a_forwarder_that_reaches_the_wrong_node_dials_again() {
+    let owner = FakeNode::start();
+    let peer = peer_client(&owner);
+    let request = EncodedChecks::default().to_request(true);
+    let timeout = Duration::from_secs(60);
+    let forwarded = peer.request(&request, 1, timeout, std::future::pending(), &NoReplica);
+    let (result, ()) = tokio::join!(forwarded, assert_wrong_node_is_refused(&owner));
+    assert!(matches!(result, Err(ForwardError::NotSent { .. })));
+
+    let _stream = owner.accept_client().await;
+    while !peer.is_up() {
+        tokio::task::yield_now().await;
+    }
+}
+
+#[tokio::test]
+async fn a_client_that_reaches_the_wrong_node_dials_again() {
+    let cluster = TwoNodes::start().await;
+    let owner = cluster.second;
+    tokio::spawn(cluster.stream.decide_all(|_| Ok(granted(1))));
+    let script = async {
+        assert_wrong_node_is_refused(&owner).await;
+        let stream = owner.accept_client().await;
+        tokio::spawn(stream.decide_all(|_| Ok(granted(2))));
+    };
+
+    // The endpoint acts as a proxy until the owner is connected.
+    let client = cluster.client;
+    let key = &cluster.keys[1];
+    let calls = async { while client.check("api", key).await.unwrap().remaining != 2 {} };
+    tokio::join!(calls, script);
+}
+
+#[tokio::test]
+async fn reconnect_now_restarts_a_slow_attempt_only_once() {
+    let node = FakeNode::start();
+    let stream = peer_client(&node);
     let _stale = node.endpoint.accept().await.unwrap();
     stream.reconnect_now();
     let slow = node.endpoint.accept().await.unwrap();

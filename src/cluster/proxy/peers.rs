@@ -96,7 +96,7 @@ impl PeerPool {
         // This also removes the clients of threads that have exited.
         clients.retain(|_, pooled| !pooled.client.is_closed());
 
-        let client = PeerClient::new(&address, self.config.clone(), Arc::clone(&budget));
+        let client = PeerClient::new(node, &address, self.config.clone(), Arc::clone(&budget));
         let client = Arc::new(client);
         let pooled = PooledClient {
             address,

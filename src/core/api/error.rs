@@ -382,13 +382,13 @@ pub enum ConnectError {
         #[source]
         source: WireError,
     },
-    /// An address from the cluster's routes leads to a node of a different cluster.
+    /// An address from the cluster's routes leads to another node than the one that advertises it.
     #[error(
-        "the node at {address} belongs to a different cluster; check the addresses that the nodes \
-         advertise"
+        "a different node now responds at {address}; if this lasts, check DNS and the addresses \
+         that the nodes advertise"
     )]
-    WrongCluster {
-        /// The node's address.
+    WrongNode {
+        /// The address at which the other node has responded.
         address: SocketAddr,
     },
     /// The handshake response could not be decoded.

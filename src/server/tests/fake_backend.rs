@@ -22,7 +22,7 @@ use ratelimit_core::protocol::client::{
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::hello::{VERSIONS, Welcome};
 use ratelimit_core::protocol::listing::ListRequest;
-use ratelimit_core::types::{RefundTag, SLOT_COUNT, Slot};
+use ratelimit_core::types::{NodeId, RefundTag, SLOT_COUNT, Slot};
 use ratelimit_engine::test_util::{open_engine, options};
 use ratelimit_engine::{
     CheckMode, CheckResult, CommitBarrier, CommitStatus, Engine, GrantTracker, NoRoom, NodeRole,
@@ -78,6 +78,8 @@ pub(crate) struct FakeBackend {
     engine: Guarded<Engine>,
     policy_set: Mutex<PolicySet>,
     scripts: Mutex<BTreeMap<String, Script>>,
+    /// The id in its welcome.
+    pub(super) node: Mutex<NodeId>,
     /// If this is set, deferred requests go there instead of waiting at a gate.
     pub(super) router: OnceLock<Weak<RequestRouter>>,
     /// The keys and commands whose deferred tasks may complete.
@@ -182,6 +184,7 @@ impl FakeBackend {
             engine: Guarded::new(engine.unwrap()),
             policy_set: Mutex::default(),
             scripts: Mutex::default(),
+            node: Mutex::new(NodeId(welcome().node)),
             router: OnceLock::new(),
             open_gates: watch::Sender::default(),
             progress: watch::Sender::new(CommitProgress {
@@ -584,6 +587,7 @@ impl Backend for FakeBackend {
     fn welcome(&self, version: u16) -> Welcome {
         Welcome {
             version,
+            node: self.node.lock().0,
             ..welcome()
         }
     }

@@ -22,7 +22,7 @@ use ratelimit_cluster::proxy::{Forwarder, ProxyOptions, RequestRouter};
 use ratelimit_core::protocol::client::{CheckRequest, WireDecision, WireSource};
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame::{FrameBuffer, decode, encode};
-use ratelimit_core::protocol::hello::{ALPN_CLIENT, Hello, HelloResponse};
+use ratelimit_core::protocol::hello::{ALPN_CLIENT, Hello, HelloResponse, Welcome};
 use ratelimit_core::types::{Epoch, NodeId, Replicas, Role, Slot, SlotConfig, SlotRecord};
 use ratelimit_engine::{CheckMode, CheckResult, OWNER_UNREACHABLE, clock};
 use ratelimit_transport::certs::CertificateAuthority;
@@ -133,6 +133,7 @@ impl Node {
     fn start(id: NodeId, authority: &CertificateAuthority, options: ProxyOptions) -> Self {
         let credentials = credentials(authority, Role::Node);
         let backend = FakeBackend::granting("free");
+        *backend.node.lock() = id;
         backend.freeze_all();
         backend.update_progress(|progress| progress.committed = 0);
         // Use the client handshake; the peer handshake has its own tests.
@@ -166,7 +167,7 @@ impl Node {
         let serving = Arc::clone(&quic).serve(for_clients, setup.revocations().clone());
         let running = vec![
             tokio::spawn(async move { drop(serving.await) }),
-            tokio::spawn(serve_peers(quic, for_peers)),
+            tokio::spawn(serve_peers(id, quic, for_peers)),
         ];
         Self {
             router,
@@ -251,14 +252,14 @@ impl Node {
 }
 
 /// Accepts peers like a real node: a handshake, then requests that are not forwarded again.
-async fn serve_peers(quic: Arc<QuicFrontend>, endpoint: Endpoint) {
+async fn serve_peers(id: NodeId, quic: Arc<QuicFrontend>, endpoint: Endpoint) {
     while let Some(incoming) = endpoint.accept().await {
         let quic = Arc::clone(&quic);
         tokio::spawn(async move {
             let connection = incoming.await.unwrap();
             let peer = ForwardingPeer {
                 node: NodeId::default(),
-                stream: greet(&connection).await,
+                stream: greet(id, &connection).await,
             };
             let caller = Caller::of_connection(&connection).unwrap();
             quic.serve_forwarded(&connection, caller, peer).await;
@@ -266,7 +267,8 @@ async fn serve_peers(quic: Arc<QuicFrontend>, endpoint: Endpoint) {
     }
 }
 
-async fn greet(connection: &Connection) -> (SendStream, RecvStream, FrameBuffer) {
+/// Answers a hello as the node `id`.
+async fn greet(id: NodeId, connection: &Connection) -> (SendStream, RecvStream, FrameBuffer) {
     let (mut send, mut receive) = connection.accept_bi().await.unwrap();
     let mut buffer = FrameBuffer::default();
     loop {
@@ -277,7 +279,10 @@ async fn greet(connection: &Connection) -> (SendStream, RecvStream, FrameBuffer)
         let chunk = receive.read_chunk(1 << 16, true).await.unwrap().unwrap();
         buffer.push(&chunk.bytes);
     }
-    let welcome: HelloResponse = Ok(welcome());
+    let welcome: HelloResponse = Ok(Welcome {
+        node: id.0,
+        ..welcome()
+    });
     let mut frame = Vec::new();
     encode(&welcome, &mut frame).unwrap();
     send.write_all(&frame).await.unwrap();

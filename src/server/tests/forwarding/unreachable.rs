@@ -10,7 +10,7 @@ use super::commands::{refund, reserve};
 use super::*;
 
 /// A node that closes its first connection on the first request and then behaves. It records the
-/// kind of each request.
+/// kind of each request. Its id is 9.
 struct FlakyNode {
     address: SocketAddr,
     seen: Arc<parking_lot::Mutex<Vec<&'static str>>>,
@@ -52,7 +52,7 @@ impl FlakyNode {
     ) {
         for n in 0.. {
             let connection = endpoint.accept().await.unwrap().await.unwrap();
-            let (mut send, mut receive, mut buffer) = greet(&connection).await;
+            let (mut send, mut receive, mut buffer) = greet(NodeId(9), &connection).await;
             // A node that echoes no pings is given up after a second, which loses a further request.
             let pinged = connection.clone();
             tokio::spawn(async move { with_ping_replies(&pinged, || true, pinged.closed()).await });
