@@ -358,3 +358,24 @@ async fn the_runbook_ends_a_contradiction() {
     cluster.restart(stopped);
     resume_after_loss(&cluster).await;
 }
+
+/// Each node finds another member at its own address in its roster, just as a wiped node does.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_that_restart_at_each_others_addresses_keep_their_counts() {
+    let mut cluster = counted_cluster().await;
+    for index in 0..3 {
+        cluster.kill(index);
+    }
+    cluster.swap_addresses([0, 1]);
+    cluster.swap_addresses([1, 2]);
+    for index in 0..3 {
+        cluster.spawn(index);
+    }
+    for index in 0..3 {
+        cluster.node_mut(index).wait_serving();
+    }
+
+    cluster.wait_balanced().await;
+    cluster.wait_in_sync().await;
+    assert_usage(&cluster, 1).await;
+}

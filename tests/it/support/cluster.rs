@@ -78,7 +78,7 @@ pub(crate) enum Stop {
 /// A node's addresses and storage, which outlive its process.
 #[derive(Debug)]
 struct Member {
-    /// The last byte of its loopback address.
+    /// The last byte of its first loopback address.
     number: u8,
     listen: SocketAddr,
     relay: Relay,
@@ -192,12 +192,7 @@ impl Cluster {
 
         let certs = self.certs(number);
         self.authority.save(&certs, IfExists::Refuse).unwrap();
-        let name = format!("node-{number}");
-        let issued = self
-            .authority
-            .issue(Role::Node, &name, &[ip.to_string()])
-            .unwrap();
-        issued.save(&certs, IfExists::Refuse).unwrap();
+        self.issue_certificate(number, ip);
 
         let (disk, machine) = match self.storage {
             Storage::Shared => (None, None),
@@ -214,6 +209,25 @@ impl Cluster {
             machine,
         });
         self.members.len() - 1
+    }
+
+    fn issue_certificate(&self, number: u8, ip: IpAddr) {
+        let name = format!("node-{number}");
+        let issued = self
+            .authority
+            .issue(Role::Node, &name, &[ip.to_string()])
+            .unwrap();
+        issued.save(self.certs(number), IfExists::Replace).unwrap();
+    }
+
+    /// Gives each of two stopped nodes the other's address, and a certificate for it.
+    pub(crate) fn swap_addresses(&mut self, indices: [usize; 2]) {
+        let [one, other] = self.members.get_disjoint_mut(indices).unwrap();
+        std::mem::swap(&mut one.listen, &mut other.listen);
+        std::mem::swap(&mut one.relay, &mut other.relay);
+        for index in indices {
+            self.issue_certificate(self.members[index].number, self.ip(index));
+        }
     }
 
     /// The command that starts a node.
