@@ -65,6 +65,22 @@ def pod_id(number):
     return kubectl("get", "pod", f"ratelimit-{number}", "--output=jsonpath={.metadata.uid}")
 
 
+def delete(*resources):
+    """Deletes pods or claims that the StatefulSet creates again, and waits until the old are gone.
+
+    kubectl's own wait can mistake a successor for the object that it has deleted, and then never
+    ends (kubernetes/kubernetes#135562).
+    """
+
+    def ids():
+        uids = "--output=custom-columns=:metadata.uid"
+        return set(kubectl("get", *resources, "--ignore-not-found", uids).split())
+
+    deleted = ids()
+    kubectl("delete", *resources, "--wait=false")
+    eventually(f"{' '.join(resources)} are gone", lambda: deleted.isdisjoint(ids()))
+
+
 def is_ready(pod):
     conditions = {each["type"]: each["status"] for each in pod["status"].get("conditions", [])}
     is_deleted = "deletionTimestamp" in pod["metadata"]
@@ -275,7 +291,7 @@ EVICTION = json.dumps(
 def take_pod_2_down():
     """Its successor stays Pending until the machine is uncordoned."""
     kubectl("cordon", MACHINE)
-    kubectl("delete", "pod", "ratelimit-2")
+    delete("pod/ratelimit-2")
 
 
 def evict_pod_1_and_see_it_wait(client):
@@ -362,7 +378,7 @@ def roll_back_under_load(client):
 
 def delete_all_pods(client):
     step("Delete all pods together")
-    kubectl("delete", "pods", NODES)
+    delete("pods", NODES)
     wait_until_settled()
     client.assert_counts_are_kept()
 
@@ -370,7 +386,7 @@ def delete_all_pods(client):
 def lose_volumes(numbers):
     claims = [f"persistentvolumeclaim/state-ratelimit-{n}" for n in numbers]
     pods = [f"pod/ratelimit-{n}" for n in numbers]
-    kubectl("delete", *claims, *pods)
+    delete(*claims, *pods)
 
 
 def lose_one_volume(client):
