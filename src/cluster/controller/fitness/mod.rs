@@ -209,7 +209,10 @@ impl Fitness {
         match self.state {
             State::Unfit { reason, until } => {
                 let must_return = must_tolerate_stalls && is_slowness(reason);
-                if now < until && !must_return {
+                // An episode that has only just begun may turn out to be a relapse.
+                let should_wait =
+                    now < until || (is_slowness(reason) && self.slowness.is_in_episode());
+                if should_wait && !must_return {
                     return Some(reason);
                 }
                 self.be_fit(self.wait * 2, now);

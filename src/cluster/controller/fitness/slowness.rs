@@ -3,7 +3,7 @@
 //! A node is allowed to stall twice as much as its worst neighbour, plus a tenth of the time. Stalls
 //! beyond that add up, and an unused allowance takes them off again (CUSUM: Page, "Continuous
 //! Inspection Schemes", 1954). An *episode* lasts while that sum is positive, and the node is slow
-//! if it still exceeds its allowance ten seconds into one.
+//! if it keeps exceeding its allowance ten seconds into one.
 //!
 //! | with healthy peers, the node stalls | slow |
 //! |---|---|
@@ -24,6 +24,9 @@ const BASE_ALLOWANCE_PERCENT: u32 = 10;
 /// An episode of this length is no passing burst of work.
 const MIN_EPISODE: Duration = Duration::from_secs(10);
 
+/// How often the allowance must be exceeded in an episode. Two or three stalls can be bad luck.
+const MIN_STALLS: u32 = 4;
+
 /// Bounds the sum, so that an episode ends at most 20 s after the last stall.
 const MAX_EXCESS: Duration = Duration::from_secs(2);
 
@@ -35,6 +38,8 @@ pub(super) struct SlownessDetector {
     excess: Duration,
     /// The running episode, without the sample that began it, which may be one long pause.
     episode: Stalls,
+    /// How many samples of the episode have exceeded the allowance.
+    stall_count: u32,
     /// Whether the latest sample has exceeded the allowance.
     is_stalling: bool,
 }
@@ -51,10 +56,11 @@ impl SlownessDetector {
         };
         self.stall_percent = self.stall_percent.midpoint(percent);
 
-        if self.excess.is_zero() {
-            self.episode = Stalls::default();
-        } else {
+        if self.is_in_episode() {
             self.episode += sample;
+        } else {
+            self.episode = Stalls::default();
+            self.stall_count = 0;
         }
 
         let allowance_percent = BASE_ALLOWANCE_PERCENT + 2 * u32::from(peer_percent);
@@ -62,6 +68,11 @@ impl SlownessDetector {
         let excess = (self.excess + sample.total()).saturating_sub(allowance);
         self.excess = excess.min(MAX_EXCESS);
         self.is_stalling = sample.total() > allowance;
+        self.stall_count += u32::from(self.is_stalling);
+    }
+
+    pub(super) const fn is_in_episode(&self) -> bool {
+        !self.excess.is_zero()
     }
 
     pub(super) const fn end_episode(&mut self) {
@@ -76,6 +87,7 @@ impl SlownessDetector {
         } else {
             UnfitReason::ShortOfCpu
         };
-        (self.is_stalling && self.episode.elapsed >= MIN_EPISODE).then_some(cause)
+        let is_lasting = self.episode.elapsed >= MIN_EPISODE && self.stall_count >= MIN_STALLS;
+        (self.is_stalling && is_lasting).then_some(cause)
     }
 }

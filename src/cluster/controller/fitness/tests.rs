@@ -168,7 +168,7 @@ fn one_long_stall_is_no_sickness_but_its_repetition_is() {
         }
     };
     let mut cluster = Cluster::new(3);
-    for healthy_seconds in [20, 15] {
+    for healthy_seconds in [20, 15, 15, 15] {
         assert_eq!(cluster.run(1, hang), []);
         assert_eq!(cluster.run(healthy_seconds, healthy), []);
     }
