@@ -46,7 +46,9 @@ pub(super) fn needed_disks(
     disk_of: impl Fn(NodeId) -> Option<DiskSpace>,
 ) -> Vec<DiskSpace> {
     let connected = members.connected().iter();
-    let disks: BTreeMap<_, _> = connected.map(|&peer| (peer, disk_of(peer))).collect();
+    let disks: BTreeMap<_, _> = connected
+        .filter_map(|&peer| Some((peer, disk_of(peer)?)))
+        .collect();
 
     let mut replica_sets = Vec::new();
     for config in consensus.chosen_configs() {
@@ -64,18 +66,13 @@ pub(super) fn needed_disks(
 ///
 /// With three replicas, that is the disk of the peer that has more room. The other may fill up, and
 /// the slot still has a quorum. A slot that has none grants nothing anyway.
-fn needed_disk(
-    replicas: &Replicas,
-    peers: &BTreeMap<NodeId, Option<DiskSpace>>,
-) -> Option<DiskSpace> {
+fn needed_disk(replicas: &Replicas, peers: &BTreeMap<NodeId, DiskSpace>) -> Option<DiskSpace> {
     let nodes = replicas.as_slice().iter();
     let mut disks: Vec<_> = nodes.filter_map(|node| peers.get(node).copied()).collect();
-    let room = |disk: DiskSpace| (disk.headroom_bytes(), disk.free_bytes);
-    // A disk of unknown size counts as the roomiest.
-    disks.sort_by_key(|disk| disk.map(room).map(Reverse));
+    disks.sort_by_key(|disk| Reverse((disk.headroom_bytes(), disk.free_bytes)));
 
     let needed_peers = replicas.quorum() - 1;
-    *disks.get(..needed_peers)?.last()?
+    disks.get(..needed_peers)?.last().copied()
 }
 
 /// Whether a node that is not connected may set its data directory aside.
@@ -113,16 +110,15 @@ mod tests {
             watermark_bytes: 10,
         };
         for (case, replicas, free_of_peers, expected) in [
-            ("one is full", 3, vec![Some(5), Some(90)], Some(90)),
-            ("both are full", 3, vec![Some(15), Some(5)], Some(15)),
-            ("the other is down", 3, vec![Some(5)], Some(5)),
-            ("the other has no size", 3, vec![Some(5), None], None),
+            ("one is full", 3, vec![5, 90], Some(90)),
+            ("both are full", 3, vec![15, 5], Some(15)),
+            ("the other is down", 3, vec![5], Some(5)),
             ("both are down", 3, vec![], None),
-            ("two replicas", 2, vec![Some(5), Some(90)], Some(5)),
-            ("one replica", 1, vec![Some(5), Some(5)], None),
+            ("two replicas", 2, vec![5, 90], Some(5)),
+            ("one replica", 1, vec![5, 5], None),
         ] {
             let nodes: Vec<_> = (0..replicas).map(NodeId).collect();
-            let disks = free_of_peers.into_iter().map(|free| free.map(disk));
+            let disks = free_of_peers.into_iter().map(disk);
             let peers = (1..).map(NodeId).zip(disks).collect();
             let needed = needed_disk(&Replicas::from_nodes(&nodes), &peers);
             assert_eq!(needed, expected.map(disk), "{case}");
