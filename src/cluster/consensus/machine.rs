@@ -757,7 +757,10 @@ impl Consensus {
     fn start_failover(&mut self, suspect: NodeId) {
         let reason = ProposalReason::Failover;
         if self.proposer.round_count(reason) < MAX_FAILOVER_ROUNDS {
-            let mut slots = self.failure_detector.slots_to_fail_over(&self.cx, suspect);
+            let unavailable = self.pacer.unavailable();
+            let mut slots =
+                self.failure_detector
+                    .slots_to_fail_over(&self.cx, suspect, unavailable);
             slots.retain(|&slot| self.can_propose(slot));
             let slots = slots.iter().map(|&slot| (slot, NewReplicas::Unchanged));
             self.start_round(reason, suspect, slots.collect());

@@ -211,7 +211,9 @@ fn second_loss(trial: &mut Trial, lose: fn(&mut World)) {
     lose(&mut trial.world);
     trial.run_for(GRACE, |_, id| id == VICTIM);
     trial.report();
-    trial.expect_moves_per_slot(2);
+    // A third of the slots leave the sick node, and then half of them leave the lost one. None of
+    // those may go by way of the sick node.
+    trial.expect_moves_per_slot(1);
     if owns_slots(&trial.world, SECOND_VICTIM) {
         violation("availability", "a lost node still owns slots");
     }
