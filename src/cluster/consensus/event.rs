@@ -4,6 +4,7 @@
 //! write only once the write would survive a power loss.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use ratelimit_core::types::{
     Epoch, MonoTime, NodeId, Position, Replicas, Slot, SlotConfig, SlotPosition, SlotRecord,
@@ -98,6 +99,8 @@ pub(crate) enum ConsensusEvent {
     Heartbeat { peer: NodeId, is_responsive: bool },
     /// This node's [local health multiplier](ratelimit_core::telemetry::Lateness) has changed.
     LocalHealthChanged { multiplier: u32 },
+    /// Executing the previous effects has taken this long, during which no message was read.
+    Stalled { duration: Duration },
     /// Part of the local data of these slots cannot be read (R5).
     Damaged { slots: SlotSet },
     /// Restarts these slots on this node, from its copy and quarantined, if all of their other

@@ -170,6 +170,21 @@ impl OwnerRole {
         }
     }
 
+    /// Postpones the re-elections, because this node has read no messages for `duration`.
+    ///
+    /// Suppose that the slots of a node with a slow disk fail over. It takes seconds to get from
+    /// the `Prepare` in its queue to the `Chosen`. A re-election in between would preempt the new
+    /// owners, and freeze the slots a second time.
+    pub(super) fn on_stalled(&mut self, duration: Duration) {
+        // A tenth of the time still counts, so that a node which is always busy gets there too.
+        let delay = duration * 9 / 10;
+        for slot in Slot::all() {
+            if let Some(at) = &mut self.timers[slot].reelect_at {
+                *at = at.plus(delay);
+            }
+        }
+    }
+
     /// Sets the re-election timer unless it is already running.
     fn schedule_reelection(&mut self, cx: &mut RoleContext, slot: Slot, delay: Duration) {
         let timers = &self.timers[slot];

@@ -41,6 +41,9 @@ const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The pause between two steps of [`PendingDrops`], in which other inputs have their turn.
 const DROP_INTERVAL: Duration = Duration::from_millis(10);
 
+/// Consensus is told if the effects of one event take this long.
+const MIN_STALL: Duration = Duration::from_millis(50);
+
 /// A [`ConsensusEffect::Fetch`] that has not requested a snapshot yet.
 struct PendingFetch {
     task: TaskId,
@@ -110,13 +113,20 @@ impl ConsensusDriver {
     pub(super) async fn step(&mut self, event: ConsensusEvent) {
         let mut events = VecDeque::from([event]);
         while let Some(event) = events.pop_front() {
-            for effect in self.consensus.step(clock::mono_now(), event) {
+            let reports_stall = matches!(event, ConsensusEvent::Stalled { .. });
+            let started = clock::mono_now();
+            for effect in self.consensus.step(started, event) {
                 let completion = self.execute(effect).await;
                 if let Some(ConsensusEvent::Installed { .. }) = completion {
                     // The install has synced all earlier writes too.
                     events.extend(self.unsynced.take());
                 }
                 events.extend(completion);
+            }
+
+            let duration = clock::mono_now().since(started);
+            if duration >= MIN_STALL && !reports_stall {
+                events.push_front(ConsensusEvent::Stalled { duration });
             }
         }
     }
