@@ -130,6 +130,43 @@ mod availability {
     }
 }
 
+/// Each kind of sickness, to each degree.
+mod sickness {
+    macro_rules! kinds {
+        ($($name:ident: $kind:literal,)+) => {$(
+            #[test]
+            fn $name() {
+                for case in [
+                    "mild",
+                    "moderate",
+                    "severe",
+                    "extreme",
+                    "intermittent",
+                    "moderate --spread all",
+                    "moderate --spread second-death",
+                ] {
+                    crate::assert_passes(&format!("--sickness {} --degree {case} --seed 0", $kind));
+                }
+            }
+        )+};
+    }
+
+    kinds! {
+        disk_space: "disk-space",
+        clock: "clock",
+        slow_writes: "slow-writes",
+        starvation: "starvation",
+        freezes: "freezes",
+        packet_loss: "packet-loss",
+    }
+
+    runs! {
+        hot_key: "--sickness starvation --degree moderate --spread hot-key",
+        second_stop: "--sickness starvation --degree moderate --spread second-stop",
+        seven_nodes: "--sickness disk-space --nodes 7 --slots 64",
+    }
+}
+
 mod forming {
     runs! {
         three_nodes: "--scenario forming",
