@@ -179,8 +179,8 @@ mod tests {
     }
 
     #[test]
-    fn an_unfit_replica_that_is_in_sync_lets_any_node_stop() {
-        for reason in [LowDiskSpace, UntrustedClock, SlowDisk, ShortOfCpu] {
+    fn a_slow_replica_that_is_in_sync_lets_any_node_stop() {
+        for reason in [SlowDisk, ShortOfCpu] {
             let replies = with_unfit_node(reason);
             let cluster = ClusterSnapshot::new(&replies);
             assert!(cluster.redundancy.tolerates_node_loss(), "{reason:?}");
@@ -188,6 +188,29 @@ mod tests {
                 assert_eq!(cluster.why_not_stop(node.id), None);
             }
         }
+    }
+
+    #[test]
+    fn no_quorum_is_left_to_a_full_disk_or_a_wrong_clock() {
+        for reason in [LowDiskSpace, UntrustedClock] {
+            let replies = with_unfit_node(reason);
+            let cluster = ClusterSnapshot::new(&replies);
+            for node in &cluster.nodes {
+                let may_stop = cluster.why_not_stop(node.id).is_none();
+                assert_eq!(may_stop, node.is_unfit_for(reason), "{reason:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_slow_disk_is_named_even_if_its_node_seems_down() {
+        let mut replies = with_unfit_node(SlowDisk);
+        for reply in &mut replies {
+            ring_mut(reply).nodes[0].state = ratelimit_client::NodeState::Down;
+        }
+        replies[0].result = Err("timeout".into());
+        let text = format!("{:?}", health_of(&replies));
+        assert!(text.contains("disk of 10.0.0.1:7400 is slow"), "{text}");
     }
 
     #[test]

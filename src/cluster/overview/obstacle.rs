@@ -28,8 +28,8 @@ pub enum Candidate {
 pub enum Obstacle {
     /// No quorum should depend on the reporting node, because it is about to exit.
     ShuttingDown,
-    /// No quorum should depend on the reporting node, because it loses packets.
-    LosingPackets,
+    /// No quorum should depend on the reporting node, because of its network, disk space or clock.
+    Unfit(UnfitReason),
     /// The reporting node is too busy to list its replicas, or its disk has stalled.
     Unknown,
     /// It serves slots that have no in-sync replica to spare.
@@ -51,12 +51,11 @@ impl Obstacle {
         }
         match status.owner {
             OwnerEligibility::Stopping => return Some(Self::ShuttingDown),
-            OwnerEligibility::Unfit(UnfitReason::LosingPackets) => {
-                return Some(Self::LosingPackets);
-            }
             OwnerEligibility::Unknown => return Some(Self::Unknown),
-            // Any other unfit node counts as a replica for as long as it stays in sync.
-            OwnerEligibility::Eligible | OwnerEligibility::Unfit(_) => {}
+            // Load alone can make a node slow, so it counts as a replica while it stays in sync.
+            OwnerEligibility::Eligible
+            | OwnerEligibility::Unfit(UnfitReason::SlowDisk | UnfitReason::ShortOfCpu) => {}
+            OwnerEligibility::Unfit(reason) => return Some(Self::Unfit(reason)),
         }
         let Some(replicas) = &ring.replicas else {
             return Some(Self::Unknown);
@@ -78,8 +77,9 @@ impl Obstacle {
     pub fn describe(self, reporter: &str) -> String {
         match self {
             Self::ShuttingDown => format!("{reporter} is shutting down"),
-            Self::LosingPackets => format!(
-                "{reporter} loses packets, and quorums would depend on it; repair its link first"
+            Self::Unfit(reason) => format!(
+                "{reporter} is unfit ({}), and quorums would depend on it; repair it first",
+                reason.as_str()
             ),
             Self::Unknown => format!("{reporter} does not report the state of its replicas"),
             Self::BareQuorum { slots } => {
@@ -245,7 +245,8 @@ mod tests {
             ring.nodes[0].status.owner = OwnerEligibility::Unfit(UnfitReason::LosingPackets);
             ring.runs[0].target = Some(1);
         }
-        assert_eq!(verdicts(&replies), (Some(Obstacle::LosingPackets), vec![1]));
+        let obstacle = Obstacle::Unfit(UnfitReason::LosingPackets);
+        assert_eq!(verdicts(&replies), (Some(obstacle), vec![1]));
     }
 
     #[test]

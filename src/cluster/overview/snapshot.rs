@@ -196,9 +196,11 @@ impl<'a> NodeSummary<'a> {
     /// Why the node leaves its slots to fit replicas, unless it is down or its storage has failed.
     pub fn unfit_reason(&self) -> Option<UnfitReason> {
         let status = self.report.and_then(|report| report.status.as_ref());
-        let has_failed = self.state == Some(NodeState::Down)
-            || status.is_some_and(|status| !status.storage.is_ok());
-        self.status.unfit_reason().filter(|_| !has_failed)
+        let has_failed = status.is_some_and(|status| !status.storage.is_ok());
+        let reason = self.status.unfit_reason()?;
+        // A very slow disk makes a running node seem down.
+        let is_down = self.state == Some(NodeState::Down) && reason != UnfitReason::SlowDisk;
+        (!has_failed && !is_down).then_some(reason)
     }
 
     pub(super) fn is_unfit_for(&self, reason: UnfitReason) -> bool {

@@ -180,7 +180,11 @@ impl Readiness {
         let ring = &snapshot.ring;
         reasons.extend(leaving(ring).or_else(|| isolated(ring)));
         match question {
-            Question::TakesTraffic => reasons.extend(slower_than_peers(ring)),
+            Question::TakesTraffic => {
+                // The wait for its slots can outlast a node's trouble by ten minutes.
+                let has_recovered = snapshot.status().is_some_and(measures_no_trouble);
+                reasons.extend(slower_than_peers(ring).filter(|_| !has_recovered));
+            }
             Question::IsInSync => {
                 let obstacle = Obstacle::find(ring, Candidate::Any);
                 reasons.extend(obstacle.map(|obstacle| obstacle.describe("the node")));
@@ -229,6 +233,12 @@ fn recently_restarted(status: &NodeStatus, ring: &RingStatus) -> Option<String> 
     let restarted = status.boot_counter > 1 && status.uptime_ms < POLICY_SYNC_MS;
     (restarted && peers(ring).next().is_some())
         .then(|| "the node has just restarted and may have stale policies".to_owned())
+}
+
+fn measures_no_trouble(status: &NodeStatus) -> bool {
+    let vitals = &status.vitals;
+    let loses_packets = vitals.links.iter().any(|link| link.is_lossy());
+    vitals.late_percent == 0 && vitals.slow_disk_percent == 0 && !loses_packets
 }
 
 /// Reports an unfit node whose callers are better off at another node.
