@@ -36,6 +36,9 @@ pub(crate) struct ConsensusConfig {
     /// other replicas. Grants that the owner makes after they have promised cannot reach a quorum.
     /// Zero prepares all replicas at once.
     pub(crate) owner_first_timeout: Duration,
+    /// The same for an unfit owner, whose promise can take seconds. The slots may be frozen for all
+    /// that time, so the other replicas go ahead without it, as in a failover.
+    pub(crate) unfit_owner_timeout: Duration,
     /// How long a slot with a quorum waits for the rest of its batch, in each phase. Longer than an
     /// fsync.
     pub(crate) batch_linger: Duration,
@@ -78,6 +81,7 @@ impl Default for ConsensusConfig {
             rebalance_delay: Duration::from_millis(300),
             reply_timeout: Duration::from_secs(2),
             owner_first_timeout: Duration::from_secs(2),
+            unfit_owner_timeout: Duration::from_millis(100),
             batch_linger: Duration::from_millis(30),
             preempted_timeout: Duration::from_secs(1),
             reelection_delay: Duration::from_millis(200),

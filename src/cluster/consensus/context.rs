@@ -39,6 +39,7 @@ pub(super) struct RoleContext {
     /// The connected peers that have answered a digest, so that this node knows what they knew.
     synced_peers: BTreeSet<NodeId>,
     removed: BTreeSet<NodeId>,
+    unfit: BTreeSet<NodeId>,
     slots: SlotTable,
     outbox: Outbox,
     reply_timer: ReplyTimer,
@@ -60,6 +61,7 @@ impl RoleContext {
             peers: BTreeSet::new(),
             synced_peers: BTreeSet::new(),
             removed: BTreeSet::new(),
+            unfit: BTreeSet::new(),
             max_counter: slots.max_counter(),
             slots,
             outbox: Outbox::default(),
@@ -202,6 +204,14 @@ impl RoleContext {
 
     pub(super) const fn synced_peers(&self) -> &BTreeSet<NodeId> {
         &self.synced_peers
+    }
+
+    pub(super) fn is_unfit(&self, node: NodeId) -> bool {
+        self.unfit.contains(&node)
+    }
+
+    pub(super) fn set_unfit(&mut self, nodes: BTreeSet<NodeId>) {
+        self.unfit = nodes;
     }
 
     /// The nodes that an operator has removed from the cluster.

@@ -52,6 +52,8 @@ pub(crate) enum ConsensusEvent {
     /// The full set of nodes that may hold no replicas. No replica begins to move to one of them,
     /// whatever the targets say, since those can be out of date.
     NodesExcluded { nodes: BTreeSet<NodeId> },
+    /// The full set of nodes that are unfit. Hand-offs and failovers avoid waiting for them.
+    NodesUnfit { nodes: BTreeSet<NodeId> },
     /// [`ConsensusEffect::Persist`] is synced.
     Persisted { task: TaskId },
     /// [`ConsensusEffect::Freeze`] is done: granting has stopped and all grants are synced.

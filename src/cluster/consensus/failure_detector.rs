@@ -157,20 +157,14 @@ impl FailureDetector {
     }
 
     /// The slots of `owner` that it is this node's turn to fail over.
-    /// The `unavailable` nodes, which should own no slots, have their turns last.
-    pub(super) fn slots_to_fail_over(
-        &self,
-        cx: &RoleContext,
-        owner: NodeId,
-        unavailable: &BTreeSet<NodeId>,
-    ) -> Vec<Slot> {
+    pub(super) fn slots_to_fail_over(&self, cx: &RoleContext, owner: NodeId) -> Vec<Slot> {
         let Some(pre_vote) = self.pre_votes.get(&owner) else {
             return Vec::new();
         };
         let slots = || monitored_slots(cx).filter(move |(_, config)| config.owner == owner);
         let turn = cx.config().rank_delay + cx.config().transmission_allowance(slots().count());
         slots()
-            .filter(|(_, config)| pre_vote.allows_failover(cx, config, turn, unavailable))
+            .filter(|(_, config)| pre_vote.allows_failover(cx, config, turn))
             .map(|(slot, _)| slot)
             .collect()
     }
@@ -209,13 +203,7 @@ impl PreVote {
 
     /// Whether a quorum of `config` finds the owner silent, and every agreeing replica that ranks
     /// before this node has had `turn` to start its own failover.
-    fn allows_failover(
-        &self,
-        cx: &RoleContext,
-        config: &SlotConfig,
-        turn: Duration,
-        unavailable: &BTreeSet<NodeId>,
-    ) -> bool {
+    fn allows_failover(&self, cx: &RoleContext, config: &SlotConfig, turn: Duration) -> bool {
         let agrees = |node: &NodeId| self.votes.get(node) == Some(&Vote::OwnerSilent);
         let replicas = config.replicas.as_slice();
 
@@ -225,11 +213,12 @@ impl PreVote {
             return false;
         }
 
+        let mut ranked = replicas.to_vec();
+        ranked.sort_by_key(|&node| cx.is_unfit(node));
+
         // Suppose that the replicas are [owner, A, B], and this node is B. If A agrees, B waits one
         // turn from A's vote, so that the two do not preempt each other.
         let mut my_turn_at = MonoTime::default();
-        let mut ranked = replicas.to_vec();
-        ranked.sort_by_key(|node| unavailable.contains(node));
         for node in ranked.iter().take_while(|&&node| node != cx.me()) {
             if agrees(node) {
                 my_turn_at = my_turn_at.max(self.silent_since[node]).plus(turn);

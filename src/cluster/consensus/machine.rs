@@ -319,6 +319,7 @@ impl Consensus {
                 }
             }
             ConsensusEvent::NodesExcluded { nodes } => cx.slots_mut().set_excluded(nodes),
+            ConsensusEvent::NodesUnfit { nodes } => cx.set_unfit(nodes),
             ConsensusEvent::Persisted { task } => {
                 self.acceptor.on_persisted(task);
                 self.follower.on_persisted(cx, task);
@@ -758,10 +759,7 @@ impl Consensus {
     fn start_failover(&mut self, suspect: NodeId) {
         let reason = ProposalReason::Failover;
         if self.proposer.round_count(reason) < MAX_FAILOVER_ROUNDS {
-            let unavailable = self.pacer.unavailable();
-            let mut slots =
-                self.failure_detector
-                    .slots_to_fail_over(&self.cx, suspect, unavailable);
+            let mut slots = self.failure_detector.slots_to_fail_over(&self.cx, suspect);
             slots.retain(|&slot| self.can_propose(slot));
             let slots = slots.iter().map(|&slot| (slot, NewReplicas::Unchanged));
             self.start_round(reason, suspect, slots.collect());

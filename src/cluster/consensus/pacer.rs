@@ -109,10 +109,6 @@ impl Pacer {
         }
     }
 
-    pub(super) const fn unavailable(&self) -> &BTreeSet<NodeId> {
-        &self.unavailable
-    }
-
     pub(super) fn set_unavailable(&mut self, nodes: BTreeSet<NodeId>) {
         self.unavailable = nodes;
     }

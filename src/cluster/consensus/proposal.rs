@@ -325,7 +325,11 @@ impl SlotProposal {
             return;
         }
         let owner = self.base.owner;
-        let timeout = cx.timeout(cx.config().owner_first_timeout);
+        let timeout = if cx.is_unfit(owner) {
+            cx.config().unfit_owner_timeout
+        } else {
+            cx.timeout(cx.config().owner_first_timeout)
+        };
         let owner_is_late =
             self.prepared.contains(&owner) && cx.now().since(self.waiting_since) >= timeout;
         let is_owner_pending =

@@ -228,6 +228,9 @@ impl Placement {
             ConsensusEvent::NodesRemoved {
                 nodes: self.inputs.removed.clone(),
             },
+            ConsensusEvent::NodesUnfit {
+                nodes: self.inputs.unfit.clone(),
+            },
             ConsensusEvent::TargetsChanged {
                 targets: self.targets.to_vec(),
                 unavailable: &self.inputs.unavailable | &self.inputs.unfit,
