@@ -66,13 +66,13 @@ impl AddAssign for Stalls {
 #[derive(Debug, Default)]
 pub(crate) struct VitalsMonitor {
     lateness: Arc<Lateness>,
-    disk: Mutex<DiskSampler>,
+    sampler: Mutex<StallSampler>,
     /// By neighbour. The samples outlive a connection, because a lossy link breaks those often.
     links: Mutex<BTreeMap<NodeId, Samples>>,
 }
 
 #[derive(Debug, Default)]
-struct DiskSampler {
+struct StallSampler {
     samples: Samples,
     /// The time since the period began.
     elapsed: Duration,
@@ -100,17 +100,17 @@ impl VitalsMonitor {
     pub(crate) fn on_tick(&self, elapsed: Duration, latencies: impl FnOnce() -> CommitLatencies) {
         self.lateness.record(elapsed);
 
-        let mut disk = self.disk.lock();
-        disk.elapsed += elapsed;
-        disk.delay += elapsed.saturating_sub(Lateness::INTERVAL + MAX_NORMAL_DELAY);
-        if disk.elapsed >= DISK_PERIOD {
-            disk.end_period(&latencies());
+        let mut sampler = self.sampler.lock();
+        sampler.elapsed += elapsed;
+        sampler.delay += elapsed.saturating_sub(Lateness::INTERVAL + MAX_NORMAL_DELAY);
+        if sampler.elapsed >= DISK_PERIOD {
+            sampler.end_period(&latencies());
         }
     }
 
     /// Returns the stalls since the previous call.
     pub(crate) fn take_stalls(&self) -> Stalls {
-        std::mem::take(&mut self.disk.lock().stalls)
+        std::mem::take(&mut self.sampler.lock().stalls)
     }
 
     /// Records a ping that `peer` has echoed in time, and whether its first datagram was lost.
@@ -151,7 +151,7 @@ impl VitalsMonitor {
     }
 
     pub(crate) fn report(&self) -> NodeVitals {
-        let slow_disk_percent = self.disk.lock().samples.percent_bad(DISK_SAMPLES);
+        let slow_disk_percent = self.sampler.lock().samples.percent_bad(DISK_SAMPLES);
         let links = self.links.lock();
         let links = links
             .iter()
@@ -171,7 +171,7 @@ fn link_loss(peer: NodeId, samples: Samples) -> LinkLoss {
     }
 }
 
-impl DiskSampler {
+impl StallSampler {
     /// A throttled process is sometimes stopped during a write, and sees the end of a sync late. So
     /// slow writes count only if they explain most of the worker's delay, and slow syncs only if
     /// there was little delay.

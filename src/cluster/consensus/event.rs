@@ -102,7 +102,7 @@ pub(crate) enum ConsensusEvent {
     /// This node's [local health multiplier](ratelimit_core::telemetry::Lateness) has changed.
     LocalHealthChanged { multiplier: u32 },
     /// Executing the previous effects has taken this long, during which no message was read.
-    Stalled { duration: Duration },
+    Blocked { duration: Duration },
     /// Part of the local data of these slots cannot be read (R5).
     Damaged { slots: SlotSet },
     /// Restarts these slots on this node, from its copy and quarantined, if all of their other

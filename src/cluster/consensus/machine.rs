@@ -365,7 +365,7 @@ impl Consensus {
             ConsensusEvent::LocalHealthChanged { multiplier } => {
                 self.failure_detector.on_local_health_changed(multiplier);
             }
-            ConsensusEvent::Stalled { duration } => self.owner.on_stalled(duration),
+            ConsensusEvent::Blocked { duration } => self.owner.on_blocked(duration),
             ConsensusEvent::Damaged { slots } => self.on_damaged(&slots),
             ConsensusEvent::ForceRecover { slots } => {
                 self.force_recovery.start(cx, &mut self.proposer, &slots);
@@ -820,7 +820,7 @@ const fn preserves_quiescence(event: &ConsensusEvent) -> bool {
         ConsensusEvent::Tick
             | ConsensusEvent::Heartbeat { .. }
             | ConsensusEvent::LocalHealthChanged { .. }
-            | ConsensusEvent::Stalled { .. }
+            | ConsensusEvent::Blocked { .. }
             | ConsensusEvent::Received {
                 message: ConsensusMessage::Digest { .. }
                     | ConsensusMessage::DigestAnswered

@@ -175,8 +175,8 @@ impl OwnerRole {
     /// Suppose that the slots of a node with a slow disk fail over. It takes seconds to get from
     /// the `Prepare` in its queue to the `Chosen`. A re-election in between would preempt the new
     /// owners, and freeze the slots a second time.
-    pub(super) fn on_stalled(&mut self, duration: Duration) {
-        // A tenth of the time still counts, so that a node which is always busy gets there too.
+    pub(super) fn on_blocked(&mut self, duration: Duration) {
+        // Only by nine tenths, so that a node which is always busy still re-elects itself in the end.
         let delay = duration * 9 / 10;
         for slot in Slot::all() {
             if let Some(at) = &mut self.timers[slot].reelect_at {

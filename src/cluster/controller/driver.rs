@@ -42,7 +42,7 @@ const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const DROP_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Consensus is told if the effects of one event take this long.
-const MIN_STALL: Duration = Duration::from_millis(50);
+const MIN_BLOCKED_TIME: Duration = Duration::from_millis(50);
 
 /// A [`ConsensusEffect::Fetch`] that has not requested a snapshot yet.
 struct PendingFetch {
@@ -113,7 +113,7 @@ impl ConsensusDriver {
     pub(super) async fn step(&mut self, event: ConsensusEvent) {
         let mut events = VecDeque::from([event]);
         while let Some(event) = events.pop_front() {
-            let reports_stall = matches!(event, ConsensusEvent::Stalled { .. });
+            let is_own_report = matches!(event, ConsensusEvent::Blocked { .. });
             let started = clock::mono_now();
             for effect in self.consensus.step(started, event) {
                 let completion = self.execute(effect).await;
@@ -125,8 +125,8 @@ impl ConsensusDriver {
             }
 
             let duration = clock::mono_now().since(started);
-            if duration >= MIN_STALL && !reports_stall {
-                events.push_front(ConsensusEvent::Stalled { duration });
+            if duration >= MIN_BLOCKED_TIME && !is_own_report {
+                events.push_front(ConsensusEvent::Blocked { duration });
             }
         }
     }

@@ -38,7 +38,7 @@ struct PlacementInputs {
     excluded: BTreeSet<NodeId>,
     /// The nodes that should give up their slots without delay.
     unavailable: BTreeSet<NodeId>,
-    /// The nodes that should do the same, but only for a fit replica.
+    /// The nodes that should give up their slots without delay, if a fit replica can take them.
     unfit: BTreeSet<NodeId>,
 }
 

@@ -221,7 +221,7 @@ impl fmt::Display for NextStep {
             } => f.write_str(if *are_keys_refused {
                 "Enlarge it: new keys are refused."
             } else {
-                "Enlarge the disk before you stop another node, unless you already have."
+                "If the disk is still nearly full, enlarge it before you stop another node."
             }),
             Self::UseNewerRelease => f.write_str("Use a newer `ratelimitctl`."),
             Self::CorrectClock { node, clock } => {

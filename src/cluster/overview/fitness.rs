@@ -44,8 +44,12 @@ pub(super) fn full_disk(cluster: &ClusterSnapshot<'_>, node: &NodeSummary<'_>) -
     if !is_full && !node.is_unfit_for(UnfitReason::LowDiskSpace) {
         return None;
     }
-    let is = if is_full { "is" } else { "was" };
-    let cause = format!("the disk of {} {is} nearly full", node.name());
+    let state = if is_full {
+        "is nearly full"
+    } else {
+        "has run low on space"
+    };
+    let cause = format!("the disk of {} {state}", node.name());
     let is_needed = node.slots > 0
         || cluster
             .groups_of(node.id)
@@ -141,7 +145,7 @@ mod tests {
         type Measure = fn(&mut NodeReply);
         let cases: [(UnfitReason, Measure, &str); 6] = [
             (LosingPackets, |_| {}, "loses packets"),
-            (LowDiskSpace, fill_disk, "nearly full"),
+            (LowDiskSpace, fill_disk, "disk of"),
             (
                 UntrustedClock,
                 |n| status_mut(n).clock = ClockHealth::Skewed,

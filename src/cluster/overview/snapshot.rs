@@ -193,7 +193,7 @@ impl<'a> NodeSummary<'a> {
         measured.or_else(|| status.disk_is_slow.then_some(Bottleneck::Disk))
     }
 
-    /// Why the node leaves its slots to fit replicas, unless it is down or its storage has failed.
+    /// Why the node is unfit. `None` if a worse fault has made that irrelevant.
     pub fn unfit_reason(&self) -> Option<UnfitReason> {
         let status = self.report.and_then(|report| report.status.as_ref());
         let has_failed = status.is_some_and(|status| !status.storage.is_ok());

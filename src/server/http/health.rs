@@ -181,9 +181,9 @@ impl Readiness {
         reasons.extend(leaving(ring).or_else(|| isolated(ring)));
         match question {
             Question::TakesTraffic => {
-                // The wait for its slots can outlast a node's trouble by ten minutes.
+                // A node that has recovered may remain unfit for minutes, but forwards checks well.
                 let has_recovered = snapshot.status().is_some_and(measures_no_trouble);
-                reasons.extend(slower_than_peers(ring).filter(|_| !has_recovered));
+                reasons.extend(unfit_for_traffic(ring).filter(|_| !has_recovered));
             }
             Question::IsInSync => {
                 let obstacle = Obstacle::find(ring, Candidate::Any);
@@ -242,7 +242,7 @@ fn measures_no_trouble(status: &NodeStatus) -> bool {
 }
 
 /// Reports an unfit node whose callers are better off at another node.
-fn slower_than_peers(ring: &RingStatus) -> Option<String> {
+fn unfit_for_traffic(ring: &RingStatus) -> Option<String> {
     let is_fit =
         |peer: &RingNode| peer.state == NodeState::Alive && peer.status.unfit_reason().is_none();
     let reason = ring.unfit_reason()?;
@@ -387,7 +387,7 @@ mod tests {
             let mut ring = ring(Alive, &[peer_state]);
             ring.nodes[0].status.owner = peer_fitness;
             ring.nodes[1].status.owner = Unfit(reason);
-            assert_eq!(slower_than_peers(&ring).is_none(), ready, "{ring:?}");
+            assert_eq!(unfit_for_traffic(&ring).is_none(), ready, "{ring:?}");
         }
     }
 

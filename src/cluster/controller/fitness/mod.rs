@@ -1,19 +1,19 @@
 //! Decides when a node that is sick but alive hands off its slots, and when it takes them back.
 //!
 //! Such a node still echoes most pings, so its slots do not fail over for good, yet their checks are
-//! slow or fail (Huang et al., "Gray Failure", HotOS 2017). It therefore announces that it is
+//! slow or fail (Huang et al., "Gray Failure", 2017). It therefore announces that it is
 //! *unfit*, and placement prefers the other replicas of its slots. It remains a replica and a voter.
 //!
 //! A hand-off helps only if the peers are better off, so neighbours exchange a [`HealthReport`] each
-//! second. A *witness* of a symptom is a neighbour that is free of it.
+//! second. A *witness* is a neighbour whose latest reports show that it is clearly better off.
 //!
 //! | symptom | the node becomes unfit if |
 //! |---|---|
-//! | packet loss, low disk space, a wrong clock | most of its neighbours are witnesses |
-//! | [stalls](slowness), from slow writes or a lack of CPU | no other node is unfit for that |
+//! | packet loss, low disk space, a wrong clock | most of its neighbours, and at least two, are witnesses |
+//! | [stalls](slowness), from slow writes or a lack of CPU | it stalls much more than every neighbour, and no other node is unfit for that |
 //!
 //! Stalls are special because load causes them, and load moves with the slots. If each stalling
-//! node left, an overloaded cluster would end up with a single owner.
+//! node handed them off, an overloaded cluster would end up with a single owner.
 //!
 //! The node returns when the symptom has been gone for a while. A starved node looks well as soon as
 //! it has no work, so that wait doubles with each relapse, as in BGP's flap damping (RFC 2439).
@@ -61,9 +61,9 @@ const WAIT_HALF_LIFE: Duration = Duration::from_secs(600);
 pub(super) struct Observation {
     /// The neighbours that are not down.
     pub(super) peers: BTreeSet<NodeId>,
-    /// Those of them whose link loses packets, unless this node drops them for being too busy.
+    /// The neighbours whose links lose packets. Empty while this node is overloaded.
     pub(super) lossy_links: BTreeSet<NodeId>,
-    /// Whether fewer than half of the links to them are known to be clean.
+    /// Whether fewer than half of the links to `peers` are known to be clean.
     pub(super) hears_peers_badly: bool,
     pub(super) disk_space: Option<DiskSpace>,
     pub(super) clock: ClockVerdict,
@@ -86,7 +86,7 @@ impl Observation {
     }
 
     /// Whether `report` shows that `peer` is clearly better off in that respect.
-    fn is_spared(&self, peer: NodeId, report: HealthReport, reason: UnfitReason) -> bool {
+    fn is_better_off(&self, peer: NodeId, report: HealthReport, reason: UnfitReason) -> bool {
         let has_more_room = |(own, other): (DiskSpace, DiskSpace)| {
             other.headroom_bytes() >= own.headroom_bytes() + disk_margin(own)
         };
@@ -107,7 +107,7 @@ impl Observation {
     }
 }
 
-/// A node leaves while it has this much headroom left, so that it need not refuse a key first. Its
+/// A node becomes unfit with this much headroom left, so that it need not refuse a key first. Its
 /// peers must have this much more, so that disks which fill up together cause no hand-offs.
 const fn disk_margin(space: DiskSpace) -> u64 {
     space.watermark_bytes / 4
@@ -133,7 +133,7 @@ pub(super) struct Fitness {
 struct Peer {
     report: HealthReport,
     /// By reason, the peer's consecutive reports as a witness.
-    testimony: BTreeMap<UnfitReason, u8>,
+    streaks: BTreeMap<UnfitReason, u8>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -180,11 +180,11 @@ impl Fitness {
         let peer = self.peers.entry(from).or_default();
         peer.report = report;
         for reason in WITNESSED {
-            if self.latest.has_symptom(reason) && self.latest.is_spared(from, report, reason) {
-                let reports = peer.testimony.entry(reason).or_default();
+            if self.latest.has_symptom(reason) && self.latest.is_better_off(from, report, reason) {
+                let reports = peer.streaks.entry(reason).or_default();
                 *reports = reports.saturating_add(1);
             } else {
-                peer.testimony.remove(&reason);
+                peer.streaks.remove(&reason);
             }
         }
     }
@@ -238,7 +238,7 @@ impl Fitness {
         }
     }
 
-    /// The sickness that shows now. A node needs witnesses to leave, but not to stay out.
+    /// The sickness that shows now. A node needs witnesses to become unfit, but not to remain so.
     fn diagnose(&self) -> Option<UnfitReason> {
         let is_evident = |&reason: &UnfitReason| {
             self.latest.has_symptom(reason)
@@ -249,7 +249,7 @@ impl Fitness {
     }
 
     fn has_witnesses(&self, reason: UnfitReason) -> bool {
-        let is_witness = |peer: &&Peer| peer.testimony.get(&reason) >= Some(&WITNESS_REPORTS);
+        let is_witness = |peer: &&Peer| peer.streaks.get(&reason) >= Some(&WITNESS_REPORTS);
         let witnesses = self.peers.values().filter(is_witness).count();
         witnesses >= MIN_PEERS && 2 * witnesses > self.latest.peers.len()
     }
@@ -259,7 +259,7 @@ impl Fitness {
         let unfit = self.latest.unfit.iter();
         let mut slow_nodes = unfit.filter_map(|(&node, &why)| is_slowness(why).then_some(node));
         if self.reason().is_some_and(is_slowness) {
-            // Two nodes can leave before they hear of each other. The lower id then stays out.
+            // Two nodes can become unfit before they hear of each other. The lower id remains so.
             slow_nodes.any(|node| node < self.local)
         } else {
             self.peers.len() < MIN_PEERS || slow_nodes.any(|node| node != self.local)

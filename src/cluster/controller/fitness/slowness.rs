@@ -25,7 +25,7 @@ const BASE_ALLOWANCE_PERCENT: u32 = 10;
 const MIN_EPISODE: Duration = Duration::from_secs(10);
 
 /// How often the allowance must be exceeded in an episode. Two or three stalls can be bad luck.
-const MIN_STALLS: u32 = 4;
+const MIN_SLOW_SAMPLES: u32 = 4;
 
 /// Bounds the sum, so that an episode ends at most 20 s after the last stall.
 const MAX_EXCESS: Duration = Duration::from_secs(2);
@@ -39,7 +39,7 @@ pub(super) struct SlownessDetector {
     /// The running episode, without the sample that began it, which may be one long pause.
     episode: Stalls,
     /// How many samples of the episode have exceeded the allowance.
-    stall_count: u32,
+    slow_samples: u32,
     /// Whether the latest sample has exceeded the allowance.
     is_stalling: bool,
 }
@@ -60,7 +60,7 @@ impl SlownessDetector {
             self.episode += sample;
         } else {
             self.episode = Stalls::default();
-            self.stall_count = 0;
+            self.slow_samples = 0;
         }
 
         let allowance_percent = BASE_ALLOWANCE_PERCENT + 2 * u32::from(peer_percent);
@@ -68,7 +68,7 @@ impl SlownessDetector {
         let excess = (self.excess + sample.total()).saturating_sub(allowance);
         self.excess = excess.min(MAX_EXCESS);
         self.is_stalling = sample.total() > allowance;
-        self.stall_count += u32::from(self.is_stalling);
+        self.slow_samples += u32::from(self.is_stalling);
     }
 
     pub(super) const fn is_in_episode(&self) -> bool {
@@ -87,7 +87,8 @@ impl SlownessDetector {
         } else {
             UnfitReason::ShortOfCpu
         };
-        let is_lasting = self.episode.elapsed >= MIN_EPISODE && self.stall_count >= MIN_STALLS;
+        let is_lasting =
+            self.episode.elapsed >= MIN_EPISODE && self.slow_samples >= MIN_SLOW_SAMPLES;
         (self.is_stalling && is_lasting).then_some(cause)
     }
 }

@@ -247,7 +247,7 @@ fn after_a_reboot_a_clock_is_not_trusted_until_peers_or_the_operator_confirm_it(
     let monitor = WallClockMonitor::new(Some(Duration::from_secs(5)));
     assert!(!monitor.read().unwrap().is_confirmed);
     monitor.await_peers();
-    assert_eq!(monitor.verdict(), super::ClockVerdict::Undecided);
+    assert_eq!(monitor.verdict(), ClockVerdict::Undecided);
     assert_eq!(monitor.read(), None);
     monitor.confirm();
     assert!(monitor.read().unwrap().is_confirmed);
