@@ -176,14 +176,14 @@ impl Node {
         let maintenance = MaintenanceThread::start(Arc::clone(&engine), options.storage.clone())
             .map_err(StartError::Thread)?;
         let workers = Workers::start(worker_count).map_err(StartError::Thread)?;
-        let controller = ControllerThread::start(
+        let start_controller = ControllerThread::start(
             &engine,
             &replicator,
             &cluster_options,
             policy_file,
             workers.runtimes(),
-        )
-        .await?;
+        );
+        let controller = Box::pin(start_controller).await?;
 
         let cluster = &controller.cluster;
         let on_stalled = withhold_routes(&replicator, &cluster.forwarder);
