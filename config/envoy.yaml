@@ -40,7 +40,17 @@ static_resources:
                       # enable_retry_after_header: true
                       rate_limit_service:
                         transport_api_version: V3
-                        grpc_service: { envoy_grpc: { cluster_name: limiter } }
+                        grpc_service:
+                          envoy_grpc: { cluster_name: limiter }
+                          # Try one other node, but only if the first has not received the call. A refund
+                          # that arrived twice would give back too many permits.
+                          retry_policy:
+                            retry_on: connect-failure
+                            num_retries: 1
+                            retry_host_predicate:
+                              - name: envoy.retry_host_predicates.previous_hosts
+                                typed_config:
+                                  "@type": type.googleapis.com/envoy.extensions.retry.host.previous_hosts.v3.PreviousHostsPredicate
                   - name: envoy.filters.http.router
                     typed_config:
                       "@type": type.googleapis.com/envoy.extensions.filters.http.router.v3.Router
@@ -86,15 +96,16 @@ static_resources:
       type: STATIC
       connect_timeout: 0.25s
       # By default Envoy fails all calls beyond 1,024 at a time, and then allows their requests.
+      # It also retries only three calls at a time.
       circuit_breakers:
-        thresholds: [{ max_requests: 1000000, max_pending_requests: 1000000 }]
+        thresholds: [{ max_requests: 1000000, max_pending_requests: 1000000, max_retries: 1000000 }]
       # gRPC, without TLS.
       typed_extension_protocol_options:
         envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
           "@type": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions
           explicit_http_config: { http2_protocol_options: {} }
       # A node that is shutting down fails its health check for 3 s before it closes the port.
-      # A node that has crashed times out.
+      # A node that has crashed times out, and one that is cut off from its peers fails the check.
       health_checks:
         - grpc_health_check: { service_name: envoy.service.ratelimit.v3.RateLimitService }
           timeout: 1s
