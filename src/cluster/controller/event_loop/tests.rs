@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use ratelimit_core::policy::PolicySet;
 use ratelimit_core::protocol::admin::NodeCommand;
-use ratelimit_core::protocol::member_status::{MemberStatus, OwnerEligibility, ReplicaEligibility};
+use ratelimit_core::protocol::member_status::{
+    MemberStatus, OwnerEligibility, ReplicaEligibility, UnfitReason,
+};
 use ratelimit_core::types::{
     NodeId, Position, Replicas, Role, SLOT_COUNT, Slot, SlotConfig, SlotRecord, SlotTime,
 };
@@ -161,8 +163,8 @@ async fn neither_a_shutdown_nor_what_follows_it_undoes_a_drain() {
             .await;
         let (reply, _result) = oneshot::channel();
         controller.on_command(ControllerCommand::Drain(reply)).await;
-        for is_lossy in [true, false] {
-            controller.coordinator.set_lossy(is_lossy).await;
+        for reason in [Some(UnfitReason::LosingPackets), None] {
+            controller.coordinator.set_unfit(reason).await;
         }
 
         let owner = OwnerEligibility::Stopping;
