@@ -216,12 +216,30 @@ impl OwnerRole {
             };
             if at > now {
                 self.set_reelection_timer(slot, at);
-            } else if cx.can_reach_quorum(slot) {
+            } else if cx.can_reach_quorum(slot) && !self.yields_to_successor(cx, slot) {
                 due.push(slot);
             } else {
                 self.set_reelection_timer(slot, now.plus(cx.config().min_backoff));
             }
         }
         due
+    }
+
+    /// Whether this node is unfit, and leaves it to the slot's target owner to start a new epoch.
+    ///
+    /// An unfit node can be many seconds behind with its messages. The hand-off has probably
+    /// succeeded, and a re-election would preempt the new owner. If it has failed, the target owner
+    /// tries again.
+    fn yields_to_successor(&self, cx: &RoleContext, slot: Slot) -> bool {
+        let state = cx.slots().state(slot);
+        let Some(&successor) = cx.slots().targets(slot).as_slice().first() else {
+            return false;
+        };
+        let is_replica = state
+            .chosen
+            .is_some_and(|it| it.replicas.contains(successor));
+        // If the slot is frozen for any other reason, the successor may be waiting to catch up.
+        let can_take_over = self.serving[slot].is_some() || state.promised.node == successor;
+        cx.is_unfit(cx.me()) && cx.is_connected(successor) && is_replica && can_take_over
     }
 }

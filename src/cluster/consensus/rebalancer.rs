@@ -52,6 +52,8 @@ impl Rebalancer {
     /// This node must first follow the owner, so that it has the data. If the slot is to have
     /// several replicas, it must also be one of them: it is a learner until the owner adds it to
     /// the replica set.
+    ///
+    /// An unfit owner does not resume after a failed hand-off, so there is nothing to follow then.
     pub(super) fn ready_hand_offs(
         &self,
         cx: &RoleContext,
@@ -60,6 +62,11 @@ impl Rebalancer {
         follower: &FollowerRole,
     ) -> Vec<Move> {
         let table = cx.slots();
+        let interrupted = if cx.is_unfit(owner) {
+            table.contested()
+        } else {
+            &SlotSet::EMPTY
+        };
         let ready_hand_off = |slot| {
             let targets = table.targets(slot);
             let new_replicas = if targets.as_slice().len() == 1 {
@@ -75,12 +82,14 @@ impl Rebalancer {
                 new_replicas,
                 attempts: owner_role.failures(slot),
             };
-            follower.follows_owner(cx, slot).then_some(hand_off)
+            let is_ready = follower.follows_owner(cx, slot) || interrupted.contains(slot);
+            is_ready.then_some(hand_off)
         };
 
         // The sets only narrow the search. `follows_owner` also compares the epochs.
         let wanted = &(table.owned_by(owner) & &self.assigned) & table.should_follow();
-        (&wanted & follower.following())
+        let candidates = follower.following() | interrupted;
+        (&wanted & &candidates)
             .iter()
             .filter_map(ready_hand_off)
             .collect()

@@ -39,6 +39,36 @@ fn five_replicas_survive_two_crashes() {
     assert_eq!(world.node(3).serves(), ALL);
 }
 
+/// Node 2 is to take all slots from node 1, which is unfit.
+fn leave_unfit_owner(world: &mut World) {
+    for n in 1..=3 {
+        let nodes = [node(1)].into();
+        world.event(n, ConsensusEvent::NodesUnfit { nodes });
+    }
+    world.target_all(&ALL, &[2, 3, 1]);
+}
+
+#[test]
+fn a_hand_off_from_an_unfit_owner_survives_a_lost_connection_at_any_step() {
+    for interrupt_at in (0..60).step_by(2) {
+        for victim in 1..=3 {
+            let mut world = settled_cluster(3);
+            leave_unfit_owner(&mut world);
+            world.now = world.now.plus(Duration::from_millis(300));
+            world.event(2, ConsensusEvent::Tick);
+            for _ in 0..interrupt_at {
+                world.micro_step();
+                world.grant();
+            }
+            world.isolate(victim);
+            world.connect_all();
+            world.run_for(Duration::from_secs(12));
+            world.check_settled();
+            assert_eq!(world.node(2).serves(), ALL);
+        }
+    }
+}
+
 /// Runs `begin`, and interrupts the resulting reconfiguration at various steps by crashing or
 /// disconnecting `victim`.
 fn interrupt(begin: impl Fn(&mut World), victim: u128, disconnect: bool) {
