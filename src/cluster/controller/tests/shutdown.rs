@@ -27,10 +27,15 @@ async fn the_controller_stops_even_if_its_command_queue_is_always_full() {
     let workers = vec![Handle::current()];
     let policies = PolicySet::default();
     let replicator = replicator(&engine);
-    let controller =
-        ControllerThread::start(&engine, &replicator, &options, Ok(&policies), workers)
-            .await
-            .unwrap();
+    let controller = Box::pin(ControllerThread::start(
+        &engine,
+        &replicator,
+        &options,
+        Ok(&policies),
+        workers,
+    ))
+    .await
+    .unwrap();
     let cluster = Arc::clone(&controller.cluster);
     let query = move || cluster.send_command(ControllerCommand::Replicas(oneshot::channel().0));
     while query().is_ok() {}
