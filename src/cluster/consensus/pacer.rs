@@ -225,8 +225,12 @@ impl Pacer {
     fn urgency(&self, cx: &RoleContext, planned: &Move) -> Urgency {
         let is_hand_off = planned.from.owner != cx.me();
         let lost_copies = cx.lost_copies(planned.slot);
+        let is_contested = cx.slots().contested().contains(planned.slot);
 
-        if is_hand_off && self.is_disk_slow {
+        if is_contested && cx.is_unfit(planned.from.owner) {
+            // Such an owner does not resume, so the slot is frozen until it has moved.
+            Urgency::Evacuation
+        } else if is_hand_off && self.is_disk_slow {
             // This node's own disk is slow, so taking the slot over would not help it. Do not
             // hurry.
             Urgency::Voluntary
