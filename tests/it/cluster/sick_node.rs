@@ -7,7 +7,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::{assert_grants_counted, eventually_async, load, policies, random, verify_limits};
 use crate::support::http::get;
-use crate::support::{Cluster, Machine, Storage, is_balanced};
+use crate::support::{Cluster, Machine, Storage};
 
 const SICK: usize = 1;
 
@@ -15,11 +15,15 @@ const SICK: usize = 1;
 async fn wait_until_relieved(cluster: &Cluster) {
     let address = cluster.address(SICK).to_string();
     let condition = cluster.wait_until("rid of the sick owner", |views| {
-        let mut owners = views[0]
-            .runs
-            .iter()
-            .filter_map(|&run| views[0].owner_of(run));
-        is_balanced(views) && owners.all(|owner| owner.address != address)
+        // The sick node itself may never finish catching up.
+        let view = &views[0];
+        let are_all_up = view.nodes.iter().all(|node| node.state.as_str() == "alive");
+        let has_healthy_owner = |run| {
+            view.owner_of(run)
+                .is_some_and(|owner| owner.address != address)
+        };
+        let mut runs = view.runs.iter();
+        are_all_up && runs.all(|&run| run.owner == run.target && has_healthy_owner(run))
     });
     condition.await;
 }
