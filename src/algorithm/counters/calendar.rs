@@ -15,6 +15,17 @@
 //! The price is that grants within `e` of a boundary count towards both periods.
 //!
 //! The one exception is an end that a wrong clock has stored, which a confirmed clock corrects.
+//!
+//! # A new reset day or time zone
+//!
+//! The invariant then holds for the periods of both calendars, each from the first grant that was
+//! made under its calendar. The new period can also contain earlier grants, but the state cannot
+//! tell how many. So it either starts unused beside the old period, or the old one is *extended* to
+//! the new end with its whole count. See [`CalendarQuota::can_start_period`].
+//!
+//! However often the calendar changes, a key gets about two quotas per period at most. It gets one
+//! whenever a stored period ends. Each end lies half a period after the one before it, or else 0.9
+//! periods after the key last used the quota before. So in the long run, two quotas take 0.9 periods.
 
 use jiff::civil::Date;
 use jiff::{Timestamp, ToSpan};
@@ -129,12 +140,7 @@ impl CalendarQuota {
             return;
         }
 
-        // After a change of the zone or the reset day, the new period can contain earlier grants.
-        // The current period is then extended, and keeps its count. The same happens if there is no
-        // room for another period.
-        let has_grants =
-            |last: LastGrant| period_end_ms(self.unit, &time, last.latest_ms) >= end_ms;
-        if self.previous.is_some() || self.last_grant.is_some_and(has_grants) {
+        if !self.can_start_period(end_ms, &time) {
             self.current.end_ms = end_ms;
             return;
         }
@@ -150,6 +156,28 @@ impl CalendarQuota {
             used: 0,
             since: context.now.max(after_last_grant.unwrap_or_default()),
         };
+    }
+
+    /// Whether the period that ends at `end_ms` may start unused. It always may, unless the zone or
+    /// the reset day has changed.
+    ///
+    /// Suppose that the stored month ends on 1 February, and that the key gets a new reset day:
+    ///
+    /// | last grant | reset day | January's count lasts until |
+    /// |---|---|---|
+    /// | 5 January | 5 | 1 February, because the grant is in the first tenth of the new month |
+    /// | 28 January | 20 | 1 February, because the new month ends over half a month later |
+    /// | 28 January | 2 | 2 February, or moving the day again and again would give a quota daily |
+    fn can_start_period(&self, end_ms: u64, time: &CalendarTime<'_>) -> bool {
+        let period_ms = self.unit.nominal_ms();
+        let has_room = self.previous.is_none();
+        let ends_much_later = end_ms - self.current.end_ms >= period_ms / 2;
+        // This goes by the last grant, so that it does not matter when the key's next request comes.
+        let is_after_first_tenth = |last: LastGrant| {
+            let a_tenth_earlier_ms = last.latest_ms.saturating_sub(period_ms / 10);
+            period_end_ms(self.unit, time, a_tenth_earlier_ms) >= end_ms
+        };
+        has_room && (ends_much_later || !self.last_grant.is_some_and(is_after_first_tenth))
     }
 
     /// Moves grants that were counted under a clock that was ahead to the latest period in which

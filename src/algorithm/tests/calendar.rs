@@ -1,4 +1,5 @@
 use proptest::prelude::*;
+use ratelimit_core::policy::{TimeZone, zone_rules};
 
 use super::{DAY, GrantLog, HOUR, Key, MINUTE, Step, any_step, unix_ms};
 
@@ -41,6 +42,107 @@ proptest! {
                 }
             }
         }
+    }
+}
+
+/// A reset day, and a zone's offset from UTC in hours.
+fn any_calendar() -> impl Strategy<Value = (u8, i8)> {
+    (1..=31u8, -12..=12i8)
+}
+
+fn set_calendar(key: &mut Key, (reset_day, offset): (u8, i8)) {
+    key.clocks.reset_day = reset_day;
+    let zone = TimeZone::cached(&format!("Etc/GMT{offset:+}"));
+    key.clocks.zone = zone.unwrap().clone();
+}
+
+proptest! {
+    /// The adversary takes each quota in one of several calendars, and picks the one in which the
+    /// next quota comes soonest. A charge of one permit stores a period while the key is denied.
+    #[test]
+    fn moving_the_reset_day_or_the_zone_gains_about_two_quotas_a_period_at_most(
+        (unit, period_ms) in prop::sample::select(vec![("day", DAY), ("month", 28 * DAY)]),
+        error_ms in prop::sample::select(vec![0, 5000, MINUTE]),
+        moves in prop::collection::vec(
+            (prop::collection::vec(any_calendar(), 1..12), 0..10u64, 0..=2u64),
+            80,
+        ),
+    ) {
+        const MOST_OF_THE_QUOTA: u64 = 600;
+        let mut key = Key::new(&format!("1000/calendar-{unit}"));
+        key.clocks.wall.max_error_ms = error_ms;
+        let mut now = key.clocks.wall.unix_ms;
+        let mut granted_at = Vec::new();
+        for (calendars, wait_percent, skew) in moves {
+            let wait_ms = 1 + period_ms * wait_percent / 100;
+            key.wait(wait_ms);
+            now += wait_ms;
+            key.clocks.wall.unix_ms = now - error_ms + skew * error_ms;
+
+            let outcomes = calendars.into_iter().map(|calendar| {
+                let mut key = key.clone();
+                set_calendar(&mut key, calendar);
+                let is_granted = key.check(MOST_OF_THE_QUOTA).granted;
+                key.charge(1);
+                (is_granted, key)
+            });
+            let best = outcomes.min_by_key(|(is_granted, key)| {
+                (!is_granted, key.peek(MOST_OF_THE_QUOTA).retry_after_ms)
+            });
+            let (is_granted, moved) = best.unwrap();
+            key = moved;
+            granted_at.extend(is_granted.then_some(now));
+        }
+
+        // The first of four quotas can come at the very end of its period.
+        for four in granted_at.windows(4) {
+            prop_assert!(four[3] - four[0] > period_ms * 88 / 100, "{:?}", four);
+        }
+    }
+
+    #[test]
+    fn after_an_upgrade_the_old_usage_ends_with_the_old_month(
+        old_calendar in any_calendar(),
+        upgrade_after_ms in 0..400 * DAY,
+        // The billing system may be in a zone where it is still yesterday.
+        billing_lag_ms in 0..DAY,
+        idle_percent in 0..100u64,
+        error_ms in prop::sample::select(vec![0, 5000, MINUTE]),
+    ) {
+        let mut key = Key::new("1000/calendar-month");
+        set_calendar(&mut key, old_calendar);
+        key.clocks.wall.max_error_ms = error_ms;
+        key.wait(upgrade_after_ms);
+        let old_month_ms = key.check(1000).reset_after_ms;
+
+        let billed_ms = key.clocks.wall.unix_ms - billing_lag_ms;
+        let billed_at = jiff::Timestamp::from_millisecond(billed_ms.cast_signed()).unwrap();
+        let billing_day = zone_rules(&key.clocks.zone).to_datetime(billed_at).day();
+        key.clocks.reset_day = billing_day.cast_unsigned();
+        key.change_limits("2000/calendar-month");
+
+        let idle_ms = old_month_ms * idle_percent / 100;
+        key.wait(idle_ms);
+        prop_assert_eq!(key.check(700).remaining, 300);
+        key.wait(old_month_ms - idle_ms);
+        prop_assert!(key.used()[0] <= 700, "{:?}", key);
+    }
+}
+
+#[test]
+fn a_new_period_beside_the_old_one_counts_what_is_granted_from_then_on() {
+    // The last grant is in the new period's first tenth, or that ends half a month later.
+    for (today, reset_day) in [(5, 5), (28, 28), (28, 20)] {
+        let mut key = Key::at(&format!("2024-01-{today:02}T00:00Z"), "1000/calendar-month");
+        key.check(1000);
+        key.clocks.reset_day = reset_day;
+        key.change_limits("2000/calendar-month");
+        assert!(key.check(1000).granted);
+        key.assert_denied_for(1, (32 - today) * DAY);
+
+        key.wait_until("2024-02-01T00:00Z");
+        assert!(key.check(1000).granted);
+        key.assert_denied_for(1, u64::from(reset_day - 1) * DAY);
     }
 }
 
