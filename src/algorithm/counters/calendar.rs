@@ -218,24 +218,20 @@ impl CalendarQuota {
         previous.into_iter().chain([&mut self.current])
     }
 
-    /// Refunds `permits` from each period that `has_counted` them.
+    /// Refunds `permits` from each period that `has_counted` them, and returns how many of them were
+    /// still in use. A period that has ended is refunded too, because a new limit can inherit it.
     fn refund_from(
         &mut self,
         has_counted: impl Fn(&Period) -> bool,
         permits: u64,
         context: &LimitContext<'_>,
     ) -> u64 {
-        let mut state = self.advanced(context);
-        let mut max_refunded = 0;
-        for period in state.periods_mut().filter(|period| has_counted(period)) {
-            let refunded = permits.min(period.used);
-            period.used -= refunded;
-            max_refunded = max_refunded.max(refunded);
+        let live_periods = self.advanced(context).periods().filter(&has_counted);
+        let in_use = live_periods.map(|period| period.used).max().unwrap_or(0);
+        for period in self.periods_mut().filter(|period| has_counted(period)) {
+            period.used = period.used.saturating_sub(permits);
         }
-        if max_refunded > 0 {
-            *self = state;
-        }
-        max_refunded
+        permits.min(in_use)
     }
 
     /// The period at whose end the whole quota is available again.

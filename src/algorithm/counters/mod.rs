@@ -83,7 +83,8 @@ pub(crate) trait Counter {
         self.count(cost, context);
     }
 
-    /// Takes back what is still counted of `grant`, and returns how many permits that is.
+    /// Takes back what is still counted of `grant`, and returns how many permits that is. A grant
+    /// that has lapsed must leave the [history](Self::history) too, or a longer limit would inherit it.
     fn refund(&mut self, grant: GrantedPermits, context: &LimitContext<'_>) -> u64;
 
     /// Like [`Self::refund`], for a grant whose time is unknown.

@@ -138,6 +138,7 @@ impl Counter for SlidingWindow {
 
     fn refund(&mut self, grant: GrantedPermits, context: &LimitContext<'_>) -> u64 {
         let oldest = self.spec.oldest_live_start(context.now);
+        self.lists.drop_before(0, oldest);
         let start = bucket_start(self.spec, grant.at);
         if start < oldest {
             return 0;
@@ -147,6 +148,7 @@ impl Counter for SlidingWindow {
 
     fn refund_oldest(&mut self, permits: u64, context: &LimitContext<'_>) -> u64 {
         let oldest = self.spec.oldest_live_start(context.now);
+        self.lists.drop_before(0, oldest);
         self.lists.subtract_oldest(0, oldest, permits)
     }
 

@@ -140,6 +140,30 @@ fn a_new_limit_is_not_exhausted_for_longer_than_its_own_window() {
 }
 
 #[test]
+fn a_new_limit_inherits_no_permits_that_were_refunded_after_they_had_lapsed() {
+    for limits in [
+        "1000/s, 1000/day",
+        "1000/s, 1000/calendar-day",
+        "1000/calendar-minute, 1000/day",
+        "1000/s burst 1000, 1000/day",
+    ] {
+        let mut cancelled = Key::new(limits);
+        cancelled.check(7);
+        cancelled.reserve(1, 900, DAY);
+        cancelled.wait(2 * MINUTE);
+        let mut refunded = cancelled.clone();
+        assert!(cancelled.settle(1, 0));
+        let context = refunded.clocks.context(&refunded.open);
+        assert_eq!(refunded.state.refund_oldest(900, context), 900);
+
+        for mut key in [cancelled, refunded] {
+            key.change_limits("9000/week");
+            assert_eq!(key.used(), [7], "{limits}");
+        }
+    }
+}
+
+#[test]
 fn an_idle_key_keeps_its_usage_when_its_period_becomes_longer() {
     let mut key = Key::new("5/calendar-month");
     key.clocks.reset_day = 15;
