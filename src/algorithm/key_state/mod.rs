@@ -266,9 +266,10 @@ impl KeyState {
         }
     }
 
-    /// Replaces the usage of the limit with this index.
-    pub fn set_used(&mut self, index: usize, used: u64, context: &LimitContext<'_>) {
-        self.make_extended().set_used(index, used, context);
+    /// Replaces the usage of each limit that has a value. What this erases does not return with an
+    /// earlier limit, and a key that is left without usage has none under any earlier limit.
+    pub fn set_used(&mut self, values: &[Option<u64>], context: &LimitContext<'_>) {
+        self.make_extended().set_used(values, context);
     }
 
     /// Clears all counts, and a `block_for` block. Other blocks and layers are kept.

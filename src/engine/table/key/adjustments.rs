@@ -292,13 +292,13 @@ pub(crate) fn set_usage(
 
     // Validate every value before anything changes.
     let mut changes = Vec::new();
-    for (position, (&limit, &value)) in limits.iter().zip(used).enumerate() {
+    for (&limit, &value) in limits.iter().zip(used) {
         let quarantine = QuarantineLeft::of(key, None, &[limit], &effective.context);
         match value {
             Some(_) if Limits::from(limit).needs_reservation() => {
                 return Err(UpdateError::ConcurrencyUsage);
             }
-            Some(used) => changes.push((position, used, quarantine.longest_ms())),
+            Some(_) => changes.push((limit, quarantine.longest_ms())),
             // The key's own quarantine is one row, so it can end only for all limits.
             None if quarantine.key_ms > 0 => {
                 return Err(KeyUnavailable::Quarantined {
@@ -314,10 +314,10 @@ pub(crate) fn set_usage(
     let was_quarantined = key.stripe.quarantine_mut().remove(key.query.id);
     let now = key.now;
     key.stripe.modify(index, |state| {
-        for (position, used, quarantine_ms) in changes {
-            state.set_used(position, used, &effective.context);
+        state.set_used(used, &effective.context);
+        for (limit, quarantine_ms) in changes {
             if was_quarantined || quarantine_ms > 0 {
-                state.exempt(limits[position], now, now.plus_ms(quarantine_ms));
+                state.exempt(limit, now, now.plus_ms(quarantine_ms));
             }
         }
     });

@@ -53,6 +53,32 @@ impl TestNode {
 }
 
 #[tokio::test]
+async fn usage_that_an_admin_has_erased_does_not_return_with_the_old_plan() {
+    let node = TestNode::start(POLICIES);
+    // The old plan has a limit per hour and one per day.
+    for (key, plan, used, expected) in [
+        ("zero", "9/30min", json!([0]), [0, 0]),
+        ("lower", "9/week", json!([2]), [2, 2]),
+        ("higher", "9/week", json!([7]), [5, 5]),
+        ("shorter", "9/2hour", json!([2]), [2, 5]),
+        ("partly", "9/30min, 20/week", json!([0, null]), [5, 5]),
+    ] {
+        let target = format!("api/{key}");
+        node.send(&format!("GET /v1/check/api?key={key}&cost=5"), &[])
+            .await;
+        node.put(&format!("overrides/{target}"), &json!({"limits": plan}))
+            .await;
+        let set = node
+            .put(&format!("keys/{target}"), &json!({"used": used}))
+            .await;
+        assert_eq!(set.status, 204);
+        let downgrade = format!("DELETE /v1/overrides/{target}?layer=permanent");
+        node.send(&downgrade, &[ADMIN]).await;
+        assert_eq!(node.used(&target).await, expected, "{key}");
+    }
+}
+
+#[tokio::test]
 async fn override_is_set_read_and_deleted() {
     let node = TestNode::start(POLICIES);
     let get = async || node.send("GET /v1/overrides/api?key=a/b", &[ADMIN]).await;
