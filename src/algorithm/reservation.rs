@@ -58,6 +58,16 @@ const MAX_EXAMINED: usize = 256;
 
 const FIRST_ID: ReservationId = ReservationId(0);
 
+/// Why a request makes a reservation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    /// Its cost is an estimate, of which a settlement may give some back.
+    Estimate,
+    /// It is a check that must hold a concurrency permit. Its cost is final, unless it is rolled
+    /// back. A key without a concurrency limit needs no reservation for it.
+    ConcurrencyPermit,
+}
+
 /// The parameters of a new reservation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReservationRequest {
@@ -67,6 +77,7 @@ pub struct ReservationRequest {
     pub idempotency_key: Option<u64>,
     /// How long it stays open unless it is renewed.
     pub ttl_ms: u64,
+    pub purpose: Purpose,
 }
 
 /// A reservation that has not been settled.
@@ -76,11 +87,18 @@ pub struct ReservationEntry {
     pub idempotency_key: Option<u64>,
     /// Another attempt relies on it, so the attempt that made it must not roll it back.
     pub shared: bool,
+    pub purpose: Purpose,
     /// The estimate, and when it was counted.
     pub grant: GrantedPermits,
     pub ttl_ms: u64,
     /// The first time at which it is no longer open.
     pub expires_at: SlotTime,
+}
+
+impl ReservationEntry {
+    fn is_estimate(&self) -> bool {
+        self.purpose == Purpose::Estimate
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -113,6 +131,8 @@ pub struct Reservations {
     by_grant_time: BTreeSet<(SlotTime, ReservationId)>,
     by_expiry: BTreeSet<(SlotTime, ReservationId)>,
     by_idempotency_key: BTreeSet<(u64, ReservationId)>,
+    /// How many entries are estimates, so that a denial need not search thousands that are not.
+    estimate_count: usize,
     reset_marker: Option<ResetMarker>,
     /// The reservations that have changed since the last commit. `None` if the next commit must
     /// contain all of them: because that is shorter, or because they came from a row, which may
@@ -127,6 +147,7 @@ impl Reservations {
             by_grant_time: BTreeSet::new(),
             by_expiry: BTreeSet::new(),
             by_idempotency_key: BTreeSet::new(),
+            estimate_count: 0,
             reset_marker: None,
             changed: None,
         }
@@ -215,6 +236,7 @@ impl Reservations {
             id: request.id,
             idempotency_key: request.idempotency_key,
             shared: false,
+            purpose: request.purpose,
             grant,
             ttl_ms: request.ttl_ms,
             expires_at: grant.at.plus_ms(request.ttl_ms),
@@ -304,7 +326,7 @@ impl Reservations {
         let is_denied_by_counts = !verdict.granted
             && verdict.kind != LimitKind::Concurrency
             && verdict.block_for == BlockForEffect::None;
-        if !is_denied_by_counts {
+        if !is_denied_by_counts || self.estimate_count == 0 {
             return verdict;
         }
         let usage = state.usage(limits, &context);
@@ -335,13 +357,14 @@ impl Reservations {
     /// Whether the open estimates add up to `permits`, whether or not they still count.
     fn could_cover(&self, permits: u64, now: SlotTime) -> bool {
         let mut missing = permits;
-        self.open_at(now).any(|entry| {
+        let mut estimates = self.open_at(now).filter(|entry| entry.is_estimate());
+        estimates.any(|entry| {
             missing = missing.saturating_sub(entry.grant.cost);
             missing == 0
         })
     }
 
-    /// Cancels the open reservations in `state`, newest first, until `cost` fits. Returns the last
+    /// Cancels the open estimates in `state`, newest first, until `cost` fits. Returns the last
     /// verdict, or `None` if there are too many to tell.
     fn peek_if_cancelled(
         &self,
@@ -357,6 +380,7 @@ impl Reservations {
         let newest_first = self.by_grant_time.iter().rev();
         let mut estimates = newest_first
             .filter_map(|&(_, id)| self.get(id, context.now).ok())
+            .filter(ReservationEntry::is_estimate)
             .map(|entry| entry.grant)
             .take_while(|&estimate| self.is_refundable(estimate, context.now));
         for _ in 0..=MAX_EXAMINED {
@@ -506,6 +530,7 @@ impl Reservations {
             return;
         }
         self.entries.insert(id, entry);
+        self.estimate_count += usize::from(entry.is_estimate());
         self.by_grant_time.insert((entry.grant.at, id));
         self.by_expiry.insert((entry.expires_at, id));
         if let Some(key) = entry.idempotency_key {
@@ -517,6 +542,7 @@ impl Reservations {
         let Some(entry) = self.entries.remove(&id) else {
             return;
         };
+        self.estimate_count -= usize::from(entry.is_estimate());
         self.by_grant_time.remove(&(entry.grant.at, id));
         self.by_expiry.remove(&(entry.expires_at, id));
         if let Some(key) = entry.idempotency_key {

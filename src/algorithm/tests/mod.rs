@@ -14,7 +14,7 @@ use ratelimit_core::policy::{Limits, TimeZone};
 use ratelimit_core::types::{ByteReader, GrantedPermits, ReservationId, SlotTime};
 
 use super::encoding::{put_state, read_state};
-use super::reservation::{ReservationRequest, Reservations};
+use super::reservation::{Purpose, ReservationRequest, Reservations};
 use super::{CalendarTime, Dating, KeyState, LimitContext, Verdict, WallTime};
 
 const MINUTE: u64 = 60_000;
@@ -114,6 +114,7 @@ impl Key {
                 id: ReservationId(id),
                 idempotency_key: None,
                 ttl_ms,
+                purpose: Purpose::Estimate,
             };
             let at = self.clocks.now;
             self.open

@@ -71,11 +71,7 @@ impl ResolvedCheck<'_> {
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Claim {
     /// Record the permits under a reservation.
-    Reservation {
-        request: ReservationRequest,
-        /// Only if the key has a concurrency limit.
-        if_needed: bool,
-    },
+    Reservation(ReservationRequest),
     /// Lease up to this many further permits.
     Lease(u64),
 }
@@ -558,13 +554,9 @@ impl Checker {
         let table = self.states.table();
         match (context.mode, context.claim) {
             (CheckMode::Consume, None) => table.check(context.now, query),
-            (CheckMode::Consume, Some(Claim::Reservation { request, if_needed })) => {
+            (CheckMode::Consume, Some(Claim::Reservation(request))) => {
                 let mut key = table.lock_key(context.now, query)?;
-                let (decided, reservation) = if if_needed {
-                    key::reserve_if_needed(&mut key, request)?
-                } else {
-                    key::reserve(&mut key, request)?
-                };
+                let (decided, reservation) = key::reserve(&mut key, request)?;
                 context.claimed.set(Claimed {
                     reservation,
                     ..Claimed::default()

@@ -153,12 +153,18 @@ impl CommandHandler<'_> {
                 terms,
                 if_needed,
             } => {
+                let purpose = if *if_needed {
+                    Purpose::ConcurrencyPermit
+                } else {
+                    Purpose::Estimate
+                };
                 let request = ReservationRequest {
                     id: ReservationId(terms.id),
                     idempotency_key: terms.idempotency_key,
                     ttl_ms: terms.ttl_ms,
+                    purpose,
                 };
-                self.reserve(check, request, *if_needed, on_evicted)
+                self.reserve(check, request, on_evicted)
             }
             RequestBody::Lease { check, want } => self.lease(check, *want, on_evicted),
             RequestBody::Charge(check) => self.charge(check, on_evicted),
@@ -234,7 +240,6 @@ impl CommandHandler<'_> {
         &self,
         request: &CheckRequest<'_>,
         reservation: ReservationRequest,
-        if_needed: bool,
         on_evicted: OnEvicted,
     ) -> Result<PendingResponse, NotExecuted> {
         let (pending, claimed) = self.decide_with_claim(request, on_evicted, |policy| {
@@ -243,7 +248,7 @@ impl CommandHandler<'_> {
                 ttl_ms,
                 ..reservation
             };
-            Ok(Claim::Reservation { request, if_needed })
+            Ok(Claim::Reservation(request))
         })?;
         let response = match pending.decision {
             Ok(decision) => ResponseBody::Reserved {
@@ -298,9 +303,7 @@ impl CommandHandler<'_> {
 
         let claimed = context.claimed();
         let request_kind = match claim {
-            Claim::Reservation { request, .. } => {
-                RequestKind::reserving(request, claimed.reservation)
-            }
+            Claim::Reservation(request) => RequestKind::reserving(request, claimed.reservation),
             Claim::Lease(_) => RequestKind::Lease {
                 extra: claimed.lease.extra,
             },

@@ -311,6 +311,7 @@ impl Weighter<StateId, ShadowState> for ByMemory {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use ratelimit_algorithm::reservation::Purpose;
 
     const NOW: SlotTime = SlotTime::from_ms(100_000);
 
@@ -358,6 +359,7 @@ mod tests {
                 id: ReservationId(id),
                 idempotency_key: None,
                 ttl_ms: 1000,
+                purpose: Purpose::Estimate,
             });
             join(&mut counts, 0, &limits);
             counts.decide(StateId(0), &limits, 1, kind, NOW.into());

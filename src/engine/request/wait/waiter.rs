@@ -192,6 +192,7 @@ impl<'a> Waiter<'a> {
                 id: ReservationId(terms.id),
                 idempotency_key: terms.idempotency_key,
                 ttl_ms: validate_ttl(policy, terms.ttl_ms)?,
+                purpose: Purpose::Estimate,
             }),
             None => None,
         };

@@ -10,7 +10,7 @@
 //! quarantine     = since_ms (8) until_ms (8; never, after a restore) overrides lost (1)
 //! reservations   = has reset marker (1) [reset_at_ms (varint) expires_at_ms (varint)]
 //!                  count (varint), then for each:
-//!                    id (8) flags (1: shared, 2: has key) [idempotency key (8)]
+//!                    id (8) flags (1: shared, 2: has key, 4: permit only) [idempotency key (8)]
 //!                    granted_at_ms (varint) cost (varint) ttl_ms (varint) expires_at_ms (varint)
 //! patch          = at_ms (varint) reservations, count (varint), then each closed id (8)
 //! ```
@@ -34,7 +34,7 @@ use ratelimit_core::types::{
 
 use ratelimit_algorithm::encoding::{put_state, read_state};
 use ratelimit_algorithm::reservation::{
-    MAX_RESERVATIONS, ReservationEntry, ReservationPatch, Reservations, ResetMarker,
+    MAX_RESERVATIONS, Purpose, ReservationEntry, ReservationPatch, Reservations, ResetMarker,
 };
 use ratelimit_algorithm::{KeyState, Quarantine, QuarantineEnd};
 
@@ -52,6 +52,7 @@ pub const MAX_ROW_BYTES: usize = (64 << 10) + MAX_RESERVATIONS * (8 + 1 + 8 + 4 
 /// The flags of a reservation.
 const SHARED: u8 = 1;
 const HAS_KEY: u8 = 2;
+const PERMIT_ONLY: u8 = 4;
 
 /// A state's id and its encoded row.
 pub type Row = (StateId, Vec<u8>);
@@ -240,6 +241,9 @@ fn put_entries<'a>(
         if entry.idempotency_key.is_some() {
             flags |= HAS_KEY;
         }
+        if entry.purpose == Purpose::ConcurrencyPermit {
+            flags |= PERMIT_ONLY;
+        }
         out.push(flags);
         if let Some(key) = entry.idempotency_key {
             out.extend_from_slice(&key.to_le_bytes());
@@ -294,7 +298,7 @@ fn read_list<T>(
 fn read_reservation(reader: &mut ByteReader<'_>) -> Result<ReservationEntry, MalformedBytes> {
     let id = ReservationId(reader.u64()?);
     let flags = reader.u8()?;
-    if flags & !(SHARED | HAS_KEY) != 0 {
+    if flags & !(SHARED | HAS_KEY | PERMIT_ONLY) != 0 {
         return Err(MalformedBytes);
     }
     let idempotency_key = if flags & HAS_KEY == 0 {
@@ -302,10 +306,16 @@ fn read_reservation(reader: &mut ByteReader<'_>) -> Result<ReservationEntry, Mal
     } else {
         Some(reader.u64()?)
     };
+    let purpose = if flags & PERMIT_ONLY == 0 {
+        Purpose::Estimate
+    } else {
+        Purpose::ConcurrencyPermit
+    };
     Ok(ReservationEntry {
         id,
         idempotency_key,
         shared: flags & SHARED != 0,
+        purpose,
         grant: GrantedPermits::new(SlotTime::from_ms(reader.varint()?), reader.varint()?),
         ttl_ms: reader.varint()?,
         expires_at: SlotTime::from_ms(reader.varint()?),

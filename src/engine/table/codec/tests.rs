@@ -39,6 +39,7 @@ fn sample() -> (KeyState, Reservations) {
         ttl_ms: 68_000,
         grant: GrantedPermits::new(SlotTime::from_ms(2000), 3),
         expires_at: SlotTime::from_ms(70_000),
+        purpose: Purpose::Estimate,
     };
     (state, Reservations::from_parts(None, [reservation]))
 }

@@ -46,6 +46,6 @@ pub(crate) use overrides::{change_override, lift_inline_pause, overrides_in_forc
 pub(crate) use quarantine::may_be_quarantined;
 pub(crate) use reads::{inspect, limits, usage};
 pub(crate) use records::refresh_name;
-pub(crate) use reservations::{reserve, reserve_if_needed};
+pub(crate) use reservations::reserve;
 pub(crate) use shadow::{decide_shadow, update_shadow};
 pub(crate) use waiters::take_turn;

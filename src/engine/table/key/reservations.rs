@@ -1,6 +1,6 @@
 //! Opening a reservation: a check whose cost is settled later.
 
-use ratelimit_algorithm::reservation::ReservationRequest;
+use ratelimit_algorithm::reservation::{Purpose, ReservationRequest};
 use ratelimit_algorithm::{CounterSpec, Verdict};
 use ratelimit_core::types::{GrantedPermits, ReservationId};
 
@@ -18,6 +18,9 @@ pub(crate) fn reserve(
 ) -> Result<(StampedVerdict, Option<ReservationId>), NoVerdict> {
     let found = key.find()?;
     let effective = EffectiveLimits::of(key, found);
+    if request.purpose == Purpose::ConcurrencyPermit && !effective.limits().needs_reservation() {
+        return Ok((checks::check(key)?, None));
+    }
     let index = checks::prepare_to_count(key, found, &effective)?;
     blocks::require_not_paused(key, found)?;
     if blocks::blocked_ms(key, found) > 0 {
@@ -56,18 +59,6 @@ pub(crate) fn reserve(
     let commit_seq = key.record_change(index, StateFlags::NEEDS_FULL_COMMIT);
     let decided = outcomes::granted(key, verdict, effective.limits(), commit_seq);
     Ok((decided, Some(request.id)))
-}
-
-/// Like [`reserve`] if the key has a concurrency limit, and otherwise a plain check.
-pub(crate) fn reserve_if_needed(
-    key: &mut LockedKey<'_>,
-    request: ReservationRequest,
-) -> Result<(StampedVerdict, Option<ReservationId>), NoVerdict> {
-    let found = key.find()?;
-    if EffectiveLimits::of(key, found).limits().needs_reservation() {
-        return reserve(key, request);
-    }
-    Ok((checks::check(key)?, None))
 }
 
 /// Allows a repeated reservation without counting it again.

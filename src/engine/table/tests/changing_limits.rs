@@ -179,6 +179,7 @@ fn what_is_returned_across_a_change_in_the_same_millisecond_frees_no_other_permi
         id: ReservationId(1),
         idempotency_key: None,
         ttl_ms: MINUTE,
+        purpose: Purpose::Estimate,
     };
     for tier in ["10/min", "10/calendar-day", "1/s burst 10"] {
         let mut customer = Customer::new(limits("1000/calendar-month"));

@@ -186,6 +186,7 @@ fn a_delta_does_not_uncount_a_reservation_in_a_newer_row() {
             id: ReservationId(1),
             idempotency_key: None,
             ttl_ms: 1000,
+            purpose: Purpose::Estimate,
         };
         assert!(is_granted(node.reserve(KEY, 5, request)));
         save_row(&mut node);

@@ -123,6 +123,7 @@ fn a_reservation_counts_as_recent_use() {
             id: ReservationId(1),
             idempotency_key: None,
             ttl_ms: 300,
+            purpose: Purpose::Estimate,
         },
     )
     .unwrap();

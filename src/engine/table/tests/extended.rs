@@ -69,6 +69,7 @@ fn reserve(node: &mut TestNode, id: u64, cost: u64) -> CheckOutcome {
         id: ReservationId(id),
         idempotency_key: None,
         ttl_ms: MINUTE,
+        purpose: Purpose::Estimate,
     };
     node.reserve(KEY, cost, request)
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
-use ratelimit_algorithm::reservation::Reservations;
+use ratelimit_algorithm::reservation::{Purpose, Reservations};
 use ratelimit_algorithm::{KeyState, Verdict};
 use ratelimit_core::types::{GrantedPermits, ReservationId, SlotTime};
 
@@ -70,6 +70,7 @@ impl Model {
                     id: ReservationId(*last_id),
                     idempotency_key: None,
                     ttl_ms: RESERVATION_TTL_MS,
+                    purpose: Purpose::Estimate,
                 };
                 let verdict = state.check(&limits, cost, now).unwrap();
                 let expected =

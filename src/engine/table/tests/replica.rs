@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
-use ratelimit_algorithm::reservation::{ReservationEntry, ResetMarker};
+use ratelimit_algorithm::reservation::{Purpose, ReservationEntry, ResetMarker};
 use ratelimit_algorithm::window::Bucket;
 use ratelimit_core::types::{
     GrantedPermits, NodeId, Position, ReservationId, Slot, SlotPosition, SlotTime, StateId,
@@ -73,6 +73,7 @@ impl TestOwner {
                     id: ReservationId(*id),
                     idempotency_key: None,
                     ttl_ms: 700,
+                    purpose: Purpose::Estimate,
                 };
                 let outcome = node.reserve(key, cost, request);
                 assert!(outcome.is_ok(), "{outcome:?}");

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
-use ratelimit_algorithm::reservation::{MAX_RESERVATIONS, ReservationEntry};
+use ratelimit_algorithm::reservation::{MAX_RESERVATIONS, Purpose, ReservationEntry};
 use ratelimit_core::policy::Limits;
 use ratelimit_core::protocol::replication::MAX_GROUPS_BYTES;
 use ratelimit_core::types::{GrantedPermits, ReservationId, SlotTime};
@@ -29,6 +29,7 @@ const fn request(id: u64, idempotency_key: Option<u64>) -> ReservationRequest {
         id: ReservationId(id),
         idempotency_key,
         ttl_ms: TTL_MS,
+        purpose: Purpose::Estimate,
     }
 }
 
@@ -89,6 +90,7 @@ impl Ledger {
                 grant: GrantedPermits::new(now, cost),
                 ttl_ms: TTL_MS,
                 expires_at: now,
+                purpose: Purpose::Estimate,
             }
         });
         entry.shared |= entry.id != request.id;

@@ -1,6 +1,6 @@
 //! Freezing, dropping, quarantining and moving a single slot.
 
-use ratelimit_algorithm::reservation::Reservations;
+use ratelimit_algorithm::reservation::{Purpose, Reservations};
 use ratelimit_algorithm::{KeyState, Quarantine};
 use ratelimit_core::policy::{MAX_LEASE_MS, MAX_WINDOW_MS};
 use ratelimit_core::types::{Position, ReservationId, Slot, SlotTime, StateId};
@@ -42,6 +42,7 @@ fn a_frozen_slot_rejects_everything_and_does_not_affect_its_neighbours() {
         id: ReservationId(1),
         idempotency_key: None,
         ttl_ms: 5,
+        purpose: Purpose::Estimate,
     };
     assert_eq!(
         node.check(2, 1),

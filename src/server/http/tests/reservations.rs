@@ -235,6 +235,25 @@ async fn a_check_holds_a_permit_exactly_if_its_key_has_a_concurrency_limit() {
 }
 
 #[tokio::test]
+async fn a_denial_expects_an_estimate_to_come_back_but_not_a_running_request() {
+    let node = TestNode::start(r#"policy.api.limits = ["10/day", "5 concurrent"]"#);
+    let check = async |id, cost| {
+        let request = check_with_id(id, &["api"], "k", cost);
+        node.post("/v1/check", &request).await.json()
+    };
+    assert!(check("running", 8).await["reservation"].is_string());
+    let estimate = json!({"checks": [{"policy": "api", "key": "k", "cost": 2}]});
+    reserve(&node, &estimate).await;
+
+    for (cost, is_reserved) in [(2, true), (3, false)] {
+        let denial = &check("next", cost).await["decisions"][0];
+        let is_brief = denial["retry_after_ms"].as_u64().unwrap() < 2000;
+        assert_eq!(denial["cause"]["reserved"] == true, is_reserved, "{denial}");
+        assert_eq!(is_brief, is_reserved, "{denial}");
+    }
+}
+
+#[tokio::test]
 async fn a_batch_mixes_permits_with_checks_and_rolls_back_what_is_denied() {
     let node = TestNode::start(PLANS);
     let requests = [
