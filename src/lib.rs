@@ -39,8 +39,7 @@
 //!    checks past the router.
 //! 2. **Parse and authorize.** `check_all` in `src/server/http/api/checks.rs` parses the JSON, and
 //!    asks `Caller::authorize` in `src/server/auth/caller.rs` about each policy. `decide` in
-//!    `src/server/http/api/atomic.rs` finds that the key needs no reservation.
-//!    `Dispatcher::check_atomic_batch` passes it straight on, because one key needs no rollback.
+//!    `src/server/http/api/atomic.rs` passes it straight on, because one key needs no rollback.
 //! 3. **Dispatch.** Three calls lead to the engine. `Dispatcher::decide` in
 //!    `src/server/dispatch/mod.rs` admits the check, or refuses it if the node stays overloaded.
 //!    `CheckBatch::start` in `src/server/dispatch/checks.rs`, where all frontends meet, separates

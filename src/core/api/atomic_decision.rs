@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Stopwatch;
-use super::atomic_check::{check_atomic_batch, validate_size};
+use super::atomic_check::{check_atomic, validate_size};
 use super::backend::SharedBackend;
 use super::call_outcome::{Operation, Outcome};
 use super::check::{Check, to_request};
@@ -105,8 +105,7 @@ pub async fn check_all(
 ) -> Result<AtomicDecision, Error> {
     let decide = async {
         let requests = to_requests(&checks)?;
-        let mut outcomes = check_atomic_batch(Arc::clone(&backend), &[&requests], timeout).await;
-        Ok(outcomes.swap_remove(0))
+        Ok(check_atomic(Arc::clone(&backend), &requests, timeout).await)
     };
     decide_and_report(&backend, Operation::CheckAll, &checks, decide).await
 }

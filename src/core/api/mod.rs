@@ -71,7 +71,9 @@ use tokio::time::Instant;
 pub use usage::{Block, Usage, UsageReport};
 
 pub use self::atomic_check::waiter::{WaitTimes, check_waiting, reserve_waiting};
-pub use self::atomic_check::{check_atomic_batch, reserve_atomic, reserve_if_needed};
+pub use self::atomic_check::{
+    AtomicRequest, PermitRequest, check_atomic, check_atomic_batch, reserve_atomic,
+};
 pub use self::handle::ReservationHandle;
 pub use self::outcome::{AtomicError, AtomicOutcome, WireAtomicDecision};
 pub use self::target::OwnedTarget;

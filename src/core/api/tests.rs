@@ -9,7 +9,7 @@ use futures_util::future::{FutureExt, join, join_all};
 use parking_lot::Mutex;
 use tokio::task::yield_now;
 
-use super::atomic_check::{check_atomic_batch, reserve_atomic};
+use super::atomic_check::{AtomicRequest, check_atomic_batch, reserve_atomic};
 use super::backend::{KeyBackend, SharedBackend};
 use super::handle::ReservationHandle;
 use super::outcome::{AtomicError, AtomicOutcome, WireAtomicDecision};
@@ -196,11 +196,17 @@ impl Owners {
     }
 
     async fn batch(self: &Arc<Self>, atomics: &[Vec<CheckRequest<'_>>]) -> Vec<AtomicResult> {
-        let atomics: Vec<_> = atomics.iter().map(Vec::as_slice).collect();
-        let outcomes = check_atomic_batch(self.shared(), &atomics, TIMEOUT).await;
+        let atomics: Vec<_> = atomics
+            .iter()
+            .map(|checks| AtomicRequest {
+                checks,
+                permits: None,
+            })
+            .collect();
+        let outcomes = check_atomic_batch(self.shared(), &atomics, "", TIMEOUT).await;
         outcomes
             .into_iter()
-            .map(AtomicOutcome::into_result)
+            .map(|(outcome, _)| outcome.into_result())
             .collect()
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use ratelimit_config::PolicyFile;
-use ratelimit_core::api::{Error, check_atomic_batch};
+use ratelimit_core::api::{AtomicRequest, Error, check_atomic_batch};
 use ratelimit_core::policy::KeyOverride;
 use ratelimit_core::protocol::client::{
     CheckRequest, PolicyKey, RequestBody, ReservationTerms, ResponseBody,
@@ -41,9 +41,15 @@ async fn log_in(limiter: &Limiter, address: &str, attempts: usize) -> usize {
         CheckRequest::named("account", "alice", 1),
         CheckRequest::named("address", address, 1),
     ];
-    let atomics = vec![&checks[..]; attempts];
-    let outcomes = check_atomic_batch(Arc::new(limiter.clone()), &atomics, DAY).await;
-    let decisions = outcomes.into_iter().map(|it| it.into_result().unwrap());
+    let request = AtomicRequest {
+        checks: &checks,
+        permits: None,
+    };
+    let atomics = vec![request; attempts];
+    let outcomes = check_atomic_batch(Arc::new(limiter.clone()), &atomics, "", DAY).await;
+    let decisions = outcomes
+        .into_iter()
+        .map(|(it, _)| it.into_result().unwrap());
     decisions.filter(|decision| decision.allowed).count()
 }
 

@@ -16,7 +16,6 @@ mod checks;
 mod command;
 mod provisional;
 
-use std::borrow::Cow;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
@@ -27,7 +26,7 @@ use std::{iter, mem};
 use ratelimit_cluster::audit::{Actor, Protocol};
 use ratelimit_cluster::proxy::{CommandResponse, Hop, with_margin};
 use ratelimit_core::api;
-use ratelimit_core::api::{AtomicOutcome, BoxFuture, DenialHints, KeyBackend, TokenKey};
+use ratelimit_core::api::{BoxFuture, DenialHints, KeyBackend, TokenKey};
 use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse};
 use ratelimit_core::protocol::batch::CheckKind;
 use ratelimit_core::protocol::call::{AdminCall, CallError};
@@ -332,30 +331,19 @@ impl Dispatcher {
         ShutdownSignal::new(self.inner.shutdown.subscribe())
     }
 
-    /// Decides independent atomic checks in one batch. Each counts all of its checks or none. If the
-    /// future is dropped, one with several checks finishes in the background.
-    pub(crate) async fn check_atomic_batch(
+    /// Counts all of `checks` or none. If the future is dropped, several checks finish in the
+    /// background.
+    pub(crate) async fn check_atomic(
         &self,
-        atomics: &[&[CheckRequest<'_>]],
+        checks: &[CheckRequest<'_>],
         timeout: Duration,
-    ) -> Vec<AtomicOutcome<WireError>> {
-        // In a mixed batch the single checks take part too, because a rollback may free the
-        // permits that they were denied.
-        if atomics.iter().any(|checks| checks.len() != 1) {
-            return api::check_atomic_batch(Arc::new(self.clone()), atomics, timeout).await;
+    ) -> Vec<CheckResult> {
+        // A single check has nothing to roll back.
+        if checks.len() == 1 {
+            return self.decide(checks, CheckMode::Consume, timeout).await;
         }
-
-        // Single checks have nothing to roll back.
-        let checks = match atomics {
-            [only] => Cow::Borrowed(*only),
-            _ => Cow::Owned(atomics.concat()),
-        };
-        let results = self.decide(&checks, CheckMode::Consume, timeout).await;
-        checks
-            .iter()
-            .zip(results)
-            .map(|(check, result)| AtomicOutcome::of_single_check(result, check.cost))
-            .collect()
+        let outcome = api::check_atomic(Arc::new(self.clone()), checks, timeout).await;
+        outcome.results
     }
 
     /// Returns the key of the cluster's reservation tokens.

@@ -59,32 +59,72 @@ const MIN_RETRY_TIME: Duration = Duration::from_millis(5);
 /// keep displacing each other would take quadratic work.
 const MAX_ROUNDS: usize = 6;
 
-/// Decides independent atomic checks, and returns one outcome for each.
+/// One request of a batch.
+#[derive(Debug, Clone, Copy)]
+pub struct AtomicRequest<'a> {
+    pub checks: &'a [CheckRequest<'a>],
+    /// Without this, the check of a key that has a concurrency limit fails.
+    pub permits: Option<PermitRequest<'a>>,
+}
+
+/// Asks for a reservation of those keys that have a concurrency limit.
+#[derive(Debug, Clone, Copy)]
+pub struct PermitRequest<'a> {
+    /// As for [`reserve_atomic`].
+    pub id: &'a str,
+    pub ttl: Duration,
+    /// Whether to ask for the reservation at once. Otherwise each key first gets a plain check,
+    /// which is cheaper, and which fails without counting if the key needs a reservation.
+    pub is_expected: bool,
+}
+
+/// Counts all of `checks` or none.
 ///
 /// If the future is dropped, the call finishes in the background.
+pub async fn check_atomic<E: BackendError>(
+    backend: SharedBackend<E>,
+    checks: &[CheckRequest<'_>],
+    timeout: Duration,
+) -> AtomicOutcome<E> {
+    let request = AtomicRequest {
+        checks,
+        permits: None,
+    };
+    let mut results = check_atomic_batch(backend, &[request], "", timeout).await;
+    let (outcome, _) = results.swap_remove(0);
+    outcome
+}
+
+/// Decides independent atomic checks. Returns the outcome of each, with a handle if it holds a
+/// concurrency permit. A request repeats only a reservation that was made with the same `id_scope`.
+///
+/// If the future is dropped, the call finishes in the background, and its reservations are rolled
+/// back.
 pub async fn check_atomic_batch<E: BackendError>(
     backend: SharedBackend<E>,
-    atomics: &[&[CheckRequest<'_>]],
+    requests: &[AtomicRequest<'_>],
+    id_scope: &str,
     timeout: Duration,
-) -> Vec<AtomicOutcome<E>> {
-    let mut atomics: Vec<_> = atomics
-        .iter()
-        .map(|checks| AtomicCheck::new(checks))
-        .collect();
-    let call = AtomicCall::new(&backend, timeout);
-    let task = async move {
-        call.run(atomics.iter_mut().flatten().collect()).await;
-        atomics
-    };
-
-    let decided = FinishOnDrop::new(&backend, task).await;
-    decided
-        .into_iter()
-        .map(|atomic| match atomic {
-            Ok(atomic) => atomic.outcome(),
-            Err(rejected) => rejected,
+) -> Vec<(AtomicOutcome<E>, Option<ReservationHandle>)> {
+    let prepare = |request: &AtomicRequest<'_>| {
+        let atomic = AtomicCheck::new(request.checks)?;
+        Ok(match request.permits {
+            Some(permits) => atomic.with_permits(permits, id_scope),
+            None => atomic,
         })
-        .collect()
+    };
+    let atomics = requests.iter().map(prepare).collect();
+    let (call, atomics) = AtomicCall::new(&backend, timeout).run_to_end(atomics).await;
+
+    let finish = |atomic: Prepared<E>| match atomic {
+        Ok(atomic) if atomic.is_reserving() => {
+            let (outcome, handle) = call.finish_reservation(atomic);
+            (outcome, handle.filter(ReservationHandle::is_counted))
+        }
+        Ok(atomic) => (atomic.outcome(), None),
+        Err(rejected) => (rejected, None),
+    };
+    atomics.into_iter().map(finish).collect()
 }
 
 /// Reserves all of `checks` or none. Returns a handle if they were allowed.
@@ -98,26 +138,18 @@ pub async fn reserve_atomic<E: BackendError>(
     id: Option<&str>,
     timeout: Duration,
 ) -> (AtomicOutcome<E>, Option<ReservationHandle>) {
-    AtomicCall::new(&backend, timeout)
-        .reserve_all(checks, ttl, id)
-        .await
-}
+    if let Err(error) = validate_size(checks.len()) {
+        let rejected = AtomicOutcome::rejected(checks.len(), MAX_ATOMIC_CHECKS, error.into());
+        return (rejected, None);
+    }
 
-/// Like [`reserve_atomic`], but the owners reserve only the keys that have a concurrency limit, and
-/// check the others. Returns a handle only if it holds a permit.
-pub async fn reserve_if_needed<E: BackendError>(
-    backend: SharedBackend<E>,
-    checks: &[CheckRequest<'_>],
-    ttl: Duration,
-    id: &str,
-    timeout: Duration,
-) -> (AtomicOutcome<E>, Option<ReservationHandle>) {
-    let call = AtomicCall {
-        reserves_if_needed: true,
-        ..AtomicCall::new(&backend, timeout)
-    };
-    let (outcome, handle) = call.reserve_all(checks, ttl, Some(id)).await;
-    (outcome, handle.filter(ReservationHandle::is_counted))
+    let atomic = AtomicCheck::new(checks).map(|atomic| atomic.into_reservation(ttl, id));
+    let call = AtomicCall::new(&backend, timeout);
+    let (call, mut atomics) = call.run_to_end(vec![atomic]).await;
+    match atomics.swap_remove(0) {
+        Ok(atomic) => call.finish_reservation(atomic),
+        Err(rejected) => (rejected, None),
+    }
 }
 
 /// Fails if an atomic check has more than [`MAX_ATOMIC_CHECKS`] checks.
@@ -139,8 +171,6 @@ struct AtomicCall<E> {
     timeout: Duration,
     /// How long the call may wait for its turn. The timeout comes on top.
     max_wait: Duration,
-    /// See [`reserve_if_needed`].
-    reserves_if_needed: bool,
 }
 
 impl<E: BackendError> AtomicCall<E> {
@@ -150,7 +180,6 @@ impl<E: BackendError> AtomicCall<E> {
             clock: Stopwatch::start(),
             timeout,
             max_wait: Duration::ZERO,
-            reserves_if_needed: false,
         }
     }
 
@@ -166,37 +195,27 @@ impl<E: BackendError> AtomicCall<E> {
         self.remaining() / 2
     }
 
-    async fn reserve_all(
-        self,
-        checks: &[CheckRequest<'_>],
-        ttl: Duration,
-        id: Option<&str>,
-    ) -> (AtomicOutcome<E>, Option<ReservationHandle>) {
-        if let Err(error) = validate_size(checks.len()) {
-            let rejected = AtomicOutcome::rejected(checks.len(), MAX_ATOMIC_CHECKS, error.into());
-            return (rejected, None);
-        }
-
-        let mut atomic = match AtomicCheck::new(checks) {
-            Ok(atomic) => atomic.into_reservation(ttl, id),
-            Err(rejected) => return (rejected, None),
-        };
+    /// Decides `atomics`, in the background if the future is dropped.
+    async fn run_to_end(self, mut atomics: Vec<Prepared<E>>) -> (Self, Vec<Prepared<E>>) {
         let backend = Arc::clone(&self.backend);
         let task = async move {
-            self.run(vec![&mut atomic]).await;
-            (self, atomic)
+            self.run(atomics.iter_mut().flatten().collect()).await;
+            (self, atomics)
         };
 
-        // If the caller has gone away, nobody would ever settle the reservation.
-        let task = FinishOnDrop::new(&backend, task).on_abandoned(|(call, mut atomic)| {
+        // If the caller has gone away, nobody would ever settle its reservations.
+        let task = FinishOnDrop::new(&backend, task).on_abandoned(|(call, mut atomics)| {
             Box::pin(async move {
-                if atomic.is_allowed() {
-                    call.roll_back(atomic.parts.iter_mut().collect()).await;
+                let mut parts = Vec::new();
+                for atomic in atomics.iter_mut().flatten() {
+                    if atomic.is_reserving() && atomic.is_allowed() {
+                        parts.extend(&mut atomic.parts);
+                    }
                 }
+                call.roll_back(parts).await;
             })
         });
-        let (call, atomic) = task.await;
-        call.finish_reservation(atomic)
+        task.await
     }
 
     /// Decides `pending` in rounds. Each round after the first retries displaced atomic checks.
@@ -276,7 +295,14 @@ impl<E: BackendError> AtomicCall<E> {
         }
     }
 
-    async fn count(&self, parts: Vec<&mut Part<E>>) {
+    async fn count(&self, mut parts: Vec<&mut Part<E>>) {
+        self.send_requests(&mut parts).await;
+        // An override can give a key a concurrency limit, which only its owner knows.
+        parts.retain(|part| part.is_undecided());
+        self.send_requests(&mut parts).await;
+    }
+
+    async fn send_requests(&self, parts: &mut [&mut Part<E>]) {
         let timeout = self.remaining();
         let mut reservations = Vec::new();
         let mut checks = Vec::new();
@@ -284,11 +310,11 @@ impl<E: BackendError> AtomicCall<E> {
             part.begin_request();
             match part.reservation {
                 Some(terms) => reservations.push(self.reserve(part, terms, timeout)),
-                None => checks.push(part),
+                None => checks.push(&mut **part),
             }
         }
-        join_all(reservations).await;
-        self.decide(checks, CheckKind::Check, timeout).await;
+        let checking = self.decide(checks, CheckKind::Check, timeout);
+        join(join_all(reservations), checking).await;
     }
 
     /// Completes the response of an atomic check that is not allowed.
@@ -305,6 +331,11 @@ impl<E: BackendError> AtomicCall<E> {
         let results = self.backend.decide_batch(&checks, kind, timeout).await;
         assert_eq!(results.len(), parts.len(), "one result per check");
         for (part, result) in parts.into_iter().zip(results) {
+            if let Err(error) = &result
+                && part.switch_to_reservation(error)
+            {
+                continue;
+            }
             let answer = self.receive(part, result.map(|decision| (decision, None)));
             match kind {
                 CheckKind::Check => part.finish_request(answer),
@@ -314,7 +345,8 @@ impl<E: BackendError> AtomicCall<E> {
     }
 
     async fn reserve(&self, part: &mut Part<E>, terms: ReservationTerms, timeout: Duration) {
-        let call = call::key::reserve(part.request(), terms, self.reserves_if_needed);
+        let if_needed = part.permit.is_some();
+        let call = call::key::reserve(part.request(), terms, if_needed);
         let response = send(&*self.backend, call, timeout).await;
         part.finish_request(self.receive(part, response));
     }
@@ -439,6 +471,9 @@ impl<E: BackendError> AtomicCall<E> {
     }
 }
 
+/// An atomic check, or the outcome of one that is invalid.
+type Prepared<E> = Result<AtomicCheck<E>, AtomicOutcome<E>>;
+
 /// Checks that are counted together or not at all.
 struct AtomicCheck<E> {
     parts: Vec<Part<E>>,
@@ -447,7 +482,7 @@ struct AtomicCheck<E> {
 }
 
 impl<E: BackendError> AtomicCheck<E> {
-    fn new(checks: &[CheckRequest<'_>]) -> Result<Self, AtomicOutcome<E>> {
+    fn new(checks: &[CheckRequest<'_>]) -> Prepared<E> {
         let mut parts: Vec<Part<E>> = Vec::with_capacity(checks.len());
         let mut part_of_check = Vec::with_capacity(checks.len());
         for (index, check) in checks.iter().enumerate() {
@@ -503,6 +538,23 @@ impl<E: BackendError> AtomicCheck<E> {
         self
     }
 
+    /// Makes the atomic check reserve the keys that have a concurrency limit.
+    fn with_permits(self, permits: PermitRequest<'_>, id_scope: &str) -> Self {
+        let id = [id_scope, permits.id].concat();
+        let mut atomic = self.into_reservation(permits.ttl, Some(&id));
+        for part in &mut atomic.parts {
+            part.permit = part.reservation;
+            if !permits.is_expected {
+                part.reservation = None;
+            }
+        }
+        atomic
+    }
+
+    fn is_reserving(&self) -> bool {
+        self.parts.iter().any(|part| part.reservation.is_some())
+    }
+
     /// Starts an attempt. Returns the part to count before the others, or `None` to count all of
     /// them at once.
     ///
@@ -513,6 +565,10 @@ impl<E: BackendError> AtomicCheck<E> {
         for (index, part) in self.parts.iter_mut().enumerate() {
             let retry_at = hints.retry_at(&part.target);
             part.forget_answer();
+            // A rollback that arrives late must not cancel this attempt's reservation.
+            if let Some(terms) = &mut part.reservation {
+                terms.id = rand::random();
+            }
             part.is_hinted = retry_at.is_some();
             likeliest = likeliest.max(retry_at.map(|retry_at| (retry_at, index)));
         }

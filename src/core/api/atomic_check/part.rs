@@ -7,6 +7,7 @@ use crate::api::target::OwnedTarget;
 use crate::protocol::client::{
     CheckRequest, PolicyKey, RequestBody, ReservationTerms, WireDecision, WireSource,
 };
+use crate::protocol::error::WireError;
 use crate::types::Grant;
 
 /// The checks of an atomic check that have the same policy and key, with their costs added.
@@ -15,6 +16,8 @@ pub(super) struct Part<E> {
     pub(super) cost: u64,
     /// `None` for a plain check.
     pub(super) reservation: Option<ReservationTerms>,
+    /// The reservation to make if the key has a concurrency limit, for a part whose cost is final.
+    pub(super) permit: Option<ReservationTerms>,
     /// Whether the key had a denial hint when the attempt began.
     pub(super) is_hinted: bool,
     /// The error of the last request, even if a degraded decision has taken its place.
@@ -53,6 +56,7 @@ impl<E: BackendError> Part<E> {
             target: OwnedTarget::new(&check.target),
             cost: check.cost,
             reservation: None,
+            permit: None,
             is_hinted: false,
             error: None,
             state: State::Undecided,
@@ -159,6 +163,18 @@ impl<E: BackendError> Part<E> {
         self.counted = self.counted_by(&answer);
         self.state = State::new(answer.result, State::Granted);
         self.error = answer.error;
+    }
+
+    /// Turns a plain check into a reservation, if it has failed for lack of one and may hold a
+    /// permit. Returns whether it did, in which case the part is still undecided.
+    pub(super) fn switch_to_reservation(&mut self, error: &E) -> bool {
+        let is_required = error.to_error().refusal() == Some(&WireError::ReservationRequired);
+        if !is_required || self.permit.is_none() {
+            return false;
+        }
+        self.reservation = self.permit;
+        self.counted = Counted::No;
+        true
     }
 
     pub(super) fn finish_peek(&mut self, answer: Answer<E>) {

@@ -13,7 +13,7 @@ use proptest::{collection, option};
 use tokio::time::{sleep, timeout};
 
 use super::waiter::{WaitTimes, check_waiting, reserve_waiting};
-use super::{check_atomic_batch, reserve_atomic};
+use super::{check_atomic, reserve_atomic};
 use crate::api::target::OwnedTarget;
 use crate::api::{AtomicOutcome, BoxFuture, DenialHints, KeyBackend, ReservationHandle, Stopwatch};
 use crate::decision::Decision;
@@ -312,10 +312,7 @@ impl Call {
             (Some(times), true) => reserve_waiting(owners, &checks, HOUR, None, times).await,
             (Some(times), false) => (check_waiting(owners, &checks, times).await, None),
             (None, true) => reserve_atomic(owners, &checks, HOUR, None, timeout).await,
-            (None, false) => {
-                let mut outcomes = check_atomic_batch(owners, &[&checks], timeout).await;
-                (outcomes.remove(0), None)
-            }
+            (None, false) => (check_atomic(owners, &checks, timeout).await, None),
         }
     }
 

@@ -7,7 +7,7 @@
 //!    and never rolled back. Envoy uses them to report usage after a response, when nobody reads
 //!    the result and only later requests can be denied. A rule can instead say that its hits are
 //!    a [cost](Hits::Cost), which moves them to the next step.
-//! 2. All other descriptors are counted together or not at all ([`Dispatcher::check_atomic_batch`]).
+//! 2. All other descriptors are counted together or not at all ([`Dispatcher::check_atomic`]).
 //! 3. If nothing was over its limit and nothing failed, negative hits are refunded from the oldest
 //!    grants. Callers should not refund hits that are older than the window, because newer grants
 //!    would be refunded instead.
@@ -319,9 +319,7 @@ impl EnvoyService {
     async fn consume_all(&self, checks: &[&GrpcCheck], deadline: MonoTime) -> Vec<CheckResult> {
         let requests: Vec<_> = checks.iter().map(|check| check.request()).collect();
         let timeout = self.dispatcher.time_until(deadline);
-        let atomics = [requests.as_slice()];
-        let outcomes = self.dispatcher.check_atomic_batch(&atomics, timeout);
-        outcomes.await.swap_remove(0).results
+        self.dispatcher.check_atomic(&requests, timeout).await
     }
 
     async fn peek_all(

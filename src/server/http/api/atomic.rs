@@ -1,103 +1,123 @@
-//! Decides atomic checks, each of which may ask for a reservation if its keys need one.
+//! Decides the requests of `/v1/check` and `/v1/batch`, each of which is an atomic check.
 //!
-//! Only a key's owner knows whether the key has a concurrency limit, because an override can add or
-//! remove one. Asking it to reserve costs more than a plain check, so the policy file decides what
-//! to try first. If an override makes the plain check fail, that has counted nothing.
+//! All requests of a batch are decided in one call, whether or not they hold concurrency permits.
+//! That call tries a request again if another one has displaced it, and was then rolled back.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{join, join_all};
-use ratelimit_core::api::{AtomicOutcome, DEFAULT_RESERVATION_TTL, reserve_if_needed};
+use ratelimit_core::api::{
+    AtomicOutcome, AtomicRequest, DEFAULT_RESERVATION_TTL, PermitRequest, check_atomic_batch,
+};
 use ratelimit_core::protocol::client::CheckRequest;
 use ratelimit_core::protocol::error::WireError;
+use ratelimit_engine::CheckMode;
 
 use super::ApiRequest;
+use crate::dispatch::Dispatcher;
 use crate::http::bodies::OpenReservation;
 
-pub(super) struct AtomicRequest<'a> {
-    pub(super) checks: &'a [CheckRequest<'a>],
-    pub(super) reservation_id: Option<&'a str>,
-}
-
 type Decided = (AtomicOutcome<WireError>, Option<OpenReservation>);
+
+/// The request for `checks`. With a `reservation_id`, it may hold concurrency permits.
+pub(super) fn prepare<'a>(
+    dispatcher: &Dispatcher,
+    checks: &'a [CheckRequest<'a>],
+    reservation_id: Option<&'a str>,
+) -> AtomicRequest<'a> {
+    let permits = reservation_id.map(|id| {
+        dispatcher.policies(|policies| {
+            let max_ttls = checks
+                .iter()
+                .filter_map(|check| policies.max_ttl(&check.target.policy));
+            PermitRequest {
+                id,
+                ttl: max_ttls.fold(DEFAULT_RESERVATION_TTL, Duration::min),
+                is_expected: checks
+                    .iter()
+                    .any(|check| policies.may_need_reservation(check)),
+            }
+        })
+    });
+    AtomicRequest { checks, permits }
+}
 
 /// Returns the result of each of `atomics`, in order.
 pub(super) async fn decide(
     request: &ApiRequest,
     atomics: &[AtomicRequest<'_>],
     timeout: Duration,
-) -> impl Iterator<Item = Decided> + use<> {
+) -> Vec<Decided> {
+    let single_checks: Option<Vec<_>> = atomics.iter().map(as_single_check).collect();
+    let Some(checks) = single_checks else {
+        return decide_together(request, atomics, timeout).await;
+    };
+
+    // A shortcut for the commonest batch. Single checks roll nothing back, so none displaces another.
     let dispatcher = &request.api.dispatcher;
     let deadline = dispatcher.now().plus(timeout);
-    let start_reserving = |index: usize, id| {
-        let timeout = dispatcher.time_until(deadline);
-        async move {
-            (
-                index,
-                reserve(request, atomics[index].checks, id, timeout).await,
-            )
-        }
-    };
+    let results = dispatcher
+        .decide(&checks, CheckMode::Consume, timeout)
+        .await;
+    let mut decided: Vec<Decided> = checks
+        .iter()
+        .zip(results)
+        .map(|(check, result)| (AtomicOutcome::of_single_check(result, check.cost), None))
+        .collect();
 
-    let mut plain = Vec::new();
-    let mut reserving = Vec::new();
-    for (index, atomic) in atomics.iter().enumerate() {
-        let may_need_one = |check| dispatcher.policies(|it| it.may_need_reservation(check));
-        match atomic.reservation_id {
-            Some(id) if atomic.checks.iter().any(may_need_one) => {
-                reserving.push(start_reserving(index, id));
-            }
-            _ => plain.push(index),
+    let (retries, places): (Vec<_>, Vec<_>) = atomics
+        .iter()
+        .zip(&mut decided)
+        .filter_map(|(atomic, place)| Some((retry_with_permit(atomic, &place.0)?, place)))
+        .unzip();
+    if !retries.is_empty() {
+        let results = decide_together(request, &retries, dispatcher.time_until(deadline)).await;
+        for (place, result) in places.into_iter().zip(results) {
+            *place = result;
         }
     }
-
-    let checking = async {
-        let mut results = Vec::with_capacity(atomics.len());
-        if plain.is_empty() {
-            return results;
-        }
-        let checks: Vec<_> = plain.iter().map(|&index| atomics[index].checks).collect();
-        let outcomes = dispatcher.check_atomic_batch(&checks, timeout).await;
-
-        let mut second_tries = Vec::new();
-        for (&index, outcome) in plain.iter().zip(outcomes) {
-            match atomics[index].reservation_id {
-                Some(id)
-                    if outcome
-                        .results
-                        .contains(&Err(WireError::ReservationRequired)) =>
-                {
-                    second_tries.push(start_reserving(index, id));
-                }
-                _ => results.push((index, (outcome, None))),
-            }
-        }
-        results.extend(join_all(second_tries).await);
-        results
-    };
-
-    let (mut results, reserved) = join(checking, join_all(reserving)).await;
-    results.extend(reserved);
-    results.sort_unstable_by_key(|(index, _)| *index);
-    results.into_iter().map(|(_, decided)| decided)
+    decided
 }
 
-async fn reserve(
-    request: &ApiRequest,
-    checks: &[CheckRequest<'_>],
-    id: &str,
-    timeout: Duration,
-) -> Decided {
-    let dispatcher = &request.api.dispatcher;
-    let ttl = checks
-        .iter()
-        .filter_map(|check| dispatcher.policies(|it| it.max_ttl(&check.target.policy)))
-        .fold(DEFAULT_RESERVATION_TTL, Duration::min);
-    let id = request.caller.scope_reservation_id(id);
+fn as_single_check<'a>(atomic: &AtomicRequest<'a>) -> Option<CheckRequest<'a>> {
+    let expects_permit = atomic.permits.is_some_and(|permits| permits.is_expected);
+    match atomic.checks {
+        [check] if !expects_permit => Some(check.clone()),
+        _ => None,
+    }
+}
 
+/// The request to send if a single check has failed because its key's override has a concurrency
+/// limit. That check has counted nothing.
+fn retry_with_permit<'a>(
+    atomic: &AtomicRequest<'a>,
+    outcome: &AtomicOutcome<WireError>,
+) -> Option<AtomicRequest<'a>> {
+    if outcome.results != [Err(WireError::ReservationRequired)] {
+        return None;
+    }
+    let mut retry = *atomic;
+    retry.permits.as_mut()?.is_expected = true;
+    Some(retry)
+}
+
+async fn decide_together(
+    request: &ApiRequest,
+    atomics: &[AtomicRequest<'_>],
+    timeout: Duration,
+) -> Vec<Decided> {
+    let dispatcher = &request.api.dispatcher;
     let backend = Arc::new(dispatcher.clone());
-    let (outcome, handle) = reserve_if_needed(backend, checks, ttl, &id, timeout).await;
-    let open = handle.map(|handle| OpenReservation::new(dispatcher.token_key(), &handle, ttl));
-    (outcome, open)
+    // One signature serves the whole batch.
+    let id_scope = request.caller.scope_reservation_id("");
+    let results = check_atomic_batch(backend, atomics, &id_scope, timeout).await;
+
+    let mut decided = Vec::with_capacity(atomics.len());
+    for (atomic, (outcome, handle)) in atomics.iter().zip(results) {
+        let open = handle.zip(atomic.permits).map(|(handle, permits)| {
+            OpenReservation::new(dispatcher.token_key(), &handle, permits.ttl)
+        });
+        decided.push((outcome, open));
+    }
+    decided
 }

@@ -11,7 +11,7 @@ use ratelimit_core::api::MAX_ATOMIC_CHECKS;
 use ratelimit_core::protocol::client::{CheckRequest, MAX_BATCH_SIZE, PolicyKey};
 use ratelimit_engine::CheckMode;
 
-use super::atomic::{self, AtomicRequest};
+use super::atomic;
 use super::reservations::validate_id;
 use super::waiter::{WaitParams, Waiter};
 use super::{ApiRequest, ApiResult, RestApi, policy_ref};
@@ -172,12 +172,9 @@ async fn check_all(request: ApiRequest, body: Body) -> ApiResult {
     }
 
     let checks = &valid.checks;
-    let atomic = AtomicRequest {
-        checks,
-        reservation_id,
-    };
+    let atomic = atomic::prepare(&api.dispatcher, checks, reservation_id);
     let mut results = atomic::decide(&request, &[atomic], timeout).await;
-    let (outcome, open) = results.next().expect("one result per request");
+    let (outcome, open) = results.swap_remove(0);
     let decision = outcome.into_result()?;
     Ok(api.renderer.atomic(checks, &decision, open, StatusCode::OK))
 }
@@ -219,12 +216,11 @@ async fn batch(request: ApiRequest, body: Body) -> ApiResult {
     let atomics: Vec<_> = ranges
         .iter()
         .flatten()
-        .map(|(range, id)| AtomicRequest {
-            checks: &valid.checks[range.clone()],
-            reservation_id: *id,
-        })
+        .map(|(range, id)| atomic::prepare(&api.dispatcher, &valid.checks[range.clone()], *id))
         .collect();
-    let mut outcomes = atomic::decide(&request, &atomics, timeout).await;
+    let mut outcomes = atomic::decide(&request, &atomics, timeout)
+        .await
+        .into_iter();
 
     let results = ranges.into_iter().map(|range| {
         let checks = match range {
