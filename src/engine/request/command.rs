@@ -3,6 +3,7 @@
 use std::slice;
 use std::sync::Arc;
 
+use ratelimit_algorithm::reservation::Purpose;
 use ratelimit_core::policy::{
     KeyOverride, Limits, MAX_RESERVATION_TTL, MAX_WINDOW_MS, OverrideEntry, OverrideLayer,
     OverridePatch, Policy, require_single_key,

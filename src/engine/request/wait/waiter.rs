@@ -4,6 +4,7 @@ use std::pin::pin;
 use std::slice;
 use std::time::Duration;
 
+use ratelimit_algorithm::reservation::Purpose;
 use ratelimit_core::policy::Policy;
 use ratelimit_core::protocol::client::{
     MAX_WAIT_MS, ResponseBody, WaitContext, WaitRequest, WaiterKind,

@@ -5,6 +5,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 use proptest::sample::subsequence;
 use ratelimit_algorithm::real_to_slot_ms;
+use ratelimit_algorithm::reservation::Purpose;
 use ratelimit_core::policy::{
     Algorithm, KeyOverride, Limit, LimitKind, Limits, OverrideLayer, RefillRate,
 };

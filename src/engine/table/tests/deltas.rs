@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use ratelimit_algorithm::Quarantine;
+use ratelimit_algorithm::reservation::Purpose;
 use ratelimit_core::policy::KeyOverride;
 use ratelimit_core::types::{GrantedPermits, NodeId, Position, ReservationId, Slot};
 

@@ -1,5 +1,6 @@
 //! Expiry and eviction, mostly in tables with more states than one pass looks at.
 
+use ratelimit_algorithm::reservation::Purpose;
 use ratelimit_core::types::{GrantedPermits, ReservationId, SlotTime, SplitMix64, StateId};
 
 use super::harness::{TestNode, capacity, is_granted, limits, ms, query, state_id};

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use ratelimit_algorithm::reservation::Purpose;
 use ratelimit_core::policy::{DenialCause, KeyOverride, MAX_LEASE_MS};
 use ratelimit_core::types::{GrantedPermits, NodeId, ReservationId};
 
