@@ -64,6 +64,10 @@ struct Period {
 }
 
 impl Period {
+    const fn has_ended(&self, time: &CalendarTime<'_>) -> bool {
+        self.end_ms <= time.wall.earliest_ms()
+    }
+
     /// The slot time that has passed since the period started.
     const fn age_ms(self, time: &CalendarTime<'_>) -> u64 {
         real_to_slot_ms(time.wall.unix_ms.saturating_sub(self.start_ms))
@@ -131,8 +135,7 @@ impl CalendarQuota {
             self.correct_wrong_clock(&time, context.now);
         }
 
-        let has_ended = |period: &Period| period.end_ms <= time.wall.earliest_ms();
-        self.previous.take_if(|period| has_ended(period));
+        self.previous.take_if(|period| period.has_ended(&time));
 
         let end_ms = period_end_ms(self.unit, &time, time.wall.latest_ms());
         if end_ms <= self.current.end_ms {
@@ -147,7 +150,7 @@ impl CalendarQuota {
 
         // Start a new period. Grants that may belong to the old one still count in both.
         self.previous = Some(self.current)
-            .filter(|period| !has_ended(period))
+            .filter(|period| !period.has_ended(&time))
             .map(Box::new);
         let after_last_grant = self.last_grant.map(|last| last.at.plus_ms(1));
         self.current = Period {
@@ -219,7 +222,7 @@ impl CalendarQuota {
     }
 
     /// Refunds `permits` from each period that `has_counted` them, and returns how many of them were
-    /// still in use. A period that has ended is refunded too, because a new limit can inherit it.
+    /// still in use. A period that has ended is refunded too, because it may yet be extended.
     fn refund_from(
         &mut self,
         has_counted: impl Fn(&Period) -> bool,
@@ -308,12 +311,16 @@ impl Counter for CalendarQuota {
         let Some(time) = &context.calendar else {
             return Vec::new();
         };
+        if self.current.has_ended(time) {
+            return Vec::new();
+        }
         let current = DatedPermits {
             age_ms: self.current.age_ms(time),
             permits: self.current.used,
         };
         // The previous period has counted the current one's grants too.
-        let previous = self.previous.as_ref().map(|period| DatedPermits {
+        let previous = self.previous.as_ref().filter(|it| !it.has_ended(time));
+        let previous = previous.map(|period| DatedPermits {
             age_ms: period.age_ms(time),
             permits: period.used.saturating_sub(current.permits),
         });

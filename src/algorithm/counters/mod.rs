@@ -83,8 +83,7 @@ pub(crate) trait Counter {
         self.count(cost, context);
     }
 
-    /// Takes back what is still counted of `grant`, and returns how many permits that is. A grant
-    /// that has lapsed must leave the [history](Self::history) too, or a longer limit would inherit it.
+    /// Takes back what is still counted of `grant`, and returns how many permits that is.
     fn refund(&mut self, grant: GrantedPermits, context: &LimitContext<'_>) -> u64;
 
     /// Like [`Self::refund`], for a grant whose time is unknown.
@@ -93,7 +92,8 @@ pub(crate) trait Counter {
     /// The time from which the counter is as good as new, and may be forgotten.
     fn expires_at(&self) -> SlotTime;
 
-    /// The counted permits, oldest first, each dated as early as it can have been granted.
+    /// The permits that still count, oldest first, each dated as early as it can have been granted.
+    /// Those that have lapsed are left out, because refunds skip them, and eviction forgets them.
     fn history(&self, context: &LimitContext<'_>) -> Vec<DatedPermits>;
 
     /// Fills a new counter, whose limit has `permits`, with what still counts of `history`.

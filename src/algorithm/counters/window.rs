@@ -138,7 +138,6 @@ impl Counter for SlidingWindow {
 
     fn refund(&mut self, grant: GrantedPermits, context: &LimitContext<'_>) -> u64 {
         let oldest = self.spec.oldest_live_start(context.now);
-        self.lists.drop_before(0, oldest);
         let start = bucket_start(self.spec, grant.at);
         if start < oldest {
             return 0;
@@ -148,7 +147,6 @@ impl Counter for SlidingWindow {
 
     fn refund_oldest(&mut self, permits: u64, context: &LimitContext<'_>) -> u64 {
         let oldest = self.spec.oldest_live_start(context.now);
-        self.lists.drop_before(0, oldest);
         self.lists.subtract_oldest(0, oldest, permits)
     }
 
@@ -157,7 +155,8 @@ impl Counter for SlidingWindow {
             age_ms: context.now.ms_since(bucket.start),
             permits: bucket.permits,
         };
-        self.buckets().map(dated).collect()
+        let live = live_buckets(self.spec, self.buckets(), context.now);
+        live.map(dated).collect()
     }
 
     fn inherit(&mut self, history: &[DatedPermits], _permits: u64, context: &LimitContext<'_>) {

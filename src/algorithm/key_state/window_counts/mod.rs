@@ -215,8 +215,6 @@ impl WindowCounts {
 
     /// Refunds up to `grant.cost` permits from the buckets that the grant was counted in, if they
     /// are still live. Returns the largest number refunded under any limit.
-    ///
-    /// Expired buckets are dropped, so that no longer window inherits the grant from them.
     pub(super) fn refund(
         &mut self,
         layout: &WindowLayout,
@@ -225,10 +223,8 @@ impl WindowCounts {
     ) -> u64 {
         let mut refunded = 0;
         for (list, &spec) in layout.specs().iter().enumerate() {
-            let oldest = spec.oldest_live_start(now);
-            self.lists.drop_before(list, oldest);
             let start = window::bucket_start(spec, grant.at);
-            if start >= oldest {
+            if start >= spec.oldest_live_start(now) {
                 refunded = refunded.max(self.lists.subtract(list, start, grant.cost));
             }
         }
@@ -253,7 +249,6 @@ impl WindowCounts {
             let already_expired = max_used - self.used(list, spec, now);
             let refundable = permits.saturating_sub(already_expired);
             let oldest = spec.oldest_live_start(now);
-            self.lists.drop_before(list, oldest);
             let refunded = self.lists.subtract_oldest(list, oldest, refundable);
             max_refunded = max_refunded.max(refunded);
         }
