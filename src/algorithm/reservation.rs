@@ -186,9 +186,9 @@ impl Reservations {
         }
     }
 
-    /// The sum of the estimates that were reserved in the millisecond `now`.
-    pub fn reserved_at(&self, now: SlotTime) -> u64 {
-        let estimates = self.made_since(now).map(|id| self.entries[&id].grant.cost);
+    /// The sum of the estimates that were reserved at or after `time`.
+    pub fn reserved_since(&self, time: SlotTime) -> u64 {
+        let estimates = self.made_since(time).map(|id| self.entries[&id].grant.cost);
         estimates.fold(0, u64::saturating_add)
     }
 

@@ -232,10 +232,17 @@ fn last_unrefundable(
     }
 
     // The check that has caused the change must stay refundable, so spare this millisecond. The
-    // tag tells its earlier grants apart, but reservations have none.
-    let open = key.stripe.reservations(key.query.id).summary(key.now);
-    let spared_ms = u64::from(open.count == 0);
-    Some(key.now.minus_ms(spared_ms))
+    // tag tells its earlier grants apart. A marker also spares the reservations of its own
+    // millisecond, though, so it cannot be put there if there are any.
+    let just_before = key.now.minus_ms(1);
+    match key
+        .stripe
+        .reservations(key.query.id)
+        .reserved_since(just_before)
+    {
+        0 => Some(just_before),
+        _ => Some(key.now),
+    }
 }
 
 /// How the key's new limits date the permits that they inherit.
@@ -243,7 +250,10 @@ pub(super) fn dating(key: &LockedKey<'_>) -> Dating {
     if key.query.is_inline {
         return Dating::End;
     }
-    let reserved_now = key.stripe.reservations(key.query.id).reserved_at(key.now);
+    let reserved_now = key
+        .stripe
+        .reservations(key.query.id)
+        .reserved_since(key.now);
     Dating::Start { reserved_now }
 }
 
