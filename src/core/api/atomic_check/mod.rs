@@ -62,6 +62,7 @@ const MAX_ROUNDS: usize = 6;
 /// One request of a batch.
 #[derive(Debug, Clone, Copy)]
 pub struct AtomicRequest<'a> {
+    /// They are counted together or not at all.
     pub checks: &'a [CheckRequest<'a>],
     /// Without this, the check of a key that has a concurrency limit fails.
     pub permits: Option<PermitRequest<'a>>,
@@ -72,6 +73,7 @@ pub struct AtomicRequest<'a> {
 pub struct PermitRequest<'a> {
     /// As for [`reserve_atomic`].
     pub id: &'a str,
+    /// How long the permits are held unless they are renewed.
     pub ttl: Duration,
     /// Whether to ask for the reservation at once. Otherwise each key first gets a plain check,
     /// which is cheaper, and which fails without counting if the key needs a reservation.
