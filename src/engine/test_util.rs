@@ -60,13 +60,32 @@ pub fn open_engine(
 
 /// Opens a standalone engine that treats `store` as its disk, so that a test can inject faults.
 pub fn open_on(store: &Arc<MemoryStore>, policies: &PolicySet) -> Arc<Engine> {
-    let options = options(None, NodeRole::Standalone);
+    open_with_clock_on(store, policies, None)
+}
+
+/// Like [`open_on`]. With a `max_clock_error`, the engine can decide calendar quotas.
+pub fn open_with_clock_on(
+    store: &Arc<MemoryStore>,
+    policies: &PolicySet,
+    max_clock_error: Option<Duration>,
+) -> Arc<Engine> {
+    let options = EngineOptions {
+        max_clock_error,
+        ..options(None, NodeRole::Standalone)
+    };
     let mut opened = crate::recovery::startup::open_store(&options).unwrap();
     opened.store = Arc::<MemoryStore>::clone(store);
     opened.info.persistent = true;
     Engine::open_in_cluster(opened, &options, policies, &NO_CLUSTER)
         .unwrap()
         .0
+}
+
+/// Saves all keys, and drops those from memory that can be evicted.
+pub async fn evict_all(engine: &Engine) {
+    engine.committer().flush().await.unwrap();
+    engine.states().checkpoint().unwrap();
+    engine.table().evictor().evict_all(engine.now());
 }
 
 /// The number of keys that [`check_all`] checks.

@@ -166,7 +166,7 @@ fn a_new_limit_inherits_no_permits_that_were_refunded_after_they_had_lapsed() {
 #[test]
 fn an_idle_key_keeps_its_usage_when_its_period_becomes_longer() {
     let mut key = Key::new("5/calendar-month");
-    key.clocks.reset_day = 15;
+    key.clocks.reset_day = 18;
     key.check(5);
     key.clocks.reset_day = 1;
     key.wait_until("2024-01-20T00:00Z");

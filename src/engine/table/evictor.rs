@@ -172,7 +172,7 @@ impl Evictor {
     }
 
     /// Evicts every state that can be evicted. Returns the number of live ones.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "test-util"))]
     pub(crate) fn evict_all(&self, now: SlotTime) -> u64 {
         let before = self.evictions();
         for mut stripe in self.stripes.lock_each() {

@@ -116,7 +116,7 @@ pub(crate) struct FakeBackend {
     pub(super) late_errors: Mutex<usize>,
 }
 
-pub(super) fn welcome() -> Welcome {
+pub(crate) fn welcome() -> Welcome {
     Welcome {
         version: VERSIONS.0,
         node: 1,

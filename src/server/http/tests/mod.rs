@@ -9,6 +9,7 @@ mod charges;
 mod checks;
 mod cluster;
 mod connections;
+mod equivalence;
 mod limit_types;
 mod metrics;
 mod node;
