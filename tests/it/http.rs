@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 
 use serde_json::Value;
 
-use crate::support::http::get;
+use crate::support::http::{get, send};
 use crate::support::{DevCluster, Sandbox, eventually, field};
 
 /// The HTTP address of a node.
@@ -73,6 +73,55 @@ fn forwarded_checks_are_limited() {
     for path in ["/healthz", "/readyz", "/openapi.json"] {
         assert_eq!(dev.get(path).0, 200, "{path}");
     }
+}
+
+#[test]
+fn a_peek_answers_like_a_check_but_leaves_no_trace() {
+    let sandbox = Sandbox::new("allow_inline_limits = true\npolicy.api.limit = '5/hour'");
+    sandbox.write_settings(
+        "[http]\nlisten = '127.0.0.1:0'\ntimeout = '1min'\n[log]\nformat = 'json'\n",
+    );
+    let node = sandbox.start();
+    let line = node.log().wait_for("serving HTTP").unwrap();
+    let address = field(&line, "address").parse().unwrap();
+    let request = |start, body| send(address, start, &["Content-Type: application/json"], body);
+    let check_metrics = || -> Vec<String> {
+        let page = get(address, "/metrics", &[]).body;
+        let lines = page.lines().filter(|it| it.starts_with("ratelimit_check"));
+        lines.map(str::to_owned).collect()
+    };
+    eventually("the node decides checks", || {
+        request("GET /v1/check/api?key=k&cost=3", "").status == 200
+    });
+    let before = check_metrics();
+
+    for (start, body, allowed) in [
+        ("GET /v1/peek/api?key=k&cost=2", "", true),
+        ("GET /v1/peek/api?key=k&cost=3", "", false),
+        ("POST /v1/peek/api", r#"{"key": "k", "cost": 3}"#, false),
+        (
+            "POST /v1/peek/api?key=k&cost=9",
+            r#"{"limit": "9/day"}"#,
+            true,
+        ),
+    ] {
+        let reply = request(start, body);
+        assert_eq!(reply.status, 200, "{start}: {reply:?}");
+        assert_eq!(reply.json()["allowed"], allowed, "{start}");
+        assert_eq!(reply.json()["retry_after_ms"] == 0, allowed, "{start}");
+    }
+    assert_eq!(check_metrics(), before);
+
+    for (start, body, status) in [
+        ("GET /v1/peek/api?key=k&wait_ms=1", "", 400),
+        ("POST /v1/peek/api?key=k", r#"{"wait_ms": 1}"#, 400),
+        ("GET /v1/peek/api?key=k&cost=6", "", 400),
+        ("GET /v1/peek/nope?key=k", "", 404),
+    ] {
+        assert_eq!(request(start, body).status, status, "{start}");
+    }
+
+    assert_eq!(request("GET /v1/check/api?key=k&cost=2", "").status, 200);
 }
 
 #[test]

@@ -109,6 +109,31 @@ pub(crate) struct SingleCheckBody<'a> {
     pub(crate) waited_ms: Option<u64>,
 }
 
+/// The body of `POST /v1/peek/{policy}`. Missing fields may be given in the query string instead.
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(rename = "Peek")]
+pub(crate) struct PeekBody<'a> {
+    #[serde(borrow)]
+    #[schemars(with = "Option<String>", length(min = 1, max = MAX_KEY_BYTES))]
+    key: Option<KeyField<'a>>,
+    #[schemars(extend("default" = DEFAULT_COST))]
+    cost: Option<u64>,
+    /// Inline limits to apply instead of a configured policy, as in a check.
+    limit: Option<LimitField>,
+}
+
+impl<'a> From<PeekBody<'a>> for SingleCheckBody<'a> {
+    fn from(PeekBody { key, cost, limit }: PeekBody<'a>) -> Self {
+        Self {
+            key,
+            cost,
+            limit,
+            ..Self::default()
+        }
+    }
+}
+
 /// One element of `checks`.
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]

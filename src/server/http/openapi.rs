@@ -26,10 +26,10 @@ const API_DESCRIPTION: &str = "\
     (method-not-allowed), both as application/problem+json.";
 
 const TOKEN_DESCRIPTION: &str = "\
-    An access token from the [http] section of node.toml. Checks, reservations, charges, pauses, \
-    reading a key's usage and resetting an inline key need a token only if the node has client \
-    tokens. The other operations on keys and on the policy file need an admin token, or a viewer \
-    token if they only read.";
+    An access token from the [http] section of node.toml. Checks, peeks, reservations, charges, \
+    pauses, reading a key's usage and resetting an inline key need a token only if the node has \
+    client tokens. The other operations on keys and on the policy file need an admin token, or a \
+    viewer token if they only read.";
 
 pub(super) const ATOMIC_DENIAL: &str =
     "At least one check was denied, and the others were refunded";
@@ -117,8 +117,12 @@ fn describe_problem(problem: Problem) -> Value {
 /// Makes the key of a check required. `POST /v1/check/{policy}` is left alone, because OpenAPI
 /// cannot express "in the query or in the body".
 fn require_key(document: &mut Value) {
-    for method in ["get", "head"] {
-        let parameters = &mut document["paths"]["/v1/check/{policy}"][method]["parameters"];
+    for (method, path) in [
+        ("get", "/v1/check/{policy}"),
+        ("head", "/v1/check/{policy}"),
+        ("get", "/v1/peek/{policy}"),
+    ] {
+        let parameters = &mut document["paths"][path][method]["parameters"];
         for parameter in parameters.as_array_mut().expect("a check has parameters") {
             if parameter["name"] == "key" {
                 parameter["required"] = json!(true);

@@ -56,6 +56,12 @@ impl ResponseRenderer {
         self.add_headers(views, response)
     }
 
+    /// A peek has succeeded even if a check would be denied.
+    pub(super) fn peek(self, view: DecisionView<'_, '_>) -> Response {
+        let response = json(StatusCode::OK, &view.body());
+        self.add_headers(std::iter::once(view), response)
+    }
+
     /// Renders an atomic decision, with the token of its `reservation` if one was made.
     pub(super) fn atomic(
         self,

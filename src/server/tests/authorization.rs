@@ -144,6 +144,8 @@ fn operations() -> Vec<(Right, Vec<Call>)> {
             Quic(Body::Lease { check: check(), want: 2 }),
             Quic(Body::Charge(check())),
             Http("GET /v1/check/api?key=k", ""),
+            Http("GET /v1/peek/api?key=k", ""),
+            Http("POST /v1/peek/api", r#"{"key": "k"}"#),
             Http("POST /v1/check", CHECKS),
             Http("HEAD /v1/check/api?key=k", ""),
             Http("POST /v1/check/api", r#"{"key": "k"}"#),

@@ -1,4 +1,4 @@
-//! Single checks, atomic checks and batches.
+//! Single checks, peeks, atomic checks and batches.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -18,7 +18,7 @@ use super::{ApiRequest, ApiResult, RestApi, policy_ref};
 use crate::auth::Permission;
 use crate::http::bodies::{
     BatchBody, BatchResult, BatchResults, CheckBody, ChecksBody, DEFAULT_COST, DecisionBody,
-    DecisionsBody, KeyField, SingleCheckBody, WellFormedBatch,
+    DecisionsBody, KeyField, PeekBody, SingleCheckBody, WellFormedBatch,
 };
 use crate::http::openapi::{
     ATOMIC_DENIAL, INVALID_CHECK, OUTAGE, RestOperation as _, key_parameter,
@@ -43,6 +43,9 @@ const SINGLE_PARAMS: &[Param] = &[
     Param::WaitMs,
     Param::WaitedMs,
 ];
+
+/// The query parameters of a peek, which cannot wait.
+const PEEK_PARAMS: &[Param] = &[Param::Key, Param::Cost, Param::Limit, Param::TimeoutMs];
 
 /// The operations that are answered in front of the router. That saves about a fifth of the CPU
 /// time of a check on a single node.
@@ -85,7 +88,20 @@ impl CheckOperation {
 }
 
 /// `GET`, `HEAD` and `POST /v1/check/{policy}`.
-async fn check(request: ApiRequest, method: Method, body: Body) -> ApiResult {
+fn check(request: ApiRequest, method: Method, body: Body) -> impl Future<Output = ApiResult> {
+    decide_one(request, method, body, CheckMode::Consume)
+}
+
+/// `GET` and `POST /v1/peek/{policy}`.
+fn peek(request: ApiRequest, method: Method, body: Body) -> impl Future<Output = ApiResult> {
+    decide_one(request, method, body, CheckMode::Peek)
+}
+
+async fn decide_one(request: ApiRequest, method: Method, body: Body, mode: CheckMode) -> ApiResult {
+    let (path, allowed_params) = match mode {
+        CheckMode::Consume => ("/v1/check/", SINGLE_PARAMS),
+        CheckMode::Peek => ("/v1/peek/", PEEK_PARAMS),
+    };
     let api = &request.api;
     // Do not wait for the body of a `GET`: a proxy may forward `Content-Length` without the body.
     let body = if method == Method::POST {
@@ -94,7 +110,7 @@ async fn check(request: ApiRequest, method: Method, body: Body) -> ApiResult {
         BufferedBody::default()
     };
 
-    let mut params = request.query(SINGLE_PARAMS)?;
+    let mut params = request.query(allowed_params)?;
     if !body.bytes().is_empty() {
         require_json(&request.headers)?;
         let SingleCheckBody {
@@ -103,7 +119,10 @@ async fn check(request: ApiRequest, method: Method, body: Body) -> ApiResult {
             limit,
             wait_ms,
             waited_ms,
-        } = parse_json(body.bytes())?;
+        } = match mode {
+            CheckMode::Consume => parse_json(body.bytes())?,
+            CheckMode::Peek => parse_json::<PeekBody<'_>>(body.bytes())?.into(),
+        };
         let limit = limit.map(|limit| limit.as_slice().iter().cloned().map(Cow::Owned).collect());
         params.key = query_or_body("key", params.key, key.map(|key| key.0))?;
         params.cost = query_or_body("cost", params.cost, cost)?;
@@ -112,7 +131,7 @@ async fn check(request: ApiRequest, method: Method, body: Body) -> ApiResult {
         params.waited_ms = query_or_body("waited_ms", params.waited_ms, waited_ms)?;
     }
 
-    let policy = decode_path(request.path_after("/v1/check/"))?;
+    let policy = decode_path(request.path_after(path))?;
     request.caller.authorize(Permission::Check(&policy))?;
     let timeout = api.timeout(&params);
     let inline = params.inline_limits()?;
@@ -136,13 +155,16 @@ async fn check(request: ApiRequest, method: Method, body: Body) -> ApiResult {
 
     // An invalid check goes to the engine too, which rejects it and records it in the metrics.
     let checks = [check];
-    let results = api.dispatcher.decide(&checks, CheckMode::Consume, timeout);
+    let results = api.dispatcher.decide(&checks, mode, timeout);
     let decision = results.await.swap_remove(0)?;
     let view = DecisionView {
         policy: &policy,
         decision: &decision,
     };
-    Ok(api.renderer.check(view))
+    Ok(match mode {
+        CheckMode::Consume => api.renderer.check(view),
+        CheckMode::Peek => api.renderer.peek(view),
+    })
 }
 
 /// `POST /v1/check`.
@@ -393,7 +415,7 @@ pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
         .summary("Check one key, with key, cost and limit in the query or the body")
         .client_token()
         .policy_in_path()
-        .parameter(key)
+        .parameter(key.clone())
         .query(&[
             Param::Cost,
             Param::Limit,
@@ -409,6 +431,35 @@ pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
         .problems(INVALID_CHECK)
         .problems(OUTAGE)
         .problems(&[Problem::NewKeyRefused, Problem::QueueFull]);
+
+    routes
+        .add(Method::GET, "/v1/peek/{policy}", peek, api)
+        .id("peek")
+        .summary("Ask what a check of one key would get, without counting anything")
+        .client_token()
+        .policy_in_path()
+        .query(PEEK_PARAMS)
+        .json_response::<DecisionBody<'_>>(200, "The decision, even if it is a denial")
+        .quota_headers()
+        .problems(INVALID_CHECK)
+        .problems(OUTAGE)
+        .problems(&[Problem::NewKeyRefused]);
+
+    routes
+        .add(Method::POST, "/v1/peek/{policy}", peek, api)
+        .id("peekByBody")
+        .summary("Peek at one key, with key, cost and limit in the query or the body")
+        .client_token()
+        .policy_in_path()
+        .parameter(key)
+        .query(&[Param::Cost, Param::Limit, Param::TimeoutMs])
+        .json_body::<PeekBody<'_>>()
+        .body_is_optional()
+        .json_response::<DecisionBody<'_>>(200, "The decision, even if it is a denial")
+        .quota_headers()
+        .problems(INVALID_CHECK)
+        .problems(OUTAGE)
+        .problems(&[Problem::NewKeyRefused]);
 
     routes
         .add(Method::POST, "/v1/check", check_all, api)

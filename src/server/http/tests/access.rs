@@ -167,6 +167,8 @@ async fn a_client_token_is_required_and_limited_on_every_http_route() {
         ("GET /v1/check/billing?key=k", None),
         ("GET /v1/check/missing?key=k", None),
         ("POST /v1/check/billing", Some(&json!({ "key": "k" }))),
+        ("GET /v1/peek/billing?key=k", None),
+        ("POST /v1/peek/billing", Some(&json!({ "key": "k" }))),
         ("POST /v1/check", Some(&checks)),
         ("POST /v1/check", Some(&inline)),
         ("POST /v1/reservations", Some(&checks)),

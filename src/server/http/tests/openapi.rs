@@ -267,6 +267,7 @@ async fn statuses_and_problems_of_a_real_node_are_documented() {
         send(path, &start, body, status).await;
     }
     for (path, start, status) in [
+        ("/v1/peek/{policy}", "POST /v1/peek/api?key=k", 200),
         ("/v1/keys/{policy}/{key}", "GET /v1/keys/api/k", 200),
         ("/v1/keys/{policy}/{key}", "GET /v1/keys/none/k", 404),
         ("/v1/keys/{policy}", "DELETE /v1/keys/api?key=k", 204),
