@@ -480,7 +480,8 @@ impl Client {
     ///
     /// # Errors
     /// The call fails if the request is invalid or the key's counts are unavailable. Neither
-    /// [`OnUnavailable`] nor the policy's `on_failure` applies.
+    /// [`OnUnavailable`] nor the policy's `on_failure` applies. A key that looks like a hash is
+    /// invalid, unless the call is [literal](KeyCall::literal).
     pub fn usage<'a>(&'a self, policy: &'a str, key: &'a str) -> KeyCall<'a, UsageReport> {
         api::usage(self, self.options.timeout, Check::new(policy, key))
     }
@@ -572,13 +573,13 @@ impl Client {
     ///
     /// # Errors
     /// If a field is invalid, as with an unknown tier. Otherwise as for [`Self::set_override`].
-    pub async fn import_override(
-        &self,
-        policy: &str,
-        key: &str,
+    pub fn import_override<'a>(
+        &'a self,
+        policy: &'a str,
+        key: &'a str,
         value: KeyOverride,
-    ) -> Result<Option<KeyOverride>, Error> {
-        api::import_override(self, policy, key, value, self.options.timeout).await
+    ) -> KeyCall<'a, Option<KeyOverride>> {
+        api::import_override(self, policy, key, value, self.options.timeout)
     }
 
     /// Returns the override in the key's top layer, with the time that is left until it expires.
@@ -586,38 +587,38 @@ impl Client {
     ///
     /// # Errors
     /// The same as for [`Client::usage`].
-    pub async fn get_override(
-        &self,
-        policy: &str,
-        key: &str,
-    ) -> Result<Option<KeyOverride>, Error> {
-        api::get_override(self, policy, key, None, self.options.timeout).await
+    pub fn get_override<'a>(
+        &'a self,
+        policy: &'a str,
+        key: &'a str,
+    ) -> KeyCall<'a, Option<KeyOverride>> {
+        api::get_override(self, policy, key, None, self.options.timeout)
     }
 
     /// Like [`Self::get_override`], for one layer, even if another lies on top of it.
     ///
     /// # Errors
     /// The same as for [`Client::usage`].
-    pub async fn get_override_layer(
-        &self,
-        policy: &str,
-        key: &str,
+    pub fn get_override_layer<'a>(
+        &'a self,
+        policy: &'a str,
+        key: &'a str,
         layer: OverrideLayer,
-    ) -> Result<Option<KeyOverride>, Error> {
-        api::get_override(self, policy, key, Some(layer), self.options.timeout).await
+    ) -> KeyCall<'a, Option<KeyOverride>> {
+        api::get_override(self, policy, key, Some(layer), self.options.timeout)
     }
 
     /// Lifts one layer of the key, even if another lies on top of it, and returns what it held.
     ///
     /// # Errors
     /// The same as for [`Client::set_override`].
-    pub async fn delete_override(
-        &self,
-        policy: &str,
-        key: &str,
+    pub fn delete_override<'a>(
+        &'a self,
+        policy: &'a str,
+        key: &'a str,
         layer: OverrideLayer,
-    ) -> Result<Option<KeyOverride>, Error> {
-        api::delete_override(self, policy, key, layer, self.options.timeout).await
+    ) -> KeyCall<'a, Option<KeyOverride>> {
+        api::delete_override(self, policy, key, layer, self.options.timeout)
     }
 
     /// Lifts the key's blocks: an admin's, a pause and one by `block_for`. Returns the topmost. The
@@ -627,9 +628,12 @@ impl Client {
     ///
     /// # Errors
     /// The same as for [`Client::set_override`].
-    pub async fn unblock(&self, policy: &str, key: &str) -> Result<Option<KeyOverride>, Error> {
+    pub fn unblock<'a>(
+        &'a self,
+        policy: &'a str,
+        key: &'a str,
+    ) -> KeyCall<'a, Option<KeyOverride>> {
         self.delete_override(policy, key, OverrideLayer::Block)
-            .await
     }
 
     /// Returns one page of the overrides that `filter` selects; `None` asks for the first. This

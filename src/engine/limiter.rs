@@ -352,51 +352,51 @@ impl Limiter {
     ///
     /// # Errors
     /// If a field is invalid, as with an unknown tier. Otherwise as for [`Self::set_override`].
-    pub async fn import_override(
-        &self,
-        policy: &str,
-        key: &str,
+    pub fn import_override<'a>(
+        &'a self,
+        policy: &'a str,
+        key: &'a str,
         value: KeyOverride,
-    ) -> Result<Option<KeyOverride>, Error> {
-        api::import_override(self, policy, key, value, NO_TIMEOUT).await
+    ) -> KeyCall<'a, Option<KeyOverride>> {
+        api::import_override(self, policy, key, value, NO_TIMEOUT)
     }
 
     /// Returns the override in the key's top layer, with the time that is left until it expires.
     ///
     /// # Errors
     /// If the policy is unknown, the key is invalid or the storage has failed.
-    pub async fn get_override(
-        &self,
-        policy: &str,
-        key: &str,
-    ) -> Result<Option<KeyOverride>, Error> {
-        api::get_override(self, policy, key, None, NO_TIMEOUT).await
+    pub fn get_override<'a>(
+        &'a self,
+        policy: &'a str,
+        key: &'a str,
+    ) -> KeyCall<'a, Option<KeyOverride>> {
+        api::get_override(self, policy, key, None, NO_TIMEOUT)
     }
 
     /// Like [`Self::get_override`], for one layer, even if another lies on top of it.
     ///
     /// # Errors
     /// If the policy is unknown, the key is invalid or the storage has failed.
-    pub async fn get_override_layer(
-        &self,
-        policy: &str,
-        key: &str,
+    pub fn get_override_layer<'a>(
+        &'a self,
+        policy: &'a str,
+        key: &'a str,
         layer: OverrideLayer,
-    ) -> Result<Option<KeyOverride>, Error> {
-        api::get_override(self, policy, key, Some(layer), NO_TIMEOUT).await
+    ) -> KeyCall<'a, Option<KeyOverride>> {
+        api::get_override(self, policy, key, Some(layer), NO_TIMEOUT)
     }
 
     /// Lifts one layer of the key, even if another lies on top of it, and returns what it held.
     ///
     /// # Errors
     /// If the key is invalid or the storage has failed.
-    pub async fn delete_override(
-        &self,
-        policy: &str,
-        key: &str,
+    pub fn delete_override<'a>(
+        &'a self,
+        policy: &'a str,
+        key: &'a str,
         layer: OverrideLayer,
-    ) -> Result<Option<KeyOverride>, Error> {
-        api::delete_override(self, policy, key, layer, NO_TIMEOUT).await
+    ) -> KeyCall<'a, Option<KeyOverride>> {
+        api::delete_override(self, policy, key, layer, NO_TIMEOUT)
     }
 
     /// Lifts the key's blocks: an admin's, a pause and one by `block_for`. Returns the topmost. The
@@ -404,9 +404,12 @@ impl Limiter {
     ///
     /// # Errors
     /// If the key is invalid or the storage has failed.
-    pub async fn unblock(&self, policy: &str, key: &str) -> Result<Option<KeyOverride>, Error> {
+    pub fn unblock<'a>(
+        &'a self,
+        policy: &'a str,
+        key: &'a str,
+    ) -> KeyCall<'a, Option<KeyOverride>> {
         self.delete_override(policy, key, OverrideLayer::Block)
-            .await
     }
 
     /// Returns one page of the stored overrides, blocking its thread during the scan. See

@@ -10,7 +10,7 @@ use super::check::{Check, to_operator_target, to_target};
 use super::error::Error;
 use super::overrides::MIN_DISK_TIMEOUT;
 use super::usage::{Block, Usage, UsageReport};
-use crate::policy::{Limits, MAX_LIMITS};
+use crate::policy::{Limits, MAX_LIMITS, refuse_hash_as_text};
 use crate::protocol::call;
 use crate::protocol::client::ceil_millis;
 use crate::protocol::error::WireError;
@@ -20,7 +20,7 @@ use crate::types::Grant;
 type Operation<'a, T> =
     Box<dyn FnOnce(Check<'a>, bool) -> BoxFuture<'a, Result<T, Error>> + Send + Sync + 'a>;
 
-/// A `usage`, `charge`, `refund`, `reset`, `set_usage` or `pause` request that runs when awaited.
+/// A request about one key, such as `usage`, `reset` or `unblock`, that runs when awaited.
 #[must_use = "the request does nothing unless awaited"]
 pub struct KeyCall<'a, T> {
     check: Check<'a>,
@@ -48,14 +48,35 @@ impl<'a, T> KeyCall<'a, T> {
         }
     }
 
+    /// Like [`Self::new`], but fails if the key's text looks like a hash and is not literal. The
+    /// request does not say whether it is, so the node cannot check that.
+    pub(super) fn refusing_hash_as_text<F>(
+        check: Check<'a>,
+        run: impl FnOnce(Check<'a>) -> F + Send + Sync + 'a,
+    ) -> Self
+    where
+        F: Future<Output = Result<T, Error>> + Send + 'a,
+    {
+        Self::new(check, |check, is_literal| async move {
+            if !is_literal {
+                refuse_hash_as_text(check.policy(), check.key())
+                    .map_err(|reason| WireError::InvalidArgument { reason })?;
+            }
+            run(check).await
+        })
+    }
+
     /// Addresses the key under an inline policy. See [`Check::limits`].
     pub fn limits(mut self, limits: impl Into<Limits>) -> Self {
         self.check = self.check.limits(limits);
         self
     }
 
-    /// Allows a key that looks like a range or a prefix, which `pause` and `set_usage` otherwise
-    /// refuse. It is still one key. The other requests always take their key literally.
+    /// Takes the key as the text of one key, whatever it looks like.
+    ///
+    /// Without this, `pause` and `set_usage` refuse a key that looks like a range or a prefix, and
+    /// all requests but `charge` and `refund` refuse one that looks like the hash of a secret key.
+    /// To name a key by its hash, write `hash/` before the name of the policy instead.
     pub const fn literal(mut self, literal: bool) -> Self {
         self.is_literal = literal;
         self
@@ -85,7 +106,7 @@ pub fn usage<'a>(
     timeout: Duration,
     check: Check<'a>,
 ) -> KeyCall<'a, UsageReport> {
-    KeyCall::new(check, move |check, _| async move {
+    KeyCall::refusing_hash_as_text(check, move |check| async move {
         let usage = send(backend, call::key::usage(to_target(&check)?), timeout).await?;
         Ok(UsageReport {
             limits: usage.limits.iter().map(Usage::from_wire).collect(),
@@ -126,7 +147,7 @@ pub fn reset<'a>(
     timeout: Duration,
     check: Check<'a>,
 ) -> KeyCall<'a, ()> {
-    KeyCall::new(check, move |check, _| async move {
+    KeyCall::refusing_hash_as_text(check, move |check| async move {
         let target = to_operator_target(&check)?;
         send(backend, call::key::reset(target), timeout).await?;
         Ok(())

@@ -33,7 +33,7 @@ pub use limit_list::{LimitList, ListedLimit};
 use longest_prefix::longest_prefix;
 pub use override_patch::{OverrideChange, OverrideField, OverridePatch, ValidPatch};
 use serde::{Deserialize, Serialize};
-pub use single_key::{looks_like_other_keys, require_single_key};
+pub use single_key::{looks_like_other_keys, refuse_hash_as_text, require_single_key};
 use strum::{Display, IntoStaticStr, VariantArray};
 
 use crate::types::DurabilityLevel;

@@ -7,7 +7,13 @@ use core::net::IpAddr;
 
 use super::Limits;
 use super::address::{AddressRange, Ipv6Prefix, ends_with_range, parse_address};
-use crate::types::{HashedKey, escape};
+use crate::types::{BY_HASH, HashedKey, escape};
+
+const HASH_ADVICE: &str = "is the hash of a key; pass it as `key_hash`, or with `--key-hash`, or in \
+    Rust with `hash/` before the name of the policy";
+
+const LITERAL_ADVICE: &str =
+    "If your checks send this very text as their key, set the option `literal`";
 
 /// What a key was evidently meant as.
 #[derive(Debug, PartialEq, Eq)]
@@ -27,6 +33,22 @@ enum Meaning {
 /// an address in a spelling that checks do not use.
 pub fn looks_like_other_keys(key: &str, ipv6_prefix: Ipv6Prefix) -> bool {
     meaning(key, ipv6_prefix).is_some()
+}
+
+/// Refuses the text of a key if it looks like a hash. It was probably copied from a listing, and a
+/// command would succeed on another key than was meant. It cannot be taken for that hash either,
+/// because end users choose the text of their keys.
+///
+/// # Errors
+/// A message for the user, with advice.
+pub fn refuse_hash_as_text(policy: &str, key: &str) -> Result<(), String> {
+    if policy.starts_with(BY_HASH) || !HashedKey::matches(key.trim()) {
+        return Ok(());
+    }
+    Err(format!(
+        "the key {HASH_ADVICE}. {LITERAL_ADVICE} (`literal=true` in the query, or `--literal` on \
+         the command line)"
+    ))
 }
 
 /// Accepts only an ordinary key. `limits` are those that it was to get, if any.
@@ -51,9 +73,7 @@ pub fn require_single_key(
         format!("[policy.{policy}.override]")
     };
     let advice = match (meaning, limits) {
-        (Meaning::Hash, _) => {
-            "is the hash of a key; pass it as `key_hash`, or with `--key-hash`".to_owned()
-        }
+        (Meaning::Hash, _) => HASH_ADVICE.to_owned(),
         _ if is_secret => "looks like several keys, or a misspelt address; name one key".to_owned(),
         (Meaning::Pattern(pattern), Some(limits)) => {
             let limits = limits.to_string();
@@ -77,8 +97,8 @@ pub fn require_single_key(
         format!("`{}`", escape(key))
     };
     Err(format!(
-        "{subject} {advice}. If your checks send this very text as their key, set the option `literal` \
-         (`\"literal\": true` in JSON, or `--literal` on the command line)"
+        "{subject} {advice}. {LITERAL_ADVICE} (`\"literal\": true` in JSON, or `--literal` on the \
+         command line)"
     ))
 }
 

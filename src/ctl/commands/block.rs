@@ -59,9 +59,6 @@ pub(crate) struct BlockArgs {
     /// Reason for the block, in up to 200 bytes. Only admins and viewers can see it
     #[arg(long, value_name = "TEXT")]
     note: Option<String>,
-    /// Accept a KEY that looks like an address range or a prefix, and treat it as one key
-    #[arg(long)]
-    literal: bool,
 }
 
 impl BlockArgs {
@@ -73,7 +70,7 @@ impl BlockArgs {
             note: self.note.clone(),
             ..KeyOverride::blocked()
         };
-        let patch = OverridePatch::from(block).literal(self.literal);
+        let patch = OverridePatch::from(block).literal(self.target.is_literal());
         let change = connector
             .with_admin_client(async |client| client.set_override(policy, key, patch).await)
             .await?;
@@ -123,7 +120,10 @@ impl UnblockArgs {
     pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
         let Target { policy, key } = &self.target.get();
         let block = connector
-            .with_admin_client(async |client| client.unblock(policy, key).await)
+            .with_admin_client(async |client| {
+                let call = client.unblock(policy, key);
+                call.literal(self.target.is_literal()).await
+            })
             .await?;
         let is_inline = Namespace::split(policy).is_some();
         let blocked_by_file = !is_inline && inspect_key(connector, policy, key).await?.blocked;

@@ -35,7 +35,7 @@ pub(crate) struct PauseArgs {
     /// How long the pause lasts, such as 30s
     #[arg(value_parser = parse_duration)]
     duration: Duration,
-    /// Accept a KEY that looks like an address range or a prefix, and treat it as one key
+    /// Treat KEY as the text of one key, even if it looks like a hash, an address range or a prefix
     #[arg(long)]
     literal: bool,
 }

@@ -48,6 +48,9 @@ pub(crate) struct ResetArgs {
 
 impl ResetArgs {
     pub(crate) async fn run(self, connector: &Connector, output: Output) -> Result<Exit, CliError> {
+        if !self.target.is_literal() {
+            self.target.get().refuse_hash_as_text()?;
+        }
         let reset = async |client: &Client| self.reset(client).await;
         let needs_admin = !self.target.get().policy.starts_with("native/");
         let mut result = if needs_admin {
@@ -70,7 +73,7 @@ impl ResetArgs {
         // The reset is done, so a failed read does not fail the command.
         let is_configured = Namespace::split(policy).is_none();
         if is_configured
-            && let Ok(usage) = client.usage(policy, key).await
+            && let Ok(usage) = client.usage(policy, key).literal(true).await
             && usage.block.is_some()
         {
             output::eprint_line("note: the key is still blocked; see `ratelimitctl unblock`");

@@ -294,8 +294,8 @@ pub(crate) struct SetUsageBody {
     /// does not end its quarantine. The entry for a concurrency limit must be `null`.
     #[schemars(length(min = 1, max = MAX_LIMITS))]
     pub(crate) used: Vec<Option<u64>>,
-    /// Set this if the key only looks like an address range or a prefix. The request still applies
-    /// to that one key.
+    /// Set this if the key only looks like an address range, a prefix or a hash. The request still
+    /// applies to that one key.
     pub(crate) literal: Option<bool>,
 }
 
@@ -307,8 +307,8 @@ pub(crate) struct PauseBody {
     /// How long to pause the key. A client's pause is shortened to the policy's `max_pause` or to
     /// `max_inline_pause`, and an admin's to 366 days. A duration of 0 or less does nothing.
     pub(crate) duration_ms: i64,
-    /// Set this if the key only looks like an address range or a prefix. The request still applies
-    /// to that one key.
+    /// Set this if the key only looks like an address range, a prefix or a hash. The request still
+    /// applies to that one key.
     pub(crate) literal: Option<bool>,
 }
 
@@ -355,8 +355,8 @@ pub(crate) struct SetOverrideBody {
     /// Only a block can have a note, and blocking the key again replaces the note.
     #[schemars(length(max = MAX_NOTE_BYTES))]
     pub(crate) note: Option<String>,
-    /// Set this if the key only looks like an address range or a prefix. The request still applies
-    /// to that one key.
+    /// Set this if the key only looks like an address range, a prefix or a hash. The request still
+    /// applies to that one key.
     pub(crate) literal: Option<bool>,
 }
 

@@ -290,6 +290,7 @@ fn query_parameter(param: Param, description: &str) -> Value {
     let schema = match param {
         Param::Key => json!({"type": "string", "minLength": 1, "maxLength": MAX_KEY_BYTES}),
         Param::KeyHash => json!({"type": "string", "pattern": "^hash:[0-9a-f]{32}-[0-9a-f]{8}$"}),
+        Param::Literal => json!({"type": "boolean"}),
         Param::Cost => json!({
             "type": "integer",
             "format": "int64",
@@ -338,6 +339,7 @@ const fn param_description(param: Param) -> &'static str {
              is configured."
         }
         Param::KeyHash => "The hash of a secret key, as listings show it. Pass either this or key.",
+        Param::Literal => "Accept a key whose text looks like a hash, and treat it as a text.",
         Param::Cost => "Permits to consume; 0 consumes nothing.",
         Param::Limit => {
             "An inline limit such as 100/min, 10/s burst 50, 1000/calendar-day or 8 concurrent. \

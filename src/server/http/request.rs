@@ -8,7 +8,9 @@ use axum::body::{Body, HttpBody as _};
 use futures_util::StreamExt as _;
 use http::header::{ACCEPT, CONTENT_TYPE};
 use http::{HeaderMap, HeaderName, HeaderValue};
-use ratelimit_core::policy::{LimitError, LimitKind, Limits, OverrideLayer, RawLimit};
+use ratelimit_core::policy::{
+    LimitError, LimitKind, Limits, OverrideLayer, RawLimit, refuse_hash_as_text,
+};
 use ratelimit_core::protocol::object::Object;
 use ratelimit_core::types::{BY_HASH, HumanDuration};
 use strum::{IntoStaticStr, VariantArray};
@@ -98,6 +100,7 @@ impl Default for HttpLimits {
 pub(super) enum Param {
     Key,
     KeyHash,
+    Literal,
     Cost,
     Limit,
     TimeoutMs,
@@ -129,6 +132,7 @@ impl Param {
 pub(super) struct QueryParams<'a> {
     pub(super) key: Option<Cow<'a, str>>,
     pub(super) key_hash: Option<Cow<'a, str>>,
+    pub(super) literal: Option<bool>,
     pub(super) cost: Option<u64>,
     pub(super) limit: Option<Vec<Cow<'a, str>>>,
     pub(super) timeout: Option<Duration>,
@@ -159,6 +163,7 @@ impl<'a> QueryParams<'a> {
             let is_duplicate = match param {
                 Param::Key => params.key.replace(value).is_some(),
                 Param::KeyHash => params.key_hash.replace(value).is_some(),
+                Param::Literal => params.literal.replace(parse_bool(&name, &value)?).is_some(),
                 Param::Cost => params.cost.replace(parse_u64(&name, &value)?).is_some(),
                 Param::Limit => {
                     params.limit.get_or_insert_default().push(value);
@@ -202,7 +207,24 @@ impl<'a> QueryParams<'a> {
 /// in its query. `params` are the query parameters that are allowed besides `key`.
 ///
 /// If the key is named by `key_hash`, `policy` gets the prefix [`BY_HASH`].
+///
+/// If `params` has [`Param::Literal`], a text that looks like a hash needs that parameter. The other
+/// operations have `literal` in their body, and leave this to the key's owner.
 pub(super) fn parse_key<'a>(
+    policy: &mut Cow<'_, str>,
+    rest_of_path: Option<&'a str>,
+    query: Option<&'a str>,
+    params: &[Param],
+) -> Result<(Cow<'a, str>, QueryParams<'a>), ApiError> {
+    let (key, query) = find_key(policy, rest_of_path, query, params)?;
+    if params.contains(&Param::Literal) && query.literal != Some(true) {
+        refuse_hash_as_text(policy, &key)
+            .map_err(|reason| Problem::InvalidArgument.with_detail(reason))?;
+    }
+    Ok((key, query))
+}
+
+fn find_key<'a>(
     policy: &mut Cow<'_, str>,
     rest_of_path: Option<&'a str>,
     query: Option<&'a str>,
@@ -296,6 +318,11 @@ fn unknown_param(name: &str, allowed: &[Param]) -> ApiError {
     bad_request(format!(
         "unknown parameter `{name}`; expected one of: {allowed}"
     ))
+}
+
+fn parse_bool(name: &str, text: &str) -> Result<bool, ApiError> {
+    text.parse()
+        .map_err(|_| bad_request(format!("`{name}` must be true or false")))
 }
 
 fn parse_u64(name: &str, text: &str) -> Result<u64, ApiError> {

@@ -264,14 +264,55 @@ async fn following_the_warning_hides_stored_keys_and_keeps_counts_and_blocks() {
             403
         );
     }
-    assert!(
-        test.ctl(&format!("block api {hash}"), 4)
-            .contains("--key-hash")
-    );
-    assert!(
-        test.ctl(&format!("unblock api {hash}"), 1)
-            .contains("--key-hash")
-    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_listed_hash_is_refused_as_the_text_of_a_key_unless_it_is_literal() {
+    let test = Deployment::start(3, &secret_policies()).await;
+    test.ctl(&format!("block api {MARK}"), 0);
+    assert_eq!(test.check(MARK), 429);
+    let hash = test.listed_key();
+    assert_eq!(test.check(&hash), 200);
+
+    for (start, status) in [
+        ("GET /v1/keys/api?", 200),
+        ("DELETE /v1/keys/api?", 204),
+        ("GET /v1/overrides/api?", 404),
+        ("DELETE /v1/overrides/api?layer=block&", 204),
+        ("GET /v1/denials/api?", 200),
+    ] {
+        let in_path = start.replace('?', &format!("/{hash}?"));
+        for start in [format!("{start}key={hash}"), in_path] {
+            let refused = test.http(0, ADMIN_TOKEN, &start, "");
+            assert_eq!(refused.status, 400, "{start}");
+            assert_eq!(refused.json()["code"], "invalid-argument");
+            assert!(refused.body.contains("literal=true"), "{refused:?}");
+            let literal = test.http(0, ADMIN_TOKEN, &format!("{start}&literal=true"), "");
+            assert_eq!(literal.status, status, "{literal:?}");
+        }
+    }
+    for command in [
+        "block",
+        "override get",
+        "unblock",
+        "override set --clear tier",
+        "override delete --layer block",
+        "usage",
+        "inspect",
+        "reset",
+    ] {
+        let refusal = test.ctl(&format!("{command} api {hash}"), 4);
+        assert!(refusal.contains("--key-hash"), "{refusal}");
+        test.ctl(&format!("{command} api {hash} --literal"), 0);
+    }
+
+    let builder = test.cluster.client().timeout(HANG_TIMEOUT);
+    let client = connected(async || builder.clone().connect().await).await;
+    let refusal = client.reset("api", &hash).await.unwrap_err();
+    assert!(refusal.to_string().contains("`hash/`"), "{refusal}");
+
+    // None of this has touched the key that has the hash.
+    assert_eq!(test.check(MARK), 429);
 }
 
 #[test]

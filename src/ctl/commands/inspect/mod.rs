@@ -7,11 +7,13 @@ mod placement;
 use std::time::Duration;
 
 use placement::Placement;
+use ratelimit_client::internal::key_hasher;
 use ratelimit_client::{
     Admin, Error, KeyInspection, KeyOwner, LimitInspection, ReservationInspection,
 };
 use ratelimit_cluster::overview::RecentDenials;
 use ratelimit_core::policy::{LimitKind, Limits};
+use ratelimit_core::types::{BY_HASH, HashedKey};
 use ratelimit_engine::clock::wall_now_ms;
 use serde::Serialize;
 
@@ -125,9 +127,13 @@ impl InspectArgs {
         } else {
             None
         };
+        let target = self.hash.target(policy.unwrap_or_default(), key);
+        if !self.hash.literal {
+            target.refuse_hash_as_text()?;
+        }
         Ok(Query {
             policy,
-            target: self.hash.target(policy.unwrap_or_default(), key),
+            target,
             inline_limits,
         })
     }
@@ -150,12 +156,13 @@ struct Inspection {
 
 impl Query<'_> {
     async fn run(&self, connector: &Connector, endpoint: &Admin) -> Result<Inspection, CliError> {
-        let endpoint_view = endpoint.owner(&self.target.key).await?;
+        let routing_key = routing_key(endpoint, &self.target.policy, &self.target.key);
+        let endpoint_view = endpoint.owner(&routing_key).await?;
 
         // Only the owner has the counts, and knows which replicas are in sync.
         let mut owner_view = None;
         let ask = async |owner: &Admin| {
-            let view = owner.owner(&self.target.key).await?;
+            let view = owner.owner(&routing_key).await?;
             owner_view = view.is_served().then_some(view);
             self.read_state(owner).await
         };
@@ -224,10 +231,21 @@ pub(super) async fn inspect_key(
     let inspect = async |owner: &Admin| owner.inspect(policy, key).await;
     connector
         .with_admin(async |endpoint| {
-            let owner = endpoint.owner(key).await?;
+            let routing_key = routing_key(endpoint, policy, key);
+            let owner = endpoint.owner(&routing_key).await?;
             with_owner(connector, endpoint, &owner, REQUEST_TIMEOUT, inspect).await
         })
         .await
+}
+
+/// Returns the name under which [`Admin::owner`] finds a key. That request takes whatever looks
+/// like a hash for one, so a text of that form is replaced with its own hash.
+fn routing_key(endpoint: &Admin, policy: &str, key: &str) -> String {
+    if policy.starts_with(BY_HASH) || !HashedKey::matches(key) {
+        return key.to_owned();
+    }
+    let hasher = key_hasher(endpoint);
+    hasher.show(hasher.key(key)).to_string()
 }
 
 /// Sends `request` to the owner that `endpoint` names in `view`. If the endpoint knows no owner, it

@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use ratelimit_config::parse_duration;
+use ratelimit_core::policy::refuse_hash_as_text;
 use ratelimit_core::types::{BY_HASH, HashedKey};
 use serde::Serialize;
 
 use crate::connect::Connector;
+use crate::error::{CliError, Exit};
 use crate::format::escape;
 use crate::pattern_key::Removal;
 
@@ -15,6 +17,9 @@ pub(crate) struct KeyHashArgs {
     /// Hash of a secret key, as listings show it, instead of KEY
     #[arg(long, value_name = "HASH", conflicts_with = "key")]
     pub(crate) key_hash: Option<HashedKey>,
+    /// Treat KEY as the text of one key, even if it looks like a hash, an address range or a prefix
+    #[arg(long)]
+    pub(crate) literal: bool,
 }
 
 impl KeyHashArgs {
@@ -45,6 +50,10 @@ impl TargetArgs {
         self.hash.target(&self.policy, self.key.as_deref())
     }
 
+    pub(crate) const fn is_literal(&self) -> bool {
+        self.hash.literal
+    }
+
     /// Returns the policy with the key as a response has it.
     pub(crate) fn with_key(&self, key: &str) -> Target {
         Target::new(&self.policy, key)
@@ -53,6 +62,7 @@ impl TargetArgs {
     pub(crate) fn removal(&self, has_removed: bool) -> Removal {
         self.key
             .as_ref()
+            .filter(|_| !self.is_literal())
             .map_or(Removal::Done, |key| Removal::of(key, has_removed))
     }
 }
@@ -86,6 +96,12 @@ impl Target {
             Ok(report) if HashedKey::matches(&report.key) => Self::new(policy, &report.key),
             _ => self,
         }
+    }
+
+    /// Refuses a text that looks like a hash, for requests that do not go through a `KeyCall`.
+    pub(crate) fn refuse_hash_as_text(&self) -> Result<(), CliError> {
+        refuse_hash_as_text(&self.policy, &self.key)
+            .map_err(|reason| CliError::message(Exit::Rejected, reason))
     }
 
     pub(crate) fn describe(&self) -> String {

@@ -117,7 +117,13 @@ impl ValidLine {
             Some(hash) => (format!("{BY_HASH}{}", object.policy), hash),
             None => (object.policy, object.key),
         };
-        retry(async || client.import_override(policy, key, value.clone()).await).await?;
+        retry(async || {
+            client
+                .import_override(policy, key, value.clone())
+                .literal(true)
+                .await
+        })
+        .await?;
         Ok(())
     }
 }

@@ -93,9 +93,12 @@ impl GetArgs {
     async fn get(&self, connector: &Connector) -> Result<OverrideObject, CliError> {
         let Target { policy, key } = &self.target.get();
         let value = connector
-            .with_admin_client(async |client| match self.layer {
-                Some(layer) => client.get_override_layer(policy, key, layer).await,
-                None => client.get_override(policy, key).await,
+            .with_admin_client(async |client| {
+                let call = match self.layer {
+                    Some(layer) => client.get_override_layer(policy, key, layer),
+                    None => client.get_override(policy, key),
+                };
+                call.literal(self.target.is_literal()).await
             })
             .await?;
         let shown = self.target.get().shown(connector).await;
@@ -124,7 +127,10 @@ impl DeleteArgs {
     async fn delete(self, connector: &Connector) -> Result<DeleteOutput, CliError> {
         let Target { policy, key } = &self.target.get();
         let lifted = connector
-            .with_admin_client(async |client| client.delete_override(policy, key, self.layer).await)
+            .with_admin_client(async |client| {
+                let call = client.delete_override(policy, key, self.layer);
+                call.literal(self.target.is_literal()).await
+            })
             .await?;
         let shown = self.target.get().shown(connector).await;
         Ok(DeleteOutput {
@@ -159,9 +165,6 @@ struct SetArgs {
     /// repeated
     #[arg(long, value_name = "FIELD", value_parser = parse_field)]
     clear: Vec<OverrideField>,
-    /// Accept a KEY that looks like an address range or a prefix, and treat it as one key
-    #[arg(long)]
-    literal: bool,
 }
 
 /// Accepts the name of a field's option, or its name in JSON.
@@ -187,7 +190,7 @@ impl SetArgs {
         value.expires_in_ms = self.expires_in.map(millis);
         value.reset_day = self.reset_day;
         value.timezone.clone_from(&self.timezone);
-        let patch = OverridePatch::from(value).literal(self.literal);
+        let patch = OverridePatch::from(value).literal(self.target.is_literal());
         Ok(self.clear.iter().copied().fold(patch, OverridePatch::clear))
     }
 

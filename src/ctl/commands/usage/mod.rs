@@ -58,9 +58,6 @@ pub(crate) struct UsageArgs {
     /// as in 1=40 for the first limit.
     #[arg(long, value_name = "LIMIT=USED", conflicts_with = "limit")]
     set: Vec<Assignment>,
-    /// Let --set accept a KEY that looks like an address range or a prefix, and treat it as one key
-    #[arg(long, requires = "set")]
-    literal: bool,
     #[command(flatten)]
     list: list::ListArgs,
 }
@@ -134,7 +131,7 @@ impl UsageArgs {
 
         let is_configured = inline.is_none();
         let read = async |client: &Client| {
-            let call = client.usage(policy, key);
+            let call = client.usage(policy, key).literal(self.hash.literal);
             match inline {
                 Some(limits) => call.limits(limits).await,
                 None => call.await,
@@ -180,7 +177,7 @@ impl UsageArgs {
         connector
             .with_admin_client(async |client| {
                 let call = client.set_usage(policy, key, &used);
-                call.literal(self.literal).await
+                call.literal(self.hash.literal).await
             })
             .await
     }

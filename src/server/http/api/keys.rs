@@ -26,7 +26,9 @@ use crate::http::routes::Routes;
 const PATH: &str = "/v1/keys/";
 /// Follows the key, or the policy if the key is in the query.
 const PAUSE_SUFFIX: &str = "/pause";
-const PARAMS: &[Param] = &[Param::Limit, Param::TimeoutMs];
+const PARAMS: &[Param] = &[Param::Limit, Param::Literal, Param::TimeoutMs];
+/// An operation with a body has `literal` there.
+const PARAMS_WITH_BODY: &[Param] = &[Param::Limit, Param::TimeoutMs];
 
 /// A request to `PREFIX/{policy}/{key}`, or to `PREFIX/{policy}?key=…`.
 ///
@@ -89,9 +91,12 @@ async fn usage(request: ApiRequest) -> ApiResult {
 
 /// `PUT /v1/keys/{policy}/{key}`.
 async fn set_usage(request: ApiRequest, body: Body) -> Result<StatusCode, ApiError> {
-    let key = KeyRequest::parse(&request, request.path_after(PATH), PARAMS, |policy| {
-        Permission::Administer(policy)
-    })?;
+    let key = KeyRequest::parse(
+        &request,
+        request.path_after(PATH),
+        PARAMS_WITH_BODY,
+        |policy| Permission::Administer(policy),
+    )?;
     let SetUsageBody { used, literal } = request.parse_body(body).await?;
     // Only the owner knows the key's limits, but a long list would not fit in a request to it.
     if used.len() > MAX_LIMITS {
@@ -141,7 +146,9 @@ async fn pause(request: ApiRequest, body: Body) -> ApiResult {
             .with_detail("POST is not allowed here; to pause the key, append /pause")
             .with_header(ALLOW, "GET, PUT, DELETE"));
     };
-    let key = KeyRequest::parse(&request, path, PARAMS, |policy| Permission::Check(policy))?;
+    let key = KeyRequest::parse(&request, path, PARAMS_WITH_BODY, |policy| {
+        Permission::Check(policy)
+    })?;
     let PauseBody {
         duration_ms,
         literal,
@@ -185,7 +192,7 @@ pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
             .summary("Replace a key's usage, and end its quarantine")
             .key_in(location)
             .required_token()
-            .query(PARAMS)
+            .query(PARAMS_WITH_BODY)
             .json_body::<SetUsageBody>()
             .response(204, "The usage was set durably")
             .problems(INVALID_CHECK)
@@ -215,7 +222,7 @@ pub(in crate::http) fn add_routes(routes: &mut Routes, api: &Arc<RestApi>) {
                  places, and other blocks are not shortened. An unlimited key is not paused.",
             )
             .client_token()
-            .query(PARAMS)
+            .query(PARAMS_WITH_BODY)
             .json_body::<PauseBody>()
             .json_response::<PausedBody>(200, "How long the key was paused")
             .problems(INVALID_CHECK)

@@ -21,10 +21,10 @@ use crate::http::response::json;
 use crate::http::routes::Routes;
 
 const PATH: &str = "/v1/overrides/";
-const PARAMS: &[Param] = &[Param::Layer, Param::TimeoutMs];
+const PARAMS: &[Param] = &[Param::Layer, Param::Literal, Param::TimeoutMs];
 /// The body decides which layer is set.
 const SET_PARAMS: &[Param] = &[Param::TimeoutMs];
-const DELETE_PARAMS: &[Param] = &[Param::DeletedLayer, Param::TimeoutMs];
+const DELETE_PARAMS: &[Param] = &[Param::DeletedLayer, Param::Literal, Param::TimeoutMs];
 
 /// `PUT /v1/overrides/{policy}/{key}`.
 async fn put(request: ApiRequest, body: Body) -> ApiResult {

@@ -25,6 +25,7 @@ use crate::http::response::json;
 use crate::http::routes::Routes;
 
 const PATH: &str = "/v1/denials/";
+const PARAMS: &[Param] = &[Param::Literal];
 
 /// The length of each list of hot keys.
 const MAX_HOT_KEYS: usize = 20;
@@ -40,7 +41,7 @@ async fn denials(
     let policy = decode_path(segments.next().unwrap_or_default())?;
     caller.authorize(Permission::View(without_namespace(&policy)))?;
     let mut full_name = policy.clone();
-    let (key, _) = parse_key(&mut full_name, segments.next(), uri.query(), &[])?;
+    let (key, _) = parse_key(&mut full_name, segments.next(), uri.query(), PARAMS)?;
 
     let replies = monitor
         .ask_all(|| call::admin::denials(&full_name, &key))
@@ -217,8 +218,13 @@ pub(super) fn add_routes(routes: &mut Routes, monitor: &Arc<ClusterMonitor>) {
                  limit, put the protocol before the name: login over HTTP is http%2Flogin.",
             )
             .required_token()
+            .query(PARAMS)
             .json_response::<DenialsView<'_>>(200, "The key's recent denials")
-            .problems(&[Problem::KeyEmpty, Problem::KeyTooLong])
+            .problems(&[
+                Problem::KeyEmpty,
+                Problem::KeyTooLong,
+                Problem::InvalidArgument,
+            ])
             .problems(&problems);
     }
 
