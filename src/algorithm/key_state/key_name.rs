@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use ratelimit_core::policy::address::Ipv6Prefix;
+use ratelimit_core::policy::address::{Ipv6Prefix, is_address};
 use ratelimit_core::policy::{KeyOverride, MAX_POLICY_NAME_BYTES, OverrideEntry};
 use ratelimit_core::types::{HashedKey, MAX_KEY_BYTES};
 use serde::{Deserialize, Serialize};
@@ -21,6 +21,10 @@ pub struct KeyName {
 impl KeyName {
     pub fn is_hash(&self) -> bool {
         HashedKey::matches(&self.key)
+    }
+
+    pub fn is_address(&self) -> bool {
+        is_address(&self.key)
     }
 
     pub fn entry(&self, value: KeyOverride) -> OverrideEntry {
@@ -59,6 +63,11 @@ impl<'a> KeyNameRef<'a> {
             Some(hash) => hash.to_string().into(),
             None => self.ipv6_prefix.group(self.key),
         }
+    }
+
+    /// Whether the request has named the key by its hash, so that its text is unknown.
+    pub fn is_by_hash(&self) -> bool {
+        self.hash.is_some_and(|hash| self.key.parse() == Ok(hash))
     }
 
     pub fn to_name(self) -> KeyName {

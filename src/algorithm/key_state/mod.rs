@@ -444,7 +444,7 @@ impl KeyState {
 
     /// Whether the state counts as `limits` do. Their permits do not matter.
     #[inline]
-    fn has_counters_for(&self, limits: &Limits) -> bool {
+    pub fn has_counters_for(&self, limits: &Limits) -> bool {
         match self.extended() {
             Some(state) => state.matches(limits),
             None => self.0.has_layout_of(limits),

@@ -1,6 +1,8 @@
 //! The keys that a file override applies to.
 
-use ratelimit_core::policy::address::{AddressRange, Ipv6Prefix, ends_with_range, looks_like_ipv6};
+use ratelimit_core::policy::address::{
+    AddressRange, Ipv6Prefix, ends_with_range, is_address, looks_like_ipv6,
+};
 use ratelimit_core::policy::looks_like_other_keys;
 
 use super::pattern::KeyPattern;
@@ -56,6 +58,15 @@ impl FileOverrideTarget {
         match KeyPattern::parse(text).map_err(|error| error.to_string())? {
             KeyPattern::Exact(key) => Ok(Self::Key(key)),
             KeyPattern::Prefix(prefix) => Ok(Self::Prefix(prefix)),
+        }
+    }
+
+    /// Whether it matches only IP addresses.
+    pub(super) fn is_address(&self) -> bool {
+        match self {
+            Self::Key(key) => is_address(key),
+            Self::Range(_) => true,
+            Self::Prefix(_) => false,
         }
     }
 

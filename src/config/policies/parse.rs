@@ -204,12 +204,12 @@ impl<'a> PolicyParser<'a> {
             .subtable("override")
             .map_or_else(BTreeMap::new, |table| self.file_overrides(&table));
         if secret_keys
-            && !file_overrides.is_empty()
+            && !file_overrides.keys().all(FileOverrideTarget::is_address)
             && let Some(field) = table.get("secret_keys")
         {
             let message = "file overrides match the text of keys, which `secret_keys` hides";
-            let hint = "set each key's limits with `ratelimitctl override set`, give ranges and \
-                        prefixes a policy of their own, and remove the `override` table";
+            let hint = "keep only IP addresses and ranges in the `override` table, and set the \
+                        limits of other keys with `ratelimitctl override set`";
             self.reporter.error(&field.span, message, Some(hint));
         }
 

@@ -759,10 +759,16 @@ proptest! {
 }
 
 #[test]
-fn secret_keys_cannot_have_file_overrides() {
-    let text = "[policy.a]\nlimit = '1/s'\nsecret_keys = true\noverride.token = '2/s'";
-    assert_diagnostics(
-        text,
-        &["3:15: error: file overrides match the text of keys..."],
-    );
+fn secret_keys_allow_file_overrides_only_for_addresses() {
+    let text =
+        |key| format!("[policy.a]\nlimit = '1/s'\nsecret_keys = true\noverride.'{key}' = '2/s'");
+    for key in ["token", "sk-*"] {
+        assert_diagnostics(
+            &text(key),
+            &["3:15: error: file overrides match the text of keys..."],
+        );
+    }
+    for key in ["10.0.0.0/8", "192.0.2.1", "2001:db8::/48"] {
+        assert_diagnostics(&text(key), &[]);
+    }
 }

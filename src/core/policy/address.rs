@@ -248,6 +248,11 @@ impl AddressRange {
     }
 }
 
+/// Whether `key` is an IP address or a network, so that a range can match it.
+pub fn is_address(key: &str) -> bool {
+    parse_network(key).is_some()
+}
+
 /// Whether `text` resembles an IPv6 address or the start of one.
 pub fn looks_like_ipv6(text: &str) -> bool {
     let is_allowed = |b: u8| b.is_ascii_hexdigit() || b == b':' || b == b'.';

@@ -143,8 +143,8 @@ pub struct Policy {
     /// be listed. A change applies to an existing key when that is next used or read.
     pub store_keys: bool,
     /// Whether the keys are secrets, such as API keys. A key's hash then replaces its text wherever
-    /// that would be shown, logged or stored. File overrides need the text, so `limits.toml` does
-    /// not allow both.
+    /// that would be shown, logged or stored, unless the key is an IP address. File overrides need
+    /// the text, so `limits.toml` then allows only those for addresses.
     pub secret_keys: bool,
 }
 
@@ -180,6 +180,17 @@ impl Policy {
     /// Whether `cause` denies a request. In shadow mode, limits and `block_for` only report.
     pub const fn enforces(&self, cause: DenialCause) -> bool {
         !self.shadow || (cause.is_block() && !matches!(cause, DenialCause::BlockFor))
+    }
+
+    /// Whether the text of `key` must not be shown, logged or stored.
+    #[inline]
+    pub fn is_secret(&self, key: &str) -> bool {
+        self.secret_keys && !address::is_address(key)
+    }
+
+    /// Whether no file override can match a key that is not an IP address.
+    pub fn overrides_only_addresses(&self) -> bool {
+        self.prefixes.is_empty() && self.exact.keys().all(|key| address::is_address(key))
     }
 
     /// The limits of all file overrides.

@@ -254,7 +254,7 @@ impl<'a> ValidPatch<'a> {
         // Clearing fields stores nothing, so a range or a prefix will do.
         let needs_single_key = !patch.set.is_empty() || HashedKey::matches(key.trim());
         if !patch.literal && needs_single_key {
-            require_single_key(policy_name, key, policy.secret_keys, ipv6_prefix, limits)?;
+            require_single_key(policy_name, key, policy.is_secret(key), ipv6_prefix, limits)?;
         }
         Ok(Self {
             patch,

@@ -92,9 +92,11 @@ impl Resolver {
         let policies = self.policies.current();
         let is_secret = match target.policy {
             PolicyRef::Named(name) => match policies.named(name) {
-                Ok(active) => active.policy.secret_keys,
+                Ok(active) => active.policy.is_secret(target.key),
                 // A misspelt name must not put a secret in the log.
-                Err(_) => policies.all().any(|active| active.policy.secret_keys),
+                Err(_) => policies
+                    .all()
+                    .any(|active| active.policy.is_secret(target.key)),
             },
             PolicyRef::Inline { .. } => false,
         };
@@ -222,8 +224,9 @@ impl Resolver {
         if !target.is_by_hash() {
             return self.key_query(policy, target.key, 0);
         }
-        // Even a read would convert the key's counts to limits that may not be its own.
-        if policy.policy.overrides().next().is_some() {
+        // Addresses are shown as text, so a hash is taken for that of another key, which has the
+        // policy's own limits. In case it is not, the table does not convert counts to those.
+        if !policy.policy.overrides_only_addresses() {
             let reason = format!(
                 "policy `{}` has file overrides, so a key's limits depend on its text; name the \
                  key by its text",
@@ -251,7 +254,7 @@ impl Resolver {
         let grouped = &*ipv6_prefix.group(key);
         let hasher = self.policies.hasher();
         let hash = hasher.key(grouped);
-        let shows_hash = policy.policy.secret_keys || HashedKey::matches(key);
+        let shows_hash = policy.policy.is_secret(key) || HashedKey::matches(key);
         let name = KeyNameRef {
             policy: &policy.name,
             key,

@@ -63,6 +63,7 @@ impl From<UpdateError> for NotExecuted {
             UpdateError::Unavailable(cause) => cause.into(),
             UpdateError::LimitCount { .. }
             | UpdateError::ConcurrencyUsage
+            | UpdateError::NeedsText
             | UpdateError::NoUsage => {
                 let reason = error.to_string();
                 WireError::InvalidArgument { reason }.into()

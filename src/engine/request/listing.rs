@@ -80,7 +80,8 @@ impl<'a> Listing<'a> {
                 (policy.as_ref(), selected.map(Property::Layer).collect())
             }
             ListFilter::Usage(filter) => {
-                (Some(&filter.policy), vec![Property::Text, Property::Hash])
+                let named = vec![Property::Text, Property::Address, Property::Hash];
+                (Some(&filter.policy), named)
             }
         };
         let query = IndexQuery {

@@ -253,6 +253,11 @@ pub(crate) enum UpdateError {
     ConcurrencyUsage,
     #[error("every value is null, so no usage would be set; send a number, such as 0")]
     NoUsage,
+    #[error(
+        "the key was counted under other limits than the policy's, and its hash does not say \
+         whether a range applies to it; name the key by its text, or reset it first"
+    )]
+    NeedsText,
     #[error(transparent)]
     UnknownReservation(#[from] UnknownReservation),
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use http::header::FORWARDED;
 use http::{HeaderMap, HeaderName, StatusCode};
 use ratelimit_core::policy::MAX_POLICY_NAME_BYTES;
-use ratelimit_core::policy::address::parse_address;
+use ratelimit_core::policy::address::{is_address, parse_address};
 use ratelimit_core::protocol::client::PolicyKey;
 use ratelimit_core::runtime::containment::Mutex;
 use ratelimit_core::telemetry::LogThrottle;
@@ -83,7 +83,7 @@ impl KeySource {
             return;
         };
         let target = PolicyKey::named(policy, key);
-        if dispatcher.policies(|it| it.shown_hash(&target)).is_some() {
+        if is_address(key) || dispatcher.policies(|it| it.shown_hash(&target)).is_some() {
             return;
         }
         let now = mono_now().since(MonoTime::from_ns(0));

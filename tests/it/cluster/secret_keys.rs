@@ -2,7 +2,9 @@
 
 use std::fs;
 use std::path::Path;
+use std::time::Duration;
 
+use ratelimit_client::internal::key_hasher;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -30,8 +32,8 @@ fn secret_policies() -> String {
     format!("{PLAIN}secret_keys = true\n")
 }
 
-/// A cluster that follows the recipe "By the Authorization header". Its methods fail if an admin
-/// gets to see the mark.
+/// A cluster that follows the recipe "By the Authorization header", and limits other clients by
+/// address. Its methods fail if an admin gets to see the mark.
 struct Deployment {
     cluster: Cluster,
     dir: TempDir,
@@ -49,7 +51,8 @@ impl Deployment {
             [http]
             listen = '127.0.0.1:0'
             timeout = '1min'
-            key_from = 'header:x-client-authorization'
+            key_from = ['header:x-client-authorization', 'client-address']
+            trusted_proxies = 1
             tokens = [
                 {{ file = '{path}/admin', role = 'admin' }},
                 {{ file = '{path}/client', role = 'client' }},
@@ -67,6 +70,13 @@ impl Deployment {
     fn check(&self, credential: &str) -> u16 {
         let proxy = format!("Authorization: Bearer {CLIENT_TOKEN}");
         let user = format!("X-Client-Authorization: Bearer {credential}");
+        get(self.cluster.http(0), "/v1/check/api", &[&proxy, &user]).status
+    }
+
+    /// Like [`Self::check`], for a client without a credential.
+    fn check_from(&self, address: &str) -> u16 {
+        let proxy = format!("Authorization: Bearer {CLIENT_TOKEN}");
+        let user = format!("X-Forwarded-For: {address}");
         get(self.cluster.http(0), "/v1/check/api", &[&proxy, &user]).status
     }
 
@@ -313,6 +323,75 @@ async fn a_listed_hash_is_refused_as_the_text_of_a_key_unless_it_is_literal() {
 
     // None of this has touched the key that has the hash.
     assert_eq!(test.check(MARK), 429);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn addresses_stay_readable_and_can_have_ranges() {
+    const LIMITED: [u16; 5] = [200, 200, 200, 200, 429];
+    let exempting = secret_policies() + "[policy.api.override]\n'10.0.0.0/8' = 'unlimited'\n";
+    let test = Deployment::start(1, &exempting).await;
+
+    let attacker = "203.0.113.9";
+    assert_eq!([(); 5].map(|()| test.check_from(attacker)), LIMITED);
+    assert_eq!(test.listed_key(), attacker);
+    let denials = test.read(&format!("/v1/denials/api/{attacker}"));
+    assert_eq!(denials["key"], attacker);
+    assert!(test.backup_contains(attacker));
+
+    let advice = test.ctl("block api 203.0.113.0/24", 4);
+    let entry = r#""203.0.113.0/24" = "blocked""#;
+    assert!(advice.contains(entry), "{advice}");
+    let policies = test.file("limits.toml");
+    fs::write(&policies, exempting + entry).unwrap();
+    test.ctl(&format!("policy apply {policies} --yes"), 0);
+    assert_eq!(test.check_from("203.0.113.10"), 429);
+
+    // A credential that looks like an address gets neither its exemption nor its budget.
+    for (address, expected) in [("10.0.0.1", [200; 5]), ("2001:db8::1", LIMITED)] {
+        assert_eq!([(); 5].map(|()| test.check(address)), LIMITED);
+        assert_eq!([(); 5].map(|()| test.check_from(address)), expected);
+    }
+    let listing = test.ctl("override list", 0);
+    assert!(listing.contains("2001:db8::/64"), "{listing}");
+    assert!(!listing.contains("10.0.0.1"), "{listing}");
+
+    assert_eq!([(); 5].map(|()| test.check(MARK)), LIMITED);
+    let denials = test.read(&format!("/v1/denials/api/{MARK}"));
+    let hash = denials["key"].as_str().unwrap();
+    test.ctl(&format!("usage api --key-hash {hash} --set 1=3"), 0);
+    test.ctl(&format!("unblock api --key-hash {hash}"), 0);
+    assert_eq!([(); 2].map(|()| test.check(MARK)), [200, 429]);
+    assert!(!test.cluster.node(0).log().contains("keys come from"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_call_by_hash_leaves_the_counts_of_an_address_under_its_range() {
+    const ADDRESS: &str = "10.0.0.1";
+    let settings = "limit = '100/50ms'\nsecret_keys = true\noverride.'10.0.0.0/8' = '5/day'";
+    let policies =
+        format!("[policy.api]\n{settings}\n[policy.stored]\n{settings}\nstore_keys = true");
+    let test = Deployment::start(1, &policies).await;
+    // No node shows this hash.
+    let hasher = key_hasher(&test.cluster.admin(0).await);
+    let hash = hasher.show(hasher.key(ADDRESS));
+
+    for policy in ["api", "stored"] {
+        let by_hash =
+            |command, code| test.ctl(&format!("{command} {policy} --key-hash {hash}"), code);
+        test.ctl(&format!("check {policy} {ADDRESS} --cost 3"), 0);
+        for command in ["usage", "inspect", "block", "unblock"] {
+            by_hash(command, 0);
+        }
+        assert!(by_hash("usage --set 1=1", 4).contains("reset it first"));
+
+        // Under the policy's own limit, the counts would expire meanwhile.
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        let usage = test.read(&format!("/v1/keys/{policy}/{ADDRESS}"));
+        assert_eq!(usage["limits"][0]["used"], 3, "{policy}");
+
+        by_hash("reset", 0);
+        by_hash("usage --set 1=1", 0);
+    }
 }
 
 #[test]

@@ -214,7 +214,7 @@ impl PolicyRegistry {
     pub(crate) fn conceal(&self, policy: &str, key: &mut String) {
         let snapshot = self.current();
         let active = snapshot.by_name.get(policy);
-        if active.is_some_and(|active| active.policy.secret_keys) && !HashedKey::matches(key) {
+        if active.is_some_and(|active| active.policy.is_secret(key)) && !HashedKey::matches(key) {
             *key = self.hasher.show(self.hasher.key(key)).to_string();
         }
     }

@@ -289,6 +289,9 @@ pub(crate) fn set_usage(
     if effective.lacks_wall_time() {
         return Err(KeyUnavailable::UntrustedClock.into());
     }
+    if found.is_some_and(|index| records::needs_text_to_convert(key, index, &effective)) {
+        return Err(UpdateError::NeedsText);
+    }
 
     // Validate every value before anything changes.
     let mut changes = Vec::new();

@@ -110,7 +110,7 @@ pub(super) fn update_name(key: &mut LockedKey<'_>, index: RecordIndex, access: A
     let is_current = match state.name() {
         None => !needs_name,
         Some(name) if name.is_hash() => needs_name && key.query.name.hash.is_some(),
-        Some(_) => needs_name && !policy.secret_keys,
+        Some(name) => needs_name && !policy.is_secret(&name.key),
     };
     // Inline keys are not listed, even while they are paused.
     if is_current || (needs_name && key.query.is_inline) {
@@ -171,7 +171,10 @@ pub(super) fn adopt(
     access: Access,
 ) {
     shadow::join_trial(key, Some(index));
-    if needs_conversion(key, index, effective) && !effective.lacks_wall_time() {
+    if needs_conversion(key, index, effective)
+        && !effective.lacks_wall_time()
+        && !needs_text_to_convert(key, index, effective)
+    {
         convert(key, index, effective);
     }
     if update_name(key, index, access) {
@@ -188,6 +191,27 @@ fn needs_conversion(
     let limits = effective.limits();
     let keeps_name = key.query.policy.store_keys;
     !key.state(index).fits(limits, keeps_name, key.now) && limits.is_counted()
+}
+
+/// Whether the key's counts must stay as they are, because `effective` may not be its limits.
+///
+/// A hash does not say whether its key is an address in one of the policy's ranges. Converting such
+/// an address from its range's `5/hour` to the policy's `100/s` would erase its usage within a
+/// second. So the conversion is left to the next request that has the key's text.
+#[cold]
+pub(super) fn needs_text_to_convert(
+    key: &LockedKey<'_>,
+    index: RecordIndex,
+    effective: &EffectiveLimits<'_>,
+) -> bool {
+    let policy = key.query.policy;
+    if !key.query.name.is_by_hash() || policy.overrides().next().is_none() {
+        return false;
+    }
+    let state = key.state(index);
+    let settings = state.layers().settings(policy, key.now);
+    let has_own_limits = settings.limits.is_some() || settings.tier.is_some();
+    !has_own_limits && has_usage(key, index) && !state.has_counters_for(effective.limits())
 }
 
 /// Carries the key's usage over to its new limits, voids the refunds that could now take the

@@ -19,8 +19,10 @@ use ratelimit_algorithm::{KeyName, KeyState};
 /// A reason to index a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Property {
-    /// The key's text is stored as its name.
+    /// The key's text is stored as its name, and `secret_keys` would hide it.
     Text,
+    /// The key is an IP address, which is stored as its name.
+    Address,
     /// The key's hash is stored as its name.
     Hash,
     /// This layer is stored. It may have expired.
@@ -30,12 +32,17 @@ pub(crate) enum Property {
 impl Property {
     fn all() -> impl Iterator<Item = Self> {
         let layers = OverrideLayer::ALL.map(Self::Layer);
-        [Self::Text, Self::Hash].into_iter().chain(layers)
+        [Self::Text, Self::Address, Self::Hash]
+            .into_iter()
+            .chain(layers)
     }
 
     fn holds_for(self, state: &KeyState) -> bool {
         match self {
-            Self::Text => state.name().is_some_and(|name| !name.is_hash()),
+            Self::Text => state
+                .name()
+                .is_some_and(|name| !name.is_hash() && !name.is_address()),
+            Self::Address => state.name().is_some_and(KeyName::is_address),
             Self::Hash => state.name().is_some_and(KeyName::is_hash),
             Self::Layer(layer) => state.layers().stores(layer),
         }
