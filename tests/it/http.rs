@@ -125,6 +125,27 @@ fn a_peek_answers_like_a_check_but_leaves_no_trace() {
 }
 
 #[test]
+fn the_usage_of_an_inline_key_points_to_the_other_protocol() {
+    let dev = DevCluster::start("127.0.0.1:0", &["--nodes", "1"]);
+    let check = "/v1/check/crawler?key=site&limit=9/hour&cost=2&timeout_ms=60000";
+    assert_eq!(get(dev.addresses("HTTP")[0], check, &[]).status, 200);
+    let checked = dev.shell("ratelimitctl check crawler site --limit 9/hour");
+    assert!(checked.status.success(), "{checked:?}");
+
+    let mut policy = "crawler".to_owned();
+    for used in [1, 2, 1] {
+        let command = format!("ratelimitctl usage {policy} site --limit 9/hour -o json");
+        let output = dev.shell(&command);
+        assert!(output.status.success(), "{output:?}");
+        let usage: Value = serde_json::from_slice(&output.stdout).unwrap();
+        assert_eq!(usage["limits"][0]["used"], used, "{policy}");
+        let note = String::from_utf8_lossy(&output.stderr);
+        let other = note.split('`').nth(1).expect("a note names a policy");
+        other.clone_into(&mut policy);
+    }
+}
+
+#[test]
 fn the_printed_endpoints_work_when_listening_on_all_addresses() {
     let dev = DevCluster::start("0.0.0.0:0", &["--nodes", "2"]);
     let endpoints = dev.value("RATELIMIT_ENDPOINTS=");

@@ -107,7 +107,8 @@ pub fn usage<'a>(
     check: Check<'a>,
 ) -> KeyCall<'a, UsageReport> {
     KeyCall::refusing_hash_as_text(check, move |check| async move {
-        let usage = send(backend, call::key::usage(to_target(&check)?), timeout).await?;
+        let target = to_operator_target(&check)?;
+        let usage = send(backend, call::key::usage(target), timeout).await?;
         Ok(UsageReport {
             limits: usage.limits.iter().map(Usage::from_wire).collect(),
             block: usage.block.map(Block::from_wire),

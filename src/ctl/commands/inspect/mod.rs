@@ -121,9 +121,7 @@ impl InspectArgs {
             }
             Some(limits_from_flags(&self.limit)?)
         } else if policy.is_some_and(|name| name.contains('/')) {
-            let error =
-                CliError::message(Exit::Usage, "nodes do not keep an inline policy's limits");
-            return Err(error.hint("pass the limit that its requests send, such as --limit 5/min"));
+            return Err(missing_inline_limit());
         } else {
             None
         };
@@ -137,6 +135,12 @@ impl InspectArgs {
             inline_limits,
         })
     }
+}
+
+/// The error for the full name of an inline policy without `--limit`.
+pub(super) fn missing_inline_limit() -> CliError {
+    CliError::message(Exit::Usage, "nodes do not keep an inline policy's limits")
+        .hint("pass the limit that its requests send, such as --limit 5/min")
 }
 
 #[derive(Debug)]

@@ -8,12 +8,13 @@ use std::str::FromStr;
 
 use ratelimit_client::Client;
 use ratelimit_core::policy::Limit;
+use ratelimit_core::protocol::client::Namespace;
 use serde::Serialize;
 
 use self::block::KeyBlock;
 use self::limit::LimitUsage;
 use super::check::InlineLimits;
-use super::inspect::{KeyExceptions, inspect_key};
+use super::inspect::{KeyExceptions, inspect_key, missing_inline_limit};
 use super::overrides::args::{KeyHashArgs, Target};
 use crate::connect::{Connector, REQUEST_TIMEOUT};
 use crate::error::{CliError, Exit};
@@ -24,6 +25,7 @@ const HELP: &str = "\
 Examples:
   ratelimitctl usage api user-7
   ratelimitctl usage signup user-7 --limit 5/min -o json
+  ratelimitctl usage http/crawler example.com --limit 2/s
   ratelimitctl usage llm team-3 --set 2000000/calendar-month=1200000
   ratelimitctl usage llm team-3 --set 1=0 --set 2=1200000
   ratelimitctl usage llm --above 80% --type calendar_quota
@@ -32,6 +34,10 @@ Examples:
 Showing a key's usage takes no permits. Unlike `inspect`, it needs only a client certificate. With \
 an admin certificate, the output also includes the key's overrides. For a blocked key, the command \
 shows both the block and the usage.
+
+Each protocol counts inline limits separately. With --limit, the command shows the checks of the \
+Rust client and of `check`. For those that arrive over HTTP, as from the other SDKs, write POLICY \
+as http/NAME. That requires an admin certificate.
 
 If you omit KEY, the command lists the policy's keys, starting with those that are closest to a \
 limit. This requires an admin certificate, and the policy must have `store_keys = true`.
@@ -125,6 +131,11 @@ impl UsageArgs {
             return Ok(Exit::Success);
         }
         let Target { policy, key } = &self.hash.target(&self.policy, self.key.as_deref());
+        let full_name = Namespace::split(policy);
+        if full_name.is_some() && inline.is_none() {
+            return Err(missing_inline_limit());
+        }
+        let (namespace, name) = full_name.unwrap_or((Namespace::Native, policy));
         if !self.set.is_empty() {
             self.set_usage(policy, key, connector).await?;
         }
@@ -137,7 +148,7 @@ impl UsageArgs {
                 None => call.await,
             }
         };
-        let usage = if self.hash.key_hash.is_some() {
+        let usage = if self.hash.key_hash.is_some() || namespace != Namespace::Native {
             connector.with_admin_client(read).await?
         } else {
             connector.with_client(REQUEST_TIMEOUT, read).await?
@@ -162,6 +173,9 @@ impl UsageArgs {
             block,
             exceptions,
         })?;
+        if !is_configured {
+            note_other_namespace(namespace, name);
+        }
         Ok(Exit::Success)
     }
 
@@ -181,6 +195,21 @@ impl UsageArgs {
             })
             .await
     }
+}
+
+/// Says where the other checks of an inline policy with this `name` are counted.
+fn note_other_namespace(shown: Namespace, name: &str) {
+    let (callers, other) = match shown {
+        Namespace::Native => (
+            "HTTP callers, such as the Python, TypeScript and Go SDKs,",
+            "http",
+        ),
+        Namespace::Http => ("the Rust client and ratelimitctl", "native"),
+        _ => return,
+    };
+    output::eprint_line(&format!(
+        "note: {callers} have a separate budget; to see it, name the policy `{other}/{name}`"
+    ));
 }
 
 #[derive(Debug, Serialize)]
