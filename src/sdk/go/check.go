@@ -14,19 +14,29 @@ type Check struct {
 	limits      []string
 }
 
-// A CheckOption sets the cost or the inline limits of a [Check].
-type CheckOption func(*Check)
+// A CheckOption sets the [Cost] or the inline [Limits] of a [Check].
+type CheckOption interface{ applyToCheck(*Check) }
+
+type costOption uint64
+
+func (o costOption) applyToCheck(check *Check) { check.cost = uint64(o) }
 
 // Cost sets the number of permits that a check asks for. The default is 1. A cost of 0 counts
 // nothing.
-func Cost(cost uint64) CheckOption { return func(c *Check) { c.cost = cost } }
+func Cost(cost uint64) CheckOption { return costOption(cost) }
+
+// A LimitsOption is the result of [Limits]. It is both a [CheckOption] and a [UsageOption].
+type LimitsOption struct{ limits []string }
+
+func (o LimitsOption) applyToCheck(check *Check)  { check.limits = o.limits }
+func (o LimitsOption) applyToUsage(call *keyCall) { call.limits = o.limits }
 
 // Limits sends up to four inline limits, such as "100/min", with a check, so that no policy has to
 // be defined for them. The cluster's policy file must set allow_inline_limits.
 //
 // The check still needs a policy name, under which its keys are counted. These counts are separate
 // from those of any policy of the same name in the policy file.
-func Limits(limits ...string) CheckOption { return func(c *Check) { c.limits = limits } }
+func Limits(limits ...string) LimitsOption { return LimitsOption{limits} }
 
 // NewCheck returns a check of key under policy. It asks for one permit, unless you pass [Cost].
 //
@@ -35,7 +45,7 @@ func Limits(limits ...string) CheckOption { return func(c *Check) { c.limits = l
 func NewCheck(policy, key string, options ...CheckOption) Check {
 	check := Check{policy: policy, key: key, cost: 1}
 	for _, option := range options {
-		option(&check)
+		option.applyToCheck(&check)
 	}
 	return check
 }

@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"math"
 	"net/http"
-	"net/url"
 	"time"
 )
 
@@ -180,8 +179,9 @@ func degradedDecision(checks []Check, allowed bool) AtomicDecision {
 // blocked. It counts nothing, and needs no admin token.
 //
 // If you check the key with inline [Limits], pass the same limits here.
-func (c *Client) Usage(ctx context.Context, policy, key string, limits ...string) (UsageReport, error) {
-	response, err := c.transport.call(ctx, keyRequest(http.MethodGet, policy, key, limits))
+func (c *Client) Usage(ctx context.Context, policy, key string, options ...UsageOption) (UsageReport, error) {
+	call := newKeyCall(policy, key, options)
+	response, err := c.transport.call(ctx, call.keyRequest(http.MethodGet))
 	if err != nil {
 		return UsageReport{}, err
 	}
@@ -193,8 +193,9 @@ func (c *Client) Usage(ctx context.Context, policy, key string, limits ...string
 //
 // If you check the key with inline [Limits], pass the same limits here. In all other cases, Reset
 // needs an admin token.
-func (c *Client) Reset(ctx context.Context, policy, key string, limits ...string) error {
-	return c.changeKey(ctx, keyRequest(http.MethodDelete, policy, key, limits))
+func (c *Client) Reset(ctx context.Context, policy, key string, options ...UsageOption) error {
+	call := newKeyCall(policy, key, options)
+	return c.changeKey(ctx, call.keyRequest(http.MethodDelete))
 }
 
 // KeepUsage is a value for [Client.SetUsage] that leaves the usage of one limit unchanged.
@@ -207,27 +208,18 @@ const KeepUsage uint64 = math.MaxUint64
 // Pass [KeepUsage] for a limit that you do not want to change, and for every concurrency limit.
 //
 // SetUsage changes a single key. It returns [ErrInvalidRequest] if the key looks like an address
-// range or a prefix, such as "10.0.0.0/8" or "trial-*". If your checks really use such a key, call
-// [Client.SetUsageLiteral].
-func (c *Client) SetUsage(ctx context.Context, policy, key string, used ...uint64) error {
-	return c.setUsage(ctx, policy, key, used, false)
-}
-
-// SetUsageLiteral is like [Client.SetUsage], but accepts a key that looks like an address range or
-// a prefix. It changes only the key with exactly that text.
-func (c *Client) SetUsageLiteral(ctx context.Context, policy, key string, used ...uint64) error {
-	return c.setUsage(ctx, policy, key, used, true)
-}
-
-func (c *Client) setUsage(ctx context.Context, policy, key string, used []uint64, literal bool) error {
+// range or a prefix, such as "10.0.0.0/8" or "trial-*". If your checks really use such a key, pass
+// [Literal].
+func (c *Client) SetUsage(ctx context.Context, policy, key string, used []uint64, options ...KeyOption) error {
 	values := make([]*uint64, len(used))
 	for i, value := range used {
 		if value != KeepUsage {
 			values[i] = &value
 		}
 	}
-	request := keyRequest(http.MethodPut, policy, key, nil)
-	request.body, _ = json.Marshal(map[string]any{"used": values, "literal": literal}) // these always encode
+	call := newKeyCall(policy, key, options)
+	request := call.keyRequest(http.MethodPut)
+	request.body, _ = json.Marshal(map[string]any{"used": values, "literal": call.isLiteral()}) // these always encode
 	return c.changeKey(ctx, request)
 }
 
@@ -238,12 +230,6 @@ func (c *Client) changeKey(ctx context.Context, r request) error {
 	r.noContent = true
 	_, err := c.transport.call(ctx, r)
 	return err
-}
-
-// keyRequest puts the key in the query, because proxies remove "." and ".." from paths.
-func keyRequest(method, policy, key string, limits []string) request {
-	query := url.Values{"key": {key}, "limit": limits}
-	return request{method: method, path: "/v1/keys/" + url.PathEscape(policy), query: query.Encode()}
 }
 
 // Policies returns the cluster's policy file as TOML, and an ETag that identifies this version of

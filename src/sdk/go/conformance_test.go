@@ -66,6 +66,8 @@ type step struct {
 	Layer               ratelimit.OverrideLayer
 	Clear               []ratelimit.OverrideField
 	Literal             bool
+	EntryOf             string `json:"entry_of"`
+	By                  string
 	Used                []*uint64
 	TTL                 millis  `json:"ttl_ms"`
 	MaxHold             millis  `json:"max_hold_ms"`
@@ -114,7 +116,50 @@ func (s step) checks() []ratelimit.Check {
 	return checks
 }
 
+// listedKeys returns the keys of the listing that the step takes its key from.
+func (s step) listedKeys(ctx context.Context, client *ratelimit.Client) (keys []string, err error) {
+	if s.EntryOf == "usage" {
+		for entry, failure := range client.ListUsage(ctx, s.Policy, ratelimit.UsageFilter{}) {
+			keys = append(keys, entry.Key)
+			err = failure
+		}
+		return keys, err
+	}
+	for entry, failure := range client.Overrides(ctx, ratelimit.OverrideFilter{Policy: s.Policy}) {
+		keys = append(keys, entry.Key)
+		err = failure
+	}
+	return keys, err
+}
+
+func (s step) keyOptions() []ratelimit.KeyOption {
+	switch {
+	case s.Literal:
+		return []ratelimit.KeyOption{ratelimit.Literal()}
+	case s.By == "hash":
+		return []ratelimit.KeyOption{ratelimit.ByHash()}
+	case s.EntryOf != "" && s.By != "text":
+		return []ratelimit.KeyOption{ratelimit.Listed()}
+	}
+	return nil
+}
+
 func (s step) call(ctx context.Context, client *ratelimit.Client, reservations map[string]*ratelimit.Reservation) (object, error) {
+	if s.EntryOf != "" {
+		keys, err := s.listedKeys(ctx, client)
+		if err != nil || len(keys) != 1 {
+			return nil, fmt.Errorf("listed %q, %v; want one key", keys, err)
+		}
+		s.Key = keys[0]
+	}
+	keyOptions := s.keyOptions()
+	usageOptions := []ratelimit.UsageOption{ratelimit.Limits(s.Limit...)}
+	blockOptions := []ratelimit.BlockOption{ratelimit.Note(s.Note)}
+	for _, option := range keyOptions {
+		usageOptions = append(usageOptions, option)
+		blockOptions = append(blockOptions, option)
+	}
+
 	checks := s.checks()
 	expiresIn := s.ExpiresIn.duration()
 	switch s.Op {
@@ -133,11 +178,7 @@ func (s step) call(ctx context.Context, client *ratelimit.Client, reservations m
 		if s.Duration != nil {
 			duration = s.Duration.duration()
 		}
-		pause := client.Pause
-		if s.Literal {
-			pause = client.PauseLiteral
-		}
-		pausedFor, err := pause(ctx, s.Policy, s.Key, duration, s.Limit...)
+		pausedFor, err := client.Pause(ctx, s.Policy, s.Key, duration, usageOptions...)
 		return object{"paused_for_ms": pausedFor.Milliseconds()}, err
 	case "check_all":
 		result, err := client.CheckAll(ctx, checks...)
@@ -153,7 +194,7 @@ func (s step) call(ctx context.Context, client *ratelimit.Client, reservations m
 		}
 		return object{"charges": objects}, err
 	case "usage":
-		usage, err := client.Usage(ctx, s.Policy, s.Key, s.Limit...)
+		usage, err := client.Usage(ctx, s.Policy, s.Key, usageOptions...)
 		var limits []any
 		for _, u := range usage.Limits {
 			limit := object{"type": u.Type, "limit": u.Limit, "window_ms": u.Window.Milliseconds(), "used": u.Used, "remaining": u.Remaining}
@@ -197,7 +238,7 @@ func (s step) call(ctx context.Context, client *ratelimit.Client, reservations m
 	case "cancel":
 		return nil, reservations[s.Reservation].Cancel(ctx)
 	case "reset":
-		return nil, client.Reset(ctx, s.Policy, s.Key, s.Limit...)
+		return nil, client.Reset(ctx, s.Policy, s.Key, usageOptions...)
 	case "set_usage":
 		used := slices.Repeat([]uint64{ratelimit.KeepUsage}, len(s.Used))
 		for i, value := range s.Used {
@@ -205,29 +246,26 @@ func (s step) call(ctx context.Context, client *ratelimit.Client, reservations m
 				used[i] = *value
 			}
 		}
-		if s.Literal {
-			return nil, client.SetUsageLiteral(ctx, s.Policy, s.Key, used...)
-		}
-		return nil, client.SetUsage(ctx, s.Policy, s.Key, used...)
+		return nil, client.SetUsage(ctx, s.Policy, s.Key, used, keyOptions...)
 	case "set_override":
 		change, err := client.SetOverride(ctx, ratelimit.Override{
 			Policy: s.Policy, Key: s.Key, Limits: s.Limits, Tier: string(s.Tier),
 			ExpiresIn: expiresIn, ResetDay: s.ResetDay, Timezone: s.Timezone,
-			Clear: s.Clear, Literal: s.Literal,
-		})
+			Clear: s.Clear,
+		}, keyOptions...)
 		return changeObject(change), err
 	case "block":
-		return nil, client.Block(ctx, s.Policy, s.Key, expiresIn, ratelimit.Note(s.Note))
+		return nil, client.Block(ctx, s.Policy, s.Key, expiresIn, blockOptions...)
 	case "unblock":
-		return nil, client.Unblock(ctx, s.Policy, s.Key)
+		return nil, client.Unblock(ctx, s.Policy, s.Key, keyOptions...)
 	case "get_override":
-		override, ok, err := client.Override(ctx, s.Policy, s.Key, s.Layer)
+		override, ok, err := client.Override(ctx, s.Policy, s.Key, s.Layer, keyOptions...)
 		if !ok {
 			return nil, err
 		}
 		return object{"override": overrideObject(override)}, err
 	case "delete_override":
-		return nil, client.DeleteOverride(ctx, s.Policy, s.Key, s.Layer)
+		return nil, client.DeleteOverride(ctx, s.Policy, s.Key, s.Layer, keyOptions...)
 	case "list_overrides":
 		var overrides []any
 		for override, err := range client.Overrides(ctx, ratelimit.OverrideFilter{Policy: s.Policy, Layer: s.Layer}) {

@@ -48,6 +48,8 @@
 //   - [Client.ListUsage] lists the keys of a policy with their usage.
 //   - [Client.Policies] and [Client.SetPolicies] read and replace the policy file.
 //
+// To act on a key from a listing, pass the option [Listed]. To name a key by its hash, pass [ByHash].
+//
 // If the response to one of these changes is lost, the client returns an error instead of sending
 // the change again. A second copy could undo a change that somebody else has made in the meantime.
 //

@@ -26,7 +26,8 @@ type KeyUsage struct {
 	// Policy is the name of the policy that was listed.
 	Policy string
 
-	// Key is the text of the key.
+	// Key is the text of the key, or its hash if it is secret. Pass it back with the
+	// option Listed.
 	Key string
 
 	// Tier is the tier from which the key gets its limits, or empty if it has none.

@@ -39,7 +39,8 @@ const AnyLayer OverrideLayer = ""
 // A new override needs at least one of Limits, Tier, ResetDay and Timezone. The settings that it
 // lacks come from the key's other overrides (see [OverrideLayer]), or from the policy file.
 type Override struct {
-	// Policy and Key say to which key of which policy the override belongs.
+	// Policy and Key say to which key of which policy the override belongs. A node
+	// returns the hash of a secret key, so pass its Key back with the option Listed.
 	Policy, Key string
 
 	// Limits has up to four limits, such as "600/min", which replace all of the
@@ -78,10 +79,6 @@ type Override struct {
 
 	// Clear lists the settings that SetOverride should remove from the override.
 	Clear []OverrideField
-
-	// Literal makes SetOverride accept a Key that looks like an address range or a
-	// prefix. The override then applies only to the key with exactly that text.
-	Literal bool
 }
 
 // NoTier is a value for the Tier of an [Override] that removes the key from its tier. Use it to
@@ -168,7 +165,7 @@ func (o wireOverride) override() Override {
 }
 
 // patch returns the body of the request that sets o.
-func (o Override) patch() ([]byte, error) {
+func (o Override) patch(isLiteral bool) ([]byte, error) {
 	if o.ExpiresIn < 0 {
 		return nil, invalid("invalid-argument", "the override expires in %v, which is in the past", o.ExpiresIn)
 	}
@@ -201,9 +198,6 @@ func (o Override) patch() ([]byte, error) {
 	if o.ExpiresIn > 0 {
 		fields["expires_in_ms"] = max(o.ExpiresIn.Milliseconds(), 1)
 	}
-	if o.Literal {
-		fields["literal"] = true
-	}
 	for _, field := range o.Clear {
 		if fields[field] != nil {
 			return nil, invalid("invalid-argument", "%s is both set and cleared; do one of them", field)
@@ -212,6 +206,9 @@ func (o Override) patch() ([]byte, error) {
 	}
 	if len(fields) == 0 {
 		return nil, invalid("invalid-argument", "the override changes nothing; set a field or, to downgrade the key, set Tier to NoTier")
+	}
+	if isLiteral {
+		fields["literal"] = true
 	}
 	return json.Marshal(fields)
 }
@@ -226,13 +223,17 @@ func (o Override) patch() ([]byte, error) {
 // SetOverride returns [ErrInvalidRequest] if o changes nothing, or does not suit the policy, as
 // with an unknown tier. It also does so if the key looks like an address range or a prefix, such as
 // "10.0.0.0/8" or "trial-*", because those belong in the policy file. If your checks really use
-// such a key, set o.Literal.
-func (c *Client) SetOverride(ctx context.Context, o Override) (OverrideChange, error) {
-	body, err := o.patch()
+// such a key, pass [Literal]. If a node has returned o, pass [Listed].
+func (c *Client) SetOverride(ctx context.Context, o Override, options ...KeyOption) (OverrideChange, error) {
+	return c.setOverride(ctx, newKeyCall(o.Policy, o.Key, options), o)
+}
+
+func (c *Client) setOverride(ctx context.Context, call keyCall, o Override) (OverrideChange, error) {
+	body, err := o.patch(call.isLiteral())
 	if err != nil {
 		return OverrideChange{}, err
 	}
-	request := overrideRequest(http.MethodPatch, o.Policy, o.Key, AnyLayer)
+	request := call.overrideRequest(http.MethodPatch, AnyLayer)
 	request.body = body
 	request.atMostOnce = true
 	defer c.denials.clear()
@@ -259,41 +260,46 @@ func (c *Client) SetOverride(ctx context.Context, o Override) (OverrideChange, e
 	return change, nil
 }
 
-// A BlockOption configures a call of [Client.Block].
-type BlockOption func(*Override)
+// A BlockOption configures a call of [Client.Block]. It is a [Note] or a [KeyOption].
+type BlockOption interface{ applyToBlock(*keyCall, *Override) }
+
+type noteOption string
+
+func (o noteOption) applyToBlock(_ *keyCall, block *Override) { block.Note = string(o) }
 
 // Note records why a key is blocked, in up to 200 bytes without control characters. Admins see the
 // note with the key's overrides. The callers that the block denies never see it.
-func Note(note string) BlockOption { return func(o *Override) { o.Note = note } }
+func Note(note string) BlockOption { return noteOption(note) }
 
 // Block denies all checks of a key for the given duration. If the duration is 0, the block lasts
 // until you call [Client.Unblock]. The key keeps its other overrides, which apply again when the
 // block ends. Block needs an admin token.
 //
 // Block returns [ErrInvalidRequest] if the key looks like an address range or a prefix. If your
-// checks really use such a key, call [Client.SetOverride] with the limit "blocked", and set
-// Literal.
+// checks really use such a key, pass [Literal].
 func (c *Client) Block(ctx context.Context, policy, key string, duration time.Duration, options ...BlockOption) error {
-	block := Override{Policy: policy, Key: key, Limits: []string{"blocked"}, ExpiresIn: duration}
+	call := keyCall{policy: policy, key: key}
+	block := Override{Limits: []string{"blocked"}, ExpiresIn: duration}
 	for _, option := range options {
-		option(&block)
+		option.applyToBlock(&call, &block)
 	}
-	_, err := c.SetOverride(ctx, block)
+	_, err := c.setOverride(ctx, call, block)
 	return err
 }
 
 // Unblock ends the block of a key, whether it came from an admin, from the policy's block_for
 // setting or from a pause. It cannot end a block in the policy file. The key keeps its other
 // overrides. Unblock needs an admin token.
-func (c *Client) Unblock(ctx context.Context, policy, key string) error {
-	return c.DeleteOverride(ctx, policy, key, LayerBlock)
+func (c *Client) Unblock(ctx context.Context, policy, key string, options ...KeyOption) error {
+	return c.DeleteOverride(ctx, policy, key, LayerBlock, options...)
 }
 
 // Override returns the key's override in the given layer. With [AnyLayer], it returns the override
 // with the highest precedence. The boolean is false if the key has no such override. Override needs
 // a viewer or admin token.
-func (c *Client) Override(ctx context.Context, policy, key string, layer OverrideLayer) (Override, bool, error) {
-	response, err := c.transport.call(ctx, overrideRequest(http.MethodGet, policy, key, layer))
+func (c *Client) Override(ctx context.Context, policy, key string, layer OverrideLayer, options ...KeyOption) (Override, bool, error) {
+	call := newKeyCall(policy, key, options)
+	response, err := c.transport.call(ctx, call.overrideRequest(http.MethodGet, layer))
 	if hasCode(err, "no-override") {
 		return Override{}, false, nil
 	}
@@ -309,8 +315,9 @@ func (c *Client) Override(ctx context.Context, policy, key string, layer Overrid
 
 // DeleteOverride deletes the key's override in the given layer, and succeeds even if there is none.
 // You must name the layer, so [AnyLayer] is an error. DeleteOverride needs an admin token.
-func (c *Client) DeleteOverride(ctx context.Context, policy, key string, layer OverrideLayer) error {
-	return c.changeKey(ctx, overrideRequest(http.MethodDelete, policy, key, layer))
+func (c *Client) DeleteOverride(ctx context.Context, policy, key string, layer OverrideLayer, options ...KeyOption) error {
+	call := newKeyCall(policy, key, options)
+	return c.changeKey(ctx, call.overrideRequest(http.MethodDelete, layer))
 }
 
 // Overrides returns an iterator over the overrides that match filter, in no particular order. A key
@@ -328,12 +335,4 @@ func (c *Client) Overrides(ctx context.Context, filter OverrideFilter) iter.Seq2
 	}
 	overrides := listing{path: "/v1/overrides", query: query, field: "overrides"}
 	return list(ctx, c.transport, overrides, wireOverride.override)
-}
-
-func overrideRequest(method, policy, key string, layer OverrideLayer) request {
-	query := url.Values{"key": {key}}
-	if layer != AnyLayer {
-		query.Set("layer", string(layer))
-	}
-	return request{method: method, path: "/v1/overrides/" + url.PathEscape(policy), query: query.Encode()}
 }

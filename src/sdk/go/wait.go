@@ -108,18 +108,8 @@ func (c *Client) sendWaiter(ctx context.Context, req request, checks []Check) re
 //
 // A pause applies to a single key. Pause returns [ErrInvalidRequest] if the key looks like an
 // address range or a prefix, such as "10.0.0.0/8" or "trial-*". If your checks really use such a
-// key, call [Client.PauseLiteral].
-func (c *Client) Pause(ctx context.Context, policy, key string, duration time.Duration, limits ...string) (time.Duration, error) {
-	return c.pause(ctx, policy, key, duration, limits, false)
-}
-
-// PauseLiteral is like [Client.Pause], but accepts a key that looks like an address range or a
-// prefix. It pauses only the key with exactly that text.
-func (c *Client) PauseLiteral(ctx context.Context, policy, key string, duration time.Duration, limits ...string) (time.Duration, error) {
-	return c.pause(ctx, policy, key, duration, limits, true)
-}
-
-func (c *Client) pause(ctx context.Context, policy, key string, duration time.Duration, limits []string, literal bool) (time.Duration, error) {
+// key, pass [Literal].
+func (c *Client) Pause(ctx context.Context, policy, key string, duration time.Duration, options ...UsageOption) (time.Duration, error) {
 	if duration <= 0 {
 		return 0, nil
 	}
@@ -127,11 +117,16 @@ func (c *Client) pause(ctx context.Context, policy, key string, duration time.Du
 	if err := check.validateKey(); err != nil {
 		return 0, err
 	}
-	defer c.denials.invalidate([]Check{check})
+	call := newKeyCall(policy, key, options)
+	if call.form == keyHash {
+		defer c.denials.clear() // the cache knows keys only by their text
+	} else {
+		defer c.denials.invalidate([]Check{check})
+	}
 
-	req := keyRequest(http.MethodPost, policy, key, limits)
+	req := call.keyRequest(http.MethodPost)
 	req.path += "/pause"
-	req.body = fmt.Appendf(nil, `{"duration_ms":%d,"literal":%t}`, max(duration.Milliseconds(), 1), literal)
+	req.body = fmt.Appendf(nil, `{"duration_ms":%d,"literal":%t}`, max(duration.Milliseconds(), 1), call.isLiteral())
 	response, err := c.transport.call(ctx, req)
 	if err != nil {
 		return 0, err

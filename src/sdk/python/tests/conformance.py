@@ -19,6 +19,7 @@ from support import TIMEOUT, Blocking, Cancellation, Cluster, Connect, eventuall
 from distributed_rate_limiter import (
     Check,
     Client,
+    KeyHash,
     Outcome,
     Override,
     RateLimiterError,
@@ -108,7 +109,7 @@ class Runner:
 
     def execute(self, step: Any) -> Any:
         client = self.client
-        key = secrets.token_hex(8) if step.get("key") == "*" else step.get("key")
+        key = self._key(step)
         override_fields = ("limits", "tier", "expires_in", "reset_day", "timezone", "layer")
         options = keyword_arguments(step, "cost", "limit", "used", "duration", *override_fields)
         options |= keyword_arguments(step, "literal", "note")
@@ -163,6 +164,12 @@ class Runner:
                 getattr(self._reservations[step["reservation"]], method)(*step.get("costs", ()))
             case method:
                 return getattr(client, method)(step["policy"], key, **options)
+
+    def _key(self, step: Any) -> Any:
+        if "entry_of" not in step:
+            return secrets.token_hex(8) if step.get("key") == "*" else step.get("key")
+        [entry] = getattr(self.client, f"list_{step['entry_of']}")(step["policy"])
+        return {None: entry, "hash": KeyHash(entry.key), "text": entry.key}[step.get("by")]
 
     def _reserve(self, step: Any) -> Any:
         checks = [Check(**check) for check in step["checks"]]

@@ -27,7 +27,7 @@ def case(request: pytest.FixtureRequest, client: Client) -> Iterator[Any]:
     for step in request.param["steps"]:
         if "error" not in step:
             for check in step.get("checks", [step] if "key" in step else []):
-                client.reset(check["policy"], check["key"], limit=check.get("limit"))
+                client.reset(check["policy"], check["key"], limit=check.get("limit"), literal=True)
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case["name"], indirect=True)

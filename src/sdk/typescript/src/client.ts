@@ -9,6 +9,7 @@ import {
   RateLimitExceededError,
   UnavailableError,
 } from "./errors.js";
+import { keyPath, nameKey, overridePath } from "./key-name.js";
 import { type ClientOptions, resolveOptions } from "./options.js";
 import { pauseMs } from "./pause.js";
 import {
@@ -42,6 +43,7 @@ import type {
   Charge,
   Check,
   Decision,
+  KeyRef,
   KeyUsage,
   LimitType,
   OverrideChange,
@@ -62,14 +64,23 @@ export interface CheckOptions extends CallOptions, Pick<Check, "cost" | "limit">
 /** The options of {@link Client.charge}. */
 export interface ChargeOptions extends Pick<Check, "cost" | "limit"> {}
 
+/** The options of {@link Client.unblock}, and of the other calls that read or clear one key. */
+export interface LiteralOptions extends CallOptions {
+  /**
+   * Set this if your key's text really looks like a hash. By default, the call refuses such a text
+   * as a likely mistake. See {@link KeyRef}.
+   */
+  literal?: boolean;
+}
+
 /** The options of {@link Client.usage} and {@link Client.reset}. */
-export interface KeyOptions extends CallOptions {
+export interface KeyOptions extends LiteralOptions {
   /** If you check the key with inline limits, pass the same limits here. */
   limit?: string | readonly string[];
 }
 
 /** The options of {@link Client.pause}. */
-export interface PauseOptions extends KeyOptions, Pick<OverridePatch, "literal"> {}
+export interface PauseOptions extends Omit<KeyOptions, "literal">, Pick<OverridePatch, "literal"> {}
 
 /** The options of {@link Client.setUsage}. */
 export interface SetUsageOptions extends CallOptions, Pick<OverridePatch, "literal"> {}
@@ -81,13 +92,13 @@ export interface BlockOptions extends CallOptions, Pick<OverridePatch, "note" | 
 }
 
 /** The options of {@link Client.getOverride}. */
-export interface LayerOptions extends CallOptions {
+export interface LayerOptions extends LiteralOptions {
   /** Which of the key's overrides to read. The default is the topmost one that the key has. */
   layer?: OverrideLayer;
 }
 
 /** The options of {@link Client.deleteOverride}. */
-export interface DeleteOverrideOptions extends CallOptions {
+export interface DeleteOverrideOptions extends LiteralOptions {
   /** Which of the key's overrides to delete. */
   layer: OverrideLayer;
 }
@@ -326,21 +337,24 @@ export class Client implements AsyncDisposable {
    */
   async pause(
     policy: string,
-    key: string,
+    key: KeyRef,
     duration: number | string | null | undefined,
     options: PauseOptions = {},
   ): Promise<number> {
-    const { limit, literal, signal } = options;
+    const { limit, signal } = options;
+    const { literal, ...name } = nameKey(key, options.literal);
     const durationMs = pauseMs(duration, (value) => this.#reporter.unreadablePause(value));
     if (durationMs === 0) return 0;
-    const path = keyPath(policy, key, limit, "/pause");
+    const path = keyPath(policy, name, limit, "/pause");
     const body = encodeBody({ duration_ms: durationMs, literal });
     const decode = (response: HttpResponse) =>
       field(decodeBody(response, 200), "paused_for_ms", "number");
     try {
       return await this.#run({ method: "POST", path, body }, { decode, signal });
     } finally {
-      this.#denials.invalidate([{ policy, key }]);
+      // The cache knows keys only by their text.
+      if (name.key === undefined) this.#denials.clear();
+      else this.#denials.invalidate([{ policy, key: name.key }]);
     }
   }
 
@@ -404,19 +418,21 @@ export class Client implements AsyncDisposable {
    * Returns how much of each limit a key has used, together with the key's tier and block. This
    * counts nothing, and needs no admin token.
    */
-  async usage(policy: string, key: string, options: KeyOptions = {}): Promise<UsageReport> {
-    const { limit, signal } = options;
+  async usage(policy: string, key: KeyRef, options: KeyOptions = {}): Promise<UsageReport> {
+    const { limit, literal, signal } = options;
+    const path = keyPath(policy, nameKey(key, literal), limit);
     const decode = (response: HttpResponse) => decodeUsage(decodeBody(response, 200));
-    return this.#run({ method: "GET", path: keyPath(policy, key, limit) }, { decode, signal });
+    return this.#run({ method: "GET", path }, { decode, signal });
   }
 
   /**
    * Deletes a key's counts and drops its open reservations. The overrides that an admin has set
    * stay in place. This needs an admin token, unless you pass the key's inline `limit`.
    */
-  async reset(policy: string, key: string, options: KeyOptions = {}): Promise<void> {
-    const { limit, signal } = options;
-    await this.#changeKey({ method: "DELETE", path: keyPath(policy, key, limit) }, signal);
+  async reset(policy: string, key: KeyRef, options: KeyOptions = {}): Promise<void> {
+    const { limit, literal, signal } = options;
+    const path = keyPath(policy, nameKey(key, literal), limit);
+    await this.#changeKey({ method: "DELETE", path }, signal);
   }
 
   /**
@@ -429,13 +445,14 @@ export class Client implements AsyncDisposable {
    */
   async setUsage(
     policy: string,
-    key: string,
+    key: KeyRef,
     used: readonly (number | null)[],
     options: SetUsageOptions = {},
   ): Promise<void> {
-    const { literal, signal } = options;
+    const { signal } = options;
+    const { literal, ...name } = nameKey(key, options.literal);
     const body = encodeUsage(policy, used, literal);
-    await this.#changeKey({ method: "PUT", path: keyPath(policy, key), body }, signal);
+    await this.#changeKey({ method: "PUT", path: keyPath(policy, name), body }, signal);
   }
 
   /**
@@ -448,13 +465,14 @@ export class Client implements AsyncDisposable {
    */
   async setOverride(
     policy: string,
-    key: string,
+    key: KeyRef,
     patch: OverridePatch,
     options: CallOptions = {},
   ): Promise<OverrideChange> {
     const { signal } = options;
-    const body = encodeOverride(policy, patch);
-    const request: HttpRequest = { method: "PATCH", path: overridePath(policy, key), body };
+    const { literal, ...name } = nameKey(key, patch.literal);
+    const body = encodeOverride(policy, { ...patch, literal });
+    const request: HttpRequest = { method: "PATCH", path: overridePath(policy, name), body };
     const decode = (response: HttpResponse) => decodeOverrideChange(decodeBody(response, 200));
     return await this.#change(request, { decode, atMostOnce: true, signal });
   }
@@ -463,7 +481,7 @@ export class Client implements AsyncDisposable {
    * Denies all checks of a key. The key keeps its other overrides, which apply again when the block
    * ends. This needs an admin token.
    */
-  async block(policy: string, key: string, options: BlockOptions = {}): Promise<void> {
+  async block(policy: string, key: KeyRef, options: BlockOptions = {}): Promise<void> {
     const { signal, ...fields } = options;
     await this.setOverride(policy, key, { ...fields, limits: "blocked" }, { signal });
   }
@@ -472,9 +490,9 @@ export class Client implements AsyncDisposable {
    * Ends a block that was set by an admin, by the policy's `block_for` or by a pause. The key keeps
    * its other overrides. This needs an admin token.
    */
-  unblock(policy: string, key: string, options: CallOptions = {}): Promise<void> {
-    const { signal } = options;
-    return this.deleteOverride(policy, key, { layer: "block", signal });
+  unblock(policy: string, key: KeyRef, options: LiteralOptions = {}): Promise<void> {
+    const { literal, signal } = options;
+    return this.deleteOverride(policy, key, { layer: "block", literal, signal });
   }
 
   /**
@@ -483,16 +501,14 @@ export class Client implements AsyncDisposable {
    */
   async getOverride(
     policy: string,
-    key: string,
+    key: KeyRef,
     options: LayerOptions = {},
   ): Promise<OverrideEntry | undefined> {
-    const { layer, signal } = options;
+    const { layer, literal, signal } = options;
+    const path = overridePath(policy, nameKey(key, literal), layer);
     const decode = (response: HttpResponse) => decodeOverride(decodeBody(response, 200));
     try {
-      return await this.#run(
-        { method: "GET", path: overridePath(policy, key, layer) },
-        { decode, signal },
-      );
+      return await this.#run({ method: "GET", path }, { decode, signal });
     } catch (error) {
       if (error instanceof InvalidRequestError && error.code === "no-override") return undefined;
       throw error;
@@ -503,9 +519,10 @@ export class Client implements AsyncDisposable {
    * Deletes the override that the option `layer` names. It is not an error if the key has no such
    * override. This needs an admin token.
    */
-  async deleteOverride(policy: string, key: string, options: DeleteOverrideOptions): Promise<void> {
-    const { layer, signal } = options;
-    await this.#changeKey({ method: "DELETE", path: overridePath(policy, key, layer) }, signal);
+  async deleteOverride(policy: string, key: KeyRef, options: DeleteOverrideOptions): Promise<void> {
+    const { layer, literal, signal } = options;
+    const path = overridePath(policy, nameKey(key, literal), layer);
+    await this.#changeKey({ method: "DELETE", path }, signal);
   }
 
   /**
@@ -706,19 +723,6 @@ export class Client implements AsyncDisposable {
     );
     return { allowed, retryAfterMs, decisions };
   }
-}
-
-/** Puts the key in the query, because URL parsers remove `.` and `..` from paths. */
-function keyPath(policy: string, key: string, limits: Check["limit"] = [], suffix = ""): string {
-  const query = new URLSearchParams({ key });
-  for (const limit of [limits].flat()) query.append("limit", limit);
-  return `/v1/keys/${encodeURIComponent(policy)}${suffix}?${query}`;
-}
-
-function overridePath(policy: string, key: string, layer?: OverrideLayer): string {
-  const query = new URLSearchParams({ key });
-  if (layer !== undefined) query.set("layer", layer);
-  return `/v1/overrides/${encodeURIComponent(policy)}?${query}`;
 }
 
 function decodePolicies(response: HttpResponse): PolicyFile {

@@ -70,7 +70,7 @@ export class ComputedWindows {
       if (isInForce) return storedMs;
       const limit = inlineLimit(requestedMs, requestedMs);
       const isChange = storedMs > 0 && storedMs !== requestedMs;
-      if (isChange) await this.#client.reset(WINDOW_POLICY, key, { limit });
+      if (isChange) await this.#client.reset(WINDOW_POLICY, key, { limit, literal: true });
       await this.#client.check(WINDOW_POLICY, key, { limit, cost: requestedMs });
       return requestedMs;
     } finally {

@@ -64,7 +64,8 @@ export class FixedWindowCounter implements Counter {
   }
 
   reset(): Promise<void> {
-    return this.#client.reset(this.#windowPolicy, this.#options.key, { limit: this.#windowLimit });
+    const options = { limit: this.#windowLimit, literal: true };
+    return this.#client.reset(this.#windowPolicy, this.#options.key, options);
   }
 
   /** Reads before it starts a window, so that metrics do not show a denial for every hit. */

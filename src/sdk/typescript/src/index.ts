@@ -13,6 +13,7 @@ export type {
   LayerOptions,
   ListOptions,
   ListUsageOptions,
+  LiteralOptions,
   PauseOptions,
   PolicyFile,
   SetUsageOptions,

@@ -95,8 +95,8 @@ export class InlineCounter implements Counter {
     const { policy, key, windowMs } = this.#options;
     const limit = inlineLimit(UNREACHABLE_LIMIT, windowMs);
     await Promise.all([
-      this.#client.reset(policy, key, { limit }),
-      this.#client.reset(this.#excessPolicy, key, { limit }),
+      this.#client.reset(policy, key, { limit, literal: true }),
+      this.#client.reset(this.#excessPolicy, key, { limit, literal: true }),
     ]);
   }
 
@@ -140,7 +140,7 @@ export class PolicyCounter implements Counter {
 
   async read(): Promise<Count> {
     const { policy, key, limit } = this.#options;
-    const { limits, block } = await this.#client.usage(policy, key);
+    const { limits, block } = await this.#client.usage(policy, key, { literal: true });
     if (block)
       return { hits: limit + 1, resetAfterMs: block.expiresInMs ?? this.#options.windowMs };
 
@@ -153,7 +153,7 @@ export class PolicyCounter implements Counter {
   }
 
   reset(): Promise<void> {
-    return this.#client.reset(this.#options.policy, this.#options.key);
+    return this.#client.reset(this.#options.policy, this.#options.key, { literal: true });
   }
 }
 

@@ -219,7 +219,7 @@ export interface UsageReport {
 export interface KeyUsage extends UsageReport {
   /** The policy under which the key is counted. */
   readonly policy: string;
-  /** The key. */
+  /** The key, or its hash if it is secret. To name the key in a call, pass the whole entry. */
   readonly key: string;
   /**
    * The fraction of a limit that the key has used, where 0.8 means 80%. It can exceed 1. If the key
@@ -285,7 +285,7 @@ export type Override<Tier = string> = (
 export type OverrideEntry = Override & {
   /** The policy to which the override applies. */
   policy: string;
-  /** The key to which the override applies. */
+  /** The key, or its hash if it is secret. To name the key in a call, pass the whole entry. */
   key: string;
   /** Whether the override is a block, is temporary or is permanent. */
   layer: OverrideLayer;
@@ -294,6 +294,25 @@ export type OverrideEntry = Override & {
   /** Whether this is a block that was set by the policy's `block_for` or by a pause. */
   automatic: boolean;
 };
+
+/** Names a key by the hash that is shown for it under `secret_keys`. */
+export interface KeyHash {
+  /** The whole hash, including `hash:`. */
+  readonly keyHash: string;
+}
+
+/**
+ * Names the key of a call such as {@link Client.usage} or {@link Client.unblock}:
+ *
+ * - A string is the key's text, and is never taken for a hash. A text that looks like a hash is
+ *   refused, unless you set the option `literal`.
+ * - `{ keyHash }` has the hash that is shown for a key under `secret_keys`.
+ * - An entry of a listing names the key that it describes, whether it has the text or the hash. It
+ *   never needs `literal`.
+ *
+ * Naming a key by its hash needs at least a viewer token, and does not work with inline limits.
+ */
+export type KeyRef = string | KeyHash | OverrideEntry | KeyUsage;
 
 /** A field that {@link Client.setOverride} can remove from an override. */
 export type OverrideField = "limits" | "tier" | "resetDay" | "timezone";
@@ -307,9 +326,9 @@ export type OverridePatch = Override<string | null> & {
   /** The fields to remove. If this removes the override's last field, the override is deleted. */
   clear?: readonly OverrideField[];
   /**
-   * Set this if your key really looks like an address range or a prefix, such as `10.0.0.0/8` or
-   * `trial-*`. The call only ever applies to one key, so by default it refuses such a key as a
-   * likely mistake.
+   * Set this if your key's text really looks like a hash, an address range or a prefix, such as
+   * `10.0.0.0/8` or `trial-*`. The call only ever applies to the key with exactly that text, so by
+   * default it refuses such a text as a likely mistake.
    */
   literal?: boolean;
 };

@@ -11,6 +11,7 @@ import {
   type Check,
   Client,
   type ClientOptions,
+  type KeyRef,
   type Outcome,
   type OverrideEntry,
   type OverrideLayer,
@@ -44,6 +45,8 @@ interface Step extends Check {
   layer: OverrideLayer;
   clear?: string[];
   literal?: boolean;
+  entry_of?: "overrides" | "usage";
+  by?: "hash" | "text";
   used: (number | null)[];
   ms: number;
   expect?: unknown;
@@ -91,11 +94,24 @@ function describeUsage(usage: UsageReport) {
   return { ...usage, limits };
 }
 
+async function listedKey(client: Client, step: Step): Promise<KeyRef> {
+  const { policy, by } = step;
+  const listing =
+    step.entry_of === "usage" ? client.listUsage(policy) : client.listOverrides({ policy });
+  const entries = [];
+  for await (const entry of listing) entries.push(entry);
+  const [entry] = entries;
+  assert.ok(entry && entries.length === 1, JSON.stringify(entries));
+  if (by === "hash") return { keyHash: entry.key };
+  return by === "text" ? entry.key : entry;
+}
+
 function operations(
   client: Client,
   reservations: Map<string, Reservation>,
   tokens: Map<string, string>,
   step: Step,
+  keyRef: KeyRef,
   signal?: AbortSignal,
 ): Operations {
   const reservation = () => reservations.get(step.reservation) ?? assert.fail("no reservation");
@@ -108,7 +124,7 @@ function operations(
     check: () => client.check(policy, key, { cost, limit, signal }),
     wait: () => client.wait(policy, key, { cost, maxWaitMs, signal }),
     pause: async () => ({
-      pausedForMs: await client.pause(policy, key, step.duration_ms ?? step.retry_after, {
+      pausedForMs: await client.pause(policy, keyRef, step.duration_ms ?? step.retry_after, {
         limit,
         literal: step.literal,
       }),
@@ -128,10 +144,10 @@ function operations(
       token === undefined ? reservation().settle(step.costs) : client.settle(token, step.costs),
     renew: () => reservation().renew(),
     cancel: () => (token === undefined ? reservation().cancel() : client.cancel(token)),
-    reset: () => client.reset(policy, key, step),
-    set_usage: () => client.setUsage(policy, key, step.used, { literal: step.literal }),
+    reset: () => client.reset(policy, keyRef, step),
+    set_usage: () => client.setUsage(policy, keyRef, step.used, { literal: step.literal }),
     set_override: () =>
-      client.setOverride(policy, key, {
+      client.setOverride(policy, keyRef, {
         limits,
         tier,
         expiresInMs,
@@ -140,12 +156,13 @@ function operations(
         clear: step.clear?.map((name) => (name === "reset_day" ? "resetDay" : name)),
         literal: step.literal,
       } as OverridePatch),
-    block: () => client.block(policy, key, { expiresInMs, note: step.note, literal: step.literal }),
-    unblock: () => client.unblock(policy, key),
+    block: () =>
+      client.block(policy, keyRef, { expiresInMs, note: step.note, literal: step.literal }),
+    unblock: () => client.unblock(policy, keyRef, step),
     get_override: async () => ({
-      override: describeOverride(await client.getOverride(policy, key, { layer })),
+      override: describeOverride(await client.getOverride(policy, keyRef, step)),
     }),
-    delete_override: () => client.deleteOverride(policy, key, { layer }),
+    delete_override: () => client.deleteOverride(policy, keyRef, step),
     list_overrides: async () => {
       const entries = [];
       for await (const entry of client.listOverrides({ policy, layer })) entries.push(entry);
@@ -302,9 +319,10 @@ class Runner implements AsyncDisposable {
 
   async #execute(step: Step, signal?: AbortSignal): Promise<unknown> {
     const call = () => this.#calls.get(step.call) ?? assert.fail("no such call");
+    const keyRef = step.entry_of ? await listedKey(this.#client, step) : step.key;
     const all: Operations = {
-      ...operations(this.#client, this.#reservations, this.#tokens, step, signal),
-      usage: async () => describeUsage(await this.#observer.usage(step.policy, step.key, step)),
+      ...operations(this.#client, this.#reservations, this.#tokens, step, keyRef, signal),
+      usage: async () => describeUsage(await this.#observer.usage(step.policy, keyRef, step)),
       request: () => {
         this.#application ??= new Application(this.#client);
         return this.#application.request(step);

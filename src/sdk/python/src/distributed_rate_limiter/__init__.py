@@ -69,6 +69,7 @@ from ._types import (
     Decision,
     DenialCause,
     Keep,
+    KeyHash,
     KeyUsage,
     NamedLimit,
     Override,
@@ -87,6 +88,18 @@ is then a name that you choose, and its counts are separate from those of any po
 The policy file must have `allow_inline_limits = true`.
 
 `None` means that the call uses a policy from the policy file.
+"""
+
+KeyRef: TypeAlias = _types.KeyRef
+"""Names the key of a call such as `Client.usage`, `Client.reset` or `Client.unblock`.
+
+- A string is the key's text, and is never taken for a hash. A text that looks like a hash is
+  refused, unless you pass `literal=True`.
+- A `KeyHash` is the hash that is shown for a key under `secret_keys`.
+- An `Override` or a `KeyUsage` from a listing names the key that it describes, whether it has the
+  text or the hash. It never needs `literal`.
+
+Naming a key by its hash needs at least a viewer token, and does not work with inline limits.
 """
 
 LimitType: TypeAlias = _types.LimitType
@@ -136,6 +149,9 @@ __all__ = [  # noqa: RUF022 (the API reference has this order)
     "Verdict",
     "Limiter",
     "AsyncLimiter",
+    # Naming a key
+    "KeyRef",
+    "KeyHash",
     # Usage
     "UsageReport",
     "Usage",

@@ -17,6 +17,7 @@ from ._codec import (
 )
 from ._errors import InvalidRequestError
 from ._http import JSON, Request
+from ._key_name import KeyName
 from ._operation import Operation
 from ._pause import pause_ms
 from ._retry import Channel
@@ -40,52 +41,52 @@ class Admin:
         self._channel = channel
         self._denials = denials
 
-    def usage(self, policy: str, key: str, limit: InlineLimit) -> Operation[UsageReport]:
+    def usage(self, policy: str, key: KeyName, limit: InlineLimit) -> Operation[UsageReport]:
         return self._channel.call(Request("GET", _key_target(policy, key, limit)), parse_usage)
 
-    def reset(self, policy: str, key: str, limit: InlineLimit) -> Operation[None]:
+    def reset(self, policy: str, key: KeyName, limit: InlineLimit) -> Operation[None]:
         return self._change("DELETE", _key_target(policy, key, limit))
 
-    def set_usage(
-        self, policy: str, key: str, used: Sequence[int | None], literal: bool
-    ) -> Operation[None]:
-        body = {"used": list(used), **_literal_field(literal)}
-        return self._change("PUT", _key_target(policy, key, None), body)
+    def set_usage(self, policy: str, key: KeyName, used: Sequence[int | None]) -> Operation[None]:
+        body = {"used": list(used), **key.fields()}
+        return self._change("PUT", _key_target(policy, key, None, has_body=True), body)
 
     def pause(
-        self, policy: str, key: str, duration: float | str | None, limit: InlineLimit, literal: bool
+        self, policy: str, key: KeyName, duration: float | str | None, limit: InlineLimit
     ) -> Operation[float]:
-        validate_key(policy, key)
+        validate_key(policy, key.value)
         duration_ms = pause_ms(duration)
         if duration_ms == 0:
             return 0.0
-        target = _key_target(policy, key, limit, "/pause")
-        body = encode_body({"duration_ms": duration_ms, **_literal_field(literal)})
+        target = _key_target(policy, key, limit, "/pause", has_body=True)
+        body = encode_body({"duration_ms": duration_ms, **key.fields()})
         request = Request("POST", target, body, JSON)
         try:
             return (yield from self._channel.call(request, parse_pause))
         finally:
-            self._denials.invalidate([Check(policy, key)])
+            if key.is_hash:
+                self._denials.clear()  # The cache knows keys only by their text.
+            else:
+                self._denials.invalidate([Check(policy, key.value)])
 
     def set_override(
         self,
         policy: str,
-        key: str,
+        key: KeyName,
         changes: Mapping[str, object],
         expires_in: float | None,
         clear: OverrideField | Sequence[OverrideField],
-        literal: bool,
     ) -> Operation[OverrideChange]:
         """Each of the `changes` is a field's new value, None to clear it, or `KEEP`."""
         fields = {name: value for name, value in changes.items() if value is not KEEP}
         expires_in_ms = None if expires_in is None else ceil(expires_in * 1000)
-        fields |= _present(expires_in_ms=expires_in_ms, literal=literal)
+        fields |= _present(expires_in_ms=expires_in_ms, **key.fields())
         for name in [clear] if isinstance(clear, str) else clear:
             if fields.get(name) is not None:
                 message = f"{name} is both set and cleared; do one of them"
                 raise InvalidRequestError(message, "invalid-argument")
             fields[name] = None
-        target = _override_target(policy, key, None)
+        target = _override_target(policy, key, None, has_body=True)
         request = Request("PATCH", target, encode_body(fields), JSON, repeatable=False)
         try:
             return (yield from self._channel.call(request, parse_override_change))
@@ -93,13 +94,13 @@ class Admin:
             self._denials.clear()
 
     def block(
-        self, policy: str, key: str, expires_in: float | None, note: str | None, literal: bool
+        self, policy: str, key: KeyName, expires_in: float | None, note: str | None
     ) -> Operation[OverrideChange]:
         changes = _present(limits="blocked", note=note)
-        return self.set_override(policy, key, changes, expires_in, (), literal)
+        return self.set_override(policy, key, changes, expires_in, ())
 
     def get_override(
-        self, policy: str, key: str, layer: OverrideLayer | None
+        self, policy: str, key: KeyName, layer: OverrideLayer | None
     ) -> Operation[Override | None]:
         request = Request("GET", _override_target(policy, key, layer))
         try:
@@ -109,7 +110,7 @@ class Admin:
                 raise
             return None
 
-    def delete_override(self, policy: str, key: str, layer: OverrideLayer) -> Operation[None]:
+    def delete_override(self, policy: str, key: KeyName, layer: OverrideLayer) -> Operation[None]:
         return self._change("DELETE", _override_target(policy, key, layer))
 
     def list_overrides(
@@ -157,17 +158,17 @@ class Admin:
             self._denials.clear()
 
 
-def _literal_field(literal: bool) -> dict[str, bool]:
-    return {"literal": True} if literal else {}
-
-
-def _key_target(policy: str, key: str, limit: InlineLimit, suffix: str = "") -> str:
-    query = urlencode({"key": key, "limit": limit or ()}, doseq=True)
+def _key_target(
+    policy: str, key: KeyName, limit: InlineLimit, suffix: str = "", *, has_body: bool = False
+) -> str:
+    query = urlencode({**key.query(has_body=has_body), "limit": limit or ()}, doseq=True)
     return f"/v1/keys/{quote(policy, safe='')}{suffix}?{query}"
 
 
-def _override_target(policy: str, key: str, layer: OverrideLayer | None) -> str:
-    query = urlencode(_present(key=key, layer=layer))
+def _override_target(
+    policy: str, key: KeyName, layer: OverrideLayer | None, *, has_body: bool = False
+) -> str:
+    query = urlencode(_present(**key.query(has_body=has_body), layer=layer))
     return f"/v1/overrides/{quote(policy, safe='')}?{query}"
 
 

@@ -11,6 +11,7 @@ from ._admission import Admission
 from ._async_transport import AsyncTransport
 from ._core import Core
 from ._errors import RateLimiterError
+from ._key_name import KeyName
 from ._operation import Operation, T
 from ._options import Options, Urls
 from ._reservation import DEFAULT_MAX_HOLD, DEFAULT_TTL, RenewalErrorHandler, ReservationState
@@ -23,6 +24,7 @@ from ._types import (
     Decision,
     InlineLimit,
     Keep,
+    KeyRef,
     KeyUsage,
     LimitType,
     Override,
@@ -158,33 +160,41 @@ class AsyncClient:
     async def pause(
         self,
         policy: str,
-        key: str,
+        key: KeyRef,
         duration: float | str | None,
         *,
         limit: InlineLimit = None,
         literal: bool = False,
     ) -> float:
         """Denies all checks of a key for a while. See `Client.pause`."""
-        return await self._run(self._admin.pause(policy, key, duration, limit, literal))
+        name = KeyName.of(key, literal)
+        return await self._run(self._admin.pause(policy, name, duration, limit))
 
-    async def usage(self, policy: str, key: str, *, limit: InlineLimit = None) -> UsageReport:
+    async def usage(
+        self, policy: str, key: KeyRef, *, limit: InlineLimit = None, literal: bool = False
+    ) -> UsageReport:
         """Reads how much of each limit a key has used. See `Client.usage`."""
-        return await self._run(self._admin.usage(policy, key, limit))
+        name = KeyName.of(key, literal)
+        return await self._run(self._admin.usage(policy, name, limit))
 
-    async def reset(self, policy: str, key: str, *, limit: InlineLimit = None) -> None:
+    async def reset(
+        self, policy: str, key: KeyRef, *, limit: InlineLimit = None, literal: bool = False
+    ) -> None:
         """Deletes a key's counts and drops its open reservations. See `Client.reset`."""
-        await self._run(self._admin.reset(policy, key, limit))
+        name = KeyName.of(key, literal)
+        await self._run(self._admin.reset(policy, name, limit))
 
     async def set_usage(
-        self, policy: str, key: str, used: Sequence[int | None], *, literal: bool = False
+        self, policy: str, key: KeyRef, used: Sequence[int | None], *, literal: bool = False
     ) -> None:
         """Sets how many permits a key has used. See `Client.set_usage`."""
-        await self._run(self._admin.set_usage(policy, key, used, literal))
+        name = KeyName.of(key, literal)
+        await self._run(self._admin.set_usage(policy, name, used))
 
     async def set_override(
         self,
         policy: str,
-        key: str,
+        key: KeyRef,
         *,
         limits: str | Sequence[str] | Keep | None = KEEP,
         tier: str | Keep | None = KEEP,
@@ -196,34 +206,40 @@ class AsyncClient:
     ) -> OverrideChange:
         """Gives one key a tier, limits or a calendar of its own. See `Client.set_override`."""
         changes = {"limits": limits, "tier": tier, "reset_day": reset_day, "timezone": timezone}
-        operation = self._admin.set_override(policy, key, changes, expires_in, clear, literal)
+        name = KeyName.of(key, literal)
+        operation = self._admin.set_override(policy, name, changes, expires_in, clear)
         return await self._run(operation)
 
     async def block(
         self,
         policy: str,
-        key: str,
+        key: KeyRef,
         *,
         expires_in: float | None = None,
         note: str | None = None,
         literal: bool = False,
     ) -> None:
         """Denies all checks of a key. See `Client.block`."""
-        await self._run(self._admin.block(policy, key, expires_in, note, literal))
+        name = KeyName.of(key, literal)
+        await self._run(self._admin.block(policy, name, expires_in, note))
 
-    async def unblock(self, policy: str, key: str) -> None:
+    async def unblock(self, policy: str, key: KeyRef, *, literal: bool = False) -> None:
         """Ends a key's block. See `Client.unblock`."""
-        await self.delete_override(policy, key, layer="block")
+        await self.delete_override(policy, key, layer="block", literal=literal)
 
     async def get_override(
-        self, policy: str, key: str, *, layer: OverrideLayer | None = None
+        self, policy: str, key: KeyRef, *, layer: OverrideLayer | None = None, literal: bool = False
     ) -> Override | None:
         """Reads one of a key's overrides. See `Client.get_override`."""
-        return await self._run(self._admin.get_override(policy, key, layer))
+        name = KeyName.of(key, literal)
+        return await self._run(self._admin.get_override(policy, name, layer))
 
-    async def delete_override(self, policy: str, key: str, *, layer: OverrideLayer) -> None:
+    async def delete_override(
+        self, policy: str, key: KeyRef, *, layer: OverrideLayer, literal: bool = False
+    ) -> None:
         """Deletes one of a key's overrides. See `Client.delete_override`."""
-        await self._run(self._admin.delete_override(policy, key, layer))
+        name = KeyName.of(key, literal)
+        await self._run(self._admin.delete_override(policy, name, layer))
 
     async def list_overrides(
         self, policy: str | None = None, *, layer: OverrideLayer | None = None

@@ -9,6 +9,7 @@ from ._admission import Admission
 from ._core import Core
 from ._errors import RateLimiterError
 from ._fork import PerProcess
+from ._key_name import KeyName
 from ._operation import Operation, T
 from ._options import Options, Urls
 from ._reservation import DEFAULT_MAX_HOLD, DEFAULT_TTL, RenewalErrorHandler, ReservationState
@@ -22,6 +23,7 @@ from ._types import (
     Decision,
     InlineLimit,
     Keep,
+    KeyRef,
     KeyUsage,
     LimitType,
     Override,
@@ -292,7 +294,7 @@ class Client:
     def pause(
         self,
         policy: str,
-        key: str,
+        key: KeyRef,
         duration: float | str | None,
         *,
         limit: InlineLimit = None,
@@ -310,15 +312,15 @@ class Client:
 
         Args:
             policy: The name of the policy.
-            key: The key, which has 1 to 256 bytes of UTF-8.
+            key: The key's text, its `KeyHash`, or its entry in a listing. See `KeyRef`.
             duration: A number of seconds, the value of a `Retry-After` header, or a duration such
                 as `"6m0s"`. `None` pauses for one second. So does a value that the client cannot
                 read, and the client logs a warning about it. Zero or a date in the past does
                 nothing.
             limit: The `InlineLimit` with which the key is checked, if it is checked with one.
-            literal: Whether to accept a key that looks like an address range or a prefix, such as
-                `"10.0.0.0/8"` or `"trial-*"`. Such a key is refused by default, because the call
-                affects only the key with exactly that text.
+            literal: Whether to accept a text that looks like a hash, an address range or a prefix,
+                such as `"10.0.0.0/8"` or `"trial-*"`. Such a text is refused by default, because
+                the call affects only the key with exactly that text.
 
         Returns:
             The length of this pause in seconds. It is 0 for an `unlimited` key, which is never
@@ -327,24 +329,31 @@ class Client:
         Raises:
             UnauthorizedError: The policy file does not allow clients to pause the key.
         """
-        return self._run(self._admin.pause(policy, key, duration, limit, literal))
+        name = KeyName.of(key, literal)
+        return self._run(self._admin.pause(policy, name, duration, limit))
 
-    def usage(self, policy: str, key: str, *, limit: InlineLimit = None) -> UsageReport:
+    def usage(
+        self, policy: str, key: KeyRef, *, limit: InlineLimit = None, literal: bool = False
+    ) -> UsageReport:
         """Reads how much of each limit a key has used, without taking any permits.
 
         This method does not need an admin token.
 
         Args:
             policy: The name of the policy.
-            key: The key, which has 1 to 256 bytes of UTF-8.
+            key: The key's text, its `KeyHash`, or its entry in a listing. See `KeyRef`.
             limit: The `InlineLimit` with which the key is checked, if it is checked with one.
+            literal: Whether to accept a text that looks like a hash, and treat it as a text.
 
         Returns:
             The key's usage, its tier, and its block if it has one.
         """
-        return self._run(self._admin.usage(policy, key, limit))
+        name = KeyName.of(key, literal)
+        return self._run(self._admin.usage(policy, name, limit))
 
-    def reset(self, policy: str, key: str, *, limit: InlineLimit = None) -> None:
+    def reset(
+        self, policy: str, key: KeyRef, *, limit: InlineLimit = None, literal: bool = False
+    ) -> None:
         """Deletes a key's counts and drops its open reservations.
 
         The overrides and blocks that an admin has set stay in place. This method needs an admin
@@ -352,13 +361,15 @@ class Client:
 
         Args:
             policy: The name of the policy.
-            key: The key, which has 1 to 256 bytes of UTF-8.
+            key: The key's text, its `KeyHash`, or its entry in a listing. See `KeyRef`.
             limit: The `InlineLimit` with which the key is checked, if it is checked with one.
+            literal: Whether to accept a text that looks like a hash, and treat it as a text.
         """
-        self._run(self._admin.reset(policy, key, limit))
+        name = KeyName.of(key, literal)
+        self._run(self._admin.reset(policy, name, limit))
 
     def set_usage(
-        self, policy: str, key: str, used: Sequence[int | None], *, literal: bool = False
+        self, policy: str, key: KeyRef, used: Sequence[int | None], *, literal: bool = False
     ) -> None:
         """Sets how many permits a key has used, for example to import counts from another system.
 
@@ -366,19 +377,20 @@ class Client:
 
         Args:
             policy: The name of the policy.
-            key: The key, which has 1 to 256 bytes of UTF-8.
+            key: The key's text, its `KeyHash`, or its entry in a listing. See `KeyRef`.
             used: One count for each of the key's limits, in the order in which `usage` lists them.
                 `None` leaves a count unchanged. For a concurrency limit, you must pass `None`.
-            literal: Whether to accept a key that looks like an address range or a prefix, such as
-                `"10.0.0.0/8"` or `"trial-*"`. Such a key is refused by default, because the call
-                affects only the key with exactly that text.
+            literal: Whether to accept a text that looks like a hash, an address range or a prefix,
+                such as `"10.0.0.0/8"` or `"trial-*"`. Such a text is refused by default, because
+                the call affects only the key with exactly that text.
         """
-        self._run(self._admin.set_usage(policy, key, used, literal))
+        name = KeyName.of(key, literal)
+        self._run(self._admin.set_usage(policy, name, used))
 
     def set_override(
         self,
         policy: str,
-        key: str,
+        key: KeyRef,
         *,
         limits: str | Sequence[str] | Keep | None = KEEP,
         tier: str | Keep | None = KEEP,
@@ -401,7 +413,7 @@ class Client:
 
         Args:
             policy: The name of the policy.
-            key: The key, which has 1 to 256 bytes of UTF-8.
+            key: The key's text, its `KeyHash`, or its entry in a listing. See `KeyRef`.
             limits: One limit, such as `"600/min"`, a list of up to four, or `"unlimited"`. Setting
                 this field removes `tier`. The value `"blocked"` does the same as `block`.
             tier: The name of one of the policy's tiers. Setting this field removes `limits`.
@@ -410,9 +422,9 @@ class Client:
                 In a shorter month, they reset on the last day.
             timezone: The IANA time zone of the key's calendar quotas, such as `"Asia/Tokyo"`.
             clear: The names of fields to remove. This is an alternative to passing `None`.
-            literal: Whether to accept a key that looks like an address range or a prefix, such as
-                `"10.0.0.0/8"` or `"trial-*"`. Such a key is refused by default, because the call
-                affects only the key with exactly that text.
+            literal: Whether to accept a text that looks like a hash, an address range or a prefix,
+                such as `"10.0.0.0/8"` or `"trial-*"`. Such a text is refused by default, because
+                the call affects only the key with exactly that text.
 
         Returns:
             The override as it is now, and any other overrides that hide the change.
@@ -422,13 +434,14 @@ class Client:
                 the policy, for example because the tier is unknown (`invalid-argument`).
         """
         changes = {"limits": limits, "tier": tier, "reset_day": reset_day, "timezone": timezone}
-        operation = self._admin.set_override(policy, key, changes, expires_in, clear, literal)
+        name = KeyName.of(key, literal)
+        operation = self._admin.set_override(policy, name, changes, expires_in, clear)
         return self._run(operation)
 
     def block(
         self,
         policy: str,
-        key: str,
+        key: KeyRef,
         *,
         expires_in: float | None = None,
         note: str | None = None,
@@ -441,17 +454,18 @@ class Client:
 
         Args:
             policy: The name of the policy.
-            key: The key, which has 1 to 256 bytes of UTF-8.
+            key: The key's text, its `KeyHash`, or its entry in a listing. See `KeyRef`.
             expires_in: After how many seconds the block ends. By default, it does not expire.
             note: The reason for the block, in up to 200 bytes without control characters. Only
                 admins can see it.
-            literal: Whether to accept a key that looks like an address range or a prefix, such as
-                `"10.0.0.0/8"` or `"trial-*"`. Such a key is refused by default, because the call
-                affects only the key with exactly that text.
+            literal: Whether to accept a text that looks like a hash, an address range or a prefix,
+                such as `"10.0.0.0/8"` or `"trial-*"`. Such a text is refused by default, because
+                the call affects only the key with exactly that text.
         """
-        self._run(self._admin.block(policy, key, expires_in, note, literal))
+        name = KeyName.of(key, literal)
+        self._run(self._admin.block(policy, name, expires_in, note))
 
-    def unblock(self, policy: str, key: str) -> None:
+    def unblock(self, policy: str, key: KeyRef, *, literal: bool = False) -> None:
         """Ends a key's block, and leaves its other overrides in place.
 
         This also ends a pause, and a block that the policy's `block_for` has started. It does not
@@ -459,12 +473,13 @@ class Client:
 
         Args:
             policy: The name of the policy.
-            key: The key, which has 1 to 256 bytes of UTF-8.
+            key: The key's text, its `KeyHash`, or its entry in a listing. See `KeyRef`.
+            literal: Whether to accept a text that looks like a hash, and treat it as a text.
         """
-        self.delete_override(policy, key, layer="block")
+        self.delete_override(policy, key, layer="block", literal=literal)
 
     def get_override(
-        self, policy: str, key: str, *, layer: OverrideLayer | None = None
+        self, policy: str, key: KeyRef, *, layer: OverrideLayer | None = None, literal: bool = False
     ) -> Override | None:
         """Reads one of a key's overrides.
 
@@ -472,26 +487,32 @@ class Client:
 
         Args:
             policy: The name of the policy.
-            key: The key, which has 1 to 256 bytes of UTF-8.
+            key: The key's text, its `KeyHash`, or its entry in a listing. See `KeyRef`.
             layer: Which override to read. By default, this is the block if the key has one, or else
                 the temporary override, or else the permanent one.
+            literal: Whether to accept a text that looks like a hash, and treat it as a text.
 
         Returns:
             The override, or `None` if the key has no such override.
         """
-        return self._run(self._admin.get_override(policy, key, layer))
+        name = KeyName.of(key, literal)
+        return self._run(self._admin.get_override(policy, name, layer))
 
-    def delete_override(self, policy: str, key: str, *, layer: OverrideLayer) -> None:
+    def delete_override(
+        self, policy: str, key: KeyRef, *, layer: OverrideLayer, literal: bool = False
+    ) -> None:
         """Deletes one of a key's overrides. It is not an error if the override does not exist.
 
         This method needs an admin token.
 
         Args:
             policy: The name of the policy.
-            key: The key, which has 1 to 256 bytes of UTF-8.
+            key: The key's text, its `KeyHash`, or its entry in a listing. See `KeyRef`.
             layer: Which override to delete.
+            literal: Whether to accept a text that looks like a hash, and treat it as a text.
         """
-        self._run(self._admin.delete_override(policy, key, layer))
+        name = KeyName.of(key, literal)
+        self._run(self._admin.delete_override(policy, name, layer))
 
     def list_overrides(
         self, policy: str | None = None, *, layer: OverrideLayer | None = None

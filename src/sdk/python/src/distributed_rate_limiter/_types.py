@@ -276,7 +276,7 @@ class KeyUsage:
     policy: str
     """The name of the policy."""
     key: str
-    """The key."""
+    """The key, or its hash if it is secret. To name the key in a call, pass the whole entry."""
     tier: str | None
     """The tier that gives the key its limits, or `None` if they do not come from a tier."""
     share: float
@@ -301,7 +301,7 @@ class Override:
     policy: str
     """The name of the policy."""
     key: str
-    """The key to which the override applies."""
+    """The key, or its hash if it is secret. To name the key in a call, pass the whole override."""
     layer: OverrideLayer
     """Whether this is the key's block, its temporary override or its permanent override."""
     limits: tuple[str, ...] | None = None
@@ -318,6 +318,17 @@ class Override:
     """Whether this is a pause, or a block that the policy's `block_for` setting has started."""
     note: str | None = None
     """The reason that an admin has given for a block."""
+
+
+@dataclass(frozen=True, slots=True)
+class KeyHash:
+    """Names a key by the hash that is shown for it under `secret_keys`. See `KeyRef`."""
+
+    value: str
+    """The whole hash, including `hash:`."""
+
+
+KeyRef: TypeAlias = str | KeyHash | Override | KeyUsage
 
 
 @dataclass(frozen=True, slots=True)
