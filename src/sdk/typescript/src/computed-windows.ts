@@ -1,6 +1,6 @@
 import type { Client } from "./client.js";
 import { RateLimitExceededError, UnavailableError } from "./errors.js";
-import { inlineLimit, MAX_WINDOW_MS, peek } from "./store.js";
+import { inlineLimit, MAX_WINDOW_MS, readCount } from "./store.js";
 import { sleep } from "./timers.js";
 
 const WINDOW_POLICY = "fastify-window";
@@ -80,11 +80,11 @@ export class ComputedWindows {
   }
 
   async #readStored(key: string): Promise<{ storedMs: number; isInForce: boolean }> {
-    const { hits: storedMs } = await peek(this.#client, WINDOW_POLICY, key, MAX_WINDOW_MS);
+    const { hits: storedMs } = await readCount(this.#client, WINDOW_POLICY, key, MAX_WINDOW_MS);
     if (storedMs === 0) return { storedMs, isInForce: false };
     // The longest window also shows a grant that has expired but is not yet removed. And between
     // the two reads, another process may have replaced that grant.
-    const { hits } = await peek(this.#client, WINDOW_POLICY, key, storedMs);
+    const { hits } = await readCount(this.#client, WINDOW_POLICY, key, storedMs);
     return { storedMs, isInForce: hits === storedMs };
   }
 }

@@ -8,7 +8,7 @@ import {
   failedOpen,
   inlineLimit,
   MAX_WINDOW_MS,
-  peek,
+  readCount,
   roundToWindow,
   storeKey,
   UNREACHABLE_LIMIT,
@@ -59,7 +59,7 @@ export class FixedWindowCounter implements Counter {
     const window = await this.#checkWindow(0);
     if (usedPermits(window) === 0) return { hits: 0, resetAfterMs: 0 };
     const { policy, key, windowMs } = this.#hitOptions(window);
-    const { hits } = await peek(this.#client, policy, key, windowMs);
+    const { hits } = await readCount(this.#client, policy, key, windowMs);
     return { hits, resetAfterMs: roundToWindow(window.resetAfterMs, this.#options.windowMs) };
   }
 

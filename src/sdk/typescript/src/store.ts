@@ -83,10 +83,10 @@ export class InlineCounter implements Counter {
 
   async read(): Promise<Count> {
     const { policy, limit } = this.#options;
-    const admitted = await this.#peek(policy);
+    const admitted = await this.#readCount(policy);
     if (this.#excess === "ignored") return admitted;
 
-    const excess = await this.#peek(this.#excessPolicy);
+    const excess = await this.#readCount(this.#excessPolicy);
     const hits = Math.max(admitted.hits, limit) + excess.hits;
     return admitted.hits < limit ? admitted : { ...admitted, hits };
   }
@@ -119,8 +119,8 @@ export class InlineCounter implements Counter {
     }
   }
 
-  #peek(policy: string): Promise<Count> {
-    return peek(this.#client, policy, this.#options.key, this.#options.windowMs);
+  #readCount(policy: string): Promise<Count> {
+    return readCount(this.#client, policy, this.#options.key, this.#options.windowMs);
   }
 }
 
@@ -210,7 +210,7 @@ function countOf({ decision, reservation }: Hit, limit: number): Count {
 }
 
 /** Reads an inline key. Unlike `usage`, a check of cost 0 is batched and obeys `onUnavailable`. */
-export async function peek(
+export async function readCount(
   client: Client,
   policy: string,
   key: string,
