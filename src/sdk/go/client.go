@@ -117,7 +117,7 @@ func (c *Client) check(ctx context.Context, checks []Check, reservationID string
 	ask := func() reply { return c.transport.check(ctx, withReservationID(body, reservationID), len(checks)) }
 	var answer reply
 	if reservationID == "" {
-		answer, err = await(ctx, func() (reply, error) { return ask(), nil })
+		answer, err = await(ctx, true, func() (reply, error) { return ask(), nil })
 		answer.err = cmp.Or(err, answer.err)
 	} else {
 		answer = c.awaitOrUndo(ctx, ask, func(unused reply) { c.cancelInBackground(unused.token, checks) })

@@ -108,7 +108,7 @@ func WithDenialCacheSize(size int) Option { return func(c *config) { c.cacheSize
 func WithLogger(logger *slog.Logger) Option { return func(c *config) { c.logger = logger } }
 
 // OnOutcome sets a callback with which you can record your own metrics. The client calls it once at
-// the end of each check, atomic check, wait, reservation request and charge, and passes an
+// the end of each check, atomic check, peek, wait, reservation request and charge, and passes an
 // [Outcome]. By default there is no callback.
 //
 // The callback runs on the goroutine that made the call, so it must be quick and safe for

@@ -166,6 +166,9 @@ func (s step) call(ctx context.Context, client *ratelimit.Client, reservations m
 	case "check":
 		decision, err := client.Check(ctx, s.Policy, s.key(), s.options()...)
 		return decisionObject(decision), err
+	case "peek":
+		decision, err := client.Peek(ctx, s.Policy, s.key(), s.options()...)
+		return decisionObject(decision), err
 	case "wait":
 		check := ratelimit.NewCheck(s.Policy, s.key(), s.options()...)
 		result, err := ratelimit.WaitAtMost(client, ctx, []ratelimit.Check{check}, s.MaxWait.duration())

@@ -25,6 +25,7 @@
 //
 //   - [Client.Check] asks for permits for one key, and returns a [Decision].
 //   - [Client.CheckAll] checks several keys, and counts either all of them or none.
+//   - [Client.Peek] returns the decision that a check would get, and counts nothing.
 //   - [Client.Wait] and [Client.WaitAll] wait in line for permits instead of being denied at once.
 //   - [Client.Reserve] counts an estimated cost, which you correct later with [Reservation.Settle].
 //     You also use it for concurrency limits.

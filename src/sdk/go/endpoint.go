@@ -64,6 +64,8 @@ type request struct {
 	callOptions
 }
 
+func (r request) mayCount() bool { return !r.readOnly && r.method != http.MethodGet }
+
 type response struct {
 	endpoint string
 	status   int

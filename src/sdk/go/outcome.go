@@ -22,6 +22,9 @@ const (
 	// OperationCheckAll is a call of CheckAll or Admit.
 	OperationCheckAll Operation = "check_all"
 
+	// OperationPeek is a call of Peek.
+	OperationPeek Operation = "peek"
+
 	// OperationReserve is a call of Reserve without MaxWait.
 	OperationReserve Operation = "reserve"
 

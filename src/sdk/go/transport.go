@@ -3,7 +3,6 @@ package ratelimit
 import (
 	"cmp"
 	"context"
-	"net/http"
 	"time"
 )
 
@@ -18,6 +17,7 @@ type transport struct {
 
 type callOptions struct {
 	atMostOnce     bool          // repeating the request could count twice, or undo somebody else's later change
+	readOnly       bool          // the request changes nothing although it is not a GET
 	ignoreBreakers bool          // try even if all are open, to keep or release a reservation
 	timeout        time.Duration // 0 for the client's
 	waitUntil      time.Time     // the end of a waiter's wait, on top of which the timeout comes
@@ -58,7 +58,7 @@ func (t *transport) close() {
 
 // call sends a request with retries. It returns as soon as ctx ends.
 func (t *transport) call(ctx context.Context, r request) (*response, error) {
-	return await(ctx, func() (*response, error) { return t.send(ctx, r) })
+	return await(ctx, r.mayCount(), func() (*response, error) { return t.send(ctx, r) })
 }
 
 // send is like call, but the end of ctx only prevents further attempts, unless r is a waiter.
@@ -77,7 +77,7 @@ func (t *transport) send(ctx context.Context, r request) (*response, error) {
 		return failure
 	})
 	if failure != nil {
-		failure.MayHaveCounted = failure.MayHaveCounted && r.method != http.MethodGet
+		failure.MayHaveCounted = failure.MayHaveCounted && r.mayCount()
 		return nil, failure
 	}
 	return resp, nil
@@ -190,7 +190,7 @@ func (t *transport) sleepWhileDown(ctx context.Context, options callOptions) {
 // the breaker needs. Suppose that contexts end after 1 ms. If that counted as a failure, an end user
 // could open the breakers of healthy nodes. If the attempt were dropped, a hung node would never be
 // noticed.
-func await[T any](ctx context.Context, work func() (T, error)) (T, error) {
+func await[T any](ctx context.Context, mayCount bool, work func() (T, error)) (T, error) {
 	var none T
 	if err := ctx.Err(); err != nil {
 		return none, contextError(err, false)
@@ -210,7 +210,7 @@ func await[T any](ctx context.Context, work func() (T, error)) (T, error) {
 	case err := <-done:
 		return result, err
 	case <-ctx.Done():
-		return none, contextError(ctx.Err(), true)
+		return none, contextError(ctx.Err(), mayCount)
 	}
 }
 

@@ -46,11 +46,15 @@ func encodeChecks(checks []Check, ttl time.Duration, id string) ([]byte, error) 
 		}
 		wire[i] = wireCheck{c.policy, c.key, c.cost, c.limits}
 	}
-	body, _ := json.Marshal(struct { // strings and integers always encode
+	return encodeBody(struct {
 		Checks []wireCheck `json:"checks"`
 		TTL    int64       `json:"ttl_ms,omitempty"`
 		ID     string      `json:"id,omitempty"`
 	}{wire, ttl.Milliseconds(), id})
+}
+
+func encodeBody(fields any) ([]byte, error) {
+	body, _ := json.Marshal(fields) // strings and integers always encode
 	if len(body) > maxBodyBytes {
 		return nil, invalid("body-too-large", "the request has %d bytes, but at most %d are allowed", len(body), maxBodyBytes)
 	}
@@ -85,24 +89,46 @@ type namedLimit struct {
 // answer is the response to a check or a reservation, or one result of a batch.
 type answer struct {
 	problem
-	Reservation string       `json:"reservation"`
-	TTL         milliseconds `json:"ttl_ms"`
-	Allowed     *bool        `json:"allowed"`
-	Decisions   []struct {
-		Policy         string       `json:"policy"`
-		Allowed        bool         `json:"allowed"`
-		Limit          uint64       `json:"limit"`
-		Window         milliseconds `json:"window_ms"`
-		Remaining      uint64       `json:"remaining"`
-		ResetAfter     milliseconds `json:"reset_after_ms"`
-		RetryAfter     milliseconds `json:"retry_after_ms"`
-		ReplenishAfter milliseconds `json:"replenish_after_ms"`
-		Source         Source       `json:"source"`
-		ShadowDenied   bool         `json:"shadow_denied"`
-		Cause          Cause        `json:"cause"`
-		PermanentBlock bool         `json:"permanent_block"`
-		Limits         []namedLimit `json:"limits"`
-	} `json:"decisions"`
+	Reservation string         `json:"reservation"`
+	TTL         milliseconds   `json:"ttl_ms"`
+	Allowed     *bool          `json:"allowed"`
+	Decisions   []wireDecision `json:"decisions"`
+}
+
+type wireDecision struct {
+	Policy         string       `json:"policy"`
+	Allowed        bool         `json:"allowed"`
+	Limit          uint64       `json:"limit"`
+	Window         milliseconds `json:"window_ms"`
+	Remaining      uint64       `json:"remaining"`
+	ResetAfter     milliseconds `json:"reset_after_ms"`
+	RetryAfter     milliseconds `json:"retry_after_ms"`
+	ReplenishAfter milliseconds `json:"replenish_after_ms"`
+	Source         Source       `json:"source"`
+	ShadowDenied   bool         `json:"shadow_denied"`
+	Cause          Cause        `json:"cause"`
+	PermanentBlock bool         `json:"permanent_block"`
+	Limits         []namedLimit `json:"limits"`
+}
+
+func (d wireDecision) isValid() bool { return d.Source != "" && d.RetryAfter.duration() >= 0 }
+
+func (d wireDecision) decision() Decision {
+	return Decision{
+		Policy:         d.Policy,
+		Allowed:        d.Allowed,
+		Limit:          d.Limit,
+		Window:         d.Window.duration(),
+		Remaining:      d.Remaining,
+		ResetAfter:     d.ResetAfter.duration(),
+		RetryAfter:     d.RetryAfter.duration(),
+		ReplenishAfter: d.ReplenishAfter.duration(),
+		Source:         d.Source,
+		ShadowDenied:   d.ShadowDenied,
+		Cause:          d.Cause,
+		PermanentBlock: d.PermanentBlock,
+		limits:         d.Limits,
+	}
 }
 
 // result converts the answer to a request of so many checks, which arrived in r.
@@ -115,24 +141,10 @@ func (a *answer) result(r *response, checks int) (reply, *Error) {
 	}
 	result := AtomicDecision{*a.Allowed, a.RetryAfter.duration(), make([]Decision, checks)}
 	for i, d := range a.Decisions {
-		if d.Source == "" || d.RetryAfter.duration() < 0 {
+		if !d.isValid() {
 			return reply{}, r.garbage()
 		}
-		result.Decisions[i] = Decision{
-			Policy:         d.Policy,
-			Allowed:        d.Allowed,
-			Limit:          d.Limit,
-			Window:         d.Window.duration(),
-			Remaining:      d.Remaining,
-			ResetAfter:     d.ResetAfter.duration(),
-			RetryAfter:     d.RetryAfter.duration(),
-			ReplenishAfter: d.ReplenishAfter.duration(),
-			Source:         d.Source,
-			ShadowDenied:   d.ShadowDenied,
-			Cause:          d.Cause,
-			PermanentBlock: d.PermanentBlock,
-			limits:         d.Limits,
-		}
+		result.Decisions[i] = d.decision()
 	}
 	ttl := cmp.Or(a.TTL.duration(), defaultTTL)
 	return reply{result: result, token: a.Reservation, ttl: ttl}, nil

@@ -21,6 +21,7 @@ import {
   decodeOverride,
   decodeOverrideChange,
   decodePage,
+  decodePeek,
   decodeUsage,
   encodeBody,
   encodeOverride,
@@ -58,7 +59,7 @@ const DEGRADED_RETRY_AFTER_MS = 1000;
 /** How a successful charge is reported, since it is never denied. */
 const CHARGED: AtomicDecision = { allowed: true, retryAfterMs: 0, decisions: [] };
 
-/** The options of {@link Client.check}. */
+/** The options of {@link Client.check} and {@link Client.peek}. */
 export interface CheckOptions extends CallOptions, Pick<Check, "cost" | "limit"> {}
 
 /** The options of {@link Client.charge}. */
@@ -158,8 +159,8 @@ export interface PolicyFile {
  *
  * Every method that contacts a node can reject with these errors:
  *
- * - {@link UnavailableError} during an outage. For checks, waits and reservations, the option
- *   {@link ClientOptions.onUnavailable} can replace this error with a decision.
+ * - {@link UnavailableError} during an outage. For checks, peeks, waits and reservations, the
+ *   option {@link ClientOptions.onUnavailable} can replace this error with a decision.
  * - {@link InvalidRequestError} if the request is refused, for example because its policy is
  *   unknown.
  * - {@link UnauthorizedError} if the access token or a certificate is not accepted.
@@ -218,6 +219,19 @@ export class Client implements AsyncDisposable {
   /** Makes up to 16 checks together. If any of them is denied, none is counted. */
   checkAll(checks: readonly Check[], options: CallOptions = {}): Promise<AtomicDecision> {
     return this.#decide("check_all", checks, options, () => this.#check(checks, options.signal));
+  }
+
+  /**
+   * Returns the decision that {@link check} would make, without counting anything. Another caller
+   * can take the permits at any moment, so use a check to admit a request.
+   *
+   * A peek never uses the denial cache, and it is always safe to repeat.
+   */
+  async peek(policy: string, key: string, options: CheckOptions = {}): Promise<Decision> {
+    const { cost, limit, signal } = options;
+    const check = { policy, key, cost, limit };
+    const result = await this.#decide("peek", [check], options, () => this.#peek(check, signal));
+    return result.decisions[0] as Decision;
   }
 
   /**
@@ -656,6 +670,15 @@ export class Client implements AsyncDisposable {
     const result = await this.#batcher.submit(body, checks.length, signal);
     this.#denials.add(normalized, result, now);
     return result;
+  }
+
+  /** Uses POST, because the key may be a secret and proxies log URLs. */
+  #peek(check: Check, signal?: AbortSignal): Promise<AtomicDecision> {
+    const { policy, ...fields } = normalizeChecks([check])[0] as Check;
+    const path = `/v1/peek/${encodeURIComponent(policy)}`;
+    const body = encodeBody(fields);
+    const decode = (response: HttpResponse) => decodePeek(decodeBody(response, 200));
+    return this.#run({ method: "POST", path, body }, { decode, isReadOnly: true, signal });
   }
 
   #wait(

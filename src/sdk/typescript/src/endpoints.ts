@@ -30,6 +30,8 @@ export interface Operation<T> {
   decode(response: HttpResponse, url: URL): T;
   /** Forbids resending a request that may have been executed. */
   atMostOnce?: boolean;
+  /** Marks a request that changes nothing although it is not a GET. */
+  isReadOnly?: boolean;
   /** Marks a renewal, a close or a charge, which goes first and is never shed. */
   isUrgent?: boolean;
   signal?: AbortSignal;
@@ -118,7 +120,7 @@ export class Endpoints {
       const hasSpare = candidates.some((each) => each !== endpoint && !attempts.hasTried(each.url));
       const timeoutMs = hasSpare && !atMostOnce ? remainingMs / 2 : remainingMs;
       const request = nextRequest(operation, timeoutMs, attempts);
-      isReadOnly = request.method === "GET";
+      isReadOnly = operation.isReadOnly ?? request.method === "GET";
       try {
         const response = await (request.waitMs === undefined
           ? this.#sendInTurn(endpoint, request, timeoutMs, operation, attempts)

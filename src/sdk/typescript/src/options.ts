@@ -67,9 +67,9 @@ export interface ClientOptions {
    */
   logger?: Logger;
   /**
-   * A hook for your own metrics. The client calls it once at the end of each check, charge, wait or
-   * reservation. A call with several checks, such as `checkAll`, has one outcome. The client does
-   * not wait for the hook, and ignores any error that the hook throws.
+   * A hook for your own metrics. The client calls it once at the end of each check, peek, charge,
+   * wait or reservation. A call with several checks, such as `checkAll`, has one outcome. The
+   * client does not wait for the hook, and ignores any error that the hook throws.
    */
   onOutcome?: (outcome: Outcome) => unknown;
   /**

@@ -248,6 +248,11 @@ export function decodeAtomicDecision(body: Json, checkCount: number): AtomicDeci
   };
 }
 
+export function decodePeek(body: Json): AtomicDecision {
+  const decision = decodeDecision(body);
+  return { allowed: decision.allowed, retryAfterMs: decision.retryAfterMs, decisions: [decision] };
+}
+
 export interface CheckResult extends AtomicDecision {
   /** Is set if the request had a `reservation_id`, and a key has a concurrency limit. */
   readonly permit?: Permit;

@@ -24,7 +24,7 @@ export interface Outcome {
    * `maxWaitMs`. Leave those calls out of your latency metrics, because their duration includes the
    * time that they have waited.
    */
-  readonly operation: "check" | "check_all" | "charge" | "reserve" | "wait";
+  readonly operation: "check" | "check_all" | "peek" | "charge" | "reserve" | "wait";
   /** The policy of each of the call's checks, in order. */
   readonly policies: readonly string[];
   /**

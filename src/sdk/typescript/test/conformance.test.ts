@@ -122,6 +122,7 @@ function operations(
   const key = step.key === "*" ? crypto.randomUUID() : step.key;
   return {
     check: () => client.check(policy, key, { cost, limit, signal }),
+    peek: () => client.peek(policy, key, { cost, limit, signal }),
     wait: () => client.wait(policy, key, { cost, maxWaitMs, signal }),
     pause: async () => ({
       pausedForMs: await client.pause(policy, keyRef, step.duration_ms ?? step.retry_after, {

@@ -190,9 +190,12 @@ pub(super) async fn run(
 ) -> Result<Value, Error> {
     let checks = || items(&step["checks"]).map(to_check);
     match text(&step["op"]) {
-        "check" => {
+        op @ ("check" | "peek") => {
             let check = to_check(step);
-            let mut call = client.check(check.policy(), check.key());
+            let mut call = match op {
+                "peek" => client.peek(check.policy(), check.key()),
+                _ => client.check(check.policy(), check.key()),
+            };
             if let Some(limits) = inline_limits(step) {
                 call = call.limits(limits);
             }

@@ -86,6 +86,7 @@ fn outcome_json(outcome: &Outcome<'_>) -> Value {
     let operation = match outcome.operation {
         Operation::Check => "check",
         Operation::CheckAll => "check_all",
+        Operation::Peek => "peek",
         Operation::Reserve => "reserve",
         Operation::Wait => "wait",
         Operation::Charge => "charge",

@@ -63,6 +63,12 @@ class AsyncClient:
         """Makes several checks, and counts either all of them or none. See `Client.check_all`."""
         return await self._run(self._core.check_all([Check(*check) for check in checks]))
 
+    async def peek(
+        self, policy: str, key: str, *, cost: int = 1, limit: InlineLimit = None
+    ) -> Decision:
+        """Returns the decision that `check` would make, and counts nothing. See `Client.peek`."""
+        return await self._run(self._core.peek(Check(policy, key, cost, limit)))
+
     async def charge(
         self, policy: str, key: str, *, cost: int = 1, limit: InlineLimit = None
     ) -> Charge:

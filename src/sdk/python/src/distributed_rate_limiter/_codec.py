@@ -168,6 +168,11 @@ def parse_result(response: Response, count: int) -> AtomicDecision:
     return AtomicDecision(body["allowed"], body["retry_after_ms"] / 1000, decisions)
 
 
+def parse_peek(response: Response) -> AtomicDecision:
+    decision = _parse_decision(response.json)
+    return AtomicDecision(decision.allowed, decision.retry_after, (decision,))
+
+
 def _parse_decision(body: Any) -> Decision:
     decision = Decision(
         body["policy"],

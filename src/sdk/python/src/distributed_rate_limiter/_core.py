@@ -6,10 +6,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from time import monotonic
+from urllib.parse import quote
 
 from ._cache import DenialCache
 from ._cleanup import Cleanup
-from ._codec import encode_body, encode_checks, parse_charges, parse_result
+from ._codec import encode_body, encode_checks, parse_charges, parse_peek, parse_result
 from ._errors import RateLimiterError, RateLimitExceededError, UnavailableError, may_fail_open
 from ._fork import PerProcess
 from ._http import JSON, Request, Response
@@ -61,6 +62,10 @@ class Core:
 
     def check_all(self, checks: Sequence[Check]) -> Operation[AtomicDecision]:
         return self.decide("check_all", checks, self.ask(checks))
+
+    def peek(self, check: Check) -> Operation[Decision]:
+        result = yield from self.decide("peek", [check], self._send_peek(check))
+        return result.decisions[0]
 
     def wait(self, check: Check, max_wait: float) -> Operation[Decision]:
         result = yield from self.wait_all([check], max_wait)
@@ -159,6 +164,14 @@ class Core:
         body = encode_body({"checks": encode_checks(checks)})
         request = Request("POST", "/v1/check", body, JSON)
         return (yield from self.send_waiter(checks, request, max_wait, send))
+
+    def _send_peek(self, check: Check) -> Operation[AtomicDecision]:
+        """Uses POST, because the key may be a secret and proxies log URLs."""
+        [fields] = encode_checks([check])
+        del fields["policy"]
+        target = f"/v1/peek/{quote(check.policy, safe='')}"
+        request = Request("POST", target, encode_body(fields), JSON, read_only=True)
+        return (yield from self.channel.call(request, parse_peek))
 
     def _send_charges(self, checks: Sequence[Check]) -> Operation[list[Charge]]:
         body = encode_body({"checks": encode_checks(checks)})

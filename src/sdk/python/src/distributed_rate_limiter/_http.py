@@ -74,6 +74,8 @@ class Request:
     """Called for an outage during which a waiter keeps waiting."""
     client_closed: threading.Event | None = None
     """Ends a waiter when it is set."""
+    read_only: bool = False
+    """Whether it changes nothing although it is not a GET."""
 
     def __post_init__(self) -> None:
         # A request that cannot be resent must not risk a stale connection.

@@ -48,7 +48,7 @@ class Options(TypedDict, total=False):
     charges, or to errors such as a wrong token or an unknown policy.
     """
     on_outcome: Callable[[Outcome], object] | None
-    """A function that receives the `Outcome` of each check, wait, reservation and charge.
+    """A function that receives the `Outcome` of each check, peek, wait, reservation and charge.
 
     Use it to record metrics. The call does not return until the function has, so the function must
     not block. It cannot be `async`. If it raises an exception, the client logs the exception and

@@ -20,7 +20,7 @@ from ._types import AtomicDecision, Check
 
 WARNING_INTERVAL = 60.0
 
-OperationName: TypeAlias = Literal["check", "check_all", "reserve", "wait", "charge"]
+OperationName: TypeAlias = Literal["check", "check_all", "peek", "reserve", "wait", "charge"]
 Result: TypeAlias = Literal["allowed", "denied", "error"]
 
 logger = logging.getLogger("distributed_rate_limiter")

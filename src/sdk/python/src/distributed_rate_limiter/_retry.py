@@ -179,7 +179,8 @@ class _Retries:
         # Suppose that a node says that the policy fails closed, and the retry then times out.
         # Reporting the timeout would let on_unavailable="allow" override the policy.
         final = self._fail_closed or error
-        final.may_have_counted = self._may_have_counted and self._request.method != "GET"
+        is_read_only = self._request.read_only or self._request.method == "GET"
+        final.may_have_counted = self._may_have_counted and not is_read_only
         return final
 
     def record(

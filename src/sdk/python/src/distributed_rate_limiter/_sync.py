@@ -101,6 +101,16 @@ class Client:
         """
         return self._run(self._core.check_all([Check(*check) for check in checks]))
 
+    def peek(self, policy: str, key: str, *, cost: int = 1, limit: InlineLimit = None) -> Decision:
+        """Returns the decision that `check` would make, without counting anything.
+
+        Another caller can take the permits at any moment, so use `check` to admit a request.
+
+        The arguments and errors are those of `check`, and `Options.on_unavailable` applies too. A
+        peek never uses the denial cache, and it is always safe to repeat.
+        """
+        return self._run(self._core.peek(Check(policy, key, cost, limit)))
+
     def charge(self, policy: str, key: str, *, cost: int = 1, limit: InlineLimit = None) -> Charge:
         """Counts the cost of work that has already been done, even beyond the key's limit.
 
