@@ -16,7 +16,7 @@ export const canView = (role) => role === "viewer" || role === "admin";
 /**
  * Sends a request, and never throws. Returns `{ ok, status, body }`, and after a failure also the
  * problem's `code` and a `message`. The status is 0 if there was no usable response. `parse` turns
- * the text of a successful GET into the `body`.
+ * the text of a successful response into the `body`, which is `null` if there is no content.
  *
  * After `isRefused`, polling should stop: asking again would not help, and the node logs every
  * refused token.
@@ -35,7 +35,8 @@ export async function request(path, { method = "GET", body, bearer = token.get()
     });
     const { ok, status } = response;
     const text = await response.text();
-    if (ok) return { ok, status, body: method === "GET" ? parse(text) : null };
+    const hasContent = method !== "HEAD" && status !== 204;
+    if (ok) return { ok, status, body: hasContent ? parse(text) : null };
     // A proxy in front of the node does not answer with problem details.
     const isProblem = text && response.headers.get("Content-Type")?.includes("json");
     const { code, detail = `the request failed with HTTP status ${status}` } = isProblem ? JSON.parse(text) : {};
