@@ -1,7 +1,7 @@
 // The admin actions on a key. An action has the settings of the dialog that confirms it, and `send`
 // turns the entered values into a request. That may have its own `done`, the message after success.
 
-import { keyPath, request } from "./api.js";
+import { keyPath, literalKeyPath, request } from "./api.js";
 import { openDialog } from "./dialog.js";
 import { html, sentence } from "./dom.js";
 import * as format from "./format.js";
@@ -117,7 +117,8 @@ function describeHiding(override) {
 export function confirmAction(target, { effect, send, done, ...dialog }, onChange) {
   const submit = async (values) => {
     const { method, resource, layer, body, done: message = done } = send(values);
-    const response = await request(keyPath(resource, target, layer), { method, body });
+    const pathOf = method === "DELETE" ? literalKeyPath : keyPath;
+    const response = await request(pathOf(resource, target, layer), { method, body });
     if (response.ok) {
       const hiddenBy = response.body?.hidden_by ?? [];
       await onChange([message, ...hiddenBy.map(describeHiding)].join(" "));

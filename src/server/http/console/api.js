@@ -49,9 +49,11 @@ export async function request(path, { method = "GET", body, bearer = token.get()
 
 export const policyPath = (policy) => `v1/cluster/policies/${encodeURIComponent(policy)}`;
 
+export const looksLikeHash = (text) => /^hash:[0-9a-f]{32}-[0-9a-f]{8}$/.test(text);
+
 /** Names a key that the node has listed. There, a key that looks like a hash always is one. */
 export function listedKey({ policy, key }) {
-  return /^hash:[0-9a-f]{32}-[0-9a-f]{8}$/.test(key) ? { policy, key_hash: key } : { policy, key };
+  return looksLikeHash(key) ? { policy, key_hash: key } : { policy, key };
 }
 
 /** The key goes in the query, because browsers remove the path segments `.` and `..`. */
@@ -59,4 +61,13 @@ export function keyPath(resource, { policy, key, key_hash }, layer) {
   const query = key_hash ? `key_hash=${encodeURIComponent(key_hash)}` : `key=${encodeURIComponent(key)}`;
   const path = `v1/${resource}/${encodeURIComponent(policy)}?${query}`;
   return layer ? `${path}&layer=${layer}` : path;
+}
+
+/**
+ * The path for reading or deleting a key's usage or override. The lookup form has already refused
+ * a hash in place of a text, so a text that resembles one comes from a listing or a link.
+ */
+export function literalKeyPath(resource, target, layer) {
+  const path = keyPath(resource, target, layer);
+  return target.key_hash ? path : `${path}&literal=true`;
 }

@@ -1,7 +1,7 @@
 // The page of one key: its usage, its recent denials, its layers, and the admin actions on it.
 
 import { RESET, confirmAction, removeLayer, setLayer } from "./actions.js";
-import { canView, keyPath, policyPath, request } from "./api.js";
+import { canView, literalKeyPath, looksLikeHash, policyPath, request } from "./api.js";
 import { openDenials, refreshDenials } from "./denials.js";
 import { byId, copyText, html, sentence, update } from "./dom.js";
 import * as format from "./format.js";
@@ -78,9 +78,9 @@ async function load() {
   const thisLoad = ++lastLoad;
   const readableLayers = showsDetails ? Object.keys(LAYERS) : [];
   const [usage, policy, ...layers] = await Promise.all([
-    request(keyPath("keys", target)),
+    request(literalKeyPath("keys", target)),
     request(policyPath(target.policy)),
-    ...readableLayers.map((layer) => request(keyPath("overrides", target, layer))),
+    ...readableLayers.map((layer) => request(literalKeyPath("overrides", target, layer))),
   ]);
   if (thisLoad !== lastLoad) return;
 
@@ -197,6 +197,11 @@ form.addEventListener("submit", (event) => {
   const policy = form.elements.policy.value.trim();
   // A key may begin or end with a space.
   const key = form.elements.key.value;
+  if (looksLikeHash(key.trim())) {
+    select(null);
+    update(result, errorMessage("This looks like the hash of a key. Enter it in the field “Or its hash”."));
+    return;
+  }
   navigate("lookup", { policy, key, key_hash: form.elements.key_hash.value.trim() });
 });
 
