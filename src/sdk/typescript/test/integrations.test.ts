@@ -344,6 +344,16 @@ test("a store reads a blocked or paused key as over its limit", async () => {
   }
 });
 
+test("a store reads and resets a key that looks like a hash", async () => {
+  const store = new RateLimitStore(observer, { policy: "upstream" });
+  rateLimit({ limit: 1000, windowMs: 3_600_000, store });
+  const key = "hash:5c0e19a7d3b2486f90aa41c7e8f3d265-7be4a019";
+  await store.increment(key);
+  assert.equal((await store.get(key)).totalHits, 1);
+  await store.resetKey(key);
+  assert.equal((await store.get(key)).totalHits, 0);
+});
+
 for (const skipFailedRequests of [false, true]) {
   test(`a later decrement warns once if skipFailedRequests is ${skipFailedRequests}`, async (t) => {
     const warnings: unknown[] = [];
