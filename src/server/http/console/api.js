@@ -64,7 +64,7 @@ export function keyPath(resource, { policy, key, key_hash }, layer) {
 }
 
 /**
- * The path for reading or deleting a key's usage or override. The lookup form has already refused
+ * The path for a GET or a DELETE that is about one key. The lookup form has already refused
  * a hash in place of a text, so a text that resembles one comes from a listing or a link.
  */
 export function literalKeyPath(resource, target, layer) {

@@ -1,6 +1,6 @@
 // The recent denials of one key, by minute and cause.
 
-import { keyPath, listedKey, request } from "./api.js";
+import { listedKey, literalKeyPath, request } from "./api.js";
 import { byId, html, sentence, update } from "./dom.js";
 import * as format from "./format.js";
 import { pageUrl } from "./router.js";
@@ -37,7 +37,7 @@ export function openDenials(target) {
 export async function refreshDenials() {
   const target = current;
   if (!target || target.isRefused) return;
-  const response = await request(keyPath("denials", target));
+  const response = await request(literalKeyPath("denials", target));
   if (target !== current) return;
   target.isRefused = response.isRefused;
   const listed = response.ok && listedKey(response.body);

@@ -1,6 +1,6 @@
 // Finds the policies that have denied a key, for somebody who knows only the key.
 
-import { keyPath, request } from "./api.js";
+import { literalKeyPath, request } from "./api.js";
 import { describeCause, describeNoDenials } from "./denials.js";
 import { byId, html, update } from "./dom.js";
 import * as format from "./format.js";
@@ -27,7 +27,7 @@ export async function searchPolicies(name, policies) {
   const results = [];
   show(name, results, "Searching…");
   for (const policy of names) {
-    const response = await request(keyPath("denials", { policy, ...name }));
+    const response = await request(literalKeyPath("denials", { policy, ...name }));
     if (thisSearch !== lastSearch) return;
     results.push({ policy, response });
     show(name, results, "Searching…");
