@@ -25,6 +25,7 @@
 //
 //   - [Client.Check] asks for permits for one key, and returns a [Decision].
 //   - [Client.CheckAll] checks several keys, and counts either all of them or none.
+//   - [Client.Peek] returns the decision that a check would get, and counts nothing.
 //   - [Client.Wait] and [Client.WaitAll] wait in line for permits instead of being denied at once.
 //   - [Client.Reserve] counts an estimated cost, which you correct later with [Reservation.Settle].
 //     You also use it for concurrency limits.
@@ -47,6 +48,8 @@
 //   - [Client.Reset] and [Client.SetUsage] change the counts of a key.
 //   - [Client.ListUsage] lists the keys of a policy with their usage.
 //   - [Client.Policies] and [Client.SetPolicies] read and replace the policy file.
+//
+// To act on a key from a listing, pass the option [Listed]. To name a key by its hash, pass [ByHash].
 //
 // If the response to one of these changes is lost, the client returns an error instead of sending
 // the change again. A second copy could undo a change that somebody else has made in the meantime.

@@ -83,10 +83,10 @@ export class InlineCounter implements Counter {
 
   async read(): Promise<Count> {
     const { policy, limit } = this.#options;
-    const admitted = await this.#peek(policy);
+    const admitted = await this.#readCount(policy);
     if (this.#excess === "ignored") return admitted;
 
-    const excess = await this.#peek(this.#excessPolicy);
+    const excess = await this.#readCount(this.#excessPolicy);
     const hits = Math.max(admitted.hits, limit) + excess.hits;
     return admitted.hits < limit ? admitted : { ...admitted, hits };
   }
@@ -95,8 +95,8 @@ export class InlineCounter implements Counter {
     const { policy, key, windowMs } = this.#options;
     const limit = inlineLimit(UNREACHABLE_LIMIT, windowMs);
     await Promise.all([
-      this.#client.reset(policy, key, { limit }),
-      this.#client.reset(this.#excessPolicy, key, { limit }),
+      this.#client.reset(policy, key, { limit, literal: true }),
+      this.#client.reset(this.#excessPolicy, key, { limit, literal: true }),
     ]);
   }
 
@@ -119,8 +119,8 @@ export class InlineCounter implements Counter {
     }
   }
 
-  #peek(policy: string): Promise<Count> {
-    return peek(this.#client, policy, this.#options.key, this.#options.windowMs);
+  #readCount(policy: string): Promise<Count> {
+    return readCount(this.#client, policy, this.#options.key, this.#options.windowMs);
   }
 }
 
@@ -140,7 +140,7 @@ export class PolicyCounter implements Counter {
 
   async read(): Promise<Count> {
     const { policy, key, limit } = this.#options;
-    const { limits, block } = await this.#client.usage(policy, key);
+    const { limits, block } = await this.#client.usage(policy, key, { literal: true });
     if (block)
       return { hits: limit + 1, resetAfterMs: block.expiresInMs ?? this.#options.windowMs };
 
@@ -153,7 +153,7 @@ export class PolicyCounter implements Counter {
   }
 
   reset(): Promise<void> {
-    return this.#client.reset(this.#options.policy, this.#options.key);
+    return this.#client.reset(this.#options.policy, this.#options.key, { literal: true });
   }
 }
 
@@ -210,7 +210,7 @@ function countOf({ decision, reservation }: Hit, limit: number): Count {
 }
 
 /** Reads an inline key. Unlike `usage`, a check of cost 0 is batched and obeys `onUnavailable`. */
-export async function peek(
+export async function readCount(
   client: Client,
   policy: string,
   key: string,

@@ -16,7 +16,7 @@ export const canView = (role) => role === "viewer" || role === "admin";
 /**
  * Sends a request, and never throws. Returns `{ ok, status, body }`, and after a failure also the
  * problem's `code` and a `message`. The status is 0 if there was no usable response. `parse` turns
- * the text of a successful GET into the `body`.
+ * the text of a successful response into the `body`, which is `null` if there is no content.
  *
  * After `isRefused`, polling should stop: asking again would not help, and the node logs every
  * refused token.
@@ -35,7 +35,8 @@ export async function request(path, { method = "GET", body, bearer = token.get()
     });
     const { ok, status } = response;
     const text = await response.text();
-    if (ok) return { ok, status, body: method === "GET" ? parse(text) : null };
+    const hasContent = method !== "HEAD" && status !== 204;
+    if (ok) return { ok, status, body: hasContent ? parse(text) : null };
     // A proxy in front of the node does not answer with problem details.
     const isProblem = text && response.headers.get("Content-Type")?.includes("json");
     const { code, detail = `the request failed with HTTP status ${status}` } = isProblem ? JSON.parse(text) : {};
@@ -48,9 +49,11 @@ export async function request(path, { method = "GET", body, bearer = token.get()
 
 export const policyPath = (policy) => `v1/cluster/policies/${encodeURIComponent(policy)}`;
 
+export const looksLikeHash = (text) => /^hash:[0-9a-f]{32}-[0-9a-f]{8}$/.test(text);
+
 /** Names a key that the node has listed. There, a key that looks like a hash always is one. */
 export function listedKey({ policy, key }) {
-  return /^hash:[0-9a-f]{32}-[0-9a-f]{8}$/.test(key) ? { policy, key_hash: key } : { policy, key };
+  return looksLikeHash(key) ? { policy, key_hash: key } : { policy, key };
 }
 
 /** The key goes in the query, because browsers remove the path segments `.` and `..`. */
@@ -58,4 +61,13 @@ export function keyPath(resource, { policy, key, key_hash }, layer) {
   const query = key_hash ? `key_hash=${encodeURIComponent(key_hash)}` : `key=${encodeURIComponent(key)}`;
   const path = `v1/${resource}/${encodeURIComponent(policy)}?${query}`;
   return layer ? `${path}&layer=${layer}` : path;
+}
+
+/**
+ * The path for a GET or a DELETE that is about one key. The lookup form has already refused
+ * a hash in place of a text, so a text that resembles one comes from a listing or a link.
+ */
+export function literalKeyPath(resource, target, layer) {
+  const path = keyPath(resource, target, layer);
+  return target.key_hash ? path : `${path}&literal=true`;
 }
