@@ -297,16 +297,16 @@ fn keep_one_replica(keep: &NodeRef, stop: &[NodeRef], remove: &[NodeRef]) -> Str
     let keep = &keep.address;
     let removals = removals(remove);
     let steps = if stop.is_empty() {
-        format!("and run {removals}")
+        format!("run {removals}")
     } else {
         let stop = join(stop.iter().map(|node| &node.address), " and ");
         format!("stop {stop}, run {removals}, and let each stopped node rejoin empty")
     };
     format!(
-        "Keep {keep}, and follow src/docs/runbooks/contradiction.md: save the overrides if you \
-         can, {steps}. Counts and overrides that only the removed nodes have are lost. The keys of \
-         each slot that is left with one replica are quarantined for one window, and so unavailable. \
-         With a calendar quota, that lasts until its period ends."
+        "Keep {keep}, and follow src/docs/runbooks/contradiction.md: {steps}. Counts and \
+         overrides that only the removed nodes have are lost. The keys of each slot that is left \
+         with one replica are quarantined for one window, and so unavailable. With a calendar \
+         quota, that lasts until its period ends."
     )
 }
 

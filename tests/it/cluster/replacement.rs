@@ -343,7 +343,7 @@ async fn the_runbook_ends_a_contradiction() {
     cluster.wait_in_sync().await;
     vote_twice(&mut cluster).await;
 
-    let status = wait_for_status(&cluster, "save the overrides");
+    let status = wait_for_status(&cluster, "rejoin empty");
     let advice = status.lines().next().unwrap();
     let named = |verb: &str| {
         let is_named =
