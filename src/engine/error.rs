@@ -6,6 +6,12 @@ use crate::storage::fail_stop::StorageFailed;
 use crate::storage::open::OpenError;
 use crate::storage::store::StoreError;
 
+/// What to do about slots that may have lost their overrides. Importing a backup over a newer copy
+/// would bring back old plans and lifted blocks.
+pub const LOST_OVERRIDES_HINT: &str = "recover the overrides from your latest backup unless a \
+    newer copy has survived intact (see src/docs/runbooks/data-loss.md), then run `ratelimitctl \
+    cluster acknowledge-loss`";
+
 /// Why a limiter could not be opened, or could not activate new policies. No count has changed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]

@@ -1,6 +1,6 @@
 //! Tells the operator, once, that slots have lost data.
 
-use ratelimit_engine::Engine;
+use ratelimit_engine::{Engine, LOST_OVERRIDES_HINT};
 
 #[derive(Debug, Default)]
 pub(super) struct LossAlert {
@@ -17,9 +17,8 @@ impl LossAlert {
         if self.is_raised && !was_raised {
             tracing::warn!(
                 slots,
-                "slots lost data, including any stored overrides; recover those from your latest \
-                 `ratelimitctl backup`, then clear this alert with `ratelimitctl cluster \
-                 acknowledge-loss`. Calendar quotas in these slots are unavailable until their period \
+                "slots lost data, which may include overrides; {LOST_OVERRIDES_HINT}. \
+                 Calendar quotas in these slots are unavailable until their period \
                  ends, or until you set a key's usage with `ratelimitctl usage`. Concurrency limits \
                  are unavailable for max_ttl. `acknowledge-loss --resume` serves both at once, from \
                  the counts that have survived"

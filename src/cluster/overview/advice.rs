@@ -6,6 +6,7 @@
 use std::fmt;
 
 use ratelimit_client::ClockHealth;
+use ratelimit_engine::LOST_OVERRIDES_HINT;
 use serde::Serialize;
 
 use super::format::{NodeId, join, sentence};
@@ -86,7 +87,7 @@ pub enum NextStep {
     ResumeNodes {
         nodes: Vec<NodeRef>,
     },
-    /// Recover the overrides from a backup, and clear the alert.
+    /// Recover any lost overrides, and clear the alert.
     AcknowledgeLoss,
     /// Follow the instructions that the node was given when the cluster rejected it.
     RejoinNode {
@@ -184,10 +185,11 @@ impl fmt::Display for NextStep {
                 let commands = abbreviate(nodes.iter().map(command));
                 write!(f, "Run {commands}, or add a node.")
             }
-            Self::AcknowledgeLoss => f.write_str(
-                "Recover the overrides from your latest backup, then run `ratelimitctl cluster \
-                 acknowledge-loss`. With `--resume`, that also ends the quarantine, and keys can \
-                 then exceed their limits by the lost grants.",
+            Self::AcknowledgeLoss => write!(
+                f,
+                "{} With `--resume`, that also ends the quarantine, and keys can then exceed their \
+                 limits by the lost grants.",
+                sentence(LOST_OVERRIDES_HINT)
             ),
             Self::RejoinNode { instructions, .. } => f.write_str(&sentence(instructions)),
             Self::CheckNodes { nodes } => {

@@ -590,7 +590,7 @@ fn cluster_warnings(cluster: &ClusterSnapshot<'_>) -> Vec<Fault> {
     if lost > 0 {
         let slots = plural(lost, "slot");
         faults.push(Fault::new(
-            format!("{slots} lost data, including any stored overrides"),
+            format!("{slots} lost data, which may include overrides"),
             NextStep::AcknowledgeLoss,
         ));
     }
@@ -1123,7 +1123,7 @@ mod tests {
         let cases: [(Change, &str); 7] = [
             (
                 |n| status_mut(&mut n[0]).lost_slots = 5,
-                "5 slots lost data, including any stored overrides.",
+                "5 slots lost data, which may include overrides.",
             ),
             (
                 |n| status_mut(&mut n[0]).clock = ClockHealth::Stepped,

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use ratelimit_client::{NodeState, StorageHealth};
+use ratelimit_engine::LOST_OVERRIDES_HINT;
 
 use super::format::{NodeId, escape, join, number, plural};
 use super::report::{NodeReport, find_member};
@@ -62,8 +63,7 @@ fn failed_storage(cluster: &ClusterSnapshot<'_>) -> Vec<String> {
 pub fn lost_slots_warning(count: u64) -> Option<String> {
     (count > 0).then(|| {
         format!(
-            "{} lost data, including any stored overrides; recover those from your latest \
-             backup, then clear this alert with `cluster acknowledge-loss`",
+            "{} lost data, which may include overrides; {LOST_OVERRIDES_HINT}",
             plural(count, "slot")
         )
     })

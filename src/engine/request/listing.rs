@@ -15,6 +15,7 @@ use ratelimit_core::protocol::listing::{
 };
 use ratelimit_core::types::{Slot, StateId, policy_tag};
 
+use crate::error::LOST_OVERRIDES_HINT;
 use crate::policy::registry::{PolicyRegistry, PolicySnapshot};
 use crate::request::key_access::{KeyAccess, NotExecuted};
 use crate::response::CommitBarrier;
@@ -158,8 +159,8 @@ impl<'a> Listing<'a> {
 
         if table.quarantines().has_lost_overrides(slot) {
             let reason = format!(
-                "slot {slot} has lost its overrides, so the list would be incomplete; import them \
-                 again, then run `ratelimitctl cluster acknowledge-loss`"
+                "slot {slot} may have lost overrides, so the list could be incomplete; \
+                 {LOST_OVERRIDES_HINT}"
             );
             return Err(WireError::CommandRefused { reason }.into());
         }

@@ -275,7 +275,7 @@ fn write_memory(out: &mut MetricWriter<'_>, status: &NodeStatus) -> fmt::Result 
     out.gauge("ratelimit_quarantined_keys", status.quarantined_keys,
         "Quarantined keys. A quarantined slot counts as one.")?;
     out.gauge("ratelimit_slots_lost", status.lost_slots,
-        "Slots of this node that have lost their data, including any stored overrides. Import the overrides again, then run `ratelimitctl cluster acknowledge-loss`.")
+        "Slots of this node that have lost data, which may include overrides. Recover any that are missing, then run `ratelimitctl cluster acknowledge-loss`.")
 }
 
 #[rustfmt::skip]

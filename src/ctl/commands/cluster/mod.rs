@@ -102,7 +102,8 @@ enum ClusterCommand {
     /// Clear the alert that the cluster raises after it has lost data
     ///
     /// When the cluster loses data, keys may lose their overrides and blocks as well as their
-    /// counts. Recover the overrides and blocks from a backup, and then run this command.
+    /// counts. Recover the overrides and blocks from a backup, unless a newer copy has survived
+    /// intact. Then run this command.
     ///
     /// After a loss, the cluster does not apply `unlimited` overrides to the affected keys, because
     /// the lost data may have revoked them. Those overrides apply again once you acknowledge the
