@@ -74,7 +74,8 @@ pub(super) enum RequestError {
 pub(super) enum Obstacle {
     #[error(
         "the policies and settings are stored in slot 0, whose owner, node {0}, is unreachable; \
-         start or reconnect it, or run `ratelimitctl node remove` if it is gone for good"
+         bring it back as `ratelimitctl status` advises, or run `ratelimitctl node remove` if it is \
+         gone for good"
     )]
     OwnerUnreachable(NodeId),
     #[error(
@@ -83,8 +84,9 @@ pub(super) enum Obstacle {
     )]
     NoQuorum,
     #[error(
-        "slot 0 has lost data, and node {0} may have the newest copy of the policies; start or \
-         reconnect it, or run `ratelimitctl node remove` if it is gone for good"
+        "slot 0 has lost data, and node {0} may have the newest copy of the policies; bring it \
+         back as `ratelimitctl status` advises, or run `ratelimitctl node remove` if it is gone for \
+         good"
     )]
     CopyMissing(NodeId),
     #[error("earlier changes are still in progress; try again")]

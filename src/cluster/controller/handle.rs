@@ -123,8 +123,8 @@ impl CommandError {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RecoveryObstacle {
     #[error(
-        "node {0} is unreachable and may own them by now; start it, or remove it too if it is gone \
-         for good"
+        "node {0} is unreachable and may own them by now; bring it back as `ratelimitctl status` \
+         advises, or remove it too if it is gone for good"
     )]
     Unreachable(NodeId),
     #[error(

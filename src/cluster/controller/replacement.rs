@@ -18,9 +18,9 @@ use crate::consensus::Consensus;
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What to do if a node that has lost its data cannot get it back from a quorum.
-pub const NO_QUORUM_HINT: &str = "If a node with intact data is down, start it. Then run \
-    `ratelimitctl status` against an intact node, which says whether to wait or to run \
-    `ratelimitctl node remove`";
+pub const NO_QUORUM_HINT: &str = "Run `ratelimitctl status` against an intact node, which says \
+    whether to start a node, to wait or to run `ratelimitctl node remove`. If all intact nodes are \
+    down, start them first";
 
 /// The progress of replacing this node's predecessors.
 #[derive(Debug, Default)]

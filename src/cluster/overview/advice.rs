@@ -13,6 +13,11 @@ use super::format::{NodeId, join, sentence};
 use super::redundancy::abbreviate;
 use super::snapshot::NodeSummary;
 
+/// Precedes the advice to start a replica. If only that replica knows that another node runs on an
+/// old copy of its disk, the cluster looks as after any crash. So only the operator can tell.
+const RESTORED_DISK_HINT: &str = "If you have restored any node from a disk snapshot, first follow \
+    src/docs/runbooks/restored-disk.md, or the only current copy may be overwritten";
+
 /// Something that is wrong, and what to do about it.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Finding {
@@ -59,6 +64,8 @@ pub enum NextStep {
         nodes: Vec<NodeRef>,
         /// Whether the nodes may be running on the other side of a partition, where all is well.
         may_be_cut_off: bool,
+        /// Whether other replicas may replace the data of these nodes when they return.
+        is_replicated: bool,
     },
     /// Remove these nodes, whose data is gone. Their slots stay unavailable until then.
     RemoveNodes {
@@ -157,7 +164,13 @@ impl fmt::Display for NextStep {
             Self::StartNodes {
                 nodes,
                 may_be_cut_off,
-            } => f.write_str(&start_nodes(nodes, *may_be_cut_off)),
+                is_replicated,
+            } => {
+                if *is_replicated {
+                    write!(f, "{RESTORED_DISK_HINT}. ")?;
+                }
+                f.write_str(&start_nodes(nodes, *may_be_cut_off))
+            }
             Self::RemoveNodes { nodes } => write!(
                 f,
                 "If an intact, current data directory still exists, start its node with it. \

@@ -537,6 +537,7 @@ fn down_nodes(cluster: &ClusterSnapshot<'_>, down: &[&NodeSummary<'_>]) -> Fault
     let next_step = NextStep::StartNodes {
         nodes,
         may_be_cut_off,
+        is_replicated: cluster.redundancy.wanted != Some(1),
     };
     if !may_be_cut_off {
         return Fault::new(format!("{subject} {is} down"), next_step);
@@ -767,6 +768,7 @@ mod tests {
         NextStep::StartNodes {
             nodes: numbered(numbers),
             may_be_cut_off: false,
+            is_replicated: true,
         }
     }
 
@@ -836,7 +838,11 @@ mod tests {
             warnings: Vec::new(),
             findings: vec![Finding {
                 cause: "10.0.0.3:7400 is down".into(),
-                next_step: start(&[3]),
+                next_step: NextStep::StartNodes {
+                    nodes: numbered(&[3]),
+                    may_be_cut_off: false,
+                    is_replicated: false,
+                },
             }],
         };
         assert_eq!(health(unreplicated(3, 1), |n| kill(n, 2)), expected);

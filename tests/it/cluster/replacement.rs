@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use distributed_rate_limiter::KeyOverride;
 use distributed_rate_limiter::client::Client;
 
 use super::policies;
@@ -171,8 +172,9 @@ async fn a_damaged_directory_stays_in_place_while_the_others_have_no_quorum() {
     cluster.spawn(2);
     let waits = cluster.node(2).log().wait_for("damaged, waiting");
     assert!(waits.is_some() && !data.join("set-aside").exists());
-    let advice = format!("{} is down. Start it", cluster.address(1));
-    wait_for_status(&cluster, &advice);
+    let cause = format!("{} is down.", cluster.address(1));
+    let status = wait_for_status(&cluster, &cause);
+    assert!(status.contains("Start it"), "{status}");
     cluster.restart(1);
     assert_replaced(&cluster, 1).await;
 }
@@ -199,6 +201,16 @@ async fn resume_after_loss(cluster: &Cluster) {
 fn copy_directory(from: &Path, to: &Path) {
     let copied = Command::new("cp").arg("-a").args([from, to]).status();
     assert!(copied.unwrap().success());
+}
+
+/// Copies the data directory of a running node, and returns the path of the copy.
+fn take_snapshot(cluster: &mut Cluster, index: usize) -> PathBuf {
+    let data = cluster.data(index);
+    let snapshot = data.with_extension("snapshot");
+    cluster.node_mut(index).signal("STOP");
+    copy_directory(&data, &snapshot);
+    cluster.node_mut(index).signal("CONT");
+    snapshot
 }
 
 /// Waits until `status` prints `text`, and returns all that it prints.
@@ -249,10 +261,7 @@ async fn two_damaged_nodes_say_why_they_wait_and_the_advice_brings_them_back() {
 async fn a_snapshot_of_the_current_boot_is_recognized_and_replaced() {
     let mut cluster = counted_cluster().await;
     let data = cluster.data(2);
-    let snapshot = data.with_extension("snapshot");
-    cluster.node_mut(2).signal("STOP");
-    copy_directory(&data, &snapshot);
-    cluster.node_mut(2).signal("CONT");
+    let snapshot = take_snapshot(&mut cluster, 2);
     cluster.wait_balanced().await;
     grant_once_per_key(&cluster.client().connect().await.unwrap()).await;
     cluster.node_mut(2).signal("TERM");
@@ -311,6 +320,68 @@ async fn a_node_that_expects_a_cluster_id_creates_no_cluster() {
     cluster.spawn(0);
     assert_eq!(cluster.node_mut(0).wait(), Some(1));
     assert!(!cluster.data(0).join("database").exists());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_advice_after_an_unnoticed_restore_keeps_plans_blocks_and_counts() {
+    let mut cluster = Cluster::start_replicated(3, 3, &policies()).await;
+    cluster.wait_in_sync().await;
+    cluster.kill(2);
+    cluster.wait_served().await;
+    let snapshot = take_snapshot(&mut cluster, 1);
+
+    let plan = KeyOverride::limits("900/day".parse().unwrap());
+    let plans = (0..KEYS).map(|n| (format!("key-{n}"), plan.clone()));
+    let blocks = (0..KEYS).map(|n| (format!("blocked-{n}"), KeyOverride::blocked()));
+    let overrides: Vec<_> = plans.chain(blocks).collect();
+    let admin = cluster.client_as_admin().await;
+    for (key, value) in &overrides {
+        admin
+            .set_override("long", key, value.clone())
+            .await
+            .unwrap();
+    }
+    grant_once_per_key(&admin).await;
+
+    // Only node 0 still has these writes, and node 2 cannot know that the snapshot lacks them.
+    cluster.kill(0);
+    cluster.wipe(1);
+    fs::rename(snapshot, cluster.data(1)).unwrap();
+    cluster.spawn(2);
+    cluster.restart(1);
+    cluster.wait_served().await;
+
+    let mut status = String::new();
+    eventually("the status says what to do about node 0", || {
+        (_, status) = cluster.ctl(1, &["status"]);
+        status.contains("Start it")
+    });
+    if status.contains("first follow src/docs/runbooks/restored-disk.md") {
+        follow_restored_disk_runbook(&mut cluster).await;
+    } else {
+        cluster.restart(0);
+        wait_for_status(&cluster, "is healthy");
+    }
+
+    let admin = cluster.client_as_admin().await;
+    for (key, value) in overrides {
+        let stored = admin.get_override("long", &key).await.unwrap();
+        assert_eq!(stored, Some(value), "{key}, after this advice: {status}");
+    }
+    assert_usage(&cluster, 1).await;
+}
+
+/// Keeps the data of node 0, which is down.
+async fn follow_restored_disk_runbook(cluster: &mut Cluster) {
+    cluster.wipe(1);
+    cluster.wipe(2);
+    for index in 0..3 {
+        cluster.restart(index);
+    }
+    let status = wait_for_status(cluster, "have returned without their data. If an intact");
+    run_commands(cluster, 0, &status);
+    wait_for_status(cluster, "backup unless a newer copy has survived");
+    resume_after_loss(cluster).await;
 }
 
 /// Leaves nodes 0 and 2 with contradicting configurations, both chosen with the vote of node 1.

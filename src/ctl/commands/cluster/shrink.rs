@@ -74,7 +74,7 @@ fn surplus_nodes<'a>(
     if let Some(unreachable) = cluster.unreachable.first() {
         let message = format!("cannot shrink the cluster: {unreachable}");
         return Err(CliError::message(Exit::Rejected, message)
-            .hint("start that node, or run `ratelimitctl node remove` if it is gone for good"));
+            .hint("`ratelimitctl status` says how to bring that node back, or to remove it"));
     }
 
     let needed = u64::from(cluster.redundancy.possible).max(1);
