@@ -6,11 +6,17 @@
 use std::fmt;
 
 use ratelimit_client::ClockHealth;
+use ratelimit_engine::LOST_OVERRIDES_HINT;
 use serde::Serialize;
 
 use super::format::{NodeId, join, sentence};
 use super::redundancy::abbreviate;
 use super::snapshot::NodeSummary;
+
+/// Precedes the advice to start a replica. If only that replica knows that another node runs on an
+/// old copy of its disk, the cluster looks as after any crash. So only the operator can tell.
+const RESTORED_DISK_HINT: &str = "If you have restored any node from a disk snapshot, first follow \
+    src/docs/runbooks/restored-disk.md, or the only current copy may be overwritten";
 
 /// Something that is wrong, and what to do about it.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -58,6 +64,8 @@ pub enum NextStep {
         nodes: Vec<NodeRef>,
         /// Whether the nodes may be running on the other side of a partition, where all is well.
         may_be_cut_off: bool,
+        /// Whether other replicas may replace the data of these nodes when they return.
+        is_replicated: bool,
     },
     /// Remove these nodes, whose data is gone. Their slots stay unavailable until then.
     RemoveNodes {
@@ -86,7 +94,7 @@ pub enum NextStep {
     ResumeNodes {
         nodes: Vec<NodeRef>,
     },
-    /// Recover the overrides from a backup, and clear the alert.
+    /// Recover any lost overrides, and clear the alert.
     AcknowledgeLoss,
     /// Follow the instructions that the node was given when the cluster rejected it.
     RejoinNode {
@@ -156,7 +164,13 @@ impl fmt::Display for NextStep {
             Self::StartNodes {
                 nodes,
                 may_be_cut_off,
-            } => f.write_str(&start_nodes(nodes, *may_be_cut_off)),
+                is_replicated,
+            } => {
+                if *is_replicated {
+                    write!(f, "{RESTORED_DISK_HINT}. ")?;
+                }
+                f.write_str(&start_nodes(nodes, *may_be_cut_off))
+            }
             Self::RemoveNodes { nodes } => write!(
                 f,
                 "If an intact, current data directory still exists, start its node with it. \
@@ -184,10 +198,11 @@ impl fmt::Display for NextStep {
                 let commands = abbreviate(nodes.iter().map(command));
                 write!(f, "Run {commands}, or add a node.")
             }
-            Self::AcknowledgeLoss => f.write_str(
-                "Recover the overrides from your latest backup, then run `ratelimitctl cluster \
-                 acknowledge-loss`. With `--resume`, that also ends the quarantine, and keys can \
-                 then exceed their limits by the lost grants.",
+            Self::AcknowledgeLoss => write!(
+                f,
+                "{} With `--resume`, that also ends the quarantine, and keys can then exceed their \
+                 limits by the lost grants.",
+                sentence(LOST_OVERRIDES_HINT)
             ),
             Self::RejoinNode { instructions, .. } => f.write_str(&sentence(instructions)),
             Self::CheckNodes { nodes } => {
@@ -297,16 +312,16 @@ fn keep_one_replica(keep: &NodeRef, stop: &[NodeRef], remove: &[NodeRef]) -> Str
     let keep = &keep.address;
     let removals = removals(remove);
     let steps = if stop.is_empty() {
-        format!("and run {removals}")
+        format!("run {removals}")
     } else {
         let stop = join(stop.iter().map(|node| &node.address), " and ");
         format!("stop {stop}, run {removals}, and let each stopped node rejoin empty")
     };
     format!(
-        "Keep {keep}, and follow src/docs/runbooks/contradiction.md: save the overrides if you \
-         can, {steps}. Counts and overrides that only the removed nodes have are lost. The keys of \
-         each slot that is left with one replica are quarantined for one window, and so unavailable. \
-         With a calendar quota, that lasts until its period ends."
+        "Keep {keep}, and follow src/docs/runbooks/contradiction.md: {steps}. Counts and \
+         overrides that only the removed nodes have are lost. The keys of each slot that is left \
+         with one replica are quarantined for one window, and so unavailable. With a calendar \
+         quota, that lasts until its period ends."
     )
 }
 
