@@ -439,29 +439,25 @@ impl ExtendedState {
     }
 
     pub(super) fn set_used(&mut self, values: &[Option<u64>], context: &LimitContext<'_>) {
-        for (index, &value) in values.iter().enumerate() {
+        let used_before = self.max_used(context);
+        for (counter, &value) in self.counters.iter_mut().zip(values) {
             let Some(used) = value else {
                 continue;
             };
-            let spec = self.counters[index].spec();
-            self.counters[index] = AnyCounter::new(spec);
+            *counter = AnyCounter::new(counter.spec());
             if used > 0 {
-                self.counters[index].get_mut().count(used, context);
+                counter.get_mut().count(used, context);
             }
-            self.forget_retired_above(used, spec.span_ms(), context.now);
         }
-        if self.max_used(context) == 0 {
-            self.forget_retired_above(0, u64::MAX, context.now);
-        }
-    }
 
-    /// Forgets the retired counters which contradict that only `used` permits were used in
-    /// `span_ms`. If the week's usage is 2, then a day's cannot be 5, but a month's can.
-    fn forget_retired_above(&mut self, used: u64, span_ms: u64, now: SlotTime) {
-        let is_possible = |RetiredCounter { counter, .. }: &RetiredCounter| {
-            counter.spec().span_ms() > span_ms || counter.get().used(&now.into()) <= used
-        };
-        self.change_extras(|extras| extras.retired.retain(is_possible));
+        let used_after = self.max_used(context);
+        if used_after == 0 {
+            self.change_extras(|extras| extras.retired = Vec::new());
+        }
+        let erased = used_before.saturating_sub(used_after);
+        for RetiredCounter { counter, .. } in self.retired_mut() {
+            counter.get_mut().refund_oldest(erased, &context.now.into());
+        }
     }
 
     pub(super) fn exempt(&mut self, limit: Limit, now: SlotTime, until: SlotTime) {

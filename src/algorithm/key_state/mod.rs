@@ -266,8 +266,10 @@ impl KeyState {
         }
     }
 
-    /// Replaces the usage of each limit that has a value. What this erases does not return with an
-    /// earlier limit, and a key that is left without usage has none under any earlier limit.
+    /// Replaces the usage of each limit that has a value.
+    ///
+    /// If that lowers the key's highest usage, from 5 to 2 say, then the retired counters get those
+    /// 3 permits back too. If it leaves no usage at all, they are dropped.
     pub fn set_used(&mut self, values: &[Option<u64>], context: &LimitContext<'_>) {
         self.make_extended().set_used(values, context);
     }

@@ -60,7 +60,8 @@ async fn usage_that_an_admin_has_erased_does_not_return_with_the_old_plan() {
         ("zero", "9/30min", json!([0]), [0, 0]),
         ("lower", "9/week", json!([2]), [2, 2]),
         ("higher", "9/week", json!([7]), [5, 5]),
-        ("shorter", "9/2hour", json!([2]), [2, 5]),
+        ("shorter", "9/2hour", json!([4]), [4, 4]),
+        ("bucket", "900/day burst 9", json!([6]), [5, 5]),
         ("partly", "9/30min, 20/week", json!([0, null]), [5, 5]),
     ] {
         let target = format!("api/{key}");
