@@ -12,7 +12,7 @@ use tokio::task::yield_now;
 use super::atomic_check::{AtomicRequest, check_atomic_batch, reserve_atomic};
 use super::backend::{KeyBackend, SharedBackend};
 use super::handle::ReservationHandle;
-use super::outcome::{AtomicError, AtomicOutcome, WireAtomicDecision};
+use super::outcome::{AtomicError, WireAtomicDecision};
 use super::{BoxFuture, DenialHints, coop_yield};
 use crate::decision::Decision;
 use crate::policy::RawLimit;

@@ -26,7 +26,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{FutureExt, join, join_all, select};
+use futures_util::future::{FutureExt, join, join_all, join3, select};
 use siphasher::sip::SipHasher13;
 
 use self::part::{Answer, Counted, Part};
@@ -254,17 +254,21 @@ impl<E: BackendError> AtomicCall<E> {
     /// Decides every part of `atomics`, and rolls back those that are not allowed.
     ///
     /// Atomic checks with a hint take two steps. Each runs by itself, so that another atomic
-    /// check's slow owner cannot use up the time for its second step.
+    /// check's slow owner cannot use up the time for its second step. A reservation is not sent in
+    /// a batch, so it runs by itself too, and does not hold a permit while others are slow.
     async fn attempt(&self, atomics: &mut [&mut AtomicCheck<E>]) {
         let mut together = Vec::new();
+        let mut alone = Vec::new();
         let mut hinted = Vec::new();
         for atomic in atomics {
             match atomic.begin(self.backend.denial_hints()) {
                 Some(first) => hinted.push(self.attempt_in_two_steps(atomic, first)),
+                None if atomic.is_reserving() => alone.push(self.attempt_together(vec![atomic])),
                 None => together.push(&mut **atomic),
             }
         }
-        join(self.attempt_together(together), join_all(hinted)).await;
+        let together = self.attempt_together(together);
+        join3(together, join_all(alone), join_all(hinted)).await;
     }
 
     async fn attempt_together(&self, mut atomics: Vec<&mut AtomicCheck<E>>) {
