@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use ratelimit_algorithm::reservation::Reservations;
 use ratelimit_algorithm::window::WindowSpec;
 use ratelimit_algorithm::{Dating, KeyState};
+use ratelimit_core::policy::Limits;
 use ratelimit_core::types::SlotTime;
 
 use super::effective_limits::EffectiveLimits;
@@ -205,7 +206,7 @@ pub(super) fn needs_text_to_convert(
     effective: &EffectiveLimits<'_>,
 ) -> bool {
     let policy = key.query.policy;
-    if !key.query.name.is_by_hash() || policy.overrides().next().is_none() {
+    if !key.query.name.is_by_hash() || !policy.overrides().any(Limits::is_counted) {
         return false;
     }
     let state = key.state(index);
