@@ -49,7 +49,7 @@ impl<'a, T> KeyCall<'a, T> {
     }
 
     /// Like [`Self::new`], but fails if the key's text looks like a hash and is not literal. The
-    /// request does not say whether it is, so the node cannot check that.
+    /// request does not say whether it is, so the node cannot check that. Inline keys have no hashes.
     pub(super) fn refusing_hash_as_text<F>(
         check: Check<'a>,
         run: impl FnOnce(Check<'a>) -> F + Send + Sync + 'a,
@@ -58,7 +58,7 @@ impl<'a, T> KeyCall<'a, T> {
         F: Future<Output = Result<T, Error>> + Send + 'a,
     {
         Self::new(check, |check, is_literal| async move {
-            if !is_literal {
+            if !is_literal && check.inline_limits().is_none() {
                 refuse_hash_as_text(check.policy(), check.key())
                     .map_err(|reason| WireError::InvalidArgument { reason })?;
             }

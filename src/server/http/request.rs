@@ -217,7 +217,9 @@ pub(super) fn parse_key<'a>(
     params: &[Param],
 ) -> Result<(Cow<'a, str>, QueryParams<'a>), ApiError> {
     let (key, query) = find_key(policy, rest_of_path, query, params)?;
-    if params.contains(&Param::Literal) && query.literal != Some(true) {
+    // No listing shows an inline key by its hash.
+    let is_literal = query.literal == Some(true) || query.limit.is_some();
+    if params.contains(&Param::Literal) && !is_literal {
         refuse_hash_as_text(policy, &key)
             .map_err(|reason| Problem::InvalidArgument.with_detail(reason))?;
     }
