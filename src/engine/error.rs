@@ -8,8 +8,8 @@ use crate::storage::store::StoreError;
 
 /// What to do about slots that may have lost their overrides. Importing a backup over a newer copy
 /// would bring back old plans and lifted blocks.
-pub const LOST_OVERRIDES_HINT: &str = "recover the overrides from your latest backup unless a \
-    newer copy has survived intact (see src/docs/runbooks/data-loss.md), then run `ratelimitctl \
+pub const LOST_OVERRIDES_HINT: &str = "recover the overrides from your latest backup unless the \
+    nodes have newer, intact data (see src/docs/runbooks/data-loss.md), then run `ratelimitctl \
     cluster acknowledge-loss`";
 
 /// Why a limiter could not be opened, or could not activate new policies. No count has changed.

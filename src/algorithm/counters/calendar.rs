@@ -18,14 +18,15 @@
 //!
 //! # A new reset day or time zone
 //!
-//! The invariant then holds for the periods of both calendars, each from the first grant that was
-//! made under its calendar. The new period can also contain earlier grants, but the state cannot
-//! tell how many. So it either starts unused beside the old period, or the old one is *extended* to
-//! the new end with its whole count. See [`CalendarQuota::can_start_period`].
+//! The invariant then holds for the old calendar's current period, and for the new calendar's periods
+//! from the first grant after the change. The new period can also contain earlier grants, but the
+//! state cannot tell how many. So it either starts unused beside the old period, or the old one is
+//! *extended* to the new end with its whole count. See [`CalendarQuota::can_start_period`].
 //!
 //! However often the calendar changes, a key gets about two quotas per period at most. It gets one
-//! whenever a stored period ends. Each end lies half a period after the one before it, or else 0.9
-//! periods after the key last used the quota before. So in the long run, two quotas take 0.9 periods.
+//! whenever a stored period ends. Each end lies at least half a period after the previous end, or at
+//! least 0.9 periods after the last grant before its period was added. So in the long run, two quotas
+//! take at least 0.9 periods.
 
 use jiff::civil::Date;
 use jiff::{Timestamp, ToSpan};

@@ -296,14 +296,14 @@ fn start_nodes(nodes: &[NodeRef], may_be_cut_off: bool) -> String {
     };
     match nodes {
         [_] => format!(
-            "{partition}Start it if it is stopped. If it is running, let UDP to and from its \
+            "{partition}Start the node if it is stopped. If it is running, let UDP to and from its \
              address through the firewall. If its disk is lost, run {}.",
             removals(nodes)
         ),
         _ => format!(
-            "{partition}Start them if they are stopped. If they are running, let UDP to and from \
-             their addresses through the firewall. Run `ratelimitctl node remove` for any whose \
-             disk is lost."
+            "{partition}Start the nodes if they are stopped. If they are running, let UDP to and \
+             from their addresses through the firewall. Run `ratelimitctl node remove` for any \
+             whose disk is lost."
         ),
     }
 }

@@ -828,7 +828,7 @@ mod tests {
             state: Unavailable,
             summary: "33 % of keys are unavailable, because 10.0.0.3:7400 is down.".into(),
             action: Some(
-                "Start it if it is stopped. If it is running, let UDP to and from its address \
+                "Start the node if it is stopped. If it is running, let UDP to and from its address \
                  through the firewall. If its disk is lost, run \
                  `ratelimitctl node remove 00000003`."
                     .into(),

@@ -9,8 +9,9 @@ use super::Limits;
 use super::address::{AddressRange, Ipv6Prefix, ends_with_range, parse_address};
 use crate::types::{BY_HASH, HashedKey, escape};
 
-const HASH_ADVICE: &str = "is the hash of a key; pass it as `key_hash`, or with `--key-hash`, or in \
-    Rust with `hash/` before the name of the policy";
+const HASH_ADVICE: &str = "looks like the hash of a key; pass it as `key_hash` over HTTP, with \
+    `--key-hash`, as `KeyHash` in Python, as `{ keyHash }` in TypeScript, with `ByHash()` in Go, or \
+    with `hash/` before the name of the policy in Rust";
 
 const LITERAL_ADVICE: &str =
     "If your checks send this very text as their key, set the option `literal`";

@@ -119,8 +119,8 @@ pub enum RequestBody<'a> {
         #[serde(borrow)]
         check: CheckRequest<'a>,
         terms: ReservationTerms,
-        /// Reserve only if the key has a concurrency limit, and otherwise make a plain check. The
-        /// cost is then final, so denials do not expect it to come back.
+        /// Reserve only if the key has a concurrency limit, and otherwise make a plain check. In
+        /// both cases the cost is final, so denials do not expect it to come back.
         #[serde(default)]
         if_needed: bool,
     },

@@ -224,8 +224,8 @@ impl Resolver {
         if !target.is_by_hash() {
             return self.key_query(policy, target.key, 0);
         }
-        // Addresses are shown as text, so a hash is taken for that of another key, which has the
-        // policy's own limits. In case it is not, the table does not convert counts to those.
+        // Addresses are listed as text, so assume that this key is not one, and has the policy's own
+        // limits. In case it is, `needs_text_to_convert` keeps its counts from being converted.
         if !policy.policy.overrides_only_addresses() {
             let reason = format!(
                 "policy `{}` has file overrides, so a key's limits depend on its text; name the \

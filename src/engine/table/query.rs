@@ -255,7 +255,8 @@ pub(crate) enum UpdateError {
     NoUsage,
     #[error(
         "the key was counted under other limits than the policy's, and its hash does not say \
-         whether a range applies to it; name the key by its text, or reset it first"
+         whether a range applies to it; name the key by its text, or reset it first, which \
+         erases all of its usage"
     )]
     NeedsText,
     #[error(transparent)]

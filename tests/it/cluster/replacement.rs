@@ -380,7 +380,7 @@ async fn follow_restored_disk_runbook(cluster: &mut Cluster) {
     }
     let status = wait_for_status(cluster, "have returned without their data. If an intact");
     run_commands(cluster, 0, &status);
-    wait_for_status(cluster, "backup unless a newer copy has survived");
+    wait_for_status(cluster, "backup unless the nodes have newer");
     resume_after_loss(cluster).await;
 }
 

@@ -85,7 +85,7 @@ pub struct NodeStatus {
     pub synced: u64,
 
     // Lost counts.
-    /// Served slots that have lost data, and with it any stored overrides. They count until
+    /// Served slots that have lost data, which may include overrides. They count until
     /// [`AcknowledgeLoss`](super::NodeCommand::AcknowledgeLoss).
     pub lost_slots: u64,
     /// Served slots that are quarantined, at least for the longest window.

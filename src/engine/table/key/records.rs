@@ -256,9 +256,9 @@ fn last_unrefundable(
         return Some(SlotTime::from_ms(at_ms));
     }
 
-    // The check that has caused the change must stay refundable, so spare this millisecond. The
-    // tag tells its earlier grants apart. A marker also spares the reservations of its own
-    // millisecond, though, so it cannot be put there if there are any.
+    // Put the marker one millisecond back, so that the check that has caused the change stays
+    // refundable. Tags tell it from earlier grants, but reservations have none, and a marker spares
+    // those from its own millisecond on. So if any is that recent, put the marker at `now`.
     let just_before = key.now.minus_ms(1);
     match key
         .stripe

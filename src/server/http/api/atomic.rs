@@ -1,7 +1,7 @@
 //! Decides the requests of `/v1/check` and `/v1/batch`, each of which is an atomic check.
 //!
-//! All requests of a batch are decided in one call, whether or not they hold concurrency permits.
-//! That call tries a request again if another one has displaced it, and was then rolled back.
+//! The requests of a batch are decided together, whether or not they hold concurrency permits. If
+//! one is denied because of permits that another took and then rolled back, it is tried again.
 
 use std::sync::Arc;
 use std::time::Duration;
