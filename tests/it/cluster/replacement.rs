@@ -174,7 +174,7 @@ async fn a_damaged_directory_stays_in_place_while_the_others_have_no_quorum() {
     assert!(waits.is_some() && !data.join("set-aside").exists());
     let cause = format!("{} is down.", cluster.address(1));
     let status = wait_for_status(&cluster, &cause);
-    assert!(status.contains("Start it"), "{status}");
+    assert!(status.contains("Start the node if"), "{status}");
     cluster.restart(1);
     assert_replaced(&cluster, 1).await;
 }
@@ -354,7 +354,7 @@ async fn the_advice_after_an_unnoticed_restore_keeps_plans_blocks_and_counts() {
     let mut status = String::new();
     eventually("the status says what to do about node 0", || {
         (_, status) = cluster.ctl(1, &["status"]);
-        status.contains("Start it")
+        status.contains("Start the node if")
     });
     if status.contains("first follow src/docs/runbooks/restored-disk.md") {
         follow_restored_disk_runbook(&mut cluster).await;
