@@ -9,7 +9,7 @@ use futures_util::future::{FutureExt, join, join_all};
 use parking_lot::Mutex;
 use tokio::task::yield_now;
 
-use super::atomic_check::{AtomicRequest, check_atomic_batch, reserve_atomic};
+use super::atomic_check::{AtomicRequest, PermitRequest, check_atomic_batch, reserve_atomic};
 use super::backend::{KeyBackend, SharedBackend};
 use super::handle::ReservationHandle;
 use super::outcome::{AtomicError, WireAtomicDecision};
@@ -42,6 +42,8 @@ struct State {
     open: BTreeMap<u64, u64>,
     /// Requests for these keys fail. With `ResponseLost` they take effect first.
     failing: BTreeMap<&'static str, WireError>,
+    /// Whether plain checks get no response.
+    checks_hang: bool,
     /// The size of each batch of checks.
     batches: Vec<usize>,
     refunds: usize,
@@ -142,6 +144,9 @@ impl KeyBackend<WireError> for Owners {
         _: Duration,
     ) -> BoxFuture<'a, Vec<Result<WireDecision, WireError>>> {
         let mut state = self.state.lock();
+        if state.checks_hang {
+            return Box::pin(std::future::pending());
+        }
         if kind == CheckKind::Check {
             state.batches.push(checks.len());
         }
@@ -512,4 +517,26 @@ async fn coop_yield_yields_once_even_if_the_task_never_does() {
         }
     }
     assert!(yields > 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_denied_request_frees_its_permit_while_another_of_its_batch_hangs() {
+    let owners = Owners::with_usage(&[("full", 1)]);
+    owners.state.lock().checks_hang = true;
+    let denied = AtomicRequest {
+        checks: &["job", "full"].map(|key| CheckRequest::named("1", key, 1)),
+        permits: Some(PermitRequest {
+            id: "a",
+            ttl: TIMEOUT,
+            is_expected: true,
+        }),
+    };
+    let hanging = AtomicRequest {
+        checks: &[CheckRequest::named("1", "other", 1)],
+        permits: None,
+    };
+    let requests = [denied, hanging];
+    let batch = check_atomic_batch(owners.shared(), &requests, "", TIMEOUT);
+    tokio::time::timeout(TIMEOUT / 10, batch).await.unwrap_err();
+    assert_eq!(owners.state.lock().used.get("job"), Some(&0));
 }

@@ -80,6 +80,27 @@ async fn usage_that_an_admin_has_erased_does_not_return_with_the_old_plan() {
 }
 
 #[tokio::test]
+async fn a_hash_works_beside_an_exempt_range_and_is_a_plain_text_under_an_inline_limit() {
+    let node = TestNode::start(
+        "allow_inline_limits = true
+        policy.api = { limit = '5/day', secret_keys = true, override.'10.0.0.0/8' = 'unlimited' }",
+    );
+    let set = node
+        .put("overrides/api/secret", &json!({"limits": "9/hour"}))
+        .await
+        .json();
+    let hash = set["override"]["key"].as_str().unwrap();
+    node.send("GET /v1/check/api?key=secret", &[]).await;
+    let delete = format!("DELETE /v1/overrides/api?key_hash={hash}&layer=permanent");
+    node.send(&delete, &[ADMIN]).await;
+    node.put(&format!("keys/api?key_hash={hash}"), &json!({"used": [3]}))
+        .await;
+    assert_eq!(node.used("api/secret").await, [3]);
+
+    assert_eq!(node.used(&format!("login/{hash}?limit=5/day")).await, [0]);
+}
+
+#[tokio::test]
 async fn override_is_set_read_and_deleted() {
     let node = TestNode::start(POLICIES);
     let get = async || node.send("GET /v1/overrides/api?key=a/b", &[ADMIN]).await;

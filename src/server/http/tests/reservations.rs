@@ -254,6 +254,23 @@ async fn a_denial_expects_an_estimate_to_come_back_but_not_a_running_request() {
 }
 
 #[tokio::test]
+async fn one_of_several_keys_gets_a_permit_that_only_its_override_needs() {
+    let node = TestNode::start("policy.user.limit = '10/day'\npolicy.team.limit = '10/day'");
+    let head = format!("{JSON}\r\n{ADMIN}");
+    let body = r#"{"limits": ["10/day", "1 concurrent"]}"#;
+    node.request(&with_body("PUT /v1/overrides/user/k", &head, body))
+        .await;
+
+    let requests = ["a", "b"].map(|id| check_with_id(id, &["user", "team"], "k", 1));
+    let reply = node.post("/v1/batch", &json!({"requests": requests})).await;
+    let results = &reply.json()["results"];
+    assert!(results[0]["reservation"].is_string(), "{results}");
+    assert_eq!(results[1]["allowed"], false);
+    assert_eq!(node.used("user/k").await, [1, 1]);
+    assert_eq!(node.used("team/k").await, [1]);
+}
+
+#[tokio::test]
 async fn a_batch_mixes_permits_with_checks_and_rolls_back_what_is_denied() {
     let node = TestNode::start(PLANS);
     let requests = [

@@ -101,7 +101,7 @@ impl Setup {
                 };
                 oldest.costs.fill(*actual);
                 self.settle(&oldest).await;
- Value::Null
+                Value::Null
             }
             Call::Charge(checks) => {
                 let request = self.features.request(checks);
