@@ -29,6 +29,9 @@ pub(super) const DEFAULT_COST: u64 = 1;
 /// The owner would silently shorten a longer time to live.
 pub(super) const MAX_TTL_MS: u64 = 24 * 3_600_000;
 
+/// The highest usage that can be set. Generated clients read it back as a signed 64-bit number.
+pub(super) const MAX_USAGE: u64 = i64::MAX.cast_unsigned();
+
 /// The longest `id` of a reservation.
 pub(super) const MAX_ID_BYTES: usize = 256;
 
@@ -292,7 +295,7 @@ impl<'a> ChargeBody<'a> {
 pub(crate) struct SetUsageBody {
     /// The new usage of each of the key's limits, in order. `null` leaves a limit as it is, and
     /// does not end its quarantine. The entry for a concurrency limit must be `null`.
-    #[schemars(length(min = 1, max = MAX_LIMITS))]
+    #[schemars(length(min = 1, max = MAX_LIMITS), inner(range(max = MAX_USAGE)))]
     pub(crate) used: Vec<Option<u64>>,
     /// Set this if the key only looks like an address range, a prefix or a hash. The request still
     /// applies to that one key.

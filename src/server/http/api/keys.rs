@@ -16,7 +16,9 @@ use ratelimit_core::protocol::error::WireError;
 
 use super::{ApiRequest, ApiResult, RestApi, policy_ref};
 use crate::auth::Permission;
-use crate::http::bodies::{BlockBody, LimitUsage, PauseBody, PausedBody, SetUsageBody, UsageBody};
+use crate::http::bodies::{
+    BlockBody, LimitUsage, MAX_USAGE, PauseBody, PausedBody, SetUsageBody, UsageBody,
+};
 use crate::http::openapi::{INVALID_CHECK, KeyLocation, OUTAGE, RestOperation as _};
 use crate::http::problem::{ApiError, Problem};
 use crate::http::request::{Param, decode_path, parse_key};
@@ -104,6 +106,10 @@ async fn set_usage(request: ApiRequest, body: Body) -> Result<StatusCode, ApiErr
             "`used` has {} entries, but a key has at most {MAX_LIMITS} limits; send one for each",
             used.len()
         )));
+    }
+    if used.iter().flatten().any(|&value| value > MAX_USAGE) {
+        return Err(Problem::InvalidArgument
+            .with_detail(format!("each entry of `used` must be at most {MAX_USAGE}")));
     }
     let target = key.target();
     let literal = literal.unwrap_or(false);

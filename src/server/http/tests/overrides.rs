@@ -505,6 +505,9 @@ async fn usage_is_set_for_each_limit() {
     assert_eq!(node.used("api/k").await, [1, 7]);
 
     node.put("overrides/api/k", &json!({"tier": "pro"})).await;
+    let too_high = json!({"used": [1_u64 << 63, null]});
+    let reply = node.put("keys/api/k", &too_high).await;
+    assert_eq!(reply.code(), "invalid-argument");
     let reply = node.put("keys/api/k", &json!({"used": [0, 0, 0]})).await;
     assert_eq!(reply.code(), "invalid-argument");
 }
