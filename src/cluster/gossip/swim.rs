@@ -11,6 +11,7 @@
 //! - Announcements are repeated until they get a reply, and an isolated node announces to all known
 //!   members.
 //! - A lost connection raises a suspicion immediately.
+//! - A suspicion that has lost its timer ends when the suspect is heard from.
 //! - Time during which the process was paused does not count (see [`super::timers`]).
 //! - A node that is itself late probes and suspects more slowly, as in Lifeguard.
 //!
@@ -56,6 +57,10 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long a suspect has to refute the suspicion: 15 gossip rounds, which is ample even with 10 %
 /// packet loss.
 const SUSPICION_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A suspicion this old has outlasted its timeout at the highest local health multiplier. Only the
+/// accuser has a timer for it, which is lost if the accuser stops or renews its identity.
+const STALE_SUSPICION: Duration = Duration::from_secs(30);
 
 const GOSSIP_PERIOD: Duration = Duration::from_millis(200);
 
@@ -150,6 +155,8 @@ pub(crate) struct Swim {
     multiplier: u32,
     /// The last state that was reported for each member.
     reported: BTreeMap<NodeId, (MemberId, Liveness)>,
+    /// When each suspect became one.
+    suspected_at: BTreeMap<NodeId, MonoTime>,
     /// Announcements without a reply, and how often each was sent.
     announced: BTreeMap<NodeId, (MemberId, u32)>,
     dropped: u64,
@@ -175,6 +182,7 @@ impl Swim {
             timers: SwimTimers::default(),
             multiplier: 1,
             reported: BTreeMap::new(),
+            suspected_at: BTreeMap::new(),
             announced: BTreeMap::new(),
             dropped: 0,
             left: false,
@@ -212,7 +220,7 @@ impl Swim {
         self.timers.compensate_for_pause(now);
         match event {
             SwimEvent::Tick => {}
-            SwimEvent::Datagram { from, bytes } => self.receive(from, &bytes),
+            SwimEvent::Datagram { from, bytes } => self.receive(now, from, &bytes),
             SwimEvent::Announce { to } => self.announce(now, to),
             SwimEvent::Suspect { node } => self.suspect(now, node),
             SwimEvent::LocalHealthChanged { multiplier } => self.multiplier = multiplier,
@@ -227,12 +235,13 @@ impl Swim {
         self.effects(now)
     }
 
-    fn receive(&mut self, from: NodeId, bytes: &[u8]) {
+    fn receive(&mut self, now: MonoTime, from: NodeId, bytes: &[u8]) {
         let is_acceptable = bytes.len() <= MAX_PACKET_BYTES
             && packet::inspect(bytes)
                 .is_some_and(|packet| packet.sender.node == from && self.has_capacity_for(packet));
         if is_acceptable {
             self.run_foca(|foca, out| foca.handle_data(bytes, out));
+            self.clear_stale_suspicion(now, from);
         } else {
             self.dropped += 1;
         }
@@ -279,6 +288,16 @@ impl Swim {
         if let Some(next) = suspect.incarnation().checked_add(1) {
             let id = suspect.id().clone();
             self.apply_update(Member::new(id, next, State::Alive));
+        }
+    }
+
+    /// A member that was cut off while its suspicion was gossiped would never refute it.
+    fn clear_stale_suspicion(&mut self, now: MonoTime, sender: NodeId) {
+        if let Some(&since) = self.suspected_at.get(&sender)
+            && now.since(since) > STALE_SUSPICION
+            && let Some((member, _)) = self.reported.get(&sender).cloned()
+        {
+            self.clear_suspicion(&member);
         }
     }
 
@@ -429,6 +448,11 @@ impl Swim {
             let identity = member.id().clone();
             self.reported
                 .insert(identity.node, (identity.clone(), liveness));
+            if liveness == Liveness::Suspect {
+                self.suspected_at.insert(identity.node, now);
+            } else {
+                self.suspected_at.remove(&identity.node);
+            }
             effects.extend(transition_effects(before, liveness, identity));
         }
 

@@ -53,6 +53,28 @@ fn a_lost_connection_speeds_up_detection_without_false_positives() {
 }
 
 #[test]
+fn a_suspicion_ends_although_its_accuser_is_gone_and_the_suspect_has_missed_it() {
+    let is_up = |network: &Network| {
+        (2..8).all(|node| network.node(node).liveness(NodeId(8)) == Some(Liveness::Up))
+    };
+    let mut lingering = 0;
+    for seed in (1..60).step_by(2) {
+        let mut network = Network::new(8, 0, seed);
+        assert!(network.run(15, Network::has_converged));
+        let to_suspect = (1..8).map(|node| (NodeId(node), NodeId(8)));
+        network.partitioned.extend(to_suspect);
+        network.step(NodeId(1), SwimEvent::Suspect { node: NodeId(8) });
+        network.run(2, |_| false);
+        network.kill(1);
+        network.partitioned.clear();
+
+        lingering += u32::from(!network.run(25, is_up));
+        assert!(network.run(15, is_up), "seed {seed}");
+    }
+    assert!(lingering > 0, "another node always had a timer of its own");
+}
+
+#[test]
 fn a_node_that_reconnects_in_time_is_not_declared_down() {
     let pairs = [(NodeId(1), NodeId(2)), (NodeId(2), NodeId(1))];
     for seed in 1..=10 {
