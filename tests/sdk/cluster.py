@@ -11,8 +11,8 @@ Once the cluster is ready, this prints one line of JSON:
     client_token   with --secure, the token that every check needs
     control        without --secure, the URL that sets up fault cases; see README.md
 
-With --secure the endpoints use HTTPS, with certificates from the same CA. The binaries are taken
-from $RATELIMIT_BIN_DIR, or else from target/debug.
+With --secure the endpoints use HTTPS, with certificates from the same CA, and the nodes have a
+probe port. The binaries are taken from $RATELIMIT_BIN_DIR, or else from target/debug.
 
 With --dev this runs the cluster of tools/dev instead, on free ports, for the examples in the
 documentation. It then prints neither `pids` nor `control`.
@@ -76,6 +76,7 @@ def write_config(https, needs_token, settings):
         tokens["client"] = secrets.token_hex(16)
     if https:
         config += 'tls_cert = "web/node.pem"\ntls_key = "web/node.key"\n'
+        config += 'probe_listen = "127.0.0.1:0"\n'
     for role, token in tokens.items():
         Path(f"{role}.token").write_text(token)
         config += f'[[http.tokens]]\nfile = "{role}.token"\nrole = "{role}"\n'

@@ -167,12 +167,16 @@ func TestTLSAndTokens(t *testing.T) {
 	try := func(config *tls.Config, token string) (ratelimit.Decision, error) {
 		client := newClient(t, secure.Endpoints,
 			ratelimit.WithTLS(config), ratelimit.WithToken(token), ratelimit.OnUnavailable(ratelimit.Allow))
-		return client.Check(t.Context(), "api", "k")
+		return client.Check(t.Context(), "api-key", "sk-1")
 	}
 
 	d, err := try(&tls.Config{RootCAs: roots}, secure.ClientToken+"\n")
 	check(t, err)
-	equal(t, "remaining", d.Remaining, 99)
+	equal(t, "source", d.Source, ratelimit.SourceOwner)
+	equal(t, "first allowed", d.Allowed, true)
+	d, err = try(&tls.Config{RootCAs: roots}, secure.ClientToken)
+	check(t, err)
+	equal(t, "second allowed", d.Allowed, false)
 	_, err = try(&tls.Config{RootCAs: roots}, "wrong")
 	wantError(t, err, ratelimit.ErrUnauthorized, "token")
 	_, err = try(nil, secure.ClientToken)

@@ -459,7 +459,12 @@ def test_tls_and_tokens(
 ) -> None:
     with start_cluster("--secure") as node:
         tls = ssl.create_default_context(cafile=f"{node.certs}/ca.pem")
-        assert connect(node.endpoints, tls=tls, token=node.client_token).check("api", "k")
+        client = connect(node.endpoints, tls=tls, token=node.client_token)
+        assert client.check("api-key", "sk-1")
+        assert not client.check("api-key", "sk-1")
+        admin = connect(node.endpoints, tls=tls, token=node.admin_token)
+        admin.reset("api-key", "sk-1")
+        assert admin.check("api-key", "sk-1")
         with pytest.raises(drl.UnauthorizedError, match="token"):
             connect(node.endpoints, tls=tls, token="no", on_unavailable="allow").check("api", "k")
         with pytest.raises(drl.UnauthorizedError, match="CERTIFICATE_VERIFY_FAILED"):

@@ -490,8 +490,10 @@ test("a secure node needs a trusted certificate and the right token", async (t) 
   t.after(() => secure.stop());
   const [endpoint] = secure.endpoints;
   const [tls, token] = [{ ca: readFileSync(`${secure.certs}/ca.pem`) }, secure.client_token];
-  assert.ok((await connect(endpoint, { tls, token }).check("api", "a")).allowed);
-  await assert.rejects(connect(endpoint, { tls, token }).reset("api", "a"), UnauthorizedError);
+  const trusting = connect(endpoint, { tls, token });
+  assert.equal((await trusting.check("api-key", "sk-1")).allowed, true);
+  await assert.rejects(trusting.reset("api-key", "sk-1"), UnauthorizedError);
+  assert.equal((await trusting.check("api-key", "sk-1")).allowed, false);
   const wrong = connect(endpoint, { tls, token: "wrong", onUnavailable: "allow" });
   await assert.rejects(wrong.check("api", "a"), { name: "UnauthorizedError", message: /token/ });
   for (const options of [{}, { fetch }]) {
