@@ -29,6 +29,7 @@ from support import (
     use_programs,
 )
 
+CLUSTER = "operations/cluster.md"
 INSTALLING = "operations/installing.md"
 SINGLE_NODE = "operations/single-node.md"
 CERTIFICATES = "operations/certificates.md"
@@ -40,7 +41,6 @@ SANDBOX_ADDRESS = "192.168.77.1"
 
 USER = "alice"
 USER_ID = 1000
-ENVIRONMENT_FILE = "/etc/ratelimit/ratelimitd.env"
 
 # This sample policy allows 1,000,000,000 a day, so nothing expires during the test.
 DAILY_POLICY = "upload-bytes"
@@ -219,17 +219,13 @@ def assert_needs_token(caller, check_with_token):
     assert_contains(anonymous, "HTTP/1.1 401")
 
 
-def accept_http(nodes, caller):
+def accept_http(node, caller):
     step("accepting HTTP from other machines")
     generate, configure, check = manual_blocks(INSTALLING, "Accept HTTP from other machines")
-    first = nodes[0]
-    first.run(generate)
-    for machine in {*nodes, caller} - {first}:
-        machine.receive(first.home / "client.token")
-        machine.receive(first.home / "admin.token")
-    for node in nodes:
-        node.run(configure)
-    first.wait_until_healthy()
+    node.run(generate)
+    caller.receive(node.home / "client.token")
+    node.run(configure)
+    node.wait_until_healthy()
     assert_needs_token(caller, check)
 
 
@@ -268,7 +264,7 @@ def follow_single_node_guide(node, caller):
     assert_contains(node.attempt("ratelimitctl status").stdout, "run this with sudo")
     use_up_quotas(node)
 
-    accept_http([node], caller)
+    accept_http(node, caller)
 
     step("accepting QUIC from other machines")
     configure, issue, check = manual_blocks(INSTALLING, "Accept QUIC from other machines")
@@ -425,10 +421,13 @@ def test_cluster():
             assert node.service("ActiveState") == "inactive"
 
         step("creating a cluster")
-        issue, start, initialize = manual_blocks(INSTALLING, "A cluster")
+        issue, install_files, start, initialize, check = manual_blocks(CLUSTER, "Start the cluster")
+        [settings] = manual_blocks(CLUSTER, "Start the cluster", "toml")
         first.run(issue)
         hand_out_certificates(nodes)
         for node in nodes:
+            node.run(install_files)
+            (node.root / "etc/ratelimit/node.toml").write_text(settings)
             node.run(start)
             assert_contains(node.service("StatusText"), "waiting to join a cluster")
         assert_contains(second.run(initialize), "created a cluster of 3 nodes")
@@ -437,7 +436,7 @@ def test_cluster():
             node.wait_until_healthy()
         use_up_quotas(third)
 
-        accept_http(nodes, caller=third)
+        check_callers(first, check)
 
         step("renewing the cluster's certificates")
         issue, install_certificates = manual_blocks(CERTIFICATES, "A cluster")
@@ -445,6 +444,7 @@ def test_cluster():
         hand_out_certificates(nodes)
         for node in nodes:
             renew_certificate(node, install_certificates)
+        check_shared_name(first, check)
 
         step("upgrading the package, and restarting one node at a time")
         for node in nodes:
@@ -460,12 +460,29 @@ def test_cluster():
             purge(node)
 
 
+def check_callers(caller, check):
+    step("connecting applications")
+    assert_contains(caller.run(check), "HTTP/2 200")
+    assert_contains(caller.run(check.replace("Authorization", "X-Ignored")), "HTTP/2 401")
+    check_shared_name(caller, check)
+    caller.run("curl --fail http://limits-2.example:7481/readyz")
+    _, check_over_quic = manual_blocks(CLUSTER, "Connect your applications")
+    caller.run(check_over_quic)
+
+
+def check_shared_name(caller, check):
+    """Reaches a node as through a TCP load balancer."""
+    check = check.replace("limits-1.example", "limits.example")
+    check = check.replace("curl", "curl --connect-to ::limits-2.example")
+    assert_contains(caller.run(check), "HTTP/2 200")
+
+
 def check_reload_after_restart(node):
     step("reloading right after a restart that resolves a name slowly")
     (node.root / "etc/resolv.conf").write_text(
         f"nameserver {SANDBOX_ADDRESS}\noptions timeout:1 attempts:1\n"
     )
-    node.run(f"sudo sed -i '/^RATELIMITD_CLUSTER_JOIN=/s/$/,slow.example:7400/' {ENVIRONMENT_FILE}")
+    node.run("""sudo sed -i '/^join/s/]/, "slow.example:7400"]/' /etc/ratelimit/node.toml""")
 
     with socket.socket(type=socket.SOCK_DGRAM) as silent_name_server:
         silent_name_server.bind((SANDBOX_ADDRESS, 53))

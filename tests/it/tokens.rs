@@ -1,11 +1,11 @@
 //! A node stays closed, and a revoked token stays revoked, across reloads and restarts.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 use crate::resp::{RedisConnection, logged_address, reload};
-use crate::support::{Node, Sandbox, field, http, ratelimitd};
+use crate::support::{Node, Sandbox, bin_dir, field, http, ratelimitd};
 
 const ALICE: &str = "alice-0123456789";
 const BOB: &str = "bob-0123456789ab";
@@ -263,38 +263,46 @@ fn a_reload_without_a_configuration_file_says_so() {
     assert!(!log.contains("reloaded the bearer tokens"), "{log}");
 }
 
-/// Runs the guide's command with the guide's settings, as a cluster of one node on loopback.
+/// Follows the guide without systemd, for a cluster of one node on loopback.
 #[test]
 fn the_guide_to_deploying_a_cluster_ends_with_closed_nodes() {
-    let guide = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/docs/operations/cluster.md");
+    let guide = include_str!("../../src/docs/operations/cluster.md");
+    let block_with = |text: &str| {
+        let mut blocks = guide.split("```").skip(1).step_by(2);
+        let block = blocks.find(|block| block.contains(text)).unwrap();
+        let (_language, code) = block.split_once('\n').unwrap();
+        code
+    };
     let setup = Setup::new();
-    let etc = setup.file("").display().to_string();
-    let guide = fs::read_to_string(guide).unwrap();
-    let guide = guide.replace("/etc/ratelimit", &etc);
-    let blocks = guide.split("```").skip(1).step_by(2);
-    let settings: Vec<_> = blocks
-        .filter_map(|block| block.strip_prefix("toml"))
-        .collect();
-    let mut lines = guide.lines().map(str::trim);
-    let arguments = lines
-        .find_map(|line| line.strip_prefix("ratelimitd "))
-        .unwrap();
+    let shell = |script: &str| {
+        let script = format!("PATH='{}':$PATH\n{script}", bin_dir().display());
+        let mut command = Command::new("bash");
+        command.args(["-ec", &script]).current_dir(setup.file(""));
+        let output = command.output().unwrap();
+        assert!(output.status.success(), "{script}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
 
-    setup.0.write_settings(settings[0]);
+    // A machine that only builds the project need not have OpenSSL.
+    shell(&block_with("certs init").replace("openssl rand -hex 32", "mktemp -u XXXXXXXXXXXXXXXX"));
+    shell("cp limits-1/node.* certs");
+    setup.0.write_settings(block_with("[cluster]"));
     let mut command = Command::new(ratelimitd());
-    command.args(arguments.split(' ')).env_remove("RUST_LOG");
+    command.args(["serve", "--config"]).arg(setup.0.settings());
     command.args(["--create", "--log-format", "json"]);
+    command.env_remove("RUST_LOG");
     command.env("RATELIMITD_CLUSTER_JOIN", "");
     command.env("RATELIMITD_DATA_DIR", setup.0.data());
     command.env("RATELIMITD_LISTEN", "127.0.0.1:0");
     command.env("RATELIMITD_HTTP_LISTEN", "127.0.0.1:0");
+    command.env("RATELIMITD_HTTP_PROBE_LISTEN", "127.0.0.1:0");
     command.env("RATELIMITD_HTTP_TIMEOUT", "1min");
     let node = Node::start(command);
-    assert_eq!(status(&node, "none"), 200);
 
-    fs::write(setup.file("admin.token"), ALICE).unwrap();
-    fs::write(setup.file("client.token"), BOB).unwrap();
-    setup.0.write_settings(&settings.concat());
-    assert!(reload(&node));
-    assert_eq!([status(&node, "none"), status(&node, BOB)], [401, 200]);
+    let address = logged_address(&node, "serving HTTP");
+    let curl = format!("curl --http1.1 --noproxy '*' --connect-to ::{address}");
+    let check = block_with("--cacert").replace("curl", &curl);
+    let anonymous_check = check.replace("Authorization", "X-Ignored");
+    assert!(shell(&check).starts_with("HTTP/1.1 200"));
+    assert!(shell(&anonymous_check).starts_with("HTTP/1.1 401"));
 }
