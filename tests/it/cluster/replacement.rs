@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use distributed_rate_limiter::KeyOverride;
 use distributed_rate_limiter::client::Client;
@@ -384,7 +385,7 @@ async fn follow_restored_disk_runbook(cluster: &mut Cluster) {
     resume_after_loss(cluster).await;
 }
 
-/// Leaves nodes 0 and 2 with contradicting configurations, both chosen with the vote of node 1.
+/// Leaves nodes 0 and 2 with different configurations, both chosen with the vote of node 1.
 async fn vote_twice(cluster: &mut Cluster) {
     let data = cluster.data(1);
     let snapshot = data.with_extension("snapshot");
@@ -407,12 +408,31 @@ async fn vote_twice(cluster: &mut Cluster) {
     cluster.restart(1);
 }
 
+/// Starts a cluster whose nodes contradict each other.
+///
+/// That can take another attempt. If a node stalls during [`vote_twice`], its side fails over once
+/// more, and the other side accepts those configurations as the successors of its own.
+async fn contradicted_cluster() -> Cluster {
+    for _attempt in 0..3 {
+        // Without keys, slots move much faster. The simulator checks what the keys keep.
+        let mut cluster = Cluster::start_replicated(3, 3, &policies()).await;
+        cluster.wait_in_sync().await;
+        vote_twice(&mut cluster).await;
+
+        // The log is the witness, so that a status that misses the contradiction fails the test.
+        for _poll in 0..100 {
+            if cluster.node(0).log().contains("invalid consensus message") {
+                return cluster;
+            }
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+    }
+    unreachable!("voting twice has never led to a contradiction");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_runbook_ends_a_contradiction() {
-    // Without keys, slots move much faster. The simulator checks what the keys keep.
-    let mut cluster = Cluster::start_replicated(3, 3, &policies()).await;
-    cluster.wait_in_sync().await;
-    vote_twice(&mut cluster).await;
+    let mut cluster = contradicted_cluster().await;
 
     let status = wait_for_status(&cluster, "rejoin empty");
     let advice = status.lines().next().unwrap();
