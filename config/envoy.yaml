@@ -51,6 +51,8 @@ static_resources:
                               - name: envoy.retry_host_predicates.previous_hosts
                                 typed_config:
                                   "@type": type.googleapis.com/envoy.extensions.retry.host.previous_hosts.v3.PreviousHostsPredicate
+                  # Put a login's filter here. Further up, it could remove a header that a limit needs.
+                  # It must come first only if a limit counts something that it adds, such as a user's ID.
                   - name: envoy.filters.http.router
                     typed_config:
                       "@type": type.googleapis.com/envoy.extensions.filters.http.router.v3.Router
@@ -68,7 +70,7 @@ static_resources:
                           expose_headers: Retry-After, RateLimit, X-RateLimit-Reset
                       # Each entry produces one descriptor, and a request must pass all of them.
                       # Envoy skips a descriptor whose header is missing, so a client can avoid it. Always
-                      # limit by address too.
+                      # limit by address too. A route with rate limits of its own must repeat these.
                       rate_limits:
                         - actions: [{ remote_address: {} }]
                         - actions:
@@ -99,7 +101,7 @@ static_resources:
       # It also retries only three calls at a time.
       circuit_breakers:
         thresholds: [{ max_requests: 1000000, max_pending_requests: 1000000, max_retries: 1000000 }]
-      # gRPC, without TLS.
+      # gRPC, without TLS. To add TLS, see src/docs/guides/proxy-https.md.
       typed_extension_protocol_options:
         envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
           "@type": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions
