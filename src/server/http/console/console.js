@@ -9,7 +9,7 @@ import { lookupPage } from "./console/lookup.js";
 import { showNodes } from "./console/nodes.js";
 import { overridesPage } from "./console/overrides.js";
 import { policyPage } from "./console/policy.js";
-import { currentRoute } from "./console/router.js";
+import { currentRoute, forgetPrivateUrls } from "./console/router.js";
 import { showTraffic } from "./console/traffic.js";
 import { usagePage } from "./console/usage.js";
 
@@ -192,6 +192,7 @@ function signIn() {
 
 function signOut() {
   token.clear();
+  forgetPrivateUrls();
   closeDialog();
   setRole("anonymous");
 }

@@ -3,7 +3,6 @@
 import { listedKey, literalKeyPath, request } from "./api.js";
 import { byId, html, sentence, update } from "./dom.js";
 import * as format from "./format.js";
-import { pageUrl } from "./router.js";
 import { column, errorMessage, placeholder, table } from "./widgets.js";
 
 const body = byId("denials-body");
@@ -34,17 +33,16 @@ export function openDenials(target) {
   update(body, current && placeholder("Loading…"));
 }
 
+/** Returns the key as the node lists it, or `null` if the node has not said. */
 export async function refreshDenials() {
   const target = current;
-  if (!target || target.isRefused) return;
+  if (!target || target.isRefused) return null;
   const response = await request(literalKeyPath("denials", target));
-  if (target !== current) return;
+  if (target !== current) return null;
   target.isRefused = response.isRefused;
-  const listed = response.ok && listedKey(response.body);
-  // The text of a secret key stays neither on the page nor in its link.
-  if (listed.key_hash && !target.key_hash) return location.replace(pageUrl("lookup", listed));
   if (response.ok) update(body, describeRecord(response.body));
   else update(body, html("div", { class: "placeholder" }, errorMessage(response.message)));
+  return response.ok ? listedKey(response.body) : null;
 }
 
 function describeRecord(record) {

@@ -92,10 +92,11 @@ function utcOffset(ms) {
   return minutes > 0 ? `${sign}${hours}:${minutes}` : `${sign}${hours}`;
 }
 
-const UNPRINTABLE = /[\p{Cc}\u00ad\u034f\u061c\u180e\u200b-\u200f\u2028-\u202e\u2060-\u2069\u3164\ufeff\u{e0000}-\u{e007f}]/gu;
+/** Controls, characters without a shape, and blanks other than a single space within the text. */
+const UNPRINTABLE = /[\p{Cc}\p{Cf}\p{Default_Ignorable_Code_Point}\u2800]|(?! )\p{Z}|(?<=^| ) | (?= |$)/gu;
 const SHORT_ESCAPES = { "\t": "\\t", "\r": "\\r", "\n": "\\n" };
 
-/** Escapes control and invisible characters as `ratelimitctl` does, so that a key cannot pass for another. */
+/** Escapes control and invisible characters in the notation of `ratelimitctl`, so that a key cannot pass for another. */
 export function escapeKey(key) {
   return key.replace(UNPRINTABLE, (character) => SHORT_ESCAPES[character] ?? `\\u{${character.codePointAt(0).toString(16)}}`);
 }

@@ -4,7 +4,7 @@ import { literalKeyPath, request } from "./api.js";
 import { describeCause, describeNoDenials } from "./denials.js";
 import { byId, html, update } from "./dom.js";
 import * as format from "./format.js";
-import { pageUrl } from "./router.js";
+import { privateUrl } from "./router.js";
 import { INLINE_POLICIES, column, table } from "./widgets.js";
 
 const container = byId("key-search");
@@ -43,7 +43,7 @@ function show(name, results, status) {
     html(
       "tr",
       { "data-id": result.policy },
-      html("th", { scope: "row" }, html("a", { href: pageUrl("lookup", { policy: result.policy, ...name }) }, result.policy)),
+      html("th", { scope: "row" }, html("a", { href: privateUrl("lookup", { policy: result.policy, ...name }) }, result.policy)),
       describeResult(result),
     );
   const rows = results.toSorted((a, b) => latestMinute(b) - latestMinute(a)).map(row);

@@ -8,7 +8,7 @@ import * as format from "./format.js";
 import { clearSearch, searchPolicies } from "./key-search.js";
 import { LAYERS, describeExpiry, describeNote, describeSettings } from "./layers.js";
 import { meter } from "./meter.js";
-import { navigate } from "./router.js";
+import { navigate, pageUrl, privateUrl } from "./router.js";
 import { SHADOW_MODE, accessNotice, errorMessage, keyHeading, placeholder, policyLink, tag } from "./widgets.js";
 
 const form = byId("lookup-form");
@@ -64,13 +64,22 @@ function select(target) {
   clearSearch();
   openDenials(showsDetails ? target : null);
   byId("key-details").hidden = !target || !showsDetails;
-  byId("copy-link").hidden = !target;
+  byId("copy-link").hidden = true;
   update(byId("copy-result"));
   say(null);
 }
 
 async function refresh() {
-  if (current && !current.isRefused) await Promise.all([load(), refreshDenials()]);
+  if (current && !current.isRefused) await Promise.all([load(), loadDenialsAndLink()]);
+}
+
+/** Only the response with the denials tells whether the key is secret, and so what a link may hold. */
+async function loadDenialsAndLink() {
+  const listed = await refreshDenials();
+  if (!listed) return;
+  // The text of a secret key does not stay on the page.
+  if (listed.key_hash && !current.key_hash) location.replace(pageUrl("lookup", listed));
+  else byId("copy-link").hidden = false;
 }
 
 async function load() {
@@ -202,11 +211,14 @@ form.addEventListener("submit", (event) => {
     update(result, errorMessage("This looks like the hash of a key. Enter it in the field “Or its hash”."));
     return;
   }
-  navigate("lookup", { policy, key, key_hash: form.elements.key_hash.value.trim() });
+  navigate(privateUrl("lookup", { policy, key, key_hash: form.elements.key_hash.value.trim() }));
 });
 
 byId("copy-link").addEventListener("click", async () => {
-  const isCopied = await copyText(location.href);
+  const { policy, key, key_hash } = current;
+  const link = new URL(pageUrl("lookup", { policy, key, key_hash }), location.href).href;
+  const isCopied = await copyText(link);
+  if (!isCopied) history.replaceState(null, "", link);
   update(byId("copy-result"), isCopied ? "Link copied." : "Copy the link from the address bar.");
 });
 

@@ -1,11 +1,16 @@
 // The URL's fragment names the page and its filters, as in `#usage?policy=api&min_share=0.8`, so
-// that a page can be bookmarked or shared. It can hold a key, because browsers never send the
-// fragment to a server.
+// that a page can be bookmarked or shared. Browsers never send the fragment to a server, but they
+// do keep it in their history. So it may hold a key that the node has listed, and never one that the
+// user has typed, which could be a secret.
+
+/** The parameters of the private URLs, by their ids. A reload forgets them. */
+const privateParams = new Map();
 
 /** Returns `{ page, params }`. */
 export function currentRoute() {
   const [page, ...query] = location.hash.slice(1).split("?");
-  return { page, params: Object.fromEntries(new URLSearchParams(query.join("?"))) };
+  const params = Object.fromEntries(new URLSearchParams(query.join("?")));
+  return { page, params: privateParams.get(params.id) ?? params };
 }
 
 /** Appends the parameters that are not empty. */
@@ -20,9 +25,18 @@ export function pageUrl(page, params = {}) {
   return withQuery(`#${page}`, params).replace(/[.*_+-]$/, (last) => escape(last === "+" ? " " : last));
 }
 
+/** Like `pageUrl`, but the parameters stay in this tab's memory, and the URL has only a random id. */
+export function privateUrl(page, params) {
+  const isSame = (id) => JSON.stringify(privateParams.get(id)) === JSON.stringify(params);
+  const id = [...privateParams.keys()].find(isSame) ?? Math.random().toString(36).slice(2);
+  privateParams.set(id, params);
+  return pageUrl(page, { id });
+}
+
+export const forgetPrivateUrls = () => privateParams.clear();
+
 /** Opens a page before it returns, or reloads it if it is open. */
-export function navigate(page, params) {
-  const url = pageUrl(page, params);
+export function navigate(url) {
   if (url !== location.hash) history.pushState(null, "", url);
   dispatchEvent(new HashChangeEvent("hashchange"));
 }
@@ -32,7 +46,7 @@ export function navigateOnSubmit(form, page) {
   form.addEventListener("submit", (event) => {
     event.preventDefault();
     const fields = [...new FormData(form)].map(([name, value]) => [name, value.trim()]);
-    navigate(page, Object.fromEntries(fields));
+    navigate(pageUrl(page, Object.fromEntries(fields)));
   });
   form.addEventListener("change", ({ target }) => {
     if (target instanceof HTMLSelectElement) form.requestSubmit();
