@@ -212,7 +212,13 @@ impl QuotaPermit {
 
     /// Empties the permit.
     pub(crate) fn release(&mut self) {
-        let amount = std::mem::take(&mut self.amount);
+        self.shrink_to(0);
+    }
+
+    /// Gives back what the permit holds beyond `max`.
+    pub(crate) fn shrink_to(&mut self, max: usize) {
+        let amount = self.amount.saturating_sub(max);
+        self.amount -= amount;
         let mut usage = self.usage.lock();
         usage.free += amount;
         let held = usage.by_caller.remove(&self.caller).unwrap_or(0) - amount;

@@ -1,9 +1,14 @@
 //! Bounds what TCP connections can cost before they have shown a token (*pre-authentication*).
 //!
-//! Their number is limited, and a new one displaces the oldest, which first gets a short grace
-//! period. Each may hold [`ALLOWANCE_BYTES`], which is enough to show a token or to send a probe.
-//! Whatever it needs beyond that comes from a small shared quota, and it is closed if that has no
-//! room. Callers with a token never draw on this quota, and the others draw on no other.
+//! Their number is limited. A new one displaces an old one whose peer has let its grace period pass,
+//! and until there is one, further connections wait in the kernel's backlog.
+//!
+//! Each may hold [`ALLOWANCE_BYTES`], which is enough to show a token or to send a probe. Whatever
+//! it needs beyond that comes from a small shared quota, and it is closed if that has no room.
+//! Callers with a token never draw on this quota, and the others draw on no other.
+//!
+//! On a node that requires no tokens, the bounds still hold for the probe port and for TLS
+//! handshakes, because neither has seen a client certificate.
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -15,57 +20,145 @@ use std::time::Duration;
 use ratelimit_core::protocol::client::CallerId;
 use ratelimit_core::runtime::containment::Mutex;
 use ratelimit_core::telemetry::LogThrottle;
-use ratelimit_core::types::MonoTime;
 use ratelimit_engine::clock::mono_now;
 use tokio::sync::Notify;
-use tokio::time::timeout;
+use tokio::task::coop::unconstrained;
+use tokio::time::{Instant, sleep};
 
 use crate::per_host::{PerHostQuota, QuotaPermit, caller_of};
 
 const MAX_CONNECTIONS: usize = 1024;
 
-/// The time that a connection has to show its token. While it is granted, the listeners accept at
-/// most [`MAX_CONNECTIONS`] per grace period, or 4,096 per second.
-const GRACE: Duration = Duration::from_millis(250);
+/// The time that a peer has to show its token. While it is granted, the listeners accept at most
+/// [`MAX_CONNECTIONS`] silent connections per grace period, or about 4,000 per second.
+pub(crate) const GRACE: Duration = Duration::from_millis(250);
 
-/// How long a host that has kept a listener waiting in vain gets no grace, and is displaced first.
-/// Otherwise it could keep the kernel's backlog full, and others could not even connect.
-const PENALTY: Duration = Duration::from_secs(10);
+/// The same with TLS. A handshake adds round trips, and a client that opens many connections at once
+/// has to compute all of their handshakes.
+const TLS_GRACE: Duration = Duration::from_secs(2);
+
+/// The part of the grace period that even a flooding host gets, since good callers may share its
+/// address.
+const MIN_GRACE: Duration = Duration::from_millis(40);
+
+/// A host is flooding once this many of its connections have been displaced. Its connections are then
+/// displaced first and early. Otherwise it could keep the kernel's backlog full, and others could
+/// not even connect.
+const FLOOD_THRESHOLD: usize = 64;
+
+/// A host's displacements are forgotten this long after the last one.
+const FLOOD_MEMORY: Duration = Duration::from_secs(10);
 
 pub(crate) const ALLOWANCE_BYTES: usize = 64 * 1024;
 
 /// One host may use at most half.
 const SHARED_BYTES: usize = 16 * 1024 * 1024;
 
+/// The grace period on a port that serves checks, or `None` if its callers have nothing to show.
+pub(crate) fn grace_period(requires_token: bool, has_tls: bool) -> Option<Duration> {
+    if has_tls {
+        Some(TLS_GRACE)
+    } else {
+        requires_token.then_some(GRACE)
+    }
+}
+
 /// The connections of all listeners that have not shown a token.
 #[derive(Debug)]
 pub(crate) struct PreAuthLimiter {
     max_connections: usize,
     connections: Mutex<Connections>,
+    /// Notified when a connection has left or has reached another [`Phase`].
+    changed: Notify,
     shared_bytes: PerHostQuota,
     log: Mutex<LogThrottle>,
 }
 
 #[derive(Debug, Default)]
 struct Connections {
-    /// By id, and so oldest first.
+    /// Those that count towards the limit, by id and so oldest first.
     open: BTreeMap<u64, Arc<Connection>>,
     next_id: u64,
-    /// When the [`PENALTY`] of each host ends.
-    penalties: BTreeMap<CallerId, MonoTime>,
+    displacements: BTreeMap<CallerId, Displacements>,
+}
+
+/// The recently displaced connections of one host.
+#[derive(Debug)]
+struct Displacements {
+    count: usize,
+    expires_at: Instant,
 }
 
 #[derive(Debug)]
 struct Connection {
     id: u64,
     address: IpAddr,
-    grace_ends_at: MonoTime,
-    has_token: AtomicBool,
-    /// Notified when it has shown a token or has ended.
-    left: Notify,
+    grace: Duration,
+    phase: Mutex<Phase>,
+    /// Whether it has shown a token or has ended.
+    has_left: AtomicBool,
     displaced: Notify,
-    /// The most that it has needed beyond its allowance. Buffers do not shrink, so neither does this.
+    /// What it needs beyond its allowance.
     extra_bytes: Mutex<QuotaPermit>,
+}
+
+/// How long the node has [waited for the peer](wait_for_peer) to show a token.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// Less than [`MIN_GRACE`].
+    New,
+    InGrace,
+    Overdue,
+}
+
+impl Connection {
+    fn phase(&self) -> Phase {
+        *self.phase.lock()
+    }
+
+    fn has_left(&self) -> bool {
+        self.has_left.load(Ordering::Relaxed)
+    }
+}
+
+impl Connections {
+    /// Chooses the connection to close in favour of `newcomer`. That is the newcomer itself if other
+    /// listeners have taken every free place throughout its grace period.
+    fn choose_victim(&self, newcomer: &Arc<Connection>) -> Option<Arc<Connection>> {
+        let now = Instant::now();
+        // The newer half is spared, because good callers may share the address.
+        let mut older_half = self.open.values().take(self.open.len().div_ceil(2));
+        let of_flooder = older_half.find(|connection| {
+            self.is_flooding(connection.address, now) && connection.phase() != Phase::New
+        });
+
+        let mut all = self.open.values().chain([newcomer]);
+        let overdue = || all.find(|connection| connection.phase() == Phase::Overdue);
+        of_flooder.or_else(overdue).cloned()
+    }
+
+    fn is_flooding(&self, address: IpAddr, now: Instant) -> bool {
+        let recent = self.displacements.get(&caller_of(address));
+        recent.is_some_and(|recent| recent.count >= FLOOD_THRESHOLD && now < recent.expires_at)
+    }
+
+    fn displace(&mut self, victim: &Connection) {
+        self.open.remove(&victim.id);
+        victim.displaced.notify_one();
+
+        let now = Instant::now();
+        let host = caller_of(victim.address);
+        self.displacements
+            .retain(|_, recent| now < recent.expires_at);
+        let earlier = self.displacements.remove(&host);
+        if self.displacements.len() < MAX_CONNECTIONS {
+            let recent = Displacements {
+                count: earlier.map_or(0, |earlier| earlier.count) + 1,
+                expires_at: now + FLOOD_MEMORY,
+            };
+            self.displacements.insert(host, recent);
+        }
+    }
 }
 
 /// Callers without a token have used up their memory.
@@ -79,28 +172,26 @@ impl PreAuthLimiter {
         Arc::new(Self {
             max_connections: MAX_CONNECTIONS.min(max_tcp_connections.div_ceil(4)),
             connections: Mutex::default(),
+            changed: Notify::new(),
             shared_bytes: PerHostQuota::new(SHARED_BYTES),
             log: Mutex::default(),
         })
     }
 
-    /// Registers a new connection. The listener must [make room](Self::make_room) before it accepts
-    /// another.
-    pub(crate) fn admit(self: &Arc<Self>, address: IpAddr) -> PreAuth {
+    /// Registers a new connection. The listener must [make room](PreAuth::make_room) for it before
+    /// it accepts another.
+    pub(crate) fn admit(self: &Arc<Self>, address: IpAddr, grace: Duration) -> PreAuth {
         let mut connections = self.connections.lock();
         let connection = Arc::new(Connection {
             id: connections.next_id,
             address,
-            grace_ends_at: mono_now().plus(GRACE),
-            has_token: AtomicBool::new(false),
-            left: Notify::new(),
+            grace,
+            phase: Mutex::new(Phase::New),
+            has_left: AtomicBool::new(false),
             displaced: Notify::new(),
             extra_bytes: Mutex::new(self.shared_bytes.permit(address)),
         });
         connections.next_id += 1;
-        connections
-            .open
-            .insert(connection.id, Arc::clone(&connection));
 
         let limiter = Arc::clone(self);
         PreAuth(Some(Arc::new(Registration {
@@ -109,58 +200,24 @@ impl PreAuthLimiter {
         })))
     }
 
-    /// If there are too many connections, waits until the oldest has left or its grace period is
-    /// over, and displaces it. Meanwhile, new connections wait in the kernel's backlog.
-    pub(crate) async fn make_room(&self) {
-        let Some((surplus, grace)) = self.take_surplus() else {
-            return;
+    /// Returns `false` if `newcomer` needs a place, and none is free or can be freed yet.
+    fn try_make_room(&self, newcomer: &Arc<Connection>) -> bool {
+        let mut connections = self.connections.lock();
+        if newcomer.has_left() {
+            return true;
+        }
+        if connections.open.len() < self.max_connections {
+            connections.open.insert(newcomer.id, Arc::clone(newcomer));
+            return true;
+        }
+        let Some(victim) = connections.choose_victim(newcomer) else {
+            return false;
         };
-        if !grace.is_zero() {
-            _ = timeout(grace, surplus.left.notified()).await;
-            if surplus.has_token.load(Ordering::Relaxed) {
-                return;
-            }
-            self.penalize(surplus.address);
-        }
-        surplus.displaced.notify_one();
-        self.warn(surplus.address, "connections");
-    }
-
-    /// Chooses the connection to displace, and returns it with the rest of its grace period.
-    fn take_surplus(&self) -> Option<(Arc<Connection>, Duration)> {
-        let Connections {
-            open, penalties, ..
-        } = &mut *self.connections.lock();
-        if open.len() <= self.max_connections {
-            return None;
-        }
-
-        let now = mono_now();
-        let is_penalized = |connection: &&Arc<Connection>| {
-            let ends_at = penalties.get(&caller_of(connection.address));
-            ends_at.is_some_and(|&ends_at| now < ends_at)
-        };
-        // The newer half is spared, because good callers may share the address.
-        let mut older_half = open.values().take(open.len() / 2);
-        if let Some(id) = older_half
-            .find(is_penalized)
-            .map(|connection| connection.id)
-        {
-            return Some((open.remove(&id)?, Duration::ZERO));
-        }
-
-        let (_, oldest) = open.pop_first()?;
-        let grace = oldest.grace_ends_at.since(now);
-        Some((oldest, grace))
-    }
-
-    fn penalize(&self, address: IpAddr) {
-        let now = mono_now();
-        let penalties = &mut self.connections.lock().penalties;
-        penalties.retain(|_, ends_at| now < *ends_at);
-        if penalties.len() < MAX_CONNECTIONS {
-            penalties.insert(caller_of(address), now.plus(PENALTY));
-        }
+        connections.open.insert(newcomer.id, Arc::clone(newcomer));
+        connections.displace(&victim);
+        drop(connections);
+        self.warn(victim.address, "connections");
+        true
     }
 
     /// Accounts for a request without a token on a connection that has shown one. A proxy may mix
@@ -189,7 +246,7 @@ impl PreAuthLimiter {
 }
 
 /// Whether a connection still has to show a token. Clones refer to the same connection. The default
-/// is for a node that requires no tokens.
+/// is for a connection that has nothing to show.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PreAuth(Option<Arc<Registration>>);
 
@@ -198,11 +255,31 @@ impl PreAuth {
         self.without_token().is_some()
     }
 
-    /// Records that the connection has shown a token, which lifts its bounds for good.
+    /// Waits until this new connection fits within the limit, or no longer needs to. It is served
+    /// meanwhile, so each listener can exceed the limit by one, and a flood on one port does not
+    /// keep prompt callers from another.
+    pub(crate) async fn make_room(self) {
+        let Some(registration) = self.0 else {
+            return;
+        };
+        let limiter = Arc::clone(&registration.limiter);
+        let newcomer = Arc::clone(&registration.connection);
+        // Holding it would hide the end of the connection.
+        drop(registration);
+
+        loop {
+            let changed = limiter.changed.notified();
+            if limiter.try_make_room(&newcomer) {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Records that the connection has shown all that its port requires, which lifts its bounds for
+    /// good.
     pub(crate) fn finish(&self) {
         if let Some(registration) = self.without_token() {
-            let connection = &registration.connection;
-            connection.has_token.store(true, Ordering::Relaxed);
             registration.leave();
         }
     }
@@ -220,7 +297,9 @@ impl PreAuth {
             return Ok(());
         };
         let mut extra_bytes = connection.extra_bytes.lock();
-        let missing = bytes.saturating_sub(ALLOWANCE_BYTES + extra_bytes.amount());
+        let needed = bytes.saturating_sub(ALLOWANCE_BYTES);
+        extra_bytes.shrink_to(needed);
+        let missing = needed - extra_bytes.amount();
         if missing == 0 || extra_bytes.try_grow(missing) {
             return Ok(());
         }
@@ -228,10 +307,22 @@ impl PreAuth {
         Err(OverBudget)
     }
 
-    /// Resolves if the connection must be closed in favour of a newer one.
+    /// Runs the grace period, and resolves if the connection must be closed in favour of a newer one.
+    ///
+    /// Call it once, and poll it in the connection's own task, after the future that serves it.
     pub(crate) async fn displaced(&self) {
-        if let Some(registration) = &self.0 {
-            registration.connection.displaced.notified().await;
+        if let Some(registration) = self.without_token() {
+            let displaced = registration.connection.displaced.notified();
+            let grace_period = async {
+                // A peer that uses up the task's budget on every poll must not stop the timers.
+                unconstrained(registration.run_grace_period()).await;
+                pending().await
+            };
+            tokio::select! {
+                biased;
+                () = displaced => {}
+                () = grace_period => {}
+            }
         }
         if !self.needs_token() {
             pending::<()>().await;
@@ -240,8 +331,7 @@ impl PreAuth {
 
     fn without_token(&self) -> Option<&Registration> {
         let registration = self.0.as_deref()?;
-        let has_token = registration.connection.has_token.load(Ordering::Relaxed);
-        (!has_token).then_some(registration)
+        (!registration.connection.has_left()).then_some(registration)
     }
 }
 
@@ -252,11 +342,38 @@ struct Registration {
 }
 
 impl Registration {
+    async fn run_grace_period(&self) {
+        let rest = self.connection.grace.saturating_sub(MIN_GRACE);
+        for (duration, next_phase) in [(MIN_GRACE, Phase::InGrace), (rest, Phase::Overdue)] {
+            wait_for_peer(duration).await;
+            if self.connection.has_left() {
+                return;
+            }
+            *self.connection.phase.lock() = next_phase;
+            self.limiter.changed.notify_waiters();
+        }
+    }
+
     fn leave(&self) {
         let connection = &self.connection;
+        if connection.has_left.swap(true, Ordering::Relaxed) {
+            return;
+        }
         self.limiter.connections.lock().open.remove(&connection.id);
         connection.extra_bytes.lock().release();
-        connection.left.notify_one();
+        self.limiter.changed.notify_waiters();
+    }
+}
+
+/// Sleeps for `duration`, without counting the node's own delays against the peer.
+///
+/// It sleeps in steps, and a step starts only once the connection's task has run, and so has
+/// responded to what the peer has sent. However late that is, it costs the peer one step. There are
+/// more steps than a handshake and a request have round trips.
+async fn wait_for_peer(duration: Duration) {
+    const STEPS: u32 = 4;
+    for _ in 0..STEPS {
+        sleep(duration / STEPS).await;
     }
 }
 
@@ -268,85 +385,184 @@ impl Drop for Registration {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::VecDeque;
     use std::net::Ipv4Addr;
 
     use futures_util::FutureExt as _;
+    use futures_util::future::BoxFuture;
     use proptest::prelude::*;
+    use tokio::task::JoinHandle;
 
     use super::*;
 
     const HOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+    const PLACES: usize = 3;
+    const LISTENERS: usize = 2;
+
+    /// The turns of its task after which a connection can be overdue.
+    const MIN_TURNS: usize = 9;
 
     /// What happens next. An index counts among the connections without a token.
     #[derive(Debug, Clone)]
     enum Event {
-        Connect,
+        Connect {
+            listener: usize,
+        },
+        /// A connection's task gets turns with a pause before each, while no other gets any.
+        Run {
+            index: usize,
+            turns: usize,
+            pause_ms: u64,
+        },
         ShowToken(usize),
         Disconnect(usize),
-        Grow(usize),
+        Charge {
+            index: usize,
+            bytes: usize,
+        },
     }
 
     fn event() -> impl Strategy<Value = Event> {
+        let index = || 0..PLACES + LISTENERS;
+        let run = (index(), 1..12_usize, prop_oneof![0..100_u64, Just(5000)]);
+        let charge = (index(), 0..SHARED_BYTES / 2);
         prop_oneof![
-            3 => Just(Event::Connect),
-            1 => (0..3_usize).prop_map(Event::ShowToken),
-            1 => (0..3_usize).prop_map(Event::Disconnect),
-            1 => (0..3_usize).prop_map(Event::Grow),
+            4 => (0..LISTENERS).prop_map(|listener| Event::Connect { listener }),
+            4 => run.prop_map(|(index, turns, pause_ms)| Event::Run { index, turns, pause_ms }),
+            1 => index().prop_map(Event::ShowToken),
+            1 => index().prop_map(Event::Disconnect),
+            2 => charge.prop_map(|(index, bytes)| Event::Charge { index, bytes }),
         ]
+    }
+
+    /// A connection whose task runs only when the test says so.
+    struct Peer {
+        preauth: PreAuth,
+        task: BoxFuture<'static, ()>,
+        accepted_at: Instant,
+        turns: usize,
+        extra_bytes: usize,
+    }
+
+    impl Peer {
+        fn new(preauth: PreAuth) -> Self {
+            Self {
+                preauth: preauth.clone(),
+                task: async move { preauth.displaced().await }.boxed(),
+                accepted_at: Instant::now(),
+                turns: 0,
+                extra_bytes: 0,
+            }
+        }
+
+        /// Returns whether the connection is still open.
+        fn take_turn(&mut self) -> bool {
+            let is_open = (&mut self.task).now_or_never().is_none();
+            let had_its_chance = self.turns >= MIN_TURNS && self.accepted_at.elapsed() >= GRACE;
+            assert!(is_open || had_its_chance);
+            self.turns += 1;
+            is_open
+        }
     }
 
     #[tokio::main(flavor = "current_thread", start_paused = true)]
     async fn run(events: Vec<Event>) {
-        let limiter = PreAuthLimiter::new(12);
-        let mut without_token = VecDeque::new();
+        let limiter = PreAuthLimiter::new(4 * PLACES);
+        let mut listeners: [Option<JoinHandle<()>>; LISTENERS] = Default::default();
+        let mut strangers: Vec<Peer> = Vec::new();
         let mut with_token = Vec::new();
-        let is_displaced = |preauth: &PreAuth| preauth.displaced().now_or_never().is_some();
+
         for event in events {
             match event {
-                Event::Connect => {
-                    without_token.push_back(limiter.admit(HOST));
-                    limiter.make_room().await;
-                    if without_token.len() > 3 {
-                        assert!(is_displaced(&without_token.pop_front().unwrap()));
+                Event::Connect { listener } if listeners[listener].is_none() => {
+                    let preauth = limiter.admit(HOST, GRACE);
+                    strangers.push(Peer::new(preauth.clone()));
+                    listeners[listener] = Some(tokio::spawn(preauth.make_room()));
+                }
+                Event::Run {
+                    index,
+                    turns,
+                    pause_ms,
+                } if index < strangers.len() => {
+                    for _ in 0..turns {
+                        sleep(Duration::from_millis(pause_ms)).await;
+                        if !strangers[index].take_turn() {
+                            strangers.remove(index);
+                            break;
+                        }
                     }
                 }
-                Event::ShowToken(index) => {
-                    with_token.extend(without_token.remove(index).inspect(PreAuth::finish));
+                Event::ShowToken(index) if index < strangers.len() => {
+                    strangers[index].preauth.finish();
+                    with_token.push(strangers.remove(index));
                 }
-                Event::Disconnect(index) => drop(without_token.remove(index)),
-                Event::Grow(index) => {
-                    if let Some(preauth) = without_token.get(index) {
-                        preauth.charge(SHARED_BYTES / 8).unwrap();
-                        preauth.charge(SHARED_BYTES).unwrap_err();
+                Event::Disconnect(index) if index < strangers.len() => {
+                    strangers.remove(index);
+                }
+                Event::Charge { index, bytes } if index < strangers.len() => {
+                    let held: usize = strangers.iter().map(|peer| peer.extra_bytes).sum();
+                    let peer = &mut strangers[index];
+                    let fits = held - peer.extra_bytes + bytes <= SHARED_BYTES / 2;
+                    assert_eq!(peer.preauth.charge(ALLOWANCE_BYTES + bytes).is_ok(), fits);
+                    if fits {
+                        peer.extra_bytes = bytes;
                     }
                 }
+                _ => continue,
             }
-            assert!(!without_token.iter().chain(&with_token).any(is_displaced));
-        }
-        drop(without_token);
-        assert!(limiter.reserve(HOST, SHARED_BYTES / 2).is_some());
-    }
 
-    #[tokio::test]
-    async fn a_flooding_host_neither_delays_the_listener_nor_displaces_others() {
-        let limiter = PreAuthLimiter::new(40);
-        let other = limiter.admit(Ipv4Addr::new(10, 0, 0, 1).into());
-        limiter.penalize(HOST);
-        let mut flood = Vec::new();
-        for _ in 0..100 {
-            flood.push(limiter.admit(HOST));
-            assert!(limiter.make_room().now_or_never().is_some());
+            // Let the listeners react, and then the connections that they may have displaced.
+            sleep(Duration::from_millis(1)).await;
+            strangers.retain_mut(|peer| peer.turns < MIN_TURNS || peer.take_turn());
+            for listener in &mut listeners {
+                listener.take_if(|task| task.is_finished());
+            }
+            let waiting = listeners.iter().flatten().count();
+            assert!(strangers.len() <= PLACES + waiting);
+            assert!(waiting == 0 || strangers.len() == PLACES + waiting);
+            assert!(with_token.iter_mut().all(Peer::take_turn));
         }
-        assert!(other.displaced().now_or_never().is_none());
+
+        // No listener waits for ever, and nothing leaks.
+        for _ in 0..=MIN_TURNS {
+            strangers.retain_mut(Peer::take_turn);
+            sleep(GRACE).await;
+        }
+        assert!(listeners.iter().flatten().all(JoinHandle::is_finished));
+        drop(strangers);
+        assert!(limiter.connections.lock().open.is_empty());
+        assert!(limiter.reserve(HOST, SHARED_BYTES / 2).is_some());
     }
 
     proptest! {
         #[test]
-        fn only_the_oldest_without_a_token_is_displaced_and_nothing_leaks(
-            events in prop::collection::vec(event(), 0..40),
+        fn the_bounds_hold_and_only_a_peer_that_had_its_chance_is_displaced(
+            events in prop::collection::vec(event(), 0..FLOOD_THRESHOLD),
         ) {
             run(events);
         }
+    }
+
+    /// Accepts a silent connection, whose task ends when it is displaced.
+    async fn accept(limiter: &Arc<PreAuthLimiter>, address: IpAddr) -> JoinHandle<()> {
+        let preauth = limiter.admit(address, TLS_GRACE);
+        let task = tokio::spawn(Peer::new(preauth.clone()).task);
+        preauth.make_room().await;
+        task
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_flooding_host_hardly_delays_the_listener_and_displaces_only_itself() {
+        let limiter = PreAuthLimiter::new(400);
+        for _ in 0..100 + FLOOD_THRESHOLD {
+            accept(&limiter, HOST).await;
+        }
+
+        let start = Instant::now();
+        let other = accept(&limiter, Ipv4Addr::new(10, 0, 0, 1).into()).await;
+        for _ in 0..1000 {
+            accept(&limiter, HOST).await;
+        }
+        assert!(start.elapsed() < 20 * MIN_GRACE);
+        assert!(!other.is_finished());
     }
 }

@@ -37,8 +37,9 @@ pub(crate) trait TcpFrontend: Send + Sync + 'static {
         None
     }
 
-    /// Whether new connections are [bounded](crate::preauth) until they show a token.
-    fn requires_token(&self) -> bool;
+    /// How long a new connection has to show its credentials, or `None` if it needs none. Until it
+    /// does, it is [bounded](crate::preauth).
+    fn grace_period(&self) -> Option<Duration>;
 
     /// Serves one connection.
     ///
@@ -120,11 +121,11 @@ pub(crate) async fn serve<F: TcpFrontend>(
             tracing::debug!(address = %peer, %error, "connection lost");
             continue;
         }
-        let preauth = if frontend.requires_token() {
-            preauth_limiter.admit(peer.ip())
-        } else {
-            PreAuth::default()
+        let preauth = match frontend.grace_period() {
+            Some(grace) => preauth_limiter.admit(peer.ip(), grace),
+            None => PreAuth::default(),
         };
+        let making_room = preauth.clone().make_room();
         let serving = Arc::clone(&frontend).serve(
             stream,
             peer,
@@ -149,7 +150,11 @@ pub(crate) async fn serve<F: TcpFrontend>(
                 () = preauth.displaced() => {}
             }
         });
-        preauth_limiter.make_room().await;
+        tokio::select! {
+            biased;
+            () = making_room => {}
+            () = &mut shutting_down => break,
+        }
     }
     drop(listener);
     shutdown.drain(&mut connections, protocol).await;

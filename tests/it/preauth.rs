@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use crate::idle_connections::raise_open_file_limit;
 use crate::resp::{RedisConnection, logged_address};
-use crate::support::{HANG_TIMEOUT, Node, Sandbox, http};
+use crate::support::{HANG_TIMEOUT, Node, Production, Sandbox, http};
 
 const TOKEN: &str = "alice-0123456789";
 const AUTHORIZATION: &str = "Authorization: Bearer alice-0123456789";
@@ -31,7 +31,9 @@ const HEALTH_WATCH: &str = "/grpc.health.v1.Health/Watch";
 // HTTP/2's frame types and flags.
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
+const RST_STREAM: u8 = 3;
 const SETTINGS: u8 = 4;
+const GOAWAY: u8 = 7;
 const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
 
@@ -82,6 +84,13 @@ fn health_call(stream: u32, path: &str, flags: u8, body: &[u8]) -> Vec<u8> {
     [head, frame(DATA, flags, stream, body)].concat()
 }
 
+fn half_a_head_behind_a_request() -> Vec<u8> {
+    http2(2, |stream| match stream {
+        1 => head(END_HEADERS | END_STREAM, stream, GET, "/healthz", &[]),
+        _ => head(0, stream, GET, "/healthz", &[AGE; 1800]),
+    })
+}
+
 /// Each row has a name, the ports, the number of connections, and what each of them sends.
 fn unfinished_requests() -> Vec<(&'static str, &'static [&'static str], usize, Vec<u8>)> {
     let long_head = |bytes| format!("GET /healthz HTTP/1.1\r\nA: {}", "a".repeat(bytes)).into();
@@ -89,6 +98,7 @@ fn unfinished_requests() -> Vec<(&'static str, &'static [&'static str], usize, V
     let unread = b"GET / HTTP/1.1\r\n\r\n".repeat(300);
 
     let header_block = http2(1, |stream| head(0, stream, GET, "/healthz", &[AGE; 1800]));
+    let behind_a_request = half_a_head_behind_a_request();
     let many_headers = http2(256, |stream| {
         head(END_HEADERS, stream, POST, HEALTH_CHECK, &[AGE; 1800])
     });
@@ -116,6 +126,12 @@ fn unfinished_requests() -> Vec<(&'static str, &'static [&'static str], usize, V
         ("no body", &[HTTP], CROWD, body.into()),
         ("unread responses", &[HTTP, PROBES], 20, unread),
         ("half a header block", &[HTTP, PROBES], CROWD, header_block),
+        (
+            "the same behind a request",
+            &[HTTP],
+            CROWD,
+            behind_a_request,
+        ),
         ("streams with many headers", &[HTTP], 12, many_headers),
         ("half-sent messages", &[HTTP], 600, messages),
         ("watches", &[HTTP], 200, watches),
@@ -138,7 +154,8 @@ async fn hold_open(host: usize, port: SocketAddr, bytes: &[u8]) -> TcpStream {
     stream
 }
 
-/// Asserts that new connections from the first loopback address are served on every port.
+/// Asserts that new connections from the first loopback address are served on every port. Every
+/// flood comes from that address too.
 fn assert_serves(node: &Node, case: &str) {
     let address = logged_address(node, HTTP);
     let check = http::get(address, "/v1/check/api?key=k", &[AUTHORIZATION]);
@@ -209,16 +226,99 @@ async fn a_thousand_clients_that_reconnect_at_once_all_get_in() {
 }
 
 #[tokio::test]
-async fn a_health_checker_without_a_token_is_asked_to_reconnect_instead_of_being_cut_off() {
+async fn a_health_checker_without_a_token_keeps_its_connection() {
     let (_sandbox, node) = start("");
     let mut checker = http::Connection::open(logged_address(&node, PROBES)).await;
-    for _ in 0..2000 {
-        let reply = checker.get("/healthz").await.unwrap();
-        if reply.header("connection") == Some("close") {
-            return;
-        }
+    let padding = format!("A: {}", "a".repeat(1000));
+    for _ in 0..100 {
+        let reply = checker.send("GET /healthz", &[&padding], "").await.unwrap();
+        assert_eq!(reply.header("connection"), None);
     }
-    unreachable!("the connection has outgrown its allowance");
+}
+
+/// Reads HTTP/2 frames until `count` responses have ended.
+async fn read_responses(stream: &mut TcpStream, count: u32) {
+    let mut ended = 0;
+    while ended < count {
+        let mut header = [0; 9];
+        stream.read_exact(&mut header).await.unwrap();
+        let [_, high, low, kind, flags, ..] = header;
+        let mut payload = vec![0; u16::from_be_bytes([high, low]).into()];
+        stream.read_exact(&mut payload).await.unwrap();
+
+        assert!(![RST_STREAM, GOAWAY].contains(&kind), "frame type {kind}");
+        ended += u32::from(kind == DATA && flags == END_STREAM);
+    }
+}
+
+/// This is how browsers load the console. Together, they need more than their host's share.
+#[tokio::test]
+async fn bursts_of_requests_cost_nothing_once_they_are_answered() {
+    const FILES: u32 = 30;
+    let (_sandbox, node) = start("");
+    let burst = http2(FILES, |stream| {
+        head(END_HEADERS | END_STREAM, stream, GET, "/healthz", &[])
+    });
+    let mut browsers = Vec::new();
+    for _ in 0..50 {
+        let mut browser = hold_open(0, logged_address(&node, HTTP), &burst).await;
+        read_responses(&mut browser, FILES).await;
+        browsers.push(browser);
+    }
+}
+
+#[tokio::test]
+async fn a_browser_is_not_asked_to_reconnect_among_the_files_of_the_console() {
+    let (_sandbox, node) = start("");
+    let preface = http2(0, |_| Vec::new());
+    let mut browser = hold_open(0, logged_address(&node, HTTP), &preface).await;
+    for index in 0..15 {
+        let flags = END_HEADERS | END_STREAM;
+        let request = head(
+            flags,
+            2 * index + 1,
+            GET,
+            "/console/layers.js",
+            &[AGE; 1700],
+        );
+        browser.write_all(&request).await.unwrap();
+        read_responses(&mut browser, 1).await;
+    }
+}
+
+#[tokio::test]
+async fn the_bounds_hold_where_certificates_take_the_place_of_tokens() {
+    raise_open_file_limit(2 * CROWD);
+    let production = Production::new(&[]);
+    let settings = production.settings();
+    let (without_tokens, _) = settings.split_once("[[http.tokens]]").unwrap();
+    let sandbox = Sandbox::new("[policy.api]\nlimit = '1/s'\n");
+    sandbox.write_settings(&format!(
+        "{without_tokens}tls_client_ca = '{}'\n\
+         [resp]\nlisten = '127.0.0.1:0'\ntls = true\n[log]\nformat = 'json'\n",
+        production.ca_file().display()
+    ));
+    let node = sandbox.start();
+    let idle_kib = node.peak_memory_kib();
+
+    // Neither port alone has too many handshakes.
+    let ports = [HTTP, REDIS].map(|port| logged_address(&node, port));
+    let mut held = Vec::new();
+    for index in 0..CROWD {
+        held.push(hold_open(0, ports[index % 2], b"").await);
+    }
+    let warning = node.log().wait_for("callers without a token have used up");
+    warning.expect("a handshake is displaced");
+    held.clear();
+
+    // A complete request must not lift the bounds, although it needs no token.
+    let probes = logged_address(&node, PROBES);
+    for _ in 0..CROWD {
+        held.push(hold_open(0, probes, &half_a_head_behind_a_request()).await);
+    }
+    assert_eq!(http::get(probes, "/healthz", &[]).status, 200);
+    let megabytes = (node.peak_memory_kib() - idle_kib) * 1024 / 1_000_000;
+    assert!(megabytes <= MAX_MEGABYTES, "{megabytes} MB");
 }
 
 #[tokio::test]

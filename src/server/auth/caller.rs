@@ -126,6 +126,10 @@ impl Caller {
         verdict.inspect_err(|error| log_refusal(self.protocol, self.address, self.name(), error))
     }
 
+    pub(crate) const fn has_credential(&self) -> bool {
+        matches!(self.identity, Identity::Known(_))
+    }
+
     /// Returns the role of the caller's token, or why the caller has none.
     pub(crate) fn token_role(&self) -> Result<TokenRole, AccessError> {
         let error = match (self.credential(), &self.identity) {

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::future::poll_fn;
-use std::io;
+use std::io::{self, IoSlice};
 use std::net::{IpAddr, SocketAddr};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -35,16 +35,18 @@ use tokio::task::{JoinSet, yield_now};
 use tokio::time::sleep;
 use tokio_rustls::server::TlsStream;
 
+use super::console::ConsoleFile;
 use super::expiry::ConnectionExpiry;
 use super::hang_up::{ReadAhead, WaitingFlag};
+use super::input_memory::InputMemory;
 use super::problem::{ApiError, HttpCounters};
 use super::request::{HttpLimits, MAX_HEAD_BYTES};
 use super::routes::HttpService;
-use super::streams::{HEADER_OVERHEAD_BYTES, REQUEST_OVERHEAD_BYTES, StreamLimiter, StreamPermit};
+use super::streams::{REQUEST_OVERHEAD_BYTES, StreamLimiter, StreamPermit};
 use crate::admission::Admission;
 use crate::dispatch::Dispatcher;
 use crate::per_host::{PerHostQuota, QuotaPermit};
-use crate::preauth::{ALLOWANCE_BYTES, OverBudget, PreAuth};
+use crate::preauth::{OverBudget, PreAuth};
 use crate::shutdown::{ShutdownSignal, log_panic};
 use crate::tcp::RemoteAddress;
 
@@ -58,9 +60,6 @@ const MAX_BYTES_PER_POLL: usize = 64 * 1024;
 /// The same before an HTTP/2 connection has shown a token. It is charged for its input only after
 /// that has been decoded, so this bounds how far it can overdraw.
 const MAX_PREAUTH_BYTES_PER_POLL: usize = 2 * 1024;
-
-/// How an HTTP/2 connection starts (RFC 9113, section 3.4).
-const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0";
 
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -150,10 +149,7 @@ impl HyperServer {
 
         // This must not wait for `handle`, because an HTTP/2 request runs in a task that starts later.
         let service = service_fn(move |request| {
-            let preauth = &handler.activity.preauth;
-            if preauth.needs_token() && handler.streams.is_authenticated(&request, peer.ip()) {
-                preauth.finish();
-            }
+            handler.look_for_token(&request);
             Arc::clone(&handler).handle(request, BusyGuard::new(&handler.activity))
         });
 
@@ -162,13 +158,17 @@ impl HyperServer {
             inner: read_ahead.clone().take(0),
             activity: Arc::clone(&activity),
         };
+        let writer = TrackedWriter {
+            inner: socket.writer,
+            activity: Arc::clone(&activity),
+        };
 
         let executor = StreamExecutor {
             tasks: Arc::default(),
             activity: Arc::clone(&activity),
         };
         let builder = self.builder(executor.clone());
-        let io = TokioIo::new(join(reader, socket.writer));
+        let io = TokioIo::new(join(reader, writer));
         let mut connection = pin!(builder.serve_connection(io, service));
 
         let mut shutting_down = pin!(shutdown.triggered());
@@ -187,6 +187,8 @@ impl HyperServer {
                 }
 
                 if activity.preauth.needs_token() {
+                    executor.reap();
+                    activity.record_if_idle();
                     activity.charge_memory()?;
                     return Poll::Pending;
                 }
@@ -291,6 +293,20 @@ struct RequestHandler {
 }
 
 impl RequestHandler {
+    /// Lifts the bounds on a connection without a token, if `request` allows that.
+    fn look_for_token(&self, request: &Request<Incoming>) {
+        if !self.activity.preauth.needs_token() {
+            return;
+        }
+        // Where checks need no token, they may need a certificate. The probe port asks for none.
+        let caller = self.streams.identify(request, self.remote);
+        if caller.is_some_and(|caller| caller.has_credential() || !self.service.is_for_probes()) {
+            self.activity.preauth.finish();
+        } else {
+            self.activity.input.lock().record_request();
+        }
+    }
+
     async fn handle(
         self: Arc<Self>,
         mut request: Request<Incoming>,
@@ -314,7 +330,8 @@ impl RequestHandler {
             self.streams.refuse(request.uri().path()).await
         };
         self.activity.waiting.clear();
-        if self.should_reconnect() {
+        // Chromium loses scripts if it gets GOAWAY while it loads a page.
+        if self.should_reconnect() && response.extensions().get::<ConsoleFile>().is_none() {
             if version == Version::HTTP_2 {
                 self.activity.expired.notify_one();
             } else {
@@ -347,11 +364,9 @@ impl RequestHandler {
         Ok(Some(permit))
     }
 
-    /// A connection without a token is charged for all that it has ever sent. It is asked to
-    /// reconnect before that exceeds its allowance, so that a health checker is never cut off.
     fn should_reconnect(&self) -> bool {
         let is_spent = self.activity.preauth.needs_token()
-            && self.activity.max_memory() > ALLOWANCE_BYTES * 3 / 4;
+            && self.activity.input.lock().needs_new_connection();
         is_spent || self.expiry.has_passed()
     }
 
@@ -389,10 +404,11 @@ struct Activity {
     /// Notified by an HTTP/2 request after which the client should reconnect.
     expired: Notify,
     waiting: WaitingFlag,
-    bytes_received: AtomicUsize,
     bytes_this_poll: AtomicUsize,
-    /// Whether the first bytes differ from [`HTTP2_PREFACE`].
-    is_http1: AtomicBool,
+    /// Kept up to date only until the connection has shown a token.
+    input: Mutex<InputMemory>,
+    /// Whether the last write had to wait for the client.
+    is_write_blocked: AtomicBool,
     next_chunk_id: AtomicU64,
     /// Response chunks that hyper has not sent yet, oldest first.
     unread: Mutex<BTreeMap<u64, UnreadChunk>>,
@@ -408,7 +424,7 @@ struct UnreadChunk {
 impl Activity {
     /// The bytes that may still be read in this poll.
     fn read_budget(&self) -> usize {
-        let max = if self.preauth.needs_token() && !self.is_http1.load(Ordering::Relaxed) {
+        let max = if self.preauth.needs_token() && !self.input.lock().is_http1() {
             MAX_PREAUTH_BYTES_PER_POLL
         } else {
             MAX_BYTES_PER_POLL
@@ -419,30 +435,24 @@ impl Activity {
     fn record_input(&self, input: &[u8]) {
         self.bytes_this_poll
             .fetch_add(input.len(), Ordering::Relaxed);
-        let offset = self
-            .bytes_received
-            .fetch_add(input.len(), Ordering::Relaxed);
-        let preface = HTTP2_PREFACE.get(offset..).unwrap_or_default();
-        if preface
-            .iter()
-            .zip(input)
-            .any(|(expected, byte)| expected != byte)
-        {
-            self.is_http1.store(true, Ordering::Relaxed);
+        if self.preauth.needs_token() {
+            self.input.lock().record_input(input);
         }
     }
 
-    /// The most memory that the connection's input can have taken.
-    ///
-    /// hyper does not say what it buffers, so this assumes the worst. Over HTTP/1, all input is in a
-    /// buffer of twice its size. Over HTTP/2, each byte has become a header.
+    /// Call this only when hyper has nothing left to do.
+    fn record_if_idle(&self) {
+        let is_idle = self.busy.load(Ordering::Relaxed) == 0
+            && self.unread.lock().is_empty()
+            && !self.is_write_blocked.load(Ordering::Relaxed);
+        if is_idle {
+            self.input.lock().record_idle();
+        }
+    }
+
+    /// The most memory that the connection's input, requests and responses can take at present.
     fn max_memory(&self) -> usize {
-        let amplification = if self.is_http1.load(Ordering::Relaxed) {
-            2
-        } else {
-            HEADER_OVERHEAD_BYTES
-        };
-        let input = self.bytes_received.load(Ordering::Relaxed) * amplification;
+        let input = self.input.lock().max_bytes();
         let requests = self.busy.load(Ordering::Relaxed) * REQUEST_OVERHEAD_BYTES;
         let responses: usize = self
             .unread
@@ -548,6 +558,46 @@ impl<R: AsyncRead + Unpin> AsyncRead for BudgetedReader<R> {
         let poll = Pin::new(&mut self.inner).poll_read(cx, buffer);
         self.activity.record_input(&buffer.filled()[before..]);
         poll
+    }
+}
+
+/// Reports whether output is waiting for the client. A response without a body has no
+/// [`TrackedChunk`] that would show this.
+struct TrackedWriter {
+    inner: Box<dyn AsyncWrite + Unpin + Send>,
+    activity: Arc<Activity>,
+}
+
+impl AsyncWrite for TrackedWriter {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let poll = Pin::new(&mut self.inner).poll_write_vectored(cx, slices);
+        let is_blocked = &self.activity.is_write_blocked;
+        is_blocked.store(poll.is_pending(), Ordering::Relaxed);
+        poll
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.inner.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.inner).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.inner).poll_shutdown(cx)
     }
 }
 

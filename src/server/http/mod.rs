@@ -13,6 +13,7 @@ mod dev;
 mod expiry;
 mod hang_up;
 mod health;
+mod input_memory;
 mod key_source;
 mod metrics;
 mod not_ready;
@@ -60,7 +61,7 @@ use super::activity::Frontend;
 use super::auth::Authenticator;
 use super::dispatch::Dispatcher;
 use super::grpc::{self, EnvoyCounters, GrpcSetup};
-use super::preauth::PreAuth;
+use super::preauth::{self, PreAuth};
 use super::shutdown::ShutdownSignal;
 use super::tcp::{HandshakeFailed, TcpFrontend, TlsListener};
 
@@ -304,8 +305,8 @@ impl HttpFrontend {
 impl TcpFrontend for HttpFrontend {
     const NAME: &'static str = "http";
 
-    fn requires_token(&self) -> bool {
-        self.auth.requires_token()
+    fn grace_period(&self) -> Option<Duration> {
+        preauth::grace_period(self.auth.requires_token(), self.tls.is_some())
     }
 
     fn refusal(&self) -> Option<&'static [u8]> {
@@ -328,7 +329,7 @@ impl TcpFrontend for HttpFrontend {
         let serve = |socket| {
             services
                 .main
-                .serve(socket, peer, preauth, expiry, &shutdown)
+                .serve(socket, peer, preauth.clone(), expiry, &shutdown)
         };
         let Some(tls) = &self.tls else {
             return serve(Socket::plain(stream)).await;
@@ -336,6 +337,9 @@ impl TcpFrontend for HttpFrontend {
         let timeout = self.limits.handshake_timeout;
         match tls.accept(stream, peer, timeout, &shutdown).await {
             Ok(Some(stream)) => {
+                if !self.auth.requires_token() {
+                    preauth.finish();
+                }
                 let serve = |stream| serve(Socket::tls(stream));
                 tls.serve_while_valid(stream, peer, serve).await;
             }
@@ -353,8 +357,8 @@ pub(crate) struct ProbeFrontend(pub(crate) Arc<HttpFrontend>);
 impl TcpFrontend for ProbeFrontend {
     const NAME: &'static str = "probes";
 
-    fn requires_token(&self) -> bool {
-        self.0.auth.requires_token()
+    fn grace_period(&self) -> Option<Duration> {
+        Some(preauth::GRACE)
     }
 
     async fn serve(

@@ -118,6 +118,10 @@ impl HttpService {
         Self { router, api }
     }
 
+    pub(super) const fn is_for_probes(&self) -> bool {
+        self.api.is_none()
+    }
+
     pub(super) async fn call(&self, request: Request<Incoming>) -> Response {
         if let Some(api) = &self.api
             && let Some(operation) = CheckOperation::of(&request)

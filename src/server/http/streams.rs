@@ -13,7 +13,7 @@ use ratelimit_core::runtime::containment::Mutex;
 use super::problem::ApiError;
 use super::request::HeaderLookup as _;
 use crate::admission::OVERLOADED;
-use crate::auth::Authenticator;
+use crate::auth::{Authenticator, Caller};
 use crate::dispatch::Dispatcher;
 use crate::grpc::refuse_as_overloaded;
 use crate::per_host::{PerHostQuota, QuotaPermit};
@@ -53,16 +53,16 @@ impl StreamLimiter {
         })
     }
 
-    /// Whether the request has a valid token, or needs none.
-    pub(super) fn is_authenticated(&self, request: &Request<Incoming>, from: IpAddr) -> bool {
+    /// Returns the caller if the request has a valid token, or if checks need none.
+    pub(super) fn identify(&self, request: &Request<Incoming>, from: IpAddr) -> Option<Caller> {
         let authorization = request.headers().first(&AUTHORIZATION);
-        self.auth.identify(authorization, from).is_ok()
+        self.auth.identify(authorization, from).ok()
     }
 
     /// Returns `None` if there is no room for the request.
     pub(super) fn admit(&self, request: &Request<Incoming>, from: IpAddr) -> Option<StreamPermit> {
         let bytes = memory_of(request);
-        let permit = if self.is_authenticated(request, from) {
+        let permit = if self.identify(request, from).is_some() {
             self.quota.try_acquire(from, bytes)?
         } else {
             self.dispatcher.admission().preauth().reserve(from, bytes)?

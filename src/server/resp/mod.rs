@@ -43,7 +43,7 @@ use self::session::RespSession;
 use super::activity::Frontend;
 use super::auth::Authenticator;
 use super::dispatch::{Dispatcher, poll_once};
-use super::preauth::PreAuth;
+use super::preauth::{self, PreAuth};
 use super::shutdown::ShutdownSignal;
 use super::tcp::{TcpFrontend, TlsListener, write_responses};
 
@@ -101,7 +101,7 @@ impl RespFrontend {
             dispatcher: &dispatcher,
             session: RespSession::new(client_id, self.auth.clone(), peer.ip()),
             preauth,
-            bytes_received: 0,
+            peak_input_bytes: 0,
             parser: Parser::default(),
             input: Vec::new(),
             read_size: MIN_READ_BYTES,
@@ -116,8 +116,8 @@ impl RespFrontend {
 impl TcpFrontend for RespFrontend {
     const NAME: &'static str = "resp";
 
-    fn requires_token(&self) -> bool {
-        self.auth.requires_token()
+    fn grace_period(&self) -> Option<Duration> {
+        preauth::grace_period(self.auth.requires_token(), self.tls.is_some())
     }
 
     async fn serve(
@@ -137,6 +137,9 @@ impl TcpFrontend for RespFrontend {
         let serve_tls = Box::pin(async {
             let timeout = dispatcher.limits().handshake_timeout;
             if let Ok(Some(stream)) = tls.accept(stream, peer, timeout, &shutdown).await {
+                if !self.auth.requires_token() {
+                    preauth.finish();
+                }
                 let serve = |stream| self.serve_stream(stream, peer, preauth, dispatcher, shutdown);
                 tls.serve_while_valid(stream, peer, serve).await;
             }
@@ -151,7 +154,8 @@ struct RespConnection<'a, S> {
     dispatcher: &'a Dispatcher,
     session: RespSession,
     preauth: PreAuth,
-    bytes_received: usize,
+    /// The greatest length that `input` has had.
+    peak_input_bytes: usize,
     parser: Parser,
     /// Bytes that were read but not yet parsed as a complete command.
     input: Vec<u8>,
@@ -205,8 +209,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> RespConnection<'a, S> {
                 }
                 () = &mut shutting_down => break,
             };
-            self.bytes_received += bytes_read;
             let buffered = self.input.len();
+            self.peak_input_bytes = self.peak_input_bytes.max(buffered);
             // A client that has closed only its sending side still gets its replies.
             if bytes_read == 0 || self.process_input().await? == Flow::Close {
                 return self.finish_replies().await;
@@ -364,7 +368,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> RespConnection<'a, S> {
     /// Writes the replies without drawing on the quota of unread bytes, which is for callers with a
     /// token. No check can be pending.
     async fn flush_without_token(&mut self) -> io::Result<()> {
-        let memory = self.bytes_received * MAX_AMPLIFICATION;
+        let memory = self.peak_input_bytes * MAX_AMPLIFICATION;
         self.preauth.charge(memory).map_err(io::Error::other)?;
 
         let replies = mem::take(&mut self.pending.output);

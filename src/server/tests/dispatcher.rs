@@ -230,8 +230,8 @@ struct Echo;
 impl TcpFrontend for Echo {
     const NAME: &'static str = "echo";
 
-    fn requires_token(&self) -> bool {
-        false
+    fn grace_period(&self) -> Option<Duration> {
+        None
     }
 
     async fn serve(

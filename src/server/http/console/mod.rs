@@ -1,5 +1,6 @@
 //! The files of the web console, which are embedded in the binary.
 
+use axum::Extension;
 use axum::routing::get;
 use http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 
@@ -43,6 +44,10 @@ const FILES: &[(&str, &str, &str)] = &[
 const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
                    connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
+/// A response extension that marks the files of the console.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ConsoleFile;
+
 pub(super) fn routes() -> impl Iterator<Item = (String, Route)> {
     FILES.iter().map(|&(path, content_type, content)| {
         let headers = [
@@ -51,7 +56,8 @@ pub(super) fn routes() -> impl Iterator<Item = (String, Route)> {
             (X_CONTENT_TYPE_OPTIONS, "nosniff"),
             (CACHE_CONTROL, "no-cache"),
         ];
-        let handler = move || std::future::ready((headers.clone(), content));
+        let handler =
+            move || std::future::ready((headers.clone(), Extension(ConsoleFile), content));
         (path.to_owned(), Route::file(get(handler)))
     })
 }
