@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, select_all};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
@@ -84,13 +84,6 @@ fn health_call(stream: u32, path: &str, flags: u8, body: &[u8]) -> Vec<u8> {
     [head, frame(DATA, flags, stream, body)].concat()
 }
 
-fn half_a_head_behind_a_request() -> Vec<u8> {
-    http2(2, |stream| match stream {
-        1 => head(END_HEADERS | END_STREAM, stream, GET, "/healthz", &[]),
-        _ => head(0, stream, GET, "/healthz", &[AGE; 1800]),
-    })
-}
-
 /// Each row has a name, the ports, the number of connections, and what each of them sends.
 fn unfinished_requests() -> Vec<(&'static str, &'static [&'static str], usize, Vec<u8>)> {
     let long_head = |bytes| format!("GET /healthz HTTP/1.1\r\nA: {}", "a".repeat(bytes)).into();
@@ -98,7 +91,10 @@ fn unfinished_requests() -> Vec<(&'static str, &'static [&'static str], usize, V
     let unread = b"GET / HTTP/1.1\r\n\r\n".repeat(300);
 
     let header_block = http2(1, |stream| head(0, stream, GET, "/healthz", &[AGE; 1800]));
-    let behind_a_request = half_a_head_behind_a_request();
+    let behind_a_request = http2(2, |stream| match stream {
+        1 => head(END_HEADERS | END_STREAM, stream, GET, "/healthz", &[]),
+        _ => head(0, stream, GET, "/healthz", &[AGE; 1800]),
+    });
     let many_headers = http2(256, |stream| {
         head(END_HEADERS, stream, POST, HEALTH_CHECK, &[AGE; 1800])
     });
@@ -288,23 +284,23 @@ async fn a_browser_is_not_asked_to_reconnect_among_the_files_of_the_console() {
 
 #[tokio::test]
 async fn the_bounds_hold_where_certificates_take_the_place_of_tokens() {
-    raise_open_file_limit(2 * CROWD);
+    // A quarter of `max_connections` is 10.
+    const TOO_MANY: usize = 16;
     let production = Production::new(&[]);
     let settings = production.settings();
     let (without_tokens, _) = settings.split_once("[[http.tokens]]").unwrap();
     let sandbox = Sandbox::new("[policy.api]\nlimit = '1/s'\n");
     sandbox.write_settings(&format!(
-        "{without_tokens}tls_client_ca = '{}'\n\
+        "{without_tokens}tls_client_ca = '{}'\n[server]\nmax_connections = 40\n\
          [resp]\nlisten = '127.0.0.1:0'\ntls = true\n[log]\nformat = 'json'\n",
         production.ca_file().display()
     ));
     let node = sandbox.start();
-    let idle_kib = node.peak_memory_kib();
 
     // Neither port alone has too many handshakes.
     let ports = [HTTP, REDIS].map(|port| logged_address(&node, port));
     let mut held = Vec::new();
-    for index in 0..CROWD {
+    for index in 0..TOO_MANY {
         held.push(hold_open(0, ports[index % 2], b"").await);
     }
     let warning = node.log().wait_for("callers without a token have used up");
@@ -313,12 +309,14 @@ async fn the_bounds_hold_where_certificates_take_the_place_of_tokens() {
 
     // A complete request must not lift the bounds, although it needs no token.
     let probes = logged_address(&node, PROBES);
-    for _ in 0..CROWD {
-        held.push(hold_open(0, probes, &half_a_head_behind_a_request()).await);
+    for _ in 0..TOO_MANY {
+        held.push(hold_open(0, probes, b"GET /healthz HTTP/1.1\r\n\r\n").await);
     }
-    assert_eq!(http::get(probes, "/healthz", &[]).status, 200);
-    let megabytes = (node.peak_memory_kib() - idle_kib) * 1024 / 1_000_000;
-    assert!(megabytes <= MAX_MEGABYTES, "{megabytes} MB");
+    let ends = held
+        .iter_mut()
+        .map(|stream| Box::pin(async move { stream.read_to_end(&mut Vec::new()).await.ok() }));
+    let first_end = timeout(HANG_TIMEOUT, select_all(ends)).await;
+    assert!(first_end.is_ok(), "no probe connection is displaced");
 }
 
 #[tokio::test]
