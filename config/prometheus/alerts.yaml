@@ -50,6 +50,29 @@ groups:
           summary: '{{ $value | humanizePercentage }} of the checks of {{ $labels.job }} fail or pass uncounted.'
           runbook: src/docs/runbooks/outage.md
 
+      # Each policy by itself, so that a busy one cannot hide a quiet one. The minimum rate keeps a
+      # few stray requests from paging anybody.
+      - alert: RatelimitChecksFailing
+        expr: |
+          (sum by (cluster, namespace, job, policy) (rate(ratelimit_check_outcomes_total{outcome="failed"}[2m])) > 0.1)
+          / sum by (cluster, namespace, job, policy) (rate(ratelimit_check_outcomes_total[2m])) > 0.05
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $value | humanizePercentage }} of the checks of the policy {{ $labels.policy }} at {{ $labels.job }} fail.'
+          runbook: src/docs/runbooks/failing-checks.md
+
+      # Only a warning, because anybody who can reach a port can cause it.
+      - alert: RatelimitAccessRefused
+        expr: sum by (cluster, namespace, job) (rate(ratelimit_access_refused_total[2m])) > 0.1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.job }} keeps refusing tokens or certificates.'
+          runbook: src/docs/runbooks/failing-checks.md
+
       # A single panic is a bug. The long range keeps the alert up until somebody has seen it.
       - alert: RatelimitRequestPanics
         expr: increase(ratelimit_request_panics_total[1h]) > 0

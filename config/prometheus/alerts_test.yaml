@@ -229,6 +229,60 @@ tests:
               summary: 10% of the checks of a fail or pass uncounted.
               runbook: src/docs/runbooks/outage.md
 
+  - name: For ten minutes, a quiet policy fails next to a busy one, and another is missing
+    interval: 1m
+    input_series:
+      - series: 'ratelimit_check_outcomes_total{job="a", instance="a1", policy="api", outcome="allowed"}'
+        values: 0+900000x20
+      - series: 'ratelimit_check_outcomes_total{job="a", instance="a1", policy="login", outcome="allowed"}'
+        values: 0+30x20
+      - series: 'ratelimit_check_outcomes_total{job="a", instance="a2", policy="login", outcome="failed"}'
+        values: 0+90x10 900x9
+      - series: 'ratelimit_check_outcomes_total{job="a", instance="a1", policy="(unknown)", outcome="failed"}'
+        values: 0+60x10 600x9
+    alert_rule_test:
+      - { alertname: RatelimitChecksFailing, eval_time: 5m, exp_alerts: [] }
+      - alertname: RatelimitChecksFailing
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: a, policy: login }
+            exp_annotations:
+              summary: 75% of the checks of the policy login at a fail.
+              runbook: src/docs/runbooks/failing-checks.md
+          - exp_labels: { severity: critical, job: a, policy: (unknown) }
+            exp_annotations:
+              summary: 100% of the checks of the policy (unknown) at a fail.
+              runbook: src/docs/runbooks/failing-checks.md
+      - { alertname: RatelimitChecksFailing, eval_time: 13m, exp_alerts: [] }
+
+  - name: Failures are rare, few or brief, while a stranger tries tokens
+    interval: 1m
+    input_series:
+      - series: 'ratelimit_check_outcomes_total{job="a", instance="a1", policy="api", outcome="denied"}'
+        values: 0+9600x20
+      - series: 'ratelimit_check_outcomes_total{job="a", instance="a1", policy="api", outcome="failed"}'
+        values: 0+400x20
+      - series: 'ratelimit_check_outcomes_total{job="a", instance="a1", policy="(unknown)", outcome="failed"}'
+        values: 0+5x20
+      - series: 'ratelimit_check_outcomes_total{job="a", instance="a1", policy="login", outcome="failed"}'
+        values: 0 5000 10000x18
+      - series: 'ratelimit_access_refused_total{job="a", instance="a1"}'
+        values: 0+90000x20
+      - series: 'ratelimit_access_refused_total{job="b", instance="b1"}'
+        values: 0+5x20
+    alert_rule_test:
+      - { alertname: RatelimitChecksFailing, eval_time: 3m, exp_alerts: [] }
+      - { alertname: RatelimitChecksFailing, eval_time: 6m, exp_alerts: [] }
+      - { alertname: RatelimitChecksFailing, eval_time: 15m, exp_alerts: [] }
+      - { alertname: RatelimitAccessRefused, eval_time: 5m, exp_alerts: [] }
+      - alertname: RatelimitAccessRefused
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: a }
+            exp_annotations:
+              summary: a keeps refusing tokens or certificates.
+              runbook: src/docs/runbooks/failing-checks.md
+
   - name: Replicas stay out of sync, while a busy node omits a sample and another stops
     interval: 1m
     input_series:

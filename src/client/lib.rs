@@ -91,11 +91,12 @@ pub use ratelimit_core::policy::{
 };
 pub use ratelimit_core::protocol::admin::{
     ActivePolicies, ActivitySample, BucketInspection, CheckCounts, ClockHealth, DenialKind,
-    DeniedKey, DiskSpace, DurabilityCounts, HandOff, HandOffStep, HotKey, HotKeys, InitOutcome,
-    KeyInspection, KeyOwner, LatencyBucket, LimitInspection, MinuteDenials, NodeActivity,
-    NodeCommand, NodeDenials, NodeLoad, NodeState, NodeStatus, OwnerRun, PolicyActivity,
-    PolicyFileState, PolicySummary, PolicyTag, PolicyVersion, ReservationInspection, RingNode,
-    RingStatus, SlotOwner, StorageHealth, TierSummary,
+    DeniedKey, DiskSpace, DurabilityCounts, FailureCounts, FailureReason, HandOff, HandOffStep,
+    HotKey, HotKeys, InitOutcome, KeyInspection, KeyOwner, LatencyBucket, LimitInspection,
+    MinuteDenials, NodeActivity, NodeCommand, NodeDenials, NodeLoad, NodeState, NodeStatus,
+    OwnerRun, PolicyActivity, PolicyFileState, PolicySummary, PolicyTag, PolicyVersion,
+    RecentChecks, ReservationInspection, RingNode, RingStatus, SlotOwner, StorageHealth,
+    TierSummary,
 };
 pub use ratelimit_core::protocol::error::{KeyRefusal, Outage, QueueScope, WireError};
 pub use ratelimit_core::protocol::member_status::{

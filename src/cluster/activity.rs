@@ -1,11 +1,10 @@
 //! The last 15 minutes of this node's traffic.
 
-use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use ratelimit_core::protocol::admin::{ActivitySample, NodeActivity};
+use ratelimit_core::protocol::admin::{ActivitySample, NodeActivity, PolicyActivity, RecentChecks};
 use ratelimit_core::types::MonoTime;
 
 pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -15,7 +14,7 @@ const MAX_AGE: Duration = Duration::from_secs(15 * 60);
 /// The most policies in the latest sample, from which the current rates are taken.
 const MAX_POLICIES: usize = 256;
 
-/// The most policies in each earlier sample. It bounds a node's history to about 1 MB.
+/// The most policies in each earlier sample. It bounds a node's history to about 2 MB.
 const MAX_PAST_POLICIES: usize = 64;
 
 /// A ring buffer of samples: oldest first, each with the time at which it ended.
@@ -26,14 +25,24 @@ impl ActivityHistory {
     /// Appends the traffic from `start` to `end`.
     pub fn push(&self, start: MonoTime, end: MonoTime, mut sample: ActivitySample) {
         sample.span_ms = millis(end.since(start));
-        sample
-            .policies
-            .sort_by_key(|policy| Reverse(policy.checks.total()));
+        PolicyActivity::sort(&mut sample.policies);
         sample.policies.truncate(MAX_POLICIES);
 
         let mut samples = self.0.lock();
         samples.retain(|(at, _)| end.since(*at) < MAX_AGE);
         append_sample(&mut samples, end, sample);
+    }
+
+    pub(crate) fn recent(&self, now: MonoTime) -> RecentChecks {
+        let all = self.0.lock();
+        let samples = all
+            .iter()
+            .filter(|(at, _)| now.since(*at) < RecentChecks::SPAN)
+            .map(|(_, sample)| sample);
+        let refused = samples.clone().map(|sample| sample.refused).sum();
+        let mut policies = PolicyActivity::merge(samples.flat_map(|sample| &sample.policies));
+        policies.truncate(MAX_PAST_POLICIES);
+        RecentChecks { policies, refused }
     }
 
     pub(crate) fn report(&self, now: MonoTime, max_samples: usize) -> NodeActivity {
@@ -68,7 +77,7 @@ fn millis(duration: Duration) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use ratelimit_core::protocol::admin::{CheckCounts, PolicyActivity};
+    use ratelimit_core::protocol::admin::CheckCounts;
 
     use super::*;
 
@@ -104,11 +113,29 @@ mod tests {
     }
 
     #[test]
+    fn the_failures_of_a_quiet_policy_are_recent_for_30_seconds() {
+        let mut sample = ActivitySample::default();
+        sample.policies.extend((0..1000).map(|n| PolicyActivity {
+            policy: n.to_string(),
+            checks: allowed(n),
+            ..PolicyActivity::default()
+        }));
+        sample.policies[0].checks.failed = 1;
+        let history = ActivityHistory::default();
+        history.push(at(0), at(5), sample.clone());
+        history.push(at(5), at(10), sample);
+
+        let failed = |now| Some(history.recent(at(now)).policies.first()?.checks.failed);
+        assert_eq!([34, 35, 40].map(failed), [Some(2), Some(1), None]);
+    }
+
+    #[test]
     fn only_the_busiest_policies_are_kept() {
         let history = ActivityHistory::default();
         let policies = (0..1000).map(|n| PolicyActivity {
             policy: n.to_string(),
             checks: allowed(n),
+            ..PolicyActivity::default()
         });
         let sample = ActivitySample {
             policies: policies.collect(),

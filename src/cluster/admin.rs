@@ -208,6 +208,7 @@ impl AdminApi {
             policy_file,
             not_owner: proxy.not_owner,
             hand_off_timeouts: proxy.owner_wait_timeouts,
+            recent_checks: self.activity.recent(clock::mono_now()),
             peers_refused: view.rejected_messages,
             freezes: view.freezes.count,
             longest_freeze_ms: u64::try_from(view.freezes.longest.as_millis()).unwrap_or(u64::MAX),

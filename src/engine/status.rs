@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use ratelimit_core::policy::Durability;
 use ratelimit_core::protocol::admin::{
-    DurabilityCounts, NodeStatus, PolicyFileState, StorageHealth,
+    DurabilityCounts, NodeStatus, PolicyFileState, RecentChecks, StorageHealth,
 };
 use ratelimit_core::protocol::replicas::ReplicaLink;
 use ratelimit_core::protocol::vitals::NodeVitals;
@@ -22,6 +22,7 @@ pub struct ClusterFields {
     pub policy_file: PolicyFileState,
     pub not_owner: u64,
     pub hand_off_timeouts: u64,
+    pub recent_checks: RecentChecks,
     pub peers_refused: u64,
     pub freezes: u64,
     pub longest_freeze_ms: u64,
@@ -98,6 +99,7 @@ pub fn node_status(engine: &Engine, cluster: ClusterFields) -> NodeStatus {
         policy_file: cluster.policy_file,
         not_owner: cluster.not_owner,
         hand_off_timeouts: cluster.hand_off_timeouts,
+        recent_checks: cluster.recent_checks,
         peers_refused: cluster.peers_refused,
         freezes: cluster.freezes,
         longest_freeze_ms: cluster.longest_freeze_ms,

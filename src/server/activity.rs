@@ -2,28 +2,34 @@
 //!
 //! A check is counted when its result is final, and only by the node that its caller is connected
 //! to. So it counts once in the cluster, however often nodes forward or retry it, and a grant that
-//! is replaced because it did not become durable counts as unavailable. The engine's metrics count
+//! is replaced because it did not become durable counts as failed or degraded. The engine counts
 //! decisions where they are made instead.
 
 use std::collections::BTreeMap;
 use std::mem;
+use std::ops::AddAssign;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use crossbeam::utils::CachePadded;
 use ratelimit_core::policy::MAX_POLICY_NAME_BYTES;
-use ratelimit_core::protocol::admin::{ActivitySample, CheckCounts, LatencyBucket, PolicyActivity};
+use ratelimit_core::protocol::admin::{
+    ActivitySample, CheckCounts, FailureCounts, FailureReason, LatencyBucket, PolicyActivity,
+    UNKNOWN_POLICIES_LABEL,
+};
 use ratelimit_core::protocol::client::{
     CheckRequest, PolicyRef, ResponseBody, WireDecision, WireSource,
 };
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::runtime::containment::Mutex;
 use ratelimit_core::telemetry::{Histogram, HistogramSnapshot};
-use ratelimit_engine::{CheckResult, INLINE_POLICIES_LABEL};
+use ratelimit_engine::{CheckResult, INLINE_POLICIES_LABEL, Resolver};
 use smallvec::SmallVec;
 
-/// Once a stripe has this many policies, the checks of others count only in the total. That rarely
-/// affects a busy policy, because its first check comes early in each sample.
+use crate::auth::refusals;
+
+/// Once a stripe has this many policies, the checks of others count as those of unknown policies.
+/// That rarely affects a busy policy, because its first check comes early in each sample.
 const MAX_POLICIES_PER_STRIPE: usize = 16_384;
 
 /// The inclusive upper bounds of the latency buckets, from 10 µs to 100 s: 10, 11, …, 20, 22, …,
@@ -79,9 +85,10 @@ pub(crate) enum CheckOutcome {
     /// Allowed, but a would-be denial.
     ShadowDenied,
     Denied,
-    Unavailable,
-    /// The caller is at fault, so it is not counted.
-    Invalid,
+    Degraded,
+    Failed(FailureReason),
+    /// The request is at fault.
+    Uncounted,
 }
 
 impl CheckOutcome {
@@ -101,20 +108,20 @@ impl CheckOutcome {
             // A charge is never denied, even if it does not fit.
             ResponseBody::Charged { .. } => Self::Allowed,
             ResponseBody::Failed(error) => Self::of_error(error),
-            _ => Self::Invalid,
+            _ => Self::Uncounted,
         }
     }
 
     pub(crate) fn of_waiter(response: &ResponseBody) -> Self {
         match response {
-            ResponseBody::Decisions(results) => results.first().map_or(Self::Invalid, Self::of),
+            ResponseBody::Decisions(results) => results.first().map_or(Self::Uncounted, Self::of),
             _ => Self::of_response(response),
         }
     }
 
     const fn of_decision(decision: &WireDecision) -> Self {
         match decision.source {
-            WireSource::Degraded => Self::Unavailable,
+            WireSource::Degraded => Self::Degraded,
             _ if !decision.allowed => Self::Denied,
             _ if decision.shadow_denied => Self::ShadowDenied,
             _ => Self::Allowed,
@@ -122,14 +129,49 @@ impl CheckOutcome {
     }
 
     pub(crate) const fn of_error(error: &WireError) -> Self {
-        match error {
-            WireError::CostAboveLimit { .. } => Self::Denied,
-            WireError::Overloaded { .. } | WireError::DeadlineExceeded | WireError::Unavailable => {
-                Self::Unavailable
-            }
-            _ if error.is_counting_failure() => Self::Unavailable,
-            _ => Self::Invalid,
+        match FailureReason::of(error) {
+            Some(reason) => Self::Failed(reason),
+            None if matches!(error, WireError::CostAboveLimit { .. }) => Self::Denied,
+            None => Self::Uncounted,
         }
+    }
+}
+
+/// The outcomes of one policy's checks. It allocates only for failures.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Tally {
+    pub(crate) checks: CheckCounts,
+    pub(crate) failures: FailureCounts,
+}
+
+impl Tally {
+    #[inline]
+    fn record(&mut self, outcome: CheckOutcome) {
+        match outcome {
+            CheckOutcome::Allowed => self.checks.allowed += 1,
+            CheckOutcome::ShadowDenied => {
+                self.checks.allowed += 1;
+                self.checks.shadow_denied += 1;
+            }
+            CheckOutcome::Denied => self.checks.denied += 1,
+            CheckOutcome::Degraded => self.checks.degraded += 1,
+            CheckOutcome::Failed(reason) => {
+                self.checks.failed += 1;
+                self.failures.record(reason, 1);
+            }
+            CheckOutcome::Uncounted => {}
+        }
+    }
+
+    fn discard(&mut self, reason: FailureReason) {
+        self.checks.failed -= self.failures.0.remove(&reason).unwrap_or(0);
+    }
+}
+
+impl AddAssign<&Self> for Tally {
+    fn add_assign(&mut self, other: &Self) {
+        self.checks += other.checks;
+        self.failures += &other.failures;
     }
 }
 
@@ -157,6 +199,11 @@ impl CheckPolicies {
         policies
     }
 
+    /// Stands for a request that has not been read. It counts as one check.
+    pub(crate) fn unread() -> Self {
+        Self(SmallVec::from_buf([(PolicyName::new(), 1)]))
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -164,11 +211,14 @@ impl CheckPolicies {
 
 /// The node's traffic. Each thread has its own stripe, so that threads share no cache line.
 #[derive(Debug, Default)]
-pub(crate) struct ActivityRecorder([CachePadded<Stripe>; STRIPES]);
+pub(crate) struct ActivityRecorder {
+    stripes: [CachePadded<Stripe>; STRIPES],
+    /// No request takes this lock.
+    collected: Mutex<Collected>,
+}
 
 #[derive(Debug, Default)]
 struct Stripe {
-    /// For `top` and the console.
     recent: Mutex<RecentActivity>,
     /// For the metrics. They also cover the requests that are not counted, such as forwarded ones.
     latencies: [Histogram; FRONTEND_COUNT],
@@ -183,7 +233,7 @@ impl ActivityRecorder {
         requests: impl IntoIterator<Item = (&'a CheckPolicies, impl IntoIterator<Item = CheckOutcome>)>,
         latency: Option<Duration>,
     ) {
-        let stripe = THREAD_STRIPE.with(|&index| &self.0[index]);
+        let stripe = THREAD_STRIPE.with(|&index| &self.stripes[index]);
         let mut recent = stripe.recent.lock();
         let mut ended = 0;
         let mut counted = 0;
@@ -200,51 +250,104 @@ impl ActivityRecorder {
 
     /// The latencies of all requests to `frontend` since the node started.
     pub(crate) fn latencies(&self, frontend: Frontend) -> HistogramSnapshot {
-        Histogram::sum(self.0.iter().map(|it| &it.latencies[frontend as usize]))
+        Histogram::sum(
+            self.stripes
+                .iter()
+                .map(|it| &it.latencies[frontend as usize]),
+        )
     }
 
-    /// Returns and resets the counts. The sample's times are zero.
-    ///
-    /// The policies are those that were named in requests, sorted by name. They need not exist,
-    /// because an overloaded node rejects a request without validating it.
-    pub(crate) fn take(&self) -> ActivitySample {
-        let mut checks = CheckCounts::default();
-        let mut by_policy: BTreeMap<PolicyName, CheckCounts> = BTreeMap::new();
-        let mut latencies: BTreeMap<u64, u64> = BTreeMap::new();
-        for stripe in &self.0 {
-            let stripe = mem::take(&mut *stripe.recent.lock());
-            checks += stripe.total;
-            for (name, counts) in stripe.by_policy {
-                *by_policy.entry(name).or_default() += counts;
+    /// Returns the outcomes since the node started, for each of the `active` policies that has had
+    /// a check.
+    pub(crate) fn totals(&self, active: &Resolver) -> BTreeMap<String, Tally> {
+        let mut collected = self.collected.lock();
+        collected.drain(&self.stripes, active);
+        collected.totals.clone()
+    }
+
+    /// Returns the traffic since the previous call, with the policies sorted by name. The sample's
+    /// times are zero.
+    pub(crate) fn take(&self, active: &Resolver) -> ActivitySample {
+        let mut collected = self.collected.lock();
+        collected.drain(&self.stripes, active);
+
+        let mut sample = ActivitySample::default();
+        for (policy, Tally { checks, failures }) in mem::take(&mut collected.unsampled) {
+            sample.checks += checks;
+            sample.policies.push(PolicyActivity {
+                policy,
+                checks,
+                failures,
+            });
+        }
+        for (up_to_us, requests) in mem::take(&mut collected.latencies) {
+            sample.latencies.push(LatencyBucket { up_to_us, requests });
+        }
+        sample.refused = refusals() - collected.sampled_refusals;
+        collected.sampled_refusals += sample.refused;
+        sample
+    }
+}
+
+/// What has been moved out of the stripes. Unlike them, it has no names that callers have made up.
+#[derive(Debug, Default)]
+struct Collected {
+    /// Since the node started.
+    totals: BTreeMap<String, Tally>,
+    /// Since the last sample.
+    unsampled: BTreeMap<String, Tally>,
+    /// The requests since the last sample, by the upper bound of their latency.
+    latencies: BTreeMap<u64, u64>,
+    sampled_refusals: u64,
+}
+
+impl Collected {
+    fn drain(&mut self, stripes: &[CachePadded<Stripe>], active: &Resolver) {
+        let is_label = |name: &str| {
+            matches!(name, INLINE_POLICIES_LABEL | UNKNOWN_POLICIES_LABEL)
+                || active.has_policy(name)
+        };
+        self.totals.retain(|name, _| is_label(name));
+
+        for stripe in stripes {
+            let recent = mem::take(&mut *stripe.recent.lock());
+            self.add(UNKNOWN_POLICIES_LABEL, &recent.unknown);
+            for (name, mut tally) in recent.by_policy {
+                let name = String::from_utf8_lossy(&name);
+                // Only one key's override can then have required a reservation. That is routine: the
+                // HTTP API learns of such a limit from this error, and goes on to reserve.
+                if active.has_concurrency_limit(&name) == Ok(false) {
+                    tally.discard(FailureReason::ReservationRequired);
+                }
+                // An overloaded node rejects a request without validating it.
+                let label = if is_label(&name) {
+                    &name
+                } else {
+                    UNKNOWN_POLICIES_LABEL
+                };
+                self.add(label, &tally);
             }
-            for (&bound, count) in LATENCY_BOUNDS_US.iter().zip(stripe.latencies) {
+            for (&bound, count) in LATENCY_BOUNDS_US.iter().zip(recent.latencies) {
                 if count > 0 {
-                    *latencies.entry(bound.into()).or_default() += count;
+                    *self.latencies.entry(bound.into()).or_default() += count;
                 }
             }
         }
+    }
 
-        let policies = by_policy.into_iter().map(|(name, checks)| PolicyActivity {
-            policy: String::from_utf8_lossy(&name).into_owned(),
-            checks,
-        });
-        let latencies = latencies
-            .into_iter()
-            .map(|(up_to_us, requests)| LatencyBucket { up_to_us, requests });
-        ActivitySample {
-            checks,
-            latencies: latencies.collect(),
-            policies: policies.collect(),
-            ..ActivitySample::default()
+    fn add(&mut self, label: &str, tally: &Tally) {
+        if tally.checks.total() > 0 {
+            *self.totals.entry(label.to_owned()).or_default() += tally;
+            *self.unsampled.entry(label.to_owned()).or_default() += tally;
         }
     }
 }
 
-/// The traffic since it was last [taken](ActivityRecorder::take).
+/// The traffic of one stripe that has not been [`Collected`] yet.
 #[derive(Debug)]
 struct RecentActivity {
-    total: CheckCounts,
-    by_policy: BTreeMap<PolicyName, CheckCounts>,
+    by_policy: BTreeMap<PolicyName, Tally>,
+    unknown: Tally,
     /// The number of requests for each of [`LATENCY_BOUNDS_US`].
     latencies: [u64; LATENCY_BUCKETS],
 }
@@ -252,8 +355,8 @@ struct RecentActivity {
 impl Default for RecentActivity {
     fn default() -> Self {
         Self {
-            total: CheckCounts::default(),
             by_policy: BTreeMap::new(),
+            unknown: Tally::default(),
             latencies: [0; LATENCY_BUCKETS],
         }
     }
@@ -269,26 +372,25 @@ impl RecentActivity {
     ) {
         let mut outcomes = outcomes.into_iter();
         for (name, checks) in &policies.0 {
-            let mut counts = CheckCounts::default();
-            for outcome in outcomes.by_ref().take(*checks) {
-                match outcome {
-                    CheckOutcome::Allowed => counts.allowed += 1,
-                    CheckOutcome::ShadowDenied => {
-                        counts.allowed += 1;
-                        counts.shadow_denied += 1;
-                    }
-                    CheckOutcome::Denied => counts.denied += 1,
-                    CheckOutcome::Unavailable => counts.unavailable += 1,
-                    CheckOutcome::Invalid => {}
-                }
-            }
-            self.total += counts;
-            if let Some(sum) = self.by_policy.get_mut(name) {
-                *sum += counts;
-            } else if counts.total() > 0 && self.by_policy.len() < MAX_POLICIES_PER_STRIPE {
-                self.by_policy.insert(name.clone(), counts);
+            let outcomes = outcomes.by_ref().take(*checks);
+            if let Some(tally) = self.by_policy.get_mut(name) {
+                outcomes.for_each(|outcome| tally.record(outcome));
+            } else {
+                outcomes.for_each(|outcome| self.record_first(name, outcome));
             }
         }
+    }
+
+    /// Counts a check of a policy that may have no entry yet. Names that do not exist get none, so
+    /// that they cannot crowd out the others.
+    fn record_first(&mut self, name: &PolicyName, outcome: CheckOutcome) {
+        let tally = match outcome {
+            CheckOutcome::Uncounted => return,
+            CheckOutcome::Failed(FailureReason::UnknownPolicy) => &mut self.unknown,
+            _ if self.by_policy.len() >= MAX_POLICIES_PER_STRIPE => &mut self.unknown,
+            _ => self.by_policy.entry(name.clone()).or_default(),
+        };
+        tally.record(outcome);
     }
 
     /// Records that `requests` with checks were answered after `latency`.

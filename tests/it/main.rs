@@ -26,6 +26,7 @@ mod idle_connections;
 mod layout;
 mod macos;
 mod mutations;
+mod outcomes;
 mod packaging;
 mod permissions;
 mod preauth;

@@ -5,10 +5,11 @@
 
 use std::fmt;
 
-use ratelimit_client::ClockHealth;
+use ratelimit_client::{ClockHealth, FailureReason};
 use ratelimit_engine::LOST_OVERRIDES_HINT;
 use serde::Serialize;
 
+use super::failing_checks;
 use super::format::{NodeId, join, sentence};
 use super::redundancy::abbreviate;
 use super::snapshot::NodeSummary;
@@ -113,6 +114,10 @@ pub enum NextStep {
     CheckNetwork,
     /// Find out why the endpoints belong to different clusters.
     CheckEndpoints,
+    /// Remove the cause of the errors that callers get.
+    FixFailingChecks {
+        reason: FailureReason,
+    },
     /// Give these nodes more CPU time.
     AddCpu {
         nodes: Vec<NodeRef>,
@@ -219,6 +224,7 @@ impl fmt::Display for NextStep {
             Self::CheckEndpoints => f.write_str(
                 "Check the endpoints, and whether both nodes were started with `--create`.",
             ),
+            Self::FixFailingChecks { reason } => f.write_str(failing_checks::remedy(*reason)),
             Self::CheckSlowDisk { .. } => {
                 f.write_str("Move other workloads off the disk, or give it more IOPS.")
             }

@@ -10,6 +10,7 @@ use serde::Serialize;
 
 use super::advice::{Finding, NextStep, NodeRef, Recovery};
 use super::contradiction::Contradictions;
+use super::failing_checks::{failing_checks, refusal_notice};
 use super::fitness::{full_disk, mention_unfitness, unfitness_notice, untrusted_clock};
 use super::format::{NodeId, escape, plural, sentence};
 use super::redundancy::{TWO_COPIES, abbreviate};
@@ -111,6 +112,14 @@ impl Fault {
 
 impl Health {
     pub fn new(cluster: &ClusterSnapshot<'_>) -> Self {
+        Self::with_visible_policies(cluster, |_| true)
+    }
+
+    /// The same verdict, in words that name a policy only if it `is_visible`.
+    pub fn with_visible_policies(
+        cluster: &ClusterSnapshot<'_>,
+        is_visible: impl Fn(&str) -> bool,
+    ) -> Self {
         let mut faults = outages(cluster);
         add_contradictions(cluster, &mut faults);
         add_measured_causes(cluster, &mut faults);
@@ -144,6 +153,11 @@ impl Health {
             faults.extend(obstacle.map(|cause| Fault::passing(cause, Recovery::ReplicasInSync)));
         }
         stop_waiting_if_stalled(cluster, &mut faults);
+        // These come last, because any other fault may be their cause. Unavailable keys imply them.
+        if unavailable == 0 {
+            let findings = failing_checks(cluster, is_visible).into_iter();
+            faults.extend(findings.map(|it| Fault::new(it.cause, it.next_step)));
+        }
 
         // The summary names the first fault, and the others become warnings.
         let (state, summary) = match faults.first() {
@@ -178,6 +192,7 @@ impl Health {
         if omitted > 0 {
             warnings.push(format!("… and {omitted} more."));
         }
+        warnings.extend(refusal_notice(cluster));
         warnings.extend(unfitness_notice(cluster));
         // An upgrade is no fault, so it changes neither the state nor any exit code.
         warnings.extend(upgrade_notice(cluster));

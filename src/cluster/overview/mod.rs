@@ -10,6 +10,7 @@
 mod advice;
 mod contradiction;
 mod denials;
+mod failing_checks;
 mod fitness;
 #[cfg(any(test, feature = "test-util"))]
 #[expect(

@@ -148,6 +148,15 @@ impl Resolver {
             || policy.is_ok_and(|active| active.has_concurrency_limit || active.policy.shadow)
     }
 
+    pub fn has_policy(&self, name: &str) -> bool {
+        self.policies.current().named(name).is_ok()
+    }
+
+    /// Returns whether the policy file gives any key of the policy `name` a concurrency limit.
+    pub fn has_concurrency_limit(&self, name: &str) -> Result<bool, WireError> {
+        Ok(self.policies.current().named(name)?.has_concurrency_limit)
+    }
+
     /// Returns the longest time to live that `policy` allows a reservation, if it sets one.
     pub fn max_ttl(&self, policy: &PolicyRef<'_>) -> Option<Duration> {
         self.find_policy(policy).ok()?.policy.max_ttl

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::mem::{Discriminant, discriminant};
 use std::net::IpAddr;
 use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use ratelimit_cluster::audit::Protocol;
@@ -87,8 +88,15 @@ impl From<AccessError> for WireError {
     }
 }
 
-/// Warns that a caller was refused, on any port. A proxy that fails open hides that from everybody
-/// else. `name` is that of a valid token or certificate.
+static REFUSALS: AtomicU64 = AtomicU64::new(0);
+
+/// How often this process has refused a caller.
+pub(crate) fn refusals() -> u64 {
+    REFUSALS.load(Ordering::Relaxed)
+}
+
+/// Counts and warns that a caller was refused, on any port. A proxy that fails open hides that from
+/// everybody else. `name` is that of a valid token or certificate.
 ///
 /// Each protocol and kind of error has its own throttle, so that a port scan cannot hide a revoked
 /// token.
@@ -102,6 +110,7 @@ pub(crate) fn log_refusal(
     type Topic = (Protocol, Discriminant<AccessError>);
     static THROTTLES: LazyLock<Mutex<HashMap<Topic, LogThrottle>>> = LazyLock::new(Mutex::default);
 
+    REFUSALS.fetch_add(1, Ordering::Relaxed);
     let topic = (protocol, discriminant(error));
     let now = Duration::from_nanos(mono_now().as_ns());
     let Some(suppressed) = THROTTLES.lock().entry(topic).or_default().check(now) else {

@@ -12,6 +12,6 @@ mod permission;
 mod tokens;
 
 pub(crate) use self::caller::Caller;
-pub(crate) use self::error::{AccessError, log_refusal};
+pub(crate) use self::error::{AccessError, log_refusal, refusals};
 pub(crate) use self::permission::Permission;
 pub(crate) use self::tokens::{AccessToken, Authenticator};

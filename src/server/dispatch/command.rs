@@ -60,10 +60,10 @@ fn execute(
         let call = dispatcher.start_call(policies);
         let response = finish(&dispatcher, pending, timeout).await;
 
-        // Dropping `call` counts a rejected check as unavailable, and records no latency.
-        let is_rejected = matches!(response, ResponseBody::Failed(WireError::Overloaded { .. }));
-        if !is_long_poll && !is_rejected {
-            call.finish([CheckOutcome::of_response(&response)], arrived);
+        match &response {
+            ResponseBody::Failed(error @ WireError::Overloaded { .. }) => call.reject(error),
+            _ if is_long_poll => {}
+            _ => call.finish([CheckOutcome::of_response(&response)], arrived),
         }
         response
     })

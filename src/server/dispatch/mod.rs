@@ -27,7 +27,7 @@ use ratelimit_cluster::audit::{Actor, Protocol};
 use ratelimit_cluster::proxy::{CommandResponse, Hop, with_margin};
 use ratelimit_core::api;
 use ratelimit_core::api::{BoxFuture, DenialHints, KeyBackend, TokenKey};
-use ratelimit_core::protocol::admin::{AdminRequest, AdminResponse};
+use ratelimit_core::protocol::admin::{ActivitySample, AdminRequest, AdminResponse};
 use ratelimit_core::protocol::batch::CheckKind;
 use ratelimit_core::protocol::call::{AdminCall, CallError};
 use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision};
@@ -169,6 +169,11 @@ impl Dispatcher {
         &self.inner.activity
     }
 
+    /// Returns the traffic since the previous call.
+    pub(crate) fn take_activity(&self) -> ActivitySample {
+        self.policies(|active| self.activity().take(active))
+    }
+
     pub(crate) fn limits(&self) -> &ServerLimits {
         self.admission().limits()
     }
@@ -217,7 +222,13 @@ impl Dispatcher {
             CheckMode::Consume => CheckPolicies::of(checks),
             CheckMode::Peek => CheckPolicies::default(),
         });
-        let timeout = self.admit(Admission::has_capacity, load, timeout).await?;
+        let timeout = match self.admit(Admission::has_capacity, load, timeout).await {
+            Ok(timeout) => timeout,
+            Err(error) => {
+                call.reject(&error);
+                return Err(error);
+            }
+        };
         Ok(AdmittedChecks {
             call,
             terms: CheckTerms { timeout, load },
@@ -278,7 +289,7 @@ impl Dispatcher {
             Ok(timeout) => start_command(self, body, self.now(), timeout).await,
             Err(error) => {
                 let policies = self.policies_to_count(body.claimed_check());
-                self.record([(&policies, [CheckOutcome::of_error(&error)])], None);
+                self.record_rejection(&policies, &error);
                 ResponseBody::Failed(error)
             }
         }
@@ -408,6 +419,25 @@ impl Dispatcher {
         }
     }
 
+    /// Validates a check that will not be started if it is invalid, and then records its outcome.
+    #[inline]
+    pub(crate) fn validate(&self, check: &CheckRequest<'_>) -> Result<(), WireError> {
+        self.policies(|it| it.validate(check))
+            .inspect_err(|error| self.record_rejection(&CheckPolicies::of([check]), error))
+    }
+
+    /// Records that all checks of a request have got `error` without being started.
+    pub(crate) fn record_rejection(&self, policies: &CheckPolicies, error: &WireError) {
+        let outcomes = iter::repeat(CheckOutcome::of_error(error));
+        self.record([(policies, outcomes)], None);
+    }
+
+    /// Records that the node had no room to read a request with checks. Its caller must have been
+    /// authenticated, so that strangers cannot set off an alert.
+    pub(crate) fn record_unread(&self) {
+        self.record_rejection(&CheckPolicies::unread(), &OVERLOADED);
+    }
+
     const fn start_call(&self, policies: CheckPolicies) -> InFlightCall<'_> {
         InFlightCall {
             dispatcher: self,
@@ -500,14 +530,18 @@ impl AdmittedChecks<'_> {
     }
 }
 
-/// Checks whose caller is waiting. Dropping it counts them as unavailable: they were shed, or the
-/// caller has given up, as Envoy does after its timeout.
+/// Checks whose caller is waiting. They are not counted if it hangs up, and fail if there is a panic.
 struct InFlightCall<'a> {
     dispatcher: &'a Dispatcher,
     policies: CheckPolicies,
 }
 
 impl InFlightCall<'_> {
+    fn reject(mut self, error: &WireError) {
+        let policies = mem::take(&mut self.policies);
+        self.dispatcher.record_rejection(&policies, error);
+    }
+
     fn finish(mut self, outcomes: impl IntoIterator<Item = CheckOutcome>, arrived: MonoTime) {
         let policies = mem::take(&mut self.policies);
         self.dispatcher
@@ -517,9 +551,9 @@ impl InFlightCall<'_> {
 
 impl Drop for InFlightCall<'_> {
     fn drop(&mut self) {
-        if !self.policies.is_empty() {
-            let outcomes = iter::repeat(CheckOutcome::Unavailable);
-            self.dispatcher.record([(&self.policies, outcomes)], None);
+        if !self.policies.is_empty() && std::thread::panicking() {
+            self.dispatcher
+                .record_rejection(&self.policies, &WireError::Internal);
         }
     }
 }

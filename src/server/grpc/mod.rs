@@ -34,7 +34,7 @@ use tonic_health::pb::health_server::HealthServer;
 
 use self::call::MAX_MESSAGE_BYTES;
 use self::envoy::EnvoyService;
-pub(crate) use self::envoy::{EnvoyCounters, describe, refuse_as_overloaded};
+pub(crate) use self::envoy::{EnvoyCounters, describe, is_envoy_call, refuse_as_overloaded};
 use self::gateway::gateway_error;
 use self::health::HealthService;
 pub(crate) use self::health::ReadyState;

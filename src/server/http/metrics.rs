@@ -13,7 +13,9 @@ use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet, 
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 use ratelimit_cluster::overview::has_departed;
-use ratelimit_core::protocol::admin::{NodeState, NodeStatus, PolicyFileState, RingStatus};
+use ratelimit_core::protocol::admin::{
+    FailureReason, NodeState, NodeStatus, PolicyFileState, RingStatus, UNKNOWN_POLICIES_LABEL,
+};
 use ratelimit_core::protocol::member_status::UnfitReason;
 use ratelimit_core::protocol::replicas::RingReplicas;
 use ratelimit_core::protocol::vitals::{Bottleneck, NodeVitals};
@@ -28,7 +30,8 @@ use super::health::{StatusProbe, StatusSnapshot};
 use super::openapi::RestOperation as _;
 use super::problem::{ApiError, HttpCounters, Problem};
 use super::routes::Routes;
-use crate::activity::Frontend;
+use crate::activity::{Frontend, Tally};
+use crate::auth::refusals;
 use crate::backend::NodeMetrics;
 use crate::dispatch::Dispatcher;
 use crate::grpc::EnvoyCounters;
@@ -102,6 +105,7 @@ impl Collector for Scrape {
         let node = self.endpoint.dispatcher.metrics_source().metrics();
         let out = &mut MetricWriter(encoder);
         write_process(out, status, &node)?;
+        write_outcomes(out, &self.endpoint.dispatcher)?;
         write_checks(out, status, &node)?;
         write_waiters(out, &node.waiters)?;
         write_vitals(out, &status.vitals, ring)?;
@@ -139,6 +143,29 @@ fn write_process(out: &mut MetricWriter<'_>, status: &NodeStatus, node: &NodeMet
 }
 
 #[rustfmt::skip]
+fn write_outcomes(out: &mut MetricWriter<'_>, dispatcher: &Dispatcher) -> fmt::Result {
+    let mut totals = dispatcher.policies(|active| dispatcher.activity().totals(active));
+    // Every reason has a series from the start, but not for each of thousands of policies.
+    let unknown = totals.entry(UNKNOWN_POLICIES_LABEL.to_owned()).or_default();
+    for &reason in FailureReason::VARIANTS.iter().filter(|&&it| it != FailureReason::Unknown) {
+        unknown.failures.record(reason, 0);
+    }
+    let outcomes = totals.iter().flat_map(|(policy, Tally { checks, .. })| {
+        [("allowed", checks.allowed), ("denied", checks.denied), ("degraded", checks.degraded), ("failed", checks.failed)]
+            .map(|(outcome, count)| ([("policy", policy.as_str()), ("outcome", outcome)], count))
+    });
+    let failures = totals.iter().flat_map(|(policy, Tally { failures, .. })| {
+        failures.0.iter().map(|(reason, &count)| ([("policy", policy.as_str()), ("reason", reason.as_str())], count))
+    });
+    out.counters("ratelimit_check_outcomes", outcomes,
+        "Checks that callers sent to this node, by policy and by the outcome that they got. Policies that do not exist share the label `(unknown)`. A policy appears with its first check.")?;
+    out.counters("ratelimit_check_failures", failures,
+        "The checks with the outcome `failed`, by policy and reason.")?;
+    out.counter("ratelimit_access_refused", refusals(),
+        "Requests and connections on any port that were refused for their token or certificate, or whose TLS handshake failed. They do not count as checks.")
+}
+
+#[rustfmt::skip]
 fn write_checks(out: &mut MetricWriter<'_>, status: &NodeStatus, node: &NodeMetrics) -> fmt::Result {
     let file_invalid = matches!(status.policy_file, PolicyFileState::Invalid(_));
     let file_differs = status.policy_file != PolicyFileState::Same;
@@ -158,8 +185,6 @@ fn write_checks(out: &mut MetricWriter<'_>, status: &NodeStatus, node: &NodeMetr
         "Checks of new keys that were refused, by policy, because it has reached max_keys or a disk is nearly full.")?;
     out.counters("ratelimit_key_changes", by_policy(node, "kind", key_changes),
         "Overrides set or deleted, and usages set, by policy. They are counted by the key's owner.")?;
-    out.counter("ratelimit_check_errors", status.errors,
-        "Checks that returned an error, including grants that did not become durable in time. A cost above the limit counts as a denial instead.")?;
     out.counter("ratelimit_overloaded", status.overloaded,
         "Requests and connections rejected because the node was overloaded.")?;
     out.counter("ratelimit_not_owner", status.not_owner,

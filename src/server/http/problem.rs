@@ -241,7 +241,6 @@ impl ApiError {
         self
     }
 
-    #[cfg(test)]
     pub(super) const fn problem(&self) -> Problem {
         self.problem
     }

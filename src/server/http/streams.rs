@@ -10,12 +10,13 @@ use http::header::AUTHORIZATION;
 use hyper::body::Incoming;
 use ratelimit_core::runtime::containment::Mutex;
 
+use super::api::checks::has_checks;
 use super::problem::ApiError;
 use super::request::HeaderLookup as _;
 use crate::admission::OVERLOADED;
 use crate::auth::Authenticator;
 use crate::dispatch::Dispatcher;
-use crate::grpc::refuse_as_overloaded;
+use crate::grpc::{is_envoy_call, refuse_as_overloaded};
 use crate::per_host::{PerHostQuota, QuotaPermit};
 
 /// The memory of an open request apart from its head and body: its task and the state of its stream.
@@ -63,7 +64,12 @@ impl StreamLimiter {
     pub(super) fn admit(&self, request: &Request<Incoming>, from: IpAddr) -> Option<StreamPermit> {
         let bytes = memory_of(request);
         let permit = if self.is_authenticated(request, from) {
-            self.quota.try_acquire(from, bytes)?
+            let permit = self.quota.try_acquire(from, bytes);
+            let path = request.uri().path();
+            if permit.is_none() && (has_checks(path) || is_envoy_call(path)) {
+                self.dispatcher.record_unread();
+            }
+            permit?
         } else {
             self.dispatcher.admission().preauth().reserve(from, bytes)?
         };

@@ -1,9 +1,9 @@
 //! Decodes the requests that a stream has buffered, and starts all their checks as one batch.
 
+use std::mem;
 use std::ops::Range;
 use std::pin::pin;
 use std::time::Duration;
-use std::{iter, mem};
 
 use ratelimit_cluster::proxy::Hop;
 use ratelimit_core::protocol::batch::{BatchedBody, read_request, read_request_id};
@@ -250,8 +250,7 @@ impl RequestBatch<'_> {
     }
 
     fn reject(&mut self, id: u64, policies: &CheckPolicies, error: WireError) {
-        let outcomes = iter::repeat(CheckOutcome::of_error(&error));
-        self.dispatcher.record([(policies, outcomes)], None);
+        self.dispatcher.record_rejection(policies, &error);
         encode_error(id, error, self.output);
     }
 

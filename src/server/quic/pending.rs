@@ -354,11 +354,3 @@ impl PendingResponses {
             .encode_decisions(request.id, &request.results, output);
     }
 }
-
-impl Drop for PendingResponses {
-    /// Counts the checks that a lost stream leaves unanswered.
-    fn drop(&mut self) {
-        let unanswered = self.requests.values().map(PendingRequest::outcomes);
-        self.dispatcher.record(unanswered, None);
-    }
-}

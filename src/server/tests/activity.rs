@@ -2,21 +2,22 @@
 
 use std::time::Duration;
 
-use ratelimit_core::protocol::admin::{CheckCounts, LatencyBucket};
-use ratelimit_core::protocol::client::{ReservationTerms, WireDecision, WireSource};
-use ratelimit_core::protocol::error::WireError;
+use ratelimit_core::protocol::admin::{CheckCounts, FailureReason, LatencyBucket};
+use ratelimit_core::protocol::client::{PolicyRef, ReservationTerms, WireDecision, WireSource};
+use ratelimit_core::protocol::error::{KeyRefusal, QueueScope, WireError};
 use ratelimit_engine::{CheckMode, OWNER_UNREACHABLE};
 
 use super::*;
 use crate::Dispatcher;
-use crate::activity::{ActivityRecorder, CheckOutcome, CheckPolicies, Frontend};
+use crate::activity::{CheckOutcome, CheckPolicies, Frontend};
+use crate::admission::OVERLOADED;
 use crate::dispatch::poll_once;
 
 const LONG: Duration = Duration::from_secs(3600);
 
-/// Takes the counts, as `policy allowed/denied/unavailable`, and the number of latencies.
+/// Takes the counts, as `policy allowed/denied/undecided`, and the number of latencies.
 fn take(dispatcher: &Dispatcher) -> (Vec<String>, u64) {
-    let sample = dispatcher.activity().take();
+    let sample = dispatcher.take_activity();
     let mut total = CheckCounts::default();
     let mut lines = Vec::new();
     for policy in sample.policies {
@@ -25,7 +26,9 @@ fn take(dispatcher: &Dispatcher) -> (Vec<String>, u64) {
         total += it;
         lines.push(format!(
             "{name} {}/{}/{}",
-            it.allowed, it.denied, it.unavailable
+            it.allowed,
+            it.denied,
+            it.degraded + it.failed
         ));
     }
     assert_eq!(sample.checks, total);
@@ -35,15 +38,94 @@ fn take(dispatcher: &Dispatcher) -> (Vec<String>, u64) {
     )
 }
 
+fn idle_dispatcher() -> Dispatcher {
+    let clock = || MonoTime::from_ns(0);
+    Dispatcher::new(FakeBackend::granting("api"), ServerLimits::default(), clock)
+}
+
+#[test]
+fn made_up_names_share_one_label_and_crowd_out_no_policy() {
+    let dispatcher = idle_dispatcher();
+    let reject = |name: &str, error: &WireError| {
+        let mut check = single_check("api", "k");
+        check.target.policy = PolicyRef::Named(name);
+        dispatcher.record_rejection(&CheckPolicies::of([&check]), error);
+    };
+    let unknown = WireError::UnknownPolicy {
+        name: String::new(),
+    };
+    for n in 0..20_000 {
+        reject(&n.to_string(), &unknown);
+    }
+    reject("not-validated", &OVERLOADED);
+    dispatcher.record_unread();
+    reject("api", &OVERLOADED);
+
+    // A scrape takes nothing from the next sample.
+    let totals = dispatcher.policies(|it| dispatcher.activity().totals(it));
+    assert_eq!(Vec::from_iter(totals.keys()), ["(unknown)", "api"]);
+    assert_eq!(take(&dispatcher).0, ["(unknown) 0/0/20002", "api 0/0/1"]);
+}
+
+#[tokio::test]
+async fn a_quic_callers_tally_equals_the_nodes() {
+    let queue_full = |scope| WireError::QueueFull { scope };
+    let cause = KeyRefusal::MaxKeys;
+    let node = TestNode::start(ServerLimits::default());
+    let mut client = node.client().await;
+    for (error, reason) in [
+        (
+            WireError::UnknownPolicy { name: "p".into() },
+            Some("unknown_policy"),
+        ),
+        (
+            WireError::InlineLimitsDisabled,
+            Some("inline_limits_disabled"),
+        ),
+        (WireError::NewKeyRefused { cause }, Some("new_key_refused")),
+        (queue_full(QueueScope::Caller), Some("queue_full")),
+        (queue_full(QueueScope::Node), Some("queue_full")),
+        (OVERLOADED, Some("overloaded")),
+        (WireError::DeadlineExceeded, Some("timeout")),
+        (OWNER_UNREACHABLE, Some("unavailable")),
+        (WireError::StorageFailed, Some("unavailable")),
+        (WireError::Internal, Some("internal")),
+        (WireError::KeyEmpty, None),
+        (WireError::CostAboveLimit { cost: 2, limit: 1 }, None),
+        (queue_full(QueueScope::Key), None),
+        // The policy has no concurrency limit, so this concerns one key.
+        (WireError::ReservationRequired, None),
+    ] {
+        node.backend.script("p", Script::Fail(error.clone()));
+        let peek = request(2, RequestBody::Peek(vec![single_check("p", "k")]));
+        client.send_frames(&[check(1, &["p"]), peek]).await;
+        for response in client.responses(2).await {
+            assert_eq!(
+                response.body,
+                ResponseBody::Decisions(vec![Err(error.clone())])
+            );
+        }
+
+        let sample = node.dispatcher.take_activity();
+        let counted = sample
+            .policies
+            .first()
+            .and_then(|it| it.failures.main_reason());
+        assert_eq!(counted.map(FailureReason::as_str), reason, "{error}");
+        assert_eq!(sample.checks.failed, u64::from(reason.is_some()), "{error}");
+    }
+}
+
 #[test]
 fn a_latency_is_reported_at_most_a_tenth_too_high() {
-    let recorder = ActivityRecorder::default();
+    let dispatcher = idle_dispatcher();
+    let recorder = dispatcher.activity();
     let policies = CheckPolicies::of(&[single_check("api", "k")]);
     let requests = [(&policies, [CheckOutcome::Allowed]); 3];
     let reported = |us| {
         let latency = Duration::from_micros(us);
         recorder.record(Frontend::Http, requests, Some(latency));
-        recorder.take().latencies
+        dispatcher.take_activity().latencies
     };
     let bucket = |up_to_us| LatencyBucket {
         up_to_us,
@@ -76,7 +158,8 @@ fn a_would_be_denial_is_also_allowed_unless_it_is_degraded() {
     let results = [grant, would_be_denial, degraded].map(Ok);
     let checks = ["a", "b", "c"].map(|key| single_check("api", key));
 
-    let recorder = ActivityRecorder::default();
+    let dispatcher = idle_dispatcher();
+    let recorder = dispatcher.activity();
     let outcomes = results.iter().map(CheckOutcome::of);
     let policies = CheckPolicies::of(&checks);
     recorder.record(Frontend::Http, [(&policies, outcomes)], None);
@@ -84,10 +167,11 @@ fn a_would_be_denial_is_also_allowed_unless_it_is_degraded() {
     let expected = CheckCounts {
         allowed: 2,
         denied: 0,
-        unavailable: 1,
+        degraded: 1,
+        failed: 0,
         shadow_denied: 1,
     };
-    let sample = recorder.take();
+    let sample = dispatcher.take_activity();
     assert_eq!(sample.checks, expected);
     assert_eq!(sample.policies[0].checks, expected);
     assert_eq!(expected.total(), 3);
@@ -125,6 +209,7 @@ async fn checks_count_by_their_final_result_on_every_frontend() {
     let immediate = ["free", "free", "deny", "unknown", "degraded", "failed-open"];
     let delayed = ["deferred", "free", "process", "open", "lost"];
     let expected = [
+        "(unknown) 0/0/1",
         "deferred 1/0/0",
         "degraded 0/0/1",
         "deny 0/1/0",
@@ -153,7 +238,7 @@ async fn checks_count_by_their_final_result_on_every_frontend() {
 }
 
 #[tokio::test]
-async fn a_charge_is_allowed_or_unavailable_but_never_denied() {
+async fn a_charge_is_allowed_or_undecided_but_never_denied() {
     let node = TestNode::start(ServerLimits::default());
     node.backend.script("deny", Script::Deny);
     node.backend.script("failed-open", Script::GrantDegraded);
@@ -166,7 +251,7 @@ async fn a_charge_is_allowed_or_unavailable_but_never_denied() {
 }
 
 #[tokio::test]
-async fn shed_and_expired_checks_are_unavailable_and_have_no_latency() {
+async fn shed_and_expired_checks_fail_and_have_no_latency() {
     let node = TestNode::start(ServerLimits {
         max_total_in_flight: 1,
         ..ServerLimits::default()
@@ -194,14 +279,14 @@ async fn shed_and_expired_checks_are_unavailable_and_have_no_latency() {
 }
 
 #[tokio::test]
-async fn a_check_whose_caller_gives_up_is_unavailable() {
+async fn a_check_whose_caller_hangs_up_is_not_counted() {
     let node = TestNode::start(ServerLimits::default());
     node.backend.script("deferred", Script::Defer);
     let dispatcher = &node.dispatcher;
     let checks = [single_check("deferred", "k")];
     let call = dispatcher.decide(&checks, CheckMode::Consume, LONG);
     assert_eq!(poll_once(call).await, None);
-    assert_eq!(take(dispatcher).0, ["deferred 0/0/1"]);
+    assert_eq!(take(dispatcher), (Vec::new(), 0));
 
     let mut client = node.client().await;
     client
@@ -209,15 +294,10 @@ async fn a_check_whose_caller_gives_up_is_unavailable() {
         .await;
     node.backend.wait_for_batch(2).await;
     client.connection.close(VarInt::from_u32(0), b"");
-    let mut counts = Vec::new();
-    for _ in 0..10_000 {
-        counts = take(dispatcher).0;
-        if !counts.is_empty() {
-            break;
-        }
+    while dispatcher.admission().request_permits() > 0 {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    assert_eq!(counts, ["deferred 0/0/2"]);
+    assert_eq!(take(dispatcher), (Vec::new(), 0));
 }
 
 #[tokio::test]

@@ -68,12 +68,12 @@ async fn sampled_activity(cluster: &Cluster, index: usize) -> NodeActivity {
     unreachable!("node {index} takes no samples");
 }
 
-fn total(activity: &NodeActivity) -> [u64; 3] {
+fn total(activity: &NodeActivity) -> [u64; 4] {
     let mut sum = CheckCounts::default();
     for sample in &activity.samples {
         sum += sample.checks;
     }
-    [sum.allowed, sum.denied, sum.unavailable]
+    [sum.allowed, sum.denied, sum.degraded, sum.failed]
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -81,7 +81,7 @@ async fn each_check_counts_once_as_its_caller_saw_it_while_an_owner_is_dead() {
     let mut cluster = Cluster::start_replicated(3, 1, POLICIES).await;
     let mut http = Connection::open(cluster.http(0)).await;
     let keys: Vec<String> = (0..30).map(|n| format!("key-{n}")).collect();
-    let mut seen = [0; 3];
+    let mut seen = [0; 4];
     for round in 0..2 {
         for policy in ["api", "open", "unknown"] {
             for key in &keys {
@@ -91,8 +91,8 @@ async fn each_check_counts_once_as_its_caller_saw_it_while_an_owner_is_dead() {
                     200 if reply.json()["source"] == "degraded" => seen[2] += 1,
                     200 => seen[0] += 1,
                     429 => seen[1] += 1,
-                    503 => seen[2] += 1,
-                    _ => assert_eq!(policy, "unknown", "{reply:?}"),
+                    404 | 503 => seen[3] += 1,
+                    _ => panic!("{reply:?}"),
                 }
             }
         }
@@ -118,7 +118,7 @@ async fn each_check_counts_once_as_its_caller_saw_it_while_an_owner_is_dead() {
     let survivors = join_all([0, 1].map(|index| sampled_activity(&cluster, index))).await;
     let first = total(&survivors[0]);
     let second = total(&survivors[1]);
-    assert_eq!([0, 1, 2].map(|n| first[n] + second[n]), seen);
+    assert_eq!([0, 1, 2, 3].map(|n| first[n] + second[n]), seen);
     let samples = &survivors[0].samples;
     assert!(samples.iter().any(|sample| !sample.latencies.is_empty()));
 }

@@ -11,8 +11,9 @@ use crate::support::http::get;
 
 /// The first metric of each section, and the section's heading. The metrics keep the order in
 /// which a node serves them.
-const SECTIONS: [(&str, &str); 9] = [
+const SECTIONS: [(&str, &str); 10] = [
     ("ratelimit_build_info", "Process"),
+    ("ratelimit_check_outcomes_total", "What callers get"),
     ("ratelimit_checks_total", "Checks and policies"),
     ("ratelimit_waiters", "Waiters"),
     ("ratelimit_bottleneck", "Bottlenecks"),

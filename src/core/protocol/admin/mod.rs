@@ -12,6 +12,7 @@
 
 mod commands;
 mod denials;
+mod failures;
 mod inspection;
 mod policies;
 mod ring;
@@ -22,6 +23,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::commands::{InitOutcome, InitStep, NodeCommand};
 pub use self::denials::{DenialKind, MinuteDenials, NodeDenials};
+pub use self::failures::{FailureCounts, FailureReason, UNKNOWN_POLICIES_LABEL};
 pub use self::inspection::{
     BucketInspection, KeyInspection, LimitInspection, ReservationInspection,
 };
@@ -34,7 +36,7 @@ pub use self::status::{
 };
 pub use self::traffic::{
     ActivitySample, CheckCounts, DeniedKey, HotKey, HotKeys, LatencyBucket, NodeActivity,
-    PolicyActivity,
+    PolicyActivity, RecentChecks,
 };
 use super::backup::{BackupHeader, BackupPage, BackupPageRequest};
 use super::client::PolicyKey;

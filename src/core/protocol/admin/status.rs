@@ -5,6 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::RecentChecks;
 use crate::protocol::extensible::extensible;
 use crate::protocol::replicas::ReplicaLink;
 use crate::protocol::vitals::NodeVitals;
@@ -44,7 +45,7 @@ pub struct NodeStatus {
     pub denials: u64,
     /// Degraded decisions, made without the key's counts.
     pub degraded: u64,
-    /// Checks that failed with an error.
+    /// Checks and peeks that this node could not decide, including invalid ones.
     pub errors: u64,
     /// Requests rejected because of overload.
     pub overloaded: u64,
@@ -52,6 +53,8 @@ pub struct NodeStatus {
     pub not_owner: u64,
     /// Checks that timed out while their slot was being handed off.
     pub hand_off_timeouts: u64,
+    /// The outcomes of the latest checks that callers have sent to this node.
+    pub recent_checks: RecentChecks,
 
     // Memory.
     /// Key states in memory.

@@ -3,9 +3,11 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::AddAssign;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::FailureCounts;
 use crate::policy::DenialCause;
 use crate::protocol::extensible::extensible;
 
@@ -31,11 +33,29 @@ pub struct ActivitySample {
     pub checks: CheckCounts,
     /// A histogram of request latencies, in ascending order and without empty buckets.
     pub latencies: Vec<LatencyBucket>,
-    /// The checks of the busiest policies, in descending order: up to 256 policies in the node's
-    /// latest sample, and up to 64 in earlier ones.
+    /// The policies with failed checks and then the others, each with the busiest first: up to 256
+    /// policies in the node's latest sample, and up to 64 in earlier ones.
     pub policies: Vec<PolicyActivity>,
+    /// The requests and connections that were refused for their credentials. They are no checks.
+    pub refused: u64,
 }
 extensible!(ActivitySample);
+
+/// What a node's callers have got in about the last [`Self::SPAN`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
+pub struct RecentChecks {
+    /// Up to 64 policies, in the order of [`ActivitySample::policies`].
+    pub policies: Vec<PolicyActivity>,
+    /// See [`ActivitySample::refused`].
+    pub refused: u64,
+}
+extensible!(RecentChecks);
+
+impl RecentChecks {
+    /// The period that is covered.
+    pub const SPAN: Duration = Duration::from_secs(30);
+}
 
 /// One bucket of a histogram of latencies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,12 +70,37 @@ pub struct LatencyBucket {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub struct PolicyActivity {
-    /// The policy's name.
+    /// The policy's name, `(inline)` or `(unknown)`.
     pub policy: String,
     /// Its checks.
     pub checks: CheckCounts,
+    /// The reasons for its failed checks.
+    pub failures: FailureCounts,
 }
 extensible!(PolicyActivity);
+
+impl PolicyActivity {
+    /// Returns one entry per policy, in the order of [`ActivitySample::policies`].
+    pub fn merge<'a>(entries: impl IntoIterator<Item = &'a Self>) -> Vec<Self> {
+        let mut sums: BTreeMap<&str, Self> = BTreeMap::new();
+        for entry in entries {
+            sums.entry(&entry.policy)
+                .and_modify(|sum| {
+                    sum.checks += entry.checks;
+                    sum.failures += &entry.failures;
+                })
+                .or_insert_with(|| entry.clone());
+        }
+        let mut sums: Vec<_> = sums.into_values().collect();
+        Self::sort(&mut sums);
+        sums
+    }
+
+    /// Puts `policies` into the order of [`ActivitySample::policies`].
+    pub fn sort(policies: &mut [Self]) {
+        policies.sort_by_key(|it| Reverse((it.checks.failed > 0, it.checks.total())));
+    }
+}
 
 /// Numbers of checks by outcome.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,8 +110,10 @@ pub struct CheckCounts {
     pub allowed: u64,
     /// Denied by the key's counts, or because the key is blocked.
     pub denied: u64,
-    /// Not decided by the key's counts: failed, or answered by the policy's `on_failure`.
-    pub unavailable: u64,
+    /// Allowed by the policy's `on_failure`, because the key's counts were unavailable.
+    pub degraded: u64,
+    /// Answered with an error that has a [`FailureReason`](super::FailureReason).
+    pub failed: u64,
     /// The would-be denials: allowed only because a limit or the policy is not enforced.
     pub shadow_denied: u64,
 }
@@ -76,7 +123,9 @@ impl CheckCounts {
     /// The number of checks with any outcome.
     pub const fn total(self) -> u64 {
         let decided = self.allowed.saturating_add(self.denied);
-        decided.saturating_add(self.unavailable)
+        decided
+            .saturating_add(self.degraded)
+            .saturating_add(self.failed)
     }
 }
 
@@ -84,7 +133,8 @@ impl AddAssign for CheckCounts {
     fn add_assign(&mut self, other: Self) {
         self.allowed = self.allowed.saturating_add(other.allowed);
         self.denied = self.denied.saturating_add(other.denied);
-        self.unavailable = self.unavailable.saturating_add(other.unavailable);
+        self.degraded = self.degraded.saturating_add(other.degraded);
+        self.failed = self.failed.saturating_add(other.failed);
         self.shadow_denied = self.shadow_denied.saturating_add(other.shadow_denied);
     }
 }

@@ -4,8 +4,8 @@ use ratelimit_golden::{SerdeFormats, assert_golden};
 
 use crate::policy::{CalendarPeriod, Durability, LimitKind, Limits, OnFailure, OverrideLayer};
 use crate::protocol::admin::{
-    AdminRequest, AdminResponse, ClockHealth, HandOffStep, NodeState, PolicyFileState,
-    StorageHealth,
+    AdminRequest, AdminResponse, ClockHealth, FailureReason, HandOffStep, NodeState,
+    PolicyFileState, StorageHealth,
 };
 use crate::protocol::client::{Namespace, Request, Response};
 use crate::protocol::error::WireError;
@@ -32,6 +32,7 @@ fn messages_match_their_golden_vectors() {
         .check::<AdminRequest<'_>>("admin/request")
         .check::<AdminResponse>("admin/response")
         .check::<ClockHealth>("admin/clock-health")
+        .check::<FailureReason>("admin/failure-reason")
         .check::<NodeState>("admin/node-state")
         .check::<HandOffStep>("admin/hand-off-step")
         .check::<Durability>("admin/durability")

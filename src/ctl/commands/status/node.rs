@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use ratelimit_client::{
-    Admin, DurabilityCounts, Error, NodeStatus, PolicyFileState, RingReplicas, RingStatus,
-    StorageHealth, UnfitReason,
+    Admin, DurabilityCounts, Error, NodeStatus, PolicyFileState, RecentChecks, RingReplicas,
+    RingStatus, StorageHealth, UnfitReason,
 };
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -88,6 +88,20 @@ impl NodeStatusOutput {
         if let Some(warning) = lost_slots_warning(status.lost_slots) {
             fields.push(("data loss", red(&warning)));
         }
+        let recent = &status.recent_checks;
+        let period = format!("in the last {} s", RecentChecks::SPAN.as_secs());
+        for activity in &recent.policies {
+            if let Some(reason) = activity.failures.main_reason() {
+                let failed = number(activity.checks.failed);
+                let policy = escape(&activity.policy);
+                let text = format!("{failed} for {policy} {period}: {}", reason.as_str());
+                fields.push(("failed", red(&text)));
+            }
+        }
+        if recent.refused > 0 {
+            let credentials = plural(recent.refused, "credential");
+            fields.push(("refused", format!("{credentials} {period}")));
+        }
         fields.extend([("quarantine", quarantine), ("policy file", policy_file)]);
         fields
     }
@@ -159,7 +173,7 @@ impl Render for NodeStatusOutput {
             ("granted", number(status.grants)),
             ("denied", number(status.denials)),
             ("degraded", number(status.degraded)),
-            ("errors", number(status.errors)),
+            ("check/peek errors", number(status.errors)),
             ("overloaded", number(status.overloaded)),
             ("wrong owner", number(status.not_owner)),
             ("hand-off timeouts", number(status.hand_off_timeouts)),

@@ -38,8 +38,9 @@ Examples:
 The dashboard asks every node for its figures once a second. The latency and the rates of each \
 policy cover the last 5 seconds. The keys are the same ones that `debug hot` lists.
 
-The column UNAVAILABLE/S counts the checks that could not be decided, for example during an \
-outage. It includes those that a policy with `on_failure = \"allow\"` let through.
+A policy's DEGRADED/S are the checks that `on_failure = \"allow\"` let through during an outage. \
+FAILED/S are those that got an error, and REASON is the most frequent cause. The row `(unknown)` \
+stands for all policies that do not exist.
 
 Scroll through the nodes with the arrow keys, PageUp, PageDown, Home and End. Quit with q, Esc or \
 Ctrl-C. In scripts, use `ring --watch -o json` and `debug hot -o json` instead.
@@ -428,7 +429,8 @@ mod tests {
     use ratatui::backend::TestBackend;
     use ratatui::buffer::Cell;
     use ratelimit_client::{
-        ActivitySample, DeniedKey, HotKey, HotKeys, LatencyBucket, NodeActivity, PolicyActivity,
+        ActivitySample, DeniedKey, FailureReason, HotKey, HotKeys, LatencyBucket, NodeActivity,
+        PolicyActivity,
     };
     use ratelimit_core::policy::DenialCause;
 
@@ -446,7 +448,10 @@ mod tests {
                 ..PolicyActivity::default()
             };
             policy.checks.allowed = 500 * n;
-            policy.checks.unavailable = u64::from(n == 29);
+            if n == 1 {
+                policy.checks.failed = 1;
+                policy.failures.record(FailureReason::NewKeyRefused, 1);
+            }
             sample.checks += policy.checks;
             sample.policies.push(policy);
 
@@ -471,6 +476,7 @@ mod tests {
             });
         }
         sample.span_ms = 5000;
+        sample.refused = 10;
         hot.span_ms = 75_000;
         hot.denied_span_ms = 900_000;
         let bucket = |up_to_us, requests| LatencyBucket { up_to_us, requests };
@@ -537,14 +543,14 @@ mod tests {
         let lines: Vec<_> = lines.iter().map(words).collect();
         let expected = [
             "",
-            "latency p50 ≤ 200 µs p99 ≤ 2 ms",
-            "POLICY ALLOWED/S DENIED/S UNAVAILABLE/S",
-            "(all) 87,000 0 <1",
-            "policy-29 5,800 0 <1",
-            "policy-28 5,600 0 0",
-            "policy-27 5,400 0 0",
-            "policy-26 5,200 0 0",
-            "policy-25 5,000 0 0",
+            "latency p50 ≤ 200 µs p99 ≤ 2 ms refused credentials 4/s",
+            "POLICY ALLOWED/S DENIED/S DEGRADED/S FAILED/S REASON",
+            "(all) 87,000 0 0 <1",
+            "policy-1 200 0 0 <1 new_key_refused",
+            "policy-29 5,800 0 0 0",
+            "policy-28 5,600 0 0 0",
+            "policy-27 5,400 0 0 0",
+            "policy-26 5,200 0 0 0",
             "",
             "MOST DENIED POLICY LAST 15 min MOST REQUESTED POLICY LAST 75 s",
             "key-29 api ~58,000 key-29 api 58,000",
@@ -562,10 +568,11 @@ mod tests {
     #[test]
     fn an_outage_has_no_latency() {
         let (mut activity, hot) = node_traffic();
-        activity.samples[0].checks.unavailable = 1_000_000;
+        activity.samples[0].checks.failed = 1_000_000;
+        activity.samples[0].refused = 0;
         let dashboard = Dashboard::new(&healthy(3), Traffic::new(&[(activity, hot)]));
         let lines = draw(&mut Screen::new(dashboard), 80, 24);
-        assert_eq!(lines[7], "latency   most checks are unavailable");
+        assert_eq!(lines[7], "latency   most checks are undecided");
     }
 
     #[test]

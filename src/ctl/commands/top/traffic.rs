@@ -8,7 +8,7 @@ use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::Stylize;
 use ratatui::text::Line;
 use ratatui::widgets::{Row, Table};
-use ratelimit_client::{CheckCounts, HotKeys, NodeActivity};
+use ratelimit_client::{CheckCounts, FailureCounts, FailureReason, HotKeys, NodeActivity};
 
 use crate::format::{ellipsize, latency, number};
 
@@ -23,8 +23,10 @@ const MAX_ROWS: usize = 20;
 #[derive(Debug, Default)]
 pub(super) struct Traffic {
     total: Rates,
-    /// The busiest first.
-    policies: Vec<(String, Rates)>,
+    /// Those with failures first, and then the busiest.
+    policies: Vec<(String, (Rates, FailureCounts))>,
+    /// Refused credentials per 1,000 seconds.
+    refused: u64,
     /// Requests by the upper bound of their latency in µs.
     latencies: BTreeMap<u64, u64>,
     hot: HotKeys,
@@ -35,32 +37,47 @@ pub(super) struct Traffic {
 struct Rates {
     allowed: u64,
     denied: u64,
-    unavailable: u64,
+    degraded: u64,
+    failed: u64,
 }
 
 impl Rates {
     fn add(&mut self, checks: CheckCounts, span_ms: u64) {
-        let rate = |count: u64| count.saturating_mul(1_000_000) / span_ms.max(1);
+        let rate = |count| per_1000_seconds(count, span_ms);
         self.allowed = self.allowed.saturating_add(rate(checks.allowed));
         self.denied = self.denied.saturating_add(rate(checks.denied));
-        self.unavailable = self.unavailable.saturating_add(rate(checks.unavailable));
+        self.degraded = self.degraded.saturating_add(rate(checks.degraded));
+        self.failed = self.failed.saturating_add(rate(checks.failed));
     }
 
     const fn total(self) -> u64 {
         self.allowed
             .saturating_add(self.denied)
-            .saturating_add(self.unavailable)
+            .saturating_add(self.undecided())
     }
 
-    fn row(self, name: &str, name_width: u16) -> Row<'static> {
-        let per_second = [self.allowed, self.denied, self.unavailable].map(|rate| match rate {
-            1..1000 => "<1".to_owned(),
-            _ => number(rate.saturating_add(500) / 1000),
-        });
+    const fn undecided(self) -> u64 {
+        self.degraded.saturating_add(self.failed)
+    }
+
+    fn row(self, name: &str, name_width: u16, reason: Option<FailureReason>) -> Row<'static> {
         let name = Line::from(ellipsize(name, name_width));
-        let rates = per_second.map(|rate| Line::from(rate).right_aligned());
-        let row = Row::new([name].into_iter().chain(rates));
-        if self.unavailable > 0 { row.red() } else { row }
+        let rates = [self.allowed, self.denied, self.degraded, self.failed]
+            .map(|rate| Line::from(per_second(rate)).right_aligned());
+        let reason = reason.map(|reason| Line::from(reason.as_str()));
+        let row = Row::new([name].into_iter().chain(rates).chain(reason));
+        if self.undecided() > 0 { row.red() } else { row }
+    }
+}
+
+fn per_1000_seconds(count: u64, span_ms: u64) -> u64 {
+    count.saturating_mul(1_000_000) / span_ms.max(1)
+}
+
+fn per_second(per_1000_seconds: u64) -> String {
+    match per_1000_seconds {
+        1..1000 => "<1".to_owned(),
+        rate => number(rate.saturating_add(500) / 1000),
     }
 }
 
@@ -68,15 +85,18 @@ impl Traffic {
     /// Sums the latest sample and the hot keys of each node.
     pub(super) fn new(nodes: &[(NodeActivity, HotKeys)]) -> Self {
         let mut traffic = Self::default();
-        let mut policies: BTreeMap<String, Rates> = BTreeMap::new();
+        let mut policies: BTreeMap<String, (Rates, FailureCounts)> = BTreeMap::new();
         for (activity, _) in nodes {
             let Some(sample) = activity.samples.last() else {
                 continue;
             };
             traffic.total.add(sample.checks, sample.span_ms);
+            let refused = per_1000_seconds(sample.refused, sample.span_ms);
+            traffic.refused = traffic.refused.saturating_add(refused);
             for policy in &sample.policies {
-                let rates = policies.entry(policy.policy.clone()).or_default();
+                let (rates, failures) = policies.entry(policy.policy.clone()).or_default();
                 rates.add(policy.checks, sample.span_ms);
+                *failures += &policy.failures;
             }
             for bucket in &sample.latencies {
                 let sum = traffic.latencies.entry(bucket.up_to_us).or_default();
@@ -88,7 +108,7 @@ impl Traffic {
 
         traffic
             .policies
-            .sort_by_key(|(_, rates)| Reverse(rates.total()));
+            .sort_by_key(|(_, (rates, _))| Reverse((rates.failed > 0, rates.total())));
         traffic.policies.truncate(MAX_ROWS);
         traffic.hot = HotKeys::merge(nodes.iter().map(|(_, hot)| hot), MAX_ROWS);
         traffic
@@ -114,7 +134,12 @@ impl Traffic {
         // Both tables follow a blank line and have a header. The policies also have their total.
         let [_, latency, policies, _, keys] =
             Layout::vertical([1, 1, 2 + policy_lines, 1, 1 + key_lines]).areas(area);
-        frame.render_widget(Line::from(self.latency_line()).bold(), latency);
+        let mut headline = Line::from(self.latency_line()).bold();
+        if self.refused > 0 {
+            let rate = per_second(self.refused);
+            headline.push_span(format!("   refused credentials {rate}/s").yellow());
+        }
+        frame.render_widget(headline, latency);
         self.draw_policies(frame, policies);
 
         // Merged again, so that the policies share the lines that are visible.
@@ -138,8 +163,8 @@ impl Traffic {
 
     fn latency_line(&self) -> String {
         // Checks fail fast, so an outage would look like excellent latency.
-        if self.total.unavailable > self.total.total() / 2 {
-            return "latency   most checks are unavailable".to_owned();
+        if self.total.undecided() > self.total.total() / 2 {
+            return "latency   most checks are undecided".to_owned();
         }
         match (self.percentile(50), self.percentile(99)) {
             (Some(p50), Some(p99)) => format!("latency   p50 ≤ {p50}   p99 ≤ {p99}"),
@@ -159,20 +184,34 @@ impl Traffic {
     }
 
     fn draw_policies(&self, frame: &mut Frame<'_>, area: Rect) {
-        const RATE_WIDTH: u16 = 13;
-        let name_width = area.width.saturating_sub(3 * (RATE_WIDTH + 1)).clamp(8, 64);
-        let headers = ["ALLOWED/S", "DENIED/S", "UNAVAILABLE/S"]
+        const RATE_WIDTH: u16 = 10;
+        const REASON_WIDTH: u16 = 22;
+        // The reasons take their room from the names, but only while there are any.
+        let room = area.width.saturating_sub(4 * (RATE_WIDTH + 1));
+        let shows_reasons = self.total.failed > 0 && area.width >= 80;
+        let reason_width = shows_reasons.then_some(REASON_WIDTH);
+        let name_width = (room - reason_width.map_or(0, |width| width + 1)).clamp(8, 64);
+        let widths = [name_width]
+            .into_iter()
+            .chain([RATE_WIDTH; 4])
+            .chain(reason_width);
+
+        let rates = ["ALLOWED/S", "DENIED/S", "DEGRADED/S", "FAILED/S"]
             .map(|header| Line::from(header).right_aligned());
-        let header = Row::new([Line::from("POLICY")].into_iter().chain(headers));
-        let policies = self
-            .policies
-            .iter()
-            .map(|(name, rates)| rates.row(name, name_width));
-        let total = self.total.row("(all)", name_width);
+        let reason = shows_reasons.then(|| Line::from("REASON"));
+        let header = Row::new(
+            [Line::from("POLICY")]
+                .into_iter()
+                .chain(rates)
+                .chain(reason),
+        );
+        let policies = self.policies.iter().map(|(name, (rates, failures))| {
+            let reason = failures.main_reason().filter(|_| shows_reasons);
+            rates.row(name, name_width, reason)
+        });
+        let total = self.total.row("(all)", name_width, None);
         let rows = [total].into_iter().chain(policies);
-        let table =
-            Table::new(rows, [name_width, RATE_WIDTH, RATE_WIDTH, RATE_WIDTH]).header(header.dim());
-        frame.render_widget(table, area);
+        frame.render_widget(Table::new(rows, widths).header(header.dim()), area);
     }
 }
 

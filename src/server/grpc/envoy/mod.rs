@@ -49,7 +49,7 @@ use self::messages::{
 };
 pub(super) use self::proto::grpc_routes;
 pub(super) use self::refusal::refuse_after_panic;
-pub(crate) use self::refusal::refuse_as_overloaded;
+pub(crate) use self::refusal::{is_envoy_call, refuse_as_overloaded};
 use self::response::{
     DAY_MS, DescriptorOutcome, build_refusal, build_response, is_degraded, is_over_limit,
     is_refusal,
@@ -163,6 +163,9 @@ impl EnvoyService {
 
     /// Answers a request that cannot be decided with a marked `OVER_LIMIT`.
     fn refuse(&self, descriptors: usize, status: &Status) -> RateLimitResponse {
+        if status.code() == tonic::Code::ResourceExhausted {
+            self.dispatcher.record_unread();
+        }
         self.counters.failures.record_refusal(status);
         build_refusal(descriptors, status.message())
     }

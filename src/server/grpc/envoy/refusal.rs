@@ -43,6 +43,10 @@ impl Encoding {
     }
 }
 
+pub(crate) fn is_envoy_call(path: &str) -> bool {
+    Encoding::of(path).is_some()
+}
+
 /// Returns `None` if the path is not that of an Envoy call.
 pub(crate) async fn refuse_as_overloaded(path: &str) -> Option<Response> {
     let encoding = Encoding::of(path)?;

@@ -47,6 +47,14 @@ const SINGLE_PARAMS: &[Param] = &[
 /// The query parameters of a peek, which cannot wait.
 const PEEK_PARAMS: &[Param] = &[Param::Key, Param::Cost, Param::Limit, Param::TimeoutMs];
 
+/// Whether the requests for `path` count as checks.
+pub(in crate::http) fn has_checks(path: &str) -> bool {
+    matches!(
+        path,
+        "/v1/check" | "/v1/batch" | "/v1/reservations" | "/v1/charge"
+    ) || path.starts_with("/v1/check/")
+}
+
 /// The operations that are answered in front of the router. That saves about a fifth of the CPU
 /// time of a check on a single node.
 #[derive(Debug, Clone, Copy)]
@@ -153,7 +161,7 @@ async fn decide_one(request: ApiRequest, method: Method, body: Body, mode: Check
         return Box::pin(waiter.check()).await;
     }
 
-    // An invalid check goes to the engine too, which rejects it and records it in the metrics.
+    // An invalid check goes to the engine too, which rejects it.
     let checks = [check];
     let results = api.dispatcher.decide(&checks, mode, timeout);
     let decision = results.await.swap_remove(0)?;
@@ -330,10 +338,7 @@ pub(super) fn validate_charges<'a, 'body>(
         let charge = authorized_request(request, check)?;
         let target = charge.target.clone();
         let free_check = CheckRequest { target, cost: 0 };
-        request
-            .api
-            .dispatcher
-            .policies(|it| it.validate(&free_check))?;
+        request.api.dispatcher.validate(&free_check)?;
         Ok(charge)
     };
     let results = checks.iter_mut().map(validate_charge).enumerate();
@@ -347,7 +352,7 @@ fn validate<'a, 'body>(
     check: &'a mut CheckBody<'body>,
 ) -> Result<CheckRequest<'a>, ApiError> {
     let check = authorized_request(request, check)?;
-    request.api.dispatcher.policies(|it| it.validate(&check))?;
+    request.api.dispatcher.validate(&check)?;
     Ok(check)
 }
 

@@ -30,7 +30,7 @@ use serde::de::DeserializeOwned;
 
 use super::hang_up::WaitingFlag;
 use super::key_source::KeySource;
-use super::problem::ApiError;
+use super::problem::{ApiError, Problem};
 use super::request::{
     BodyReader, BufferedBody, HeaderLookup as _, HttpLimits, Param, QueryParams, bad_request,
     parse_json, require_json,
@@ -158,7 +158,12 @@ impl ApiRequest {
     }
 
     async fn read(&self, body: Body, max_bytes: usize) -> Result<BufferedBody, ApiError> {
-        self.api.bodies.read(body, max_bytes, self.remote).await
+        let result = self.api.bodies.read(body, max_bytes, self.remote).await;
+        result.inspect_err(|error| {
+            if error.problem() == Problem::Overloaded && checks::has_checks(self.uri.path()) {
+                self.api.dispatcher.record_unread();
+            }
+        })
     }
 
     /// Reads a JSON body of ordinary size.

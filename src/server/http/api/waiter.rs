@@ -87,7 +87,7 @@ impl Waiter {
     ) -> Result<Self, ApiError> {
         let api = &request.api;
         for check in checks {
-            api.dispatcher.policies(|it| it.validate(check))?;
+            api.dispatcher.validate(check)?;
         }
 
         let caller = request.caller.id();
@@ -172,7 +172,10 @@ impl Waiter {
             return Ok(());
         }
         let scope = QueueScope::Caller;
-        Err(WireError::QueueFull { scope })
+        let error = WireError::QueueFull { scope };
+        let policies = self.dispatcher.policies_to_count(&self.requests());
+        self.dispatcher.record_rejection(&policies, &error);
+        Err(error)
     }
 
     fn requests(&self) -> Vec<CheckRequest<'_>> {

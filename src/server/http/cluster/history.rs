@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use ratelimit_cluster::activity::append_sample;
 use ratelimit_cluster::overview::NodeId;
 use ratelimit_core::protocol::admin::{
-    ActivitySample, CheckCounts, LatencyBucket, NodeActivity, PolicyActivity,
+    ActivitySample, CheckCounts, FailureCounts, LatencyBucket, NodeActivity, PolicyActivity,
 };
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -41,25 +41,32 @@ pub(super) struct Rates {
     allowed: f64,
     /// Checks per second.
     denied: f64,
-    /// Checks per second that failed or that `on_failure` decided.
-    unavailable: f64,
+    /// Checks per second that `on_failure` allowed without their counts.
+    degraded: f64,
+    /// Checks per second that got an error, apart from invalid ones.
+    failed: f64,
     /// Would-be denials per second. They are part of `allowed`.
     shadow_denied: f64,
 }
 
 impl Rates {
-    #[expect(clippy::cast_precision_loss, reason = "rates are approximate")]
     fn add(&mut self, checks: CheckCounts, span_ms: u64) {
-        let rate = |count: u64| count as f64 * 1000.0 / span_ms.max(1) as f64;
+        let rate = |count| per_second(count, span_ms);
         self.allowed += rate(checks.allowed);
         self.denied += rate(checks.denied);
-        self.unavailable += rate(checks.unavailable);
+        self.degraded += rate(checks.degraded);
+        self.failed += rate(checks.failed);
         self.shadow_denied += rate(checks.shadow_denied);
     }
 
     pub(super) fn total(self) -> f64 {
-        self.allowed + self.denied + self.unavailable
+        self.allowed + self.denied + self.degraded + self.failed
     }
+}
+
+#[expect(clippy::cast_precision_loss, reason = "rates are approximate")]
+fn per_second(count: u64, span_ms: u64) -> f64 {
+    count as f64 * 1000.0 / span_ms.max(1) as f64
 }
 
 /// The traffic of the whole cluster at one time.
@@ -69,9 +76,11 @@ pub(super) struct Point {
     age_ms: i64,
     #[serde(flatten)]
     rates: Rates,
-    /// Null without traffic, or if most checks were unavailable.
+    /// Requests and connections per second that were refused for their credentials.
+    refused: f64,
+    /// Null without traffic, or if most checks were degraded or failed.
     p50_us: Option<u64>,
-    /// Null without traffic, or if most checks were unavailable.
+    /// Null without traffic, or if most checks were degraded or failed.
     p99_us: Option<u64>,
 }
 
@@ -219,18 +228,22 @@ impl History {
         points
     }
 
-    /// Returns the current rates of the busiest policies, by name.
-    pub(super) fn policy_rates(&self) -> BTreeMap<&str, Rates> {
-        let mut rates: BTreeMap<&str, Rates> = BTreeMap::new();
+    /// Returns the current rates and failures of the busiest policies, by name.
+    pub(super) fn policy_rates(&self) -> BTreeMap<&str, (Rates, FailureCounts)> {
+        let mut rates: BTreeMap<&str, (Rates, FailureCounts)> = BTreeMap::new();
         for node in self.0.values() {
             if node.is_responding
                 && let Some((_, sample)) = node.samples.back()
             {
-                for PolicyActivity { policy, checks } in &sample.policies {
-                    rates
-                        .entry(policy)
-                        .or_default()
-                        .add(*checks, sample.span_ms);
+                for PolicyActivity {
+                    policy,
+                    checks,
+                    failures,
+                } in &sample.policies
+                {
+                    let (sum, reasons) = rates.entry(policy).or_default();
+                    sum.add(*checks, sample.span_ms);
+                    *reasons += failures;
                 }
             }
         }
@@ -258,19 +271,22 @@ impl NodeHistory {
 impl Point {
     fn new(age_ms: i64, samples: &[&ActivitySample]) -> Self {
         let mut rates = Rates::default();
+        let mut refused = 0.0;
         let mut latencies: Vec<LatencyBucket> = Vec::new();
         for sample in samples {
             rates.add(sample.checks, sample.span_ms);
+            refused += per_second(sample.refused, sample.span_ms);
             latencies.extend(&sample.latencies);
         }
         // Checks fail fast, so an outage would look like excellent latency.
-        if rates.unavailable > rates.total() / 2.0 {
+        if rates.degraded + rates.failed > rates.total() / 2.0 {
             latencies.clear();
         }
         latencies.sort_unstable_by_key(|bucket| bucket.up_to_us);
         Self {
             age_ms,
             rates,
+            refused,
             p50_us: percentile(&latencies, 50),
             p99_us: percentile(&latencies, 99),
         }
@@ -320,7 +336,9 @@ mod tests {
             policies: vec![PolicyActivity {
                 policy: "api".to_owned(),
                 checks: checks(rate),
+                failures: FailureCounts::default(),
             }],
+            refused: 0,
         });
         NodeTraffic {
             boot_counter,
@@ -350,7 +368,7 @@ mod tests {
             assert_eq!(rates[rates.len() - 8..], [101.0; 8], "{age_a} {age_b}");
             let newest = history.points(0).pop().unwrap();
             assert_eq!((newest.age_ms, newest.p50_us), (0, Some(100)));
-            assert_eq!(history.policy_rates()["api"], newest.rates);
+            assert_eq!(history.policy_rates()["api"].0, newest.rates);
         }
     }
 

@@ -3,7 +3,7 @@
 use ratelimit_cluster::overview::{
     ClusterSnapshot, Health, HealthState, NodeId, NodeSummary, unavailable_slots,
 };
-use ratelimit_core::protocol::admin::{NodeState, PolicySummary};
+use ratelimit_core::protocol::admin::{FailureCounts, FailureReason, NodeState, PolicySummary};
 use ratelimit_core::protocol::member_status::UnfitReason;
 use ratelimit_engine::INLINE_POLICIES_LABEL;
 use schemars::JsonSchema;
@@ -30,7 +30,8 @@ pub(super) struct ClusterView<'a> {
     hand_offs: Vec<HandOffView>,
     history: HistoryView<'a>,
     policy_count: usize,
-    /// The 50 busiest policies.
+    /// Up to 50 policies: those with failed checks, and then the busiest. The name `(unknown)` stands
+    /// for all policies that do not exist.
     policies: Vec<PolicyView<'a>>,
 }
 
@@ -147,6 +148,8 @@ struct PolicyView<'a> {
     store_keys: bool,
     #[serde(flatten)]
     rates: Rates,
+    /// The most frequent reason for its failed checks, such as `overloaded`. It is normally `null`.
+    failure_reason: Option<&'static str>,
 }
 
 /// The limits of a policy or a tier.
@@ -192,7 +195,7 @@ impl<'a> ClusterView<'a> {
         Self {
             node: hex_id(local.0),
             version: env!("CARGO_PKG_VERSION"),
-            health: Health::new(cluster).into(),
+            health: Health::with_visible_policies(cluster, &is_visible).into(),
             replicas: cluster.redundancy.wanted.unwrap_or(0),
             nodes: cluster
                 .nodes
@@ -238,7 +241,7 @@ impl<'a> NodeView<'a> {
     }
 }
 
-/// Ranks the policies by their checks, and fills the list with idle ones by name.
+/// Ranks the policies by failures and checks, and fills the list with idle ones by name.
 fn busiest_policies<'a>(
     history: &'a History,
     policies: &'a [PolicySummary],
@@ -252,10 +255,11 @@ fn busiest_policies<'a>(
     }
 
     let mut ranked: Vec<_> = rates.into_iter().collect();
-    ranked.sort_by(|(_, a), (_, b)| b.total().total_cmp(&a.total()));
+    ranked.sort_by(|(_, (a, _)), (_, (b, _))| b.total().total_cmp(&a.total()));
+    ranked.sort_by_key(|(_, (_, failures))| failures.main_reason().is_none());
     ranked.truncate(MAX_POLICIES);
-    let view = |(name, rates): (&'a str, Rates)| {
-        // The entry that stands for all inline policies is not configured.
+    let view = |(name, (rates, failures)): (&'a str, (Rates, FailureCounts))| {
+        // The entries that stand for all inline or unknown policies are not configured.
         let policy = find_policy(policies, name);
         PolicyView {
             name,
@@ -263,6 +267,7 @@ fn busiest_policies<'a>(
             shadow: policy.is_some_and(|policy| policy.shadow),
             store_keys: policy.is_some_and(|policy| policy.store_keys),
             rates,
+            failure_reason: failures.main_reason().map(FailureReason::as_str),
         }
     };
     ranked.into_iter().map(view).collect()

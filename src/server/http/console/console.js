@@ -10,7 +10,7 @@ import { showNodes } from "./console/nodes.js";
 import { overridesPage } from "./console/overrides.js";
 import { policyPage } from "./console/policy.js";
 import { currentRoute } from "./console/router.js";
-import { showTraffic } from "./console/traffic.js";
+import { existing, showTraffic } from "./console/traffic.js";
 import { usagePage } from "./console/usage.js";
 
 const POLL_INTERVAL_MS = 2000;
@@ -117,7 +117,7 @@ async function refreshCluster() {
     showNodes(cluster);
     update(byId("served-by"), `Served by node ${cluster.node.slice(0, 8)}, version ${cluster.version}`);
     const isFirst = policies === null;
-    policies = cluster.policies;
+    policies = existing(cluster.policies);
     if (isFirst) openPage();
   } else if (isLocked) {
     policies = null;

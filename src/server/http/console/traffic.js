@@ -3,12 +3,13 @@
 import { Chart } from "./chart.js";
 import { byId, html, update } from "./dom.js";
 import * as format from "./format.js";
-import { describeLimits, policyLink, shadowTag } from "./widgets.js";
+import { UNKNOWN_POLICIES, describeLimits, policyLink, shadowTag } from "./widgets.js";
 
 const OUTCOMES = [
   { field: "allowed", label: "Allowed", className: "allowed", isFilled: true },
   { field: "denied", label: "Denied", className: "denied" },
-  { field: "unavailable", label: "Unavailable", className: "unavailable" },
+  { field: "degraded", label: "Degraded", className: "degraded", isProblem: true },
+  { field: "failed", label: "Failed", className: "failed", isProblem: true },
 ];
 
 const PERCENTILES = [
@@ -30,6 +31,9 @@ export function checksChart(figure, extraSeries = []) {
 
 /** Gives each point its `time`, from its age at `receivedAt`. */
 export const withTimes = (points, receivedAt) => points.map((point) => ({ ...point, time: receivedAt - point.age_ms }));
+
+/** Leaves out the row that stands for unknown policies. */
+export const existing = (policies) => policies.filter(({ name }) => name !== UNKNOWN_POLICIES);
 
 const charts = [
   checksChart(byId("checks-chart")),
@@ -54,7 +58,7 @@ export function showTraffic({ history, policies, policy_count }, receivedAt) {
   update(byId("policy-rows"), policies.map(policyRow));
   const shown = policies.length < policy_count ? ` (${policies.length} busiest of ${policy_count} policies)` : "";
   update(byId("policies-caption"), `checks per second${shown}`);
-  const names = policies.map(({ name }) => name).sort();
+  const names = existing(policies).map(({ name }) => name).sort();
   update(byId("policy-names"), names.map((value) => html("option", { value })));
 }
 
@@ -68,7 +72,7 @@ function describeMissing(nodes, receivedAt) {
 }
 
 function showNumbers(now) {
-  const total = now ? now.allowed + now.denied + now.unavailable : 0;
+  const total = now ? now.allowed + now.denied + now.degraded + now.failed : 0;
   const tile = (id, label, value, detail, isAlarming) =>
     html(
       "div",
@@ -77,32 +81,35 @@ function showNumbers(now) {
       html("dd", { class: "value" }, value),
       html("dd", { class: "caption" }, detail),
     );
-  const outcome = ({ field, label }) =>
+  const outcome = ({ field, label, isProblem }) =>
     tile(
       field,
       label,
       [format.rate(now?.[field]), html("small", {}, "/s")],
       total > 0 ? `${format.percent(now[field] / total)} of checks` : "no checks",
-      field === "unavailable" && now?.unavailable > 0,
+      isProblem && now?.[field] > 0,
     );
-  const isOutage = now?.unavailable > total / 2;
+  const isOutage = total > 0 && now.degraded + now.failed > total / 2;
   const percentile = ({ field, label, detail }) =>
-    tile(label, `Latency ${label}`, format.latency(now?.[field]), isOutage ? "most checks are unavailable" : detail, false);
+    tile(label, `Latency ${label}`, format.latency(now?.[field]), isOutage ? "most checks are undecided" : detail, false);
   update(byId("numbers"), OUTCOMES.map(outcome), PERCENTILES.map(percentile));
+  const refusals = `Refused credentials: ${format.rate(now?.refused)}/s. These requests are not included above.`;
+  update(byId("refusals"), now?.refused > 0 ? refusals : null);
 }
 
 function policyRow(policy) {
-  const cell = ({ field }) => {
-    const emphasis = policy[field] === 0 ? "muted" : field === "unavailable" ? "alarming" : "";
+  const cell = ({ field, isProblem }) => {
+    const emphasis = policy[field] === 0 ? "muted" : isProblem ? "alarming" : "";
     return html("td", { class: `number ${emphasis}` }, format.rate(policy[field]));
   };
   const name = html(
     "th",
     { scope: "row" },
-    html("b", {}, policyLink(policy.name)),
+    html("b", {}, policy.name === UNKNOWN_POLICIES ? policy.name : policyLink(policy.name)),
     " ",
     policy.shadow && shadowTag(),
     html("div", { class: "caption" }, describeLimits(policy)),
+    policy.failure_reason && html("div", { class: "caption alarming" }, `Failing: ${policy.failure_reason.replaceAll("_", " ")}`),
   );
   return html("tr", { "data-id": policy.name }, name, OUTCOMES.map(cell));
 }

@@ -8,6 +8,9 @@ import { pageUrl } from "./router.js";
 /** Stands for all inline policies, which have traffic but no settings or listed keys. */
 export const INLINE_POLICIES = "(inline)";
 
+/** Stands for all policies that callers have named, but that do not exist. */
+export const UNKNOWN_POLICIES = "(unknown)";
+
 /** `tone` is `good`, `warn`, `bad` or empty. */
 export const tag = (text, tone = "") => html("span", { class: `tag ${tone}` }, text);
 

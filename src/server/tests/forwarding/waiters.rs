@@ -203,5 +203,5 @@ async fn shutdown_sends_the_waiters_of_all_frontends_away() {
     assert_eq!(response, ResponseBody::Failed(WireError::Unavailable));
     assert_eq!(client.response().await.body, response);
     until_queued(cluster.node(2), 0).await;
-    assert_eq!(dispatcher.activity().take().latencies, []);
+    assert_eq!(dispatcher.take_activity().latencies, []);
 }

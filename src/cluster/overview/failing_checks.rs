@@ -1,0 +1,160 @@
+//! What callers get, which can be errors although every node is well.
+
+use std::collections::BTreeMap;
+
+use ratelimit_client::{CheckCounts, FailureReason, PolicyActivity, RecentChecks};
+use ratelimit_core::protocol::admin::UNKNOWN_POLICIES_LABEL;
+
+use super::advice::{Finding, NextStep};
+use super::format::{escape, number};
+use super::redundancy::abbreviate;
+use super::snapshot::ClusterSnapshot;
+
+/// Fewer failures or refusals than this may be somebody's typing errors.
+const MIN_COUNT: u64 = 10;
+
+/// The share of a policy's checks that may fail, as in the alert `RatelimitChecksFailing`.
+const TOLERATED_PERCENT: u64 = 5;
+
+const SPAN_S: u64 = RecentChecks::SPAN.as_secs();
+
+/// Returns a finding for each reason for which policies fail. It names a policy only if that
+/// `is_visible`.
+pub(super) fn failing_checks(
+    cluster: &ClusterSnapshot<'_>,
+    is_visible: impl Fn(&str) -> bool,
+) -> Vec<Finding> {
+    let reported = cluster.statuses().flat_map(|it| &it.recent_checks.policies);
+    let mut by_reason: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for policy in PolicyActivity::merge(reported) {
+        if let Some(reason) = policy.failures.main_reason()
+            && is_failing(policy.checks)
+        {
+            by_reason.entry(reason).or_default().push(policy);
+        }
+    }
+
+    let count = |activity: &PolicyActivity| {
+        let failed = number(activity.checks.failed);
+        let total = number(activity.checks.total());
+        match activity.policy.as_str() {
+            UNKNOWN_POLICIES_LABEL => failed,
+            name if is_visible(name) => format!("{failed} of {total} for `{}`", escape(name)),
+            _ => "some for another policy".to_owned(),
+        }
+    };
+    let findings = by_reason.into_iter().map(|(reason, policies)| {
+        let cause = cause(reason);
+        let counts = abbreviate(policies.iter().map(count));
+        Finding {
+            cause: format!("checks have failed because {cause} ({counts} in the last {SPAN_S} s)"),
+            next_step: NextStep::FixFailingChecks { reason },
+        }
+    });
+    findings.collect()
+}
+
+const fn is_failing(checks: CheckCounts) -> bool {
+    let tolerated = checks.total().saturating_mul(TOLERATED_PERCENT) / 100;
+    checks.failed >= MIN_COUNT && checks.failed > tolerated
+}
+
+const fn cause(reason: FailureReason) -> &'static str {
+    match reason {
+        FailureReason::UnknownPolicy => "their policy does not exist",
+        FailureReason::InlineLimitsDisabled => "inline limits are disabled",
+        FailureReason::ReservationRequired => "a concurrency limit needs a reservation",
+        FailureReason::InvalidArgument => "their time to live or their wait is too long",
+        FailureReason::NewKeyRefused => "there was no room for new keys",
+        FailureReason::QueueFull => "too many requests were waiting",
+        FailureReason::Overloaded => "a node was overloaded",
+        FailureReason::Timeout => "they timed out",
+        FailureReason::Unavailable => "their counts could not be reached",
+        FailureReason::Internal => "of a bug",
+        _ => "of a problem that this release does not know",
+    }
+}
+
+pub(super) const fn remedy(reason: FailureReason) -> &'static str {
+    match reason {
+        FailureReason::UnknownPolicy => {
+            "Add the policy, or correct its name in the application. If it was removed by mistake, \
+             see `ratelimitctl policy history` and run `ratelimitctl policy rollback VERSION`."
+        }
+        FailureReason::InlineLimitsDisabled => {
+            "Set `allow_inline_limits = true` in the policy file, or use a named policy."
+        }
+        FailureReason::ReservationRequired => {
+            "Remove that limit from the policy until the application makes reservations."
+        }
+        FailureReason::NewKeyRefused => {
+            "Raise the policy's `max_keys`, unless a disk is short of space."
+        }
+        _ => "If this goes on, see src/docs/runbooks/failing-checks.md.",
+    }
+}
+
+/// This is no fault of the cluster, because anybody who can reach a port can cause it.
+pub(super) fn refusal_notice(cluster: &ClusterSnapshot<'_>) -> Option<String> {
+    let counts = cluster.statuses().map(|it| it.recent_checks.refused);
+    let refused = counts.fold(0, u64::saturating_add);
+    (refused >= MIN_COUNT).then(|| {
+        format!(
+            "{} requests or connections were refused for their credentials in the last {SPAN_S} s. \
+             To see whether they are yours, search the nodes' logs for `access refused`.",
+            number(refused)
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::overview::fixtures::{replicated, status_mut};
+    use crate::overview::{Health, HealthState, NodeReply};
+
+    /// A cluster in which one node has allowed checks of `api`, and another has failed some.
+    fn cluster_with(allowed: u64, failed: u64) -> Vec<NodeReply> {
+        let mut good = PolicyActivity {
+            policy: "api".into(),
+            ..PolicyActivity::default()
+        };
+        let mut bad = good.clone();
+        good.checks.allowed = allowed;
+        bad.checks.failed = failed;
+        bad.failures.record(FailureReason::Timeout, failed);
+
+        let mut replies = replicated(3);
+        status_mut(&mut replies[0]).recent_checks.policies = vec![good];
+        status_mut(&mut replies[1]).recent_checks.policies = vec![bad];
+        replies
+    }
+
+    #[test]
+    fn a_warning_takes_a_number_and_a_share_of_failures() {
+        for (allowed, failed, state) in [
+            (0, 9, HealthState::Healthy),
+            (0, 10, HealthState::Warning),
+            (950, 50, HealthState::Healthy),
+            (949, 51, HealthState::Warning),
+        ] {
+            let replies = cluster_with(allowed, failed);
+            let cluster = ClusterSnapshot::new(&replies);
+            assert_eq!(Health::new(&cluster).state, state, "{failed}");
+            assert!(cluster.redundancy.tolerates_node_loss());
+        }
+    }
+
+    #[test]
+    fn a_policy_is_named_only_to_those_who_may_see_it() {
+        let replies = cluster_with(10, 30);
+        let cluster = ClusterSnapshot::new(&replies);
+        assert_eq!(
+            Health::new(&cluster).summary,
+            "Checks have failed because they timed out (30 of 40 for `api` in the last 30 s)."
+        );
+        let limited = Health::with_visible_policies(&cluster, |_| false);
+        assert_eq!(limited.state, HealthState::Warning);
+        assert!(!format!("{limited:?}").contains("api"), "{limited:?}");
+    }
+}

@@ -1,0 +1,232 @@
+//! A node counts what its callers get on each port, and does not look healthy while they fail.
+//!
+//! None of the clients here retries. The Rust client does, so the server's own tests cover QUIC.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+
+use regex::Regex;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::support::http::{Reply, get, send};
+use crate::support::{Cluster, eventually};
+
+const TOKEN: &str = "client-token-for-tests";
+
+const ONE_POLICY: &str = "policy.api.limit = '1/hour'\n";
+
+/// Without a trusted clock, the counts of calendar quotas are unavailable.
+const NO_CLOCK: &str = "[clock]\nmax_error = 'off'\n";
+
+const POLICIES: &str = "
+policy.api.limit = '1/hour'
+policy.closed.limit = '1/calendar-month'
+policy.open = { limit = '1/calendar-month', on_failure = 'allow' }
+policy.small = { limit = '1/hour', max_keys = 1 }
+policy.jobs = { limit = '1 concurrent', max_ttl = '1min' }
+
+[[envoy]]
+domain = 'edge'
+rule = [
+    { match = [{ key = 'api' }], policy = 'api' },
+    { match = [{ key = 'closed' }], policy = 'closed' },
+    { match = [{ key = 'open' }], policy = 'open' },
+]
+";
+
+/// A node that requires a token, and what its caller has got so far.
+struct Caller {
+    cluster: Cluster,
+    tally: BTreeMap<String, u64>,
+    _token_dir: TempDir,
+}
+
+impl Caller {
+    async fn start(policies: &str, settings: &str) -> Self {
+        let dir = TempDir::new().unwrap();
+        let file = dir.path().join("client.token");
+        fs::write(&file, TOKEN).unwrap();
+        let settings = format!(
+            "{settings}[resp]\nlisten = '127.0.0.1:0'\n[http]\nlisten = '127.0.0.1:0'\n\
+             [[http.tokens]]\nrole = 'client'\nfile = '{}'\n",
+            file.display()
+        );
+        Self {
+            cluster: Cluster::start_with(1, 1, policies, &settings).await,
+            tally: BTreeMap::new(),
+            _token_dir: dir,
+        }
+    }
+
+    fn post(&self, token: &str, path: &str, body: &Value) -> Reply {
+        let authorization = format!("Authorization: Bearer {token}");
+        let headers = [&authorization, "Content-Type: application/json"];
+        let start = format!("POST {path}?timeout_ms=10000");
+        send(self.cluster.http(0), &start, &headers, &body.to_string())
+    }
+
+    /// Adds one to each of `counts`, and asserts that the node has the same tally.
+    #[track_caller]
+    fn assert_counted(&mut self, counts: &[&str]) {
+        for &name in counts {
+            *self.tally.entry(name.to_owned()).or_default() += 1;
+        }
+
+        let page = get(self.cluster.http(0), "/metrics", &[]).body;
+        let by_policy = r#"check_(?:outcomes|failures)_total\{policy="(.+)",\w+="(.+)"\}"#;
+        let sample = format!(r"\nratelimit_(?:{by_policy}|(access)_(refused)_total) ([1-9]\d*)");
+        let mut counted = BTreeMap::new();
+        for found in Regex::new(&sample).unwrap().captures_iter(&page) {
+            let (_, [subject, outcome, count]) = found.extract();
+            counted.insert(format!("{subject} {outcome}"), count.parse().unwrap());
+        }
+        assert_eq!(counted, self.tally);
+    }
+}
+
+const UNAVAILABLE: &[&str] = &["closed failed", "closed unavailable"];
+const UNKNOWN: &[&str] = &["(unknown) failed", "(unknown) unknown_policy"];
+const NO_INLINE: &[&str] = &["(inline) failed", "(inline) inline_limits_disabled"];
+const NO_RESERVATION: &[&str] = &["jobs failed", "jobs reservation_required"];
+const NO_ROOM: &[&str] = &["small failed", "small new_key_refused"];
+const REFUSED: &[&str] = &["access refused"];
+
+#[tokio::test]
+async fn an_http_callers_tally_equals_the_nodes() {
+    let mut caller = Caller::start(POLICIES, NO_CLOCK).await;
+    for (token, policy, key, status, counts) in [
+        (TOKEN, "api", "k", 200, &["api allowed"][..]),
+        (TOKEN, "api", "k", 429, &["api denied"]),
+        (TOKEN, "open", "k", 200, &["open degraded"]),
+        (TOKEN, "closed", "k", 503, UNAVAILABLE),
+        (TOKEN, "missing", "k", 404, UNKNOWN),
+        (TOKEN, "jobs", "k", 400, NO_RESERVATION),
+        (TOKEN, "api", "", 400, &[]),
+        ("wrong", "missing", "k", 401, REFUSED),
+    ] {
+        let body = json!({"key": key});
+        let reply = caller.post(token, &format!("/v1/check/{policy}"), &body);
+        assert_eq!(reply.status, status, "{reply:?}");
+        caller.post(TOKEN, &format!("/v1/peek/{policy}"), &body);
+        caller.assert_counted(counts);
+    }
+
+    let mut keys = 0..;
+    eventually("a new key is refused", || {
+        let body = json!({"key": keys.next().unwrap().to_string()});
+        let is_refused = caller.post(TOKEN, "/v1/check/small", &body).status == 409;
+        caller.assert_counted(if is_refused {
+            NO_ROOM
+        } else {
+            &["small allowed"]
+        });
+        is_refused
+    });
+
+    let too_long = json!({"checks": [{"policy": "jobs", "key": "k"}], "ttl_ms": 61_000});
+    assert_eq!(
+        caller.post(TOKEN, "/v1/reservations", &too_long).status,
+        400
+    );
+    caller.assert_counted(&["jobs failed", "jobs invalid_argument"]);
+
+    // These operations validate their checks before they start any.
+    let checks = json!({"checks": [{"policy": "missing", "key": "k"}]});
+    for (path, body) in [
+        ("/v1/check", &checks),
+        ("/v1/reservations", &checks),
+        ("/v1/charge", &checks),
+        ("/v1/batch", &json!({"requests": [checks]})),
+        ("/v1/check/missing", &json!({"key": "k", "wait_ms": 1})),
+    ] {
+        let reply = caller.post(TOKEN, path, body);
+        assert!(reply.body.contains("unknown-policy"), "{reply:?}");
+        caller.assert_counted(UNKNOWN);
+    }
+}
+
+#[tokio::test]
+async fn envoys_tally_equals_the_nodes() {
+    let mut caller = Caller::start(POLICIES, NO_CLOCK).await;
+    let descriptor = |key| json!({"entries": [{"key": key, "value": "k"}]});
+    let mut inline = descriptor("api");
+    inline["limit"] = json!({"requests_per_unit": 1, "unit": "HOUR"});
+    let mut invalid = descriptor("api");
+    invalid["hits_addend"] = json!(-1);
+    for (token, descriptor, status, counts) in [
+        (TOKEN, descriptor("api"), 200, &["api allowed"][..]),
+        (TOKEN, descriptor("api"), 429, &["api denied"]),
+        (TOKEN, descriptor("open"), 200, &["open degraded"]),
+        (TOKEN, descriptor("closed"), 429, UNAVAILABLE),
+        (TOKEN, inline, 429, NO_INLINE),
+        (TOKEN, invalid, 429, &[]),
+        ("wrong", descriptor("api"), 401, REFUSED),
+    ] {
+        let body = json!({"domain": "edge", "descriptors": [descriptor]});
+        let reply = caller.post(token, "/json", &body);
+        assert_eq!(reply.status, status, "{body}: {reply:?}");
+        caller.assert_counted(counts);
+    }
+}
+
+#[tokio::test]
+async fn a_redis_callers_tally_equals_the_nodes() {
+    let mut caller = Caller::start(POLICIES, NO_CLOCK).await;
+    for (command, reply, counts) in [
+        ("RATELIMIT api k", "*5\r\n:0", &["api allowed"][..]),
+        ("RATELIMIT api k", "*5\r\n:1", &["api denied"]),
+        ("RATELIMIT open k", "*5\r\n:0", &["open degraded"]),
+        ("RATELIMIT closed k", "-UNAVAILABLE", UNAVAILABLE),
+        ("RATELIMIT missing k", "-NOPOLICY", UNKNOWN),
+        ("RATELIMIT jobs k", "-RESERVATIONREQUIRED", NO_RESERVATION),
+        ("CL.THROTTLE k 1 1 1", "-NOINLINELIMITS", NO_INLINE),
+        ("RATELIMIT api k many", "-ERR", &[]),
+        ("AUTH wrong", "-WRONGPASS", REFUSED),
+        ("RESET\r\nRATELIMIT missing k", "-NOAUTH", REFUSED),
+    ] {
+        let mut stream = TcpStream::connect(caller.cluster.resp(0)).unwrap();
+        let input = format!("AUTH {TOKEN}\r\n{command}\r\nQUIT\r\n");
+        stream.write_all(input.as_bytes()).unwrap();
+        let mut replies = String::new();
+        stream.read_to_string(&mut replies).unwrap();
+        assert!(replies.contains(reply), "{command}: {replies}");
+        caller.assert_counted(counts);
+    }
+}
+
+#[tokio::test]
+async fn a_missing_policy_is_a_fault_and_a_wrong_token_only_a_notice() {
+    let caller = Caller::start(ONE_POLICY, "").await;
+    let cluster = &caller.cluster;
+    let check = |token| {
+        caller
+            .post(token, "/v1/check/api", &json!({"key": "k"}))
+            .status
+    };
+    let check_until_status_says = |token, words: &str, exit_code| {
+        eventually(words, || {
+            for _ in 0..10 {
+                check(token);
+            }
+            let (code, printed) = cluster.ctl(0, &["status"]);
+            printed.contains(words) && code == Some(exit_code)
+        });
+    };
+    check_until_status_says("wrong", "were refused for their credentials", 0);
+
+    let file = cluster.policies();
+    fs::write(&file, ONE_POLICY.replace("api", "other")).unwrap();
+    let (code, printed) = cluster.ctl(0, &["policy", "apply", file.to_str().unwrap(), "--yes"]);
+    assert_eq!(code, Some(0), "{printed}");
+    check_until_status_says(TOKEN, "because their policy does not exist", 1);
+    let view = get(cluster.http(0), "/v1/cluster", &[]).json();
+    assert_eq!(view["health"]["state"], "warning", "{view}");
+    assert_eq!(get(cluster.http(0), "/readyz", &[]).status, 200);
+
+    let (code, printed) = cluster.ctl(0, &["policy", "rollback", "--yes"]);
+    assert_eq!(code, Some(0), "{printed}");
+    eventually("the advice has helped", || check(TOKEN) != 404);
+}
