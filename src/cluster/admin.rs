@@ -148,7 +148,12 @@ impl AdminApi {
                 AdminResponse::Applied { active, replaced }
             }
             AdminRequest::PolicyHistory => {
-                AdminResponse::PolicyHistory(cluster.catalog.current().history())
+                let view = cluster.view();
+                let history = cluster
+                    .catalog
+                    .current()
+                    .history(|node| address_or_id(node, &view));
+                AdminResponse::PolicyHistory(history)
             }
             AdminRequest::PolicyText(version) => {
                 AdminResponse::PolicyText(cluster.catalog.text(*version).await?)
@@ -219,6 +224,13 @@ impl AdminApi {
             vitals: self.cluster.vitals(),
         };
         node_status(&self.engine, fields)
+    }
+}
+
+fn address_or_id(node: NodeId, view: &ClusterView) -> String {
+    match view.nodes.iter().find(|member| member.node == node.0) {
+        Some(member) if !member.address.is_empty() => member.address.clone(),
+        _ => node.to_string(),
     }
 }
 

@@ -281,13 +281,16 @@ impl Catalog {
         }
     }
 
-    /// Newest first.
-    pub(crate) fn history(&self) -> Vec<PolicyVersion> {
+    /// Newest first. `name_of` names the node whose policy file has made a change.
+    pub(crate) fn history(&self, name_of: impl Fn(NodeId) -> String) -> Vec<PolicyVersion> {
         let describe = |entry: &VersionEntry| PolicyVersion {
             version: entry.version,
             hash: entry.hash,
             applied_at_ms: entry.applied_at_ms,
-            applied_by: entry.author.name().to_owned(),
+            applied_by: match entry.author.file() {
+                Some(node) => format!("policy file of {}", name_of(node)),
+                None => entry.author.name().to_owned(),
+            },
         };
         self.head.versions().map(describe).collect()
     }

@@ -283,9 +283,9 @@ fn a_late_file_does_not_undo_a_revert_in_a_restored_cluster() {
 fn a_change_that_an_admin_has_made_first_is_applied_once_too() {
     let mut cluster = TestCluster::new(2, true);
     cluster.apply(2);
-    let history = cluster.catalog.history();
+    let history = cluster.catalog.history(|node| node.to_string());
     cluster.load(0, 2);
-    assert_eq!(cluster.catalog.history(), history);
+    assert_eq!(cluster.catalog.history(|node| node.to_string()), history);
     cluster.apply(1);
     cluster.load(1, 2);
     cluster.assert_active(1);

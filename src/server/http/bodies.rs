@@ -780,8 +780,8 @@ pub(crate) struct PolicyVersionBody {
     pub(crate) etag: String,
     /// In milliseconds since the Unix epoch.
     pub(crate) applied_at_ms: u64,
-    /// Who applied this version: the name of an admin's token or certificate, `policy file` or
-    /// `restore`.
+    /// Who applied this version: the name of an admin's token or certificate, `restore`, or
+    /// `policy file of ADDRESS` with the address of a node.
     pub(crate) applied_by: String,
 }
 

@@ -93,8 +93,12 @@ fn earlier_versions_are_listed_compared_and_rolled_back_to() {
 
     let versions = &server.json(&["policy", "history"])["versions"];
     assert_eq!(versions[0]["policies"], first["policies"]);
-    assert_ne!(versions[0]["applied_by"], "policy file");
-    assert_eq!(versions[2]["applied_by"], "policy file");
+    let author = |index: usize| versions[index]["applied_by"].as_str().unwrap();
+    assert!(!author(0).starts_with("policy file"), "{versions}");
+    assert!(
+        author(2).starts_with("policy file of 127.0.0.1:"),
+        "{versions}"
+    );
 }
 
 #[test]

@@ -41,7 +41,7 @@ pub struct PolicyVersion {
     pub hash: u64,
     /// When it was applied, in milliseconds since the Unix epoch.
     pub applied_at_ms: u64,
-    /// The name of the admin's certificate or token, or `policy file`, or `restore`.
+    /// The name of the admin's certificate or token, or `policy file of ADDRESS`, or `restore`.
     pub applied_by: String,
 }
 extensible!(PolicyVersion);
