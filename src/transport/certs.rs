@@ -33,7 +33,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use x509_parser::extensions::GeneralName;
 
 use super::atomic_file::{self, AtomicFile, IfExists, Readers};
-use super::files::{self, CA_CERT};
+use super::files::{self, CA_CERT, CA_KEY};
 use super::subject::is_valid_name;
 use crate::error::{generate_error, unusable};
 use crate::revoke;
@@ -47,9 +47,6 @@ pub const CERT_VALIDITY: Duration = Duration::from_secs(824 * 86_400);
 
 /// The maximum length of the name in a certificate, in bytes (RFC 5280, `ub-common-name`).
 pub const MAX_NAME_BYTES: usize = ratelimit_core::types::MAX_NAME_BYTES;
-
-/// Anyone with this file can join the cluster, so it should not be stored on the nodes.
-const CA_KEY: &str = "ca.key";
 
 /// Certificates are backdated by this much, for machines whose clocks are behind.
 const BACKDATE: Duration = Duration::from_secs(3600);

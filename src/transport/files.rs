@@ -10,6 +10,10 @@ use ratelimit_core::types::Role;
 use crate::secret_file;
 
 pub(super) const CA_CERT: &str = "ca.pem";
+
+/// Anyone with this file can join the cluster, so it should not be stored on the nodes.
+pub(super) const CA_KEY: &str = "ca.key";
+
 pub(super) const REVOCATION_LIST: &str = "crl.pem";
 
 pub(super) fn cert_file(role: Role) -> String {
@@ -50,13 +54,26 @@ pub(super) fn read(path: &Path, command: &'static str) -> Result<Vec<u8>, CertEr
     Ok(bytes)
 }
 
+/// Where a CA exists already, advising `certs init` would create a second, unrelated one.
 fn missing(path: PathBuf, command: &'static str) -> CertError {
-    // If the user passed a data directory, advising `certs init` would create a second, unrelated
-    // CA.
-    let dir = path.with_file_name("certs");
-    if path.ends_with(CA_CERT) && dir.join(CA_CERT).exists() {
-        CertError::InSubdirectory { path, dir }
-    } else {
-        CertError::Missing { path, command }
+    // `ca.pem` is read first, so it exists.
+    if path.ends_with(CA_KEY) {
+        let advice = "run this on the machine that has the CA's key, and pass the key's directory \
+                      with --ca";
+        return CertError::AuthorityElsewhere { path, advice };
     }
+
+    if path.ends_with(CA_CERT) {
+        // The user may have passed a data directory.
+        let dir = path.with_file_name("certs");
+        if dir.join(CA_CERT).exists() {
+            return CertError::InSubdirectory { path, dir };
+        }
+        let has_certificate = |role| path.with_file_name(cert_file(role)).exists();
+        if Role::ALL.into_iter().any(has_certificate) {
+            let advice = "copy it from the CA that has issued the certificates beside it";
+            return CertError::AuthorityElsewhere { path, advice };
+        }
+    }
+    CertError::Missing { path, command }
 }

@@ -23,6 +23,15 @@ pub enum CertError {
         /// The `ratelimitctl certs` subcommand that creates it.
         command: &'static str,
     },
+    /// A directory has certificates, but lacks a file of their CA. A new CA would not help, because
+    /// nobody trusts it.
+    #[error("{path} does not exist; {advice}")]
+    AuthorityElsewhere {
+        /// The missing `ca.pem` or `ca.key`.
+        path: PathBuf,
+        /// What to do instead.
+        advice: &'static str,
+    },
     /// A file does not exist in the given directory, but does in its `certs` subdirectory. The
     /// caller has probably passed a node's data directory.
     #[error("{path} does not exist; use the directory {dir} instead, which has one")]

@@ -74,6 +74,19 @@ fn nodes_get_separate_directories_and_share_one_ca() {
         Credentials::load(sandbox.path().join(node), Role::Node).unwrap();
         assert!(!fs::exists(at(&format!("{node}/ca.key"))).unwrap());
     }
+
+    // A new CA would cut the node off from the others.
+    let renew = ["certs", "node", "node-2", "--force", "--dir", &at("node-2")];
+    let without_key = ctl(&renew);
+    fs::remove_file(at("node-2/ca.pem")).unwrap();
+    let without_ca = ctl(&renew);
+    for (refused, advice) in [(without_key, "with --ca"), (without_ca, "copy it from")] {
+        let stderr = text(&refused.stderr);
+        assert!(stderr.contains(advice), "{stderr}");
+        assert!(!stderr.contains("certs init"), "{stderr}");
+    }
+    certs(&[&renew[1..], &["--ca", &at("ca")]].concat());
+
     // The directory may already contain this CA's certificate, but not another CA's.
     certs(&["admin", "a", "--ca", &at("ca"), "--dir", &at("node-1")]);
     certs(&["init", "--dir", &at("other")]);
