@@ -69,7 +69,7 @@ services:
         ratelimitctl certs admin operator --ca /etc/ratelimit/ca --dir . --force
         umask 077
         test -s admin.token || od -An -N32 -tx1 /dev/urandom | tr -d ' \n' >admin.token
-    volumes: ["certs:/var/lib/ratelimit", "ca:/etc/ratelimit/ca:ro"]
+    volumes: ["certs:/var/lib/ratelimit", "ca:/etc/ratelimit/ca"]
     depends_on:
       ca: {condition: service_completed_successfully}
 

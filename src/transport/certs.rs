@@ -9,6 +9,7 @@
 //! | `ca.pem` | the CA's certificate, needed everywhere | 0644 |
 //! | `ca.key` | the CA's key, needed only to issue certificates | 0600 |
 //! | `crl.pem` | the list of revoked certificates, if there are any | 0644 |
+//! | `issued/*.pem` | a copy of each certificate that the CA has issued | 0644 |
 //! | `node.pem`, `node.key` | a node's certificate and key | 0644, 0600 |
 //! | `client.pem`, `client.key` | a client's | 0644, 0600 |
 //! | `admin.pem`, `admin.key` | an admin's, for `ratelimitctl` | 0644, 0600 |
@@ -34,7 +35,7 @@ use x509_parser::extensions::GeneralName;
 
 use super::atomic_file::{self, AtomicFile, IfExists, Readers};
 use super::files::{self, CA_CERT, CA_KEY};
-use super::subject::is_valid_name;
+use super::subject::{common_name, is_valid_name, role_of};
 use crate::error::{generate_error, unusable};
 use crate::revoke;
 
@@ -294,6 +295,39 @@ impl IssuedCert {
         ];
         save_all(dir.as_ref(), &files, if_exists)
     }
+}
+
+/// Keeps a copy of `cert`, without its key, in the subdirectory `issued` of `dir`. With it, the
+/// certificate can be revoked after its own file has been replaced or lost. Returns the copy's path.
+///
+/// # Errors
+/// [`CertError::Write`].
+pub fn keep_copy(cert: &IssuedCert, dir: &Path) -> Result<PathBuf, CertError> {
+    let name = name_of_copy(cert.cert_pem.as_bytes())
+        .ok_or_else(|| unusable(files::cert_file(cert.role), "certificate", "it has no name"))?;
+    let dir = dir.join(files::ISSUED);
+    let file = PemFile::public(&name, &cert.cert_pem);
+    save_all(&dir, &[file], IfExists::Replace)?;
+    Ok(dir.join(name))
+}
+
+/// Returns the [copy](keep_copy) in `ca_dir` of the certificate for `role` in `dir`, if both exist.
+pub fn find_copy(dir: &Path, role: Role, ca_dir: &Path) -> Option<PathBuf> {
+    let pem = fs::read(dir.join(files::cert_file(role))).ok()?;
+    let path = ca_dir.join(files::ISSUED).join(name_of_copy(&pem)?);
+    path.exists().then_some(path)
+}
+
+/// Returns a name such as `admin-alice-until-2029-04-05-5f0c2a9e41d7.pem`.
+fn name_of_copy(pem: &[u8]) -> Option<String> {
+    let der = CertificateDer::from_pem_slice(pem).ok()?;
+    let (_, cert) = x509_parser::parse_x509_certificate(&der).ok()?;
+    let role = role_of(&der)?;
+    let is_unsafe = |c: char| !c.is_alphanumeric() && !"-.@".contains(c);
+    let holder = common_name(&der)?.replace(is_unsafe, "_");
+    let last_day = cert.validity().not_after.to_datetime().date();
+    let id = files::short_id(&der);
+    Some(format!("{role}-{holder}-until-{last_day}-{id}.pem"))
 }
 
 /// Returns the DNS names and IP addresses, other than loopback, for which the `node.pem` in `dir`

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use ratelimit_core::api::CertError;
 use ratelimit_core::types::Role;
+use ring::digest::{SHA256, digest};
 
 use crate::secret_file;
 
@@ -13,6 +14,9 @@ pub(super) const CA_CERT: &str = "ca.pem";
 
 /// Anyone with this file can join the cluster, so it should not be stored on the nodes.
 pub(super) const CA_KEY: &str = "ca.key";
+
+/// The subdirectory with a copy of each certificate that a CA has issued.
+pub(super) const ISSUED: &str = "issued";
 
 pub(super) const REVOCATION_LIST: &str = "crl.pem";
 
@@ -22,6 +26,12 @@ pub(super) fn cert_file(role: Role) -> String {
 
 pub(super) fn key_file(role: Role) -> String {
     format!("{role}.key")
+}
+
+/// Returns 12 hex digits that tell the files of different keys or certificates apart.
+pub(super) fn short_id(contents: &[u8]) -> String {
+    let hash = digest(&SHA256, contents);
+    hex::encode(&hash.as_ref()[..6])
 }
 
 /// The `ratelimitctl certs` subcommand that creates a role's files.

@@ -112,6 +112,31 @@ async fn a_list_locks_out_only_those_it_names_even_with_two_cas_of_one_name() {
     connect(&node, &dir.join("bob"), Role::Admin).await.unwrap();
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_certificate_that_a_renewal_has_replaced_can_be_revoked() {
+    let sandbox = Sandbox::new(POLICIES);
+    let node = sandbox.start();
+    let dir = sandbox.certs();
+
+    // The node has issued the first certificate, and `ratelimitctl` the second.
+    for _ in 0..2 {
+        let with_old = connect(&node, &dir, Role::Admin).await.unwrap();
+        let mut renew = command(&["certs", "admin", "../a b", "--dir", ".", "--force"]);
+        let renewed = renew.current_dir(&dir).output().unwrap();
+        let (_, copy) = text(&renewed.stderr).split_once("you revoke ").unwrap();
+        certs(&dir, &format!("revoke {} --ca .", copy.trim())).unwrap();
+        reload(&node, RELOADED);
+        wait_until_closed(&with_old).await;
+    }
+    assert_eq!(fs::read_dir(dir.join("issued")).unwrap().count(), 5);
+
+    // Unlike a directory's mode, a file in its place stops root too.
+    fs::remove_dir_all(dir.join("issued")).unwrap();
+    fs::write(dir.join("issued"), "").unwrap();
+    certs(&dir, "admin bob --ca . --dir bob").unwrap();
+    assert_eq!(fs::read_dir(dir.join("bob/issued")).unwrap().count(), 1);
+}
+
 /// Returns an expired certificate with the name of the CA, which anybody can make.
 fn expired_namesake() -> String {
     let key = KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();

@@ -8,7 +8,9 @@ use ratelimit_config::{format_duration, parse_duration};
 use ratelimit_core::api::CertError;
 use ratelimit_core::types::Role;
 use ratelimit_transport::atomic_file::IfExists;
-use ratelimit_transport::certs::{CA_VALIDITY, CERT_VALIDITY, CertificateAuthority, node_hosts};
+use ratelimit_transport::certs::{
+    CA_VALIDITY, CERT_VALIDITY, CertificateAuthority, find_copy, keep_copy, node_hosts,
+};
 use serde::Serialize;
 
 use crate::error::{CliError, Exit};
@@ -69,6 +71,8 @@ enum CertsCommand {
     /// renew it on all of them before you revoke the old one.
     Revoke {
         /// Certificates to revoke, such as alice/admin.pem
+        ///
+        /// The CA keeps a copy of each of its certificates in its subdirectory `issued`.
         #[arg(value_name = "FILE", required = true)]
         certificates: Vec<PathBuf>,
         /// Directory that holds the certificate authority
@@ -128,7 +132,8 @@ impl IssueArgs {
     fn issue(&self, role: Role, hosts: &[String]) -> Result<Vec<PathBuf>, CliError> {
         let dir = &self.destination.dir;
         let if_exists = self.destination.if_exists();
-        let ca = CertificateAuthority::load(self.ca.as_ref().unwrap_or(dir)).map_err(explain)?;
+        let ca_dir = self.ca.as_ref().unwrap_or(dir);
+        let ca = CertificateAuthority::load(ca_dir).map_err(explain)?;
         let ca = ca.with_lifetime(self.lifetime.unwrap_or(CERT_VALIDITY));
         let cert = ca.issue(role, &self.name, hosts).map_err(explain)?;
 
@@ -137,7 +142,24 @@ impl IssueArgs {
             self.check_no_other_ca(&ca)?;
             files.extend(ca.save_cert(dir, if_exists).map_err(explain)?);
         }
+        let replaced = find_copy(dir, role, ca_dir).or_else(|| find_copy(dir, role, dir));
         files.extend(cert.save(dir, if_exists).map_err(explain)?);
+
+        // The CA's directory may be read-only, as a Kubernetes Secret is.
+        if keep_copy(&cert, ca_dir).is_err() {
+            let copy = keep_copy(&cert, dir).map_err(explain)?;
+            eprint_line(&format!(
+                "note: cannot write to {}, so the copy for revoking this certificate is {}",
+                ca_dir.display(),
+                copy.display()
+            ));
+        }
+        if let Some(copy) = replaced {
+            eprint_line(&format!(
+                "note: the replaced certificate works until it expires or you revoke {}",
+                copy.display()
+            ));
+        }
         Ok(files)
     }
 

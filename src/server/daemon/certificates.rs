@@ -13,7 +13,7 @@ use ratelimit_core::types::{Role, parse_host_port};
 use ratelimit_engine::recovery::verify::is_initialized;
 use ratelimit_engine::storage::data_dir::PARTIAL_FILE_PREFIX;
 use ratelimit_transport::atomic_file::IfExists;
-use ratelimit_transport::certs::CertificateAuthority;
+use ratelimit_transport::certs::{CertificateAuthority, keep_copy};
 use ratelimit_transport::tls::Credentials;
 
 use crate::data_dir_owner;
@@ -33,6 +33,7 @@ pub(crate) fn generate(dir: &Path, hosts: &[String]) -> anyhow::Result<()> {
         authority.save(dir, IfExists::Refuse)?;
         for issued in certificates {
             issued.save(dir, IfExists::Refuse)?;
+            keep_copy(&issued, dir)?;
         }
         Ok(())
     };

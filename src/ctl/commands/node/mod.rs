@@ -39,7 +39,7 @@ Requires an admin certificate.";
 const REVOCATION_ADVICE: &str = "\
 Its certificates still give full access to the cluster. If its machine could be in the wrong hands, \
 revoke its node.pem and any admin.pem with `ratelimitctl certs revoke FILE --ca DIR`. If other nodes \
-share them, keep a copy to revoke, and first renew them on all of those nodes.";
+share them, first renew them on all of those nodes, and revoke the old copies in DIR/issued.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
