@@ -62,7 +62,7 @@ services:
     command:
       - |
         cd /var/lib/ratelimit
-        if test -f /etc/ratelimit/ca/crl.pem; then cp /etc/ratelimit/ca/crl.pem .; fi
+        if ls /etc/ratelimit/ca/crl-*.pem 2>/dev/null; then cp /etc/ratelimit/ca/crl-*.pem .; fi
         if test -s admin.token && ! printenv RENEW >/dev/null; then exit; fi
         ratelimitctl certs node ratelimit --ca /etc/ratelimit/ca --dir . --force \
             --host node-1 --host node-2 --host node-3

@@ -8,7 +8,7 @@
 //! |---|---|---|
 //! | `ca.pem` | the CA's certificate, needed everywhere | 0644 |
 //! | `ca.key` | the CA's key, needed only to issue certificates | 0600 |
-//! | `crl.pem` | the list of revoked certificates, if there are any | 0644 |
+//! | `crl-ID.pem` | the certificates that one CA has revoked, if there are any | 0644 |
 //! | `issued/*.pem` | a copy of each certificate that the CA has issued | 0644 |
 //! | `node.pem`, `node.key` | a node's certificate and key | 0644, 0600 |
 //! | `client.pem`, `client.key` | a client's | 0644, 0600 |
@@ -130,8 +130,8 @@ impl CertificateAuthority {
         Self { lifetime, ..self }
     }
 
-    /// Adds the certificates in `cert_files` to this CA's revocation list, which is `crl.pem` in
-    /// `dir`, and returns its path. The lists of other CAs in that file are kept.
+    /// Adds the certificates in `cert_files` to this CA's revocation list, and returns its path.
+    /// That is `crl-ID.pem` in `dir`, with an ID that is different for each CA.
     ///
     /// # Errors
     /// Fails without a change if a file is unreadable or invalid, or if this CA has not issued one
@@ -146,10 +146,10 @@ impl CertificateAuthority {
         let _lock = fs::File::open(dir)
             .and_then(|directory| directory.lock().map(|()| directory))
             .map_err(|error| save_error(dir, error))?;
-        let path = dir.join(files::REVOCATION_LIST);
         let key = self.issuer.key();
-        let pem = revoke::extend_list(&path, cert_files, &self.cert, key, CA_VALIDITY)?;
-        let file = PemFile::public(files::REVOCATION_LIST, &pem);
+        let pem = revoke::extend_list(dir, cert_files, &self.cert, key, CA_VALIDITY)?;
+        let name = files::revocation_list(key.public_key_raw());
+        let file = PemFile::public(&name, &pem);
         save_all(dir, &[file], IfExists::Replace)
     }
 

@@ -18,7 +18,30 @@ pub(super) const CA_KEY: &str = "ca.key";
 /// The subdirectory with a copy of each certificate that a CA has issued.
 pub(super) const ISSUED: &str = "issued";
 
-pub(super) const REVOCATION_LIST: &str = "crl.pem";
+/// The file with the revocation list of the CA that has `public_key`. Each CA has its own, so that
+/// copying one CA's list to a node cannot replace that of another.
+pub(super) fn revocation_list(public_key: &[u8]) -> String {
+    format!("crl-{}.pem", short_id(public_key))
+}
+
+/// The paths of the files `crl*.pem` in `dir`, sorted.
+pub(super) fn revocation_lists(dir: &Path) -> Result<Vec<PathBuf>, CertError> {
+    let unreadable = |source| CertError::Read {
+        path: dir.to_owned(),
+        source,
+    };
+    let mut paths = Vec::new();
+    // An empty path stands for the current directory.
+    for entry in dir.join(".").read_dir().map_err(unreadable)? {
+        let name = entry.map_err(unreadable)?.file_name();
+        let bytes = name.as_encoded_bytes();
+        if bytes.starts_with(b"crl") && bytes.ends_with(b".pem") {
+            paths.push(dir.join(name));
+        }
+    }
+    paths.sort();
+    Ok(paths)
+}
 
 pub(super) fn cert_file(role: Role) -> String {
     format!("{role}.pem")

@@ -16,12 +16,12 @@ use x509_parser::prelude::{ASN1Time, ParsedExtension, X509Certificate};
 use x509_parser::{parse_x509_certificate, parse_x509_crl};
 
 use crate::error::{generate_error, unusable};
-use crate::files::CA_CERT;
+use crate::files::{CA_CERT, revocation_lists};
 use crate::tls::RevocationList;
 
-/// Returns the text of the file at `path`, with `cert_files` added to the list of the given CA.
+/// Returns a list of `cert_files`, and of all that the given CA has revoked in any list in `dir`.
 pub(crate) fn extend_list(
-    path: &Path,
+    dir: &Path,
     cert_files: &[PathBuf],
     ca_cert: &[u8],
     ca_key: &KeyPair,
@@ -35,16 +35,16 @@ pub(crate) fn extend_list(
         revoked.insert(serial_of(file, &ca)?, now);
     }
 
-    let mut other_lists = String::new();
-    for list in RevocationList::read_all(path)? {
-        match parse_x509_crl(&list.der) {
-            Ok((_, own)) if own.verify_signature(ca.public_key()).is_ok() => {
+    for path in revocation_lists(dir)? {
+        for list in RevocationList::read_all(&path)? {
+            if let Ok((_, own)) = parse_x509_crl(&list.der)
+                && own.verify_signature(ca.public_key()).is_ok()
+            {
                 for entry in own.iter_revoked_certificates() {
                     let time = entry.revocation_date.to_datetime();
                     revoked.insert(entry.raw_serial().to_vec(), time);
                 }
             }
-            _ => other_lists.push_str(&list.pem),
         }
     }
 
@@ -70,8 +70,7 @@ pub(crate) fn extend_list(
     signer.distinguished_name = name_of(&ca)
         .ok_or_else(|| unusable(CA_CERT, "certificate", "its name is not supported"))?;
     let list = params.signed_by(&Issuer::new(signer, ca_key));
-    let pem = list.and_then(|list| list.pem()).map_err(generate_error)?;
-    Ok(other_lists + &pem)
+    list.and_then(|list| list.pem()).map_err(generate_error)
 }
 
 /// Returns the serial number of the certificate in `file`, which `ca` must have issued.

@@ -1,7 +1,7 @@
 //! Taking access away: revoked and expired certificates.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use distributed_rate_limiter::client::{Admin, Client, ConnectError};
@@ -23,6 +23,17 @@ fn certs(dir: &Path, arguments: &str) -> Result<(), String> {
         return Ok(());
     }
     Err(text(&output.stderr).to_owned())
+}
+
+/// Revokes `file` with the CA in `ca`, and copies the list to `node_dir`. Returns the copy's path.
+pub(crate) fn revoke_and_copy(file: &Path, ca: &Path, node_dir: &Path) -> PathBuf {
+    let mut revoke = command(&["certs", "revoke"]);
+    let output = revoke.arg(file).arg("--ca").arg(ca).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let list = Path::new(text(&output.stdout).trim());
+    let copy = node_dir.join(list.file_name().unwrap());
+    fs::copy(list, &copy).unwrap();
+    copy
 }
 
 /// Sends SIGHUP, and checks what the node logs about the list.
@@ -70,7 +81,7 @@ async fn a_list_locks_out_only_those_it_names_even_with_two_cas_of_one_name() {
     }
     fs::write(dir.join("ca.pem"), &both_cas).unwrap();
     certs(&dir, "node n --ca old --dir .").unwrap();
-    let node = sandbox.start();
+    let mut node = sandbox.start();
 
     let admins = [("alice", "old"), ("bob", "new"), ("carol", "old")];
     let mut connections = Vec::new();
@@ -84,18 +95,23 @@ async fn a_list_locks_out_only_those_it_names_even_with_two_cas_of_one_name() {
         assert!(error.contains("use the CA that issued it"), "{error}");
     }
 
-    let list = dir.join("crl.pem");
-    fs::write(&list, "").unwrap();
+    fs::write(dir.join("crl.pem"), "").unwrap();
+    let mut lists = Vec::new();
     for ((name, ca), open) in admins.into_iter().zip(connections) {
         open.status().await.unwrap();
         connect(&node, &dir.join(name), Role::Admin).await.unwrap();
 
-        fs::copy(&list, dir.join(ca).join("crl.pem")).unwrap();
-        certs(&dir, &format!("revoke {name}/admin.pem --ca {ca}")).unwrap();
-        fs::copy(dir.join(ca).join("crl.pem"), &list).unwrap();
+        let file = dir.join(name).join("admin.pem");
+        lists.push(revoke_and_copy(&file, &dir.join(ca), &dir));
         reload(&node, RELOADED);
         wait_until_closed(&open).await;
     }
+
+    // A start must find both lists, even after a file that is damaged.
+    node.stop();
+    fs::write(dir.join("crl-0.pem"), "damaged").unwrap();
+    let node = sandbox.start();
+    fs::remove_file(dir.join("crl-0.pem")).unwrap();
     for (name, _) in admins {
         assert_revoked(&node, &dir.join(name), Role::Admin).await;
     }
@@ -106,7 +122,7 @@ async fn a_list_locks_out_only_those_it_names_even_with_two_cas_of_one_name() {
     fs::write(alice, padded).unwrap();
     assert_revoked(&node, &dir.join("alice"), Role::Admin).await;
 
-    fs::remove_file(list).unwrap();
+    fs::remove_file(&lists[1]).unwrap();
     reload(&node, RELOADED);
     assert!(node.log().contains("no longer revoked"));
     connect(&node, &dir.join("bob"), Role::Admin).await.unwrap();
@@ -257,8 +273,7 @@ async fn a_revoked_node_is_cut_off_while_it_runs_and_can_be_removed() {
     let stolen = cluster.certs_of(revoked);
 
     let ca = stolen.with_file_name("certs");
-    certs(&stolen, "revoke node.pem --ca ../certs").unwrap();
-    fs::copy(ca.join("crl.pem"), cluster.certs_of(kept).join("crl.pem")).unwrap();
+    revoke_and_copy(&stolen.join("node.pem"), &ca, &cluster.certs_of(kept));
     reload(cluster.node(kept), RELOADED);
     assert_revoked(cluster.node(kept), &stolen, Role::Node).await;
 

@@ -55,8 +55,9 @@ tls:
   # certManager  cert-manager issues and renews the certificates.
   # existing     You provide them.
   source: generated
-  # The crl.pem that `ratelimitctl certs revoke` writes. The nodes reload it without a restart.
-  revocationList: ""
+  # The files that `ratelimitctl certs revoke` writes, one for each CA, by their names without
+  # `.pem`. The nodes reload them without a restart.
+  revocationLists: {}
   certManager:
     # Default: a CA created for this release. The issuer must keep the subject's organizational unit
     # and fill in `ca.crt`. Anyone who can get a certificate from it can join the cluster.

@@ -129,7 +129,7 @@ pub enum CertError {
     /// The revocation list cannot be parsed.
     #[error("{path} is not a valid revocation list ({reason}); replace it with an intact copy")]
     InvalidRevocationList {
-        /// The path of `crl.pem`.
+        /// The list's file.
         path: PathBuf,
         /// A short description of the problem.
         reason: String,
@@ -140,7 +140,7 @@ pub enum CertError {
          is used, with the list moved aside, and then load the list again"
     )]
     OwnCertificateRevoked {
-        /// The path of `crl.pem`.
+        /// The list's file.
         path: PathBuf,
     },
     /// A certificate cannot be revoked, because it is not one that the CA has issued.

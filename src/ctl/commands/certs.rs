@@ -63,9 +63,9 @@ enum CertsCommand {
     Admin(IssueArgs),
     /// Revoke certificates, so that the nodes no longer accept them
     ///
-    /// The command adds the certificates to the revocation list, crl.pem, in the directory of the
-    /// CA. Copy that file next to the ca.pem of every node, and send SIGHUP to the nodes. They then
-    /// close the connections that use those certificates.
+    /// The command adds the certificates to the revocation list, crl-ID.pem, in the directory of
+    /// the CA. Each CA has its own ID. Copy that file next to the ca.pem of every node, and send
+    /// SIGHUP to the nodes. They then close the connections that use those certificates.
     ///
     /// A node refuses a list that names its own certificate. If several nodes share a certificate,
     /// renew it on all of them before you revoke the old one.
@@ -198,7 +198,9 @@ impl CertsCommand {
             Self::Revoke { certificates, ca } => {
                 let authority = CertificateAuthority::load(&ca).map_err(explain)?;
                 let files = authority.revoke(&certificates, &ca).map_err(explain)?;
-                eprint_line("note: copy crl.pem next to every node's ca.pem, and send SIGHUP");
+                eprint_line(
+                    "note: copy this file next to every node's ca.pem, keep its name, and send SIGHUP",
+                );
                 Ok(files)
             }
         }

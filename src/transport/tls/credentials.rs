@@ -16,7 +16,7 @@ use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, RootCertStore, SignatureScheme};
 
 use super::expiry::{CertExpiry, CertKind, not_after_of};
-use super::revocation::{IfOwnRevoked, Revocations};
+use super::revocation::{IfFaulty, Revocations};
 use crate::certs::{CertificateAuthority, IssuedCert};
 use crate::error::unusable;
 use crate::files;
@@ -52,8 +52,8 @@ impl Credentials {
     /// Reads `ca.pem`, and the certificate and key for `role`, from a directory created by
     /// `ratelimitctl certs`.
     ///
-    /// If the directory has a revocation list, `crl.pem`, the certificates on it are rejected. A
-    /// problem with that list is logged, and does not keep the credentials from loading.
+    /// If the directory has revocation lists, `crl*.pem`, the certificates on them are rejected. A
+    /// problem with a list is logged, and does not keep the credentials from loading.
     ///
     /// # Errors
     /// Fails if a file is missing or invalid, or if the certificate does not verify.
@@ -70,7 +70,7 @@ impl Credentials {
         Self::load_with(dir.as_ref(), role, IfExpired::Accept).map(Self::with_revocation_list)
     }
 
-    /// Reads only `ca.pem` and any `crl.pem`. That is enough for a node that accepts clients
+    /// Reads only `ca.pem` and any `crl*.pem`. That is enough for a node that accepts clients
     /// without certificates.
     ///
     /// # Errors
@@ -83,21 +83,20 @@ impl Credentials {
 
     /// A node that has refused a list on a reload must still be able to restart.
     fn with_revocation_list(self) -> Self {
-        if let Err(error) = self.load_revocation_list(IfOwnRevoked::Skip) {
+        if let Err(error) = self.load_revocation_list(IfFaulty::Skip) {
             tracing::error!("revoked certificates may be accepted: {error}");
         }
         self
     }
 
-    fn load_revocation_list(&self, if_own_revoked: IfOwnRevoked) -> Result<bool, CertError> {
+    fn load_revocation_list(&self, if_faulty: IfFaulty) -> Result<bool, CertError> {
         let Some(dir) = &self.dir else {
             return Ok(false);
         };
         let own_key = self.identity.as_ref().map(|identity| identity.current());
         let own_chain = own_key.as_ref().map(|key| key.cert.as_slice());
-        let path = dir.join(files::REVOCATION_LIST);
         self.revocations
-            .load(&path, own_chain.unwrap_or_default(), if_own_revoked)
+            .load(dir, own_chain.unwrap_or_default(), if_faulty)
     }
 
     fn load_with(dir: &Path, role: Role, if_expired: IfExpired) -> Result<Self, CertError> {
@@ -193,14 +192,14 @@ impl Credentials {
         Ok(changed)
     }
 
-    /// Reads `crl.pem` again, and closes the connections whose other end it revokes. A missing file
-    /// revokes nothing. Returns whether the list changed.
+    /// Reads the files `crl*.pem` again, and closes the connections whose other end they revoke.
+    /// Without such a file, nothing is revoked. Returns whether the lists changed.
     ///
     /// # Errors
-    /// Fails if the list is invalid, or names these credentials' own certificate. The old list then
-    /// stays in use.
+    /// Fails if a list is invalid, or names these credentials' own certificate. The old lists then
+    /// stay in use.
     pub fn reload_revocation_list(&self) -> Result<bool, CertError> {
-        self.load_revocation_list(IfOwnRevoked::Refuse)
+        self.load_revocation_list(IfFaulty::Refuse)
     }
 
     /// The certificate's role, or `None` for anonymous credentials.

@@ -30,6 +30,7 @@ use super::credentials::provider;
 use super::expiry::not_after_of;
 use super::server::remote_chain;
 use crate::CloseCode;
+use crate::files::revocation_lists;
 use crate::subject::{common_name, role_of};
 
 /// Timers do not follow the wall clock when it is set, so it is read at least this often.
@@ -38,7 +39,6 @@ const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// The revocation list of one CA.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct RevocationList {
-    pub(crate) pem: String,
     pub(crate) der: CertificateRevocationListDer<'static>,
     issuer: Vec<u8>,
     /// Spares all other certificates the signature checks, which a reload would otherwise repeat
@@ -73,7 +73,6 @@ impl RevocationList {
             .collect();
         let issuer = list.issuer().as_raw().to_vec();
         Ok(Self {
-            pem,
             der,
             issuer,
             serials,
@@ -122,7 +121,7 @@ fn warn_of_dropped_entries(old: &[RevocationList], new: &[RevocationList]) {
     if certificates > 0 {
         tracing::warn!(
             certificates,
-            "certificates are no longer revoked; unless you intended that, restore crl.pem and reload"
+            "certificates are no longer revoked; unless you intended that, restore their list and reload"
         );
     }
 }
@@ -134,13 +133,13 @@ fn invalid_list(path: &Path, reason: &dyn ToString) -> CertError {
     }
 }
 
-/// What to do with a list that names the certificate of whoever loads it. All nodes may share that
-/// certificate, and would then reject each other.
+/// What to do with a file that is invalid, or that names the certificate of whoever loads it. All
+/// nodes may share that certificate, and would then reject each other.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum IfOwnRevoked {
+pub(super) enum IfFaulty {
     /// Keep the previous lists.
     Refuse,
-    /// Apply the other entries. This is for a start, which has no previous lists.
+    /// Apply the other files and entries. This is for a start, which has no previous lists.
     Skip,
 }
 
@@ -167,31 +166,26 @@ impl Revocations {
         Self { lists, roots }
     }
 
-    /// Replaces the lists with those in `path`, and returns whether they changed. It is an error if
-    /// one of them names `own_chain`, whatever `if_own_revoked` does about that.
+    /// Replaces the lists with those in `dir`, and returns whether they changed. It is an error if
+    /// one of them is invalid or names `own_chain`, whatever `if_faulty` does about that.
     pub(super) fn load(
         &self,
-        path: &Path,
+        dir: &Path,
         own_chain: &[CertificateDer<'_>],
-        if_own_revoked: IfOwnRevoked,
+        if_faulty: IfFaulty,
     ) -> Result<bool, CertError> {
-        let mut lists = RevocationList::read_all(path)?;
-        let mut is_own_revoked = false;
-        for list in &mut lists {
-            list.verifier(&self.roots)
-                .map_err(|error| invalid_list(path, &error))?;
-            if let Some(serial) = list.find(own_chain, &self.roots) {
-                list.serials.remove(&serial);
-                is_own_revoked = true;
-            }
+        let mut lists = Vec::new();
+        let mut outcome = Ok(());
+        for path in revocation_lists(dir)? {
+            let read = self.read_into(&mut lists, &path, own_chain);
+            outcome = outcome.and(read);
         }
 
-        if is_own_revoked {
-            if if_own_revoked == IfOwnRevoked::Skip {
+        if let Err(error) = outcome {
+            if if_faulty == IfFaulty::Skip {
                 self.lists.send_replace(lists);
             }
-            let path = path.to_owned();
-            return Err(CertError::OwnCertificateRevoked { path });
+            return Err(error);
         }
         Ok(self.lists.send_if_modified(|current| {
             warn_of_dropped_entries(current, &lists);
@@ -199,6 +193,27 @@ impl Revocations {
             *current = lists;
             changed
         }))
+    }
+
+    /// Appends the lists in `path`. An entry for `own_chain` is left out, and is an error.
+    fn read_into(
+        &self,
+        lists: &mut Vec<RevocationList>,
+        path: &Path,
+        own_chain: &[CertificateDer<'_>],
+    ) -> Result<(), CertError> {
+        let mut outcome = Ok(());
+        for mut list in RevocationList::read_all(path)? {
+            list.verifier(&self.roots)
+                .map_err(|error| invalid_list(path, &error))?;
+            if let Some(serial) = list.find(own_chain, &self.roots) {
+                list.serials.remove(&serial);
+                let path = path.to_owned();
+                outcome = Err(CertError::OwnCertificateRevoked { path });
+            }
+            lists.push(list);
+        }
+        outcome
     }
 
     pub(super) fn contains(&self, chain: &[CertificateDer<'_>]) -> bool {

@@ -6,7 +6,7 @@ metadata:
   namespace: {{ $.Release.Namespace | quote }}
   labels:
     {{- include "ratelimit.labels" $ | nindent 4 }}
-data: {{- dict "node.toml" (include "ratelimit.config" .) "crl.pem" (.Values.tls.revocationList | default "") | toYaml | nindent 2 }}
+data: {{- dict "node.toml" (include "ratelimit.config" .) "crl.pem" (.Values.tls.revocationLists | default dict | values | sortAlpha | join "\n") | toYaml | nindent 2 }}
 {{- if not .Values.existingPoliciesConfigMap }}
 ---
 apiVersion: v1
