@@ -90,12 +90,13 @@ pub use ratelimit_core::policy::{
     OverrideLimits, OverridePatch, ParseLayerError, RefillRate,
 };
 pub use ratelimit_core::protocol::admin::{
-    ActivePolicies, ActivitySample, BucketInspection, CheckCounts, ClockHealth, DenialKind,
-    DeniedKey, DiskSpace, DurabilityCounts, HandOff, HandOffStep, HotKey, HotKeys, InitOutcome,
-    KeyInspection, KeyOwner, LatencyBucket, LimitInspection, MinuteDenials, NodeActivity,
-    NodeCommand, NodeDenials, NodeLoad, NodeState, NodeStatus, OwnerRun, PolicyActivity,
-    PolicyFileState, PolicySummary, PolicyTag, PolicyVersion, ReservationInspection, RingNode,
-    RingStatus, SlotOwner, StorageHealth, TierSummary,
+    ActivePolicies, ActivitySample, BucketInspection, CertKind, CertStatus, CheckCounts,
+    ClockHealth, CredentialStatus, DenialKind, DeniedKey, DiskSpace, DurabilityCounts, HandOff,
+    HandOffStep, HotKey, HotKeys, InitOutcome, KeyInspection, KeyOwner, LatencyBucket,
+    LimitInspection, MinuteDenials, NodeActivity, NodeCommand, NodeDenials, NodeLoad, NodeState,
+    NodeStatus, OwnerRun, PolicyActivity, PolicyFileState, PolicySummary, PolicyTag, PolicyVersion,
+    ReservationInspection, RingNode, RingStatus, SettingDigest, SlotOwner, StorageHealth,
+    TierSummary,
 };
 pub use ratelimit_core::protocol::error::{KeyRefusal, Outage, QueueScope, WireError};
 pub use ratelimit_core::protocol::member_status::{

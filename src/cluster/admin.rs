@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use ratelimit_core::protocol::admin::{
-    ActivePolicies, AdminRequest, AdminResponse, InitOutcome, NodeCommand, NodeDenials, NodeState,
-    NodeStatus, PolicyFileState,
+    ActivePolicies, AdminRequest, AdminResponse, CredentialStatus, InitOutcome, NodeCommand,
+    NodeDenials, NodeState, NodeStatus, PolicyFileState,
 };
 use ratelimit_core::protocol::backup::{BackupPage, BackupPageRequest, BackupPolicies};
 use ratelimit_core::protocol::error::WireError;
@@ -23,12 +23,18 @@ use super::replication::{AckRejection, AckRejectionCounts, Replicator};
 /// The status truncates a policy file error to this many characters.
 const MAX_FILE_ERROR_CHARS: usize = 1000;
 
+/// Knows the node's certificates and tokens, which a layer above this crate loads.
+pub trait CredentialSource: std::fmt::Debug + Send + Sync {
+    fn status(&self) -> CredentialStatus;
+}
+
 /// Executes admin requests on this node.
 #[derive(Debug)]
 pub struct AdminApi {
     engine: Arc<Engine>,
     cluster: Arc<ClusterHandle>,
     replicator: Arc<Replicator>,
+    credentials: Box<dyn CredentialSource>,
     activity: ActivityHistory,
 }
 
@@ -37,11 +43,13 @@ impl AdminApi {
         engine: Arc<Engine>,
         cluster: Arc<ClusterHandle>,
         replicator: Arc<Replicator>,
+        credentials: Box<dyn CredentialSource>,
     ) -> Self {
         Self {
             engine,
             cluster,
             replicator,
+            credentials,
             activity: ActivityHistory::default(),
         }
     }
@@ -210,6 +218,7 @@ impl AdminApi {
 
         let fields = ClusterFields {
             connections: open_connections as u64,
+            credentials: self.credentials.status(),
             policy_file,
             not_owner: proxy.not_owner,
             hand_off_timeouts: proxy.owner_wait_timeouts,

@@ -268,6 +268,10 @@ fn explain_load_error(error: CertError) -> CliError {
             let hint = "run this with sudo, or pass --certs DIR with certificates of your own";
             CliError::usage(error).hint(hint)
         }
+        CertError::Expired { .. } => CliError::usage(error).hint(
+            "the nodes' certificates may have expired with it, so restart no node until you have \
+             renewed them all; see src/docs/operations/certificates.md",
+        ),
         _ => CliError::usage(error),
     }
 }

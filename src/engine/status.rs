@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use ratelimit_core::policy::Durability;
 use ratelimit_core::protocol::admin::{
-    DurabilityCounts, NodeStatus, PolicyFileState, StorageHealth,
+    CredentialStatus, DurabilityCounts, NodeStatus, PolicyFileState, StorageHealth,
 };
 use ratelimit_core::protocol::replicas::ReplicaLink;
 use ratelimit_core::protocol::vitals::NodeVitals;
@@ -19,6 +19,7 @@ use crate::state::state_store::StateStore;
 #[cfg_attr(any(test, feature = "test-util"), derive(Default))]
 pub struct ClusterFields {
     pub connections: u64,
+    pub credentials: CredentialStatus,
     pub policy_file: PolicyFileState,
     pub not_owner: u64,
     pub hand_off_timeouts: u64,
@@ -98,6 +99,7 @@ pub fn node_status(engine: &Engine, cluster: ClusterFields) -> NodeStatus {
         policy_file: cluster.policy_file,
         not_owner: cluster.not_owner,
         hand_off_timeouts: cluster.hand_off_timeouts,
+        credentials: cluster.credentials,
         peers_refused: cluster.peers_refused,
         freezes: cluster.freezes,
         longest_freeze_ms: cluster.longest_freeze_ms,

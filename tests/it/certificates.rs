@@ -5,13 +5,17 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::Command;
 
-use distributed_rate_limiter::Role;
 use distributed_rate_limiter::client::{CertificateAuthority, IfExists};
-use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair, PKCS_ED25519};
+use distributed_rate_limiter::{Credentials, Role};
+use ratelimit_transport::tls::expiries_of;
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    PKCS_ED25519,
+};
 use time::{Duration, OffsetDateTime};
 
 use crate::support::http::get;
-use crate::support::{Node, Sandbox, field, ratelimitctl, ratelimitd};
+use crate::support::{Node, Sandbox, eventually, field, ratelimitctl, ratelimitd};
 
 /// Writes a node certificate that expires in `days`, signed by the CA in `dir`.
 fn write_certificate(dir: &Path, days: i64) {
@@ -19,7 +23,7 @@ fn write_certificate(dir: &Path, days: i64) {
     let authority = KeyPair::from_pem(&text("ca.key")).unwrap();
     let issuer = Issuer::from_ca_cert_pem(&text("ca.pem"), authority).unwrap();
     let key = KeyPair::generate_for(&PKCS_ED25519).unwrap();
-    let mut params = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
+    let mut params = CertificateParams::new(["localhost", "127.0.0.1"].map(str::to_owned)).unwrap();
     let subject = &mut params.distinguished_name;
     subject.push(DnType::OrganizationalUnitName, "node");
     subject.push(DnType::CommonName, "n");
@@ -62,6 +66,26 @@ fn an_expiring_certificate_is_reported_and_renewed_without_a_restart() {
     for expected in ["WARN", &file, "ratelimitctl certs node", "SIGHUP"] {
         assert!(line.contains(expected), "{expected}: {line}");
     }
+    let admin = authority.issue(Role::Admin, "a", &[]).unwrap();
+    admin.save(sandbox.certs(), IfExists::Refuse).unwrap();
+    let mut status = Command::new(ratelimitctl());
+    status.args(["status", "--endpoints", &node.address().to_string()]);
+    status.arg("--certs").arg(sandbox.certs());
+    // A busy machine can cause other warnings for a while.
+    eventually("`status` warns, and exits with 0", || {
+        let output = status.output().unwrap();
+        let printed = String::from_utf8_lossy(&output.stdout);
+        output.status.success() && printed.contains("expires in 6 d")
+    });
+    assert!(
+        get(http, "/v1/cluster", &[])
+            .body
+            .contains("expires in 6 d")
+    );
+    eventually("the node is ready", || {
+        get(http, "/readyz", &[]).status == 200
+    });
+
     let before = expiry_timestamp(http);
     let renewed = authority.issue(Role::Node, "n", &[]).unwrap();
     renewed.save(sandbox.certs(), IfExists::Replace).unwrap();
@@ -104,6 +128,28 @@ fn a_node_with_an_expired_certificate_starts_and_serves_http() {
     let line = node.log().wait_for("reloaded the node certificate");
     line.expect("the reload is logged");
     node.stop();
+}
+
+#[test]
+fn a_reload_notices_a_ca_that_was_renewed_with_its_old_key() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let key = KeyPair::generate_for(&PKCS_ED25519).unwrap();
+    std::fs::write(dir.join("ca.key"), key.serialize_pem()).unwrap();
+    let write_ca = |days| {
+        let mut params = CertificateParams::default();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.not_after = OffsetDateTime::now_utc() + Duration::days(days);
+        std::fs::write(dir.join("ca.pem"), params.self_signed(&key).unwrap().pem()).unwrap();
+    };
+    write_ca(7);
+    write_certificate(dir, 7);
+    let credentials = Credentials::load(dir, Role::Node).unwrap();
+    let before = expiries_of(&credentials);
+
+    write_ca(365);
+    credentials.reload().unwrap();
+    assert_ne!(expiries_of(&credentials), before);
 }
 
 #[test]

@@ -63,7 +63,7 @@ tls:
     # and fill in `ca.crt`. Anyone who can get a certificate from it can join the cluster.
     issuerRef: {}
     duration: 8760h
-    # More than 30 days, which is when nodes start to warn.
+    # More than 21 days, which is when the alert fires.
     renewBefore: 1440h
   # Secrets with the keys `ca.crt`, `tls.crt` and `tls.key`. The manual shows how to create them.
   existing:

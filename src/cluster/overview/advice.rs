@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use ratelimit_client::ClockHealth;
+use ratelimit_client::{CertKind, ClockHealth};
 use ratelimit_engine::LOST_OVERRIDES_HINT;
 use serde::Serialize;
 
@@ -17,6 +17,10 @@ use super::snapshot::NodeSummary;
 /// old copy of its disk, the cluster looks as after any crash. So only the operator can tell.
 const RESTORED_DISK_HINT: &str = "If you have restored any node from a disk snapshot, first follow \
     src/docs/runbooks/restored-disk.md, or the only current copy may be overwritten";
+
+/// Precedes the advice to renew a node certificate that has expired.
+const NO_RESTART_HINT: &str = "Do not restart any node until all are renewed: open connections \
+    between nodes keep working, but new ones fail";
 
 /// Something that is wrong, and what to do about it.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -132,6 +136,16 @@ pub enum NextStep {
         /// False while the node owns no slots, and the other replicas form quorums without it.
         are_keys_refused: bool,
     },
+    /// Renew one certificate on each of these nodes.
+    RenewCertificates {
+        certificate: CertKind,
+        nodes: Vec<NodeRef>,
+        has_expired: bool,
+    },
+    /// Give all nodes the same tokens.
+    DistributeTokens,
+    /// Give all nodes the current revocation lists.
+    DistributeRevocationLists,
     CorrectClock {
         node: NodeRef,
         clock: ClockHealth,
@@ -155,6 +169,18 @@ pub enum Recovery {
     PoliciesAgree,
     /// A contradiction ends, or [`NextStep::KeepOneReplica`] becomes safe.
     NodeToKeepKnown,
+}
+
+impl NextStep {
+    /// Whether the step is about certificates or tokens. Those alone change no exit code.
+    pub const fn concerns_credentials(&self) -> bool {
+        matches!(
+            self,
+            Self::RenewCertificates { .. }
+                | Self::DistributeTokens
+                | Self::DistributeRevocationLists
+        )
+    }
 }
 
 impl fmt::Display for NextStep {
@@ -239,6 +265,24 @@ impl fmt::Display for NextStep {
                 "If the disk is still nearly full, enlarge it before you stop another node."
             }),
             Self::UseNewerRelease => f.write_str("Use a newer `ratelimitctl`."),
+            Self::RenewCertificates {
+                certificate,
+                has_expired,
+                ..
+            } => {
+                if *has_expired && *certificate == CertKind::Node {
+                    write!(f, "{NO_RESTART_HINT}. ")?;
+                }
+                f.write_str(&sentence(certificate.renewal_hint()))
+            }
+            Self::DistributeTokens => f.write_str(
+                "Give every node the current tokens, with the same roles, policies and \
+                 `allow_anonymous`, and send it SIGHUP. Its log says whether it has loaded them.",
+            ),
+            Self::DistributeRevocationLists => f.write_str(
+                "Copy `crl*.pem` from the directory of each CA next to every node's ca.pem, and \
+                 send the node SIGHUP. Its log says whether it has loaded them.",
+            ),
             Self::CorrectClock { node, clock } => {
                 let remedy = clock.problem().and_then(|problem| problem.split_once("; "));
                 let remedy = remedy.map_or("check its clock", |(_, remedy)| remedy);

@@ -10,6 +10,7 @@ use serde::Serialize;
 
 use super::advice::{Finding, NextStep, NodeRef, Recovery};
 use super::contradiction::Contradictions;
+use super::credentials::{credential_warnings, expired_node_certificates};
 use super::fitness::{full_disk, mention_unfitness, unfitness_notice, untrusted_clock};
 use super::format::{NodeId, escape, plural, sentence};
 use super::redundancy::{TWO_COPIES, abbreviate};
@@ -86,7 +87,10 @@ impl Fault {
     const fn is_absent_node(&self) -> bool {
         matches!(
             self.finding.next_step,
-            NextStep::StartNodes { .. } | NextStep::CheckNodes { .. } | NextStep::RepairDisk { .. }
+            NextStep::StartNodes { .. }
+                | NextStep::CheckNodes { .. }
+                | NextStep::RepairDisk { .. }
+                | NextStep::RenewCertificates { .. }
         )
     }
 
@@ -113,6 +117,7 @@ impl Health {
     pub fn new(cluster: &ClusterSnapshot<'_>) -> Self {
         let mut faults = outages(cluster);
         add_contradictions(cluster, &mut faults);
+        add_expired_certificates(cluster, &mut faults);
         add_measured_causes(cluster, &mut faults);
         faults.sort_by_key(|fault| Reverse(fault.slots));
         faults.extend(cluster_warnings(cluster));
@@ -144,6 +149,9 @@ impl Health {
             faults.extend(obstacle.map(|cause| Fault::passing(cause, Recovery::ReplicasInSync)));
         }
         stop_waiting_if_stalled(cluster, &mut faults);
+        for finding in credential_warnings(cluster) {
+            faults.push(Fault::new(finding.cause, finding.next_step));
+        }
 
         // The summary names the first fault, and the others become warnings.
         let (state, summary) = match faults.first() {
@@ -356,6 +364,34 @@ fn add_contradictions(cluster: &ClusterSnapshot<'_>, faults: &mut Vec<Fault>) {
     faults.push(fault.with_unavailable_slots(slots));
 }
 
+/// Adds a fault for expired node certificates. It replaces its symptoms, whose advice would send the
+/// operator to the network, or to restart nodes that then could not reconnect.
+fn add_expired_certificates(cluster: &ClusterSnapshot<'_>, faults: &mut Vec<Fault>) {
+    let Some(Finding { cause, next_step }) = expired_node_certificates(cluster) else {
+        return;
+    };
+    let mut fault = Fault::new(cause, next_step);
+    // A node that cannot be asked still serves its slots over the connections that it has.
+    "may be unavailable".clone_into(&mut fault.effect);
+
+    let is_hidden = |silent: &NodeRef| {
+        let mut nodes = cluster.nodes.iter();
+        nodes.any(|node| node.id == silent.node && node.is_hidden_by_expiry())
+    };
+    let is_symptom = |other: &mut Fault| match &other.finding.next_step {
+        NextStep::CheckNodes { nodes } | NextStep::StartNodes { nodes, .. } => {
+            nodes.iter().all(is_hidden)
+        }
+        NextStep::CheckNetwork => true,
+        _ => false,
+    };
+    for symptom in faults.extract_if(.., is_symptom) {
+        fault.slots += symptom.slots;
+        fault.stops_replication = true;
+    }
+    faults.push(fault);
+}
+
 /// Whether slots have to catch up or move, and no node has seen any progress for [`STALL_MS`].
 fn is_stalled(cluster: &ClusterSnapshot<'_>) -> bool {
     let reports = cluster.reports.iter();
@@ -445,7 +481,15 @@ fn silent_nodes(
         return vec![fault.with_unavailable_slots(slots)];
     }
 
-    let mut faults = vec![down_nodes(cluster, &down).with_unavailable_slots(slots)];
+    // Certificates come first, because a node that starts cannot connect until they are renewed.
+    let (hidden, down): (Vec<_>, Vec<_>) = down
+        .into_iter()
+        .partition(|node| node.is_hidden_by_expiry());
+    let mut faults = Vec::new();
+    for nodes in [hidden, down].iter().filter(|nodes| !nodes.is_empty()) {
+        let slots = if faults.is_empty() { slots } else { 0 };
+        faults.push(down_nodes(cluster, nodes).with_unavailable_slots(slots));
+    }
     if !without_data.is_empty() {
         let cause = describe_lost_data(&without_data);
         faults.push(Fault::passing(cause, Recovery::NodeRebuilt));

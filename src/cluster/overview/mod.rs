@@ -9,6 +9,7 @@
 
 mod advice;
 mod contradiction;
+mod credentials;
 mod denials;
 mod fitness;
 #[cfg(any(test, feature = "test-util"))]

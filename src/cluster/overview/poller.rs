@@ -78,10 +78,18 @@ impl PollError {
     }
 
     fn to_no_response(&self) -> NoResponse {
-        if let Self::Damaged { cause, .. } = self {
-            return NoResponse::Damaged(cause.clone());
+        // TLS has the same alert for a certificate that is not valid yet, which points to a clock.
+        let is_expiry = |reason: &str| !reason.contains("not valid yet");
+        match self {
+            Self::Damaged { cause, .. } => NoResponse::Damaged(cause.clone()),
+            Self::Connect(ConnectError::NodeExpired { reason, .. }) if is_expiry(reason) => {
+                NoResponse::Expired
+            }
+            Self::Connect(ConnectError::CertificateExpired { reason, .. }) if is_expiry(reason) => {
+                NoResponse::ObserverExpired
+            }
+            _ => NoResponse::Failed(error_chain(self)),
         }
-        NoResponse::Failed(error_chain(self))
     }
 }
 

@@ -26,6 +26,12 @@ pub enum NoResponse {
     /// cluster can do without that data.
     #[error("damaged, waiting: {0}")]
     Damaged(String),
+    /// The node is running, but its certificate has expired.
+    #[error("its certificate has expired")]
+    Expired,
+    /// The node is running, but refuses the expired certificate of whoever has asked it.
+    #[error("it refuses the expired certificate that is in use here")]
+    ObserverExpired,
 }
 
 impl From<&str> for NoResponse {

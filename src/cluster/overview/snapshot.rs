@@ -9,7 +9,9 @@ use ratelimit_client::{
 use super::format::{NodeId, PolicyHash, escape, plural};
 use super::obstacle::Candidate;
 use super::redundancy::{Redundancy, find_obstacle};
-use super::report::{NodeReply, NodeReport, UnreachableNode, find_member, has_departed};
+use super::report::{
+    NoResponse, NodeReply, NodeReport, UnreachableNode, find_member, has_departed,
+};
 use super::slots::{SlotAssignment, most_common};
 
 /// The cluster as most of its nodes see it.
@@ -134,6 +136,8 @@ pub struct NodeSummary<'a> {
     pub report: Option<&'a NodeReport>,
     /// Whether the node gave no report because it cannot use its data directory.
     pub is_damaged: bool,
+    /// Why the node gave no report, if it was asked for one.
+    pub no_response: Option<&'a NoResponse>,
 }
 
 impl<'a> NodeSummary<'a> {
@@ -165,6 +169,7 @@ impl<'a> NodeSummary<'a> {
             target_slots: slots.targeted_at(id),
             report,
             is_damaged: reply.is_some_and(NodeReply::is_damaged),
+            no_response: reply.and_then(|reply| reply.result.as_ref().err()),
         }
     }
 
@@ -201,6 +206,14 @@ impl<'a> NodeSummary<'a> {
         // A very slow disk makes a running node seem down.
         let is_down = self.state == Some(NodeState::Down) && reason != UnfitReason::SlowDisk;
         (!has_failed && !is_down).then_some(reason)
+    }
+
+    /// Whether the node is running, but gave no report because a certificate has expired.
+    pub(super) const fn is_hidden_by_expiry(&self) -> bool {
+        matches!(
+            self.no_response,
+            Some(NoResponse::Expired | NoResponse::ObserverExpired)
+        )
     }
 
     pub(super) fn is_unfit_for(&self, reason: UnfitReason) -> bool {

@@ -7,7 +7,8 @@ use std::path::PathBuf;
 use crate::types::{MAX_NAME_BYTES, Role};
 
 /// Advice for an expired certificate. The cause can also be the verifier's or the issuer's clock.
-pub const CERT_EXPIRED_HINT: &str = "check the clocks of both machines, or renew the certificate";
+pub const CERT_EXPIRED_HINT: &str = "check the clocks of both machines, or renew the certificate; \
+    a node loads a new one on SIGHUP, and must not be restarted until all nodes have valid ones";
 
 /// Why a certificate cannot be generated, saved or used.
 #[derive(Debug, thiserror::Error)]

@@ -6,6 +6,7 @@ use ratelimit_cluster::StartError;
 use ratelimit_cluster::gossip::identity::Address;
 use ratelimit_config::{HttpConfig, RespConfig};
 use ratelimit_core::api::CertError;
+use ratelimit_core::protocol::admin::SettingDigest;
 use ratelimit_engine::clock;
 use ratelimit_engine::storage::store::{Store, StoreError};
 use ratelimit_transport::endpoint::ServerEndpointConfig;
@@ -14,6 +15,7 @@ use ratelimit_transport::tls::{
     CertExpiry, Credentials, Revocations, expiries_of, reset_secret_of, revocations_of,
 };
 
+use super::digest::TrackedDigest;
 use super::options::NodeOptions;
 
 /// Metadata key of the secret for QUIC stateless resets.
@@ -27,19 +29,18 @@ const HTTPS_PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 pub(super) struct Certificates {
     node: Credentials,
     https: Option<Arc<WebTls>>,
+    revocation_digest: TrackedDigest,
     /// The host name or IP address that other machines use to reach this node, if it is known.
     advertised_host: Option<String>,
 }
 
 impl Certificates {
     pub(super) fn load(options: &NodeOptions) -> Result<Self, StartError> {
+        let revocations = revocations_of(&options.credentials);
         Ok(Self {
             node: options.credentials.clone(),
-            https: load_https(
-                &options.http,
-                &options.resp,
-                revocations_of(&options.credentials),
-            )?,
+            https: load_https(&options.http, &options.resp, revocations)?,
+            revocation_digest: TrackedDigest::new(&revocations.entries()),
             advertised_host: advertised_host(options),
         })
     }
@@ -55,6 +56,10 @@ impl Certificates {
         expiries
     }
 
+    pub(super) fn revocation_digest(&self) -> SettingDigest {
+        self.revocation_digest.status()
+    }
+
     pub(super) fn log_warnings(&self) {
         if let Some(host) = &self.advertised_host
             && !self.node.is_valid_for(host)
@@ -65,15 +70,15 @@ impl Certificates {
             );
         }
 
-        let now_s = clock::wall_now_ms() / 1000;
+        let now_ms = clock::wall_now_ms();
         for expiry in self
             .expiries()
             .iter()
-            .filter(|expiry| expiry.is_near(now_s))
+            .filter(|expiry| expiry.status(now_ms).needs_renewal())
         {
             tracing::warn!(
                 file = %expiry.file.display(),
-                expires = %expiry.not_after,
+                expires = %expiry.validity.not_after,
                 "a certificate expires soon or has expired; {}",
                 expiry.kind.renewal_hint()
             );
@@ -91,7 +96,10 @@ impl Certificates {
 
     /// Returns whether the list changed.
     pub(super) fn reload_revocation_list(&self) -> Result<bool, CertError> {
-        self.node.reload_revocation_list()
+        let changed = self.node.reload_revocation_list()?;
+        let entries = revocations_of(&self.node).entries();
+        self.revocation_digest.update(&entries);
+        Ok(changed)
     }
 
     /// Returns false if HTTPS is not enabled.

@@ -14,6 +14,8 @@ mod access_state;
 mod activity;
 mod backend;
 mod certificates;
+mod credentials;
+mod digest;
 mod fallback_worker;
 mod first_start;
 mod http;

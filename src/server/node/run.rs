@@ -23,6 +23,7 @@ use ratelimit_transport::endpoint::bind;
 
 use super::backend::NodeBackend;
 use super::certificates::{Certificates, persist_reset_secret};
+use super::credentials::NodeCredentials;
 use super::fallback_worker::{FallbackWorker, withhold_routes};
 use super::first_start::wait_for_cluster;
 use super::http::HttpHandle;
@@ -187,7 +188,16 @@ impl Node {
 
         let cluster = &controller.cluster;
         let on_stalled = withhold_routes(&replicator, &cluster.forwarder);
-        let admin = AdminApi::new(Arc::clone(&engine), Arc::clone(cluster), replicator);
+        let credentials = Box::new(NodeCredentials {
+            certificates: certificates.clone(),
+            tokens: tokens.clone(),
+        });
+        let admin = AdminApi::new(
+            Arc::clone(&engine),
+            Arc::clone(cluster),
+            replicator,
+            credentials,
+        );
         let backend = NodeBackend::new(&engine, cluster, admin, certificates.clone());
         let backend = Arc::new(backend);
         let dispatcher = Dispatcher::new(
@@ -289,7 +299,7 @@ impl Node {
         Ok(catalog.file_state() == PolicyFileState::Same)
     }
 
-    /// Logs a warning for each certificate that expires within 30 days, and if the node's
+    /// Logs a warning for each certificate that is due for renewal, and if the node's
     /// certificate is not valid for its advertised host.
     pub fn log_certificate_warnings(&self) {
         self.certificates.log_warnings();

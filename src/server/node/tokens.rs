@@ -4,18 +4,21 @@
 //! requiring them until its settings say otherwise, and deleting a token's file revokes the token
 //! even if the rest of a reload fails.
 
+use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use ratelimit_cluster::StartError;
 use ratelimit_config::{BearerToken, HttpConfig, InvalidToken, RespConfig, TokenConfig, TokenRole};
+use ratelimit_core::protocol::admin::SettingDigest;
 use ratelimit_core::runtime::containment::Mutex;
 use ratelimit_core::telemetry::error_chain;
 use ratelimit_core::types::KeyFrom;
 use ratelimit_transport::secret_file;
 
 use super::access_state::AccessState;
+use super::digest::TrackedDigest;
 use crate::{AccessToken, Authenticator};
 
 /// The rest of a longer token file is ignored.
@@ -27,6 +30,7 @@ pub(crate) struct Tokens {
     authenticator: Authenticator,
     /// What `authenticator` was last given.
     current: Arc<Mutex<LoadedTokens>>,
+    digest: TrackedDigest,
     /// Where the [`AccessState`] is kept.
     data_dir: Option<PathBuf>,
     /// Whether any listener accepts tokens. If not, their files need not exist.
@@ -69,6 +73,7 @@ impl Tokens {
         let authorization = KeyFrom::Header("authorization".to_owned());
         Ok(Self {
             authenticator,
+            digest: TrackedDigest::new(&loaded.digest_entries()),
             current: Arc::new(Mutex::new(loaded)),
             data_dir: data_dir.map(Path::to_owned),
             are_used,
@@ -106,7 +111,7 @@ impl Tokens {
 
         let mut current = self.current.lock();
         let loaded = read_tokens(http, &current.state)?;
-        loaded.apply_to(&self.authenticator);
+        self.apply(&loaded);
         if current.state.requires_token && !loaded.state.requires_token {
             tracing::warn!("checks no longer need a token, because allow_anonymous is set");
         }
@@ -139,9 +144,19 @@ impl Tokens {
             return;
         }
 
-        current.apply_to(&self.authenticator);
+        self.apply(&current);
         drop(current);
         self.save_or_log();
+    }
+
+    fn apply(&self, loaded: &LoadedTokens) {
+        loaded.apply_to(&self.authenticator);
+        self.digest.update(&loaded.digest_entries());
+    }
+
+    /// One digest of all tokens, or `None` if no listener uses tokens.
+    pub(super) fn digest(&self) -> Option<SettingDigest> {
+        self.are_used.then(|| self.digest.status())
     }
 
     /// Whether the node has no token at all.
@@ -176,6 +191,22 @@ impl Tokens {
 }
 
 impl LoadedTokens {
+    /// All that decides who may do what. The names, files and order of the tokens do not.
+    fn digest_entries(&self) -> BTreeSet<Vec<u8>> {
+        let mut entries = BTreeSet::new();
+        if self.state.requires_token {
+            entries.insert(b"required".to_vec());
+        }
+        for LoadedToken { token, .. } in &self.tokens {
+            let role: &str = token.role.into();
+            let policies: BTreeSet<_> = token.policies.iter().flatten().collect();
+            let mut fields = vec![token.secret.as_bytes(), role.as_bytes()];
+            fields.extend(policies.into_iter().map(String::as_bytes));
+            entries.insert(fields.join(&b'\n'));
+        }
+        entries
+    }
+
     fn apply_to(&self, authenticator: &Authenticator) {
         let tokens = self.tokens.iter().map(|loaded| loaded.token.clone());
         let tokens: Vec<_> = tokens.collect();

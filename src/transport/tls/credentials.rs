@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 use ratelimit_core::api::CertError;
+use ratelimit_core::protocol::admin::CertKind;
 use ratelimit_core::types::{MAX_NAME_BYTES, Role};
 use rustls::client::ResolvesClientCert;
 use rustls::crypto::CryptoProvider;
@@ -14,8 +15,9 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, RootCertStore, SignatureScheme};
+use x509_parser::prelude::Validity;
 
-use super::expiry::{CertExpiry, CertKind, not_after_of};
+use super::expiry::{CertExpiry, validity_of};
 use super::revocation::{IfFaulty, Revocations};
 use crate::certs::{CertificateAuthority, IssuedCert};
 use crate::error::unusable;
@@ -36,8 +38,8 @@ pub struct Credentials {
     identity: Option<Arc<TlsIdentity>>,
     /// The directory that the files were read from, if any.
     dir: Option<PathBuf>,
-    /// The earliest expiry date among the CA certificates.
-    ca_not_after: Option<x509_parser::prelude::ASN1Time>,
+    /// The validity period of the CA certificate that expires first.
+    ca_validity: Arc<RwLock<Option<Validity>>>,
 }
 
 impl fmt::Debug for Credentials {
@@ -143,12 +145,14 @@ impl Credentials {
                 .map_err(|error| unusable(&ca.file, "certificate", error))?;
         }
         let roots = Arc::new(roots);
+        let validities = certs.iter().filter_map(|cert| validity_of(cert));
+        let ca_validity = validities.min_by_key(|validity| validity.not_after);
         Ok(Self {
             revocations: Revocations::default().for_roots(Arc::clone(&roots)),
             roots,
             identity: None,
             dir: None,
-            ca_not_after: certs.iter().filter_map(|cert| not_after_of(cert)).min(),
+            ca_validity: Arc::new(RwLock::new(ca_validity)),
         })
     }
 
@@ -171,6 +175,11 @@ impl Credentials {
                 file: path_of(CA_CERT),
             });
         }
+
+        // A CA that was renewed with its old key, as cert-manager does it, is still the same root.
+        self.ca_validity
+            .write()
+            .clone_from(&reloaded.ca_validity.read());
 
         // Nodes identify each other by these names.
         let name = self.name();
@@ -428,19 +437,18 @@ pub const fn revocations_of(credentials: &Credentials) -> &Revocations {
 
 /// The expiry dates of the certificate and of the CA.
 pub fn expiries_of(credentials: &Credentials) -> Vec<CertExpiry> {
-    let expiry = |kind, name: &str, not_after| CertExpiry {
+    let expiry = |kind, name: &str, validity| CertExpiry {
         kind,
         file: credentials.dir.clone().unwrap_or_default().join(name),
-        not_after,
+        validity,
     };
     let own = credentials.identity.as_ref().and_then(|identity| {
-        let date = not_after_of(identity.current().cert.first()?)?;
+        let validity = validity_of(identity.current().cert.first()?)?;
         let file = files::cert_file(identity.role);
-        Some(expiry(CertKind::Node, &file, date))
+        Some(expiry(CertKind::Node, &file, validity))
     });
-    let ca = credentials
-        .ca_not_after
-        .map(|date| expiry(CertKind::Authority, CA_CERT, date));
+    let ca_validity = credentials.ca_validity.read().clone();
+    let ca = ca_validity.map(|validity| expiry(CertKind::Authority, CA_CERT, validity));
     own.into_iter().chain(ca).collect()
 }
 

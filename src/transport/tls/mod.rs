@@ -16,7 +16,7 @@ pub mod web;
 
 pub(crate) use client::client_tls;
 pub use credentials::{Credentials, expiries_of, reset_secret_of, revocations_of};
-pub use expiry::{CertExpiry, CertKind};
+pub use expiry::CertExpiry;
 pub(crate) use revocation::RevocationList;
 pub use revocation::{CertificateWatch, Revocations};
 pub use server::ClientAuth;

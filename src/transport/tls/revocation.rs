@@ -27,7 +27,7 @@ use tokio::task::JoinSet;
 use x509_parser::{parse_x509_certificate, parse_x509_crl};
 
 use super::credentials::provider;
-use super::expiry::not_after_of;
+use super::expiry::validity_of;
 use super::server::remote_chain;
 use crate::CloseCode;
 use crate::files::revocation_lists;
@@ -216,6 +216,17 @@ impl Revocations {
         outcome
     }
 
+    /// The issuer's name and the serial number of each revoked certificate, joined.
+    pub fn entries(&self) -> BTreeSet<Vec<u8>> {
+        let mut entries = BTreeSet::new();
+        for list in self.lists.borrow().iter() {
+            for serial in &list.serials {
+                entries.insert([list.issuer.as_slice(), serial].concat());
+            }
+        }
+        entries
+    }
+
     pub(super) fn contains(&self, chain: &[CertificateDer<'_>]) -> bool {
         let lists = self.lists.borrow();
         lists
@@ -287,7 +298,7 @@ pub struct CertificateWatch {
 
 /// The last second in which a certificate is valid.
 fn expiry_of(der: &[u8]) -> Option<UnixTime> {
-    let seconds = u64::try_from(not_after_of(der)?.timestamp()).ok()?;
+    let seconds = u64::try_from(validity_of(der)?.not_after.timestamp()).ok()?;
     Some(UnixTime::since_unix_epoch(Duration::from_secs(seconds)))
 }
 

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::RwLock;
+use ratelimit_core::protocol::admin::CertKind;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::danger::ClientCertVerifier;
@@ -17,10 +18,10 @@ use rustls::server::{NoClientAuth, NoServerSessionStorage, WebPkiClientVerifier}
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
 use rustls::{RootCertStore, ServerConfig};
-use x509_parser::prelude::{ASN1Time, FromDer as _, X509Certificate};
+use x509_parser::prelude::{FromDer as _, Validity, X509Certificate};
 
 use super::credentials::provider;
-use super::expiry::{CertExpiry, CertKind, not_after_of};
+use super::expiry::{CertExpiry, validity_of};
 use super::revocation::Revocations;
 use crate::secret_file;
 
@@ -76,8 +77,8 @@ pub enum WebTlsError {
 struct LoadedConfig {
     config: Arc<ServerConfig>,
     client_roots: Arc<RootCertStore>,
-    /// The certificate's expiry date, if it can be parsed.
-    not_after: Option<ASN1Time>,
+    /// The certificate's validity period, if it can be parsed.
+    validity: Option<Validity>,
 }
 
 /// A TCP listener's TLS configuration, which can be reloaded from its files.
@@ -134,14 +135,14 @@ impl WebTls {
         Some(CertExpiry {
             kind: CertKind::Https,
             file: self.files.cert.clone(),
-            not_after: self.current.read().not_after?,
+            validity: self.current.read().validity.clone()?,
         })
     }
 }
 
 fn load_config(files: &WebTlsFiles, protocols: &[Vec<u8>]) -> Result<LoadedConfig, WebTlsError> {
     let key = load_certified_key(files)?;
-    let not_after = key.cert.first().and_then(|cert| not_after_of(cert));
+    let validity = key.cert.first().and_then(|cert| validity_of(cert));
     let client_roots = load_client_roots(files)?;
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13, &TLS12])?
@@ -157,7 +158,7 @@ fn load_config(files: &WebTlsFiles, protocols: &[Vec<u8>]) -> Result<LoadedConfi
     Ok(LoadedConfig {
         config: Arc::new(config),
         client_roots,
-        not_after,
+        validity,
     })
 }
 

@@ -7,6 +7,7 @@ mod chaos;
 mod conformance;
 mod convergence;
 mod corruption;
+mod credentials;
 mod denials;
 mod disk_failures;
 mod failover;

@@ -11,6 +11,7 @@
 //! of its interface.
 
 mod commands;
+mod credentials;
 mod denials;
 mod inspection;
 mod policies;
@@ -21,6 +22,7 @@ mod traffic;
 use serde::{Deserialize, Serialize};
 
 pub use self::commands::{InitOutcome, InitStep, NodeCommand};
+pub use self::credentials::{CertKind, CertStatus, CredentialStatus, SettingDigest};
 pub use self::denials::{DenialKind, MinuteDenials, NodeDenials};
 pub use self::inspection::{
     BucketInspection, KeyInspection, LimitInspection, ReservationInspection,

@@ -5,6 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::CredentialStatus;
 use crate::protocol::extensible::extensible;
 use crate::protocol::replicas::ReplicaLink;
 use crate::protocol::vitals::NodeVitals;
@@ -34,6 +35,8 @@ pub struct NodeStatus {
     pub connections: u64,
     /// Whether the wall clock makes calendar quotas unavailable on this node.
     pub clock: ClockHealth,
+    /// The node's certificates, tokens and revocation lists.
+    pub credentials: CredentialStatus,
 
     // Checks.
     /// Checks decided.

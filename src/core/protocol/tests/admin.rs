@@ -6,8 +6,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::protocol::admin::{
-    AdminRequest, AdminResponse, ClockHealth, HandOffStep, NodeState, NodeStatus, PolicyFileState,
-    StorageHealth,
+    AdminRequest, AdminResponse, CertKind, ClockHealth, HandOffStep, NodeState, NodeStatus,
+    PolicyFileState, StorageHealth,
 };
 use crate::protocol::frame::{decode, decode_extensible};
 use crate::protocol::member_status::{
@@ -113,6 +113,7 @@ fn an_enum_in_a_status_can_gain_a_variant() {
             Ok((unknown, next_field))
         );
     }
+    assert_reads_as(CertKind::Unknown);
     assert_reads_as(ClockHealth::Unknown);
     assert_reads_as(HandOffStep::Unknown);
     assert_reads_as(NodeState::Unknown);

@@ -1,0 +1,167 @@
+//! What the health verdict says about certificates, tokens and revocation lists.
+
+use std::fs;
+use std::time::Duration;
+
+use distributed_rate_limiter::client::{CertificateAuthority, IfExists};
+use distributed_rate_limiter::{Credentials, Role};
+use ratelimit_cluster::overview::{ClusterSnapshot, Health, NodeReply, NodeReport};
+
+use super::eventually_async;
+use crate::revocation::revoke_and_copy;
+use crate::support::Cluster;
+use crate::support::http::get;
+
+const POLICIES: &str = "[policy.api]\nlimit = \"1000/s\"\n";
+
+/// Sends SIGHUP, waits until the node has read all its files, and returns what it has logged about
+/// its certificate.
+fn reload(cluster: &Cluster, index: usize) -> String {
+    let node = cluster.node(index);
+    let log_len = node.log().len();
+    node.signal("HUP");
+    let wait_for = |words| node.log().wait_for_after(log_len, words).unwrap();
+    wait_for("reloaded the bearer tokens");
+    wait_for("the node certificate")
+}
+
+/// Gives a running node a new certificate.
+fn renew(cluster: &Cluster, index: usize, mut lifetime: Duration) {
+    let dir = cluster.certs_of(index);
+    let old = Credentials::load_allow_expired(&dir, Role::Node).unwrap();
+    let name = old.name().unwrap();
+    let hosts = [cluster.address(index).ip().to_string()];
+    // On a busy machine, the certificate can expire before the node has loaded it.
+    loop {
+        let ca = CertificateAuthority::load(&dir)
+            .unwrap()
+            .with_lifetime(lifetime);
+        let issued = ca.issue(Role::Node, &name, &hosts).unwrap();
+        issued.save(&dir, IfExists::Replace).unwrap();
+        if !reload(cluster, index).contains("has expired") {
+            return;
+        }
+        lifetime *= 2;
+    }
+}
+
+/// Waits until the console of a node blames `cause`, and asserts that its advice is safe.
+async fn assert_blames(cluster: &Cluster, index: usize, cause: &str) {
+    let mut action = String::new();
+    eventually_async(cause, || {
+        let view = get(cluster.http(index), "/v1/cluster", &[]).json();
+        action = view["health"]["action"].to_string();
+        view["health"]["summary"].to_string().contains(cause)
+    })
+    .await;
+    assert!(action.contains("Do not restart any node"), "{action}");
+    assert!(action.contains("SIGHUP"), "{action}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn expired_certificates_are_named_as_the_cause_and_the_advice_works() {
+    let cluster = Cluster::start(2, POLICIES).await;
+    for index in 0..2 {
+        renew(&cluster, index, Duration::from_secs(1));
+    }
+    for index in 0..2 {
+        let status = || cluster.ctl(index, &["status"]).1;
+        eventually_async("the certificate has expired", || {
+            status().contains("must not be restarted")
+        })
+        .await;
+    }
+    let first = cluster.address(0);
+    let second = cluster.address(1);
+    assert_blames(&cluster, 0, &format!("{first}, {second} have expired")).await;
+
+    let year = Duration::from_secs(365 * 86_400);
+    renew(&cluster, 0, year);
+    let cause = format!("because the node certificate of {second} has expired");
+    assert_blames(&cluster, 1, &cause).await;
+    let status = || cluster.ctl(0, &["status"]).1;
+    eventually_async(&cause, || status().contains(&cause)).await;
+
+    renew(&cluster, 1, year);
+    eventually_async("the cluster is healthy", || status().contains("is healthy")).await;
+}
+
+/// The causes in the verdict, as it will be if nothing changes for five minutes.
+async fn causes_in_five_minutes(cluster: &Cluster) -> String {
+    let mut replies = Vec::new();
+    for index in cluster.running() {
+        let admin = cluster.admin(index).await;
+        let mut status = admin.status().await.unwrap();
+        let credentials = &mut status.credentials;
+        for setting in [&mut credentials.tokens, &mut credentials.revocations] {
+            setting.as_mut().unwrap().age_ms += 5 * 60_000;
+        }
+        let report = NodeReport {
+            ring: admin.ring().await.unwrap(),
+            status: Some(status),
+            ..NodeReport::default()
+        };
+        replies.push(NodeReply {
+            node: report.node(),
+            address: cluster.address(index).to_string(),
+            result: Ok(report),
+        });
+    }
+    let findings = Health::new(&ClusterSnapshot::new(&replies)).findings;
+    findings.into_iter().map(|finding| finding.cause).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_that_let_in_different_callers_are_reported_also_after_a_restart() {
+    const TOKENS: &str = "different access tokens";
+    const LISTS: &str = "different revocation lists";
+    let mut cluster = Cluster::start(2, POLICIES).await;
+    let file = cluster.policies().with_file_name("node.toml");
+    let settings = fs::read_to_string(&file).unwrap();
+    let write_token = |secret: &str, fields: &str| {
+        fs::write(file.with_file_name("app.token"), secret.repeat(32)).unwrap();
+        let entry = format!("[[http.tokens]]\nfile = 'app.token'\n{fields}");
+        fs::write(&file, format!("{settings}\n{entry}")).unwrap();
+    };
+
+    // The second node has no token and no list.
+    let ca = file.with_file_name("certs");
+    revoke_and_copy(&ca.join("client.pem"), &ca, &cluster.certs_of(0));
+    write_token("a", "role = 'client'");
+    reload(&cluster, 0);
+    let after_reload = causes_in_five_minutes(&cluster).await;
+    cluster.kill(0);
+    cluster.restart(0);
+    let after_restart = causes_in_five_minutes(&cluster).await;
+    for causes in [after_reload, after_restart] {
+        assert!(causes.contains(TOKENS), "{causes}");
+        assert!(causes.contains(LISTS), "{causes}");
+    }
+
+    revoke_and_copy(&ca.join("client.pem"), &ca, &cluster.certs_of(1));
+    for (secret, fields, differs) in [
+        ("b", "role = 'client'", true),
+        ("a", "role = 'admin'", true),
+        ("a", "role = 'client'\npolicies = ['api']", true),
+        ("a", "role = 'client'\nname = 'another'", false),
+    ] {
+        write_token(secret, fields);
+        reload(&cluster, 1);
+        let causes = causes_in_five_minutes(&cluster).await;
+        assert_eq!(causes.contains(TOKENS), differs, "{fields}: {causes}");
+        assert!(!causes.contains(LISTS), "{causes}");
+    }
+
+    let admin = cluster.admin(0).await;
+    let tokens = async || admin.status().await.unwrap().credentials.tokens.unwrap();
+    let before = tokens().await;
+    reload(&cluster, 0);
+    assert!(
+        tokens().await.age_ms >= before.age_ms,
+        "nothing has changed"
+    );
+    for path in ["/v1/cluster", "/metrics", "/readyz"] {
+        let page = get(cluster.http(0), path, &[]).body;
+        assert!(!page.contains(&before.digest), "{path}");
+    }
+}
