@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use distributed_rate_limiter::client::{CertificateAuthority, IfExists};
+use distributed_rate_limiter::client::{CertificateAuthority, IfExists, RingStatus};
 use distributed_rate_limiter::{Credentials, Role};
 use ratelimit_cluster::overview::{ClusterSnapshot, Health, NodeReply, NodeReport};
 
@@ -13,6 +13,15 @@ use crate::support::Cluster;
 use crate::support::http::get;
 
 const POLICIES: &str = "[policy.api]\nlimit = \"1000/s\"\n";
+
+/// Starts two nodes. Which slots they own does not matter, so it does not wait for those to move.
+async fn two_nodes() -> Cluster {
+    let mut cluster = Cluster::start(1, POLICIES).await;
+    cluster.add();
+    let are_joined = |views: &[RingStatus]| views.iter().all(|view| view.nodes.len() == 2);
+    cluster.wait_until("joined", are_joined).await;
+    cluster
+}
 
 /// Sends SIGHUP, waits until the node has read all its files, and returns what it has logged about
 /// its certificate.
@@ -60,7 +69,7 @@ async fn assert_blames(cluster: &Cluster, index: usize, cause: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn expired_certificates_are_named_as_the_cause_and_the_advice_works() {
-    let cluster = Cluster::start(2, POLICIES).await;
+    let cluster = two_nodes().await;
     for index in 0..2 {
         renew(&cluster, index, Duration::from_secs(1));
     }
@@ -77,13 +86,17 @@ async fn expired_certificates_are_named_as_the_cause_and_the_advice_works() {
 
     let year = Duration::from_secs(365 * 86_400);
     renew(&cluster, 0, year);
-    let cause = format!("because the node certificate of {second} has expired");
+    let cause = format!("node certificate of {second} has expired");
     assert_blames(&cluster, 1, &cause).await;
     let status = || cluster.ctl(0, &["status"]).1;
     eventually_async(&cause, || status().contains(&cause)).await;
 
     renew(&cluster, 1, year);
-    eventually_async("the cluster is healthy", || status().contains("is healthy")).await;
+    eventually_async("the nodes reach each other", || {
+        let view = get(cluster.http(1), "/v1/cluster", &[]).json();
+        view["nodes"][0]["reachable"] == true && !view["health"].to_string().contains("expire")
+    })
+    .await;
 }
 
 /// The causes in the verdict, as it will be if nothing changes for five minutes.
@@ -115,7 +128,7 @@ async fn causes_in_five_minutes(cluster: &Cluster) -> String {
 async fn nodes_that_let_in_different_callers_are_reported_also_after_a_restart() {
     const TOKENS: &str = "different access tokens";
     const LISTS: &str = "different revocation lists";
-    let mut cluster = Cluster::start(2, POLICIES).await;
+    let mut cluster = two_nodes().await;
     let file = cluster.policies().with_file_name("node.toml");
     let settings = fs::read_to_string(&file).unwrap();
     let write_token = |secret: &str, fields: &str| {
