@@ -8,7 +8,8 @@
 //! |---|---|---|
 //! | `ca.pem` | the CA's certificate, needed everywhere | 0644 |
 //! | `ca.key` | the CA's key, needed only to issue certificates | 0600 |
-//! | `crl.pem` | the list of revoked certificates, if there are any | 0644 |
+//! | `crl-ID.pem` | the certificates that one CA has revoked, if there are any | 0644 |
+//! | `issued/*.pem` | a copy of each certificate that the CA has issued | 0644 |
 //! | `node.pem`, `node.key` | a node's certificate and key | 0644, 0600 |
 //! | `client.pem`, `client.key` | a client's | 0644, 0600 |
 //! | `admin.pem`, `admin.key` | an admin's, for `ratelimitctl` | 0644, 0600 |
@@ -33,8 +34,8 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use x509_parser::extensions::GeneralName;
 
 use super::atomic_file::{self, AtomicFile, IfExists, Readers};
-use super::files::{self, CA_CERT};
-use super::subject::is_valid_name;
+use super::files::{self, CA_CERT, CA_KEY};
+use super::subject::{common_name, is_valid_name, role_of};
 use crate::error::{generate_error, unusable};
 use crate::revoke;
 
@@ -47,9 +48,6 @@ pub const CERT_VALIDITY: Duration = Duration::from_secs(824 * 86_400);
 
 /// The maximum length of the name in a certificate, in bytes (RFC 5280, `ub-common-name`).
 pub const MAX_NAME_BYTES: usize = ratelimit_core::types::MAX_NAME_BYTES;
-
-/// Anyone with this file can join the cluster, so it should not be stored on the nodes.
-const CA_KEY: &str = "ca.key";
 
 /// Certificates are backdated by this much, for machines whose clocks are behind.
 const BACKDATE: Duration = Duration::from_secs(3600);
@@ -132,8 +130,8 @@ impl CertificateAuthority {
         Self { lifetime, ..self }
     }
 
-    /// Adds the certificates in `cert_files` to this CA's revocation list, which is `crl.pem` in
-    /// `dir`, and returns its path. The lists of other CAs in that file are kept.
+    /// Adds the certificates in `cert_files` to this CA's revocation list, and returns its path.
+    /// That is `crl-ID.pem` in `dir`, with an ID that is different for each CA.
     ///
     /// # Errors
     /// Fails without a change if a file is unreadable or invalid, or if this CA has not issued one
@@ -148,10 +146,10 @@ impl CertificateAuthority {
         let _lock = fs::File::open(dir)
             .and_then(|directory| directory.lock().map(|()| directory))
             .map_err(|error| save_error(dir, error))?;
-        let path = dir.join(files::REVOCATION_LIST);
         let key = self.issuer.key();
-        let pem = revoke::extend_list(&path, cert_files, &self.cert, key, CA_VALIDITY)?;
-        let file = PemFile::public(files::REVOCATION_LIST, &pem);
+        let pem = revoke::extend_list(dir, cert_files, &self.cert, key, CA_VALIDITY)?;
+        let name = files::revocation_list(key.public_key_raw());
+        let file = PemFile::public(&name, &pem);
         save_all(dir, &[file], IfExists::Replace)
     }
 
@@ -297,6 +295,39 @@ impl IssuedCert {
         ];
         save_all(dir.as_ref(), &files, if_exists)
     }
+}
+
+/// Keeps a copy of `cert`, without its key, in the subdirectory `issued` of `dir`. With it, the
+/// certificate can be revoked after its own file has been replaced or lost. Returns the copy's path.
+///
+/// # Errors
+/// [`CertError::Write`].
+pub fn keep_copy(cert: &IssuedCert, dir: &Path) -> Result<PathBuf, CertError> {
+    let name = name_of_copy(cert.cert_pem.as_bytes())
+        .ok_or_else(|| unusable(files::cert_file(cert.role), "certificate", "it has no name"))?;
+    let dir = dir.join(files::ISSUED);
+    let file = PemFile::public(&name, &cert.cert_pem);
+    save_all(&dir, &[file], IfExists::Replace)?;
+    Ok(dir.join(name))
+}
+
+/// Returns the [copy](keep_copy) in `ca_dir` of the certificate for `role` in `dir`, if both exist.
+pub fn find_copy(dir: &Path, role: Role, ca_dir: &Path) -> Option<PathBuf> {
+    let pem = fs::read(dir.join(files::cert_file(role))).ok()?;
+    let path = ca_dir.join(files::ISSUED).join(name_of_copy(&pem)?);
+    path.exists().then_some(path)
+}
+
+/// Returns a name such as `admin-alice-until-2029-04-05-5f0c2a9e41d7.pem`.
+fn name_of_copy(pem: &[u8]) -> Option<String> {
+    let der = CertificateDer::from_pem_slice(pem).ok()?;
+    let (_, cert) = x509_parser::parse_x509_certificate(&der).ok()?;
+    let role = role_of(&der)?;
+    let is_unsafe = |c: char| !c.is_alphanumeric() && !"-.@".contains(c);
+    let holder = common_name(&der)?.replace(is_unsafe, "_");
+    let last_day = cert.validity().not_after.to_datetime().date();
+    let id = files::short_id(&der);
+    Some(format!("{role}-{holder}-until-{last_day}-{id}.pem"))
 }
 
 /// Returns the DNS names and IP addresses, other than loopback, for which the `node.pem` in `dir`

@@ -9,6 +9,7 @@
 
 mod advice;
 mod contradiction;
+mod credentials;
 mod denials;
 mod failing_checks;
 mod fitness;

@@ -7,7 +7,8 @@ use std::path::PathBuf;
 use crate::types::{MAX_NAME_BYTES, Role};
 
 /// Advice for an expired certificate. The cause can also be the verifier's or the issuer's clock.
-pub const CERT_EXPIRED_HINT: &str = "check the clocks of both machines, or renew the certificate";
+pub const CERT_EXPIRED_HINT: &str = "check the clocks of both machines, or renew the certificate; \
+    a node loads a new one on SIGHUP, and must not be restarted until all nodes have valid ones";
 
 /// Why a certificate cannot be generated, saved or used.
 #[derive(Debug, thiserror::Error)]
@@ -22,6 +23,15 @@ pub enum CertError {
         path: PathBuf,
         /// The `ratelimitctl certs` subcommand that creates it.
         command: &'static str,
+    },
+    /// A directory has certificates, but lacks a file of their CA. A new CA would not help, because
+    /// nobody trusts it.
+    #[error("{path} does not exist; {advice}")]
+    AuthorityElsewhere {
+        /// The missing `ca.pem` or `ca.key`.
+        path: PathBuf,
+        /// What to do instead.
+        advice: &'static str,
     },
     /// A file does not exist in the given directory, but does in its `certs` subdirectory. The
     /// caller has probably passed a node's data directory.
@@ -120,7 +130,7 @@ pub enum CertError {
     /// The revocation list cannot be parsed.
     #[error("{path} is not a valid revocation list ({reason}); replace it with an intact copy")]
     InvalidRevocationList {
-        /// The path of `crl.pem`.
+        /// The list's file.
         path: PathBuf,
         /// A short description of the problem.
         reason: String,
@@ -131,7 +141,7 @@ pub enum CertError {
          is used, with the list moved aside, and then load the list again"
     )]
     OwnCertificateRevoked {
-        /// The path of `crl.pem`.
+        /// The list's file.
         path: PathBuf,
     },
     /// A certificate cannot be revoked, because it is not one that the CA has issued.

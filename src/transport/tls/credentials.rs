@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 use ratelimit_core::api::CertError;
+use ratelimit_core::protocol::admin::CertKind;
 use ratelimit_core::types::{MAX_NAME_BYTES, Role};
 use rustls::client::ResolvesClientCert;
 use rustls::crypto::CryptoProvider;
@@ -14,9 +15,10 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, RootCertStore, SignatureScheme};
+use x509_parser::prelude::Validity;
 
-use super::expiry::{CertExpiry, CertKind, not_after_of};
-use super::revocation::{IfOwnRevoked, Revocations};
+use super::expiry::{CertExpiry, validity_of};
+use super::revocation::{IfFaulty, Revocations};
 use crate::certs::{CertificateAuthority, IssuedCert};
 use crate::error::unusable;
 use crate::files;
@@ -36,8 +38,8 @@ pub struct Credentials {
     identity: Option<Arc<TlsIdentity>>,
     /// The directory that the files were read from, if any.
     dir: Option<PathBuf>,
-    /// The earliest expiry date among the CA certificates.
-    ca_not_after: Option<x509_parser::prelude::ASN1Time>,
+    /// The validity period of the CA certificate that expires first.
+    ca_validity: Arc<RwLock<Option<Validity>>>,
 }
 
 impl fmt::Debug for Credentials {
@@ -52,8 +54,8 @@ impl Credentials {
     /// Reads `ca.pem`, and the certificate and key for `role`, from a directory created by
     /// `ratelimitctl certs`.
     ///
-    /// If the directory has a revocation list, `crl.pem`, the certificates on it are rejected. A
-    /// problem with that list is logged, and does not keep the credentials from loading.
+    /// If the directory has revocation lists, `crl*.pem`, the certificates on them are rejected. A
+    /// problem with a list is logged, and does not keep the credentials from loading.
     ///
     /// # Errors
     /// Fails if a file is missing or invalid, or if the certificate does not verify.
@@ -70,7 +72,7 @@ impl Credentials {
         Self::load_with(dir.as_ref(), role, IfExpired::Accept).map(Self::with_revocation_list)
     }
 
-    /// Reads only `ca.pem` and any `crl.pem`. That is enough for a node that accepts clients
+    /// Reads only `ca.pem` and any `crl*.pem`. That is enough for a node that accepts clients
     /// without certificates.
     ///
     /// # Errors
@@ -83,21 +85,20 @@ impl Credentials {
 
     /// A node that has refused a list on a reload must still be able to restart.
     fn with_revocation_list(self) -> Self {
-        if let Err(error) = self.load_revocation_list(IfOwnRevoked::Skip) {
+        if let Err(error) = self.load_revocation_list(IfFaulty::Skip) {
             tracing::error!("revoked certificates may be accepted: {error}");
         }
         self
     }
 
-    fn load_revocation_list(&self, if_own_revoked: IfOwnRevoked) -> Result<bool, CertError> {
+    fn load_revocation_list(&self, if_faulty: IfFaulty) -> Result<bool, CertError> {
         let Some(dir) = &self.dir else {
             return Ok(false);
         };
         let own_key = self.identity.as_ref().map(|identity| identity.current());
         let own_chain = own_key.as_ref().map(|key| key.cert.as_slice());
-        let path = dir.join(files::REVOCATION_LIST);
         self.revocations
-            .load(&path, own_chain.unwrap_or_default(), if_own_revoked)
+            .load(dir, own_chain.unwrap_or_default(), if_faulty)
     }
 
     fn load_with(dir: &Path, role: Role, if_expired: IfExpired) -> Result<Self, CertError> {
@@ -144,12 +145,14 @@ impl Credentials {
                 .map_err(|error| unusable(&ca.file, "certificate", error))?;
         }
         let roots = Arc::new(roots);
+        let validities = certs.iter().filter_map(|cert| validity_of(cert));
+        let ca_validity = validities.min_by_key(|validity| validity.not_after);
         Ok(Self {
             revocations: Revocations::default().for_roots(Arc::clone(&roots)),
             roots,
             identity: None,
             dir: None,
-            ca_not_after: certs.iter().filter_map(|cert| not_after_of(cert)).min(),
+            ca_validity: Arc::new(RwLock::new(ca_validity)),
         })
     }
 
@@ -173,6 +176,11 @@ impl Credentials {
             });
         }
 
+        // A CA that was renewed with its old key, as cert-manager does it, is still the same root.
+        self.ca_validity
+            .write()
+            .clone_from(&reloaded.ca_validity.read());
+
         // Nodes identify each other by these names.
         let name = self.name();
         let found = reloaded.name();
@@ -193,14 +201,14 @@ impl Credentials {
         Ok(changed)
     }
 
-    /// Reads `crl.pem` again, and closes the connections whose other end it revokes. A missing file
-    /// revokes nothing. Returns whether the list changed.
+    /// Reads the files `crl*.pem` again, and closes the connections whose other end they revoke.
+    /// Without such a file, nothing is revoked. Returns whether the lists changed.
     ///
     /// # Errors
-    /// Fails if the list is invalid, or names these credentials' own certificate. The old list then
-    /// stays in use.
+    /// Fails if a list is invalid, or names these credentials' own certificate. The old lists then
+    /// stay in use.
     pub fn reload_revocation_list(&self) -> Result<bool, CertError> {
-        self.load_revocation_list(IfOwnRevoked::Refuse)
+        self.load_revocation_list(IfFaulty::Refuse)
     }
 
     /// The certificate's role, or `None` for anonymous credentials.
@@ -429,19 +437,18 @@ pub const fn revocations_of(credentials: &Credentials) -> &Revocations {
 
 /// The expiry dates of the certificate and of the CA.
 pub fn expiries_of(credentials: &Credentials) -> Vec<CertExpiry> {
-    let expiry = |kind, name: &str, not_after| CertExpiry {
+    let expiry = |kind, name: &str, validity| CertExpiry {
         kind,
         file: credentials.dir.clone().unwrap_or_default().join(name),
-        not_after,
+        validity,
     };
     let own = credentials.identity.as_ref().and_then(|identity| {
-        let date = not_after_of(identity.current().cert.first()?)?;
+        let validity = validity_of(identity.current().cert.first()?)?;
         let file = files::cert_file(identity.role);
-        Some(expiry(CertKind::Node, &file, date))
+        Some(expiry(CertKind::Node, &file, validity))
     });
-    let ca = credentials
-        .ca_not_after
-        .map(|date| expiry(CertKind::Authority, CA_CERT, date));
+    let ca_validity = credentials.ca_validity.read().clone();
+    let ca = ca_validity.map(|validity| expiry(CertKind::Authority, CA_CERT, validity));
     own.into_iter().chain(ca).collect()
 }
 
