@@ -1,4 +1,4 @@
-//! The set-up of the security checklist: tokens, HTTPS, a probe port and secret keys.
+//! The set-up of the security checklist: tokens, HTTPS and a probe port.
 
 use std::fs;
 use std::path::PathBuf;
@@ -6,8 +6,6 @@ use std::path::PathBuf;
 use distributed_rate_limiter::Role;
 use distributed_rate_limiter::client::{CertificateAuthority, IfExists};
 use tempfile::TempDir;
-
-use super::cluster::Cluster;
 
 /// The token files and the HTTPS certificate, which must outlive the nodes that use them.
 #[derive(Debug)]
@@ -58,24 +56,4 @@ impl Production {
             "
         )
     }
-
-    /// Starts nodes that all store every key, and sets `secret_keys` in each of `policies`.
-    pub(crate) async fn start(&self, nodes: u8, policies: &str) -> Cluster {
-        let policies = with_secret_keys(policies);
-        Cluster::start_with(nodes.into(), nodes, &policies, &self.settings()).await
-    }
-}
-
-fn with_secret_keys(policies: &str) -> String {
-    let mut lines = Vec::new();
-    for line in policies.lines() {
-        if !line.starts_with("secret_keys") {
-            lines.push(line);
-        }
-        let table = line.strip_prefix("[policy.");
-        if table.is_some_and(|name| !name.contains('.')) {
-            lines.push("secret_keys = true");
-        }
-    }
-    lines.join("\n")
 }
