@@ -63,6 +63,14 @@ pub(crate) fn grace_period(requires_token: bool, has_tls: bool) -> Option<Durati
     }
 }
 
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the grace periods run on tokio's timers, and tests pause that clock"
+)]
+fn timer_now() -> Instant {
+    Instant::now()
+}
+
 /// The connections of all listeners that have not shown a token.
 #[derive(Debug)]
 pub(crate) struct PreAuthLimiter {
@@ -125,7 +133,7 @@ impl Connections {
     /// Chooses the connection to close in favour of `newcomer`. That is the newcomer itself if other
     /// listeners have taken every free place throughout its grace period.
     fn choose_victim(&self, newcomer: &Arc<Connection>) -> Option<Arc<Connection>> {
-        let now = Instant::now();
+        let now = timer_now();
         // The newer half is spared, because good callers may share the address.
         let mut older_half = self.open.values().take(self.open.len().div_ceil(2));
         let of_flooder = older_half.find(|connection| {
@@ -146,7 +154,7 @@ impl Connections {
         self.open.remove(&victim.id);
         victim.displaced.notify_one();
 
-        let now = Instant::now();
+        let now = timer_now();
         let host = caller_of(victim.address);
         self.displacements
             .retain(|_, recent| now < recent.expires_at);
@@ -316,7 +324,7 @@ impl PreAuth {
             let grace_period = async {
                 // A peer that uses up the task's budget on every poll must not stop the timers.
                 unconstrained(registration.run_grace_period()).await;
-                pending().await
+                pending::<()>().await;
             };
             tokio::select! {
                 biased;
@@ -448,7 +456,7 @@ mod tests {
             Self {
                 preauth: preauth.clone(),
                 task: async move { preauth.displaced().await }.boxed(),
-                accepted_at: Instant::now(),
+                accepted_at: timer_now(),
                 turns: 0,
                 extra_bytes: 0,
             }
@@ -557,7 +565,7 @@ mod tests {
             accept(&limiter, HOST).await;
         }
 
-        let start = Instant::now();
+        let start = timer_now();
         let other = accept(&limiter, Ipv4Addr::new(10, 0, 0, 1).into()).await;
         for _ in 0..1000 {
             accept(&limiter, HOST).await;

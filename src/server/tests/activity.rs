@@ -63,7 +63,7 @@ fn made_up_names_share_one_label_and_crowd_out_no_policy() {
 
     // A scrape takes nothing from the next sample.
     let totals = dispatcher.policies(|it| dispatcher.activity().totals(it));
-    assert_eq!(Vec::from_iter(totals.keys()), ["(unknown)", "api"]);
+    assert_eq!(totals.keys().collect::<Vec<_>>(), ["(unknown)", "api"]);
     assert_eq!(take(&dispatcher).0, ["(unknown) 0/0/20002", "api 0/0/1"]);
 }
 
