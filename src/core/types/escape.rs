@@ -24,7 +24,7 @@ pub fn escape(text: &str) -> String {
     escape_truncated(text, 400)
 }
 
-/// Matches zero-width, bidirectional control and tag characters, as does the console's `format.js`.
+/// Matches zero-width, bidirectional control and tag characters.
 const fn is_invisible(c: char) -> bool {
     matches!(
         c,

@@ -298,7 +298,8 @@ impl RequestHandler {
         if !self.activity.preauth.needs_token() {
             return;
         }
-        // Where checks need no token, they may need a certificate. The probe port asks for none.
+        // An anonymous caller on the main port has passed any check of client certificates. The probe
+        // port makes no such check, so only a token lifts its bounds.
         let caller = self.streams.identify(request, self.remote);
         if caller.is_some_and(|caller| caller.has_credential() || !self.service.is_for_probes()) {
             self.activity.preauth.finish();

@@ -36,7 +36,7 @@ pub struct ActivitySample {
     /// The policies with failed checks and then the others, each with the busiest first: up to 256
     /// policies in the node's latest sample, and up to 64 in earlier ones.
     pub policies: Vec<PolicyActivity>,
-    /// The requests and connections that were refused for their credentials. They are no checks.
+    /// The requests and connections that were refused for their credentials. They are not checks.
     pub refused: u64,
 }
 extensible!(ActivitySample);

@@ -26,8 +26,9 @@ The first line of the output says whether anything is wrong, and what to do abou
 For a single node, the command exits with 0 if the node is healthy. For a cluster, it exits with 0 \
 if all keys are available and the cluster would survive the loss of any one node. This requires \
 that every key would still have a majority of its replicas in sync, and that no keys are waiting \
-to move to another node. In all other cases, the command exits with 1. A warning about \
-certificates or tokens does not change the exit code.
+to move to another node. In all other cases, the command exits with 1. A warning that \
+certificates expire soon, or that tokens or revocation lists differ, does not \
+change the exit code.
 
 With --node, the command shows the health of one node, and its counters since it started. This \
 works even if all other nodes are unreachable. The exit code is then 0 whenever the node responds. \
