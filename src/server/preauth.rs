@@ -41,12 +41,11 @@ const TLS_GRACE: Duration = Duration::from_secs(2);
 /// address.
 const MIN_GRACE: Duration = Duration::from_millis(40);
 
-/// A host is flooding once this many of its connections have been displaced. Its connections are then
-/// displaced first and early. Otherwise it could keep the kernel's backlog full, and others could
-/// not even connect.
+/// A host is flooding once it has this many [`Strikes`]. Its connections are then displaced first
+/// and early. Otherwise it could keep the kernel's backlog full, and others could not even connect.
 const FLOOD_THRESHOLD: usize = 64;
 
-/// A host's displacements are forgotten this long after the last one.
+/// A host's strikes are forgotten this long after the last one.
 const FLOOD_MEMORY: Duration = Duration::from_secs(10);
 
 pub(crate) const ALLOWANCE_BYTES: usize = 64 * 1024;
@@ -87,12 +86,13 @@ struct Connections {
     /// Those that count towards the limit, by id and so oldest first.
     open: BTreeMap<u64, Arc<Connection>>,
     next_id: u64,
-    displacements: BTreeMap<CallerId, Displacements>,
+    strikes: BTreeMap<CallerId, Strikes>,
 }
 
-/// The recently displaced connections of one host.
+/// The recent connections of one host that have held a scarce place and never shown a token, whether
+/// the node has displaced them or the host has closed them just in time.
 #[derive(Debug)]
-struct Displacements {
+struct Strikes {
     count: usize,
     expires_at: Instant,
 }
@@ -146,25 +146,27 @@ impl Connections {
     }
 
     fn is_flooding(&self, address: IpAddr, now: Instant) -> bool {
-        let recent = self.displacements.get(&caller_of(address));
+        let recent = self.strikes.get(&caller_of(address));
         recent.is_some_and(|recent| recent.count >= FLOOD_THRESHOLD && now < recent.expires_at)
     }
 
     fn displace(&mut self, victim: &Connection) {
         self.open.remove(&victim.id);
         victim.displaced.notify_one();
+        self.add_strike(victim.address);
+    }
 
+    fn add_strike(&mut self, address: IpAddr) {
         let now = timer_now();
-        let host = caller_of(victim.address);
-        self.displacements
-            .retain(|_, recent| now < recent.expires_at);
-        let earlier = self.displacements.remove(&host);
-        if self.displacements.len() < MAX_CONNECTIONS {
-            let recent = Displacements {
+        let host = caller_of(address);
+        self.strikes.retain(|_, recent| now < recent.expires_at);
+        let earlier = self.strikes.remove(&host);
+        if self.strikes.len() < MAX_CONNECTIONS {
+            let recent = Strikes {
                 count: earlier.map_or(0, |earlier| earlier.count) + 1,
                 expires_at: now + FLOOD_MEMORY,
             };
-            self.displacements.insert(host, recent);
+            self.strikes.insert(host, recent);
         }
     }
 }
@@ -226,6 +228,17 @@ impl PreAuthLimiter {
         drop(connections);
         self.warn(victim.address, "connections");
         true
+    }
+
+    /// Gives a strike for a connection that closes while it still holds a scarce place. A probe is
+    /// too quick to get one.
+    fn on_closed(&self, connection: &Connection) {
+        let mut connections = self.connections.lock();
+        let holds_place = connections.open.contains_key(&connection.id);
+        let are_places_scarce = connections.open.len() > self.max_connections / 2;
+        if holds_place && are_places_scarce && connection.phase() != Phase::New {
+            connections.add_strike(connection.address);
+        }
     }
 
     /// Accounts for a request without a token on a connection that has shown one. A proxy may mix
@@ -387,6 +400,7 @@ async fn wait_for_peer(duration: Duration) {
 
 impl Drop for Registration {
     fn drop(&mut self) {
+        self.limiter.on_closed(&self.connection);
         self.leave();
     }
 }
@@ -572,5 +586,20 @@ mod tests {
         }
         assert!(start.elapsed() < 20 * MIN_GRACE);
         assert!(!other.is_finished());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_host_that_closes_its_connections_just_in_time_is_flooding_too() {
+        let limiter = PreAuthLimiter::new(400);
+        let start = timer_now();
+        for _ in 0..1000 {
+            let connection = accept(&limiter, HOST).await;
+            tokio::spawn(async move {
+                sleep(TLS_GRACE / 2).await;
+                connection.abort();
+            });
+        }
+        // With a second for every 100 connections, this would take nine.
+        assert!(start.elapsed() < 2 * TLS_GRACE);
     }
 }
