@@ -58,9 +58,10 @@ impl Credentials {
     /// problem with a list is logged, and does not keep the credentials from loading.
     ///
     /// # Errors
-    /// Fails if a file is missing or invalid, or if the certificate does not verify.
+    /// Fails if a file is missing or invalid, if the directory cannot be listed, or if the
+    /// certificate does not verify.
     pub fn load(dir: impl AsRef<Path>, role: Role) -> Result<Self, CertError> {
-        Self::load_with(dir.as_ref(), role, IfExpired::Reject).map(Self::with_revocation_list)
+        Self::load_with(dir.as_ref(), role, IfExpired::Reject).and_then(Self::with_revocation_list)
     }
 
     /// Like [`load`](Self::load), but accepts an expired certificate. A node can then start and
@@ -69,7 +70,7 @@ impl Credentials {
     /// # Errors
     /// The same as for [`load`](Self::load), apart from the expiry.
     pub fn load_allow_expired(dir: impl AsRef<Path>, role: Role) -> Result<Self, CertError> {
-        Self::load_with(dir.as_ref(), role, IfExpired::Accept).map(Self::with_revocation_list)
+        Self::load_with(dir.as_ref(), role, IfExpired::Accept).and_then(Self::with_revocation_list)
     }
 
     /// Reads only `ca.pem` and any `crl*.pem`. That is enough for a node that accepts clients
@@ -80,15 +81,19 @@ impl Credentials {
     pub fn load_anonymous(dir: impl AsRef<Path>) -> Result<Self, CertError> {
         let mut credentials = Self::trusting(&Pem::read(dir.as_ref(), CA_CERT, "init")?)?;
         credentials.dir = Some(dir.as_ref().to_owned());
-        Ok(credentials.with_revocation_list())
+        credentials.with_revocation_list()
     }
 
     /// A node that has refused a list on a reload must still be able to restart.
-    fn with_revocation_list(self) -> Self {
+    fn with_revocation_list(self) -> Result<Self, CertError> {
+        // A directory that cannot be listed, such as one with mode 0711, would hide all lists.
+        if let Some(dir) = &self.dir {
+            files::revocation_lists(dir)?;
+        }
         if let Err(error) = self.load_revocation_list(IfFaulty::Skip) {
             tracing::error!("revoked certificates may be accepted: {error}");
         }
-        self
+        Ok(self)
     }
 
     fn load_revocation_list(&self, if_faulty: IfFaulty) -> Result<bool, CertError> {
