@@ -199,8 +199,8 @@ impl CheckPolicies {
         policies
     }
 
-    /// Stands for a request that has not been read. It counts as one check.
-    pub(crate) fn unread() -> Self {
+    /// Stands for a request whose policies are not known. It counts as one check.
+    pub(crate) fn unnamed() -> Self {
         Self(SmallVec::from_buf([(PolicyName::new(), 1)]))
     }
 

@@ -170,6 +170,10 @@ async fn envoys_tally_equals_the_nodes() {
         assert_eq!(reply.status, status, "{body}: {reply:?}");
         caller.assert_counted(counts);
     }
+
+    let body = json!({"domain": "missing", "descriptors": [descriptor("api")]});
+    assert_eq!(caller.post(TOKEN, "/json", &body).status, 200);
+    caller.assert_counted(UNKNOWN);
 }
 
 #[tokio::test]

@@ -27,7 +27,7 @@ use ratelimit_cluster::audit::{Actor, Protocol};
 use ratelimit_cluster::proxy::{CommandResponse, Hop, with_margin};
 use ratelimit_core::api;
 use ratelimit_core::api::{BoxFuture, DenialHints, KeyBackend, TokenKey};
-use ratelimit_core::protocol::admin::{ActivitySample, AdminRequest, AdminResponse};
+use ratelimit_core::protocol::admin::{ActivitySample, AdminRequest, AdminResponse, FailureReason};
 use ratelimit_core::protocol::batch::CheckKind;
 use ratelimit_core::protocol::call::{AdminCall, CallError};
 use ratelimit_core::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision};
@@ -435,7 +435,13 @@ impl Dispatcher {
     /// Records that the node had no room to read a request with checks. Its caller must have been
     /// authenticated, so that strangers cannot set off an alert.
     pub(crate) fn record_unread(&self) {
-        self.record_rejection(&CheckPolicies::unread(), &OVERLOADED);
+        self.record_rejection(&CheckPolicies::unnamed(), &OVERLOADED);
+    }
+
+    /// Records an Envoy request whose domain is missing from the policy file.
+    pub(crate) fn record_unknown_domain(&self) {
+        let outcome = CheckOutcome::Failed(FailureReason::UnknownPolicy);
+        self.record([(&CheckPolicies::unnamed(), [outcome])], None);
     }
 
     const fn start_call(&self, policies: CheckPolicies) -> InFlightCall<'_> {

@@ -366,6 +366,7 @@ impl EnvoyService {
     }
 
     fn record_unknown_domain(&self, domain: &str) {
+        self.dispatcher.record_unknown_domain();
         self.counters
             .unknown_domains
             .fetch_add(1, Ordering::Relaxed);
