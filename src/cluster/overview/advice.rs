@@ -177,11 +177,13 @@ pub enum Recovery {
 }
 
 impl NextStep {
-    /// Whether the step is about certificates or tokens. Those alone change no exit code.
-    pub const fn concerns_credentials(&self) -> bool {
-        matches!(
+    /// Whether the step makes `status` fail on a single node. Scripts wait for that command, so
+    /// neither an advance warning nor one caller's mistakes may hold them up.
+    pub const fn affects_exit_code(&self) -> bool {
+        !matches!(
             self,
-            Self::RenewCertificates { .. }
+            Self::FixFailingChecks { .. }
+                | Self::RenewCertificates { .. }
                 | Self::DistributeTokens
                 | Self::DistributeRevocationLists
         )

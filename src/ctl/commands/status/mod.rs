@@ -27,7 +27,7 @@ For a single node, the command exits with 0 if the node is healthy. For a cluste
 if all keys are available and the cluster would survive the loss of any one node. This requires \
 that every key would still have a majority of its replicas in sync, and that no keys are waiting \
 to move to another node. In all other cases, the command exits with 1. A warning that \
-certificates expire soon, or that tokens or revocation lists differ, does not \
+checks fail, that certificates expire soon, or that tokens or revocation lists differ, does not \
 change the exit code.
 
 With --node, the command shows the health of one node, and its counters since it started. This \
@@ -173,7 +173,7 @@ impl FaultTolerance {
         let state = self.health.state;
         let can_lose_a_node = state != HealthState::Unavailable && self.may_lose_one;
         let mut findings = self.health.findings.iter();
-        let is_healthy = findings.all(|finding| finding.next_step.concerns_credentials());
+        let is_healthy = !findings.any(|finding| finding.next_step.affects_exit_code());
         let is_healthy_single_node = is_healthy && self.nodes.len() == 1;
         Exit::success_if(can_lose_a_node || is_healthy_single_node)
     }
