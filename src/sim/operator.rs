@@ -115,7 +115,7 @@ impl Operator {
     fn respond_to(&mut self, status: &Status, world: &mut World) -> State {
         match status {
             Status::NoNodeResponds => {}
-            Status::Known { findings, .. } if findings.iter().all(is_quarantine) => {
+            Status::Known { findings, .. } if findings.iter().all(is_aftermath) => {
                 return State::OffDuty;
             }
             Status::Known { findings, members } => {
@@ -186,9 +186,11 @@ impl Operator {
 }
 
 /// A quarantine ends by itself, but one of a calendar quota takes longer than a run.
-fn is_quarantine(finding: &Finding) -> bool {
+fn is_aftermath(finding: &Finding) -> bool {
     let until = Recovery::QuarantineOver;
-    finding.next_step == NextStep::Wait { until }
+    // The status reports failed checks for half a minute after the last one.
+    let is_past_failure = matches!(finding.next_step, NextStep::FixFailingChecks { .. });
+    is_past_failure || finding.next_step == NextStep::Wait { until }
 }
 
 fn poll(world: &World) -> Rc<RefCell<Option<Status>>> {
