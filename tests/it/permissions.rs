@@ -111,6 +111,9 @@ fn a_joining_node_does_not_take_closed_certificates_for_missing_ones() {
     );
     let serve = "serve --certs certs --join 127.0.0.1:1";
     host.fail_and_follow_advice(serve, "certs");
+    // The node could now read its keys, but would not find the revocation lists.
+    host.run_as_root("chown root certs; chmod 711 certs");
+    host.fail_and_follow_advice(serve, "certs");
     let node = host.spawn(serve);
     assert!(node.log().wait_for("waiting to join").is_some());
 }

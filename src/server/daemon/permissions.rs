@@ -89,7 +89,8 @@ impl Need {
             Self::Writable(dir) => missing_to_write(dir),
             Self::Certificates(dir) => closed_parent(dir).or_else(|| {
                 let files = CERTIFICATE_FILES.map(|name| dir.join(name));
-                let unreadable = files.iter().find(|file| is_denied(file, Access::READ_OK))?;
+                let mut paths = files.iter().chain([dir]);
+                let unreadable = paths.find(|path| is_denied(path, Access::READ_OK))?;
                 MissingPermission::of_tree("read", unreadable, dir)
             }),
             Self::Secret(file) => missing_to_read(file, |owner| {
