@@ -156,6 +156,7 @@ impl ConsensusChecker {
 
     /// Checks an effect that `node` is about to execute.
     pub(crate) fn check(&mut self, node: NodeId, effect: &ConsensusEffect) {
+        tracing::trace!(?effect);
         match effect {
             ConsensusEffect::Send { to, .. } if self.lost.contains(&node) => {
                 let details = format!("{node} has forgotten its promises, but talks to {to}");
