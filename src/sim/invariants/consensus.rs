@@ -362,14 +362,8 @@ impl ConsensusChecker {
     /// Checks that a new configuration with fewer replicas drops no running node, unless the
     /// operator has asked for that.
     fn check_copies(&self, slot: Slot, config: SlotConfig) {
-        let mut earlier = self.chosen.range((slot, 0)..(slot, config.version));
-        let Some((_, base)) = earlier.next_back() else {
-            return;
-        };
-        let before = base.replicas.as_slice();
         let after = config.replicas.as_slice();
-        let is_requested = after.len() == 1 && self.may_unreplicate;
-        if after.len() >= before.len() || is_requested {
+        if after.len() == 1 && self.may_unreplicate {
             return;
         }
 
@@ -377,11 +371,31 @@ impl ConsensusChecker {
             let engine = self.engines.get(node);
             !self.lost.contains(node) && engine.is_some_and(|engine| engine.strong_count() > 0)
         };
-        let mut dropped = before.iter().filter(|node| !after.contains(node));
-        if let Some(node) = dropped.find(|node| is_running(node)) {
-            let details = format!("{node} loses slot {slot}: {config:?} follows {base:?}");
+        let loses_a_copy = |base: &SlotConfig| {
+            let before = base.replicas.as_slice();
+            let mut dropped = before.iter().filter(|node| !after.contains(node));
+            after.len() < before.len() && dropped.any(is_running)
+        };
+        let bases = self.latest_configs_before(slot, config.version);
+        if !bases.is_empty() && bases.iter().all(loses_a_copy) {
+            let details = format!("a running node loses slot {slot}: {config:?} follows {bases:?}");
             violation("K1: only a lower replica count discards copies", details);
         }
+    }
+
+    /// The last configuration of each of the slot's histories. There is only one history, unless a
+    /// restored node has voted twice. What that node has forgotten, the others still know.
+    fn latest_configs_before(&self, slot: Slot, version: u64) -> Vec<SlotConfig> {
+        let last = self.chosen.range((slot, 0)..(slot, version)).next_back();
+        let mut earlier = self.forgotten_configs(slot).to_vec();
+        earlier.retain(|config| config.version < version);
+        earlier.extend(last.map(|(_, config)| config));
+
+        let is_latest = |old: &SlotConfig| {
+            let supersedes = |new: &SlotConfig| new.version > old.version && new.epoch > old.epoch;
+            !earlier.iter().any(supersedes)
+        };
+        earlier.iter().copied().filter(is_latest).collect()
     }
 
     /// Checks that a quorum of the previous replicas has accepted a new configuration. They may
