@@ -56,6 +56,9 @@ pub(crate) struct ConsensusConfig {
     pub(crate) failure_timeout: Duration,
     /// Failover delay per replica rank, which gives the preceding replica time to finish.
     pub(crate) rank_delay: Duration,
+    /// The same on an unfit node. The preceding replica needs this node's votes, which can take
+    /// seconds, and preempting it would freeze the slots a second time.
+    pub(crate) unfit_rank_delay: Duration,
     /// Added to `rank_delay` and `reply_timeout` for each slot beyond `max_batch_slots`. A slot
     /// takes about 500 bytes of messages, and a long, lossy path may carry only 25 kB/s.
     pub(crate) transmission_per_slot: Duration,
@@ -89,6 +92,7 @@ impl Default for ConsensusConfig {
             max_backoff: Duration::from_secs(5),
             failure_timeout: Duration::from_secs(1),
             rank_delay: Duration::from_millis(500),
+            unfit_rank_delay: Duration::from_secs(5),
             transmission_per_slot: Duration::from_millis(20),
             max_catch_up_slots: 128,
             max_concurrent_catch_ups: 4,

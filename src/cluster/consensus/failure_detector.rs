@@ -162,7 +162,12 @@ impl FailureDetector {
             return Vec::new();
         };
         let slots = || monitored_slots(cx).filter(move |(_, config)| config.owner == owner);
-        let turn = cx.config().rank_delay + cx.config().transmission_allowance(slots().count());
+        let rank_delay = if cx.is_unfit(cx.me()) {
+            cx.config().unfit_rank_delay
+        } else {
+            cx.config().rank_delay
+        };
+        let turn = rank_delay + cx.config().transmission_allowance(slots().count());
         slots()
             .filter(|(_, config)| pre_vote.allows_failover(cx, config, turn))
             .map(|(slot, _)| slot)

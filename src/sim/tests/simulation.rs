@@ -165,6 +165,13 @@ mod sickness {
         second_stop: "--sickness starvation --degree moderate --spread second-stop",
         seven_nodes: "--sickness disk-space --nodes 7 --slots 64",
     }
+
+    /// Whether the slow node's turn comes in the middle of the failover depends on the seed.
+    #[test]
+    fn a_slow_node_does_not_preempt_a_failover() {
+        let case = "--sickness slow-writes --degree moderate --spread second-death";
+        crate::assert_passes(&format!("{case} --from 1 --seeds 3 --jobs 1"));
+    }
 }
 
 mod forming {
