@@ -17,5 +17,13 @@ services:
     command: [dev, --nodes=3, "--http=0.0.0.0:7480", --policies=/config/dev/limits.toml]
     # Mounts the directory, because a mounted file goes stale when an editor replaces it.
     volumes: [".:/config/dev:ro"]
-    # Only this machine may connect, because a reset needs no token.
     ports: ["127.0.0.1:7480-7482:7480-7482"]
+
+  # A node for your application's tests, which reset it. See src/docs/guides/testing.md.
+  test:
+    image: ratelimit
+    pull_policy: never
+    container_name: ratelimit-test
+    command: [dev, --for-tests, "--http=0.0.0.0:7490"]
+    # Only this machine may connect, because a reset needs no token.
+    ports: ["127.0.0.1:7490:7490"]

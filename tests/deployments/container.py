@@ -138,7 +138,7 @@ def write_application():
 
 def run_application_tests():
     """Runs them against the container, with no `ratelimitd` to be found."""
-    environment = {"PATH": "", "RATELIMIT_TEST_URL": "http://127.0.0.1:7480"}
+    environment = {"PATH": "", "RATELIMIT_TEST_URL": "http://127.0.0.1:7490"}
     pytest = [ROOT / "target/sdk-python/bin/python", "-m", "pytest"]
     assert "2 passed" in run(pytest, cwd=APPLICATION, env=environment)
 
@@ -159,7 +159,7 @@ def ci_jobs():
     (gitlab,) = manual_blocks(TESTING, "GitLab CI", "yaml")
     github_step = re.search(r"run: (docker run .*)", github)[1]
     service_command = json.loads(re.search(r"command: (.*)", gitlab)[1])
-    gitlab_service = ["docker", "run", "--detach", "-p", "7480:7480", "ratelimit", *service_command]
+    gitlab_service = ["docker", "run", "--detach", "-p", "7490:7490", "ratelimit", *service_command]
 
     for start in [github_step, gitlab_service]:
         container = run(start, env=os.environ | {"IMAGE": "ratelimit"}).strip()
@@ -183,8 +183,10 @@ def quick_start():
     for port in COMPOSE_PORTS:
         quota.check(port)
 
-    step("Run an application's tests against it")
+    step("Run an application's tests, which leave that cluster alone")
     run_application_tests()
+    for port in COMPOSE_PORTS:
+        quota.check(port)
     # As Ctrl-C does. Compose is a child of `docker`, which does not pass the signal on.
     os.killpg(client.pid, signal.SIGINT)
     assert int(run("docker wait ratelimit-dev")) == 0

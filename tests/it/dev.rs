@@ -111,9 +111,27 @@ fn reset(address: SocketAddr, headers: &[&str], request: &Value) -> Reply {
 }
 
 #[test]
-fn a_test_suite_takes_over_a_running_cluster() {
-    let dev = DevCluster::start("127.0.0.1:0", &["--nodes", "2"]);
+fn only_a_single_node_for_tests_can_be_reset() {
+    let dev = DevCluster::start("127.0.0.1:0", &[]);
     let http = dev.addresses("HTTP")[0];
+    let spend_all = || get(http, "/v1/check/demo?key=a&cost=10&timeout_ms=60000", &[]).status;
+    assert_eq!(spend_all(), 200);
+    let request = json!({"suite": "a", "id": "1"});
+    assert_eq!(reset(http, &[], &request).status, 404);
+    assert_eq!(get(http, "/dev", &[]).status, 404);
+    assert_eq!(spend_all(), 429);
+
+    let mut cluster = Command::new(ratelimitd());
+    cluster.args(["dev", "--for-tests", "--nodes", "3"]);
+    let error = String::from_utf8(cluster.output().unwrap().stderr).unwrap();
+    assert!(error.contains("cannot be used with"), "{error}");
+}
+
+#[test]
+fn test_suites_take_turns_on_a_running_test_node() {
+    let dev = DevCluster::start("127.0.0.1:0", &["--for-tests"]);
+    let address = dev.value("RATELIMIT_TEST_URL='http://");
+    let http = address.trim_end_matches('\'').parse().unwrap();
     let check = |policy| {
         let path = format!("/v1/check/{policy}?key=a&timeout_ms=60000");
         get(http, &path, &[]).status
@@ -121,7 +139,7 @@ fn a_test_suite_takes_over_a_running_cluster() {
     assert_eq!(get(http, "/dev", &[]).status, 204);
 
     let first = json!({"suite": "a", "id": "1", "policies": "policy.own.limit = '1/day'"});
-    assert_eq!(reset(http, &[], &first).body, dev.value("Admin token"));
+    assert_eq!(reset(http, &[], &first).status, 200);
     assert_eq!(["own", "own", "demo"].map(check), [200, 429, 404]);
 
     // Neither a repeated request nor a refused one discards anything.
@@ -145,7 +163,7 @@ fn a_test_suite_starts_resets_and_stops_a_node() {
     let listen = "127.0.0.1:0";
     let mut command = Command::new(ratelimitd());
     command
-        .args(["dev", "--listen", listen, "--json"])
+        .args(["dev", "--for-tests", "--listen", listen, "--json"])
         .stdin(stdin);
     let (mut supervisor, stdout) = Node::spawn_with_stdout(command, listen.parse().unwrap());
     let line = stdout.wait_for("endpoints").unwrap();

@@ -18,7 +18,7 @@ pub(crate) struct Arguments {
     /// Exit when stdin is closed; `dev` passes this to its nodes
     #[arg(long, global = true, hide = true)]
     pub(crate) supervised: bool,
-    /// Relay requests for a reset to this address; `dev` passes this to its nodes
+    /// Relay requests for a reset to this address; `dev --for-tests` passes this to its node
     #[arg(
         long = "relay-resets-to",
         global = true,
@@ -97,7 +97,7 @@ const DEV_HELP: &str = "\
 Examples:
   ratelimitd dev --policies my-limits.toml
   ratelimitd dev --nodes 3
-  ratelimitd dev --policies my-limits.toml --listen 127.0.0.1:0 --json
+  ratelimitd dev --for-tests --policies my-limits.toml --listen 127.0.0.1:0 --json
 
 When the nodes are ready, the command prints the address of the console, and some commands to \
 paste into another terminal. With --nodes 3, these include commands that kill a node and show that \
@@ -121,9 +121,10 @@ With --json, the command prints one line of JSON when the nodes are ready, with 
 
 Closing the command's stdin then stops all nodes.
 
-Tests can reset the nodes over HTTP, as the SDKs' test helpers do. This discards all counts, \
-overrides and reservations, and leaves a single node with the tests' policies. A reset needs no \
-token, and returns the admin token, so never expose these nodes to anyone whom you do not trust.";
+With --for-tests, the command runs a single node that tests can reset over HTTP, as the SDKs' test \
+helpers do. A reset discards all counts, overrides and reservations, and loads the tests' \
+policies. It needs no token, and returns the admin token, so never expose that node to anyone whom \
+you do not trust.";
 
 const DEMO_HELP: &str = "\
 Examples:
@@ -214,11 +215,13 @@ pub(crate) struct Dev {
     pub(crate) replicas: u8,
     /// QUIC address of the first node
     ///
-    /// Each further node uses the next port. Port 0 picks free ports.
+    /// Each further node uses the next port. Port 0 picks free ports. With --for-tests, the default
+    /// port is 7410, so that the node can run beside a cluster.
     #[arg(
         long,
         value_name = "ADDR",
         default_value = "127.0.0.1:7400",
+        default_value_if("for_tests", "true", "127.0.0.1:7410"),
         value_parser = parse_listen_address
     )]
     pub(crate) listen: SocketAddr,
@@ -246,6 +249,9 @@ pub(crate) struct Dev {
     /// higher than that of --listen. Ports that --resp uses are skipped.
     #[arg(long, value_name = "ADDR", value_parser = parse_listen_address)]
     pub(crate) http: Option<SocketAddr>,
+    /// Run a single node that tests can reset
+    #[arg(long, conflicts_with = "nodes")]
+    pub(crate) for_tests: bool,
     /// Print the addresses as JSON and stop when stdin is closed, for use in test suites
     #[arg(long)]
     pub(crate) json: bool,

@@ -1,6 +1,6 @@
 //! `ratelimitd dev`: supervises a throwaway cluster, and prints what to try with it.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::{env, io, thread};
 
@@ -19,9 +19,6 @@ use crate::daemon::first_steps::{
 use crate::daemon::signals::{self, SignalAction, SignalListener, Signals, Step};
 use crate::http::ResetResponse;
 use crate::telemetry;
-
-const TAKEN_OVER: &str = "A test suite has reset the cluster. Until you run this command again, \
-    it has one node, and any policies that the tests have sent take the place of the policy file.";
 
 /// Runs the nodes until a signal stops them, or with `--json` until stdin closes.
 pub(crate) fn run(arguments: &Dev) -> anyhow::Result<()> {
@@ -91,10 +88,7 @@ impl Supervisor<'_> {
     async fn run(&mut self, signals: &mut Signals) -> anyhow::Result<()> {
         let mut exits = signal(SignalKind::child())?;
         let mut restarts = signal(SignalKind::user_defined1())?;
-        let relayed_resets = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
-            .await
-            .context("cannot listen on a free port of 127.0.0.1")?;
-        self.cluster.set_supervisor(relayed_resets.local_addr()?);
+        let relayed_resets = self.listen_for_resets().await?;
         if self.arguments.json {
             stop_when_stdin_closes()?;
         }
@@ -113,7 +107,7 @@ impl Supervisor<'_> {
                     SignalAction::Reload => self.reload(),
                     SignalAction::Stop(_) => return Ok(()),
                 },
-                accepted = relayed_resets.accept() => {
+                Some(accepted) = accept(relayed_resets.as_ref()) => {
                     let (stream, _) = accepted.context("cannot accept a request for a reset")?;
                     tokio::select! {
                         served = self.serve_reset(stream) => served?,
@@ -124,6 +118,18 @@ impl Supervisor<'_> {
                 _ = restarts.recv() => self.restart(),
             }
         }
+    }
+
+    /// Only a test node can be reset, so that no test takes over a cluster that somebody is using.
+    async fn listen_for_resets(&mut self) -> anyhow::Result<Option<TcpListener>> {
+        if !self.arguments.for_tests {
+            return Ok(None);
+        }
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
+            .await
+            .context("cannot listen on a free port of 127.0.0.1")?;
+        self.cluster.set_supervisor(listener.local_addr()?);
+        Ok(Some(listener))
     }
 
     async fn serve_reset(&mut self, mut stream: TcpStream) -> anyhow::Result<()> {
@@ -145,11 +151,7 @@ impl Supervisor<'_> {
         }
 
         match self.resets.record(request) {
-            RequestKind::First => {
-                report(self.arguments, TAKEN_OVER);
-                self.cluster.reset(policies).await?;
-            }
-            RequestKind::Next => self.cluster.reset(policies).await?,
+            RequestKind::New => self.cluster.reset(policies).await?,
             RequestKind::Repeated => {}
             RequestKind::Conflict => return Ok(ResetResponse::Conflict),
         }
@@ -162,14 +164,22 @@ impl Supervisor<'_> {
         self.cluster.start().await?;
         let http = self.cluster.nodes()[0].http;
         if !http.ip().to_canonical().is_loopback() {
+            let risk = if self.arguments.for_tests {
+                "reset this node and get its admin token"
+            } else {
+                "use up any limit"
+            };
             tracing::warn!(
-                "anyone who can reach {http} can reset this cluster and get its admin token; \
+                "anyone who can reach {http} can {risk}; \
                  keep the port private, for example by publishing it only on 127.0.0.1"
             );
         }
 
         if self.arguments.json {
             return Ok(self.to_json());
+        }
+        if self.arguments.for_tests {
+            return Ok(self.test_banner());
         }
         let (key, owner) = self.example_key().await?;
         self.banner(&key, owner)
@@ -235,6 +245,14 @@ impl Supervisor<'_> {
         description.to_string()
     }
 
+    fn test_banner(&self) -> String {
+        let url = self.cluster.nodes()[0].url();
+        format!(
+            "The test node runs until Ctrl-C. To use it in your tests:\n  \
+             export RATELIMIT_TEST_URL='{url}'"
+        )
+    }
+
     /// Commands are indented and have no comments, so that any shell accepts them as they are.
     fn banner(&self, key: &str, owner: usize) -> anyhow::Result<String> {
         let program = env::current_exe().context("cannot find the path of ratelimitd")?;
@@ -291,6 +309,10 @@ impl Supervisor<'_> {
         lines.push("\nCtrl-C stops all nodes and deletes their data.".to_owned());
         Ok(lines.join("\n"))
     }
+}
+
+async fn accept(listener: Option<&TcpListener>) -> Option<io::Result<(TcpStream, SocketAddr)>> {
+    Some(listener?.accept().await)
 }
 
 fn describe(node: &DevNode) -> String {

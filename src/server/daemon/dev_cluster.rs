@@ -191,20 +191,17 @@ impl<'a> DevCluster<'a> {
         Ok(index)
     }
 
-    /// Replaces the cluster with an empty node at the first node's addresses. Several nodes would
-    /// take seconds to form a cluster, before every test.
+    /// Restarts the only node, without its data.
     ///
     /// `policies` is the text of its policy file. By default, it uses [`Self::policies`].
     pub(crate) async fn reset(&mut self, policies: Option<&str>) -> anyhow::Result<()> {
-        self.kill_nodes();
-        for node in &self.nodes {
-            let data_dir = self.dir.path().join(format!("node-{}", node.number));
-            fs::remove_dir_all(&data_dir)
-                .with_context(|| format!("cannot delete {}", data_dir.display()))?;
-        }
+        let node = &mut self.nodes[0];
+        node.kill();
+        let data_dir = self.dir.path().join(format!("node-{}", node.number));
+        fs::remove_dir_all(&data_dir)
+            .with_context(|| format!("cannot delete {}", data_dir.display()))?;
 
-        self.nodes.truncate(1);
-        self.nodes[0].policies = if let Some(text) = policies {
+        node.policies = if let Some(text) = policies {
             // The original file may be the user's own, and is never overwritten.
             let file = self.dir.path().join("test-limits.toml");
             write(&file, text)?;
@@ -316,20 +313,16 @@ impl<'a> DevCluster<'a> {
             process: None,
         })
     }
+}
 
-    fn kill_nodes(&mut self) {
+impl Drop for DevCluster<'_> {
+    fn drop(&mut self) {
         // The data is discarded, so a graceful shutdown would only take longer. All nodes are
         // signalled before the first is awaited, so that none reports the others as failed.
         for node in &self.nodes {
             node.signal(Signal::KILL);
         }
         self.nodes.iter_mut().for_each(DevNode::kill);
-    }
-}
-
-impl Drop for DevCluster<'_> {
-    fn drop(&mut self) {
-        self.kill_nodes();
     }
 }
 
@@ -483,6 +476,16 @@ mod tests {
             let actual = nth_address(address(first), index, |_| Ok(address("127.0.0.1:40000")));
             assert_eq!(actual.ok(), expected.map(address), "{first} {index}");
         }
+    }
+
+    #[test]
+    fn a_test_node_leaves_the_usual_ports_free() {
+        let parsed = Arguments::parse_from(["ratelimitd", "dev", "--for-tests"]);
+        let arguments::Command::Dev(dev) = parsed.command else {
+            panic!("{parsed:?}");
+        };
+        assert_eq!(dev.listen.port(), 7410);
+        assert_eq!(first_http_address(&dev).port(), 7490);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Receives the requests of test suites to reset `ratelimitd dev`, and decides what becomes of each.
+//! Receives the requests of test suites to reset a test node, and decides what becomes of each.
 //!
 //! A suite sends `PUT /dev/reset` to a node, which relays the body here. The reset kills that node,
 //! so the suite gets no response. It repeats its request until the new node relays it, and is then
@@ -68,11 +68,9 @@ pub(crate) async fn respond(mut stream: TcpStream, response: &ResetResponse) {
 /// How a request relates to those before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RequestKind {
-    /// The first reset of a suite, which takes the node over from any other.
-    First,
-    /// A further reset of the suite that has the node.
-    Next,
-    /// That suite repeats a request that has been carried out.
+    /// It calls for a reset. A suite's first one takes the node over from any other suite.
+    New,
+    /// The suite that has the node repeats a request that has been carried out.
     Repeated,
     /// Another suite has taken over. If both went on, each would discard the other's counts.
     Conflict,
@@ -101,11 +99,7 @@ impl ResetHistory {
 
         self.resets.push_front(reset);
         self.resets.truncate(MAX_HISTORY);
-        if is_known {
-            RequestKind::Next
-        } else {
-            RequestKind::First
-        }
+        RequestKind::New
     }
 }
 
@@ -137,8 +131,7 @@ mod tests {
                     id: id.to_string(),
                     policies: None,
                 });
-                let resets = matches!(kind, RequestKind::First | RequestKind::Next);
-                prop_assert_eq!(resets, is_newest && is_new_request);
+                prop_assert_eq!(kind == RequestKind::New, is_newest && is_new_request);
                 prop_assert_eq!(kind == RequestKind::Conflict, !is_newest);
             }
         }

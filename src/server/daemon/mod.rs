@@ -73,6 +73,7 @@ fn main_supporting(supported_version: ClusterVersion) -> ExitCode {
 fn run(arguments: &Arguments, supported_version: ClusterVersion) -> anyhow::Result<ExitCode> {
     let internal = InternalOptions {
         supported_version,
+        is_supervised: arguments.supervised,
         supervisor: arguments.supervisor,
     };
     match &arguments.command {

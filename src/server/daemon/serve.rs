@@ -32,10 +32,11 @@ const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(86_400);
 
 type LoadedPolicies = Result<Validated<PolicySet>, ConfigError>;
 
-/// The fields of [`NodeOptions`] that no setting reaches.
+/// The options of a node that no setting reaches.
 #[derive(Clone, Copy)]
 pub(crate) struct InternalOptions {
     pub(crate) supported_version: ClusterVersion,
+    pub(crate) is_supervised: bool,
     pub(crate) supervisor: Option<SocketAddr>,
 }
 
@@ -92,7 +93,7 @@ pub(crate) fn run_node(
     // Flushes pending traces when dropped.
     let _traces = telemetry::init_with_traces(log.format, &log.level, log.otlp.as_deref())?;
     // `dev` writes the settings of its nodes, so the user could not follow advice about them.
-    if internal.supervisor.is_none() {
+    if !internal.is_supervised {
         warn(&settings.warnings);
     }
     let Step::Done(prepared) = listener.run_step(move || prepare(settings.value))? else {

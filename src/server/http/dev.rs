@@ -1,4 +1,4 @@
-//! The routes through which tests reset a node of `ratelimitd dev`. No other node has them.
+//! The routes through which tests reset `ratelimitd dev --for-tests`. No other node has them.
 //!
 //! The node only relays a request to its supervisor, which decides and restarts the node. So a
 //! durable node contains no code that could discard its counts.

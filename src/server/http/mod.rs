@@ -2,7 +2,7 @@
 //!
 //! hyper serves each [`connection`]. The router has the REST [`api`], the [`health`] probes,
 //! [`metrics`], the [`console`] with its view of the [`cluster`], the [`openapi`] document and the
-//! gRPC services. A throwaway node also has the routes of [`dev`].
+//! gRPC services. A test node also has the routes of [`dev`].
 
 mod api;
 mod bodies;
@@ -107,7 +107,7 @@ pub(crate) struct HttpSettings {
     pub(crate) has_probe_listener: bool,
     /// Connects to peers with the node's own certificate, to poll them for the console.
     pub(crate) admin_builder: ClientBuilder,
-    /// Where to relay requests for a reset, if `ratelimitd dev` has started this node.
+    /// Where to relay requests for a reset, if `ratelimitd dev --for-tests` has started this node.
     pub(crate) supervisor: Option<SocketAddr>,
 }
 

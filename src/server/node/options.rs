@@ -90,7 +90,7 @@ pub struct NodeOptions {
     pub(crate) start_phase: watch::Sender<StartPhase>,
     /// Lets a test imitate another release.
     pub(crate) supported_version: ClusterVersion,
-    /// Where to relay requests for a reset, if `ratelimitd dev` has started this node.
+    /// Where to relay requests for a reset, if `ratelimitd dev --for-tests` has started this node.
     pub(crate) supervisor: Option<SocketAddr>,
 }
 

@@ -24,7 +24,7 @@ type readiness struct {
 }
 
 func startProcess(config Config) (*Node, error) {
-	arguments := []string{"dev", "--listen", "127.0.0.1:0", "--json"}
+	arguments := []string{"dev", "--for-tests", "--listen", "127.0.0.1:0", "--json"}
 	if config.Policies != "" {
 		arguments = append(arguments, "--policies", config.Policies)
 	}

@@ -1,6 +1,6 @@
 // Package ratelimittest runs a real rate limiter node for your application's tests. The node uses
 // your own policy file, so a test also notices a misspelt policy. The package needs either the
-// ratelimitd binary, or a "ratelimitd dev" that is already running; see [Config].
+// ratelimitd binary, or a test node that is already running; see [Config].
 //
 // [New] starts a node for one test, and [Node.Client] returns a client for that node:
 //
@@ -31,8 +31,8 @@ import (
 // timeout bounds whatever is expected to succeed, and is generous because test machines are busy.
 const timeout = time.Minute
 
-const advice = "run the README's Docker command or `ratelimitd dev`, and set RATELIMIT_TEST_URL " +
-	"to its URL, such as http://127.0.0.1:7480 (the tests will replace its policies and counts)"
+const advice = "run the README's Docker command or `ratelimitd dev --for-tests`, " +
+	"and set RATELIMIT_TEST_URL to the test node's URL, http://127.0.0.1:7490"
 
 // testsByURL has the name of the test that is using each node that was already running.
 var testsByURL sync.Map
@@ -44,7 +44,7 @@ type Config struct {
 	// node has those that it was started with.
 	Policies string
 
-	// URL is that of a "ratelimitd dev" that is already running, for example in a
+	// URL is that of a test node that is already running, for example in a
 	// container. The default is the environment variable RATELIMIT_TEST_URL. Only one
 	// test at a time can use that node, so run "go test -p 1".
 	URL string
@@ -59,7 +59,7 @@ func (c Config) url() string {
 	return strings.TrimSuffix(cmp.Or(c.URL, os.Getenv("RATELIMIT_TEST_URL")), "/")
 }
 
-// A Node is a throwaway node of "ratelimitd dev".
+// A Node is a throwaway node of "ratelimitd dev --for-tests".
 type Node struct {
 	// Endpoints has the node's URL, in the form that ratelimit.New takes.
 	Endpoints []string
@@ -105,7 +105,7 @@ func New(t testing.TB, config Config) *Node {
 // have run.
 //
 // Start returns an error if the policy file is invalid, if it cannot find the binary, or if the node
-// at the URL cannot be reached or is not one of "ratelimitd dev".
+// at the URL cannot be reached or is not a test node.
 func Start(config Config) (*Node, error) {
 	url := config.url()
 	if url == "" {

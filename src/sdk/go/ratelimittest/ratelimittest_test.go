@@ -71,7 +71,7 @@ func TestStartSaysWhatIsWrong(t *testing.T) {
 	for want, config := range map[string]ratelimittest.Config{
 		"fortnight":            {Binary: binary, Policies: policies},
 		"RATELIMIT_BIN_DIR":    {},
-		"not a throwaway node": {URL: durable.Endpoints[0]},
+		"not a test node": {URL: durable.Endpoints[0]},
 		"cannot reach":         {URL: "http://127.0.0.1:2"},
 		"not an http://":       {URL: "localhost:7480"},
 	} {

@@ -41,7 +41,7 @@ func (r resetRequest) send(url string) (adminToken string, err error) {
 		return "", err
 	}
 	if status != http.StatusNoContent {
-		return "", fmt.Errorf("ratelimittest: refusing to reset %s, which is not a throwaway node: %s",
+		return "", fmt.Errorf("ratelimittest: refusing to reset %s, which is not a test node: %s",
 			url, advice)
 	}
 

@@ -63,7 +63,7 @@ def test_without_a_node_only_the_tests_that_need_one_fail(tmp_path: Path) -> Non
 def test_a_durable_node_is_not_reset(cluster: Cluster, key: str) -> None:
     with Client(cluster.endpoints, timeout=TIMEOUT) as client:
         assert client.check("inline", key, limit="1/day").allowed
-        with pytest.raises(RuntimeError, match="not a throwaway node"):
+        with pytest.raises(RuntimeError, match="not a test node"):
             Node(POLICIES, url=cluster.endpoints[0])
         assert not client.check("inline", key, limit="1/day").allowed
 

@@ -33,8 +33,8 @@ const RETRY_INTERVAL_MS = 10;
 /** How much of the end of the node's log an error quotes, in characters. */
 const MAX_LOG_LENGTH = 4000;
 const ADVICE =
-  "run the README's Docker command or `ratelimitd dev`, and set RATELIMIT_TEST_URL to its URL, " +
-  "such as http://127.0.0.1:7480 (the tests will replace its policies and counts)";
+  "run the README's Docker command or `ratelimitd dev --for-tests`, " +
+  "and set RATELIMIT_TEST_URL to the test node's URL, http://127.0.0.1:7490";
 /** Lets the node notice when two test processes use it at once. */
 const SUITE = randomUUID();
 
@@ -46,7 +46,7 @@ export interface TestNodeOptions {
    */
   policies?: string | URL;
   /**
-   * The URL of a `ratelimitd dev` that is already running, for example in a container. The default
+   * The URL of a test node that is already running, for example in a container. The default
    * is the environment variable `RATELIMIT_TEST_URL`. Only one test at a time can use that node.
    */
   url?: string;
@@ -88,7 +88,7 @@ export interface TestNode extends AsyncDisposable {
  * Resets the node at `url`, or else starts one on a free port, and waits until it is ready.
  *
  * @throws An `Error` if the policy file is invalid, if `ratelimitd` is missing, or if the node at
- *   `url` cannot be reached or is not one of `ratelimitd dev`.
+ *   `url` cannot be reached or is not a test node.
  */
 export async function startTestNode(options: TestNodeOptions = {}): Promise<TestNode> {
   const url = options.url ?? process.env.RATELIMIT_TEST_URL;
@@ -115,7 +115,7 @@ async function takeOverNode(url: string, options: TestNodeOptions): Promise<Test
 
 async function spawnNode(options: TestNodeOptions): Promise<TestNode> {
   const { policies, binary = join(process.env.RATELIMIT_BIN_DIR ?? "", "ratelimitd") } = options;
-  const args = ["dev", "--listen", "127.0.0.1:0", "--json"];
+  const args = ["dev", "--for-tests", "--listen", "127.0.0.1:0", "--json"];
   if (policies !== undefined) {
     args.push("--policies", typeof policies === "string" ? policies : fileURLToPath(policies));
   }
@@ -169,7 +169,7 @@ async function spawnNode(options: TestNodeOptions): Promise<TestNode> {
 async function resetNode(url: string, id: string, policies?: string): Promise<string> {
   const identity = await send("GET", new URL("/dev", url), "", CONNECT_TIMEOUT_MS);
   if (identity.status !== 204) {
-    throw new Error(`refusing to reset ${url}, which is not a throwaway node: ${ADVICE}`);
+    throw new Error(`refusing to reset ${url}, which is not a test node: ${ADVICE}`);
   }
 
   const body = JSON.stringify({ suite: SUITE, id, policies });

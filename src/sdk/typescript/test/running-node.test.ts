@@ -31,7 +31,7 @@ test("a running node gets the tests' policies, and serves one process at a time"
 test("a durable node is not reset", async (t) => {
   const durable = await startCluster();
   t.after(() => durable.stop());
-  await assert.rejects(startTestNode({ url: durable.endpoints[0] }), /not a throwaway node/);
+  await assert.rejects(startTestNode({ url: durable.endpoints[0] }), /not a test node/);
 });
 
 test("a wrong URL gets advice, even with the clock stopped", async (t) => {

@@ -129,6 +129,7 @@ async fn record(setup: &Setup) -> anyhow::Result<History> {
         workers: None,
         http: None,
         resp: None,
+        for_tests: false,
         json: false,
     };
     print(&format!("Starting three nodes with {}.", setup.description));

@@ -39,8 +39,8 @@ _CONNECT_TIMEOUT = 5.0
 _RETRY_INTERVAL = 0.01
 _SERVER_PACKAGE = "distributed-rate-limiter-server"
 _ADVICE = (
-    "run the README's Docker command or `ratelimitd dev`, and set RATELIMIT_TEST_URL to its URL, "
-    "such as http://127.0.0.1:7480 (the tests will replace its policies and counts)"
+    "run the README's Docker command or `ratelimitd dev --for-tests`, "
+    "and set RATELIMIT_TEST_URL to the test node's URL, http://127.0.0.1:7490"
 )
 # Lets the node notice when two test processes use it at once.
 _SUITE = os.urandom(16).hex()
@@ -68,7 +68,7 @@ class Node:
 
         Args:
             policies: The path of your policy file.
-            url: The URL of a `ratelimitd dev` that is already running, for example in a container.
+            url: The URL of a test node that is already running, for example in a container.
                 The default is the environment variable `RATELIMIT_TEST_URL`. Only one test at a
                 time can use that node.
             binary: The path of the `ratelimitd` program, which is needed only without a URL. By
@@ -80,7 +80,7 @@ class Node:
             FileNotFoundError: The policy file or the program was not found.
             ValueError: The URL is invalid.
             RuntimeError: The policy file is invalid, the node did not start or cannot be reached,
-                or it is not a node of `ratelimitd dev`.
+                or it is not a test node.
         """
         # A node that we start reads the file itself.
         self._policies: str | None = None
@@ -105,7 +105,7 @@ class Node:
         url = self.endpoints[0]
         status, _ = _request(url, "GET", "/dev", None, _CONNECT_TIMEOUT)
         if status != HTTPStatus.NO_CONTENT:
-            raise RuntimeError(f"refusing to reset {url}, which is not a throwaway node: {_ADVICE}")
+            raise RuntimeError(f"refusing to reset {url}, which is not a test node: {_ADVICE}")
 
         body = {"suite": _SUITE, "id": os.urandom(16).hex(), "policies": self._policies}
         status, text = _request(url, "PUT", "/dev/reset", json.dumps(body), _TIMEOUT)
@@ -150,7 +150,8 @@ def _request(url: str, method: str, path: str, body: str | None, timeout: float)
 @contextmanager
 def _run_node(binary: str, policies: Path) -> Iterator[tuple[list[str], str]]:
     """Runs `ratelimitd dev`, and yields its URLs and its admin token."""
-    command = [binary, "dev", "--json", "--listen", "127.0.0.1:0", "--policies", str(policies)]
+    command = [binary, "dev", "--for-tests", "--json"]
+    command += ["--listen", "127.0.0.1:0", "--policies", str(policies)]
     with (
         tempfile.TemporaryFile() as log,
         subprocess.Popen(
