@@ -104,11 +104,12 @@ func TestPermitIsHeldUntilTheHandlerStopsHoweverTheCallEnds(t *testing.T) {
 		"lost connection": {exit: succeed, interrupt: func(j *job) { j.conn.Close() }},
 		"stopped server":  {exit: succeed, interrupt: func(j *job) { j.server.Stop() }},
 	}
-	limit := perUser(t, "one-at-a-time", cluster.Endpoints, ratelimit.Fail)
 	for _, style := range styles {
 		for name, ending := range endings {
 			t.Run(style.StreamName+"/"+name, func(t *testing.T) {
 				t.Parallel()
+				endpoints, releases := cluster.CountReleases(t)
+				limit := perUser(t, "one-at-a-time", endpoints, ratelimit.Fail)
 				running := make(chan context.Context)
 				proceed := make(chan struct{})
 				j := startJob(t, limit, style, func(ctx context.Context) error {
@@ -136,6 +137,9 @@ func TestPermitIsHeldUntilTheHandlerStopsHoweverTheCallEnds(t *testing.T) {
 				}
 				if after := usedPermits(t, limit, t.Name()); during != 1 || after != 0 {
 					t.Errorf("%d permits were held during the call, and %d after it", during, after)
+				}
+				if releases.Load() != 1 {
+					t.Error("no release has returned the permit")
 				}
 			})
 		}

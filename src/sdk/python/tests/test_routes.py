@@ -1,7 +1,9 @@
 """Responses and concurrency permits, with each integration on a real server."""
 
+import itertools
 import json
 import re
+import socket
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -12,7 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from support import TIMEOUT, Cluster, eventually, serve
+from support import TIMEOUT, Cluster, eventually, listen, read_message, serve
 
 from distributed_rate_limiter import Client
 
@@ -65,9 +67,38 @@ class Caller:
         (self.directory / gate).touch()
 
 
+class Releases:
+    """A relay that sees which requests release their permits. It knows a request by its cost."""
+
+    def __init__(self, endpoint: str) -> None:
+        self._node = ("127.0.0.1", int(endpoint.rpartition(":")[2]))
+        self.unique_costs = itertools.count(10)
+        self.costs: set[int] = set()
+
+    def relay(self, client: socket.socket) -> None:
+        while request := read_message(client):
+            with socket.create_connection(self._node) as node:
+                node.sendall(request)
+                response = read_message(node)
+            head, _, body = request.partition(b"\r\n\r\n")
+            # The node refuses to settle a reservation that has expired.
+            if b"/settle" in head and response.startswith(b"HTTP/1.1 204"):
+                self.costs.update(json.loads(body)["costs"])
+            client.sendall(response)
+
+
 @pytest.fixture(scope="module")
-def ports(cluster: Cluster) -> Iterator[dict[str, int]]:
-    with serve(UVICORN, cluster) as asgi, serve(GUNICORN, cluster) as wsgi:
+def releases(cluster: Cluster) -> Releases:
+    return Releases(cluster.endpoints[0])
+
+
+@pytest.fixture(scope="module")
+def ports(cluster: Cluster, releases: Releases) -> Iterator[dict[str, int]]:
+    with (
+        listen(releases.relay) as url,
+        serve(UVICORN, replace(cluster, endpoints=[url])) as asgi,
+        serve(GUNICORN, replace(cluster, endpoints=[url])) as wsgi,
+    ):
         yield {
             "fastapi": asgi,
             "asgi": asgi,
@@ -191,19 +222,23 @@ ENDINGS = ["complete", "handled-error", "unhandled-error", "early-hang-up"]
 STREAM_ENDINGS = ["fail", "late-hang-up"]
 
 
-def end_a_request(caller: Caller, admin: Client, style: str, ending: str) -> None:
-    # Django drops this response without closing it, so its permit has to expire.
-    expires = (caller.app, ending) == ("drf-asgi", "early-hang-up")
-    policy = "brief-jobs" if expires else "llm"
+def end_a_request(
+    caller: Caller, admin: Client, releases: Releases, style: str, ending: str
+) -> None:
+    # If Django notices the hang-up in time, it drops a streaming response without closing it.
+    is_streamed = style not in ("plain", "empty")
+    may_expire = is_streamed and (caller.app, ending) == ("drf-asgi", "early-hang-up")
+    policy = "brief-jobs" if may_expire else "llm"
+    cost = 1 if may_expire else next(releases.unique_costs)
 
     def held() -> int:
         return admin.usage(policy, caller.key).limits[-1].used
 
-    connection = caller.start(f"/table/{style}", policy, gate=ending)
+    connection = caller.start(f"/table/{style}", policy, cost=cost, gate=ending)
     eventually((caller.directory / "started").exists)
     if ending == "early-hang-up":
         connection.close()
-    assert expires or held() == 1
+    assert may_expire or held() == 1
     caller.open_gate("proceed")
 
     if ending in STREAM_ENDINGS:
@@ -220,13 +255,17 @@ def end_a_request(caller: Caller, admin: Client, style: str, ending: str) -> Non
         response.read()
         assert held() == 0, "the release must come before the last byte"
         assert (response.status < 400) == (ending == "complete")
+    if not may_expire:
+        eventually(lambda: cost in releases.costs)
     eventually(lambda: held() == 0)
 
 
 @pytest.mark.parametrize(
     "caller", ["fastapi", "asgi", "wsgi", "django", "django-asgi", "drf", "drf-asgi"], indirect=True
 )
-def test_the_permit_returns_however_a_request_ends(caller: Caller, admin: Client) -> None:
+def test_the_permit_returns_however_a_request_ends(
+    caller: Caller, admin: Client, releases: Releases
+) -> None:
     def run_cell(style: str, ending: str) -> None:
         name = f"{caller.key}-{style}-{ending}"
         with ExitStack() as cleanup:
@@ -234,7 +273,7 @@ def test_the_permit_returns_however_a_request_ends(caller: Caller, admin: Client
             own.directory.mkdir()
             cleanup.callback(own.open_gate, "proceed")
             cleanup.callback(own.open_gate, ending)
-            end_a_request(own, admin, style, ending)
+            end_a_request(own, admin, releases, style, ending)
 
     cells = {}
     with ThreadPoolExecutor(6) as pool:

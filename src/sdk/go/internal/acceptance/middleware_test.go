@@ -21,10 +21,14 @@ import (
 
 const policy = "one-at-a-time"
 
-var client *ratelimit.Client
+var (
+	cluster *testcluster.Cluster
+	client  *ratelimit.Client
+)
 
 func TestMain(m *testing.M) {
-	cluster, err := testcluster.Start()
+	var err error
+	cluster, err = testcluster.Start()
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -38,11 +42,11 @@ func TestMain(m *testing.M) {
 }
 
 // limited uses the test's name as the key.
-func limited(t *testing.T, handler http.Handler) http.Handler {
+func limited(t *testing.T, limiter ratelimit.Limiter, handler http.Handler) http.Handler {
 	checks := func(*http.Request) []ratelimit.Check {
 		return []ratelimit.Check{ratelimit.NewCheck(policy, t.Name())}
 	}
-	return ratelimit.Middleware{Client: client, Checks: checks}.Wrap(handler)
+	return ratelimit.Middleware{Client: limiter, Checks: checks}.Wrap(handler)
 }
 
 func wantPermits(t *testing.T, when string, want uint64) {
@@ -119,7 +123,13 @@ func TestPermitIsHeldUntilTheHandlerStopsHoweverTheRequestEnds(t *testing.T) {
 						ending.exit()
 					}
 				}
-				handler := limited(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { style(w, r, work) }))
+				endpoints, releases := cluster.CountReleases(t)
+				limiter, err := ratelimit.New(endpoints, ratelimit.WithTimeout(time.Minute))
+				if err != nil {
+					t.Fatal(err)
+				}
+				defer limiter.Close()
+				handler := limited(t, limiter, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { style(w, r, work) }))
 				app := start(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 					defer close(ended)
 					handler.ServeHTTP(w, r)
@@ -143,6 +153,9 @@ func TestPermitIsHeldUntilTheHandlerStopsHoweverTheRequestEnds(t *testing.T) {
 				close(proceed)
 				<-ended
 				wantPermits(t, "afterwards", 0)
+				if releases.Load() != 1 {
+					t.Error("no release has returned the permit")
+				}
 			})
 		}
 	}
@@ -153,7 +166,7 @@ func TestPermitIsReleasedBeforeTheLastByte(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			handler := func(w http.ResponseWriter, r *http.Request) { styles[name](w, r, func() {}) }
-			app := start(t, limited(t, http.HandlerFunc(handler)))
+			app := start(t, limited(t, client, http.HandlerFunc(handler)))
 			// On one connection, the server itself would hold the next request back.
 			app.Config.SetKeepAlivesEnabled(false)
 			for i := range 30 {
@@ -169,7 +182,7 @@ func TestPermitIsReleasedBeforeTheLastByte(t *testing.T) {
 }
 
 func TestHandlerOfAnUpgradeGetsTheServersOwnWriterAndConnection(t *testing.T) {
-	app := start(t, limited(t, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+	app := start(t, limited(t, client, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		conn, _, _ := w.(http.Hijacker).Hijack()
 		defer conn.Close()
 		_, canSendFiles := w.(io.ReaderFrom)
