@@ -37,6 +37,22 @@ func (a Admission) Release() {
 	}
 }
 
+type decisionKey struct{}
+
+// DecisionFromContext returns the decision that middleware has made on the request to which ctx
+// belongs. If the request has passed several layers of middleware, it is that of the innermost one
+// that has made a decision. The second result is false if none has, as for an exempt request.
+func DecisionFromContext(ctx context.Context) (AtomicDecision, bool) {
+	decision, ok := ctx.Value(decisionKey{}).(AtomicDecision)
+	return decision, ok
+}
+
+// ContextWithDecision returns a copy of ctx in which [DecisionFromContext] finds decision. Use it in
+// your own middleware, or to test a handler.
+func ContextWithDecision(ctx context.Context, decision AtomicDecision) context.Context {
+	return context.WithValue(ctx, decisionKey{}, decision)
+}
+
 // Admit decides a request on behalf of middleware. Use it to write middleware for a framework other
 // than net/http, together with [AtomicDecision.SetHeaders] and [NewDenial].
 //

@@ -50,6 +50,18 @@ func NewCheck(policy, key string, options ...CheckOption) Check {
 	return check
 }
 
+// Policy returns the name of the check's policy.
+func (c Check) Policy() string { return c.policy }
+
+// Key returns the check's key.
+func (c Check) Key() string { return c.key }
+
+// Cost returns the number of permits that the check asks for.
+func (c Check) Cost() uint64 { return c.cost }
+
+// Limits returns the check's inline limits, or nil if it has none.
+func (c Check) Limits() []string { return slices.Clone(c.limits) }
+
 func (c Check) validateKey() error {
 	switch {
 	case c.key == "":

@@ -1,6 +1,7 @@
 package ratelimit
 
 import (
+	"context"
 	"errors"
 	"log/slog"
 	"net"
@@ -13,7 +14,8 @@ import (
 // and Checks, and then call [Middleware.Wrap].
 //
 // The middleware passes an allowed request to your handler, and answers a denied request with 429.
-// It sets the RateLimit and RateLimit-Policy headers before your handler runs.
+// It sets the RateLimit and RateLimit-Policy headers before your handler runs. The handler can
+// read the decision with [DecisionFromContext].
 //
 // If a key has a concurrency limit, the request holds one permit until your handler returns or
 // panics, even if the caller hangs up earlier. To limit open WebSockets, return from the handler
@@ -88,7 +90,18 @@ func (m Middleware) serve(w http.ResponseWriter, r *http.Request, next http.Hand
 		m.OnDenied(w, r, NewDenial(checks, result))
 		return
 	}
-	next.ServeHTTP(w, r)
+	serveWithContext(ContextWithDecision(r.Context(), result), w, r, next)
+}
+
+// serveWithContext has to give next a copy of r. It passes back what others look for in the original:
+// the server deletes the temporary files of MultipartForm, and metrics are labelled with Pattern.
+func serveWithContext(ctx context.Context, w http.ResponseWriter, r *http.Request, next http.Handler) {
+	inner := r.WithContext(ctx)
+	defer func() {
+		r.MultipartForm = inner.MultipartForm
+		r.Pattern = inner.Pattern
+	}()
+	next.ServeHTTP(w, inner)
 }
 
 // RemoteIP returns the IP address from which the request's connection comes, for use as a key.

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"log"
+	"mime/multipart"
 	"net"
 	"net/http"
 	"net/http/httptest"
@@ -290,4 +291,32 @@ func TestLackOfRoomGets503(t *testing.T) {
 		equal(t, "status for "+code, response.StatusCode, http.StatusServiceUnavailable)
 		equal(t, "Retry-After", response.Header.Get("Retry-After"), "1")
 	}
+}
+
+func TestHandlerReadsItsDecision(t *testing.T) {
+	client := newClient(t, cluster.Endpoints)
+	handler := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if result, ok := ratelimit.DecisionFromContext(r.Context()); ok {
+			fmt.Fprint(w, result.Decisions[0].Remaining)
+		}
+	})
+	limited := limitBy(client, ratelimit.NewCheck("five", newKey())).Wrap(handler)
+	equal(t, "remaining", call(limited).Body.String(), "4")
+	equal(t, "remaining if exempt", call(limitBy(client).Wrap(handler)).Body.String(), "")
+}
+
+func TestOuterHandlersSeeTheRouteAndTheUpload(t *testing.T) {
+	form := &multipart.Form{}
+	mux := http.NewServeMux()
+	mux.HandleFunc("/{name}", func(_ http.ResponseWriter, r *http.Request) { r.MultipartForm = form })
+	app := limitBy(fixedLimiter{Allowed: true}, ratelimit.NewCheck("api", "alice")).Wrap(mux)
+	request := httptest.NewRequest(http.MethodPost, "/photo", nil)
+	app.ServeHTTP(httptest.NewRecorder(), request)
+	equal(t, "pattern", request.Pattern, "/{name}")
+	equal(t, "form", request.MultipartForm, form)
+}
+
+func TestStubCanReadACheck(t *testing.T) {
+	c := ratelimit.NewCheck("api", "alice", ratelimit.Cost(3), ratelimit.Limits("5/s"))
+	equal(t, "check", fmt.Sprintln(c.Policy(), c.Key(), c.Cost(), c.Limits()), "api alice 3 [5/s]\n")
 }

@@ -39,7 +39,7 @@ import (
 // [Interceptor.Unary] and [Interceptor.Stream].
 //
 // A denied call fails with the code ResourceExhausted. The RateLimit and RateLimit-Policy headers
-// are sent as header metadata.
+// are sent as header metadata. A handler can read the decision with [ratelimit.DecisionFromContext].
 //
 // If a key has a concurrency limit, the call holds one permit until its handler returns or panics,
 // even if the caller cancels the call earlier.
@@ -80,7 +80,7 @@ type Interceptor struct {
 // [grpc.UnaryServerInterceptor], so pass it to [grpc.ChainUnaryInterceptor].
 func (i Interceptor) Unary(ctx context.Context, request any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 	var response any
-	err := i.limit(ctx, info.FullMethod, request, func() (err error) {
+	err := i.limit(ctx, info.FullMethod, request, func(ctx context.Context) (err error) {
 		response, err = handler(ctx, request)
 		return err
 	})
@@ -91,21 +91,33 @@ func (i Interceptor) Unary(ctx context.Context, request any, info *grpc.UnarySer
 // does not count the stream's messages. It is a [grpc.StreamServerInterceptor], so pass it to
 // [grpc.ChainStreamInterceptor].
 func (i Interceptor) Stream(server any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
-	return i.limit(stream.Context(), info.FullMethod, nil, func() error { return handler(server, stream) })
+	return i.limit(stream.Context(), info.FullMethod, nil, func(ctx context.Context) error {
+		return handler(server, streamWithContext{stream, ctx})
+	})
 }
 
+type streamWithContext struct {
+	grpc.ServerStream
+	ctx context.Context
+}
+
+func (s streamWithContext) Context() context.Context { return s.ctx }
+
 // limit runs handler if the call may proceed, and holds the call's permits meanwhile.
-func (i Interceptor) limit(ctx context.Context, method string, request any, handler func() error) error {
+func (i Interceptor) limit(ctx context.Context, method string, request any, handler func(context.Context) error) error {
 	checks := i.Checks(ctx, method, request)
 	if len(checks) == 0 {
-		return handler()
+		return handler(ctx)
 	}
 	admission, err := i.Client.Admit(ctx, checks...)
 	defer admission.Release()
 	if refusal := i.refusal(ctx, checks, admission.AtomicDecision, err); refusal != nil {
 		return refusal
 	}
-	return handler()
+	if err == nil {
+		ctx = ratelimit.ContextWithDecision(ctx, admission.AtomicDecision)
+	}
+	return handler(ctx)
 }
 
 // refusal sets the headers for the limiter's answer, and returns the call's error, or nil to proceed.
