@@ -18,11 +18,30 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from distributed_rate_limiter import AsyncClient, Client, Rule, Verdict, asgi, wsgi
+from distributed_rate_limiter import (
+    AsyncClient,
+    Client,
+    RateLimiterError,
+    Rule,
+    Verdict,
+    asgi,
+    wsgi,
+)
 
 ENDPOINTS = os.environ["ENDPOINTS"].split(",")
 OPTIONS: Any = {"timeout": 60, "on_unavailable": "allow"}
 POLICIES = ("five", "yearly", "three-fail-open", "llm", "plans", "shadow-jobs", "brief-jobs")
+
+UP = Client(ENDPOINTS, timeout=60)
+REFUSING = "http://127.0.0.1:1"
+RESERVATIONS = {
+    "reserve": (UP, "yearly", None),
+    "blocked": (UP, "three", "abuser"),
+    "unknown-policy": (UP, "unknown", None),
+    "degraded": (Client(REFUSING, timeout=0.01, on_unavailable="deny"), "yearly", None),
+    "outage": (Client(REFUSING, timeout=0.01), "yearly", None),
+}
+"""The client, policy and key with which `work` reserves, by the name of its gate."""
 
 urlpatterns: list[Any] = []
 
@@ -89,6 +108,10 @@ def work(request: Any, not_found: Exception) -> str:
         raise not_found
     if gate.name == "unhandled-error":
         raise RuntimeError("the handler has failed")
+    if gate.name in RESERVATIONS:
+        client, policy, key = RESERVATIONS[gate.name]
+        with client.reserve(policy, key or request.headers["x-user"]):
+            pass
     return str(gate)
 
 
@@ -168,6 +191,7 @@ def flask_app(client: Client) -> Any:
     from werkzeug.exceptions import NotFound
 
     app = flask.Flask(__name__)
+    app.register_error_handler(RateLimiterError, wsgi.error_response)
 
     @app.get("/<route>")
     def serve(route: str) -> flask.Response:

@@ -9,7 +9,9 @@ import flask
 import pytest
 from fastapi import Depends, FastAPI, WebSocket
 from fastapi.testclient import TestClient
+from starlette.background import BackgroundTask
 from starlette.responses import Response
+from starlette.testclient import WebSocketDenialResponse
 from support import TIMEOUT, Cluster, eventually, listen, relay
 from werkzeug.middleware.proxy_fix import ProxyFix
 from werkzeug.test import Client as WsgiTestClient
@@ -22,6 +24,7 @@ from distributed_rate_limiter import (
     Client,
     Decision,
     DenialCause,
+    RateLimitExceededError,
     Rule,
     Verdict,
     asgi,
@@ -159,6 +162,67 @@ def test_a_block_hides_the_permits_of_an_outer_layer(cluster: Cluster, key: str,
             assert http.portal
             http.portal.call(limiter.aclose)
     assert usages == ['"three";r=0;t=60']
+
+
+class AllowAll:
+    def check_all(self, checks: list[Check]) -> AtomicDecision:
+        return AtomicDecision(True, 0, (Decision("api", True, "unlimited"),))
+
+
+def denial() -> RateLimitExceededError:
+    return RateLimitExceededError(DenyAll().check_all([Check("api", "alice", limit="2/min")]))
+
+
+@pytest.mark.parametrize("headers", [True, False])
+def test_a_wsgi_applications_denial_is_answered_until_it_responds(headers: bool) -> None:
+    def function(environ: Any, start_response: Any) -> Any:
+        if environ["PATH_INFO"] == "/late":
+            start_response("200 OK", [])
+        raise denial()
+
+    def generator(environ: Any, start_response: Any) -> Any:
+        yield function(environ, start_response)
+
+    for app in (function, generator):
+        http = WsgiTestClient(wsgi.RateLimitMiddleware(app, AllowAll(), [RULE], headers=headers))
+        response = http.get("/")
+        assert (response.status_code, response.headers["Retry-After"]) == (429, "30")
+        assert ("RateLimit" in response.headers) == headers
+        with pytest.raises(RateLimitExceededError):
+            http.get("/late")
+
+
+def app_that_raises(error: Exception) -> FastAPI:
+    def fail() -> None:
+        raise error
+
+    app = FastAPI()
+    app.add_middleware(ResponseMiddleware)
+    app.get("/")(fail)
+    app.get("/late")(lambda: Response(background=BackgroundTask(fail)))
+    app.websocket("/", dependencies=[Depends(fail)])(fail)
+    return app
+
+
+def test_a_denial_is_answered_in_a_handshake_but_not_after_the_response() -> None:
+    http = TestClient(app_that_raises(denial()))
+    with pytest.raises(WebSocketDenialResponse) as rejected, http.websocket_connect("/"):
+        pass
+    assert rejected.value.status_code == 429
+    with pytest.raises(RateLimitExceededError):
+        http.get("/late")
+
+
+def test_a_task_groups_denial_is_answered_unless_it_would_hide_a_bug() -> None:
+    assert TestClient(app_that_raises(ExceptionGroup("", [denial()]))).get("/").status_code == 429
+    with pytest.raises(ExceptionGroup):
+        TestClient(app_that_raises(ExceptionGroup("", [denial(), KeyError()]))).get("/")
+
+
+def test_the_applications_own_exception_handler_goes_first() -> None:
+    app = app_that_raises(denial())
+    app.add_exception_handler(RateLimitExceededError, lambda *_: Response(status_code=402))
+    assert TestClient(app).get("/").status_code == 402
 
 
 def test_the_dependency_asks_for_its_middleware() -> None:

@@ -21,6 +21,7 @@ from distributed_rate_limiter import Client
 UVICORN = "uvicorn --log-level critical --fd {fd} --lifespan off --factory route_apps:asgi_apps"
 GUNICORN = "gunicorn --log-level critical --bind fd://{fd} --threads 8 -t 0 route_apps:wsgi_apps()"
 GEVENT = GUNICORN.replace("--threads 8", "--preload --worker-class gevent")
+ALL_APPS = ["fastapi", "asgi", "wsgi", "django", "django-asgi", "drf", "drf-asgi"]
 
 
 class Answer(NamedTuple):
@@ -58,8 +59,8 @@ class Caller:
         connection.request("GET", route, headers=headers)
         return connection
 
-    def get(self, route: str, policies: str, *, cost: int = 1) -> Answer:
-        with closing(self.start(route, policies, cost=cost)) as connection:
+    def get(self, route: str, policies: str, *, cost: int = 1, gate: str = "end") -> Answer:
+        with closing(self.start(route, policies, cost=cost, gate=gate)) as connection:
             response = connection.getresponse()
             return Answer(response.status, response.headers, response.read().decode())
 
@@ -190,6 +191,27 @@ def test_a_hook_gets_the_key_and_replaces_the_response(caller: Caller) -> None:
         assert len(answer.headers.get_all(name, [])) == 1
 
 
+@pytest.mark.parametrize("caller", ALL_APPS, indirect=True)
+def test_a_handlers_denial_is_answered(caller: Caller, admin: Client) -> None:
+    def get(gate: str) -> Answer:
+        return caller.get("/table/plain", "llm", gate=gate)
+
+    caller.open_gate("proceed")
+    assert [get("reserve").status for _ in range(3)] == [200] * 3
+    denied = get("reserve")
+    assert denied.status == 429
+    assert denied.detail.startswith("Rate limit exceeded: 3/calendar-year. Retry in ")
+    assert re.fullmatch(r'"llm.*, "yearly";r=0;t=\d+', denied.headers["RateLimit"])
+    for name in ("Retry-After", "RateLimit", "RateLimit-Policy"):
+        assert len(denied.headers.get_all(name, [])) == 1
+    assert admin.usage("llm", caller.key).limits[-1].used == 0
+
+    assert get("blocked").headers.get_all("RateLimit") == ['"three";r=0;t=60']
+    for outage in (get("degraded"), get("outage")):
+        assert (outage.status, "Retry-After" in outage.headers) == (503, True)
+    assert get("unknown-policy").status == 500
+
+
 def test_a_flood_is_denied_and_counted_in_full(caller: Caller, cluster: Cluster) -> None:
     """Both the client and the policy fail open, so a degraded grant would be a fourth 200."""
     before = counted_denials(cluster, "three-fail-open")
@@ -260,9 +282,7 @@ def end_a_request(
     eventually(lambda: held() == 0)
 
 
-@pytest.mark.parametrize(
-    "caller", ["fastapi", "asgi", "wsgi", "django", "django-asgi", "drf", "drf-asgi"], indirect=True
-)
+@pytest.mark.parametrize("caller", ALL_APPS, indirect=True)
 def test_the_permit_returns_however_a_request_ends(
     caller: Caller, admin: Client, releases: Releases
 ) -> None:

@@ -16,6 +16,7 @@ from ._middleware import (
     Verdict,
     evaluate_async,
     missing_headers,
+    reject_raised,
 )
 
 Scope: TypeAlias = MutableMapping[str, Any]
@@ -43,13 +44,18 @@ async def admit(
         yield verdict
 
 
-async def track_response(app: App, scope: Scope, receive: Receive, send: Send) -> None:
+async def track_response(
+    app: App, rejection: Callable[[Verdict], App], scope: Scope, receive: Receive, send: Send
+) -> None:
     """Runs `app`, adds the headers of its verdicts, and releases its permits before the last byte.
 
-    The application may go on after that, with background tasks.
+    The application may go on after that, with background tasks. If it raises a denial or an outage
+    instead of responding, `rejection` makes the response.
     """
-    if VERDICTS in scope:  # An outer layer is tracking it.
+    if scope["type"] not in ("http", "websocket"):
         return await app(scope, receive, send)
+    if VERDICTS in scope:  # An outer layer is tracking it.
+        return await _answer_denials(app, rejection, scope, receive, send)
     verdicts: list[Verdict] = []
     held: list[AsyncExitStack] = []
     length = BodyLength()
@@ -65,10 +71,43 @@ async def track_response(app: App, scope: Scope, receive: Receive, send: Send) -
     scope[VERDICTS] = verdicts
     scope[_PERMITS] = held
     try:
-        await app(scope, receive, tracking_send)
+        await _answer_denials(app, rejection, scope, receive, tracking_send)
     finally:
         scope.pop(VERDICTS, None)
         scope.pop(_PERMITS, None)
+
+
+async def _answer_denials(
+    app: App, rejection: Callable[[Verdict], App], scope: Scope, receive: Receive, send: Send
+) -> None:
+    has_begun = False
+
+    async def watching_send(message: Message) -> None:
+        nonlocal has_begun
+        has_begun = True
+        await send(message)
+
+    try:
+        await app(scope, receive, watching_send)
+    except Exception as error:
+        if has_begun or not (verdict := reject_raised(error, scope.get(VERDICTS, []))):
+            raise
+        await send_rejection(rejection(verdict), scope, receive, send)
+
+
+async def send_rejection(response: App, scope: Scope, receive: Receive, send: Send) -> None:
+    """Sends an HTTP response to a request or, if the server can, to a WebSocket handshake."""
+    if scope["type"] == "http":
+        return await response(scope, receive, send)
+    if "websocket.http.response" not in (scope.get("extensions") or ()):
+        return await send({"type": "websocket.close"})
+
+    async def send_to_handshake(message: Message) -> None:
+        if message["type"].startswith("http."):
+            message = {**message, "type": "websocket." + message["type"]}
+        await send(message)
+
+    await response(scope, receive, send_to_handshake)
 
 
 def _completes_response(message: Message, length: BodyLength) -> bool:

@@ -10,7 +10,7 @@ from typing import Any, Protocol
 
 from ._admission import Admission
 from ._async import AsyncClient, AsyncReservation
-from ._errors import SENDER_ERRORS, InvalidRequestError, UnavailableError
+from ._errors import SENDER_ERRORS, InvalidRequestError, RateLimitExceededError, UnavailableError
 from ._sync import Client, Reservation
 from ._types import AtomicDecision, Check, Decision, InlineLimit
 
@@ -105,6 +105,8 @@ class Verdict:
     """The policy, key and cost of each rule that applied to the request."""
     result: AtomicDecision | None = None
     """The decisions on the `checks`. It is `None` if the call failed, or if no rule applied."""
+    shows_limits: bool = True
+    """False if the middleware's option `headers` has turned the `RateLimit` headers off."""
 
     @property
     def allowed(self) -> bool:
@@ -132,7 +134,8 @@ class Verdict:
         """
         if self.status == HTTPStatus.BAD_REQUEST:
             return _INVALID_INPUT_MESSAGE
-        denials = [decision for _, decision in self.denials]
+        decisions = () if self.result is None else self.result.decisions
+        denials = [decision for decision in decisions if _is_denial(decision)]
         if not denials:
             return self.status.phrase
         if any(decision.permanent_block for decision in denials):
@@ -190,7 +193,7 @@ def evaluate(
 ) -> tuple[Verdict, Permits | None]:
     """Decides a request. The caller must release its permits, if it gets any."""
     if not (checks := _checks(rules, request, address)):
-        return Verdict(HTTPStatus.OK, {}), None
+        return Verdict(HTTPStatus.OK, {}, shows_limits=headers), None
     try:
         if not isinstance(client, Client):
             return _from_result(checks, client.check_all(checks), headers), None
@@ -206,7 +209,7 @@ async def evaluate_async(
 ) -> tuple[Verdict, AsyncReservation | None]:
     """Decides a request. The caller must enter its reservation, if it gets one."""
     if not (checks := _checks(rules, request, address)):
-        return Verdict(HTTPStatus.OK, {}), None
+        return Verdict(HTTPStatus.OK, {}, shows_limits=headers), None
     try:
         if not isinstance(client, AsyncClient):
             return _from_result(checks, await client.check_all(checks), headers), None
@@ -215,6 +218,26 @@ async def evaluate_async(
         return _from_error(checks, error), None
     reservation = AsyncReservation(client, admission) if admission.is_open else None
     return _from_result(checks, admission.result, headers), reservation
+
+
+def reject_raised(error: BaseException, verdicts: list[Verdict]) -> Verdict | None:
+    """If a handler has raised a denial or an outage, adds a verdict to those of its request."""
+    verdict = _from_raised(error, all(earlier.shows_limits for earlier in verdicts))
+    if verdict:
+        verdicts.append(verdict)
+    return verdict
+
+
+def _from_raised(error: BaseException, with_headers: bool) -> Verdict | None:
+    match error:
+        case RateLimitExceededError():
+            return _from_result([], error.result, with_headers)
+        case InvalidRequestError() | UnavailableError() if _is_temporary(error):
+            return _from_error([], error)
+        case ExceptionGroup():  # A denial in one task must not hide a bug in another.
+            verdicts = [_from_raised(member, with_headers) for member in error.exceptions]
+            return verdicts[0] if all(verdicts) else None
+    return None
 
 
 def missing_headers(
@@ -279,17 +302,21 @@ def _from_result(checks: list[Check], result: AtomicDecision, with_headers: bool
     headers = result.headers()
     if not with_headers:
         headers = {name: value for name, value in headers.items() if name == "Retry-After"}
-    return Verdict(status, headers, tuple(checks), result)
+    return Verdict(status, headers, tuple(checks), result, with_headers)
 
 
 def _from_error(checks: list[Check], error: InvalidRequestError | UnavailableError) -> Verdict:
-    is_out_of_room = error.code in ("new-key-refused", "too-many-reservations")
-    if isinstance(error, UnavailableError) or is_out_of_room:
+    if _is_temporary(error):
         headers = {"Retry-After": str(max(1, ceil(error.retry_after)))}
         return Verdict(HTTPStatus.SERVICE_UNAVAILABLE, headers, tuple(checks))
     if error.code in SENDER_ERRORS:
         return Verdict(HTTPStatus.BAD_REQUEST, {}, tuple(checks))
     raise error
+
+
+def _is_temporary(error: InvalidRequestError | UnavailableError) -> bool:
+    is_out_of_room = error.code in ("new-key-refused", "queue-full", "too-many-reservations")
+    return isinstance(error, UnavailableError) or is_out_of_room
 
 
 def _is_denial(decision: Decision) -> bool:

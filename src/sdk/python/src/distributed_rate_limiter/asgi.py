@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable
 from typing import TypeAlias
 
 from . import _asgi_exchange
-from ._asgi_exchange import admit, track_response
+from ._asgi_exchange import admit, send_rejection, track_response
 from ._middleware import AsyncLimiter, Rule, Verdict
 
 __all__ = [  # noqa: RUF022 (the API reference has this order)
@@ -61,6 +61,9 @@ class RateLimitMiddleware:
     `distributed_rate_limiter.Verdict.status` lists. If the server lacks the ASGI extension
     `websocket.http.response`, a rejected handshake gets 403 instead.
 
+    If the application raises a denial or an outage before its response begins, the middleware sends
+    the default 429 or 503. With Starlette, this needs `add_middleware`, as in the example.
+
     If a policy has a concurrency limit, the request holds a permit until just before the last byte
     of its response, or until the application has stopped handling it.
     """
@@ -98,29 +101,15 @@ class RateLimitMiddleware:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] not in ("http", "websocket"):
             return await self.app(scope, receive, send)
-        await track_response(self._serve, scope, receive, send)
+        await track_response(self._serve, _problem, scope, receive, send)
 
     async def _serve(self, scope: Scope, receive: Receive, send: Send) -> None:
         async with admit(self._client, self._rules, scope, scope, self._headers) as verdict:
-            app = self.app if verdict.allowed else self._rejection(scope, verdict)
-            await app(scope, receive, send)
+            if verdict.allowed:
+                await self.app(scope, receive, send)
+            else:
+                await send_rejection(self._rejection(scope, verdict), scope, receive, send)
 
     def _rejection(self, scope: Scope, verdict: Verdict) -> App:
         custom = self._on_rejected(scope, verdict) if self._on_rejected else None
-        response = _problem(verdict) if custom is None else custom
-        return response if scope["type"] == "http" else _as_handshake_response(response)
-
-
-def _as_handshake_response(response: App) -> App:
-    async def respond(scope: Scope, receive: Receive, send: Send) -> None:
-        if "websocket.http.response" not in (scope.get("extensions") or ()):
-            return await send({"type": "websocket.close"})
-
-        async def send_to_handshake(message: Message) -> None:
-            if message["type"].startswith("http."):
-                message = {**message, "type": "websocket." + message["type"]}
-            await send(message)
-
-        await response(scope, receive, send_to_handshake)
-
-    return respond
+        return _problem(verdict) if custom is None else custom

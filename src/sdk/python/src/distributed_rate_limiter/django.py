@@ -1,11 +1,12 @@
-"""The Django middleware that `distributed_rate_limiter.rest_framework.RateLimitThrottle` needs."""
+"""Django middleware that answers a view's denials, and completes a throttle's responses."""
 
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any
 
 from asgiref.sync import sync_to_async
+from django.http import JsonResponse
 
-from ._middleware import BodyLength, Permits, Verdict, missing_headers
+from ._middleware import VERDICTS, BodyLength, Permits, Verdict, missing_headers, reject_raised
 
 __all__ = ["ResponseMiddleware"]
 
@@ -13,7 +14,8 @@ __all__ = ["ResponseMiddleware"]
 class ResponseMiddleware:
     """Adds a throttle's headers to each response, and releases its concurrency permits.
 
-    A throttle cannot do so, because it is only called before the view.
+    `distributed_rate_limiter.rest_framework.RateLimitThrottle` cannot do so, because it is only
+    called before the view. With or without a throttle, the middleware also answers a view's denial.
     """
 
     def __init__(self, get_response: Callable[[Any], Any]) -> None:
@@ -24,7 +26,9 @@ class ResponseMiddleware:
     def __call__(self, request: Any) -> Any:
         verdicts: list[Verdict] = []
         held: list[Permits] = []
-        request.rate_limit_verdicts = verdicts
+        # Our ASGI or WSGI middleware, if there is one, combines the headers with its own.
+        scope_or_environ = getattr(request, "scope", request.META)
+        request.rate_limit_verdicts = scope_or_environ.get(VERDICTS, verdicts)
         request.rate_limit_permits = held
         try:
             response = self._get_response(request)
@@ -37,6 +41,13 @@ class ResponseMiddleware:
         finally:
             for permits in held:
                 permits.release()
+
+    def process_exception(self, request: Any, exception: Exception) -> Any:
+        """Answers a denial that a view has raised with 429, and an outage with 503."""
+        verdict = reject_raised(exception, request.rate_limit_verdicts)
+        if verdict is None:
+            return None
+        return JsonResponse({"detail": verdict.message}, status=verdict.status.value)
 
 
 class _Stream:

@@ -21,6 +21,7 @@ from collections.abc import AsyncIterator, Callable
 
 from fastapi import HTTPException, WebSocketException, status
 from fastapi.requests import HTTPConnection
+from fastapi.responses import JSONResponse
 
 from ._asgi_exchange import App, Receive, Scope, Send, admit, track_response
 from ._middleware import VERDICTS, AsyncLimiter, Rule, Verdict
@@ -34,6 +35,9 @@ class ResponseMiddleware:
 
     A dependency cannot do so, because it never sees the response. An application that has
     `distributed_rate_limiter.asgi.RateLimitMiddleware` does not need this middleware too.
+
+    If a route or a dependency raises a denial or an outage that no exception handler takes, the
+    middleware sends the default 429 or 503.
     """
 
     def __init__(self, app: App) -> None:
@@ -41,7 +45,11 @@ class ResponseMiddleware:
         self._app = app
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        await track_response(self._app, scope, receive, send)
+        await track_response(self._app, _error_response, scope, receive, send)
+
+
+def _error_response(verdict: Verdict) -> App:
+    return JSONResponse({"detail": verdict.message}, verdict.status.value)
 
 
 def _rejection(request: HTTPConnection, verdict: Verdict) -> Exception:

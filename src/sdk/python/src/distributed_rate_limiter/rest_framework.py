@@ -33,7 +33,7 @@ from rest_framework.settings import api_settings
 
 from ._errors import UnavailableError
 from ._hosts import node_key, sliding_window
-from ._middleware import VERDICTS, Limiter, Rule, Verdict, evaluate
+from ._middleware import Limiter, Rule, Verdict, evaluate
 from ._sync import Client
 
 __all__ = [  # noqa: RUF022 (the API reference has this order)
@@ -97,9 +97,7 @@ class RateLimitThrottle(throttling.BaseThrottle):  # type: ignore[misc]  # The b
             address = self.get_ident(request)
         verdict, permits = evaluate(self.client, self.rules, request, address, self.headers)
         if has_middleware:
-            # Our ASGI or WSGI middleware, if there is one, combines the headers with its own.
-            scope_or_environ = getattr(request, "scope", request.META)
-            scope_or_environ.get(VERDICTS, request.rate_limit_verdicts).append(verdict)
+            request.rate_limit_verdicts.append(verdict)
             if permits:
                 request.rate_limit_permits.append(permits)
         elif permits:  # A test has called the view directly, so no response will be sent.

@@ -4,16 +4,17 @@ This example limits every request to a Flask application by the caller's address
 
 ```python
 from flask import Flask
-from distributed_rate_limiter import Client, Rule, wsgi
+from distributed_rate_limiter import Client, RateLimiterError, Rule, wsgi
 
 flask_app = Flask(__name__)
+flask_app.register_error_handler(RateLimiterError, wsgi.error_response)
 flask_app.wsgi_app = wsgi.RateLimitMiddleware(
     flask_app.wsgi_app, Client(), [Rule("per-address")]
 )
 ```
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from typing import Any
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
@@ -26,9 +27,10 @@ from ._middleware import (
     Verdict,
     evaluate,
     missing_headers,
+    reject_raised,
 )
 
-__all__ = ["RateLimitMiddleware"]
+__all__ = ["RateLimitMiddleware", "error_response"]
 
 
 def _problem(verdict: Verdict) -> WSGIApplication:
@@ -41,11 +43,32 @@ def _problem(verdict: Verdict) -> WSGIApplication:
     return respond
 
 
+def error_response(error: Exception) -> WSGIApplication:
+    """An error handler for Flask, which answers a denial with 429, and an outage with 503.
+
+    Flask turns a view's exception into a 500 before any middleware sees it. So call
+    `app.register_error_handler(RateLimiterError, wsgi.error_response)`. Any other error, such as an
+    unknown policy, is raised again, and remains a 500.
+    """
+
+    def respond(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+        verdicts = environ.get(VERDICTS, [])
+        if not (verdict := reject_raised(error, verdicts)):
+            raise error
+        return _problem(verdict)(environ, _adding_headers(start_response, verdicts))
+
+    return respond
+
+
 class RateLimitMiddleware:
     """Limits the requests of a WSGI application.
 
     The middleware answers a rejected request itself, with one of the statuses that
     `distributed_rate_limiter.Verdict.status` lists.
+
+    If the application raises a denial or an outage before its response begins, the middleware sends
+    the default 429 or 503. Flask and Django catch all exceptions themselves, so they need
+    `error_response` or `distributed_rate_limiter.django.ResponseMiddleware` for that.
 
     If a policy has a concurrency limit, the request holds a permit until just before the last byte
     of its response, or until the response has failed.
@@ -94,7 +117,7 @@ class RateLimitMiddleware:
         verdict, permits = evaluate(self._client, self._rules, environ, address, self._headers)
         environ[VERDICTS].append(verdict)
 
-        app = self.app if verdict.allowed else self._rejection(environ, verdict)
+        app = self._run_app if verdict.allowed else self._rejection(environ, verdict)
         if permits is None:
             return app(environ, start_response)
         length = BodyLength()
@@ -108,6 +131,33 @@ class RateLimitMiddleware:
         except BaseException:
             permits.release()
             raise
+
+    def _run_app(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+        """Runs the application, and answers a denial that it raises before its response begins."""
+        verdicts = environ[VERDICTS]
+        has_begun = False
+
+        def start(status: str, headers: list[tuple[str, str]], exc_info: Any = None) -> Any:
+            nonlocal has_begun
+            has_begun = True
+            return start_response(status, headers, exc_info)
+
+        def answer(error: Exception) -> Iterable[bytes]:
+            if has_begun or not (verdict := reject_raised(error, verdicts)):
+                raise error
+            return _problem(verdict)(environ, start_response)
+
+        def run_generator(body: Iterable[bytes]) -> Iterator[bytes]:
+            try:
+                yield from body
+            except Exception as error:
+                yield from answer(error)
+
+        try:
+            body = self.app(environ, start)
+        except Exception as error:
+            return answer(error)
+        return run_generator(body) if isinstance(body, Generator) and not has_begun else body
 
     def _rejection(self, environ: WSGIEnvironment, verdict: Verdict) -> WSGIApplication:
         custom = self._on_rejected(environ, verdict) if self._on_rejected else None
