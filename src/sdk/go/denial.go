@@ -74,13 +74,15 @@ type Denial struct {
 }
 
 // NewDenial returns the [Denial] for a request whose checks were denied with the given result. You
-// need it only if you write your own middleware.
+// need it only if you write your own middleware. If checks is nil, the denial has no Key.
 func NewDenial(checks []Check, result AtomicDecision) Denial {
 	denial := Denial{Result: result}
 	isFirst := true
 	for i, decision := range result.Decisions {
-		if !decision.Allowed && i < len(checks) && (isFirst || decision.RetryAfter > denial.RetryAfter) {
-			denial.Key = checks[i].key
+		if !decision.Allowed && (isFirst || decision.RetryAfter > denial.RetryAfter) {
+			if i < len(checks) {
+				denial.Key = checks[i].key
+			}
 			denial.Decision = decision
 			isFirst = false
 		}

@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
+	"slices"
 	"strings"
 	"sync"
 )
@@ -81,16 +82,38 @@ func (m Middleware) serve(w http.ResponseWriter, r *http.Request, next http.Hand
 	}
 
 	result := admission.AtomicDecision
-	if m.OmitHeaders {
-		result.setRetryAfter(w.Header())
-	} else {
-		result.SetHeaders(w.Header())
-	}
+	m.setHeaders(w, result)
 	if !result.Allowed {
 		m.OnDenied(w, r, NewDenial(checks, result))
 		return
 	}
 	serveWithContext(ContextWithDecision(r.Context(), result), w, r, next)
+}
+
+// WriteError answers a request whose handler has got err from a call of its own, such as
+// [Client.Reserve]. Call it before you write anything else.
+//
+// A denial gets the headers and the response of [WriteDenial], and any other error gets the default
+// response of OnError. WriteError does not call the hooks, and also works on a zero Middleware.
+func (m Middleware) WriteError(w http.ResponseWriter, r *http.Request, err error) {
+	var failure *Error
+	if !errors.As(err, &failure) || failure.kind != ErrRateLimitExceeded {
+		writeError(w, r, err)
+		return
+	}
+	admitted, _ := DecisionFromContext(r.Context())
+	shown := failure.Result
+	shown.Decisions = slices.Concat(admitted.Decisions, shown.Decisions)
+	m.setHeaders(w, shown)
+	WriteDenial(w, r, NewDenial(nil, failure.Result))
+}
+
+func (m Middleware) setHeaders(w http.ResponseWriter, result AtomicDecision) {
+	if m.OmitHeaders {
+		result.setRetryAfter(w.Header())
+	} else {
+		result.SetHeaders(w.Header())
+	}
 }
 
 // serveWithContext has to give next a copy of r. It passes back what others look for in the original:

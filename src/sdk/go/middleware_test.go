@@ -320,3 +320,33 @@ func TestStubCanReadACheck(t *testing.T) {
 	c := ratelimit.NewCheck("api", "alice", ratelimit.Cost(3), ratelimit.Limits("5/s"))
 	equal(t, "check", fmt.Sprintln(c.Policy(), c.Key(), c.Cost(), c.Limits()), "api alice 3 [5/s]\n")
 }
+
+func TestHandlerAnswersItsOwnDenial(t *testing.T) {
+	client := newClient(t, cluster.Endpoints)
+	limit := limitBy(client, ratelimit.NewCheck("api", newKey()))
+	reserve := func(client *ratelimit.Client, policy, key string) *httptest.ResponseRecorder {
+		return call(limit.Wrap(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			reservation, err := client.Reserve(r.Context(), []ratelimit.Check{ratelimit.NewCheck(policy, key)})
+			if err != nil {
+				limit.WriteError(w, r, fmt.Errorf("reserving: %w", err))
+				return
+			}
+			reservation.Close()
+		})))
+	}
+
+	key := newKey()
+	equal(t, "first status", reserve(client, "long-wait", key).Code, 200)
+	denied := reserve(client, "long-wait", key)
+	equal(t, "second status", denied.Code, 429)
+	equal(t, "text", denied.Body.String(), "Rate limit exceeded: 1/150min. Retry in 3 hours.\n")
+	equal(t, "policies", denied.Header().Get("RateLimit-Policy"), `"api";q=100;w=60, "long-wait";q=1;w=9000`)
+	equal(t, "status if degraded", reserve(newRefusedClient(t, ratelimit.Deny), "api", key).Code, 503)
+	equal(t, "status in an outage", reserve(newRefusedClient(t, ratelimit.Fail), "api", key).Code, 503)
+	equal(t, "status for a mistake", reserve(client, "unknown", key).Code, 500)
+
+	limit.OmitHeaders = true
+	header := reserve(client, "three", "abuser").Header()
+	equal(t, "RateLimit", header.Get("RateLimit"), "")
+	equal(t, "Retry-After", header.Get("Retry-After"), "60")
+}

@@ -22,6 +22,7 @@ package grpclimit
 
 import (
 	"context"
+	"errors"
 	"net/http"
 
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
@@ -40,6 +41,10 @@ import (
 //
 // A denied call fails with the code ResourceExhausted. The RateLimit and RateLimit-Policy headers
 // are sent as header metadata. A handler can read the decision with [ratelimit.DecisionFromContext].
+//
+// If a handler returns the denial of its own reservation or wait, even a wrapped one, the call fails
+// with [DenialError]. If it returns an error of which [ratelimit.IsTemporary] is true, the code is
+// Unavailable. The hooks are not called for these, and an error with a gRPC status is left as it is.
 //
 // If a key has a concurrency limit, the call holds one permit until its handler returns or panics,
 // even if the caller cancels the call earlier.
@@ -107,7 +112,7 @@ func (s streamWithContext) Context() context.Context { return s.ctx }
 func (i Interceptor) limit(ctx context.Context, method string, request any, handler func(context.Context) error) error {
 	checks := i.Checks(ctx, method, request)
 	if len(checks) == 0 {
-		return handler(ctx)
+		return i.handlerStatus(ctx, handler(ctx))
 	}
 	admission, err := i.Client.Admit(ctx, checks...)
 	defer admission.Release()
@@ -117,7 +122,24 @@ func (i Interceptor) limit(ctx context.Context, method string, request any, hand
 	if err == nil {
 		ctx = ratelimit.ContextWithDecision(ctx, admission.AtomicDecision)
 	}
-	return handler(ctx)
+	return i.handlerStatus(ctx, handler(ctx))
+}
+
+// handlerStatus gives a status to a denial or an outage that a handler has returned.
+func (i Interceptor) handlerStatus(ctx context.Context, err error) error {
+	if _, hasStatus := status.FromError(err); hasStatus {
+		return err
+	}
+	var failure *ratelimit.Error
+	switch {
+	case errors.As(err, &failure) && errors.Is(failure, ratelimit.ErrRateLimitExceeded):
+		i.setHeaders(ctx, failure.Result)
+		return DenialError(ratelimit.NewDenial(nil, failure.Result))
+	case ratelimit.IsTemporary(err):
+		return errorStatus(err)
+	default:
+		return err
+	}
 }
 
 // refusal sets the headers for the limiter's answer, and returns the call's error, or nil to proceed.
@@ -132,6 +154,18 @@ func (i Interceptor) refusal(ctx context.Context, checks []ratelimit.Check, resu
 		return errorStatus(err)
 	}
 
+	i.setHeaders(ctx, result)
+	switch {
+	case result.Allowed:
+		return nil
+	case i.OnDenied != nil:
+		return i.OnDenied(ctx, ratelimit.NewDenial(checks, result))
+	default:
+		return DenialError(ratelimit.NewDenial(checks, result))
+	}
+}
+
+func (i Interceptor) setHeaders(ctx context.Context, result ratelimit.AtomicDecision) {
 	header := http.Header{}
 	result.SetHeaders(header)
 	if i.OmitHeaders {
@@ -143,14 +177,6 @@ func (i Interceptor) refusal(ctx context.Context, checks []ratelimit.Check, resu
 		md.Set(name, values...)
 	}
 	_ = grpc.SetHeader(ctx, md) // fails only if the headers have been sent already
-	switch {
-	case result.Allowed:
-		return nil
-	case i.OnDenied != nil:
-		return i.OnDenied(ctx, ratelimit.NewDenial(checks, result))
-	default:
-		return DenialError(ratelimit.NewDenial(checks, result))
-	}
 }
 
 // DenialError returns the default error for a denied call. It is a gRPC status with the text of

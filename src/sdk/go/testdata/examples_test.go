@@ -81,30 +81,6 @@ func TestFunctions(t *testing.T) {
 	}
 }
 
-func TestErrorsOfReservations(t *testing.T) {
-	limiter, err := ratelimit.New(nil, ratelimit.WithTimeout(time.Minute))
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer limiter.Close()
-	everything := []ratelimit.Check{ratelimit.NewCheck("login", "spender", ratelimit.Cost(5))}
-	reservation, err := limiter.Reserve(t.Context(), everything)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer reservation.Close()
-	_, denial := limiter.Reserve(t.Context(), everything)
-
-	for want, err := range map[int]error{429: denial, 503: ratelimit.ErrUnavailable, 500: os.ErrClosed} {
-		response := httptest.NewRecorder()
-		answerError(response, err)
-		hasRetryAfter := response.Header().Get("Retry-After") != ""
-		if response.Code != want || hasRetryAfter != (want != 500) {
-			t.Errorf("%v got status %d and %v, want %d", err, response.Code, response.Header(), want)
-		}
-	}
-}
-
 func TestPageOnAnotherOrigin(t *testing.T) {
 	limiter, err := ratelimit.New(nil, ratelimit.WithTimeout(time.Minute))
 	if err != nil {
