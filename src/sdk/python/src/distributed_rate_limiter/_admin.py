@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from math import ceil
 from urllib.parse import quote, urlencode
 
+from ._arguments import require_seconds, require_type
 from ._cache import DenialCache
 from ._codec import (
     encode_body,
@@ -78,6 +79,7 @@ class Admin:
         clear: OverrideField | Sequence[OverrideField],
     ) -> Operation[OverrideChange]:
         """Each of the `changes` is a field's new value, None to clear it, or `KEEP`."""
+        require_seconds("expires_in", expires_in, optional=True)
         fields = {name: value for name, value in changes.items() if value is not KEEP}
         expires_in_ms = None if expires_in is None else ceil(expires_in * 1000)
         fields |= _present(expires_in_ms=expires_in_ms, **key.fields())
@@ -111,6 +113,7 @@ class Admin:
             return None
 
     def delete_override(self, policy: str, key: KeyName, layer: OverrideLayer) -> Operation[None]:
+        require_type("layer", layer, str, "the name of a layer")
         return self._change("DELETE", _override_target(policy, key, layer))
 
     def list_overrides(
@@ -161,6 +164,7 @@ class Admin:
 def _key_target(
     policy: str, key: KeyName, limit: InlineLimit, suffix: str = "", *, has_body: bool = False
 ) -> str:
+    require_type("limit", limit, str | list | tuple | None, 'like "100/min", or a list')
     query = urlencode({**key.query(has_body=has_body), "limit": limit or ()}, doseq=True)
     return f"/v1/keys/{quote(policy, safe='')}{suffix}?{query}"
 

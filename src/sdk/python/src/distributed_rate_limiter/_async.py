@@ -8,6 +8,7 @@ from typing import Any, Self, Unpack
 
 from ._admin import Admin
 from ._admission import Admission
+from ._arguments import as_checks
 from ._async_transport import AsyncTransport
 from ._core import Core
 from ._errors import RateLimiterError
@@ -61,7 +62,7 @@ class AsyncClient:
 
     async def check_all(self, checks: Iterable[CheckLike]) -> AtomicDecision:
         """Makes several checks, and counts either all of them or none. See `Client.check_all`."""
-        return await self._run(self._core.check_all([Check(*check) for check in checks]))
+        return await self._run(self._core.check_all(as_checks(checks)))
 
     async def peek(
         self, policy: str, key: str, *, cost: int = 1, limit: InlineLimit = None
@@ -84,7 +85,7 @@ class AsyncClient:
 
         The charges are completed even if the calling task is cancelled.
         """
-        operation = self._core.charge_all([Check(*check) for check in checks])
+        operation = self._core.charge_all(as_checks(checks))
         # Otherwise an end user could avoid the charge by hanging up. A failure is logged already.
         return await self._transport().run_shielded(operation, if_abandoned=lambda _: None)
 
@@ -108,7 +109,7 @@ class AsyncClient:
 
         If the calling task is cancelled, it leaves the queue.
         """
-        return await self._run(self._core.wait_all([Check(*check) for check in checks], max_wait))
+        return await self._run(self._core.wait_all(as_checks(checks), max_wait))
 
     def reserve(
         self,

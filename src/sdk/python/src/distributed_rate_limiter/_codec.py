@@ -5,6 +5,7 @@ from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from typing import Any
 
+from ._arguments import require_type
 from ._errors import (
     InvalidRequestError,
     PoliciesChangedError,
@@ -82,6 +83,7 @@ def validate_cost(policy: str, cost: object) -> None:
 
 
 def validate_key(policy: str, key: object) -> None:
+    require_type("policy", policy, str, "a str")
     # A null key would make the node fall back on the address of this client.
     if not isinstance(key, str):
         raise TypeError(f"the key for {policy!r} must be a str, not {type(key).__name__}")

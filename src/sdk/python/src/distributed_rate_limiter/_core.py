@@ -1,6 +1,5 @@
 """Checks, and the state that all operations of a client share."""
 
-import inspect
 import ssl
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -8,6 +7,7 @@ from functools import partial
 from time import monotonic
 from urllib.parse import quote
 
+from ._arguments import require_optional_function, require_type
 from ._cache import DenialCache
 from ._cleanup import Cleanup
 from ._codec import encode_body, encode_checks, parse_charges, parse_peek, parse_result
@@ -43,8 +43,8 @@ class Core:
         require_duration("rebalance_interval", rebalance_interval)
         if on_unavailable not in ("raise", "allow", "deny"):
             raise ValueError(f"on_unavailable must be raise, allow or deny, not {on_unavailable!r}")
-        if inspect.iscoroutinefunction(on_outcome):
-            raise TypeError("on_outcome is not awaited; pass a plain function")
+        require_optional_function("on_outcome", on_outcome)
+        require_type("denial_cache_size", denial_cache_size, int, "an int")
 
         self._on_unavailable = on_unavailable
         self.channel = Channel(

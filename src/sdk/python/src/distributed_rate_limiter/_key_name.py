@@ -4,6 +4,7 @@ import re
 from dataclasses import dataclass
 from typing import Self
 
+from ._arguments import require_type
 from ._types import KeyHash, KeyRef, KeyUsage, Override
 
 _HASH = re.compile("hash:[0-9a-f]{32}-[0-9a-f]{8}")
@@ -17,6 +18,7 @@ class KeyName:
 
     @classmethod
     def of(cls, key: KeyRef, literal: bool) -> Self:
+        require_type("literal", literal, bool, "True or False")
         match key:
             case KeyHash():
                 return cls(key.value, is_hash=True)
@@ -25,6 +27,7 @@ class KeyName:
                 is_hash = _HASH.fullmatch(key.key) is not None
                 return cls(key.key, is_hash=is_hash, is_literal=not is_hash)
             case _:
+                require_type("key", key, str, "a str, a KeyHash or an entry of a listing")
                 return cls(key, is_literal=literal)
 
     def query(self, *, has_body: bool) -> dict[str, str]:

@@ -9,6 +9,7 @@ from math import ceil, inf
 from typing import Any, Protocol
 
 from ._admission import Admission
+from ._arguments import require_optional_function, require_type
 from ._async import AsyncClient, AsyncReservation
 from ._errors import SENDER_ERRORS, InvalidRequestError, RateLimitExceededError, UnavailableError
 from ._sync import Client, Reservation
@@ -80,6 +81,14 @@ class Rule:
 
     By default, the limits are those that the policy file defines for `policy`.
     """
+
+    def __post_init__(self) -> None:
+        require_type("policy", self.policy, str, "a str")
+        if not callable(self.cost):
+            require_type("cost", self.cost, int, "an int or a function")
+        if not callable(self.limit):
+            require_type("limit", self.limit, str | list | tuple | None, 'like "100/min"')
+        require_optional_function("key", self.key)
 
 
 @dataclass(frozen=True)
@@ -186,6 +195,22 @@ class BodyLength:
     def ends_with(self, chunk: bytes) -> bool:
         self._left -= len(chunk)
         return self._left <= 0
+
+
+def validate_setup(
+    client: object, rules: Sequence[Rule], on_rejected: object, headers: bool, *, is_async: bool
+) -> None:
+    """Refuses the arguments of a middleware that could not limit as it was meant to."""
+    if not hasattr(client, "check_all") or isinstance(client, Client if is_async else AsyncClient):
+        expected = "an AsyncClient" if is_async else "a Client"
+        raise TypeError(f"client must be {expected}, not {type(client).__name__}")
+    require_type("rules", rules, Sequence, "a list or a tuple")
+    if not rules:
+        raise TypeError("there are no rules, so nothing would be limited; pass at least one Rule")
+    for rule in rules:
+        require_type("each rule", rule, Rule, "a Rule")
+    require_optional_function("on_rejected", on_rejected)
+    require_type("headers", headers, bool, "True or False")
 
 
 def evaluate(

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 from math import inf
 from typing import Literal, TypeAlias, TypedDict
 
+from ._arguments import require_seconds, require_type
 from ._http import Endpoint
 from ._report import Outcome
 
@@ -75,6 +76,8 @@ class Options(TypedDict, total=False):
 
 def resolve_endpoints(urls: Urls, token: str | None, tls: ssl.SSLContext | None) -> list[Endpoint]:
     """Takes whatever the application has left out from the environment."""
+    require_type("token", token, str | None, "a str")
+    require_type("tls", tls, ssl.SSLContext | None, "an ssl.SSLContext")
     if urls is None:
         # Entries without a scheme are QUIC addresses, for ratelimitctl.
         entries = os.environ.get("RATELIMIT_ENDPOINTS", "").split(",")
@@ -93,5 +96,6 @@ def resolve_endpoints(urls: Urls, token: str | None, tls: ssl.SSLContext | None)
 
 
 def require_duration(name: str, seconds: float) -> None:
+    require_seconds(name, seconds)
     if not 0 < seconds < inf:
         raise ValueError(f"{name} must be a positive, finite number of seconds, not {seconds}")

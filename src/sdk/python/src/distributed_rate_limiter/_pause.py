@@ -5,6 +5,7 @@ from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from math import ceil, isnan
 
+from ._arguments import require_type
 from ._report import logger
 
 DEFAULT_PAUSE = 1.0
@@ -22,6 +23,7 @@ _last_unreadable = ""
 
 def pause_ms(duration: float | str | None) -> int:
     """Converts seconds, or the value of a `Retry-After` header, to milliseconds."""
+    require_type("duration", duration, int | float | str | None, "a number of seconds or a str")
     seconds = _parse_retry_after(duration.strip()) if isinstance(duration, str) else duration
     if seconds is None or (isinstance(seconds, float) and isnan(seconds)):
         _log_unreadable("" if duration is None else str(duration).strip())

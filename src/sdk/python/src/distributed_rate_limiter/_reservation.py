@@ -9,6 +9,7 @@ from time import monotonic
 from typing import Self, TypeAlias
 from urllib.parse import quote
 
+from ._arguments import as_checks, require_optional_function, require_seconds, require_type
 from ._codec import encode_body, encode_checks, expect_no_content, parse_result, validate_cost
 from ._core import Core
 from ._errors import (
@@ -22,7 +23,7 @@ from ._errors import (
 from ._http import JSON, Request, Response
 from ._operation import Operation
 from ._report import OperationName
-from ._types import AtomicDecision, Check, CheckLike
+from ._types import AtomicDecision, CheckLike
 
 RenewalErrorHandler: TypeAlias = Callable[[RateLimiterError], object]
 
@@ -51,10 +52,14 @@ class ReservationState:
         on_error: RenewalErrorHandler | None,
         max_wait: float | None = None,
     ) -> None:
+        require_seconds("ttl", ttl, optional=True)
+        require_seconds("max_hold", max_hold)
+        require_type("id", id, str | None, "a str")
+        require_optional_function("on_renewal_error", on_error)
         if not max_hold > 0:
             raise ValueError(f"max_hold must be a positive number of seconds, not {max_hold}")
         self._core = core
-        self._checks = [Check(*check) for check in checks]
+        self._checks = as_checks(checks)
         self._ttl = ttl
         self._max_hold = max_hold
         self._max_wait = max_wait

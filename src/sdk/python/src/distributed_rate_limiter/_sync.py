@@ -6,6 +6,7 @@ from typing import Self, Unpack
 
 from ._admin import Admin
 from ._admission import Admission
+from ._arguments import as_checks
 from ._core import Core
 from ._errors import RateLimiterError
 from ._fork import PerProcess
@@ -99,7 +100,7 @@ class Client:
         Returns:
             The overall decision, together with the decision on each check.
         """
-        return self._run(self._core.check_all([Check(*check) for check in checks]))
+        return self._run(self._core.check_all(as_checks(checks)))
 
     def peek(self, policy: str, key: str, *, cost: int = 1, limit: InlineLimit = None) -> Decision:
         """Returns the decision that `check` would make, without counting anything.
@@ -148,7 +149,7 @@ class Client:
         Returns:
             The result of each charge, in the order of `checks`.
         """
-        return self._run(self._core.charge_all([Check(*check) for check in checks]))
+        return self._run(self._core.charge_all(as_checks(checks)))
 
     def wait(
         self, policy: str, key: str, *, max_wait: float, cost: int = 1, limit: InlineLimit = None
@@ -197,7 +198,7 @@ class Client:
             RateLimitExceededError: The permits did not become available within `max_wait`, or the
                 node can already tell that they will not.
         """
-        return self._run(self._core.wait_all([Check(*check) for check in checks], max_wait))
+        return self._run(self._core.wait_all(as_checks(checks), max_wait))
 
     def reserve(
         self,

@@ -20,6 +20,7 @@ from math import isnan
 from time import monotonic
 from typing import TypeAlias
 
+from ._arguments import require_seconds
 from ._errors import AbandonedError, RateLimiterError, UnavailableError, closed_error, may_fail_open
 from ._http import MAX_WAIT, Request
 from ._operation import Operation, Turn
@@ -51,6 +52,7 @@ would fill the queue of its overall limit, and hold up every other site.
 
 
 def end_of_wait(max_wait: float) -> float:
+    require_seconds("max_wait", max_wait)
     if isnan(max_wait):
         raise ValueError("max_wait must be a number of seconds, not nan")
     return monotonic() + min(max(max_wait, 0), MAX_WAIT)

@@ -16,7 +16,7 @@ from typing import TypeAlias
 
 from . import _asgi_exchange
 from ._asgi_exchange import admit, send_rejection, track_response
-from ._middleware import AsyncLimiter, Rule, Verdict
+from ._middleware import AsyncLimiter, Rule, Verdict, validate_setup
 
 __all__ = [  # noqa: RUF022 (the API reference has this order)
     "RateLimitMiddleware",
@@ -97,6 +97,7 @@ class RateLimitMiddleware:
         self._rules = tuple(rules)
         self._on_rejected = on_rejected
         self._headers = headers
+        validate_setup(client, self._rules, on_rejected, headers, is_async=True)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] not in ("http", "websocket"):

@@ -24,7 +24,7 @@ from fastapi.requests import HTTPConnection
 from fastapi.responses import JSONResponse
 
 from ._asgi_exchange import App, Receive, Scope, Send, admit, track_response
-from ._middleware import VERDICTS, AsyncLimiter, Rule, Verdict
+from ._middleware import VERDICTS, AsyncLimiter, Rule, Verdict, validate_setup
 from ._types import AtomicDecision
 
 __all__ = ["RateLimit", "ResponseMiddleware"]
@@ -98,6 +98,7 @@ class RateLimit:
         self._rules = rules
         self._on_rejected = on_rejected
         self._headers = headers
+        validate_setup(client, self._rules, on_rejected, headers, is_async=True)
 
     async def __call__(self, request: HTTPConnection) -> AsyncIterator[AtomicDecision | None]:
         if VERDICTS not in request.scope:

@@ -33,7 +33,7 @@ from rest_framework.settings import api_settings
 
 from ._errors import UnavailableError
 from ._hosts import node_key, sliding_window
-from ._middleware import Limiter, Rule, Verdict, evaluate
+from ._middleware import Limiter, Rule, Verdict, evaluate, validate_setup
 from ._sync import Client
 
 __all__ = [  # noqa: RUF022 (the API reference has this order)
@@ -92,6 +92,7 @@ class RateLimitThrottle(throttling.BaseThrottle):  # type: ignore[misc]  # The b
                 f"add {_MIDDLEWARE!r} to the setting MIDDLEWARE"
             )
 
+        validate_setup(self.client, self.rules, self.on_rejected, self.headers, is_async=False)
         address = request.META.get("REMOTE_ADDR")
         if api_settings.NUM_PROXIES is not None:
             address = self.get_ident(request)

@@ -28,6 +28,7 @@ from ._middleware import (
     evaluate,
     missing_headers,
     reject_raised,
+    validate_setup,
 )
 
 __all__ = ["RateLimitMiddleware", "error_response"]
@@ -102,6 +103,7 @@ class RateLimitMiddleware:
         self._rules = tuple(rules)
         self._on_rejected = on_rejected
         self._headers = headers
+        validate_setup(client, self._rules, on_rejected, headers, is_async=False)
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         if VERDICTS in environ:  # An outer layer adds the headers.
