@@ -16,6 +16,7 @@ def asgi_apps() -> Any:
     from fastapi import Depends, FastAPI, Request, Response, WebSocket
     from fastapi.responses import PlainTextResponse
     from slowapi.errors import RateLimitExceeded
+    from starlette.datastructures import Headers
 
     import distributed_rate_limiter.limits  # noqa: F401
     from distributed_rate_limiter.asgi import RateLimitMiddleware
@@ -27,7 +28,7 @@ def asgi_apps() -> Any:
         AsyncClient(ENDPOINTS, timeout=TIMEOUT),
         AsyncClient("http://127.0.0.1:1", timeout=0.1),
     )
-    rule = Rule("five", key=lambda scope: dict(scope["headers"])[b"x-user"].decode())
+    rule = Rule("five", key=lambda scope: Headers(scope=scope).get("x-user"))
     hello = PlainTextResponse("hello")
 
     for prefix, client in (("", up), ("/down", down)):
@@ -96,7 +97,7 @@ def wsgi_apps() -> Any:
     def limited() -> str:
         return "hello"
 
-    rule = Rule("five", key=lambda environ: environ["HTTP_X_USER"])
+    rule = Rule("five", key=lambda environ: environ.get("HTTP_X_USER"))
     hello, teapot = flask.Response("hello"), flask.Response("later", 418)
     costly = Rule("five", key=rule.key, cost=5)
     mounts: dict[str, Any] = {

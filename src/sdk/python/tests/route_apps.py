@@ -50,11 +50,12 @@ def rules(header: Callable[[Any, str], str]) -> list[Rule]:
     """Applies the policies in `x-policies` to the key `x-user`, at the cost `x-cost`."""
 
     def rule(policy: str) -> Rule:
-        def key(request: Any) -> str | None:
-            applies = policy in header(request, "x-policies").split(",")
-            return header(request, "x-user") if applies else None
-
-        return Rule(policy, key, cost=lambda request: int(header(request, "x-cost")))
+        return Rule(
+            policy,
+            key=lambda request: header(request, "x-user"),
+            cost=lambda request: int(header(request, "x-cost")),
+            skip=lambda request: policy not in header(request, "x-policies").split(","),
+        )
 
     return [rule(policy) for policy in POLICIES]
 

@@ -93,3 +93,12 @@ def test_websocket_handshakes_are_limited(ports: Ports, name: str, key: str) -> 
         shake_hands()
     assert rejected.value.response.status_code == 429
     assert "Retry-After" in rejected.value.response.headers
+
+
+@pytest.mark.parametrize("name", NATIVE)
+def test_a_request_without_a_key_is_told_to_send_one(ports: Ports, name: str) -> None:
+    with closing(HTTPConnection("127.0.0.1", ports[name][0], timeout=2 * TIMEOUT)) as connection:
+        connection.request("GET", f"/{name}/")
+        response = connection.getresponse()
+        assert response.status == 400
+        assert b"Send the API key" in response.read()

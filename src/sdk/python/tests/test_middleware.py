@@ -169,6 +169,17 @@ class AllowAll:
         return AtomicDecision(True, 0, (Decision("api", True, "unlimited"),))
 
 
+def test_only_skip_exempts_a_request() -> None:
+    def status(skip: Any) -> int:
+        rule = Rule("api", key=lambda _: None, skip=skip)
+        app = wsgi.RateLimitMiddleware(flask.Response(), AllowAll(), [rule])
+        return WsgiTestClient(app).get("/").status_code
+
+    assert [status(None), status(lambda _: False), status(lambda _: True)] == [400, 400, 200]
+    with pytest.raises(TypeError, match="the result of skip"):
+        status(lambda environ: environ["PATH_INFO"].isdigit)
+
+
 def denial() -> RateLimitExceededError:
     return RateLimitExceededError(DenyAll().check_all([Check("api", "alice", limit="2/min")]))
 

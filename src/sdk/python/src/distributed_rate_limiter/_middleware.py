@@ -57,8 +57,8 @@ class AsyncLimiter(Protocol):
 class Rule:
     """Tells the middleware how to count an incoming request under one policy.
 
-    `key`, `cost` and `limit` can be plain functions that receive the request. What they receive
-    depends on the integration:
+    `key`, `cost`, `limit` and `skip` can be plain functions that receive the request. What they
+    receive depends on the integration:
 
     - With FastAPI, it is the `Request` or the `WebSocket`.
     - With the ASGI middleware, it is the scope.
@@ -69,7 +69,7 @@ class Rule:
     policy: str
     """The name of the policy."""
     key: Callable[[Any], str | None] | None = None
-    """A function that returns the request's key, or `None` to skip this rule for the request.
+    """A function that returns the request's key. If that is `None` or empty, the answer is 400.
 
     By default, the key is the caller's IP address. If the server reports none, as on a Unix socket,
     the middleware raises `RuntimeError`.
@@ -81,6 +81,8 @@ class Rule:
 
     By default, the limits are those that the policy file defines for `policy`.
     """
+    skip: Callable[[Any], bool] | None = None
+    """A function that returns `True` to exempt a request from this rule. Others still apply."""
 
     def __post_init__(self) -> None:
         require_type("policy", self.policy, str, "a str")
@@ -89,6 +91,7 @@ class Rule:
         if not callable(self.limit):
             require_type("limit", self.limit, str | list | tuple | None, 'like "100/min"')
         require_optional_function("key", self.key)
+        require_optional_function("skip", self.skip)
 
 
 @dataclass(frozen=True)
@@ -103,8 +106,8 @@ class Verdict:
 
     - 200 means that the request is allowed.
     - 429 means that a limit, a block or a pause has denied the request.
-    - 400 means that the key is empty, too long or not valid Unicode, or that the cost is negative
-      or above the limit.
+    - 400 means that the key is missing, empty, too long or not valid Unicode, or that the cost is
+      negative or above the limit.
     - 503 means that there is an outage, or that the cluster cannot store another key or
       reservation.
     """
@@ -219,6 +222,8 @@ def evaluate(
     """Decides a request. The caller must release its permits, if it gets any."""
     if not (checks := _checks(rules, request, address)):
         return Verdict(HTTPStatus.OK, {}, shows_limits=headers), None
+    if any(check.key == "" for check in checks):
+        return Verdict(HTTPStatus.BAD_REQUEST, {}, tuple(checks)), None
     try:
         if not isinstance(client, Client):
             return _from_result(checks, client.check_all(checks), headers), None
@@ -235,6 +240,8 @@ async def evaluate_async(
     """Decides a request. The caller must enter its reservation, if it gets one."""
     if not (checks := _checks(rules, request, address)):
         return Verdict(HTTPStatus.OK, {}, shows_limits=headers), None
+    if any(check.key == "" for check in checks):
+        return Verdict(HTTPStatus.BAD_REQUEST, {}, tuple(checks)), None
     try:
         if not isinstance(client, AsyncClient):
             return _from_result(checks, await client.check_all(checks), headers), None
@@ -298,12 +305,23 @@ def _combined_headers(verdicts: Sequence[Verdict]) -> dict[str, str]:
 def _checks(rules: Iterable[Rule], request: object, address: str | None) -> list[Check]:
     checks = []
     for rule in rules:
+        if _is_exempt(rule, request):
+            continue
         key = rule.key(request) if rule.key else _require_address(rule, address)
-        if key is not None:
-            cost = rule.cost(request) if callable(rule.cost) else rule.cost
-            limit = rule.limit(request) if callable(rule.limit) else rule.limit
-            checks.append(Check(rule.policy, key, cost, limit))
+        if key is None or key == "":  # `cost` and `limit` may rely on what the request lacks.
+            checks.append(Check(rule.policy, ""))
+            continue
+        cost = rule.cost(request) if callable(rule.cost) else rule.cost
+        limit = rule.limit(request) if callable(rule.limit) else rule.limit
+        checks.append(Check(rule.policy, key, cost, limit))
     return checks
+
+
+def _is_exempt(rule: Rule, request: object) -> bool:
+    is_exempt = rule.skip(request) if rule.skip else False
+    if is_exempt:  # A coroutine, or a method that was not called, would exempt every request.
+        require_type("the result of skip", is_exempt, bool, "True or False")
+    return is_exempt
 
 
 def _require_address(rule: Rule, address: str | None) -> str:

@@ -6,7 +6,7 @@ from distributed_rate_limiter.fastapi import RateLimit, ResponseMiddleware
 from fastapi import Depends, FastAPI
 
 limiter = AsyncClient(["http://127.0.0.1:7480"])
-per_user = Rule("demo", key=lambda request: request.headers.get("x-user", ""))
+per_user = Rule("demo", key=lambda request: request.headers.get("x-user"))
 app = FastAPI()
 app.add_middleware(ResponseMiddleware)
 

@@ -10,7 +10,11 @@ from distributed_rate_limiter.rest_framework import RateLimitThrottle
 class ApiThrottle(RateLimitThrottle):
     client = Client()
     rules = (
-        Rule("api", key=lambda request: request.user.username or None),
+        Rule(
+            "api",
+            key=lambda request: request.user.username,
+            skip=lambda request: request.user.is_anonymous,
+        ),
         Rule("per-address"),
     )
 ```
@@ -199,15 +203,15 @@ def _default_client() -> Client:
 
 def _rejection(verdict: Verdict) -> APIException:
     if verdict.status != HTTPStatus.TOO_MANY_REQUESTS:
-        return _api_error(verdict.status)
+        return _api_error(verdict.status, verdict.message)
     error = Throttled(detail=verdict.message)
     # Given to the constructor, the wait would be appended to the message.
     error.wait = int(verdict.headers["Retry-After"])
     return error
 
 
-def _api_error(status: HTTPStatus) -> APIException:
-    error = APIException(status.phrase, status.name.lower())
+def _api_error(status: HTTPStatus, detail: str | None = None) -> APIException:
+    error = APIException(detail or status.phrase, status.name.lower())
     error.status_code = status.value
     return error
 
