@@ -1,10 +1,12 @@
 package ratelimit
 
 import (
+	"context"
 	"errors"
 	"log/slog"
 	"net"
 	"net/http"
+	"slices"
 	"strings"
 	"sync"
 )
@@ -13,7 +15,8 @@ import (
 // and Checks, and then call [Middleware.Wrap].
 //
 // The middleware passes an allowed request to your handler, and answers a denied request with 429.
-// It sets the RateLimit and RateLimit-Policy headers before your handler runs.
+// It sets the RateLimit and RateLimit-Policy headers before your handler runs. The handler can
+// read the decision with [DecisionFromContext].
 //
 // If a key has a concurrency limit, the request holds one permit until your handler returns or
 // panics, even if the caller hangs up earlier. To limit open WebSockets, return from the handler
@@ -79,16 +82,49 @@ func (m Middleware) serve(w http.ResponseWriter, r *http.Request, next http.Hand
 	}
 
 	result := admission.AtomicDecision
+	m.setHeaders(w, result)
+	if !result.Allowed {
+		m.OnDenied(w, r, NewDenial(checks, result))
+		return
+	}
+	serveWithContext(ContextWithDecision(r.Context(), result), w, r, next)
+}
+
+// WriteError answers a request whose handler has got err from a call of its own, such as
+// [Client.Reserve]. Call it before you write anything else.
+//
+// A denial gets the headers and the response of [WriteDenial], and any other error gets the default
+// response of OnError. WriteError does not call the hooks, and also works on a zero Middleware.
+func (m Middleware) WriteError(w http.ResponseWriter, r *http.Request, err error) {
+	var failure *Error
+	if !errors.As(err, &failure) || failure.kind != ErrRateLimitExceeded {
+		writeError(w, r, err)
+		return
+	}
+	admitted, _ := DecisionFromContext(r.Context())
+	shown := failure.Result
+	shown.Decisions = slices.Concat(admitted.Decisions, shown.Decisions)
+	m.setHeaders(w, shown)
+	WriteDenial(w, r, NewDenial(nil, failure.Result))
+}
+
+func (m Middleware) setHeaders(w http.ResponseWriter, result AtomicDecision) {
 	if m.OmitHeaders {
 		result.setRetryAfter(w.Header())
 	} else {
 		result.SetHeaders(w.Header())
 	}
-	if !result.Allowed {
-		m.OnDenied(w, r, NewDenial(checks, result))
-		return
-	}
-	next.ServeHTTP(w, r)
+}
+
+// serveWithContext has to give next a copy of r. It passes back what others look for in the original:
+// the server deletes the temporary files of MultipartForm, and metrics are labelled with Pattern.
+func serveWithContext(ctx context.Context, w http.ResponseWriter, r *http.Request, next http.Handler) {
+	inner := r.WithContext(ctx)
+	defer func() {
+		r.MultipartForm = inner.MultipartForm
+		r.Pattern = inner.Pattern
+	}()
+	next.ServeHTTP(w, inner)
 }
 
 // RemoteIP returns the IP address from which the request's connection comes, for use as a key.

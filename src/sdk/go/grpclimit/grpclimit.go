@@ -22,6 +22,7 @@ package grpclimit
 
 import (
 	"context"
+	"errors"
 	"net/http"
 
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
@@ -39,7 +40,11 @@ import (
 // [Interceptor.Unary] and [Interceptor.Stream].
 //
 // A denied call fails with the code ResourceExhausted. The RateLimit and RateLimit-Policy headers
-// are sent as header metadata.
+// are sent as header metadata. A handler can read the decision with [ratelimit.DecisionFromContext].
+//
+// If a handler returns the denial of its own reservation or wait, even a wrapped one, the call fails
+// with [DenialError]. If it returns an error of which [ratelimit.IsTemporary] is true, the code is
+// Unavailable. The hooks are not called for these, and an error with a gRPC status is left as it is.
 //
 // If a key has a concurrency limit, the call holds one permit until its handler returns or panics,
 // even if the caller cancels the call earlier.
@@ -80,7 +85,7 @@ type Interceptor struct {
 // [grpc.UnaryServerInterceptor], so pass it to [grpc.ChainUnaryInterceptor].
 func (i Interceptor) Unary(ctx context.Context, request any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 	var response any
-	err := i.limit(ctx, info.FullMethod, request, func() (err error) {
+	err := i.limit(ctx, info.FullMethod, request, func(ctx context.Context) (err error) {
 		response, err = handler(ctx, request)
 		return err
 	})
@@ -91,21 +96,50 @@ func (i Interceptor) Unary(ctx context.Context, request any, info *grpc.UnarySer
 // does not count the stream's messages. It is a [grpc.StreamServerInterceptor], so pass it to
 // [grpc.ChainStreamInterceptor].
 func (i Interceptor) Stream(server any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
-	return i.limit(stream.Context(), info.FullMethod, nil, func() error { return handler(server, stream) })
+	return i.limit(stream.Context(), info.FullMethod, nil, func(ctx context.Context) error {
+		return handler(server, streamWithContext{stream, ctx})
+	})
 }
 
+type streamWithContext struct {
+	grpc.ServerStream
+	ctx context.Context
+}
+
+func (s streamWithContext) Context() context.Context { return s.ctx }
+
 // limit runs handler if the call may proceed, and holds the call's permits meanwhile.
-func (i Interceptor) limit(ctx context.Context, method string, request any, handler func() error) error {
+func (i Interceptor) limit(ctx context.Context, method string, request any, handler func(context.Context) error) error {
 	checks := i.Checks(ctx, method, request)
 	if len(checks) == 0 {
-		return handler()
+		return i.handlerStatus(ctx, handler(ctx))
 	}
 	admission, err := i.Client.Admit(ctx, checks...)
 	defer admission.Release()
 	if refusal := i.refusal(ctx, checks, admission.AtomicDecision, err); refusal != nil {
 		return refusal
 	}
-	return handler()
+	if err == nil {
+		ctx = ratelimit.ContextWithDecision(ctx, admission.AtomicDecision)
+	}
+	return i.handlerStatus(ctx, handler(ctx))
+}
+
+// handlerStatus gives a status to a denial or an outage that a handler has returned.
+func (i Interceptor) handlerStatus(ctx context.Context, err error) error {
+	if _, hasStatus := status.FromError(err); hasStatus {
+		return err
+	}
+	var failure *ratelimit.Error
+	switch {
+	case errors.As(err, &failure) && errors.Is(failure, ratelimit.ErrRateLimitExceeded):
+		i.setHeaders(ctx, failure.Result)
+		return DenialError(ratelimit.NewDenial(nil, failure.Result))
+	case ratelimit.IsTemporary(err):
+		return errorStatus(err)
+	default:
+		return err
+	}
 }
 
 // refusal sets the headers for the limiter's answer, and returns the call's error, or nil to proceed.
@@ -120,6 +154,18 @@ func (i Interceptor) refusal(ctx context.Context, checks []ratelimit.Check, resu
 		return errorStatus(err)
 	}
 
+	i.setHeaders(ctx, result)
+	switch {
+	case result.Allowed:
+		return nil
+	case i.OnDenied != nil:
+		return i.OnDenied(ctx, ratelimit.NewDenial(checks, result))
+	default:
+		return DenialError(ratelimit.NewDenial(checks, result))
+	}
+}
+
+func (i Interceptor) setHeaders(ctx context.Context, result ratelimit.AtomicDecision) {
 	header := http.Header{}
 	result.SetHeaders(header)
 	if i.OmitHeaders {
@@ -131,14 +177,6 @@ func (i Interceptor) refusal(ctx context.Context, checks []ratelimit.Check, resu
 		md.Set(name, values...)
 	}
 	_ = grpc.SetHeader(ctx, md) // fails only if the headers have been sent already
-	switch {
-	case result.Allowed:
-		return nil
-	case i.OnDenied != nil:
-		return i.OnDenied(ctx, ratelimit.NewDenial(checks, result))
-	default:
-		return DenialError(ratelimit.NewDenial(checks, result))
-	}
 }
 
 // DenialError returns the default error for a denied call. It is a gRPC status with the text of

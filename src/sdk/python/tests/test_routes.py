@@ -1,7 +1,9 @@
 """Responses and concurrency permits, with each integration on a real server."""
 
+import itertools
 import json
 import re
+import socket
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -12,13 +14,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from support import TIMEOUT, Cluster, eventually, serve
+from support import TIMEOUT, Cluster, eventually, listen, read_message, serve
 
 from distributed_rate_limiter import Client
 
 UVICORN = "uvicorn --log-level critical --fd {fd} --lifespan off --factory route_apps:asgi_apps"
 GUNICORN = "gunicorn --log-level critical --bind fd://{fd} --threads 8 -t 0 route_apps:wsgi_apps()"
 GEVENT = GUNICORN.replace("--threads 8", "--preload --worker-class gevent")
+ALL_APPS = ["fastapi", "asgi", "wsgi", "django", "django-asgi", "drf", "drf-asgi"]
 
 
 class Answer(NamedTuple):
@@ -56,8 +59,8 @@ class Caller:
         connection.request("GET", route, headers=headers)
         return connection
 
-    def get(self, route: str, policies: str, *, cost: int = 1) -> Answer:
-        with closing(self.start(route, policies, cost=cost)) as connection:
+    def get(self, route: str, policies: str, *, cost: int = 1, gate: str = "end") -> Answer:
+        with closing(self.start(route, policies, cost=cost, gate=gate)) as connection:
             response = connection.getresponse()
             return Answer(response.status, response.headers, response.read().decode())
 
@@ -65,9 +68,38 @@ class Caller:
         (self.directory / gate).touch()
 
 
+class Releases:
+    """A relay that sees which requests release their permits. It knows a request by its cost."""
+
+    def __init__(self, endpoint: str) -> None:
+        self._node = ("127.0.0.1", int(endpoint.rpartition(":")[2]))
+        self.unique_costs = itertools.count(10)
+        self.costs: set[int] = set()
+
+    def relay(self, client: socket.socket) -> None:
+        while request := read_message(client):
+            with socket.create_connection(self._node) as node:
+                node.sendall(request)
+                response = read_message(node)
+            head, _, body = request.partition(b"\r\n\r\n")
+            # The node refuses to settle a reservation that has expired.
+            if b"/settle" in head and response.startswith(b"HTTP/1.1 204"):
+                self.costs.update(json.loads(body)["costs"])
+            client.sendall(response)
+
+
 @pytest.fixture(scope="module")
-def ports(cluster: Cluster) -> Iterator[dict[str, int]]:
-    with serve(UVICORN, cluster) as asgi, serve(GUNICORN, cluster) as wsgi:
+def releases(cluster: Cluster) -> Releases:
+    return Releases(cluster.endpoints[0])
+
+
+@pytest.fixture(scope="module")
+def ports(cluster: Cluster, releases: Releases) -> Iterator[dict[str, int]]:
+    with (
+        listen(releases.relay) as url,
+        serve(UVICORN, replace(cluster, endpoints=[url])) as asgi,
+        serve(GUNICORN, replace(cluster, endpoints=[url])) as wsgi,
+    ):
         yield {
             "fastapi": asgi,
             "asgi": asgi,
@@ -159,6 +191,27 @@ def test_a_hook_gets_the_key_and_replaces_the_response(caller: Caller) -> None:
         assert len(answer.headers.get_all(name, [])) == 1
 
 
+@pytest.mark.parametrize("caller", ALL_APPS, indirect=True)
+def test_a_handlers_denial_is_answered(caller: Caller, admin: Client) -> None:
+    def get(gate: str) -> Answer:
+        return caller.get("/table/plain", "llm", gate=gate)
+
+    caller.open_gate("proceed")
+    assert [get("reserve").status for _ in range(3)] == [200] * 3
+    denied = get("reserve")
+    assert denied.status == 429
+    assert denied.detail.startswith("Rate limit exceeded: 3/calendar-year. Retry in ")
+    assert re.fullmatch(r'"llm.*, "yearly";r=0;t=\d+', denied.headers["RateLimit"])
+    for name in ("Retry-After", "RateLimit", "RateLimit-Policy"):
+        assert len(denied.headers.get_all(name, [])) == 1
+    assert admin.usage("llm", caller.key).limits[-1].used == 0
+
+    assert get("blocked").headers.get_all("RateLimit") == ['"three";r=0;t=60']
+    for outage in (get("degraded"), get("outage")):
+        assert (outage.status, "Retry-After" in outage.headers) == (503, True)
+    assert get("unknown-policy").status == 500
+
+
 def test_a_flood_is_denied_and_counted_in_full(caller: Caller, cluster: Cluster) -> None:
     """Both the client and the policy fail open, so a degraded grant would be a fourth 200."""
     before = counted_denials(cluster, "three-fail-open")
@@ -191,19 +244,23 @@ ENDINGS = ["complete", "handled-error", "unhandled-error", "early-hang-up"]
 STREAM_ENDINGS = ["fail", "late-hang-up"]
 
 
-def end_a_request(caller: Caller, admin: Client, style: str, ending: str) -> None:
-    # Django drops this response without closing it, so its permit has to expire.
-    expires = (caller.app, ending) == ("drf-asgi", "early-hang-up")
-    policy = "brief-jobs" if expires else "llm"
+def end_a_request(
+    caller: Caller, admin: Client, releases: Releases, style: str, ending: str
+) -> None:
+    # If Django notices the hang-up in time, it drops a streaming response without closing it.
+    is_streamed = style not in ("plain", "empty")
+    may_expire = is_streamed and (caller.app, ending) == ("drf-asgi", "early-hang-up")
+    policy = "brief-jobs" if may_expire else "llm"
+    cost = 1 if may_expire else next(releases.unique_costs)
 
     def held() -> int:
         return admin.usage(policy, caller.key).limits[-1].used
 
-    connection = caller.start(f"/table/{style}", policy, gate=ending)
+    connection = caller.start(f"/table/{style}", policy, cost=cost, gate=ending)
     eventually((caller.directory / "started").exists)
     if ending == "early-hang-up":
         connection.close()
-    assert expires or held() == 1
+    assert may_expire or held() == 1
     caller.open_gate("proceed")
 
     if ending in STREAM_ENDINGS:
@@ -220,13 +277,15 @@ def end_a_request(caller: Caller, admin: Client, style: str, ending: str) -> Non
         response.read()
         assert held() == 0, "the release must come before the last byte"
         assert (response.status < 400) == (ending == "complete")
+    if not may_expire:
+        eventually(lambda: cost in releases.costs)
     eventually(lambda: held() == 0)
 
 
-@pytest.mark.parametrize(
-    "caller", ["fastapi", "asgi", "wsgi", "django", "django-asgi", "drf", "drf-asgi"], indirect=True
-)
-def test_the_permit_returns_however_a_request_ends(caller: Caller, admin: Client) -> None:
+@pytest.mark.parametrize("caller", ALL_APPS, indirect=True)
+def test_the_permit_returns_however_a_request_ends(
+    caller: Caller, admin: Client, releases: Releases
+) -> None:
     def run_cell(style: str, ending: str) -> None:
         name = f"{caller.key}-{style}-{ending}"
         with ExitStack() as cleanup:
@@ -234,7 +293,7 @@ def test_the_permit_returns_however_a_request_ends(caller: Caller, admin: Client
             own.directory.mkdir()
             cleanup.callback(own.open_gate, "proceed")
             cleanup.callback(own.open_gate, ending)
-            end_a_request(own, admin, style, ending)
+            end_a_request(own, admin, releases, style, ending)
 
     cells = {}
     with ThreadPoolExecutor(6) as pool:

@@ -9,8 +9,9 @@ from math import ceil, inf
 from typing import Any, Protocol
 
 from ._admission import Admission
+from ._arguments import require_optional_function, require_type
 from ._async import AsyncClient, AsyncReservation
-from ._errors import SENDER_ERRORS, InvalidRequestError, UnavailableError
+from ._errors import SENDER_ERRORS, InvalidRequestError, RateLimitExceededError, UnavailableError
 from ._sync import Client, Reservation
 from ._types import AtomicDecision, Check, Decision, InlineLimit
 
@@ -56,8 +57,8 @@ class AsyncLimiter(Protocol):
 class Rule:
     """Tells the middleware how to count an incoming request under one policy.
 
-    `key`, `cost` and `limit` can be plain functions that receive the request. What they receive
-    depends on the integration:
+    `key`, `cost`, `limit` and `skip` can be plain functions that receive the request. What they
+    receive depends on the integration:
 
     - With FastAPI, it is the `Request` or the `WebSocket`.
     - With the ASGI middleware, it is the scope.
@@ -68,7 +69,7 @@ class Rule:
     policy: str
     """The name of the policy."""
     key: Callable[[Any], str | None] | None = None
-    """A function that returns the request's key, or `None` to skip this rule for the request.
+    """A function that returns the request's key. If that is `None` or empty, the answer is 400.
 
     By default, the key is the caller's IP address. If the server reports none, as on a Unix socket,
     the middleware raises `RuntimeError`.
@@ -80,6 +81,17 @@ class Rule:
 
     By default, the limits are those that the policy file defines for `policy`.
     """
+    skip: Callable[[Any], bool] | None = None
+    """A function that returns `True` to exempt a request from this rule. Others still apply."""
+
+    def __post_init__(self) -> None:
+        require_type("policy", self.policy, str, "a str")
+        if not callable(self.cost):
+            require_type("cost", self.cost, int, "an int or a function")
+        if not callable(self.limit):
+            require_type("limit", self.limit, str | list | tuple | None, 'like "100/min"')
+        require_optional_function("key", self.key)
+        require_optional_function("skip", self.skip)
 
 
 @dataclass(frozen=True)
@@ -94,8 +106,8 @@ class Verdict:
 
     - 200 means that the request is allowed.
     - 429 means that a limit, a block or a pause has denied the request.
-    - 400 means that the key is empty, too long or not valid Unicode, or that the cost is negative
-      or above the limit.
+    - 400 means that the key is missing, empty, too long or not valid Unicode, or that the cost is
+      negative or above the limit.
     - 503 means that there is an outage, or that the cluster cannot store another key or
       reservation.
     """
@@ -105,6 +117,8 @@ class Verdict:
     """The policy, key and cost of each rule that applied to the request."""
     result: AtomicDecision | None = None
     """The decisions on the `checks`. It is `None` if the call failed, or if no rule applied."""
+    shows_limits: bool = True
+    """False if the middleware's option `headers` has turned the `RateLimit` headers off."""
 
     @property
     def allowed(self) -> bool:
@@ -132,7 +146,8 @@ class Verdict:
         """
         if self.status == HTTPStatus.BAD_REQUEST:
             return _INVALID_INPUT_MESSAGE
-        denials = [decision for _, decision in self.denials]
+        decisions = () if self.result is None else self.result.decisions
+        denials = [decision for decision in decisions if _is_denial(decision)]
         if not denials:
             return self.status.phrase
         if any(decision.permanent_block for decision in denials):
@@ -185,12 +200,30 @@ class BodyLength:
         return self._left <= 0
 
 
+def validate_setup(
+    client: object, rules: Sequence[Rule], on_rejected: object, headers: bool, *, is_async: bool
+) -> None:
+    """Refuses the arguments of a middleware that could not limit as it was meant to."""
+    if not hasattr(client, "check_all") or isinstance(client, Client if is_async else AsyncClient):
+        expected = "an AsyncClient" if is_async else "a Client"
+        raise TypeError(f"client must be {expected}, not {type(client).__name__}")
+    require_type("rules", rules, Sequence, "a list or a tuple")
+    if not rules:
+        raise TypeError("there are no rules, so nothing would be limited; pass at least one Rule")
+    for rule in rules:
+        require_type("each rule", rule, Rule, "a Rule")
+    require_optional_function("on_rejected", on_rejected)
+    require_type("headers", headers, bool, "True or False")
+
+
 def evaluate(
     client: Limiter, rules: Iterable[Rule], request: object, address: str | None, headers: bool
 ) -> tuple[Verdict, Permits | None]:
     """Decides a request. The caller must release its permits, if it gets any."""
     if not (checks := _checks(rules, request, address)):
-        return Verdict(HTTPStatus.OK, {}), None
+        return Verdict(HTTPStatus.OK, {}, shows_limits=headers), None
+    if any(check.key == "" for check in checks):
+        return Verdict(HTTPStatus.BAD_REQUEST, {}, tuple(checks)), None
     try:
         if not isinstance(client, Client):
             return _from_result(checks, client.check_all(checks), headers), None
@@ -206,7 +239,9 @@ async def evaluate_async(
 ) -> tuple[Verdict, AsyncReservation | None]:
     """Decides a request. The caller must enter its reservation, if it gets one."""
     if not (checks := _checks(rules, request, address)):
-        return Verdict(HTTPStatus.OK, {}), None
+        return Verdict(HTTPStatus.OK, {}, shows_limits=headers), None
+    if any(check.key == "" for check in checks):
+        return Verdict(HTTPStatus.BAD_REQUEST, {}, tuple(checks)), None
     try:
         if not isinstance(client, AsyncClient):
             return _from_result(checks, await client.check_all(checks), headers), None
@@ -215,6 +250,26 @@ async def evaluate_async(
         return _from_error(checks, error), None
     reservation = AsyncReservation(client, admission) if admission.is_open else None
     return _from_result(checks, admission.result, headers), reservation
+
+
+def reject_raised(error: BaseException, verdicts: list[Verdict]) -> Verdict | None:
+    """If a handler has raised a denial or an outage, adds a verdict to those of its request."""
+    verdict = _from_raised(error, all(earlier.shows_limits for earlier in verdicts))
+    if verdict:
+        verdicts.append(verdict)
+    return verdict
+
+
+def _from_raised(error: BaseException, with_headers: bool) -> Verdict | None:
+    match error:
+        case RateLimitExceededError():
+            return _from_result([], error.result, with_headers)
+        case InvalidRequestError() | UnavailableError() if _is_temporary(error):
+            return _from_error([], error)
+        case ExceptionGroup():  # A denial in one task must not hide a bug in another.
+            verdicts = [_from_raised(member, with_headers) for member in error.exceptions]
+            return verdicts[0] if all(verdicts) else None
+    return None
 
 
 def missing_headers(
@@ -250,12 +305,23 @@ def _combined_headers(verdicts: Sequence[Verdict]) -> dict[str, str]:
 def _checks(rules: Iterable[Rule], request: object, address: str | None) -> list[Check]:
     checks = []
     for rule in rules:
+        if _is_exempt(rule, request):
+            continue
         key = rule.key(request) if rule.key else _require_address(rule, address)
-        if key is not None:
-            cost = rule.cost(request) if callable(rule.cost) else rule.cost
-            limit = rule.limit(request) if callable(rule.limit) else rule.limit
-            checks.append(Check(rule.policy, key, cost, limit))
+        if key is None or key == "":  # `cost` and `limit` may rely on what the request lacks.
+            checks.append(Check(rule.policy, ""))
+            continue
+        cost = rule.cost(request) if callable(rule.cost) else rule.cost
+        limit = rule.limit(request) if callable(rule.limit) else rule.limit
+        checks.append(Check(rule.policy, key, cost, limit))
     return checks
+
+
+def _is_exempt(rule: Rule, request: object) -> bool:
+    is_exempt = rule.skip(request) if rule.skip else False
+    if is_exempt:  # A coroutine, or a method that was not called, would exempt every request.
+        require_type("the result of skip", is_exempt, bool, "True or False")
+    return is_exempt
 
 
 def _require_address(rule: Rule, address: str | None) -> str:
@@ -279,17 +345,21 @@ def _from_result(checks: list[Check], result: AtomicDecision, with_headers: bool
     headers = result.headers()
     if not with_headers:
         headers = {name: value for name, value in headers.items() if name == "Retry-After"}
-    return Verdict(status, headers, tuple(checks), result)
+    return Verdict(status, headers, tuple(checks), result, with_headers)
 
 
 def _from_error(checks: list[Check], error: InvalidRequestError | UnavailableError) -> Verdict:
-    is_out_of_room = error.code in ("new-key-refused", "too-many-reservations")
-    if isinstance(error, UnavailableError) or is_out_of_room:
+    if _is_temporary(error):
         headers = {"Retry-After": str(max(1, ceil(error.retry_after)))}
         return Verdict(HTTPStatus.SERVICE_UNAVAILABLE, headers, tuple(checks))
     if error.code in SENDER_ERRORS:
         return Verdict(HTTPStatus.BAD_REQUEST, {}, tuple(checks))
     raise error
+
+
+def _is_temporary(error: InvalidRequestError | UnavailableError) -> bool:
+    is_out_of_room = error.code in ("new-key-refused", "queue-full", "too-many-reservations")
+    return isinstance(error, UnavailableError) or is_out_of_room
 
 
 def _is_denial(decision: Decision) -> bool:

@@ -10,7 +10,11 @@ from distributed_rate_limiter.rest_framework import RateLimitThrottle
 class ApiThrottle(RateLimitThrottle):
     client = Client()
     rules = (
-        Rule("api", key=lambda request: request.user.username or None),
+        Rule(
+            "api",
+            key=lambda request: request.user.username,
+            skip=lambda request: request.user.is_anonymous,
+        ),
         Rule("per-address"),
     )
 ```
@@ -33,7 +37,7 @@ from rest_framework.settings import api_settings
 
 from ._errors import UnavailableError
 from ._hosts import node_key, sliding_window
-from ._middleware import VERDICTS, Limiter, Rule, Verdict, evaluate
+from ._middleware import Limiter, Rule, Verdict, evaluate, validate_setup
 from ._sync import Client
 
 __all__ = [  # noqa: RUF022 (the API reference has this order)
@@ -92,14 +96,13 @@ class RateLimitThrottle(throttling.BaseThrottle):  # type: ignore[misc]  # The b
                 f"add {_MIDDLEWARE!r} to the setting MIDDLEWARE"
             )
 
+        validate_setup(self.client, self.rules, self.on_rejected, self.headers, is_async=False)
         address = request.META.get("REMOTE_ADDR")
         if api_settings.NUM_PROXIES is not None:
             address = self.get_ident(request)
         verdict, permits = evaluate(self.client, self.rules, request, address, self.headers)
         if has_middleware:
-            # Our ASGI or WSGI middleware, if there is one, combines the headers with its own.
-            scope_or_environ = getattr(request, "scope", request.META)
-            scope_or_environ.get(VERDICTS, request.rate_limit_verdicts).append(verdict)
+            request.rate_limit_verdicts.append(verdict)
             if permits:
                 request.rate_limit_permits.append(permits)
         elif permits:  # A test has called the view directly, so no response will be sent.
@@ -200,15 +203,15 @@ def _default_client() -> Client:
 
 def _rejection(verdict: Verdict) -> APIException:
     if verdict.status != HTTPStatus.TOO_MANY_REQUESTS:
-        return _api_error(verdict.status)
+        return _api_error(verdict.status, verdict.message)
     error = Throttled(detail=verdict.message)
     # Given to the constructor, the wait would be appended to the message.
     error.wait = int(verdict.headers["Retry-After"])
     return error
 
 
-def _api_error(status: HTTPStatus) -> APIException:
-    error = APIException(status.phrase, status.name.lower())
+def _api_error(status: HTTPStatus, detail: str | None = None) -> APIException:
+    error = APIException(detail or status.phrase, status.name.lower())
     error.status_code = status.value
     return error
 
