@@ -1,4 +1,4 @@
-"""A stand-in for OpenAI's chat completions, which keeps a ledger of what it bills.
+"""A stand-in for OpenAI's Chat Completions and Responses, which keeps a ledger of what it bills.
 
 It bills as much as a real provider could: a token for each byte of the prompt, and the whole answer
 even if nobody reads it. A prompt starts with the team to bill, and with one of these behaviours:
@@ -15,33 +15,124 @@ even if nobody reads it. A prompt starts with the team to bill, and with one of 
     unreported   leaves out the usage
     zeros        reports a usage of zeros
     inline       reports the usage in the chunk that finishes the answer
+    redirect     responds with a redirect to the same URL
+    gzip         compresses the response
+    crlf         ends the lines of a stream with CRLF, and sends it in small pieces
+    reasoning    reports most of the answer only as reasoning and in the total
+    legacy       ignores `max_completion_tokens`
+    cached       reads 1,000 tokens of the prompt from its cache, at a discount
+
+An image or a stored input fills the context window, and each `$ref` is expanded. The model `own`
+writes every prompt to its cache, for a surcharge, and costs double after a long prompt.
+
+As a program, it prints its URL. `GET /v1/ledger/TEAM` returns the cost of each attempt.
 """
 
 import asyncio
 import collections
+import gzip
 import json
 
 from proxy import Message, serving
 
 PROMPT_PRICE = 2
+CACHE_READ_PRICE = 0.5
+CACHE_WRITE_PRICE = 3
 ANSWER_PRICE = 8
+LONG_PROMPT = 4000
+CONTEXT_WINDOW = 8192
 HIDDEN_TOKENS = 500
 MODEL_MAX_TOKENS = 32_768
-ANSWER = {"role": "assistant", "content": "lorem"}
+TEXT = "lorem 語\u2028"  # The last character ends a line in Unicode, but not in a stream.
+TOOL_CALL = {"name": "f", "arguments": "{}"}
 ERROR = {"error": {"message": "the model has failed", "type": "server_error", "code": 503}}
 
 
+def texts_in(node, definitions=None):
+    if isinstance(node, list):
+        for child in node:
+            yield from texts_in(child, definitions)
+    elif isinstance(node, dict):
+        definitions = node.get("$defs", definitions)
+        for name, value in node.items():
+            if name in ("image_url", "previous_response_id", "conversation") or value in (
+                "#",
+                "stored",
+            ):
+                yield " " * CONTEXT_WINDOW
+            elif name == "$ref":
+                yield from texts_in(definitions[value.removeprefix("#/$defs/")], definitions)
+            elif name in ("content", "text", "input", "description") and isinstance(value, str):
+                yield value
+            else:
+                yield from texts_in(value, definitions)
+
+
 def usage_of(request, behaviour):
-    texts = [message["content"] for message in request["messages"]]
-    texts += [tool["function"]["description"] for tool in request.get("tools", [])]
-    prompt = len("".join(texts).encode()) + HIDDEN_TOKENS
-    maximum = request.get("max_tokens") or request.get("max_completion_tokens") or MODEL_MAX_TOKENS
-    answer = min(maximum, 200) if behaviour == "short" else maximum
-    return {"prompt_tokens": prompt, "completion_tokens": answer, "total_tokens": prompt + answer}
+    prompt = min(len("".join(texts_in(request)).encode()) + HIDDEN_TOKENS, CONTEXT_WINDOW)
+    maximum = request.get("max_output_tokens" if "input" in request else "max_tokens")
+    if "messages" in request and behaviour != "legacy":
+        maximum = maximum or request.get("max_completion_tokens")
+    maximum = maximum or MODEL_MAX_TOKENS
+    answer = (min(maximum, 200) if behaviour == "short" else maximum) * request.get("n", 1)
+    reasoning = answer - 10 if behaviour == "reasoning" else 0
+    return {
+        "prompt_tokens": prompt,
+        "completion_tokens": answer - reasoning,
+        "total_tokens": prompt + answer,
+        "prompt_tokens_details": {
+            "cached_tokens": 1000 if behaviour == "cached" else 0,
+            "cache_write_tokens": prompt if request["model"] == "own" else 0,
+        },
+        "completion_tokens_details": {"reasoning_tokens": reasoning},
+    }
 
 
-def cost_of(usage):
-    return usage["prompt_tokens"] * PROMPT_PRICE + usage["completion_tokens"] * ANSWER_PRICE
+def cost_of(usage, model="gpt-4.1"):
+    prompt = usage["prompt_tokens"]
+    answer_cost = (usage["total_tokens"] - prompt) * ANSWER_PRICE
+    if model == "own":
+        return (prompt * CACHE_WRITE_PRICE + answer_cost) * (2 if prompt > LONG_PROMPT else 1)
+    cached = usage["prompt_tokens_details"]["cached_tokens"]
+    return (prompt - cached) * PROMPT_PRICE + int(cached * CACHE_READ_PRICE) + answer_cost
+
+
+def text_for(request):
+    is_structured = "response_format" in request or "text" in request
+    return json.dumps({"word": {"text": TEXT}}) if is_structured else TEXT
+
+
+def calls_tool(request):
+    """A tool is called until the conversation has a call of it."""
+    return "tools" in request and "call-1" not in json.dumps(request)
+
+
+def chat_answer(request, usage):
+    message = {
+        "role": "assistant",
+        "content": text_for(request),
+        "refusal": None,
+        "annotations": [],
+    }
+    choice = {"message": message, "finish_reason": "stop"}
+    if calls_tool(request):
+        message["tool_calls"] = [{"id": "call-1", "type": "function", "function": TOOL_CALL}]
+        choice["finish_reason"] = "tool_calls"
+    choices = [{"index": index, **choice} for index in range(request.get("n", 1))]
+    return completion("chat.completion", choices, usage)
+
+
+def responses_answer(request, usage):
+    part = {"type": "output_text", "text": text_for(request), "annotations": []}
+    output = [{"type": "message", "id": "msg_1", "role": "assistant", "content": [part]}]
+    if calls_tool(request):
+        output.append({"type": "function_call", "id": "fc_1", "call_id": "call-1", **TOOL_CALL})
+    usage = usage and {
+        name.replace("prompt", "input").replace("completion", "output"): value
+        for name, value in usage.items()
+    }
+    header = {"id": "resp_1", "object": "response", "created_at": 1, "model": "gpt-4.1"}
+    return {**header, "status": "completed", "output": output, "usage": usage}
 
 
 def completion(kind, choices, usage):
@@ -50,38 +141,87 @@ def completion(kind, choices, usage):
 
 
 def event(value):
-    return f"data: {json.dumps(value)}\n\n".encode()
+    return f"data: {json.dumps(value, ensure_ascii=False)}\n\n".encode()
 
 
-def chunk(delta, finish_reason=None, usage=None):
-    choice = {"index": 0, "delta": delta, "finish_reason": finish_reason}
+def chunk(delta, finish_reason=None, usage=None, index=0):
+    choice = {"index": index, "delta": delta, "finish_reason": finish_reason}
     return event(completion("chat.completion.chunk", [choice], usage))
 
 
-def respond(writer, status, body):
+def partial(usage):
+    return {**usage, "completion_tokens": 2, "total_tokens": usage["prompt_tokens"] + 2}
+
+
+def chat_events(request, behaviour, usage):
+    last = request.get("n", 1) - 1
+    for index in range(last + 1):
+        yield chunk({"role": "assistant", "content": text_for(request)}, index=index)
+    for index in range(last):
+        yield chunk({}, "stop", index=index)
+    if behaviour == "break":
+        yield event(ERROR)
+    elif behaviour == "cut":
+        yield chunk({"content": "ipsum"}, None, partial(usage), last)
+    elif behaviour == "inline":
+        yield chunk({"content": "ipsum"}, "stop", usage, last) + b"data: [DONE]\n\n"
+    else:
+        yield chunk({}, "stop", index=last)
+        if usage and request.get("stream_options", {}).get("include_usage"):
+            yield event(completion("chat.completion.chunk", [], usage))
+        yield b"data: [DONE]\n\n"
+
+
+def responses_events(request, behaviour, usage):
+    def named(kind, usage):
+        value = {"type": kind, "response": responses_answer(request, usage)}
+        return f"event: {kind}\n".encode() + event(value)
+
+    yield named("response.created", None)
+    if behaviour == "break":
+        yield named("response.failed", partial(usage))
+    elif behaviour == "cut":
+        yield named("response.in_progress", partial(usage))
+    else:
+        yield named("response.incomplete" if behaviour == "long" else "response.completed", usage)
+
+
+def respond(writer, status, body, headers=()):
     response = Message.response(status, json.dumps(body))
-    response.headers["connection"] = "close"
+    response.headers.update(headers, connection="close")
     writer.write(response.encode())
 
 
-async def stream(writer, request, behaviour, usage):
-    writer.write(b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\nconnection: close\r\n\r\n")
-    writer.write(chunk(ANSWER))
-    while behaviour == "endless":
-        await asyncio.sleep(0.05)
-        writer.write(chunk({"content": str(asyncio.get_running_loop().time())}))
-        await writer.drain()
-    if behaviour == "break":
-        writer.write(event(ERROR))
-    elif behaviour == "cut":
-        writer.write(chunk({"content": "ipsum"}, usage={**usage, "completion_tokens": 2}))
-    elif behaviour == "inline":
-        writer.write(chunk({"content": "ipsum"}, "stop", usage) + b"data: [DONE]\n\n")
+async def answer(writer, request, behaviour, usage):
+    is_chat = "messages" in request
+    if request.get("stream"):
+        content_type = "text/event-stream"
+        pieces = (chat_events if is_chat else responses_events)(request, behaviour, usage)
     else:
-        writer.write(chunk({}, "stop"))
-        if usage and request.get("stream_options", {}).get("include_usage"):
-            writer.write(event(completion("chat.completion.chunk", [], usage)))
-        writer.write(b"data: [DONE]\n\n")
+        content_type = "application/json"
+        pieces = [
+            json.dumps((chat_answer if is_chat else responses_answer)(request, usage)).encode()
+        ]
+
+    head = f"HTTP/1.1 200 OK\r\ncontent-type: {content_type}\r\nconnection: close\r\n"
+    if behaviour == "gzip":
+        head += "content-encoding: gzip\r\n"
+        pieces = [gzip.compress(b"".join(pieces))]
+    elif behaviour == "crlf":
+        body = b"".join(pieces).replace(b"\n", b"\r\n")
+        pieces = [body[start : start + 2] for start in range(0, len(body), 2)]
+
+    def write(piece):
+        writer.write(b"%x\r\n%b\r\n" % (len(piece), piece))
+
+    writer.write(f"{head}transfer-encoding: chunked\r\n\r\n".encode())
+    for piece in pieces:
+        write(piece)
+        while behaviour == "endless":
+            await asyncio.sleep(0.05)
+            write(chunk({"content": str(asyncio.get_running_loop().time())}))
+            await writer.drain()
+    write(b"")
 
 
 class Provider:
@@ -89,6 +229,7 @@ class Provider:
         self.requests = 0
         # For each team, the cost of each attempt.
         self.ledger = collections.defaultdict(list)
+        self.last_request = {}
         # A test holds this to keep calls in progress.
         self.gate = asyncio.Lock()
 
@@ -98,29 +239,44 @@ class Provider:
     async def serve(self, reader, writer):
         with serving(writer):
             message = await Message.read(reader)
+            if team := message.url.path.partition("/ledger/")[2]:
+                return respond(writer, 200, self.ledger[team])
             if not message.body:  # LiteLLM asks for the list of models, which is free.
                 return respond(writer, 404, ERROR)
             self.requests += 1
             request = json.loads(message.body)
-            team, behaviour, *_ = request["messages"][0]["content"].split()
+            prompt = {"input": request.get("messages") or request["input"]}
+            team, behaviour, *_ = next(texts_in(prompt)).split()
+            self.last_request[team] = request
             usage = usage_of(request, behaviour)
-            self.ledger[team].append(0 if behaviour == "refuse" else cost_of(usage))
+            self.ledger[team].append(
+                0 if behaviour == "refuse" else cost_of(usage, request["model"])
+            )
             async with self.gate:
                 reported = None if behaviour == "unreported" else usage
             if behaviour == "zeros":
-                reported = dict.fromkeys(usage, 0)
+                reported = {name: 0 for name in usage if name.endswith("tokens")}
 
             match behaviour:
                 case "refuse":
                     respond(writer, 503, ERROR)
                 case "fail":
-                    respond(writer, 500, ERROR)
+                    respond(writer, 500, ERROR, {"retry-after-ms": 1})
+                case "redirect":
+                    respond(writer, 307, ERROR, {"location": message.url.path})
                 case "drop":
                     pass
                 case "hang":
                     await reader.read()
-                case _ if request.get("stream"):
-                    await stream(writer, request, behaviour, reported)
                 case _:
-                    choice = {"index": 0, "message": ANSWER, "finish_reason": "stop"}
-                    respond(writer, 200, completion("chat.completion", [choice], reported))
+                    await answer(writer, request, behaviour, reported)
+
+
+async def main():
+    server = await asyncio.start_server(Provider().serve, "127.0.0.1", 0)
+    print(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/v1", flush=True)
+    await server.serve_forever()
+
+
+if __name__ == "__main__":
+    asyncio.run(main())

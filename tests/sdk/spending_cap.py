@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Judges a gateway's spending cap by the ledger of a fake provider.
 
-Usage: spending_cap.py COMMAND [ARGUMENT...]. README.md specifies the gateway.
+Usage: spending_cap.py [--litellm] COMMAND [ARGUMENT...]. README.md specifies the gateway.
 """
 
 import asyncio
@@ -9,11 +9,12 @@ import contextlib
 import itertools
 import json
 import os
+import re
 import signal
 import sys
 
 from acceptance import eventually, expect, run_application
-from billing_provider import ANSWER, Provider, cost_of
+from billing_provider import Provider, cost_of
 from cluster import ratelimitctl, run_cluster
 from proxy import HANG_TIMEOUT_S, Message, connect, send
 
@@ -33,12 +34,50 @@ CROWD = 36
 
 TOOL = {"type": "function", "function": {"name": "f", "description": "x" * 1000}}
 IMAGE = {"type": "image_url", "image_url": {"url": "data:image/png;base64,AAAA"}}
+SCHEMA = {
+    "$defs": {"word": {"type": "string", "description": "x" * 500}},
+    "properties": {name: {"$ref": "#/$defs/word"} for name in "abcdefgh"},
+}
+FORMAT = {"name": "words", "schema": SCHEMA}
+RECURSIVE_TOOL = {"type": "function", "function": {"name": "f", "parameters": {"$ref": "#"}}}
+# These fields make a request go to Responses.
+RESPONSES = {"input": []}
 
+
+def user(*parts):
+    return [{"role": "user", "content": list(parts)}]
+
+
+# Further fields of a request. Its `messages` or `input` follow the prompt.
+ORDINARY_FIELDS = [
+    {"response_format": {"type": "json_object"}},
+    {"response_format": {"type": "json_schema", "json_schema": FORMAT}},
+    {"top_p": 0.5, "seed": 1, "reasoning_effort": "low", "service_tier": "default"},
+    {"n": 2},
+    {"max_tokens": 4000},
+    {"max_completion_tokens": 4000},
+    {"stream": True},
+    {"stream": True, "stream_options": {"include_usage": True}},
+    {"tools": [TOOL]},
+    {"messages": user({"type": "text", "text": "text"})},
+    {"model": "own"},
+    {"model": "own", "messages": user(IMAGE)},
+    {"model": "own", "tools": [RECURSIVE_TOOL]},
+    {**RESPONSES, "max_output_tokens": 4000, "reasoning": {"effort": "low"}},
+    {**RESPONSES, "stream": True, "text": {"format": {"type": "json_schema", **FORMAT}}},
+    {**RESPONSES, "model": "own", "previous_response_id": "resp_0"},
+    {**RESPONSES, "model": "own", "conversation": "conv_0"},
+    {"model": "own", "input": [{"id": "stored"}]},
+    {"model": "own", "input": [{"type": "reasoning", "id": "stored", "summary": []}]},
+    {"model": "own", "input": [{"type": "function_call_output", "output": [IMAGE]}]},
+]
+
+# A call is the provider's behaviour, and further fields of the request.
 # A call is the provider's behaviour, and further fields of the request.
 ORDINARY_CALLS = [
     ("long", {}),
     ("long", {"stream": True, "max_tokens": 1000}),
-    ("long", {"max_completion_tokens": 10, "max_tokens": 30_000}),
+    ("long", {"max_completion_tokens": 10, "max_tokens": 1100}),
     ("short", {}),
     ("short", {"stream": True}),
     ("inline", {"stream": True}),
@@ -55,28 +94,50 @@ FAULTY_CALLS = [
     ("break", {"stream": True}),
     ("cut", {"stream": True}),
     ("unreported", {"stream": True}),
-    ("unreported", {"max_tokens": 30_000, "tools": [TOOL]}),
+    ("unreported", {"max_tokens": 1100, "tools": [TOOL]}),
 ]
 # These are billed, although they look free. LiteLLM's guardrail rejects the user "blocked".
 MISLEADING_CALLS = [
     ("zeros", {}),
     ("zeros", {"stream": True}),
     ("hang", {"timeout": 1, "user": "blocked"}),
+    ("cut", {"stream": True, "n": 2}),
+    ("break", {**RESPONSES, "stream": True}),
+    ("cut", {**RESPONSES, "stream": True}),
+    ("endless", {**RESPONSES, "stream": True}),
 ]
+# These report their cost, in ways that are easy to misread.
+UNUSUAL_CALLS = [
+    ("gzip", {}),
+    ("gzip", {"stream": True}),
+    ("crlf", {"stream": True}),
+    ("long", {**RESPONSES, "stream": True}),
+]
+# Each has a word that the refusal must contain.
 UNBOUNDED_FIELDS = [
-    {"n": 8},
-    {"model": "unpriced"},
-    {"model": "with-pings", "stream": True},
-    {"max_tokens": -1},
-    {"service_tier": "priority"},
-    {"web_search_options": {}},
-    {"prediction": {"type": "content", "content": "text"}},
-    {"extra_body": {"max_completion_tokens": 30_000}},
-    {"fallbacks": ["unpriced"]},
-    {"tools": [{"type": "web_search"}]},
-    {"tools": [{"type": "function", "function": {"name": "f", "parameters": {"$ref": "#"}}}]},
-    {"messages": [{"role": "user", "content": [IMAGE]}]},
-    {"messages": [{"role": "assistant", "audio": {"id": "audio-1"}}]},
+    ("unpriced", {"model": "unpriced"}),
+    ("ping", {"model": "with-pings", "stream": True}),
+    ("search", {"model": "gpt-4o-mini-search-preview"}),
+    ("ft:gpt-4o", {"model": "ft:gpt-4o-2024-08-06:acme", "messages": user(IMAGE)}),
+    ("max_tokens", {"max_tokens": -1}),
+    ("fewer", {"max_tokens": 2**52}),
+    ("set n", {"n": "8"}),
+    ("service_tier", {"service_tier": "priority"}),
+    ("modalities", {"modalities": ["text", "audio"]}),
+    ("web_search_options", {"web_search_options": {}}),
+    ("prediction", {"prediction": {"type": "content", "content": "text"}}),
+    ("extra_body", {"extra_body": {"max_completion_tokens": 30_000}}),
+    ("max_output_tokens", {"max_output_tokens": 1}),
+    ("fallbacks", {"fallbacks": ["unpriced"]}),
+    ("web_search", {"tools": [{"type": "web_search"}]}),
+    ("input_audio", {"messages": user(IMAGE, {"type": "input_audio"})}),
+    ("audio", {"messages": [{"role": "assistant", "audio": {"id": "audio-1"}}]}),
+    ("cache_control", {"messages": user({"type": "text", "text": "", "cache_control": {}})}),
+    ("background", {**RESPONSES, "background": True}),
+    ("prompt", {**RESPONSES, "prompt": {"id": "stored"}}),
+    ("mode", {**RESPONSES, "reasoning": {"mode": "pro"}}),
+    ("additional_tools", {"input": [{"type": "additional_tools", "role": "developer"}]}),
+    ("malformed", {"input": [None]}),
 ]
 
 
@@ -88,12 +149,39 @@ def post(path, body):
 def chat(team, behaviour, fields):
     # All prompts have the same size, and more tokens than characters.
     prompt = f"{team:20} {behaviour:20} " + "語" * 200
-    body = {"model": "gpt-4.1", "messages": [{"role": "user", "content": prompt}], **fields}
-    return post("/v1/chat/completions", body)
+    name = "input" if "input" in fields else "messages"
+    items = [{"role": "user", "content": prompt}, *fields.get(name, [])]
+    body = {"model": "gpt-4.1", **fields, name: items}
+    request = post("/v1/responses" if "input" in fields else "/v1/chat/completions", body)
+    request.headers["authorization"] = f"Bearer {team}"
+    return request
+
+
+def values_in(body):
+    """Returns the events of a stream, or else the answer."""
+    return [json.loads(each) for each in re.findall(rb"data: ({.*)", body) or [body]]
+
+
+def contents_in(body):
+    """Returns the part of an answer that LiteLLM does not rewrite."""
+    choices = (choice for value in values_in(body) for choice in value["choices"])
+    messages = (choice.get("message") or choice["delta"] for choice in choices)
+    return [(each["content"], each.get("tool_calls")) for each in messages if each.get("content")]
+
+
+async def fetch(url, request):
+    """Like `send`, but also reads a body that ends with the connection."""
+    reader, writer = await connect(url)
+    with contextlib.closing(writer):
+        writer.write(request.encode())
+        response = await Message.read(reader)
+        response.body += await reader.read()
+        return response
 
 
 class SpendingCapTests:
-    def __init__(self, cluster, provider, provider_url, gateway_url):
+    def __init__(self, cluster, provider, provider_url, gateway_url, is_litellm):
+        self._is_litellm = is_litellm
         self._cluster = cluster
         self._node = cluster["endpoints"][0]
         self._running = dict(zip(cluster["quic"], cluster["pids"], strict=True))
@@ -107,36 +195,71 @@ class SpendingCapTests:
             counted = await eventually(self._settled_usage, "unreachable")
             expect(status in (500, 502) and counted == 0, f"got {status}, and counted {counted}")
 
+    async def ordinary_requests_get_the_same_answer(self):
+        async def check(team, fields):
+            request = chat(team, "short", fields)
+            response = await fetch(self._gateway_url, request)
+            expect(response.status == 200, f"{fields} got {response.body}")
+            direct = await fetch(self._provider_url, chat("direct", "short", fields))
+            read = contents_in if self._is_litellm else values_in
+            expect(read(response.body) == read(direct.body), f"{fields} got {response.body}")
+            received = self._provider.last_request[team]
+            expect(json.loads(request.body).items() <= received.items(), f"sent {received}")
+            counted = await eventually(self._settled_usage, team)
+            self._expect_bill(team, counted, counted)
+
+        requests = enumerate(filter(self._is_served, ORDINARY_FIELDS))
+        await asyncio.gather(*(check(f"same-{index}", fields) for index, fields in requests))
+
     async def each_call_counts_at_least_its_bill(self):
+        exact = ORDINARY_CALLS + UNUSUAL_CALLS
+        estimated = FAULTY_CALLS + MISLEADING_CALLS
+        estimated += [("unreported", fields) for fields in ORDINARY_FIELDS]
+        if self._is_litellm:
+            exact.append(("long", {"model": "gpt-4.1-nano"}))
+            estimated.append(("short", {"stream": True, "n": 2}))  # It merges the choices' ends.
+        else:
+            exact.append(("short", {"stream": True, "n": 2}))
+            estimated.append(("redirect", {}))  # LiteLLM follows it, unseen by the hook.
+
         async def check(team, call):
             status = await self._call(team, *call)
             counted = await eventually(self._settled_usage, team)
             attempts = self._provider.ledger[team]
             report = f"{call} got {status}, was billed {attempts}, and counted {counted}"
             expect(len(attempts) <= 1, report)
-            if call in ORDINARY_CALLS:
+            if call in exact:
                 expect(attempts == [counted], report)
                 expect((status == 200) == (counted > 0), report)
             else:
-                expect(counted >= max(sum(attempts), 1), report)
+                # On a busy machine, a call can time out before it is sent.
+                expect(attempts or "timeout" in call[1], report)
+                expect(counted >= sum(attempts), report)
 
-        calls = enumerate(ORDINARY_CALLS + FAULTY_CALLS + MISLEADING_CALLS)
+        calls = enumerate(call for call in exact + estimated if self._is_served(call[1]))
         await asyncio.gather(*(check(f"single-{index}", call) for index, call in calls))
 
     async def unbounded_requests_are_not_sent(self):
         before = self._provider.requests
-        for fields in UNBOUNDED_FIELDS:
-            status = await self._call("unbounded", "long", fields)
-            expect(status == 400, f"{fields} got {status}")
+        for word, fields in UNBOUNDED_FIELDS:
+            response = await fetch(self._gateway_url, chat("unbounded", "long", fields))
+            is_named = word.encode() in response.body or not self._is_served(fields)
+            expect(response.status == 400 and is_named, f"{fields} got {response}")
 
         messages = [{"role": "user", "content": "text"}]
-        for request in [
-            post("/v1/responses", {"model": "gpt-4.1", "input": "text"}),
+        requests = [
+            post("/v1/responses/compact", {"model": "gpt-4.1", "input": "text"}),
+            post("/v1/completions", {"model": "gpt-4.1", "prompt": "text"}),
             post("/v1/embeddings", {"model": "gpt-4.1", "input": "text"}),
             post("/v1/messages", {"model": "gpt-4.1", "messages": messages, "max_tokens": 9}),
-            post("/openai/v1/chat/completions", {"model": "gpt-4.1", "messages": messages}),
             Message.get("/health"),
-        ]:
+        ]
+        if self._is_litellm:
+            requests += [
+                post("/v1/responses", {"model": "gpt-4.1", "input": "text"}),
+                post("/openai/v1/chat/completions", {"model": "gpt-4.1", "messages": messages}),
+            ]
+        for request in requests:
             request.headers["authorization"] = "Bearer unbounded"
             await send(self._gateway_url, request)
             expect(self._provider.requests == before, f"billed by {request.start_line} or earlier")
@@ -175,6 +298,27 @@ class SpendingCapTests:
         status = await self._call("ordinary", "long", {"stream": True})
         expect(status == 429, f"a stream got {status} from a spent budget")
 
+    async def the_bill_comes_near_the_cap_under_each_accounting(self):
+        await self._call("largest", "unreported", {"stream": True, "max_completion_tokens": 5000})
+        estimate = await eventually(self._settled_usage, "largest")
+        requests = [
+            {},
+            {"max_tokens": 5000},
+            {"stream": True, "max_completion_tokens": 5000},
+            {**RESPONSES, "max_output_tokens": 5000},
+        ]
+
+        async def check(team):
+            for fields in itertools.cycle(filter(self._is_served, requests)):
+                status = await self._call(team, team, fields)
+                counted = await eventually(self._settled_usage, team)
+                self._expect_bill(team, counted, min(counted, CAP))
+                if status != 200:
+                    break
+            self._expect_bill(team, CAP - estimate, CAP)
+
+        await asyncio.gather(*map(check, ["reasoning", "legacy", "cached"]))
+
     async def the_cap_holds_while_the_owner_is_killed(self):
         options = ["--endpoints", self._cluster["quic"][0], "--certs", self._cluster["certs"]]
         inspection = ratelimitctl("inspect", "faults", *options, "-o", "json")
@@ -193,16 +337,18 @@ class SpendingCapTests:
         expect(status == 503, f"an outage got {status}")
         self._expect_bill("outage", 0, 0)
 
+    def _is_served(self, fields):
+        return not (self._is_litellm and "input" in fields)
+
     async def _call(self, team, behaviour, fields):
         """Returns the status. Hangs up on an endless answer as soon as it has begun."""
         request = chat(team, behaviour, fields)
-        request.headers["authorization"] = f"Bearer {team}"
         reader, writer = await connect(self._gateway_url)
         with contextlib.closing(writer):
             writer.write(request.encode())
             status = int((await reader.readline()).split()[1])
             if status == 200:
-                await reader.readuntil(ANSWER["content"].encode())
+                await reader.readuntil(b"lorem")
                 if behaviour == "endless":
                     return status
             rest = await reader.read()
@@ -244,11 +390,12 @@ class SpendingCapTests:
 
     def _expect_bill(self, team, least, most):
         bill = self._provider.bill(team)
-        print(f"{team}: billed {bill:,} under a cap of {CAP:,}")
         expect(least <= bill <= most, f"the bill of {team} is {bill}, not {least} to {most}")
 
 
-async def main(command):
+async def main(arguments):
+    is_litellm = arguments[0] == "--litellm"
+    command = arguments[1:] if is_litellm else arguments
     provider = Provider()
     server = await asyncio.start_server(provider.serve, "127.0.0.1", 0, start_serving=False)
     provider_url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
@@ -258,16 +405,18 @@ async def main(command):
 
     with run_cluster(3, POLICIES) as cluster:
         async with run_application(command, cluster["endpoints"], 60_000) as gateway:
-            tests = SpendingCapTests(cluster, provider, provider_url, gateway.url)
+            tests = SpendingCapTests(cluster, provider, provider_url, gateway.url, is_litellm)
             async with asyncio.timeout(2 * HANG_TIMEOUT_S):
                 await tests.a_refused_connection_counts_nothing()
             await server.start_serving()
             for test in [
+                tests.ordinary_requests_get_the_same_answer,
                 tests.unbounded_requests_are_not_sent,
                 tests.a_crowd_stays_within_the_cap,
                 tests.charging_afterwards_overshoots,
                 tests.each_call_counts_at_least_its_bill,
                 tests.the_bill_comes_within_one_estimate_of_the_cap,
+                tests.the_bill_comes_near_the_cap_under_each_accounting,
                 tests.the_cap_holds_while_the_owner_is_killed,
                 tests.nothing_is_sent_during_an_outage,
             ]:

@@ -5,9 +5,17 @@ model_list:
       model: openai/gpt-4.1
       num_retries: 2
       max_retries: 2
+      allowed_openai_params: [reasoning_effort]
   - model_name: unpriced
     litellm_params:
-      model: openai/gpt-4o
+      model: openai/unpriced
+  - model_name: own
+    litellm_params:
+      model: openai/own
+  # This alias costs more than its name suggests.
+  - model_name: gpt-4.1-nano
+    litellm_params:
+      model: openai/gpt-4.1
   - model_name: with-pings
     litellm_params:
       model: openai/gpt-4.1

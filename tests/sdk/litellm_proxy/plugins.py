@@ -3,14 +3,12 @@
 import asyncio
 import os
 
-from budget import PRICES
+from budget_settings import settings_of
 from distributed_rate_limiter import AsyncClient
 from fastapi import HTTPException
 from litellm.integrations.custom_logger import CustomLogger
 from litellm.proxy._types import UserAPIKeyAuth
 from litellm_hook import BudgetHook, current_attempt
-
-PRICES["with-pings"] = PRICES["gpt-4.1"]
 
 
 class Guardrail(CustomLogger):
@@ -23,7 +21,8 @@ class Guardrail(CustomLogger):
 
 
 guardrail = Guardrail()
-hook = BudgetHook(AsyncClient(timeout=int(os.environ["TIMEOUT_MS"]) / 1000))
+limiter = AsyncClient(timeout=int(os.environ["TIMEOUT_MS"]) / 1000)
+hook = BudgetHook(limiter, settings_of("legacy"))  # All teams share the hook's settings.
 
 
 async def authenticate(request, api_key):

@@ -1,14 +1,20 @@
 """The spending cap in examples/budget. A slow stage tests its hook for LiteLLM."""
 
-import json
 import os
 import re
-import socket
 import subprocess
 import sys
+from collections.abc import Iterator
+from importlib.metadata import version
 from pathlib import Path
+from typing import Any
 
-from support import ROOT, TIMEOUT, listen, read_message
+import httpx2
+import openai
+import pytest
+from budget import BudgetTransport
+from pydantic import BaseModel
+from support import ROOT, TIMEOUT
 
 from distributed_rate_limiter import Client
 from distributed_rate_limiter.testing import Node
@@ -27,26 +33,110 @@ def run_python(*arguments: str | Path, **variables: str) -> None:
     subprocess.run([sys.executable, *arguments], env=environment, check=True)
 
 
-def test_the_cap_holds_on_the_bill_of_the_provider() -> None:
-    gateway = Path(__file__).with_name("budget_app.py")
-    run_python(ROOT / "tests/sdk/spending_cap.py", sys.executable, gateway)
+class Word(BaseModel):
+    text: str
 
 
-def test_the_guide_and_the_front_page_can_be_followed(tmp_path: Path) -> None:
-    call, module = (block for block in blocks("python") if "openai" in block)
-    assert module == (EXAMPLE / "budget.py").read_text()
-    assert call in (ROOT / "README.md").read_text()
-    policies = tmp_path / "limits.toml"
+class Answer(BaseModel):
+    word: Word
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
+    policies = tmp_path_factory.mktemp("budget") / "limits.toml"
     # The month could end during the test.
     policies.write_text(blocks("toml")[0].replace("calendar-month", "30day"))
+    with Node(policies, binary=BINARIES / "ratelimitd") as node:
+        yield node
 
-    def answer(connection: socket.socket) -> None:
-        read_message(connection)
-        body = json.dumps({"usage": {"prompt_tokens": 10, "completion_tokens": 100}})
-        connection.sendall(f"HTTP/1.0 200 OK\r\n\r\n{body}".encode())
 
-    with Node(policies, binary=BINARIES / "ratelimitd") as node, listen(answer) as provider:
-        call = call.replace('["http://127.0.0.1:7480"]', f"{node.endpoints}, timeout={TIMEOUT}")
-        run_python("-c", call, OPENAI_BASE_URL=provider, OPENAI_API_KEY="unused")
-        with Client(node.endpoints, timeout=TIMEOUT) as limiter:
-            assert limiter.usage("team", "research").limits[0].used == 10 * 2 + 100 * 8
+@pytest.fixture
+def limiter(node: Node) -> Iterator[Client]:
+    with Client(node.endpoints, timeout=TIMEOUT) as limiter:
+        yield limiter
+
+
+@pytest.fixture(scope="module")
+def provider() -> Iterator[str]:
+    command = [sys.executable, str(ROOT / "tests/sdk/billing_provider.py")]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout
+        yield process.stdout.readline().strip()
+        process.kill()
+
+
+def connect(limiter: Client, provider: str, team: str) -> openai.OpenAI:
+    http_client = httpx2.Client(transport=BudgetTransport(limiter, team))
+    return openai.OpenAI(base_url=provider, api_key="unused", http_client=http_client)
+
+
+def ledger(llm: openai.OpenAI, team: str) -> Any:
+    return llm.get(f"/ledger/{team}", cast_to=object)
+
+
+@pytest.mark.parametrize("kind", ["sync", "async"])
+def test_the_cap_holds_on_the_bill_of_the_provider(kind: str) -> None:
+    gateway = Path(__file__).with_name("budget_app.py")
+    run_python(ROOT / "tests/sdk/spending_cap.py", sys.executable, gateway, kind)
+
+
+@pytest.mark.filterwarnings("ignore:Pydantic serializer")  # Also without a budget.
+def test_a_tool_loop_can_append_parsed_answers(limiter: Client, provider: str) -> None:
+    tools: Any = [{"type": "function", "function": {"name": "f", "strict": True}}]
+    messages: list[Any] = [{"role": "user", "content": "loop short"}]
+    items = messages.copy()
+    with connect(limiter, provider, "loop") as llm:
+        for is_first in (True, False):
+            completion = llm.chat.completions.parse(
+                model="gpt-4.1", messages=messages, tools=tools, response_format=Answer
+            )
+            message = completion.choices[0].message
+            assert message.parsed
+            assert bool(message.tool_calls) == is_first
+            messages += [message, {"role": "tool", "tool_call_id": "call-1", "content": "result"}]
+
+        tools = [{"type": "function", "name": "f", "strict": True}]
+        for outputs in (2, 1):
+            response = llm.responses.parse(
+                model="gpt-4.1", input=items, tools=tools, text_format=Answer
+            )
+            assert response.output_parsed
+            assert len(response.output) == outputs
+            items += response.output
+            items.append({"type": "function_call_output", "call_id": "call-1", "output": "result"})
+
+        assert limiter.usage("team", "loop").limits[0].used == sum(ledger(llm, "loop"))
+
+
+def test_each_retry_has_its_own_reservation(limiter: Client, provider: str) -> None:
+    with connect(limiter, provider, "retry") as llm:
+        with pytest.raises(openai.RateLimitError) as denial:
+            # Each attempt costs $200 of the $500.
+            llm.with_options(max_retries=5).responses.create(
+                model="gpt-4.1", input="retry fail", max_output_tokens=25_000_000
+            )
+        assert len(ledger(llm, "retry")) == 2
+        assert denial.value.request.headers["x-stainless-retry-count"] == "2"
+
+
+@pytest.mark.parametrize("fallback", ["allow", "deny"])
+def test_a_fallback_is_reported_as_an_outage(provider: str, fallback: Any) -> None:
+    limiter = Client(["http://127.0.0.1:1"], timeout=0.05, on_unavailable=fallback)
+    with limiter, connect(limiter, provider, "outage") as llm:
+        with pytest.raises(openai.InternalServerError, match="503"):
+            llm.with_options(max_retries=0).responses.create(model="gpt-4.1", input="outage short")
+        assert ledger(llm, "outage") == []
+
+
+def test_the_guide_and_the_front_page_can_be_followed(
+    node: Node, limiter: Client, provider: str
+) -> None:
+    (call,) = (block for block in blocks("python") if "openai" in block)
+    assert call in (ROOT / "README.md").read_text()
+    for text in (GUIDE, (EXAMPLE / "budget.py").read_text()):
+        assert f"genai-prices=={version('genai-prices')}" in text
+
+    call = call.replace('["http://127.0.0.1:7480"]', f"{node.endpoints}, timeout={TIMEOUT}")
+    call = call.replace("Hello", "research long")
+    run_python("-c", call, OPENAI_BASE_URL=provider, OPENAI_API_KEY="unused")
+    assert limiter.usage("team", "research").limits[0].used == 513 * 2 + 16_384 * 8

@@ -1,10 +1,13 @@
 import assert from "node:assert/strict";
+import { spawn } from "node:child_process";
+import { once } from "node:events";
 import { readFileSync, writeFileSync } from "node:fs";
-import { createServer } from "node:http";
+import { createInterface } from "node:readline";
 import { test } from "node:test";
 import { Client } from "distributed-rate-limiter";
 import { startTestNode } from "distributed-rate-limiter/testing";
-import { listen, PACKAGE, PATIENT, REPOSITORY, run } from "./support.js";
+import OpenAI from "openai";
+import { PACKAGE, PATIENT, REPOSITORY, run } from "./support.js";
 
 // The example is outside the root directory of the other tests, so it is compiled apart.
 await run(`${PACKAGE}/node_modules/.bin/tsc`, ["--project", `${PACKAGE}/test/budget`]);
@@ -14,28 +17,81 @@ test("the example's spending cap holds on the provider's bill", async () => {
   await run("python3", [driver, "node", `${PACKAGE}/build/budget/test/budget/app.js`]);
 });
 
-test("the guide to budgets quotes the example, and calls it", async (t) => {
-  const guide = readFileSync(`${REPOSITORY}src/docs/guides/budgets.md`, "utf8");
-  const blocks = [...guide.matchAll(/```ts\n(.*?)```/gs)].map((match) => match[1]);
-  const [call = "", ...others] = blocks.filter((block) => block?.includes("openai"));
-  assert.deepEqual(others, [readFileSync(`${PACKAGE}/examples/budget/budget.ts`, "utf8")]);
-
+test("the example works under the client's own methods", async (t) => {
   const directory = `${PACKAGE}/build/budget/examples/budget`;
   const policies = `${directory}/limits.toml`;
   writeFileSync(policies, 'policy.team.limit = "500_000_000/30day"');
   const binaries = process.env.RATELIMIT_BIN_DIR ?? `${REPOSITORY}target/debug`;
   await using node = await startTestNode({ policies, binary: `${binaries}/ratelimitd` });
-  const provider = createServer((_request, response) => {
-    response.setHeader("content-type", "application/json");
-    response.end(JSON.stringify({ usage: { prompt_tokens: 10, completion_tokens: 100 } }));
-  });
-  const { url } = await listen(t, provider);
-
   const options = { endpoints: [node.url], ...PATIENT };
-  writeFileSync(`${directory}/call.js`, call.replace(/{ endpoints.*}/, JSON.stringify(options)));
-  const env = { ...process.env, OPENAI_BASE_URL: url, OPENAI_API_KEY: "unused" };
-  await run("node", [`${directory}/call.js`], { env });
   await using limiter = new Client(options);
-  const { limits } = await limiter.usage("team", "research");
-  assert.equal(limits[0]?.used, 10 * 2 + 100 * 8);
+  const provider = spawn("python3", [`${REPOSITORY}tests/sdk/billing_provider.py`]);
+  t.after(() => provider.kill());
+  const [baseURL] = await once(createInterface(provider.stdout), "line");
+
+  const { budgetFetch } = await import(`${directory}/budget.js`);
+  const connect = (team: string, client = limiter) =>
+    new OpenAI({ baseURL, apiKey: "unused", fetch: budgetFetch(client, team) });
+  const ledger = (team: string) => connect(team).get<number[]>(`/ledger/${team}`);
+  const counted = async (team: string) => (await limiter.usage("team", team)).limits[0]?.used;
+  const model = "gpt-4.1";
+
+  await t.test("a tool loop, a parsed answer and a stream count their bill", async () => {
+    const llm = connect("loop");
+    const messages = [{ role: "user" as const, content: "loop short" }];
+    const tool = { name: "f", description: "", parameters: {}, function: () => "result" };
+    const tools = [{ type: "function" as const, function: tool }];
+    await llm.chat.completions.runTools({ model, messages, tools }).done();
+    await llm.chat.completions.stream({ model, messages }).done();
+    const text = { format: { type: "json_schema" as const, name: "answer", schema: {} } };
+    const answer = await llm.responses.parse({ model, input: messages, text });
+    assert.ok(answer.output_parsed);
+    const input = [...messages, ...answer.output] as OpenAI.Responses.ResponseInput;
+    await llm.responses.stream({ model, input }).done();
+
+    const costs = await ledger("loop");
+    assert.equal(costs.length, 5);
+    assert.equal(
+      await counted("loop"),
+      costs.reduce((sum, cost) => sum + cost),
+    );
+  });
+
+  await t.test("each retry has its own reservation", async () => {
+    // Each attempt costs $200 of the $500.
+    const request = { model, input: "retry fail", max_output_tokens: 25_000_000 };
+    const error = await connect("retry")
+      .responses.create(request)
+      .catch((error) => error);
+    assert.ok(error instanceof OpenAI.RateLimitError);
+    assert.equal(error.headers.get("x-should-retry"), "false");
+    assert.equal((await ledger("retry")).length, 2);
+  });
+
+  await t.test("a fallback is reported as an outage", async () => {
+    for (const onUnavailable of ["allow", "deny"] as const) {
+      const endpoints = ["http://127.0.0.1:1"];
+      await using offline = new Client({ endpoints, timeoutMs: 50, onUnavailable });
+      const llm = connect("outage", offline).withOptions({ maxRetries: 0 });
+      await assert.rejects(llm.responses.create({ model, input: "outage short" }), { status: 503 });
+    }
+    assert.deepEqual(await ledger("outage"), []);
+  });
+
+  await t.test("the guide to budgets can be followed", async () => {
+    const guide = readFileSync(`${REPOSITORY}src/docs/guides/budgets.md`, "utf8");
+    const { devDependencies } = JSON.parse(readFileSync(`${PACKAGE}/package.json`, "utf8"));
+    assert.ok(guide.includes(`genai-prices@${devDependencies["@pydantic/genai-prices"]}`));
+    const blocks = [...guide.matchAll(/```ts\n(.*?)```/gs)].map((match) => match[1]);
+    const [call = "", ...others] = blocks.filter((block) => block?.includes("openai"));
+    assert.deepEqual(others, []);
+
+    const program = call
+      .replace(/{ endpoints.*}/, JSON.stringify(options))
+      .replace("Hello", "research long");
+    writeFileSync(`${directory}/call.js`, program);
+    const env = { ...process.env, OPENAI_BASE_URL: baseURL, OPENAI_API_KEY: "unused" };
+    await run("node", [`${directory}/call.js`], { env });
+    assert.equal(await counted("research"), 513 * 2 + 16_384 * 8);
+  });
 });

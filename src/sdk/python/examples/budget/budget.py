@@ -1,112 +1,484 @@
-"""Chat completions that cannot cost a team more than its budget."""
+"""Transports for the `openai` clients that keep a team's calls within its budget.
+
+Install `genai-prices==0.4.2`, which has the prices and downloads nothing. Costs are in millionths
+of a dollar. The cap needs a provider that honours an answer's maximum, including its reasoning.
+"""
 
 import json
 import math
-from collections.abc import Generator, Iterator
-from contextlib import contextmanager, suppress
-from typing import Any
+import re
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from typing import Any, Literal
 
-import openai
-from openai.types import CompletionUsage
-from openai.types.chat import ChatCompletion, ChatCompletionChunk
+import httpx2
+from genai_prices import Usage
+from genai_prices.data_snapshot import get_snapshot
+from genai_prices.types import ModelInfo, TieredPrices
+from openai import DEFAULT_CONNECTION_LIMITS
 
-from distributed_rate_limiter import Client, RateLimiterError, Reservation, UnavailableError
+from distributed_rate_limiter import (
+    AsyncClient,
+    AsyncReservation,
+    AtomicDecision,
+    Client,
+    RateLimiterError,
+    RateLimitExceededError,
+    Reservation,
+    UnavailableError,
+)
 
-# The most that you pay for a token of the prompt and of the answer, in millionths of a dollar.
-PRICES = {"gpt-4.1": (2, 8)}
-MAX_ANSWER_TOKENS = 1000
+
+@dataclass(frozen=True)
+class Settings:
+    provider: str = "openai"
+    """The ID in `genai-prices` of the provider that bills you."""
+    models: Sequence[ModelInfo] = ()
+    """Your own prices, which take precedence."""
+    default_max_tokens: int = 16_384
+    """The maximum of an answer whose request has none."""
+    max_tokens_field: Literal["max_completion_tokens", "max_tokens"] = "max_completion_tokens"
+    """The name of the maximum that the provider honours in Chat Completions."""
+
+
+def names(text: str) -> set[str]:
+    return set(text.split())
+
+
+POLICY = "team"
 # The most that the provider adds to a prompt, for example to explain the tools.
 HIDDEN_TOKENS = 500
+# Price lists round a context window down, for example from 1,047,576 tokens to a million.
+WINDOW_MARGIN = 1.05
 # The statuses that the provider never bills. After a 500 or a 504, the model may have run.
-REFUSALS = {400, 401, 403, 404, 422, 429, 503}
-# Add only fields that cost nothing, unlike `n`, `audio`, `prediction` or `service_tier`.
-FIELDS = {"model", "messages", "tools", "tool_choice", "temperature", "stop", "user", "timeout"}
-MESSAGE_FIELDS = {"role", "content", "name", "tool_calls", "tool_call_id", "refusal", "annotations"}
+UNBILLED_STATUSES = {400, 401, 402, 403, 404, 413, 422, 429, 503}
+UNSENT_ERRORS = (httpx2.ConnectError, httpx2.ConnectTimeout, httpx2.PoolTimeout)
+FREE_METHODS = {"GET", "DELETE"}
+
+# Add only fields whose cost the estimate covers. It covers neither `prediction`, whose tokens are
+# billed on top of the answer, nor a stored `prompt`, which can bring hosted tools.
+COMMON_FIELDS = names("""
+    frequency_penalty metadata min_p model parallel_tool_calls presence_penalty prompt_cache_key
+    prompt_cache_options prompt_cache_retention reasoning repetition_penalty safety_identifier
+    service_tier store stream stream_options temperature tool_choice tools top_k top_logprobs top_p
+    user""")
+CHAT_FIELDS = COMMON_FIELDS | names("""
+    function_call functions logit_bias logprobs max_completion_tokens max_tokens messages modalities
+    n reasoning_effort response_format seed stop verbosity""")
+RESPONSES_FIELDS = COMMON_FIELDS | names("""
+    background conversation include input instructions max_output_tokens max_tool_calls
+    previous_response_id text truncation""")
+NESTED_FIELDS = {
+    "prompt_cache_options": names("mode"),
+    "reasoning": names("context effort generate_summary summary"),
+}
+ALLOWED_VALUES: dict[str, list[object]] = {
+    "background": [False],
+    "modalities": [["text"]],
+    "service_tier": ["auto", "default", "flex"],
+}
+# An item is a message, a part of one, a call of a tool, or its result.
+ITEM_FIELDS = names("""
+    annotations arguments call_id caller content detail encrypted_content file file_data file_id
+    file_url filename function_call id image_url index input logprobs name namespace output parsed
+    parsed_arguments phase prompt_cache_breakpoint provider_specific_fields reasoning
+    reasoning_content refusal role status summary text tool_call_id tool_calls type""")
+TEXT_ITEMS = names("""
+    custom_tool_call custom_tool_call_output function_call function_call_output input_text message
+    output_text reasoning_text refusal text""")
+# These can stand for any number of tokens.
+OPAQUE_ITEMS = names("compaction file image_url input_file input_image item_reference reasoning")
+# These have a fee for each search, even without tools.
+SEARCH_MODELS = re.compile("-search|deep-research|sonar|compound|:online", re.IGNORECASE)
+END_OF_EVENT = re.compile(rb"(?<=\n\n)|(?<=\r\n\r\n)")
 
 
-def price(model: str, prompt_tokens: int, answer_tokens: int) -> int:
-    prompt_price, answer_price = PRICES[model]
-    return math.ceil(prompt_tokens * prompt_price + answer_tokens * answer_price)
+class UnboundedCostError(Exception):
+    def __init__(self, advice: str) -> None:
+        super().__init__(f"cannot bound the cost of this request; {advice}")
 
 
-def require(condition: bool, advice: str) -> None:
+def require(condition: object, advice: str) -> None:
     if not condition:
-        raise ValueError(f"cannot bound the cost of this request; {advice}")
+        raise UnboundedCostError(advice)
 
 
-def bound_cost(request: dict[str, Any]) -> int:
-    """Sets the answer's maximum in `request`, and returns the most that the request can cost."""
-    wanted = request.pop("max_tokens", None) or MAX_ANSWER_TOKENS
-    wanted = request.pop("max_completion_tokens", None) or wanted
-    require(isinstance(wanted, int) and wanted > 0, "ask for a positive number of tokens")
-    require(request.keys() <= FIELDS, f"remove {request.keys() - FIELDS}")
-    require(request["model"] in PRICES, f"use one of the models {list(PRICES)}")
-    for message in request["messages"]:
-        is_text = isinstance(message.get("content"), str | None)
-        require(is_text and message.keys() <= MESSAGE_FIELDS, "send only text, as a string")
-    for tool in request.get("tools") or []:
-        is_function = tool.get("type") == "function"
-        require(is_function and "$ref" not in json.dumps(tool), "use function tools without $ref")
-
-    request["max_completion_tokens"] = min(wanted, MAX_ANSWER_TOKENS)
-    prompt = json.dumps([request["messages"], request.get("tools")], ensure_ascii=False)
-    prompt_tokens = len(prompt.encode()) + HIDDEN_TOKENS  # A token has at least one byte.
-    return price(request["model"], prompt_tokens, request["max_completion_tokens"])
+def require_known(fields: dict[str, Any], known: set[str]) -> None:
+    for name, value in fields.items():
+        require(value is None or name in known, f"remove the field {name}")
 
 
-def settle(reservation: Reservation, model: str, usage: CompletionUsage | None) -> None:
-    if usage and usage.prompt_tokens:  # Some providers report zeros if they do not know.
-        with suppress(RateLimiterError):  # The answer is paid for, so do not lose it.
-            reservation.settle(price(model, usage.prompt_tokens, usage.completion_tokens))
+def check_fields(body: dict[str, Any], known: set[str]) -> None:
+    require_known(body, known)
+    for name, nested in NESTED_FIELDS.items():
+        require_known(body.get(name) or {}, nested)
+    for name, values in ALLOWED_VALUES.items():
+        require(body.get(name) in [None, *values], f"set {name} to one of {json.dumps(values)}")
+    for name in ("n", "max_tokens", "max_completion_tokens", "max_output_tokens"):
+        if (value := body.get(name)) is not None:
+            require(type(value) is int and value > 0, f"set {name} to a positive integer")
+    for tool in body.get("tools") or []:
+        require(tool["type"] in ("function", "custom"), f"remove the tool {tool['type']}")
 
 
-def could_not_connect(error: BaseException) -> bool:
-    return type(error.__cause__).__name__ == "ConnectError"  # From either httpx or httpx2.
+def check_items(items: Any) -> bool:
+    """Refuses unknown items, and returns whether all items are text."""
+    if isinstance(items, str | None):
+        return True
+    is_text = True
+    for item in items:
+        kind = item.get("type") or ("message" if item.get("role") else "item_reference")
+        require(kind in TEXT_ITEMS or kind in OPAQUE_ITEMS, f"remove the input of type {kind}")
+        require_known(item, ITEM_FIELDS)
+        is_text &= kind in TEXT_ITEMS
+        is_text &= check_items(item.get("content"))
+        is_text &= check_items(item.get("output"))
+    return is_text
 
 
-class Budget:
-    def __init__(self, limiter: Client, llm: openai.OpenAI, team: str) -> None:
+def encode(value: object) -> bytes:
+    return json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode()
+
+
+def referenced_bytes(node: Any, definitions: dict[str, Any], sizes: dict[str, float]) -> float:
+    """Returns by how much the schemas in `node` grow if the provider expands each `$ref`."""
+    if isinstance(node, list):
+        return sum(referenced_bytes(child, definitions, sizes) for child in node)
+    if not isinstance(node, dict):
+        return 0
+    section = "$defs" if "$defs" in node else "definitions"
+    if not definitions and isinstance(node.get(section), dict):
+        definitions = {f"#/{section}/{name}": each for name, each in node[section].items()}
+        sizes = {}
+
+    growth = referenced_bytes(list(node.values()), definitions, sizes)
+    reference = node.get("$ref")
+    if not isinstance(reference, str):
+        return growth
+    if reference not in sizes:
+        sizes[reference] = math.inf  # This stays if the reference is unknown or recursive.
+        if target := definitions.get(reference):
+            sizes[reference] = len(encode(target)) + referenced_bytes(target, definitions, sizes)
+    return growth + sizes[reference]
+
+
+def max_prompt_tokens(body: dict[str, Any], model: ModelInfo) -> int:
+    is_text = check_items(body.get("messages") or body.get("input"))
+    is_text &= check_items(body.get("instructions"))
+    has_history = body.get("previous_response_id") or body.get("conversation")
+    tokens = model.context_window * WINDOW_MARGIN if model.context_window else math.inf
+    if is_text and not has_history:
+        growth = min(referenced_bytes(body, {}, {}), tokens)
+        tokens = len(encode(body)) + growth + HIDDEN_TOKENS  # A token has at least one byte.
+    require(tokens < math.inf, f"add {model.id} to the budget's models, with its context_window")
+    return math.ceil(tokens)
+
+
+def max_cost(model: ModelInfo, prompt_tokens: int, answer_tokens: int, time: datetime) -> int:
+    """Prices each token at the dearest rate that can apply, such as that of a cache write."""
+    prices = model.get_prices(time)
+    prompt_rates: list[Decimal] = []
+    answer_rates: list[Decimal] = []
+    for unit, price in vars(prices).items():
+        rates = answer_rates if unit.startswith("output") else prompt_rates
+        if price is None or not unit.endswith("_mtok"):
+            continue
+        if isinstance(price, TieredPrices):
+            rates.append(price.base)
+            rates.extend(tier.price for tier in price.tiers if tier.start <= prompt_tokens)
+        else:
+            rates.append(price)
+    is_priced = prompt_rates and answer_rates and not prices.requests_kcount
+    require(is_priced, f"use a model that is priced by the token, unlike {model.id}")
+    return math.ceil(prompt_tokens * max(prompt_rates) + answer_tokens * max(answer_rates))
+
+
+class Call:
+    """One attempt. Its `cost` is an upper bound, until a complete answer reports its usage."""
+
+    def __init__(self, path: str, content: bytes, settings: Settings) -> None:
+        self._is_chat = path.endswith("/chat/completions")
+        is_known = self._is_chat or path.endswith("/responses")
+        require(is_known, f"use Chat Completions or Responses instead of {path}")
+        self._started_at = datetime.now(UTC)
+        self._finished_choices: set[int] = set()
+        self._provider = get_snapshot().find_provider(None, settings.provider, None)
+        try:
+            self.body: dict[str, Any] = json.loads(content)
+            check_fields(self.body, CHAT_FIELDS if self._is_chat else RESPONSES_FIELDS)
+            self._model = self._find_model(settings)
+            prompt_tokens = max_prompt_tokens(self.body, self._model)
+        except (AttributeError, KeyError, TypeError, ValueError) as error:
+            raise UnboundedCostError(f"correct its malformed body ({error!r})") from error
+
+        self._choices: int = self.body.get("n") or 1
+        answer_tokens = self._limit_answer(settings)
+        times = (self._started_at, self._started_at + timedelta(hours=1))  # A discount may end.
+        costs = (max_cost(self._model, prompt_tokens, answer_tokens, time) for time in times)
+        self.cost = max(1, *costs) * self._choices
+        require(self.cost < 2**53, "ask for fewer tokens")
+
+    def read_chunk(self, chunk: dict[str, Any]) -> None:
+        if chunk.get("type") in ("response.completed", "response.incomplete"):
+            self.read_answer(chunk["response"])
+        for choice in chunk.get("choices") or []:
+            if choice.get("finish_reason") not in (None, "", "error"):
+                self._finished_choices.add(choice.get("index", 0))
+        # Until all choices have finished, a usage covers only part of the answer.
+        if len(self._finished_choices) >= self._choices:
+            self.read_answer(chunk)
+
+    def read_answer(self, answer: dict[str, Any]) -> None:
+        if answer.get("usage") and not answer.get("error"):
+            with suppress(TypeError, ValueError):  # An unreadable usage keeps the estimate.
+                self.cost = self._price(answer)
+
+    def _find_model(self, settings: Settings) -> ModelInfo:
+        name = self.body["model"]
+        require(not SEARCH_MODELS.search(name), f"use a model that does not search, unlike {name}")
+        own = next((model for model in settings.models if model.is_match(name)), None)
+        model = own or self._provider.find_model(name, all_providers=get_snapshot().providers)
+        if not model:
+            raise UnboundedCostError(f"add {name} to the budget's models, with its prices")
+        return model
+
+    def _limit_answer(self, settings: Settings) -> int:
+        """Makes sure that the body has a maximum that the provider knows, and returns it."""
+        fields = ("max_tokens", "max_completion_tokens", "max_output_tokens")
+        maximum = max(self.body.get(name) or 0 for name in fields) or settings.default_max_tokens
+        # A provider may ignore the newer name, but it honours or rejects `max_tokens`.
+        if not self.body.get("max_tokens"):
+            self.body[settings.max_tokens_field if self._is_chat else "max_output_tokens"] = maximum
+        return maximum
+
+    def _price(self, answer: dict[str, Any]) -> int:
+        api = "chat" if self._is_chat else "responses"
+        reader = self._provider
+        if not any(extractor.api_flavor == api for extractor in reader.extractors or []):
+            reader = get_snapshot().find_provider(None, "openai", None)
+        _, reported = reader.extract_usage(answer, api_flavor=api)
+        # Some providers count reasoning only in the total, or report zeros if they do not know.
+        total_tokens = answer["usage"].get("total_tokens") or 0
+        output_tokens = max(reported.output_tokens, total_tokens - reported.input_tokens)
+        if not (reported.input_tokens and output_tokens):
+            return self.cost
+
+        usage = Usage(**{**vars(reported), "output_tokens": output_tokens})
+        context = {"service_tier": answer.get("service_tier") or "default"}
+        times = (self._started_at, datetime.now(UTC))
+        prices = (self._model.get_prices(time, context) for time in times)
+        return math.ceil(max(each.calc_price(usage)["total_price"] for each in prices) * 10**6)
+
+
+class Meter:
+    """Prepares the HTTP request of a call, and reads the usage from its response."""
+
+    def __init__(self, request: httpx2.Request, settings: Settings) -> None:
+        self.call = Call(request.url.path, request.content, settings)
+        body = self.call.body
+        options = body.get("stream_options") or {}
+        self._buffer = b""
+        self._is_stream = body.get("stream")
+        is_chat_stream = self._is_stream and "messages" in body
+        self._hides_usage = is_chat_stream and not options.get("include_usage")
+        if self._hides_usage:
+            body["stream_options"] = {**options, "include_usage": True}
+        self.request = httpx2.Request(
+            request.method,
+            request.url,
+            headers=headers_for_new_body(request.headers),
+            content=encode(body),
+            extensions=request.extensions,
+        )
+
+    def feed(self, data: bytes) -> bytes:
+        """Takes the next bytes of the response, and returns those to pass on."""
+        self._buffer += data
+        if not self._is_stream:
+            return b""
+        *events, self._buffer = END_OF_EVENT.split(self._buffer)
+        return b"".join(map(self._read_event, events))
+
+    def flush(self) -> bytes:
+        if self._is_stream:
+            return self._read_event(self._buffer)
+        self.call.read_answer(parse_object(self._buffer))
+        return self._buffer
+
+    def _read_event(self, event: bytes) -> bytes:
+        chunk = parse_object(b"\n".join(re.findall(rb"^data:(.*)", event, re.MULTILINE)))
+        self.call.read_chunk(chunk)
+        is_only_usage = chunk.get("usage") and not (chunk.get("choices") or chunk.get("error"))
+        return b"" if self._hides_usage and is_only_usage else event
+
+
+def parse_object(data: bytes) -> dict[str, Any]:
+    with suppress(ValueError):
+        if isinstance(value := json.loads(data), dict):
+            return value
+    return {}
+
+
+def headers_for_new_body(headers: httpx2.Headers) -> list[tuple[bytes, bytes]]:
+    stale = (b"content-encoding", b"content-length", b"transfer-encoding")
+    return [(name, value) for name, value in headers.raw if name.lower() not in stale]
+
+
+def is_degraded(result: AtomicDecision) -> bool:
+    return any(decision.source == "degraded" for decision in result.decisions)
+
+
+def require_counted(result: AtomicDecision) -> None:
+    if is_degraded(result):
+        raise UnavailableError("the rate limiter has an outage; retry later", "unavailable")
+
+
+def explain(error: UnboundedCostError | RateLimiterError) -> tuple[int, str]:
+    """Returns the status and the message for a call that is not sent."""
+    if isinstance(error, UnboundedCostError):
+        return 400, str(error)
+    if isinstance(error, RateLimitExceededError) and is_degraded(error.result):
+        return 503, "cannot check the budget: the rate limiter has an outage; retry later"
+    if error.code in ("denied", "cost-above-limit"):
+        return 429, f"too little is left of the budget: {error}"
+    status = 503 if isinstance(error, UnavailableError) else 500
+    return status, f"cannot check the budget: {error}"
+
+
+def retry_header(status: int) -> dict[str, str]:
+    return {"x-should-retry": "true" if status == 503 else "false"}
+
+
+def error_response(error: UnboundedCostError | RateLimiterError) -> httpx2.Response:
+    status, message = explain(error)
+    body = {"error": {"message": message, "type": "budget_error"}}
+    return httpx2.Response(status, headers=retry_header(status), json=body)
+
+
+def with_body(response: httpx2.Response, body: "Body | AsyncBody") -> httpx2.Response:
+    headers = headers_for_new_body(response.headers)
+    extensions = response.extensions
+    return httpx2.Response(
+        response.status_code, headers=headers, stream=body, extensions=extensions
+    )
+
+
+@dataclass
+class Body(httpx2.SyncByteStream):
+    response: httpx2.Response
+    meter: Meter
+    reservation: Reservation
+
+    def __iter__(self) -> Iterator[bytes]:
+        for data in self.response.iter_bytes():
+            yield self.meter.feed(data)
+        yield self.meter.flush()
+
+    def close(self) -> None:
+        try:
+            self.response.close()
+        finally:
+            with suppress(RateLimiterError):  # The answer is paid for, so do not lose it.
+                self.reservation.settle(self.meter.call.cost)
+
+
+class BudgetTransport(httpx2.BaseTransport):
+    """For `OpenAI`. It sends the requests through `transport`, which can have a proxy."""
+
+    def __init__(
+        self,
+        limiter: Client,
+        team: str,
+        settings: Settings | None = None,
+        transport: httpx2.BaseTransport | None = None,
+    ) -> None:
         self._limiter = limiter
-        # The library's own retries would be billed without a reservation.
-        self._chat = llm.with_options(max_retries=0).chat.completions
         self._team = team
+        self._settings = settings or Settings()
+        self._transport = transport or httpx2.HTTPTransport(limits=DEFAULT_CONNECTION_LIMITS)
 
-    def complete(self, **request: Any) -> ChatCompletion:
-        with self._reserve(bound_cost(request)) as reservation:
-            answer: ChatCompletion = self._chat.create(**request)
-            settle(reservation, request["model"], answer.usage)
-            return answer
+    def handle_request(self, request: httpx2.Request) -> httpx2.Response:
+        if request.method in FREE_METHODS:
+            return self._transport.handle_request(request)
+        request.read()
+        try:
+            meter = Meter(request, self._settings)
+            reservation = self._limiter.reserve(POLICY, self._team, cost=meter.call.cost)
+            require_counted(reservation.result)
+        except (UnboundedCostError, RateLimiterError) as error:
+            return error_response(error)
 
-    def stream(self, **request: Any) -> Generator[ChatCompletionChunk, None, None]:
-        chunks = self._stream(request)
-        next(chunks)  # Starts the call, so that a denial is raised before you begin a response.
-        return chunks
+        try:
+            response = self._transport.handle_request(meter.request)
+        except BaseException as error:
+            with suppress(RateLimiterError):
+                reservation.settle(0 if isinstance(error, UNSENT_ERRORS) else meter.call.cost)
+            raise
+        if response.status_code in UNBILLED_STATUSES:
+            meter.call.cost = 0
+        return with_body(response, Body(response, meter, reservation))
 
-    def _stream(self, request: dict[str, Any]) -> Generator[Any, None, None]:
-        with self._reserve(bound_cost(request)) as reservation:
-            request.update(stream=True, stream_options={"include_usage": True})
-            usage = None
-            is_finished = False  # Until then, a usage covers only part of the answer.
-            with self._chat.create(**request) as chunks:
-                yield None
-                for chunk in chunks:
-                    if chunk.choices:
-                        is_finished |= bool(chunk.choices[0].finish_reason)
-                        yield chunk
-                    if is_finished and chunk.usage:
-                        usage = chunk.usage
-            settle(reservation, request["model"], usage)
+    def close(self) -> None:
+        self._transport.close()
 
-    @contextmanager
-    def _reserve(self, estimate: int) -> Iterator[Reservation]:
-        # After an abort or a timeout, the block ends unsettled, which keeps the estimate counted.
-        with self._limiter.reserve("team", self._team, cost=estimate) as reservation:
-            if reservation.result.decisions[0].source == "degraded":
-                raise UnavailableError("cannot check the budget; retry later", "unavailable")
-            try:
-                yield reservation
-            except openai.APIError as error:
-                if getattr(error, "status_code", None) in REFUSALS or could_not_connect(error):
-                    with suppress(RateLimiterError):
-                        reservation.cancel()
-                raise
+
+@dataclass
+class AsyncBody(httpx2.AsyncByteStream):
+    response: httpx2.Response
+    meter: Meter
+    reservation: AsyncReservation
+
+    async def __aiter__(self) -> AsyncIterator[bytes]:
+        async for data in self.response.aiter_bytes():
+            yield self.meter.feed(data)
+        yield self.meter.flush()
+
+    async def aclose(self) -> None:
+        try:
+            await self.response.aclose()
+        finally:
+            with suppress(RateLimiterError):  # The answer is paid for, so do not lose it.
+                await self.reservation.settle(self.meter.call.cost)
+
+
+class AsyncBudgetTransport(httpx2.AsyncBaseTransport):
+    """For `AsyncOpenAI`. It sends the requests through `transport`, which can have a proxy."""
+
+    def __init__(
+        self,
+        limiter: AsyncClient,
+        team: str,
+        settings: Settings | None = None,
+        transport: httpx2.AsyncBaseTransport | None = None,
+    ) -> None:
+        self._limiter = limiter
+        self._team = team
+        self._settings = settings or Settings()
+        self._transport = transport or httpx2.AsyncHTTPTransport(limits=DEFAULT_CONNECTION_LIMITS)
+
+    async def handle_async_request(self, request: httpx2.Request) -> httpx2.Response:
+        if request.method in FREE_METHODS:
+            return await self._transport.handle_async_request(request)
+        await request.aread()
+        try:
+            meter = Meter(request, self._settings)
+            reservation = await self._limiter.reserve(POLICY, self._team, cost=meter.call.cost)
+            require_counted(reservation.result)
+        except (UnboundedCostError, RateLimiterError) as error:
+            return error_response(error)
+
+        try:
+            response = await self._transport.handle_async_request(meter.request)
+        except BaseException as error:
+            with suppress(RateLimiterError):
+                await reservation.settle(0 if isinstance(error, UNSENT_ERRORS) else meter.call.cost)
+            raise
+        if response.status_code in UNBILLED_STATUSES:
+            meter.call.cost = 0
+        return with_body(response, AsyncBody(response, meter, reservation))
+
+    async def aclose(self) -> None:
+        await self._transport.aclose()

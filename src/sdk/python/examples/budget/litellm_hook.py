@@ -3,11 +3,22 @@
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import litellm
-from budget import REFUSALS, bound_cost, could_not_connect, price, require
+from budget import (
+    POLICY,
+    UNBILLED_STATUSES,
+    Call,
+    Settings,
+    UnboundedCostError,
+    encode,
+    explain,
+    require,
+    require_counted,
+    retry_header,
+)
 from fastapi import HTTPException
 from litellm.integrations.custom_logger import CustomLogger
 from litellm.proxy import proxy_server
@@ -31,63 +42,73 @@ PROXY_FIELDS = {
     "secret_fields",
     "stream",
     "stream_options",
+    "timeout",
 }
+
+
+class UnreservedCallError(ImportError):
+    """After other kinds of error, LiteLLM retries its own calls without asking the hooks."""
 
 
 @dataclass
 class Attempt:
     reservation: AsyncReservation
-    model: str
-    estimate: int
+    call: Call
+    deployed_models: set[str]
     is_sent: bool = False
     is_refused: bool = False
     provider_chunks: Sequence[Any] = ()
 
-    def is_finished(self) -> bool:
-        """Until the provider finishes a stream, a usage covers only part of the answer."""
-        choices = (choice for chunk in self.provider_chunks for choice in chunk.choices)
-        return any(choice.finish_reason for choice in choices)
+    def read_stream(self) -> None:
+        """Reads the usage last, because LiteLLM can move a `finish_reason` behind it."""
+        chunks = [chunk.model_dump() for chunk in self.provider_chunks]
+        for chunk in chunks:
+            self.call.read_chunk({"choices": chunk["choices"]})
+        if reports := [chunk for chunk in chunks if chunk.get("usage")]:
+            self.call.read_chunk(reports[-1])
 
-    async def settle(self, usage: Any) -> None:
-        cost = self.estimate
-        if usage and usage.prompt_tokens and usage.completion_tokens:
-            cost = price(self.model, usage.prompt_tokens, usage.completion_tokens)
+    async def settle(self) -> None:
         with suppress(RateLimiterError):  # The answer is paid for, so do not lose it.
-            await self.reservation.settle(cost)
+            await self.reservation.settle(self.call.cost)
 
 
 current_attempt: ContextVar[Attempt] = ContextVar("current_attempt")
 
 
 class BudgetHook(CustomLogger):
-    def __init__(self, limiter: AsyncClient) -> None:
+    def __init__(self, limiter: AsyncClient, settings: Settings) -> None:
         super().__init__()
         self._limiter = limiter
+        self._settings = settings
 
     async def async_pre_call_hook(
         self, user_api_key_dict: Any, cache: Any, data: dict[str, Any], call_type: str
     ) -> dict[str, Any]:
-        request = {name: data[name] for name in data.keys() - PROXY_FIELDS}
+        team = user_api_key_dict.team_id or "no-team"
         try:
             require(call_type == "acompletion", "use /v1/chat/completions")
             # With pings, this runs in its own task, and later hooks would not find the attempt.
             pings = ttft_keepalive_interval(data, proxy_server.llm_router)
             require(not pings, "unset sse_keepalive_ping_interval_seconds and keepalive_seconds")
-            estimate = bound_cost(request)
-        except ValueError as error:
-            raise HTTPException(400, str(error)) from error
+            deployments = proxy_server.llm_router.get_model_list(data["model"]) or []
+            deployed_models = {each["litellm_params"]["model"] for each in deployments}
+            call = self._estimate(data, deployed_models)
+            reservation = await self._limiter.reserve(POLICY, team, cost=call.cost)
+            require_counted(reservation.result)
+        except (UnboundedCostError, RateLimiterError) as error:
+            status, message = explain(error)
+            raise HTTPException(status, message, retry_header(status)) from error
 
-        reservation = await self._reserve(user_api_key_dict.team_id or "no-team", estimate)
-        current_attempt.set(Attempt(reservation, request["model"], estimate))
-        data.pop("max_tokens", None)
-        data.update(request, num_retries=0, max_retries=0, disable_fallbacks=True)
+        current_attempt.set(Attempt(reservation, call, deployed_models))
+        data.update(call.body, model=data["model"])
+        data.update(num_retries=0, max_retries=0, disable_fallbacks=True)
         return data
 
     async def async_pre_call_deployment_hook(self, kwargs: Any, call_type: Any) -> None:
         """Stops the calls that LiteLLM makes by itself, such as those of /health."""
         attempt = current_attempt.get(None)
-        if not attempt or attempt.is_sent:
-            raise HTTPException(500, "no budget has been reserved for this call to the model")
+        if not attempt or attempt.is_sent or kwargs["model"] not in attempt.deployed_models:
+            raise UnreservedCallError("no budget has been reserved for this call to the model")
         attempt.is_sent = True
 
     async def async_post_call_failure_deployment_hook(
@@ -95,14 +116,15 @@ class BudgetHook(CustomLogger):
     ) -> None:
         """Sees the failure of the call to the provider, and never that of a guardrail."""
         attempt = current_attempt.get()
-        attempt.is_refused = getattr(exception, "status_code", None) in REFUSALS
-        while exception:  # LiteLLM wraps an error several times.
-            attempt.is_refused |= could_not_connect(exception)
+        attempt.is_refused = getattr(exception, "status_code", None) in UNBILLED_STATUSES
+        while exception:  # LiteLLM wraps an error several times. It uses httpx or httpx2.
+            attempt.is_refused |= type(exception.__cause__).__name__ == "ConnectError"
             exception = exception.__context__
 
     async def async_post_call_success_hook(self, response: Any, **_: Any) -> None:
         if attempt := current_attempt.get(None):
-            await attempt.settle(response.usage)
+            attempt.call.read_answer(response.model_dump())
+            await attempt.settle()
 
     async def async_post_call_response_headers_hook(self, response: Any, **_: Any) -> None:
         """Keeps the list in which LiteLLM collects the provider's chunks.
@@ -116,15 +138,12 @@ class BudgetHook(CustomLogger):
         self, response: Any, **_: Any
     ) -> AsyncIterator[Any]:
         attempt = current_attempt.get()
-        chunk = None
-        usage = None  # After an abort, this keeps the estimate counted.
         try:
             async for chunk in response:
                 yield chunk
-            if attempt.is_finished():
-                usage = getattr(chunk, "usage", None)
+            attempt.read_stream()
         finally:
-            await attempt.settle(usage)
+            await attempt.settle()
 
     async def async_post_call_failure_hook(self, **_: Any) -> None:
         attempt = current_attempt.get(None)
@@ -134,18 +153,21 @@ class BudgetHook(CustomLogger):
             with suppress(RateLimiterError):
                 await attempt.reservation.cancel()
         else:
-            await attempt.settle(None)
+            await attempt.settle()
 
-    async def _reserve(self, team: str, estimate: int) -> AsyncReservation:
+    def _estimate(self, data: dict[str, Any], deployed_models: set[str]) -> Call:
+        """A `model_name` is only an alias, so its deployments determine the listed prices."""
+        body = {name: data[name] for name in data.keys() - PROXY_FIELDS}
+        settings = self._settings
+        advice = f"add {data['model']} to the budget's models, with its prices"
+        if not any(model.is_match(data["model"]) for model in settings.models):
+            require(len(deployed_models) == 1, advice)
+            body["model"], provider, *_ = litellm.get_llm_provider(*deployed_models)
+            settings = replace(settings, provider=provider)
         try:
-            reservation = await self._limiter.reserve("team", team, cost=estimate)
-        except RateLimiterError as error:
-            if error.code in ("denied", "cost-above-limit"):
-                raise HTTPException(429, f"too little is left of the budget: {error}") from error
-            raise HTTPException(503, f"cannot check the budget: {error}") from error
-        if reservation.result.decisions[0].source == "degraded":
-            raise HTTPException(503, "cannot check the budget; retry later")
-        return reservation
+            return Call("/chat/completions", encode(body), settings)
+        except LookupError as error:  # The provider is not listed.
+            raise UnboundedCostError(advice) from error
 
 
-hook = BudgetHook(AsyncClient())
+hook = BudgetHook(AsyncClient(), Settings())

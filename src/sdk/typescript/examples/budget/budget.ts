@@ -1,120 +1,416 @@
-// Chat completions that cannot cost a team more than its budget.
+// A `fetch` for the `openai` client that keeps a team's calls within its budget.
+//
+// Install `@pydantic/genai-prices@0.1.13`, which has the prices and downloads nothing. Costs are in
+// millionths of a dollar. The cap needs a provider that honours an answer's maximum, including its
+// reasoning.
 
-import { type Client, type Reservation, UnavailableError } from "distributed-rate-limiter";
-import OpenAI from "openai";
+import {
+  calcPrice,
+  extractUsage,
+  findProvider,
+  type ModelInfo,
+  type PriceCalculation,
+  type PriceOptions,
+  type Provider,
+  type Usage,
+} from "@pydantic/genai-prices";
+import {
+  type AtomicDecision,
+  type Client,
+  RateLimitExceededError,
+  RateLimiterError,
+  type Reservation,
+  UnavailableError,
+} from "distributed-rate-limiter";
 
-type ChatRequest = Omit<OpenAI.ChatCompletionCreateParams, "stream">;
-type Options = { signal?: AbortSignal };
+export interface Settings {
+  /** The ID in `genai-prices` of the provider that bills you. The default is `openai`. */
+  provider?: string;
+  /** Your own prices, which take precedence. */
+  models?: ModelInfo[];
+  /** The maximum of an answer whose request has none. The default is 16,384. */
+  defaultMaxTokens?: number;
+  /** The name of the maximum that the provider honours in Chat Completions. */
+  maxTokensField?: "max_completion_tokens" | "max_tokens";
+}
 
-// The most that you pay for a token of the prompt and of the answer, in millionths of a dollar.
-const PRICES = new Map([["gpt-4.1", { prompt: 2, answer: 8 }]]);
-const MAX_ANSWER_TOKENS = 1000;
+// biome-ignore lint/suspicious/noExplicitAny: the bodies are checked at run time
+type Json = Record<string, any>;
+
+const names = (text: string) => text.trim().split(/\s+/);
+
+const POLICY = "team";
 // The most that the provider adds to a prompt, for example to explain the tools.
 const HIDDEN_TOKENS = 500;
+// Price lists round a context window down, for example from 1,047,576 tokens to a million.
+const WINDOW_MARGIN = 1.05;
 // The statuses that the provider never bills. After a 500 or a 504, the model may have run.
-const REFUSALS = [400, 401, 403, 404, 422, 429, 503];
-// After these errors, nothing has been sent.
-const CONNECT_ERRORS = ["ECONNREFUSED", "ENOTFOUND", "EAI_AGAIN"];
-// Add only fields that cost nothing, unlike `n`, `audio`, `prediction` or `service_tier`.
-const FIELDS = ["model", "messages", "tools", "tool_choice", "temperature", "stop", "user"];
-const MESSAGE_FIELDS = ["role", "name", "tool_calls", "tool_call_id", "refusal", "annotations"];
+const UNBILLED_STATUSES = [400, 401, 402, 403, 404, 413, 422, 429, 503];
+const UNSENT_ERRORS = ["ECONNREFUSED", "ENOTFOUND", "EAI_AGAIN", "UND_ERR_CONNECT_TIMEOUT"];
+const FREE_METHODS = ["GET", "DELETE"];
+
+// Add only fields whose cost the estimate covers. It covers neither `prediction`, whose tokens are
+// billed on top of the answer, nor a stored `prompt`, which can bring hosted tools.
+const COMMON_FIELDS = `
+  frequency_penalty metadata min_p model parallel_tool_calls presence_penalty prompt_cache_key
+  prompt_cache_options prompt_cache_retention reasoning repetition_penalty safety_identifier
+  service_tier store stream stream_options temperature tool_choice tools top_k top_logprobs top_p
+  user`;
+const CHAT_FIELDS = names(`${COMMON_FIELDS}
+  function_call functions logit_bias logprobs max_completion_tokens max_tokens messages modalities
+  n reasoning_effort response_format seed stop verbosity`);
+const RESPONSES_FIELDS = names(`${COMMON_FIELDS}
+  background conversation include input instructions max_output_tokens max_tool_calls
+  previous_response_id text truncation`);
+const MAXIMUM_FIELDS = names("max_tokens max_completion_tokens max_output_tokens");
+const NESTED_FIELDS = {
+  prompt_cache_options: names("mode"),
+  reasoning: names("context effort generate_summary summary"),
+};
+const ALLOWED_VALUES = {
+  background: [false],
+  modalities: [["text"]],
+  service_tier: ["auto", "default", "flex"],
+};
+// An item is a message, a part of one, a call of a tool, or its result.
+const ITEM_FIELDS = names(`
+  annotations arguments call_id caller content detail encrypted_content file file_data file_id
+  file_url filename function_call id image_url index input logprobs name namespace output parsed
+  parsed_arguments phase prompt_cache_breakpoint provider_specific_fields reasoning
+  reasoning_content refusal role status summary text tool_call_id tool_calls type`);
+const TEXT_ITEMS = names(`
+  custom_tool_call custom_tool_call_output function_call function_call_output input_text message
+  output_text reasoning_text refusal text`);
+// These can stand for any number of tokens.
+const OPAQUE_ITEMS = names(`
+  compaction file image_url input_file input_image item_reference reasoning`);
+// These have a fee for each search, even without tools.
+const SEARCH_MODELS = /-search|deep-research|sonar|compound|:online/i;
+const EVENT = /^.*?(\n\n|\r\n\r\n)/s;
+const OUTAGE = "the rate limiter has an outage; retry later";
+
+class UnboundedCostError extends Error {}
 
 function ensure(condition: unknown, advice: string): asserts condition {
-  if (!condition) throw new RangeError(`cannot bound the cost of this request; ${advice}`);
+  if (!condition) throw new UnboundedCostError(`cannot bound the cost of this request; ${advice}`);
 }
 
-function price(model: string, promptTokens: number, answerTokens: number): number {
-  const prices = PRICES.get(model);
-  ensure(prices, `use one of the models ${[...PRICES.keys()]}`);
-  return Math.ceil(promptTokens * prices.prompt + answerTokens * prices.answer);
-}
-
-/** Returns a copy of the request with a maximum for the answer, and the most that it can cost. */
-function boundCost(request: ChatRequest) {
-  const { max_tokens, max_completion_tokens, ...rest } = structuredClone(request);
-  const wanted = max_completion_tokens || max_tokens || MAX_ANSWER_TOKENS;
-  ensure(Number.isInteger(wanted) && wanted > 0, "ask for a positive number of tokens");
-  for (const field of Object.keys(rest)) ensure(FIELDS.includes(field), `remove ${field}`);
-  for (const { content, ...others } of rest.messages) {
-    const isPlain = Object.keys(others).every((field) => MESSAGE_FIELDS.includes(field));
-    ensure(isPlain && typeof (content ?? "") === "string", "send only text, as a string");
+function ensureKnown(fields: Json, known: string[]): void {
+  for (const [name, value] of Object.entries(fields)) {
+    ensure(value === null || known.includes(name), `remove the field ${name}`);
   }
-  for (const tool of rest.tools ?? []) {
-    const hasReference = JSON.stringify(tool).includes("$ref");
-    ensure(tool.type === "function" && !hasReference, "use function tools without $ref");
+}
+
+function checkFields(body: Json, known: string[]): void {
+  ensureKnown(body, known);
+  ensure(typeof body.model === "string", "name a model in its JSON body");
+  ensure(!SEARCH_MODELS.test(body.model), `use a model that does not search, unlike ${body.model}`);
+  for (const [name, nested] of Object.entries(NESTED_FIELDS)) ensureKnown(body[name] ?? {}, nested);
+  for (const [name, values] of Object.entries(ALLOWED_VALUES)) {
+    const isAllowed = values.some((value) => JSON.stringify(value) === JSON.stringify(body[name]));
+    ensure(body[name] == null || isAllowed, `set ${name} to one of ${JSON.stringify(values)}`);
   }
-
-  const body = { ...rest, max_completion_tokens: Math.min(wanted, MAX_ANSWER_TOKENS) };
-  const prompt = new TextEncoder().encode(JSON.stringify([body.messages, body.tools]));
-  const promptTokens = prompt.length + HIDDEN_TOKENS; // A token has at least one byte.
-  return { body, estimate: price(body.model, promptTokens, body.max_completion_tokens) };
-}
-
-async function settle(reservation: Reservation, model: string, usage?: OpenAI.CompletionUsage) {
-  if (!usage?.prompt_tokens) return; // Some providers report zeros if they do not know.
-  const cost = price(model, usage.prompt_tokens, usage.completion_tokens);
-  await reservation.settle(cost).catch(console.warn); // The answer is paid for, so do not lose it.
-}
-
-function couldNotConnect(error: unknown): boolean {
-  if (!(error instanceof Error)) return false;
-  if ("code" in error && CONNECT_ERRORS.includes(String(error.code))) return true;
-  return couldNotConnect(error.cause);
-}
-
-async function cancelIfRefused(reservation: Reservation, error: unknown): Promise<never> {
-  if (!(error instanceof OpenAI.APIError)) throw error;
-  if (REFUSALS.includes(error.status) || couldNotConnect(error.cause)) {
-    await reservation.cancel().catch(console.warn);
+  for (const name of ["n", ...MAXIMUM_FIELDS]) {
+    const value = body[name] ?? 1;
+    ensure(Number.isInteger(value) && value > 0, `set ${name} to a positive integer`);
   }
-  throw error;
+  for (const tool of [body.tools ?? []].flat()) {
+    ensure(["function", "custom"].includes(tool?.type), `remove the tool ${tool?.type}`);
+  }
 }
 
-export function createBudget(limiter: Client, llm: OpenAI, team: string) {
-  // The library's own retries would be billed without a reservation.
-  const chat = llm.withOptions({ maxRetries: 0 }).chat.completions;
+/** Refuses unknown items, and returns whether all items are text. */
+function checkItems(items: unknown): boolean {
+  if (items == null || typeof items === "string") return true;
+  ensure(Array.isArray(items) && items.every(isObject), "correct its malformed body");
+  const areText = items.flatMap((item) => {
+    const kind = item.type || (item.role ? "message" : "item_reference");
+    const isText = TEXT_ITEMS.includes(kind);
+    ensure(isText || OPAQUE_ITEMS.includes(kind), `remove the input of type ${kind}`);
+    ensureKnown(item, ITEM_FIELDS);
+    return [isText, checkItems(item.content), checkItems(item.output)];
+  });
+  return areText.every(Boolean);
+}
 
-  // After an abort or a timeout, a reservation ends unsettled, which keeps the estimate counted.
-  async function reserve(cost: number, signal?: AbortSignal) {
-    const reservation = await limiter.reserve("team", team, { cost, signal });
-    if (reservation.decisions[0]?.source === "degraded") {
-      throw new UnavailableError("cannot check the budget; retry later", { code: "unavailable" });
+function isObject(value: unknown): value is Json {
+  return typeof value === "object" && value !== null;
+}
+
+function parseObject(text: string): Json {
+  try {
+    return { ...JSON.parse(text) };
+  } catch {
+    return {};
+  }
+}
+
+function sizeOf(value: unknown): number {
+  return new TextEncoder().encode(JSON.stringify(value)).length;
+}
+
+/** Returns by how much the schemas in `node` grow if the provider expands each `$ref`. */
+function referencedBytes(node: unknown, schema?: Json, sizes = new Map<string, number>()): number {
+  if (!isObject(node)) return 0;
+  if (!schema && (node.$defs || node.definitions)) return referencedBytes(node, node);
+
+  let growth = 0;
+  for (const child of Object.values(node)) growth += referencedBytes(child, schema, sizes);
+  const reference = node.$ref;
+  if (typeof reference !== "string") return growth;
+  if (!sizes.has(reference)) {
+    sizes.set(reference, Infinity); // This stays if the reference is unknown or recursive.
+    const [, section, name] = reference.match(/^#\/(\$defs|definitions)\/([^/]+)$/) ?? [];
+    const target = section && name && schema?.[section]?.[name];
+    if (target) sizes.set(reference, sizeOf(target) + referencedBytes(target, schema, sizes));
+  }
+  return growth + (sizes.get(reference) ?? Infinity);
+}
+
+function maxPromptTokens(body: Json, model: ModelInfo): number {
+  const isText = [body.messages, body.input, body.instructions].map(checkItems).every(Boolean);
+  const hasHistory = body.previous_response_id || body.conversation;
+  let tokens = (model.context_window || Infinity) * WINDOW_MARGIN;
+  if (isText && !hasHistory) {
+    const growth = Math.min(referencedBytes(body), tokens);
+    tokens = sizeOf(body) + growth + HIDDEN_TOKENS; // A token has at least one byte.
+  }
+  ensure(tokens < Infinity, `add ${model.id} to the budget's models, with its context_window`);
+  return Math.ceil(tokens);
+}
+
+/** Prices each token at the dearest rate that can apply, such as that of a cache write. */
+function maxCost(listing: PriceCalculation, promptTokens: number, answerTokens: number): number {
+  const prices = listing.model_price;
+  const promptRates: number[] = [];
+  const answerRates: number[] = [];
+  for (const [unit, price] of Object.entries(prices)) {
+    const rates = unit.startsWith("output") ? answerRates : promptRates;
+    if (price === undefined || !unit.endsWith("_mtok")) continue;
+    if (typeof price === "number") {
+      rates.push(price);
+    } else {
+      const tiers = price.tiers.filter((tier) => tier.start <= promptTokens);
+      rates.push(price.base, ...tiers.map((tier) => tier.price));
     }
-    return reservation;
+  }
+  const isPriced = promptRates.length && answerRates.length && !prices.requests_kcount;
+  ensure(isPriced, `use a model that is priced by the token, unlike ${listing.model.id}`);
+  const cost = promptTokens * Math.max(...promptRates) + answerTokens * Math.max(...answerRates);
+  return Math.ceil(cost);
+}
+
+function getProvider(providerId: string): Provider {
+  const provider = findProvider({ providerId });
+  if (!provider) throw new RangeError(`unknown provider ${providerId}; use an ID of genai-prices`);
+  return provider;
+}
+
+/** One attempt. Its `cost` is an upper bound, until a complete answer reports its usage. */
+class Call {
+  cost: number;
+  readonly body: Json;
+  readonly #provider: Provider;
+  readonly #isChat: boolean;
+  readonly #choices: number;
+  readonly #hidesUsage: boolean;
+  readonly #startedAt = new Date();
+  readonly #finishedChoices = new Set<number>();
+  #buffer = "";
+
+  constructor(path: string, body: Json, provider: Provider, settings: Settings) {
+    this.#isChat = path.endsWith("/chat/completions");
+    const isKnown = this.#isChat || path.endsWith("/responses");
+    ensure(isKnown, `use Chat Completions or Responses instead of ${path}`);
+    checkFields(body, this.#isChat ? CHAT_FIELDS : RESPONSES_FIELDS);
+    this.body = body;
+    this.#provider = provider;
+    this.#choices = body.n ?? 1;
+
+    const now = this.#calculate({}, { timestamp: this.#startedAt });
+    // A discount may end during the call.
+    const later = this.#calculate({}, { timestamp: new Date(Date.now() + 3_600_000) });
+    const promptTokens = maxPromptTokens(body, now.model);
+    const answerTokens = this.#limitAnswer(settings);
+    const costs = [now, later].map((listing) => maxCost(listing, promptTokens, answerTokens));
+    this.cost = Math.max(1, ...costs) * this.#choices;
+    ensure(Number.isSafeInteger(this.cost), "ask for fewer tokens");
+
+    this.#hidesUsage = this.#isChat && body.stream && !body.stream_options?.include_usage;
+    if (this.#hidesUsage) body.stream_options = { ...body.stream_options, include_usage: true };
   }
 
-  async function complete(request: ChatRequest, { signal }: Options = {}) {
-    const { body, estimate } = boundCost(request);
-    await using reservation = await reserve(estimate, signal);
-    const answer = await chat
-      .create(body, { signal })
-      .catch((error) => cancelIfRefused(reservation, error));
-    await settle(reservation, body.model, answer.usage);
-    return answer;
-  }
-
-  async function stream(request: ChatRequest, { signal }: Options = {}) {
-    const chunks = generate(request, signal);
-    await chunks.next(); // Starts the call, so that a denial is thrown before you begin a response.
-    return chunks as AsyncGenerator<OpenAI.ChatCompletionChunk, void>;
-  }
-
-  async function* generate(request: ChatRequest, signal?: AbortSignal) {
-    const { body, estimate } = boundCost(request);
-    await using reservation = await reserve(estimate, signal);
-    const chunks = await chat
-      .create({ ...body, stream: true, stream_options: { include_usage: true } }, { signal })
-      .catch((error) => cancelIfRefused(reservation, error));
-    yield;
-    let usage: OpenAI.CompletionUsage | undefined;
-    let isFinished = false; // Until then, a usage covers only part of the answer.
-    for await (const chunk of chunks) {
-      if (chunk.choices[0]?.finish_reason) isFinished = true;
-      if (isFinished && chunk.usage) usage = chunk.usage;
-      if (chunk.choices.length > 0) yield chunk;
+  /** Takes the next text of the response, and returns the text to pass on. */
+  feed(text: string): string {
+    this.#buffer += text;
+    let output = "";
+    while (this.body.stream) {
+      const event = this.#buffer.match(EVENT)?.[0];
+      if (!event) break;
+      this.#buffer = this.#buffer.slice(event.length);
+      output += this.#readEvent(event);
     }
-    await settle(reservation, body.model, usage);
+    return output;
   }
 
-  return { complete, stream };
+  flush(): string {
+    if (this.body.stream) return this.#readEvent(this.#buffer);
+    this.#readAnswer(parseObject(this.#buffer));
+    return this.#buffer;
+  }
+
+  /** Makes sure that the body has a maximum that the provider knows, and returns it. */
+  #limitAnswer(settings: Settings): number {
+    const { defaultMaxTokens = 16_384, maxTokensField = "max_completion_tokens" } = settings;
+    const wanted = Math.max(...MAXIMUM_FIELDS.map((name) => this.body[name] ?? 0));
+    const maximum = wanted || defaultMaxTokens;
+    // A provider may ignore the newer name, but it honours or rejects `max_tokens`.
+    if (!this.body.max_tokens) {
+      this.body[this.#isChat ? maxTokensField : "max_output_tokens"] = maximum;
+    }
+    return maximum;
+  }
+
+  #readEvent(event: string): string {
+    const lines = event.split("\n").filter((line) => line.startsWith("data:"));
+    const chunk = parseObject(lines.map((line) => line.slice("data:".length)).join("\n"));
+    if (["response.completed", "response.incomplete"].includes(chunk.type)) {
+      this.#readAnswer(chunk.response);
+    }
+    for (const { finish_reason, index = 0 } of chunk.choices ?? []) {
+      if (finish_reason && finish_reason !== "error") this.#finishedChoices.add(index);
+    }
+    // Until all choices have finished, a usage covers only part of the answer.
+    if (this.#finishedChoices.size >= this.#choices) this.#readAnswer(chunk);
+    const isOnlyUsage = chunk.usage && !(chunk.choices?.length || chunk.error);
+    return this.#hidesUsage && isOnlyUsage ? "" : event;
+  }
+
+  #readAnswer(answer: Json): void {
+    try {
+      if (answer.usage && !answer.error) this.cost = this.#price(answer);
+    } catch {
+      // An unreadable usage keeps the estimate.
+    }
+  }
+
+  #price(answer: Json): number {
+    const api = this.#isChat ? "chat" : "responses";
+    const canRead = this.#provider.extractors?.some((extractor) => extractor.api_flavor === api);
+    const { usage } = extractUsage(canRead ? this.#provider : getProvider("openai"), answer, api);
+    // Some providers count reasoning only in the total, or report zeros if they do not know.
+    const beyondPrompt = (answer.usage.total_tokens ?? 0) - (usage.input_tokens ?? 0);
+    usage.output_tokens = Math.max(usage.output_tokens ?? 0, beyondPrompt);
+    if (!(usage.input_tokens && usage.output_tokens)) return this.cost;
+
+    const priceContext = { service_tier: answer.service_tier ?? "default" };
+    const atStart = this.#calculate(usage, { priceContext, timestamp: this.#startedAt });
+    const atEnd = this.#calculate(usage, { priceContext });
+    const cost = Math.max(atStart.total_price, atEnd.total_price) * 1e6;
+    return Math.ceil(Number(cost.toFixed(6))); // A floating-point error must not round it up.
+  }
+
+  #calculate(usage: Usage, options: PriceOptions): PriceCalculation {
+    const calculation = calcPrice(usage, this.body.model, { ...options, provider: this.#provider });
+    ensure(calculation, `add ${this.body.model} to the budget's models, with its prices`);
+    return calculation;
+  }
+}
+
+function isDegraded(result: AtomicDecision): boolean {
+  return result.decisions.some(({ source }) => source === "degraded");
+}
+
+/** Returns the status and the message for a call that is not sent. */
+function explain(error: UnboundedCostError | RateLimiterError): [number, string] {
+  if (!(error instanceof RateLimiterError)) return [400, error.message];
+  if (error instanceof RateLimitExceededError && isDegraded(error.result)) {
+    return [503, `cannot check the budget: ${OUTAGE}`];
+  }
+  if (["denied", "cost-above-limit"].includes(error.code)) {
+    return [429, `too little is left of the budget: ${error.message}`];
+  }
+  const status = error instanceof UnavailableError ? 503 : 500;
+  return [status, `cannot check the budget: ${error.message}`];
+}
+
+function errorResponse(error: UnboundedCostError | RateLimiterError): Response {
+  const [status, message] = explain(error);
+  const headers = { "x-should-retry": String(status === 503) };
+  return Response.json({ error: { message, type: "budget_error" } }, { status, headers });
+}
+
+function isUnsent(error: unknown): boolean {
+  return isObject(error) && (UNSENT_ERRORS.includes(error.code) || isUnsent(error.cause));
+}
+
+function headersForNewBody(original: Headers): Headers {
+  const headers = new Headers(original);
+  headers.delete("content-encoding");
+  headers.delete("content-length");
+  return headers;
+}
+
+/** Passes a body on, and settles when it has ended, has failed or has been cancelled. */
+function meter(body: NonNullable<Response["body"]>, call: Call, settle: () => Promise<void>) {
+  const transformer: Transformer<string, string> = {
+    transform: (text, output) => output.enqueue(call.feed(text)),
+    async flush(output) {
+      output.enqueue(call.flush());
+      await settle();
+    },
+  };
+  // Without backpressure, the call also ends if nobody reads its answer.
+  const { readable, writable } = new TransformStream(transformer, {}, { highWaterMark: Infinity });
+  body.pipeThrough(new TextDecoderStream()).pipeTo(writable).catch(settle);
+  return readable.pipeThrough(new TextEncoderStream());
+}
+
+export function budgetFetch(limiter: Client, team: string, settings: Settings = {}): typeof fetch {
+  const listed = getProvider(settings.provider ?? "openai");
+  const provider = { ...listed, models: [...(settings.models ?? []), ...listed.models] };
+
+  return async (input, init) => {
+    const request = new Request(input, init);
+    if (FREE_METHODS.includes(request.method)) return fetch(input, init);
+    let call: Call;
+    let reservation: Reservation;
+    try {
+      const body = parseObject(await request.text());
+      call = new Call(new URL(request.url).pathname, body, provider, settings);
+      const options = { cost: call.cost, signal: request.signal };
+      reservation = await limiter.reserve(POLICY, team, options);
+      if (isDegraded(reservation)) throw new UnavailableError(OUTAGE, { code: "unavailable" });
+    } catch (error) {
+      if (!(error instanceof RateLimiterError || error instanceof UnboundedCostError)) throw error;
+      return errorResponse(error);
+    }
+
+    let settlement: Promise<void> | undefined;
+    function settle() {
+      // The answer is paid for, so an error must not lose it.
+      settlement ??= reservation.settle(call.cost).catch(console.warn);
+      return settlement;
+    }
+
+    const response = await fetch(input, {
+      ...init,
+      headers: headersForNewBody(request.headers),
+      body: JSON.stringify(call.body),
+      redirect: "manual", // Following it would send the call again, without a reservation.
+    }).catch(async (error) => {
+      if (isUnsent(error)) call.cost = 0;
+      await settle();
+      throw error;
+    });
+
+    const { body, status, statusText } = response;
+    if (UNBILLED_STATUSES.includes(status)) call.cost = 0;
+    if (!response.ok || !body) {
+      await settle();
+      return response;
+    }
+    const headers = headersForNewBody(response.headers);
+    return new Response(meter(body, call, settle), { status, statusText, headers });
+  };
 }
