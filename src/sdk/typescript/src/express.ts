@@ -44,7 +44,9 @@ export interface RateLimitOptions extends MiddlewareOptions {
  * passes any other error, such as an unknown policy, to your error handler.
  *
  * Under a concurrency limit, a request holds its permit until the response has been sent. If the
- * caller hangs up, the permit returns when the response ends, or else expires within a minute.
+ * caller hangs up after the response has begun, the permit returns at once, so stop your work on the
+ * response's `close` event. After an earlier hang-up, the permit returns when the response ends, or
+ * else expires within a minute.
  *
  * @throws A `TypeError` if a rule or an option is unknown or invalid.
  */
@@ -88,12 +90,15 @@ function sendMessage({ message }: Rejection, _req: Request, res: Response): void
   res.type("text").send(message);
 }
 
-/** A hang-up is not the end, or a caller could start any number of handlers by hanging up. */
+/**
+ * A hang-up is how a stream ordinarily ends. Before the response has begun, it is not the end, or a
+ * caller could start any number of handlers by hanging up.
+ */
 function onResponseEnd(req: Request, res: Response, listener: () => void): void {
   if (handshakes.has(res)) req.socket.once("close", listener);
   res.once("finish", listener);
   res.once("close", () => {
-    if (res.writableEnded) listener();
+    if (res.headersSent) listener();
     // Without a connection, this is the only event that `res.end()` still emits.
     else res.once("prefinish", listener);
   });

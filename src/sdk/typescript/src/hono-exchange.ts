@@ -1,13 +1,17 @@
 import type { Context, Next } from "hono";
 import { waitUntil } from "#runtime";
+import { backgroundTimer } from "./timers.js";
 
 type Release = () => Promise<void>;
+
+/** How long outer middleware has to start reading a body that will not be sent, as for an ETag. */
+const UNSENT_BODY_GRACE_MS = 1000;
 
 /** Follows a request to its end. A handler returns its response before the body is produced. */
 export class Exchange {
   readonly #context: Context;
-  /** A body is `unread` before its first read, which may never come, and once it is cancelled. */
-  #state: "handling" | "unread" | "sending" = "handling";
+  /** A body is `unread` before its first read, which may never come. */
+  #state: "handling" | "unread" | "sending" | "cancelled" = "handling";
 
   constructor(context: Context) {
     this.#context = context;
@@ -42,46 +46,51 @@ export class Exchange {
     if (!c.finalized || !c.res.body) return release();
 
     const length = Number(c.res.headers.get("content-length") ?? Infinity);
-    const body = this.#follow(c.res.body, length, release);
-    if (this.#isBodyWanted()) return copyResponse(c, body);
+    const reader = c.res.body.getReader();
+    copyResponse(c, this.#follow(reader, length, release));
 
-    // The server may drop this body without reading it, but other middleware may still need it.
-    const [kept, probed] = body.tee();
-    copyResponse(c, kept);
-    waitUntil(finishIfComplete(probed).catch(() => {}));
+    const abandon = () => {
+      this.#cancelUnlessRead(reader);
+      return release();
+    };
+    if (this.#isBodyWanted()) c.req.raw.signal.addEventListener("abort", abandon);
+    else await abandon();
   }
 
-  /** Returns a stream with the content of `body`, which reads no further ahead than its reader. */
-  #follow(body: ReadableStream, length: number, release: Release): ReadableStream {
-    const reader = body.getReader();
+  /** A server may drop a body without cancelling it. Its producer would run on without a permit. */
+  #cancelUnlessRead(reader: ReadableStreamDefaultReader): void {
+    backgroundTimer(performance.now() + UNSENT_BODY_GRACE_MS, () => {
+      if (this.#state !== "unread") return;
+      this.#state = "cancelled";
+      reader.cancel().catch(() => {});
+    });
+  }
+
+  /** Returns a stream with the content of `reader`, which reads no further ahead than it is read. */
+  #follow(reader: ReadableStreamDefaultReader, length: number, release: Release): ReadableStream {
     let unsentBytes = length;
     const pull = async (controller: ReadableStreamDefaultController) => {
+      // A late reader, such as a cache, must not take the body for an empty one.
+      if (this.#state === "cancelled")
+        throw new Error("the body was cancelled, since no caller reads it");
       this.#state = "sending";
       const { done, value } = await reader.read().catch(async (error) => {
         await release();
         throw error;
       });
-      // Cancelling ends a read at once, although the producer may still be running.
+      // The stream was cancelled during the read.
       if (this.#state !== "sending") return;
       unsentBytes -= value?.byteLength ?? 0;
       if (done || unsentBytes <= 0) await release();
       if (done) controller.close();
       else controller.enqueue(value);
     };
-    const cancel = (reason: unknown) => {
-      this.#state = "unread";
-      return reader.cancel(reason);
+    const cancel = async (reason: unknown) => {
+      this.#state = "cancelled";
+      await Promise.all([reader.cancel(reason), release()]);
     };
     return new ReadableStream({ pull, cancel }, { highWaterMark: 0 });
   }
-}
-
-/** Reads a body of one chunk to its end, as `c.json()` makes it, but does not drain a stream. */
-async function finishIfComplete(body: ReadableStream): Promise<void> {
-  const reader = body.getReader();
-  await reader.read();
-  await reader.read();
-  reader.cancel().catch(() => {});
 }
 
 /** Replaces the response with a copy that has `body`, and whose headers are not immutable. */

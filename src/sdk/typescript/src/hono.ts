@@ -44,8 +44,8 @@ export interface RateLimitOptions<E extends Env = Env> extends MiddlewareOptions
  * passes any other error, such as an unknown policy, to your error handler.
  *
  * Under a concurrency limit, a request holds its permit until the response has been sent. If the
- * caller hangs up, the request keeps its permit until your handler has returned. The permit of a
- * cancelled stream then expires within a minute.
+ * caller hangs up, the request keeps its permit until your handler has returned. A cancelled stream
+ * gives its permit back at once, so stop its work in `stream.onAbort`.
  *
  * @throws A `TypeError` if a rule or an option is unknown or invalid.
  */

@@ -55,6 +55,7 @@ function observe(policy: string) {
         assert.equal(sent.renewals, renewals, "the permit is still being renewed");
         return (await held()) === 0;
       });
+      assert.equal(sent.releases, 0, "the permit was released");
     },
   };
 }
@@ -127,37 +128,44 @@ interface Ending {
   requests?: string[];
   hangsUp?: boolean;
   result: "respond" | "fail" | "give up";
-  /** The styles whose end the framework reports, so that the permit need not expire. */
-  released: RegExp;
+  /** The styles whose permit is released although the work goes on. */
+  releasedDuringWork?: RegExp;
+  /** The styles whose end the framework does not report. All others release their permit. */
+  expires?: RegExp;
 }
 
+/** The styles whose response begins before their work. */
+const STREAMS = /write|pipeline|stream/i;
+
 const ENDINGS: Record<string, Ending> = {
-  "a response": { result: "respond", released: /./ },
-  "a response to HEAD": { requests: ["HEAD /"], result: "respond", released: /Express|async/ },
-  "an error": { result: "fail", released: /async|callback|Hono/ },
-  "a hang-up and a response": {
-    hangsUp: true,
+  "a response": { result: "respond" },
+  "a response to HEAD": {
+    requests: ["HEAD /"],
     result: "respond",
-    released: /async|callback|write|redirect/,
+    releasedDuringWork: /Hono.*stream/i,
   },
-  "a hang-up and an error": { hangsUp: true, result: "fail", released: /Hono (async|redirect)/ },
+  "an error": { result: "fail" },
+  "a hang-up and a response": { hangsUp: true, result: "respond", releasedDuringWork: STREAMS },
+  "a hang-up and an error": { hangsUp: true, result: "fail", releasedDuringWork: STREAMS },
   "a hang-up and no response": {
     hangsUp: true,
     result: "give up",
-    released: /Hono (async|redirect)/,
+    releasedDuringWork: STREAMS,
+    expires: /Express (async|callback)/,
   },
   "a hang-up behind another request": {
     requests: ["GET /stuck", "GET /"],
     hangsUp: true,
     result: "give up",
-    released: /Hono (async|redirect)/,
+    expires: /Express/,
   },
 };
 
 function testEndings(style: string, serve: (permits: Permits, work: Work) => http.RequestListener) {
-  for (const [name, { requests, hangsUp, result, released }] of Object.entries(ENDINGS)) {
+  for (const [name, ending] of Object.entries(ENDINGS)) {
+    const { requests, hangsUp, result, releasedDuringWork, expires } = ending;
     test(`${style}: ${name}`, async (t) => {
-      const isReleased = released.test(style);
+      const isReleased = !expires?.test(style);
       const permits = observe(isReleased ? "one-at-a-time" : "brief-jobs");
       const started = gate();
       const finished = gate();
@@ -170,8 +178,12 @@ function testEndings(style: string, serve: (permits: Permits, work: Work) => htt
       const hangUp = await call(t, serve(permits, work), requests);
       await started.opened;
       if (hangsUp) await hangUp();
-      await sleep(10);
-      assert.equal(permits.sent.releases, 0, "the handler is still running");
+      if (releasedDuringWork?.test(style)) {
+        await permits.untilReleased();
+      } else {
+        await sleep(10);
+        assert.equal(permits.sent.releases, 0, "the handler is still running");
+      }
 
       finished.open();
       // Express reports an error some turns of the event loop later.
@@ -198,7 +210,22 @@ describe("the permit comes back", { concurrency: true }, () => {
       const hangUp = await call(t, app, requests);
       await until(() => permits.sent.renewals > 0);
       await hangUp();
-      await permits.untilExpired();
+      const hasBegun = requests.length === 1;
+      await (hasBegun ? permits.untilReleased() : permits.untilExpired());
+    });
+  }
+
+  for (const [name, init] of Object.entries({
+    "answers HEAD": { method: "HEAD" },
+    "begins after a hang-up": { signal: AbortSignal.abort() },
+  })) {
+    test(`from a Hono stream that ${name}, which is told to stop`, async () => {
+      const { limiter, rule, untilReleased } = observe("one-at-a-time");
+      const cancel = mock.fn();
+      const handler = () => new Response(new ReadableStream({ cancel }));
+      await new Hono().get("/", honoMiddleware(limiter, rule), handler).request("/", init);
+      await untilReleased();
+      await until(() => cancel.mock.callCount() === 1);
     });
   }
 

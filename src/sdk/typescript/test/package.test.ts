@@ -267,10 +267,16 @@ const RESERVE_IN_ROUTE = `
     reserved.then((reservation) => reservation.close()).then(() => next(), next);
   });`;
 
+const STREAM_ANSWER = `
+  async function* streamAnswer(options: { signal: AbortSignal }) {
+    yield "Hello";
+  }`;
+
 /** Adds what an example takes from earlier ones. If it sets up an application, exports `get`. */
 function complete(example: string, endpoint: string): string {
   const lines = [example];
   if (example.includes("answerDenial")) lines.unshift(RESERVE_IN_ROUTE);
+  if (example.includes("streamAnswer")) lines.unshift(STREAM_ANSWER);
   if (!example.includes("const limiter")) {
     lines.unshift(`const limiter = new Client({ endpoints: ["${endpoint}"] });`);
   }
@@ -281,7 +287,7 @@ function complete(example: string, endpoint: string): string {
   if (framework) {
     if (!example.includes("const app")) lines.unshift(framework.create);
     lines.push(`
-      ${framework.route}
+      ${example.includes("app.get(") ? "" : framework.route}
       export async function get(headers: Record<string, string>) {
         ${framework.request}
         return status;

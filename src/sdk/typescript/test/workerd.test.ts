@@ -25,6 +25,7 @@ async function startWorker(t: TestContext, setup?: string) {
   const worker = new Miniflare({
     modules: [{ type: "ESModule", path: "worker.js", contents: outputFiles[0]?.text }],
     compatibilityDate: "2025-09-01",
+    compatibilityFlags: ["enable_request_signal"],
     bindings: { RATELIMIT_ENDPOINTS: endpoints.join() },
     cf: false,
     // Lets a test hang up on workerd itself, and not on Miniflare's proxy.
@@ -83,7 +84,7 @@ test("clean-up outlives its request on workerd", async (t) => {
   await until(async () => (await held()) === 0);
 });
 
-test("the middleware holds a permit for as long as a handler runs on workerd", async (t) => {
+test("the middleware holds a permit for as long as a stream is read on workerd", async (t) => {
   const { get, worker } = await startWorker(t);
   const admin = new Client({
     endpoints: cluster.endpoints,
@@ -101,14 +102,15 @@ test("the middleware holds a permit for as long as a handler runs on workerd", a
   const headers = { "accept-encoding": "identity" };
   const finished = await fetch(url, { headers });
   await fetch(url, { headers, signal: hangUp.signal });
-  hangUp.abort();
   const denied = "429 Rate limit exceeded: 2 concurrent. Retry in 1 second.";
   for (let i = 0; i < 5; i++) assert.equal(await get("/stream?key=worker"), denied);
 
+  hangUp.abort();
+  await until(async () => (await held()) === 1);
+
   await admin.block("api", "worker");
   assert.match(await finished.text(), /^\.+$/);
-  // The permit of the caller who has hung up is left to expire.
-  await until(async () => (await held()) !== 2);
+  await until(async () => (await held()) === 0);
 });
 
 test("an untrusted certificate never fails open on workerd", async (t) => {
