@@ -95,7 +95,10 @@ export class Exchange {
 
 /** Replaces the response with a copy that has `body`, and whose headers are not immutable. */
 export function copyResponse(c: Context, body: ReadableStream | null): void {
-  const copy = new Response(body, c.res);
+  const { status, statusText } = c.res;
+  // The `Response` of @hono/node-server 1 keeps the headers that it is given, without copying them.
+  const headers = new Headers(c.res.headers);
+  const copy = new Response(body, { status, statusText, headers });
   // Hono would otherwise merge the two, for which older versions change the original's headers.
   c.res = undefined;
   c.res = copy;

@@ -320,6 +320,20 @@ test("with Express, a WebSocket holds its permit until it closes", async (t) => 
   await untilReleased();
 });
 
+test("a Hono handler can return the response of fetch, with or without a permit", async (t) => {
+  const upstream = await listen(
+    t,
+    http.createServer((_req, res) => res.end("proxied")),
+  );
+  for (const policy of ["api", "llm"]) {
+    const app = honoApp(observe(policy), () => fetch(upstream.url));
+    const { url } = await listen(t, http.createServer(app));
+    const response = await fetch(url);
+    assert.equal(await response.text(), "proxied");
+    assert.ok(response.headers.has("ratelimit"));
+  }
+});
+
 /** Returns a function that starts a request, whose permits are held until its body is read. */
 function holding(client: Client, policies: string[], cost = 1) {
   const key = crypto.randomUUID();

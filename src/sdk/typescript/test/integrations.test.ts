@@ -2,7 +2,7 @@ import assert from "node:assert/strict";
 import http from "node:http";
 import net from "node:net";
 import { after, describe, type TestContext, test } from "node:test";
-import { createAdaptorServer, getRequestListener, upgradeWebSocket } from "@hono/node-server";
+import { createAdaptorServer, getRequestListener } from "@hono/node-server";
 import { Client, type ClientOptions } from "distributed-rate-limiter";
 import {
   rateLimit as expressMiddleware,
@@ -273,6 +273,8 @@ describe("WebSocket handshakes", () => {
   });
 
   test("are limited with Hono", async (t) => {
+    const { upgradeWebSocket } = await import("@hono/node-server");
+    if (!upgradeWebSocket) return t.skip("@hono/node-server 1 has no WebSockets");
     const key = (c: Context) => c.req.header("x-forwarded-for");
     const app = new Hono()
       .use(honoMiddleware(observer, { policy: "hono-ws", limit: "2/hour", key }))
