@@ -1,4 +1,4 @@
-import type { DenialCause } from "./types.js";
+import type { Decision, DenialCause } from "./types.js";
 
 /** Each with its length in seconds. */
 const UNITS = [
@@ -7,8 +7,35 @@ const UNITS = [
   ["minute", 60],
 ] as const;
 
+export const UNAVAILABLE = { status: 503, message: "Service Unavailable" } as const;
+
+interface DenialAnswer<D> {
+  status: 429 | 503;
+  message: string;
+  /** The denial that `message` describes, which is the one with the longest wait. */
+  denial?: D;
+}
+
+/** Returns the response to a denied request. If all denials are degraded, it reports an outage. */
+export function answerDenial<D extends Decision>(
+  decisions: readonly D[],
+  retryAfterMs: number,
+): DenialAnswer<D> {
+  const denials = decisions.filter(({ allowed }) => !allowed);
+  const [denial] = denials
+    .filter(({ source }) => source !== "degraded")
+    .sort((a, b) => b.retryAfterMs - a.retryAfterMs);
+  const isOutage = denials.length > 0 && !denial;
+  if (isOutage) return UNAVAILABLE;
+
+  const message = denials.some(({ permanentBlock }) => permanentBlock)
+    ? "Access is blocked."
+    : denialMessage(denial?.cause, denial?.retryAfterMs ?? retryAfterMs);
+  return { status: 429, message, denial };
+}
+
 /** Tells a caller why it was denied: `Rate limit exceeded: 100/min. Retry in 30 seconds.` */
-export function denialMessage(cause: DenialCause | undefined, retryAfterMs: number): string {
+function denialMessage(cause: DenialCause | undefined, retryAfterMs: number): string {
   return `${describeCause(cause)}. Retry in ${describeWait(retryAfterMs)}.`;
 }
 

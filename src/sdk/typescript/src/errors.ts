@@ -1,3 +1,4 @@
+import { answerDenial, UNAVAILABLE } from "./denial-message.js";
 import { humanDuration } from "./duration.js";
 import type { AtomicDecision } from "./types.js";
 
@@ -69,6 +70,15 @@ export class RateLimiterError extends Error {
  */
 export class RateLimitExceededError extends RateLimiterError {
   override name = "RateLimitExceededError";
+  /**
+   * The status with which Express, Fastify and Hono respond if a handler throws this error. It is
+   * 429, or 503 if the call was denied only because of an outage.
+   */
+  readonly status: 429 | 503;
+  /** The same as `status`. Error handlers differ in which of the two they read. */
+  readonly statusCode: 429 | 503;
+  /** The `Retry-After` header, which the default error handlers of Express and Fastify send. */
+  readonly headers: Readonly<Record<string, string>>;
   /** The denial, with a decision for each check. */
   readonly result: AtomicDecision;
   /** The milliseconds until the same call can succeed. */
@@ -79,9 +89,20 @@ export class RateLimitExceededError extends RateLimiterError {
     const policies = decisions.filter((each) => !each.allowed).map(({ policy }) => policy);
     const isBlocked = decisions.some(({ permanentBlock }) => permanentBlock);
     const advice = isBlocked ? "the key is blocked" : `retry in ${humanDuration(retryAfterMs)}`;
-    super(`denied by ${policies.join(", ")}; ${advice}`, { code: "denied" });
+    const { status } = answerDenial(decisions, retryAfterMs);
+    const reason = status === 503 ? " because the rate limiter is unavailable" : "";
+    super(`denied by ${policies.join(", ")}${reason}; ${advice}`, { code: "denied" });
     this.result = { allowed, retryAfterMs, decisions };
     this.retryAfterMs = retryAfterMs;
+    this.status = status;
+    this.statusCode = status;
+    this.headers = retryAfterHeader(this.retryAfterMs);
+  }
+
+  /** Returns the response for your caller. Hono's default error handler sends it. */
+  getResponse(): Response {
+    const { status, message } = answerDenial(this.result.decisions, this.retryAfterMs);
+    return new Response(message, { status, headers: this.headers });
   }
 }
 
@@ -91,8 +112,12 @@ export class RateLimitExceededError extends RateLimiterError {
  */
 export class UnavailableError extends RateLimiterError {
   override name = "UnavailableError";
-  /** Makes the default error handlers of Express and Fastify respond with 503. */
+  /** The status with which Express, Fastify and Hono respond if a handler throws this error. */
+  readonly status = 503;
+  /** The same as `status`. Error handlers differ in which of the two they read. */
   readonly statusCode = 503;
+  /** The `Retry-After` header, which the default error handlers of Express and Fastify send. */
+  readonly headers: Readonly<Record<string, string>>;
   /** The milliseconds until a retry can succeed, or 0 if that is unknown. */
   readonly retryAfterMs: number;
   /**
@@ -108,6 +133,13 @@ export class UnavailableError extends RateLimiterError {
     super(message, details);
     this.retryAfterMs = details.retryAfterMs ?? 0;
     this.failsClosed = details.failsClosed ?? false;
+    this.headers = retryAfterHeader(this.retryAfterMs);
+  }
+
+  /** Returns the response for your caller. Hono's default error handler sends it. */
+  getResponse(): Response {
+    const { status, message } = UNAVAILABLE;
+    return new Response(message, { status, headers: this.headers });
   }
 }
 
@@ -181,6 +213,16 @@ brand(UnauthorizedError, "UnauthorizedError");
 brand(UnknownReservationError, "UnknownReservationError");
 brand(PoliciesChangedError, "PoliciesChangedError");
 brand(ProtocolError, "ProtocolError");
+
+function retryAfterHeader(retryAfterMs: number): Record<string, string> {
+  const seconds = Math.max(1, Math.ceil(retryAfterMs / 1000));
+  return { "Retry-After": String(seconds) };
+}
+
+/** Whether `error` is a denial or an outage, and so describes its own HTTP response. */
+export function hasResponse(error: unknown): error is RateLimitExceededError | UnavailableError {
+  return error instanceof RateLimitExceededError || error instanceof UnavailableError;
+}
 
 export function closedError(mayHaveCounted: boolean): RateLimiterError {
   return new RateLimiterError("the client is closed", { code: "closed", mayHaveCounted });

@@ -8,7 +8,7 @@ import { type IncomingMessage, ServerResponse } from "node:http";
 import type { Socket } from "node:net";
 import type { Duplex } from "node:stream";
 import type { Express, NextFunction, Request, RequestHandler, Response } from "express";
-import { UnavailableError } from "./errors.js";
+import { hasResponse } from "./errors.js";
 import { isBlocked } from "./headers.js";
 import {
   type Computed,
@@ -167,10 +167,10 @@ async function screenHandshake(
     });
   } catch (error) {
     // Like the default error handler of Express. The client logs outages itself.
-    const isOutage = error instanceof UnavailableError;
-    if (!isOutage && app.get("env") !== "test") console.error(error);
+    if (!hasResponse(error) && app.get("env") !== "test") console.error(error);
     if (res.headersSent) socket.destroy();
-    else res.sendStatus(isOutage ? 503 : 500);
+    else if (hasResponse(error)) res.set(error.headers).sendStatus(error.status);
+    else res.sendStatus(500);
   }
   if (res.headersSent || socket.destroyed) return false;
 

@@ -4,7 +4,8 @@
  * @module distributed-rate-limiter/hono
  */
 
-import type { Context, Env, MiddlewareHandler } from "hono";
+import type { Context, Env, MiddlewareHandler, Next } from "hono";
+import { hasResponse } from "./errors.js";
 import { isBlocked } from "./headers.js";
 import { copyResponse, Exchange } from "./hono-exchange.js";
 import {
@@ -66,9 +67,9 @@ export function rateLimit<E extends Env = Env>(
         const response = await onRejected?.(rejection, c);
         c.res = isResponse(response) ? response : c.text(rejection.message);
       } else if (release) {
-        await exchange.run(next, release);
+        await exchange.run(() => runHandler(c, next), release);
       } else {
-        await next();
+        await runHandler(c, next);
       }
     } finally {
       // A later middleware may have found the caller blocked, and so unable to use our permits.
@@ -77,6 +78,12 @@ export function rateLimit<E extends Env = Env>(
       addHeaders(c, headers);
     }
   };
+}
+
+async function runHandler(c: Context, next: Next): Promise<void> {
+  await next();
+  // An application's `onError` usually takes every error that it does not know for a bug.
+  if (hasResponse(c.error) && c.res.status === 500) c.res = c.error.getResponse();
 }
 
 /** `instanceof` is not enough, because Hono's adapter for Node replaces the global `Response`. */

@@ -1,6 +1,6 @@
 // The part of the middleware that does not depend on a framework.
 
-import { denialMessage } from "./denial-message.js";
+import { answerDenial, UNAVAILABLE } from "./denial-message.js";
 import { InvalidRequestError, type RateLimiterError, UnavailableError } from "./errors.js";
 import { rateLimitHeaders } from "./headers.js";
 import type { Admission, AtomicDecision, Check, Decision } from "./types.js";
@@ -99,7 +99,6 @@ export interface Verdict {
   release?: Admission["release"];
 }
 
-const UNAVAILABLE = { status: 503, message: "Service Unavailable" } as const;
 const INVALID = {
   status: 400,
   message:
@@ -193,9 +192,8 @@ async function decide(
     return { headers, decision, rejection: rejectionOf(checks, decision) };
   } catch (error) {
     if (error instanceof UnavailableError) {
-      const retryAfter = String(Math.max(1, Math.ceil(error.retryAfterMs / 1000)));
       const rejection = { ...UNAVAILABLE, checks, error };
-      return { headers: { "Retry-After": retryAfter }, rejection };
+      return { headers: { ...error.headers }, rejection };
     }
     if (error instanceof InvalidRequestError && NO_ROOM_ERRORS.includes(error.code)) {
       return { headers: { "Retry-After": "1" }, rejection: { ...UNAVAILABLE, checks, error } };
@@ -208,17 +206,8 @@ async function decide(
 }
 
 function rejectionOf(checks: readonly Check[], decision: AtomicDecision): Rejection {
-  const denials = decision.decisions
-    .map((each, index): Denial => ({ ...each, key: checks[index]?.key ?? "" }))
-    .filter(({ allowed }) => !allowed);
-  const [denial] = denials
-    .filter(({ source }) => source !== "degraded")
-    .sort((a, b) => b.retryAfterMs - a.retryAfterMs);
-  const isOutage = denials.length > 0 && !denial;
-  if (isOutage) return { ...UNAVAILABLE, checks, decision };
-
-  const message = denials.some(({ permanentBlock }) => permanentBlock)
-    ? "Access is blocked."
-    : denialMessage(denial?.cause, (denial ?? decision).retryAfterMs);
-  return { status: 429, message, denial, checks, decision };
+  const keyed = decision.decisions.map(
+    (each, index): Denial => ({ ...each, key: checks[index]?.key ?? "" }),
+  );
+  return { ...answerDenial(keyed, decision.retryAfterMs), checks, decision };
 }

@@ -12,9 +12,10 @@ import {
 } from "distributed-rate-limiter/express";
 import { rateLimit as honoMiddleware } from "distributed-rate-limiter/hono";
 import express from "express";
+import fastify from "fastify";
 import { Hono } from "hono";
 import { HTTPException } from "hono/http-exception";
-import { listen, PATIENT, SILENT, startCluster, times } from "./support.js";
+import { listen, PATIENT, REFUSING, SILENT, startCluster, times } from "./support.js";
 
 const cluster = await startCluster();
 after(() => cluster.stop());
@@ -207,4 +208,57 @@ test("an Express hook may respond later, however it declares its parameters", as
   const get = await serve(t, express().use(middleware));
   const { status, body } = await get("anyone");
   assert.deepEqual([status, body], [429, "rendered"]);
+});
+
+describe("an error that a handler does not catch", () => {
+  const rule = { policy: "streams", key: () => "uncaught" };
+  const honoListener = (app: Hono) =>
+    getRequestListener(app.fetch, { overrideGlobalObjects: false });
+  const hosts: Record<string, (handler: () => Promise<never>) => Promise<http.RequestListener>> = {
+    Express: async (handler) =>
+      express()
+        .set("env", "test")
+        .use((_req, _res, next) => handler().catch(next)),
+    Fastify: async (handler) => {
+      const app = fastify().get("/", handler);
+      await app.ready();
+      return app.routing;
+    },
+    Hono: async (handler) => honoListener(new Hono().get("/", handler)),
+    "Hono with onError": async (handler) => {
+      const app = new Hono().get("/", honoMiddleware(admin, rule), handler);
+      return honoListener(app.onError((_error, c) => c.text("", 500)));
+    },
+  };
+  const offline = { endpoints: [REFUSING], timeoutMs: 20, ...SILENT };
+  const reserving = (client: Client, policy: string) => async () => {
+    await client.reserve(policy, "abuser");
+    assert.fail("the reservation was granted");
+  };
+
+  for (const [name, host] of Object.entries(hosts)) {
+    test(`is a 429 for a denial and a 503 for an outage in ${name}`, async (t) => {
+      t.mock.method(console, "error", () => {});
+      await using throwing = new Client(offline);
+      await using failingClosed = new Client({ ...offline, onUnavailable: "deny" });
+      for (const [handler, ...expected] of [
+        [reserving(admin, "three"), 429, "60"],
+        [reserving(failingClosed, "three"), 503, "1"],
+        [reserving(throwing, "three"), 503, "1"],
+        [reserving(admin, "missing"), 500, null],
+      ] as const) {
+        const get = await serve(t, await host(handler));
+        const { status, headers, body } = await get("anyone");
+        assert.deepEqual([status, headers.get("retry-after")], expected);
+        assert.doesNotMatch(body, /abuser/);
+      }
+    });
+  }
+
+  test("keeps the response that Hono's onError has chosen for it", async () => {
+    const app = new Hono()
+      .get("/", honoMiddleware(admin, rule), reserving(admin, "three"))
+      .onError((_error, c) => c.body(null, 402));
+    assert.equal((await app.request("/")).status, 402);
+  });
 });
