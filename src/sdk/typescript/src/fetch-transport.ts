@@ -6,6 +6,8 @@ import { connectionError, type TlsOptions, type Transport, timeoutError } from "
 // Node and Bun. Any other failure is assumed to have reached the node.
 const NOT_SENT =
   /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|E(HOST|NET)UNREACH|UND_ERR_CONNECT_TIMEOUT|ConnectionRefused)$/;
+/** Deno's errors have no code. A URL has no spaces, so a key in it cannot match this. */
+const DENO_NOT_SENT = /: client error \(Connect\): /;
 
 export function createTransport(tls?: TlsOptions, fetch = globalThis.fetch): Transport {
   if (tls) {
@@ -30,7 +32,8 @@ export function createTransport(tls?: TlsOptions, fetch = globalThis.fetch): Tra
         if (cause.name === "HTTPParserError") {
           throw new ProtocolError(`${url.origin} does not speak HTTP`, { cause });
         }
-        throw connectionError(url, cause, !NOT_SENT.test(cause.code ?? ""));
+        const isUnsent = NOT_SENT.test(cause.code ?? "") || DENO_NOT_SENT.test(cause.message);
+        throw connectionError(url, cause, !isUnsent);
       } finally {
         cancelTimeout();
         signal?.removeEventListener("abort", abort);

@@ -12,9 +12,12 @@ export const MAX_CONNECTIONS = 64;
 /** The codes that Node gives to OpenSSL's certificate verification errors. */
 const UNTRUSTED =
   /CERT|CRL|^UNABLE_TO_|^(INVALID_(CA|PURPOSE)|PATH_LENGTH_EXCEEDED|HOSTNAME_MISMATCH|UNSPECIFIED)$/;
-// These two match messages, because the code may be just EPROTO.
-const TLS_ALERT = /SSL routines:.*alert/;
-const NOT_TLS = /SSL routines:.*(wrong version number|packet length too long)/;
+// These two match messages, because Node's code may be just EPROTO, and Deno has none.
+const TLS_REJECTED = /SSL routines:.*alert|invalid peer certificate|received fatal alert/;
+const NOT_TLS =
+  /SSL routines:.*(wrong version number|packet length too long)|corrupt message of type InvalidContentType/;
+/** Deno quotes the request's URL, whose query can have a key. */
+const QUERY = /\?[^\s)]+/g;
 /** All that workerd says about a rejected certificate, but also about an unknown host name. */
 const WORKERD_OPAQUE = /^internal error/;
 
@@ -67,15 +70,19 @@ export function connectionError(
   wasSent: boolean,
 ): RateLimiterError {
   // A failure to connect to several addresses has a code but no message.
-  const message = cause.message || String(cause.code);
+  const message = cause.message?.replace(QUERY, "") || String(cause.code);
   const mayBeUntrusted = url.protocol === "https:" && WORKERD_OPAQUE.test(message);
-  if (mayBeUntrusted || UNTRUSTED.test(cause.code ?? "") || TLS_ALERT.test(message)) {
+  if (mayBeUntrusted || UNTRUSTED.test(cause.code ?? "") || TLS_REJECTED.test(message)) {
     const problem = `TLS with ${url.origin} failed (${message.trim()}); check the host name, the CA and the client certificate`;
     return new UnauthorizedError(problem, { code: "tls-failed", cause });
   }
   if (NOT_TLS.test(message))
     return new ProtocolError(`${url.origin} does not speak TLS`, { cause });
-  if (cause.code === "EMFILE" || cause.code === "ENFILE") {
+  if (
+    cause.code === "EMFILE" ||
+    cause.code === "ENFILE" ||
+    message.includes("Too many open files")
+  ) {
     // End users can cause this by holding connections open, so it must not fail open.
     const details = { code: "too-many-open-files", wasSent: false, failsClosed: true, cause };
     return new TransportError(`${message}; raise the limit on open files`, details);

@@ -375,6 +375,37 @@ test("a breaker is not trusted after a freeze, even if its timer runs first", as
   assert.equal((await client.check("p", "k")).source, "owner");
 });
 
+/** Fails as `fetch` does on Deno 2.9. */
+function failLikeDeno(url: URL, reason: string): never {
+  const cause = new Error(`error sending request for url (${url}): client error ${reason}`);
+  throw new TypeError("fetch failed", { cause });
+}
+
+for (const [reason, requests] of [
+  ["(Connect): tcp connect error: Connection refused (os error 111)", 2],
+  ["(SendRequest): connection closed before message completed", 1],
+] as const) {
+  test(`on Deno, a charge tries ${requests} of 2 endpoints after ${reason}`, async (t) => {
+    const options = { endpoints: ["http://a", "http://b"], timeoutMs: 10 };
+    const { client, sentAt } = stub(t, (url) => failLikeDeno(url, reason), options);
+    await assert.rejects(client.charge("p", "k"), { mayHaveCounted: requests === 1 });
+    assert.equal(sentAt.length, requests);
+  });
+}
+
+for (const [reason, code] of [
+  ["invalid peer certificate: UnknownIssuer", "tls-failed"],
+  ["received corrupt message of type InvalidContentType", "protocol-error"],
+  ["tcp open error: Too many open files (os error 24)", "too-many-open-files"],
+]) {
+  test(`on Deno, ${code} neither fails open nor shows the key`, async (t) => {
+    const respond = (url: URL) => failLikeDeno(url, `(Connect): ${reason}`);
+    const { client } = stub(t, respond, { onUnavailable: "allow", timeoutMs: 10 });
+    await assert.rejects(client.check("p", "k"), { code });
+    await assert.rejects(client.usage("p", "secret"), (error) => !`${error}`.includes("secret"));
+  });
+}
+
 test("a lack of file descriptors does not fail open", async (t) => {
   const respond = () =>
     Promise.reject(new TypeError("fetch failed", { cause: { code: "EMFILE" } }));
