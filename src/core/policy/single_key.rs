@@ -10,7 +10,7 @@ use super::address::{AddressRange, Ipv6Prefix, ends_with_range, parse_address};
 use crate::types::{BY_HASH, HashedKey, escape};
 
 const HASH_ADVICE: &str = "looks like the hash of a key; pass it as `key_hash` over HTTP, with \
-    `--key-hash`, as `KeyHash` in Python, as `{ keyHash }` in TypeScript, with `ByHash()` in Go, or \
+    `--key-hash`, as `KeyHash` in Python and TypeScript, with `ByHash()` in Go, or \
     with `hash/` before the name of the policy in Rust";
 
 const LITERAL_ADVICE: &str =

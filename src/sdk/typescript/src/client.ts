@@ -1,3 +1,4 @@
+import { validateCall, validateChecks, validateCosts, validatePatch } from "./arguments.js";
 import { Attempts, MAX_WAIT_MS } from "./attempts.js";
 import { Batcher } from "./batcher.js";
 import { DenialCache } from "./denial-cache.js";
@@ -53,6 +54,7 @@ import type {
   OverridePatch,
   UsageReport,
 } from "./types.js";
+import { validateOptions, validateType } from "./validation.js";
 import { WaitQueues } from "./wait-queues.js";
 
 const DEGRADED_RETRY_AFTER_MS = 1000;
@@ -165,6 +167,7 @@ export interface PolicyFile {
  *   unknown.
  * - {@link UnauthorizedError} if the access token or a certificate is not accepted.
  * - {@link ProtocolError} if the response does not come from a node.
+ * - A `TypeError` if an option is unknown, or if an argument or option has the wrong type.
  */
 export class Client implements AsyncDisposable {
   readonly #endpoints: Endpoints;
@@ -210,6 +213,7 @@ export class Client implements AsyncDisposable {
    * @param key The thing that you limit, such as a user ID. It must have 1 to 256 bytes of UTF-8.
    */
   async check(policy: string, key: string, options: CheckOptions = {}): Promise<Decision> {
+    validateCall("check", options);
     const { cost, limit, signal } = options;
     const checks = [{ policy, key, cost, limit }];
     const result = await this.#decide("check", checks, options, () => this.#check(checks, signal));
@@ -217,7 +221,8 @@ export class Client implements AsyncDisposable {
   }
 
   /** Makes up to 16 checks together. If any of them is denied, none is counted. */
-  checkAll(checks: readonly Check[], options: CallOptions = {}): Promise<AtomicDecision> {
+  async checkAll(checks: readonly Check[], options: CallOptions = {}): Promise<AtomicDecision> {
+    validateCall("checkAll", options);
     return this.#decide("check_all", checks, options, () => this.#check(checks, options.signal));
   }
 
@@ -228,6 +233,7 @@ export class Client implements AsyncDisposable {
    * A peek never uses the denial cache, and it is always safe to repeat.
    */
   async peek(policy: string, key: string, options: CheckOptions = {}): Promise<Decision> {
+    validateCall("peek", options);
     const { cost, limit, signal } = options;
     const check = { policy, key, cost, limit };
     const result = await this.#decide("peek", [check], options, () => this.#peek(check, signal));
@@ -242,7 +248,8 @@ export class Client implements AsyncDisposable {
    * @param isOpen Says whether the request is still being served. The client asks before each
    *   renewal. Without renewals, the permits expire within a minute.
    */
-  admit(checks: readonly Check[], isOpen: () => boolean): Promise<Admission> {
+  async admit(checks: readonly Check[], isOpen: () => boolean): Promise<Admission> {
+    validateType("admit", "isOpen", isOpen, ["function"]);
     return this.#decide("check_all", checks, {}, async (): Promise<Admission> => {
       const sentAt = performance.now();
       const result = await this.#check(checks, undefined, crypto.randomUUID());
@@ -267,6 +274,7 @@ export class Client implements AsyncDisposable {
    *   yourself only if the error's `mayHaveCounted` is false.
    */
   async charge(policy: string, key: string, options: ChargeOptions = {}): Promise<Charge> {
+    validateCall("charge", options);
     const { cost, limit } = options;
     const charges = await this.chargeAll([{ policy, key, cost, limit }]);
     return charges[0] as Charge;
@@ -278,6 +286,7 @@ export class Client implements AsyncDisposable {
    * counted and others not.
    */
   async chargeAll(checks: readonly Check[]): Promise<Charge[]> {
+    validateChecks(checks);
     const call = { operation: "charge", checks, startedAt: performance.now() } as const;
     const decode = (response: HttpResponse) =>
       decodeCharges(decodeBody(response, 200), checks.length);
@@ -311,8 +320,9 @@ export class Client implements AsyncDisposable {
    *   that the turn cannot come in time.
    */
   async wait(policy: string, key: string, options: WaitOptions = {}): Promise<Decision> {
-    const { cost, limit } = options;
-    const result = await this.waitAll([{ policy, key, cost, limit }], options);
+    validateCall("wait", options);
+    const { cost, limit, ...waitOptions } = options;
+    const result = await this.waitAll([{ policy, key, cost, limit }], waitOptions);
     return result.decisions[0] as Decision;
   }
 
@@ -324,6 +334,7 @@ export class Client implements AsyncDisposable {
    *   that the turn cannot come in time.
    */
   async waitAll(checks: readonly Check[], options: WaitAllOptions = {}): Promise<AtomicDecision> {
+    validateCall("waitAll", options);
     const { maxWaitMs = MAX_WAIT_MS, signal } = options;
     const wait = () => this.#wait(checks, maxWaitMs, signal);
     const result = await this.#decide("wait", checks, options, wait);
@@ -355,6 +366,8 @@ export class Client implements AsyncDisposable {
     duration: number | string | null | undefined,
     options: PauseOptions = {},
   ): Promise<number> {
+    validateType("pause", "duration", duration, ["number", "string", "null", "undefined"]);
+    validateCall("pause", options);
     const { limit, signal } = options;
     const { literal, ...name } = nameKey(key, options.literal);
     const durationMs = pauseMs(duration, (value) => this.#reporter.unreadablePause(value));
@@ -385,12 +398,14 @@ export class Client implements AsyncDisposable {
    *
    * @throws {@link RateLimitExceededError} if the reservation is denied.
    */
-  reserve(
+  async reserve(
     policy: string,
     key: string,
     options: CheckOptions & ReserveOptions = {},
   ): Promise<Reservation> {
-    return this.reserveAll([{ policy, key, cost: options.cost, limit: options.limit }], options);
+    validateCall("reserve", options);
+    const { cost, limit, ...reserveOptions } = options;
+    return this.reserveAll([{ policy, key, cost, limit }], reserveOptions);
   }
 
   /**
@@ -400,6 +415,7 @@ export class Client implements AsyncDisposable {
    * @throws {@link RateLimitExceededError} if the reservation is denied.
    */
   async reserveAll(checks: readonly Check[], options: ReserveOptions = {}): Promise<Reservation> {
+    validateCall("reserveAll", options);
     const operation = options.maxWaitMs === undefined ? "reserve" : "wait";
     const reserve = () => this.#reserve(checks, options);
     const result = await this.#decide(operation, checks, options, reserve);
@@ -414,7 +430,9 @@ export class Client implements AsyncDisposable {
    * @throws {@link UnknownReservationError} if the reservation is no longer open. A repeated call
    *   therefore changes nothing.
    */
-  settle(token: string, costs: number | readonly number[]): Promise<void> {
+  async settle(token: string, costs: number | readonly number[]): Promise<void> {
+    validateType("settle", "token", token, ["string"]);
+    validateCosts(costs);
     return this.#reserver.settle(token, [costs].flat());
   }
 
@@ -424,7 +442,8 @@ export class Client implements AsyncDisposable {
    * @param token The result of {@link Reservation.detach}.
    * @throws {@link UnknownReservationError} if the reservation is no longer open.
    */
-  cancel(token: string): Promise<void> {
+  async cancel(token: string): Promise<void> {
+    validateType("cancel", "token", token, ["string"]);
     return this.#reserver.cancel(token);
   }
 
@@ -433,6 +452,7 @@ export class Client implements AsyncDisposable {
    * counts nothing, and needs no admin token.
    */
   async usage(policy: string, key: KeyRef, options: KeyOptions = {}): Promise<UsageReport> {
+    validateCall("usage", options);
     const { limit, literal, signal } = options;
     const path = keyPath(policy, nameKey(key, literal), limit);
     const decode = (response: HttpResponse) => decodeUsage(decodeBody(response, 200));
@@ -444,6 +464,7 @@ export class Client implements AsyncDisposable {
    * stay in place. This needs an admin token, unless you pass the key's inline `limit`.
    */
   async reset(policy: string, key: KeyRef, options: KeyOptions = {}): Promise<void> {
+    validateCall("reset", options);
     const { limit, literal, signal } = options;
     const path = keyPath(policy, nameKey(key, literal), limit);
     await this.#changeKey({ method: "DELETE", path }, signal);
@@ -463,6 +484,8 @@ export class Client implements AsyncDisposable {
     used: readonly (number | null)[],
     options: SetUsageOptions = {},
   ): Promise<void> {
+    validateType("setUsage", "used", used, ["array"]);
+    validateCall("setUsage", options);
     const { signal } = options;
     const { literal, ...name } = nameKey(key, options.literal);
     const body = encodeUsage(policy, used, literal);
@@ -483,6 +506,8 @@ export class Client implements AsyncDisposable {
     patch: OverridePatch,
     options: CallOptions = {},
   ): Promise<OverrideChange> {
+    validatePatch(patch);
+    validateCall("setOverride", options);
     const { signal } = options;
     const { literal, ...name } = nameKey(key, patch.literal);
     const body = encodeOverride(policy, { ...patch, literal });
@@ -496,6 +521,7 @@ export class Client implements AsyncDisposable {
    * ends. This needs an admin token.
    */
   async block(policy: string, key: KeyRef, options: BlockOptions = {}): Promise<void> {
+    validateCall("block", options);
     const { signal, ...fields } = options;
     await this.setOverride(policy, key, { ...fields, limits: "blocked" }, { signal });
   }
@@ -504,7 +530,8 @@ export class Client implements AsyncDisposable {
    * Ends a block that was set by an admin, by the policy's `block_for` or by a pause. The key keeps
    * its other overrides. This needs an admin token.
    */
-  unblock(policy: string, key: KeyRef, options: LiteralOptions = {}): Promise<void> {
+  async unblock(policy: string, key: KeyRef, options: LiteralOptions = {}): Promise<void> {
+    validateCall("unblock", options);
     const { literal, signal } = options;
     return this.deleteOverride(policy, key, { layer: "block", literal, signal });
   }
@@ -518,6 +545,7 @@ export class Client implements AsyncDisposable {
     key: KeyRef,
     options: LayerOptions = {},
   ): Promise<OverrideEntry | undefined> {
+    validateCall("getOverride", options);
     const { layer, literal, signal } = options;
     const path = overridePath(policy, nameKey(key, literal), layer);
     const decode = (response: HttpResponse) => decodeOverride(decodeBody(response, 200));
@@ -534,6 +562,7 @@ export class Client implements AsyncDisposable {
    * override. This needs an admin token.
    */
   async deleteOverride(policy: string, key: KeyRef, options: DeleteOverrideOptions): Promise<void> {
+    validateCall("deleteOverride", options);
     const { layer, literal, signal } = options;
     const path = overridePath(policy, nameKey(key, literal), layer);
     await this.#changeKey({ method: "DELETE", path }, signal);
@@ -546,6 +575,7 @@ export class Client implements AsyncDisposable {
    * The client fetches further pages as you iterate, and `timeoutMs` applies to each page.
    */
   async *listOverrides(options: ListOptions = {}): AsyncGenerator<OverrideEntry, void> {
+    validateCall("listOverrides", options);
     const { policy, layer, signal } = options;
     const query = new URLSearchParams();
     if (policy !== undefined) query.set("policy", policy);
@@ -562,6 +592,8 @@ export class Client implements AsyncDisposable {
    * The client fetches further pages as you iterate, and `timeoutMs` applies to each page.
    */
   async *listUsage(policy: string, options: ListUsageOptions = {}): AsyncGenerator<KeyUsage, void> {
+    validateType("listUsage", "policy", policy, ["string"]);
+    validateCall("listUsage", options);
     const { minShare, type, signal } = options;
     const query = new URLSearchParams({ policy });
     if (minShare !== undefined) query.set("min_share", `${minShare}`);
@@ -584,7 +616,8 @@ export class Client implements AsyncDisposable {
   }
 
   /** Returns the cluster's current policy file. This needs a viewer or admin token. */
-  getPolicies(options: CallOptions = {}): Promise<PolicyFile> {
+  async getPolicies(options: CallOptions = {}): Promise<PolicyFile> {
+    validateCall("getPolicies", options);
     const { signal } = options;
     return this.#run({ method: "GET", path: "/v1/policies" }, { decode: decodePolicies, signal });
   }
@@ -597,7 +630,9 @@ export class Client implements AsyncDisposable {
    *   them.
    * @throws {@link InvalidRequestError} if the file is invalid. The message lists the mistakes.
    */
-  putPolicies(file: PolicyFile, options: CallOptions = {}): Promise<PolicyFile> {
+  async putPolicies(file: PolicyFile, options: CallOptions = {}): Promise<PolicyFile> {
+    validateOptions("a policy file", file, { toml: ["string"], etag: ["string"] });
+    validateCall("putPolicies", options);
     const { signal } = options;
     const { toml, etag } = file;
     const headers = { "content-type": "application/toml", "if-match": etag };
@@ -641,6 +676,7 @@ export class Client implements AsyncDisposable {
     options: CallOptions,
     request: () => Promise<AtomicDecision>,
   ): Promise<AtomicDecision> {
+    validateChecks(checks);
     const { signal } = options;
     const call = { operation, checks, signal, startedAt: performance.now() };
     try {
@@ -699,6 +735,10 @@ export class Client implements AsyncDisposable {
 
   #reserve(checks: readonly Check[], options: ReserveOptions): Promise<AtomicDecision> {
     const normalized = normalizeChecks(checks);
+    // JSON would turn NaN or infinity into `null`, which stands for the default.
+    if (!Number.isFinite(options.ttlMs ?? 0)) {
+      throw new RangeError(`ttlMs must be a finite number, but is ${options.ttlMs}`);
+    }
     if (options.maxWaitMs === undefined) return this.#reserver.reserve(normalized, options);
     return this.#waitQueues.run(checks, options.maxWaitMs, options.signal, (wait, signal) =>
       this.#reserver.reserve(normalized, { ...options, signal }, wait),

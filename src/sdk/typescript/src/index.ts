@@ -33,6 +33,7 @@ export {
   UnknownReservationError,
 } from "./errors.js";
 export { rateLimitHeaders } from "./headers.js";
+export { KeyHash } from "./key-name.js";
 export type { Limiter } from "./middleware.js";
 export type { ClientOptions } from "./options.js";
 export type { Logger, Outcome } from "./reporter.js";

@@ -1,8 +1,40 @@
 // How a request about one key names that key.
 
-import type { Check, KeyRef, OverrideLayer } from "./types.js";
+import type { Check, KeyRef, KeyUsage, OverrideEntry, OverrideLayer } from "./types.js";
+import { validateType } from "./validation.js";
 
 const HASH = /^hash:[0-9a-f]{32}-[0-9a-f]{8}$/;
+
+// An end user can send an object in place of a string, as JSON or as `?user[key]=x`, but cannot give
+// it one of these marks. They are shared with other copies of this package.
+const HASH_MARK = Symbol.for("distributed-rate-limiter.KeyHash");
+const ENTRY_MARK = Symbol.for("distributed-rate-limiter.Entry");
+
+/** Names a key by the hash that is shown for it under `secret_keys`. */
+export class KeyHash {
+  readonly #hash: string;
+
+  /** @param hash The whole hash, including `hash:`. */
+  constructor(hash: string) {
+    validateType("KeyHash", "hash", hash, ["string"]);
+    this.#hash = hash;
+    Object.defineProperty(this, HASH_MARK, { value: true });
+  }
+
+  /** Returns the hash. */
+  toString(): string {
+    return this.#hash;
+  }
+}
+
+/** Marks an entry as one that a node has returned. */
+export function markEntry<Entry>(entry: Entry): Entry {
+  return Object.defineProperty(entry, ENTRY_MARK, { value: true });
+}
+
+export function isEntry(value: unknown): value is OverrideEntry | KeyUsage {
+  return ENTRY_MARK in Object(value);
+}
 
 /** The query parameters that name a key. A request with a body has `literal` there instead. */
 interface KeyName {
@@ -12,8 +44,13 @@ interface KeyName {
 }
 
 export function nameKey(key: KeyRef, literal: boolean | undefined): KeyName {
-  if (typeof key !== "object") return literal ? { key, literal } : { key };
-  if ("keyHash" in key) return { key_hash: key.keyHash };
+  if (typeof key === "string") return literal ? { key, literal } : { key };
+  if (HASH_MARK in Object(key)) return { key_hash: key.toString() };
+  if (!isEntry(key)) {
+    throw new TypeError(
+      "the key must be a string, a KeyHash, or an entry that the client has returned (not a copy)",
+    );
+  }
   // A node lists a text that looks like a hash by its own hash, so this is no guess.
   return HASH.test(key.key) ? { key_hash: key.key } : { key: key.key, literal: true };
 }
@@ -25,11 +62,16 @@ export function keyPath(
   limit?: Check["limit"],
   suffix = "",
 ): string {
-  return `/v1/keys/${encodeURIComponent(policy)}${suffix}?${encodeQuery({ ...name, limit })}`;
+  return `/v1/keys/${encodePolicy(policy)}${suffix}?${encodeQuery({ ...name, limit })}`;
 }
 
 export function overridePath(policy: string, name: KeyName, layer?: OverrideLayer): string {
-  return `/v1/overrides/${encodeURIComponent(policy)}?${encodeQuery({ ...name, layer })}`;
+  return `/v1/overrides/${encodePolicy(policy)}?${encodeQuery({ ...name, layer })}`;
+}
+
+function encodePolicy(policy: string): string {
+  validateType("the call", "policy", policy, ["string"]);
+  return encodeURIComponent(policy);
 }
 
 function encodeQuery(parameters: Record<string, unknown>): URLSearchParams {

@@ -3,6 +3,7 @@ import { createTransport as createFetchTransport } from "./fetch-transport.js";
 import type { Logger, Outcome } from "./reporter.js";
 import { MAX_DELAY_MS } from "./timers.js";
 import type { TlsOptions, Transport } from "./transport.js";
+import { type OptionTypes, validateOptions, validateType } from "./validation.js";
 
 /** The options of a {@link Client}. */
 export interface ClientOptions {
@@ -90,8 +91,32 @@ export interface Settings {
   rebalanceIntervalMs: number;
 }
 
+const OPTION_TYPES: OptionTypes<ClientOptions> = {
+  endpoints: ["array", "undefined"],
+  token: ["string", "undefined"],
+  tls: ["object", "undefined"],
+  timeoutMs: ["number", "undefined"],
+  onUnavailable: ["string", "undefined"],
+  denialCacheSize: ["number", "undefined"],
+  rebalanceIntervalMs: ["number", "undefined"],
+  logger: ["object", "function", "undefined"],
+  onOutcome: ["function", "undefined"],
+  fetch: ["function", "undefined"],
+};
+const PEM = ["string", "object", "undefined"] as const;
+const TLS_TYPES: OptionTypes<TlsOptions> = { ca: PEM, cert: PEM, key: PEM };
+
 export function resolveOptions(options: ClientOptions): Settings {
-  const { tls, fetch } = options;
+  validateOptions("Client", options, OPTION_TYPES);
+  const { tls, fetch, logger = console, denialCacheSize = 0 } = options;
+  if (tls) validateOptions("tls", tls, TLS_TYPES);
+  validateType("logger", "warn", logger.warn, ["function"]);
+  validateType("logger", "info", logger.info, ["function"]);
+  if (!Number.isSafeInteger(denialCacheSize) || denialCacheSize < 0) {
+    throw new RangeError(
+      `denialCacheSize must be a whole number from 0, but is ${denialCacheSize}`,
+    );
+  }
   const { timeoutMs = 3000, onUnavailable = "throw", rebalanceIntervalMs = 60_000 } = options;
   if (!(Number.isFinite(timeoutMs) && timeoutMs > 0 && timeoutMs <= MAX_DELAY_MS)) {
     throw new RangeError(`timeoutMs must be a positive number below 2^31, but is ${timeoutMs}`);
@@ -111,7 +136,7 @@ export function resolveOptions(options: ClientOptions): Settings {
 }
 
 export function requirePositive(value: number, name: string): void {
-  if (typeof value === "number" && value > 0) return;
+  if (value > 0) return;
   throw new RangeError(`${name} must be a positive number, but is ${value}`);
 }
 
@@ -126,7 +151,7 @@ function endpointsFromEnvironment(): string[] {
 }
 
 function parseEndpoints(endpoints: readonly string[]): URL[] {
-  if (!Array.isArray(endpoints) || endpoints.length === 0) {
+  if (endpoints.length === 0) {
     throw new TypeError('endpoints must be a list of URLs, such as ["http://127.0.0.1:7480"]');
   }
   return endpoints.map((endpoint) => {

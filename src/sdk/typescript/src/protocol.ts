@@ -11,6 +11,7 @@ import {
   UnavailableError,
   UnknownReservationError,
 } from "./errors.js";
+import { markEntry } from "./key-name.js";
 import type { HttpResponse } from "./transport.js";
 import type {
   AtomicDecision,
@@ -178,7 +179,7 @@ function requireWhole(value: number, name: string, policy: string): void {
   throw new InvalidRequestError(message, { code: "bad-request" });
 }
 
-/** Returns checks in a canonical form, without any other properties that the objects have. */
+/** Returns checks in a canonical form. */
 export function normalizeChecks(checks: readonly Check[]): (Check & { cost: number })[] {
   return checks.map(({ policy, key, cost = 1, limit }) => {
     requireWhole(cost, "the cost", policy);
@@ -191,26 +192,10 @@ export function normalizeChecks(checks: readonly Check[]): (Check & { cost: numb
   });
 }
 
-/** An `OverrideEntry` has these too, and may be set again. */
-const READ_ONLY_OVERRIDE_FIELDS = ["policy", "key", "layer", "automatic"];
-
 export function encodeOverride(policy: string, patch: OverridePatch): string {
-  const {
-    limits,
-    tier,
-    expiresInMs,
-    resetDay,
-    timezone,
-    note,
-    literal,
-    clear = [],
-    ...rest
-  } = patch;
+  const { limits, tier, expiresInMs, resetDay, timezone, note, literal, clear = [] } = patch;
   const invalid = (message: string) =>
     new InvalidRequestError(message, { code: "invalid-argument" });
-  // If a misspelt `expiresInMs` were ignored, a trial would overwrite the permanent plan.
-  const unknown = Object.keys(rest).find((name) => !READ_ONLY_OVERRIDE_FIELDS.includes(name));
-  if (unknown) throw invalid(`an override has no field "${unknown}"; correct or remove it`);
   if (expiresInMs !== undefined) requireWhole(expiresInMs, "expiresInMs", policy);
   if (resetDay !== undefined) requireWhole(resetDay, "resetDay", policy);
 
@@ -340,7 +325,7 @@ function decodeLimitUsages(body: Json): Usage[] {
 }
 
 export function decodeOverride(body: Json): OverrideEntry {
-  return {
+  return markEntry({
     policy: field(body, "policy", "string"),
     key: field(body, "key", "string"),
     layer: field(body, "layer", "string") as OverrideLayer,
@@ -350,7 +335,7 @@ export function decodeOverride(body: Json): OverrideEntry {
     ...("reset_day" in body && { resetDay: field(body, "reset_day", "number") }),
     ...("timezone" in body && { timezone: field(body, "timezone", "string") }),
     ...("note" in body && { note: field(body, "note", "string") }),
-  };
+  });
 }
 
 function decodeOverrideLimits(body: Json) {
@@ -367,12 +352,12 @@ export function decodeOverrideChange(body: Json): OverrideChange {
 }
 
 export function decodeKeyUsage(body: Json): KeyUsage {
-  return {
+  return markEntry({
     policy: field(body, "policy", "string"),
     key: field(body, "key", "string"),
     share: field(body, "share", "number"),
     ...decodeUsage(body),
-  };
+  });
 }
 
 /** Decodes a page of a listing, whose entries are in the field `name`. */

@@ -1,5 +1,6 @@
 /// <reference lib="esnext.disposable" preserve="true" />
 
+import { validateCall, validateCosts } from "./arguments.js";
 import { humanDuration } from "./duration.js";
 import { InvalidRequestError, UnavailableError, UnknownReservationError } from "./errors.js";
 import { backgroundTimer, type Timer } from "./timers.js";
@@ -132,6 +133,7 @@ export class Reservation implements AtomicDecision, AsyncDisposable {
    * @throws {@link UnavailableError} during an outage.
    */
   async settle(costs: number | readonly number[]): Promise<void> {
+    validateCosts(costs);
     this.#end();
     try {
       await this.#handle?.settle([costs].flat());
@@ -171,6 +173,7 @@ export class Reservation implements AtomicDecision, AsyncDisposable {
    * @throws {@link UnavailableError} during an outage.
    */
   async renew(options: CallOptions = {}): Promise<void> {
+    validateCall("renew", options);
     const sentAt = performance.now();
     try {
       await this.#handle?.renew(options.signal);

@@ -1,3 +1,5 @@
+import type { KeyHash } from "./key-name.js";
+
 /** A request to take permits for one key under one policy. */
 export interface Check {
   /**
@@ -295,20 +297,14 @@ export type OverrideEntry = Override & {
   automatic: boolean;
 };
 
-/** Names a key by the hash that is shown for it under `secret_keys`. */
-export interface KeyHash {
-  /** The whole hash, including `hash:`. */
-  readonly keyHash: string;
-}
-
 /**
  * Names the key of a call such as {@link Client.usage} or {@link Client.unblock}:
  *
  * - A string is the key's text, and is never taken for a hash. A text that looks like a hash is
  *   refused, unless you set the option `literal`.
- * - `{ keyHash }` has the hash that is shown for a key under `secret_keys`.
+ * - A {@link KeyHash} has the hash that is shown for a key under `secret_keys`.
  * - An entry of a listing names the key that it describes, whether it has the text or the hash. It
- *   never needs `literal`.
+ *   never needs `literal`. Pass the entry itself, because a copy or any other object is refused.
  *
  * Naming a key by its hash needs at least a viewer token, and does not work with inline limits.
  */

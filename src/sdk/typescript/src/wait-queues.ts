@@ -344,7 +344,7 @@ function retryDelayMs(backoffMs: number, retryingWaiters: number): number {
 }
 
 function clampWait(maxWaitMs: number): number {
-  if (typeof maxWaitMs !== "number" || Number.isNaN(maxWaitMs)) {
+  if (Number.isNaN(maxWaitMs)) {
     throw new RangeError(`maxWaitMs must be a number, but is ${maxWaitMs}`);
   }
   return Math.min(Math.max(0, maxWaitMs), MAX_WAIT_MS);

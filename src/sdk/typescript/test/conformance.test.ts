@@ -11,6 +11,7 @@ import {
   type Check,
   Client,
   type ClientOptions,
+  KeyHash,
   type KeyRef,
   type Outcome,
   type OverrideEntry,
@@ -102,7 +103,7 @@ async function listedKey(client: Client, step: Step): Promise<KeyRef> {
   for await (const entry of listing) entries.push(entry);
   const [entry] = entries;
   assert.ok(entry && entries.length === 1, JSON.stringify(entries));
-  if (by === "hash") return { keyHash: entry.key };
+  if (by === "hash") return new KeyHash(entry.key);
   return by === "text" ? entry.key : entry;
 }
 
@@ -117,6 +118,7 @@ function operations(
   const reservation = () => reservations.get(step.reservation) ?? assert.fail("no reservation");
   const { policy, cost, limit, limits, tier, timezone, layer, id, max_hold_ms: maxHoldMs } = step;
   const { ttl_ms: ttlMs, expires_in_ms: expiresInMs, reset_day: resetDay } = step;
+  const { literal } = step;
   const token = tokens.get(step.reservation);
   const maxWaitMs = step.max_wait_ms;
   const key = step.key === "*" ? crypto.randomUUID() : step.key;
@@ -145,7 +147,7 @@ function operations(
       token === undefined ? reservation().settle(step.costs) : client.settle(token, step.costs),
     renew: () => reservation().renew(),
     cancel: () => (token === undefined ? reservation().cancel() : client.cancel(token)),
-    reset: () => client.reset(policy, keyRef, step),
+    reset: () => client.reset(policy, keyRef, { limit, literal }),
     set_usage: () => client.setUsage(policy, keyRef, step.used, { literal: step.literal }),
     set_override: () =>
       client.setOverride(policy, keyRef, {
@@ -159,11 +161,11 @@ function operations(
       } as OverridePatch),
     block: () =>
       client.block(policy, keyRef, { expiresInMs, note: step.note, literal: step.literal }),
-    unblock: () => client.unblock(policy, keyRef, step),
+    unblock: () => client.unblock(policy, keyRef, { literal }),
     get_override: async () => ({
-      override: describeOverride(await client.getOverride(policy, keyRef, step)),
+      override: describeOverride(await client.getOverride(policy, keyRef, { layer, literal })),
     }),
-    delete_override: () => client.deleteOverride(policy, keyRef, step),
+    delete_override: () => client.deleteOverride(policy, keyRef, { layer, literal }),
     list_overrides: async () => {
       const entries = [];
       for await (const entry of client.listOverrides({ policy, layer })) entries.push(entry);
@@ -323,7 +325,13 @@ class Runner implements AsyncDisposable {
     const keyRef = step.entry_of ? await listedKey(this.#client, step) : step.key;
     const all: Operations = {
       ...operations(this.#client, this.#reservations, this.#tokens, step, keyRef, signal),
-      usage: async () => describeUsage(await this.#observer.usage(step.policy, keyRef, step)),
+      usage: async () =>
+        describeUsage(
+          await this.#observer.usage(step.policy, keyRef, {
+            limit: step.limit,
+            literal: step.literal,
+          }),
+        ),
       request: () => {
         this.#application ??= new Application(this.#client);
         return this.#application.request(step);

@@ -1,0 +1,113 @@
+// The arguments that the client's methods accept. In plain JavaScript, nothing else would stop
+// `block(policy, key, 60_000)` from blocking a key for ever.
+
+import type {
+  BlockOptions,
+  ChargeOptions,
+  CheckOptions,
+  DeleteOverrideOptions,
+  KeyOptions,
+  LayerOptions,
+  ListOptions,
+  ListUsageOptions,
+  LiteralOptions,
+  PauseOptions,
+  SetUsageOptions,
+  WaitAllOptions,
+  WaitOptions,
+} from "./client.js";
+import { isEntry } from "./key-name.js";
+import type { ReserveOptions } from "./reservation.js";
+import type { CallOptions, Check, OverrideField, OverridePatch } from "./types.js";
+import { type OptionTypes, validateOptions, validateType } from "./validation.js";
+
+const BOOLEAN = ["boolean", "undefined"] as const;
+const NUMBER = ["number", "undefined"] as const;
+const STRING = ["string", "undefined"] as const;
+const LIMITS = ["string", "array", "undefined"] as const;
+
+const CALL: OptionTypes<CallOptions> = { signal: ["AbortSignal", "undefined"] };
+const CHARGE: OptionTypes<ChargeOptions> = { cost: NUMBER, limit: LIMITS };
+const CHECK: OptionTypes<CheckOptions> = { ...CHARGE, ...CALL };
+const WAIT: OptionTypes<WaitAllOptions> = { maxWaitMs: NUMBER, ...CALL };
+const LITERAL: OptionTypes<LiteralOptions> = { literal: BOOLEAN, ...CALL };
+const KEY: OptionTypes<KeyOptions> = { limit: LIMITS, ...LITERAL };
+const RESERVE: OptionTypes<ReserveOptions> = {
+  ttlMs: NUMBER,
+  id: STRING,
+  autoRenew: BOOLEAN,
+  maxHoldMs: NUMBER,
+  ...WAIT,
+};
+
+const METHOD_OPTIONS = {
+  check: CHECK,
+  checkAll: CALL,
+  peek: CHECK,
+  charge: CHARGE,
+  wait: { ...CHECK, ...WAIT } satisfies OptionTypes<WaitOptions>,
+  waitAll: WAIT,
+  pause: KEY satisfies OptionTypes<PauseOptions>,
+  reserve: { ...CHECK, ...RESERVE },
+  reserveAll: RESERVE,
+  renew: CALL,
+  usage: KEY,
+  reset: KEY,
+  setUsage: LITERAL satisfies OptionTypes<SetUsageOptions>,
+  setOverride: CALL,
+  block: { expiresInMs: NUMBER, note: STRING, ...LITERAL } satisfies OptionTypes<BlockOptions>,
+  unblock: LITERAL,
+  getOverride: { layer: STRING, ...LITERAL } satisfies OptionTypes<LayerOptions>,
+  deleteOverride: { layer: ["string"], ...LITERAL } satisfies OptionTypes<DeleteOverrideOptions>,
+  listOverrides: { policy: STRING, layer: STRING, ...CALL } satisfies OptionTypes<ListOptions>,
+  listUsage: { minShare: NUMBER, type: STRING, ...CALL } satisfies OptionTypes<ListUsageOptions>,
+  getPolicies: CALL,
+  putPolicies: CALL,
+};
+
+const CHECK_FIELDS: OptionTypes<Check> = {
+  policy: ["string"],
+  // A missing key, as from an absent header, gets the same error as an empty one.
+  key: ["string", "null", "undefined"],
+  ...CHARGE,
+};
+
+const PATCH_FIELDS: OptionTypes<OverridePatch> = {
+  limits: LIMITS,
+  tier: ["string", "null", "undefined"],
+  expiresInMs: NUMBER,
+  resetDay: NUMBER,
+  timezone: STRING,
+  note: STRING,
+  clear: ["array", "undefined"],
+  literal: BOOLEAN,
+};
+/** A stored override may be set again. In any other patch, `layer` would only seem to be obeyed. */
+const ENTRY_FIELDS = {
+  ...PATCH_FIELDS,
+  policy: STRING,
+  key: STRING,
+  layer: STRING,
+  automatic: BOOLEAN,
+};
+const CLEARABLE: readonly OverrideField[] = ["limits", "tier", "resetDay", "timezone"];
+
+export function validateCall(method: keyof typeof METHOD_OPTIONS, options: unknown): void {
+  validateOptions(method, options, METHOD_OPTIONS[method]);
+}
+
+export function validateChecks(checks: readonly Check[]): void {
+  validateType("the call", "checks", checks, ["array"]);
+  for (const check of checks) validateOptions("a check", check, CHECK_FIELDS);
+}
+
+export function validateCosts(costs: number | readonly number[]): void {
+  for (const cost of [costs].flat()) validateType("settle", "costs", cost, ["number"]);
+}
+
+export function validatePatch(patch: OverridePatch): void {
+  validateOptions("an override", patch, isEntry(patch) ? ENTRY_FIELDS : PATCH_FIELDS);
+  if (patch.clear?.some((name) => !CLEARABLE.includes(name))) {
+    throw new TypeError(`"clear" of an override can list only ${CLEARABLE.join(", ")}`);
+  }
+}
