@@ -2,6 +2,7 @@
 
 import http from "node:http";
 import https from "node:https";
+import { createSecureContext } from "node:tls";
 import { ProtocolError } from "./errors.js";
 import { timeoutWithGrace } from "./timers.js";
 import {
@@ -32,7 +33,15 @@ function ignore(): void {}
 export function createTransport(tls: TlsOptions = {}): Transport {
   const [ca, cert, key] = [tls.ca, tls.cert, tls.key].map((pem) => pem && Buffer.from(pem));
   const plainAgent = new http.Agent(POOL);
-  const secureAgent = new https.Agent({ ...POOL, ca, cert, key });
+  let secureAgent: https.Agent | undefined;
+  const getSecureAgent = () => {
+    // Without a shared context, Node parses the certificates again for every connection.
+    secureAgent ??= new https.Agent({
+      ...POOL,
+      secureContext: createSecureContext({ ca, cert, key }),
+    });
+    return secureAgent;
+  };
   return {
     send: (
       url,
@@ -42,7 +51,7 @@ export function createTransport(tls: TlsOptions = {}): Transport {
     ) =>
       new Promise((resolve, reject) => {
         const isSecure = url.protocol === "https:";
-        const agent = isSecure ? secureAgent : plainAgent;
+        const agent = isSecure ? getSecureAgent() : plainAgent;
         if (atMostOnce) closeIdleConnections(agent);
         // A response may be read only after a freeze, so its time proves nothing.
         const sentAt = Date.now();
@@ -103,7 +112,7 @@ export function createTransport(tls: TlsOptions = {}): Transport {
       }),
     close() {
       plainAgent.destroy();
-      secureAgent.destroy();
+      secureAgent?.destroy();
     },
   };
 }

@@ -98,7 +98,8 @@ export class WaitQueues {
       if (!this.#connections.hasTurn(waiter)) return await this.#pollLast(waiter);
 
       this.#openings.join(waiter);
-      await waiter.sleep(this.#timeoutMs, this.#openings);
+      // If all gave up on a slow queue together, their TLS handshakes would time each other out.
+      await waiter.sleep(Math.max(waiter.timeLeftMs, this.#timeoutMs), this.#openings);
       atEndOfTurn(() => this.#openings.leave(waiter));
       return await this.#stayAtNode(waiter);
     } finally {

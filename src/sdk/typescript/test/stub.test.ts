@@ -625,6 +625,16 @@ test("closing ends waiters, and cancels what those in flight may hold", async (t
   assert.equal(cancelled, 4);
 });
 
+test("waiters connect a few at a time, however slow the event loop is", async (t) => {
+  const { client, sentAt } = stub(t, (_url, _body, signal) => hang(signal), { timeoutMs: 1000 });
+  const waiters = times(100, (index) => client.wait("p", `key-${index}`));
+  await setImmediate();
+  t.mock.timers.tick(1000);
+  await setImmediate();
+  assert.ok(sentAt.length < 50, `${sentAt.length} requests`);
+  await Promise.all([assert.rejects(waiters, { code: "closed" }), client.close()]);
+});
+
 test("a wait that cannot be honoured is refused", async (t) => {
   const { client } = stub(t, reserved);
   await assert.rejects(client.wait("p", "k", { maxWaitMs: Number.NaN }), RangeError);
