@@ -18,6 +18,7 @@ import { text } from "node:stream/consumers";
 import timers from "node:timers";
 import { fileURLToPath } from "node:url";
 import { announceReset } from "./resets.js";
+import { type OptionTypes, validateOptions } from "./validation.js";
 
 // Taken now, before a test can replace them with fake timers.
 const { clearTimeout, setTimeout } = timers;
@@ -58,6 +59,12 @@ export interface TestNodeOptions {
   binary?: string;
 }
 
+const OPTION_TYPES: OptionTypes<TestNodeOptions> = {
+  policies: ["string", "object", "undefined"],
+  url: ["string", "undefined"],
+  binary: ["string", "undefined"],
+};
+
 /**
  * A throwaway node. It does not keep your process alive. If you declare it with `await using`,
  * `stop` is called at the end of the block.
@@ -91,6 +98,7 @@ export interface TestNode extends AsyncDisposable {
  *   `url` cannot be reached or is not one of `ratelimitd dev`.
  */
 export async function startTestNode(options: TestNodeOptions = {}): Promise<TestNode> {
+  validateOptions("startTestNode", options, OPTION_TYPES);
   const url = options.url ?? process.env.RATELIMIT_TEST_URL;
   return url ? takeOverNode(url, options) : spawnNode(options);
 }

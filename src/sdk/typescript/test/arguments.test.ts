@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { inspect } from "node:util";
 import { Client } from "distributed-rate-limiter";
+import { startTestNode } from "distributed-rate-limiter/testing";
 import { SILENT } from "./support.js";
 
 const endpoints = ["http://node"];
@@ -111,4 +112,8 @@ test("a client refuses unknown options and wrong types", () => {
   ] as const) {
     assert.throws(() => Reflect.construct(Client, [options]), message);
   }
+});
+
+test("a test node refuses a path in place of its options", async () => {
+  await assert.rejects(startTestNode("limits.toml" as never), /needs an object/);
 });
