@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use ratelimit_core::protocol::client::{
     Cleared, MAX_BATCH_SIZE, Namespace, PolicyRef, Receipt, RequestBody, ResponseBody,
+    WireReservation,
 };
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::types::{KeyError, SlotTime, Source};
@@ -336,19 +337,22 @@ async fn a_reservation_is_settled_or_cancelled_by_its_id() {
         let denied = client.reserve("api", "user", 10).await;
         assert!(matches!(denied, Err(Error::RateLimitExceeded { .. })));
     };
-    let reserved = |reservation, allowed| ResponseBody::Reserved {
+    let reserved = |id: Option<u64>, allowed| ResponseBody::Reserved {
         decision: ratelimit_core::protocol::client::WireDecision {
             allowed,
             ..granted(1)
         },
-        reservation,
+        reservation: id.map(|id| WireReservation {
+            id,
+            ttl_ms: 900_000,
+        }),
     };
     let script = async {
         let frame = stream.frame().await;
         let RequestBody::Reserve { check, terms, .. } = frame.request().body else {
             panic!("expected a reserve request")
         };
-        assert_eq!((check.cost, terms.ttl_ms), (10, 900_000));
+        assert_eq!((check.cost, terms.ttl_ms), (10, Some(900_000)));
         stream
             .respond(frame.request().id, reserved(Some(21), true))
             .await;

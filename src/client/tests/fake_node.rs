@@ -6,7 +6,8 @@ use quinn::{Connection, Endpoint, RecvStream, SendStream};
 use ratelimit_core::api::Stopwatch;
 use ratelimit_core::policy::address::Ipv6Prefix;
 use ratelimit_core::protocol::client::{
-    CheckRequest, Receipt, Request, RequestBody, Response, ResponseBody, WireDecision, WireSource,
+    CheckRequest, Receipt, Request, RequestBody, Response, ResponseBody, WireDecision,
+    WireReservation, WireSource,
 };
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::frame;
@@ -429,7 +430,10 @@ pub(super) fn proposed_id(frame: &Frame) -> u64 {
 
 pub(super) fn reserved(decision: WireDecision, reservation: u64) -> ResponseBody {
     ResponseBody::Reserved {
-        reservation: decision.allowed.then_some(reservation),
+        reservation: decision.allowed.then_some(WireReservation {
+            id: reservation,
+            ttl_ms: 60_000,
+        }),
         decision,
     }
 }

@@ -1,10 +1,8 @@
 //! Dropped reservations are closed in the background, with the right count.
 
-use std::time::Duration;
-
 use futures_util::future::FutureExt;
 use ratelimit_core::api::{Error, Reservation};
-use ratelimit_core::protocol::client::{RequestBody, ResponseBody};
+use ratelimit_core::protocol::client::{RequestBody, ResponseBody, WireReservation};
 use ratelimit_core::protocol::error::WireError;
 
 use super::fake_node::{
@@ -109,14 +107,15 @@ async fn a_reserve_request_is_resent_under_the_same_id() {
 async fn a_reservation_is_renewed_until_the_node_no_longer_knows_it() {
     let node = FakeNode::start();
     let (client, mut stream) = node.connected(node.client()).await;
-    let call = client
-        .reserve("api", "user", 10)
-        .ttl(Duration::from_secs(6));
-    let script = expect_request(
-        &mut stream,
-        ("reserve", "user", 10),
-        reserved(granted(1), 21),
-    );
+    let call = client.reserve("api", "user", 10);
+    let response = ResponseBody::Reserved {
+        decision: granted(1),
+        reservation: Some(WireReservation {
+            id: 21,
+            ttl_ms: 6000,
+        }),
+    };
+    let script = expect_request(&mut stream, ("reserve", "user", 10), response);
     let reservation = tokio::join!(call, script).0.unwrap().reservation;
     let frame = stream.frame().await;
     assert!(matches!(

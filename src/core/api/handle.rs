@@ -10,6 +10,7 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
 use super::backend::{BackendError, KeyBackend, send};
+use super::reservation::DEFAULT_RESERVATION_TTL;
 use super::target::OwnedTarget;
 use crate::protocol::call::{self, ClientCall};
 use crate::protocol::client::PolicyKey;
@@ -23,17 +24,27 @@ pub struct ReservationHandle {
     parts: Vec<(OwnedTarget, Option<u64>)>,
     /// For each of the caller's checks, the index of its part.
     part_of_check: Vec<usize>,
+    /// The shortest time to live of the parts, if it is known. A token does not carry it.
+    #[serde(skip)]
+    ttl: Option<Duration>,
 }
 
 impl ReservationHandle {
     pub(super) const fn new(
         parts: Vec<(OwnedTarget, Option<u64>)>,
         part_of_check: Vec<usize>,
+        ttl: Option<Duration>,
     ) -> Self {
         Self {
             parts,
             part_of_check,
+            ttl,
         }
+    }
+
+    /// Returns how long all keys of a new reservation stay reserved unless it is renewed.
+    pub fn ttl(&self) -> Duration {
+        self.ttl.unwrap_or(DEFAULT_RESERVATION_TTL)
     }
 
     /// Returns each distinct policy and key.

@@ -4,7 +4,10 @@
 //! owner measures it from later, on the slot clock, which never runs fast. So the holder gives up
 //! before the owner can hand its concurrency permit to another caller.
 
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::{Arc, Weak};
+use std::task::Poll;
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -28,9 +31,12 @@ pub(super) fn renewal_interval(ttl: Duration) -> Duration {
     ttl.min(MAX_RESERVATION_TTL) / 3
 }
 
+/// The validity of the last successful request, or why the renewals have ended.
+type State = Result<Validity, Error>;
+
 /// A task that renews a reservation. It ends when this is dropped.
 pub(super) struct Renewal {
-    failure: watch::Receiver<Option<Error>>,
+    state: watch::Receiver<State>,
 }
 
 impl Renewal {
@@ -38,22 +44,20 @@ impl Renewal {
     pub(super) fn start(
         backend: &SharedBackend<Error>,
         handle: ReservationHandle,
-        ttl: Duration,
         max_hold: Duration,
         since_request: Stopwatch,
         timeout: Duration,
     ) -> Self {
-        let validity = Validity::new(ttl.min(MAX_RESERVATION_TTL), since_request);
+        let validity = Validity::new(handle.ttl().min(MAX_RESERVATION_TTL), since_request);
 
-        // A response that took longer than the time to live has expired already. Report that now
-        // rather than from the task, so that the holder never starts its work.
-        if validity.remaining().is_zero() {
-            let (_, failure) = watch::channel(Some(validity.timeout_error()));
-            return Self { failure };
+        // A response that took longer than the time to live has expired already.
+        if validity.is_over() {
+            let (_, state) = watch::channel(Err(validity.timeout_error()));
+            return Self { state };
         }
 
         let since_grant = Stopwatch::start();
-        let (sender, failure) = watch::channel(None);
+        let (sender, state) = watch::channel(Ok(validity));
         // Weak, so that a sleeping task does not keep a dropped limiter's files open.
         let weak = Arc::downgrade(backend);
         backend.spawn(Box::pin(async move {
@@ -61,22 +65,32 @@ impl Renewal {
                 biased;
                 () = sender.closed() => {}
                 () = sleep(max_hold.saturating_sub(since_grant.now())) => {
-                    sender.send_replace(Some(Error::MaxHoldReached(max_hold)));
+                    _ = sender.send_replace(Err(Error::MaxHoldReached(max_hold)));
                 }
-                error = renew_until_failure(weak, handle, validity, timeout) => {
+                error = renew_until_failure(weak, handle, validity, timeout, &sender) => {
                     tracing::debug!(%error, "cannot renew a reservation");
-                    sender.send_replace(Some(error));
+                    _ = sender.send_replace(Err(error));
                 }
             }
         }));
-        Self { failure }
+        Self { state }
     }
 
-    /// Resolves once the task has given up, or has been dropped by its runtime.
+    /// Resolves once the task has given up or has been dropped by its runtime, or the validity ends.
     pub(super) async fn failed(&self) -> Error {
-        let mut failure = self.failure.clone();
-        let error = failure.wait_for(Option::is_some).await.ok();
-        error.and_then(|e| e.clone()).unwrap_or(Error::Closed)
+        let mut state = self.state.clone();
+        let mut task_end = pin!(async { while state.changed().await.is_ok() {} });
+        poll_fn(|cx| {
+            let has_ended = task_end.as_mut().poll(cx).is_ready();
+            match &*self.state.borrow() {
+                Err(error) => Poll::Ready(error.clone()),
+                Ok(_) if has_ended => Poll::Ready(Error::Closed),
+                // The task cannot report this while the holder blocks its thread.
+                Ok(validity) if validity.is_over() => Poll::Ready(validity.timeout_error()),
+                Ok(_) => Poll::Pending,
+            }
+        })
+        .await
     }
 }
 
@@ -99,6 +113,10 @@ impl Validity {
         self.ttl.saturating_sub(self.age.now() + ROUNDING_MARGIN)
     }
 
+    fn is_over(&self) -> bool {
+        self.remaining().is_zero()
+    }
+
     fn until_renewal(&self) -> Duration {
         renewal_interval(self.ttl).saturating_sub(self.age.now())
     }
@@ -116,6 +134,7 @@ async fn renew_until_failure(
     handle: ReservationHandle,
     mut validity: Validity,
     request_timeout: Duration,
+    state: &watch::Sender<State>,
 ) -> Error {
     let mut outage = None;
     loop {
@@ -132,8 +151,11 @@ async fn renew_until_failure(
             Some(result.map(|()| since_request))
         };
         match timeout(validity.remaining(), attempt).await {
+            // The holder may have been told of the loss already.
+            Ok(Some(Ok(_))) if validity.is_over() => return validity.timeout_error(),
             Ok(Some(Ok(since_request))) => {
                 validity = Validity::new(validity.ttl, since_request);
+                _ = state.send_replace(Ok(validity));
                 outage = None;
             }
             Ok(Some(Err(error))) if error.is_unavailable() => outage = Some(error),
@@ -156,7 +178,9 @@ mod tests {
     use crate::api::{BoxFuture, Check, DenialHints, Reservation, ReserveCall};
     use crate::decision::Decision;
     use crate::protocol::batch::CheckKind;
-    use crate::protocol::client::{CheckRequest, RequestBody, ResponseBody, WireDecision};
+    use crate::protocol::client::{
+        CheckRequest, RequestBody, ResponseBody, WireDecision, WireReservation,
+    };
     use crate::protocol::error::WireError;
 
     const SECOND: Duration = Duration::from_secs(1);
@@ -193,11 +217,12 @@ mod tests {
             let Some((seconds, error)) = self.replies.lock().pop_front() else {
                 return Box::pin(pending());
             };
+            let open = |id| WireReservation { id, ttl_ms: 60_000 };
             let response = match (error, command) {
                 (Some(error), _) => Err(error.into()),
                 (None, RequestBody::Reserve { terms, .. }) => Ok(ResponseBody::Reserved {
                     decision: WireDecision::from(&Decision::allow(1, 0)),
-                    reservation: Some(terms.id),
+                    reservation: Some(open(terms.id)),
                 }),
                 (
                     None,
@@ -206,7 +231,7 @@ mod tests {
                     },
                 ) => Ok(ResponseBody::Reserved {
                     decision: WireDecision::from(&Decision::allow(1, 0)),
-                    reservation: waiter.reservation.map(|terms| terms.id),
+                    reservation: waiter.reservation.map(|terms| open(terms.id)),
                 }),
                 (None, _) => Ok(ResponseBody::Done),
             };
@@ -294,6 +319,19 @@ mod tests {
         assert!(matches!(error, Error::MaxHoldReached(_)), "{error:?}");
         sleep(TTL).await;
         assert_eq!(owner.requests.lock().last(), Some(&3580));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_holder_that_never_yields_sees_the_expiry() {
+        let (_owner, reservation) = reserve(&[(0, None)]).await;
+        let mut failed = pin!(reservation.renewal_failed());
+        // The first poll moves the clock, and no other task runs.
+        let block = |time| _ = tokio::time::advance(time).now_or_never();
+
+        block(59 * SECOND);
+        assert!(failed.as_mut().now_or_never().is_none());
+        block(SECOND);
+        assert!(matches!(failed.now_or_never(), Some(Error::Timeout { .. })));
     }
 
     #[tokio::test(start_paused = true)]

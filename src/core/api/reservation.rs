@@ -22,7 +22,7 @@ use crate::decision::Decision;
 use crate::policy::Limits;
 use crate::protocol::error::WireError;
 
-/// The default of [`ReserveCall::ttl`].
+/// The default of [`ReserveCall::ttl`], unless the policy's `max_ttl` is shorter.
 pub const DEFAULT_RESERVATION_TTL: Duration = Duration::from_secs(60);
 
 /// The default of [`ReserveCall::max_hold`].
@@ -42,7 +42,7 @@ pub struct ReserveCall<'a, D = Decision> {
     backend: SharedBackend<Error>,
     timeout: Duration,
     checks: Vec<Check<'a>>,
-    ttl: Duration,
+    ttl: Option<Duration>,
     max_hold: Duration,
     max_wait: Option<Duration>,
     id: Option<&'a str>,
@@ -68,7 +68,7 @@ impl<'a, D> ReserveCall<'a, D> {
             backend,
             timeout,
             checks,
-            ttl: DEFAULT_RESERVATION_TTL,
+            ttl: None,
             max_hold: DEFAULT_MAX_HOLD,
             max_wait: None,
             id: None,
@@ -78,10 +78,12 @@ impl<'a, D> ReserveCall<'a, D> {
 
     /// Sets how long the reservation stays open once the [`Reservation`] stops renewing it, as when
     /// the process dies. After that, the estimate stays counted in full. The default is
-    /// [`DEFAULT_RESERVATION_TTL`], and the limiter caps it at one day. If it exceeds the policy's
-    /// `max_ttl`, the call fails with [`WireError::InvalidArgument`].
+    /// [`DEFAULT_RESERVATION_TTL`], or the policy's `max_ttl` if that is shorter.
+    ///
+    /// The limiter caps `ttl` at one day. If it exceeds the policy's `max_ttl`, the call fails
+    /// with [`WireError::InvalidArgument`].
     pub const fn ttl(mut self, ttl: Duration) -> Self {
-        self.ttl = ttl;
+        self.ttl = Some(ttl);
         self
     }
 
@@ -121,7 +123,7 @@ impl<'a, D> ReserveCall<'a, D> {
         // held up on its way. A renewal gives the time to live a known start.
         let waited = since_request.now();
         if let Some(max_wait) = self.max_wait
-            && waited >= renewal_interval(self.ttl)
+            && waited >= renewal_interval(reservation.handle.ttl())
         {
             reservation.on_drop = closes_on_drop.then_some(Completion::Cancel);
             // The whole call must end within `max_wait` plus one timeout.
@@ -139,7 +141,6 @@ impl<'a, D> ReserveCall<'a, D> {
         reservation.renewal = Some(Renewal::start(
             &self.backend,
             reservation.handle.clone(),
-            self.ttl,
             self.max_hold,
             since_request,
             self.timeout,
@@ -328,6 +329,9 @@ impl Reservation {
     /// successful request was *sent*. So this resolves before the limiter gives the permit to
     /// another caller, even if an attempt is still unanswered. The error is then that of the last
     /// failed attempt, or else [`Error::Timeout`].
+    ///
+    /// Each poll reads the clock, so it shows the expiry even if blocking work has kept the
+    /// renewals from running.
     ///
     /// After [`ReserveCall::max_hold`], the error is [`Error::MaxHoldReached`].
     ///

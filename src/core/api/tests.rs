@@ -19,7 +19,7 @@ use crate::policy::RawLimit;
 use crate::protocol::batch::CheckKind;
 use crate::protocol::client::{
     CheckRequest, Namespace, PolicyKey, PolicyRef, Receipt, RequestBody, ResponseBody,
-    WireDecision, WireSource,
+    WireDecision, WireReservation, WireSource,
 };
 use crate::protocol::error::WireError;
 use crate::types::RefundTag;
@@ -90,7 +90,7 @@ impl State {
                 self.open.extend(reservation.map(|id| (id, check.cost)));
                 return Ok(ResponseBody::Reserved {
                     decision,
-                    reservation,
+                    reservation: reservation.map(|id| WireReservation { id, ttl_ms: 60_000 }),
                 });
             }
             RequestBody::Refund {
@@ -220,7 +220,7 @@ impl Owners {
     }
 
     async fn reserve(self: &Arc<Self>, checks: &[(&str, &str, u64)]) -> Option<ReservationHandle> {
-        reserve_atomic(self.shared(), &atomic(checks), TIMEOUT, None, TIMEOUT)
+        reserve_atomic(self.shared(), &atomic(checks), None, None, TIMEOUT)
             .await
             .1
     }
@@ -527,7 +527,6 @@ async fn a_denied_request_frees_its_permit_while_another_of_its_batch_hangs() {
         checks: &["job", "full"].map(|key| CheckRequest::named("1", key, 1)),
         permits: Some(PermitRequest {
             id: "a",
-            ttl: TIMEOUT,
             is_expected: true,
         }),
     };

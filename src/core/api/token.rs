@@ -78,7 +78,7 @@ mod tests {
             (OwnedTarget::new(&PolicyKey::named("api", KEY)), Some(id)),
             (OwnedTarget::new(&PolicyKey { policy, key: "b" }), None),
         ];
-        ReservationHandle::new(parts, vec![0, 1, 0])
+        ReservationHandle::new(parts, vec![0, 1, 0], None)
     }
 
     #[test]

@@ -417,11 +417,21 @@ impl WaitContext {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReservationTerms {
     /// How long the reservation stays open, measured from the grant. The node caps it at one day.
-    pub ttl_ms: u64,
+    /// With `None`, the node chooses a time that the policy allows.
+    pub ttl_ms: Option<u64>,
     /// The id of the new reservation: random for each attempt, and the same if it is resent.
     pub id: u64,
     /// The same for all attempts to make one reservation, if there may be several.
     pub idempotency_key: Option<u64>,
+}
+
+/// A reservation that a grant has opened or repeated.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WireReservation {
+    /// It is an earlier attempt's if the idempotency key matched.
+    pub id: u64,
+    /// The reservation stays open for at least this long after the grant, and after each renewal.
+    pub ttl_ms: u64,
 }
 
 /// The token or client host whose bound a waiter counts towards.
@@ -596,9 +606,8 @@ pub enum ResponseBody {
     RefundIgnored,
     Reserved {
         decision: WireDecision,
-        /// The reservation's id, which is an earlier attempt's if the idempotency key matched.
         /// `None` if no permits are counted for it.
-        reservation: Option<u64>,
+        reservation: Option<WireReservation>,
     },
 
     Usage {

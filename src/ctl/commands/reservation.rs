@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use clap::builder::NonEmptyStringValueParser;
 use ratelimit_config::parse_duration;
-use ratelimit_core::api::{DEFAULT_RESERVATION_TTL, Error, Reservation};
+use ratelimit_core::api::{Error, Reservation};
 use ratelimit_core::policy::MAX_RESERVATION_TTL;
 use serde::Serialize;
 
@@ -81,9 +81,10 @@ struct ReserveArgs {
     checks: CheckList,
     #[command(flatten)]
     waiting: WaitArgs,
-    /// How long the reservation stays open unless you renew it [default: 1min]
+    /// How long the reservation stays open unless you renew it
     ///
-    /// The maximum is the policy's `max_ttl`, or one day if the policy does not set it.
+    /// The maximum is the policy's `max_ttl`, or one day if the policy does not set it. The default
+    /// is one minute, or the maximum if that is shorter.
     #[arg(long, value_name = "DURATION", value_parser = parse_ttl)]
     ttl: Option<Duration>,
     /// Identifier that makes it safe to run the command again
@@ -108,8 +109,10 @@ impl ReserveArgs {
         let checks = self.checks.parse()?;
         let (decision, reservation) = connector
             .with_waiting_client(async |client| {
-                let ttl = self.ttl.unwrap_or(DEFAULT_RESERVATION_TTL);
-                let mut call = client.reserve_all(checks.clone()).ttl(ttl);
+                let mut call = client.reserve_all(checks.clone());
+                if let Some(ttl) = self.ttl {
+                    call = call.ttl(ttl);
+                }
                 if let Some(id) = &self.id {
                     call = call.id(id);
                 }

@@ -157,11 +157,6 @@ impl Resolver {
         Ok(self.policies.current().named(name)?.has_concurrency_limit)
     }
 
-    /// Returns the longest time to live that `policy` allows a reservation, if it sets one.
-    pub fn max_ttl(&self, policy: &PolicyRef<'_>) -> Option<Duration> {
-        self.find_policy(policy).ok()?.policy.max_ttl
-    }
-
     /// Returns the longest pause that `policy` allows a client, if it allows any.
     pub fn max_pause(&self, policy: &PolicyRef<'_>) -> Result<Option<Duration>, WireError> {
         let active = self.find_policy(policy)?;

@@ -4,12 +4,14 @@ use std::slice;
 use std::sync::Arc;
 
 use ratelimit_algorithm::reservation::Purpose;
+use ratelimit_core::api::DEFAULT_RESERVATION_TTL;
 use ratelimit_core::policy::{
     KeyOverride, Limits, MAX_RESERVATION_TTL, MAX_WINDOW_MS, OverrideEntry, OverrideLayer,
     OverridePatch, Policy, require_single_key,
 };
 use ratelimit_core::protocol::client::{
-    CheckRequest, PolicyKey, PolicyRef, RequestBody, ResponseBody, WireDecision, WireUsage,
+    CheckRequest, PolicyKey, PolicyRef, RequestBody, ReservationTerms, ResponseBody, WireDecision,
+    WireReservation, WireUsage,
 };
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::runtime::simulation::{self, LeaseChange, LeaseEvent};
@@ -159,13 +161,7 @@ impl CommandHandler<'_> {
                 } else {
                     Purpose::Estimate
                 };
-                let request = ReservationRequest {
-                    id: ReservationId(terms.id),
-                    idempotency_key: terms.idempotency_key,
-                    ttl_ms: terms.ttl_ms,
-                    purpose,
-                };
-                self.reserve(check, request, on_evicted)
+                self.reserve(check, *terms, purpose, on_evicted)
             }
             RequestBody::Lease { check, want } => self.lease(check, *want, on_evicted),
             RequestBody::Charge(check) => self.charge(check, on_evicted),
@@ -240,21 +236,18 @@ impl CommandHandler<'_> {
     fn reserve(
         &self,
         request: &CheckRequest<'_>,
-        reservation: ReservationRequest,
+        terms: ReservationTerms,
+        purpose: Purpose,
         on_evicted: OnEvicted,
     ) -> Result<PendingResponse, NotExecuted> {
-        let (pending, claimed) = self.decide_with_claim(request, on_evicted, |policy| {
-            let ttl_ms = validate_ttl(&policy.policy, reservation.ttl_ms)?;
-            let request = ReservationRequest {
-                ttl_ms,
-                ..reservation
-            };
-            Ok(Claim::Reservation(request))
-        })?;
+        let policy = self.served_policy(&request.target)?;
+        let reservation = reservation_request(&policy.policy, terms, purpose)?;
+        let claim = Claim::Reservation(reservation);
+        let (pending, claimed) = self.decide_with_claim(&policy, request, claim, on_evicted)?;
         let response = match pending.decision {
             Ok(decision) => ResponseBody::Reserved {
                 decision,
-                reservation: claimed.reservation.map(|id| id.0),
+                reservation: granted_reservation(reservation, claimed.reservation),
             },
             Err(error) => ResponseBody::Failed(error),
         };
@@ -268,8 +261,9 @@ impl CommandHandler<'_> {
         want: u64,
         on_evicted: OnEvicted,
     ) -> Result<PendingResponse, NotExecuted> {
+        let policy = self.served_policy(&request.target)?;
         let claim = Claim::Lease(want.saturating_sub(request.cost));
-        let (pending, claimed) = self.decide_with_claim(request, on_evicted, |_| Ok(claim))?;
+        let (pending, claimed) = self.decide_with_claim(&policy, request, claim, on_evicted)?;
         let response = match pending.decision {
             Ok(decision) => ResponseBody::Leased {
                 decision,
@@ -283,15 +277,14 @@ impl CommandHandler<'_> {
 
     fn decide_with_claim(
         &self,
+        policy: &ActivePolicy,
         request: &CheckRequest<'_>,
+        claim: Claim,
         on_evicted: OnEvicted,
-        claim: impl FnOnce(&ActivePolicy) -> Result<Claim, WireError>,
     ) -> Result<(PendingDecision, Claimed), NotExecuted> {
-        let policy = &*self.served_policy(&request.target)?;
         let query = self
             .resolver
             .key_query(policy, request.target.key, request.cost)?;
-        let claim = claim(policy)?;
         let context = self
             .checker
             .context(CheckMode::Consume, on_evicted)
@@ -639,9 +632,41 @@ fn configured_name<'a>(policy: &PolicyRef<'a>) -> Result<&'a str, WireError> {
     Ok(name)
 }
 
+/// Returns the reservation that `terms` ask for under `policy`.
+pub(crate) fn reservation_request(
+    policy: &Policy,
+    terms: ReservationTerms,
+    purpose: Purpose,
+) -> Result<ReservationRequest, WireError> {
+    let ttl_ms = terms.ttl_ms.unwrap_or_else(|| default_ttl_ms(policy));
+    Ok(ReservationRequest {
+        id: ReservationId(terms.id),
+        idempotency_key: terms.idempotency_key,
+        ttl_ms: validate_ttl(policy, ttl_ms)?,
+        purpose,
+    })
+}
+
+/// Describes the reservation that `request` has opened or repeated, if any.
+pub(crate) fn granted_reservation(
+    request: ReservationRequest,
+    id: Option<ReservationId>,
+) -> Option<WireReservation> {
+    id.map(|id| WireReservation {
+        id: id.0,
+        ttl_ms: request.ttl_ms,
+    })
+}
+
+fn default_ttl_ms(policy: &Policy) -> u64 {
+    let max_ttl = policy.max_ttl.unwrap_or(MAX_RESERVATION_TTL);
+    let ttl = DEFAULT_RESERVATION_TTL.min(max_ttl);
+    u64::try_from(ttl.as_millis()).expect("at most a minute")
+}
+
 /// Returns the time to live that a reservation gets. Clients know that it is capped at
 /// [`MAX_RESERVATION_TTL`], but not the policy's `max_ttl`, so exceeding that is an error.
-pub(crate) fn validate_ttl(policy: &Policy, ttl_ms: u64) -> Result<u64, WireError> {
+fn validate_ttl(policy: &Policy, ttl_ms: u64) -> Result<u64, WireError> {
     let ttl_ms = ttl_ms.clamp(1, MAX_RESERVATION_TTL.as_secs() * 1000);
     match policy.max_ttl {
         Some(max) if u128::from(ttl_ms) > max.as_millis() => Err(WireError::InvalidArgument {

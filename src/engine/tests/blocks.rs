@@ -142,7 +142,7 @@ async fn every_block_denies_a_repeated_reservation() {
             let request = RequestBody::Reserve {
                 check: CheckRequest::named("api", "key", 1),
                 terms: ReservationTerms {
-                    ttl_ms: 3_600_000,
+                    ttl_ms: Some(3_600_000),
                     id,
                     idempotency_key: Some(7),
                 },

@@ -79,7 +79,7 @@ fn pause(engine: &Engine, policy: &str, key: &str, hours: u64) {
 
 fn reserve(check: CheckRequest<'_>, id: u64) -> RequestBody<'_> {
     let terms = ReservationTerms {
-        ttl_ms: 3_600_000,
+        ttl_ms: Some(3_600_000),
         id,
         idempotency_key: None,
     };

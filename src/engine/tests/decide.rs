@@ -133,7 +133,7 @@ async fn an_oversized_reservation_and_an_unknown_cancel_do_not_count_as_errors()
     let reserve = RequestBody::Reserve {
         check,
         terms: ReservationTerms {
-            ttl_ms: 1000,
+            ttl_ms: Some(1000),
             id: 1,
             idempotency_key: None,
         },

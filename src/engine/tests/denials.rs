@@ -125,7 +125,7 @@ async fn reservations_leases_and_excessive_costs_are_recorded_but_no_peeks_or_ch
     assert_eq!(recorded(&engine, "api", "alice"), [""; 0]);
 
     let terms = ReservationTerms {
-        ttl_ms: 60_000,
+        ttl_ms: Some(60_000),
         id: 1,
         idempotency_key: None,
     };

@@ -112,7 +112,7 @@ async fn a_failed_read_loses_no_counts() {
     let reserve = RequestBody::Reserve {
         check: request("key"),
         terms: ReservationTerms {
-            ttl_ms: 1000,
+            ttl_ms: Some(1000),
             id: 1,
             idempotency_key: None,
         },
@@ -202,7 +202,7 @@ async fn a_full_table_accepts_reservations_for_new_keys() {
         let reserve = RequestBody::Reserve {
             check: request(&key),
             terms: ReservationTerms {
-                ttl_ms: 1000,
+                ttl_ms: Some(1000),
                 id: 1,
                 idempotency_key: None,
             },

@@ -185,7 +185,7 @@ fn unlimited_and_blocked_keys_store_nothing() {
         let reserve = RequestBody::Reserve {
             check: CheckRequest::named("api", key, 9),
             terms: ReservationTerms {
-                ttl_ms: 1000,
+                ttl_ms: Some(1000),
                 id: 1,
                 idempotency_key: None,
             },

@@ -85,7 +85,7 @@ async fn a_new_tenure_ignores_earlier_receipts_but_keeps_counts_and_reservations
     let reserve = RequestBody::Reserve {
         check: CheckRequest::named("api", "key", 2),
         terms: ReservationTerms {
-            ttl_ms: 3_600_000,
+            ttl_ms: Some(3_600_000),
             id: 7,
             idempotency_key: None,
         },

@@ -25,7 +25,7 @@ fn reserve(engine: &Engine, id: u64, idempotency_key: Option<u64>) -> Option<u64
     let body = RequestBody::Reserve {
         check: CheckRequest::named("api", "key", 2),
         terms: ReservationTerms {
-            ttl_ms: 3_600_000,
+            ttl_ms: Some(3_600_000),
             id,
             idempotency_key,
         },
@@ -45,7 +45,7 @@ fn reserve(engine: &Engine, id: u64, idempotency_key: Option<u64>) -> Option<u64
         (decision.allowed, barrier.is_some()),
         (reservation.is_some(), reservation.is_some())
     );
-    reservation
+    reservation.map(|open| open.id)
 }
 
 fn cancel(engine: &Engine, reservation: u64) -> ResponseBody {
@@ -215,7 +215,7 @@ async fn settling_at_the_largest_cost_exhausts_the_key_without_overflowing() {
             &RequestBody::Reserve {
                 check,
                 terms: ReservationTerms {
-                    ttl_ms: u64::MAX,
+                    ttl_ms: Some(u64::MAX),
                     id,
                     idempotency_key: None,
                 },

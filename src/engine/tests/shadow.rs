@@ -116,7 +116,7 @@ impl TestEngine {
                 terms: ReservationTerms {
                     id,
                     idempotency_key: None,
-                    ttl_ms: 2000,
+                    ttl_ms: Some(2000),
                 },
                 if_needed: false,
             }),

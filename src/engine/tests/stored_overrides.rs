@@ -296,8 +296,11 @@ async fn a_concurrency_limit_needs_a_reservation_within_max_ttl() {
         },
         if_needed: false,
     };
-    assert_invalid(execute(&engine, &reserve(60_001)), "max_ttl of 1 min;");
-    execute(&engine, &reserve(60_000)).unwrap();
+    assert_invalid(
+        execute(&engine, &reserve(Some(60_001))),
+        "max_ttl of 1 min;",
+    );
+    execute(&engine, &reserve(Some(60_000))).unwrap();
     assert_eq!(
         engine
             .commands()

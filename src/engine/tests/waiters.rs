@@ -76,7 +76,7 @@ fn wait<'a>(engine: &'a Engine, policy: &'a str, cost: u64, max_wait: Duration) 
 fn reserve<'a>(engine: &'a Engine, policy: &'a str, id: u64) -> Waiting<'a> {
     let check = CheckRequest::named(policy, KEY, 5);
     let terms = ReservationTerms {
-        ttl_ms: 600_000,
+        ttl_ms: Some(600_000),
         id,
         idempotency_key: None,
     };

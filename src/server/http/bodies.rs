@@ -2,11 +2,8 @@
 //! schemas in `/openapi.json` are derived from them.
 
 use std::borrow::Cow;
-use std::time::Duration;
 
-use ratelimit_core::api::{
-    DEFAULT_RESERVATION_TTL, MAX_ATOMIC_CHECKS, ReservationHandle, TokenKey,
-};
+use ratelimit_core::api::{MAX_ATOMIC_CHECKS, ReservationHandle, TokenKey};
 use ratelimit_core::policy::{
     DenialCause, LimitKind, MAX_LIMITS, MAX_NOTE_BYTES, OverrideEntry, OverrideLayer,
     OverrideLimits,
@@ -211,9 +208,9 @@ pub(crate) struct ReserveBody<'a> {
     #[schemars(length(min = 1, max = MAX_ATOMIC_CHECKS))]
     pub(crate) checks: Vec<CheckBody<'a>>,
     /// How long the reservation stays open. If it expires, its estimates stay counted. This time
-    /// must not exceed the `max_ttl` of any of the reservation's policies.
+    /// must not exceed the `max_ttl` of any of the reservation's policies. The default is one
+    /// minute, or `max_ttl` if that is shorter.
     #[schemars(range(min = 1, max = MAX_TTL_MS))]
-    #[schemars(extend("default" = DEFAULT_RESERVATION_TTL.as_millis()))]
     pub(crate) ttl_ms: Option<u64>,
     /// Makes the request idempotent: while the reservation is open, a request with the same id and
     /// checks returns it again and counts nothing more.
@@ -540,10 +537,10 @@ pub(crate) struct OpenReservation {
 }
 
 impl OpenReservation {
-    pub(crate) fn new(key: &TokenKey, handle: &ReservationHandle, ttl: Duration) -> Self {
+    pub(crate) fn new(key: &TokenKey, handle: &ReservationHandle) -> Self {
         Self {
             token: key.seal(handle),
-            ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(MAX_TTL_MS),
+            ttl_ms: u64::try_from(handle.ttl().as_millis()).unwrap_or(MAX_TTL_MS),
         }
     }
 }

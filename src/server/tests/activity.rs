@@ -181,7 +181,7 @@ fn reserve(policy: &'static str) -> RequestBody<'static> {
     RequestBody::Reserve {
         check: single_check(policy, "k"),
         terms: ReservationTerms {
-            ttl_ms: 1000,
+            ttl_ms: Some(1000),
             id: 1,
             idempotency_key: None,
         },

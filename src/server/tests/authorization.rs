@@ -172,7 +172,7 @@ fn operations() -> Vec<(Right, Vec<Call>)> {
             Http("GET /v1/check/api?key=k&wait_ms=60000", ""),
         ]),
         (Client, vec![
-            Quic(Body::Reserve { check: check(), terms: ReservationTerms { ttl_ms: 60_000, id: 1, idempotency_key: None }, if_needed: false }),
+            Quic(Body::Reserve { check: check(), terms: ReservationTerms { ttl_ms: Some(60_000), id: 1, idempotency_key: None }, if_needed: false }),
             Http("POST /v1/reservations", CHECKS),
         ]),
         (Client, vec![

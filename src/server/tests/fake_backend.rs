@@ -17,7 +17,7 @@ use ratelimit_core::protocol::admin::{
 };
 use ratelimit_core::protocol::client::{
     CallerId, CheckRequest, Cleared, PolicyKey, Receipt, RequestBody, ResponseBody, WaitContext,
-    WaitRequest, WireDecision, WireSource,
+    WaitRequest, WireDecision, WireReservation, WireSource,
 };
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_core::protocol::hello::{VERSIONS, Welcome};
@@ -370,7 +370,10 @@ impl FakeBackend {
             }
             RequestBody::Reserve { check, terms, .. } => ResponseBody::Reserved {
                 decision: decision_for(true, check.target.key),
-                reservation: Some(terms.id),
+                reservation: Some(WireReservation {
+                    id: terms.id,
+                    ttl_ms: terms.ttl_ms.unwrap_or(60_000),
+                }),
             },
             RequestBody::Charge(check) => match self.result_of(&check.target) {
                 Ok(decision) if decision.source == WireSource::Degraded => {

@@ -219,7 +219,7 @@ fn a_panic_fails_one_quic_request() {
         let reserve = RequestBody::Reserve {
             check: single_check("api", "k"),
             terms: ReservationTerms {
-                ttl_ms: 1000,
+                ttl_ms: Some(1000),
                 id: 7,
                 idempotency_key: None,
             },

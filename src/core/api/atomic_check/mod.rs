@@ -38,7 +38,9 @@ use super::outcome::{AtomicOutcome, undecided};
 use super::target::OwnedTarget;
 use crate::protocol::batch::CheckKind;
 use crate::protocol::call;
-use crate::protocol::client::{CheckRequest, ReservationTerms, ResponseBody, WireDecision};
+use crate::protocol::client::{
+    CheckRequest, ReservationTerms, ResponseBody, WireDecision, WireReservation,
+};
 use crate::protocol::error::WireError;
 
 /// The maximum number of checks in a `check_all` or a `reserve_all`.
@@ -73,8 +75,6 @@ pub struct AtomicRequest<'a> {
 pub struct PermitRequest<'a> {
     /// As for [`reserve_atomic`].
     pub id: &'a str,
-    /// How long the permits are held unless they are renewed.
-    pub ttl: Duration,
     /// Whether to ask for the reservation at once. Otherwise each key first gets a plain check,
     /// which is cheaper, and which fails without counting if the key needs a reservation.
     pub is_expected: bool,
@@ -129,14 +129,15 @@ pub async fn check_atomic_batch<E: BackendError>(
     atomics.into_iter().map(finish).collect()
 }
 
-/// Reserves all of `checks` or none. Returns a handle if they were allowed.
+/// Reserves all of `checks` or none. Returns a handle if they were allowed. Without a `ttl`, each
+/// key's owner chooses one.
 ///
 /// While a reservation with the same `id` and checks is open, that one is returned instead. If the
 /// future is dropped, the call finishes in the background and is then rolled back.
 pub async fn reserve_atomic<E: BackendError>(
     backend: SharedBackend<E>,
     checks: &[CheckRequest<'_>],
-    ttl: Duration,
+    ttl: Option<Duration>,
     id: Option<&str>,
     timeout: Duration,
 ) -> (AtomicOutcome<E>, Option<ReservationHandle>) {
@@ -380,7 +381,7 @@ impl<E: BackendError> AtomicCall<E> {
     fn receive(
         &self,
         part: &Part<E>,
-        response: Result<(WireDecision, Option<u64>), E>,
+        response: Result<(WireDecision, Option<WireReservation>), E>,
     ) -> Answer<E> {
         let answer = match response {
             Ok((decision, reservation)) => Answer {
@@ -526,7 +527,7 @@ impl<E: BackendError> AtomicCheck<E> {
     /// An owner counts nothing for a repeated idempotency key, so it is derived from the checks and
     /// their costs as well as from `id`. Each part gets a different one, because two parts can
     /// share their counts, as two addresses of one IPv6 prefix do.
-    fn into_reservation(mut self, ttl: Duration, id: Option<&str>) -> Self {
+    fn into_reservation(mut self, ttl: Option<Duration>, id: Option<&str>) -> Self {
         let idempotency_key = id.map(|id| {
             // Not the whole `CheckRequest`: the key must stay the same when that gains a field.
             let requests = self.parts.iter().map(Part::request);
@@ -538,7 +539,7 @@ impl<E: BackendError> AtomicCheck<E> {
             part.reservation = Some(ReservationTerms {
                 id: rand::random(),
                 idempotency_key: idempotency_key.map(|key| key.wrapping_add(index)),
-                ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX),
+                ttl_ms: ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)),
             });
         }
         self
@@ -547,7 +548,7 @@ impl<E: BackendError> AtomicCheck<E> {
     /// Makes the atomic check reserve the keys that have a concurrency limit.
     fn with_permits(self, permits: PermitRequest<'_>, id_scope: &str) -> Self {
         let id = [id_scope, permits.id].concat();
-        let mut atomic = self.into_reservation(permits.ttl, Some(&id));
+        let mut atomic = self.into_reservation(None, Some(&id));
         for part in &mut atomic.parts {
             part.permit = part.reservation;
             if !permits.is_expected {
@@ -644,11 +645,12 @@ impl<E: BackendError> AtomicCheck<E> {
     }
 
     fn into_handle(self) -> ReservationHandle {
+        let ttl = self.parts.iter().filter_map(Part::ttl).min();
         let parts = self.parts.into_iter().map(|part| {
             let id = part.reservation_id();
             (part.target, id)
         });
-        ReservationHandle::new(parts.collect(), self.part_of_check)
+        ReservationHandle::new(parts.collect(), self.part_of_check, ttl)
     }
 }
 
@@ -663,7 +665,7 @@ mod tests {
     fn idempotency_keys_are_stable() {
         let checks = ["a", "b"].map(|key| CheckRequest::named("api", key, 3));
         let check = AtomicCheck::<WireError>::new(&checks).unwrap();
-        let reservation = check.into_reservation(Duration::from_secs(1), Some("order-7"));
+        let reservation = check.into_reservation(None, Some("order-7"));
         let terms = reservation.parts[1].reservation.unwrap();
         let key = terms.idempotency_key.unwrap();
         assert_golden("derived", "idempotency key", &key.to_be_bytes());

@@ -1,11 +1,13 @@
 //! One key of an atomic check: what its owner has answered, and what it has counted.
 
 use std::mem;
+use std::time::Duration;
 
 use crate::api::backend::BackendError;
 use crate::api::target::OwnedTarget;
 use crate::protocol::client::{
-    CheckRequest, PolicyKey, RequestBody, ReservationTerms, WireDecision, WireSource,
+    CheckRequest, PolicyKey, RequestBody, ReservationTerms, WireDecision, WireReservation,
+    WireSource,
 };
 use crate::protocol::error::WireError;
 use crate::types::Grant;
@@ -44,8 +46,8 @@ enum State<E> {
 pub(super) struct Answer<E> {
     /// The owner's decision, or the backend's fallback for an error.
     pub(super) result: Result<WireDecision, E>,
-    /// The id of the reservation for which permits are counted.
-    pub(super) reservation: Option<u64>,
+    /// The reservation for which permits are counted.
+    pub(super) reservation: Option<WireReservation>,
     /// The error, even if `result` has a degraded decision in its place.
     pub(super) error: Option<E>,
 }
@@ -123,9 +125,21 @@ impl<E: BackendError> Part<E> {
 
     /// Returns the id of the reservation that holds its permits.
     pub(super) fn reservation_id(&self) -> Option<u64> {
+        self.open_reservation().map(|open| open.id)
+    }
+
+    /// Returns the time to live that the owner has granted, or else the one that was asked for.
+    pub(super) fn ttl(&self) -> Option<Duration> {
+        let ttl_ms = match self.open_reservation() {
+            Some(open) => open.ttl_ms,
+            None => self.reservation?.ttl_ms?,
+        };
+        Some(Duration::from_millis(ttl_ms))
+    }
+
+    const fn open_reservation(&self) -> Option<WireReservation> {
         match self.counted {
-            Counted::Reserved => self.reservation.map(|terms| terms.id),
-            Counted::Earlier(id) => Some(id),
+            Counted::Reserved(open) | Counted::Earlier(open) => Some(open),
             Counted::No
             | Counted::Granted(_)
             | Counted::Maybe
@@ -188,8 +202,8 @@ impl<E: BackendError> Part<E> {
             return Counted::Maybe;
         }
         match (self.reservation, answer.reservation, &answer.result) {
-            (Some(terms), Some(id), _) if id == terms.id => Counted::Reserved,
-            (Some(_), Some(id), _) => Counted::Earlier(id),
+            (Some(terms), Some(open), _) if open.id == terms.id => Counted::Reserved(open),
+            (Some(_), Some(open), _) => Counted::Earlier(open),
             (_, None, Ok(decision)) if self.cost > 0 => {
                 let grant = decision.grant(self.cost);
                 grant.map_or(Counted::No, Counted::Granted)
@@ -211,7 +225,7 @@ impl<E: BackendError> Part<E> {
     pub(super) fn rollback(&self) -> Option<Rollback> {
         match (self.counted, self.reservation) {
             (Counted::Granted(grant), _) => Some(Rollback::Grant(grant)),
-            (Counted::Reserved | Counted::Maybe, Some(request)) => {
+            (Counted::Reserved(_) | Counted::Maybe, Some(request)) => {
                 Some(Rollback::Reservation(request.id))
             }
             _ => None,
@@ -263,9 +277,9 @@ pub(super) enum Counted {
     /// By a check.
     Granted(Grant),
     /// Under the part's own reservation id.
-    Reserved,
-    /// An earlier call with the same idempotency key has counted it, under this reservation id.
-    Earlier(u64),
+    Reserved(WireReservation),
+    /// An earlier call with the same idempotency key has counted it, under its reservation id.
+    Earlier(WireReservation),
     /// The response has not arrived, or was lost.
     Maybe,
     /// Its rollback is not confirmed, and must not be sent again.
@@ -277,7 +291,7 @@ impl Counted {
     const fn is_held(self) -> bool {
         matches!(
             self,
-            Self::Granted(_) | Self::Reserved | Self::Maybe | Self::RollbackSent
+            Self::Granted(_) | Self::Reserved(_) | Self::Maybe | Self::RollbackSent
         )
     }
 }

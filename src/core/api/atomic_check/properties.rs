@@ -19,7 +19,8 @@ use crate::api::{AtomicOutcome, BoxFuture, DenialHints, KeyBackend, ReservationH
 use crate::decision::Decision;
 use crate::protocol::batch::CheckKind;
 use crate::protocol::client::{
-    CheckRequest, Receipt, RequestBody, ResponseBody, WaiterKind, WireDecision, WireSource,
+    CheckRequest, Receipt, RequestBody, ResponseBody, WaiterKind, WireDecision, WireReservation,
+    WireSource,
 };
 use crate::protocol::error::WireError;
 use crate::types::{RefundTag, Source};
@@ -190,7 +191,10 @@ impl Owners {
     async fn reserve(&self, key: &str, id: u64, time: Duration) -> Result<ResponseBody, WireError> {
         let decision = self.decide(key, CheckKind::Check, Some(id), time).await?;
         Ok(ResponseBody::Reserved {
-            reservation: decision.is_counted().then_some(id),
+            reservation: decision.is_counted().then_some(WireReservation {
+                id,
+                ttl_ms: 3_600_000,
+            }),
             decision,
         })
     }
@@ -309,9 +313,9 @@ impl Call {
             timeout,
         });
         match (times, self.reserves) {
-            (Some(times), true) => reserve_waiting(owners, &checks, HOUR, None, times).await,
+            (Some(times), true) => reserve_waiting(owners, &checks, Some(HOUR), None, times).await,
             (Some(times), false) => (check_waiting(owners, &checks, times).await, None),
-            (None, true) => reserve_atomic(owners, &checks, HOUR, None, timeout).await,
+            (None, true) => reserve_atomic(owners, &checks, Some(HOUR), None, timeout).await,
             (None, false) => (check_atomic(owners, &checks, timeout).await, None),
         }
     }

@@ -100,7 +100,7 @@ pub async fn check_waiting<E: BackendError>(
 pub async fn reserve_waiting<E: BackendError>(
     backend: SharedBackend<E>,
     checks: &[CheckRequest<'_>],
-    ttl: Duration,
+    ttl: Option<Duration>,
     id: Option<&str>,
     times: WaitTimes,
 ) -> (AtomicOutcome<E>, Option<ReservationHandle>) {
@@ -375,8 +375,9 @@ fn next_step<E: BackendError>(keys: &[Key<'_, E>], may_wait: bool) -> Step {
 /// Makes a call reserve anew what an earlier attempt with the same `id` has left open, unless that
 /// attempt got all of its keys. Such a leftover may be of any age, and cannot be rolled back here.
 fn forget_leftovers<E: BackendError>(keys: &mut [Key<'_, E>]) {
-    let was_missing =
-        |key: &Key<'_, E>| key.is_worth_waiting_for() || key.part.counted() == Counted::Reserved;
+    let was_missing = |key: &Key<'_, E>| {
+        key.is_worth_waiting_for() || matches!(key.part.counted(), Counted::Reserved(_))
+    };
     if !keys.iter().any(was_missing) {
         return;
     }

@@ -8,7 +8,7 @@ use super::{CallError, ClientCall};
 use crate::policy::{KeyOverride, OverrideChange, OverrideEntry, OverrideLayer, OverridePatch};
 use crate::protocol::client::{
     CheckRequest, Cleared, PolicyKey, RequestBody, ReservationTerms, ResponseBody, WaitContext,
-    WaitRequest, WaiterKind, WireBlock, WireDecision, WireUsage,
+    WaitRequest, WaiterKind, WireBlock, WireDecision, WireReservation, WireUsage,
 };
 use crate::protocol::error::WireError;
 use crate::protocol::listing::{Cursor, ListEntry, ListRequest};
@@ -30,12 +30,12 @@ pub struct KeyUsage {
     pub tier: Option<String>,
 }
 
-/// The result includes the reservation's id, if any permits are counted for it.
+/// The result includes the reservation, if any permits are counted for it.
 pub fn reserve(
     check: CheckRequest<'_>,
     terms: ReservationTerms,
     if_needed: bool,
-) -> ClientCall<'_, (WireDecision, Option<u64>)> {
+) -> ClientCall<'_, (WireDecision, Option<WireReservation>)> {
     call! {
         RequestBody::Reserve { check, terms, if_needed },
         ResponseBody::Reserved { decision, reservation } => (decision, reservation),
@@ -67,7 +67,7 @@ pub fn renew(target: PolicyKey<'_>, reservation: u64) -> ClientCall<'_, ()> {
 pub fn wait(
     request: WaitRequest<'_>,
     context: WaitContext,
-) -> ClientCall<'_, (WireDecision, Option<u64>)> {
+) -> ClientCall<'_, (WireDecision, Option<WireReservation>)> {
     if request.reservation.is_some() {
         return call! {
             RequestBody::Wait { request, context },

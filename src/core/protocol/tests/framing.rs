@@ -276,7 +276,7 @@ fn body(variant: u8, numbers: (u64, u64), targets: &[AnyTarget]) -> RequestBody<
                 cost: numbers.0,
             },
             terms: ReservationTerms {
-                ttl_ms: numbers.1,
+                ttl_ms: Some(numbers.1),
                 id: numbers.0,
                 idempotency_key: numbers.1.checked_sub(numbers.0),
             },

@@ -7,21 +7,21 @@ use std::time::Duration;
 use ratelimit_algorithm::reservation::Purpose;
 use ratelimit_core::policy::Policy;
 use ratelimit_core::protocol::client::{
-    MAX_WAIT_MS, ResponseBody, WaitContext, WaitRequest, WaiterKind,
+    MAX_WAIT_MS, ResponseBody, WaitContext, WaitRequest, WaiterKind, WireReservation,
 };
 use ratelimit_core::protocol::error::WireError;
-use ratelimit_core::types::{HumanDuration, MonoTime, ReservationId, StateId};
+use ratelimit_core::types::{HumanDuration, MonoTime, StateId};
 use tokio::time::sleep;
 
 use super::queues::{Place, Rank};
 use crate::clock::mono_now;
 use crate::request::check::{Attempt, MAX_LOAD_ATTEMPTS, ResolvedCheck};
-use crate::request::command::{CommandHandler, validate_ttl};
+use crate::request::command::{CommandHandler, granted_reservation, reservation_request};
 use crate::request::key_access::NotExecuted;
 use crate::request::shadow::try_shadow_limits;
 use crate::response::{PendingDecision, PendingResponse};
 use crate::state::state_store::StateUnavailable;
-use crate::table::{RequestKind, ReservationRequest, WaiterQuery};
+use crate::table::{RequestKind, WaiterQuery};
 
 /// The longest time between the attempts of a head. This is how it notices what sends no wake-up,
 /// such as a lost quorum, a step of the wall clock, or a quarantine that an admin has ended.
@@ -131,7 +131,10 @@ impl<'a> Waiter<'a> {
                     };
                     let table = self.commands.table;
                     try_shadow_limits(table, checker.now(), &check, request_kind, &mut pending);
-                    return Ok(self.answer(&check, pending, reservation));
+                    let granted = waiter
+                        .reservation
+                        .and_then(|request| granted_reservation(request, reservation));
+                    return Ok(self.answer(&check, pending, granted));
                 }
                 // It tries again after joining: room that appeared just before would not wake it.
                 Attempt::NotYet { .. } if self.place.is_none() => self.join(key)?,
@@ -189,12 +192,7 @@ impl<'a> Waiter<'a> {
 
     fn query(&self, policy: &Policy, key: StateId) -> Result<WaiterQuery, WireError> {
         let reservation = match self.request.reservation {
-            Some(terms) => Some(ReservationRequest {
-                id: ReservationId(terms.id),
-                idempotency_key: terms.idempotency_key,
-                ttl_ms: validate_ttl(policy, terms.ttl_ms)?,
-                purpose: Purpose::Estimate,
-            }),
+            Some(terms) => Some(reservation_request(policy, terms, Purpose::Estimate)?),
             None => None,
         };
         let cost_ahead = match &self.place {
@@ -227,7 +225,7 @@ impl<'a> Waiter<'a> {
         &self,
         check: &ResolvedCheck<'_>,
         pending: PendingDecision,
-        reservation: Option<ReservationId>,
+        reservation: Option<WireReservation>,
     ) -> Step {
         let is_granted = matches!(&pending.decision, Ok(decision) if decision.allowed);
         let is_denied = matches!(&pending.decision, Ok(decision) if !decision.allowed);
@@ -250,7 +248,7 @@ impl<'a> Waiter<'a> {
         let response = match pending.decision {
             Ok(decision) if self.request.reservation.is_some() => ResponseBody::Reserved {
                 decision,
-                reservation: reservation.map(|id| id.0),
+                reservation,
             },
             Ok(decision) => ResponseBody::Decisions(vec![Ok(decision)]),
             Err(error) => ResponseBody::Failed(error),

@@ -6,9 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ratelimit_core::api::{
-    AtomicOutcome, AtomicRequest, DEFAULT_RESERVATION_TTL, PermitRequest, check_atomic_batch,
-};
+use ratelimit_core::api::{AtomicOutcome, AtomicRequest, PermitRequest, check_atomic_batch};
 use ratelimit_core::protocol::client::CheckRequest;
 use ratelimit_core::protocol::error::WireError;
 use ratelimit_engine::CheckMode;
@@ -26,17 +24,11 @@ pub(super) fn prepare<'a>(
     reservation_id: Option<&'a str>,
 ) -> AtomicRequest<'a> {
     let permits = reservation_id.map(|id| {
-        dispatcher.policies(|policies| {
-            let max_ttls = checks
+        dispatcher.policies(|policies| PermitRequest {
+            id,
+            is_expected: checks
                 .iter()
-                .filter_map(|check| policies.max_ttl(&check.target.policy));
-            PermitRequest {
-                id,
-                ttl: max_ttls.fold(DEFAULT_RESERVATION_TTL, Duration::min),
-                is_expected: checks
-                    .iter()
-                    .any(|check| policies.may_need_reservation(check)),
-            }
+                .any(|check| policies.may_need_reservation(check)),
         })
     });
     AtomicRequest { checks, permits }
@@ -113,10 +105,8 @@ async fn decide_together(
     let results = check_atomic_batch(backend, atomics, &id_scope, timeout).await;
 
     let mut decided = Vec::with_capacity(atomics.len());
-    for (atomic, (outcome, handle)) in atomics.iter().zip(results) {
-        let open = handle.zip(atomic.permits).map(|(handle, permits)| {
-            OpenReservation::new(dispatcher.token_key(), &handle, permits.ttl)
-        });
+    for (outcome, handle) in results {
+        let open = handle.map(|handle| OpenReservation::new(dispatcher.token_key(), &handle));
         decided.push((outcome, open));
     }
     decided

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use http::{Method, StatusCode};
-use ratelimit_core::api::{DEFAULT_RESERVATION_TTL, ReservationHandle, reserve_atomic};
+use ratelimit_core::api::{ReservationHandle, reserve_atomic};
 use ratelimit_core::protocol::error::WireError;
 use serde_json::json;
 
@@ -35,8 +35,8 @@ async fn reserve(request: ApiRequest, body: Body) -> ApiResult {
         waited_ms,
     } = parse_json(body.bytes())?;
     let ttl = match ttl_ms {
-        None => DEFAULT_RESERVATION_TTL,
-        Some(ms @ 1..=MAX_TTL_MS) => Duration::from_millis(ms),
+        None => None,
+        Some(ms @ 1..=MAX_TTL_MS) => Some(Duration::from_millis(ms)),
         Some(_) => {
             let detail = format!("`ttl_ms` must be from 1 to {MAX_TTL_MS} (one day)");
             return Err(bad_request(detail));
@@ -57,7 +57,7 @@ async fn reserve(request: ApiRequest, body: Body) -> ApiResult {
     let backend = Arc::new(api.dispatcher.clone());
     let (outcome, reservation) = reserve_atomic(backend, &checks, ttl, id, timeout).await;
     let token_key = api.dispatcher.token_key();
-    let open = reservation.map(|handle| OpenReservation::new(token_key, &handle, ttl));
+    let open = reservation.map(|handle| OpenReservation::new(token_key, &handle));
     let decision = outcome.into_result()?;
     Ok(api
         .renderer

@@ -132,13 +132,13 @@ impl Waiter {
     }
 
     /// Waits, and responds as `/v1/reservations` does.
-    pub(super) async fn reserve(self, ttl: Duration, id: Option<&str>) -> ApiResult {
+    pub(super) async fn reserve(self, ttl: Option<Duration>, id: Option<&str>) -> ApiResult {
         let backend = Arc::new(self.dispatcher.clone());
         let (outcome, reservation) =
             reserve_waiting(backend, &self.requests(), ttl, id, self.times()).await;
         self.refuse_if_cut_short(&outcome)?;
         let token_key = self.dispatcher.token_key();
-        let open = reservation.map(|handle| OpenReservation::new(token_key, &handle, ttl));
+        let open = reservation.map(|handle| OpenReservation::new(token_key, &handle));
         let decision = outcome.into_result()?;
         Ok(self
             .renderer

@@ -193,6 +193,19 @@ fn check_with_id(id: &str, policies: &[&str], key: &str, cost: u64) -> Value {
 }
 
 #[tokio::test]
+async fn the_default_time_to_live_is_one_that_every_policy_allows() {
+    let node = TestNode::start(PLANS);
+    for (policies, ttl_ms) in [(["calls"].as_slice(), 60_000), (&["calls", "jobs"], 50_000)] {
+        for path in ["/v1/reservations", "/v1/reservations?wait_ms=60000"] {
+            let check = |policy| json!({"policy": policy, "key": path});
+            let checks: Vec<_> = policies.iter().map(check).collect();
+            let reserved = node.post(path, &json!({"checks": checks})).await.json();
+            assert_eq!(reserved["ttl_ms"], ttl_ms, "{reserved}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_check_holds_a_permit_exactly_if_its_key_has_a_concurrency_limit() {
     let node = TestNode::start(PLANS);
     for (target, limit) in [("calls/added", "1 concurrent"), ("jobs/removed", "10/day")] {

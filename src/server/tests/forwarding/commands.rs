@@ -1,6 +1,6 @@
 use ratelimit_cluster::proxy::deferred::CommandResponse;
 use ratelimit_core::protocol::client::{
-    Cleared, PolicyKey, Receipt, RequestBody, ReservationTerms, ResponseBody,
+    Cleared, PolicyKey, Receipt, RequestBody, ReservationTerms, ResponseBody, WireReservation,
 };
 use ratelimit_core::types::RefundTag;
 
@@ -23,7 +23,7 @@ pub(super) fn reserve(key: &str) -> RequestBody<'_> {
     RequestBody::Reserve {
         check: request("free", key),
         terms: ReservationTerms {
-            ttl_ms: 1000,
+            ttl_ms: Some(1000),
             id: 7,
             idempotency_key: None,
         },
@@ -56,7 +56,10 @@ async fn commands_are_executed_by_the_owner() {
     assert_eq!(done, ResponseBody::Refunded { permits: 3 });
     let reserved = one.execute(reserve("20:a"), LONG, Hop::Client).await;
     let decision = granted("20:a", WireSource::Forwarded).unwrap();
-    let reservation = Some(7);
+    let reservation = Some(WireReservation {
+        id: 7,
+        ttl_ms: 1000,
+    });
     let expected = ResponseBody::Reserved {
         decision,
         reservation,

@@ -2,7 +2,9 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures_util::FutureExt;
-use ratelimit_core::protocol::client::{PolicyKey, Request, RequestBody, Response, ResponseBody};
+use ratelimit_core::protocol::client::{
+    PolicyKey, Request, RequestBody, Response, ResponseBody, WireReservation,
+};
 use ratelimit_core::protocol::error::Outage;
 use ratelimit_transport::with_ping_replies;
 
@@ -324,7 +326,10 @@ async fn commands_are_relayed_too() {
         let expected = if relay_reaches_owner {
             let reserved = ResponseBody::Reserved {
                 decision: granted("20:a", WireSource::Forwarded).unwrap(),
-                reservation: Some(7),
+                reservation: Some(WireReservation {
+                    id: 7,
+                    ttl_ms: 1000,
+                }),
             };
             [ResponseBody::Refunded { permits: 3 }, reserved]
         } else {

@@ -8,6 +8,7 @@ use distributed_rate_limiter::{
     AtomicDecision, Charge, Check, Client, Decision, Error, KeyCall, KeyError, KeyOverride,
     OverrideField, OverrideFilter, OverridePatch, Reservation, UsageReport, WireError, retry_after,
 };
+use futures_util::FutureExt;
 use serde_json::{Value, json};
 
 use super::{items, middleware, text};
@@ -250,6 +251,13 @@ pub(super) async fn run(
         }
         "settle" | "cancel" | "renew" | "detach" => {
             use_reservation(client, reservations, step).await?;
+        }
+        "look" => {
+            let Held::Attached(reservation) = &reservations[text(&step["reservation"])] else {
+                unreachable!("cannot look at a detached reservation");
+            };
+            let loss = reservation.renewal_failed().now_or_never();
+            return Ok(json!({"lost": loss.is_some()}));
         }
         "sleep" => tokio::time::sleep(Duration::from_millis(step["ms"].as_u64().unwrap())).await,
         "list_overrides" => return list_overrides(client, step).await,

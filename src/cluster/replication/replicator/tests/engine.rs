@@ -141,7 +141,7 @@ async fn without_a_quorum_nothing_is_counted_and_keys_over_the_limit_are_denied(
         let body = RequestBody::Reserve {
             check,
             terms: ReservationTerms {
-                ttl_ms: 1000,
+                ttl_ms: Some(1000),
                 id: 1,
                 idempotency_key: None,
             },
