@@ -14,6 +14,7 @@ import (
 	"io"
 	"log/slog"
 	"net/http"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -25,6 +26,7 @@ import (
 
 type tableCase struct {
 	Name   string
+	Needs  []string
 	Steps  []json.RawMessage
 	Client *struct { // only in fault cases
 		OnUnavailable     string `json:"on_unavailable"`
@@ -42,6 +44,9 @@ func TestConformance(t *testing.T) {
 	for _, raw := range cases {
 		var c tableCase
 		check(t, json.Unmarshal(raw, &c))
+		if slices.Contains(c.Needs, "reconnect") {
+			continue
+		}
 		t.Run(c.Name, func(t *testing.T) {
 			r := &runner{
 				t:            t,

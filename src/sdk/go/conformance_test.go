@@ -236,6 +236,9 @@ func (s step) call(ctx context.Context, client *ratelimit.Client, reservations m
 		return resultObject(reservation.AtomicDecision), nil
 	case "settle":
 		return nil, reservations[s.Reservation].Settle(ctx, s.Costs...)
+	case "look":
+		failures := reservations[s.Reservation].RenewalErrors()
+		return object{"lost": len(failures) > 0 && errors.Is(<-failures, ratelimit.ErrUnknownReservation)}, nil
 	case "renew":
 		return nil, reservations[s.Reservation].Renew(ctx)
 	case "cancel":

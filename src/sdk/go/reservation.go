@@ -10,15 +10,16 @@ import (
 	"net/http"
 	"net/url"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 )
 
-// defaultTTL is the time to live that a reservation asks for, unless it is given another.
+// defaultTTL is the time to live that a node chooses, unless the policy's max_ttl is shorter.
 const defaultTTL = time.Minute
 
 type reserveConfig struct {
-	ttl     time.Duration
+	ttl     *time.Duration // nil if the node is to choose
 	maxHold time.Duration
 	id      string
 	maxWait *time.Duration // nil unless the call is a waiter
@@ -29,12 +30,11 @@ type ReserveOption func(*reserveConfig)
 
 // TTL sets a reservation's time to live, which is how long it stays open if it is not renewed. The
 // client renews an open reservation automatically, so this matters mainly if your process crashes.
-// The default is one minute.
+// The default is one minute, or the policy's max_ttl if that is shorter.
 //
 // The time to live must be between a millisecond and a day, and must not exceed the policy's
-// max_ttl setting. Otherwise [Client.Reserve] returns [ErrInvalidRequest]. So if max_ttl is less
-// than a minute, you must pass this option.
-func TTL(ttl time.Duration) ReserveOption { return func(c *reserveConfig) { c.ttl = ttl } }
+// max_ttl setting. Otherwise [Client.Reserve] returns [ErrInvalidRequest].
+func TTL(ttl time.Duration) ReserveOption { return func(c *reserveConfig) { c.ttl = &ttl } }
 
 // MaxHold sets for how long the client keeps renewing a reservation. It ensures that a reservation
 // that you forget to close does not hold its permits forever. The duration must be positive, and
@@ -89,6 +89,10 @@ type Reservation struct {
 	stopRenewing  context.CancelFunc
 	renewalErrors chan error
 	ended         atomic.Bool
+
+	mu       sync.Mutex // guards the fields below, and sending to renewalErrors
+	deadline time.Time  // until when the holder may rely on the reservation
+	isLost   bool
 }
 
 // Reserve opens a [Reservation] for work whose real cost you learn only later, or for work under a
@@ -103,7 +107,7 @@ type Reservation struct {
 // ends or the call times out while the request is under way, the client finishes the request in the
 // background and cancels the reservation, unless you have passed an [ID].
 func (c *Client) Reserve(ctx context.Context, checks []Check, options ...ReserveOption) (*Reservation, error) {
-	cfg := reserveConfig{ttl: defaultTTL, maxHold: time.Hour}
+	cfg := reserveConfig{maxHold: time.Hour}
 	for _, option := range options {
 		option(&cfg)
 	}
@@ -124,7 +128,9 @@ func (c *Client) Reserve(ctx context.Context, checks []Check, options ...Reserve
 		r.renewalErrors = make(chan error, 1)
 		ctx, r.stopRenewing = context.WithTimeout(context.Background(), cfg.maxHold)
 		ttlStart := cmp.Or(answer.renewedAt, start)
-		go r.keepOpen(ctx, ttlStart, cfg.ttl.Truncate(time.Millisecond))
+		ttl := cfg.grantedTTL(answer)
+		r.extend(ttlStart, ttl)
+		go r.keepOpen(ctx, ttlStart, ttl)
 	}
 	return r, nil
 }
@@ -133,7 +139,7 @@ func (c *Client) Reserve(ctx context.Context, checks []Check, options ...Reserve
 type reply struct {
 	result AtomicDecision
 	token  string        // empty if nothing is known to be held
-	ttl    time.Duration // of a reservation that a node has opened for a check
+	ttl    time.Duration // of a reservation that a node has opened
 	err    error
 
 	renewedAt time.Time // when the renewal that confirmed a late grant was sent, if any
@@ -156,7 +162,7 @@ func (c *Client) reserve(ctx context.Context, checks []Check, cfg reserveConfig)
 		req.waitUntil = endOfWait(ctx, *cfg.maxWait)
 		started := time.Now()
 		answer := c.sendWaiter(ctx, req, checks)
-		if answer.token != "" && time.Since(started) >= cfg.ttl/3 {
+		if answer.token != "" && time.Since(started) >= cfg.grantedTTL(answer)/3 {
 			c.confirmLateGrant(ctx, &answer)
 		}
 		return answer
@@ -202,14 +208,25 @@ func (c *Client) confirmLateGrant(ctx context.Context, grant *reply) {
 	}
 }
 
+func (cfg reserveConfig) grantedTTL(grant reply) time.Duration {
+	if cfg.ttl == nil {
+		return grant.ttl
+	}
+	return cfg.ttl.Truncate(time.Millisecond)
+}
+
 func (cfg reserveConfig) request(checks []Check) (request, error) {
-	if cfg.ttl < time.Millisecond {
-		return request{}, invalid("bad-request", "the time to live must be at least 1ms, but is %v", cfg.ttl)
+	var ttl time.Duration // zero is not sent
+	if cfg.ttl != nil {
+		ttl = *cfg.ttl
+		if ttl < time.Millisecond {
+			return request{}, invalid("bad-request", "the time to live must be at least 1ms, but is %v", ttl)
+		}
 	}
 	if cfg.maxHold <= 0 {
 		return request{}, invalid("bad-request", "MaxHold must be positive, but is %v", cfg.maxHold)
 	}
-	body, err := encodeChecks(checks, cfg.ttl, cmp.Or(cfg.id, randomID()))
+	body, err := encodeChecks(checks, ttl, cmp.Or(cfg.id, randomID()))
 	return request{method: http.MethodPost, path: "/v1/reservations", body: body}, err
 }
 
@@ -281,9 +298,11 @@ func (c *Client) release(req request, checks []Check) error {
 //
 // The time to live counts from before a request was sent, so the holder gives up before the node does.
 func (r *Reservation) keepOpen(ctx context.Context, sent time.Time, ttl time.Duration) {
-	lifetime := ttl - ttl/10 // the rest allows for a late timer
-	deadline := sent.Add(lifetime)
 	for {
+		deadline, isHeld := r.checkDeadline()
+		if !isHeld {
+			return
+		}
 		sleep(ctx, min(time.Until(sent.Add(ttl/3)), time.Until(deadline)))
 		sent = time.Now()
 		renewCtx, cancel := context.WithDeadline(ctx, deadline)
@@ -293,22 +312,49 @@ func (r *Reservation) keepOpen(ctx context.Context, sent time.Time, ttl time.Dur
 		case r.ended.Load():
 			return
 		case ctx.Err() != nil:
-			err = expiredError("the reservation has reached its MaxHold and is no longer renewed; stop its work")
+			r.report(expiredError("the reservation has reached its MaxHold and is no longer renewed; stop its work"))
 		case err == nil:
-			deadline = sent.Add(lifetime)
-			continue
-		case time.Until(deadline) <= 0:
-			err = expiredError("the reservation was not renewed within its time to live; stop its work")
-		}
-		select {
-		case <-r.renewalErrors: // replaced by the newer error
-		default:
-		}
-		r.renewalErrors <- err
-		if errors.Is(err, ErrUnknownReservation) {
-			return
+			r.extend(sent, ttl)
+		case time.Now().Before(deadline):
+			r.report(err)
 		}
 	}
+}
+
+// extend notes that a node has confirmed the request that was sent at the given time.
+func (r *Reservation) extend(sent time.Time, ttl time.Duration) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.deadline = sent.Add(ttl - ttl/10) // the rest allows for a late timer
+}
+
+// checkDeadline reports the loss of the reservation if its deadline has passed.
+func (r *Reservation) checkDeadline() (deadline time.Time, isHeld bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if time.Until(r.deadline) <= 0 {
+		r.reportLocked(expiredError("the reservation was not renewed within its time to live; stop its work"))
+	}
+	return r.deadline, !r.isLost
+}
+
+// report delivers err to the holder. A loss is the last error.
+func (r *Reservation) report(err error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.reportLocked(err)
+}
+
+func (r *Reservation) reportLocked(err error) {
+	if r.isLost {
+		return
+	}
+	r.isLost = errors.Is(err, ErrUnknownReservation)
+	select {
+	case <-r.renewalErrors: // replaced by the newer error
+	default:
+	}
+	r.renewalErrors <- err
 }
 
 func expiredError(detail string) *Error {
@@ -321,10 +367,16 @@ func expiredError(detail string) *Error {
 // An error that matches [ErrUnknownReservation] means that the reservation and its concurrency
 // permits are lost, so you should stop the work. The client sends this error when the time of
 // [MaxHold] has passed, or when no renewal has succeeded for 90% of the time to live. You therefore
-// learn of an expiry before another caller can get the permits.
+// learn of an expiry before another caller can get the permits. RenewalErrors checks the clock, so
+// if you call it between the steps of your work, that holds even after the process was suspended.
 //
 // After any other error, the client keeps trying to renew the reservation.
-func (r *Reservation) RenewalErrors() <-chan error { return r.renewalErrors }
+func (r *Reservation) RenewalErrors() <-chan error {
+	if r.token != "" && !r.ended.Load() {
+		r.checkDeadline()
+	}
+	return r.renewalErrors
+}
 
 // Renew restarts the reservation's time to live. You rarely need to call it, because the client
 // does so each time a third of the time to live has passed. Renew returns [ErrUnknownReservation]

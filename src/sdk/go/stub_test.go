@@ -141,6 +141,28 @@ func TestReservationIsRenewedUntilMaxHold(t *testing.T) {
 	})
 }
 
+func TestHolderSeesAnExpiryBeforeTheRenewingGoroutineDoes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		client := stubClient(t, func(r *http.Request) string {
+			if r.URL.Path == "/v1/reservations" {
+				time.Sleep(time.Second)
+			}
+			return stubGrant
+		})
+		r, err := client.Reserve(t.Context(), []Check{NewCheck("p", "k")}, TTL(time.Second))
+		if err != nil {
+			t.Fatal(err)
+		}
+		if len(r.RenewalErrors()) == 0 || !errors.Is(<-r.RenewalErrors(), ErrUnknownReservation) {
+			t.Error("the expired reservation is not reported as lost")
+		}
+		synctest.Wait()
+		if len(r.RenewalErrors()) != 0 {
+			t.Error("the loss is reported twice")
+		}
+	})
+}
+
 func TestDenialIsCachedForASecondAndKeepsItsRetryTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		client := stubClient(t, stubDenial(time.Minute), WithDenialCacheSize(1))

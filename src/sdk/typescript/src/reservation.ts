@@ -5,7 +5,6 @@ import { InvalidRequestError, UnavailableError, UnknownReservationError } from "
 import { backgroundTimer, type Timer } from "./timers.js";
 import type { AtomicDecision, CallOptions, Decision } from "./types.js";
 
-export const DEFAULT_TTL_MS = 60_000;
 export const DEFAULT_MAX_HOLD_MS = 3_600_000;
 /** The part of a time to live that a holder relies on. The rest allows for a late timer. */
 const TTL_SHARE = 0.9;
@@ -14,10 +13,10 @@ const TTL_SHARE = 0.9;
 export interface ReserveOptions extends CallOptions {
   /**
    * The time to live, in milliseconds. The reservation expires if it is not renewed for this long,
-   * and its estimates then stay counted. The default is 60,000.
+   * and its estimates then stay counted.
    *
-   * The value must not exceed the policy's `max_ttl`, which is a day by default and at most. If
-   * `max_ttl` is less than a minute, you have to set this option.
+   * The value must not exceed the policy's `max_ttl`, which is a day by default and at most. The
+   * default is a minute, or `max_ttl` if that is shorter.
    */
   ttlMs?: number;
   /**
@@ -116,6 +115,9 @@ export class Reservation implements AtomicDecision, AsyncDisposable {
    * - No renewal has succeeded for 90% of the time to live. The work can thus stop before anybody
    *   else gets its concurrency permit.
    * - The reservation has been open for `maxHoldMs`.
+   *
+   * Work that blocks the event loop holds up the renewals, and the timer that aborts the signal.
+   * Read `reservation.signal` anew between its steps, because this property checks the clock.
    */
   get signal(): AbortSignal {
     this.#watchDeadline();

@@ -14,12 +14,7 @@ import {
   validatePath,
 } from "./protocol.js";
 import type { Reporter } from "./reporter.js";
-import {
-  DEFAULT_MAX_HOLD_MS,
-  DEFAULT_TTL_MS,
-  Reservation,
-  type ReserveOptions,
-} from "./reservation.js";
+import { DEFAULT_MAX_HOLD_MS, Reservation, type ReserveOptions } from "./reservation.js";
 import { abortable } from "./timers.js";
 import type { HttpRequest, HttpResponse } from "./transport.js";
 import type { AtomicDecision, Check } from "./types.js";
@@ -30,14 +25,14 @@ const CLEAN_UP_TIMEOUT_MS = 10_000;
 interface ReserveRequest {
   checks: readonly Check[];
   body: string;
-  ttlMs: number;
+  ttlMs: number | undefined;
   wait: Wait | undefined;
 }
 
 interface Reserved {
   decision: AtomicDecision;
   /** Is set if a reservation was opened. */
-  token?: string;
+  permit?: Permit;
   /** When the renewal that confirmed a late grant was sent. */
   renewedAt?: number;
 }
@@ -59,7 +54,7 @@ export class Reserver {
   }
 
   async reserve(checks: readonly Check[], options: ReserveOptions, wait?: Wait) {
-    const { ttlMs = DEFAULT_TTL_MS, maxHoldMs = DEFAULT_MAX_HOLD_MS } = options;
+    const { ttlMs, maxHoldMs = DEFAULT_MAX_HOLD_MS } = options;
     const { id, autoRenew = true, signal } = options;
     requirePositive(maxHoldMs, "maxHoldMs");
     const body = encodeBody({ checks, ttl_ms: ttlMs, id: id ?? crypto.randomUUID() });
@@ -68,14 +63,14 @@ export class Reserver {
 
     // An application that chose the id may repeat the call, and expects the reservation to be open.
     const sentAt = performance.now();
-    const { decision, token, renewedAt } = await (id === undefined
+    const { decision, permit, renewedAt } = await (id === undefined
       ? this.track(this.#openOrUndo(request, signal))
       : abortable(this.#openAndConfirm(request, signal), signal));
-    if (token === undefined) return decision;
+    if (permit === undefined) return decision;
 
     return new Reservation(decision, {
-      ...this.#requestsFor(token, checks),
-      ttlMs,
+      ...this.#requestsFor(permit.token, checks),
+      ttlMs: permit.ttlMs,
       maxHoldMs,
       confirmedAt: renewedAt ?? sentAt,
       openedAt: wait === undefined ? sentAt : performance.now(),
@@ -150,12 +145,12 @@ export class Reserver {
   }
 
   #open(
-    { checks, body, wait }: ReserveRequest,
+    { checks, body, ttlMs, wait }: ReserveRequest,
     timeoutMs: number,
     signal?: AbortSignal,
   ): Promise<Reserved> {
     const request = (): HttpRequest => ({ method: "POST", path: "/v1/reservations", body });
-    const decode = (response: HttpResponse) => decodeReserved(response, checks.length);
+    const decode = (response: HttpResponse) => decodeReserved(response, checks.length, ttlMs);
     const attempts = new Attempts(performance.now() + timeoutMs, wait);
     return this.#endpoints.run({ request, decode, signal }, attempts);
   }
@@ -168,10 +163,11 @@ export class Reserver {
     const sentAt = performance.now();
     const reserved = await this.#open(request, this.#timeoutMs, signal);
     const arrivedAt = performance.now();
-    const isLate = request.wait !== undefined && arrivedAt - sentAt >= request.ttlMs / 3;
-    if (!isLate || reserved.token === undefined) return reserved;
+    const { permit } = reserved;
+    const isLate = permit && request.wait && arrivedAt - sentAt >= permit.ttlMs / 3;
+    if (!isLate) return reserved;
     try {
-      await this.#renew(reserved.token, signal);
+      await this.#renew(permit.token, signal);
       return { ...reserved, renewedAt: arrivedAt };
     } catch {
       return reserved; // Its time to live counts from the request, and may be over.
@@ -209,7 +205,7 @@ export class Reserver {
       const wait = request.wait && { startedAt: now, endsAt: now };
       return this.#open({ ...request, wait }, CLEAN_UP_TIMEOUT_MS);
     });
-    const path = reserved?.token && pathOf(reserved.token);
+    const path = reserved?.permit && pathOf(reserved.permit.token);
     if (path) await this.#release(checks, { method: "DELETE", path }, CLEAN_UP_TIMEOUT_MS);
   }
 
@@ -261,11 +257,12 @@ export class Reserver {
   }
 }
 
-function decodeReserved(response: HttpResponse, checkCount: number): Reserved {
+function decodeReserved(response: HttpResponse, checkCount: number, ttlMs?: number): Reserved {
   const body = decodeBody(response, 201);
   const decision = decodeAtomicDecision(body, checkCount);
   if (body.reservation === undefined) return { decision };
-  return { decision, token: field(body, "reservation", "string") };
+  const token = field(body, "reservation", "string");
+  return { decision, permit: { token, ttlMs: ttlMs ?? field(body, "ttl_ms", "number") } };
 }
 
 function pathOf(token: string): string {

@@ -64,6 +64,7 @@ interface Step extends Check {
 
 interface Case {
   name: string;
+  needs?: string[];
   steps: Step[];
   client?: {
     on_unavailable?: "allow" | "deny";
@@ -83,7 +84,8 @@ interface StartedCall {
 type Operations = Record<string, () => unknown>;
 
 const MAX_CHECKS = 16;
-const cases: Case[] = JSON.parse(readFileSync(`${REPOSITORY}tests/sdk/conformance.json`, "utf8"));
+const table: Case[] = JSON.parse(readFileSync(`${REPOSITORY}tests/sdk/conformance.json`, "utf8"));
+const cases = table.filter(({ needs }) => !needs?.includes("reconnect"));
 
 function describeOverride(entry: OverrideEntry | undefined) {
   return entry && { ...entry, expires: entry.expiresInMs !== undefined };
@@ -143,6 +145,7 @@ function operations(
     detach: () => tokens.set(step.reservation, reservation().detach()),
     settle: () =>
       token === undefined ? reservation().settle(step.costs) : client.settle(token, step.costs),
+    look: () => ({ lost: reservation().signal.aborted }),
     renew: () => reservation().renew(),
     cancel: () => (token === undefined ? reservation().cancel() : client.cancel(token)),
     reset: () => client.reset(policy, keyRef, step),

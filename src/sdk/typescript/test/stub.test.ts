@@ -65,7 +65,16 @@ function result(allowed: boolean, window_ms = 0) {
 }
 
 const json = (status: number, body: unknown) => new Response(JSON.stringify(body), { status });
-const reserved = () => json(201, { ...result(true), reservation: "token" });
+const reserved = () => json(201, { ...result(true), reservation: "token", ttl_ms: 60_000 });
+
+test("a holder that blocks the event loop sees its loss", async (t) => {
+  const { client, freezeUntil } = stub(t, reserved);
+  const reservation = await client.reserve("p", "k");
+  freezeUntil(50_000);
+  assert.equal(reservation.signal.aborted, false);
+  freezeUntil(60_000);
+  assert.ok(reservation.signal.reason instanceof UnknownReservationError);
+});
 
 for (const [renewals, expected, lostAt] of [
   [0, [0, 10_000, 20_000], 27_000],
@@ -508,7 +517,7 @@ test("a degraded grant is cancelled, and ends the polling", async (t) => {
   const { client, advanceTo } = busyStub(t, 1000, ({ pathname }) => {
     paths.push(pathname);
     if (pathname !== "/v1/reservations") return new Response(null, { status: 204 });
-    return json(201, { ...grant, decisions, reservation: "token" });
+    return json(201, { ...grant, decisions, reservation: "token", ttl_ms: 60_000 });
   });
   const checks = ["healthy", "down"].map((key) => ({ policy: "p", key }));
   const reserving = client.reserveAll(checks, { maxWaitMs: 10_000 });
