@@ -25,6 +25,7 @@ from distributed_rate_limiter import (
     RateLimiterError,
     RateLimitExceededError,
     Reservation,
+    UnknownReservationError,
 )
 
 
@@ -155,6 +156,9 @@ class Runner:
                 return client.wait_all(checks, max_wait=step["max_wait_ms"] / 1000)
             case "reserve":
                 return self._reserve(step)
+            case "look":
+                error = self._reservations[step["reservation"]].renewal_error
+                return {"lost": isinstance(error, UnknownReservationError)}
             case "detach":
                 name = step["reservation"]
                 self._tokens[name] = self._reservations[name].detach()

@@ -12,11 +12,12 @@ from distributed_rate_limiter import Client
 
 TABLE = json.loads((ROOT / "tests/sdk/conformance.json").read_text())
 CASES = [case for case in TABLE if "client" not in case]
+UNMET_NEEDS = {"sync": {"final-close", "abandon"}, "async": {"final-close"}}
 FAULT_CASES = [
     pytest.param(kind, case, id=f"{kind}-{case['name']}")
     for case in TABLE
     for kind in ("sync", "async")
-    if "client" in case and (kind == "async" or "abandon" not in case.get("needs", ()))
+    if "client" in case and UNMET_NEEDS[kind].isdisjoint(case.get("needs", ()))
 ]
 
 

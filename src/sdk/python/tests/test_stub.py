@@ -65,7 +65,7 @@ def result(allowed: bool, window_ms: int = 0) -> dict[str, Any]:
     return {**outcome, "decisions": [decision]}
 
 
-RESERVED = {**result(True), "reservation": "token"}
+RESERVED = {**result(True), "reservation": "token", "ttl_ms": 60_000}
 
 
 def stub(respond: Callable[[bytes], object]) -> Callable[[socket.socket], None]:

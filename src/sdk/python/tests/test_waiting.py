@@ -204,5 +204,5 @@ def test_closing_ends_a_waiter_during_an_outage(connect: Connect) -> None:
         call = pool.submit(client.wait, "load", "key", max_wait=inf)
         eventually(lambda: len(connections) >= 4)
         client.close()
-        with pytest.raises(drl.RateLimiterError, match="client is closed"):
+        with pytest.raises(drl.RateLimiterError, match="client was closed"):
             call.result(TIMEOUT)

@@ -4,10 +4,9 @@ from collections.abc import Sequence
 from math import inf
 
 from ._core import Core
-from ._http import Response
 from ._operation import Operation
-from ._reservation import DEFAULT_TTL, ReservationState
-from ._types import AtomicDecision, Check
+from ._reservation import ReservationState
+from ._types import Check
 
 
 class Admission(ReservationState):
@@ -19,7 +18,7 @@ class Admission(ReservationState):
 
     def __init__(self, core: Core, checks: Sequence[Check]) -> None:
         # There is no max_hold, because a response may be streamed for any length of time.
-        super().__init__(core, checks, DEFAULT_TTL, max_hold=inf, id=None, on_error=None)
+        super().__init__(core, checks, ttl=None, max_hold=inf, id=None, on_error=None)
         self.is_renewed = True
         """False while nobody is bound to report the request's end."""
 
@@ -32,9 +31,3 @@ class Admission(ReservationState):
     def keep_alive(self) -> Operation[None]:
         if self.is_renewed:
             yield from super().keep_alive()
-
-    def _keep_reservation(self, response: Response) -> AtomicDecision:
-        result, self._token = self._parse(response)
-        if self._token:
-            self._ttl = response.json["ttl_ms"] / 1000
-        return result

@@ -14,7 +14,7 @@ from ._errors import RateLimiterError
 from ._key_name import KeyName
 from ._operation import Operation, T
 from ._options import Options, Urls
-from ._reservation import DEFAULT_MAX_HOLD, DEFAULT_TTL, RenewalErrorHandler, ReservationState
+from ._reservation import DEFAULT_MAX_HOLD, RenewalErrorHandler, ReservationState
 from ._types import (
     KEEP,
     AtomicDecision,
@@ -118,7 +118,7 @@ class AsyncClient:
         cost: int = 1,
         limit: InlineLimit = None,
         max_wait: float | None = None,
-        ttl: float = DEFAULT_TTL,
+        ttl: float | None = None,
         max_hold: float = DEFAULT_MAX_HOLD,
         id: str | None = None,
         on_renewal_error: RenewalErrorHandler | None = None,
@@ -141,7 +141,7 @@ class AsyncClient:
         checks: Iterable[CheckLike],
         *,
         max_wait: float | None = None,
-        ttl: float = DEFAULT_TTL,
+        ttl: float | None = None,
         max_hold: float = DEFAULT_MAX_HOLD,
         id: str | None = None,
         on_renewal_error: RenewalErrorHandler | None = None,
@@ -335,7 +335,8 @@ class AsyncReservation:
     """The asyncio version of `Reservation`.
 
     You get one from `AsyncClient.reserve` or `AsyncClient.reserve_all`. The event loop in which you
-    made it renews it until it is closed or detached.
+    made it renews it until it is closed or detached. Work that blocks the loop also holds up the
+    renewals and `on_renewal_error`, so read `renewal_error` between its steps.
 
     Settling, cancelling and leaving the block are completed even if the calling task is cancelled,
     so you do not need to shield them.

@@ -3,7 +3,7 @@
 import asyncio
 import time
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from time import monotonic
 from typing import TypeAlias
@@ -38,6 +38,7 @@ class AsyncTransport:
         self._batches: dict[asyncio.Task[None], list[asyncio.Future[Reply]]] = {}
         self._shielded: set[asyncio.Task[object]] = set()
         self._renewals: set[asyncio.Task[None]] = set()
+        self._disconnector: AsyncGenerator[None, None] | None = None
 
     async def run(self, operation: Operation[T]) -> T:
         reply: Reply | None = None
@@ -109,9 +110,24 @@ class AsyncTransport:
             renewal.cancel()
         if in_flight := [*self._batches, *self._shielded, *self._renewals]:
             await asyncio.wait(in_flight)
-        for endpoint in self._idle:
-            self._close_idle(endpoint)
+        if self._disconnector:
+            await self._disconnector.aclose()
         await asyncio.sleep(0)  # Transports release their sockets in the loop's next iteration.
+
+    async def _disconnect_when_closed(self) -> AsyncGenerator[None, None]:
+        """A loop has no shutdown hook, but `asyncio.run` ends by closing suspended generators."""
+        try:
+            yield
+        finally:
+            self._disconnector = None
+            for endpoint in self._idle:
+                self._close_idle(endpoint)
+
+    async def _keep_idle(self, endpoint: Endpoint, connection: _Connection) -> None:
+        self._idle[endpoint].append((connection, time.time()))
+        if not self._disconnector:
+            self._disconnector = self._disconnect_when_closed()
+            await anext(self._disconnector)
 
     async def _send_queued(self, attempt: Attempt) -> Reply:
         if self._batcher.has_room():
@@ -207,7 +223,7 @@ class AsyncTransport:
                 watcher.cancel()
             idle = self._idle[endpoint]
             if connection and response and response.keep_alive and len(idle) < MAX_CONNECTIONS:
-                idle.append((connection, time.time()))
+                await self._keep_idle(endpoint, connection)
             elif connection:
                 connection[1].transport.abort()
 

@@ -142,10 +142,24 @@ class Balancer:
             self.suspect(endpoint)
 
     def close(self) -> None:
-        """Stops measuring, and closes all breakers, which stops their probes."""
-        self._closed.set()
-        for endpoint in self._endpoints:
-            self.record_response(endpoint)
+        """Stops measuring and probing.
+
+        The breakers keep their state, because some hosts close the client after every request.
+        """
+        with self._lock:
+            self._closed.set()
+            for stop_probing in self._probes.values():
+                stop_probing.set()
+
+    def resume(self) -> None:
+        """Restarts what `close` has stopped."""
+        if not self._closed.is_set():
+            return
+        with self._lock:
+            self._closed = threading.Event()
+            for endpoint in list(self._probes):
+                self._probes.pop(endpoint).set()
+                self._start_probing(endpoint)
 
     def _is_open(self, endpoint: Endpoint) -> bool:
         return endpoint in self._probes and monotonic() < self._open_until.get(endpoint, -inf)
@@ -175,7 +189,10 @@ class Balancer:
 
     def _measure(self) -> None:
         """Renews the distances, and leaves the preferred endpoint if it turns out to be far."""
-        self._distances = measure_distances(self._usable(self._endpoints), self._closed)
+        stop = self._closed
+        distances = measure_distances(self._usable(self._endpoints), stop)
+        if not stop.is_set():  # Otherwise they are incomplete.
+            self._distances = distances
         self._measure_at = monotonic() + self._rebalance_interval
         if self._preferred not in self._nearest():
             self._choose()

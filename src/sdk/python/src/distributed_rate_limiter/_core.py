@@ -107,8 +107,8 @@ class Core:
         return self.wait_queues.get().in_turn(checks, waiter, send, discard)
 
     def end_waiters(self) -> WaitQueues:
-        """Returns the queues that the waiters are about to leave."""
-        queues = self.wait_queues.get()
+        """Returns the queues that the waiters are about to leave. Later waiters get new ones."""
+        queues = self.wait_queues.take()
         queues.close()
         return queues
 
@@ -119,7 +119,6 @@ class Core:
         reporter = self.reporter.get()
         started_at = monotonic()
         try:
-            self.channel.require_open()  # `ask` might answer from the denial cache.
             result = yield from ask
         except RateLimiterError as error:
             fallback = self._fallback(checks, error)

@@ -29,8 +29,8 @@ class RateLimiterError(Exception):
         """A short name for the problem, such as `unknown-policy`.
 
         Most codes come from a node, and the manual lists them with the errors of the HTTP API. The
-        client adds codes of its own, which the subclasses describe. A client that has been closed
-        reports the code `closed`.
+        client adds codes of its own, which the subclasses describe. Closing a client ends its
+        waiters and renewals with the code `closed`.
         """
         self.may_have_counted = may_have_counted
         """Whether the call may have taken effect although it failed.
@@ -117,7 +117,7 @@ class AbandonedError(RateLimiterError):
 
 
 class ClosedError(RateLimiterError):
-    """The client has been closed. Applications know it by its code."""
+    """Closing the client has ended a call. Applications know it by its code."""
 
 
 class RateLimitExceededError(RateLimiterError):
@@ -142,7 +142,8 @@ class RateLimitExceededError(RateLimiterError):
 
 
 def closed_error(*, may_have_counted: bool) -> ClosedError:
-    return ClosedError("the client is closed; create a new one", "closed", may_have_counted)
+    message = "the client was closed while it was in use; close it after its work has ended"
+    return ClosedError(message, "closed", may_have_counted)
 
 
 def may_fail_open(error: RateLimiterError) -> bool:

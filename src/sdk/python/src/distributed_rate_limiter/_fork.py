@@ -23,3 +23,9 @@ class PerProcess(Generic[T]):
             self._value = self._create()
             self._pid = pid  # Last, so that no other thread gets the parent's value.
         return self._value
+
+    def take(self) -> T:
+        """Returns the value, and puts a new one in its place."""
+        value = self.get()
+        self._value = self._create()
+        return value

@@ -18,6 +18,7 @@ from ._errors import (
     RateLimitExceededError,
     UnavailableError,
     UnknownReservationError,
+    closed_error,
 )
 from ._http import JSON, Request, Response
 from ._operation import Operation
@@ -26,7 +27,6 @@ from ._types import AtomicDecision, Check, CheckLike
 
 RenewalErrorHandler: TypeAlias = Callable[[RateLimiterError], object]
 
-DEFAULT_TTL = 60.0
 DEFAULT_MAX_HOLD = 3600.0
 TTL_SHARE = 0.9
 """The part of a time to live that a holder relies on. The rest allows for a late timer."""
@@ -45,7 +45,7 @@ class ReservationState:
         self,
         core: Core,
         checks: Iterable[CheckLike],
-        ttl: float,
+        ttl: float | None,
         max_hold: float,
         id: str | None,
         on_error: RenewalErrorHandler | None,
@@ -55,7 +55,8 @@ class ReservationState:
             raise ValueError(f"max_hold must be a positive number of seconds, not {max_hold}")
         self._core = core
         self._checks = [Check(*check) for check in checks]
-        self._ttl = ttl
+        self._requested_ttl = ttl
+        self._ttl = 0.0  # Known once there is a token.
         self._max_hold = max_hold
         self._max_wait = max_wait
         self._id = secrets.token_hex(16) if id is None else id  # Makes resending safe.
@@ -71,18 +72,21 @@ class ReservationState:
         self.is_orphaned = False  # Its task was cancelled without leaving the block.
         self._failure: RateLimiterError | None = None
         self._loss: UnknownReservationError | None = None
+        self._is_loss_reported = False
+        self._client_closes_at_start = 0
 
     @classmethod
     def from_token(cls, core: Core, token: str) -> Self:
         """Returns a detached reservation, which can only be closed. Its checks are unknown."""
         if not isinstance(token, str):
             raise TypeError(f"expected the str that detach() returned, not {type(token).__name__}")
-        state = cls(core, (), DEFAULT_TTL, DEFAULT_MAX_HOLD, id=None, on_error=None)
+        state = cls(core, (), ttl=None, max_hold=DEFAULT_MAX_HOLD, id=None, on_error=None)
         state._token = token
         return state
 
     @property
     def renewal_error(self) -> RateLimiterError | None:
+        self._note_expiry()
         return self._loss or self._failure
 
     @property
@@ -110,6 +114,7 @@ class ReservationState:
 
     def detach(self) -> str:
         """Ends the renewals, and leaves nothing for `leave_scope` to do."""
+        self._note_expiry()
         self._closed = True
         self.stop_ticking()
         return self._token
@@ -148,7 +153,6 @@ class ReservationState:
 
     def renew(self, *, background: bool = False) -> Operation[None]:
         if self._token:
-            self._core.channel.require_open()
             sent_at = monotonic()
             request = Request("POST", f"{_path(self._token)}/renew", urgent=True)
             yield from self._core.channel.call(request, expect_no_content, background=background)
@@ -166,19 +170,19 @@ class ReservationState:
         The caller must not wait for `keep_alive`, which could hang beyond the deadline.
         """
         self._attempted_at = monotonic()
-        if self._attempted_at >= self._opened_at + self._max_hold:
-            message = "the reservation has reached max_hold; stop its work, or raise max_hold"
-            self._report(UnknownReservationError(message, "reservation-expired"))
+        self._note_expiry()
+        if self._loss:
+            self._report(self._loss)
         elif self.is_orphaned:
             message = "the reservation's task was cancelled; wrap its generator in aclosing()"
             self._report(UnknownReservationError(message, "reservation-expired"))
-        elif self._attempted_at >= self._deadline():
-            message = "the reservation was not renewed within its time to live; stop its work"
-            self._report(UnknownReservationError(message, "reservation-expired"))
-        return not (self._closed or self._loss)
+        return not (self._closed or self._is_loss_reported)
 
     def keep_alive(self) -> Operation[None]:
         """Renews once, and reports any failure."""
+        if self._was_client_closed():
+            self._report(closed_error(may_have_counted=False))
+            return
         sent_at = monotonic()
         try:
             yield from self.renew(background=True)
@@ -190,7 +194,24 @@ class ReservationState:
         else:
             self._failure = None
 
+    def _was_client_closed(self) -> bool:
+        return self._core.channel.times_closed > self._client_closes_at_start
+
+    def _note_expiry(self) -> None:
+        """Records a loss that is due, since a blocked event loop runs no `tick`."""
+        if self._loss or not self.is_open:
+            return
+        now = monotonic()
+        if now >= self._opened_at + self._max_hold:
+            message = "the reservation has reached max_hold; stop its work, or raise max_hold"
+        elif now >= self._deadline():
+            message = "the reservation was not renewed within its time to live; stop its work"
+        else:
+            return
+        self._loss = UnknownReservationError(message, "reservation-expired")
+
     def _start_clock(self) -> None:
+        self._client_closes_at_start = self._core.channel.times_closed
         self._opened_at = monotonic()
         self._confirmed_at = self._opened_at
         self._attempted_at = self._opened_at
@@ -200,11 +221,9 @@ class ReservationState:
         return Request("POST", f"{_path(self._token)}/settle", body, JSON, urgent=True)
 
     def _ask(self) -> Operation[AtomicDecision]:
-        fields = {
-            "checks": encode_checks(self._checks),
-            "ttl_ms": ceil(self._ttl * 1000),
-            "id": self._id,
-        }
+        fields: dict[str, object] = {"checks": encode_checks(self._checks), "id": self._id}
+        if self._requested_ttl is not None:
+            fields["ttl_ms"] = ceil(self._requested_ttl * 1000)
         request = Request("POST", "/v1/reservations", encode_body(fields), JSON)
         if self._max_wait is None:
             ask = self._send(request)
@@ -220,7 +239,12 @@ class ReservationState:
             raise
 
     def _send(self, request: Request) -> Operation[AtomicDecision]:
-        result, self._token = yield from self._core.channel.call(request, self._parse)
+        return self._core.channel.call(request, self._keep_reservation)
+
+    def _keep_reservation(self, response: Response) -> AtomicDecision:
+        result, self._token = self._parse(response)
+        if self._token:
+            self._ttl = self._requested_ttl or response.json["ttl_ms"] / 1000
         return result
 
     def _discard(self) -> Operation[None]:
@@ -234,7 +258,7 @@ class ReservationState:
             return
         try:
             yield from self._core.channel.call(_cancellation(token), expect_no_content)
-        except (AbandonedError, ClosedError):
+        except AbandonedError:
             raise
         except UnknownReservationError:
             pass
@@ -275,14 +299,15 @@ class ReservationState:
         return self._confirmed_at + self._ttl * TTL_SHARE
 
     def _report(self, error: RateLimiterError) -> None:
-        if self._closed or self._loss:
+        if self._closed or self._is_loss_reported:
             return
         if isinstance(error, UnknownReservationError):
             self._loss = error
+            self._is_loss_reported = True
         else:
             self._failure = error
         reporter = self._core.reporter.get()
-        if not self._core.channel.is_closed:
+        if not self._was_client_closed():
             reporter.reservation_failed("renew", error)
         if self._on_error:
             reporter.call_back("on_renewal_error", self._on_error, error)

@@ -54,28 +54,25 @@ class Channel:
         self._timeout = timeout
         self._has_alternative = len(endpoints) > 1
         self._balancer = PerProcess(partial(Balancer, endpoints, rebalance_interval))
-        self.is_closed = False
+        self.times_closed = 0
 
     def is_down(self) -> bool:
         """Whether the circuit breakers of all endpoints are open."""
         return self._balancer.get().all_open()
 
     def close(self) -> None:
-        self.is_closed = True
+        """Stops the threads that watch the endpoints, until the next call."""
+        self.times_closed += 1
         self._balancer.get().close()
-
-    def require_open(self) -> None:
-        if self.is_closed:
-            raise closed_error(may_have_counted=False)
 
     def call(
         self, request: Request, parse: Callable[[Response], T], *, background: bool = False
     ) -> Operation[T]:
-        """Sends `request` until it is answered. In the `background`, even if down or closed."""
-        if not background:
-            self.require_open()
+        """Sends `request` until it is answered. In the `background`, even if down."""
         validate_target(request.target)
         balancer = self._balancer.get()
+        if not background:
+            balancer.resume()
         yield from _sleep_while_down(balancer, request, may_have_counted=False)
         if balancer.all_open() and not background and not request.wait_left():
             message = "no endpoint is responding; calls fail at once until a probe reaches one"

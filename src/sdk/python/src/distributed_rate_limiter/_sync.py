@@ -12,7 +12,7 @@ from ._fork import PerProcess
 from ._key_name import KeyName
 from ._operation import Operation, T
 from ._options import Options, Urls
-from ._reservation import DEFAULT_MAX_HOLD, DEFAULT_TTL, RenewalErrorHandler, ReservationState
+from ._reservation import DEFAULT_MAX_HOLD, RenewalErrorHandler, ReservationState
 from ._sync_transport import SyncTransport
 from ._types import (
     KEEP,
@@ -207,7 +207,7 @@ class Client:
         cost: int = 1,
         limit: InlineLimit = None,
         max_wait: float | None = None,
-        ttl: float = DEFAULT_TTL,
+        ttl: float | None = None,
         max_hold: float = DEFAULT_MAX_HOLD,
         id: str | None = None,
         on_renewal_error: RenewalErrorHandler | None = None,
@@ -231,7 +231,8 @@ class Client:
                 `max_hold` start when the wait has ended. By default, the call does not wait.
             ttl: The time to live, which is how many seconds the reservation stays open unless it is
                 renewed. It can be from 1 ms up to the policy's `max_ttl`, which is at most one day.
-                If the reservation expires, its estimate stays counted.
+                The default is a minute, or `max_ttl` if that is shorter. If the reservation
+                expires, its estimate stays counted.
             max_hold: After how many seconds the client stops renewing the reservation, and
                 reports it as lost. The value must be positive.
             id: A name for the reservation, of 1 to 256 bytes, that makes it safe to repeat this
@@ -261,7 +262,7 @@ class Client:
         checks: Iterable[CheckLike],
         *,
         max_wait: float | None = None,
-        ttl: float = DEFAULT_TTL,
+        ttl: float | None = None,
         max_hold: float = DEFAULT_MAX_HOLD,
         id: str | None = None,
         on_renewal_error: RenewalErrorHandler | None = None,
@@ -606,12 +607,15 @@ class Client:
         """Finishes the client's background work and closes its connections.
 
         First, the client ends all calls that are waiting for permits, which takes about a second.
-        Those calls raise a `RateLimiterError` with the code `closed`, and so does every later call.
+        Those calls raise a `RateLimiterError` with the code `closed`.
         Then the client waits for the reservations that it is settling or cancelling in the
         background. Each of these two steps takes at most 10 seconds, or `Options.timeout` if that
         is longer.
 
-        Reservations that you have left open are not closed. They expire after their `ttl`.
+        Reservations that you have left open are no longer renewed, and expire after their `ttl`.
+
+        A later call connects again, so you can close a global client in a shutdown hook that runs
+        more than once.
         """
         self._core.end_waiters().wait_until_empty(self._core.channel.background_timeout)
         self._core.cleanup.get().wait(self._core.channel.background_timeout)
@@ -669,7 +673,8 @@ class Reservation:
         """The error of the latest automatic renewal, or `None` if it did not fail.
 
         An `UnknownReservationError` is final. It means that the reservation and its concurrency
-        permits are lost.
+        permits are lost. This property reads the clock, so it shows an expiry even if no renewal
+        has had a chance to run.
         """
         return self._state.renewal_error
 
