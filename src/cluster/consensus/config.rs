@@ -56,8 +56,8 @@ pub(crate) struct ConsensusConfig {
     pub(crate) failure_timeout: Duration,
     /// Failover delay per replica rank, which gives the preceding replica time to finish.
     pub(crate) rank_delay: Duration,
-    /// The same on an unfit node. The preceding replica needs this node's votes, which can take
-    /// seconds, and preempting it would freeze the slots a second time.
+    /// Replaces `rank_delay` while this node is unfit. The preceding replica needs this node's votes,
+    /// which can take seconds, and preempting it would freeze the slots a second time.
     pub(crate) unfit_rank_delay: Duration,
     /// Added to `rank_delay` and `reply_timeout` for each slot beyond `max_batch_slots`. A slot
     /// takes about 500 bytes of messages, and a long, lossy path may carry only 25 kB/s.

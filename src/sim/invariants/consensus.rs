@@ -376,7 +376,12 @@ impl ConsensusChecker {
             let mut dropped = before.iter().filter(|node| !after.contains(node));
             after.len() < before.len() && dropped.any(is_running)
         };
-        let bases = self.latest_configs_before(slot, config.version);
+        // Only a forced recovery skips versions, and so may continue any history.
+        let is_predecessor = |base: &SlotConfig| base.version + 1 == config.version;
+        let mut bases = self.latest_configs_before(slot, config.version);
+        if bases.iter().any(is_predecessor) {
+            bases.retain(is_predecessor);
+        }
         if !bases.is_empty() && bases.iter().all(loses_a_copy) {
             let details = format!("a running node loses slot {slot}: {config:?} follows {bases:?}");
             violation("K1: only a lower replica count discards copies", details);
