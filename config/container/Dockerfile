@@ -28,14 +28,16 @@ RUN mkdir skeleton \
 
 FROM toolchain AS build
 COPY --from=skeleton /src/skeleton .
-# Cargo reuses the dependencies only if tools/release builds with the same options.
+# `dev` compiles faster, but the programs are too slow for production. Neither has the test hooks.
+ARG PROFILE=dist
 RUN tools/setup \
- && cargo build --locked --profile dist --bin ratelimitd --bin ratelimitctl
+ && cargo build --locked --profile "$PROFILE" --bin ratelimitd --bin ratelimitctl
 COPY . .
 # COPY keeps modification times, so without `touch` Cargo would take the stubs to be up to date.
 # The tarball has the stripped programs, and the licences of everything that is compiled into them.
 RUN find src -name '*.rs' -exec touch {} + \
- && tools/release tarball \
+ && cargo build --locked --profile "$PROFILE" --bin ratelimitd --bin ratelimitctl \
+ && tools/release --binaries "$(dirname target/*/ratelimitd)" tarball \
  && mkdir /release \
  && tar -xzf target/packages/ratelimit-*.tar.gz -C /release --strip-components=1
 

@@ -10,8 +10,9 @@ name: ratelimit-dev
 
 services:
   dev:
-    build: {context: ../.., dockerfile: config/container/Dockerfile}
-    image: ratelimit
+    build: {context: ../.., dockerfile: config/container/Dockerfile, args: {PROFILE: dev}}
+    # A tag of its own keeps this unoptimised build from replacing the image for production.
+    image: ratelimit:dev
     pull_policy: never
     container_name: ratelimit-dev
     command: [dev, --nodes=3, "--http=0.0.0.0:7480", --policies=/config/dev/limits.toml]
@@ -21,7 +22,7 @@ services:
 
   # A node for your application's tests, which reset it. See src/docs/guides/testing.md.
   test:
-    image: ratelimit
+    image: ratelimit:dev
     pull_policy: never
     container_name: ratelimit-test
     command: [dev, --for-tests, "--http=0.0.0.0:7490"]

@@ -27,9 +27,10 @@ from support import (
 DOCKERFILE = ROOT / "config/container/Dockerfile"
 
 CARGO_STAND_IN = """#!/bin/sh
-case $1 in
+case $* in
   --version) echo cargo 1.95.0 ;;
-  build) mkdir -p target/dist && cp /prebuilt/* target/dist ;;
+  build*"--profile dev "*) mkdir -p target/debug && cp /prebuilt/* target/debug ;;
+  build*"--profile dist "*) mkdir -p target/dist && cp /prebuilt/* target/dist ;;
 esac
 """
 
