@@ -128,7 +128,7 @@ fn only_a_single_node_for_tests_can_be_reset() {
 }
 
 #[test]
-fn test_suites_take_turns_on_a_running_test_node() {
+fn suites_take_turns_on_a_running_test_node() {
     let dev = DevCluster::start("127.0.0.1:0", &["--for-tests"]);
     let address = dev.value("RATELIMIT_TEST_URL='http://");
     let http = address.trim_end_matches('\'').parse().unwrap();
