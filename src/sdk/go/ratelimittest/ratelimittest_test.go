@@ -69,11 +69,11 @@ func TestStartSaysWhatIsWrong(t *testing.T) {
 
 	t.Setenv("RATELIMIT_BIN_DIR", t.TempDir())
 	for want, config := range map[string]ratelimittest.Config{
-		"fortnight":            {Binary: binary, Policies: policies},
-		"RATELIMIT_BIN_DIR":    {},
-		"not a test node": {URL: durable.Endpoints[0]},
-		"cannot reach":         {URL: "http://127.0.0.1:2"},
-		"not an http://":       {URL: "localhost:7480"},
+		"fortnight":         {Binary: binary, Policies: policies},
+		"RATELIMIT_BIN_DIR": {},
+		"not a test node":   {URL: durable.Endpoints[0]},
+		"cannot reach":      {URL: "http://127.0.0.1:2"},
+		"not an http://":    {URL: "localhost:7480"},
 	} {
 		if _, err := ratelimittest.Start(config); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("got error %v, want one that mentions %q", err, want)
