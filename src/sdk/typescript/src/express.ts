@@ -45,8 +45,8 @@ export interface RateLimitOptions extends MiddlewareOptions {
  *
  * Under a concurrency limit, a request holds its permit until the response has been sent. If the
  * caller hangs up after the response has begun, the permit returns at once, so stop your work on the
- * response's `close` event. After an earlier hang-up, the permit returns when the response ends, or
- * else expires within a minute.
+ * response's `close` event. If the caller hangs up before the response has begun, the permit returns
+ * when the response ends, or else expires within a minute.
  *
  * @throws A `TypeError` if a rule or an option is unknown or invalid.
  */

@@ -98,7 +98,8 @@ export class WaitQueues {
       if (!this.#connections.hasTurn(waiter)) return await this.#pollLast(waiter);
 
       this.#openings.join(waiter);
-      // If all gave up on a slow queue together, their TLS handshakes would time each other out.
+      // Wait for a turn to connect, even beyond the waiter's deadline. Otherwise, waiters with the same
+      // deadline would all connect at that moment, and so many TLS handshakes at once time out.
       await waiter.sleep(Math.max(waiter.timeLeftMs, this.#timeoutMs), this.#openings);
       atEndOfTurn(() => this.#openings.leave(waiter));
       return await this.#stayAtNode(waiter);

@@ -14,9 +14,9 @@ from ._middleware import (
     BodyLength,
     Rule,
     Verdict,
+    add_verdict_for,
     evaluate_async,
     missing_headers,
-    reject_raised,
 )
 
 Scope: TypeAlias = MutableMapping[str, Any]
@@ -90,7 +90,7 @@ async def _answer_denials(
     try:
         await app(scope, receive, watching_send)
     except Exception as error:
-        if has_begun or not (verdict := reject_raised(error, scope.get(VERDICTS, []))):
+        if has_begun or not (verdict := add_verdict_for(error, scope.get(VERDICTS, []))):
             raise
         await send_rejection(rejection(verdict), scope, receive, send)
 

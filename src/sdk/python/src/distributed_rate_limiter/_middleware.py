@@ -252,7 +252,7 @@ async def evaluate_async(
     return _from_result(checks, admission.result, headers), reservation
 
 
-def reject_raised(error: BaseException, verdicts: list[Verdict]) -> Verdict | None:
+def add_verdict_for(error: BaseException, verdicts: list[Verdict]) -> Verdict | None:
     """If a handler has raised a denial or an outage, adds a verdict to those of its request."""
     verdict = _from_raised(error, all(earlier.shows_limits for earlier in verdicts))
     if verdict:

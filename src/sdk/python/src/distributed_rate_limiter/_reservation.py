@@ -78,7 +78,7 @@ class ReservationState:
         self._failure: RateLimiterError | None = None
         self._loss: UnknownReservationError | None = None
         self._is_loss_reported = False
-        self._client_closes_at_start = 0
+        self._initial_close_count = 0
 
     @classmethod
     def from_token(cls, core: Core, token: str) -> Self:
@@ -200,7 +200,7 @@ class ReservationState:
             self._failure = None
 
     def _was_client_closed(self) -> bool:
-        return self._core.channel.times_closed > self._client_closes_at_start
+        return self._core.channel.times_closed > self._initial_close_count
 
     def _note_expiry(self) -> None:
         """Records a loss that is due, since a blocked event loop runs no `tick`."""
@@ -216,7 +216,7 @@ class ReservationState:
         self._loss = UnknownReservationError(message, "reservation-expired")
 
     def _start_clock(self) -> None:
-        self._client_closes_at_start = self._core.channel.times_closed
+        self._initial_close_count = self._core.channel.times_closed
         self._opened_at = monotonic()
         self._confirmed_at = self._opened_at
         self._attempted_at = self._opened_at

@@ -68,7 +68,11 @@ class Channel:
     def call(
         self, request: Request, parse: Callable[[Response], T], *, background: bool = False
     ) -> Operation[T]:
-        """Sends `request` until it is answered. In the `background`, even if down."""
+        """Sends `request`, and retries it until it is answered or its time is up.
+
+        A `background` call is sent even if the circuit breakers of all endpoints are open, and
+        does not restart the threads that `close` has stopped.
+        """
         validate_target(request.target)
         balancer = self._balancer.get()
         if not background:

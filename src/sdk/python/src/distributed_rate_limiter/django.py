@@ -6,7 +6,7 @@ from typing import Any
 from asgiref.sync import sync_to_async
 from django.http import JsonResponse
 
-from ._middleware import VERDICTS, BodyLength, Permits, Verdict, missing_headers, reject_raised
+from ._middleware import VERDICTS, BodyLength, Permits, Verdict, add_verdict_for, missing_headers
 
 __all__ = ["ResponseMiddleware"]
 
@@ -44,7 +44,7 @@ class ResponseMiddleware:
 
     def process_exception(self, request: Any, exception: Exception) -> Any:
         """Answers a denial that a view has raised with 429, and an outage with 503."""
-        verdict = reject_raised(exception, request.rate_limit_verdicts)
+        verdict = add_verdict_for(exception, request.rate_limit_verdicts)
         if verdict is None:
             return None
         return JsonResponse({"detail": verdict.message}, status=verdict.status.value)

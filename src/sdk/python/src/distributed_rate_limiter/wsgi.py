@@ -25,9 +25,9 @@ from ._middleware import (
     Permits,
     Rule,
     Verdict,
+    add_verdict_for,
     evaluate,
     missing_headers,
-    reject_raised,
     validate_setup,
 )
 
@@ -54,7 +54,7 @@ def error_response(error: Exception) -> WSGIApplication:
 
     def respond(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         verdicts = environ.get(VERDICTS, [])
-        if not (verdict := reject_raised(error, verdicts)):
+        if not (verdict := add_verdict_for(error, verdicts)):
             raise error
         return _problem(verdict)(environ, _adding_headers(start_response, verdicts))
 
@@ -145,7 +145,7 @@ class RateLimitMiddleware:
             return start_response(status, headers, exc_info)
 
         def answer(error: Exception) -> Iterable[bytes]:
-            if has_begun or not (verdict := reject_raised(error, verdicts)):
+            if has_begun or not (verdict := add_verdict_for(error, verdicts)):
                 raise error
             return _problem(verdict)(environ, start_response)
 
