@@ -1,6 +1,6 @@
 import type { Context, Next } from "hono";
 import { waitUntil } from "#runtime";
-import { backgroundTimer } from "./timers.js";
+import { backgroundTimer, sleep } from "./timers.js";
 
 type Release = () => Promise<void>;
 
@@ -12,6 +12,8 @@ export class Exchange {
   readonly #context: Context;
   /** A body is `unread` before its first read, which may never come. */
   #state: "handling" | "unread" | "sending" | "cancelled" = "handling";
+  /** The reads that tested whether an abandoned body is complete. A late reader gets them first. */
+  #readsAhead: ReturnType<ReadableStreamDefaultReader["read"]>[] = [];
 
   constructor(context: Context) {
     this.#context = context;
@@ -49,21 +51,36 @@ export class Exchange {
     const reader = c.res.body.getReader();
     copyResponse(c, this.#follow(reader, length, release));
 
-    const abandon = () => {
-      this.#cancelUnlessRead(reader);
-      return release();
-    };
+    const abandon = () =>
+      this.#state === "unread" ? this.#abandonUnread(reader, release) : release();
     if (this.#isBodyWanted()) c.req.raw.signal.addEventListener("abort", abandon);
     else await abandon();
   }
 
-  /** A server may drop a body without cancelling it. Its producer would run on without a permit. */
-  #cancelUnlessRead(reader: ReadableStreamDefaultReader): void {
-    backgroundTimer(performance.now() + UNSENT_BODY_GRACE_MS, () => {
-      if (this.#state !== "unread") return;
-      this.#state = "cancelled";
-      reader.cancel().catch(() => {});
-    });
+  /**
+   * A server may drop a body without cancelling it, so its producer keeps the permit until the body
+   * has ended or we have cancelled it. A body that is already complete, such as a text, ends at once.
+   */
+  async #abandonUnread(reader: ReadableStreamDefaultReader, release: Release): Promise<void> {
+    const first = reader.read();
+    const second = first.then(() => reader.read());
+    this.#readsAhead = [first, second];
+    const hasEnded = second.then(({ done }) => done).catch(() => true);
+    if (await Promise.race([hasEnded, sleep(0)])) return release();
+    waitUntil(this.#cancelUnlessRead(reader, release));
+  }
+
+  async #cancelUnlessRead(reader: ReadableStreamDefaultReader, release: Release): Promise<void> {
+    const graceEnd = performance.now() + UNSENT_BODY_GRACE_MS;
+    const grace = new Promise<boolean>((resolve) =>
+      backgroundTimer(graceEnd, () => resolve(false)),
+    );
+    const hasEnded = reader.closed.catch(() => {}).then(() => true);
+    if (await Promise.race([hasEnded, grace])) return release();
+    if (this.#state !== "unread") return;
+    this.#state = "cancelled";
+    await reader.cancel().catch(() => {});
+    await release();
   }
 
   /** Returns a stream with the content of `reader`, which reads no further ahead than it is read. */
@@ -74,7 +91,8 @@ export class Exchange {
       if (this.#state === "cancelled")
         throw new Error("the body was cancelled, since no caller reads it");
       this.#state = "sending";
-      const { done, value } = await reader.read().catch(async (error) => {
+      const read = this.#readsAhead.shift() ?? reader.read();
+      const { done, value } = await read.catch(async (error) => {
         await release();
         throw error;
       });

@@ -219,15 +219,31 @@ describe("the permit comes back", { concurrency: true }, () => {
     "answers HEAD": { method: "HEAD" },
     "begins after a hang-up": { signal: AbortSignal.abort() },
   })) {
-    test(`from a Hono stream that ${name}, which is told to stop`, async () => {
-      const { limiter, rule, untilReleased } = observe("one-at-a-time");
-      const cancel = mock.fn();
+    test(`from a Hono stream that ${name}, after it is told to stop`, async () => {
+      const { limiter, rule, sent, untilReleased } = observe("one-at-a-time");
+      let releasesBeforeCancel: number | undefined;
+      const cancel = () => {
+        releasesBeforeCancel = sent.releases;
+      };
       const handler = () => new Response(new ReadableStream({ cancel }));
       await new Hono().get("/", honoMiddleware(limiter, rule), handler).request("/", init);
       await untilReleased();
-      await until(() => cancel.mock.callCount() === 1);
+      assert.equal(releasesBeforeCancel, 0);
     });
   }
+
+  test("before Hono answers HEAD with a complete body, which is still readable", async () => {
+    const { limiter, rule } = observe("one-at-a-time");
+    const app = new Hono()
+      .use(async (c, next) => {
+        await next();
+        if (c.req.query("read")) assert.equal(await c.res.text(), "ok");
+      })
+      .get("/", honoMiddleware(limiter, rule), (c) => c.text("ok"));
+    for (const path of ["/", "/?read=1", "/"]) {
+      assert.equal((await app.request(path, { method: "HEAD" })).status, 200);
+    }
+  });
 
   test("from a Hono body that is never read", async () => {
     const { limiter, rule, untilExpired } = observe("brief-jobs");
