@@ -16,7 +16,6 @@ import type {
   WaitAllOptions,
   WaitOptions,
 } from "./client.js";
-import { isEntry } from "./key-name.js";
 import type { ReserveOptions } from "./reservation.js";
 import type { CallOptions, Check, OverrideField, OverridePatch } from "./types.js";
 import { type OptionTypes, validateOptions, validateType } from "./validation.js";
@@ -25,13 +24,14 @@ const BOOLEAN = ["boolean", "undefined"] as const;
 const NUMBER = ["number", "undefined"] as const;
 const STRING = ["string", "undefined"] as const;
 const LIMITS = ["string", "array", "undefined"] as const;
+const INLINE_LIMIT = [...LIMITS, "null"] as const;
 
-const CALL: OptionTypes<CallOptions> = { signal: ["AbortSignal", "undefined"] };
-const CHARGE: OptionTypes<ChargeOptions> = { cost: NUMBER, limit: LIMITS };
+const CALL: OptionTypes<CallOptions> = { signal: ["AbortSignal", "null", "undefined"] };
+const CHARGE: OptionTypes<ChargeOptions> = { cost: NUMBER, limit: INLINE_LIMIT };
 const CHECK: OptionTypes<CheckOptions> = { ...CHARGE, ...CALL };
 const WAIT: OptionTypes<WaitAllOptions> = { maxWaitMs: NUMBER, ...CALL };
 const LITERAL: OptionTypes<LiteralOptions> = { literal: BOOLEAN, ...CALL };
-const KEY: OptionTypes<KeyOptions> = { limit: LIMITS, ...LITERAL };
+const KEY: OptionTypes<KeyOptions> = { limit: INLINE_LIMIT, ...LITERAL };
 const RESERVE: OptionTypes<ReserveOptions> = {
   ttlMs: NUMBER,
   id: STRING,
@@ -82,7 +82,10 @@ const PATCH_FIELDS: OptionTypes<OverridePatch> = {
   clear: ["array", "undefined"],
   literal: BOOLEAN,
 };
-/** A stored override may be set again. In any other patch, `layer` would only seem to be obeyed. */
+/**
+ * An override that was read can be passed back as a patch, as in `{ ...entry, note }`, and its extra
+ * fields are then ignored. Other patches must not have `layer`, since a patch cannot choose its layer.
+ */
 const ENTRY_FIELDS = {
   ...PATCH_FIELDS,
   policy: STRING,
@@ -96,6 +99,13 @@ export function validateCall(method: keyof typeof METHOD_OPTIONS, options: unkno
   validateOptions(method, options, METHOD_OPTIONS[method]);
 }
 
+/** For a method without options, which would otherwise ignore a `{ cost: 5 }` or a second cost. */
+export function validateNoExtra(signature: string, extra: readonly unknown[]): void {
+  if (extra.some((argument) => argument !== undefined)) {
+    throw new TypeError(`too many arguments; call ${signature}`);
+  }
+}
+
 export function validateChecks(checks: readonly Check[]): void {
   validateType("the call", "checks", checks, ["array"]);
   for (const check of checks) validateOptions("a check", check, CHECK_FIELDS);
@@ -106,7 +116,8 @@ export function validateCosts(costs: number | readonly number[]): void {
 }
 
 export function validatePatch(patch: OverridePatch): void {
-  validateOptions("an override", patch, isEntry(patch) ? ENTRY_FIELDS : PATCH_FIELDS);
+  const isEntry = ["policy", "key", "layer"].every((name) => name in Object(patch));
+  validateOptions("an override", patch, isEntry ? ENTRY_FIELDS : PATCH_FIELDS);
   if (patch.clear?.some((name) => !CLEARABLE.includes(name))) {
     throw new TypeError(`"clear" of an override can list only ${CLEARABLE.join(", ")}`);
   }

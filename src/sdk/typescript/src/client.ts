@@ -1,4 +1,10 @@
-import { validateCall, validateChecks, validateCosts, validatePatch } from "./arguments.js";
+import {
+  validateCall,
+  validateChecks,
+  validateCosts,
+  validateNoExtra,
+  validatePatch,
+} from "./arguments.js";
 import { Attempts, MAX_WAIT_MS } from "./attempts.js";
 import { Batcher } from "./batcher.js";
 import { DenialCache } from "./denial-cache.js";
@@ -248,7 +254,8 @@ export class Client implements AsyncDisposable {
    * @param isOpen Says whether the request is still being served. The client asks before each
    *   renewal. Without renewals, the permits expire within a minute.
    */
-  async admit(checks: readonly Check[], isOpen: () => boolean): Promise<Admission> {
+  async admit(checks: readonly Check[], isOpen: () => boolean, ...extra: []): Promise<Admission> {
+    validateNoExtra("admit(checks, isOpen)", extra);
     validateType("admit", "isOpen", isOpen, ["function"]);
     return this.#decide("check_all", checks, {}, async (): Promise<Admission> => {
       const sentAt = performance.now();
@@ -285,7 +292,8 @@ export class Client implements AsyncDisposable {
    * independent of each other. After an error with `mayHaveCounted`, some of them may have been
    * counted and others not.
    */
-  async chargeAll(checks: readonly Check[]): Promise<Charge[]> {
+  async chargeAll(checks: readonly Check[], ...extra: []): Promise<Charge[]> {
+    validateNoExtra("chargeAll([{ policy, key, cost }, ...])", extra);
     validateChecks(checks);
     const call = { operation: "charge", checks, startedAt: performance.now() } as const;
     const decode = (response: HttpResponse) =>
@@ -430,7 +438,8 @@ export class Client implements AsyncDisposable {
    * @throws {@link UnknownReservationError} if the reservation is no longer open. A repeated call
    *   therefore changes nothing.
    */
-  async settle(token: string, costs: number | readonly number[]): Promise<void> {
+  async settle(token: string, costs: number | readonly number[], ...extra: []): Promise<void> {
+    validateNoExtra("settle(token, [cost, ...])", extra);
     validateType("settle", "token", token, ["string"]);
     validateCosts(costs);
     return this.#reserver.settle(token, [costs].flat());
@@ -442,7 +451,8 @@ export class Client implements AsyncDisposable {
    * @param token The result of {@link Reservation.detach}.
    * @throws {@link UnknownReservationError} if the reservation is no longer open.
    */
-  async cancel(token: string): Promise<void> {
+  async cancel(token: string, ...extra: []): Promise<void> {
+    validateNoExtra("cancel(token)", extra);
     validateType("cancel", "token", token, ["string"]);
     return this.#reserver.cancel(token);
   }

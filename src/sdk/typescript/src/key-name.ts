@@ -32,7 +32,7 @@ export function markEntry<Entry>(entry: Entry): Entry {
   return Object.defineProperty(entry, ENTRY_MARK, { value: true });
 }
 
-export function isEntry(value: unknown): value is OverrideEntry | KeyUsage {
+function isEntry(value: unknown): value is OverrideEntry | KeyUsage {
   return ENTRY_MARK in Object(value);
 }
 
@@ -76,8 +76,8 @@ function encodePolicy(policy: string): string {
 
 function encodeQuery(parameters: Record<string, unknown>): URLSearchParams {
   const query = new URLSearchParams();
-  for (const [name, values = []] of Object.entries(parameters)) {
-    for (const value of [values].flat()) query.append(name, String(value));
+  for (const [name, values] of Object.entries(parameters)) {
+    for (const value of [values ?? []].flat()) query.append(name, String(value));
   }
   return query;
 }

@@ -188,7 +188,7 @@ export function normalizeChecks(checks: readonly Check[]): (Check & { cost: numb
       throw new InvalidRequestError(message, { code: "key-too-long" });
     }
     // Without a key, the node would derive one from this client's request.
-    return { policy, key: key ?? "", cost, limit };
+    return { policy, key: key ?? "", cost, limit: limit ?? undefined };
   });
 }
 

@@ -1,6 +1,6 @@
 /// <reference lib="esnext.disposable" preserve="true" />
 
-import { validateCall, validateCosts } from "./arguments.js";
+import { validateCall, validateCosts, validateNoExtra } from "./arguments.js";
 import { humanDuration } from "./duration.js";
 import { InvalidRequestError, UnavailableError, UnknownReservationError } from "./errors.js";
 import { backgroundTimer, type Timer } from "./timers.js";
@@ -134,7 +134,8 @@ export class Reservation implements AtomicDecision, AsyncDisposable {
    * @throws {@link InvalidRequestError} if the costs are invalid. The reservation then stays open.
    * @throws {@link UnavailableError} during an outage.
    */
-  async settle(costs: number | readonly number[]): Promise<void> {
+  async settle(costs: number | readonly number[], ...extra: []): Promise<void> {
+    validateNoExtra("settle([cost, ...])", extra);
     validateCosts(costs);
     this.#end();
     try {

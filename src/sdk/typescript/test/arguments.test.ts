@@ -94,6 +94,32 @@ test("arguments of the wrong type are refused by name", async () => {
   await assert.rejects(client.reserve("p", "k", { ttlMs: Number.NaN }), RangeError);
 });
 
+test("a method without options refuses further arguments", async () => {
+  await assertRefused("chargeAll", [[check], { cost: 5 }], /too many arguments/);
+  await assertRefused("admit", [[check], () => true, { cost: 5 }], /too many arguments/);
+  await assertRefused("settle", ["token", 5, 6], /too many arguments/);
+  await assertRefused("cancel", ["token", 5], /too many arguments/);
+});
+
+test("a changed copy of an override can be set", async () => {
+  const copy = { ...check, layer: "permanent", automatic: false, tier: "pro", note: "new" };
+  await assert.rejects(client.setOverride("p", "k", copy), { name: "ProtocolError" });
+});
+
+test("a signal or a limit of null is left out", async () => {
+  const requests: string[] = [];
+  const recording: typeof fetch = async (url, init) => {
+    requests.push(`${url} ${init?.body}`);
+    return new Response();
+  };
+  for (const method of ["check", "peek", "wait", "reserve", "usage", "reset"] as const) {
+    await using client = new Client({ endpoints, fetch: recording, ...SILENT });
+    const options = { signal: null, limit: null } as never;
+    await assert.rejects(client[method]("p", "k", options), { name: "ProtocolError" });
+  }
+  assert.doesNotMatch(requests.join(), /limit/);
+});
+
 test("an object that an end user could send names no key", async () => {
   const entry = { ...check, layer: "block", automatic: false };
   for (const key of [{ keyHash: "hash:0" }, entry, {}, ["k"], null, undefined]) {
