@@ -65,6 +65,8 @@ ORDINARY_FIELDS = [
     {"model": "own", "tools": [RECURSIVE_TOOL]},
     {**RESPONSES, "max_output_tokens": 4000, "reasoning": {"effort": "low"}},
     {**RESPONSES, "stream": True, "text": {"format": {"type": "json_schema", **FORMAT}}},
+    {**RESPONSES, "prompt_cache_options": {"ttl": "30m"}},
+    {"input": [{"type": "function_call", "name": "f", "arguments": "{}", "async": False}]},
     {**RESPONSES, "model": "own", "previous_response_id": "resp_0"},
     {**RESPONSES, "model": "own", "conversation": "conv_0"},
     {"model": "own", "input": [{"id": "stored"}]},
@@ -72,7 +74,6 @@ ORDINARY_FIELDS = [
     {"model": "own", "input": [{"type": "function_call_output", "output": [IMAGE]}]},
 ]
 
-# A call is the provider's behaviour, and further fields of the request.
 # A call is the provider's behaviour, and further fields of the request.
 ORDINARY_CALLS = [
     ("long", {}),
@@ -136,6 +137,7 @@ UNBOUNDED_FIELDS = [
     ("background", {**RESPONSES, "background": True}),
     ("prompt", {**RESPONSES, "prompt": {"id": "stored"}}),
     ("mode", {**RESPONSES, "reasoning": {"mode": "pro"}}),
+    ("ttl", {**RESPONSES, "prompt_cache_options": {"ttl": "24h"}}),
     ("additional_tools", {"input": [{"type": "additional_tools", "role": "developer"}]}),
     ("malformed", {"input": [None]}),
 ]

@@ -22,8 +22,8 @@ from distributed_rate_limiter import AsyncClient, Client
 TIMEOUT = int(os.environ["TIMEOUT_MS"]) / 1000
 limiter = Client(timeout=TIMEOUT)
 async_limiter = AsyncClient(timeout=TIMEOUT)
-pool = httpx2.HTTPTransport()
-async_pool = httpx2.AsyncHTTPTransport()
+pool = httpx2.Client()
+async_pool = httpx2.AsyncClient()
 loop = asyncio.new_event_loop()
 
 

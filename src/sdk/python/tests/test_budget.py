@@ -1,5 +1,6 @@
 """The spending cap in examples/budget. A slow stage tests its hook for LiteLLM."""
 
+import json
 import os
 import re
 import subprocess
@@ -119,6 +120,39 @@ def test_each_retry_has_its_own_reservation(limiter: Client, provider: str) -> N
         assert denial.value.request.headers["x-stainless-retry-count"] == "2"
 
 
+def test_a_deployment_must_be_the_model_that_is_priced(limiter: Client, provider: str) -> None:
+    with connect(limiter, f"{provider}/deployments/gpt-4.1", "azure") as llm:
+        with pytest.raises(openai.BadRequestError, match="deployment"):
+            llm.responses.create(model="gpt-4.1-nano", input="azure short")
+        llm.responses.create(model="gpt-4.1", input="azure short")
+
+
+def test_calls_are_counted_behind_the_proxy_of_the_environment(
+    limiter: Client, provider: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("http_proxy", provider.removesuffix("/v1"))
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    with connect(limiter, "http://provider.invalid/v1", "proxied") as llm:
+        llm.responses.create(model="gpt-4.1", input="proxied short")
+        assert ledger(llm, "proxied") == [limiter.usage("team", "proxied").limits[0].used]
+
+
+def test_a_caller_who_leaves_at_the_finish_reason_counts_the_real_cost(
+    limiter: Client, provider: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    usage = {"prompt_tokens": 10, "completion_tokens": 5}
+    chunks = [{"choices": [{"finish_reason": "stop"}]}, {"model": "gpt-4.1", "usage": usage}]
+    events = (f"data: {json.dumps(chunk)}\n\n".encode() for chunk in chunks)
+    response = httpx2.Response(200, content=events)
+    monkeypatch.setattr(httpx2.HTTPTransport, "handle_request", lambda *_: response)
+    with (
+        connect(limiter, provider, "leaver") as llm,
+        llm.chat.completions.create(model="gpt-4.1", messages=[], stream=True) as stream,
+    ):
+        assert next(stream).choices[0].finish_reason == "stop"
+    assert limiter.usage("team", "leaver").limits[0].used == 10 * 2 + 5 * 8
+
+
 @pytest.mark.parametrize("fallback", ["allow", "deny"])
 def test_a_fallback_is_reported_as_an_outage(provider: str, fallback: Any) -> None:
     limiter = Client(["http://127.0.0.1:1"], timeout=0.05, on_unavailable=fallback)
@@ -131,12 +165,15 @@ def test_a_fallback_is_reported_as_an_outage(provider: str, fallback: Any) -> No
 def test_the_guide_and_the_front_page_can_be_followed(
     node: Node, limiter: Client, provider: str
 ) -> None:
-    (call,) = (block for block in blocks("python") if "openai" in block)
-    assert call in (ROOT / "README.md").read_text()
-    for text in (GUIDE, (EXAMPLE / "budget.py").read_text()):
+    call, own_prices = (block for block in blocks("python") if "openai" in block)
+    front_page = (ROOT / "README.md").read_text()
+    assert call in front_page
+    for text in (GUIDE, front_page, (EXAMPLE / "budget.py").read_text()):
         assert f"genai-prices=={version('genai-prices')}" in text
 
     call = call.replace('["http://127.0.0.1:7480"]', f"{node.endpoints}, timeout={TIMEOUT}")
     call = call.replace("Hello", "research long")
+    call += own_prices + 'custom.responses.create(model="my-model", input="support long")'
     run_python("-c", call, OPENAI_BASE_URL=provider, OPENAI_API_KEY="unused")
     assert limiter.usage("team", "research").limits[0].used == 513 * 2 + 16_384 * 8
+    assert limiter.usage("team", "support").limits[0].used == 512 * 3 + 16_384 * 12

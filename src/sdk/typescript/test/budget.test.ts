@@ -4,10 +4,11 @@ import { once } from "node:events";
 import { readFileSync, writeFileSync } from "node:fs";
 import { createInterface } from "node:readline";
 import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 import { Client } from "distributed-rate-limiter";
 import { startTestNode } from "distributed-rate-limiter/testing";
 import OpenAI from "openai";
-import { PACKAGE, PATIENT, REPOSITORY, run } from "./support.js";
+import { PACKAGE, PATIENT, REPOSITORY, run, until } from "./support.js";
 
 // The example is outside the root directory of the other tests, so it is compiled apart.
 await run(`${PACKAGE}/node_modules/.bin/tsc`, ["--project", `${PACKAGE}/test/budget`]);
@@ -68,6 +69,37 @@ test("the example works under the client's own methods", async (t) => {
     assert.equal((await ledger("retry")).length, 2);
   });
 
+  await t.test("a deployment must be the model that is priced", async () => {
+    const llm = connect("azure").withOptions({ baseURL: `${baseURL}/deployments/${model}` });
+    const input = "azure short";
+    await assert.rejects(llm.responses.create({ model: "gpt-4.1-nano", input }), { status: 400 });
+    await llm.responses.create({ model, input });
+  });
+
+  await t.test("a caller who leaves at the finish_reason counts the real cost", async (t) => {
+    const event = (chunk: object) =>
+      Buffer.from(`data: ${JSON.stringify({ model, ...chunk })}\n\n`);
+    t.mock.method(globalThis, "fetch", async (_url: unknown, { signal }: RequestInit) => {
+      async function start(body: ReadableStreamDefaultController) {
+        body.enqueue(event({ choices: [{ finish_reason: "stop" }] }));
+        await sleep(50);
+        signal?.throwIfAborted();
+        body.enqueue(event({ choices: [], usage: { prompt_tokens: 10, completion_tokens: 5 } }));
+        body.close();
+      }
+      return new Response(new ReadableStream({ start }));
+    });
+    const llm = connect("leaver");
+    for await (const chunk of await llm.chat.completions.create({
+      model,
+      messages: [],
+      stream: true,
+    })) {
+      if (chunk.choices[0]?.finish_reason) break;
+    }
+    await until(async () => (await counted("leaver")) === 10 * 2 + 5 * 8);
+  });
+
   await t.test("a fallback is reported as an outage", async () => {
     for (const onUnavailable of ["allow", "deny"] as const) {
       const endpoints = ["http://127.0.0.1:1"];
@@ -83,15 +115,17 @@ test("the example works under the client's own methods", async (t) => {
     const { devDependencies } = JSON.parse(readFileSync(`${PACKAGE}/package.json`, "utf8"));
     assert.ok(guide.includes(`genai-prices@${devDependencies["@pydantic/genai-prices"]}`));
     const blocks = [...guide.matchAll(/```ts\n(.*?)```/gs)].map((match) => match[1]);
-    const [call = "", ...others] = blocks.filter((block) => block?.includes("openai"));
+    const [call = "", ownPrices, ...others] = blocks.filter((block) => block?.includes("openai"));
     assert.deepEqual(others, []);
 
-    const program = call
+    const ownCall = 'await custom.responses.create({ model: "my-model", input: "support long" });';
+    const program = `${call}${ownPrices}${ownCall}`
       .replace(/{ endpoints.*}/, JSON.stringify(options))
       .replace("Hello", "research long");
     writeFileSync(`${directory}/call.js`, program);
     const env = { ...process.env, OPENAI_BASE_URL: baseURL, OPENAI_API_KEY: "unused" };
     await run("node", [`${directory}/call.js`], { env });
     assert.equal(await counted("research"), 513 * 2 + 16_384 * 8);
+    assert.equal(await counted("support"), 512 * 3 + 16_384 * 12);
   });
 });

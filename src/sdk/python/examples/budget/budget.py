@@ -2,6 +2,12 @@
 
 Install `genai-prices==0.4.2`, which has the prices and downloads nothing. Costs are in millionths
 of a dollar. The cap needs a provider that honours an answer's maximum, including its reasoning.
+
+Never pass `proxy` or `mounts` to the client that has the budget as its transport, because its calls
+would then bypass the budget. Set `HTTPS_PROXY`, or give the budget a client to send with:
+
+    budget = BudgetTransport(limiter, team, sender=httpx2.Client(proxy=url))
+    llm = OpenAI(http_client=httpx2.Client(transport=budget))
 """
 
 import json
@@ -39,7 +45,10 @@ class Settings:
     models: Sequence[ModelInfo] = ()
     """Your own prices, which take precedence."""
     default_max_tokens: int = 16_384
-    """The maximum of an answer whose request has none."""
+    """If a request sets no maximum, its answer is cut off after this many tokens.
+
+    Lower it for models that reject so high a maximum, such as `gpt-4` and `gpt-3.5-turbo`.
+    """
     max_tokens_field: Literal["max_completion_tokens", "max_tokens"] = "max_completion_tokens"
     """The name of the maximum that the provider honours in Chat Completions."""
 
@@ -72,7 +81,7 @@ RESPONSES_FIELDS = COMMON_FIELDS | names("""
     background conversation include input instructions max_output_tokens max_tool_calls
     previous_response_id text truncation""")
 NESTED_FIELDS = {
-    "prompt_cache_options": names("mode"),
+    "prompt_cache_options": names("mode ttl"),
     "reasoning": names("context effort generate_summary summary"),
 }
 ALLOWED_VALUES: dict[str, list[object]] = {
@@ -82,9 +91,9 @@ ALLOWED_VALUES: dict[str, list[object]] = {
 }
 # An item is a message, a part of one, a call of a tool, or its result.
 ITEM_FIELDS = names("""
-    annotations arguments call_id caller content detail encrypted_content file file_data file_id
-    file_url filename function_call id image_url index input logprobs name namespace output parsed
-    parsed_arguments phase prompt_cache_breakpoint provider_specific_fields reasoning
+    annotations arguments async call_id caller content detail encrypted_content file file_data
+    file_id file_url filename function_call id image_url index input logprobs name namespace output
+    parsed parsed_arguments phase prompt_cache_breakpoint provider_specific_fields reasoning
     reasoning_content refusal role status summary text tool_call_id tool_calls type""")
 TEXT_ITEMS = names("""
     custom_tool_call custom_tool_call_output function_call function_call_output input_text message
@@ -117,6 +126,8 @@ def check_fields(body: dict[str, Any], known: set[str]) -> None:
         require_known(body.get(name) or {}, nested)
     for name, values in ALLOWED_VALUES.items():
         require(body.get(name) in [None, *values], f"set {name} to one of {json.dumps(values)}")
+    cache_ttl = (body.get("prompt_cache_options") or {}).get("ttl")
+    require(cache_ttl in (None, "30m"), "set prompt_cache_options.ttl to its default, 30m")
     for name in ("n", "max_tokens", "max_completion_tokens", "max_output_tokens"):
         if (value := body.get(name)) is not None:
             require(type(value) is int and value > 0, f"set {name} to a positive integer")
@@ -209,7 +220,7 @@ class Call:
         try:
             self.body: dict[str, Any] = json.loads(content)
             check_fields(self.body, CHAT_FIELDS if self._is_chat else RESPONSES_FIELDS)
-            self._model = self._find_model(settings)
+            self._model = self._find_model(path, settings)
             prompt_tokens = max_prompt_tokens(self.body, self._model)
         except (AttributeError, KeyError, TypeError, ValueError) as error:
             raise UnboundedCostError(f"correct its malformed body ({error!r})") from error
@@ -221,6 +232,10 @@ class Call:
         self.cost = max(1, *costs) * self._choices
         require(self.cost < 2**53, "ask for fewer tokens")
 
+    @property
+    def is_finished(self) -> bool:
+        return len(self._finished_choices) >= self._choices
+
     def read_chunk(self, chunk: dict[str, Any]) -> None:
         if chunk.get("type") in ("response.completed", "response.incomplete"):
             self.read_answer(chunk["response"])
@@ -228,7 +243,7 @@ class Call:
             if choice.get("finish_reason") not in (None, "", "error"):
                 self._finished_choices.add(choice.get("index", 0))
         # Until all choices have finished, a usage covers only part of the answer.
-        if len(self._finished_choices) >= self._choices:
+        if self.is_finished:
             self.read_answer(chunk)
 
     def read_answer(self, answer: dict[str, Any]) -> None:
@@ -236,8 +251,11 @@ class Call:
             with suppress(TypeError, ValueError):  # An unreadable usage keeps the estimate.
                 self.cost = self._price(answer)
 
-    def _find_model(self, settings: Settings) -> ModelInfo:
+    def _find_model(self, path: str, settings: Settings) -> ModelInfo:
         name = self.body["model"]
+        # On Azure, a deployment in the path chooses the model, whatever the body says.
+        for deployment in re.findall("/deployments/([^/]+)", path):
+            require(deployment == name, f"set model to the name of the deployment, {deployment}")
         require(not SEARCH_MODELS.search(name), f"use a model that does not search, unlike {name}")
         own = next((model for model in settings.models if model.is_match(name)), None)
         model = own or self._provider.find_model(name, all_providers=get_snapshot().providers)
@@ -281,6 +299,7 @@ class Meter:
         body = self.call.body
         options = body.get("stream_options") or {}
         self._buffer = b""
+        self._held_events = b""
         self._is_stream = body.get("stream")
         is_chat_stream = self._is_stream and "messages" in body
         self._hides_usage = is_chat_stream and not options.get("include_usage")
@@ -304,15 +323,25 @@ class Meter:
 
     def flush(self) -> bytes:
         if self._is_stream:
-            return self._read_event(self._buffer)
+            return self._read_event(self._buffer) + self._held_events
         self.call.read_answer(parse_object(self._buffer))
         return self._buffer
 
     def _read_event(self, event: bytes) -> bytes:
         chunk = parse_object(b"\n".join(re.findall(rb"^data:(.*)", event, re.MULTILINE)))
         self.call.read_chunk(chunk)
+        if not self._hides_usage:
+            return event
+
         is_only_usage = chunk.get("usage") and not (chunk.get("choices") or chunk.get("error"))
-        return b"" if self._hides_usage and is_only_usage else event
+        if not is_only_usage:
+            self._held_events += event
+        # A caller may leave at the last `finish_reason`, so hold it back until the usage is known.
+        if self.call.is_finished and not chunk.get("usage") and b"[DONE]" not in event:
+            return b""
+        events = self._held_events
+        self._held_events = b""
+        return events
 
 
 def parse_object(data: bytes) -> dict[str, Any]:
@@ -386,23 +415,23 @@ class Body(httpx2.SyncByteStream):
 
 
 class BudgetTransport(httpx2.BaseTransport):
-    """For `OpenAI`. It sends the requests through `transport`, which can have a proxy."""
+    """For `OpenAI`. It sends the requests with `sender`, which can have a proxy."""
 
     def __init__(
         self,
         limiter: Client,
         team: str,
         settings: Settings | None = None,
-        transport: httpx2.BaseTransport | None = None,
+        sender: httpx2.Client | None = None,
     ) -> None:
         self._limiter = limiter
         self._team = team
         self._settings = settings or Settings()
-        self._transport = transport or httpx2.HTTPTransport(limits=DEFAULT_CONNECTION_LIMITS)
+        self._sender = sender or httpx2.Client(limits=DEFAULT_CONNECTION_LIMITS)
 
     def handle_request(self, request: httpx2.Request) -> httpx2.Response:
         if request.method in FREE_METHODS:
-            return self._transport.handle_request(request)
+            return self._sender.send(request, stream=True, follow_redirects=False)
         request.read()
         try:
             meter = Meter(request, self._settings)
@@ -412,7 +441,7 @@ class BudgetTransport(httpx2.BaseTransport):
             return error_response(error)
 
         try:
-            response = self._transport.handle_request(meter.request)
+            response = self._sender.send(meter.request, stream=True, follow_redirects=False)
         except BaseException as error:
             with suppress(RateLimiterError):
                 reservation.settle(0 if isinstance(error, UNSENT_ERRORS) else meter.call.cost)
@@ -422,7 +451,7 @@ class BudgetTransport(httpx2.BaseTransport):
         return with_body(response, Body(response, meter, reservation))
 
     def close(self) -> None:
-        self._transport.close()
+        self._sender.close()
 
 
 @dataclass
@@ -445,23 +474,23 @@ class AsyncBody(httpx2.AsyncByteStream):
 
 
 class AsyncBudgetTransport(httpx2.AsyncBaseTransport):
-    """For `AsyncOpenAI`. It sends the requests through `transport`, which can have a proxy."""
+    """For `AsyncOpenAI`. It sends the requests with `sender`, which can have a proxy."""
 
     def __init__(
         self,
         limiter: AsyncClient,
         team: str,
         settings: Settings | None = None,
-        transport: httpx2.AsyncBaseTransport | None = None,
+        sender: httpx2.AsyncClient | None = None,
     ) -> None:
         self._limiter = limiter
         self._team = team
         self._settings = settings or Settings()
-        self._transport = transport or httpx2.AsyncHTTPTransport(limits=DEFAULT_CONNECTION_LIMITS)
+        self._sender = sender or httpx2.AsyncClient(limits=DEFAULT_CONNECTION_LIMITS)
 
     async def handle_async_request(self, request: httpx2.Request) -> httpx2.Response:
         if request.method in FREE_METHODS:
-            return await self._transport.handle_async_request(request)
+            return await self._sender.send(request, stream=True, follow_redirects=False)
         await request.aread()
         try:
             meter = Meter(request, self._settings)
@@ -471,7 +500,7 @@ class AsyncBudgetTransport(httpx2.AsyncBaseTransport):
             return error_response(error)
 
         try:
-            response = await self._transport.handle_async_request(meter.request)
+            response = await self._sender.send(meter.request, stream=True, follow_redirects=False)
         except BaseException as error:
             with suppress(RateLimiterError):
                 await reservation.settle(0 if isinstance(error, UNSENT_ERRORS) else meter.call.cost)
@@ -481,4 +510,4 @@ class AsyncBudgetTransport(httpx2.AsyncBaseTransport):
         return with_body(response, AsyncBody(response, meter, reservation))
 
     async def aclose(self) -> None:
-        await self._transport.aclose()
+        await self._sender.aclose()

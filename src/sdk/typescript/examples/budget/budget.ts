@@ -28,7 +28,10 @@ export interface Settings {
   provider?: string;
   /** Your own prices, which take precedence. */
   models?: ModelInfo[];
-  /** The maximum of an answer whose request has none. The default is 16,384. */
+  /**
+   * If a request sets no maximum, its answer is cut off after this many tokens. The default is 16,384.
+   * Lower it for models that reject so high a maximum, such as `gpt-4` and `gpt-3.5-turbo`.
+   */
   defaultMaxTokens?: number;
   /** The name of the maximum that the provider honours in Chat Completions. */
   maxTokensField?: "max_completion_tokens" | "max_tokens";
@@ -64,7 +67,7 @@ const RESPONSES_FIELDS = names(`${COMMON_FIELDS}
   previous_response_id text truncation`);
 const MAXIMUM_FIELDS = names("max_tokens max_completion_tokens max_output_tokens");
 const NESTED_FIELDS = {
-  prompt_cache_options: names("mode"),
+  prompt_cache_options: names("mode ttl"),
   reasoning: names("context effort generate_summary summary"),
 };
 const ALLOWED_VALUES = {
@@ -74,7 +77,7 @@ const ALLOWED_VALUES = {
 };
 // An item is a message, a part of one, a call of a tool, or its result.
 const ITEM_FIELDS = names(`
-  annotations arguments call_id caller content detail encrypted_content file file_data file_id
+  annotations arguments async call_id caller content detail encrypted_content file file_data file_id
   file_url filename function_call id image_url index input logprobs name namespace output parsed
   parsed_arguments phase prompt_cache_breakpoint provider_specific_fields reasoning
   reasoning_content refusal role status summary text tool_call_id tool_calls type`);
@@ -110,6 +113,8 @@ function checkFields(body: Json, known: string[]): void {
     const isAllowed = values.some((value) => JSON.stringify(value) === JSON.stringify(body[name]));
     ensure(body[name] == null || isAllowed, `set ${name} to one of ${JSON.stringify(values)}`);
   }
+  const cacheTtl = body.prompt_cache_options?.ttl ?? "30m";
+  ensure(cacheTtl === "30m", "set prompt_cache_options.ttl to its default, 30m");
   for (const name of ["n", ...MAXIMUM_FIELDS]) {
     const value = body[name] ?? 1;
     ensure(Number.isInteger(value) && value > 0, `set ${name} to a positive integer`);
@@ -217,12 +222,16 @@ class Call {
   readonly #startedAt = new Date();
   readonly #finishedChoices = new Set<number>();
   #buffer = "";
+  #heldEvents = "";
 
   constructor(path: string, body: Json, provider: Provider, settings: Settings) {
     this.#isChat = path.endsWith("/chat/completions");
     const isKnown = this.#isChat || path.endsWith("/responses");
     ensure(isKnown, `use Chat Completions or Responses instead of ${path}`);
     checkFields(body, this.#isChat ? CHAT_FIELDS : RESPONSES_FIELDS);
+    // On Azure, a deployment in the path chooses the model, whatever the body says.
+    const deployment = path.match(/\/deployments\/([^/]+)/)?.[1] ?? body.model;
+    ensure(deployment === body.model, `set model to the name of the deployment, ${deployment}`);
     this.body = body;
     this.#provider = provider;
     this.#choices = body.n ?? 1;
@@ -254,7 +263,7 @@ class Call {
   }
 
   flush(): string {
-    if (this.body.stream) return this.#readEvent(this.#buffer);
+    if (this.body.stream) return this.#readEvent(this.#buffer) + this.#heldEvents;
     this.#readAnswer(parseObject(this.#buffer));
     return this.#buffer;
   }
@@ -281,9 +290,17 @@ class Call {
       if (finish_reason && finish_reason !== "error") this.#finishedChoices.add(index);
     }
     // Until all choices have finished, a usage covers only part of the answer.
-    if (this.#finishedChoices.size >= this.#choices) this.#readAnswer(chunk);
+    const isFinished = this.#finishedChoices.size >= this.#choices;
+    if (isFinished) this.#readAnswer(chunk);
+    if (!this.#hidesUsage) return event;
+
     const isOnlyUsage = chunk.usage && !(chunk.choices?.length || chunk.error);
-    return this.#hidesUsage && isOnlyUsage ? "" : event;
+    if (!isOnlyUsage) this.#heldEvents += event;
+    // A caller may leave at the last `finish_reason`, so hold it back until the usage is known.
+    if (isFinished && !chunk.usage && !event.includes("[DONE]")) return "";
+    const events = this.#heldEvents;
+    this.#heldEvents = "";
+    return events;
   }
 
   #readAnswer(answer: Json): void {
