@@ -171,9 +171,9 @@ def test_the_guide_and_the_front_page_can_be_followed(
     for text in (GUIDE, front_page, (EXAMPLE / "budget.py").read_text()):
         assert f"genai-prices=={version('genai-prices')}" in text
 
+    call += own_prices + 'custom.responses.create(model="my-model", input="support long")'
     call = call.replace('["http://127.0.0.1:7480"]', f"{node.endpoints}, timeout={TIMEOUT}")
     call = call.replace("Hello", "research long")
-    call += own_prices + 'custom.responses.create(model="my-model", input="support long")'
     run_python("-c", call, OPENAI_BASE_URL=provider, OPENAI_API_KEY="unused")
     assert limiter.usage("team", "research").limits[0].used == 513 * 2 + 16_384 * 8
     assert limiter.usage("team", "support").limits[0].used == 512 * 3 + 16_384 * 12
