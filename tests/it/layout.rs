@@ -11,7 +11,7 @@ use regex::Regex;
 const SANS_IO: [&str; 10] = [
     "src/algorithm",
     "src/cluster/consensus",
-    "src/cluster/controller/fitness",
+    "src/cluster/controller/health/fitness",
     "src/cluster/gossip",
     "src/cluster/replication/tracker",
     "src/core/policy",

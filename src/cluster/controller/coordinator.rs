@@ -19,10 +19,12 @@ use tokio::sync::oneshot;
 
 use super::driver::ConsensusDriver;
 use super::handle::{ClusterHandle, ClusterView};
-use super::members::Members;
-use super::placement::{Placement, has_replicated_slots, holds_slots};
+use super::health::disk_health;
 use super::startup::{ROSTER_KEY, STALE_COPY_KEY};
-use super::{disk_health, neighbours, quorums, status};
+use super::status;
+use super::topology::members::Members;
+use super::topology::placement::{Placement, has_replicated_slots, holds_slots};
+use super::topology::{neighbours, quorums};
 use crate::consensus::{Consensus, ConsensusEvent};
 use crate::gossip::generations::Generations;
 use crate::gossip::history::RosterHistory;

@@ -15,7 +15,7 @@ use ratelimit_engine::storage::fail_stop::StorageFailed;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{sleep, timeout};
 
-use super::downtime::FreezeStats;
+use super::driver::downtime::FreezeStats;
 use crate::catalog::CatalogService;
 use crate::overview::has_departed;
 use crate::proxy::Forwarder;

@@ -9,8 +9,8 @@ use ratelimit_core::types::{MAX_WEIGHT, NodeId, SlotSet};
 use ratelimit_engine::{Engine, clock};
 
 use super::coordinator::Coordinator;
+use super::departure::recovery;
 use super::handle::{CommandError, RecoveryObstacle};
-use super::recovery;
 use crate::gossip::swim::Liveness;
 
 /// How long a connected node must have been silent before it can be removed. A live node echoes

@@ -1,5 +1,13 @@
 //! The controller's main loop. It waits for the next input, and hands it to the part that is
 //! responsible for it.
+//!
+//! [`timers`] says when periodic work is due. `invented` is a message that only tests send.
+
+#[cfg(any(test, feature = "test-util"))]
+mod invented;
+#[cfg(test)]
+mod tests;
+mod timers;
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -13,23 +21,25 @@ use ratelimit_engine::{Engine, clock};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
-use super::catalog_exchange::CatalogExchange;
+use self::timers::{TICK_INTERVAL, Timers};
 use super::coordinator::Coordinator;
-use super::drain::Drain;
+use super::departure::drain::Drain;
+use super::departure::recovery;
+use super::departure::replacement::Replacement;
 use super::driver::ConsensusDriver;
-use super::emptiness::Emptiness;
-use super::fitness::{Fitness, Observation};
-use super::generation::GenerationWriter;
+use super::exchange::catalog_exchange::CatalogExchange;
+use super::exchange::emptiness::Emptiness;
+use super::exchange::generation::{self, GenerationWriter};
+use super::exchange::relay_offers::RelayOffers;
 use super::handle::{ClusterHandle, ControllerCommand};
-use super::loss_alert::LossAlert;
-use super::members::Members;
-use super::placement::Placement;
-use super::relay_offers::RelayOffers;
-use super::replacement::Replacement;
-use super::stall::StallTimer;
-use super::timers::{TICK_INTERVAL, Timers};
-use super::{disk_health, generation, quorums, startup, status};
-use super::{operator, recovery};
+use super::health::disk_health;
+use super::health::fitness::{Fitness, Observation};
+use super::health::loss_alert::LossAlert;
+use super::status::stall::StallTimer;
+use super::topology::members::Members;
+use super::topology::placement::Placement;
+use super::topology::quorums;
+use super::{operator, startup, status};
 use crate::catalog::CatalogService;
 use crate::consensus::{Consensus, ConsensusConfig, ConsensusEvent};
 use crate::gossip::identity::{Address, MemberId};
@@ -374,7 +384,7 @@ impl Controller {
         ];
         frames.extend(coordinator.members().down_reports(clock::mono_now()));
         #[cfg(any(test, feature = "test-util"))]
-        frames.extend(super::invented::frame(self.engine.versions()));
+        frames.extend(invented::frame(self.engine.versions()));
         frames
     }
 
@@ -484,7 +494,7 @@ impl Controller {
                 }
             }
             #[cfg(any(test, feature = "test-util"))]
-            PeerFrame::Invented => super::invented::on_frame(),
+            PeerFrame::Invented => invented::on_frame(),
         }
     }
 
@@ -610,6 +620,3 @@ fn local_roster_entry(identity: &MemberId, options: &ClusterOptions<'_>) -> Rost
         zone: Some(options.config.zone.clone()).filter(|zone| !zone.is_empty()),
     }
 }
-
-#[cfg(test)]
-mod tests;

@@ -26,8 +26,8 @@ use crate::consensus::{
     Consensus, ConsensusConfig, ConsensusEffect, ConsensusEvent, ConsensusMessage, FetchedSlot,
 };
 use crate::controller::handle::{CommandError, ControllerCommand};
-use crate::controller::placement::Placement;
 use crate::controller::tests::{cluster_options, roster_entry};
+use crate::controller::topology::placement::Placement;
 use crate::peer::frame::PeerFrame;
 use crate::peer::tests::{credentials, node_name};
 use crate::replication::streams::tests::{epoch_of, join_as};

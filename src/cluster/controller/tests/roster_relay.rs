@@ -6,7 +6,7 @@ use ratelimit_core::protocol::member_status::ReplicaEligibility;
 use ratelimit_core::types::NodeId;
 
 use super::fixture::Fixture;
-use crate::controller::members::gossip_targets;
+use crate::controller::topology::members::gossip_targets;
 use crate::gossip::roster::RosterEntry;
 use crate::peer::PeerEvent;
 use crate::peer::frame::{PeerFrame, roster_frames};

@@ -9,20 +9,20 @@ use ratelimit_core::protocol::member_status::ReplicaEligibility;
 use ratelimit_engine::Engine;
 use tokio::sync::oneshot;
 
-use super::coordinator::Coordinator;
-use super::placement::holds_slots;
 use crate::consensus::Consensus;
+use crate::controller::coordinator::Coordinator;
+use crate::controller::topology::placement::holds_slots;
 
 /// What is waiting for the end of a drain. A shutdown can begin while the node is leaving.
 #[derive(Debug)]
-pub(super) struct Drain {
+pub(in crate::controller) struct Drain {
     engine: Arc<Engine>,
     /// A shutdown that is waiting for this node's slots to move away.
     shutdown_reply: Option<oneshot::Sender<bool>>,
 }
 
 impl Drain {
-    pub(super) const fn new(engine: Arc<Engine>) -> Self {
+    pub(in crate::controller) const fn new(engine: Arc<Engine>) -> Self {
         Self {
             engine,
             shutdown_reply: None,
@@ -30,7 +30,7 @@ impl Drain {
     }
 
     /// Starts the drain before a shutdown. `reply` later gets whether all slots were handed over.
-    pub(super) async fn begin_shutdown(
+    pub(in crate::controller) async fn begin_shutdown(
         &mut self,
         reply: oneshot::Sender<bool>,
         coordinator: &mut Coordinator,
@@ -44,7 +44,7 @@ impl Drain {
 
     /// Completes what is waiting for this node's slots to move away: a `leave` command once it
     /// holds none, and a shutdown once it has handed over all that it should, or cannot go on.
-    pub(super) async fn advance(&mut self, coordinator: &mut Coordinator) {
+    pub(in crate::controller) async fn advance(&mut self, coordinator: &mut Coordinator) {
         let status = coordinator.members().status();
         let is_leaving = status.replica == ReplicaEligibility::Leaving && !coordinator.is_removed();
         if !is_leaving && self.shutdown_reply.is_none() {

@@ -11,13 +11,13 @@ use std::collections::BTreeSet;
 use ratelimit_core::types::NodeId;
 use ratelimit_engine::Engine;
 
-use super::coordinator::Coordinator;
 use crate::consensus::ConsensusEvent;
+use crate::controller::coordinator::Coordinator;
 use crate::peer::frame::PeerFrame;
 
 /// Which nodes have said that they hold no keys.
 #[derive(Debug, Default)]
-pub(super) struct Emptiness {
+pub(in crate::controller) struct Emptiness {
     /// What this node has told its peers.
     is_node_empty: bool,
     empty_peers: BTreeSet<NodeId>,
@@ -25,13 +25,17 @@ pub(super) struct Emptiness {
 
 impl Emptiness {
     /// Tells `peer` about this node, and forgets what it has said on an earlier connection.
-    pub(super) async fn on_connected(&mut self, peer: NodeId, coordinator: &mut Coordinator) {
+    pub(in crate::controller) async fn on_connected(
+        &mut self,
+        peer: NodeId,
+        coordinator: &mut Coordinator,
+    ) {
         coordinator.send(peer, &PeerFrame::HoldsKeys(!self.is_node_empty));
         self.empty_peers.remove(&peer);
         self.inform_consensus(coordinator).await;
     }
 
-    pub(super) async fn on_report(
+    pub(in crate::controller) async fn on_report(
         &mut self,
         from: NodeId,
         holds_keys: bool,
@@ -46,7 +50,11 @@ impl Emptiness {
     }
 
     /// Looks at this node's table, and tells the peers if it has got its first key or lost its last.
-    pub(super) async fn update(&mut self, engine: &Engine, coordinator: &mut Coordinator) {
+    pub(in crate::controller) async fn update(
+        &mut self,
+        engine: &Engine,
+        coordinator: &mut Coordinator,
+    ) {
         let is_node_empty = !engine.table().holds_keys();
         if is_node_empty != self.is_node_empty {
             self.is_node_empty = is_node_empty;

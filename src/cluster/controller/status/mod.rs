@@ -2,6 +2,10 @@
 //!
 //! [`ring_status`] and [`key_owner`] run on the thread that serves the admin request. They query
 //! the controller, which replies with [`ring_replicas`] and [`slot_view`].
+//!
+//! [`stall`] measures for how long slots have made no progress.
+
+pub(super) mod stall;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,9 +20,9 @@ use ratelimit_core::protocol::replicas::{
 use ratelimit_core::types::{Epoch, HashedKey, NodeId, Slot, SlotConfig, SlotSet};
 use ratelimit_engine::{CommitQuorum, Engine, clock};
 
+use self::stall::StallTimer;
 use super::handle::{ClusterHandle, ClusterView};
-use super::placement::Placement;
-use super::stall::StallTimer;
+use super::topology::placement::Placement;
 use crate::consensus::Consensus;
 use crate::replication::Replicator;
 

@@ -16,11 +16,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use ratelimit_core::types::{NodeId, Slot, SlotSet};
 use ratelimit_engine::clock;
 
-use super::coordinator::Coordinator;
 use crate::consensus::{ConsensusEvent, has_lost_quorum};
+use crate::controller::coordinator::Coordinator;
 
 /// The slots that can never have a quorum again, by the node that must recover them.
-pub(super) fn slots_to_recover(coordinator: &Coordinator) -> BTreeMap<NodeId, SlotSet> {
+pub(in crate::controller) fn slots_to_recover(
+    coordinator: &Coordinator,
+) -> BTreeMap<NodeId, SlotSet> {
     let members = coordinator.members();
     let removed: BTreeSet<NodeId> = members.roster().removed().collect();
     let mut by_node: BTreeMap<NodeId, SlotSet> = BTreeMap::new();
@@ -45,7 +47,7 @@ pub(super) fn slots_to_recover(coordinator: &Coordinator) -> BTreeMap<NodeId, Sl
 }
 
 /// Recovers the lost slots that fall to this node, unless its view may be out of date.
-pub(super) async fn recover_own_slots(coordinator: &mut Coordinator) {
+pub(in crate::controller) async fn recover_own_slots(coordinator: &mut Coordinator) {
     let members = coordinator.members();
     let Some(slots) = slots_to_recover(coordinator).remove(&members.local_node()) else {
         return;

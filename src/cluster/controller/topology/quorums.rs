@@ -14,7 +14,7 @@ use crate::consensus::Consensus;
 ///
 /// A slot does not count if this node has accepted a proposal that gives it other replicas. The
 /// re-election completes that proposal, and then needs peers, which cannot reach a starting node.
-pub(super) fn unreplicated_slots(consensus: &Consensus, local: NodeId) -> SlotSet {
+pub(in crate::controller) fn unreplicated_slots(consensus: &Consensus, local: NodeId) -> SlotSet {
     let only_local = Replicas::single(local);
     let is_unreplicated = |&slot: &Slot| {
         let state = consensus.acceptor_state(slot);
@@ -26,7 +26,10 @@ pub(super) fn unreplicated_slots(consensus: &Consensus, local: NodeId) -> SlotSe
 }
 
 /// The other members with which this node shares slots.
-pub(super) fn fellow_replicas(consensus: &Consensus, members: &Members) -> BTreeSet<NodeId> {
+pub(in crate::controller) fn fellow_replicas(
+    consensus: &Consensus,
+    members: &Members,
+) -> BTreeSet<NodeId> {
     let mut replicas = BTreeSet::new();
     for config in consensus.chosen_configs() {
         if config.replicas.contains(members.local_node()) {
@@ -40,7 +43,7 @@ pub(super) fn fellow_replicas(consensus: &Consensus, members: &Members) -> BTree
 }
 
 /// The peers' disks that limit this node's new keys: the [`needed_disk`] of each slot that it owns.
-pub(super) fn needed_disks(
+pub(in crate::controller) fn needed_disks(
     consensus: &Consensus,
     members: &Members,
     disk_of: impl Fn(NodeId) -> Option<DiskSpace>,
@@ -76,7 +79,10 @@ fn needed_disk(replicas: &Replicas, peers: &BTreeMap<NodeId, DiskSpace>) -> Opti
 }
 
 /// Whether a node that is not connected may set its data directory aside.
-pub(super) fn data_dir_advice(consensus: &Consensus, members: &Members) -> DataDirAdvice {
+pub(in crate::controller) fn data_dir_advice(
+    consensus: &Consensus,
+    members: &Members,
+) -> DataDirAdvice {
     let has_quorum = |slot| {
         consensus
             .chosen(slot)
@@ -92,7 +98,7 @@ pub(super) fn data_dir_advice(consensus: &Consensus, members: &Members) -> DataD
 }
 
 /// Whether this node knows the configuration of every slot, and one of them has a single replica.
-pub(super) fn is_known_to_lack_replicas(consensus: &Consensus) -> bool {
+pub(in crate::controller) fn is_known_to_lack_replicas(consensus: &Consensus) -> bool {
     let knows_all = Slot::all().all(|slot| consensus.chosen(slot).is_some());
     let mut configs = consensus.chosen_configs();
     knows_all && configs.any(|config| config.replicas.quorum() == 1)

@@ -8,7 +8,7 @@ use ratelimit_core::types::{MonoTime, SlotSet};
 /// than at any time since a slot last settled. So a transfer that keeps failing at the same point
 /// makes no progress.
 #[derive(Debug, Default)]
-pub(super) struct StallTimer {
+pub(in crate::controller) struct StallTimer {
     unsettled: SlotSet,
     most_bytes: u64,
     last_progress: MonoTime,
@@ -16,7 +16,7 @@ pub(super) struct StallTimer {
 
 impl StallTimer {
     /// `bytes` is what the running transfers have received.
-    pub(super) fn update(&mut self, unsettled: SlotSet, bytes: u64, now: MonoTime) {
+    pub(in crate::controller) fn update(&mut self, unsettled: SlotSet, bytes: u64, now: MonoTime) {
         let was_idle = self.unsettled.is_empty();
         let has_any_settled = !(&self.unsettled - &unsettled).is_empty();
         if was_idle || has_any_settled || bytes > self.most_bytes {
@@ -27,7 +27,7 @@ impl StallTimer {
     }
 
     /// The time since the last progress, or `None` if all slots are settled.
-    pub(super) fn elapsed(&self, now: MonoTime) -> Option<Duration> {
+    pub(in crate::controller) fn elapsed(&self, now: MonoTime) -> Option<Duration> {
         (!self.unsettled.is_empty()).then(|| now.since(self.last_progress))
     }
 }

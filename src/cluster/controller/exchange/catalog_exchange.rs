@@ -19,7 +19,7 @@ const MAX_REQUESTS: usize = 64;
 
 /// The tasks in progress.
 #[derive(Debug)]
-pub(super) struct CatalogExchange {
+pub(in crate::controller) struct CatalogExchange {
     catalog: Arc<CatalogService>,
     backoff: FetchBackoff,
     fetches: JoinSet<()>,
@@ -29,7 +29,7 @@ pub(super) struct CatalogExchange {
 }
 
 impl CatalogExchange {
-    pub(super) fn new(catalog: Arc<CatalogService>) -> Self {
+    pub(in crate::controller) fn new(catalog: Arc<CatalogService>) -> Self {
         Self {
             catalog,
             backoff: FetchBackoff::default(),
@@ -40,7 +40,7 @@ impl CatalogExchange {
     }
 
     /// The frame that tells peers which copy this node has.
-    pub(super) fn announcement(&self) -> PeerFrame {
+    pub(in crate::controller) fn announcement(&self) -> PeerFrame {
         let current = self.catalog.current();
         PeerFrame::Catalog {
             revision: current.revision(),
@@ -49,7 +49,7 @@ impl CatalogExchange {
     }
 
     /// Starts to fetch the copy that `peer` has announced, if it is newer.
-    pub(super) fn on_announcement(&mut self, peer: NodeId, revision: Revision) {
+    pub(in crate::controller) fn on_announcement(&mut self, peer: NodeId, revision: Revision) {
         self.catalog.set_peer_revision(peer, Some(revision));
         let is_newer = revision.is_newer_than(self.catalog.current().revision());
         if !is_newer || !self.backoff.try_fetch(revision, clock::mono_now()) {
@@ -69,7 +69,7 @@ impl CatalogExchange {
         });
     }
 
-    pub(super) fn on_request(&mut self, request: Vec<u8>, writer: ChunkWriter) {
+    pub(in crate::controller) fn on_request(&mut self, request: Vec<u8>, writer: ChunkWriter) {
         let catalog = Arc::clone(&self.catalog);
         let is_busy = self.requests.len() >= MAX_REQUESTS;
         self.requests.spawn(async move {
@@ -88,7 +88,7 @@ impl CatalogExchange {
     }
 
     /// Starts [`CatalogService::reconcile`], unless it is running.
-    pub(super) fn reconcile(&mut self) {
+    pub(in crate::controller) fn reconcile(&mut self) {
         if self.reconciliation.is_empty() {
             let catalog = Arc::clone(&self.catalog);
             self.reconciliation
@@ -97,7 +97,7 @@ impl CatalogExchange {
     }
 
     /// Frees the tasks that have ended.
-    pub(super) fn reap_tasks(&mut self) {
+    pub(in crate::controller) fn reap_tasks(&mut self) {
         for tasks in [
             &mut self.fetches,
             &mut self.requests,

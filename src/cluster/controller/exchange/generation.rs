@@ -12,8 +12,8 @@ use ratelimit_engine::Engine;
 use ratelimit_engine::storage::fail_stop::StorageFailed;
 use tokio::task::JoinHandle;
 
-use super::coordinator::Coordinator;
-use super::startup::GENERATIONS_KEY;
+use crate::controller::coordinator::Coordinator;
+use crate::controller::startup::GENERATIONS_KEY;
 use crate::gossip::generations::Generations;
 use crate::peer::frame::{MAX_GENERATIONS, PeerFrame};
 
@@ -22,7 +22,7 @@ const WRITE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Writes the generations to disk whenever this node or a peer has made progress.
 #[derive(Debug)]
-pub(super) struct GenerationWriter {
+pub(in crate::controller) struct GenerationWriter {
     /// This node's generation, which is not synced while a write is `running`.
     own: Generation,
     /// The number of writes by this process that `own` covers. `None` until it first advances.
@@ -33,7 +33,7 @@ pub(super) struct GenerationWriter {
 }
 
 impl GenerationWriter {
-    pub(super) fn new(start: Generation, stored: Generations) -> Self {
+    pub(in crate::controller) fn new(start: Generation, stored: Generations) -> Self {
         Self {
             own: start,
             covered_writes: None,
@@ -44,7 +44,7 @@ impl GenerationWriter {
     }
 
     /// Announces the generation that was synced last, and starts to write the next one.
-    pub(super) fn advance(
+    pub(in crate::controller) fn advance(
         &mut self,
         engine: &Arc<Engine>,
         coordinator: &Coordinator,
@@ -101,7 +101,7 @@ impl GenerationWriter {
 }
 
 /// Sends all known generations to a peer that has just connected.
-pub(super) fn send_all(peer: NodeId, coordinator: &Coordinator) {
+pub(in crate::controller) fn send_all(peer: NodeId, coordinator: &Coordinator) {
     let generations = coordinator.generations().entries();
     for entries in generations.chunks(MAX_GENERATIONS) {
         coordinator.send(peer, &PeerFrame::Generations(entries.to_vec()));
@@ -109,7 +109,10 @@ pub(super) fn send_all(peer: NodeId, coordinator: &Coordinator) {
 }
 
 /// Records the generations that a peer has sent. The next write stores them.
-pub(super) fn merge_received(entries: Vec<(NodeId, Generation)>, coordinator: &Coordinator) {
+pub(in crate::controller) fn merge_received(
+    entries: Vec<(NodeId, Generation)>,
+    coordinator: &Coordinator,
+) {
     let members = coordinator.members();
     let mut known = coordinator.generations();
     for (node, generation) in entries {

@@ -1,18 +1,20 @@
 //! Retires this node's *predecessor*: another member with the same advertised address, whose data
 //! directory was wiped or set aside.
 //!
-//! [Placement](super::placement) stops waiting for a predecessor, so its slots move by ordinary
+//! [Placement] stops waiting for a predecessor, so its slots move by ordinary
 //! reconfiguration, which needs a quorum of complete replicas. Once it holds no slot, this node
 //! marks it as having left. It is never marked as removed, because that would let consensus give up
 //! on its data (T5). Only an operator may do that.
+//!
+//! [Placement]: crate::controller::topology::placement
 
 use std::time::Duration;
 
 use ratelimit_core::types::{MonoTime, NodeId, Slot};
 
-use super::coordinator::Coordinator;
-use super::members::Members;
 use crate::consensus::Consensus;
+use crate::controller::coordinator::Coordinator;
+use crate::controller::topology::members::Members;
 
 /// How long no slot may move before the replacement is reported as blocked.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -24,7 +26,7 @@ pub const NO_QUORUM_HINT: &str = "Run `ratelimitctl status` against an intact no
 
 /// The progress of replacing this node's predecessors.
 #[derive(Debug, Default)]
-pub(super) struct Replacement {
+pub(in crate::controller) struct Replacement {
     /// How many slots were left to move, and since when.
     progress: Option<(usize, MonoTime)>,
     obstacle: Option<String>,
@@ -32,12 +34,16 @@ pub(super) struct Replacement {
 
 impl Replacement {
     /// Why a predecessor cannot be replaced, and what to do about it.
-    pub(super) fn obstacle(&self) -> Option<&str> {
+    pub(in crate::controller) fn obstacle(&self) -> Option<&str> {
         self.obstacle.as_deref()
     }
 
     /// Retires the predecessor, if there is one and its slots have moved.
-    pub(super) async fn advance(&mut self, coordinator: &mut Coordinator, now: MonoTime) {
+    pub(in crate::controller) async fn advance(
+        &mut self,
+        coordinator: &mut Coordinator,
+        now: MonoTime,
+    ) {
         let members = coordinator.members();
         if !members.is_view_settled(now) || members.connected().is_empty() {
             return;

@@ -3,6 +3,18 @@
 //! A durable effect is reported to consensus only after it is synced. One that fails trips the
 //! fail-stop latch, which logs the cause, and is never reported. Consensus then waits forever,
 //! which is safe for a node that cannot write.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | [`unsynced`] | group commit for acceptor state |
+//! | [`adoption`] | lets a replica that is up to date enter a new epoch without a snapshot |
+//! | [`drops`] | deletes the data of slots that have moved away |
+//! | [`downtime`] | measures how long slots go unserved |
+
+mod adoption;
+pub(super) mod downtime;
+mod drops;
+mod unsynced;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,10 +28,10 @@ use ratelimit_core::types::{
 use ratelimit_engine::slots::{Installation, SlotSource};
 use ratelimit_engine::{Engine, clock};
 
-use super::adoption::{Adopters, COMMIT_WAIT, PendingAdoption};
-use super::downtime::Downtime;
-use super::drops::PendingDrops;
-use super::unsynced::UnsyncedWrites;
+use self::adoption::{Adopters, COMMIT_WAIT, PendingAdoption};
+use self::downtime::Downtime;
+use self::drops::PendingDrops;
+use self::unsynced::UnsyncedWrites;
 use crate::consensus::{
     AcceptorState, Consensus, ConsensusEffect, ConsensusEvent, ConsensusMessage, FetchedSlot,
     InstallRequest, TaskId,

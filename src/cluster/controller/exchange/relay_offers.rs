@@ -17,14 +17,14 @@ use std::sync::Arc;
 
 use ratelimit_core::types::{NodeId, SlotSet};
 
-use super::coordinator::Coordinator;
-use super::handle::ClusterHandle;
+use crate::controller::coordinator::Coordinator;
+use crate::controller::handle::ClusterHandle;
 use crate::gossip::swim::Liveness;
 use crate::peer::frame::PeerFrame;
 
 /// The latest offer to and from each peer in this node's zone.
 #[derive(Debug)]
-pub(super) struct RelayOffers {
+pub(in crate::controller) struct RelayOffers {
     handle: Arc<ClusterHandle>,
     /// What was sent on each peer's current connection.
     sent: BTreeMap<NodeId, SlotSet>,
@@ -32,7 +32,7 @@ pub(super) struct RelayOffers {
 }
 
 impl RelayOffers {
-    pub(super) const fn new(handle: Arc<ClusterHandle>) -> Self {
+    pub(in crate::controller) const fn new(handle: Arc<ClusterHandle>) -> Self {
         Self {
             handle,
             sent: BTreeMap::new(),
@@ -41,21 +41,21 @@ impl RelayOffers {
     }
 
     /// A connection can replace another one without a disconnection in between.
-    pub(super) fn on_connected(&mut self, peer: NodeId) {
+    pub(in crate::controller) fn on_connected(&mut self, peer: NodeId) {
         self.sent.remove(&peer);
     }
 
-    pub(super) fn on_disconnected(&mut self, peer: NodeId) {
+    pub(in crate::controller) fn on_disconnected(&mut self, peer: NodeId) {
         self.sent.remove(&peer);
         self.received.remove(&peer);
     }
 
-    pub(super) fn on_offer(&mut self, from: NodeId, slots: &SlotSet) {
+    pub(in crate::controller) fn on_offer(&mut self, from: NodeId, slots: &SlotSet) {
         self.received.insert(from, slots.clone());
     }
 
     /// Sends this node's offer if it has changed, and gives the forwarder those of the peers.
-    pub(super) fn update(&mut self, coordinator: &Coordinator) {
+    pub(in crate::controller) fn update(&mut self, coordinator: &Coordinator) {
         let members = coordinator.members();
         let mut zone_peers = members.connected().clone();
         zone_peers.retain(|&peer| members.is_in_local_zone(peer));

@@ -10,7 +10,7 @@ use crate::consensus::Consensus;
 
 /// Whether the controller must exit because storage has failed. The node cannot grant any more, but
 /// as long as its peers hear from it they do not fail over.
-pub(super) fn must_exit(engine: &Engine, consensus: &Consensus) -> bool {
+pub(in crate::controller) fn must_exit(engine: &Engine, consensus: &Consensus) -> bool {
     engine.fail_stop().is_tripped() && has_replicated_slots(engine, consensus)
 }
 
@@ -20,7 +20,7 @@ pub(super) fn must_exit(engine: &Engine, consensus: &Consensus) -> bool {
 /// If only fsyncs hang, this applies only while a client is waiting for one and the other replicas
 /// have completed theirs. Otherwise a pause would stop the grants that need no fsync, and gain
 /// nothing.
-pub(super) fn must_pause(engine: &Engine, consensus: &Consensus) -> bool {
+pub(in crate::controller) fn must_pause(engine: &Engine, consensus: &Consensus) -> bool {
     engine.committer().disk_blocks_grants() && has_replicated_slots(engine, consensus)
 }
 
@@ -29,7 +29,7 @@ pub(super) fn must_pause(engine: &Engine, consensus: &Consensus) -> bool {
 ///
 /// A disk that has just recovered often stalls again. The node would take its slots back, keep them
 /// frozen during its slow writes, and lose them once more.
-pub(super) fn must_hold_moves(engine: &Engine, consensus: &Consensus) -> bool {
+pub(in crate::controller) fn must_hold_moves(engine: &Engine, consensus: &Consensus) -> bool {
     engine.committer().disk_is_slow() && has_replicated_slots(engine, consensus)
 }
 

@@ -22,7 +22,7 @@ pub(crate) struct FreezeStats {
 /// A freeze lasts from the moment this node stops granting in a slot until it knows who grants
 /// next.
 #[derive(Debug, Default)]
-pub(super) struct Downtime {
+pub(in crate::controller) struct Downtime {
     frozen_since: BTreeMap<Slot, MonoTime>,
     completed: FreezeStats,
     /// Includes slots that have not been served since the node started.
@@ -50,7 +50,7 @@ impl Downtime {
         self.completed.longest = self.completed.longest.max(longest);
     }
 
-    pub(super) const fn freeze_stats(&self) -> FreezeStats {
+    pub(in crate::controller) const fn freeze_stats(&self) -> FreezeStats {
         self.completed
     }
 

@@ -58,19 +58,19 @@ const WAIT_HALF_LIFE: Duration = Duration::from_secs(600);
 
 /// What this node has measured, and what it knows of the others.
 #[derive(Debug, Default)]
-pub(super) struct Observation {
+pub(in crate::controller) struct Observation {
     /// The neighbours that are not down.
-    pub(super) peers: BTreeSet<NodeId>,
+    pub(in crate::controller) peers: BTreeSet<NodeId>,
     /// The neighbours whose links lose packets. Empty while this node is overloaded.
-    pub(super) lossy_links: BTreeSet<NodeId>,
+    pub(in crate::controller) lossy_links: BTreeSet<NodeId>,
     /// Whether fewer than half of the links to `peers` are known to be clean.
-    pub(super) hears_peers_badly: bool,
-    pub(super) disk_space: Option<DiskSpace>,
-    pub(super) clock: ClockVerdict,
+    pub(in crate::controller) hears_peers_badly: bool,
+    pub(in crate::controller) disk_space: Option<DiskSpace>,
+    pub(in crate::controller) clock: ClockVerdict,
     /// Since the previous observation.
-    pub(super) stalls: Stalls,
+    pub(in crate::controller) stalls: Stalls,
     /// The members that have announced that they are unfit, and are not down.
-    pub(super) unfit: BTreeMap<NodeId, UnfitReason>,
+    pub(in crate::controller) unfit: BTreeMap<NodeId, UnfitReason>,
 }
 
 impl Observation {
@@ -119,7 +119,7 @@ const fn is_slowness(reason: UnfitReason) -> bool {
 
 /// The verdict on this node, and the evidence that it rests on.
 #[derive(Debug)]
-pub(super) struct Fitness {
+pub(in crate::controller) struct Fitness {
     local: NodeId,
     latest: Observation,
     peers: BTreeMap<NodeId, Peer>,
@@ -148,7 +148,7 @@ enum State {
 }
 
 impl Fitness {
-    pub(super) fn new(local: NodeId) -> Self {
+    pub(in crate::controller) fn new(local: NodeId) -> Self {
         Self {
             local,
             latest: Observation::default(),
@@ -162,7 +162,7 @@ impl Fitness {
     }
 
     /// What this node tells its peers.
-    pub(super) fn report(&self) -> HealthReport {
+    pub(in crate::controller) fn report(&self) -> HealthReport {
         HealthReport {
             hears_peers_well: !self.latest.hears_peers_badly,
             disk_space: self.latest.disk_space,
@@ -172,11 +172,11 @@ impl Fitness {
     }
 
     /// The disk space that a neighbour has last reported.
-    pub(super) fn disk_space_of(&self, peer: NodeId) -> Option<DiskSpace> {
+    pub(in crate::controller) fn disk_space_of(&self, peer: NodeId) -> Option<DiskSpace> {
         self.peers.get(&peer)?.report.disk_space
     }
 
-    pub(super) fn on_report(&mut self, from: NodeId, report: HealthReport) {
+    pub(in crate::controller) fn on_report(&mut self, from: NodeId, report: HealthReport) {
         let peer = self.peers.entry(from).or_default();
         peer.report = report;
         for reason in WITNESSED {
@@ -190,7 +190,11 @@ impl Fitness {
     }
 
     /// Returns why this node is unfit, if it is. Call this about once a second.
-    pub(super) fn update(&mut self, observed: Observation, now: MonoTime) -> Option<UnfitReason> {
+    pub(in crate::controller) fn update(
+        &mut self,
+        observed: Observation,
+        now: MonoTime,
+    ) -> Option<UnfitReason> {
         self.peers.retain(|peer, _| observed.peers.contains(peer));
         self.latest = observed;
 

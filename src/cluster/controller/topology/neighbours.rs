@@ -24,7 +24,7 @@ const SMALL_CLUSTER_PEERS: usize = 4;
 const ROUNDS_PER_TURN: u64 = 10;
 
 /// This node's neighbours, connected or not. `targets` is indexed by slot, or empty.
-pub(super) fn find(
+pub(in crate::controller) fn find(
     members: &Members,
     consensus: &Consensus,
     targets: &[Replicas],
@@ -55,7 +55,7 @@ pub(super) fn find(
 /// Neighbours get them in every round, and the other peers take turns. But while any connected peer
 /// is suspect, all get them: the cause may be a partition, and only sending on a connection reveals
 /// that it is broken.
-pub(super) fn digest_recipients(
+pub(in crate::controller) fn digest_recipients(
     round: u64,
     neighbours: &BTreeSet<NodeId>,
     connected: &BTreeSet<NodeId>,

@@ -124,7 +124,7 @@ impl PlacementInputs {
 
 /// The current targets, and the inputs from which they were computed.
 #[derive(Debug)]
-pub(super) struct Placement {
+pub(in crate::controller) struct Placement {
     /// The replica count in the catalog.
     desired_replicas: u8,
     /// How long a node may be down before its replicas are rebuilt elsewhere.
@@ -135,7 +135,7 @@ pub(super) struct Placement {
 }
 
 impl Placement {
-    pub(super) fn new(desired_replicas: u8, repair_after: Duration) -> Self {
+    pub(in crate::controller) fn new(desired_replicas: u8, repair_after: Duration) -> Self {
         Self {
             desired_replicas,
             repair_after,
@@ -144,32 +144,32 @@ impl Placement {
         }
     }
 
-    pub(super) const fn desired_replicas(&self) -> u8 {
+    pub(in crate::controller) const fn desired_replicas(&self) -> u8 {
         self.desired_replicas
     }
 
     /// Takes effect at the next [`Self::update`].
-    pub(super) const fn set_desired_replicas(&mut self, replicas: u8) {
+    pub(in crate::controller) const fn set_desired_replicas(&mut self, replicas: u8) {
         self.desired_replicas = replicas;
     }
 
-    pub(super) const fn targets(&self) -> &Arc<Vec<Replicas>> {
+    pub(in crate::controller) const fn targets(&self) -> &Arc<Vec<Replicas>> {
         &self.targets
     }
 
     /// The number of nodes that take slots.
-    pub(super) fn node_count(&self) -> usize {
+    pub(in crate::controller) fn node_count(&self) -> usize {
         self.inputs.active_nodes().count()
     }
 
     /// The number of replicas per slot: the configured number, or fewer if there are too few nodes
     /// for it.
-    pub(super) fn replica_count(&self) -> usize {
+    pub(in crate::controller) fn replica_count(&self) -> usize {
         self.inputs.replica_count()
     }
 
     /// What [`Self::replica_count`] would be if `node` took no slots.
-    pub(super) fn replica_count_without(&self, node: NodeId) -> usize {
+    pub(in crate::controller) fn replica_count_without(&self, node: NodeId) -> usize {
         let inputs = &self.inputs;
         let others = inputs.active_nodes().filter(|&other| other != node);
         effective_replicas(
@@ -180,12 +180,12 @@ impl Placement {
     }
 
     /// Whether `node` is draining, but has to keep replicas because too few other nodes remain.
-    pub(super) fn keeps_replicas_on(&self, node: NodeId) -> bool {
+    pub(in crate::controller) fn keeps_replicas_on(&self, node: NodeId) -> bool {
         self.inputs.draining.contains(&node)
     }
 
     /// Whether each replica has a zone to itself now, but would not if `node` took no slots.
-    pub(super) fn needs_zone_of(&self, node: NodeId) -> bool {
+    pub(in crate::controller) fn needs_zone_of(&self, node: NodeId) -> bool {
         let nodes = self.inputs.nodes.iter();
         let remaining = zone_count(nodes.filter(|other| other.node != node));
         let replicas = self.replica_count();
@@ -193,7 +193,7 @@ impl Placement {
     }
 
     /// Recomputes the targets. If any input has changed, returns the events that inform consensus.
-    pub(super) fn update(
+    pub(in crate::controller) fn update(
         &mut self,
         members: &Members,
         consensus: &Consensus,
@@ -434,14 +434,14 @@ fn zone_count<'a>(nodes: impl Iterator<Item = &'a PlacementNode>) -> usize {
 }
 
 /// Whether `node` is the owner or a replica of any slot.
-pub(super) fn holds_slots(consensus: &Consensus, node: NodeId) -> bool {
+pub(in crate::controller) fn holds_slots(consensus: &Consensus, node: NodeId) -> bool {
     consensus
         .chosen_configs()
         .any(|config| config.replicas.contains(node))
 }
 
 /// Whether any slot has several replicas.
-pub(super) fn has_replicated_slots(consensus: &Consensus) -> bool {
+pub(in crate::controller) fn has_replicated_slots(consensus: &Consensus) -> bool {
     consensus
         .chosen_configs()
         .any(|config| config.replicas.quorum() > 1)

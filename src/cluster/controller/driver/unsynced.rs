@@ -16,7 +16,7 @@ const MAX_SYNC_DELAY: Duration = Duration::from_millis(5);
 
 /// The `Persist` effects that have been written but not synced.
 #[derive(Debug, Default)]
-pub(super) struct UnsyncedWrites {
+pub(in crate::controller) struct UnsyncedWrites {
     tasks: Vec<TaskId>,
     oldest: MonoTime,
 }
@@ -29,11 +29,11 @@ impl UnsyncedWrites {
         self.tasks.push(task);
     }
 
-    pub(super) const fn is_empty(&self) -> bool {
+    pub(in crate::controller) const fn is_empty(&self) -> bool {
         self.tasks.is_empty()
     }
 
-    pub(super) fn is_overdue(&self, now: MonoTime) -> bool {
+    pub(in crate::controller) fn is_overdue(&self, now: MonoTime) -> bool {
         !self.is_empty() && now.since(self.oldest) >= MAX_SYNC_DELAY
     }
 

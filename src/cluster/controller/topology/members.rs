@@ -40,7 +40,7 @@ impl DownTimer {
 }
 
 /// Membership state. Persisting the roster is left to the caller.
-pub(super) struct Members {
+pub(in crate::controller) struct Members {
     /// This node's roster entry as it should be. [`Members::publish_local`] puts it in the roster.
     local: RosterEntry,
     roster: Roster,
@@ -60,7 +60,7 @@ pub(super) struct Members {
 }
 
 impl Members {
-    pub(super) fn new(local: RosterEntry, roster: Roster, swim: Swim) -> Self {
+    pub(in crate::controller) fn new(local: RosterEntry, roster: Roster, swim: Swim) -> Self {
         Self {
             local,
             roster,
@@ -76,36 +76,36 @@ impl Members {
 
     // This node.
 
-    pub(super) const fn local_node(&self) -> NodeId {
+    pub(in crate::controller) const fn local_node(&self) -> NodeId {
         self.local.node
     }
 
-    pub(super) const fn status(&self) -> MemberStatus {
+    pub(in crate::controller) const fn status(&self) -> MemberStatus {
         self.local.status
     }
 
     /// A change reaches the roster through [`Self::publish_local`].
-    pub(super) const fn local_mut(&mut self) -> &mut RosterEntry {
+    pub(in crate::controller) const fn local_mut(&mut self) -> &mut RosterEntry {
         &mut self.local
     }
 
     /// Updates this node's roster entry. Returns whether the roster changed.
-    pub(super) fn publish_local(&mut self) -> Result<bool, RosterError> {
+    pub(in crate::controller) fn publish_local(&mut self) -> Result<bool, RosterError> {
         self.roster.publish(self.local.clone())
     }
 
     // The roster.
 
-    pub(super) const fn roster(&self) -> &Roster {
+    pub(in crate::controller) const fn roster(&self) -> &Roster {
         &self.roster
     }
 
-    pub(super) const fn roster_mut(&mut self) -> &mut Roster {
+    pub(in crate::controller) const fn roster_mut(&mut self) -> &mut Roster {
         &mut self.roster
     }
 
     /// A member that is down, and whose address this node has taken over.
-    pub(super) fn predecessor(&self) -> Option<NodeId> {
+    pub(in crate::controller) fn predecessor(&self) -> Option<NodeId> {
         let found = self.roster.entries().find(|entry| {
             entry.is_member() && entry.addresses == self.local.addresses && self.is_down(entry.node)
         });
@@ -113,7 +113,7 @@ impl Members {
     }
 
     /// Whether a node is down, and a live member has taken over its address.
-    pub(super) fn has_successor(&self, node: NodeId) -> bool {
+    pub(in crate::controller) fn has_successor(&self, node: NodeId) -> bool {
         if !self.is_down(node) {
             return false;
         }
@@ -126,7 +126,7 @@ impl Members {
     }
 
     /// Merges entries from a peer. Returns the nodes whose entries changed.
-    pub(super) fn merge(
+    pub(in crate::controller) fn merge(
         &mut self,
         from: NodeId,
         entries: Vec<RosterEntry>,
@@ -153,7 +153,7 @@ impl Members {
     }
 
     /// The address of each current member.
-    pub(super) fn addresses(&self) -> Vec<(NodeId, Address)> {
+    pub(in crate::controller) fn addresses(&self) -> Vec<(NodeId, Address)> {
         self.roster
             .entries()
             .filter(|entry| entry.is_member())
@@ -162,7 +162,7 @@ impl Members {
     }
 
     /// The current members, apart from this node.
-    pub(super) fn others(&self) -> impl Iterator<Item = NodeId> {
+    pub(in crate::controller) fn others(&self) -> impl Iterator<Item = NodeId> {
         self.roster
             .entries()
             .filter(|entry| entry.is_member() && entry.node != self.local.node)
@@ -170,7 +170,7 @@ impl Members {
     }
 
     /// Whether the peer is expected to close its connections, because it or this node has left.
-    pub(super) fn expects_disconnect(&self, peer: NodeId) -> bool {
+    pub(in crate::controller) fn expects_disconnect(&self, peer: NodeId) -> bool {
         self.status().replica == ReplicaEligibility::Left
             || self
                 .roster
@@ -180,27 +180,27 @@ impl Members {
 
     /// Whether a connected peer is willing to take slots. None is when the whole cluster stops at
     /// once.
-    pub(super) fn has_active_peer(&self) -> bool {
+    pub(in crate::controller) fn has_active_peer(&self) -> bool {
         self.roster
             .entries()
             .any(|entry| entry.status.may_own_slots() && self.is_connected(entry.node))
     }
 
     /// Whether `peer` is in this node's zone. A node without a zone shares it with nobody.
-    pub(super) fn is_in_local_zone(&self, peer: NodeId) -> bool {
+    pub(in crate::controller) fn is_in_local_zone(&self, peer: NodeId) -> bool {
         let zone = self.roster.get(peer).and_then(|entry| entry.zone.as_ref());
         zone.is_some() && zone == self.local.zone.as_ref()
     }
 
     // Sending.
 
-    pub(super) fn broadcast(&self, frame: &PeerFrame, network: &PeerNetwork) {
+    pub(in crate::controller) fn broadcast(&self, frame: &PeerFrame, network: &PeerNetwork) {
         for &peer in &self.connected {
             network.send(peer, frame);
         }
     }
 
-    pub(super) fn send_roster(&self, peer: NodeId, network: &PeerNetwork) {
+    pub(in crate::controller) fn send_roster(&self, peer: NodeId, network: &PeerNetwork) {
         // A node's position on the ring depends on the history. Send that first, or the peer would
         // briefly compute wrong targets.
         for part in self.roster.history().split() {
@@ -212,7 +212,7 @@ impl Members {
     }
 
     /// Sends all peers an entry that this node has changed.
-    pub(super) fn broadcast_entry(&self, node: NodeId, network: &PeerNetwork) {
+    pub(in crate::controller) fn broadcast_entry(&self, node: NodeId, network: &PeerNetwork) {
         for frame in roster_frames(self.roster.get(node)) {
             self.broadcast(&frame, network);
         }
@@ -220,7 +220,7 @@ impl Members {
 
     /// Relays entries that another node has changed to a few peers. Relaying to all would take one
     /// frame per pair of nodes.
-    pub(super) fn relay_entries(&self, nodes: &[NodeId], network: &PeerNetwork) {
+    pub(in crate::controller) fn relay_entries(&self, nodes: &[NodeId], network: &PeerNetwork) {
         let peers = gossip_targets(self.local.node, &self.connected);
         let entries = self
             .roster
@@ -235,42 +235,42 @@ impl Members {
 
     // Connections.
 
-    pub(super) fn on_connected(&mut self, peer: NodeId) {
+    pub(in crate::controller) fn on_connected(&mut self, peer: NodeId) {
         self.connected.insert(peer);
         self.was_admitted = true;
         self.reset_last_contact();
     }
 
-    pub(super) fn on_disconnected(&mut self, peer: NodeId) {
+    pub(in crate::controller) fn on_disconnected(&mut self, peer: NodeId) {
         self.connected.remove(&peer);
         if self.roster.get(peer).is_none() {
             self.policy_hashes.remove(&peer);
         }
     }
 
-    pub(super) const fn connected(&self) -> &BTreeSet<NodeId> {
+    pub(in crate::controller) const fn connected(&self) -> &BTreeSet<NodeId> {
         &self.connected
     }
 
-    pub(super) fn is_connected(&self, node: NodeId) -> bool {
+    pub(in crate::controller) fn is_connected(&self, node: NodeId) -> bool {
         self.connected.contains(&node)
     }
 
-    pub(super) const fn was_admitted(&self) -> bool {
+    pub(in crate::controller) const fn was_admitted(&self) -> bool {
         self.was_admitted
     }
 
     /// Whether this node and its connected peers include a quorum of `replicas`.
-    pub(super) fn reaches_quorum_of(&self, replicas: &Replicas) -> bool {
+    pub(in crate::controller) fn reaches_quorum_of(&self, replicas: &Replicas) -> bool {
         replicas.has_quorum(|node| node == self.local.node || self.is_connected(node))
     }
 
     /// Whether the peers have had time to tell this node what they know.
-    pub(super) fn is_view_settled(&self, now: MonoTime) -> bool {
+    pub(in crate::controller) fn is_view_settled(&self, now: MonoTime) -> bool {
         now.since(self.last_contact) >= SETTLE_TIME
     }
 
-    pub(super) fn reset_last_contact(&mut self) {
+    pub(in crate::controller) fn reset_last_contact(&mut self) {
         self.last_contact = clock::mono_now();
     }
 
@@ -279,7 +279,7 @@ impl Members {
     /// Delivers an event to SWIM, sends its packets, and logs what it detects. Returns whether a
     /// member's liveness changed. `consensus` and `replica_count` only affect the wording of the
     /// log.
-    pub(super) fn step_swim(
+    pub(in crate::controller) fn step_swim(
         &mut self,
         event: SwimEvent,
         network: &PeerNetwork,
@@ -356,34 +356,34 @@ impl Members {
     }
 
     /// How many packets SWIM has dropped as invalid so far.
-    pub(super) fn dropped_packets(&self) -> u64 {
+    pub(in crate::controller) fn dropped_packets(&self) -> u64 {
         self.swim.dropped()
     }
 
     /// When SWIM next needs a tick, apart from the regular ticks.
-    pub(super) const fn wake_at(&self) -> Option<MonoTime> {
+    pub(in crate::controller) const fn wake_at(&self) -> Option<MonoTime> {
         self.wake_at
     }
 
-    pub(super) fn liveness(&self, node: NodeId) -> Option<Liveness> {
+    pub(in crate::controller) fn liveness(&self, node: NodeId) -> Option<Liveness> {
         self.swim.liveness(node)
     }
 
     /// Whether a node is disconnected, and SWIM has no sign of life from it either.
-    pub(super) fn is_down(&self, node: NodeId) -> bool {
+    pub(in crate::controller) fn is_down(&self, node: NodeId) -> bool {
         node != self.local.node
             && !self.is_connected(node)
             && matches!(self.liveness(node), None | Some(Liveness::Down))
     }
 
     /// The nodes on the ring that are down.
-    pub(super) fn down_nodes(&self) -> BTreeSet<NodeId> {
+    pub(in crate::controller) fn down_nodes(&self) -> BTreeSet<NodeId> {
         let nodes = self.roster.ring_members().map(|entry| entry.node);
         nodes.filter(|&node| self.is_down(node)).collect()
     }
 
     /// The nodes on the ring that are unfit and not down.
-    pub(super) fn unfit_nodes(&self) -> BTreeMap<NodeId, UnfitReason> {
+    pub(in crate::controller) fn unfit_nodes(&self) -> BTreeMap<NodeId, UnfitReason> {
         self.roster
             .ring_members()
             .filter(|entry| !self.is_down(entry.node))
@@ -393,20 +393,23 @@ impl Members {
 
     /// Starts the downtime clock for nodes that SWIM has never seen, and so will never report as
     /// down.
-    pub(super) fn record_down_nodes(&mut self, now: MonoTime) {
+    pub(in crate::controller) fn record_down_nodes(&mut self, now: MonoTime) {
         for node in self.down_nodes() {
             let timer = DownTimer::starting_at(now);
             self.down_timers.entry(node).or_insert(timer);
         }
     }
 
-    pub(super) fn down_for(&self, node: NodeId, now: MonoTime) -> Option<Duration> {
+    pub(in crate::controller) fn down_for(&self, node: NodeId, now: MonoTime) -> Option<Duration> {
         let timer = self.down_timers.get(&node)?;
         Some(timer.elapsed.saturating_add(now.since(timer.at)))
     }
 
     /// The frames that tell a peer how long each node has been down.
-    pub(super) fn down_reports(&self, now: MonoTime) -> impl Iterator<Item = PeerFrame> {
+    pub(in crate::controller) fn down_reports(
+        &self,
+        now: MonoTime,
+    ) -> impl Iterator<Item = PeerFrame> {
         self.down_nodes().into_iter().filter_map(move |node| {
             let elapsed = self.down_for(node, now)?;
             let for_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
@@ -419,7 +422,12 @@ impl Members {
     ///
     /// Until a member is replaced, its partners should own its slots, and afterwards its successors
     /// on the ring. Nodes that disagreed would keep taking those slots from each other.
-    pub(super) fn on_down_report(&mut self, node: NodeId, elapsed: Duration, now: MonoTime) {
+    pub(in crate::controller) fn on_down_report(
+        &mut self,
+        node: NodeId,
+        elapsed: Duration,
+        now: MonoTime,
+    ) {
         let is_longer = self.down_for(node, now).is_none_or(|own| elapsed > own);
         if is_longer && self.roster.get(node).is_some() && self.is_down(node) {
             self.down_timers
@@ -430,11 +438,11 @@ impl Members {
     // Admin view.
 
     /// Returns whether the hash has changed.
-    pub(super) fn set_policy_hash(&mut self, node: NodeId, hash: u64) -> bool {
+    pub(in crate::controller) fn set_policy_hash(&mut self, node: NodeId, hash: u64) -> bool {
         self.policy_hashes.insert(node, hash) != Some(hash)
     }
 
-    pub(super) fn ring_nodes(&self, network: &PeerNetwork) -> Vec<RingNode> {
+    pub(in crate::controller) fn ring_nodes(&self, network: &PeerNetwork) -> Vec<RingNode> {
         let round_trips: BTreeMap<NodeId, Duration> = network.round_trips().into_iter().collect();
         let nodes = self.roster.entries().map(|entry| {
             let address = entry.addresses.first().map_or("", Address::as_str);
@@ -475,7 +483,7 @@ impl Members {
 
     /// Adds a connected peer without a network.
     #[cfg(test)]
-    pub(super) fn add_connected_peer(&mut self, entry: RosterEntry) {
+    pub(in crate::controller) fn add_connected_peer(&mut self, entry: RosterEntry) {
         self.connected.insert(entry.node);
         assert!(self.roster.merge(entry).unwrap());
     }
@@ -484,7 +492,10 @@ impl Members {
 /// The peers to which `local` relays roster changes: in id order, starting after its own id and
 /// wrapping around, the 1st, 2nd, 4th, 8th and so on. A change reaches all nodes in a logarithmic
 /// number of hops, even if many connections are down.
-pub(super) fn gossip_targets(local: NodeId, connected: &BTreeSet<NodeId>) -> Vec<NodeId> {
+pub(in crate::controller) fn gossip_targets(
+    local: NodeId,
+    connected: &BTreeSet<NodeId>,
+) -> Vec<NodeId> {
     connected
         .range(local..)
         .chain(connected.range(..local))

@@ -3,14 +3,14 @@
 use ratelimit_engine::{Engine, LOST_OVERRIDES_HINT};
 
 #[derive(Debug, Default)]
-pub(super) struct LossAlert {
+pub(in crate::controller) struct LossAlert {
     /// Whether this node served lost slots when it last looked.
     is_raised: bool,
 }
 
 impl LossAlert {
     /// Warns when this node begins to serve slots whose loss nobody has acknowledged.
-    pub(super) fn update(&mut self, engine: &Engine) {
+    pub(in crate::controller) fn update(&mut self, engine: &Engine) {
         let slots = engine.table().quarantines().lost_slots();
         let was_raised = self.is_raised;
         self.is_raised = slots > 0;
